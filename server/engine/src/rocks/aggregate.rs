@@ -161,7 +161,7 @@ impl Pass<'_> {
         for at in 0..self.plan.families.len() {
             let family = self.plan.families[at].clone();
             let plain = !covered && family.layout.block_micros().is_some() && !family.limits_versions();
-            if plain && !(has_cells && self.has_cells_of(family.id)) {
+            if plain && !(has_cells && self.has_cells_of(family.id)?) {
                 self.group(&family)?;
             } else {
                 rest.push(family.id);
@@ -187,11 +187,15 @@ impl Pass<'_> {
     }
 
     /// True if there are tombstones or cell records of that family in the row.
-    fn has_cells_of(&mut self, family: FamilyId) -> bool {
+    fn has_cells_of(&mut self, family: FamilyId) -> Result<bool, EngineError> {
         let mut start = Vec::new();
         key::family_start(&mut start, &self.prefix, family);
         self.cells.seek(&start);
-        self.cells.entry().is_some_and(|(key, _)| key.starts_with(&start))
+        match self.cells.entry() {
+            Some((key, _)) => Ok(key.starts_with(&start)),
+            // At the end, or at a block that cannot be read: the next seek would forget that.
+            None => self.cells.status().map(|()| false),
+        }
     }
 
     /// The versions of a plain family that can be seen.

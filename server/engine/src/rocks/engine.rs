@@ -275,6 +275,8 @@ impl RocksEngine {
         let mut feed = self.db.raw_iterator_cf(self.feed_cf());
         feed.seek_to_first();
         let first = feed.key().and_then(sequence);
+        // The next seek forgets what went wrong with this one.
+        feed.status().map_err(|e| self.error(&e))?;
         feed.seek_to_last();
         let last = feed.key().and_then(sequence);
         feed.status().map_err(|e| self.error(&e))?;

@@ -226,8 +226,10 @@ impl Facts {
         let at = self.columns.len();
         self.index.insert(qualifier.to_vec(), at as u32);
         let mut column = self.spare.pop().unwrap_or_default();
-        column.ticks.reserve(self.expected);
-        column.values.reserve(self.expected);
+        // With many columns each has few cells.
+        let room = if at < SPARE_MAX { self.expected } else { 0 };
+        column.ticks.reserve(room);
+        column.values.reserve(room);
         column.qualifier.extend_from_slice(qualifier);
         self.columns.push(column);
         at

@@ -294,6 +294,7 @@ impl<B: FactSource> SeriesSource<B> {
         self.open = Open::default();
         self.keyed = None;
         let Some((key, _)) = self.records.entry() else {
+            self.records_failed();
             return Ok(false);
         };
         self.group.prefix.extend_from_slice(&key[..group_len(key)?]);

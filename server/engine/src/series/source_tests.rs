@@ -655,12 +655,22 @@ fn a_group_that_was_loaded_in_part_is_no_whole_one() {
         },
         ..ReadSpec::default()
     };
-    let seen = |cold| {
+    let seen = |cold, reverse| {
         let inner = MapSource::new(&records);
+        let spec = ReadSpec {
+            reverse,
+            ..spec.clone()
+        };
         read(SeriesSource::new(Cold { inner, cold }, Held::READER), &spec, &schema())
     };
-    assert_eq!(seen(usize::MAX).unwrap().len(), 1, "everything is in memory");
-    for cold in 0..2 {
-        assert!(matches!(seen(cold), Err(EngineError::NotInMemory(_))), "{cold}");
+    for reverse in [false, true] {
+        assert_eq!(seen(usize::MAX, reverse).unwrap().len(), 1, "everything is in memory");
+        for cold in 0..2 {
+            let short = seen(cold, reverse);
+            assert!(
+                matches!(short, Err(EngineError::NotInMemory(_))),
+                "{cold} {reverse}: {short:?}"
+            );
+        }
     }
 }

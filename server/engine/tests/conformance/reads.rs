@@ -358,10 +358,10 @@ fn a_read_in_memory_does_not_walk_a_long_history() {
 #[test]
 fn a_read_in_memory_does_not_walk_a_dead_history() {
     let [_, world, _] = World::both();
-    let mut facts: Vec<Fact> = (0..20_000)
+    let mut facts: Vec<Fact> = (0..60_000)
         .map(|n| world::cell("r", 0, "q", n, n as u64, "v"))
         .collect();
-    facts.push(world::tombstone("r", OwnedScope::Row, VersionRange::ALL, 30_000));
+    facts.push(world::tombstone("r", OwnedScope::Row, VersionRange::ALL, 70_000));
     write_engine(world.engine(), &facts).unwrap();
     let mut newest = ReadSpec::row("r".as_bytes());
     newest.filter.latest = Some(1);
