@@ -38,6 +38,9 @@ type Raft = openraft::Raft<Types, Machine>;
 /// Rounds of housekeeping after which an unused checkpoint or a silent transfer is dropped.
 const IDLE_ROUNDS_MAX: u32 = 120;
 
+/// Committed entries that a follower may still have to apply when it takes further ones.
+const APPLY_BEHIND_MAX: u64 = 8_192;
+
 /// For a follower that takes a checkpoint in or catches up from it, the log may become so many times longer than the tail that is
 /// always kept: 1 GiB or half a million entries of a group, with some 45 MB for their places in memory. A follower that does
 /// not arrive by then needs another checkpoint: better than a full disk on those that are well. There is no bound for all groups of a
@@ -407,6 +410,9 @@ impl Group {
                 if self.is_at_rest() {
                     self.stirred_by(&request);
                 }
+                if !request.entries.is_empty() && self.apply_lags() {
+                    return Err(HandleError::Failed("apply is far behind".to_owned()));
+                }
                 let response = self.append(request).await.map_err(failed)?;
                 Ok(wire::encode_append_ack(&response))
             }
@@ -591,6 +597,16 @@ impl Group {
             return upto;
         }
         at
+    }
+
+    /// True if so much is committed and not applied here that this replica takes no further entries: it would count as one that has
+    /// everything, be given the leadership, and then serve nothing for as long as applying takes. Heartbeats and votes go on.
+    fn apply_lags(&self) -> bool {
+        let metrics = self.inner.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let committed = metrics.local_committed.map_or(0, |id| id.index);
+        let applied = metrics.last_applied.map_or(0, |id| id.index);
+        committed.saturating_sub(applied) > APPLY_BEHIND_MAX
     }
 
     /// The voter that would have the least to catch up, if this node leads.

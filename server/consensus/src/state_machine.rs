@@ -96,6 +96,8 @@ pub(crate) struct MachineShared {
     running: AtomicBool,
     /// It could not start because of a full disk.
     lacked_room: AtomicBool,
+    /// Whoever stops the group waits for no answer.
+    closing: AtomicBool,
 }
 
 impl MachineShared {
@@ -118,6 +120,7 @@ impl MachineShared {
             checkpoint: Mutex::new(None),
             running: AtomicBool::new(false),
             lacked_room: AtomicBool::new(false),
+            closing: AtomicBool::new(false),
         }))
     }
 
@@ -160,6 +163,7 @@ impl MachineShared {
 
     /// Closes the state machine. Blocking: it may take as long as closing its files takes.
     pub(crate) fn close(&self) {
+        self.closing.store(true, Ordering::Release);
         self.checkpoint.lock().take();
         let machine = self.slot.lock().machine.take();
         drop(machine);
@@ -181,6 +185,8 @@ impl MachineShared {
             .unwrap_or_else(|_| Err(StateMachineFault("panicked".to_string())));
         match &result {
             Ok(_) => self.raise_durable(machine.durable_index()),
+            // Its storage may have been closed under it: that is no fault.
+            Err(_) if self.closing.load(Ordering::Acquire) => {}
             Err(fault) => self.fail(fault.0.clone()),
         }
         result
@@ -364,7 +370,14 @@ impl Machine {
     ) -> io::Result<()> {
         let mut waits = false;
         loop {
-            let (responses, full) = self.apply_aside_if_slow(entries).await?;
+            let applied = self.apply_aside_if_slow(entries).await;
+            // openraft would say at level ERROR that it cannot apply, at each stop that meets a full disk.
+            if applied.is_err() && self.shared.closing.load(Ordering::Acquire) {
+                entries.clear();
+                responders.clear();
+                return Ok(());
+            }
+            let (responses, full) = applied?;
             entries.drain(..responses.len());
             for (responder, response) in responders.drain(..responses.len()).zip(responses) {
                 if let Some(responder) = responder {

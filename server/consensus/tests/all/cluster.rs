@@ -550,6 +550,27 @@ async fn a_follower_that_has_waited_long_for_room_can_be_stopped() {
     cluster.stop().await;
 }
 
+/// With every entry in its log it would be the first choice for a successor, and serve nothing until it has applied them all.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_that_cannot_apply_stops_taking_entries() {
+    const COMMANDS: u64 = 16_000;
+    const AT_ONCE: u64 = 500;
+    let cluster = Cluster::start(3, calm()).await;
+    cluster.start_group(G).await;
+    let leader = cluster.leader(G).await;
+    let full = cluster.other_than(leader.status().node);
+    cluster.disk(full, G).set_full(true);
+    for first in (0..COMMANDS).step_by(AT_ONCE as usize) {
+        let proposals = (first..first + AT_ONCE).map(|n| leader.propose(numbered(n)));
+        futures::future::try_join_all(proposals).await.unwrap();
+    }
+    let taken = leader.status().matched.get(&full).copied().unwrap_or(0);
+    assert!(taken < COMMANDS * 3 / 4, "it has taken {taken} entries");
+    cluster.disk(full, G).set_full(false);
+    cluster.wait_all_equal(G, COMMANDS as usize).await;
+    cluster.stop().await;
+}
+
 /// A start that waited would hold up all other groups of its node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_does_not_start_without_room_for_what_its_log_holds() {
