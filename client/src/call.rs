@@ -237,13 +237,14 @@ impl Shared {
             () = lost, if leave => Err(Failure::region_left()),
             () = replaced, if target.leads => Err(Failure::leader_replaced()),
         };
-        self.learn_from(target, outcome)
+        self.learn_from(target, safety, outcome)
     }
 
     /// Notes what an attempt has shown of region, node and routing.
     pub(crate) fn learn_from<T>(
         &self,
         target: &Target,
+        safety: Safety,
         outcome: std::result::Result<T, Failure>,
     ) -> std::result::Result<T, Failure> {
         match outcome {
@@ -251,14 +252,14 @@ impl Shared {
                 self.note_answer(target);
                 Ok(answer)
             }
-            Err(failure) => Err(self.learn_of(target, failure)),
+            Err(failure) => Err(self.learn_of(target, safety, failure)),
         }
     }
 
     /// The same of a failure, which says from then on where it happened.
-    pub(crate) fn learn_of(&self, target: &Target, mut failure: Failure) -> Failure {
+    pub(crate) fn learn_of(&self, target: &Target, safety: Safety, mut failure: Failure) -> Failure {
         failure.error = failure.error.at(&self.regions[target.region].name, &target.address);
-        self.note_failure(target, &failure);
+        self.note_failure(target, safety, &failure);
         failure
     }
 

@@ -1,6 +1,7 @@
 //! [`Client`], and what its handles share: regions, routing, connections and the choice of a node.
 
 use crate::admin::Admin;
+use crate::call::Safety;
 use crate::connections::{Connections, MESSAGE_BYTES_MAX, NodeChannels};
 use crate::error::{ClientError, Failure, Reach, Result};
 use crate::failover::{Event, Failover, Patience};
@@ -303,7 +304,7 @@ impl Shared {
         self.note(target.region, Event::Served);
     }
 
-    pub(crate) fn note_failure(&self, target: &Target, failure: &Failure) {
+    pub(crate) fn note_failure(&self, target: &Target, safety: Safety, failure: &Failure) {
         if let (Some(view), Some(tablet)) = (&target.view, target.tablet) {
             match &failure.leader {
                 Some(leader) => view.learn(view.tablets[tablet].id, leader),
@@ -325,7 +326,10 @@ impl Shared {
                 match failure.error.kind() {
                     ErrorKind::Unavailable | ErrorKind::NotLeader => self.note(target.region, Event::Stalled),
                     // A leader that cannot commit ends what it took in like this, and goes on leading where only its followers' disks hang.
-                    ErrorKind::DeadlineExceeded | ErrorKind::UnknownOutcome if target.tablet.is_some() => {
+                    // A read that takes long proves nothing.
+                    ErrorKind::DeadlineExceeded | ErrorKind::UnknownOutcome
+                        if target.tablet.is_some() && safety != Safety::Read =>
+                    {
                         self.note(target.region, Event::Stalled);
                     }
                     // No proof that the region does its work. Any node may say "not found" of a catalog that it could not ask, and "busy" for
@@ -442,7 +446,7 @@ impl Shared {
                     target.node.note_answer();
                     return Ok(routing);
                 }
-                Err(failure) => self.learn_of(&target, failure),
+                Err(failure) => self.learn_of(&target, Safety::Read, failure),
             };
             let elsewhere = matches!(failure.reach, Reach::Unsent | Reach::Lost);
             if !elsewhere || tried >= ROUTING_NODES_MAX {
