@@ -71,6 +71,24 @@ pub struct PastLimit {
     pub max_versions: u32,
 }
 
+/// What the earlier limits of a family hide for ever, whatever its limits are now. Two regions hide the same only if both have it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LimitsHistory {
+    /// As [`FamilySettings::expiry_floor`].
+    pub expiry_floor: i64,
+    /// As [`FamilySettings::past_limits`].
+    pub past_limits: Vec<PastLimit>,
+}
+
+impl Default for LimitsHistory {
+    fn default() -> LimitsHistory {
+        LimitsHistory {
+            expiry_floor: i64::MIN,
+            past_limits: Vec::new(),
+        }
+    }
+}
+
 /// One family.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FamilySettings {
@@ -110,6 +128,14 @@ impl FamilySettings {
             past_limits: Vec::new(),
             compression: Compression::default(),
             layout: Layout::default(),
+        }
+    }
+
+    /// What its earlier limits hide.
+    pub fn history(&self) -> LimitsHistory {
+        LimitsHistory {
+            expiry_floor: self.expiry_floor,
+            past_limits: self.past_limits.clone(),
         }
     }
 

@@ -8,7 +8,7 @@ use crate::state::Identity;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::fmt;
-use tidemark_base::schema::{Compression, Layout};
+use tidemark_base::schema::{Compression, Layout, LimitsHistory};
 use tidemark_base::{NodeId, TableId};
 use tidemark_runtime::Entropy;
 
@@ -52,6 +52,8 @@ pub struct FamilySpec {
     /// [`SERIES_BLOCK_MICROS_MIN`](crate::limits::SERIES_BLOCK_MICROS_MIN) and
     /// [`SERIES_BLOCK_MICROS_MAX`](crate::limits::SERIES_BLOCK_MICROS_MAX) long.
     pub layout: Option<Layout>,
+    /// Of a new family that another region has already: what earlier limits hide there. None = nothing.
+    pub history: Option<LimitsHistory>,
 }
 
 impl FamilySpec {
@@ -63,6 +65,7 @@ impl FamilySpec {
             max_versions: None,
             compression: Compression::default(),
             layout: None,
+            history: None,
         }
     }
 }
@@ -145,6 +148,9 @@ pub enum Command {
         max_future_micros: Option<i64>,
         /// As in `CreateTable`, for the added families. Refused if one is below what this region has used already.
         generations: Option<BTreeMap<String, u32>>,
+        /// By family name, how many generations another region has used up: families that it dropped before this one heard of them. No
+        /// family comes into being under such a generation any more, and what waits for one need not wait.
+        used: BTreeMap<String, u32>,
         /// The issuer's clock: raising a TTL leaves an expiry floor (R10).
         now_micros: i64,
         /// At or above every stamp that a compaction may have seen under the old settings: the issuer's clock plus the

@@ -5,7 +5,7 @@ use super::*;
 use crate::command::{Command, Envelope, FamilySpec, Founding, LinkChange, RequestId};
 use crate::record::PeerRecord;
 use proptest::prelude::*;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::{NodeId, RegionId, TableId, TabletId};
 use tidemark_consensus::LogPosition;
 
@@ -121,6 +121,7 @@ fn command() -> impl Strategy<Value = Command> {
         drop,
         max_future_micros: None,
         generations: None,
+        used: BTreeMap::new(),
         now_micros: i64::from(now),
         hlc: u64::from(now),
     });

@@ -166,6 +166,7 @@ impl CatalogState {
                 drop,
                 max_future_micros,
                 generations,
+                used,
                 now_micros,
                 hlc,
                 ..
@@ -177,6 +178,7 @@ impl CatalogState {
                     drop,
                     max_future_micros: *max_future_micros,
                     generations: generations.as_ref(),
+                    used,
                     now_micros: *now_micros,
                     hlc: *hlc,
                 };

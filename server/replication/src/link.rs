@@ -6,8 +6,9 @@
 use crate::report::NodeReport;
 use async_trait::async_trait;
 use bytes::Bytes;
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use tidemark_base::schema::{Compression, Layout};
+use tidemark_base::schema::{Compression, Layout, LimitsHistory};
 use tidemark_base::{FamilyId, RegionId, Result, RowRange, TableId, TableSchema, TabletId};
 use tidemark_catalog::PeerRecord;
 use tidemark_tablet::Tablet;
@@ -51,6 +52,8 @@ pub struct PeerFamily {
     pub compression: Compression,
     /// Physical layout. It need not be the same in both regions; a family that is made for a link gets the other's.
     pub layout: Layout,
+    /// What its earlier limits hide for ever.
+    pub history: LimitsHistory,
 }
 
 /// Asks the peer to have the table, empty, with these families, and to link it back to the asking region.
@@ -70,6 +73,8 @@ pub struct PrepareTable {
     pub max_future_micros: i64,
     /// Only say what would be done.
     pub dry_run: bool,
+    /// By family name, how many generations are used up at the asking region, living families included.
+    pub next_generations: BTreeMap<String, u32>,
 }
 
 /// What [`PrepareTable`] did, or would do.
@@ -83,6 +88,8 @@ pub struct Prepared {
     pub families_missing: Vec<PeerFamily>,
     /// The table's number in the region asked; none as long as it is not created there.
     pub table_id: Option<TableId>,
+    /// As [`PrepareTable::next_generations`], of the region asked.
+    pub next_generations: BTreeMap<String, u32>,
 }
 
 /// Ends the replication of a table with the asking region, at the region asked. Idempotent.

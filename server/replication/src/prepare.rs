@@ -5,6 +5,7 @@ use crate::link::{PeerFamily, PrepareTable, Prepared, RegionIdentity, ReleaseTab
 use crate::receiver::check_peer;
 use crate::verbs::{Verbs, peer_family, stale};
 use std::collections::BTreeMap;
+use tidemark_base::schema::LimitsHistory;
 use tidemark_base::{Error, ErrorKind, FamilyId, RegionId, Result, TableId};
 use tidemark_catalog::{
     CatalogView, Command, FamilyRecord, FamilySpec, LinkChange, LinkState, RequestId, TableRecord, alter_hlc,
@@ -66,11 +67,32 @@ impl Verbs {
         } else if !plan.add.is_empty() {
             self.add_families(&request.table, &plan.add).await?;
         }
-        Ok(())
+        self.use_up(&request.table, &request.next_generations).await
+    }
+
+    /// Takes over which generations of families another region has used up. A row that names a family which was dropped there before this
+    /// region had it would else wait for it for ever.
+    pub(crate) async fn use_up(&self, table: &str, theirs: &BTreeMap<String, u32>) -> Result<()> {
+        let view = self.catalog.view();
+        let ours = &view.table_or_error(table)?.next_generations;
+        let is_news = |(name, next): &(&String, &u32)| ours.get(*name).copied().unwrap_or(0) < **next;
+        let used: BTreeMap<String, u32> = theirs
+            .iter()
+            .filter(is_news)
+            .map(|(n, next)| (n.clone(), *next))
+            .collect();
+        match used.is_empty() {
+            true => Ok(()),
+            false => self.alter(table, &[], used).await,
+        }
     }
 
     /// Adds families as another region has them.
     pub(crate) async fn add_families(&self, table: &str, families: &[PeerFamily]) -> Result<()> {
+        self.alter(table, families, BTreeMap::new()).await
+    }
+
+    async fn alter(&self, table: &str, families: &[PeerFamily], used: BTreeMap<String, u32>) -> Result<()> {
         let alter = Command::AlterTable {
             request_id: RequestId::random(&self.entropy),
             name: table.to_owned(),
@@ -79,6 +101,7 @@ impl Verbs {
             drop: Vec::new(),
             max_future_micros: None,
             generations: Some(generations(families)),
+            used,
             now_micros: self.clock.now_micros(),
             hlc: alter_hlc(&*self.clock),
         };
@@ -105,11 +128,14 @@ struct Plan {
     add: Vec<PeerFamily>,
     /// What the asker lacks.
     missing: Vec<PeerFamily>,
+    /// Of the table as it is here.
+    next_generations: BTreeMap<String, u32>,
 }
 
 impl Plan {
     fn prepared(&self, table_id: Option<TableId>) -> Prepared {
         Prepared {
+            next_generations: self.next_generations.clone(),
             created: self.create,
             families_added: match self.create {
                 true => Vec::new(),
@@ -144,6 +170,7 @@ fn plan_for(table: Option<&TableRecord>, region: &str, request: &PrepareTable) -
             create: true,
             add: request.families.clone(),
             missing: Vec::new(),
+            next_generations: BTreeMap::new(),
         });
     };
     let mut add = Vec::new();
@@ -187,6 +214,7 @@ fn plan_for(table: Option<&TableRecord>, region: &str, request: &PrepareTable) -
         create: false,
         add,
         missing: missing.map(peer_family).collect(),
+        next_generations: table.next_generations.clone(),
     })
 }
 
@@ -224,6 +252,7 @@ pub(crate) fn missing_here(
         split_at: Vec::new(),
         max_future_micros: table.max_future_micros,
         dry_run: true,
+        next_generations: BTreeMap::new(),
     };
     request.families = plan_for(Some(table), &view.region_name, &request)?.add;
     Ok(request)
@@ -290,6 +319,7 @@ fn spec(family: &PeerFamily) -> FamilySpec {
         max_versions: family.max_versions,
         compression: family.compression,
         layout: Some(family.layout),
+        history: Some(family.history.clone()).filter(|history| *history != LimitsHistory::default()),
     }
 }
 
@@ -307,6 +337,7 @@ mod tests {
             max_versions: None,
             compression: Compression::Lz4,
             layout: Layout::Cells,
+            history: LimitsHistory::default(),
         }
     }
 
@@ -322,6 +353,7 @@ mod tests {
             split_at: Vec::new(),
             max_future_micros: 1,
             dry_run: false,
+            next_generations: BTreeMap::new(),
         }
     }
 

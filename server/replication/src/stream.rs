@@ -388,6 +388,7 @@ fn finished_read(parts: &StreamParts, core: &mut StreamCore, running: &mut Runni
                 oldest_rows_hlc: run.oldest_rows_hlc,
                 closed_hlc: run.closed_hlc,
                 read_at,
+                seen_at: read_at,
                 memory,
             };
             let ship = core.read_done(message, run.full, parts.clock.now_ms(), now);

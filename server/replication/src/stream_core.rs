@@ -340,6 +340,11 @@ impl StreamCore {
         if message.oldest_rows_hlc == Some(0) {
             message.oldest_rows_hlc = Some(self.not_before());
         }
+        // By a clock that was set back, rows that are read anew are of now.
+        let covers = message.ship.first_seq..=message.ship.last_seq;
+        if let Some((_, oldest)) = self.peek.found.as_ref().filter(|(seq, _)| covers.contains(seq)) {
+            message.seen_at = message.seen_at.min(oldest.seen_at);
+        }
         let closed_hlc = message.closed_hlc;
         let (first_seq, mut ship) = (message.ship.first_seq, message.ship.clone());
         // Reading sees what is committed, which the tablet may publish a moment later.

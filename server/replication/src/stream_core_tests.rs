@@ -83,6 +83,7 @@ fn message(first_seq: u64, last_seq: u64, rows: u64, now: Duration) -> Message {
         oldest_rows_hlc: (rows > 0).then_some(hlc(NOW_MS)),
         closed_hlc: hlc(NOW_MS),
         read_at: now,
+        seen_at: now,
         memory: None,
     }
 }
@@ -164,7 +165,10 @@ fn the_lag_of_a_stuck_stream_grows_and_no_clock_makes_it_small() {
         assert_eq!(lag(&core, NOW_MS + 30_000, secs(31)), (30_000, true));
         match core.next(secs(2 + failure)) {
             Step::Send(_) => {}
-            Step::Read { from_seq: 1, .. } => _ = core.read_done(message(1, 1, 1, secs(1)), true, NOW_MS, secs(1)),
+            Step::Read { from_seq: 1, .. } => {
+                let now = secs(2 + failure);
+                core.read_done(message(1, 1, 1, now), true, NOW_MS, now);
+            }
             step => panic!("{step:?}"),
         }
     }

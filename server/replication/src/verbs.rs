@@ -65,7 +65,13 @@ impl Verbs {
             None => {
                 self.refuse_rows(record, &peer.name)?;
                 refuse_history(record, &view.region_name, self.clock.now_ms())?;
-                promised = link.prepare_table(prepare(true)).await?;
+                promised = match link.prepare_table(prepare(true)).await {
+                    // Somebody switched it on from there meanwhile.
+                    Err(error) if error.reason() == LINK_STALE && self.is_linked(table, &peer.name) => {
+                        return Box::pin(self.enable(table, &peer.name)).await;
+                    }
+                    answer => answer?,
+                };
                 missing_here(&view, record, &peer.name, peer.region, &promised)?;
             }
             // Complete here, so it must be complete there: the answer to a dry run is then that it is.
@@ -99,6 +105,11 @@ impl Verbs {
         })
     }
 
+    fn is_linked(&self, table: &str, peer: &str) -> bool {
+        let view = self.catalog.view();
+        view.table(table).is_some_and(|table| table.links.contains_key(peer))
+    }
+
     /// Steps 4 and 5; the families that were added here.
     async fn finish(&self, table: &str, peer: &PeerRecord, promised: &Prepared) -> Result<Vec<String>> {
         let peer_table = promised
@@ -115,6 +126,7 @@ impl Verbs {
                 tracing::info!(table, %error, "a tablet does not know the peer's families yet; it will");
             }
         }
+        self.use_up(table, &promised.next_generations).await?;
         self.set_link(table, &peer.name, LinkChange::Enable { peer_table })
             .await?;
         Ok(added)
@@ -326,6 +338,7 @@ fn prepare_request(view: &CatalogView, table: &TableRecord, dry_run: bool) -> Pr
             .collect(),
         max_future_micros: table.max_future_micros,
         dry_run,
+        next_generations: table.next_generations.clone(),
     }
 }
 
@@ -339,6 +352,7 @@ pub(crate) fn peer_family(family: &FamilyRecord) -> PeerFamily {
         max_versions: family.settings.max_versions,
         compression: family.settings.compression,
         layout: family.settings.layout,
+        history: family.settings.history(),
     }
 }
 
@@ -379,6 +393,7 @@ fn merge(promised: Prepared, done: Prepared) -> Prepared {
         // What the step itself says is how it is now.
         families_missing: done.families_missing,
         table_id: done.table_id,
+        next_generations: done.next_generations,
     }
 }
 

@@ -31,6 +31,8 @@ pub struct Message {
     pub closed_hlc: u64,
     /// When it was read from the feed, by the monotonic clock.
     pub read_at: Duration,
+    /// When its rows were first in sight: then, or before an earlier message with them was given up.
+    pub seen_at: Duration,
     /// Its share of the memory that streams to one peer may hold; given back when the message is forgotten.
     pub memory: Option<Arc<Permit>>,
 }
@@ -214,7 +216,7 @@ impl Window {
         self.slots
             .values()
             .filter(|slot| slot.progress != Progress::Done)
-            .find_map(|slot| Some((slot.message.oldest_rows_hlc?, slot.message.read_at)))
+            .find_map(|slot| Some((slot.message.oldest_rows_hlc?, slot.message.seen_at)))
     }
 
     /// Messages under way.
@@ -279,6 +281,7 @@ mod tests {
             oldest_rows_hlc: (rows > 0).then_some(first_seq * 10),
             closed_hlc: last_seq * 10,
             read_at: Duration::from_secs(first_seq),
+            seen_at: Duration::from_secs(first_seq),
             memory: None,
         }
     }

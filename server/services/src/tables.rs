@@ -10,6 +10,7 @@ use crate::convert;
 use crate::errors::Failure;
 use crate::forward::leader_of;
 use futures::stream::{self, StreamExt};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::names::check_name;
 use tidemark_base::{Error, Result, TableId, TabletId, limits};
@@ -74,6 +75,7 @@ impl TablesService {
             drop: request.drop_families,
             max_future_micros: request.max_future_ms.map(convert::max_future_micros).transpose()?,
             generations: None,
+            used: BTreeMap::new(),
             now_micros: clock.now_micros(),
             hlc: alter_hlc(clock.as_ref()),
         };

@@ -1,11 +1,11 @@
 //! Commands as JSON. A verb's name never changes meaning.
 
-use super::records::{CompressionForm, LayoutForm, PeerForm};
+use super::records::{CompressionForm, HistoryForm, LayoutForm, PeerForm};
 use super::{Malformed, from_base64, request_id, to_base64};
 use crate::command::{Command, FamilySpec, LinkChange};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use tidemark_base::schema::Layout;
+use tidemark_base::schema::{Layout, LimitsHistory};
 use tidemark_base::{NodeId, TableId};
 
 #[derive(Serialize, Deserialize)]
@@ -49,6 +49,8 @@ pub(super) enum CommandForm {
         max_future_micros: Option<i64>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         generations: Option<BTreeMap<String, u32>>,
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        used: BTreeMap<String, u32>,
         now_micros: i64,
         hlc: u64,
     },
@@ -77,6 +79,8 @@ pub(super) struct FamilySpecForm {
     compression: CompressionForm,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     layout: Option<LayoutForm>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    history: Option<HistoryForm>,
 }
 
 impl From<&FamilySpec> for FamilySpecForm {
@@ -87,6 +91,7 @@ impl From<&FamilySpec> for FamilySpecForm {
             max_versions: spec.max_versions,
             compression: spec.compression.into(),
             layout: spec.layout.map(LayoutForm::from),
+            history: spec.history.as_ref().map(HistoryForm::from),
         }
     }
 }
@@ -99,6 +104,7 @@ impl From<FamilySpecForm> for FamilySpec {
             max_versions: form.max_versions,
             compression: form.compression.into(),
             layout: form.layout.map(Layout::from),
+            history: form.history.map(LimitsHistory::from),
         }
     }
 }
@@ -186,6 +192,7 @@ impl From<&Command> for CommandForm {
                 drop,
                 max_future_micros,
                 generations,
+                used,
                 now_micros,
                 hlc,
             } => CommandForm::AlterTable {
@@ -196,6 +203,7 @@ impl From<&Command> for CommandForm {
                 drop,
                 max_future_micros,
                 generations,
+                used,
                 now_micros,
                 hlc,
             },
@@ -257,6 +265,7 @@ impl CommandForm {
                 drop,
                 max_future_micros,
                 generations,
+                used,
                 now_micros,
                 hlc,
             } => Command::AlterTable {
@@ -267,6 +276,7 @@ impl CommandForm {
                 drop,
                 max_future_micros,
                 generations,
+                used,
                 now_micros,
                 hlc,
             },

@@ -4,7 +4,7 @@ use super::{Malformed, from_base64, to_base64};
 use crate::record::{FamilyRecord, LinkRecord, LinkState, NodeRecord, PeerRecord, TableRecord, TabletRecord};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use tidemark_base::schema::{Compression, FamilySettings, Layout, PastLimit};
+use tidemark_base::schema::{Compression, FamilySettings, Layout, LimitsHistory, PastLimit};
 use tidemark_base::{FamilyId, NodeId, RegionId, RowRange, TableId, TabletId};
 
 #[derive(Serialize, Deserialize)]
@@ -130,6 +130,52 @@ struct PastLimitForm {
     max_versions: u32,
 }
 
+impl From<&PastLimit> for PastLimitForm {
+    fn from(limit: &PastLimit) -> PastLimitForm {
+        PastLimitForm {
+            until: limit.until,
+            max_versions: limit.max_versions,
+        }
+    }
+}
+
+impl From<PastLimitForm> for PastLimit {
+    fn from(form: PastLimitForm) -> PastLimit {
+        PastLimit {
+            until: form.until,
+            max_versions: form.max_versions,
+        }
+    }
+}
+
+/// Of a new family; that of one that exists stands in its record.
+#[derive(Serialize, Deserialize)]
+pub(super) struct HistoryForm {
+    /// None = the least version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    expiry_floor: Option<i64>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    past_limits: Vec<PastLimitForm>,
+}
+
+impl From<&LimitsHistory> for HistoryForm {
+    fn from(history: &LimitsHistory) -> HistoryForm {
+        HistoryForm {
+            expiry_floor: Some(history.expiry_floor).filter(|floor| *floor != i64::MIN),
+            past_limits: history.past_limits.iter().map(PastLimitForm::from).collect(),
+        }
+    }
+}
+
+impl From<HistoryForm> for LimitsHistory {
+    fn from(form: HistoryForm) -> LimitsHistory {
+        LimitsHistory {
+            expiry_floor: form.expiry_floor.unwrap_or(i64::MIN),
+            past_limits: form.past_limits.into_iter().map(PastLimit::from).collect(),
+        }
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 struct FamilyForm {
     id: u32,
@@ -153,10 +199,6 @@ struct FamilyForm {
 impl From<&FamilyRecord> for FamilyForm {
     fn from(family: &FamilyRecord) -> FamilyForm {
         let settings = &family.settings;
-        let past = |limit: &PastLimit| PastLimitForm {
-            until: limit.until,
-            max_versions: limit.max_versions,
-        };
         FamilyForm {
             id: settings.id.0,
             name: settings.name.clone(),
@@ -164,7 +206,7 @@ impl From<&FamilyRecord> for FamilyForm {
             ttl_micros: settings.ttl_micros,
             max_versions: settings.max_versions,
             expiry_floor: Some(settings.expiry_floor).filter(|floor| *floor != i64::MIN),
-            past_limits: settings.past_limits.iter().map(past).collect(),
+            past_limits: settings.past_limits.iter().map(PastLimitForm::from).collect(),
             compression: settings.compression.into(),
             layout: Some(settings.layout)
                 .filter(|layout| *layout != Layout::Cells)
@@ -178,17 +220,13 @@ impl FamilyForm {
         if self.past_limits.len() > FamilySettings::PAST_LIMITS_MAX {
             return Err(Malformed::new(format!("family {} has too many past limits", self.name)));
         }
-        let past = |form: PastLimitForm| PastLimit {
-            until: form.until,
-            max_versions: form.max_versions,
-        };
         let settings = FamilySettings {
             id: FamilyId(self.id),
             name: self.name,
             ttl_micros: self.ttl_micros,
             max_versions: self.max_versions,
             expiry_floor: self.expiry_floor.unwrap_or(i64::MIN),
-            past_limits: self.past_limits.into_iter().map(past).collect(),
+            past_limits: self.past_limits.into_iter().map(PastLimit::from).collect(),
             compression: self.compression.into(),
             layout: self.layout.map(Layout::from).unwrap_or_default(),
         };

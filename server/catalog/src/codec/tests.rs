@@ -5,6 +5,7 @@ use crate::command::{Command, FamilySpec, LinkChange};
 use crate::record::PeerRecord;
 use crate::state::CatalogState;
 use proptest::prelude::*;
+use std::collections::BTreeMap;
 use tidemark_base::schema::{Compression, Layout};
 use tidemark_consensus::{AppliedState, LogPosition};
 
@@ -54,6 +55,7 @@ fn alter() -> Command {
         drop: vec!["s".into()],
         max_future_micros: None,
         generations: None,
+        used: BTreeMap::new(),
         now_micros: 9_000_000,
         hlc: 1_310_720,
     }

@@ -15,6 +15,7 @@ pub(crate) struct Request<'a> {
     pub(crate) drop: &'a [String],
     pub(crate) max_future_micros: Option<i64>,
     pub(crate) generations: Option<&'a Generations>,
+    pub(crate) used: &'a Generations,
     pub(crate) now_micros: i64,
     pub(crate) hlc: u64,
 }
@@ -34,6 +35,9 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         let given = request.generations.and_then(|all| all.get(&spec.name).copied());
         family::add(&mut changed, spec, given)?;
     }
+    for (name, next) in request.used {
+        family::use_up(&mut changed, name, *next)?;
+    }
     if let Some(micros) = request.max_future_micros {
         changed.max_future_micros = micros;
     }
@@ -47,7 +51,7 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
 }
 
 fn check(request: &Request<'_>) -> Result<()> {
-    let families = request.add.len() + request.set.len() + request.drop.len();
+    let families = request.add.len() + request.set.len() + request.drop.len() + request.used.len();
     if families == 0 && request.max_future_micros.is_none() {
         return Err(Error::invalid("NOTHING_TO_CHANGE", "the request changes nothing")
             .object(format!("table {}", request.name))

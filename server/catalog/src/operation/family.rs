@@ -27,6 +27,11 @@ pub(crate) fn check_spec(spec: &FamilySpec) -> Result<()> {
             .object(object)
             .action("give 1 or more, or none to keep all versions"));
     }
+    let past = spec.history.as_ref().map_or(0, |history| history.past_limits.len());
+    if past > FamilySettings::PAST_LIMITS_MAX {
+        let say = format!("a family has at most {} past limits", FamilySettings::PAST_LIMITS_MAX);
+        return Err(Error::invalid("PAST_LIMITS_TOO_MANY", say).object(object));
+    }
     let block = spec.layout.and_then(Layout::block_micros);
     if block.is_some_and(|block| !(SERIES_BLOCK_MICROS_MIN..=SERIES_BLOCK_MICROS_MAX).contains(&block)) {
         return Err(Error::invalid(
@@ -110,8 +115,21 @@ pub(crate) fn add(table: &mut TableRecord, spec: &FamilySpec, generation: Option
     settings.max_versions = spec.max_versions;
     settings.compression = spec.compression;
     settings.layout = spec.layout.unwrap_or_default();
+    let history = spec.history.clone().unwrap_or_default();
+    (settings.expiry_floor, settings.past_limits) = (history.expiry_floor, history.past_limits);
     table.families.push(FamilyRecord { settings, generation });
     table.next_generations.insert(spec.name.clone(), generation + 1);
+    Ok(())
+}
+
+/// No new family of that name gets a generation below `next` any more.
+pub(crate) fn use_up(table: &mut TableRecord, name: &str, next: u32) -> Result<()> {
+    check_name("family", name)?;
+    if table.next_generations.get(name).copied().unwrap_or(0) >= next {
+        return Ok(());
+    }
+    check_ever(table, name, next - 1)?;
+    table.next_generations.insert(name.to_owned(), next);
     Ok(())
 }
 

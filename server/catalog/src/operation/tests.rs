@@ -168,6 +168,7 @@ impl Alter {
             drop: self.drop.into_iter().map(str::to_owned).collect(),
             max_future_micros: self.max_future_micros,
             generations: self.generations,
+            used: BTreeMap::new(),
             now_micros: 10_000_000,
             hlc: 77,
         }

@@ -4,8 +4,8 @@
 use crate::support::{Region, Wires, east_and_west, tablet_settings, until, until_equal};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tidemark_base::ErrorKind;
-use tidemark_catalog::{Command, LinkChange, LinkState, PeerRecord};
+use tidemark_base::{BatchBuilder, ErrorKind, FamilyId};
+use tidemark_catalog::{Command, FamilySpec, LinkChange, LinkState, PeerRecord};
 use tidemark_replication::StreamState;
 
 fn link_state(region: &Region, table: &str, peer: &str) -> Option<LinkState> {
@@ -487,6 +487,56 @@ async fn a_tablet_that_nobody_leads_is_shown_as_blocked() {
     assert_eq!(lost.state, StreamState::Blocked);
     assert!(lost.cause.contains("leads the tablet"), "{lost:#?}");
     assert_eq!(lost.streams.len(), 2);
+    east.stop().await;
+    west.stop().await;
+}
+
+/// A row with a family that its region had for a while: the other never had it, and never will.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_row_does_not_wait_for_a_family_that_was_dropped_elsewhere() {
+    let (_wires, east, west) = east_and_west(31).await;
+    east.create_table("t", &["m"], &[]).await;
+    east.replicator.enable("t", "west").await.unwrap();
+    east.add_family("t", "trial").await;
+    let mut row = BatchBuilder::new();
+    row.begin_row(b"a").unwrap();
+    for family in ["m", "trial"] {
+        row.put(FamilyId::derive(family, 0), b"q", 1, b"v").unwrap();
+    }
+    row.end_row().unwrap();
+    east.write("t", &row.finish().unwrap()).await;
+    west.until_status("t", "the row waits", |link| link.incoming.rows_quarantined == 1)
+        .await;
+    east.drop_family("t", "trial").await;
+    east.replicator.enable("t", "west").await.unwrap();
+    until("the living part is there", || west.cells("t").len() == 1).await;
+    until_equal("t", &[&east, &west]).await;
+    east.stop().await;
+    west.stop().await;
+}
+
+/// What a limit has hidden once stays hidden, in a region that gets the family later too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_family_comes_with_what_its_earlier_limits_hide() {
+    let (_wires, east, west) = east_and_west(32).await;
+    east.create_table("t", &["m"], &[]).await;
+    east.replicator.enable("t", "west").await.unwrap();
+    east.add_family("t", "late").await;
+    for version in [1, 2] {
+        let mut row = BatchBuilder::new();
+        row.begin_row(b"a").unwrap();
+        row.put(FamilyId::derive("late", 0), b"q", version, b"v").unwrap();
+        row.end_row().unwrap();
+        east.write("t", &row.finish().unwrap()).await;
+    }
+    let one = FamilySpec {
+        max_versions: Some(1),
+        ..FamilySpec::new("late")
+    };
+    east.set_family("t", one).await;
+    east.set_family("t", FamilySpec::new("late")).await;
+    east.replicator.enable("t", "west").await.unwrap();
+    until_equal("t", &[&east, &west]).await;
     east.stop().await;
     west.stop().await;
 }

@@ -2,7 +2,8 @@
 
 use super::table::{compression_code, compression_from_code, region_id};
 use super::{at_most, row_range};
-use tidemark_base::schema::Layout;
+use std::collections::{BTreeMap, HashMap};
+use tidemark_base::schema::{FamilySettings, Layout, LimitsHistory, PastLimit};
 use tidemark_base::{Error, FamilyId, Result, TableId, TabletId, limits};
 use tidemark_proto::{region as wire, v1};
 use tidemark_replication::{
@@ -54,7 +55,40 @@ fn wire_family(family: &PeerFamily) -> wire::FamilySpec {
         max_versions: family.max_versions,
         compression: compression_code(family.compression),
         block_micros: family.layout.block_micros(),
+        expiry_floor: Some(family.history.expiry_floor).filter(|floor| *floor != i64::MIN),
+        past_limits: family.history.past_limits.iter().map(wire_past_limit).collect(),
     }
+}
+
+fn wire_past_limit(limit: &PastLimit) -> wire::PastLimit {
+    wire::PastLimit {
+        until: limit.until,
+        max_versions: limit.max_versions,
+    }
+}
+
+fn history(expiry_floor: Option<i64>, past_limits: Vec<wire::PastLimit>) -> Result<LimitsHistory> {
+    let most = FamilySettings::PAST_LIMITS_MAX;
+    at_most("PAST_LIMITS_TOO_MANY", "list of past limits", past_limits.len(), most)?;
+    let past = |limit: wire::PastLimit| PastLimit {
+        until: limit.until,
+        max_versions: limit.max_versions,
+    };
+    Ok(LimitsHistory {
+        expiry_floor: expiry_floor.unwrap_or(i64::MIN),
+        past_limits: past_limits.into_iter().map(past).collect(),
+    })
+}
+
+/// Generations by family name, at most as many as a table may ever have.
+fn generations(all: HashMap<String, u32>) -> Result<BTreeMap<String, u32>> {
+    at_most(
+        "FAMILIES_TOO_MANY",
+        "list of family names",
+        all.len(),
+        limits::FAMILIES_EVER_MAX,
+    )?;
+    Ok(all.into_iter().collect())
 }
 
 fn families(families: Vec<wire::FamilySpec>) -> Result<Vec<PeerFamily>> {
@@ -76,6 +110,7 @@ fn families(families: Vec<wire::FamilySpec>) -> Result<Vec<PeerFamily>> {
                 Some(block_micros) => Layout::Series { block_micros },
                 None => Layout::Cells,
             },
+            history: history(family.expiry_floor, family.past_limits)?,
             name: family.name,
         })
     };
@@ -92,6 +127,7 @@ pub fn wire_prepare(request: &PrepareTable) -> wire::PrepareTableRequest {
         split_at: request.split_at.clone(),
         max_future_micros: request.max_future_micros,
         dry_run: request.dry_run,
+        next_generations: request.next_generations.clone().into_iter().collect(),
     }
 }
 
@@ -111,6 +147,7 @@ pub fn prepare(request: wire::PrepareTableRequest) -> Result<PrepareTable> {
         split_at: request.split_at,
         max_future_micros: request.max_future_micros,
         dry_run: request.dry_run,
+        next_generations: generations(request.next_generations)?,
     })
 }
 
@@ -121,6 +158,7 @@ pub fn wire_prepared(prepared: Prepared) -> wire::PrepareTableResponse {
         families_added: prepared.families_added,
         families_missing: prepared.families_missing.iter().map(wire_family).collect(),
         table_id: prepared.table_id.map(|table| table.0),
+        next_generations: prepared.next_generations.into_iter().collect(),
     }
 }
 
@@ -131,6 +169,7 @@ pub fn prepared(response: wire::PrepareTableResponse) -> Result<Prepared> {
         families_added: response.families_added,
         families_missing: families(response.families_missing)?,
         table_id: response.table_id.map(TableId),
+        next_generations: generations(response.next_generations)?,
     })
 }
 
@@ -245,6 +284,13 @@ mod tests {
             max_versions: None,
             compression: Compression::Zstd,
             layout: Layout::Series { block_micros: 9 },
+            history: LimitsHistory {
+                expiry_floor: 3,
+                past_limits: vec![PastLimit {
+                    until: 4,
+                    max_versions: 1,
+                }],
+            },
         }
     }
 
@@ -258,6 +304,7 @@ mod tests {
             split_at: vec!["k".into()],
             max_future_micros: 9,
             dry_run: true,
+            next_generations: [("gone".to_owned(), 2)].into(),
         };
         assert_eq!(prepare(wire_prepare(&asked)).unwrap(), asked);
         let released = ReleaseTable {
@@ -300,6 +347,7 @@ mod tests {
             families_added: vec!["m".into()],
             families_missing: vec![family()],
             table_id: Some(TableId(8)),
+            next_generations: [("gone".to_owned(), 1)].into(),
         };
         assert_eq!(prepared(wire_prepared(done.clone())).unwrap(), done);
         let answer = Shipped {

@@ -251,6 +251,7 @@ fn between_regions() {
         max_versions: Some(3),
         compression: 2,
         block_micros: Some(60_000_000),
+        ..region::FamilySpec::default()
     };
     let identity = region::IdentifyResponse {
         region: from(),
@@ -265,12 +266,33 @@ fn between_regions() {
         max_future_micros: 9,
         dry_run: true,
         table_id: 6,
+        ..region::PrepareTableRequest::default()
     };
     let prepared = region::PrepareTableResponse {
         created: true,
         families_added: vec!["m".into()],
-        families_missing: vec![family],
+        families_missing: vec![family.clone()],
         table_id: Some(8),
+        ..region::PrepareTableResponse::default()
+    };
+    let with_history = region::FamilySpec {
+        expiry_floor: Some(7),
+        past_limits: vec![region::PastLimit {
+            until: 9,
+            max_versions: 1,
+        }],
+        ..family
+    };
+    let used = || [("gone".to_owned(), 2)].into();
+    let prepare_later = region::PrepareTableRequest {
+        families: vec![with_history.clone()],
+        next_generations: used(),
+        ..prepare.clone()
+    };
+    let prepared_later = region::PrepareTableResponse {
+        families_missing: vec![with_history],
+        next_generations: used(),
+        ..prepared.clone()
     };
     let release = region::ReleaseTableRequest {
         from: from(),
@@ -307,6 +329,8 @@ fn between_regions() {
         example("region-message", "identity", &identity),
         example("region-message", "prepare", &prepare),
         example("region-message", "prepared", &prepared),
+        example("region-message", "prepare-with-history", &prepare_later),
+        example("region-message", "prepared-with-history", &prepared_later),
         example("region-message", "release", &release),
         example("region-message", "ship", &ship),
         example("region-message", "error", &error),

@@ -410,6 +410,7 @@ impl Region {
             drop: drop.iter().map(|family| (*family).to_owned()).collect(),
             max_future_micros: None,
             generations: None,
+            used: BTreeMap::new(),
             now_micros: self.clock.now_micros(),
             hlc: tidemark_catalog::alter_hlc(&*self.clock),
         };
