@@ -13,6 +13,7 @@ use futures::TryStreamExt;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
 use std::io::{BufWriter, Write, stdout};
 use std::path::{Path, PathBuf};
 use tidemark_client::{Filter, Row, ScanRequest, Table};
@@ -52,8 +53,8 @@ pub(crate) async fn run(export: Export, context: &Context) -> Result<()> {
     let client = context.client().await?;
     client.admin().get_table(&export.table).await?;
     let table = client.table(&export.table);
-    let target = export.to.as_deref().map(Target::new);
-    let out: Box<dyn Write> = match &target {
+    let mut target = export.to.as_deref().map(Target::new);
+    let out: Box<dyn Write> = match &mut target {
         Some(target) => Box::new(target.create()?),
         None => Box::new(stdout()),
     };
@@ -85,16 +86,37 @@ impl Target {
         Target { path, draft }
     }
 
-    fn create(&self) -> Result<File> {
-        let path = self.draft.as_ref().unwrap_or(&self.path);
-        File::create(path).map_err(|e| Failure::from(e).doing(&path.display().to_string()))
+    fn create(&mut self) -> Result<File> {
+        let old = std::fs::metadata(&self.path).ok();
+        if let Some(draft) = &self.draft {
+            match File::create(draft) {
+                Ok(file) => {
+                    if let Some(old) = old {
+                        file.set_permissions(old.permissions())?;
+                    }
+                    return Ok(file);
+                }
+                // The file may be written although its directory may not: then there is no other way. Not so on a full disk, where
+                // the old export would be given up for one that fails.
+                Err(error) if old.is_some() && matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem) => {
+                    self.draft = None;
+                }
+                Err(error) => return Err(Failure::from(error).doing(&draft.display().to_string())),
+            }
+        }
+        File::create(&self.path).map_err(|e| Failure::from(e).doing(&self.path.display().to_string()))
     }
 
+    /// Where this fails the draft stays: it is whole, and the file may no longer be.
     fn finish(mut self) -> Result<()> {
-        match self.draft.take() {
-            Some(draft) => Ok(std::fs::rename(draft, &self.path)?),
-            None => Ok(()),
-        }
+        let Some(draft) = self.draft.take() else { return Ok(()) };
+        // A file that is a mount of its own cannot be replaced.
+        let copy = |_| std::fs::copy(&draft, &self.path).and_then(|_| std::fs::remove_file(&draft));
+        std::fs::rename(&draft, &self.path).or_else(copy).map_err(|error| {
+            Failure::from(error)
+                .doing(&self.path.display().to_string())
+                .next_is(format!("the whole export is in {}: move it", draft.display()))
+        })
     }
 }
 
@@ -194,6 +216,29 @@ fn wide_records(row: &Row, columns: &BTreeSet<String>) -> Vec<Vec<Value>> {
 mod tests {
     use super::*;
     use tidemark_client::Cell;
+
+    #[test]
+    fn the_last_export_stays_where_no_draft_can_be_made() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("t.csv");
+        std::fs::write(&path, "old").unwrap();
+        let mut target = Target::new(&path);
+        std::fs::create_dir(target.draft.as_ref().unwrap()).unwrap();
+        assert!(target.create().is_err());
+        assert_eq!(std::fs::read(&path).unwrap(), b"old");
+    }
+
+    #[test]
+    fn a_whole_draft_stays_where_it_cannot_become_the_export() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("t.csv");
+        let mut target = Target::new(&path);
+        let draft = target.draft.clone().unwrap();
+        target.create().unwrap().write_all(b"new").unwrap();
+        std::fs::create_dir(&path).unwrap();
+        assert!(target.finish().is_err());
+        assert_eq!(std::fs::read(draft).unwrap(), b"new");
+    }
 
     #[test]
     fn an_empty_value_is_not_taken_for_no_cell() {

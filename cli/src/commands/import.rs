@@ -200,7 +200,14 @@ async fn notes(import: &Import, reading: &Reading, client: &Client) -> Result<Ve
     let table = admin.get_table(&import.table).await?;
     let region = admin.cluster_status(false).await?;
     let options = match serde_json::to_value(reading) {
-        Ok(Value::Object(options)) => options,
+        Ok(Value::Object(mut options)) => {
+            // Microseconds if nobody says it, and earlier releases noted it so.
+            let unit = options.entry("time-unit").or_insert(Value::Null);
+            if unit.is_null() {
+                *unit = "us".into();
+            }
+            options
+        }
         other => {
             return Err(Failure::new(
                 Code::Refused,
