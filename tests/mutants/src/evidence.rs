@@ -317,7 +317,7 @@ fn of_facts(bug: Bug) -> Vec<Evidence> {
                 "conditional_writes_are_decided_once",
                 &["each token counts once"],
             ),
-            seeds(1, &["O6", "linearizable"]),
+            seeds(25, &["O6", "linearizable"]),
         ],
         _ => Vec::new(),
     }

@@ -175,6 +175,12 @@ impl Faults {
         let kind = &self.plan[n].kind;
         let (needs, pairs) = (kind.needs(), kind.pairs());
         let is_free = || self.on.keys().all(|on| self.plan[*on].kind.pairs().is_disjoint(&pairs));
+        // A start that is to fail must not be hidden by another one that some other fault asks for.
+        let fails_a_start = |kind: &Kind| matches!(kind, Kind::FlippedBit(_) | Kind::FailedRead(_));
+        let disturbs = |on: &usize| {
+            let other = &self.plan[*on].kind;
+            (fails_a_start(kind) || fails_a_start(other)) && other.needs().iter().any(|site| needs.contains(site))
+        };
         let is_ready = match kind {
             Kind::FlippedBit(site) | Kind::FailedRead(site) => self.sites[site].storage.disk.has_sealed(),
             Kind::Crash(_) | Kind::CrashRegion(_) if now < self.plan[n].from + WRITE_WITHIN => {
@@ -182,7 +188,8 @@ impl Faults {
             }
             _ => true,
         };
-        is_ready && needs.iter().all(|site| self.sites[site].inside().is_some()) && is_free()
+        let is_alone = || !self.on.keys().any(disturbs);
+        is_ready && needs.iter().all(|site| self.sites[site].inside().is_some()) && is_free() && is_alone()
     }
 
     /// What it has done so far.

@@ -7,7 +7,8 @@
 //!                 north, cut off from east, still shows its put: what makes it garbage is held at east alone
 //! ```
 //! So what hides a fact is looked for in all regions, now and at the look before, and nothing is said while a tablet is not
-//! seen. Not among all that was ever held: a tombstone that went too early would excuse what it did.
+//! seen, or only by a replica that lags: where the others are down it shows what they have forgotten with good reason. Not among all
+//! that was ever held: a tombstone that went too early would excuse what it did.
 
 use super::{Invariant, Replica};
 use anyhow::{Result, anyhow, ensure};
@@ -21,8 +22,8 @@ use tidemark_tablet::{ReplicationState, StreamId};
 pub(super) struct WatermarkTruth {
     /// What the tablets held at the look before: a replica that lags may be all that is seen of one now.
     before: Vec<Fact>,
-    /// Tablets that were seen at a look, at most.
-    tablets: usize,
+    /// Tablets that were seen, and up to which entry one of their replicas had applied.
+    furthest: BTreeMap<StreamId, Option<u64>>,
 }
 
 /// A tablet's replica, as much as this needs of it.
@@ -69,10 +70,16 @@ impl WatermarkTruth {
     /// The rule itself; returns how many facts were looked for.
     fn judge(&mut self, all: Vec<Seen>) -> Result<u64> {
         let origins = origins(&all);
-        self.tablets = self.tablets.max(origins.len());
-        let compared = match origins.len() < self.tablets {
-            true => 0,
-            false => self.compare(&all, &origins)?,
+        for (tablet, n) in &origins {
+            let furthest = self.furthest.entry(*tablet).or_default();
+            *furthest = all[*n].applied.max(*furthest);
+        }
+        let shows_all = |(tablet, furthest): (&StreamId, &Option<u64>)| {
+            origins.get(tablet).is_some_and(|n| all[*n].applied >= *furthest)
+        };
+        let compared = match self.furthest.iter().all(shows_all) {
+            true => self.compare(&all, &origins)?,
+            false => 0,
         };
         let origins: BTreeSet<usize> = origins.into_values().collect();
         let kept = all.into_iter().enumerate().filter(|(n, _)| origins.contains(n));
@@ -312,5 +319,17 @@ mod tests {
         let without = vec![origin(facts()), peer(Vec::new())];
         assert_eq!(invariant.judge(without).unwrap(), 0);
         assert!(invariant.judge(with_third(Vec::new())).is_err());
+    }
+
+    /// Seed 20000354: of the origin only one node was up again, and showed what its neighbours had deleted.
+    #[test]
+    fn nothing_is_said_by_a_replica_that_lags() {
+        let mut invariant = WatermarkTruth::default();
+        let late = || seen("e2", ORIGIN, 3, vec![cell("a", at(4, 1))]);
+        assert!(WatermarkTruth::default().judge(vec![late(), peer(Vec::new())]).is_err());
+        invariant.judge(vec![origin(Vec::new()), peer(Vec::new())]).unwrap();
+        for _ in 0..2 {
+            assert_eq!(invariant.judge(vec![late(), peer(Vec::new())]).unwrap(), 0);
+        }
     }
 }
