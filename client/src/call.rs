@@ -168,6 +168,9 @@ impl Shared {
             }
             let pause = pause_after(attempts, &self.options.retry, error.retry_after(), chance());
             if Instant::now() + pause >= deadline {
+                if let Some(table) = call.table {
+                    self.leave_refresh(table, view, &failure.failure);
+                }
                 return Err(if uncertain { error.into_unknown_outcome() } else { error });
             }
             self.pause(pause, region).await;
@@ -313,6 +316,11 @@ struct Failed {
 /// True if a newer routing table may help.
 pub(crate) fn blames_routing(failure: &Failure) -> bool {
     blames_leader(failure) || is_outdated(failure)
+}
+
+/// True if the table may have other families or tablets than the routing table says.
+pub(crate) fn blames_schema(failure: &Failure) -> bool {
+    is_outdated(failure) || matches!(failure.error.reason(), "FAMILY_ID_UNKNOWN" | "ROUTING_INCOMPLETE")
 }
 
 /// True if the node that was asked is perhaps not the one to ask.

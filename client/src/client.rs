@@ -100,6 +100,8 @@ pub(crate) struct RegionState {
 struct TableSlot {
     view: ArcSwapOption<RoutingView>,
     generations: AtomicU64,
+    /// The generation that was left to the next caller to replace ([`Shared::leave_refresh`]).
+    left: Mutex<Option<u64>>,
     /// Held by the one task that refreshes; the others wait for its result. Inside: when a refresh failed last, and how.
     refresh: tokio::sync::Mutex<Option<(Instant, Failure)>>,
 }
@@ -366,6 +368,15 @@ impl Shared {
             .any(|region| region.tables.lock().contains_key(table))
     }
 
+    /// A call ends for want of time. If its view (region, generation) is of an earlier schema, the next call fetches another: else a client
+    /// whose calls have time for one attempt would go by it for ever. Not for a wrong leader, which is corrected in place; and not for
+    /// all later calls, which would each wait for a refresh while none can be had.
+    pub(crate) fn leave_refresh(&self, table: &str, view: Option<(usize, u64)>, failure: &Failure) {
+        if let Some((region, generation)) = view.filter(|_| crate::call::blames_schema(failure)) {
+            *self.slot(region, table).left.lock() = Some(generation);
+        }
+    }
+
     /// The table's routing in the region, waited for until the caller's deadline. `stale` is the generation of a view that
     /// failed its user: a newer one is then fetched, and if that fails the old one is better than none.
     pub(crate) async fn routing(
@@ -376,6 +387,7 @@ impl Shared {
         deadline: Instant,
     ) -> std::result::Result<Arc<RoutingView>, Failure> {
         let slot = self.slot(region, table);
+        let stale = stale.max(slot.left.lock().take());
         if let Some(view) = slot.newer_than(stale) {
             return Ok(view);
         }

@@ -417,6 +417,7 @@ impl Walk {
         let deadline = *self.deadline.get_or_insert_with(|| shared.deadline());
         let pause = pause_after(self.failures, &shared.options.retry, error.retry_after(), chance());
         if Instant::now() + pause >= deadline {
+            shared.leave_refresh(&self.table.name, self.generation, &failure);
             return Err(error);
         }
         tokio::time::sleep(pause).await;

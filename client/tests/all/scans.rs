@@ -217,3 +217,34 @@ async fn a_digest_that_takes_too_long_is_taken_in_pieces() {
         "{seen:?}"
     );
 }
+
+#[tokio::test]
+async fn a_client_that_tries_once_learns_of_a_new_family() {
+    let region = FakeRegion::start("east", 1, &[]);
+    // No pause fits before the deadline.
+    let never = Duration::from_secs(60);
+    let once = RetryPolicy {
+        initial: never,
+        max: never,
+        deadline: never / 4,
+        ..RetryPolicy::default()
+    };
+    let connect = async || {
+        let options = options(&[&region]).retry(once.clone()).build().unwrap();
+        let table = Client::connect(options).await.unwrap().table("t");
+        table.put("a", "m", "q", 7, "v").await.unwrap();
+        table
+    };
+    let (writer, reader) = (connect().await, connect().await);
+    region.state.lock().families.push("late".to_owned());
+    let routings = region.state.lock().routings;
+    let put = || writer.put("a", "late", "q", 7, "v");
+    let scan = || reader.scan(ScanRequest::all()).try_collect::<Vec<Row>>();
+    assert_eq!(put().await.unwrap_err().reason(), "FAMILY_UNKNOWN");
+    put().await.unwrap();
+    assert_eq!(scan().await.unwrap_err().reason(), "FAMILY_ID_UNKNOWN");
+    for _ in 0..2 {
+        assert_eq!(scan().await.unwrap()[0].cells.len(), 2);
+    }
+    assert_eq!(region.state.lock().routings, routings + 2, "once each");
+}
