@@ -2,7 +2,7 @@
 
 use crate::trace::Trace;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tidemark_checkers::history::{Phase, PhaseName, Record};
 use tidemark_checkers::{FinalState, Recorder};
@@ -42,8 +42,29 @@ struct Counts {
     succeeded: u64,
     /// Clients that have not ended.
     clients: u64,
-    /// By region and table, writes and reads, since the last change of stage.
-    served: BTreeMap<(usize, String, bool), u64>,
+    /// By region, what it has served since the last change of stage and since it last failed anybody.
+    streaks: BTreeMap<usize, Streak>,
+}
+
+/// Operations that a region must serve one after the other to count as well again: about a second of them. One success of each kind
+/// would not do: most reads may fail for ever beside it.
+const STREAK_MIN: u64 = 60;
+
+/// Successes without a failure between them.
+#[derive(Clone, Debug, Default)]
+struct Streak {
+    operations: u64,
+    /// Tables, and whether they were written or read.
+    kinds: BTreeSet<(String, bool)>,
+}
+
+/// An operation on its way.
+pub(crate) struct Asked {
+    pub(crate) id: u64,
+    pub(crate) table: String,
+    pub(crate) write: bool,
+    /// When it began.
+    pub(crate) stage: Stage,
 }
 
 impl Control {
@@ -73,7 +94,7 @@ impl Control {
 
     /// Goes on to the next stage.
     pub fn enter(&self, stage: Stage) {
-        self.counts.lock().served.clear();
+        self.counts.lock().streaks.clear();
         self.trace.event("stage", format!("{stage:?}").as_bytes());
         self.stage.send_replace(stage);
         let names: &[PhaseName] = match stage {
@@ -130,24 +151,59 @@ impl Control {
         (counts.asked, counts.succeeded)
     }
 
-    /// True if that region has answered a write and a read of each of those tables since the last change of stage: what the
-    /// checker asks for after the heal.
-    pub fn has_served(&self, region: usize, tables: &[&str]) -> bool {
-        let counts = self.counts.lock();
-        let served = |table: &str, write| counts.served.get(&(region, table.to_owned(), write));
-        tables.iter().all(|table| {
-            [true, false]
-                .iter()
-                .all(|write| served(table, *write).is_some_and(|n| *n > 0))
+    /// True if the last operations of that region have all succeeded, a write and a read of each of those tables among them.
+    pub fn serves(&self, region: usize, tables: &[&str]) -> bool {
+        self.counts.lock().streaks.get(&region).is_some_and(|streak| {
+            let has = |table: &str, write| streak.kinds.contains(&(table.to_owned(), write));
+            streak.operations >= STREAK_MIN && tables.iter().all(|table| has(table, true) && has(table, false))
         })
     }
 
-    /// Counts an operation of a client.
-    pub fn note(&self, region: usize, table: &str, write: bool, succeeded: bool) {
+    /// Counts an operation of a client. One that began in an earlier stage says nothing for this one.
+    pub(crate) fn note(&self, region: usize, asked: &Asked, succeeded: bool) {
         let mut counts = self.counts.lock();
         counts.asked += 1;
         counts.succeeded += u64::from(succeeded);
-        let served = counts.served.entry((region, table.to_owned(), write));
-        *served.or_default() += u64::from(succeeded);
+        if !succeeded {
+            counts.streaks.remove(&region);
+        } else if asked.stage == self.stage() {
+            let streak = counts.streaks.entry(region).or_default();
+            streak.operations += 1;
+            streak.kinds.insert((asked.table.clone(), asked.write));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_region_serves_when_nothing_has_failed_for_a_while() {
+        let control = Control::new(Recorder::new(std::io::sink()), Trace::new());
+        control.enter(Stage::Healed);
+        let serves_after = |count, stage, write, succeeded| {
+            for id in 0..count {
+                let table = "t".to_owned();
+                control.note(
+                    0,
+                    &Asked {
+                        id,
+                        table,
+                        write,
+                        stage,
+                    },
+                    succeeded,
+                );
+            }
+            control.serves(0, &["t"])
+        };
+        assert!(!serves_after(STREAK_MIN, Stage::Healed, true, true), "no read");
+        assert!(!serves_after(1, Stage::Begin, false, true), "a read from before");
+        assert!(serves_after(1, Stage::Healed, false, true));
+        assert!(!serves_after(1, Stage::Healed, false, false));
+        assert!(!serves_after(1, Stage::Healed, true, true));
+        assert!(!serves_after(STREAK_MIN - 2, Stage::Healed, false, true));
+        assert!(serves_after(1, Stage::Healed, false, true));
     }
 }

@@ -6,6 +6,8 @@ use crate::run::{AUDIT_LIMIT, Outcome, SERVE_LIMIT};
 use crate::site::Shape;
 use crate::{logs, workload};
 use anyhow::{Result, anyhow, ensure};
+use std::collections::BTreeMap;
+use tidemark_checkers::history::PhaseName;
 use tidemark_checkers::plan::CONFLICT_SEEN;
 use tidemark_checkers::{AllowedError, History, Plan};
 
@@ -20,6 +22,10 @@ const NEEDED: [(&str, u64); 8] = [
     ("writes after a read of what they overwrite", 1),
     ("mutations of several cells seen by a read", 1),
 ];
+
+/// Reads that a client may fail after the heal for a family that it does not know: one to learn of it, and a few more where the node that
+/// it then asks has not caught up yet.
+const PUZZLED_MAX: u64 = 6;
 
 /// Judges the history and what each region shows.
 pub(crate) fn judge(
@@ -56,6 +62,22 @@ pub(crate) fn judge(
         outcome.marks.insert(CONFLICT_SEEN.to_owned(), conflicts);
     }
     ensure!(report.passed(), "{report}");
+    clients_learn(&history)
+}
+
+/// O14: a client learns of a new family. One that does not fails only the rows that have it, and the region seems to serve.
+fn clients_learn(history: &History) -> Result<()> {
+    let healed = history.phase(PhaseName::Healed).unwrap_or(0);
+    let mut puzzled: BTreeMap<u64, u64> = BTreeMap::new();
+    for operation in history.operations.iter().filter(|operation| operation.call >= healed) {
+        let (client, error) = (operation.client, operation.error.as_deref().unwrap_or_default());
+        let reads = puzzled.entry(client).or_default();
+        *reads += u64::from(error.contains("FAMILY_ID_UNKNOWN"));
+        ensure!(
+            *reads <= PUZZLED_MAX,
+            "O14 liveness: client {client} has failed {reads} times since the heal with {error}"
+        );
+    }
     Ok(())
 }
 

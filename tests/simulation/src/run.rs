@@ -32,7 +32,7 @@ const SETUP_LIMIT: Duration = Duration::from_secs(60);
 /// After the heal each region serves within this. Broken connections are noticed within five seconds, then leaders are
 /// elected, then clients find them.
 pub(crate) const SERVE_LIMIT: Duration = Duration::from_secs(30);
-/// How long clients go on after the heal.
+/// How long clients go on after the heal at least.
 const CALM: Duration = Duration::from_secs(2);
 /// Regions are equal and everything acknowledged is shown within this after the clients have stopped.
 pub(crate) const AUDIT_LIMIT: Duration = Duration::from_secs(90);
@@ -305,14 +305,14 @@ impl Driver<'_> {
         let healed = self.sim.elapsed();
         self.until(
             SERVE_LIMIT,
-            "each region to read and write each table after the heal",
+            "each region to read and write each table after the heal, and to fail nobody",
             |driver| {
                 (0..driver.regions)
-                    .all(|region| control.has_served(region, &[workload::SHARED, &workload::own_table(region)]))
+                    .all(|region| control.serves(region, &[workload::SHARED, &workload::own_table(region)]))
             },
         )?;
         outcome.served_again_ms = (self.sim.elapsed() - healed).as_millis() as u64;
-        self.go_on(CALM, |_| false)?;
+        self.go_on(CALM, |driver| driver.sim.elapsed() >= healed + CALM)?;
         control.enter(Stage::Quiet);
         let quiet = self.sim.elapsed();
         self.until(AUDIT_LIMIT, "the audit", |_| control.stage() == Stage::End)?;

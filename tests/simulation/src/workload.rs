@@ -1,7 +1,7 @@
 //! What clients ask: a few rows, so that they meet; every kind of operation; each recorded with simulated times.
 
 use crate::chance;
-use crate::control::{Control, Stage};
+use crate::control::{Asked, Control, Stage};
 use crate::network;
 use crate::site::{NODES, REGIONS, Shape, address};
 use crate::time;
@@ -116,13 +116,6 @@ pub(crate) struct Worker {
     control: Control,
 }
 
-/// An operation on its way.
-struct Asked {
-    id: u64,
-    table: String,
-    write: bool,
-}
-
 impl Worker {
     /// Not connected yet.
     pub(crate) fn new(seed: u64, region: usize, client: u64, control: Control) -> Worker {
@@ -183,6 +176,7 @@ impl Worker {
             id,
             table: table.name().to_owned(),
             write,
+            stage: self.control.stage(),
         }
     }
 
@@ -192,8 +186,7 @@ impl Worker {
             Err(error) if error.is_unknown_outcome() => (Outcome::Unknown, None, Some(told(error))),
             Err(error) => (Outcome::Fail, None, Some(told(error))),
         };
-        self.control
-            .note(self.region, &asked.table, asked.write, outcome == Outcome::Ok);
+        self.control.note(self.region, &asked, outcome == Outcome::Ok);
         let text = format!("{} {outcome:?} {seen:?} {error:?}", asked.id);
         self.control
             .trace
