@@ -39,6 +39,8 @@ async fn a_graceful_stop_hands_leaders_over() {
         let slow = "[consensus]\nelection_min_ms = 10000\nelection_max_ms = 12000\n";
         let mut scene = Scene::one(3, slow).await?;
         scene.create(&[]).await?;
+        // The tablet's first election may take as long, and is no part of the gap.
+        scene.leader_of(0, b"k").await?;
         let load = Load::start(&scene.table(0), "k", 4, 100);
         tokio::time::sleep(Duration::from_secs(2)).await;
         let leader = scene.leader_of(0, b"k").await?;
