@@ -4,6 +4,7 @@ use crate::trace::Trace;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 use tidemark_checkers::history::{Phase, PhaseName, Record};
 use tidemark_checkers::{FinalState, Recorder};
 use tokio::sync::watch;
@@ -42,6 +43,8 @@ struct Counts {
     succeeded: u64,
     /// Clients that have not ended.
     clients: u64,
+    /// When a region first said that it has some of what clients wrote in another.
+    promised_at: Option<Duration>,
     /// By region, what it has served since the last change of stage and since it last failed anybody.
     streaks: BTreeMap<usize, Streak>,
 }
@@ -143,6 +146,16 @@ impl Control {
     /// Clients that have not ended.
     pub fn clients(&self) -> u64 {
         self.counts.lock().clients
+    }
+
+    /// A region has said that it has some of what clients wrote in another.
+    pub fn note_promise(&self) {
+        self.counts.lock().promised_at.get_or_insert_with(crate::time::elapsed);
+    }
+
+    /// When that was first said, since the start of the run.
+    pub fn promised_at(&self) -> Option<Duration> {
+        self.counts.lock().promised_at
     }
 
     /// Operations asked for, and those that succeeded.

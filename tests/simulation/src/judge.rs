@@ -99,6 +99,7 @@ fn errors_allowed(faults: &[Planned]) -> Vec<AllowedError> {
                     "RaftCore::main error",
                     "recv_msg: error: raft stopped",
                     "RaftCore received Notification::StorageError",
+                    "with_raft_state: rx recv error",
                     "replica poisoned",
                     "state machine fault: poisoned: the disk failed",
                     "a tablet of this node cannot start",

@@ -11,10 +11,13 @@ use tidemark_checkers::history::{Record, Watermark};
 const EVERY: Duration = Duration::from_millis(400);
 /// A region that needs longer says nothing.
 const ANSWER_MAX: Duration = Duration::from_millis(1_500);
+/// So long after their begin clients have written something, whatever the skew of clocks.
+const WRITTEN_AFTER_MICROS: i64 = 500_000;
 
 /// Asks one region until the run ends.
 pub async fn listen(region: usize, control: Control) -> turmoil::Result {
     control.reached(Stage::Begin).await;
+    let written_micros = time::wall_micros() + WRITTEN_AFTER_MICROS;
     let who = clients(region);
     let mut client = None;
     while control.stage() < Stage::End {
@@ -28,6 +31,9 @@ pub async fn listen(region: usize, control: Control) -> turmoil::Result {
         let Ok(Ok(links)) = answer else { continue };
         let returned = time::nanos();
         for link in links.into_iter().filter(|link| link.table == SHARED) {
+            if link.complete_micros >= written_micros {
+                control.note_promise();
+            }
             // Of a blocked stream the number is a lower bound and no promise.
             let lag_ms = (link.state != "BLOCKED").then_some(link.lag_ms);
             let outgoing = Watermark {

@@ -32,7 +32,7 @@ const SETUP_LIMIT: Duration = Duration::from_secs(60);
 /// After the heal each region serves within this. Broken connections are noticed within five seconds, then leaders are
 /// elected, then clients find them.
 pub(crate) const SERVE_LIMIT: Duration = Duration::from_secs(30);
-/// How long clients go on after the heal at least.
+/// How long clients go on after the heal, and after the first promise of a region, at least.
 const CALM: Duration = Duration::from_secs(2);
 /// Regions are equal and everything acknowledged is shown within this after the clients have stopped.
 pub(crate) const AUDIT_LIMIT: Duration = Duration::from_secs(90);
@@ -312,7 +312,11 @@ impl Driver<'_> {
             },
         )?;
         outcome.served_again_ms = (self.sim.elapsed() - healed).as_millis() as u64;
-        self.go_on(CALM, |driver| driver.sim.elapsed() >= healed + CALM)?;
+        // Where regions were apart from the first moment, clients that stopped now would have put no promise to the test (O7).
+        self.go_on(SERVE_LIMIT, |driver| {
+            let since = control.promised_at().map(|promised| promised.max(healed));
+            since.is_some_and(|since| driver.sim.elapsed() >= since + CALM)
+        })?;
         control.enter(Stage::Quiet);
         let quiet = self.sim.elapsed();
         self.until(AUDIT_LIMIT, "the audit", |_| control.stage() == Stage::End)?;
