@@ -401,6 +401,10 @@ impl Group {
         let raft = &self.inner.raft;
         let bad = |error: crate::codec::Malformed| HandleError::Malformed(error.to_string());
         let failed = |error: RaftError<Types>| HandleError::Failed(error.to_string());
+        // The others go on sending while this node stops in order, and openraft would log each message as an error.
+        if self.inner.stopped.load(Ordering::Acquire) {
+            return Err(HandleError::Failed("stopped".to_owned()));
+        }
         if self.is_at_rest() {
             self.disturbed_by(message.kind).await?;
         }

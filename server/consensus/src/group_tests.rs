@@ -2,7 +2,7 @@
 //! durable, and what was flushed under which vote.
 
 use super::group::holds_on_disk;
-use crate::error::{ProposeError, ReadError};
+use crate::error::{HandleError, ProposeError, ReadError};
 use crate::host::{Host, HostOptions};
 use crate::log::{FileLog, FileLogOptions, LogStore, MemoryLog};
 use crate::raft::{LeaderId, LogId, OpaqueBytes, RaftEntry, RaftPayload, RaftVote, Types};
@@ -75,6 +75,20 @@ async fn a_panic_in_the_raft_task_is_a_fault_and_the_group_starts_again() {
     assert_eq!(
         again.propose(Bytes::new()).await.unwrap_err(),
         ProposeError::Stopped("stopped".to_string())
+    );
+}
+
+/// A node that stops in order still has its groups for a moment, and its neighbours do not know.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopped_replica_refuses_messages_itself() {
+    let dir = tempfile::tempdir().unwrap();
+    let host = alone(dir.path(), MemoryLog::new()).await;
+    let group = host.start_group(G, MachineDisk::new().machine()).await.unwrap();
+    group.stop().await;
+    let refused = host.handle(append(0)).await;
+    assert!(
+        matches!(&refused, Err(HandleError::Failed(why)) if why == "stopped"),
+        "{refused:?}"
     );
 }
 
