@@ -89,6 +89,7 @@ impl Transport for Recorder {
 
 async fn connection(transport: Arc<Recorder>) -> Connection {
     let mut network = Network {
+        acknowledged: Arc::default(),
         group: GroupId(7),
         node: NodeId(3),
         transport,

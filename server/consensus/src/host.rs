@@ -179,6 +179,7 @@ impl Host {
             transport: inner.transport.clone(),
             settings: inner.settings.clone(),
             sessions: inner.sessions.clone(),
+            acknowledged: Arc::default(),
         };
         let machine = Machine {
             shared: shared.clone(),

@@ -36,6 +36,7 @@
 //! has grown long. A follower that needs purged entries is sent a checkpoint, behind which the log is kept until the follower
 //! has caught up, within a bound.
 
+mod acknowledged;
 mod admission;
 mod barrier;
 mod codec;

@@ -1,5 +1,6 @@
 //! openraft's connection to one other replica, on top of the node's transport.
 
+use crate::acknowledged::Acknowledged;
 use crate::raft::{RaftVote, Types};
 use crate::settings::ConsensusSettings;
 use crate::snapshot;
@@ -29,6 +30,7 @@ pub(crate) struct Network {
     pub(crate) settings: Arc<ConsensusSettings>,
     /// Numbers this node's snapshot transfers.
     pub(crate) sessions: Arc<AtomicU64>,
+    pub(crate) acknowledged: Arc<Acknowledged>,
 }
 
 /// One other replica.
@@ -122,10 +124,24 @@ impl RaftNetworkV2<Types> for Connection {
             true => option.soft_ttl(),
             false => Duration::from_millis(self.network.settings.append_timeout_ms),
         };
+        let acknowledged = &self.network.acknowledged;
+        let is_owed = acknowledged.covers(self.target, &rpc);
         let answer = self
             .rpc(MessageKind::Append, RPCTypes::AppendEntries, body, timeout)
             .await?;
-        wire::decode_append_ack(answer).map_err(malformed)
+        let response = wire::decode_append_ack(answer).map_err(malformed)?;
+        acknowledged.note(self.target, &rpc, &response);
+        if is_owed
+            && response == AppendEntriesResponse::Conflict
+            && let Some(index) = acknowledged.withdraw(self.target)
+        {
+            tracing::error!(
+                group = %self.network.group, follower = %self.target, acknowledged = index,
+                "a follower has lost entries that it had acknowledged, and is sent them again; \
+                 check whether its disk keeps what is synced, or was rolled back"
+            );
+        }
+        Ok(response)
     }
 
     async fn vote(

@@ -238,6 +238,9 @@ pub(crate) fn config(settings: &crate::ConsensusSettings) -> Result<openraft::Co
         enable_pre_vote: Some(true),
         // The state machine is behind the log after a restart, so a former leader must win an election again.
         enable_leader_restore: Some(false),
+        // See `acknowledged`. Without it a follower's bad disk ends the task of its leader where assertions are compiled in, and
+        // elsewhere the leader goes on counting what the follower has lost.
+        allow_log_reversion: Some(true),
         backoff: "50ms, 100ms, 200ms, ...400ms".to_string(),
         // A follower whose apply waits for room on a full disk gets a command for each commit meanwhile. If that many found no place,
         // openraft's task would wait as well: it would answer nobody, and could not be stopped. Places cost nothing before they are taken.

@@ -181,7 +181,7 @@ impl NodeFacts {
             ));
         }
         if let Some(why) = self.catalog.group().status().fault {
-            parts.push(format!("the catalog replica stopped: {why}"));
+            parts.push(format!("the catalog replica stopped: {why}; restart this node"));
         }
         parts.extend(
             self.keeper

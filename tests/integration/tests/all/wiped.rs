@@ -1,6 +1,8 @@
-//! Nodes that lost their disk, all of it or the Raft log alone: refused, and nobody else is worse off.
+//! Nodes that lost their disk, all of it or the Raft log alone: refused, and nobody else is worse off. One that lost only the end of
+//! its log gets it again.
 
 use anyhow::{Result, ensure};
+use std::process::Command;
 use std::time::Duration;
 use tidemark_client::now_micros;
 use tidemark_harness::NodeProcess;
@@ -58,6 +60,51 @@ async fn a_directory_that_lost_its_log_is_refused() {
         node.start()?;
         scene.world.regions[0].wait_ready(SOON).await?;
         healthy(&mut scene, &[1, 2, 3]).await
+    })
+    .await;
+}
+
+/// As after a volume was rolled back, or a power loss with a disk that lies about its syncs.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_forgot_the_end_of_its_log_is_named_and_gets_it_again() {
+    alone(Duration::from_secs(240), async {
+        let mut scene = Scene::one(3, "").await?;
+        scene.create(&["k1-", "k2-"]).await?;
+        let node = scene.world.regions[0].node(2)?;
+        let old = node.data_dir().with_extension("old");
+        node.kill()?;
+        ensure!(
+            Command::new("cp")
+                .arg("-a")
+                .arg(node.data_dir())
+                .arg(&old)
+                .status()?
+                .success()
+        );
+        node.start()?;
+        healthy(&mut scene, &[1, 2, 3]).await?;
+
+        // Without the third node, nothing is acknowledged that the second does not have.
+        scene.world.regions[0].node(3)?.kill()?;
+        healthy(&mut scene, &[1, 2]).await?;
+        let load = Load::start(&scene.table(0), "k", 4, 300);
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let notes = load.end().await?;
+        let node = scene.world.regions[0].node(2)?;
+        node.kill()?;
+        std::fs::remove_dir_all(node.data_dir())?;
+        std::fs::rename(&old, node.data_dir())?;
+        node.start()?;
+        healthy(&mut scene, &[1, 2]).await?;
+        let said = scene.world.regions[0].node(1)?.log_tail(10_000);
+        ensure!(!said.contains("panicked"), "{said}");
+        ensure!(said.contains("a follower has lost entries"), "{said}");
+
+        // Now it alone has them.
+        scene.world.regions[0].node(1)?.kill()?;
+        scene.world.regions[0].node(3)?.start()?;
+        healthy(&mut scene, &[2, 3]).await?;
+        ensure_nothing_lost(&notes.acknowledged, shown::cells(&scene.table(0)).await?)
     })
     .await;
 }
