@@ -222,6 +222,22 @@ async fn a_region_that_serves_nothing_is_left_although_it_says_where_rows_live()
     }
 }
 
+/// It would take as long in the other one, which may lack what was written last.
+#[tokio::test]
+async fn reads_that_take_too_long_are_no_reason_to_leave_a_region() {
+    let (east, _west, client) = leaves_soon().await;
+    east.state.lock().reads_refused = Some("DEADLINE_EXCEEDED");
+    let table = client.table("t");
+    let reading = async {
+        while table.get("a").await.is_err() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let answered = tokio::time::timeout(Duration::from_secs(2), reading).await;
+    assert!(answered.is_err(), "only west could answer");
+    assert_eq!(table.put("a", "m", "q", 7, "v").await.unwrap().region, "east");
+}
+
 /// One table is in the lost region alone: whether it still has it must not be waited for.
 #[tokio::test]
 async fn a_silent_region_is_left_in_time_also_with_a_table_that_the_other_lacks() {

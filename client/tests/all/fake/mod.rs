@@ -73,6 +73,8 @@ pub struct State {
     pub bytes_most: usize,
     /// How long a read takes.
     pub read_takes: Duration,
+    /// Reads are refused with that kind.
+    pub reads_refused: Option<&'static str>,
     /// After how many messages the next scans break, each once.
     pub scan_breaks: VecDeque<usize>,
     /// After how many messages the next scans end as if those were all, each once.
@@ -415,6 +417,9 @@ impl v1::data_server::Data for Node {
             tokio::time::sleep(takes).await;
         }
         let state = self.state.lock();
+        if let Some(kind) = state.reads_refused {
+            return Err(refusal(kind, None));
+        }
         let rows = request.rows.iter().filter_map(|key| {
             let columns = state.rows.get(&key[..])?;
             let cell = |((_, qualifier, version), value): (&(FamilyId, Vec<u8>, i64), &Vec<u8>)| v1::Cell {

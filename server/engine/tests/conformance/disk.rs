@@ -216,6 +216,29 @@ fn a_damaged_file_is_named_and_nothing_is_silently_dropped() {
 }
 
 #[test]
+fn a_feed_whose_first_block_is_damaged_is_not_taken_for_empty() {
+    let temp = tempfile::tempdir().unwrap();
+    let engine = open(temp.path()).unwrap();
+    let mut batch = engine.write_batch();
+    // Many blocks: the last one stays whole.
+    for n in 1..50_000u64 {
+        batch.put_feed(n, format!("record {}", n * 7_919).as_bytes());
+    }
+    batch.commit().unwrap();
+    engine.flush().unwrap();
+    drop(engine);
+    let files = fs::read_dir(temp.path()).unwrap().map(|entry| entry.unwrap().path());
+    let tables = files.filter(|path| path.extension().is_some_and(|extension| extension == "sst"));
+    let feed = tables.max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap();
+    let mut bytes = fs::read(&feed).unwrap();
+    bytes[20] ^= 0x40;
+    fs::write(&feed, bytes).unwrap();
+    let cold = RocksShared::new(RocksSettings::default()).unwrap();
+    let opened = RocksEngine::open(temp.path(), &cold, ManualClock::new(NOW).shared()).map(drop);
+    assert!(matches!(opened, Err(EngineError::Corruption(_))), "{opened:?}");
+}
+
+#[test]
 fn a_missing_file_is_corruption() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("t");
