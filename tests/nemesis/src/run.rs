@@ -146,19 +146,30 @@ impl<'a> Run<'a> {
         } else {
             PULSE
         };
-        let mut load = Load::start(&self.shared, &addresses, self.options.seed, pulse).await?;
+        let load = Load::start(&self.shared, &addresses, self.options.seed, pulse).await?;
         tokio::time::sleep(CALM).await;
         self.phase(PhaseName::Faults);
         let inflicted = self.inflict(report).await;
         self.phase(PhaseName::Healed);
-        inflicted?;
+        let healed = match inflicted {
+            Ok(()) => self.wait_all_ready().await.context("after the last fault"),
+            broken => broken,
+        };
+        // A node that does not come back fails the run, and then one wants to know most of all whether writes were lost.
+        let audited = self.audit(&stage, load, report).await;
+        healed.and(audited)
+    }
+
+    async fn wait_all_ready(&self) -> Result<()> {
         for at in self.arena.all() {
             let mut server = self.arena.lock(at).await;
-            self.arena
-                .wait_ready(at, &mut server)
-                .await
-                .context("after the last fault")?;
+            self.arena.wait_ready(at, &mut server).await?;
         }
+        Ok(())
+    }
+
+    /// Ends the load and reads what the regions show, also if they do not become equal.
+    async fn audit(&mut self, stage: &Stage, mut load: Load, report: &mut Report) -> Result<()> {
         tokio::time::sleep(CALM).await;
         self.progress.say("the load ends");
         load.quiet().await?;
