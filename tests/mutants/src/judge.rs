@@ -20,6 +20,13 @@ pub enum Verdict {
     Nothing(String),
 }
 
+impl Verdict {
+    /// True if the evidence failed, and not in any of these words.
+    pub fn fails_otherwise(&self, says: &[&str]) -> bool {
+        matches!(self, Verdict::Failed(words) if !says.iter().any(|part| words.contains(part)))
+    }
+}
+
 /// The verdict of a test binary that was asked for exactly one test.
 pub fn of_test(name: &str, ended: &Ended, output: &str) -> Verdict {
     let code = match ended {
@@ -57,7 +64,7 @@ pub fn of_seed(ended: &Ended, output: &str) -> Verdict {
     }
 }
 
-/// The verdict of a run of real servers: its last line, and what it said before.
+/// The verdict of a run of real servers: its last line, and what it found.
 pub fn of_servers(ended: &Ended, output: &str) -> Verdict {
     let code = match ended {
         Ended::TimedOut => return Verdict::Nothing("it did not end in time".to_owned()),
@@ -70,9 +77,18 @@ pub fn of_servers(ended: &Ended, output: &str) -> Verdict {
         .unwrap_or_default();
     match code {
         0 if last.starts_with("nemesis: ok ") => Verdict::Passed,
-        1 if last.starts_with("nemesis: FAILED profile=") => Verdict::Failed(output.to_owned()),
+        1 if last.starts_with("nemesis: FAILED profile=") => Verdict::Failed(findings(output)),
         _ => Verdict::Nothing(format!("exit code {code}: {last:?}")),
     }
+}
+
+/// Which checkers found something, and why the run was broken off. Plan and progress stand before that, and would be all that a
+/// miss has room to show.
+fn findings(output: &str) -> String {
+    let of_report = output.lines().filter_map(|line| line.strip_prefix("  "));
+    let headings = of_report.filter(|line| !line.starts_with(' '));
+    let found = headings.filter(|line| line.ends_with(" found") || line.starts_with("broken off: "));
+    found.collect::<Vec<_>>().join("; ")
 }
 
 /// What stands between the test's own heading and the list of failures.
@@ -92,8 +108,10 @@ pub fn caught(with: &Verdict, without: &Verdict, says: &[&str]) -> Result<(), St
     match with {
         Verdict::Passed => Err("it passes with the bug".to_owned()),
         Verdict::Nothing(why) => Err(format!("with the bug: {why}")),
-        Verdict::Failed(words) if says.iter().any(|part| words.contains(part)) => Ok(()),
-        Verdict::Failed(words) => Err(format!("it fails with other words: {}", short(words))),
+        Verdict::Failed(words) if with.fails_otherwise(says) => {
+            Err(format!("it fails with other words: {}", short(words)))
+        }
+        Verdict::Failed(_) => Ok(()),
     }
 }
 
@@ -168,8 +186,9 @@ mod tests {
     #[test]
     fn a_run_of_servers_has_a_verdict_only_if_it_could_run() {
         assert_eq!(of_servers(&exit(0), "x\nnemesis: ok profile=kill\n"), Verdict::Passed);
-        let failed = "  O6: w7 is gone\nnemesis: FAILED profile=kill seed=1\n";
-        assert_eq!(of_servers(&exit(1), failed), Verdict::Failed(failed.to_owned()));
+        let failed = "plan: 3 steps\n  O6: 1 found\n    w7 is not found\n  broken off: late\nnemesis: FAILED profile=kill seed=1\n";
+        let found = "O6: 1 found; broken off: late".to_owned();
+        assert_eq!(of_servers(&exit(1), failed), Verdict::Failed(found));
         for (code, output) in [
             (1, "nemesis: FAILED could not run; again: x"),
             (0, failed),

@@ -18,6 +18,8 @@ const TIME_MAX: Duration = Duration::from_secs(180);
 const SERVERS_TIME_MAX: Duration = Duration::from_secs(600);
 /// Regions that lost what they had acknowledged never become equal, and without a bug they are within a few seconds.
 const EQUAL_WITHIN_S: &str = "25";
+/// Runs of real servers with a bug, as long as they fail in other words than its own. One that passes is never repeated.
+const SERVERS_RUNS_MAX: usize = 3;
 const POLL: Duration = Duration::from_millis(10);
 
 /// What came of running evidence.
@@ -32,7 +34,7 @@ pub struct Tried {
 /// Runs evidence and judges it. `says` are the words by which it knows the bug; `dir` is for its output.
 ///
 /// Of seeds with a bug the first counts that says them: one in which the bug breaks something else first, such as a panic of
-/// a neighbour, proves nothing, and another may.
+/// a neighbour, proves nothing, and another may. So it is with runs of real servers, of which no two are alike.
 pub fn run(program: &Program, means: &Means, bug: Option<Bug>, says: &[&str], dir: &Path) -> Result<Tried> {
     match *means {
         Means::Test { name, .. } => {
@@ -56,7 +58,7 @@ pub fn run(program: &Program, means: &Means, bug: Option<Bug>, says: &[&str], di
                 }
                 let over = match &tried.verdict {
                     Verdict::Passed => false,
-                    Verdict::Failed(words) => bug.is_none() || says.iter().any(|part| words.contains(part)),
+                    Verdict::Failed(_) => bug.is_none() || !tried.verdict.fails_otherwise(says),
                     Verdict::Nothing(_) => true,
                 };
                 if over {
@@ -78,8 +80,15 @@ pub fn run(program: &Program, means: &Means, bug: Option<Bug>, says: &[&str], di
                 EQUAL_WITHIN_S,
             ];
             let arguments = arguments.map(str::to_owned);
-            let (ended, output) = process(program, &arguments, bug, dir, SERVERS_TIME_MAX)?;
-            let verdict = judge::of_servers(&ended, &output);
+            let mut verdict = Verdict::Nothing("there is no run".to_owned());
+            for _ in 0..SERVERS_RUNS_MAX {
+                let (ended, output) = process(program, &arguments, bug, dir, SERVERS_TIME_MAX)?;
+                verdict = judge::of_servers(&ended, &output);
+                if bug.is_none() || !verdict.fails_otherwise(says) {
+                    break;
+                }
+                eprintln!("{} proves nothing: {verdict:?}", means.name());
+            }
             let again = *means;
             Ok(Tried { verdict, again })
         }
