@@ -134,7 +134,7 @@ impl Part<'_> {
         };
         let remote = |mut client: v1::data_client::DataClient<_>, left| {
             let request = remote_request.clone();
-            async move { Ok(client.aggregate(onward(request, left)).await?.into_inner()) }
+            async move { Ok(client.aggregate(onward(context, request, left)).await?.into_inner()) }
         };
         let how = Forwarding::read(who);
         let (response, _) = at_leader(self.context, self.call, &tablet, how, local, remote).await?;

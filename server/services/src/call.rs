@@ -17,6 +17,9 @@ use tracing::Instrument;
 
 /// Set on a request that a node passed on: the next node answers it or says who does, and passes nothing on.
 pub const FORWARDED: &str = "tidemark-forwarded";
+/// The id of the catalog that a request is meant for, as it was drawn at the founding. Not the cluster's name, which is the same in
+/// all its regions and in a copy of its settings. Optional: clients and earlier releases do not say it.
+pub const CLUSTER_ID: &str = "tidemark-cluster-id";
 
 /// The deadline of a request on data that brings none.
 pub const DATA_LIMIT: Duration = Duration::from_secs(30);
@@ -131,6 +134,24 @@ impl CallMetrics {
     }
 }
 
+/// Refuses what is meant for another cluster, one of whose nodes had this address: a write would be acknowledged there and kept here.
+/// For the sender that node cannot be reached, and it asks the next.
+fn check_cluster(context: &ServiceContext, metadata: &MetadataMap) -> Result<(), Error> {
+    let Some(meant) = metadata.get(CLUSTER_ID) else {
+        return Ok(());
+    };
+    if context.catalog.view().cluster_id.as_ref().is_some_and(|id| meant == id) {
+        return Ok(());
+    }
+    let identity = &context.identity;
+    let message = format!(
+        "{} of cluster {:?}, region {}, answers at that address, and does not have the sender's catalog",
+        identity.node, identity.cluster, identity.region_name
+    );
+    Err(Error::new(ErrorKind::Unavailable, "PEER_UNREACHABLE", message)
+        .action("check the addresses of the nodes: tidemark cluster status"))
+}
+
 /// Answers one request: runs `work` until its deadline and turns what comes out into a response.
 pub async fn answer<T, F>(
     context: &ServiceContext,
@@ -148,6 +169,9 @@ where
     let work = AssertUnwindSafe(work(call).instrument(tracing::debug_span!("request", method))).catch_unwind();
     // Timers are coarse: a request whose time is over already would still run.
     let running = async {
+        if let Err(error) = check_cluster(context, metadata) {
+            return Ok(Err(error.into()));
+        }
         match left.is_zero() {
             true => Ok(Err(overdue(left).into())),
             false => work.await,

@@ -124,7 +124,7 @@ async fn part(
             ranges: vec![wire_range(&range)],
             now_micros,
         };
-        async move { Ok(client.digest(onward(request, left)).await?.into_inner()) }
+        async move { Ok(client.digest(onward(context, request, left)).await?.into_inner()) }
     };
     let how = Forwarding::read(Answerer::Leader);
     let (response, _) = at_leader(context, call, &tablet, how, local, remote).await?;

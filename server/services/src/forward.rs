@@ -15,7 +15,7 @@
 //!                                        connections that were not made
 //! ```
 
-use crate::call::{Call, FORWARDED};
+use crate::call::{CLUSTER_ID, Call, FORWARDED};
 use crate::channel::CONNECT_LIMIT;
 use crate::context::ServiceContext;
 use crate::errors::{Failure, LeaderHint, from_status, from_write_status};
@@ -287,12 +287,16 @@ async fn replaced(context: &ServiceContext, tablet: TabletId, node: NodeId, repe
     }
 }
 
-/// A request to another node, marked as passed on, with the time that it has.
-pub fn onward<T>(message: T, left: Duration) -> Request<T> {
+/// A request to another node of this cluster, marked as passed on, with the time that it has.
+pub fn onward<T>(context: &ServiceContext, message: T, left: Duration) -> Request<T> {
     let mut request = Request::new(message);
     request
         .metadata_mut()
         .insert(FORWARDED, MetadataValue::from_static("1"));
+    // A node that knows a tablet knows the id, which is hexadecimal digits.
+    if let Some(Ok(id)) = context.catalog.view().cluster_id.as_deref().map(str::parse) {
+        request.metadata_mut().insert(CLUSTER_ID, id);
+    }
     request.set_timeout(left);
     request
 }

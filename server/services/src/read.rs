@@ -188,7 +188,7 @@ impl Part<'_> {
                 ..self.request.clone()
             };
             async move {
-                let response = client.read(onward(request, left)).await?.into_inner();
+                let response = client.read(onward(self.context, request, left)).await?.into_inner();
                 Ok(Found {
                     bytes: prost::Message::encoded_len(&response),
                     rows: response.rows,

@@ -169,7 +169,7 @@ impl Scan {
                 ..self.request.clone()
             };
             async move {
-                let stream = client.scan(onward(request, left)).await?.into_inner();
+                let stream = client.scan(onward(&self.context, request, left)).await?.into_inner();
                 Ok(Source::There(Box::new(stream), None))
             }
         };

@@ -61,7 +61,7 @@ pub async fn check_and_mutate(
         let request = request.clone();
         async move {
             Ok(client
-                .check_and_mutate(onward(request, left))
+                .check_and_mutate(onward(context, request, left))
                 .await?
                 .into_inner()
                 .matched)
@@ -124,7 +124,10 @@ pub async fn read_modify_write(
     let remote = |mut client: v1::data_client::DataClient<_>, left| {
         let request = request.clone();
         async move {
-            let response = client.read_modify_write(onward(request, left)).await?.into_inner();
+            let response = client
+                .read_modify_write(onward(context, request, left))
+                .await?
+                .into_inner();
             Ok(response.row.map(|row| row.cells).unwrap_or_default())
         }
     };

@@ -271,7 +271,7 @@ impl Job<'_> {
                 epoch: self.epoch,
             };
             async move {
-                let response = client.write(onward(request, left)).await?.into_inner();
+                let response = client.write(onward(self.context, request, left)).await?.into_inner();
                 let failures = response.failures.into_iter();
                 let failures = failures.map(|row| (row.index, from_wire(&row.error.unwrap_or_default())));
                 Ok(failures.collect::<Vec<_>>())

@@ -94,6 +94,29 @@ async fn a_stream_of_writes_searches_for_a_leader_once() {
         .expect("they wait for one search");
 }
 
+/// Addresses are given out again, and a cluster for rehearsals has the same names and numbers as the real one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stranger_at_the_address_of_a_dead_node_takes_no_write() {
+    let (world, foreign) = (World::start(3).await, World::start(1).await);
+    for region in [&world, &foreign] {
+        region.nodes[0].tables().create_table(create("t", &[])).await.unwrap();
+    }
+    let stranger = foreign.leader(TABLET).await;
+    let left = world.other(TABLET).await;
+    for node in world.nodes.iter().filter(|node| node.id != left.id) {
+        node.leave_address_to(stranger).await;
+    }
+    // The first ones may go over connections to the dead.
+    let mut reasons = Vec::new();
+    while reasons.last().is_none_or(|reason| reason != "NO_LEADER") {
+        assert!(reasons.len() < 10, "{reasons:?}");
+        let written = left.data().write(write("t", vec![put("a", "m", "q", 1, "v")])).await;
+        reasons.push(from_status(&written.unwrap_err()).error.reason().to_owned());
+    }
+    let there = stranger.data().read(read("t", &["a"])).await.unwrap().into_inner();
+    assert_eq!(there.rows, []);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn once_a_change_may_have_been_made_no_later_failure_is_certain() {
     let world = World::start(3).await;

@@ -100,7 +100,9 @@ impl World {
     /// A node that does not lead that tablet.
     pub async fn other(&self, tablet: TabletId) -> &Node {
         let leader = self.leader(tablet).await.id;
-        self.nodes.iter().find(|node| node.id != leader).unwrap()
+        let other = self.nodes.iter().find(|node| node.id != leader).unwrap();
+        eventually("it has its replica", || other.tablets.get(tablet).is_some()).await;
+        other
     }
 }
 
@@ -125,12 +127,8 @@ impl Node {
         listener: TcpListener,
     ) -> Node {
         let dir = tempfile::tempdir().unwrap();
-        let (clock, entropy, metrics, tasks) = (
-            SystemClock::shared(),
-            Entropy::from_seed(id.0),
-            Metrics::new(),
-            Tasks::new(),
-        );
+        let (clock, entropy, metrics, tasks) =
+            (SystemClock::shared(), Entropy::from_os(), Metrics::new(), Tasks::new());
         let shutdown = Shutdown::new();
         let identity = NodeIdentity {
             cluster: CLUSTER.into(),
@@ -139,7 +137,8 @@ impl Node {
             node: id,
             address: seeds[&id].clone(),
             version: "test".into(),
-            incarnation: format!("life of {id}"),
+            // Of its own: a world beside this one may be given the port of a node that was killed here.
+            incarnation: format!("life {:x}", entropy.next_u64()),
         };
         let peers = PeerClients::new(identity.clone(), seeds.clone(), Dialer::system());
         let host = open_host(id, dir.path(), peers.clone()).await;
@@ -235,6 +234,21 @@ impl Node {
             .expect("the node registers in time");
     }
 
+    /// Kills it, and has another one answer at its address.
+    pub async fn leave_address_to(&self, other: &Node) {
+        self.kill().await;
+        let mut bound = None;
+        eventually("the address is free", || {
+            bound = std::net::TcpListener::bind(&self.address).ok();
+            bound.is_some()
+        })
+        .await;
+        let listener = bound.unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let listener = TcpListener::from_std(listener).unwrap();
+        tokio::spawn(serve(listener, other.context.clone(), other.shutdown.clone()));
+    }
+
     /// A client of this node.
     pub fn channel(&self) -> Channel {
         Channel::from_shared(format!("http://{}", self.address))
@@ -268,7 +282,12 @@ impl Node {
     pub async fn kill(&self) {
         self.shutdown.trigger();
         self.context.replicator.stop();
-        self.context.host.shutdown(Duration::from_millis(1)).await;
+        // First, so that the host finds no leadership to hand over.
+        let host = &self.context.host;
+        for group in host.groups() {
+            host.stop_group(group).await;
+        }
+        host.shutdown(Duration::ZERO).await;
     }
 }
 
