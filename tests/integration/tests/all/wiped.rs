@@ -8,7 +8,7 @@ use tidemark_client::now_micros;
 use tidemark_harness::NodeProcess;
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_integration::load::{Load, ensure_nothing_lost};
-use tidemark_integration::scene::{FAMILY, SOON, Scene, alone};
+use tidemark_integration::scene::{FAMILY, SOON, Scene, TABLE, alone};
 use tidemark_integration::shown;
 
 /// How soon a node that may not run must have ended.
@@ -90,6 +90,9 @@ async fn a_node_that_forgot_the_end_of_its_log_is_named_and_gets_it_again() {
         let load = Load::start(&scene.table(0), "k", 4, 300);
         tokio::time::sleep(Duration::from_secs(2)).await;
         let notes = load.end().await?;
+        // Only a leader that got an acknowledgement can miss it, and the second node may have won all elections.
+        wait_leads_its_own(&scene, 1).await?;
+        healthy(&mut scene, &[1, 2]).await?;
         let node = scene.world.regions[0].node(2)?;
         node.kill()?;
         std::fs::remove_dir_all(node.data_dir())?;
@@ -107,6 +110,16 @@ async fn a_node_that_forgot_the_end_of_its_log_is_named_and_gets_it_again() {
         ensure_nothing_lost(&notes.acknowledged, shown::cells(&scene.table(0)).await?)
     })
     .await;
+}
+
+/// Waits until the node leads a tablet that prefers it: one that it will not hand on.
+async fn wait_leads_its_own(scene: &Scene, node: u64) -> Result<()> {
+    wait_for("a leadership to come home", SOON, || async {
+        let tablets = scene.clients[0].admin().cluster_status(true).await?.tablets;
+        let mut led = tablets.iter().filter(|t| t.table == TABLE && t.leader == node);
+        Ok(led.any(|t| t.replicas.first() == Some(&node)).then_some(()))
+    })
+    .await
 }
 
 /// The node must end by itself, unhappy, and say why.
