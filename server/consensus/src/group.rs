@@ -308,36 +308,6 @@ impl Group {
         self.inner.status.subscribe()
     }
 
-    /// Hands leadership to a voter and waits until this node does not lead any more. In doubt call again.
-    pub fn transfer_leadership(&self, to: NodeId) -> BoxFuture<'_, Result<(), ConsensusError>> {
-        Box::pin(async move {
-            let status = self.status();
-            if status.role != Role::Leader {
-                return Err(ConsensusError::NotLeader { leader: status.leader });
-            }
-            if to == self.inner.node {
-                return Ok(());
-            }
-            if !status.voters.contains(&to) {
-                return Err(ConsensusError::Refused(format!(
-                    "{to} is not a voter of {}",
-                    self.inner.id
-                )));
-            }
-            self.rouse().await.map_err(not_changed)?;
-            self.end_rest();
-            self.inner
-                .raft
-                .trigger()
-                .transfer_leader(to.0)
-                .await
-                .map_err(|fatal| self.stopped(&fatal))?;
-            let patience = Duration::from_millis(2 * self.inner.settings.election_timeout_max_ms);
-            let left = |status: &GroupStatus| status.role != Role::Leader && status.leader != Some(status.node);
-            self.wait(patience, "to leave the leadership", left).await.map(|_| ())
-        })
-    }
-
     /// Adds a member without a vote; it is brought up to date in the background.
     pub fn add_learner(&self, node: NodeId) -> BoxFuture<'_, Result<(), ConsensusError>> {
         Box::pin(async move {
@@ -613,16 +583,6 @@ impl Group {
         committed.saturating_sub(applied) > APPLY_BEHIND_MAX
     }
 
-    /// The voter that would have the least to catch up, if this node leads.
-    pub(crate) fn successor(&self) -> Option<NodeId> {
-        let status = self.status();
-        if status.role != Role::Leader {
-            return None;
-        }
-        let others = status.voters.iter().filter(|node| **node != self.inner.node);
-        others.max_by_key(|node| status.matched.get(node)).copied()
-    }
-
     /// Stops the replica and closes its state machine; the log stays.
     pub(crate) async fn stop(&self) {
         self.inner.stopped.store(true, Ordering::SeqCst);
@@ -657,7 +617,7 @@ impl Group {
         assert!(matches!(ended, Err(Fatal::Panicked)));
     }
 
-    fn stop_reason(&self) -> Option<String> {
+    pub(crate) fn stop_reason(&self) -> Option<String> {
         if let Some(fault) = self.inner.machine.fault() {
             return Some(fault);
         }
@@ -671,7 +631,7 @@ impl Group {
         self.stop_reason().unwrap_or_else(|| fatal.to_string())
     }
 
-    fn stopped(&self, fatal: &Fatal<Types>) -> ConsensusError {
+    pub(crate) fn stopped(&self, fatal: &Fatal<Types>) -> ConsensusError {
         ConsensusError::Stopped(self.reason(fatal))
     }
 
@@ -696,7 +656,7 @@ fn not_proposed(error: ReadError) -> ProposeError {
 }
 
 /// The same for a change of leader or members.
-fn not_changed(error: ReadError) -> ConsensusError {
+pub(crate) fn not_changed(error: ReadError) -> ConsensusError {
     match error {
         ReadError::NotLeader { leader } => ConsensusError::NotLeader { leader },
         ReadError::Unavailable(reason) => ConsensusError::Timeout(reason),

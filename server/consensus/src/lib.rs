@@ -11,6 +11,7 @@
 //! |---|---|
 //! | `host` | all groups of a node: start, stop, messages, housekeeping, shutdown |
 //! | `group` | one replica: propose, read barrier, members, status |
+//! | `hand_over` | giving a leadership to another voter, within a bound |
 //! | `admission` | what may be in flight, of a group and of all |
 //! | `barrier` | readers that share confirmation rounds |
 //! | `confirm` | whether leaderships still stand, asked for all groups of a pair of nodes at once |
@@ -46,6 +47,7 @@ mod error;
 mod group;
 #[cfg(test)]
 mod group_tests;
+mod hand_over;
 mod hold;
 mod host;
 mod log;

@@ -288,6 +288,41 @@ async fn leadership_moves_on_request_and_on_shutdown() {
     cluster.stop().await;
 }
 
+/// The chosen one comes back without the end of its log, and the third is away: only the one that wanted to leave can be elected.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hand_over_that_nobody_can_take_up_is_called_off() {
+    let mut cluster = Cluster::start(3, quick()).await;
+    cluster.start_group(G).await;
+    let leader = cluster.leader(G).await;
+    leader.propose(numbered(0)).await.unwrap();
+    cluster.wait_all_equal(G, 1).await;
+    let from = leader.status().node;
+    let to = cluster.other_than(from);
+    let (log, old) = (cluster.node_dir(to).join("log"), cluster.node_dir(to).join("old"));
+    cluster.kill(to).await;
+    let copied = std::process::Command::new("cp").arg("-a").args([&log, &old]).status();
+    assert!(copied.unwrap().success());
+    cluster.restart(to).await;
+    cluster.start_group_on(to, G).await;
+    leader.propose(numbered(1)).await.unwrap();
+    cluster.wait_all_equal(G, 2).await;
+    // Whatever the leader still had to send would show it what the follower lacks.
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    cluster.kill(NodeId(6 - from.0 - to.0)).await;
+    cluster.kill(to).await;
+    std::fs::remove_dir_all(&log).unwrap();
+    std::fs::rename(&old, &log).unwrap();
+
+    // Also if whoever asked for it does not wait.
+    let asking = tokio::time::timeout(Duration::from_millis(300), leader.transfer_leadership(to));
+    assert!(asking.await.is_err());
+    cluster.restart(to).await;
+    cluster.start_group_on(to, G).await;
+    cluster.propose_anywhere(G, numbered(2)).await;
+    cluster.wait_all_equal(G, 3).await;
+    cluster.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_destroyed_group_leaves_nothing() {
     let cluster = Cluster::start(1, calm()).await;
