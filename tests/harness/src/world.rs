@@ -2,7 +2,8 @@
 
 use crate::node::{NodeProcess, NodeSpec};
 use crate::ready::{http_get, wait_for};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
+use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -74,10 +75,26 @@ pub struct World {
     pub regions: Vec<RegionHandle>,
     root: PathBuf,
     _dir: Option<tempfile::TempDir>,
+    _claim: UdpSocket,
 }
 
-/// Distinguishes worlds of one process; with the process id it picks a loopback net of its own.
+/// Distinguishes worlds of one process; with the process id it says where the search for a loopback net begins.
 static WORLDS: AtomicU32 = AtomicU32::new(0);
+
+/// A net `127.a.b` that no other world of this machine gets while the socket lives. All of 127/8 is loopback on Linux.
+///
+/// The nodes' own ports cannot be the claim: they are free whenever a node has been killed.
+fn claim_net(first: u32) -> Result<(String, UdpSocket)> {
+    for number in (0..1_000).map(|step| first.wrapping_add(step)) {
+        let net = format!("127.{}.{}", 16 + number / 250 % 200, 1 + number % 250);
+        match UdpSocket::bind(format!("{net}.1:7310")) {
+            Ok(claim) => return Ok((net, claim)),
+            Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {}
+            Err(error) => return Err(error).with_context(|| format!("claiming the loopback net {net}")),
+        }
+    }
+    bail!("no loopback net is free; see who has UDP port 7310: ss -ulpn")
+}
 
 impl World {
     /// Starts all nodes and waits until each region serves.
@@ -102,11 +119,8 @@ impl World {
                 (dir.path().to_owned(), Some(dir))
             }
         };
-        // 127.a.b.n: a and b from the process id and a count, n from region and node. All of 127/8 is loopback on Linux.
-        let seed = std::process::id()
-            .wrapping_mul(31)
-            .wrapping_add(WORLDS.fetch_add(1, Ordering::Relaxed));
-        let net = format!("127.{}.{}", 16 + (seed >> 8) % 200, 1 + seed % 250);
+        let worlds = WORLDS.fetch_add(1, Ordering::Relaxed);
+        let (net, claim) = claim_net(std::process::id().wrapping_mul(31).wrapping_add(worlds))?;
         let mut regions = Vec::new();
         for region in &options.regions {
             let address = |node: u64, port: u16| format!("{net}.{}:{port}", u64::from(region.number) * 20 + node);
@@ -139,6 +153,7 @@ impl World {
             regions,
             root,
             _dir: dir,
+            _claim: claim,
         })
     }
 
@@ -275,4 +290,15 @@ pub fn binary(name: &str) -> Result<PathBuf> {
             own.display()
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_net_that_is_claimed_is_passed_over() {
+        let (first, _claim) = claim_net(7).unwrap();
+        assert_ne!(claim_net(7).unwrap().0, first);
+    }
 }
