@@ -21,7 +21,8 @@ use tidemark_base::NodeId;
 const NOBODY: u64 = 0;
 
 impl Group {
-    /// Hands leadership to a voter and waits until this node does not lead any more. In doubt call again.
+    /// Hands leadership to a voter and waits until this node does not lead any more. That does not say who does, if anybody: in doubt
+    /// ask the next leader again.
     ///
     /// Fails with [`ConsensusError::Timeout`] if nobody has taken over within two election time-outs. The leadership ends all the same,
     /// whether or not the caller waits, and this replica may be elected again.

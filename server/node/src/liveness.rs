@@ -189,7 +189,7 @@ impl Liveness {
             if is_steady && caught_up {
                 match tablet.group().transfer_leadership(preferred).await {
                     Ok(()) => info!(tablet = %record.id, to = %preferred, "leadership returned"),
-                    Err(e) => info!(tablet = %record.id, to = %preferred, error = %e, "leadership stays for now"),
+                    Err(e) => info!(tablet = %record.id, to = %preferred, error = %e, "leadership not returned"),
                 }
                 return;
             }

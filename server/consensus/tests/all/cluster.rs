@@ -293,9 +293,9 @@ async fn leadership_moves_on_request_and_on_shutdown() {
 async fn a_hand_over_that_nobody_can_take_up_is_called_off() {
     let mut cluster = Cluster::start(3, quick()).await;
     cluster.start_group(G).await;
-    let leader = cluster.leader(G).await;
-    leader.propose(numbered(0)).await.unwrap();
+    cluster.propose_anywhere(G, numbered(0)).await;
     cluster.wait_all_equal(G, 1).await;
+    let leader = cluster.leader(G).await;
     let from = leader.status().node;
     let to = cluster.other_than(from);
     let (log, old) = (cluster.node_dir(to).join("log"), cluster.node_dir(to).join("old"));
@@ -304,7 +304,7 @@ async fn a_hand_over_that_nobody_can_take_up_is_called_off() {
     assert!(copied.unwrap().success());
     cluster.restart(to).await;
     cluster.start_group_on(to, G).await;
-    leader.propose(numbered(1)).await.unwrap();
+    cluster.propose_anywhere(G, numbered(1)).await;
     cluster.wait_all_equal(G, 2).await;
     // Whatever the leader still had to send would show it what the follower lacks.
     tokio::time::sleep(Duration::from_millis(300)).await;
@@ -320,6 +320,13 @@ async fn a_hand_over_that_nobody_can_take_up_is_called_off() {
     cluster.start_group_on(to, G).await;
     cluster.propose_anywhere(G, numbered(2)).await;
     cluster.wait_all_equal(G, 3).await;
+
+    // All alone, where no vote of another can end it.
+    let leader = cluster.leader(G).await;
+    let other = NodeId(from.0 + to.0 - leader.status().node.0);
+    cluster.kill(other).await;
+    leader.transfer_leadership(other).await.ok();
+    eventually("the leader to resign", async || !leader.leadership().is_own()).await;
     cluster.stop().await;
 }
 
