@@ -235,8 +235,8 @@ async fn memory_for_shipping_is_counted_and_bounded() {
     west.add_peer(&east).await;
     east.create_table("t", &["m"], &["c", "e", "g"]).await;
     east.replicator.enable("t", "west").await.unwrap();
-    let wire = wires.wire("east", "west");
-    wire.hold.store(true, Ordering::Relaxed);
+    // Behind a held wire closes alone fill a window within half a second, and a record that came later would never be read.
+    east.replicator.pause("t", "west").await.unwrap();
     for row in ["a", "d", "f", "z"] {
         let mut batch = BatchBuilder::new();
         batch.begin_row(row.as_bytes()).unwrap();
@@ -246,6 +246,9 @@ async fn memory_for_shipping_is_counted_and_bounded() {
         batch.end_row().unwrap();
         east.write("t", &batch.finish().unwrap()).await;
     }
+    let wire = wires.wire("east", "west");
+    wire.hold.store(true, Ordering::Relaxed);
+    east.replicator.resume("t", "west").await.unwrap();
     let used = || -> usize {
         let text = east.metrics.encode();
         let line = text
