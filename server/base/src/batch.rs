@@ -25,10 +25,10 @@
 
 use crate::codec::{Malformed, Reader, put_slice, put_varint, varint_len};
 use crate::error::{Error, Result};
-use crate::fact::Scope;
 use crate::ids::FamilyId;
 use crate::limits;
 use crate::range::{RowRange, VersionRange};
+use crate::row_entry::Scope;
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// In a put: the leader assigns the version, from its clock, before the log.

@@ -6,9 +6,9 @@
 
 use crate::batch::{BatchBuilder, MutationRef, PackedBatch, RowRef, SERVER_VERSION};
 use crate::error::Result;
-use crate::fact::Scope;
 use crate::ids::FamilyId;
 use crate::range::{RowRange, VersionRange};
+use crate::row_entry::Scope;
 use std::collections::BTreeMap;
 
 /// Returns the batch in normal form with server versions set to `now_micros`. A batch that is already so is returned as
@@ -143,9 +143,9 @@ fn covered<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fact::TombstoneRef;
+    use crate::commit_ts::Stamp;
     use crate::limits;
-    use crate::stamp::Stamp;
+    use crate::row_entry::TombstoneRef;
     use proptest::prelude::*;
 
     const F: FamilyId = FamilyId(0x8000_0001);

@@ -18,9 +18,9 @@
 //! ```
 
 use crate::codec::{Malformed, Reader, put_slice, put_varint};
+use crate::commit_ts::Stamp;
 use crate::ids::{FamilyId, RegionId};
 use crate::limits;
-use crate::stamp::Stamp;
 use std::collections::BTreeMap;
 
 /// How the storage compresses the files that hold a family's cells.

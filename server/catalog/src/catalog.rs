@@ -15,9 +15,9 @@
 //!
 //! The same envelope is what makes the retry after an unknown outcome safe: apply remembers the request's answer.
 
+use crate::bootstrap::{Founders, found_or_join};
 use crate::codec;
 use crate::command::{Answer, Command, Envelope, Founding, RequestId, Response};
-use crate::founders::{Founders, found_or_join};
 use crate::machine::{Machine, Published};
 use crate::operation::create_table::NODES_MISSING;
 use crate::state::{Identity, NOT_READY};

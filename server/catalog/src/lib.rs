@@ -27,12 +27,12 @@
 //! When you add a command: `command`, `operation/<verb>`, its JSON form and golden example in `codec`, and the list of
 //! random commands in the property test. When you change a record: its JSON form; old files must still be read.
 
+mod bootstrap;
 mod catalog;
 mod codec;
 mod command;
 pub mod decoders;
-mod founders;
-mod leaders;
+mod leader_cache;
 pub mod limits;
 mod machine;
 mod operation;
@@ -42,10 +42,10 @@ mod state;
 mod store;
 mod view;
 
+pub use bootstrap::{SECOND_CATALOG, VOTERS_UNSAID};
 pub use catalog::{Catalog, CatalogForward, CatalogOptions};
 pub use command::{Answer, Command, FamilySpec, LinkChange, RequestId};
-pub use founders::{SECOND_CATALOG, VOTERS_UNSAID};
-pub use leaders::Leaders;
+pub use leader_cache::Leaders;
 pub use placement::{Candidate, place, replica_count};
 pub use record::{
     FamilyRecord, LinkRecord, LinkState, NODE_ID_USED, NodeRecord, PeerRecord, TableRecord, TabletRecord,

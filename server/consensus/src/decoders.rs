@@ -6,7 +6,7 @@ use crate::codec::Reader;
 use crate::log::{MemoryLog, record};
 use crate::snapshot::{self, Receiver, SnapshotError};
 use crate::types::{AppliedState, LogPosition};
-use crate::{confirm, raft, rest, wire};
+use crate::{adapter::types, group::quiesce, read::vote_check, transport::wire};
 use bytes::Bytes;
 use std::path::Path;
 use tidemark_base::GroupId;
@@ -38,10 +38,10 @@ pub const DECODERS: &[Decoder] = &[
     ("raft-wire", "transfer ack", |b| {
         sent(b, 5, |m| wire::decode_transfer_ack(m).is_ok())
     }),
-    ("raft-wire", "beat", |b| sent(b, 6, rest::is_beat)),
-    ("raft-wire", "rest", |b| sent(b, 7, rest::is_request)),
+    ("raft-wire", "beat", |b| sent(b, 6, quiesce::is_beat)),
+    ("raft-wire", "rest", |b| sent(b, 7, quiesce::is_request)),
     ("raft-wire", "confirm", |b| {
-        sent(b, 8, |m| confirm::answer(&*MemoryLog::new(), m).is_ok())
+        sent(b, 8, |m| vote_check::answer(&*MemoryLog::new(), m).is_ok())
     }),
     ("raft-snapshot", "begin", snapshot_begin),
     ("raft-snapshot", "chunk", |b| snapshot::is_message(owned(b))),
@@ -52,7 +52,7 @@ pub const DECODERS: &[Decoder] = &[
     ("raft-state", "applied state", applied_state),
     ("raft-state", "position", |b| LogPosition::decode(b).is_ok()),
     ("raft-state", "membership", |b| {
-        raft::decode_membership(owned(b)).is_ok()
+        types::decode_membership(owned(b)).is_ok()
     }),
 ];
 

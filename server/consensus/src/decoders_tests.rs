@@ -2,12 +2,12 @@
 
 use super::*;
 use crate::ConsensusSettings;
-use crate::confirm::{Confirmer, Question, Voters};
+use crate::adapter::network::{Connection, Network};
+use crate::adapter::state_machine::{SnapshotDir, SnapshotFiles};
+use crate::adapter::types::{Membership, Types};
+use crate::group::quiesce::Beats;
 use crate::log::Vote;
-use crate::network::{Connection, Network};
-use crate::raft::{Membership, Types};
-use crate::rest::Beats;
-use crate::state_machine::{SnapshotDir, SnapshotFiles};
+use crate::read::vote_check::{Confirmer, Question, Voters};
 use crate::transport::{MessageKind, RaftMessage, Transport, TransportError};
 use crate::types::{Entry, Payload};
 use futures::future::{BoxFuture, FutureExt, ready};
@@ -38,7 +38,7 @@ const AT: LogPosition = LogPosition {
 fn membership() -> Bytes {
     let members: BTreeMap<u64, EmptyNode> = (1..=4).map(|node| (node, EmptyNode::default())).collect();
     let voters = vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([2, 3, 4])];
-    raft::encode_membership(&Membership::new(voters, members).unwrap())
+    crate::adapter::types::encode_membership(&Membership::new(voters, members).unwrap())
 }
 
 fn applied() -> AppliedState {
@@ -57,13 +57,13 @@ fn append(entries: bool) -> AppendEntriesRequest<Types> {
     ];
     let entry = |(index, payload)| {
         let position = LogPosition { index, ..AT };
-        raft::raft_entry(Entry { position, payload }).unwrap()
+        crate::adapter::types::raft_entry(Entry { position, payload }).unwrap()
     };
     AppendEntriesRequest {
-        vote: raft::raft_vote(&VOTE),
-        prev_log_id: Some(raft::log_id(&AT)),
+        vote: crate::adapter::types::raft_vote(&VOTE),
+        prev_log_id: Some(crate::adapter::types::log_id(&AT)),
         entries: (5..).zip(payloads).filter(|_| entries).map(entry).collect(),
-        leader_commit: Some(raft::log_id(&AT)),
+        leader_commit: Some(crate::adapter::types::log_id(&AT)),
     }
 }
 
@@ -116,7 +116,7 @@ async fn snapshots_as_they_are_sent() {
     };
     let sent = Arc::new(Recorder::default());
     let connection = connection(sent.clone()).await;
-    let vote = raft::raft_vote(&VOTE);
+    let vote = crate::adapter::types::raft_vote(&VOTE);
     snapshot::send(&connection, &ConsensusSettings::default(), 9, vote, files)
         .await
         .unwrap();
@@ -160,8 +160,8 @@ fn message(kind: u8, name: &'static str, body: Bytes) -> corpus::Example {
 
 #[test]
 fn messages_between_replicas() {
-    let vote = raft::raft_vote(&VOTE);
-    let last = Some(raft::log_id(&AT));
+    let vote = crate::adapter::types::raft_vote(&VOTE);
+    let last = Some(crate::adapter::types::log_id(&AT));
     let ask = VoteRequest {
         vote,
         last_log_id: last,

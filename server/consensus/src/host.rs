@@ -1,21 +1,21 @@
 //! All groups of a node: one log, one transport, one round of housekeeping.
 
-use crate::admission::Admission;
-use crate::barrier::Barrier;
-use crate::confirm::{self, Confirmer};
+use crate::adapter::log_storage::{MembersChanged, RaftLog};
+use crate::adapter::network::Network;
+use crate::adapter::state_machine::{Machine, MachineShared};
+use crate::adapter::types;
 use crate::error::{ConsensusError, HandleError};
+use crate::group::admission::Admission;
+use crate::group::quiesce::{self, Beats, Rest};
 use crate::group::{self, Group, GroupInner};
 use crate::log::{LogError, LogStore};
-use crate::machine::StateMachine;
-use crate::network::Network;
-use crate::raft;
-use crate::raft_log::{MembersChanged, RaftLog};
-use crate::rest::{self, Beats, Rest};
+use crate::read::read_index::Barrier;
+use crate::read::vote_check::{self, Confirmer};
 use crate::settings::ConsensusSettings;
+use crate::snapshot::reservation::Turns;
 use crate::snapshot::{self, Receiver};
-use crate::state_machine::{Machine, MachineShared};
+use crate::state_machine::StateMachine;
 use crate::transport::{MessageKind, RaftMessage, Transport};
-use crate::turns::Turns;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::{BoxFuture, join_all};
@@ -87,7 +87,7 @@ impl Host {
     pub fn open(options: HostOptions) -> BoxFuture<'static, Result<Host, ConsensusError>> {
         Box::pin(async move {
             options.settings.validate()?;
-            let raft_config = Arc::new(raft::config(&options.settings)?);
+            let raft_config = Arc::new(types::config(&options.settings)?);
             let root = options.snapshot_dir.clone();
             tidemark_runtime::spawn_blocking(move || snapshot::prepare_root(&root))
                 .await
@@ -111,7 +111,7 @@ impl Host {
                 entropy: options.entropy,
             });
             tokio::spawn(housekeeping(Arc::downgrade(&inner)));
-            tokio::spawn(looking_out(Arc::downgrade(&inner), rest::period(&inner.settings)));
+            tokio::spawn(looking_out(Arc::downgrade(&inner), quiesce::period(&inner.settings)));
             Ok(Host { inner })
         })
     }
@@ -298,7 +298,7 @@ impl Host {
                     .map_err(|error| HandleError::Malformed(error.to_string()));
             }
             if message.kind == MessageKind::Confirm {
-                let answered = confirm::answer(&*self.inner.log, message.body);
+                let answered = vote_check::answer(&*self.inner.log, message.body);
                 return answered.map_err(|error| HandleError::Malformed(error.to_string()));
             }
             match self.group(message.group) {
@@ -376,7 +376,7 @@ async fn looking_out(host: Weak<HostInner>, period: Duration) {
         let (nodes, body) = inner.beats.look(&groups, chance);
         let timeout = Duration::from_millis(2 * inner.settings.heartbeat_ms);
         for node in nodes {
-            let sending = inner.transport.send(node, rest::beat(body.clone()), timeout);
+            let sending = inner.transport.send(node, quiesce::beat(body.clone()), timeout);
             // Who does not hear it wakes; there is nothing to do about it here.
             tokio::spawn(async move { drop(tokio::time::timeout(timeout, sending).await) });
         }

@@ -37,35 +37,20 @@
 //! has grown long. A follower that needs purged entries is sent a checkpoint, behind which the log is kept until the follower
 //! has caught up, within a bound.
 
-mod acknowledged;
-mod admission;
-mod barrier;
+mod adapter;
 mod codec;
-mod confirm;
 pub mod decoders;
 mod error;
 mod group;
-#[cfg(test)]
-mod group_tests;
-mod hand_over;
-mod hold;
 mod host;
 mod log;
-mod machine;
-mod network;
-mod raft;
-mod raft_log;
-mod rest;
+mod read;
 mod settings;
 mod snapshot;
 mod state_machine;
-#[cfg(test)]
-mod storage_suite;
 pub mod testing;
 mod transport;
-mod turns;
 mod types;
-mod wire;
 
 pub use codec::Malformed;
 pub use error::{ConsensusError, HandleError, ProposeError, ReadError};
@@ -75,7 +60,7 @@ pub use log::{
     Completion, FileLog, FileLogOptions, LogDisk, LogError, LogFile, LogState, LogStore, LogWriter, MemoryLog,
     SystemDisk, Vote,
 };
-pub use machine::{ApplyError, CheckpointError, StateMachine, StateMachineFault};
 pub use settings::ConsensusSettings;
+pub use state_machine::{ApplyError, CheckpointError, StateMachine, StateMachineFault};
 pub use transport::{MessageKind, RaftMessage, Transport, TransportError};
 pub use types::{AppliedState, Entry, GroupStatus, LogPosition, Payload, Proposed, Role};

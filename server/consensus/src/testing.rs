@@ -5,7 +5,7 @@ use crate::codec::{self, Reader};
 use crate::error::HandleError;
 use crate::host::Host;
 use crate::log::{LogDisk, LogFile, SystemDisk};
-use crate::machine::{ApplyError, CheckpointError, StateMachine, StateMachineFault};
+use crate::state_machine::{ApplyError, CheckpointError, StateMachine, StateMachineFault};
 use crate::transport::{RaftMessage, Transport, TransportError};
 use crate::types::{AppliedState, Entry, LogPosition, Payload};
 use bytes::Bytes;

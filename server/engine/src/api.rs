@@ -234,7 +234,7 @@ pub trait Engine: Send + Sync {
     /// Number of row-range tombstones held.
     fn range_tombstones(&self) -> usize;
     /// Every fact, in no promised order: for oracles, tools and tests; streams nothing, so small tablets only.
-    fn facts(&self) -> Result<Vec<tidemark_base::fact::Fact>, EngineError>;
+    fn facts(&self) -> Result<Vec<tidemark_base::row_entry::Fact>, EngineError>;
 
     /// Makes everything committed so far durable, from one cut over facts, feed and state. Blocks.
     fn flush(&self) -> Result<(), EngineError>;

@@ -31,7 +31,7 @@
 
 use bytes::Bytes;
 use tidemark_base::codec::Malformed;
-use tidemark_base::stamp::STAMP_BYTES;
+use tidemark_base::commit_ts::STAMP_BYTES;
 use tidemark_base::{FamilyId, Scope, Stamp, TombstoneRef, VersionRange};
 use xxhash_rust::xxh3::xxh3_64;
 

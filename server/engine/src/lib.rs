@@ -30,18 +30,14 @@
 //! RocksDB is named only in `rocks`.
 
 pub mod api;
-mod cover;
-mod due;
-pub mod kept;
+mod gc;
 pub mod key;
 pub mod memory;
 pub mod ops;
-pub mod plan;
-mod reap;
+pub mod read;
 pub mod rocks;
+pub mod row_cache;
 pub mod series;
-mod source;
-mod view;
 
 pub use api::{
     CellCursor, EachCell, Engine, EngineError, FeedRecord, GarbageCut, GarbageReport, GoOn, RangeDigest, RowParts,

@@ -14,13 +14,13 @@ use crate::api::{
     CellCursor, EachCell, Engine, EngineError, FeedRecord, GarbageCut, GarbageReport, GoOn, RangeDigest, RowParts,
     WriteBatch, WriteSize, is_durable_key,
 };
-use crate::due::{self, LastCollection, Wanted};
-use crate::kept::{KeptBatch, KeptBudget, KeptRows};
+use crate::gc::policy::{Leftovers, Reaper, Rules};
+use crate::gc::trigger::{self, LastCollection, Wanted};
 use crate::key::{self, RangeTombstone};
 use crate::ops::{self, Edit};
-use crate::reap::{Leftovers, Reaper, Rules};
-use crate::source::{FactSource, Watched};
-use crate::view::{RangeTombstones, View};
+use crate::read::iterator::{FactSource, Watched};
+use crate::read::scanner::{RangeTombstones, View};
+use crate::row_cache::{KeptBatch, KeptBudget, KeptRows};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -29,9 +29,9 @@ use std::path::Path;
 use std::sync::Arc;
 use tidemark_base::aggregate::Aggregates;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
-use tidemark_base::fact::Fact;
+use tidemark_base::row_entry::Fact;
 use tidemark_base::{CellRef, FamilyId, ReadSpec, RowRange, Scope, Stamp, TableSchema, TombstoneRef};
-use tidemark_runtime::planted::{Bug, planted};
+use tidemark_runtime::mutants::{Bug, planted};
 
 type Map = Arc<BTreeMap<Bytes, Bytes>>;
 
@@ -63,7 +63,7 @@ struct Inner {
     poisoned: Option<String>,
     /// After so many commits, so many find no room.
     no_space: (u64, u64),
-    /// Facts ever committed, as [`due::weight`] counts them.
+    /// Facts ever committed, as [`trigger::weight`] counts them.
     facts_written: u64,
     last_collection: LastCollection,
 }
@@ -382,7 +382,7 @@ impl WriteBatch for MemoryBatch<'_> {
             (after, _) => inner.no_space.0 = after - 1,
         }
         inner.unflushed_bytes += self.size.bytes as u64;
-        inner.facts_written += due::weight(self.size.facts, self.tombstones);
+        inner.facts_written += trigger::weight(self.size.facts, self.tombstones);
         let now = &mut inner.now;
         for op in self.ops {
             match op {

@@ -1,14 +1,14 @@
 //! What both engines answer from an ordered store of facts: digests, all facts, sweeps of garbage collection.
 
 use crate::api::{CellCursor, EngineError, RangeDigest};
+use crate::gc::policy::{Reaper, Verdict};
 use crate::key::{self, Level, QUALIFIER_AT, RangeTombstone, VALUE_LIVE, What};
-use crate::reap::{Reaper, Verdict};
-use crate::source::{FactSource, Patience, Place};
+use crate::read::iterator::{FactSource, Patience, Place};
 use bytes::Bytes;
 use tidemark_base::aggregate::Aggregates;
-use tidemark_base::fact::{Fact, OwnedScope};
+use tidemark_base::row_entry::{Fact, OwnedScope};
 use tidemark_base::{CellRef, FamilyId, RegionId, Stamp, VersionRange};
-use tidemark_runtime::planted::{Bug, planted};
+use tidemark_runtime::mutants::{Bug, planted};
 use xxhash_rust::xxh3::xxh3_128;
 
 /// XXH3-128 of a visible cell as [`RangeDigest`] sums it: over `row | family u32 | qualifier | version i64 | value`,
@@ -194,7 +194,7 @@ pub(crate) fn middle_row<S: FactSource>(mut source: S) -> Result<Option<Bytes>, 
         count += 1;
         key::behind(&key[..length], &mut target);
         let mut visited = 0;
-        crate::source::skip_to(&mut source, &target, &mut visited, &mut Patience::default());
+        crate::read::iterator::skip_to(&mut source, &target, &mut visited, &mut Patience::default());
     }
     source.status()?;
     Ok((count >= 2).then(|| sample[sample.len() / 2].clone()))

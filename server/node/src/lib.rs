@@ -15,17 +15,12 @@
 //!
 //! When you add a setting: its section in [`settings`], docs/operations/settings.md, and where it is used in [`serve`].
 
-pub mod args;
-mod clocks;
-pub mod config_page;
-pub mod disk;
+pub mod config;
+pub mod env;
+pub mod health;
 pub mod identity;
-pub mod liveness;
 pub mod logging;
-pub mod maintenance;
 mod open_files;
-pub mod report;
 pub mod serve;
 pub mod settings;
-pub mod surroundings;
 pub mod tablets;

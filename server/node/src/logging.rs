@@ -38,7 +38,7 @@ mod tests {
         tracing::subscriber::with_default(subscriber, || {
             assert!(!tracing::enabled!(target: "openraft::core::heartbeat::worker", Level::WARN));
             assert!(tracing::enabled!(target: "openraft::core::raft_core", Level::ERROR));
-            assert!(tracing::enabled!(target: "tidemark_node::liveness", Level::INFO));
+            assert!(tracing::enabled!(target: "tidemark_node::health::liveness", Level::INFO));
         });
     }
 }

@@ -2,8 +2,8 @@
 
 use clap::Parser;
 use std::process::ExitCode;
-use tidemark_node::args::{Cli, Command, ConfigAction};
-use tidemark_node::{config_page, serve};
+use tidemark_node::config::args::{Cli, Command, ConfigAction};
+use tidemark_node::{config::check, serve};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -13,7 +13,7 @@ fn main() -> ExitCode {
     let outcome = match cli.command {
         Some(Command::Config {
             action: ConfigAction::Check,
-        }) => config_page::check(&cli.options),
+        }) => check::check(&cli.options),
         None => serve::run(&cli.options),
     };
     match outcome {

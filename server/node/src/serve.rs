@@ -5,17 +5,17 @@
 //! stop:   not ready -> leaderships handed over -> no new requests, in-flight ones answered -> tablets flushed and closed -> log closed
 //! ```
 
-use crate::args::Options;
-use crate::disk::DiskGauge;
+use crate::config::args::Options;
+use crate::env::{Bounds, Listener, Storage, Surroundings};
+use crate::health::disk::DiskGauge;
+use crate::health::liveness::Liveness;
+use crate::health::status::NodeFacts;
 use crate::identity::{DataDir, Identity};
-use crate::liveness::Liveness;
 use crate::logging;
-use crate::maintenance;
 use crate::open_files;
-use crate::report::NodeFacts;
 use crate::settings::Settings;
-use crate::surroundings::{Bounds, Listener, Storage, Surroundings};
-use crate::tablets::{TabletGate, TabletKeeper, TabletKit};
+use crate::tablets::maintenance;
+use crate::tablets::registry::{TabletGate, TabletKeeper, TabletKit};
 use anyhow::{Context, Result, anyhow};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,8 +27,8 @@ use tidemark_ops::Ops;
 use tidemark_proto::Dialer;
 use tidemark_replication::{Replicator, ReplicatorOptions};
 use tidemark_runtime::{ClockVerdict, Entropy, Metrics, SharedClock, Shutdown, Tasks};
-use tidemark_services::call::CallMetrics;
-use tidemark_services::read::Unconfirmed;
+use tidemark_services::data::read::Unconfirmed;
+use tidemark_services::rpc::call::CallMetrics;
 use tidemark_services::{Admission, NodeIdentity, PeerClients, RegionClients, ServiceContext};
 use tokio::net::TcpListener;
 use tracing::{error, info};

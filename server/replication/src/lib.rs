@@ -33,36 +33,25 @@
 //! When you change the run: docs/formats/ship.md and its golden test. A new cause: its words and docs/operations/replication.md.
 //! A field of [`Ship`] or [`Shipped`]: region.proto and the services' conversion.
 
-pub mod cause;
-pub mod counters;
-pub mod cut;
-pub mod feed_reader;
-pub mod keeper;
-pub mod lag;
+pub mod batch;
 pub mod link;
-mod prepare;
-mod receiver;
+pub mod protocol;
+pub mod receive;
 mod replicator;
-pub mod report;
-pub mod run;
 pub mod settings;
-mod shipper;
+pub mod ship;
 pub mod status;
-pub mod stream;
-pub mod stream_core;
-mod verbs;
-pub mod window;
 
-pub use keeper::keep_schemas;
-pub use lag::Lag;
-pub use link::{
+pub use link::admin::Enabled;
+pub use link::schema_sync::keep_schemas;
+pub use protocol::{
     PeerConnector, PeerFamily, PeerIdentity, PeerLink, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship,
     ShipCodec, Shipped, TabletAccess,
 };
 pub use replicator::{Replicator, ReplicatorOptions};
-pub use report::{
+pub use settings::ReplicationSettings;
+pub use status::lag::Lag;
+pub use status::report::{
     HeardReport, IncomingReport, IncomingTotals, LinkCounters, LinkReport, NodeReport, OutgoingReport, StreamReport,
     StreamState,
 };
-pub use settings::ReplicationSettings;
-pub use verbs::Enabled;

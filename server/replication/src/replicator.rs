@@ -1,15 +1,17 @@
 //! The layer's handle: starts its tasks, answers the other regions, carries out an operator's verbs, reports.
 
-use crate::counters::{Counters, LinkGauges};
-use crate::keeper::keep_schemas;
-use crate::link::TabletAccess;
-use crate::link::{PeerConnector, PeerIdentity, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship, Shipped};
-use crate::receiver::{Receiver, check_peer};
-use crate::report::{IncomingReport, LinkReport, NodeReport};
+use crate::link::admin::{Enabled, Verbs, identity};
+use crate::link::schema_sync::keep_schemas;
+use crate::protocol::TabletAccess;
+use crate::protocol::{
+    PeerConnector, PeerIdentity, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship, Shipped,
+};
+use crate::receive::receiver::{Receiver, check_peer};
 use crate::settings::ReplicationSettings;
-use crate::shipper::{Shipper, ShipperParts};
+use crate::ship::shipper::{Shipper, ShipperParts};
+use crate::status::metrics::{Counters, LinkGauges};
+use crate::status::report::{IncomingReport, LinkReport, NodeReport};
 use crate::status::{self, LastKnown, Now, covers};
-use crate::verbs::{Enabled, Verbs, identity};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;

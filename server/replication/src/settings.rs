@@ -1,6 +1,6 @@
 //! The bounds of shipping and receiving, with their units, limits and reasons.
 
-use crate::run::BODY_BYTES_MAX;
+use crate::batch::BODY_BYTES_MAX;
 use std::time::Duration;
 use tidemark_base::limits;
 

@@ -21,23 +21,23 @@
 pub mod blocking;
 pub mod budget;
 pub mod clock;
-pub mod entropy;
+pub mod coverage;
 pub mod hlc;
-pub mod marks;
 pub mod metrics;
-pub mod planted;
+pub mod mutants;
+pub mod rng;
 pub mod shutdown;
 pub mod tasks;
 
 pub use blocking::spawn_blocking;
 pub use budget::{ByteBudget, OverCapacity, Permit};
 pub use clock::{Clock, ClockVerdict, FoundRight, ManualClock, SharedClock, SystemClock};
-pub use entropy::{Entropy, Randomness, SeededRng};
+pub use coverage::{Mark, mark};
 pub use hlc::{HlcClock, TooFarAhead, hlc_from_ms, hlc_ms};
-pub use marks::{Mark, mark};
 pub use metrics::{
     BUCKETS_BYTES, BUCKETS_COUNT, BUCKETS_SECONDS, Counter, CounterFamily, Gauge, GaugeFamily, Histogram,
     HistogramFamily, Metrics,
 };
+pub use rng::{Entropy, Randomness, SeededRng};
 pub use shutdown::Shutdown;
 pub use tasks::{FatalHook, Tasks};

@@ -1,11 +1,11 @@
 //! What every service holds, and the seams through which the node fills it.
 
-use crate::admission::Admission;
-use crate::call::CallMetrics;
-use crate::errors::Failure;
-use crate::peer_client::PeerClients;
-use crate::read::Unconfirmed;
-use crate::split::RowMap;
+use crate::data::partition::RowMap;
+use crate::data::read::Unconfirmed;
+use crate::internode::client::PeerClients;
+use crate::rpc::admission::Admission;
+use crate::rpc::call::CallMetrics;
+use crate::rpc::errors::Failure;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::limits::MAX_SKEW_MS;

@@ -29,37 +29,18 @@
 //! When you change the error map: the client decodes the same details. When you add a public method: its limits in
 //! [`convert`], its module, a test in `tests/`, the reflection test's list.
 
-pub mod admission;
-pub mod aggregate;
-pub mod call;
-pub mod channel;
-pub mod cluster;
+pub mod admin;
 pub mod context;
 pub mod convert;
 pub mod data;
-pub mod digest;
-pub mod errors;
-pub mod forward;
-pub mod peer;
-pub mod peer_client;
-pub mod quarantine;
-mod raft_line;
-pub mod read;
+pub mod internode;
 pub mod region;
-pub mod region_client;
-pub mod replication;
-pub mod scan;
-pub mod scan_message;
+pub mod rpc;
 pub mod server;
-pub mod single_row;
-pub mod split;
-pub mod tables;
-pub mod write;
-pub mod write_stream;
 
-pub use admission::{Admission, DiskGuard};
 pub use context::{LeadingGroup, NodeIdentity, NodeInfo, Pong, ServiceContext, TabletDirectory};
-pub use errors::{Failure, LeaderHint};
-pub use peer_client::PeerClients;
-pub use region_client::RegionClients;
+pub use internode::client::PeerClients;
+pub use region::client::RegionClients;
+pub use rpc::admission::{Admission, DiskGuard};
+pub use rpc::errors::{Failure, LeaderHint};
 pub use server::{serve, serve_connections};

@@ -3,14 +3,14 @@
 //! Explicit, because the library's defaults are not ours: without a value it takes any number of streams per connection,
 //! messages of 4 MiB, and no keep-alive, so that a dead client holds its connection for hours.
 
-use crate::channel::{HEADER_BYTES_MAX, MESSAGE_BYTES_MAX};
-use crate::cluster::ClusterService;
+use crate::admin::cluster::ClusterService;
+use crate::admin::replication::ReplicationService;
+use crate::admin::tables::TablesService;
 use crate::context::ServiceContext;
 use crate::data::DataService;
-use crate::peer::PeerService;
-use crate::region::RegionService;
-use crate::replication::ReplicationService;
-use crate::tables::TablesService;
+use crate::internode::service::PeerService;
+use crate::region::service::RegionService;
+use crate::rpc::channel::{HEADER_BYTES_MAX, MESSAGE_BYTES_MAX};
 use std::time::Duration;
 use tidemark_proto::internal::peer_server::PeerServer;
 use tidemark_proto::region::region_server::RegionServer;

@@ -2,17 +2,17 @@
 //! (tests/decoders). A new decoder gets a line here, and an example in `decoders_tests.rs`: tests/tidy misses the one,
 //! tests/decoders the other.
 
+use crate::apply::idempotency::{self, Remembered};
+use crate::apply::state::{Marks, State, ack_key};
 use crate::command::Command;
-use crate::feed::{FeedEntry, FeedHead};
-use crate::operation::{
+use crate::command::operation::{
     acknowledge_feed, check_and_mutate, close, discard, drain, read_modify_write, remote, set_schema, write,
 };
-use crate::quarantine::{self, Entry};
-use crate::remote::{RemoteBatch, RemoteOutcome};
-use crate::response;
-use crate::state::{Marks, State, ack_key};
-use crate::stream::Cursor;
-use crate::tokens::{self, Remembered};
+use crate::command::response;
+use crate::peer::batch::{RemoteBatch, RemoteOutcome};
+use crate::peer::cursor::Cursor;
+use crate::peer::feed::{FeedEntry, FeedHead};
+use crate::peer::quarantine::{self, Entry};
 use bytes::Bytes;
 use tidemark_base::{RegionId, RowRange};
 use tidemark_engine::{Engine, MemoryEngine};
@@ -47,7 +47,7 @@ pub const DECODERS: &[Decoder] = &[
     ("tablet-state", "quarantine entry", |b| Entry::decode(&owned(b)).is_ok()),
     ("tablet-state", "quarantine key", |b| quarantine::parse_key(b).is_ok()),
     ("tablet-state", "token", |b| Remembered::decode(&owned(b)).is_ok()),
-    ("tablet-state", "token key", |b| tokens::parse_key(b).is_ok()),
+    ("tablet-state", "token key", |b| idempotency::parse_key(b).is_ok()),
     ("tablet-answer", "failures", |b| {
         answer(b, |body| response::decode_write(body).is_ok())
     }),

@@ -1,14 +1,14 @@
 //! An example for each decoder, written by its encoder, held in the corpus of tests/decoders.
 
 use super::*;
-use crate::operation::read_modify_write::{RmwChange, RmwRule};
-use crate::quarantine::Waiting;
-use crate::remote::{RemotePart, UnreadableRecord};
-use crate::replication_state::PeerQuarantine;
-use crate::response::OwnedCell;
-use crate::state::Ack;
-use crate::stream::{StreamId, Taken};
-use crate::tokens::TokenTerms;
+use crate::apply::idempotency::TokenTerms;
+use crate::apply::state::Ack;
+use crate::command::operation::read_modify_write::{RmwChange, RmwRule};
+use crate::command::response::OwnedCell;
+use crate::peer::batch::{RemotePart, UnreadableRecord};
+use crate::peer::cursor::{StreamId, Taken};
+use crate::peer::quarantine::Waiting;
+use crate::peer::status::PeerQuarantine;
 use tidemark_base::{
     BatchBuilder, Error, FamilyId, FamilySettings, PackedBatch, ReadFilter, Scope, Stamp, TableSchema, VersionRange,
 };
@@ -207,7 +207,7 @@ fn what_a_tablet_remembers() {
         state("quarantine-rows", rows.encode()),
         state("quarantine-key", quarantine::key(STREAM, 258)),
         state("token", remembered.encode()),
-        state("token-key", tokens::key(&[7; 16])),
+        state("token-key", idempotency::key(&[7; 16])),
     ]);
 }
 

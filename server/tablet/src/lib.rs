@@ -39,52 +39,38 @@
 //! whose nodes run two versions. A feed record: `feed`'s drawing, docs/formats/feed.md, and the peer may be two releases
 //! away. A state record: `state`'s drawing, and old directories must open.
 
-mod admit;
 mod apply;
-mod closed;
-mod codec;
 mod command;
 pub mod decoders;
 mod descriptor;
 mod error;
-pub mod factory;
-pub mod feed;
-mod machine;
-mod maintain;
-mod operation;
-mod planted;
-mod proposer;
-pub mod quarantine;
-mod reading;
-pub mod remote;
-mod replication_state;
-mod response;
-mod room;
+mod maintenance;
+mod mutants;
+pub mod peer;
+mod propose;
+mod read;
 mod settings;
 mod shared;
-mod state;
-mod stream;
+pub mod storage;
 pub mod tablet;
 #[cfg(test)]
 mod tests;
-mod time;
-mod tokens;
 
+pub use apply::idempotency::Token;
+pub use apply::log_clock::LogTime;
+pub use command::operation::read_modify_write::{RULES_MAX, RmwChange, RmwRule};
+pub use command::response::OwnedCell;
 pub use descriptor::TabletDescriptor;
 pub use error::engine_error;
-pub use factory::{EngineFactory, MemoryFactory, RocksFactory};
-pub use feed::FeedEntry;
-pub use operation::read_modify_write::{RULES_MAX, RmwChange, RmwRule};
-pub use quarantine::{Discarded, QuarantineEntry, QuarantinePage};
-pub use reading::ReadEnd;
-pub use remote::{RemoteBatch, RemoteOutcome, RemotePart, UnreadableRecord};
-pub use replication_state::{PeerQuarantine, ReplicationState};
-pub use response::OwnedCell;
+pub use peer::batch::{RemoteBatch, RemoteOutcome, RemotePart, UnreadableRecord};
+pub use peer::cursor::{AHEAD_MAX, StreamId, StreamState};
+pub use peer::feed::FeedEntry;
+pub use peer::quarantine::{Discarded, QuarantineEntry, QuarantinePage};
+pub use peer::status::{PeerQuarantine, ReplicationState};
+pub use read::ReadEnd;
 pub use settings::TabletSettings;
-pub use stream::{AHEAD_MAX, StreamId, StreamState};
+pub use storage::factory::{EngineFactory, MemoryFactory, RocksFactory};
 pub use tablet::{CheckAndMutate, ReadModifyWrite, Tablet, TabletOptions, WriteOutcome};
-pub use time::LogTime;
-pub use tokens::Token;
 // What the handle's signatures name of the layers below, for callers that do not depend on those crates.
 pub use tidemark_consensus::{Group, GroupStatus, Host, Role};
 pub use tidemark_engine::{CellCursor, Engine, EngineError, FeedRecord, RangeDigest};

@@ -84,8 +84,8 @@ impl TabletSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::quarantine::ENTRY_BYTES_MIN;
-    use crate::remote::REMOTE_BYTES_MAX;
+    use crate::peer::batch::REMOTE_BYTES_MAX;
+    use crate::peer::quarantine::ENTRY_BYTES_MIN;
 
     #[test]
     fn full_quarantines_of_all_tablets_fit_into_a_nodes_memory() {

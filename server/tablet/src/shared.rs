@@ -1,11 +1,11 @@
 //! What the parts of one tablet share: who it is, the current engine, and what apply has published.
 
+use crate::apply::log_clock::log_micros;
+use crate::apply::state::{KEY_MARKS, Marks, State};
 use crate::descriptor::TabletDescriptor;
-use crate::factory::EngineFactory;
-use crate::replication_state::ReplicationState;
+use crate::peer::status::ReplicationState;
 use crate::settings::TabletSettings;
-use crate::state::{KEY_MARKS, Marks, State};
-use crate::time::log_micros;
+use crate::storage::factory::EngineFactory;
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::sync::Arc;

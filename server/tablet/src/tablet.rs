@@ -1,26 +1,26 @@
 //! The handle on a tablet: what the layers above ask of it.
 
-use crate::admit::{Admitted, Gate};
-use crate::closed::ClosedEngine;
+use crate::apply::idempotency::{Token, TokenTerms};
+use crate::apply::machine::Machine;
+use crate::command::operation::acknowledge_feed::AcknowledgeFeed;
+use crate::command::operation::check_and_mutate::CheckAndMutateCommand;
+use crate::command::operation::read_modify_write::{ReadModifyWriteCommand, RmwChange, RmwRule};
+use crate::command::operation::{acknowledge_feed, discard};
+use crate::command::response::{self, OwnedCell};
 use crate::descriptor::TabletDescriptor;
 use crate::error;
-use crate::factory::EngineFactory;
-use crate::feed::FeedHead;
-use crate::machine::Machine;
-use crate::operation::acknowledge_feed::AcknowledgeFeed;
-use crate::operation::check_and_mutate::CheckAndMutateCommand;
-use crate::operation::read_modify_write::{ReadModifyWriteCommand, RmwChange, RmwRule};
-use crate::operation::{acknowledge_feed, discard};
-use crate::proposer::{Proposer, QUEUE_LEN, Request, What};
-use crate::quarantine::{self, Discarded, QuarantinePage};
-use crate::reading::{self, ReadEnd, Reader};
-use crate::remote::RemoteBatch;
-use crate::replication_state::{PeerQuarantine, ReplicationState};
-use crate::response::{self, OwnedCell};
+use crate::peer::batch::RemoteBatch;
+use crate::peer::cursor::StreamId;
+use crate::peer::feed::FeedHead;
+use crate::peer::quarantine::{self, Discarded, QuarantinePage};
+use crate::peer::status::{PeerQuarantine, ReplicationState};
+use crate::propose::proposer::{Proposer, QUEUE_LEN, Request, What};
+use crate::propose::validate::{Admitted, Gate};
+use crate::read::{self, ReadEnd, Reader};
 use crate::settings::TabletSettings;
 use crate::shared::Shared;
-use crate::stream::StreamId;
-use crate::tokens::{Token, TokenTerms};
+use crate::storage::factory::EngineFactory;
+use crate::storage::stopped::ClosedEngine;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,7 +30,7 @@ use tidemark_base::{
     CellRef, Error, PackedBatch, ReadFilter, ReadSpec, RegionId, Result, RowRange, Stamp, TableSchema,
 };
 use tidemark_consensus::{Group, Host, Role};
-use tidemark_engine::kept::asks_for_newest;
+use tidemark_engine::row_cache::asks_for_newest;
 use tidemark_engine::{Engine, EngineError, RangeDigest};
 use tidemark_runtime::{ByteBudget, ClockVerdict, Metrics, SharedClock, Shutdown, Tasks};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -440,7 +440,7 @@ impl Tablet {
         if range.is_empty() {
             return Ok(RangeDigest::default());
         }
-        let digest = reading::pass(held, move |go_on| {
+        let digest = read::pass(held, move |go_on| {
             let digest = shared.engine().digest(&range, now_micros, go_on);
             digest.map_err(|e| error::engine(&shared.descriptor, e))
         });
@@ -466,7 +466,7 @@ impl Tablet {
         if spec.ranges.is_empty() {
             return Ok(groups);
         }
-        let gathered = reading::pass(held, move |go_on| {
+        let gathered = read::pass(held, move |go_on| {
             let done = shared.engine().aggregate(&spec, now_micros, &mut groups, go_on);
             done.map(|()| groups).map_err(|e| error::engine(&shared.descriptor, e))
         });
@@ -608,7 +608,7 @@ impl Tablet {
         if status.role != Role::Leader {
             return Err(error::not_leader(&shared.descriptor, status.leader));
         }
-        let schema = shared.schema().ok_or_else(crate::apply::schema_pending)?;
+        let schema = shared.schema().ok_or_else(crate::apply::context::schema_pending)?;
         Ok(GateParts {
             schema,
             now_micros: shared.clock.now_micros(),

@@ -19,7 +19,7 @@ use tidemark_base::codec::Reader;
 use tidemark_base::{PackedBatch, ReadFilter, TableSchema, cells};
 use tidemark_engine::key;
 use tidemark_engine::series::{ByteOrder, DecodeScratch, Merger, TickRef, for_each_segment};
-use tidemark_replication::{NodeReport, ShipCodec, cut, run};
+use tidemark_replication::{NodeReport, ShipCodec, batch, receive::partition};
 
 /// A target, what is decoded, and a function that decodes it and says whether the bytes were that. A target's decoders get the
 /// same bytes; it has a corpus, and the fuzzer runs it.
@@ -173,9 +173,9 @@ fn numbers_of_columns(value: &[u8]) {
 
 /// A run of feed records as a peer sends it, and each record in it.
 fn region_run(bytes: &[u8]) -> bool {
-    let records = run::decode_run(&Bytes::copy_from_slice(bytes));
+    let records = batch::decode_run(&Bytes::copy_from_slice(bytes));
     records.is_ok_and(|records| {
-        let _ = cut::decode_records(records);
+        let _ = partition::decode_records(records);
         true
     })
 }
@@ -186,7 +186,7 @@ fn compressed_run(bytes: &[u8]) -> bool {
         return false;
     };
     let declared = u64::from(u16::from_le_bytes(*declared));
-    let unpacked = run::decompress(ShipCodec::Zstd, &Bytes::copy_from_slice(packed), declared);
+    let unpacked = batch::decompress(ShipCodec::Zstd, &Bytes::copy_from_slice(packed), declared);
     unpacked.is_ok_and(|run| region_run(&run))
 }
 

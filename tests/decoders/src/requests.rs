@@ -10,8 +10,8 @@ use tidemark_base::names::check_name;
 use tidemark_base::{FamilySettings, PackedBatch, ReadSpec, RegionId, Result, RowRange, TableSchema, TabletId};
 use tidemark_proto::{region, v1};
 use tidemark_services::convert::{self, region as regions};
-use tidemark_services::errors;
-use tidemark_services::split::{Piece, RowMap, split_packed, split_readable};
+use tidemark_services::data::partition::{Piece, RowMap, split_packed, split_readable};
+use tidemark_services::rpc::errors;
 
 /// Those of one target get the same bytes: protobuf reads nearly anything as something.
 pub(crate) const DECODERS: &[Decoder] = &[

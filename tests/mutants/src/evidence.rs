@@ -4,7 +4,7 @@
 //! bug as its users would, that layer has a row of its own. `says` is a part of the failure's own words: a test that fails
 //! for another reason has found something else, or nothing.
 
-use tidemark_runtime::planted::Bug;
+use tidemark_runtime::mutants::Bug;
 
 /// Where evidence stands, from the cheapest to the dearest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,7 +1,7 @@
 //! # tidemark-mutants: do the tests find what they are for?
 //!
 //! A checker that has never caught anything proves nothing. The product holds mistakes on purpose
-//! (`tidemark_runtime::planted`), one of which a process of a test build may run with. For each of them this crate names
+//! (`tidemark_runtime::mutants`), one of which a process of a test build may run with. For each of them this crate names
 //! the evidence that must find it, runs that evidence with the bug and without, and believes only a failure that says
 //! what is wrong.
 //!

@@ -12,7 +12,7 @@ use tidemark_mutants::evidence::{Evidence, Layer, Means, evidence};
 use tidemark_mutants::judge::{Verdict, caught};
 use tidemark_mutants::run::run;
 use tidemark_mutants::table::{Row, Table};
-use tidemark_runtime::planted::Bug;
+use tidemark_runtime::mutants::Bug;
 
 const EXAMPLES: &str = "\
 Examples:

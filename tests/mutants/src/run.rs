@@ -8,7 +8,7 @@ use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use tidemark_runtime::planted::Bug;
+use tidemark_runtime::mutants::Bug;
 
 /// Tells a process of a test build which bug it has.
 const VARIABLE: &str = "TIDEMARK_PLANTED_BUG";

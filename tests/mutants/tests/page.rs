@@ -1,7 +1,7 @@
 //! The table of planted bugs in docs/TESTING.md is the list that is run.
 
 use tidemark_mutants::evidence::evidence;
-use tidemark_runtime::planted::Bug;
+use tidemark_runtime::mutants::Bug;
 
 #[test]
 fn the_page_names_every_bug_and_what_catches_it() {

@@ -4,7 +4,7 @@
 //! coordinate, a delete removes what earlier puts of the same row mutation left in its scope.
 
 use crate::covers;
-use tidemark_base::fact::{Fact, OwnedScope};
+use tidemark_base::row_entry::{Fact, OwnedScope};
 use tidemark_base::{MutationRef, PackedBatch, RowRef, Stamp, VersionRange};
 
 /// The facts of a batch whose first row has that stamp. Versions must have been assigned.

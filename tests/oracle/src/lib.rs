@@ -26,7 +26,7 @@ pub use digest::Digest;
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use tidemark_base::fact::{Fact, OwnedScope};
+use tidemark_base::row_entry::{Fact, OwnedScope};
 use tidemark_base::{CellRef, FamilyId, ReadSpec, RowRange, Stamp, TableSchema, VersionRange};
 
 /// A visible cell.

@@ -8,9 +8,9 @@ use proptest::prelude::*;
 use std::time::Duration;
 use tidemark_base::batch::SERVER_VERSION;
 use tidemark_base::codec::Reader;
-use tidemark_base::fact::{Fact, OwnedScope};
 use tidemark_base::normalize::normalize;
 use tidemark_base::read::{CompareOp, QualifierFilter, ReadFilter, ValueFilter};
+use tidemark_base::row_entry::{Fact, OwnedScope};
 use tidemark_base::schema::{Compression, Eras, NO_LIMIT, PastLimit, VersionRank};
 use tidemark_base::{
     BatchBuilder, CellRef, FamilyId, FamilySettings, MutationRef, PackedBatch, ReadSpec, RegionId, RowRange, RowRef,

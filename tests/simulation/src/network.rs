@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tidemark_node::surroundings::{Listener, Network};
+use tidemark_node::env::{Listener, Network};
 use tidemark_proto::dial::Dialing;
 use tidemark_proto::{Accepted, ByteStream, Dial, Dialer};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};

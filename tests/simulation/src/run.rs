@@ -129,7 +129,7 @@ pub fn run(options: &Options) -> Outcome {
     outcome.simulated_ms = crate::time::elapsed().as_millis() as u64;
     (outcome.asked, outcome.succeeded) = control.totals();
     for mark in Mark::ALL {
-        let count = tidemark_runtime::marks::count(*mark);
+        let count = tidemark_runtime::coverage::count(*mark);
         if count > 0 {
             outcome.marks.insert(mark.name().to_owned(), count);
             let at = crate::time::nanos();

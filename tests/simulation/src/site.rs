@@ -17,10 +17,10 @@ use std::time::Duration;
 use tidemark_base::NodeId;
 use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_catalog::Catalog;
+use tidemark_node::env::{Bounds, Surroundings};
 use tidemark_node::serve::Node;
 use tidemark_node::settings::{self, SeedSection, Settings, Typed};
-use tidemark_node::surroundings::{Bounds, Surroundings};
-use tidemark_node::tablets::TabletKeeper;
+use tidemark_node::tablets::registry::TabletKeeper;
 use tidemark_services::TabletDirectory;
 use tidemark_tablet::Tablet;
 

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use tidemark_base::TabletId;
 use tidemark_consensus::{FileLogOptions, LogDisk, LogWriter};
 use tidemark_engine::{Engine, EngineError, MemoryEngine};
+use tidemark_node::env::{Space, Storage};
 use tidemark_node::identity::DataDir;
 use tidemark_node::settings::Settings;
-use tidemark_node::surroundings::{Space, Storage};
 use tidemark_runtime::SharedClock;
 use tidemark_tablet::{EngineFactory, MemoryFactory};
 

@@ -5,7 +5,7 @@
 
 use crate::{Breach, Repository};
 
-const PAGE: &str = "server/runtime/src/planted.rs";
+const PAGE: &str = "server/runtime/src/mutants.rs";
 const FEATURE: &str = "planted-bugs";
 
 /// Every variant of `Bug` is asked for by product code outside `runtime`, in a file that asks `planted(`.

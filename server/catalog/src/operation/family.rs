@@ -8,7 +8,7 @@ use tidemark_base::limits::{FAMILIES_EVER_MAX, FAMILIES_MAX};
 use tidemark_base::names::check_name;
 use tidemark_base::schema::{FamilySettings, Layout};
 use tidemark_base::{Error, ErrorKind, FamilyId, Result};
-use tidemark_runtime::planted::{Bug, planted};
+use tidemark_runtime::mutants::{Bug, planted};
 
 /// Generations by family name, as a peer region has them.
 pub(crate) type Generations = BTreeMap<String, u32>;

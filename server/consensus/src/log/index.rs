@@ -5,8 +5,8 @@
 
 use super::segment::Segment;
 use super::{LogError, LogState, Vote};
+use crate::transport::wire;
 use crate::types::{Entry, LogPosition};
-use crate::wire;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -3,8 +3,8 @@
 
 use super::index::GroupIndex;
 use super::{Completion, LogError, LogState, LogStore, Vote};
+use crate::transport::wire;
 use crate::types::{Entry, LogPosition};
-use crate::wire;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;

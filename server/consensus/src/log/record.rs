@@ -31,11 +31,11 @@
 
 use super::Vote;
 use crate::codec::{self, Malformed, Reader};
+use crate::transport::wire;
 use crate::types::{Entry, LogPosition, Payload};
-use crate::wire;
 use bytes::Bytes;
 use tidemark_base::GroupId;
-use tidemark_runtime::planted::{Bug, planted};
+use tidemark_runtime::mutants::{Bug, planted};
 
 pub(crate) const HEAD_BYTES: usize = 24;
 pub(crate) const FRAME_HEAD_BYTES: usize = 20;

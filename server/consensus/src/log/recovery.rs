@@ -16,15 +16,15 @@ use super::index::{GroupIndex, Place, Slot};
 use super::record::{self, FRAME_HEAD_BYTES, HEAD_BYTES, Record};
 use super::segment::{Segment, segment_number};
 use super::{LogError, Vote};
+use crate::transport::wire;
 use crate::types::{Entry, LogPosition, Payload};
-use crate::wire;
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tidemark_base::GroupId;
-use tidemark_runtime::planted::{Bug, planted};
+use tidemark_runtime::mutants::{Bug, planted};
 use tidemark_runtime::{Mark, mark};
 
 /// The unit in which a disk writes at least.

@@ -10,15 +10,15 @@ use super::index::{GroupIndex, Place, Released};
 use super::record::{self, StateRecord};
 use super::segment::{Segment, segment_path};
 use super::{LogError, LogState};
+use crate::transport::wire;
 use crate::types::{Entry, LogPosition};
-use crate::wire;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::GroupId;
-use tidemark_runtime::planted::{Bug, planted};
+use tidemark_runtime::mutants::{Bug, planted};
 
 /// Bytes of payload after which a frame is closed; what waits beyond goes into the next one.
 const FRAME_BYTES_MAX: usize = 4 << 20;

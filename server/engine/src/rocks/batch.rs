@@ -4,13 +4,13 @@ use super::RocksEngine;
 use super::engine::{META_STATE, RANGE_STATE};
 use super::shared::SERIES_LAYER;
 use crate::api::{Engine, EngineError, WriteBatch, WriteSize, is_durable_key};
-use crate::kept::KeptBatch;
 use crate::key::{self, RangeTombstone};
 use crate::memory::{family_zero, range_tombstone, scoped_family};
+use crate::row_cache::KeptBatch;
 use crate::series::gathered::Gathered;
 use crate::series::pending::Pending;
 use tidemark_base::{CellRef, FamilyId, TombstoneRef};
-use tidemark_runtime::planted::{Bug, planted};
+use tidemark_runtime::mutants::{Bug, planted};
 
 /// A batch before its commit.
 pub(super) struct RocksBatch<'a> {

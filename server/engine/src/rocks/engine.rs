@@ -3,7 +3,7 @@
 //! ```text
 //! state space (column family `default`)
 //!   0x00 | "format"            -> u32 little endian, 1
-//!   0x00 | "collected"         -> when garbage was collected last, see `due::Remembered`
+//!   0x00 | "collected"         -> when garbage was collected last, see `trigger::Remembered`
 //!   0x01 | key                 -> a state record
 //!   0x02 | row range           -> 0x02                     see the module `key`
 //! feed:  sequence u64 big endian -> the record
@@ -31,15 +31,15 @@ use crate::api::{
     CellCursor, EachCell, Engine, EngineError, FeedRecord, GarbageCut, GarbageReport, GoOn, RangeDigest, RowParts,
     WriteBatch, is_durable_key,
 };
-use crate::due::{self, LastCollection, Remembered, Wanted};
-use crate::kept::KeptRows;
+use crate::gc::policy::{Leftovers, Reaper, Rules};
+use crate::gc::trigger::{self, LastCollection, Remembered, Wanted};
 use crate::key::{self, RangeTombstone};
 use crate::ops::{self, Edit};
-use crate::reap::{Leftovers, Reaper, Rules};
+use crate::read::iterator::{FactSource, Watched};
+use crate::read::scanner::{RangeTombstones, View};
+use crate::row_cache::KeptRows;
 use crate::series::merged::Merged;
 use crate::series::source::{Held, SeriesSource, Window};
-use crate::source::{FactSource, Watched};
-use crate::view::{RangeTombstones, View};
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
@@ -54,8 +54,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use tidemark_base::aggregate::Aggregates;
-use tidemark_base::fact::Fact;
 use tidemark_base::range::prefix_end;
+use tidemark_base::row_entry::Fact;
 use tidemark_base::{FamilyId, FamilySettings, ReadSpec, RowRange, TableSchema, VersionRange};
 use tidemark_runtime::SharedClock;
 
@@ -94,7 +94,7 @@ pub struct RocksEngine {
     /// One flush at a time, so that "what was noted before" has one meaning.
     flushing: Mutex<()>,
     unflushed_bytes: AtomicU64,
-    /// Facts ever committed through this handle, as [`due::weight`] counts them. It rises after the write, so whoever reads it
+    /// Facts ever committed through this handle, as [`trigger::weight`] counts them. It rises after the write, so whoever reads it
     /// first and the facts then has seen at least what it counts.
     facts_written: AtomicU64,
     /// One collection at a time, and what the last one left.
@@ -371,7 +371,7 @@ impl RocksEngine {
             .for_each(|change: &FeedChange| writer.feed.apply(change));
         self.unflushed_bytes
             .fetch_add(batch.size.bytes as u64, Ordering::Relaxed);
-        let written = due::weight(batch.size.facts, batch.tombstones);
+        let written = trigger::weight(batch.size.facts, batch.tombstones);
         self.facts_written.fetch_add(written, Ordering::Release);
         batch.kept.finish();
         Ok(())

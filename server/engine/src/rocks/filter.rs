@@ -3,8 +3,8 @@
 //! A compaction sees some files only, so no tombstone goes here (`Rules::stable` is `None`); what was seen is enough to
 //! drop what it kills or supersedes, because a fact that existed once stays true.
 
-use crate::reap::{Reaper, Rules, Verdict};
-use crate::view::RangeTombstones;
+use crate::gc::policy::{Reaper, Rules, Verdict};
+use crate::read::scanner::RangeTombstones;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use parking_lot::Mutex;
 use rocksdb::CompactionDecision;

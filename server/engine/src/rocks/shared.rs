@@ -18,7 +18,7 @@ use super::error;
 use super::filter::{FilterFactory, FilterState};
 use super::series;
 use crate::api::EngineError;
-use crate::kept::KeptBudget;
+use crate::row_cache::KeptBudget;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ChecksumType, ColumnFamilyDescriptor, DBCompressionType, Env,
     LogLevel, Options, WriteBufferManager,

@@ -13,7 +13,7 @@
 
 use super::engine::RocksEngine;
 use crate::api::EngineError;
-use crate::source::FactSource;
+use crate::read::iterator::FactSource;
 use rocksdb::DBRawIterator;
 
 /// See the module. All iterators are from one moment.

@@ -2,7 +2,7 @@
 
 use crate::api::EngineError;
 use crate::key;
-use crate::source::{FactSource, Place};
+use crate::read::iterator::{FactSource, Place};
 use std::cmp::Ordering;
 use tidemark_base::{FamilyId, Stamp};
 

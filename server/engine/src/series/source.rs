@@ -16,10 +16,10 @@ use super::facts::{Column, Facts, Qualifiers, Tick, digest};
 use super::values::DecodeScratch;
 use crate::api::EngineError;
 use crate::key::{self, DIGEST_BYTES, VALUE_DEAD, VALUE_LIVE, What};
-use crate::source::{FactSource, Place};
+use crate::read::iterator::{FactSource, Place};
 use std::cmp::Reverse;
 use tidemark_base::codec::Malformed;
-use tidemark_base::stamp::STAMP_BYTES;
+use tidemark_base::commit_ts::STAMP_BYTES;
 use tidemark_base::{FamilyId, Stamp, VersionRange};
 
 /// Behind the family in a record's key: greater than what a cell or a tombstone has there.

@@ -2,14 +2,14 @@
 
 use super::*;
 use crate::api::CellCursor;
+use crate::gc::policy::{Reaper, Rules};
 use crate::ops::Edit;
-use crate::reap::{Reaper, Rules};
+use crate::read::scanner::{RangeTombstones, View};
 use crate::series::collect::{Edits, Left};
 use crate::series::merged::Merged;
 use crate::series::pending::Pending;
 use crate::series::unite::unite;
 use crate::series::{Merger, TickBuilder};
-use crate::view::{RangeTombstones, View};
 use proptest::prelude::*;
 use proptest::sample::Index;
 use std::collections::BTreeMap;

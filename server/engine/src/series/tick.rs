@@ -10,7 +10,7 @@
 use super::limits::{QUALIFIER_BYTES_MAX, VALUE_BYTES_MAX};
 use tidemark_base::Stamp;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
-use tidemark_base::stamp::STAMP_BYTES;
+use tidemark_base::commit_ts::STAMP_BYTES;
 
 /// First byte of a tick.
 pub(super) const TICK: u8 = 1;

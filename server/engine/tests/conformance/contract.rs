@@ -5,8 +5,8 @@ use crate::world::{
 };
 use bytes::Bytes;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tidemark_base::fact::{Fact, OwnedScope};
 use tidemark_base::read::{QualifierFilter, ReadFilter};
+use tidemark_base::row_entry::{Fact, OwnedScope};
 use tidemark_base::{CellRef, FamilyId, ReadSpec, RowRange, Stamp, VersionRange, limits};
 use tidemark_engine::api::DURABLE_KEY_BYTES_MAX;
 use tidemark_engine::{Engine, EngineError, GarbageCut};

@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use tidemark_base::fact::{Fact, OwnedScope};
+use tidemark_base::row_entry::{Fact, OwnedScope};
 use tidemark_base::schema::Compression;
 use tidemark_base::{CellRef, ReadSpec, RowRange, VersionRange};
 use tidemark_engine::{

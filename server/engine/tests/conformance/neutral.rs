@@ -3,7 +3,7 @@
 
 use crate::world::{self, LATEST_NOW, NOW, World, any_fact, any_fact_of_one_column, read_engine, stamp, write_engine};
 use proptest::prelude::*;
-use tidemark_base::fact::Fact;
+use tidemark_base::row_entry::Fact;
 use tidemark_base::schema::{Compression, NO_LIMIT};
 use tidemark_base::{CellRef, FamilySettings, ReadSpec, RowRange, Stamp, TableSchema};
 use tidemark_engine::{Engine, GarbageCut, RowParts};

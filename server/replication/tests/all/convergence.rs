@@ -6,8 +6,8 @@ use crate::support::{Region, Wires, cell, east_and_west, tablet_settings, until,
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tidemark_base::fact::Fact;
 use tidemark_base::normalize::normalize;
+use tidemark_base::row_entry::Fact;
 use tidemark_base::{BatchBuilder, FamilyId, PackedBatch, RowRange, Scope, VersionRange};
 use tidemark_oracle::facts_of;
 use tidemark_replication::StreamState;

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::{BatchBuilder, FamilyId, RegionId, RowRange, Stamp, TableId, TabletId};
 use tidemark_catalog::{Command, FamilySpec, PeerRecord};
-use tidemark_replication::run::{RunRecord, encode_run};
+use tidemark_replication::batch::{RunRecord, encode_run};
 use tidemark_replication::{RegionIdentity, ReplicationSettings, Ship, ShipCodec, StreamState};
 use tidemark_runtime::Clock;
 use tidemark_tablet::{FeedEntry, PeerQuarantine};

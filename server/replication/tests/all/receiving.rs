@@ -3,7 +3,7 @@
 use crate::support::{Region, cell, east_and_west};
 use bytes::Bytes;
 use tidemark_base::{Error, ErrorKind, RegionId, RowRange, Stamp, TabletId};
-use tidemark_replication::run::{RunRecord, encode_run};
+use tidemark_replication::batch::{RunRecord, encode_run};
 use tidemark_replication::settings::RUN_BYTES_MAX;
 use tidemark_replication::{RegionIdentity, Ship, ShipCodec};
 use tidemark_runtime::Clock;

@@ -9,9 +9,9 @@ use tidemark_base::{ErrorKind, GroupId, NodeId, TabletId};
 use tidemark_catalog::{CatalogForward, Command};
 use tidemark_consensus::MessageKind;
 use tidemark_proto::internal::{Hello, RaftRequest, peer_client::PeerClient};
-use tidemark_services::call::{Call, DATA_LIMIT};
-use tidemark_services::errors::from_status;
-use tidemark_services::forward::{Answerer, Forwarding, Repeat, at_leader, leader_of};
+use tidemark_services::rpc::call::{Call, DATA_LIMIT};
+use tidemark_services::rpc::errors::from_status;
+use tidemark_services::rpc::forward::{Answerer, Forwarding, Repeat, at_leader, leader_of};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 

@@ -6,11 +6,11 @@ use futures::FutureExt;
 use std::time::Duration;
 use tidemark_base::ErrorKind;
 use tidemark_proto::v1;
-use tidemark_services::aggregate::aggregate;
-use tidemark_services::call::{Call, DATA_LIMIT};
-use tidemark_services::digest::digest;
-use tidemark_services::errors::from_status;
-use tidemark_services::write_stream;
+use tidemark_services::data::aggregate::aggregate;
+use tidemark_services::data::digest::digest;
+use tidemark_services::data::write_stream;
+use tidemark_services::rpc::call::{Call, DATA_LIMIT};
+use tidemark_services::rpc::errors::from_status;
 use tokio::task::coop::unconstrained;
 use tonic::metadata::MetadataMap;
 
@@ -23,7 +23,7 @@ async fn reads_that_wait_for_their_leader_leave_the_turns_to_others() {
     let node = &world.nodes[0];
     node.tables().create_table(create("t", &[])).await.unwrap();
     let call = Call::new(&node.context.clock, &MetadataMap::new(), DATA_LIMIT);
-    let ask = || tidemark_services::read::read(&node.context, &call, read("t", &["a"]));
+    let ask = || tidemark_services::data::read::read(&node.context, &call, read("t", &["a"]));
     let mut waiting: Vec<_> = (0..READS).map(|_| Box::pin(unconstrained(ask()))).collect();
     for one in &mut waiting {
         // As far as it gets without waiting: the leader is not confirmed yet.
@@ -49,7 +49,7 @@ async fn scans_that_wait_for_their_leader_leave_the_turns_to_others() {
     };
     for kind in ["scan", "aggregate", "digest"] {
         let ask = || match kind {
-            "scan" => tidemark_services::scan::scan(context, &call, scan("t"))
+            "scan" => tidemark_services::data::scan::scan(context, &call, scan("t"))
                 .map(drop)
                 .boxed_local(),
             "aggregate" => aggregate(context, &call, aggregated.clone()).map(drop).boxed_local(),

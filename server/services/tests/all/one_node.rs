@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use tidemark_base::cells::for_each_cell;
 use tidemark_base::{BatchBuilder, ErrorKind, FamilyId};
 use tidemark_proto::v1;
-use tidemark_services::errors::from_status;
+use tidemark_services::rpc::errors::from_status;
 use tokio_stream::StreamExt;
 use tonic::Code;
 

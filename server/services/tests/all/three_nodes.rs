@@ -5,8 +5,8 @@ use crate::world::{DEADLINE, World, eventually};
 use std::time::Duration;
 use tidemark_base::{ErrorKind, TabletId};
 use tidemark_proto::v1;
-use tidemark_services::call::FORWARDED;
-use tidemark_services::errors::from_status;
+use tidemark_services::rpc::call::FORWARDED;
+use tidemark_services::rpc::errors::from_status;
 use tonic::metadata::MetadataValue;
 
 const TABLET: TabletId = TabletId(2);
@@ -88,7 +88,7 @@ async fn a_request_is_passed_on_once_only() {
     let leader = world.leader(TABLET).await;
     let other = world.other(TABLET).await;
     eventually("the other has a replica and heard of the leader", || {
-        let known = tidemark_services::forward::leader_of(&other.context, TABLET);
+        let known = tidemark_services::rpc::forward::leader_of(&other.context, TABLET);
         known == Some(leader.id) && other.context.tablets.get(TABLET).is_some()
     })
     .await;

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, TabletId};
 use tidemark_proto::v1;
-use tidemark_services::call::{Call, DATA_LIMIT};
-use tidemark_services::errors::{from_status, from_wire, to_status};
-use tidemark_services::forward::{Answerer, Forwarding, Repeat, at_leader};
+use tidemark_services::rpc::call::{Call, DATA_LIMIT};
+use tidemark_services::rpc::errors::{from_status, from_wire, to_status};
+use tidemark_services::rpc::forward::{Answerer, Forwarding, Repeat, at_leader};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 

@@ -5,7 +5,7 @@ use crate::world::{DEADLINE, Node, World};
 use std::sync::atomic::Ordering;
 use tidemark_base::{ErrorKind, NodeId, RegionId, TabletId};
 use tidemark_proto::v1;
-use tidemark_services::errors::from_status;
+use tidemark_services::rpc::errors::from_status;
 
 async fn add_peer(at: &Node, name: &str, region: u32, peer: &Node) {
     let add = v1::AddPeerRequest {

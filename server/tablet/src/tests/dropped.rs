@@ -2,9 +2,9 @@
 
 use super::remote_support::*;
 use super::support::*;
-use crate::operation::discard;
-use crate::quarantine::{self, Discarded};
-use crate::stream::StreamId;
+use crate::command::operation::discard;
+use crate::peer::cursor::StreamId;
+use crate::peer::quarantine::{self, Discarded};
 use tidemark_base::{
     BatchBuilder, FamilySettings, PackedBatch, RegionId, RowRange, Scope, Stamp, TableSchema, VersionRange,
 };
@@ -121,10 +121,10 @@ fn dropping_the_family_here_releases_what_waited_for_it() {
     assert_eq!(replica.state.publish(0).streams[&STREAM].rows_applied, 3);
     replica.state.acks.insert(
         THERE,
-        crate::state::Ack {
+        crate::apply::state::Ack {
             seq: 0,
             hlc: theirs(3).hlc,
-            ..crate::state::Ack::default()
+            ..crate::apply::state::Ack::default()
         },
     );
     assert!(stable(&replica) > Stamp::MIN, "the stable cut moves again");

@@ -1,13 +1,13 @@
 //! The worked examples of docs/formats/commands.md, byte for byte.
 
 use super::support::*;
+use crate::apply::idempotency::TokenTerms;
 use crate::command::Command;
-use crate::operation::check_and_mutate::{self, CheckAndMutateCommand};
-use crate::operation::read_modify_write::{self, ReadModifyWriteCommand};
-use crate::operation::{acknowledge_feed, close, discard, drain, remote, set_schema, write};
-use crate::remote::RemoteBatch;
-use crate::stream::StreamId;
-use crate::tokens::TokenTerms;
+use crate::command::operation::check_and_mutate::{self, CheckAndMutateCommand};
+use crate::command::operation::read_modify_write::{self, ReadModifyWriteCommand};
+use crate::command::operation::{acknowledge_feed, close, discard, drain, remote, set_schema, write};
+use crate::peer::batch::RemoteBatch;
+use crate::peer::cursor::StreamId;
 use crate::{PeerQuarantine, RmwChange, RmwRule};
 use bytes::Bytes;
 use tidemark_base::{FamilyId, PackedBatch, ReadFilter, RowRange, Stamp};

@@ -2,7 +2,7 @@
 //! hears of the change (INV-10, INV-21).
 
 use super::support::*;
-use crate::operation::set_schema;
+use crate::command::operation::set_schema;
 use tidemark_base::{BatchBuilder, PackedBatch, TableSchema};
 
 const SECOND: i64 = 1_000_000;

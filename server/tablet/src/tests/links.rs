@@ -4,9 +4,9 @@
 use super::remote_support::*;
 use super::support::*;
 use crate::PeerQuarantine;
-use crate::operation::acknowledge_feed::{self, AcknowledgeFeed};
-use crate::operation::set_schema;
-use crate::remote::{RemoteBatch, UnreadableRecord};
+use crate::command::operation::acknowledge_feed::{self, AcknowledgeFeed};
+use crate::command::operation::set_schema;
+use crate::peer::batch::{RemoteBatch, UnreadableRecord};
 use bytes::Bytes;
 use tidemark_base::{RowRange, TableSchema};
 

@@ -1,9 +1,9 @@
 //! Each verb, one by one.
 
 use super::support::*;
-use crate::feed::FeedEntry;
-use crate::operation::check_and_mutate::{self, CheckAndMutateCommand};
-use crate::operation::{acknowledge_feed, close, drain, set_schema, write};
+use crate::command::operation::check_and_mutate::{self, CheckAndMutateCommand};
+use crate::command::operation::{acknowledge_feed, close, drain, set_schema, write};
+use crate::peer::feed::FeedEntry;
 use crate::{PeerQuarantine, RmwChange, RmwRule};
 use bytes::Bytes;
 use tidemark_base::{BatchBuilder, ReadFilter, RegionId, Stamp, VersionRange};

@@ -1,11 +1,11 @@
 //! Replicas apply alike (INV-21), whatever the batching, crashes and garbage; deliveries converge, whatever their order.
 
 use super::support::*;
-use crate::operation::{acknowledge_feed, close, drain, remote, set_schema, write};
-use crate::remote::{RemoteBatch, RemotePart};
-use crate::response;
-use crate::state::State;
-use crate::stream::StreamId;
+use crate::apply::state::State;
+use crate::command::operation::{acknowledge_feed, close, drain, remote, set_schema, write};
+use crate::command::response;
+use crate::peer::batch::{RemoteBatch, RemotePart};
+use crate::peer::cursor::StreamId;
 use crate::{PeerQuarantine, RmwChange, RmwRule};
 use bytes::Bytes;
 use proptest::prelude::*;

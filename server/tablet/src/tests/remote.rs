@@ -2,9 +2,9 @@
 
 use super::remote_support::*;
 use super::support::*;
-use crate::operation::drain;
-use crate::remote::{RemotePart, UnreadableRecord};
-use crate::stream::{AHEAD_MAX, StreamId};
+use crate::command::operation::drain;
+use crate::peer::batch::{RemotePart, UnreadableRecord};
+use crate::peer::cursor::{AHEAD_MAX, StreamId};
 use bytes::Bytes;
 use tidemark_base::{BatchBuilder, PackedBatch, RegionId, RowRange, Stamp, VersionRange};
 
@@ -342,7 +342,7 @@ fn range_deletes_are_clipped_to_the_tablet() {
     assert!(
         facts
             .iter()
-            .any(|f| matches!(f, tidemark_base::fact::Fact::Tombstone { row, .. } if row == &b"b"[..])),
+            .any(|f| matches!(f, tidemark_base::row_entry::Fact::Tombstone { row, .. } if row == &b"b"[..])),
         "{facts:?}"
     );
 }

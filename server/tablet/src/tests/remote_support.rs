@@ -1,9 +1,9 @@
 //! One stream of a peer, message by message.
 
 use super::support::*;
-use crate::operation::remote;
-use crate::remote::{RemoteBatch, RemoteOutcome, RemotePart};
-use crate::stream::StreamId;
+use crate::command::operation::remote;
+use crate::peer::batch::{RemoteBatch, RemoteOutcome, RemotePart};
+use crate::peer::cursor::StreamId;
 use tidemark_base::{PackedBatch, Result, RowRange, Stamp};
 
 pub const STREAM: StreamId = StreamId {

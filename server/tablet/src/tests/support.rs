@@ -1,15 +1,15 @@
 //! A replica without its surroundings: a state, an engine, and a log to replay.
 
-use crate::machine::{apply_entries, durable_index};
-use crate::operation::check_and_mutate::{self, CheckAndMutateCommand};
-use crate::operation::read_modify_write::{self, ReadModifyWriteCommand, RmwRule};
-use crate::operation::{close, set_schema, write};
-use crate::response::{self, Failures, OwnedCell};
-use crate::state::State;
-use crate::tokens::{Token, TokenTerms};
+use crate::apply::idempotency::{Token, TokenTerms};
+use crate::apply::machine::{apply_entries, durable_index};
+use crate::apply::state::State;
+use crate::command::operation::check_and_mutate::{self, CheckAndMutateCommand};
+use crate::command::operation::read_modify_write::{self, ReadModifyWriteCommand, RmwRule};
+use crate::command::operation::{close, set_schema, write};
+use crate::command::response::{self, Failures, OwnedCell};
 use bytes::Bytes;
 use std::sync::Arc;
-use tidemark_base::fact::Fact;
+use tidemark_base::row_entry::Fact;
 use tidemark_base::{
     BatchBuilder, FamilyId, FamilySettings, NodeId, PackedBatch, ReadFilter, ReadSpec, RegionId, Result, RowRange,
     Stamp, TableSchema,

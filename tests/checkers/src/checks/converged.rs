@@ -15,7 +15,7 @@ use crate::writes::{Coordinate, RowWrites, Write, normalised};
 use crate::{Evidence, Report};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use tidemark_base::fact::{Fact, OwnedScope};
+use tidemark_base::row_entry::{Fact, OwnedScope};
 use tidemark_base::{FamilyId, FamilySettings, RegionId, Stamp, TableSchema, VersionRange};
 use tidemark_oracle::Oracle;
 

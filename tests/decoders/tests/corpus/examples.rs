@@ -13,7 +13,7 @@ use tidemark_decoders::corpus::{self, Example};
 use tidemark_engine::key;
 use tidemark_engine::series::{Merger, TickBuilder};
 use tidemark_node::identity::Identity;
-use tidemark_replication::run::{self, RunRecord};
+use tidemark_replication::batch::{self, RunRecord};
 use tidemark_replication::{
     HeardReport, IncomingReport, LinkCounters, NodeReport, ShipCodec, StreamReport, StreamState,
 };
@@ -169,7 +169,7 @@ fn region_run() -> Vec<u8> {
         body: body.into(),
         unreadable: unreadable.map(str::to_owned),
     };
-    run::encode_run(&[
+    batch::encode_run(&[
         record(4, feed_entry(), None),
         record(6, b"??".to_vec(), Some("its checksum")),
     ])
@@ -205,9 +205,9 @@ fn compressed_run() -> Vec<u8> {
         body: vec![b'x'; 400].into(),
         unreadable: None,
     };
-    let run = run::encode_run(&[record]);
+    let run = batch::encode_run(&[record]);
     let declared = u16::try_from(run.len()).unwrap();
-    let (codec, packed) = run::compress(run);
+    let (codec, packed) = batch::compress(run);
     assert_eq!(codec, ShipCodec::Zstd);
     [&declared.to_le_bytes()[..], &packed].concat()
 }

@@ -14,7 +14,7 @@ use super::{Invariant, Replica};
 use anyhow::{Result, anyhow, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use tidemark_base::fact::{Fact, OwnedScope};
+use tidemark_base::row_entry::{Fact, OwnedScope};
 use tidemark_base::{RegionId, RowRange, Stamp, TombstoneRef};
 use tidemark_tablet::{ReplicationState, StreamId};
 

@@ -23,7 +23,7 @@ use tidemark_replication::{
     ReleaseTable, ReplicationSettings, Replicator, ReplicatorOptions, Ship, Shipped, TabletAccess,
 };
 use tidemark_runtime::{Clock, ClockVerdict, Entropy, Metrics, SharedClock, SystemClock, Tasks};
-use tidemark_tablet::factory::MemoryFactory;
+use tidemark_tablet::storage::factory::MemoryFactory;
 use tidemark_tablet::{Tablet, TabletDescriptor, TabletOptions, TabletSettings};
 
 /// How long a condition may take to come true on a busy machine.
@@ -475,7 +475,7 @@ impl Region {
         oracle::visible(self.facts(table))
     }
 
-    pub fn facts(&self, table: &str) -> Vec<tidemark_base::fact::Fact> {
+    pub fn facts(&self, table: &str) -> Vec<tidemark_base::row_entry::Fact> {
         let tablets = self.tablets(table);
         tablets
             .iter()

@@ -1,7 +1,7 @@
 //! What a table must hold, in the form that these tests compare: the oracle over acknowledged facts.
 
 use std::collections::BTreeMap;
-use tidemark_base::fact::Fact;
+use tidemark_base::row_entry::Fact;
 use tidemark_oracle::Oracle;
 
 /// Row, family, qualifier, version.

@@ -22,8 +22,8 @@ use tidemark_proto::v1::replication_client::ReplicationClient;
 use tidemark_proto::v1::tables_client::TablesClient;
 use tidemark_replication::{NodeReport, ReplicationSettings, Replicator, ReplicatorOptions, TabletAccess};
 use tidemark_runtime::{ClockVerdict, Entropy, Metrics, Shutdown, SystemClock, Tasks};
-use tidemark_services::call::CallMetrics;
-use tidemark_services::read::Unconfirmed;
+use tidemark_services::data::read::Unconfirmed;
+use tidemark_services::rpc::call::CallMetrics;
 use tidemark_services::{
     Admission, DiskGuard, LeadingGroup, NodeIdentity, NodeInfo, PeerClients, Pong, RegionClients, ServiceContext,
     TabletDirectory, serve,

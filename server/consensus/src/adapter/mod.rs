@@ -1,0 +1,8 @@
+//! FOLDER-DOC.
+
+pub(crate) mod log_storage;
+pub(crate) mod network;
+pub(crate) mod state_machine;
+#[cfg(test)]
+mod storage_suite;
+pub(crate) mod types;

@@ -1,0 +1,4 @@
+//! FOLDER-DOC.
+
+pub(crate) mod policy;
+pub(crate) mod trigger;

@@ -1,0 +1,4 @@
+//! FOLDER-DOC.
+
+pub mod args;
+pub mod check;

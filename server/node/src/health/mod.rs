@@ -1,0 +1,6 @@
+//! FOLDER-DOC.
+
+pub(crate) mod clock_offset;
+pub mod disk;
+pub mod liveness;
+pub mod status;

@@ -1,0 +1,4 @@
+//! FOLDER-DOC.
+
+pub mod maintenance;
+pub mod registry;

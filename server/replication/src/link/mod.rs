@@ -1,0 +1,5 @@
+//! FOLDER-DOC.
+
+pub(crate) mod admin;
+pub(crate) mod prepare;
+pub mod schema_sync;

@@ -1,0 +1,4 @@
+//! FOLDER-DOC.
+
+pub mod partition;
+pub(crate) mod receiver;

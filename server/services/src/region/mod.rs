@@ -1,0 +1,4 @@
+//! FOLDER-DOC.
+
+pub mod client;
+pub mod service;

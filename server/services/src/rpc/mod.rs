@@ -1,0 +1,7 @@
+//! FOLDER-DOC.
+
+pub mod admission;
+pub mod call;
+pub mod channel;
+pub mod errors;
+pub mod forward;

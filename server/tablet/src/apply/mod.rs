@@ -1,0 +1,8 @@
+//! FOLDER-DOC.
+
+pub(crate) mod context;
+pub(crate) mod disk_full;
+pub(crate) mod idempotency;
+pub(crate) mod log_clock;
+pub(crate) mod machine;
+pub(crate) mod state;

@@ -1,0 +1,4 @@
+//! FOLDER-DOC.
+
+pub(crate) mod proposer;
+pub(crate) mod validate;

@@ -1,0 +1,4 @@
+//! FOLDER-DOC.
+
+pub mod factory;
+pub(crate) mod stopped;
