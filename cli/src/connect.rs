@@ -4,7 +4,7 @@ use crate::args::Global;
 use crate::failure::Result;
 use crate::output::Form;
 use std::time::{Duration, Instant};
-use tidemark_client::{Admin, Client, ClientOptions, RetryPolicy, Table};
+use tidemark_client::{Admin, Client, ClientOptions, Reason, RetryPolicy, Table};
 
 /// How long a command tries, unless told otherwise.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -64,7 +64,7 @@ impl Context {
             options = options.region(REGIONS[1], self.global.region_addresses.clone());
         }
         let client = Client::connect(options.build()?).await.map_err(|error| {
-            let is_unreachable = error.reason() == "NODE_UNREACHABLE";
+            let is_unreachable = error.reason() == Reason::NodeUnreachable;
             let failure = crate::failure::Failure::from(error);
             match is_unreachable {
                 true => failure.next_is("start a server (tidemarkd --dev) or name one with --address"),

@@ -8,7 +8,7 @@
 use std::fmt;
 use std::io;
 use std::process::ExitCode;
-use tidemark_client::{ClientError, ErrorKind};
+use tidemark_client::{ClientError, ErrorKind, Reason};
 
 /// Exit codes, documented in docs/operations/cli.md.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,7 +108,7 @@ pub(crate) type Result<T> = std::result::Result<T, Failure>;
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Failure {
         let code = match error.kind() {
-            _ if error.reason() == "OPTIONS_INVALID" => Code::Usage,
+            _ if error.reason() == Reason::OptionsInvalid => Code::Usage,
             ErrorKind::Unavailable | ErrorKind::Busy | ErrorKind::NotLeader | ErrorKind::DeadlineExceeded => {
                 Code::Unavailable
             }

@@ -6,7 +6,7 @@ use crate::error::{Failure, Result};
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::RowRange;
+use tidemark_base::{Reason, RowRange};
 use tidemark_proto::v1;
 
 mod convert;
@@ -450,7 +450,7 @@ impl Admin {
             deadline: self.shared.deadline(),
         };
         let answer = self.shared.call(call, |target| rpc(target, request.clone())).await;
-        answer.map_err(|error| match error.reason() == "OUTCOME_UNKNOWN" {
+        answer.map_err(|error| match error.reason() == Reason::UnknownOutcome {
             true => error.action_is("look whether it was done; if not, repeat it"),
             false => error,
         })

@@ -16,7 +16,7 @@ use crate::routing::TabletView;
 use rand::Rng;
 use std::future::Future;
 use std::time::Duration;
-use tidemark_base::ErrorKind;
+use tidemark_base::{ErrorKind, Reason};
 use tokio::time::Instant;
 
 /// Longest pause that a server's hint may impose.
@@ -320,7 +320,11 @@ pub(crate) fn blames_routing(failure: &Failure) -> bool {
 
 /// True if the table may have other families or tablets than the routing table says.
 pub(crate) fn blames_schema(failure: &Failure) -> bool {
-    is_outdated(failure) || matches!(failure.error.reason(), "FAMILY_ID_UNKNOWN" | "ROUTING_INCOMPLETE")
+    is_outdated(failure)
+        || matches!(
+            failure.error.reason(),
+            Reason::FamilyIdNotFound | Reason::RoutingIncomplete
+        )
 }
 
 /// True if the node that was asked is perhaps not the one to ask.
@@ -336,14 +340,14 @@ pub(crate) fn blames_leader(failure: &Failure) -> bool {
 /// True if the request names a tablet or a family that is not known there: the fault of the caller, or of a routing table
 /// from before the table or the family was dropped and made anew. Nothing was done.
 fn is_outdated(failure: &Failure) -> bool {
-    matches!(failure.error.reason(), "TABLET_UNKNOWN" | "FAMILY_UNKNOWN")
+    matches!(failure.error.reason(), Reason::TabletNotFound | Reason::FamilyNotFound)
 }
 
 /// The error of a call that its table does not exist any more or never did.
 pub(crate) fn no_tablet(table: &str) -> Failure {
     Failure::local(ClientError::new(
         ErrorKind::Unavailable,
-        "ROUTING_INCOMPLETE",
+        Reason::RoutingIncomplete,
         format!("the region names no tablet for a row of table {table}"),
     ))
 }
@@ -354,7 +358,7 @@ mod tests {
 
     fn failure(reach: Reach, kind: ErrorKind) -> Failure {
         Failure {
-            error: ClientError::new(kind, "X", "x"),
+            error: ClientError::new(kind, Reason::Internal, "x"),
             reach,
             leader: None,
         }
@@ -382,7 +386,7 @@ mod tests {
 
     #[test]
     fn a_refusal_is_blamed_on_the_routing_view_once_a_region() {
-        for reason in ["TABLET_UNKNOWN", "FAMILY_UNKNOWN"] {
+        for reason in [Reason::TabletNotFound, Reason::FamilyNotFound] {
             let refused = Failure {
                 error: ClientError::new(ErrorKind::NotFound, reason, "x"),
                 ..failure(Reach::Answered, ErrorKind::NotFound)

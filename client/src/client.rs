@@ -17,7 +17,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
-use tidemark_base::ErrorKind;
+use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::v1;
 use tidemark_proto::v1::tables_client::TablesClient;
 use tokio::sync::{Notify, watch};
@@ -167,7 +167,11 @@ impl Target {
     pub(crate) fn unpack(&self, packed: &Bytes) -> std::result::Result<Vec<Row>, Failure> {
         let view = self.view.as_ref().ok_or_else(|| {
             let text = "the answer is packed, although nothing packed was asked for";
-            Failure::local(ClientError::new(ErrorKind::Corruption, "PACKED_CELLS_UNASKED", text))
+            Failure::local(ClientError::new(
+                ErrorKind::Corruption,
+                Reason::PackedCellsUnexpected,
+                text,
+            ))
         })?;
         unpack(packed, &view.family_names).map_err(Failure::local)
     }
@@ -254,7 +258,7 @@ impl Shared {
         let at = self.regions.iter().position(|r| *r.name == *name);
         at.ok_or_else(|| {
             let message = format!("region {name} is not among the regions of this client");
-            crate::ClientError::new(ErrorKind::InvalidArgument, "REGION_UNKNOWN", message)
+            crate::ClientError::new(ErrorKind::InvalidArgument, Reason::RegionNotFound, message)
         })
     }
 
@@ -317,7 +321,7 @@ impl Shared {
         match failure.reach {
             Reach::Local => {}
             // Leaving a region says nothing about it that is not known already.
-            Reach::Lost if failure.error.reason() == "REGION_LEFT" => {}
+            Reach::Lost if failure.error.reason() == Reason::FailedOver => {}
             Reach::Unsent | Reach::Lost => {
                 target.node.note_unreachable();
                 self.note(target.region, Event::Unreachable);

@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+use tidemark_base::Reason;
 use tidemark_proto::Dialer;
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
@@ -105,7 +106,7 @@ impl Connections {
             let message = format!("address {address:?}: {e}");
             Failure::local(crate::ClientError::new(
                 crate::ErrorKind::InvalidArgument,
-                "OPTIONS_INVALID",
+                Reason::OptionsInvalid,
                 message,
             ))
         })?;

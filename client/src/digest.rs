@@ -16,7 +16,7 @@ use crate::table::Table;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use std::time::Duration;
-use tidemark_base::{ErrorKind, RowRange};
+use tidemark_base::{ErrorKind, Reason, RowRange};
 use tidemark_proto::v1;
 
 /// How long a piece may take, or half of the retry deadline if that is less. Servers give up after a minute.
@@ -143,7 +143,7 @@ impl Table {
                     "a part of table {} with one visible row or none takes too long to read",
                     self.name
                 );
-                let error = ClientError::new(ErrorKind::DeadlineExceeded, "DIGEST_TOO_SLOW", message);
+                let error = ClientError::new(ErrorKind::DeadlineExceeded, Reason::DigestTooSlow, message);
                 return Err(error.action_is("repeat it with a time limit of 40 s, or later, when deleted and expired cells there have been collected"));
             }
         }
@@ -204,7 +204,7 @@ fn keys_between(first: &Bytes, last: &Bytes) -> Vec<Bytes> {
 fn hash(bytes: &[u8]) -> Result<[u8; 16]> {
     bytes.try_into().map_err(|_| {
         let message = format!("a digest of {} bytes instead of 16", bytes.len());
-        ClientError::new(ErrorKind::Internal, "DIGEST_MALFORMED", message)
+        ClientError::new(ErrorKind::Internal, Reason::DigestMalformed, message)
     })
 }
 

@@ -7,7 +7,7 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error as BaseError, ErrorKind};
+use tidemark_base::{Error as BaseError, ErrorKind, Reason};
 use tidemark_proto::v1;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
@@ -24,7 +24,7 @@ pub struct ClientError(Box<Inner>);
 #[derive(Clone)]
 struct Inner {
     kind: ErrorKind,
-    reason: String,
+    reason: Reason,
     object: String,
     message: String,
     action: String,
@@ -37,10 +37,10 @@ struct Inner {
 
 impl ClientError {
     /// An error that arises in the client itself.
-    pub(crate) fn new(kind: ErrorKind, reason: &str, message: impl Into<String>) -> ClientError {
+    pub(crate) fn new(kind: ErrorKind, reason: Reason, message: impl Into<String>) -> ClientError {
         ClientError(Box::new(Inner {
             kind,
-            reason: reason.to_owned(),
+            reason,
             object: String::new(),
             message: message.into(),
             action: String::new(),
@@ -54,7 +54,7 @@ impl ClientError {
 
     pub(crate) fn from_wire(error: v1::Error) -> ClientError {
         let kind = ErrorKind::from_name(&error.kind).unwrap_or(ErrorKind::Internal);
-        let mut this = ClientError::new(kind, &error.reason, error.message);
+        let mut this = ClientError::new(kind, Reason::from_name(&error.reason), error.message);
         this.0.object = error.object;
         this.0.action = error.action;
         this.0.retry_after = (error.retry_after_ms > 0).then(|| Duration::from_millis(error.retry_after_ms));
@@ -89,7 +89,7 @@ impl ClientError {
         }
         let mut this = ClientError::new(
             ErrorKind::UnknownOutcome,
-            "OUTCOME_UNKNOWN",
+            Reason::UnknownOutcome,
             format!("the write may or may not have taken effect: {}", self.0.message),
         )
         .action_is("read the row; repeat the write if it must be there and a second time does no harm");
@@ -109,9 +109,9 @@ impl ClientError {
     pub fn is_unknown_outcome(&self) -> bool {
         self.0.kind == ErrorKind::UnknownOutcome
     }
-    /// The stable reason (`FAMILY_UNKNOWN`).
-    pub fn reason(&self) -> &str {
-        &self.0.reason
+    /// The stable reason (`FAMILY_NOT_FOUND`).
+    pub fn reason(&self) -> Reason {
+        self.0.reason
     }
     /// What it is about (`table telemetry`), or empty.
     pub fn object(&self) -> &str {
@@ -226,7 +226,7 @@ impl Failure {
         Failure {
             error: ClientError::new(
                 ErrorKind::DeadlineExceeded,
-                "NO_ANSWER",
+                Reason::RpcTimeout,
                 format!("no answer within {} ms", after.as_millis()),
             ),
             reach: Reach::Lost,
@@ -239,7 +239,7 @@ impl Failure {
         Failure {
             error: ClientError::new(
                 ErrorKind::Unavailable,
-                "REGION_LEFT",
+                Reason::FailedOver,
                 "the region was given up while the request was under way",
             ),
             reach: Reach::Lost,
@@ -252,7 +252,7 @@ impl Failure {
         Failure {
             error: ClientError::new(
                 ErrorKind::Unavailable,
-                "LEADER_REPLACED",
+                Reason::LeaderChanged,
                 "another node leads the tablet now, and the one that was asked did not answer",
             ),
             reach: Reach::Lost,
@@ -280,7 +280,7 @@ impl From<Status> for Failure {
         if let Some(info) = details.error_info().filter(|info| info.domain == DOMAIN) {
             let get = |key: &str| info.metadata.get(key).cloned().unwrap_or_default();
             let kind = ErrorKind::from_name(&get("kind")).unwrap_or(kind_of(status.code()));
-            let mut error = ClientError::new(kind, &info.reason, status.message())
+            let mut error = ClientError::new(kind, Reason::from_name(&info.reason), status.message())
                 .object_named(get("object"))
                 .action_is(get("action"));
             error.0.retry_after = retry_after;
@@ -292,7 +292,7 @@ impl From<Status> for Failure {
                 leader,
             };
         }
-        let mut error = ClientError::new(ErrorKind::Unavailable, "NODE_UNREACHABLE", describe(&status))
+        let mut error = ClientError::new(ErrorKind::Unavailable, Reason::NodeUnreachable, describe(&status))
             .action_is("check that the region's servers run and that the address is right");
         error.0.retry_after = retry_after;
         let reach = reach_of(&status);

@@ -79,7 +79,7 @@ pub use row::{Cell, Row};
 pub use scan::{Consistency, Scan, ScanRequest};
 pub use table::{Count, Rule, Table};
 pub use tidemark_base::aggregate::{NumberForm, Stats};
-pub use tidemark_base::{ErrorKind, RowRange, VersionRange};
+pub use tidemark_base::{ErrorKind, Reason, RowRange, VersionRange};
 pub use tidemark_proto::{ByteStream, Dial, Dialer};
 pub use writer::{WriteTicket, Writer, WriterOptions, Written};
 

@@ -3,7 +3,7 @@
 use crate::error::ClientError;
 use bytes::Bytes;
 use std::collections::HashMap;
-use tidemark_base::{BatchBuilder, FamilyId, MutationRef, Scope, VersionRange};
+use tidemark_base::{BatchBuilder, FamilyId, MutationRef, Reason, Scope, VersionRange};
 
 pub use tidemark_base::batch::SERVER_VERSION;
 
@@ -281,7 +281,7 @@ impl RowMutation {
 pub(crate) fn family_unknown(table: &str, family: &str) -> ClientError {
     ClientError::new(
         tidemark_base::ErrorKind::InvalidArgument,
-        "FAMILY_UNKNOWN",
+        Reason::FamilyNotFound,
         format!("table {table} has no family {family}"),
     )
     .object_named(format!("table {table}"))

@@ -2,7 +2,7 @@
 
 use crate::error::{ClientError, Result};
 use std::time::Duration;
-use tidemark_base::ErrorKind;
+use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::Dialer;
 
 /// A region and some of its nodes. More nodes are learnt from the region itself.
@@ -262,7 +262,7 @@ fn within(what: &str, value: Duration, least: Duration, most: Duration) -> Resul
 }
 
 fn invalid(message: impl Into<String>) -> ClientError {
-    ClientError::new(ErrorKind::InvalidArgument, "OPTIONS_INVALID", message)
+    ClientError::new(ErrorKind::InvalidArgument, Reason::OptionsInvalid, message)
 }
 
 #[cfg(test)]
@@ -286,10 +286,7 @@ mod tests {
                 ..RetryPolicy::default()
             }),
         ] {
-            assert_eq!(
-                bad.build().err().map(|e| e.reason().to_owned()).as_deref(),
-                Some("OPTIONS_INVALID")
-            );
+            assert_eq!(bad.build().err().map(|e| e.reason()), Some(Reason::OptionsInvalid));
         }
     }
 

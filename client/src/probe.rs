@@ -12,7 +12,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tidemark_base::ErrorKind;
+use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::v1;
 use tokio::time::Instant;
 
@@ -55,7 +55,7 @@ pub(crate) async fn first(shared: &Arc<Shared>) -> Result<()> {
             if shared.begin_where_reached() {
                 return Ok(());
             }
-            let error = last.unwrap_or_else(|| ClientError::new(ErrorKind::Unavailable, "NO_REGION", "no answer"));
+            let error = last.unwrap_or_else(|| ClientError::new(ErrorKind::Unavailable, Reason::NoRegion, "no answer"));
             return Err(error);
         }
         let left = deadline.saturating_duration_since(Instant::now());
@@ -118,7 +118,11 @@ async fn probe(shared: &Arc<Shared>, region: usize, timeout: Duration) -> std::r
         .take(NODES_MAX)
         .map(|address| ask(shared, region, address, timeout))
         .collect();
-    let mut last = Failure::local(ClientError::new(ErrorKind::Unavailable, "NO_ADDRESS", "no address"));
+    let mut last = Failure::local(ClientError::new(
+        ErrorKind::Unavailable,
+        Reason::NoAddress,
+        "no address",
+    ));
     let mut whole = None;
     while let Some(outcome) = asked.next().await {
         match outcome {

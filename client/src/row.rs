@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use tidemark_base::cells::for_each_cell;
 use tidemark_base::codec::same_name;
-use tidemark_base::{ErrorKind, FamilyId};
+use tidemark_base::{ErrorKind, FamilyId, Reason};
 use tidemark_proto::v1;
 
 /// A row as a read returned it: only the cells that the filter let through.
@@ -99,11 +99,11 @@ pub(crate) fn unpack(packed: &Bytes, families: &HashMap<FamilyId, Arc<str>>) -> 
             });
         }
     });
-    walked.map_err(|e| ClientError::new(ErrorKind::Corruption, "PACKED_CELLS_MALFORMED", e.to_string()))?;
+    walked.map_err(|e| ClientError::new(ErrorKind::Corruption, Reason::PackedCellsMalformed, e.to_string()))?;
     match unknown {
         Some(family) => Err(ClientError::new(
             ErrorKind::Unavailable,
-            "FAMILY_ID_UNKNOWN",
+            Reason::FamilyIdNotFound,
             format!("the answer names family {family}, which the routing table does not know"),
         )),
         None => Ok(rows),

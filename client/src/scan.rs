@@ -26,7 +26,7 @@ use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use tidemark_base::{ErrorKind, RowRange};
+use tidemark_base::{ErrorKind, Reason, RowRange};
 use tidemark_proto::v1;
 use tokio::time::Instant;
 
@@ -428,7 +428,7 @@ impl Walk {
 /// The stream ended well, but in the middle of a row. Whatever made the server stop, the tablet is not behind us.
 fn torn(shared: &Shared, target: &Target) -> Failure {
     let message = "the stream of a scan ended inside a row";
-    let error = ClientError::new(ErrorKind::Unavailable, "SCAN_INTERRUPTED", message);
+    let error = ClientError::new(ErrorKind::Unavailable, Reason::ScanInterrupted, message);
     Failure {
         error: error.at(&shared.regions[target.region].name, &target.address),
         reach: Reach::Answered,

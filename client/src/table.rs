@@ -14,7 +14,7 @@ use futures::{StreamExt, TryStreamExt};
 use rand::RngCore;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tidemark_base::{BatchBuilder, ErrorKind, PackedBatch, RowRange, VersionRange, limits};
+use tidemark_base::{BatchBuilder, ErrorKind, PackedBatch, Reason, RowRange, VersionRange, limits};
 use tidemark_proto::v1;
 use tokio::time::Instant;
 
@@ -128,7 +128,7 @@ impl Table {
     pub async fn mutate_rows(&self, rows: &[RowMutation]) -> Result<()> {
         if let Some(row) = rows.iter().find(|row| !row.may_repeat()) {
             let message = format!("the mutation of {:?} may not be sent twice", row.row());
-            let error = ClientError::new(ErrorKind::InvalidArgument, "NOT_REPEATABLE", message);
+            let error = ClientError::new(ErrorKind::InvalidArgument, Reason::NotIdempotent, message);
             return Err(error.action_is("give its puts versions, or write it by mutate_row or a writer"));
         }
         let deadline = self.shared.deadline();
@@ -300,7 +300,11 @@ impl Table {
         let row = Bytes::copy_from_slice(row.as_ref());
         if on_match.row() != &row || on_mismatch.row() != &row {
             let message = "check_and_mutate changes only the row that it checks";
-            return Err(ClientError::new(ErrorKind::InvalidArgument, "ROW_DIFFERS", message));
+            return Err(ClientError::new(
+                ErrorKind::InvalidArgument,
+                Reason::RowMismatch,
+                message,
+            ));
         }
         let request = v1::CheckAndMutateRequest {
             table: self.name.to_string(),

@@ -27,7 +27,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::ErrorKind;
+use tidemark_base::{ErrorKind, Reason};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
@@ -533,7 +533,7 @@ impl Core {
         let error = pending.last_error.take().unwrap_or_else(|| {
             ClientError::new(
                 ErrorKind::Unavailable,
-                "NOT_SENT",
+                Reason::NotSent,
                 "the retry deadline passed before the write could be sent",
             )
         });

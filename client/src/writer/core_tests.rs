@@ -10,7 +10,7 @@ use bytes::Bytes;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::ErrorKind;
+use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::v1;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -41,7 +41,7 @@ fn view(region: usize, generation: u64, starts: &[&str]) -> Arc<RoutingView> {
 
 fn failure(reach: Reach, kind: ErrorKind) -> Failure {
     Failure {
-        error: ClientError::new(kind, "X", "x"),
+        error: ClientError::new(kind, Reason::Internal, "x"),
         reach,
         leader: None,
     }
@@ -290,7 +290,7 @@ fn a_table_that_is_gone_fails_everything_that_is_not_under_way() {
     let batch = world.poll_at(0).pop().unwrap();
     world.write("a2 z1");
     world.settle(batch, "~++");
-    let gone = ClientError::new(ErrorKind::NotFound, "TABLE_UNKNOWN", "gone");
+    let gone = ClientError::new(ErrorKind::NotFound, Reason::TableNotFound, "gone");
     let now = world.now();
     world.core.no_table(&gone, now);
     assert_eq!(world.results(), "-++---");
@@ -515,7 +515,7 @@ fn a_write_that_may_have_arrived_is_unknown_also_when_its_table_is_gone() {
     world.write("a1 b1 c1");
     let batch = world.poll_at(0).pop().unwrap();
     world.settle(batch, "?~+");
-    let gone = ClientError::new(ErrorKind::NotFound, "TABLE_UNKNOWN", "gone");
+    let gone = ClientError::new(ErrorKind::NotFound, Reason::TableNotFound, "gone");
     let now = world.now();
     world.core.no_table(&gone, now);
     assert_eq!(world.results(), "?-+");
@@ -530,7 +530,7 @@ fn a_refusal_that_an_old_view_explains_is_tried_once_more_with_a_newer_one() {
         for generation in [1, 2] {
             assert_eq!(world.results(), "..");
             let outdated = Failure {
-                error: ClientError::new(ErrorKind::InvalidArgument, "FAMILY_UNKNOWN", "x"),
+                error: ClientError::new(ErrorKind::InvalidArgument, Reason::FamilyNotFound, "x"),
                 reach,
                 leader: None,
             };

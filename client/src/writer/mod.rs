@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tidemark_base::{ErrorKind, limits};
+use tidemark_base::{ErrorKind, Reason, limits};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -226,15 +226,19 @@ impl Future for WriteTicket {
 }
 
 fn closed() -> ClientError {
-    ClientError::new(ErrorKind::FailedPrecondition, "WRITER_CLOSED", "the writer is closed")
-        .action_is("make another one")
+    ClientError::new(
+        ErrorKind::FailedPrecondition,
+        Reason::WriterClosed,
+        "the writer is closed",
+    )
+    .action_is("make another one")
 }
 
 /// The writer's task is gone, with the runtime or by a defect, and nobody knows what became of the write.
 fn stopped() -> ClientError {
     ClientError::new(
         ErrorKind::UnknownOutcome,
-        "WRITER_STOPPED",
+        Reason::WriterStopped,
         "the writer stopped before the write was settled",
     )
 }

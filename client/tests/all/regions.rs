@@ -3,7 +3,7 @@
 use crate::fake::{FakeRegion, Fault, eventually, options};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tidemark_client::{Client, RetryPolicy, RowMutation, SERVER_VERSION, ScanRequest, WriterOptions};
+use tidemark_client::{Client, Reason, RetryPolicy, RowMutation, SERVER_VERSION, ScanRequest, WriterOptions};
 use tidemark_proto::dial::{ByteStream, Dial, Dialer, Dialing};
 use tidemark_proto::v1;
 
@@ -164,7 +164,7 @@ async fn a_client_starts_in_the_region_that_answers() {
         .build()
         .unwrap();
     let error = Client::connect(nobody).await.unwrap_err();
-    assert_eq!(error.reason(), "NODE_UNREACHABLE", "{error:?}");
+    assert_eq!(error.reason(), Reason::NodeUnreachable, "{error:?}");
     assert!(began.elapsed() < Duration::from_secs(3));
 }
 

@@ -3,7 +3,7 @@
 use crate::fake::{FakeRegion, options};
 use futures::TryStreamExt;
 use std::time::Duration;
-use tidemark_client::{Client, Count, Digest, Filter, RetryPolicy, Row, RowMutation, RowRange, ScanRequest};
+use tidemark_client::{Client, Count, Digest, Filter, Reason, RetryPolicy, Row, RowMutation, RowRange, ScanRequest};
 
 async fn client(region: &FakeRegion) -> Client {
     client_until(region, RetryPolicy::default().deadline).await
@@ -195,7 +195,7 @@ async fn a_scan_of_a_missing_table_ends_with_its_error() {
     let region = FakeRegion::start("east", 1, &[]);
     let table = client(&region).await.table("missing");
     let mut scan = table.scan(ScanRequest::all());
-    assert_eq!(scan.try_next().await.unwrap_err().reason(), "NOT_FOUND_HERE");
+    assert_eq!(scan.try_next().await.unwrap_err().message(), "refused as NOT_FOUND");
     assert_eq!(scan.try_next().await.unwrap(), None);
 }
 
@@ -240,9 +240,9 @@ async fn a_client_that_tries_once_learns_of_a_new_family() {
     let routings = region.state.lock().routings;
     let put = || writer.put("a", "late", "q", 7, "v");
     let scan = || reader.scan(ScanRequest::all()).try_collect::<Vec<Row>>();
-    assert_eq!(put().await.unwrap_err().reason(), "FAMILY_UNKNOWN");
+    assert_eq!(put().await.unwrap_err().reason(), Reason::FamilyNotFound);
     put().await.unwrap();
-    assert_eq!(scan().await.unwrap_err().reason(), "FAMILY_ID_UNKNOWN");
+    assert_eq!(scan().await.unwrap_err().reason(), Reason::FamilyIdNotFound);
     for _ in 0..2 {
         assert_eq!(scan().await.unwrap()[0].cells.len(), 2);
     }

@@ -3,7 +3,7 @@
 use crate::fake::{FakeRegion, Fault, eventually, options};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
-use tidemark_client::{Client, ErrorKind, RetryPolicy, RowMutation, Rule, SERVER_VERSION, WriterOptions};
+use tidemark_client::{Client, ErrorKind, Reason, RetryPolicy, RowMutation, Rule, SERVER_VERSION, WriterOptions};
 
 fn quick() -> RetryPolicy {
     RetryPolicy {
@@ -51,7 +51,7 @@ async fn a_batch_goes_to_its_tablets_and_again_after_failures() {
     let error = table.mutate_rows(&unsafe_one).await.unwrap_err();
     assert_eq!(
         (error.kind(), error.reason()),
-        (ErrorKind::InvalidArgument, "NOT_REPEATABLE")
+        (ErrorKind::InvalidArgument, Reason::NotIdempotent)
     );
     assert_eq!(
         region.value("row-0", "q", 7),
@@ -188,7 +188,7 @@ async fn an_unknown_family_is_looked_up_once_and_then_an_error() {
     let error = table.put("a", "late", "q", 7, "v").await.unwrap_err();
     assert_eq!(
         (error.kind(), error.reason()),
-        (ErrorKind::InvalidArgument, "FAMILY_UNKNOWN")
+        (ErrorKind::InvalidArgument, Reason::FamilyNotFound)
     );
     assert_eq!(region.state.lock().routings, routings + 1);
     let ticket = writer
@@ -198,7 +198,7 @@ async fn an_unknown_family_is_looked_up_once_and_then_an_error() {
     let error = ticket.await.unwrap_err();
     assert_eq!(
         (error.kind(), error.reason()),
-        (ErrorKind::InvalidArgument, "FAMILY_UNKNOWN")
+        (ErrorKind::InvalidArgument, Reason::FamilyNotFound)
     );
     assert!(error.action().contains("table alter"), "{error}");
     region.state.lock().families.push("late".to_owned());
@@ -283,9 +283,9 @@ async fn one_bad_row_does_not_hurt_its_batch() {
         write("bad").await.unwrap(),
     );
     good.await.unwrap();
-    assert_eq!(bad.await.unwrap_err().reason(), "POISON");
-    assert_eq!(later.await.unwrap_err().reason(), "POISON");
-    assert_eq!(empty.await.unwrap_err().reason(), "ROW_EMPTY");
+    assert_eq!(bad.await.unwrap_err().reason(), Reason::ValueTooLarge);
+    assert_eq!(later.await.unwrap_err().reason(), Reason::ValueTooLarge);
+    assert_eq!(empty.await.unwrap_err().reason(), Reason::RowEmpty);
     assert!(writer.close().await.is_err());
 }
 
@@ -297,8 +297,8 @@ async fn each_clone_of_a_writer_hears_of_an_error_once() {
     let other = writer.clone();
     let bad = RowMutation::new("bad").put("m", "q", 7, "v");
     let _nobody_looks = writer.write(bad).await.unwrap();
-    assert_eq!(other.flush().await.unwrap_err().reason(), "POISON");
-    assert_eq!(writer.flush().await.unwrap_err().reason(), "POISON");
+    assert_eq!(other.flush().await.unwrap_err().reason(), Reason::ValueTooLarge);
+    assert_eq!(writer.flush().await.unwrap_err().reason(), Reason::ValueTooLarge);
     for told in [&writer, &other, &writer.clone()] {
         told.flush().await.unwrap();
     }

@@ -7,6 +7,7 @@
 //! Groups of two tablets are united by adding their [`Stats`]; so a region may compute them wherever cells are.
 //! Sums are of floats: another order of the same cells may differ in the last bits.
 
+use crate::Reason;
 use crate::error::{Error, Result};
 use crate::ids::FamilyId;
 use crate::limits;
@@ -292,7 +293,7 @@ impl Aggregates {
 fn too_many_groups() -> Error {
     let most = limits::AGGREGATE_GROUPS_MAX;
     Error::invalid(
-        "GROUPS_TOO_MANY",
+        Reason::GroupsTooMany,
         format!("the answer would have more than {most} groups"),
     )
     .action("take longer buckets, a shorter time range or fewer rows, or leave the grouping by row out")
@@ -398,6 +399,6 @@ mod tests {
         }
         all.add(b"r", F, b"q", 0, b"").unwrap();
         let refused = all.add(b"r", F, b"q", -1, b"").unwrap_err();
-        assert_eq!(refused.reason(), "GROUPS_TOO_MANY");
+        assert_eq!(refused.reason(), Reason::GroupsTooMany);
     }
 }

@@ -23,6 +23,7 @@
 //! stamp is `s` has the stamp `s` with `hlc + i`; so a batch needs one stamp in its header and rows need none.
 //! The worked example is the golden test at the bottom, drawn in docs/formats/packed-batch.md.
 
+use crate::Reason;
 use crate::codec::{Malformed, Reader, put_slice, put_varint, varint_len};
 use crate::error::{Error, Result};
 use crate::ids::FamilyId;
@@ -173,11 +174,11 @@ impl Eq for PackedBatch {}
 
 impl PackedBatch {
     /// Checks bytes from outside: checksum, grammar, every limit. Errors are [`crate::ErrorKind::InvalidArgument`] with
-    /// the reasons `BATCH_MALFORMED`, `BATCH_TOO_LARGE`, `ROW_TOO_LARGE`, `VERSION_INVALID`, ….
+    /// the reasons `BATCH_MALFORMED`, `BATCH_TOO_LARGE`, `ROW_TOO_LARGE`, `TIMESTAMP_INVALID`, ….
     pub fn parse(bytes: Bytes) -> Result<PackedBatch> {
         if bytes.len() > limits::BATCH_BYTES_MAX {
             return Err(too_large(
-                "BATCH_TOO_LARGE",
+                Reason::BatchTooLarge,
                 "packed batch",
                 bytes.len(),
                 limits::BATCH_BYTES_MAX,
@@ -189,10 +190,11 @@ impl PackedBatch {
             .ok_or(malformed(Malformed("shorter than its checksum")))?;
         let (content, sum) = bytes.split_at(body_end);
         if crc32c::crc32c(content).to_le_bytes() != sum {
-            return Err(
-                Error::invalid("BATCH_CHECKSUM", "the packed batch's checksum does not match its bytes")
-                    .action("it was damaged on its way or built wrongly: build it again and resend"),
-            );
+            return Err(Error::invalid(
+                Reason::BatchChecksum,
+                "the packed batch's checksum does not match its bytes",
+            )
+            .action("it was damaged on its way or built wrongly: build it again and resend"));
         }
         let mut r = Reader::new(content);
         let (lists_columns, rows, flags) = read_header(&mut r).map_err(malformed)?;
@@ -482,7 +484,7 @@ fn read_versions(r: &mut Reader<'_>) -> std::result::Result<VersionRange, Malfor
 fn check_row(row: &RowRef<'_>, encoded_bytes: usize, shape: &mut Shape) -> Result<bool> {
     if encoded_bytes > limits::ROW_MUTATION_BYTES_MAX {
         return Err(too_large(
-            "ROW_TOO_LARGE",
+            Reason::RowTooLarge,
             "row mutation",
             encoded_bytes,
             limits::ROW_MUTATION_BYTES_MAX,
@@ -493,7 +495,7 @@ fn check_row(row: &RowRef<'_>, encoded_bytes: usize, shape: &mut Shape) -> Resul
         return Ok(false);
     };
     if row.is_empty() {
-        return Err(Error::invalid("ROW_EMPTY", "a row key has at least one byte"));
+        return Err(Error::invalid(Reason::RowEmpty, "a row key has at least one byte"));
     }
     if mutations.left == 0 {
         return Err(malformed(Malformed("a row mutation has at least one mutation")));
@@ -516,7 +518,7 @@ fn check_row(row: &RowRef<'_>, encoded_bytes: usize, shape: &mut Shape) -> Resul
         {
             if version < SERVER_VERSION {
                 return Err(
-                    Error::invalid("VERSION_INVALID", format!("version {version} is negative"))
+                    Error::invalid(Reason::TimestampInvalid, format!("version {version} is negative"))
                         .action("versions are microseconds since 1970, or -1 to let the server assign one"),
                 );
             }
@@ -545,7 +547,7 @@ fn expanded_bytes(row: &[u8], qualifier: &[u8], value: &[u8]) -> usize {
 fn check_expanded(bytes: usize) -> Result<()> {
     let max = limits::BATCH_EXPANDED_BYTES_MAX;
     check_len(
-        "BATCH_TOO_LARGE",
+        Reason::BatchTooLarge,
         "batch (cells with their rows and columns)",
         bytes,
         max,
@@ -595,10 +597,13 @@ fn assemble(names: &[u8], rows: usize, server_versions: bool, shape: Shape, body
 }
 
 fn malformed(error: Malformed) -> Error {
-    Error::invalid("BATCH_MALFORMED", format!("the packed batch is malformed: {}", error.0))
+    Error::invalid(
+        Reason::BatchMalformed,
+        format!("the packed batch is malformed: {}", error.0),
+    )
 }
 
-fn too_large(reason: &'static str, what: &str, bytes: usize, max: usize) -> Error {
+fn too_large(reason: Reason, what: &str, bytes: usize, max: usize) -> Error {
     Error::invalid(reason, format!("a {what} of {bytes} bytes is over the limit of {max}"))
         .action("split it into smaller ones")
 }
@@ -702,12 +707,12 @@ impl BatchBuilder {
     pub fn begin_row(&mut self, row: &[u8]) -> Result<()> {
         self.is_open = false;
         if row.is_empty() {
-            return Err(Error::invalid("ROW_EMPTY", "a row key has at least one byte"));
+            return Err(Error::invalid(Reason::RowEmpty, "a row key has at least one byte"));
         }
-        check_len("ROW_KEY_TOO_LARGE", "row key", row.len(), limits::ROW_BYTES_MAX)?;
+        check_len(Reason::RowKeyTooLarge, "row key", row.len(), limits::ROW_BYTES_MAX)?;
         if self.rows >= limits::BATCH_ROWS_MAX {
             return Err(too_large(
-                "BATCH_TOO_LARGE",
+                Reason::BatchTooLarge,
                 "batch (rows)",
                 self.rows + 1,
                 limits::BATCH_ROWS_MAX,
@@ -741,15 +746,15 @@ impl BatchBuilder {
     /// Adds a put. `version` in microseconds, or [`SERVER_VERSION`].
     pub fn put(&mut self, family: FamilyId, qualifier: &[u8], version: i64, value: &[u8]) -> Result<()> {
         check_len(
-            "QUALIFIER_TOO_LARGE",
+            Reason::QualifierTooLarge,
             "qualifier",
             qualifier.len(),
             limits::QUALIFIER_BYTES_MAX,
         )?;
-        check_len("VALUE_TOO_LARGE", "value", value.len(), limits::VALUE_BYTES_MAX)?;
+        check_len(Reason::ValueTooLarge, "value", value.len(), limits::VALUE_BYTES_MAX)?;
         if version < SERVER_VERSION {
             return Err(
-                Error::invalid("VERSION_INVALID", format!("version {version} is negative"))
+                Error::invalid(Reason::TimestampInvalid, format!("version {version} is negative"))
                     .action("versions are microseconds since 1970, or -1 to let the server assign one"),
             );
         }
@@ -782,7 +787,7 @@ impl BatchBuilder {
     pub fn delete(&mut self, scope: Scope<'_>, versions: VersionRange) -> Result<()> {
         if versions.from > versions.to {
             return Err(Error::invalid(
-                "VERSION_INVALID",
+                Reason::TimestampInvalid,
                 "an empty version range deletes nothing",
             ));
         }
@@ -792,14 +797,14 @@ impl BatchBuilder {
             Scope::Row => (OP_DELETE_ROW, None, None),
             Scope::RowRange { .. } => {
                 return Err(Error::invalid(
-                    "SCOPE_INVALID",
+                    Reason::ScopeInvalid,
                     "a row range cannot be deleted inside a row mutation",
                 ));
             }
         };
         if let Some(qualifier) = qualifier {
             check_len(
-                "QUALIFIER_TOO_LARGE",
+                Reason::QualifierTooLarge,
                 "qualifier",
                 qualifier.len(),
                 limits::QUALIFIER_BYTES_MAX,
@@ -828,21 +833,26 @@ impl BatchBuilder {
         let row = &self.row;
         if row.mutations == 0 {
             return Err(Error::invalid(
-                "ROW_WITHOUT_MUTATIONS",
+                Reason::RowWithoutMutations,
                 "a row mutation has at least one mutation",
             ));
         }
         check_len(
-            "ROW_TOO_MANY_MUTATIONS",
+            Reason::RowTooManyMutations,
             "row (mutations)",
             row.mutations,
             limits::ROW_MUTATIONS_MAX,
         )?;
         let lengths = varint_len(row.key.len() as u64) + varint_len(row.mutations as u64);
         let size = 1 + lengths + row.key.len() + 4 + row.body.len();
-        check_len("ROW_TOO_LARGE", "row mutation", size, limits::ROW_MUTATION_BYTES_MAX)?;
         check_len(
-            "BATCH_TOO_LARGE",
+            Reason::RowTooLarge,
+            "row mutation",
+            size,
+            limits::ROW_MUTATION_BYTES_MAX,
+        )?;
+        check_len(
+            Reason::BatchTooLarge,
             "packed batch",
             self.bytes_len() + size,
             limits::BATCH_BYTES_MAX,
@@ -861,21 +871,31 @@ impl BatchBuilder {
 
     /// Adds the delete of a row range as a row of its own.
     pub fn push_range_delete(&mut self, range: &RowRange, versions: VersionRange) -> Result<()> {
-        check_len("ROW_KEY_TOO_LARGE", "row key", range.start.len(), limits::ROW_BYTES_MAX)?;
         check_len(
-            "ROW_KEY_TOO_LARGE",
+            Reason::RowKeyTooLarge,
+            "row key",
+            range.start.len(),
+            limits::ROW_BYTES_MAX,
+        )?;
+        check_len(
+            Reason::RowKeyTooLarge,
             "row key",
             range.end.as_ref().map_or(0, |e| e.len()),
             limits::ROW_BYTES_MAX,
         )?;
         if range.is_empty() || versions.from > versions.to {
-            return Err(Error::invalid("RANGE_EMPTY", "an empty range deletes nothing"));
+            return Err(Error::invalid(Reason::RangeEmpty, "an empty range deletes nothing"));
         }
-        check_len("BATCH_TOO_LARGE", "batch (rows)", self.rows + 1, limits::BATCH_ROWS_MAX)?;
+        check_len(
+            Reason::BatchTooLarge,
+            "batch (rows)",
+            self.rows + 1,
+            limits::BATCH_ROWS_MAX,
+        )?;
         let slice = |bytes: &[u8]| varint_len(bytes.len() as u64) + bytes.len();
         let size = 2 + slice(&range.start) + range.end.as_deref().map_or(0, slice) + 16;
         check_len(
-            "BATCH_TOO_LARGE",
+            Reason::BatchTooLarge,
             "packed batch",
             self.bytes_len() + size,
             limits::BATCH_BYTES_MAX,
@@ -924,7 +944,7 @@ impl BatchBuilder {
             return Ok(index);
         }
         check_len(
-            "FAMILIES_TOO_MANY",
+            Reason::FamiliesTooMany,
             "batch (families)",
             self.families.len() + 1,
             limits::FAMILIES_MAX,
@@ -938,7 +958,7 @@ fn no_open_row() -> Error {
     Error::internal("a mutation was added to a batch without an open row")
 }
 
-fn check_len(reason: &'static str, what: &str, len: usize, max: usize) -> Result<()> {
+fn check_len(reason: Reason, what: &str, len: usize, max: usize) -> Result<()> {
     if len > max {
         Err(too_large(reason, what, len, max))
     } else {

@@ -1,6 +1,7 @@
 //! Tests of the packed batch: the golden example, the limits at n-1, n and n+1, hostile bytes.
 
 use super::*;
+use crate::Reason;
 use proptest::prelude::*;
 
 const F: FamilyId = FamilyId(0x8000_0001);
@@ -76,7 +77,7 @@ fn batches_without_a_list_of_columns_are_read() {
     newer[1] = 3;
     assert_eq!(
         PackedBatch::parse(with_sum(newer)).unwrap_err().reason(),
-        "BATCH_MALFORMED"
+        Reason::BatchMalformed
     );
 }
 
@@ -177,7 +178,7 @@ fn numbers_that_name_nothing_are_refused() {
         (&[&[1, 0, 65][..], &[b'q'; 65]].concat(), put(&[OP_PUT_LISTED, 0])),
     ] {
         let error = PackedBatch::parse(content(columns, &body)).unwrap_err();
-        assert_eq!(error.reason(), "BATCH_MALFORMED", "{columns:?} {body:?}");
+        assert_eq!(error.reason(), Reason::BatchMalformed, "{columns:?} {body:?}");
     }
 }
 
@@ -200,7 +201,7 @@ fn a_batch_that_would_burst_when_it_is_applied_is_refused() {
     for _ in 0..fit {
         add(&mut b).unwrap();
     }
-    assert_eq!(add(&mut b).unwrap_err().reason(), "BATCH_TOO_LARGE");
+    assert_eq!(add(&mut b).unwrap_err().reason(), Reason::BatchTooLarge);
     let batch = b.finish().unwrap();
     assert!(
         batch.bytes().len() < 2 << 20,
@@ -216,7 +217,7 @@ fn a_batch_that_would_burst_when_it_is_applied_is_refused() {
     let larger = assemble(names, fit + 1, false, shape, &[body, one].concat());
     assert_eq!(
         PackedBatch::parse(larger.bytes().clone()).unwrap_err().reason(),
-        "BATCH_TOO_LARGE"
+        Reason::BatchTooLarge
     );
 }
 
@@ -269,8 +270,11 @@ fn limits_at_their_edges() {
     for (len, good) in [(max - 1, true), (max, true), (max + 1, false)] {
         assert_eq!(one_put(b"r", b"q", 1, &long(len)).is_ok(), good, "value of {len}");
     }
-    assert_eq!(one_put(b"", b"q", 1, b"").unwrap_err().reason(), "ROW_EMPTY");
-    assert_eq!(one_put(b"r", b"q", -2, b"").unwrap_err().reason(), "VERSION_INVALID");
+    assert_eq!(one_put(b"", b"q", 1, b"").unwrap_err().reason(), Reason::RowEmpty);
+    assert_eq!(
+        one_put(b"r", b"q", -2, b"").unwrap_err().reason(),
+        Reason::TimestampInvalid
+    );
 }
 
 #[test]
@@ -288,7 +292,7 @@ fn a_row_mutation_at_its_bound() {
     assert!(with_second_value(fits - 1).is_ok());
     let batch = with_second_value(fits).unwrap();
     assert!(PackedBatch::parse(batch.bytes().clone()).is_ok());
-    assert_eq!(with_second_value(fits + 1).unwrap_err().reason(), "ROW_TOO_LARGE");
+    assert_eq!(with_second_value(fits + 1).unwrap_err().reason(), Reason::RowTooLarge);
 }
 
 #[test]
@@ -299,7 +303,7 @@ fn too_many_rows() {
         b.put(F, b"", 1, b"").unwrap();
         b.end_row().unwrap();
     }
-    assert_eq!(b.begin_row(b"one more").unwrap_err().reason(), "BATCH_TOO_LARGE");
+    assert_eq!(b.begin_row(b"one more").unwrap_err().reason(), Reason::BatchTooLarge);
     let batch = b.finish().unwrap();
     assert_eq!(
         PackedBatch::parse(batch.bytes().clone()).unwrap().rows_len(),
@@ -323,7 +327,7 @@ fn range_deletes_count_towards_the_size_of_a_batch() {
         let added = b.bytes_len() - before;
         assert_eq!(added, 2 + 2 * (2 + limits::ROW_BYTES_MAX) + 16);
     };
-    assert_eq!(refused.reason(), "BATCH_TOO_LARGE");
+    assert_eq!(refused.reason(), Reason::BatchTooLarge);
     let rows = b.rows_len();
     assert_eq!(rows, limits::BATCH_BYTES_MAX / (2 * limits::ROW_BYTES_MAX + 22));
     let batch = b.finish().unwrap();

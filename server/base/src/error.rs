@@ -1,7 +1,7 @@
 //! The coarse error: its kind says what the caller should do; a stable reason, the object's name and the next action
 //! say the rest. A new kind is added only if a caller would act differently.
 
-use std::borrow::Cow;
+use crate::Reason;
 use std::fmt;
 use std::time::Duration;
 
@@ -92,7 +92,7 @@ pub struct Error(Box<Inner>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Inner {
     kind: ErrorKind,
-    reason: Cow<'static, str>,
+    reason: Reason,
     object: String,
     message: String,
     action: String,
@@ -103,12 +103,12 @@ struct Inner {
 pub type Result<T> = std::result::Result<T, Error>;
 
 impl Error {
-    /// An error of that kind. `reason` is a stable word in upper case (`FAMILY_UNKNOWN`), `message` a sentence that
+    /// An error of that kind. `reason` is a stable word in upper case (`FAMILY_NOT_FOUND`), `message` a sentence that
     /// says what failed and why.
-    pub fn new(kind: ErrorKind, reason: impl Into<Cow<'static, str>>, message: impl Into<String>) -> Error {
+    pub fn new(kind: ErrorKind, reason: Reason, message: impl Into<String>) -> Error {
         Error(Box::new(Inner {
             kind,
-            reason: reason.into(),
+            reason,
             object: String::new(),
             message: message.into(),
             action: String::new(),
@@ -117,23 +117,23 @@ impl Error {
     }
 
     /// Shorthand for [`ErrorKind::InvalidArgument`].
-    pub fn invalid(reason: &'static str, message: impl Into<String>) -> Error {
+    pub fn invalid(reason: Reason, message: impl Into<String>) -> Error {
         Error::new(ErrorKind::InvalidArgument, reason, message)
     }
 
     /// Shorthand for [`ErrorKind::Corruption`].
-    pub fn corruption(reason: &'static str, message: impl Into<String>) -> Error {
+    pub fn corruption(reason: Reason, message: impl Into<String>) -> Error {
         Error::new(ErrorKind::Corruption, reason, message)
     }
 
     /// Shorthand for [`ErrorKind::Unavailable`] with a delay after which a repeat makes sense.
-    pub fn unavailable(reason: &'static str, message: impl Into<String>, retry_after: Duration) -> Error {
+    pub fn unavailable(reason: Reason, message: impl Into<String>, retry_after: Duration) -> Error {
         Error::new(ErrorKind::Unavailable, reason, message).retry_after(retry_after)
     }
 
     /// Shorthand for [`ErrorKind::Internal`].
     pub fn internal(message: impl Into<String>) -> Error {
-        Error::new(ErrorKind::Internal, "INTERNAL", message)
+        Error::new(ErrorKind::Internal, Reason::Internal, message)
     }
 
     /// Names the object that the error is about (`table telemetry`).
@@ -159,8 +159,8 @@ impl Error {
         self.0.kind
     }
     /// The stable reason.
-    pub fn reason(&self) -> &str {
-        &self.0.reason
+    pub fn reason(&self) -> Reason {
+        self.0.reason
     }
     /// The object's name, or empty.
     pub fn object_name(&self) -> &str {

@@ -36,6 +36,7 @@ pub mod names;
 pub mod normalize;
 pub mod range;
 pub mod read;
+pub mod reason;
 pub mod row_entry;
 pub mod schema;
 
@@ -45,5 +46,6 @@ pub use error::{Error, ErrorKind, Result};
 pub use ids::{FamilyId, GroupId, NodeId, RegionId, TableId, TabletId};
 pub use range::{RowRange, VersionRange};
 pub use read::{ReadFilter, ReadSpec};
+pub use reason::Reason;
 pub use row_entry::{CellRef, Scope, TombstoneRef};
 pub use schema::{FamilySettings, TableSchema};

@@ -1,5 +1,6 @@
 //! Which names of tables, families, regions and peers are legal.
 
+use crate::Reason;
 use crate::error::{Error, Result};
 use crate::limits::NAME_BYTES_MAX;
 
@@ -16,7 +17,7 @@ pub fn check_name(what: &str, name: &str) -> Result<()> {
     }
     let shown: String = name.chars().take(NAME_BYTES_MAX + 8).collect();
     Err(
-        Error::invalid("NAME_INVALID", format!("{what} name {shown:?} is not legal"))
+        Error::invalid(Reason::NameInvalid, format!("{what} name {shown:?} is not legal"))
             .action("use a letter or _ first, then at most 63 letters, digits, _, . or -"),
     )
 }

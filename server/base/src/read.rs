@@ -10,6 +10,7 @@
 //! value := 0 | 1 op u8, slice | 2 slice
 //! ```
 
+use crate::Reason;
 use crate::codec::{Malformed, Reader, put_slice, put_varint};
 use crate::error::{Error, Result};
 use crate::ids::FamilyId;
@@ -143,7 +144,7 @@ impl ReadSpec {
     pub fn normalize(&mut self) -> Result<()> {
         if self.ranges.len() > limits::READ_RANGES_MAX {
             return Err(Error::invalid(
-                "RANGES_TOO_MANY",
+                Reason::RangesTooMany,
                 format!("{} row ranges in one read", self.ranges.len()),
             )
             .action(format!("ask for at most {} at a time", limits::READ_RANGES_MAX)));

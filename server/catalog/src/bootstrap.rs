@@ -21,14 +21,8 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Once, OnceLock, Weak};
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, NodeId, Result};
+use tidemark_base::{Error, ErrorKind, NodeId, Reason, Result};
 use tidemark_consensus::{Group, MessageKind};
-
-/// The reason with which a node is refused that speaks for another catalog than the region's.
-pub const SECOND_CATALOG: &str = "SECOND_CATALOG";
-
-/// The reason of a node that answers and does not say who votes.
-pub const VOTERS_UNSAID: &str = "VOTERS_UNSAID";
 
 /// Between two rounds of questions. Whoever starts last finds the others there, so that a new region waits for none.
 const ASK_PAUSE: Duration = Duration::from_millis(200);
@@ -62,7 +56,7 @@ impl Founders {
         self.told.get().cloned().unwrap_or_default()
     }
 
-    /// Refuses (`SECOND_CATALOG`) a message that only a voter sends and that comes from another node.
+    /// Refuses (`CATALOG_MISMATCH`) a message that only a voter sends and that comes from another node.
     pub(crate) fn check_sender(&self, from: NodeId, kind: MessageKind) -> Result<()> {
         // What a follower says that need not vote.
         if kind == MessageKind::Wake {
@@ -77,7 +71,7 @@ impl Founders {
             "{from} has founded a second catalog; this region has one already, on {}",
             names.join(", ")
         );
-        Err(Error::new(ErrorKind::FailedPrecondition, SECOND_CATALOG, say)
+        Err(Error::new(ErrorKind::FailedPrecondition, Reason::CatalogMismatch, say)
             .object(from.to_string())
             .action(
                 "start it with an empty data directory while those nodes are up, under a new node.id if its own is \
@@ -101,7 +95,7 @@ impl Founders {
                     let _ = self.told.set(voters);
                     return true;
                 }
-                Err(error) if error.reason() == VOTERS_UNSAID => unsaid = Some(error),
+                Err(error) if error.reason() == Reason::VotersUnsaid => unsaid = Some(error),
                 Err(error) => tracing::debug!(%error, "a seed cannot be asked who votes on the catalog"),
             }
         }

@@ -19,8 +19,7 @@ use crate::bootstrap::{Founders, found_or_join};
 use crate::codec;
 use crate::command::{Answer, Command, Envelope, Founding, RequestId, Response};
 use crate::machine::{Machine, Published};
-use crate::operation::create_table::NODES_MISSING;
-use crate::state::{Identity, NOT_READY};
+use crate::state::Identity;
 use crate::view::CatalogView;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -28,7 +27,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, GroupId, NodeId, RegionId, Result};
+use tidemark_base::{Error, ErrorKind, GroupId, NodeId, Reason, RegionId, Result};
 use tidemark_consensus::{ConsensusError, Group, GroupStatus, Host, MessageKind, ProposeError, ReadError, Role};
 use tidemark_runtime::{Entropy, SharedClock};
 use tokio::sync::watch;
@@ -163,7 +162,7 @@ impl Catalog {
         codec::decode_envelope(&command).map_err(|malformed| {
             Error::new(
                 ErrorKind::Unsupported,
-                "CATALOG_COMMAND",
+                Reason::CatalogCommand,
                 format!("not a catalog command: {malformed}"),
             )
             .action("run one release of tidemarkd on all nodes of the region")
@@ -193,7 +192,7 @@ impl Catalog {
         self.inner.founders.voters()
     }
 
-    /// To be asked before a message of the catalog's group is handled: refuses (`SECOND_CATALOG`) what another catalog's
+    /// To be asked before a message of the catalog's group is handled: refuses (`CATALOG_MISMATCH`) what another catalog's
     /// leaders and candidates send.
     pub fn check_sender(&self, from: NodeId, kind: MessageKind) -> Result<()> {
         self.inner.founders.check_sender(from, kind)
@@ -214,7 +213,7 @@ impl Inner {
                 bytes.len(),
                 crate::limits::COMMAND_BYTES_MAX
             );
-            return Err(Error::invalid("COMMAND_TOO_LARGE", say).action("give fewer or shorter split keys"));
+            return Err(Error::invalid(Reason::CommandTooLarge, say).action("give fewer or shorter split keys"));
         }
         let done = tokio::time::timeout(EXECUTE_TIMEOUT, self.attempt_until_done(bytes, &mut attempts)).await;
         let response = match done {
@@ -270,7 +269,7 @@ impl Inner {
             let error = match result {
                 Ok(response) => match &response.outcome {
                     // Each of these attempts is an entry in the log: not more often than the refusal itself proposes.
-                    Err(error) if [NOT_READY, NODES_MISSING].contains(&error.reason()) => {
+                    Err(error) if [Reason::CatalogNotReady, Reason::NodesMissing].contains(&error.reason()) => {
                         pause = error.delay().unwrap_or(pause);
                         error.clone()
                     }
@@ -286,7 +285,7 @@ impl Inner {
             };
             match error.kind() {
                 ErrorKind::UnknownOutcome | ErrorKind::DeadlineExceeded => attempts.uncertain = true,
-                kind if kind.is_retryable() && error.reason() != STOPPED => {}
+                kind if kind.is_retryable() && error.reason() != Reason::CatalogStopped => {}
                 _ => return Err(error),
             }
             attempts.last = Some(error);
@@ -302,7 +301,7 @@ impl Inner {
                 answer = self.forward.propose_at(node, bytes.clone()) => answer?,
                 () = self.another_leads(node) => {
                     let say = format!("{node} has not answered, and another node leads the catalog now");
-                    return Err(Error::new(ErrorKind::UnknownOutcome, "CATALOG_UNKNOWN", say));
+                    return Err(Error::new(ErrorKind::UnknownOutcome, Reason::LeaderChanged, say));
                 }
             },
             None => return Err(no_leader()),
@@ -366,9 +365,9 @@ impl Inner {
             Err(ProposeError::NotLeader { leader }) => Err(not_leader(leader)),
             Err(ProposeError::Busy) => {
                 let say = "the catalog takes no more commands at the moment, or the disk of its log is full";
-                Err(Error::new(ErrorKind::Busy, "CATALOG_BUSY", say).retry_after(Duration::from_millis(200)))
+                Err(Error::new(ErrorKind::Busy, Reason::CatalogBusy, say).retry_after(Duration::from_millis(200)))
             }
-            Err(ProposeError::Unknown(say)) => Err(Error::new(ErrorKind::UnknownOutcome, "CATALOG_UNKNOWN", say)),
+            Err(ProposeError::Unknown(say)) => Err(Error::new(ErrorKind::UnknownOutcome, Reason::LeaderChanged, say)),
             Err(ProposeError::Stopped(say)) => Err(stopped(&say)),
         }
     }
@@ -381,7 +380,7 @@ impl Inner {
             Ok(Ok(_)) => Ok(()),
             _ => {
                 let say = "it is done, but this node has not heard of it in time";
-                Err(Error::new(ErrorKind::UnknownOutcome, "CATALOG_LAGS", say)
+                Err(Error::new(ErrorKind::UnknownOutcome, Reason::CatalogApplyTimeout, say)
                     .object(self.node.to_string())
                     .action("repeat it; look at the nodes: tidemark cluster status"))
             }
@@ -430,7 +429,7 @@ impl Attempts {
                 "no answer to {verb} within {} s; it may or may not be done",
                 EXECUTE_TIMEOUT.as_secs()
             );
-            return Error::new(ErrorKind::UnknownOutcome, "CATALOG_UNKNOWN", say)
+            return Error::new(ErrorKind::UnknownOutcome, Reason::LeaderChanged, say)
                 .action("look whether it is done before you repeat it");
         }
         let error = self.last.unwrap_or_else(no_leader);
@@ -464,12 +463,10 @@ async fn keep(mut status: watch::Receiver<GroupStatus>, inner: std::sync::Weak<I
     }
 }
 
-const STOPPED: &str = "CATALOG_STOPPED";
-
 fn stopped(say: &str) -> Error {
     Error::new(
         ErrorKind::Unavailable,
-        STOPPED,
+        Reason::CatalogStopped,
         format!("the catalog does not run on this node: {say}"),
     )
     .object("catalog")
@@ -478,7 +475,7 @@ fn stopped(say: &str) -> Error {
 
 fn unanswered() -> Error {
     let say = format!("no answer within {} s", ATTEMPT_TIMEOUT.as_secs());
-    Error::new(ErrorKind::UnknownOutcome, "CATALOG_UNKNOWN", say)
+    Error::new(ErrorKind::UnknownOutcome, Reason::LeaderChanged, say)
 }
 
 fn not_leader(leader: Option<NodeId>) -> Error {
@@ -486,12 +483,12 @@ fn not_leader(leader: Option<NodeId>) -> Error {
         Some(node) => format!("the catalog's leader is {node}"),
         None => "the catalog has no leader at the moment".to_owned(),
     };
-    Error::new(ErrorKind::NotLeader, "CATALOG_NOT_LEADER", say).object("catalog")
+    Error::new(ErrorKind::NotLeader, Reason::CatalogNotLeader, say).object("catalog")
 }
 
 fn no_leader() -> Error {
     let say = "the catalog has no leader: most of its nodes do not answer";
-    Error::unavailable("CATALOG_NO_LEADER", say, Duration::from_millis(500))
+    Error::unavailable(Reason::CatalogNoLeader, say, Duration::from_millis(500))
         .object("catalog")
         .action("start the missing nodes; look at them: tidemark cluster status")
 }
@@ -499,7 +496,7 @@ fn no_leader() -> Error {
 fn not_started(error: &ConsensusError) -> Error {
     Error::new(
         ErrorKind::Unavailable,
-        "CATALOG_NOT_STARTED",
+        Reason::CatalogNotStarted,
         format!("the catalog's group did not start: {error}"),
     )
     .object("catalog")

@@ -99,7 +99,7 @@ pub enum Command {
         cluster_id: String,
     },
     /// A node announces itself at start, or after its address changed. A repeat that changes nothing has no effect. Refused
-    /// (`NODE_ID_USED`) for a number that is known under another incarnation.
+    /// (`NODE_ID_IN_USE`) for a number that is known under another incarnation.
     RegisterNode {
         /// Its number.
         id: NodeId,

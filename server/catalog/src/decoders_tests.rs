@@ -5,7 +5,7 @@ use crate::command::{Answer, Command, Envelope, FamilySpec, LinkChange, RequestI
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::schema::Layout;
-use tidemark_base::{Error, NodeId, TableId};
+use tidemark_base::{Error, NodeId, Reason, TableId};
 
 #[path = "../../../tests/decoders/src/corpus.rs"]
 mod corpus;
@@ -68,7 +68,7 @@ fn commands() {
 
 #[test]
 fn answers() {
-    let refusal = Error::unavailable("NODES_MISSING", "n2", Duration::from_millis(500)).action("start n2");
+    let refusal = Error::unavailable(Reason::NodesMissing, "n2", Duration::from_millis(500)).action("start n2");
     let answer = |name, outcome| {
         let bytes = codec::encode_response(&Response { revision: 3, outcome });
         ("catalog-command", name, bytes.to_vec())

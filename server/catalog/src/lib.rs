@@ -42,14 +42,11 @@ mod state;
 mod store;
 mod view;
 
-pub use bootstrap::{SECOND_CATALOG, VOTERS_UNSAID};
 pub use catalog::{Catalog, CatalogForward, CatalogOptions};
 pub use command::{Answer, Command, FamilySpec, LinkChange, RequestId};
 pub use leader_cache::Leaders;
 pub use placement::{Candidate, place, replica_count};
-pub use record::{
-    FamilyRecord, LinkRecord, LinkState, NODE_ID_USED, NodeRecord, PeerRecord, TableRecord, TabletRecord,
-};
+pub use record::{FamilyRecord, LinkRecord, LinkState, NodeRecord, PeerRecord, TableRecord, TabletRecord};
 pub use view::CatalogView;
 
 use tidemark_base::limits::MAX_OFFSET_MS;

@@ -6,7 +6,7 @@ use crate::command::{Command, Envelope, FamilySpec, Founding, LinkChange, Reques
 use crate::record::PeerRecord;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
-use tidemark_base::{NodeId, RegionId, TableId, TabletId};
+use tidemark_base::{NodeId, Reason, RegionId, TableId, TabletId};
 use tidemark_consensus::LogPosition;
 
 fn identity() -> Identity {
@@ -291,7 +291,7 @@ fn another_clusters_state_is_refused() {
         ..identity()
     };
     let error = Machine::open(home.path(), &other).map(|_| ()).unwrap_err();
-    assert_eq!(error.reason(), "WRONG_CLUSTER");
+    assert_eq!(error.reason(), Reason::WrongCluster);
     assert!(error.to_string().contains("catalog.json"), "{error}");
     let checkpoint = home.path().join("checkpoint");
     machine.checkpoint(&checkpoint).unwrap();

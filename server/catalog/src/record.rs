@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use tidemark_base::schema::FamilySettings;
-use tidemark_base::{Error, ErrorKind, FamilyId, NodeId, RegionId, Result, RowRange, TableId, TableSchema, TabletId};
+use tidemark_base::{
+    Error, ErrorKind, FamilyId, NodeId, Reason, RegionId, Result, RowRange, TableId, TableSchema, TabletId,
+};
 
 /// One table server process of this region.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,11 +24,8 @@ pub struct NodeRecord {
     pub incarnation: String,
 }
 
-/// The reason with which a node is refused whose number belongs to another incarnation.
-pub const NODE_ID_USED: &str = "NODE_ID_USED";
-
 impl NodeRecord {
-    /// Refuses (`NODE_ID_USED`) whoever comes under this number and is another incarnation of it. A record that was not
+    /// Refuses (`NODE_ID_IN_USE`) whoever comes under this number and is another incarnation of it. A record that was not
     /// told yet takes anyone.
     pub fn check_incarnation(&self, incarnation: &str) -> Result<()> {
         if self.incarnation.is_empty() || self.incarnation == incarnation {
@@ -37,7 +36,7 @@ impl NodeRecord {
              for and acknowledged",
             self.id
         );
-        Err(Error::new(ErrorKind::FailedPrecondition, NODE_ID_USED, say)
+        Err(Error::new(ErrorKind::FailedPrecondition, Reason::NodeIdInUse, say)
             .object(self.id.to_string())
             .action("start it with an empty directory under a new node.id, or give it its old directory back"))
     }

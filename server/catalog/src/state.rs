@@ -20,7 +20,7 @@ use crate::record::NodeRecord;
 use crate::view::CatalogView;
 use std::collections::VecDeque;
 use std::time::Duration;
-use tidemark_base::{Error, NodeId, RegionId, Result};
+use tidemark_base::{Error, NodeId, Reason, RegionId, Result};
 
 /// The first tablet's number: a tablet's group has its number, and group 1 is the catalog.
 pub(crate) const TABLET_FIRST: u64 = 2;
@@ -193,18 +193,15 @@ impl CatalogState {
     }
 }
 
-/// The reason of [`not_ready`].
-pub(crate) const NOT_READY: &str = "CATALOG_NOT_READY";
-
 fn not_ready() -> Error {
     Error::unavailable(
-        NOT_READY,
+        Reason::CatalogNotReady,
         "the cluster is not bootstrapped yet",
         Duration::from_millis(200),
     )
 }
 
-/// A mutable table by name, or `TABLE_UNKNOWN`.
+/// A mutable table by name, or `TABLE_NOT_FOUND`.
 pub(crate) fn table_mut<'a>(state: &'a mut CatalogState, name: &str) -> Result<&'a mut crate::record::TableRecord> {
     let id = state.view.table_or_error(name)?.id;
     Ok(state

@@ -14,7 +14,7 @@ use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use tidemark_base::{Error, ErrorKind, Result};
+use tidemark_base::{Error, ErrorKind, Reason, Result};
 use tidemark_consensus::AppliedState;
 
 /// The document's name in its directory.
@@ -144,7 +144,7 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
 }
 
 fn damaged(path: &Path, say: String) -> Error {
-    Error::corruption("CATALOG_DAMAGED", format!("{} is damaged: {say}", path.display()))
+    Error::corruption(Reason::CatalogCorrupt, format!("{} is damaged: {say}", path.display()))
         .object(path.display().to_string())
         .action("do not edit it; keep it for inspection and rebuild this node from its peers under a new node number")
 }
@@ -154,8 +154,12 @@ fn failed(path: &Path, what: &str, error: &io::Error) -> Error {
         io::ErrorKind::StorageFull => ErrorKind::StorageFull,
         _ => ErrorKind::Unavailable,
     };
-    Error::new(kind, "CATALOG_IO", format!("cannot {what} {}: {error}", path.display()))
-        .object(path.display().to_string())
+    Error::new(
+        kind,
+        Reason::CatalogIo,
+        format!("cannot {what} {}: {error}", path.display()),
+    )
+    .object(path.display().to_string())
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use crate::record::{NodeRecord, PeerRecord, TableRecord, TabletRecord};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tidemark_base::{Error, ErrorKind, NodeId, RegionId, Result, RowRange, TableId, TableSchema, TabletId};
+use tidemark_base::{Error, ErrorKind, NodeId, Reason, RegionId, Result, RowRange, TableId, TableSchema, TabletId};
 
 /// Everything that the catalog holds, at one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl CatalogView {
         self.tables.get(&table)
     }
 
-    /// The table of that name, or `TABLE_UNKNOWN` with names that look alike.
+    /// The table of that name, or `TABLE_NOT_FOUND` with names that look alike.
     pub fn table_or_error(&self, name: &str) -> Result<&TableRecord> {
         self.table(name).ok_or_else(|| {
             let similar = similar(name, self.names.keys());
@@ -66,7 +66,7 @@ impl CatalogView {
             };
             Error::new(
                 ErrorKind::NotFound,
-                "TABLE_UNKNOWN",
+                Reason::TableNotFound,
                 format!("there is no table {}", shown(name)),
             )
             .object(format!("table {}", shown(name)))
@@ -74,12 +74,12 @@ impl CatalogView {
         })
     }
 
-    /// The peer of that name, or `PEER_UNKNOWN`.
+    /// The peer of that name, or `PEER_NOT_FOUND`.
     pub fn peer_or_error(&self, name: &str) -> Result<&PeerRecord> {
         self.peers.get(name).ok_or_else(|| {
             Error::new(
                 ErrorKind::NotFound,
-                "PEER_UNKNOWN",
+                Reason::PeerNotFound,
                 format!("there is no peer {}", shown(name)),
             )
             .object(format!("peer {}", shown(name)))

@@ -12,10 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
-use tidemark_base::{Error, ErrorKind, NodeId, RegionId, Result};
-use tidemark_catalog::{
-    Answer, Catalog, CatalogForward, CatalogOptions, Command, FamilySpec, RequestId, VOTERS_UNSAID,
-};
+use tidemark_base::{Error, ErrorKind, NodeId, Reason, RegionId, Result};
+use tidemark_catalog::{Answer, Catalog, CatalogForward, CatalogOptions, Command, FamilySpec, RequestId};
 use tidemark_consensus::testing::MemoryNetwork;
 use tidemark_consensus::{ConsensusSettings, Host, HostOptions, MemoryLog};
 use tidemark_runtime::{Entropy, SystemClock};
@@ -44,7 +42,11 @@ impl CatalogForward for Wire {
         Box::pin(async move {
             let catalog = wires.catalogs.lock().get(&leader).cloned();
             let catalog = catalog.ok_or_else(|| {
-                Error::unavailable("NODE_DOWN", format!("{leader} is down"), Duration::from_millis(50))
+                Error::unavailable(
+                    Reason::PeerUnreachable,
+                    format!("{leader} is down"),
+                    Duration::from_millis(50),
+                )
             })?;
             wires.forwarded.fetch_add(1, Ordering::Relaxed);
             let answer = catalog.handle_forwarded(command).await?;
@@ -55,7 +57,7 @@ impl CatalogForward for Wire {
             {
                 Ok(_) => Err(Error::new(
                     ErrorKind::UnknownOutcome,
-                    "ANSWER_LOST",
+                    Reason::ConnectionLost,
                     "the connection broke",
                 )),
                 Err(_) => Ok(answer),
@@ -66,9 +68,19 @@ impl CatalogForward for Wire {
     fn voters_at(&self, node: NodeId) -> BoxFuture<'static, Result<BTreeSet<NodeId>>> {
         self.0.questions.fetch_add(1, Ordering::Relaxed);
         let catalog = self.0.catalogs.lock().get(&node).cloned();
-        let down = || Error::unavailable("NODE_DOWN", format!("{node} is down"), Duration::from_millis(50));
+        let down = || {
+            Error::unavailable(
+                Reason::PeerUnreachable,
+                format!("{node} is down"),
+                Duration::from_millis(50),
+            )
+        };
         let voters = match self.0.old.lock().contains(&node) {
-            true => Err(Error::new(ErrorKind::Unsupported, VOTERS_UNSAID, "what is a voter?")),
+            true => Err(Error::new(
+                ErrorKind::Unsupported,
+                Reason::VotersUnsaid,
+                "what is a voter?",
+            )),
             false => catalog.map(|catalog| catalog.voters()).ok_or_else(down),
         };
         Box::pin(std::future::ready(voters))
@@ -243,7 +255,7 @@ async fn any_node_takes_commands_and_sees_them_at_once() {
         assert_eq!(view.tablets_of(id).count(), 2);
         assert!(view.tablets_of(id).all(|tablet| tablet.replicas.len() == 3));
         let error = catalog.execute(create(&name, 100 + node as u8)).await.unwrap_err();
-        assert_eq!(error.reason(), "TABLE_EXISTS");
+        assert_eq!(error.reason(), Reason::TableExists);
     }
     assert!(cluster.wires.forwarded.load(Ordering::Relaxed) > 0);
     cluster.all_equal().await;

@@ -190,7 +190,7 @@ impl Node {
             () = self.fatal.wait() => "a task that must not end has ended".into(),
             refused = self.peers.disowned() => {
                 let why = format!("{}; {}", refused.message(), refused.next_action());
-                error!(reason = refused.reason(), "{why}");
+                error!(reason = %refused.reason(), "{why}");
                 self.fatal.trigger();
                 why
             }

@@ -23,7 +23,7 @@ use crate::settings::{RUN_BYTES_MAX, RUN_RECORDS_MAX};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::limits;
-use tidemark_base::{Error, Result};
+use tidemark_base::{Error, Reason, Result};
 
 const MAGIC: [u8; 2] = [b'R', 1];
 const KIND_RECORD: u8 = 0;
@@ -143,7 +143,7 @@ pub fn decompress(codec: ShipCodec, packed: &Bytes, declared: u64) -> Result<Byt
         .filter(|bytes| *bytes <= RUN_BYTES_MAX)
         .ok_or_else(|| {
             Error::invalid(
-                "RUN_TOO_LARGE",
+                Reason::ShipBatchTooLarge,
                 format!("a run of {declared} bytes is over the limit of {RUN_BYTES_MAX}"),
             )
             .action("lower ship_bytes_max in the sending region")
@@ -165,7 +165,10 @@ pub fn decompress(codec: ShipCodec, packed: &Bytes, declared: u64) -> Result<Byt
 
 /// The error of a run that was damaged on its way, or badly built. Nothing was taken; a repeat that is packed anew helps.
 pub(crate) fn damaged(why: &str) -> Error {
-    Error::invalid("RUN_DAMAGED", format!("the run of feed records is damaged: {why}"))
+    Error::invalid(
+        Reason::ShipBatchCorrupt,
+        format!("the run of feed records is damaged: {why}"),
+    )
 }
 
 #[cfg(test)]
@@ -232,12 +235,15 @@ mod tests {
         assert!(packed.len() < 1_000);
         assert_eq!(decompress(codec, &packed, 100_000).unwrap(), run);
         for wrong in [0, 99_999, 100_001] {
-            assert_eq!(decompress(codec, &packed, wrong).unwrap_err().reason(), "RUN_DAMAGED");
+            assert_eq!(
+                decompress(codec, &packed, wrong).unwrap_err().reason(),
+                Reason::ShipBatchCorrupt
+            );
         }
-        let reason = |declared| decompress(codec, &packed, declared).unwrap_err().reason().to_owned();
-        assert_eq!(reason(RUN_BYTES_MAX as u64), "RUN_DAMAGED");
-        assert_eq!(reason(RUN_BYTES_MAX as u64 + 1), "RUN_TOO_LARGE");
-        assert_eq!(reason(u64::MAX), "RUN_TOO_LARGE");
+        let reason = |declared| decompress(codec, &packed, declared).unwrap_err().reason();
+        assert_eq!(reason(RUN_BYTES_MAX as u64), Reason::ShipBatchCorrupt);
+        assert_eq!(reason(RUN_BYTES_MAX as u64 + 1), Reason::ShipBatchTooLarge);
+        assert_eq!(reason(u64::MAX), Reason::ShipBatchTooLarge);
         let (codec, packed) = compress(vec![1, 2, 3]);
         assert_eq!(
             (codec, decompress(codec, &packed, 3).unwrap().len()),

@@ -173,7 +173,7 @@ impl Replicator {
     }
 
     /// A peer switches replication of a table on: makes sure that the table is here, empty, with the same families, and
-    /// linked back. Errors: FAILED_PRECONDITION with PEER_UNKNOWN, PEER_MISMATCH, TABLE_NOT_EMPTY, FAMILY_MISMATCH, LINK_STALE.
+    /// linked back. Errors: FAILED_PRECONDITION with PEER_NOT_FOUND, PEER_MISMATCH, TABLE_NOT_EMPTY, FAMILY_MISMATCH, LINK_STALE.
     pub async fn on_prepare_table(&self, request: PrepareTable) -> Result<Prepared> {
         self.inner.verbs.on_prepare_table(request).await
     }
@@ -184,8 +184,8 @@ impl Replicator {
     }
 
     /// A peer ships records. Answered when every tablet concerned has committed its share. Errors: FAILED_PRECONDITION
-    /// (LINK_MISSING, PEER_UNKNOWN, PEER_MISMATCH), BUSY, UNAVAILABLE (QUARANTINE_FULL, STREAM_WINDOW, no leader), INVALID_ARGUMENT
-    /// (RUN_DAMAGED, RUN_TOO_LARGE). A repeat is always safe.
+    /// (LINK_MISSING, PEER_NOT_FOUND, PEER_MISMATCH), BUSY, UNAVAILABLE (QUARANTINE_FULL, STREAM_WINDOW, no leader), INVALID_ARGUMENT
+    /// (SHIP_BATCH_CORRUPT, SHIP_BATCH_TOO_LARGE). A repeat is always safe.
     pub async fn on_ship(&self, ship: Ship) -> Result<Shipped> {
         self.inner.receiver.on_ship(ship).await
     }

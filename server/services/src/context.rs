@@ -9,7 +9,7 @@ use crate::rpc::errors::Failure;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::limits::MAX_SKEW_MS;
-use tidemark_base::{Error, GroupId, NodeId, RegionId, Result, RowRange, TableId, TableSchema, TabletId};
+use tidemark_base::{Error, GroupId, NodeId, Reason, RegionId, Result, RowRange, TableId, TableSchema, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, Leaders};
 use tidemark_consensus::Host;
 use tidemark_replication::{RegionIdentity, Replicator};
@@ -204,7 +204,7 @@ impl ServiceContext {
         // It may be read in another region.
         let (node, region) = (self.identity.node, &self.identity.region_name);
         let message = format!("the clock of {node} in region {region} is not trusted: {reason}");
-        Err(Error::unavailable("CLOCK_SKEW", message, CLOCK_RETRY)
+        Err(Error::unavailable(Reason::ClockSkew, message, CLOCK_RETRY)
             .object(node.to_string())
             .action("ask another node, or set this one's clock right"))
     }
@@ -222,12 +222,12 @@ impl ServiceContext {
 
 /// True for an error that a newer catalog may take away.
 pub fn is_unknown(error: &Error) -> bool {
-    matches!(error.reason(), "TABLE_UNKNOWN" | "FAMILY_UNKNOWN")
+    matches!(error.reason(), Reason::TableNotFound | Reason::FamilyNotFound)
 }
 
 fn catalog_unavailable(why: &str) -> Error {
     let message = format!("the catalog cannot be asked, so this node may not know everything: {why}");
-    Error::unavailable("CATALOG_UNAVAILABLE", message, CATALOG_RETRY)
+    Error::unavailable(Reason::CatalogUnavailable, message, CATALOG_RETRY)
         .object("catalog")
         .action("repeat it; if it stays, most of the catalog's nodes are down: tidemark cluster status")
 }

@@ -10,7 +10,8 @@ use crate::peer::cursor::{StreamId, Taken};
 use crate::peer::quarantine::Waiting;
 use crate::peer::status::PeerQuarantine;
 use tidemark_base::{
-    BatchBuilder, Error, FamilyId, FamilySettings, PackedBatch, ReadFilter, Scope, Stamp, TableSchema, VersionRange,
+    BatchBuilder, Error, FamilyId, FamilySettings, PackedBatch, ReadFilter, Reason, Scope, Stamp, TableSchema,
+    VersionRange,
 };
 
 #[path = "../../../tests/decoders/src/corpus.rs"]
@@ -215,7 +216,10 @@ fn what_a_tablet_remembers() {
 fn what_apply_answers() {
     let failures = vec![
         vec![],
-        vec![(3, Error::invalid("FAMILY_UNKNOWN", "no such family").action("add it"))],
+        vec![(
+            3,
+            Error::invalid(Reason::FamilyNotFound, "no such family").action("add it"),
+        )],
     ];
     let cells = [OwnedCell {
         family: FAMILY,

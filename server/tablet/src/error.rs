@@ -2,7 +2,7 @@
 
 use crate::descriptor::TabletDescriptor;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind};
+use tidemark_base::{Error, ErrorKind, Reason};
 use tidemark_consensus::{ConsensusError, ProposeError, ReadError};
 use tidemark_engine::EngineError;
 
@@ -14,14 +14,14 @@ pub(crate) fn engine(descriptor: &TabletDescriptor, error: EngineError) -> Error
 /// What a caller of [`crate::Tablet::engine`] should say of an engine's error.
 pub fn engine_error(error: EngineError) -> Error {
     match error {
-        EngineError::Invalid(text) => Error::invalid("REQUEST_INVALID", text),
-        EngineError::Corruption(text) => Error::corruption("TABLET_CORRUPT", text)
+        EngineError::Invalid(text) => Error::invalid(Reason::RequestInvalid, text),
+        EngineError::Corruption(text) => Error::corruption(Reason::TabletCorrupt, text)
             .action("take this node's replica out and let it be restored from the others"),
         EngineError::NoSpace(text) => disk_full(text),
         EngineError::Poisoned(text) => {
-            Error::unavailable("TABLET_POISONED", text, Duration::from_secs(1)).action("see the node's log")
+            Error::unavailable(Reason::TabletPoisoned, text, Duration::from_secs(1)).action("see the node's log")
         }
-        EngineError::Io(text) => Error::unavailable("TABLET_IO", text, Duration::from_secs(1)),
+        EngineError::Io(text) => Error::unavailable(Reason::TabletIo, text, Duration::from_secs(1)),
         EngineError::NotInMemory(text) => {
             Error::internal(format!("a read that may go to the disk was told not to: {text}"))
         }
@@ -30,7 +30,7 @@ pub fn engine_error(error: EngineError) -> Error {
 }
 
 fn disk_full(text: impl Into<String>) -> Error {
-    Error::new(ErrorKind::StorageFull, "DISK_FULL", text)
+    Error::new(ErrorKind::StorageFull, Reason::DiskFull, text)
         .action("make room on the disk; writes resume by themselves")
         .retry_after(Duration::from_secs(1))
 }
@@ -46,7 +46,7 @@ pub(crate) fn not_leader(descriptor: &TabletDescriptor, leader: Option<tidemark_
         Some(leader) => format!("this node does not lead the tablet; {leader} does"),
         None => "this node does not lead the tablet, and no leader is known".to_owned(),
     };
-    Error::new(ErrorKind::NotLeader, "NOT_LEADER", text)
+    Error::new(ErrorKind::NotLeader, Reason::NotLeader, text)
         .object(descriptor.to_string())
         .retry_after(Duration::from_millis(50))
 }
@@ -56,7 +56,7 @@ pub(crate) fn propose(descriptor: &TabletDescriptor, error: ProposeError, no_spa
     let error = match error {
         ProposeError::NotLeader { leader } => return not_leader(descriptor, leader),
         ProposeError::Busy if no_space => disk_full("the log has no room on its disk; nothing was written"),
-        ProposeError::Busy => Error::new(ErrorKind::Busy, "TABLET_BUSY", "too many writes are in flight")
+        ProposeError::Busy => Error::new(ErrorKind::Busy, Reason::TabletBusy, "too many writes are in flight")
             .retry_after(Duration::from_millis(50)),
         ProposeError::Unknown(text) => unknown_outcome(text),
         ProposeError::Stopped(text) => stopped(text),
@@ -68,7 +68,7 @@ pub(crate) fn propose(descriptor: &TabletDescriptor, error: ProposeError, no_spa
 pub(crate) fn read(descriptor: &TabletDescriptor, error: ReadError) -> Error {
     match error {
         ReadError::NotLeader { leader } => not_leader(descriptor, leader),
-        ReadError::Unavailable(text) => Error::unavailable("NO_QUORUM", text, Duration::from_millis(100)),
+        ReadError::Unavailable(text) => Error::unavailable(Reason::NoQuorum, text, Duration::from_millis(100)),
         ReadError::Stopped(text) => stopped(text),
     }
     .object(descriptor.to_string())
@@ -79,25 +79,29 @@ pub(crate) fn consensus(descriptor: &TabletDescriptor, error: ConsensusError) ->
     let text = error.to_string();
     let error = match error {
         ConsensusError::NoSpace(_) => disk_full(text),
-        _ => Error::unavailable("TABLET_NOT_STARTED", text, Duration::from_secs(1)),
+        _ => Error::unavailable(Reason::TabletNotStarted, text, Duration::from_secs(1)),
     };
     error.object(descriptor.to_string())
 }
 
 /// The tablet does not run here (any more). Nothing was done.
 pub(crate) fn stopped(text: impl Into<String>) -> Error {
-    Error::unavailable("TABLET_STOPPED", text, Duration::from_millis(200))
+    Error::unavailable(Reason::TabletStopped, text, Duration::from_millis(200))
 }
 
 /// The write may or may not take effect.
 pub(crate) fn unknown_outcome(text: impl Into<String>) -> Error {
-    Error::new(ErrorKind::UnknownOutcome, "OUTCOME_UNKNOWN", text)
+    Error::new(ErrorKind::UnknownOutcome, Reason::UnknownOutcome, text)
         .action("a put with its own version may be repeated; an increment only with its token")
 }
 
 /// The queue is full. Nothing was done.
 pub(crate) fn queue_full(descriptor: &TabletDescriptor) -> Error {
-    Error::new(ErrorKind::Busy, "TABLET_BUSY", "the tablet's queue of writes is full")
-        .object(descriptor.to_string())
-        .retry_after(Duration::from_millis(50))
+    Error::new(
+        ErrorKind::Busy,
+        Reason::TabletBusy,
+        "the tablet's queue of writes is full",
+    )
+    .object(descriptor.to_string())
+    .retry_after(Duration::from_millis(50))
 }

@@ -3,7 +3,7 @@
 //! What must come out the same on every replica (token life, quarantine bound) is copied by the leader into the commands
 //! that need it, so two nodes with different settings still apply alike.
 
-use tidemark_base::{Error, Result, limits};
+use tidemark_base::{Error, Reason, Result, limits};
 
 /// Bounds and intervals of one tablet on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ impl Default for TabletSettings {
 impl TabletSettings {
     /// Refuses values that cannot work, naming the field.
     pub fn validate(&self) -> Result<()> {
-        let refuse = |text: &str| Err(Error::invalid("SETTINGS_INVALID", text));
+        let refuse = |text: &str| Err(Error::invalid(Reason::SettingsInvalid, text));
         if !(4 << 10..=16 << 20).contains(&self.proposal_bytes_max) {
             return refuse("proposal_bytes_max must be 4 KiB..=16 MiB");
         }

@@ -27,7 +27,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::aggregate::{AggregateSpec, Aggregates};
 use tidemark_base::{
-    CellRef, Error, PackedBatch, ReadFilter, ReadSpec, RegionId, Result, RowRange, Stamp, TableSchema,
+    CellRef, Error, PackedBatch, ReadFilter, ReadSpec, Reason, RegionId, Result, RowRange, Stamp, TableSchema,
 };
 use tidemark_consensus::{Group, Host, Role};
 use tidemark_engine::row_cache::asks_for_newest;
@@ -149,7 +149,7 @@ impl Tablet {
                 &metrics,
             ));
             let machine = Machine::open(shared.clone())
-                .map_err(|f| Error::corruption("TABLET_CORRUPT", f.0).object(shared.descriptor.to_string()))?;
+                .map_err(|f| Error::corruption(Reason::TabletCorrupt, f.0).object(shared.descriptor.to_string()))?;
             Ok((shared, machine))
         };
         let opened = tidemark_runtime::spawn_blocking(open).await;
@@ -320,7 +320,7 @@ impl Tablet {
     /// Applies a peer's facts, on the leader: an encoded [`RemoteBatch`] in, an encoded [`crate::RemoteOutcome`] out. May be
     /// repeated and reordered.
     ///
-    /// Refusals took nothing: `STREAM_WINDOW`, `QUARANTINE_FULL`, `PEER_NOT_LINKED`, `CLOCK_QUARANTINE` (R8).
+    /// Refusals took nothing: `STREAM_WINDOW`, `QUARANTINE_FULL`, `PEER_NOT_LINKED`, `PEER_CLOCK_AHEAD` (R8).
     ///
     /// Range deletes are taken however many there are: [`tidemark_base::limits::RANGE_TOMBSTONES_MAX`] is for clients. Tombstones go
     /// behind the stable cut (R12), and the cut waits for the very message that a bound would refuse: two regions that were apart would
@@ -329,7 +329,7 @@ impl Tablet {
         let shared = &self.inner.shared;
         let batch = RemoteBatch::decode(&command).map_err(|e| {
             Error::invalid(
-                "REMOTE_BATCH_MALFORMED",
+                Reason::RemoteBatchMalformed,
                 format!("the remote batch is malformed: {}", e.0),
             )
         })?;
@@ -545,7 +545,7 @@ impl Tablet {
                 places.len(),
                 discard::PLACES_MAX
             );
-            return Err(Error::invalid("ENTRIES_TOO_MANY", say).action("name fewer, or discard all of a peer's"));
+            return Err(Error::invalid(Reason::EntriesTooMany, say).action("name fewer, or discard all of a peer's"));
         }
         let command = discard::encode(region, places);
         let body = self.ask(command.len(), |answer| What::Plain(command, answer)).await?;
@@ -627,7 +627,7 @@ impl Tablet {
             return Ok(());
         }
         let text = format!("the feed holds {held} bytes that a peer has not taken; {max} is the bound");
-        Err(Error::unavailable("FEED_FULL", text, Duration::from_secs(5))
+        Err(Error::unavailable(Reason::FeedFull, text, Duration::from_secs(5))
             .action("bring the peer back, or give it up: tidemark replication disable"))
     }
 

@@ -13,7 +13,8 @@ use support::*;
 use tidemark_base::batch::SERVER_VERSION;
 use tidemark_base::read::{CompareOp, ValueFilter};
 use tidemark_base::{
-    BatchBuilder, ErrorKind, NodeId, PackedBatch, ReadFilter, ReadSpec, RowRange, Stamp, TableSchema, VersionRange,
+    BatchBuilder, ErrorKind, NodeId, PackedBatch, ReadFilter, ReadSpec, Reason, RowRange, Stamp, TableSchema,
+    VersionRange,
 };
 use tidemark_consensus::ConsensusSettings;
 use tidemark_runtime::Clock;
@@ -264,7 +265,7 @@ async fn a_conditional_write_that_no_message_holds_is_refused() {
     let refused = leader.check_and_mutate(check(1, large.clone())).await.unwrap_err();
     assert_eq!(
         (refused.kind(), refused.reason()),
-        (ErrorKind::InvalidArgument, "OPERATION_TOO_LARGE")
+        (ErrorKind::InvalidArgument, Reason::OperationTooLarge)
     );
     let rule = |qualifier: &'static [u8]| RmwRule {
         family: family(),
@@ -276,7 +277,7 @@ async fn a_conditional_write_that_no_message_holds_is_refused() {
         ..increment(2)
     };
     let refused = leader.read_modify_write(appends).await.unwrap_err();
-    assert_eq!(refused.reason(), "OPERATION_TOO_LARGE");
+    assert_eq!(refused.reason(), Reason::OperationTooLarge);
     assert!(!leader.check_and_mutate(check(3, None)).await.unwrap());
     cluster.stop().await;
 }
@@ -365,7 +366,7 @@ async fn an_idle_tablet_with_peers_closes_and_a_peers_facts_come_in() {
         .apply_remote(message(hlc + (60_000 << 16), 2).encode())
         .await
         .unwrap_err();
-    assert_eq!(far.reason(), "CLOCK_QUARANTINE");
+    assert_eq!(far.reason(), Reason::PeerClockAhead);
 
     let state = leader.replication_state();
     let held = PeerQuarantine::default();
@@ -428,7 +429,7 @@ async fn a_peers_range_deletes_are_taken_however_many_there_are() {
     let refused = leader.write(range_deletes(1), 0).await.unwrap();
     assert_eq!(
         refused.failures[0].1.reason(),
-        "RANGE_TOMBSTONES_FULL",
+        Reason::RangeTombstonesFull,
         "a client waits"
     );
 
@@ -541,11 +542,14 @@ async fn a_node_that_must_not_stamp_writes_nothing() {
     let leader = cluster.leader().await;
     cluster.clock_verdict.doubt("400 ms from the median");
     let error = leader.write(put("a", 1, "v"), 0).await.unwrap_err();
-    assert_eq!((error.kind(), error.reason()), (ErrorKind::Unavailable, "CLOCK_SKEW"));
+    assert_eq!(
+        (error.kind(), error.reason()),
+        (ErrorKind::Unavailable, Reason::ClockSkew)
+    );
     cluster.clock_verdict.believe();
     leader.write(put("a", 1, "v"), 0).await.unwrap();
     let fenced = leader.write(put("a", 1, "v"), 3).await.unwrap_err();
-    assert_eq!(fenced.reason(), "EPOCH_AHEAD");
+    assert_eq!(fenced.reason(), Reason::EpochAhead);
     cluster.stop().await;
     let stopped = leader.write(put("a", 1, "v"), 0).await.unwrap_err();
     assert!(stopped.kind().is_retryable(), "{stopped}");
@@ -566,7 +570,10 @@ async fn a_clock_that_jumps_between_two_comparisons_gives_no_stamp() {
         let right = cluster.clock.now_micros();
         cluster.clock.set_micros(right + jump_micros);
         let error = leader.write(put("a", 1, "v"), 0).await.unwrap_err();
-        assert_eq!((error.kind(), error.reason()), (ErrorKind::Unavailable, "CLOCK_SKEW"));
+        assert_eq!(
+            (error.kind(), error.reason()),
+            (ErrorKind::Unavailable, Reason::ClockSkew)
+        );
         cluster.clock.set_micros(right);
         leader.write(put("a", 1, "right again"), 0).await.unwrap();
     }
@@ -661,7 +668,7 @@ async fn a_schema_is_on_its_way_also_when_nobody_waits_for_it_any_more() {
     let nodes: Vec<NodeId> = cluster.nodes.keys().copied().collect();
     cluster.network.isolate(tablet.group().status().node, nodes);
     assert_eq!(revised(2).await.unwrap_err().kind(), ErrorKind::UnknownOutcome);
-    assert_eq!(revised(3).await.unwrap_err().reason(), "SCHEMA_CHANGING");
+    assert_eq!(revised(3).await.unwrap_err().reason(), Reason::SchemaChanging);
     cluster.network.heal();
     until("the first is there", || tablet.schema().unwrap().revision == 2).await;
     let again = async {
@@ -691,7 +698,7 @@ async fn a_write_that_meets_a_full_disk_in_apply_waits_and_is_done_when_there_is
     let refused = tablet.write(put("refused", 1, "v"), 0).await.unwrap_err();
     assert_eq!(
         (refused.kind(), refused.reason()),
-        (ErrorKind::StorageFull, "DISK_FULL")
+        (ErrorKind::StorageFull, Reason::DiskFull)
     );
     assert_eq!(tablet.trouble(), None);
     assert_eq!(values(&tablet).len(), 1);

@@ -72,7 +72,7 @@ fn clients_learn(history: &History) -> Result<()> {
     for operation in history.operations.iter().filter(|operation| operation.call >= healed) {
         let (client, error) = (operation.client, operation.error.as_deref().unwrap_or_default());
         let reads = puzzled.entry(client).or_default();
-        *reads += u64::from(error.contains("FAMILY_ID_UNKNOWN"));
+        *reads += u64::from(error.contains("FAMILY_ID_NOT_FOUND"));
         ensure!(
             *reads <= PUZZLED_MAX,
             "O14 liveness: client {client} has failed {reads} times since the heal with {error}"

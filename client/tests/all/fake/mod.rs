@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidemark_base::cells::{CellsBuilder, PackedCell};
 use tidemark_base::{FamilyId, MutationRef, PackedBatch, RowRange, RowRef};
-use tidemark_client::{ClientOptions, ClientOptionsBuilder};
+use tidemark_client::{ClientOptions, ClientOptionsBuilder, Reason};
 use tidemark_proto::v1;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -329,7 +329,7 @@ impl Node {
                     index: index as u32,
                     error: Some(v1::Error {
                         kind: "INVALID_ARGUMENT".into(),
-                        reason: "POISON".into(),
+                        reason: Reason::ValueTooLarge.to_string(),
                         message: "this row cannot be written".into(),
                         ..v1::Error::default()
                     }),
@@ -343,7 +343,7 @@ impl Node {
                     index: index as u32,
                     error: Some(v1::Error {
                         kind: "INVALID_ARGUMENT".into(),
-                        reason: "FAMILY_UNKNOWN".into(),
+                        reason: Reason::FamilyNotFound.to_string(),
                         message: "the family is not known here".into(),
                         ..v1::Error::default()
                     }),
@@ -445,7 +445,7 @@ impl v1::data_server::Data for Node {
         let request = request.into_inner();
         let mut state = self.state.lock();
         if !state.tablets.iter().any(|tablet| tablet.id == request.tablet) {
-            return Err(refusal_because("NOT_FOUND", "TABLET_UNKNOWN", None));
+            return Err(refusal_because("NOT_FOUND", Reason::TabletNotFound.name(), None));
         }
         let breaks_after = state.scan_breaks.pop_front();
         let mut messages: Vec<Result<v1::ScanResponse, Status>> =

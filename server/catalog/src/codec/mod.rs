@@ -30,7 +30,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, NodeId, RegionId, TableId};
+use tidemark_base::{Error, ErrorKind, NodeId, Reason, RegionId, TableId};
 
 /// The version of every form here.
 const VERSION: u32 = 1;
@@ -196,7 +196,7 @@ impl ErrorForm {
     fn from_error(error: &Error) -> ErrorForm {
         ErrorForm {
             kind: error.kind().name().to_owned(),
-            reason: error.reason().to_owned(),
+            reason: error.reason().to_string(),
             object: error.object_name().to_owned(),
             message: error.message().to_owned(),
             action: error.next_action().to_owned(),
@@ -209,7 +209,7 @@ impl ErrorForm {
     fn into_error(self) -> Error {
         // A kind of a newer release: the caller can do no better than report it.
         let kind = ErrorKind::from_name(&self.kind).unwrap_or(ErrorKind::Internal);
-        let error = Error::new(kind, self.reason, self.message)
+        let error = Error::new(kind, Reason::from_name(&self.reason), self.message)
             .object(self.object)
             .action(self.action);
         match self.retry_after_ms {

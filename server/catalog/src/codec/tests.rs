@@ -6,6 +6,7 @@ use crate::record::PeerRecord;
 use crate::state::CatalogState;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
+use tidemark_base::Reason;
 use tidemark_base::schema::{Compression, Layout};
 use tidemark_consensus::{AppliedState, LogPosition};
 
@@ -177,7 +178,7 @@ fn link_changes_have_their_names() {
 
 #[test]
 fn responses_have_the_documented_text() {
-    let refusal = Error::unavailable("NODES_MISSING", "n2", Duration::from_millis(500))
+    let refusal = Error::unavailable(Reason::NodesMissing, "n2", Duration::from_millis(500))
         .object("table t")
         .action("start n2");
     let golden = [

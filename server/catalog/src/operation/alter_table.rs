@@ -5,7 +5,7 @@ use crate::command::{Answer, FamilySpec};
 use crate::record::TableRecord;
 use crate::state::{CatalogState, Outcome, table_mut};
 use crate::view::shown;
-use tidemark_base::{Error, ErrorKind, Result};
+use tidemark_base::{Error, ErrorKind, Reason, Result};
 
 /// What is asked for; see the command.
 pub(crate) struct Request<'a> {
@@ -53,7 +53,7 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
 fn check(request: &Request<'_>) -> Result<()> {
     let families = request.add.len() + request.set.len() + request.drop.len() + request.used.len();
     if families == 0 && request.max_future_micros.is_none() {
-        return Err(Error::invalid("NOTHING_TO_CHANGE", "the request changes nothing")
+        return Err(Error::invalid(Reason::NothingToChange, "the request changes nothing")
             .object(format!("table {}", request.name))
             .action("say what to change: tidemark table alter --help"));
     }
@@ -78,7 +78,7 @@ fn set_family(table: &mut TableRecord, spec: &FamilySpec, request: &Request<'_>)
             "the layout of family {} was given when it was made, and stays",
             spec.name
         );
-        return Err(Error::new(ErrorKind::FailedPrecondition, "LAYOUT_FIXED", say)
+        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LayoutImmutable, say)
             .object(format!("family {}", spec.name))
             .action("leave layout and block out, or add another family and write to that"));
     }
@@ -105,7 +105,7 @@ fn position(table: &TableRecord, name: &str) -> Result<usize> {
                 shown(name),
                 known.join(", ")
             );
-            Error::new(ErrorKind::NotFound, "FAMILY_UNKNOWN", say)
+            Error::new(ErrorKind::NotFound, Reason::FamilyNotFound, say)
                 .object(format!("family {}", shown(name)))
                 .action(format!("look at the table: tidemark table describe {}", table.name))
         })

@@ -2,13 +2,13 @@
 
 use crate::command::{Answer, Founding};
 use crate::state::{CatalogState, Identity, Outcome};
-use tidemark_base::{Error, ErrorKind, Result};
+use tidemark_base::{Error, ErrorKind, Reason, Result};
 
 /// Founds the cluster, or answers with the id of the one that is there. Refused if that is another cluster.
 pub(crate) fn apply(state: &mut CatalogState, cluster_id: &str, founding: Option<&Founding>) -> Result<Outcome> {
     let Some(founding) = founding else {
         return Err(Error::invalid(
-            "FOUNDING_MISSING",
+            Reason::BootstrapInvalid,
             "a bootstrap that does not say of which region",
         ));
     };
@@ -34,7 +34,7 @@ pub(crate) fn another(here: &Identity, wanted: &Identity) -> Error {
          (number {})",
         here.cluster, here.region_name, here.region.0, wanted.cluster, wanted.region_name, wanted.region.0
     );
-    Error::new(ErrorKind::FailedPrecondition, "WRONG_CLUSTER", say)
+    Error::new(ErrorKind::FailedPrecondition, Reason::WrongCluster, say)
         .object(format!("cluster {}", here.cluster))
         .action("correct cluster and region in the settings, or start with an empty data directory of its own")
 }

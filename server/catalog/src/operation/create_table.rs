@@ -11,10 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::limits::{FAMILIES_MAX, MAX_FUTURE_MICROS_DEFAULT, ROW_BYTES_MAX, TABLETS_AT_CREATE_MAX};
 use tidemark_base::names::check_name;
-use tidemark_base::{Error, ErrorKind, Result, RowRange, TableId, TabletId};
-
-/// The reason of the refusal before every seed node has registered.
-pub(crate) const NODES_MISSING: &str = "NODES_MISSING";
+use tidemark_base::{Error, ErrorKind, Reason, Result, RowRange, TableId, TabletId};
 
 /// What is asked for; see the command.
 pub(crate) struct Request<'a> {
@@ -71,7 +68,7 @@ fn check(request: &Request<'_>) -> Result<()> {
     check_name("table", request.name)?;
     if request.families.len() > FAMILIES_MAX {
         return Err(Error::invalid(
-            "FAMILIES_TOO_MANY",
+            Reason::FamiliesTooMany,
             format!("a table has at most {FAMILIES_MAX} families"),
         )
         .object(format!("table {}", request.name))
@@ -89,16 +86,16 @@ fn check_splits(split_at: &[Bytes]) -> Result<()> {
             "{} split keys make more than {TABLETS_AT_CREATE_MAX} tablets",
             split_at.len()
         );
-        return Err(Error::invalid("TABLETS_TOO_MANY", say).action("give fewer split keys"));
+        return Err(Error::invalid(Reason::TabletsTooMany, say).action("give fewer split keys"));
     }
     for (at, row) in split_at.iter().enumerate() {
         if row.is_empty() || row.len() > ROW_BYTES_MAX {
             let say = format!("split key {at} has {} bytes, not 1 to {ROW_BYTES_MAX}", row.len());
-            return Err(Error::invalid("SPLIT_INVALID", say).action(action));
+            return Err(Error::invalid(Reason::SplitInvalid, say).action(action));
         }
         if at > 0 && *row <= split_at[at - 1] {
             let say = format!("split key {at} is not greater than the one before it");
-            return Err(Error::invalid("SPLIT_INVALID", say).action(action));
+            return Err(Error::invalid(Reason::SplitInvalid, say).action(action));
         }
     }
     Ok(())
@@ -106,20 +103,20 @@ fn check_splits(split_at: &[Bytes]) -> Result<()> {
 
 /// A table of that name is there: an answer only if that was asked for and nothing differs.
 fn existing(table: &TableRecord, request: &Request<'_>) -> Result<Outcome> {
-    let refuse = |reason: &'static str, say: String| {
+    let refuse = |reason: Reason, say: String| {
         Err(Error::new(ErrorKind::AlreadyExists, reason, say)
             .object(format!("table {}", table.name))
             .action(format!("look at it: tidemark table describe {}", table.name)))
     };
     if !request.if_not_exists {
-        return refuse("TABLE_EXISTS", format!("table {} exists", table.name));
+        return refuse(Reason::TableExists, format!("table {} exists", table.name));
     }
     let same_future = request
         .max_future_micros
         .is_none_or(|micros| micros == table.max_future_micros);
     if !same_future || !family::same(table, request.families, request.generations) {
         return refuse(
-            "TABLE_DIFFERS",
+            Reason::TableMismatch,
             format!("table {} exists with other families or settings", table.name),
         );
     }
@@ -130,7 +127,7 @@ fn check_room(state: &CatalogState, request: &Request<'_>) -> Result<()> {
     let full = |what: &str, max: usize| {
         Err(Error::new(
             ErrorKind::FailedPrecondition,
-            "CATALOG_FULL",
+            Reason::CatalogFull,
             format!("the region has {max} {what} at most"),
         )
         .action("drop tables that are not needed: tidemark table list"))
@@ -155,8 +152,10 @@ fn check_room(state: &CatalogState, request: &Request<'_>) -> Result<()> {
         true => "no node has registered yet".to_owned(),
         false => format!("{} of the cluster's seeds have not registered yet", missing.join(", ")),
     };
-    Err(Error::unavailable(NODES_MISSING, say, Duration::from_millis(500))
-        .action("start every node once, then repeat: tidemark cluster status"))
+    Err(
+        Error::unavailable(Reason::NodesMissing, say, Duration::from_millis(500))
+            .action("start every node once, then repeat: tidemark cluster status"),
+    )
 }
 
 fn candidates(state: &CatalogState) -> Vec<Candidate> {

@@ -2,7 +2,7 @@
 
 use crate::command::Answer;
 use crate::state::{CatalogState, Outcome};
-use tidemark_base::{Error, ErrorKind, Result};
+use tidemark_base::{Error, ErrorKind, Reason, Result};
 
 /// Removes the table and its tablets. Refused while it is replicated: the peer would go on shipping into nothing.
 pub(crate) fn apply(state: &mut CatalogState, name: &str) -> Result<Outcome> {
@@ -10,7 +10,7 @@ pub(crate) fn apply(state: &mut CatalogState, name: &str) -> Result<Outcome> {
     if !table.links.is_empty() {
         let peers: Vec<&str> = table.links.keys().map(String::as_str).collect();
         let say = format!("table {name} is replicated with {}", peers.join(", "));
-        return Err(Error::new(ErrorKind::FailedPrecondition, "TABLE_REPLICATED", say)
+        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::TableReplicated, say)
             .object(format!("table {name}"))
             .action(format!(
                 "end replication first: tidemark replication disable {name} --peer {}",

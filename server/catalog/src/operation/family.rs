@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::limits::{FAMILIES_EVER_MAX, FAMILIES_MAX};
 use tidemark_base::names::check_name;
 use tidemark_base::schema::{FamilySettings, Layout};
-use tidemark_base::{Error, ErrorKind, FamilyId, Result};
+use tidemark_base::{Error, ErrorKind, FamilyId, Reason, Result};
 use tidemark_runtime::mutants::{Bug, planted};
 
 /// Generations by family name, as a peer region has them.
@@ -18,24 +18,24 @@ pub(crate) fn check_spec(spec: &FamilySpec) -> Result<()> {
     check_name("family", &spec.name)?;
     let object = format!("family {}", spec.name);
     if spec.ttl_micros.is_some_and(|ttl| ttl < TTL_MICROS_MIN) {
-        return Err(Error::invalid("TTL_TOO_SHORT", "a time to live is at least 1 ms")
+        return Err(Error::invalid(Reason::TtlTooShort, "a time to live is at least 1 ms")
             .object(object)
             .action("give a longer ttl, or none to keep cells for ever"));
     }
     if spec.max_versions == Some(0) {
-        return Err(Error::invalid("MAX_VERSIONS_INVALID", "max_versions is at least 1")
+        return Err(Error::invalid(Reason::MaxVersionsInvalid, "max_versions is at least 1")
             .object(object)
             .action("give 1 or more, or none to keep all versions"));
     }
     let past = spec.history.as_ref().map_or(0, |history| history.past_limits.len());
     if past > FamilySettings::PAST_LIMITS_MAX {
         let say = format!("a family has at most {} past limits", FamilySettings::PAST_LIMITS_MAX);
-        return Err(Error::invalid("PAST_LIMITS_TOO_MANY", say).object(object));
+        return Err(Error::invalid(Reason::PreviousLimitsTooMany, say).object(object));
     }
     let block = spec.layout.and_then(Layout::block_micros);
     if block.is_some_and(|block| !(SERIES_BLOCK_MICROS_MIN..=SERIES_BLOCK_MICROS_MAX).contains(&block)) {
         return Err(Error::invalid(
-            "TIME_BLOCK_INVALID",
+            Reason::TimeBlockInvalid,
             "a time block of a series family is between 1 s and 31 days long",
         )
         .object(object)
@@ -55,9 +55,11 @@ pub(crate) fn check_distinct<'a>(names: impl Iterator<Item = &'a str>) -> Result
     let mut seen = BTreeSet::new();
     for name in names {
         if !seen.insert(name) {
-            return Err(Error::invalid("FAMILY_TWICE", "a family is named twice in one request")
-                .object(format!("family {name}"))
-                .action("name each family once"));
+            return Err(
+                Error::invalid(Reason::FamilyDuplicate, "a family is named twice in one request")
+                    .object(format!("family {name}"))
+                    .action("name each family once"),
+            );
         }
     }
     Ok(())
@@ -69,7 +71,7 @@ pub(crate) fn check_max_future(max_future_micros: i64) -> Result<()> {
         return Ok(());
     }
     Err(
-        Error::invalid("MAX_FUTURE_INVALID", "max_future is between 0 and a hundred years")
+        Error::invalid(Reason::MaxFutureInvalid, "max_future is between 0 and a hundred years")
             .action("give 1d, for example"),
     )
 }
@@ -80,13 +82,13 @@ pub(crate) fn add(table: &mut TableRecord, spec: &FamilySpec, generation: Option
     let object = format!("family {}", spec.name);
     if table.family(&spec.name).is_some() {
         let say = format!("table {} has a family {} already", table.name, spec.name);
-        return Err(Error::new(ErrorKind::AlreadyExists, "FAMILY_EXISTS", say)
+        return Err(Error::new(ErrorKind::AlreadyExists, Reason::FamilyExists, say)
             .object(object)
             .action("change it instead: tidemark table alter"));
     }
     if table.families.len() >= FAMILIES_MAX {
         return Err(Error::invalid(
-            "FAMILIES_TOO_MANY",
+            Reason::FamiliesTooMany,
             format!("a table has at most {FAMILIES_MAX} families"),
         )
         .object(object)
@@ -104,9 +106,11 @@ pub(crate) fn add(table: &mut TableRecord, spec: &FamilySpec, generation: Option
             "generation {generation} of family {} was used here and dropped; the least unused one is {unused}",
             spec.name
         );
-        return Err(Error::new(ErrorKind::FailedPrecondition, "FAMILY_GENERATION_USED", say)
-            .object(object)
-            .action("drop and re-create the family in the other region until the generations agree"));
+        return Err(
+            Error::new(ErrorKind::FailedPrecondition, Reason::FamilyGenerationInUse, say)
+                .object(object)
+                .action("drop and re-create the family in the other region until the generations agree"),
+        );
     }
     check_ever(table, &spec.name, generation)?;
     check_collision(table, &spec.name, generation)?;
@@ -156,9 +160,11 @@ fn check_ever(table: &TableRecord, name: &str, generation: u32) -> Result<()> {
         return Ok(());
     }
     let say = format!("a table may have had at most {FAMILIES_EVER_MAX} families, dropped ones included");
-    Err(Error::new(ErrorKind::FailedPrecondition, "FAMILIES_EVER_TOO_MANY", say)
-        .object(format!("family {name}"))
-        .action("create a new table and move the data there"))
+    Err(
+        Error::new(ErrorKind::FailedPrecondition, Reason::FamiliesEverTooMany, say)
+            .object(format!("family {name}"))
+            .action("create a new table and move the data there"),
+    )
 }
 
 /// The id must differ from that of every family that the table ever had: cells of a dropped one may still be stored.
@@ -171,7 +177,7 @@ fn check_collision(table: &TableRecord, name: &str, generation: u32) -> Result<(
         None => Ok(()),
         Some((other, _)) => {
             let say = format!("the id of family {name} is that of family {other}, by chance");
-            Err(Error::invalid("FAMILY_ID_TAKEN", say)
+            Err(Error::invalid(Reason::FamilyIdInUse, say)
                 .object(format!("family {name}"))
                 .action("choose another name"))
         }

@@ -6,7 +6,7 @@ use crate::limits::{PEER_ADDRESSES_MAX, PEERS_MAX};
 use crate::record::PeerRecord;
 use crate::state::{CatalogState, Outcome};
 use tidemark_base::names::check_name;
-use tidemark_base::{Error, ErrorKind, Result};
+use tidemark_base::{Error, ErrorKind, Reason, Result};
 
 /// Adds or replaces the record. Region numbers are part of stamps: each belongs to one name, and stays while links use it.
 pub(crate) fn apply(state: &mut CatalogState, record: &PeerRecord) -> Result<Outcome> {
@@ -18,7 +18,7 @@ pub(crate) fn apply(state: &mut CatalogState, record: &PeerRecord) -> Result<Out
     }
     if old.is_none() && peers.len() >= PEERS_MAX {
         let say = format!("the region has {PEERS_MAX} peers, more are not supported");
-        return Err(Error::new(ErrorKind::FailedPrecondition, "PEERS_TOO_MANY", say));
+        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeersTooMany, say));
     }
     peers.insert(record.name.clone(), record.clone());
     Ok(Outcome::changed(Answer::Done))
@@ -29,12 +29,12 @@ fn check(state: &CatalogState, record: &PeerRecord) -> Result<()> {
     let (name, number) = (&record.name, record.region.0);
     let object = format!("peer {name}");
     if number == 0 {
-        return Err(Error::invalid("REGION_INVALID", "region number 0 is never assigned").object(object));
+        return Err(Error::invalid(Reason::RegionInvalid, "region number 0 is never assigned").object(object));
     }
     if *name == state.view.region_name || record.region == state.view.region {
         let (own, own_number) = (&state.view.region_name, state.view.region.0);
         let say = format!("name or number is that of this region itself ({own}, {own_number})");
-        return Err(Error::invalid("PEER_IS_SELF", say)
+        return Err(Error::invalid(Reason::PeerIsSelf, say)
             .object(object)
             .action("give the other region's name and number, as in its settings"));
     }
@@ -45,7 +45,7 @@ fn check(state: &CatalogState, record: &PeerRecord) -> Result<()> {
         .find(|peer| peer.region == record.region && peer.name != *name)
     {
         let say = format!("region number {number} belongs to peer {}", other.name);
-        return Err(Error::new(ErrorKind::AlreadyExists, "REGION_TAKEN", say)
+        return Err(Error::new(ErrorKind::AlreadyExists, Reason::RegionInUse, say)
             .object(object)
             .action("list the peers: tidemark peer list"));
     }
@@ -59,7 +59,7 @@ fn check(state: &CatalogState, record: &PeerRecord) -> Result<()> {
             "table {} is replicated with peer {name} under its present number",
             table.name
         );
-        return Err(Error::new(ErrorKind::FailedPrecondition, "PEER_IN_USE", say)
+        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeerInUse, say)
             .object(object)
             .action(format!(
                 "end replication first: tidemark replication disable {} --peer {name}",
@@ -68,7 +68,7 @@ fn check(state: &CatalogState, record: &PeerRecord) -> Result<()> {
     }
     if record.addresses.is_empty() || record.addresses.len() > PEER_ADDRESSES_MAX {
         return Err(Error::invalid(
-            "ADDRESSES_INVALID",
+            Reason::AddressesInvalid,
             format!("a peer has 1 to {PEER_ADDRESSES_MAX} addresses"),
         )
         .object(object)

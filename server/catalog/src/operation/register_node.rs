@@ -5,24 +5,24 @@ use crate::limits::{ADDRESS_BYTES_MAX, INCARNATION_BYTES_MAX, NODES_MAX, VERSION
 use crate::record::NodeRecord;
 use crate::state::{CatalogState, Outcome};
 use tidemark_base::names::check_name;
-use tidemark_base::{Error, ErrorKind, Result};
+use tidemark_base::{Error, ErrorKind, Reason, Result};
 
 /// Adds or replaces the record. A repeat without a change keeps the time of the first.
 pub(crate) fn apply(state: &mut CatalogState, record: NodeRecord) -> Result<Outcome> {
     if record.id.0 == 0 {
-        return Err(Error::invalid("NODE_ID_INVALID", "node number 0 is never assigned").object("node 0"));
+        return Err(Error::invalid(Reason::NodeIdInvalid, "node number 0 is never assigned").object("node 0"));
     }
     check_name("zone", &record.zone)?;
     check_address(&record.address)?;
     if record.version.len() > VERSION_BYTES_MAX {
         return Err(Error::invalid(
-            "VERSION_TOO_LONG",
+            Reason::VersionTooLong,
             format!("a version has at most {VERSION_BYTES_MAX} bytes"),
         ));
     }
     if record.incarnation.len() > INCARNATION_BYTES_MAX {
         let say = format!("an incarnation has at most {INCARNATION_BYTES_MAX} bytes");
-        return Err(Error::invalid("INCARNATION_TOO_LONG", say));
+        return Err(Error::invalid(Reason::IncarnationTooLong, say));
     }
     let nodes = &mut state.view.nodes;
     if let Some(old) = nodes.get(&record.id) {
@@ -36,7 +36,7 @@ pub(crate) fn apply(state: &mut CatalogState, record: NodeRecord) -> Result<Outc
         }
     } else if nodes.len() >= NODES_MAX {
         let say = format!("the region has {NODES_MAX} nodes, more are not supported");
-        return Err(Error::new(ErrorKind::FailedPrecondition, "NODES_TOO_MANY", say));
+        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::NodesTooMany, say));
     }
     nodes.insert(record.id, record);
     Ok(Outcome::changed(Answer::Done))
@@ -58,7 +58,7 @@ pub(crate) fn check_address(address: &str) -> Result<()> {
     }
     let shown: String = address.chars().take(80).collect();
     Err(
-        Error::invalid("ADDRESS_INVALID", format!("{shown:?} is not an address"))
+        Error::invalid(Reason::AddressInvalid, format!("{shown:?} is not an address"))
             .action("give host:port, for example 10.0.0.5:7400 or [::1]:7400"),
     )
 }

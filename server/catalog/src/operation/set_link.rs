@@ -10,7 +10,7 @@
 use crate::command::{Answer, LinkChange};
 use crate::record::{LinkRecord, LinkState};
 use crate::state::{CatalogState, Outcome, table_mut};
-use tidemark_base::{Error, ErrorKind, Result};
+use tidemark_base::{Error, ErrorKind, Reason, Result};
 
 /// Takes the step. The schema's revision rises where the table's peers change.
 pub(crate) fn apply(
@@ -28,7 +28,7 @@ pub(crate) fn apply(
     let unknown = || {
         Error::new(
             ErrorKind::NotFound,
-            "LINK_UNKNOWN",
+            Reason::LinkNotFound,
             format!("table {table} is not replicated with peer {peer}"),
         )
         .object(format!("table {table}"))
@@ -57,7 +57,7 @@ pub(crate) fn apply(
             let enables = link.state != LinkState::Enabled;
             if !enables && link.peer_table != Some(peer_table) {
                 let say = format!("table {table} is linked with another table of that name at peer {peer}");
-                return Err(Error::new(ErrorKind::FailedPrecondition, "LINK_STALE", say)
+                return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, say)
                     .object(format!("table {table}"))
                     .action(format!(
                         "take the old link away: tidemark replication disable {table} --peer {peer} --local-only"
@@ -70,7 +70,7 @@ pub(crate) fn apply(
         }
         (LinkChange::Enable { .. }, _, None) => {
             let say = format!("the link of table {table} with peer {peer} is not prepared");
-            return Err(Error::new(ErrorKind::FailedPrecondition, "LINK_NOT_PREPARED", say)
+            return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkNotPrepared, say)
                 .object(format!("table {table}"))
                 .action(format!(
                     "run it from the start: tidemark replication enable {table} --peer {peer}"

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use tidemark_base::limits::{FAMILIES_MAX, ROW_BYTES_MAX, TABLETS_AT_CREATE_MAX};
 use tidemark_base::schema::Layout;
-use tidemark_base::{ErrorKind, FamilyId, NodeId, RegionId, Result, RowRange, TableId, TabletId};
+use tidemark_base::{ErrorKind, FamilyId, NodeId, Reason, RegionId, Result, RowRange, TableId, TabletId};
 
 /// A state that numbers its requests.
 struct World {
@@ -74,8 +74,8 @@ impl World {
     }
 
     #[track_caller]
-    fn refused(&mut self, command: Command, reason: &str) {
-        let error = self.run(command).expect_err(reason);
+    fn refused(&mut self, command: Command, reason: Reason) {
+        let error = self.run(command).expect_err(reason.name());
         assert_eq!(error.reason(), reason, "{error}");
     }
 
@@ -202,7 +202,7 @@ fn link(change: LinkChange) -> Command {
 #[test]
 fn bootstrap_comes_first_and_counts_once() {
     let mut world = World::empty();
-    world.refused(register(1, "a", 1), "CATALOG_NOT_READY");
+    world.refused(register(1, "a", 1), Reason::CatalogNotReady);
     assert_eq!(world.run(Command::Barrier), Ok(Answer::Done));
     assert_eq!(world.run(bootstrap()), Ok(Answer::Cluster("id".into())));
     let second = world.run(Command::Bootstrap {
@@ -212,7 +212,7 @@ fn bootstrap_comes_first_and_counts_once() {
     assert_eq!(world.state.view.cluster_id.as_deref(), Some("id"));
     assert_eq!(world.state.view.revision, 1);
     let error = world.run_for("south", bootstrap()).unwrap_err();
-    assert_eq!(error.reason(), "WRONG_CLUSTER");
+    assert_eq!(error.reason(), Reason::WrongCluster);
 }
 
 #[test]
@@ -227,8 +227,8 @@ fn nodes_register_again_and_again() {
     world.run(register(1, "b", 9)).unwrap();
     assert_eq!(world.state.view.nodes[&NodeId(1)].zone, "b");
     assert_eq!(world.state.view.nodes[&NodeId(1)].registered_ms, 9);
-    world.refused(register(0, "a", 1), "NODE_ID_INVALID");
-    world.refused(register(4, "no zone", 1), "NAME_INVALID");
+    world.refused(register(0, "a", 1), Reason::NodeIdInvalid);
+    world.refused(register(4, "no zone", 1), Reason::NameInvalid);
     let with = |address: &str, version: &str| Command::RegisterNode {
         id: NodeId(4),
         address: address.into(),
@@ -237,10 +237,10 @@ fn nodes_register_again_and_again() {
         now_ms: 1,
         incarnation: String::new(),
     };
-    world.refused(with("nowhere", "1"), "ADDRESS_INVALID");
+    world.refused(with("nowhere", "1"), Reason::AddressInvalid);
     world.refused(
         with("h:1", &"v".repeat(limits::VERSION_BYTES_MAX + 1)),
-        "VERSION_TOO_LONG",
+        Reason::VersionTooLong,
     );
     world.run(with("h:1", &"v".repeat(limits::VERSION_BYTES_MAX))).unwrap();
 }
@@ -262,12 +262,12 @@ fn a_number_belongs_to_one_incarnation() {
     world.run(come("h:1", "first")).unwrap();
     world.run(come("h:2", "first")).unwrap();
     for other in ["second", ""] {
-        world.refused(come("h:2", other), "NODE_ID_USED");
+        world.refused(come("h:2", other), Reason::NodeIdInUse);
     }
     let record = &world.state.view.nodes[&NodeId(4)];
     assert_eq!((record.address.as_str(), record.incarnation.as_str()), ("h:2", "first"));
     let long = "i".repeat(limits::INCARNATION_BYTES_MAX + 1);
-    world.refused(come("h:2", &long), "INCARNATION_TOO_LONG");
+    world.refused(come("h:2", &long), Reason::IncarnationTooLong);
 }
 
 /// Checks INV-32.
@@ -312,9 +312,9 @@ fn a_table_is_made_with_its_tablets() {
 #[test]
 fn names_families_and_splits_are_checked() {
     let mut world = World::ready();
-    world.refused(Create::new("1t", &[]).command(), "NAME_INVALID");
-    world.refused(Create::new("t", &["a b"]).command(), "NAME_INVALID");
-    world.refused(Create::new("t", &["m", "m"]).command(), "FAMILY_TWICE");
+    world.refused(Create::new("1t", &[]).command(), Reason::NameInvalid);
+    world.refused(Create::new("t", &["a b"]).command(), Reason::NameInvalid);
+    world.refused(Create::new("t", &["m", "m"]).command(), Reason::FamilyDuplicate);
     for (splits, ok) in [
         (vec!["b", "a"], false),
         (vec!["a", "a"], false),
@@ -323,7 +323,7 @@ fn names_families_and_splits_are_checked() {
     ] {
         let outcome = world.run(Create::new("s", &[]).split(&splits).command());
         assert_eq!(outcome.is_ok(), ok, "{splits:?}");
-        assert!(outcome.is_ok() || outcome.unwrap_err().reason() == "SPLIT_INVALID");
+        assert!(outcome.is_ok() || outcome.unwrap_err().reason() == Reason::SplitInvalid);
     }
     let spec = |ttl, max| FamilySpec {
         ttl_micros: ttl,
@@ -337,9 +337,9 @@ fn names_families_and_splits_are_checked() {
         }
         .command()
     };
-    world.refused(with(spec(Some(999), None)), "TTL_TOO_SHORT");
-    world.refused(with(spec(Some(-1), None)), "TTL_TOO_SHORT");
-    world.refused(with(spec(None, Some(0))), "MAX_VERSIONS_INVALID");
+    world.refused(with(spec(Some(999), None)), Reason::TtlTooShort);
+    world.refused(with(spec(Some(-1), None)), Reason::TtlTooShort);
+    world.refused(with(spec(None, Some(0))), Reason::MaxVersionsInvalid);
     world.run(with(spec(Some(1_000), Some(1)))).unwrap();
     let future = |micros| {
         Create {
@@ -348,8 +348,8 @@ fn names_families_and_splits_are_checked() {
         }
         .command()
     };
-    world.refused(future(-1), "MAX_FUTURE_INVALID");
-    world.refused(future(limits::MAX_FUTURE_MICROS_MAX + 1), "MAX_FUTURE_INVALID");
+    world.refused(future(-1), Reason::MaxFutureInvalid);
+    world.refused(future(limits::MAX_FUTURE_MICROS_MAX + 1), Reason::MaxFutureInvalid);
     world.run(future(limits::MAX_FUTURE_MICROS_MAX)).unwrap();
 }
 
@@ -367,7 +367,7 @@ fn limits_at_n_minus_1_n_and_n_plus_1() {
         assert_eq!(outcome.is_ok(), ok, "{count} families: {outcome:?}");
     }
     world.run(add_family("last").command("a")).unwrap();
-    world.refused(add_family("more").command("b"), "FAMILIES_TOO_MANY");
+    world.refused(add_family("more").command("b"), Reason::FamiliesTooMany);
     for (count, table, ok) in [
         (TABLETS_AT_CREATE_MAX - 2, "d", true),
         (TABLETS_AT_CREATE_MAX - 1, "e", true),
@@ -408,7 +408,7 @@ fn a_table_waits_for_every_seed() {
     let error = world.run(Create::new("t", &[]).command()).unwrap_err();
     assert_eq!(
         (error.kind(), error.reason()),
-        (ErrorKind::Unavailable, "NODES_MISSING")
+        (ErrorKind::Unavailable, Reason::NodesMissing)
     );
     assert!(error.message().contains("n2, n3"), "{error}");
     world.run(register(2, "b", 1)).unwrap();
@@ -420,21 +420,21 @@ fn a_table_waits_for_every_seed() {
 fn if_not_exists_wants_the_same_table() {
     let mut world = World::ready();
     let first = world.run(Create::new("t", &["m"]).command()).unwrap();
-    world.refused(Create::new("t", &["m"]).command(), "TABLE_EXISTS");
+    world.refused(Create::new("t", &["m"]).command(), Reason::TableExists);
     let again = |create: Create| Create {
         if_not_exists: true,
         ..create
     };
     assert_eq!(world.run(again(Create::new("t", &["m"])).command()), Ok(first.clone()));
-    world.refused(again(Create::new("t", &["m", "s"])).command(), "TABLE_DIFFERS");
-    world.refused(again(Create::new("t", &["s"])).command(), "TABLE_DIFFERS");
+    world.refused(again(Create::new("t", &["m", "s"])).command(), Reason::TableMismatch);
+    world.refused(again(Create::new("t", &["s"])).command(), Reason::TableMismatch);
     let generations = |generation| Some(BTreeMap::from([("m".to_owned(), generation)]));
     let with = |generation| Create {
         generations: generations(generation),
         ..again(Create::new("t", &["m"]))
     };
     assert_eq!(world.run(with(0).command()), Ok(first));
-    world.refused(with(1).command(), "TABLE_DIFFERS");
+    world.refused(with(1).command(), Reason::TableMismatch);
 }
 
 #[test]
@@ -452,8 +452,8 @@ fn a_dropped_family_comes_back_as_another_one() {
     assert_eq!(schema.dropped, [old], "tablets learn what can never come back (R17)");
     assert!(!schema.is_dropped(family.settings.id) && !schema.is_unknown(family.settings.id));
     assert_eq!(world.table("t").revision, 3);
-    world.refused(add_family("m").command("t"), "FAMILY_EXISTS");
-    world.refused(drop_family("x").command("t"), "FAMILY_UNKNOWN");
+    world.refused(add_family("m").command("t"), Reason::FamilyExists);
+    world.refused(drop_family("x").command("t"), Reason::FamilyNotFound);
     // In one request: away and back.
     world
         .run(
@@ -499,7 +499,7 @@ fn a_peers_generations_are_taken_over_or_refused() {
             ..add_family("m")
         }
         .command("t"),
-        "FAMILY_GENERATION_USED",
+        Reason::FamilyGenerationInUse,
     );
     world
         .run(
@@ -518,7 +518,7 @@ fn a_peers_generations_are_taken_over_or_refused() {
             ..add_family("m")
         }
         .command("t"),
-        "FAMILIES_EVER_TOO_MANY",
+        Reason::FamiliesEverTooMany,
     );
 }
 
@@ -540,7 +540,7 @@ fn a_layout_is_given_once() {
     };
     let (least, most) = (limits::SERIES_BLOCK_MICROS_MIN, limits::SERIES_BLOCK_MICROS_MAX);
     for bad in [least - 1, most + 1, 0, i64::MIN] {
-        world.refused(create("t", series(bad)), "TIME_BLOCK_INVALID");
+        world.refused(create("t", series(bad)), Reason::TimeBlockInvalid);
     }
     for (name, good) in [("t0", least), ("t1", least + 1), ("t2", most - 1), ("t3", most)] {
         world.run(create(name, series(good))).unwrap();
@@ -555,7 +555,7 @@ fn a_layout_is_given_once() {
         ("t0", Some(Layout::Cells)),
         ("cells", series(least)),
     ] {
-        world.refused(set(other).command(table), "LAYOUT_FIXED");
+        world.refused(set(other).command(table), Reason::LayoutImmutable);
     }
     for same in [None, series(least)] {
         world.run(set(same).command("t0")).unwrap();
@@ -598,9 +598,9 @@ fn altered_settings_leave_floors_behind() {
     let revision = world.table("t").revision;
     world.run(set(FamilySpec::new("m")).command("t")).unwrap();
     assert_eq!(world.table("t").revision, revision, "nothing changed");
-    world.refused(Alter::default().command("t"), "NOTHING_TO_CHANGE");
-    world.refused(set(limited).command("nope"), "TABLE_UNKNOWN");
-    world.refused(set(FamilySpec::new("x")).command("t"), "FAMILY_UNKNOWN");
+    world.refused(Alter::default().command("t"), Reason::NothingToChange);
+    world.refused(set(limited).command("nope"), Reason::TableNotFound);
+    world.refused(set(FamilySpec::new("x")).command("t"), Reason::FamilyNotFound);
     let future = Alter {
         max_future_micros: Some(5),
         ..Alter::default()
@@ -630,7 +630,7 @@ fn numbers_are_never_reused() {
     assert_eq!(made, Ok(Answer::Table(TableId(2))));
     assert_eq!(world.state.view.tablets_of(TableId(2)).next().unwrap().id, TabletId(4));
     world.run(Command::DropTable { name: "t".into() }).unwrap();
-    world.refused(Command::DropTable { name: "t".into() }, "TABLE_UNKNOWN");
+    world.refused(Command::DropTable { name: "t".into() }, Reason::TableNotFound);
 }
 
 #[test]
@@ -667,11 +667,11 @@ fn unknown_tables_suggest_names() {
 fn peers_have_names_and_numbers_of_their_own() {
     let mut world = World::ready();
     world.run(peer("west", 2)).unwrap();
-    world.refused(peer("east", 3), "PEER_IS_SELF");
-    world.refused(peer("other", 1), "PEER_IS_SELF");
-    world.refused(peer("other", 2), "REGION_TAKEN");
-    world.refused(peer("other", 0), "REGION_INVALID");
-    world.refused(peer("no name", 3), "NAME_INVALID");
+    world.refused(peer("east", 3), Reason::PeerIsSelf);
+    world.refused(peer("other", 1), Reason::PeerIsSelf);
+    world.refused(peer("other", 2), Reason::RegionInUse);
+    world.refused(peer("other", 0), Reason::RegionInvalid);
+    world.refused(peer("no name", 3), Reason::NameInvalid);
     let with = |addresses: Vec<String>| {
         Command::PutPeer(PeerRecord {
             name: "west".into(),
@@ -679,25 +679,25 @@ fn peers_have_names_and_numbers_of_their_own() {
             addresses,
         })
     };
-    world.refused(with(vec![]), "ADDRESSES_INVALID");
+    world.refused(with(vec![]), Reason::AddressesInvalid);
     world.refused(
         with(vec!["a:1".into(); limits::PEER_ADDRESSES_MAX + 1]),
-        "ADDRESSES_INVALID",
+        Reason::AddressesInvalid,
     );
-    world.refused(with(vec!["a".into()]), "ADDRESS_INVALID");
+    world.refused(with(vec!["a".into()]), Reason::AddressInvalid);
     world.run(with(vec!["a:1".into(), "b:1".into()])).unwrap();
     assert_eq!(world.state.view.peer_by_region(RegionId(2)).unwrap().addresses.len(), 2);
     world.run(peer("west", 5)).unwrap();
     world.run(Command::RemovePeer { name: "west".into() }).unwrap();
-    world.refused(Command::RemovePeer { name: "west".into() }, "PEER_UNKNOWN");
+    world.refused(Command::RemovePeer { name: "west".into() }, Reason::PeerNotFound);
 }
 
 #[test]
 fn a_link_goes_through_its_life() {
     let mut world = World::ready();
     world.run(Create::new("t", &["m"]).command()).unwrap();
-    world.refused(link(ENABLE), "LINK_NOT_PREPARED");
-    world.refused(link(LinkChange::Pause), "LINK_UNKNOWN");
+    world.refused(link(ENABLE), Reason::LinkNotPrepared);
+    world.refused(link(LinkChange::Pause), Reason::LinkNotFound);
     assert_eq!(world.run(link(LinkChange::Remove)), Ok(Answer::Done));
     world.run(link(LinkChange::Prepare)).unwrap();
     assert_eq!(world.table("t").revision, 2);
@@ -721,7 +721,7 @@ fn a_link_goes_through_its_life() {
     assert!(record.since_ms > made_ms);
     let other = LinkChange::Enable { peer_table: TableId(6) };
     assert_eq!(world.table("t").links["west"].peer_table, Some(TableId(5)));
-    world.refused(link(other), "LINK_STALE");
+    world.refused(link(other), Reason::LinkStale);
     assert_eq!(world.state.view.schema(TableId(1)).unwrap().link(RegionId(2)), Some(2));
     world.run(link(LinkChange::Remove)).unwrap();
     assert_eq!(world.table("t").revision, 3);
@@ -741,12 +741,12 @@ fn what_is_replicated_is_not_pulled_away() {
         peer: peer.into(),
         change: LinkChange::Prepare,
     };
-    world.refused(elsewhere("south", "t"), "PEER_UNKNOWN");
-    world.refused(elsewhere("west", "u"), "TABLE_UNKNOWN");
+    world.refused(elsewhere("south", "t"), Reason::PeerNotFound);
+    world.refused(elsewhere("west", "u"), Reason::TableNotFound);
     world.run(link(LinkChange::Prepare)).unwrap();
-    world.refused(Command::DropTable { name: "t".into() }, "TABLE_REPLICATED");
-    world.refused(Command::RemovePeer { name: "west".into() }, "PEER_IN_USE");
-    world.refused(peer("west", 7), "PEER_IN_USE");
+    world.refused(Command::DropTable { name: "t".into() }, Reason::TableReplicated);
+    world.refused(Command::RemovePeer { name: "west".into() }, Reason::PeerInUse);
+    world.refused(peer("west", 7), Reason::PeerInUse);
     world.run(drop_family("m").command("t")).unwrap();
     world.run(link(LinkChange::Remove)).unwrap();
     world.run(Command::DropTable { name: "t".into() }).unwrap();

@@ -13,8 +13,8 @@ use anyhow::{Context, Result};
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{GroupId, TabletId};
-use tidemark_catalog::{Catalog, Command, NODE_ID_USED};
+use tidemark_base::{GroupId, Reason, TabletId};
+use tidemark_catalog::{Catalog, Command};
 use tidemark_consensus::{FileLog, LogStore};
 use tidemark_runtime::{Entropy, Shutdown};
 use tidemark_services::{NodeIdentity, PeerClients, TabletDirectory};
@@ -139,7 +139,7 @@ pub async fn register(
                 info!(node = settings.node.0, "registered in the catalog");
                 return;
             }
-            Err(e) if e.reason() == NODE_ID_USED => return peers.note_refusal(&e),
+            Err(e) if e.reason() == Reason::NodeIdInUse => return peers.note_refusal(&e),
             Err(e) => tracing::debug!(error = %e, "cannot register yet"),
         }
         tokio::select! {

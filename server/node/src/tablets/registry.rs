@@ -11,7 +11,7 @@ use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, GroupId, NodeId, Result, TableSchema, TabletId};
+use tidemark_base::{Error, ErrorKind, GroupId, NodeId, Reason, Result, TableSchema, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, TabletRecord};
 use tidemark_consensus::{GroupStatus, Host};
 use tidemark_replication::{NodeReport, TabletAccess};
@@ -379,7 +379,7 @@ impl TabletGate {
             return Ok(Err(node));
         }
         Err(Error::unavailable(
-            "NO_LEADER",
+            Reason::NoLeader,
             format!("{tablet} has no known leader right now"),
             Duration::from_millis(100),
         ))
@@ -413,7 +413,7 @@ impl TabletAccess for TabletGate {
             Err(node) => tokio::select! {
                 answer = self.peers.apply_remote(node, tablet, command) => answer,
                 () = self.leader_moves(tablet, node) => Err(Error::unavailable(
-                    "LEADER_MOVED",
+                    Reason::LeaderMoved,
                     format!("{tablet} has another leader than {node} now"),
                     Duration::from_millis(50),
                 )),

@@ -25,7 +25,7 @@ use crate::protocol::{
 };
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Result, TableId};
+use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
 use tidemark_catalog::{Catalog, CatalogView, Command, FamilyRecord, LinkChange, LinkState, PeerRecord, TableRecord};
 use tidemark_runtime::{Entropy, SharedClock};
 
@@ -67,7 +67,7 @@ impl Verbs {
                 refuse_history(record, &view.region_name, self.clock.now_ms())?;
                 promised = match link.prepare_table(prepare(true)).await {
                     // Somebody switched it on from there meanwhile.
-                    Err(error) if error.reason() == LINK_STALE && self.is_linked(table, &peer.name) => {
+                    Err(error) if error.reason() == Reason::LinkStale && self.is_linked(table, &peer.name) => {
                         return Box::pin(self.enable(table, &peer.name)).await;
                     }
                     answer => answer?,
@@ -76,8 +76,8 @@ impl Verbs {
             }
             // Complete here, so it must be complete there: the answer to a dry run is then that it is.
             Some(LinkState::Enabled) => match link.prepare_table(prepare(true)).await {
-                Err(error) if error.reason() == LINK_STALE => {}
-                Err(error) if error.reason() != TABLE_NOT_EMPTY => return Err(error),
+                Err(error) if error.reason() == Reason::LinkStale => {}
+                Err(error) if error.reason() != Reason::TableNotEmpty => return Err(error),
                 // It has the table and no complete link: perhaps it has only begun. Its own enable finishes that, or says what is left to
                 // do; to end the link here would throw away a feed that it needs.
                 Ok(found) if found.table_id.is_some() => {
@@ -164,7 +164,7 @@ impl Verbs {
             self.undo(id, table, peer).await;
         }
         Err(match error.reason() {
-            TABLE_NOT_EMPTY => not_empty(table, &self.catalog.view().region_name),
+            Reason::TableNotEmpty => not_empty(table, &self.catalog.view().region_name),
             _ if undone => error,
             _ => again(table, peer, error),
         })
@@ -271,7 +271,7 @@ fn known_peer<'a>(view: &'a CatalogView, peer: &str) -> Result<&'a PeerRecord> {
     view.peers.get(peer).ok_or_else(|| {
         Error::new(
             ErrorKind::FailedPrecondition,
-            "PEER_UNKNOWN",
+            Reason::PeerNotFound,
             format!("region {} has no peer of that name", view.region_name),
         )
         .object(format!("peer {peer}"))
@@ -285,7 +285,7 @@ fn known_peer<'a>(view: &'a CatalogView, peer: &str) -> Result<&'a PeerRecord> {
 async fn check_identity(view: &CatalogView, peer: &PeerRecord, link: &dyn PeerLink) -> Result<()> {
     let us = identity(view);
     let answer = link.identify(us.clone()).await?;
-    let refuse = |reason: &'static str, why: String, action: String| {
+    let refuse = |reason: Reason, why: String, action: String| {
         Err(Error::new(ErrorKind::FailedPrecondition, reason, why)
             .object(format!("peer {}", peer.name))
             .action(action))
@@ -306,7 +306,7 @@ async fn check_identity(view: &CatalogView, peer: &PeerRecord, link: &dyn PeerLi
             answer.region.region.0,
             peer.addresses.join(",")
         );
-        return refuse("PEER_MISMATCH", why, action);
+        return refuse(Reason::PeerMismatch, why, action);
     }
     if !answer.knows_asker {
         let addresses: Vec<&str> = view.nodes.values().map(|node| node.address.as_str()).collect();
@@ -319,7 +319,7 @@ async fn check_identity(view: &CatalogView, peer: &PeerRecord, link: &dyn PeerLi
             "run in region {}: tidemark peer add {} --region {} --addresses {addresses}",
             peer.name, us.name, us.region.0
         );
-        return refuse("PEER_DOES_NOT_KNOW_US", why, action);
+        return refuse(Reason::NotRegisteredAtPeer, why, action);
     }
     Ok(())
 }
@@ -373,7 +373,9 @@ fn again(table: &str, peer: &str, error: Error) -> Error {
     let action = match (error.reason(), error.next_action()) {
         (_, "") => again,
         // Rows in the other region are in the way of a link that is begun here: another table would not finish it.
-        (TABLE_NOT_EMPTY, _) => format!("drop the table there (tidemark export {table} saves its rows); then {again}"),
+        (Reason::TableNotEmpty, _) => {
+            format!("drop the table there (tidemark export {table} saves its rows); then {again}")
+        }
         (_, action) => format!("{action}; then {again}"),
     };
     error.action(action)
@@ -397,17 +399,12 @@ fn merge(promised: Prepared, done: Prepared) -> Prepared {
     }
 }
 
-/// The reason of [`not_empty`], and of a tablet's refusal to get a peer.
-const TABLE_NOT_EMPTY: &str = "TABLE_NOT_EMPTY";
-/// The reason of [`stale`].
-pub(crate) const LINK_STALE: &str = "LINK_STALE";
-
 /// The refusal where one region has a complete link and the other none: it is left from an earlier life of the table, and
 /// its watermarks speak of rows that the other may no longer have.
 pub(crate) fn stale(table: &str, here: &str, other: &str) -> Error {
     Error::new(
         ErrorKind::FailedPrecondition,
-        LINK_STALE,
+        Reason::LinkStale,
         format!("region {here} replicates table {table} with {other}, which has no complete link with it (any more)"),
     )
     .object(format!("table {table}"))
@@ -420,7 +417,7 @@ pub(crate) fn stale(table: &str, here: &str, other: &str) -> Error {
 pub(crate) fn not_empty(table: &str, region: &str) -> Error {
     Error::new(
         ErrorKind::FailedPrecondition,
-        TABLE_NOT_EMPTY,
+        Reason::TableNotEmpty,
         format!("table {table} in region {region} holds rows or deletes already; only an empty table can be replicated so far"),
     )
     .object(format!("table {table}"))
@@ -439,10 +436,14 @@ mod tests {
     /// To undo the link over it would throw away what was written meanwhile.
     #[test]
     fn what_another_call_has_just_made_is_no_refusal() {
-        assert!(!refused(&Error::new(ErrorKind::AlreadyExists, "FAMILY_EXISTS", "m")));
+        assert!(!refused(&Error::new(
+            ErrorKind::AlreadyExists,
+            Reason::FamilyExists,
+            "m"
+        )));
         assert!(refused(&Error::new(
             ErrorKind::FailedPrecondition,
-            "FAMILY_MISMATCH",
+            Reason::FamilyMismatch,
             "m"
         )));
     }

@@ -6,7 +6,7 @@ use crate::protocol::{PeerFamily, PrepareTable, Prepared, RegionIdentity, Releas
 use crate::receive::receiver::check_peer;
 use std::collections::BTreeMap;
 use tidemark_base::schema::LimitsHistory;
-use tidemark_base::{Error, ErrorKind, FamilyId, RegionId, Result, TableId};
+use tidemark_base::{Error, ErrorKind, FamilyId, Reason, RegionId, Result, TableId};
 use tidemark_catalog::{
     CatalogView, Command, FamilyRecord, FamilySpec, LinkChange, LinkState, RequestId, TableRecord, alter_hlc,
 };
@@ -154,7 +154,7 @@ fn plan(view: &CatalogView, request: &PrepareTable) -> Result<Plan> {
 fn plan_for(table: Option<&TableRecord>, region: &str, request: &PrepareTable) -> Result<Plan> {
     let from = &request.from.name[..];
     let mismatch = |family: &PeerFamily, why: String, action: String| {
-        Error::new(ErrorKind::FailedPrecondition, "FAMILY_MISMATCH", why)
+        Error::new(ErrorKind::FailedPrecondition, Reason::FamilyMismatch, why)
             .object(format!("table {} family {}", request.table, family.name))
             .action(action)
     };
@@ -283,9 +283,11 @@ fn same_settings(table: &str, here: &PeerFamily, region: &str, there: &PeerFamil
         "set it alike in both: tidemark table alter {table} --set-family {}:…",
         here.name
     );
-    Err(Error::new(ErrorKind::FailedPrecondition, "FAMILY_SETTINGS_DIFFER", why)
-        .object(format!("table {table} family {}", here.name))
-        .action(action))
+    Err(
+        Error::new(ErrorKind::FailedPrecondition, Reason::FamilySettingsMismatch, why)
+            .object(format!("table {table} family {}", here.name))
+            .action(action),
+    )
 }
 
 /// A family that hides versions because of limits that it had earlier cannot be made alike in another region: that history
@@ -303,7 +305,7 @@ pub(crate) fn refuse_history(table: &TableRecord, region: &str, now_ms: u64) -> 
     let why = format!(
         "the limits of family {name} were changed in region {region}: it hides versions there that the other region would show"
     );
-    Err(Error::new(ErrorKind::FailedPrecondition, "FAMILY_HAS_HISTORY", why)
+    Err(Error::new(ErrorKind::FailedPrecondition, Reason::FamilyHasHistory, why)
         .object(format!("table {} family {name}", table.name))
         .action(format!(
             "after a change of max_versions wait 10 s and repeat; after a raised ttl begin the family anew while the table is \
@@ -385,7 +387,7 @@ mod tests {
             (false, vec!["n".to_owned()])
         );
         let other = plan_for(Some(&table(&[("m", 0)], &[("m", 1)])), "west", &asked).unwrap_err();
-        assert_eq!(other.reason(), "FAMILY_MISMATCH");
+        assert_eq!(other.reason(), Reason::FamilyMismatch);
         let dropped = plan_for(Some(&table(&[], &[("m", 2)])), "west", &asked).unwrap_err();
         assert!(dropped.message().contains("was dropped"));
         let mut strange = family("m", 1);
@@ -427,7 +429,7 @@ mod tests {
             let mut theirs = family("m", 0);
             change(&mut theirs);
             let error = plan_for(Some(&table(&[("m", 0)], &[("m", 1)])), "west", &request(vec![theirs])).unwrap_err();
-            assert_eq!(error.reason(), "FAMILY_SETTINGS_DIFFER");
+            assert_eq!(error.reason(), Reason::FamilySettingsMismatch);
             assert!(error.next_action().contains("table alter t"), "{error}");
             error.message().to_owned()
         };
@@ -452,7 +454,7 @@ mod tests {
         here.families[0].settings.set_max_versions(Some(3), 1_000 << 16);
         assert_eq!(
             refuse_history(&here, "west", 1_000).unwrap_err().reason(),
-            "FAMILY_HAS_HISTORY"
+            Reason::FamilyHasHistory
         );
         assert!(refuse_history(&here, "west", 1_001).is_ok(), "the era is over");
         here.families[0].settings.set_ttl(Some(1_000), 5_000);

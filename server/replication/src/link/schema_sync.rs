@@ -5,7 +5,7 @@ use crate::protocol::TabletAccess;
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Result, TableId, TableSchema};
+use tidemark_base::{Error, ErrorKind, Reason, Result, TableId, TableSchema};
 use tidemark_catalog::{Catalog, CatalogView};
 use tidemark_runtime::{Entropy, SharedClock, Shutdown};
 use tidemark_tablet::Tablet;
@@ -75,9 +75,13 @@ pub(crate) async fn push_schema(
     patience: Duration,
 ) -> Result<usize> {
     let view = catalog.view();
-    let schema = view
-        .schema(table)
-        .ok_or_else(|| Error::new(ErrorKind::NotFound, "TABLE_UNKNOWN", "the table was dropped meanwhile"))?;
+    let schema = view.schema(table).ok_or_else(|| {
+        Error::new(
+            ErrorKind::NotFound,
+            Reason::TableNotFound,
+            "the table was dropped meanwhile",
+        )
+    })?;
     let deadline = clock.monotonic() + patience;
     let all = view.tablets_of(table).map(|tablet| {
         let (tablet, schema) = (tablet.id, schema.clone());

@@ -13,7 +13,6 @@
 //! lacks.
 
 use crate::batch::{damaged, decode_run, decompress};
-use crate::link::admin::LINK_STALE;
 use crate::protocol::{RegionIdentity, Ship, Shipped, TabletAccess};
 use crate::receive::partition::{Decoded, Run, cut, decode_records};
 use crate::settings::ReplicationSettings;
@@ -26,7 +25,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::limits::MAX_OFFSET_MS;
-use tidemark_base::{Error, ErrorKind, RegionId, Result, RowRange, TableId, TabletId};
+use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result, RowRange, TableId, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, LinkRecord, LinkState, TableRecord};
 use tidemark_runtime::mutants::{Bug, planted};
 use tidemark_runtime::{ByteBudget, Permit, SharedClock};
@@ -149,7 +148,7 @@ impl Receiver {
         permit.ok_or_else(|| {
             Error::new(
                 ErrorKind::Busy,
-                "RECEIVER_BUSY",
+                Reason::ReceiverBusy,
                 "this node is applying as many shipped records as it may hold",
             )
             .retry_after(BUSY_DELAY)
@@ -230,18 +229,19 @@ fn between_leaders(error: &Error) -> bool {
     error.kind() == ErrorKind::NotLeader
         || matches!(
             error.reason(),
-            "NO_LEADER" | "LEADER_MOVED" | "TABLET_STOPPED" | "PEER_UNREACHABLE" | "CONNECTION_LOST"
+            Reason::NoLeader
+                | Reason::LeaderMoved
+                | Reason::TabletStopped
+                | Reason::PeerUnreachable
+                | Reason::ConnectionLost
         )
 }
-
-/// The reason of the refusal while the link is being made here.
-pub(crate) const LINK_PREPARING: &str = "LINK_PREPARING";
 
 /// Checks who ships what, and finds the link and the tablets that it concerns, in range order.
 fn admit(view: &CatalogView, ship: &Ship) -> Result<(LinkKey, Vec<(TabletId, RowRange)>)> {
     check_peer(view, &ship.from)?;
     let missing = |why: String| {
-        Error::new(ErrorKind::FailedPrecondition, "LINK_MISSING", why)
+        Error::new(ErrorKind::FailedPrecondition, Reason::LinkMissing, why)
             .object(format!("table {}", ship.table))
             .action(format!(
                 "switch it on: tidemark replication enable {} --peer {}",
@@ -268,9 +268,8 @@ fn admit(view: &CatalogView, ship: &Ship) -> Result<(LinkKey, Vec<(TabletId, Row
             "region {} has begun to switch replication on and has not finished",
             view.region_name
         );
-        return Err(
-            Error::new(ErrorKind::FailedPrecondition, LINK_PREPARING, why).object(format!("table {}", ship.table))
-        );
+        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkPreparing, why)
+            .object(format!("table {}", ship.table)));
     }
     same_tables(view, table, link, ship)?;
     if ship.first_seq == 0 || ship.first_seq > ship.last_seq || ship.range.is_empty() {
@@ -299,7 +298,7 @@ fn same_tables(view: &CatalogView, table: &TableRecord, link: &LinkRecord, ship:
         "the message is from {} of region {there} for {} of region {here}; the link is between {linked} and {}",
         ship.from_table, ship.to_table, table.id
     );
-    Err(Error::new(ErrorKind::FailedPrecondition, LINK_STALE, why).object(format!("table {}", ship.table)))
+    Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, why).object(format!("table {}", ship.table)))
 }
 
 /// The asking region must be registered here under exactly that name and number.
@@ -315,14 +314,14 @@ pub(crate) fn check_peer(view: &CatalogView, from: &RegionIdentity) -> Result<()
 fn unknown_peer(view: &CatalogView, from: &RegionIdentity, registered: Option<RegionId>) -> Error {
     let (reason, why) = match registered {
         Some(number) => (
-            "PEER_MISMATCH",
+            Reason::PeerMismatch,
             format!(
                 "region {} knows {} as number {}, not {}",
                 view.region_name, from.name, number.0, from.region.0
             ),
         ),
         None => (
-            "PEER_UNKNOWN",
+            Reason::PeerNotFound,
             format!("region {} has no peer named {}", view.region_name, from.name),
         ),
     };

@@ -18,7 +18,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, RegionId, Result, TableId};
+use tidemark_base::{Error, Reason, RegionId, Result, TableId};
 use tidemark_runtime::{ByteBudget, Entropy, Permit, SharedClock, Shutdown};
 use tidemark_tablet::{ReplicationState, Tablet};
 use tokio::sync::watch;
@@ -453,7 +453,7 @@ fn send(parts: &StreamParts, core: &StreamCore, running: &Running, mut ship: Shi
             Ok(answer) => answer,
             Err(_) => Err(Error::new(
                 tidemark_base::ErrorKind::DeadlineExceeded,
-                "SHIP_TIMEOUT",
+                Reason::ShipTimeout,
                 format!("no answer within {} ms", timeout.as_millis()),
             )),
         };

@@ -3,7 +3,7 @@
 use super::*;
 use crate::protocol::{RegionIdentity, ShipCodec};
 use bytes::Bytes;
-use tidemark_base::{ErrorKind, RegionId, RowRange, TableId, TabletId};
+use tidemark_base::{ErrorKind, Reason, RegionId, RowRange, TableId, TabletId};
 
 const NOW_MS: u64 = 1_700_000_000_000;
 
@@ -383,7 +383,7 @@ fn messages_that_fail_together_are_one_failure_and_the_window_is_given_up_after_
     read(&mut core, 2, 1, secs(0));
     core.sent_failed(1, unreachable(), secs(1));
     core.sent_failed(2, unreachable(), secs(1));
-    let unavailable = Error::unavailable("PEER_UNREACHABLE", "m", Duration::ZERO);
+    let unavailable = Error::unavailable(Reason::PeerUnreachable, "m", Duration::ZERO);
     assert_eq!(
         core.judge(&unavailable).1,
         Duration::from_millis(200),
@@ -651,8 +651,8 @@ fn a_change_of_leaders_at_the_peer_never_makes_a_stream_wait_for_long() {
     let mut core = core(Some(0));
     feed(&mut core, 1, 1, secs(0));
     read(&mut core, 1, 1, secs(0));
-    let no_leader = Error::unavailable("NO_LEADER", "m", Duration::from_millis(100));
-    let away = Error::unavailable("PEER_UNREACHABLE", "m", Duration::from_millis(500));
+    let no_leader = Error::unavailable(Reason::NoLeader, "m", Duration::from_millis(100));
+    let away = Error::unavailable(Reason::PeerUnreachable, "m", Duration::from_millis(500));
     for failure in 0..20 {
         let (cause, delay) = core.judge(&no_leader);
         assert!(delay <= Duration::from_millis(200), "failure {failure}: {delay:?}");
@@ -684,7 +684,7 @@ fn nothing_is_read_before_the_tablet_knows_the_peer() {
     assert!(matches!(core.next(secs(4)), Step::Read { .. }));
     core.read_empty(secs(4));
     assert_eq!(
-        core.judge(&Error::new(ErrorKind::Busy, "B", "m")).0,
+        core.judge(&Error::new(ErrorKind::Busy, Reason::ReceiverBusy, "m")).0,
         Cause::PeerBusy("B: m".into())
     );
 }

@@ -2,9 +2,7 @@
 //!
 //! A new cause needs: its words and its action here, and its row in docs/operations/replication.md.
 
-use crate::link::admin::LINK_STALE;
-use crate::receive::receiver::LINK_PREPARING;
-use tidemark_base::{Error, ErrorKind};
+use tidemark_base::{Error, ErrorKind, Reason};
 
 /// See the module.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,13 +76,15 @@ impl Cause {
     pub fn from_error(error: &Error) -> Cause {
         let message = error.to_string();
         match (error.reason(), error.kind()) {
-            ("QUARANTINE_FULL", _) => Cause::QuarantineFull(message),
-            ("CLOCK_QUARANTINE", _) => Cause::ClockQuarantine(message),
-            (LINK_PREPARING, _) => Cause::LinkPreparing(message),
-            (LINK_STALE, _) => Cause::OtherTable(message),
-            ("LINK_MISSING" | "PEER_UNKNOWN" | "PEER_MISMATCH" | "TABLE_UNKNOWN", _) => Cause::LinkMissing(message),
+            (Reason::QuarantineFull, _) => Cause::QuarantineFull(message),
+            (Reason::PeerClockAhead, _) => Cause::ClockQuarantine(message),
+            (Reason::LinkPreparing, _) => Cause::LinkPreparing(message),
+            (Reason::LinkStale, _) => Cause::OtherTable(message),
+            (Reason::LinkMissing | Reason::PeerNotFound | Reason::PeerMismatch | Reason::TableNotFound, _) => {
+                Cause::LinkMissing(message)
+            }
             (_, ErrorKind::FailedPrecondition | ErrorKind::NotFound) => Cause::LinkMissing(message),
-            (_, ErrorKind::Busy) | ("STREAM_WINDOW" | "PEER_NOT_LINKED", _) => Cause::PeerBusy(message),
+            (_, ErrorKind::Busy) | (Reason::StreamWindow | Reason::PeerNotLinked, _) => Cause::PeerBusy(message),
             (
                 _,
                 ErrorKind::Unavailable
@@ -102,12 +102,12 @@ impl Cause {
         let moment = matches!(error.kind(), ErrorKind::NotLeader | ErrorKind::UnknownOutcome)
             || matches!(
                 error.reason(),
-                "NO_LEADER"
-                    | "LEADER_MOVED"
-                    | "TABLET_STOPPED"
-                    | "SCHEMA_PENDING"
-                    | "STREAM_WINDOW"
-                    | "PEER_NOT_LINKED"
+                Reason::NoLeader
+                    | Reason::LeaderMoved
+                    | Reason::TabletStopped
+                    | Reason::SchemaPending
+                    | Reason::StreamWindow
+                    | Reason::PeerNotLinked
             );
         match self {
             Cause::LinkPreparing(_) => Pace::Soon,
@@ -219,51 +219,51 @@ mod tests {
 
     #[test]
     fn errors_are_read_by_reason_first() {
-        let unavailable = |reason: &'static str| Error::unavailable(reason, "m", Duration::from_secs(1));
+        let unavailable = |reason: Reason| Error::unavailable(reason, "m", Duration::from_secs(1));
         assert!(matches!(
-            Cause::from_error(&unavailable("QUARANTINE_FULL")),
+            Cause::from_error(&unavailable(Reason::QuarantineFull)),
             Cause::QuarantineFull(_)
         ));
         assert!(matches!(
-            Cause::from_error(&unavailable("STREAM_WINDOW")),
+            Cause::from_error(&unavailable(Reason::StreamWindow)),
             Cause::PeerBusy(_)
         ));
-        let down = Cause::from_error(&unavailable("PEER_UNREACHABLE"));
+        let down = Cause::from_error(&unavailable(Reason::PeerUnreachable));
         assert!(matches!(down, Cause::PeerUnreachable(_)) && down.blocks());
-        let missing = Cause::from_error(&Error::new(ErrorKind::FailedPrecondition, "LINK_MISSING", "m"));
+        let missing = Cause::from_error(&Error::new(ErrorKind::FailedPrecondition, Reason::LinkMissing, "m"));
         assert!(missing.action("t", "west").contains("replication enable t --peer west"));
         assert!(matches!(
-            Cause::from_error(&Error::invalid("RUN_DAMAGED", "m")),
+            Cause::from_error(&Error::invalid(Reason::ShipBatchCorrupt, "m")),
             Cause::Refused(_)
         ));
-        let stale = Cause::from_error(&Error::new(ErrorKind::FailedPrecondition, LINK_STALE, "m"));
+        let stale = Cause::from_error(&Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, "m"));
         assert!(matches!(stale, Cause::OtherTable(_)) && stale.blocks());
     }
 
     #[test]
     fn what_passes_within_a_moment_is_asked_for_again_soon() {
-        let pace = |kind, reason: &'static str| {
+        let pace = |kind, reason: Reason| {
             let error = Error::new(kind, reason, "m");
             Cause::from_error(&error).pace(&error)
         };
         for (kind, reason) in [
-            (ErrorKind::NotLeader, "NOT_LEADER"),
-            (ErrorKind::Unavailable, "NO_LEADER"),
-            (ErrorKind::UnknownOutcome, "OUTCOME_UNKNOWN"),
-            (ErrorKind::Unavailable, "PEER_NOT_LINKED"),
-            (ErrorKind::Unavailable, "STREAM_WINDOW"),
-            (ErrorKind::FailedPrecondition, LINK_PREPARING),
+            (ErrorKind::NotLeader, Reason::NotLeader),
+            (ErrorKind::Unavailable, Reason::NoLeader),
+            (ErrorKind::UnknownOutcome, Reason::UnknownOutcome),
+            (ErrorKind::Unavailable, Reason::PeerNotLinked),
+            (ErrorKind::Unavailable, Reason::StreamWindow),
+            (ErrorKind::FailedPrecondition, Reason::LinkPreparing),
         ] {
             assert_eq!(pace(kind, reason), Pace::Soon, "{reason}");
         }
-        assert_eq!(pace(ErrorKind::Busy, "RECEIVER_BUSY"), Pace::Gentle);
+        assert_eq!(pace(ErrorKind::Busy, Reason::ReceiverBusy), Pace::Gentle);
         for (kind, reason) in [
-            (ErrorKind::Unavailable, "PEER_UNREACHABLE"),
-            (ErrorKind::DeadlineExceeded, "SHIP_TIMEOUT"),
-            (ErrorKind::StorageFull, "DISK_FULL"),
-            (ErrorKind::FailedPrecondition, "LINK_MISSING"),
-            (ErrorKind::FailedPrecondition, LINK_STALE),
-            (ErrorKind::Unavailable, "QUARANTINE_FULL"),
+            (ErrorKind::Unavailable, Reason::PeerUnreachable),
+            (ErrorKind::DeadlineExceeded, Reason::ShipTimeout),
+            (ErrorKind::StorageFull, Reason::DiskFull),
+            (ErrorKind::FailedPrecondition, Reason::LinkMissing),
+            (ErrorKind::FailedPrecondition, Reason::LinkStale),
+            (ErrorKind::Unavailable, Reason::QuarantineFull),
         ] {
             assert_eq!(pace(kind, reason), Pace::Rarer, "{reason}");
         }

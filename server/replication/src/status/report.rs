@@ -7,7 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use tidemark_base::{Error, Result};
+use tidemark_base::{Error, Reason, Result};
 
 /// A stream's or a link's state (R19, the part of it that exists without bootstrap and resync).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -161,7 +161,7 @@ impl NodeReport {
     /// The inverse of [`NodeReport::encode`]; unknown fields are ignored, missing ones are an error.
     pub fn decode(bytes: &[u8]) -> Result<NodeReport> {
         serde_json::from_slice(bytes)
-            .map_err(|error| Error::invalid("REPORT_MALFORMED", format!("a node's replication report: {error}")))
+            .map_err(|error| Error::invalid(Reason::ReportMalformed, format!("a node's replication report: {error}")))
     }
 }
 

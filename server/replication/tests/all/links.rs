@@ -4,7 +4,7 @@
 use crate::support::{Region, Wires, cell, east_and_west, replication, tablet_settings, until, until_equal};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tidemark_base::{BatchBuilder, FamilyId, RegionId, RowRange, Stamp, TableId, TabletId};
+use tidemark_base::{BatchBuilder, FamilyId, Reason, RegionId, RowRange, Stamp, TableId, TabletId};
 use tidemark_catalog::{Command, FamilySpec, PeerRecord};
 use tidemark_replication::batch::{RunRecord, encode_run};
 use tidemark_replication::{RegionIdentity, ReplicationSettings, Ship, ShipCodec, StreamState};
@@ -78,7 +78,7 @@ async fn a_message_of_an_earlier_table_is_never_taken_for_the_present_one() {
         east.replicator.enable("t", "west").await.unwrap();
         west.table_ready("t").await;
         let refused = west.replicator.on_ship(late).await.unwrap_err();
-        assert_eq!(refused.reason(), "LINK_STALE", "{refused}");
+        assert_eq!(refused.reason(), Reason::LinkStale, "{refused}");
         assert!(west.cells("t").is_empty() && west.facts("t").is_empty());
         let now = under_way(&east, table_id(&east), table_id(&west));
         let heard = west.replicator.node_report().heard;
@@ -127,7 +127,7 @@ async fn families_with_other_limits_are_refused_and_nothing_changes() {
     west.create_table("t", &["m"], &[]).await;
     east.set_family("t", month.clone()).await;
     let refused = east.replicator.enable("t", "west").await.unwrap_err();
-    assert_eq!(refused.reason(), "FAMILY_SETTINGS_DIFFER");
+    assert_eq!(refused.reason(), Reason::FamilySettingsMismatch);
     assert_eq!(
         refused.message(),
         "family m: ttl is none in region west and 2592000000 ms in region east"
@@ -140,7 +140,7 @@ async fn families_with_other_limits_are_refused_and_nothing_changes() {
     // A repeat says whether they are still alike, and leaves the link as it is.
     west.set_family("t", FamilySpec::new("m")).await;
     let differ = east.replicator.enable("t", "west").await.unwrap_err();
-    assert_eq!(differ.reason(), "FAMILY_SETTINGS_DIFFER");
+    assert_eq!(differ.reason(), Reason::FamilySettingsMismatch);
     east.put("t", "a", "m", "1").await;
     until("the link works", || west.facts("t").len() == 1).await;
     east.stop().await;
@@ -213,7 +213,7 @@ async fn a_change_of_leaders_is_waited_for_at_the_target() {
     let mut next = under_way(&east, table_id(&east), table_id(&west));
     next.tablet = TabletId(78);
     let error = west.replicator.on_ship(next).await.unwrap_err();
-    assert_eq!(error.reason(), "NO_LEADER");
+    assert_eq!(error.reason(), Reason::NoLeader);
     west.gate.leaderless.store(false, Ordering::Relaxed);
     east.stop().await;
     west.stop().await;

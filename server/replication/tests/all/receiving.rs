@@ -2,7 +2,7 @@
 
 use crate::support::{Region, cell, east_and_west};
 use bytes::Bytes;
-use tidemark_base::{Error, ErrorKind, RegionId, RowRange, Stamp, TabletId};
+use tidemark_base::{Error, ErrorKind, Reason, RegionId, RowRange, Stamp, TabletId};
 use tidemark_replication::batch::{RunRecord, encode_run};
 use tidemark_replication::settings::RUN_BYTES_MAX;
 use tidemark_replication::{RegionIdentity, Ship, ShipCodec};
@@ -76,27 +76,36 @@ async fn strangers_and_damaged_messages_are_refused_and_nothing_is_taken() {
         change(&mut bad);
         west.replicator.on_ship(bad).await.unwrap_err()
     };
-    let reason = async |change: &dyn Fn(&mut Ship)| refused(change).await.reason().to_owned();
-    assert_eq!(reason(&|ship| ship.from.name = "nord".into()).await, "PEER_UNKNOWN");
-    assert_eq!(reason(&|ship| ship.from.region = RegionId(3)).await, "PEER_MISMATCH");
-    assert_eq!(reason(&|ship| ship.table = "u".into()).await, "LINK_MISSING");
-    assert_eq!(reason(&|ship| ship.from_table.0 += 1).await, "LINK_STALE");
-    assert_eq!(reason(&|ship| ship.to_table.0 += 1).await, "LINK_STALE");
-    assert_eq!(reason(&|ship| ship.first_seq = 0).await, "RUN_DAMAGED");
-    assert_eq!(reason(&|ship| ship.first_seq = 2).await, "RUN_DAMAGED");
-    assert_eq!(reason(&|ship| ship.last_seq = 3).await, "RUN_DAMAGED");
+    let reason = async |change: &dyn Fn(&mut Ship)| refused(change).await.reason();
+    assert_eq!(
+        reason(&|ship| ship.from.name = "nord".into()).await,
+        Reason::PeerNotFound
+    );
+    assert_eq!(
+        reason(&|ship| ship.from.region = RegionId(3)).await,
+        Reason::PeerMismatch
+    );
+    assert_eq!(reason(&|ship| ship.table = "u".into()).await, Reason::LinkMissing);
+    assert_eq!(reason(&|ship| ship.from_table.0 += 1).await, Reason::LinkStale);
+    assert_eq!(reason(&|ship| ship.to_table.0 += 1).await, Reason::LinkStale);
+    assert_eq!(reason(&|ship| ship.first_seq = 0).await, Reason::ShipBatchCorrupt);
+    assert_eq!(reason(&|ship| ship.first_seq = 2).await, Reason::ShipBatchCorrupt);
+    assert_eq!(reason(&|ship| ship.last_seq = 3).await, Reason::ShipBatchCorrupt);
     // INV-44: the records between would be lost for good.
     let mut gap = ship(&west, &[write(&east, 9, "a")]);
     gap.first_seq = 5;
     let hole = ship(&west, &[write(&east, 1, "a"), write(&east, 3, "z")]);
     for lossy in [gap, hole] {
         let error = west.replicator.on_ship(lossy).await.unwrap_err();
-        assert_eq!(error.reason(), "RUN_DAMAGED");
+        assert_eq!(error.reason(), Reason::ShipBatchCorrupt);
     }
-    assert_eq!(reason(&|ship| ship.records_bytes += 1).await, "RUN_DAMAGED");
-    assert_eq!(reason(&|ship| ship.codec = ShipCodec::Zstd).await, "RUN_DAMAGED");
+    assert_eq!(reason(&|ship| ship.records_bytes += 1).await, Reason::ShipBatchCorrupt);
+    assert_eq!(
+        reason(&|ship| ship.codec = ShipCodec::Zstd).await,
+        Reason::ShipBatchCorrupt
+    );
     let too_large = reason(&|ship| ship.records_bytes = RUN_BYTES_MAX as u64 + 1).await;
-    assert_eq!(too_large, "RUN_TOO_LARGE");
+    assert_eq!(too_large, Reason::ShipBatchTooLarge);
     let busy = refused(&|ship| ship.records_bytes = u64::MAX).await;
     assert_eq!((busy.kind(), busy.delay().is_some()), (ErrorKind::Busy, true));
     let unlinked = refused(&|ship| ship.table = "u".into()).await;

@@ -4,7 +4,7 @@
 use crate::support::{Region, Wires, east_and_west, tablet_settings, until, until_equal};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tidemark_base::{BatchBuilder, ErrorKind, FamilyId};
+use tidemark_base::{BatchBuilder, ErrorKind, FamilyId, Reason};
 use tidemark_catalog::{Command, FamilySpec, LinkChange, LinkState, PeerRecord};
 use tidemark_replication::StreamState;
 
@@ -61,7 +61,7 @@ async fn refusals_name_the_next_command_and_change_nothing() {
     let east = Region::start("east", 1, &wires, tablet_settings()).await;
     let west = Region::start("west", 2, &wires, tablet_settings()).await;
     east.create_table("t", &["m"], &["h"]).await;
-    let refused = |error: tidemark_base::Error, reason: &str, action: &str| {
+    let refused = |error: tidemark_base::Error, reason: Reason, action: &str| {
         assert_eq!(error.kind(), ErrorKind::FailedPrecondition, "{error}");
         assert_eq!(error.reason(), reason, "{error}");
         assert!(error.next_action().contains(action), "{error}");
@@ -69,24 +69,28 @@ async fn refusals_name_the_next_command_and_change_nothing() {
     let enable = || east.replicator.enable("t", "west");
     assert_eq!(
         east.replicator.enable("nope", "west").await.unwrap_err().reason(),
-        "TABLE_UNKNOWN"
+        Reason::TableNotFound
     );
-    refused(enable().await.unwrap_err(), "PEER_UNKNOWN", "tidemark peer add west");
+    refused(
+        enable().await.unwrap_err(),
+        Reason::PeerNotFound,
+        "tidemark peer add west",
+    );
     east.add_peer(&west).await;
     let action = "run in region west: tidemark peer add east --region 1 --addresses east.example:7311";
-    refused(enable().await.unwrap_err(), "PEER_DOES_NOT_KNOW_US", action);
+    refused(enable().await.unwrap_err(), Reason::NotRegisteredAtPeer, action);
     west.add_peer(&east).await;
     // Rows at the peer.
     west.create_table("t", &["m"], &[]).await;
     west.put("t", "a", "m", "1").await;
-    refused(enable().await.unwrap_err(), "TABLE_NOT_EMPTY", "tidemark export t");
+    refused(enable().await.unwrap_err(), Reason::TableNotEmpty, "tidemark export t");
     west.catalog
         .execute(Command::DropTable { name: "t".into() })
         .await
         .unwrap();
     // Rows here.
     east.put("t", "x", "m", "1").await;
-    refused(enable().await.unwrap_err(), "TABLE_NOT_EMPTY", "tidemark export t");
+    refused(enable().await.unwrap_err(), Reason::TableNotEmpty, "tidemark export t");
     assert_eq!(link_state(&east, "t", "west"), None);
     assert!(west.view().table("t").is_none(), "a dry run creates nothing");
     assert!(
@@ -107,7 +111,7 @@ async fn refusals_name_the_next_command_and_change_nothing() {
     east.catalog.execute(Command::PutPeer(wrong)).await.unwrap();
     refused(
         enable().await.unwrap_err(),
-        "PEER_MISMATCH",
+        Reason::PeerMismatch,
         "tidemark peer add west --region 2",
     );
     east.stop().await;
@@ -126,7 +130,7 @@ async fn a_family_begun_anew_in_one_region_comes_to_the_other_by_enabling_again(
     east.add_family("t", "n").await;
     for (region, peer) in [(&east, "west"), (&west, "east")] {
         let error = region.replicator.enable("t", peer).await.unwrap_err();
-        assert_eq!(error.reason(), "FAMILY_MISMATCH", "{error}");
+        assert_eq!(error.reason(), Reason::FamilyMismatch, "{error}");
         assert!(error.next_action().starts_with("in region west:"), "{error}");
     }
     west.drop_family("t", "n").await;
@@ -224,7 +228,7 @@ async fn ending_one_link_brings_no_other_over_rows() {
     east.replicator.disable("t", "west", false).await.unwrap();
     // It goes on.
     let refused = east.replicator.enable("t", "north").await.unwrap_err();
-    assert_eq!(refused.reason(), "TABLE_NOT_EMPTY", "{refused}");
+    assert_eq!(refused.reason(), Reason::TableNotEmpty, "{refused}");
     assert!(north.view().table("t").is_none());
     // With it gone, the tablets learn that the first link has ended.
     east.replicator.disable("t", "north", true).await.unwrap();
@@ -251,7 +255,7 @@ async fn a_refused_repeat_keeps_the_feed() {
     west.create_table("t", &["m"], &[]).await;
     west.put("t", "b", "m", "in the way").await;
     let refused = east.replicator.enable("t", "west").await.unwrap_err();
-    assert_eq!(refused.reason(), "TABLE_NOT_EMPTY");
+    assert_eq!(refused.reason(), Reason::TableNotEmpty);
     assert!(refused.next_action().contains("nothing is lost: repeat"), "{refused}");
     assert_eq!(link_state(&east, "t", "west"), Some(LinkState::Preparing));
     drop_at_peer().await;
@@ -307,10 +311,10 @@ async fn disabling_ends_both_sides_and_an_empty_table_can_be_enabled_again() {
     assert!(missing.cause.contains("no link"), "{}", missing.cause);
     wires.wire("east", "west").cut.store(false, Ordering::Relaxed);
     let rows = east.replicator.enable("t", "west").await.unwrap_err();
-    assert_eq!(rows.reason(), "TABLE_NOT_EMPTY");
+    assert_eq!(rows.reason(), Reason::TableNotEmpty);
     // The other side has a link that this one has not: neither may go on as if nothing had happened.
     let stale = west.replicator.enable("t", "east").await.unwrap_err();
-    assert_eq!(stale.reason(), "LINK_STALE");
+    assert_eq!(stale.reason(), Reason::LinkStale);
     assert!(
         stale
             .next_action()
@@ -322,10 +326,10 @@ async fn disabling_ends_both_sides_and_an_empty_table_can_be_enabled_again() {
         .unwrap();
     east.create_table("t", &["m"], &[]).await;
     let stale = east.replicator.enable("t", "west").await.unwrap_err();
-    assert_eq!(stale.reason(), "LINK_STALE", "{stale}");
+    assert_eq!(stale.reason(), Reason::LinkStale, "{stale}");
     west.replicator.disable("t", "east", true).await.unwrap();
     let rows = east.replicator.enable("t", "west").await.unwrap_err();
-    assert_eq!(rows.reason(), "TABLE_NOT_EMPTY", "the peer's rows");
+    assert_eq!(rows.reason(), Reason::TableNotEmpty, "the peer's rows");
     assert_eq!(link_state(&east, "t", "west"), None);
     east.stop().await;
     west.stop().await;

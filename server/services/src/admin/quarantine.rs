@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, NodeId, RegionId, Result, TabletId};
+use tidemark_base::{Error, ErrorKind, NodeId, Reason, RegionId, Result, TabletId};
 use tidemark_proto::{internal as wire, v1};
 use tidemark_tablet::{Discarded, QuarantineEntry, QuarantinePage, StreamId};
 
@@ -42,7 +42,7 @@ pub async fn list(
         limit if limit <= ENTRIES_MAX => limit,
         limit => {
             let say = format!("{limit} entries are asked for; at most {ENTRIES_MAX} at a time");
-            return Err(Error::invalid("LIMIT_TOO_LARGE", say).into());
+            return Err(Error::invalid(Reason::LimitTooLarge, say).into());
         }
     };
     let (tablets, peers) = table_of(context, &message.table, &message.peer).await?;
@@ -79,27 +79,27 @@ pub async fn discard(
     let (table, peer) = (&message.table, &message.peer);
     if !message.accept_loss {
         let say = "discarded rows are lost to this region: the peer does not send them again";
-        return Err(Error::new(ErrorKind::FailedPrecondition, "LOSS_NOT_ACCEPTED", say)
+        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LossNotAccepted, say)
             .object(format!("table {table}"))
             .action("look first: tidemark replication quarantine list; then repeat with --accept-loss")
             .into());
     }
     if peer.is_empty() {
-        return Err(Error::invalid("PEER_MISSING", "the request does not say whose rows").into());
+        return Err(Error::invalid(Reason::PeerMissing, "the request does not say whose rows").into());
     }
     if message.ids.len() > ENTRIES_MAX {
         let say = format!(
             "{} entries are named; at most {ENTRIES_MAX} at a time",
             message.ids.len()
         );
-        return Err(Error::invalid("ENTRIES_TOO_MANY", say).into());
+        return Err(Error::invalid(Reason::EntriesTooMany, say).into());
     }
     let (tablets, peers) = table_of(context, table, peer).await?;
     let region = *peers.keys().next().ok_or_else(|| not_linked(table, peer))?;
     let named = places_by_tablet(&message.ids, region)?;
     if let Some(stranger) = named.keys().find(|id| tablets.iter().all(|(tablet, _)| tablet != *id)) {
         let say = format!("{stranger} does not belong to table {table}");
-        return Err(Error::invalid("ENTRY_INVALID", say)
+        return Err(Error::invalid(Reason::EntryInvalid, say)
             .action("take the ids from the list")
             .into());
     }
@@ -156,7 +156,7 @@ fn not_linked(table: &str, peer: &str) -> Error {
     };
     Error::new(
         ErrorKind::FailedPrecondition,
-        "NOT_REPLICATED",
+        Reason::NotReplicated,
         format!("table {table} is not replicated{with}"),
     )
     .object(format!("table {table}"))
@@ -174,7 +174,11 @@ async fn page(
         return here.quarantine(region, limit).await;
     }
     let leader = leader_of(context, *tablet);
-    let mut last = Error::unavailable("NO_REPLICA", format!("no replica of {tablet} is known here"), PAUSE);
+    let mut last = Error::unavailable(
+        Reason::NoReplica,
+        format!("no replica of {tablet} is known here"),
+        PAUSE,
+    );
     for node in leader
         .into_iter()
         .chain(replicas.iter().copied().filter(|node| Some(*node) != leader))
@@ -220,7 +224,7 @@ async fn discard_at_leader(
 }
 
 fn no_leader(tablet: TabletId) -> Error {
-    Error::unavailable("NO_LEADER", format!("{tablet} has no leader right now"), PAUSE).object(tablet.to_string())
+    Error::unavailable(Reason::NoLeader, format!("{tablet} has no leader right now"), PAUSE).object(tablet.to_string())
 }
 
 /// The error of a discard that ended half-way: what is gone is gone.
@@ -232,7 +236,7 @@ fn partly(error: Error, done: Discarded) -> Error {
         "{} entries with {} rows were discarded; the rest was not, or may not have been: {error}",
         done.entries, done.rows
     );
-    Error::new(ErrorKind::UnknownOutcome, "PARTLY_DONE", say)
+    Error::new(ErrorKind::UnknownOutcome, Reason::PartiallyApplied, say)
         .object(error.object_name())
         .action("look what is left: tidemark replication quarantine list; then repeat it")
 }
@@ -293,7 +297,7 @@ fn places_by_tablet(ids: &[String], region: RegionId) -> Result<BTreeMap<TabletI
         let Some((tablet, stream, seq)) = parse_id(id).filter(|(_, stream, _)| stream.region == region) else {
             let shown: String = id.chars().take(64).collect();
             let say = format!("{shown:?} is not an entry of that peer");
-            return Err(Error::invalid("ENTRY_INVALID", say).action("take the ids from the list"));
+            return Err(Error::invalid(Reason::EntryInvalid, say).action("take the ids from the list"));
         };
         places.entry(tablet).or_default().push((stream, seq));
     }
@@ -371,7 +375,7 @@ mod tests {
             assert_eq!(parse_id(bad), None, "{bad}");
         }
         let other = places_by_tablet(&[id], RegionId(3)).unwrap_err();
-        assert_eq!(other.reason(), "ENTRY_INVALID", "an entry of another peer");
+        assert_eq!(other.reason(), Reason::EntryInvalid, "an entry of another peer");
     }
 
     #[test]
@@ -387,7 +391,7 @@ mod tests {
                 rows: 3,
                 oldest_hlc: 5 << 16,
                 unreadable: false,
-                cause: "FAMILY_UNKNOWN".to_owned(),
+                cause: Reason::FamilyNotFound.to_string(),
                 bytes: 99,
                 sample_rows: vec![Bytes::from_static(b"r")],
             }],

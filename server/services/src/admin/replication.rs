@@ -6,7 +6,7 @@ use crate::context::ServiceContext;
 use crate::convert;
 use crate::region::client::RegionClients;
 use crate::rpc::call::{ADMIN_LIMIT, answer};
-use tidemark_base::{Error, ErrorKind, RegionId};
+use tidemark_base::{Error, ErrorKind, Reason, RegionId};
 use tidemark_catalog::{Command, PeerRecord};
 use tidemark_proto::v1::{self, replication_server::Replication};
 use tidemark_replication::{LinkReport, PeerConnector, StreamReport};
@@ -218,8 +218,8 @@ async fn ask_region(context: &ServiceContext, record: &PeerRecord) -> tidemark_b
     let found = link.identify(context.identity.region_identity()).await.map_err(|error| {
         let message = format!("the number of region {} cannot be asked: {}", record.name, error.message());
         let error = match error.delay() {
-            Some(delay) => Error::new(error.kind(), error.reason().to_owned(), message).retry_after(delay),
-            None => Error::new(error.kind(), error.reason().to_owned(), message),
+            Some(delay) => Error::new(error.kind(), error.reason(), message).retry_after(delay),
+            None => Error::new(error.kind(), error.reason(), message),
         };
         error
             .object(format!("peer {}", record.name))
@@ -230,7 +230,7 @@ async fn ask_region(context: &ServiceContext, record: &PeerRecord) -> tidemark_b
             "the region at these addresses calls itself {}, not {}",
             found.region.name, record.name
         );
-        return Err(Error::new(ErrorKind::FailedPrecondition, "PEER_MISMATCH", message)
+        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeerMismatch, message)
             .object(format!("peer {}", record.name))
             .action(format!("use its name, {}, or other addresses", found.region.name)));
     }
@@ -239,7 +239,7 @@ async fn ask_region(context: &ServiceContext, record: &PeerRecord) -> tidemark_b
 
 fn not_replicated(table: &str) -> Error {
     let message = format!("table {table} is not replicated");
-    Error::new(ErrorKind::FailedPrecondition, "NOT_REPLICATED", message)
+    Error::new(ErrorKind::FailedPrecondition, Reason::NotReplicated, message)
         .object(format!("table {table}"))
         .action(format!("tidemark replication enable {table} --peer NAME"))
 }

@@ -13,7 +13,7 @@ use futures::stream::{self, StreamExt};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::names::check_name;
-use tidemark_base::{Error, Result, TableId, TabletId, limits};
+use tidemark_base::{Error, Reason, Result, TableId, TabletId, limits};
 use tidemark_catalog::{Answer, Command, LinkState, RequestId, TableRecord, alter_hlc};
 use tidemark_proto::v1::{self, tables_server::Tables};
 use tonic::{Request, Response, Status};
@@ -44,7 +44,7 @@ impl TablesService {
         if request.split_at.len() >= limits::TABLETS_AT_CREATE_MAX {
             let message = format!("{} split keys make too many tablets", request.split_at.len());
             let action = format!("give at most {}", limits::TABLETS_AT_CREATE_MAX - 1);
-            return Err(Error::invalid("TABLETS_TOO_MANY", message).action(action).into());
+            return Err(Error::invalid(Reason::TabletsTooMany, message).action(action).into());
         }
         request.split_at.iter().try_for_each(|row| convert::row_key(row))?;
         let max_future = match request.max_future_ms {
@@ -99,7 +99,7 @@ impl TablesService {
         let view = self.context.catalog.view();
         let record = view.table_by_id(table).ok_or_else(|| {
             Error::invalid(
-                "TABLE_UNKNOWN",
+                Reason::TableNotFound,
                 "the table was dropped again before it could be answered",
             )
         })?;

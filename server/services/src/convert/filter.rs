@@ -4,7 +4,7 @@ use super::{at_most, family_unknown, versions};
 use bytes::Bytes;
 use regex::bytes::RegexBuilder;
 use tidemark_base::read::{CompareOp, QualifierFilter, ValueFilter};
-use tidemark_base::{Error, ReadFilter, Result, TableSchema, limits};
+use tidemark_base::{Error, ReadFilter, Reason, Result, TableSchema, limits};
 use tidemark_proto::v1;
 
 /// A filter of that table. Absent means everything.
@@ -13,7 +13,7 @@ pub fn filter(filter: Option<&v1::Filter>, schema: &TableSchema, table: &str) ->
         return Ok(ReadFilter::default());
     };
     at_most(
-        "FAMILIES_TOO_MANY",
+        Reason::FamiliesTooMany,
         "list of families",
         filter.families.len(),
         limits::FAMILIES_MAX,
@@ -53,7 +53,7 @@ fn qualifier(filter: Option<&v1::QualifierFilter>) -> Result<QualifierFilter> {
         Some(Filter::Exact(list)) => {
             let list = &list.qualifiers;
             at_most(
-                "QUALIFIERS_TOO_MANY",
+                Reason::QualifiersTooMany,
                 "list of qualifiers",
                 list.len(),
                 limits::READ_RANGES_MAX,
@@ -74,7 +74,7 @@ fn qualifier(filter: Option<&v1::QualifierFilter>) -> Result<QualifierFilter> {
 
 fn qualifier_bytes(bytes: &Bytes) -> Result<Bytes> {
     at_most(
-        "QUALIFIER_TOO_LARGE",
+        Reason::QualifierTooLarge,
         "qualifier",
         bytes.len(),
         limits::QUALIFIER_BYTES_MAX,
@@ -88,7 +88,7 @@ fn value(filter: Option<&v1::ValueFilter>) -> Result<ValueFilter> {
         None => ValueFilter::Any,
         Some(Filter::Compare(compare)) => {
             at_most(
-                "VALUE_TOO_LARGE",
+                Reason::ValueTooLarge,
                 "operand",
                 compare.operand.len(),
                 limits::VALUE_BYTES_MAX,
@@ -115,7 +115,7 @@ fn compare_op(code: i32) -> Result<CompareOp> {
 /// Checks that the expression compiles as the storage compiles it: raw bytes, the whole string, `.` matches everything.
 fn regex(what: &str, source: &str) -> Result<String> {
     at_most(
-        "REGEX_TOO_LARGE",
+        Reason::RegexTooLarge,
         "regular expression",
         source.len(),
         limits::REGEX_BYTES_MAX,
@@ -129,7 +129,7 @@ fn regex(what: &str, source: &str) -> Result<String> {
             .build()
             .map_err(|error| {
                 Error::invalid(
-                    "REGEX_INVALID",
+                    Reason::RegexInvalid,
                     format!("the {what} regular expression does not compile: {error}"),
                 )
                 .object(format!("regular expression {source:?}"))
@@ -140,7 +140,7 @@ fn regex(what: &str, source: &str) -> Result<String> {
 }
 
 fn invalid(message: impl Into<String>) -> Error {
-    Error::invalid("FILTER_INVALID", message)
+    Error::invalid(Reason::FilterInvalid, message)
 }
 
 #[cfg(test)]
@@ -159,8 +159,8 @@ mod tests {
         filter(Some(&f), &schema(), "telemetry")
     }
 
-    fn reason(f: v1::Filter) -> String {
-        check(f).unwrap_err().reason().to_owned()
+    fn reason(f: v1::Filter) -> Reason {
+        check(f).unwrap_err().reason()
     }
 
     #[test]
@@ -217,7 +217,7 @@ mod tests {
             ..base()
         })
         .unwrap_err();
-        assert_eq!(unknown.reason(), "FAMILY_UNKNOWN");
+        assert_eq!(unknown.reason(), Reason::FamilyNotFound);
         assert!(unknown.next_action().contains("tidemark table alter telemetry"));
         for (source, ok) in [
             ("a.*", true),
@@ -237,28 +237,28 @@ mod tests {
                 row_regex: "a".repeat(limits::REGEX_BYTES_MAX + 1),
                 ..base()
             }),
-            "REGEX_TOO_LARGE"
+            Reason::RegexTooLarge
         );
         assert_eq!(
             reason(v1::Filter {
                 latest: Some(0),
                 ..base()
             }),
-            "FILTER_INVALID"
+            Reason::FilterInvalid
         );
         assert_eq!(
             reason(v1::Filter {
                 row_sample_per_million: Some(1_000_001),
                 ..base()
             }),
-            "FILTER_INVALID"
+            Reason::FilterInvalid
         );
         assert_eq!(
             reason(v1::Filter {
                 families: vec!["m".into(); limits::FAMILIES_MAX + 1],
                 ..base()
             }),
-            "FAMILIES_TOO_MANY"
+            Reason::FamiliesTooMany
         );
     }
 }

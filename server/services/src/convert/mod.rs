@@ -14,15 +14,15 @@ pub use table::{
 };
 
 use bytes::Bytes;
-use tidemark_base::{Error, Result, RowRange, TableSchema, VersionRange, limits};
+use tidemark_base::{Error, Reason, Result, RowRange, TableSchema, VersionRange, limits};
 use tidemark_proto::v1;
 
 /// A row key: 1 to [`limits::ROW_BYTES_MAX`] bytes.
 pub fn row_key(row: &[u8]) -> Result<()> {
     if row.is_empty() {
-        return Err(Error::invalid("ROW_EMPTY", "a row key has at least one byte"));
+        return Err(Error::invalid(Reason::RowEmpty, "a row key has at least one byte"));
     }
-    at_most("ROW_KEY_TOO_LARGE", "row key", row.len(), limits::ROW_BYTES_MAX)
+    at_most(Reason::RowKeyTooLarge, "row key", row.len(), limits::ROW_BYTES_MAX)
 }
 
 /// A range of rows. One that ends before it starts is empty, which is legal: a scan that is resumed after its last row
@@ -31,7 +31,7 @@ pub fn row_range(range: &v1::RowRange) -> Result<RowRange> {
     let end = range.end.clone();
     for key in std::iter::once(&range.start).chain(&end) {
         // One byte longer than a key, for "after the greatest key".
-        at_most("ROW_KEY_TOO_LARGE", "row key", key.len(), limits::ROW_BYTES_MAX + 1)?;
+        at_most(Reason::RowKeyTooLarge, "row key", key.len(), limits::ROW_BYTES_MAX + 1)?;
     }
     Ok(RowRange {
         start: range.start.clone(),
@@ -42,7 +42,7 @@ pub fn row_range(range: &v1::RowRange) -> Result<RowRange> {
 /// Ranges of rows, at most [`limits::READ_RANGES_MAX`].
 pub fn row_ranges(ranges: &[v1::RowRange]) -> Result<Vec<RowRange>> {
     at_most(
-        "RANGES_TOO_MANY",
+        Reason::RangesTooMany,
         "list of row ranges",
         ranges.len(),
         limits::READ_RANGES_MAX,
@@ -69,7 +69,7 @@ pub fn versions(range: Option<&v1::VersionRange>) -> Result<VersionRange> {
     };
     if range.from > range.to {
         return Err(Error::invalid(
-            "VERSION_INVALID",
+            Reason::TimestampInvalid,
             format!("the version range {}..={} is empty", range.from, range.to),
         )
         .action("give `from` at or below `to`; both are part of the range"));
@@ -84,7 +84,7 @@ pub fn token(bytes: &[u8]) -> Result<Option<[u8; limits::TOKEN_BYTES]>> {
     }
     <[u8; limits::TOKEN_BYTES]>::try_from(bytes).map(Some).map_err(|_| {
         Error::invalid(
-            "TOKEN_INVALID",
+            Reason::TokenInvalid,
             format!("an idempotency token of {} bytes", bytes.len()),
         )
         .action(format!(
@@ -98,7 +98,7 @@ pub fn token(bytes: &[u8]) -> Result<Option<[u8; limits::TOKEN_BYTES]>> {
 pub fn family_unknown(schema: &TableSchema, table: &str, name: &str) -> Error {
     let known: Vec<&str> = schema.families.iter().map(|f| f.name.as_str()).take(8).collect();
     Error::invalid(
-        "FAMILY_UNKNOWN",
+        Reason::FamilyNotFound,
         format!(
             "table {table} has no family {name:?}; it has: {}",
             if known.is_empty() {
@@ -160,7 +160,7 @@ impl RowsBuilder {
 }
 
 /// `len` must not exceed `max`; `what` is the noun of the message.
-pub(crate) fn at_most(reason: &'static str, what: &str, len: usize, max: usize) -> Result<()> {
+pub(crate) fn at_most(reason: Reason, what: &str, len: usize, max: usize) -> Result<()> {
     if len <= max {
         return Ok(());
     }
@@ -176,11 +176,11 @@ mod tests {
 
     #[test]
     fn keys_at_their_bounds() {
-        assert_eq!(row_key(b"").unwrap_err().reason(), "ROW_EMPTY");
+        assert_eq!(row_key(b"").unwrap_err().reason(), Reason::RowEmpty);
         assert!(row_key(&vec![1; limits::ROW_BYTES_MAX]).is_ok());
         assert_eq!(
             row_key(&vec![1; limits::ROW_BYTES_MAX + 1]).unwrap_err().reason(),
-            "ROW_KEY_TOO_LARGE"
+            Reason::RowKeyTooLarge
         );
         let range = |len| v1::RowRange {
             start: vec![1; len].into(),
@@ -198,7 +198,7 @@ mod tests {
         assert_eq!(versions(Some(&range(Some(5), Some(5)))).unwrap(), VersionRange::one(5));
         assert_eq!(
             versions(Some(&range(Some(6), Some(5)))).unwrap_err().reason(),
-            "VERSION_INVALID"
+            Reason::TimestampInvalid
         );
     }
 

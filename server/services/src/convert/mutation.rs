@@ -3,7 +3,7 @@
 use super::{at_most, family_unknown, row_key, row_range, versions};
 use tidemark_base::batch::SERVER_VERSION;
 use tidemark_base::{
-    BatchBuilder, Error, FamilyId, PackedBatch, Result, RowRange, Scope, TableSchema, VersionRange, limits,
+    BatchBuilder, Error, FamilyId, PackedBatch, Reason, Result, RowRange, Scope, TableSchema, VersionRange, limits,
 };
 use tidemark_proto::v1;
 use tidemark_tablet::{RmwChange, RmwRule};
@@ -35,17 +35,17 @@ impl<'a> Encoded<'a> {
         if let Some(delete) = &row.delete_range {
             if !row.row.is_empty() || !row.mutations.is_empty() {
                 return Err(Error::invalid(
-                    "ROW_INVALID",
+                    Reason::RowInvalid,
                     "a row mutation has either a row with mutations or a range to delete, not both",
                 ));
             }
             let range = row_range(delete.range.as_ref().unwrap_or(&v1::RowRange::default()))?;
             if range.is_empty() {
-                return Err(Error::invalid("RANGE_EMPTY", "an empty range deletes nothing"));
+                return Err(Error::invalid(Reason::RangeEmpty, "an empty range deletes nothing"));
             }
             // Shorter than for a scan, because a batch holds no longer key. That must not come out when some tablets have their part.
             for key in std::iter::once(&range.start).chain(&range.end) {
-                at_most("ROW_KEY_TOO_LARGE", "row key", key.len(), limits::ROW_BYTES_MAX)?;
+                at_most(Reason::RowKeyTooLarge, "row key", key.len(), limits::ROW_BYTES_MAX)?;
             }
             return Ok(Encoded::Range {
                 range,
@@ -96,18 +96,23 @@ pub fn mutations(row: &[u8], list: &[v1::Mutation], schema: &TableSchema, table:
 pub fn rmw_rule(rule: &v1::ReadModifyWriteRule, schema: &TableSchema, table: &str) -> Result<RmwRule> {
     use v1::read_modify_write_rule::Rule;
     at_most(
-        "QUALIFIER_TOO_LARGE",
+        Reason::QualifierTooLarge,
         "qualifier",
         rule.qualifier.len(),
         limits::QUALIFIER_BYTES_MAX,
     )?;
     let change = match &rule.rule {
         Some(Rule::Append(bytes)) => {
-            at_most("VALUE_TOO_LARGE", "value", bytes.len(), limits::VALUE_BYTES_MAX)?;
+            at_most(Reason::ValueTooLarge, "value", bytes.len(), limits::VALUE_BYTES_MAX)?;
             RmwChange::Append(bytes.clone())
         }
         Some(Rule::Increment(by)) => RmwChange::Increment(*by),
-        None => return Err(Error::invalid("RULE_INVALID", "a rule says either append or increment")),
+        None => {
+            return Err(Error::invalid(
+                Reason::RuleInvalid,
+                "a rule says either append or increment",
+            ));
+        }
     };
     Ok(RmwRule {
         family: family_id(schema, table, &rule.family)?,
@@ -135,7 +140,7 @@ fn push(builder: &mut BatchBuilder, mutation: &v1::Mutation, schema: &TableSchem
     use v1::mutation::Mutation;
     let id = |name: &str| family_id(schema, table, name);
     match &mutation.mutation {
-        None => Err(Error::invalid("MUTATION_INVALID", "a mutation says what it does")),
+        None => Err(Error::invalid(Reason::MutationInvalid, "a mutation says what it does")),
         Some(Mutation::Put(put)) => {
             let version = put.version.unwrap_or(SERVER_VERSION);
             builder.put(id(&put.family)?, &put.qualifier, version, &put.value)
@@ -230,12 +235,12 @@ mod tests {
         let mut builder = BatchBuilder::new();
         encode_row(&mut builder, b"a", &[put("m", None)], &schema(), "t").unwrap();
         let error = encode_row(&mut builder, b"b", &[put("m", None), put("x", None)], &schema(), "t").unwrap_err();
-        assert_eq!(error.reason(), "FAMILY_UNKNOWN");
+        assert_eq!(error.reason(), Reason::FamilyNotFound);
         assert_eq!(
             encode_row(&mut builder, b"b", &[], &schema(), "t")
                 .unwrap_err()
                 .reason(),
-            "ROW_WITHOUT_MUTATIONS"
+            Reason::RowWithoutMutations
         );
         assert!(encode_row(&mut builder, b"b", &[v1::Mutation::default()], &schema(), "t").is_err());
         assert!(encode_row(&mut builder, b"b", &[put("m", Some(-2))], &schema(), "t").is_err());
@@ -245,13 +250,13 @@ mod tests {
     #[test]
     fn shapes() {
         let empty = v1::RowMutation::default();
-        assert_eq!(Encoded::of(&empty).unwrap_err().reason(), "ROW_EMPTY");
+        assert_eq!(Encoded::of(&empty).unwrap_err().reason(), Reason::RowEmpty);
         let both = v1::RowMutation {
             row: "r".into(),
             mutations: vec![],
             delete_range: Some(v1::RangeDelete::default()),
         };
-        assert_eq!(Encoded::of(&both).unwrap_err().reason(), "ROW_INVALID");
+        assert_eq!(Encoded::of(&both).unwrap_err().reason(), Reason::RowInvalid);
         let whole = v1::RowMutation {
             delete_range: Some(v1::RangeDelete::default()),
             ..v1::RowMutation::default()

@@ -4,7 +4,7 @@ use super::table::{compression_code, compression_from_code, region_id};
 use super::{at_most, row_range};
 use std::collections::{BTreeMap, HashMap};
 use tidemark_base::schema::{FamilySettings, Layout, LimitsHistory, PastLimit};
-use tidemark_base::{Error, FamilyId, Result, TableId, TabletId, limits};
+use tidemark_base::{Error, FamilyId, Reason, Result, TableId, TabletId, limits};
 use tidemark_proto::{region as wire, v1};
 use tidemark_replication::{
     PeerFamily, PeerIdentity, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship, ShipCodec, Shipped,
@@ -20,8 +20,12 @@ pub fn wire_region(region: &RegionIdentity) -> wire::RegionId {
 
 /// A region from the wire.
 pub fn region(region: Option<wire::RegionId>) -> Result<RegionIdentity> {
-    let region =
-        region.ok_or_else(|| Error::invalid("REGION_INVALID", "the message does not say which region it is from"))?;
+    let region = region.ok_or_else(|| {
+        Error::invalid(
+            Reason::RegionInvalid,
+            "the message does not say which region it is from",
+        )
+    })?;
     Ok(RegionIdentity {
         region: region_id(region.number)?,
         name: region.name,
@@ -69,7 +73,12 @@ fn wire_past_limit(limit: &PastLimit) -> wire::PastLimit {
 
 fn history(expiry_floor: Option<i64>, past_limits: Vec<wire::PastLimit>) -> Result<LimitsHistory> {
     let most = FamilySettings::PAST_LIMITS_MAX;
-    at_most("PAST_LIMITS_TOO_MANY", "list of past limits", past_limits.len(), most)?;
+    at_most(
+        Reason::PreviousLimitsTooMany,
+        "list of past limits",
+        past_limits.len(),
+        most,
+    )?;
     let past = |limit: wire::PastLimit| PastLimit {
         until: limit.until,
         max_versions: limit.max_versions,
@@ -83,7 +92,7 @@ fn history(expiry_floor: Option<i64>, past_limits: Vec<wire::PastLimit>) -> Resu
 /// Generations by family name, at most as many as a table may ever have.
 fn generations(all: HashMap<String, u32>) -> Result<BTreeMap<String, u32>> {
     at_most(
-        "FAMILIES_TOO_MANY",
+        Reason::FamiliesTooMany,
         "list of family names",
         all.len(),
         limits::FAMILIES_EVER_MAX,
@@ -93,7 +102,7 @@ fn generations(all: HashMap<String, u32>) -> Result<BTreeMap<String, u32>> {
 
 fn families(families: Vec<wire::FamilySpec>) -> Result<Vec<PeerFamily>> {
     at_most(
-        "FAMILIES_TOO_MANY",
+        Reason::FamiliesTooMany,
         "list of families",
         families.len(),
         limits::FAMILIES_MAX,
@@ -134,7 +143,7 @@ pub fn wire_prepare(request: &PrepareTable) -> wire::PrepareTableRequest {
 /// The inverse of [`wire_prepare`].
 pub fn prepare(request: wire::PrepareTableRequest) -> Result<PrepareTable> {
     at_most(
-        "TABLETS_TOO_MANY",
+        Reason::TabletsTooMany,
         "list of split keys",
         request.split_at.len(),
         limits::TABLETS_AT_CREATE_MAX,
@@ -213,8 +222,11 @@ pub fn wire_ship(ship: Ship) -> wire::ShipRequest {
 /// The inverse of [`wire_ship`]. What is inside the records is the receiver's to check.
 pub fn ship(request: wire::ShipRequest) -> Result<Ship> {
     let codec = ShipCodec::from_code(request.codec).ok_or_else(|| {
-        Error::invalid("CODEC_UNKNOWN", format!("feed records with codec {}", request.codec))
-            .action("upgrade this region before the one that ships to it")
+        Error::invalid(
+            Reason::CodecUnsupported,
+            format!("feed records with codec {}", request.codec),
+        )
+        .action("upgrade this region before the one that ships to it")
     })?;
     let range = row_range(&v1::RowRange {
         start: request.range_start,
@@ -367,10 +379,10 @@ mod tests {
             codec: 9,
             ..wire::ShipRequest::default()
         };
-        assert_eq!(ship(unknown).unwrap_err().reason(), "CODEC_UNKNOWN");
+        assert_eq!(ship(unknown).unwrap_err().reason(), Reason::CodecUnsupported);
         assert_eq!(
             ship(wire::ShipRequest::default()).unwrap_err().reason(),
-            "REGION_INVALID"
+            Reason::RegionInvalid
         );
     }
 }

@@ -4,7 +4,7 @@ use super::at_most;
 use tidemark_base::limits::SERIES_BLOCK_MICROS_DEFAULT;
 use tidemark_base::names::check_name;
 use tidemark_base::schema::{Compression, Layout};
-use tidemark_base::{Error, FamilySettings, RegionId, Result, limits};
+use tidemark_base::{Error, FamilySettings, Reason, RegionId, Result, limits};
 use tidemark_catalog::{CatalogView, FamilySpec, NodeRecord, PeerRecord, TableRecord};
 use tidemark_proto::v1;
 
@@ -58,12 +58,12 @@ pub fn family_spec(family: &v1::Family) -> Result<FamilySpec> {
         None => None,
         Some(ms) => {
             let micros = ms.checked_mul(1_000).and_then(|micros| i64::try_from(micros).ok());
-            Some(micros.ok_or_else(|| Error::invalid("TTL_INVALID", format!("a ttl of {ms} ms is too long")))?)
+            Some(micros.ok_or_else(|| Error::invalid(Reason::TtlInvalid, format!("a ttl of {ms} ms is too long")))?)
         }
     };
     let compression = v1::Compression::try_from(family.compression).map_err(|_| {
         Error::invalid(
-            "COMPRESSION_UNKNOWN",
+            Reason::CompressionUnsupported,
             format!("compression {} is not known", family.compression),
         )
         .action("use none, lz4 or zstd")
@@ -85,9 +85,12 @@ pub fn family_spec(family: &v1::Family) -> Result<FamilySpec> {
 /// The layout that is asked for; none = what the family has, or cells.
 fn layout(family: &v1::Family) -> Result<Option<Layout>> {
     let unknown = || {
-        Error::invalid("LAYOUT_UNKNOWN", format!("layout {} is not known", family.layout))
-            .object(format!("family {}", family.name))
-            .action("use cells or series; only series has a time block")
+        Error::invalid(
+            Reason::LayoutUnsupported,
+            format!("layout {} is not known", family.layout),
+        )
+        .object(format!("family {}", family.name))
+        .action("use cells or series; only series has a time block")
     };
     let block_micros = match family.block_ms {
         None => SERIES_BLOCK_MICROS_DEFAULT,
@@ -105,7 +108,7 @@ fn layout(family: &v1::Family) -> Result<Option<Layout>> {
 /// Several families, at most as many as a table may have.
 pub fn family_specs(families: &[v1::Family]) -> Result<Vec<FamilySpec>> {
     at_most(
-        "FAMILIES_TOO_MANY",
+        Reason::FamiliesTooMany,
         "list of families",
         families.len(),
         limits::FAMILIES_MAX,
@@ -116,7 +119,7 @@ pub fn family_specs(families: &[v1::Family]) -> Result<Vec<FamilySpec>> {
 /// How far ahead a version may be, from milliseconds.
 pub fn max_future_micros(ms: u64) -> Result<i64> {
     let micros = ms.checked_mul(1_000).and_then(|micros| i64::try_from(micros).ok());
-    micros.ok_or_else(|| Error::invalid("MAX_FUTURE_INVALID", format!("max_future of {ms} ms is too long")))
+    micros.ok_or_else(|| Error::invalid(Reason::MaxFutureInvalid, format!("max_future of {ms} ms is too long")))
 }
 
 /// The number of a compression between regions; it never changes meaning.
@@ -135,7 +138,7 @@ pub fn compression_from_code(code: u32) -> Result<Compression> {
         1 => Ok(Compression::Lz4),
         2 => Ok(Compression::Zstd),
         _ => Err(Error::invalid(
-            "COMPRESSION_UNKNOWN",
+            Reason::CompressionUnsupported,
             format!("compression {code} is not known here: upgrade this region first"),
         )),
     }
@@ -161,17 +164,17 @@ pub fn peer(record: &PeerRecord) -> v1::Peer {
 
 /// A peer region as it is asked for. Number 0 stays: the caller has not given it, and the peer is to be asked.
 pub fn peer_record(peer: Option<&v1::Peer>) -> Result<PeerRecord> {
-    let peer = peer.ok_or_else(|| Error::invalid("PEER_INVALID", "the request names no peer"))?;
+    let peer = peer.ok_or_else(|| Error::invalid(Reason::PeerInvalid, "the request names no peer"))?;
     check_name("peer", &peer.name)?;
     at_most(
-        "PEER_INVALID",
+        Reason::PeerInvalid,
         "list of addresses",
         peer.addresses.len(),
         PEER_ADDRESSES_MAX,
     )?;
     if peer.addresses.is_empty() {
         return Err(
-            Error::invalid("PEER_INVALID", "a peer has at least one address").action("give --addresses HOST:PORT")
+            Error::invalid(Reason::PeerInvalid, "a peer has at least one address").action("give --addresses HOST:PORT")
         );
     }
     peer.addresses.iter().try_for_each(|address| check_address(address))?;
@@ -190,19 +193,21 @@ pub fn region_id(number: u32) -> Result<RegionId> {
     match u16::try_from(number) {
         Ok(number) if number != 0 => Ok(RegionId(number)),
         _ => Err(
-            Error::invalid("REGION_INVALID", format!("{number} is not a region's number"))
+            Error::invalid(Reason::RegionInvalid, format!("{number} is not a region's number"))
                 .action("region numbers are 1 to 65535"),
         ),
     }
 }
 
 fn check_address(address: &str) -> Result<()> {
-    at_most("ADDRESS_INVALID", "address", address.len(), ADDRESS_BYTES_MAX)?;
+    at_most(Reason::AddressInvalid, "address", address.len(), ADDRESS_BYTES_MAX)?;
     let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty());
     let legal = |c: char| c.is_ascii_graphic() && !matches!(c, '/' | '@' | '?' | '#');
     match port.map(|(_, port)| port.parse::<u16>()) {
         Some(Ok(port)) if port != 0 && address.chars().all(legal) => Ok(()),
-        _ => Err(Error::invalid("ADDRESS_INVALID", format!("{address:?} is not an address")).action("use HOST:PORT")),
+        _ => Err(
+            Error::invalid(Reason::AddressInvalid, format!("{address:?} is not an address")).action("use HOST:PORT"),
+        ),
     }
 }
 
@@ -240,15 +245,15 @@ mod tests {
                 ..v1::Family::default()
             };
             change(&mut family);
-            family_spec(&family).unwrap_err().reason().to_owned()
+            family_spec(&family).unwrap_err().reason()
         };
-        assert_eq!(with(|f| f.name = "1".into()), "NAME_INVALID");
-        assert_eq!(with(|f| f.ttl_ms = Some(u64::MAX)), "TTL_INVALID");
-        assert_eq!(with(|f| f.compression = 9), "COMPRESSION_UNKNOWN");
-        assert_eq!(with(|f| f.layout = 9), "LAYOUT_UNKNOWN");
-        assert_eq!(with(|f| f.block_ms = Some(60_000)), "LAYOUT_UNKNOWN");
+        assert_eq!(with(|f| f.name = "1".into()), Reason::NameInvalid);
+        assert_eq!(with(|f| f.ttl_ms = Some(u64::MAX)), Reason::TtlInvalid);
+        assert_eq!(with(|f| f.compression = 9), Reason::CompressionUnsupported);
+        assert_eq!(with(|f| f.layout = 9), Reason::LayoutUnsupported);
+        assert_eq!(with(|f| f.block_ms = Some(60_000)), Reason::LayoutUnsupported);
         let many = vec![v1::Family::default(); limits::FAMILIES_MAX + 1];
-        assert_eq!(family_specs(&many).unwrap_err().reason(), "FAMILIES_TOO_MANY");
+        assert_eq!(family_specs(&many).unwrap_err().reason(), Reason::FamiliesTooMany);
     }
 
     #[test]

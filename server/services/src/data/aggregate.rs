@@ -9,7 +9,7 @@ use crate::rpc::errors::Failure;
 use crate::rpc::forward::{Answerer, Forwarding, at_leader, onward};
 use futures::stream::{self, StreamExt};
 use tidemark_base::aggregate::{AggregateSpec, Aggregates, NumberForm, Stats};
-use tidemark_base::{Error, ReadSpec, Result, RowRange, TableSchema, limits};
+use tidemark_base::{Error, ReadSpec, Reason, Result, RowRange, TableSchema, limits};
 use tidemark_catalog::TabletRecord;
 use tidemark_proto::v1;
 use tidemark_tablet::Tablet;
@@ -85,12 +85,14 @@ fn wanted(request: &v1::AggregateRequest) -> Result<AggregateSpec> {
         Ok(v1::NumberForm::Text) => NumberForm::Text,
         Err(_) => {
             let message = format!("number form {} is not known", request.form);
-            return Err(Error::invalid("NUMBER_FORM_UNKNOWN", message).action("use float, integer or text"));
+            return Err(Error::invalid(Reason::NumberFormUnsupported, message).action("use float, integer or text"));
         }
     };
     if request.bucket_micros < 0 {
-        return Err(Error::invalid("BUCKET_INVALID", "the length of a bucket is negative")
-            .action("give microseconds, or 0 for one bucket"));
+        return Err(
+            Error::invalid(Reason::BucketInvalid, "the length of a bucket is negative")
+                .action("give microseconds, or 0 for one bucket"),
+        );
     }
     Ok(AggregateSpec {
         form,
@@ -162,7 +164,8 @@ fn unite(all: &mut Aggregates, part: &v1::AggregateResponse, schema: &TableSchem
 
 fn too_large() -> Error {
     let message = format!("the groups together are over {ANSWER_BYTES_MAX} bytes");
-    Error::invalid("ANSWER_TOO_LARGE", message).action("ask for fewer rows, longer buckets, or no grouping by row")
+    Error::invalid(Reason::ResponseTooLarge, message)
+        .action("ask for fewer rows, longer buckets, or no grouping by row")
 }
 
 fn wire(all: &mut Aggregates, names: &FamilyNames) -> Result<v1::AggregateResponse> {
@@ -234,16 +237,16 @@ mod tests {
 
     #[test]
     fn bad_requests_are_refused() {
-        let reason = |request: v1::AggregateRequest| wanted(&request).unwrap_err().reason().to_owned();
+        let reason = |request: v1::AggregateRequest| wanted(&request).unwrap_err().reason();
         let request = v1::AggregateRequest {
             form: 9,
             ..v1::AggregateRequest::default()
         };
-        assert_eq!(reason(request), "NUMBER_FORM_UNKNOWN");
+        assert_eq!(reason(request), Reason::NumberFormUnsupported);
         let request = v1::AggregateRequest {
             bucket_micros: -1,
             ..v1::AggregateRequest::default()
         };
-        assert_eq!(reason(request), "BUCKET_INVALID");
+        assert_eq!(reason(request), Reason::BucketInvalid);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use proptest::prelude::*;
-use tidemark_base::{FamilySettings, MutationRef, RegionId};
+use tidemark_base::{FamilySettings, MutationRef, Reason, RegionId};
 
 struct Map(Vec<(TabletId, RowRange)>);
 
@@ -124,12 +124,8 @@ fn rows_go_to_their_tablets_in_order_and_bad_ones_fail_alone() {
         (3, owned(&[(1, "z"), (3, "m..q")])),
     ];
     assert_eq!(shape(&split), expected);
-    let reasons: Vec<_> = split
-        .failures
-        .iter()
-        .map(|(i, e)| (*i, e.reason().to_owned()))
-        .collect();
-    assert_eq!(reasons, [(2, "FAMILY_UNKNOWN".to_owned()), (4, "ROW_EMPTY".to_owned())]);
+    let reasons: Vec<_> = split.failures.iter().map(|(i, e)| (*i, e.reason())).collect();
+    assert_eq!(reasons, [(2, Reason::FamilyNotFound), (4, Reason::RowEmpty)]);
     assert_eq!(split.rows, 6);
 }
 
@@ -139,11 +135,11 @@ fn a_range_delete_with_too_long_an_end_reaches_no_tablet() {
     let map = Map::at(&[b"m"]);
     let failures = |len: usize| {
         let split = split_readable(&[delete(b"a", Some(&vec![b'z'; len][..]))], &schema(), "t", &map);
-        let reasons: Vec<String> = split.failures.values().map(|e| e.reason().to_owned()).collect();
+        let reasons: Vec<Reason> = split.failures.values().map(|e| e.reason()).collect();
         (split.tablets.len(), reasons)
     };
     assert_eq!(failures(limits::ROW_BYTES_MAX), (2, vec![]));
-    let refused = vec!["ROW_KEY_TOO_LARGE".to_owned()];
+    let refused = vec![Reason::RowKeyTooLarge];
     assert_eq!(failures(limits::ROW_BYTES_MAX + 1), (0, refused));
 }
 

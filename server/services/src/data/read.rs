@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::cells::{CellsBuilder, PackedCell};
 use tidemark_base::{
-    CellRef, Error, ErrorKind, FamilyId, ReadFilter, ReadSpec, Result, RowRange, TableSchema, TabletId, limits,
+    CellRef, Error, ErrorKind, FamilyId, ReadFilter, ReadSpec, Reason, Result, RowRange, TableSchema, TabletId, limits,
 };
 use tidemark_proto::v1;
 use tidemark_tablet::{ReadEnd, Tablet};
@@ -55,7 +55,7 @@ impl Unconfirmed {
     pub(crate) async fn confirm(&self, replica: &Tablet) -> Result<()> {
         let Ok(_place) = self.0.try_acquire() else {
             let message = format!("{UNCONFIRMED_MAX} reads wait on this node for leaders to be confirmed");
-            return Err(Error::new(ErrorKind::Busy, "READS_BUSY", message)
+            return Err(Error::new(ErrorKind::Busy, Reason::ReadsBusy, message)
                 .action(
                     "repeat after the delay; if it stays, tablets have no quorum: tidemark cluster status --tablets",
                 )
@@ -71,7 +71,7 @@ pub fn answerer(consistency: i32) -> Result<Answerer> {
         Ok(v1::Consistency::Linearizable) => Ok(Answerer::Leader),
         Ok(v1::Consistency::Local) => Ok(Answerer::Any),
         Err(_) => Err(Error::invalid(
-            "CONSISTENCY_UNKNOWN",
+            Reason::ConsistencyUnsupported,
             format!("consistency {consistency} is not known"),
         )),
     }
@@ -84,7 +84,7 @@ pub async fn read(
     request: v1::ReadRequest,
 ) -> std::result::Result<v1::ReadResponse, Failure> {
     at_most(
-        "ROWS_TOO_MANY",
+        Reason::RowsTooMany,
         "list of rows",
         request.rows.len(),
         limits::READ_RANGES_MAX,
@@ -370,7 +370,7 @@ impl FamilyNames {
 fn too_large() -> Error {
     Error::new(
         ErrorKind::InvalidArgument,
-        "ANSWER_TOO_LARGE",
+        Reason::ResponseTooLarge,
         format!("the rows together are over {ANSWER_BYTES_MAX} bytes"),
     )
     .action("use Scan, which streams, or ask for fewer rows")

@@ -21,7 +21,7 @@ use crate::rpc::forward::{Answerer, Forwarding, at_leader, onward};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, ReadSpec, Result, RowRange, TabletId};
+use tidemark_base::{Error, ErrorKind, ReadSpec, Reason, Result, RowRange, TabletId};
 use tidemark_proto::v1;
 use tidemark_runtime::SharedClock;
 use tidemark_runtime::blocking::{HandoverSender, handover};
@@ -257,7 +257,7 @@ fn legs(table: &TableView, spec: &ReadSpec, only: u64) -> std::result::Result<Ve
     }
     if !known {
         let message = format!("table {} has no tablet {only}", table.name);
-        let error = Error::new(ErrorKind::NotFound, "TABLET_UNKNOWN", message);
+        let error = Error::new(ErrorKind::NotFound, Reason::TabletNotFound, message);
         return Err(error
             .action("ask for the table's routing again, or leave the tablet out")
             .into());
@@ -298,7 +298,7 @@ impl Out {
         }
         self.client.send_timeout(Ok(message), STALL).await.map_err(|_| {
             Error::unavailable(
-                "SCAN_STALLED",
+                Reason::ScanStalled,
                 "the client took nothing for too long, or left",
                 Duration::from_millis(100),
             )
@@ -329,7 +329,7 @@ fn broken(status: &Status) -> Failure {
     match failure.error.kind() {
         ErrorKind::UnknownOutcome => {
             let message = format!("the connection to a tablet's leader broke: {}", failure.error.message());
-            Error::unavailable("SCAN_INTERRUPTED", message, Duration::from_millis(100))
+            Error::unavailable(Reason::ScanInterrupted, message, Duration::from_millis(100))
                 .action("scan again from after the last complete row")
                 .into()
         }
@@ -424,7 +424,7 @@ mod tests {
         let failure = broken(&Status::unavailable("reset"));
         assert_eq!(
             (failure.error.kind(), failure.error.reason()),
-            (ErrorKind::Unavailable, "SCAN_INTERRUPTED")
+            (ErrorKind::Unavailable, Reason::ScanInterrupted)
         );
     }
 }

@@ -11,7 +11,7 @@ use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::{Answerer, Forwarding, Repeat, at_leader, onward};
 use prost::Message;
-use tidemark_base::{Error, TabletId, limits};
+use tidemark_base::{Error, Reason, TabletId, limits};
 use tidemark_catalog::TabletRecord;
 use tidemark_proto::v1;
 use tidemark_tablet::{CheckAndMutate, ReadModifyWrite, Tablet};
@@ -34,7 +34,10 @@ pub async fn check_and_mutate(
     let token = token(&request.token)?.unwrap_or_else(|| make_token(context));
     request.token = token.to_vec().into();
     if request.on_match.is_empty() && request.on_mismatch.is_empty() {
-        let error = Error::invalid("MUTATIONS_EMPTY", "neither on_match nor on_mismatch has a mutation");
+        let error = Error::invalid(
+            Reason::MutationsEmpty,
+            "neither on_match nor on_mismatch has a mutation",
+        );
         return Err(error.action("use Read to test a row without changing it").into());
     }
     let prepare = |table: &TableView| -> Result<_, Failure> {
@@ -83,13 +86,13 @@ pub async fn read_modify_write(
     let token = token(&request.token)?.unwrap_or_else(|| make_token(context));
     request.token = token.to_vec().into();
     at_most(
-        "RULES_TOO_MANY",
+        Reason::RulesTooMany,
         "list of rules",
         request.rules.len(),
         limits::ROW_MUTATIONS_MAX,
     )?;
     if request.rules.is_empty() {
-        return Err(Error::invalid("RULES_EMPTY", "a read-modify-write has at least one rule").into());
+        return Err(Error::invalid(Reason::RulesEmpty, "a read-modify-write has at least one rule").into());
     }
     let prepare = |table: &TableView| -> Result<_, Failure> {
         let rules = request

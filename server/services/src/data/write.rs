@@ -8,19 +8,19 @@
 //! what its tablets say of one row             the row
 //! all: done                                   written
 //! all: not done, or all: perhaps done         the first one's error
-//! a mixture                                   UNKNOWN_OUTCOME, PARTLY_DONE, with the tablets of each kind
+//! a mixture                                   UNKNOWN_OUTCOME, PARTIALLY_APPLIED, with the tablets of each kind
 //! ```
 
 use crate::context::{ServiceContext, TableView, is_unknown};
 use crate::data::partition::{Piece, Split, split_packed, split_readable};
 use crate::rpc::call::Call;
 use crate::rpc::errors::{Failure, from_wire, to_wire};
-use crate::rpc::forward::{Answerer, Forwarding, NO_LEADER, Repeat, at_leader, onward};
+use crate::rpc::forward::{Answerer, Forwarding, Repeat, at_leader, onward};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use prost::Message;
 use std::collections::BTreeMap;
-use tidemark_base::{Error, ErrorKind, PackedBatch, TabletId, limits};
+use tidemark_base::{Error, ErrorKind, PackedBatch, Reason, TabletId, limits};
 use tidemark_proto::v1;
 use tidemark_tablet::Tablet;
 use tokio::sync::oneshot;
@@ -105,9 +105,12 @@ pub async fn plan(context: &ServiceContext, request: &v1::WriteRequest) -> Resul
     let packed = match (request.rows.is_empty(), request.packed.is_empty()) {
         (true, false) => Some(PackedBatch::parse(request.packed.clone())?),
         (false, true) => None,
-        (true, true) => return Err(Error::invalid("BATCH_EMPTY", "the request has no row").into()),
+        (true, true) => return Err(Error::invalid(Reason::BatchEmpty, "the request has no row").into()),
         (false, false) => {
-            let error = Error::invalid("BATCH_AMBIGUOUS", "the request has readable rows and a packed batch");
+            let error = Error::invalid(
+                Reason::BatchAmbiguous,
+                "the request has readable rows and a packed batch",
+            );
             return Err(error.action("send one of them").into());
         }
     };
@@ -117,7 +120,7 @@ pub async fn plan(context: &ServiceContext, request: &v1::WriteRequest) -> Resul
             request.rows.len(),
             limits::BATCH_ROWS_MAX
         );
-        return Err(Error::invalid("BATCH_TOO_LARGE", message)
+        return Err(Error::invalid(Reason::BatchTooLarge, message)
             .action("split it into smaller ones")
             .into());
     }
@@ -237,7 +240,7 @@ impl Job<'_> {
         let leaderless = part
             .whole
             .as_ref()
-            .filter(|failure| failure.error.reason() == NO_LEADER);
+            .filter(|failure| failure.error.reason() == Reason::NoLeader);
         place.say(leaderless.map_or(Ok(()), |failure| Err(failure.error.clone())));
         part
     }
@@ -379,7 +382,7 @@ impl RowOutcome {
             .filter(|(_, tablets): &&(&str, Vec<String>)| !tablets.is_empty())
             .map(|(what, tablets)| format!("{what} {}", listed(tablets)))
             .collect();
-        Error::new(ErrorKind::UnknownOutcome, "PARTLY_DONE", parts.join("; "))
+        Error::new(ErrorKind::UnknownOutcome, Reason::PartiallyApplied, parts.join("; "))
             .action("repeat it only if nothing was written to these rows since: a repeat deletes that as well")
     }
 }
@@ -403,7 +406,7 @@ mod tests {
     }
 
     fn failed_part(tablet: u64, rows: &[u32], whole: bool, kind: ErrorKind) -> Part {
-        let error = Error::new(kind, kind.name(), "m");
+        let error = Error::new(kind, Reason::from_name(kind.name()), "m");
         Part {
             tablet: TabletId(tablet),
             failures: rows.iter().map(|row| (*row, error.clone())).collect(),
@@ -440,15 +443,19 @@ mod tests {
         use ErrorKind::{DeadlineExceeded, NotLeader, UnknownOutcome};
         let (done, row) = (None, [0]);
         for (said, kind, reason) in [
-            ([Some(NotLeader), Some(NotLeader)], NotLeader, "NOT_LEADER"),
-            ([Some(NotLeader), done], UnknownOutcome, "PARTLY_DONE"),
-            ([done, Some(NotLeader)], UnknownOutcome, "PARTLY_DONE"),
-            ([done, Some(UnknownOutcome)], UnknownOutcome, "PARTLY_DONE"),
-            ([Some(NotLeader), Some(DeadlineExceeded)], UnknownOutcome, "PARTLY_DONE"),
+            ([Some(NotLeader), Some(NotLeader)], NotLeader, Reason::NotLeader),
+            ([Some(NotLeader), done], UnknownOutcome, Reason::PartiallyApplied),
+            ([done, Some(NotLeader)], UnknownOutcome, Reason::PartiallyApplied),
+            ([done, Some(UnknownOutcome)], UnknownOutcome, Reason::PartiallyApplied),
+            (
+                [Some(NotLeader), Some(DeadlineExceeded)],
+                UnknownOutcome,
+                Reason::PartiallyApplied,
+            ),
             (
                 [Some(UnknownOutcome), Some(DeadlineExceeded)],
                 UnknownOutcome,
-                "UNKNOWN_OUTCOME",
+                Reason::UnknownOutcome,
             ),
         ] {
             let parts = said.iter().zip([2, 3]).map(|(kind, tablet)| match kind {
@@ -479,10 +486,13 @@ mod tests {
         assert_eq!(response.rows_written, 3);
         assert_eq!(response.failures.iter().map(|f| f.index).collect::<Vec<_>>(), [0, 3]);
         let mut request = split(2, &[(2, &[0])]);
-        request.failures.insert(1, Error::invalid("FAMILY_UNKNOWN", "m"));
+        request.failures.insert(1, Error::invalid(Reason::FamilyNotFound, "m"));
         let response = merge(&request, vec![part(2, &[0], true)]).unwrap();
         assert_eq!((response.rows_written, response.failures.len()), (0, 2));
-        assert_eq!(response.failures[1].error.as_ref().unwrap().reason, "FAMILY_UNKNOWN");
+        assert_eq!(
+            response.failures[1].error.as_ref().unwrap().reason,
+            Reason::FamilyNotFound.name()
+        );
     }
 
     #[tokio::test]
@@ -506,10 +516,10 @@ mod tests {
     async fn who_waits_for_a_search_in_vain_does_not_search_again() {
         let mut lane = None;
         let (mut first, mut second) = (Place::next(&mut lane), Place::next(&mut lane));
-        let leaderless = Error::unavailable(NO_LEADER, "m", std::time::Duration::ZERO);
+        let leaderless = Error::unavailable(Reason::NoLeader, "m", std::time::Duration::ZERO);
         first.wait().await.unwrap();
         let (heard, ()) = tokio::join!(second.wait(), async { first.say(Err(leaderless.clone())) });
-        assert_eq!(heard.unwrap_err().reason(), NO_LEADER);
+        assert_eq!(heard.unwrap_err().reason(), Reason::NoLeader);
         // It passes that on, and who comes later searches anew.
         second.say(Err(leaderless));
         Place::next(&mut lane).wait().await.unwrap();

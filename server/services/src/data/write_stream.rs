@@ -20,7 +20,7 @@ use futures::stream::{FuturesUnordered, Stream, StreamExt};
 use prost::Message;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, TabletId};
+use tidemark_base::{Error, ErrorKind, Reason, TabletId};
 use tidemark_proto::v1::{self, write_stream_response};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -164,5 +164,5 @@ impl<'a> WriteStream<'a> {
 
 fn stalled() -> Error {
     let message = "the client took no answer for too long, or left; requests without one may have been written";
-    Error::new(ErrorKind::UnknownOutcome, "ANSWERS_STALLED", message).action("take the answers while you send")
+    Error::new(ErrorKind::UnknownOutcome, Reason::ClientStalled, message).action("take the answers while you send")
 }

@@ -15,8 +15,8 @@ use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, GroupId, NodeId, RegionId, Result, TableSchema, TabletId};
-use tidemark_catalog::{Catalog, CatalogForward, NODE_ID_USED, NodeRecord, SECOND_CATALOG, VOTERS_UNSAID};
+use tidemark_base::{Error, ErrorKind, GroupId, NodeId, Reason, RegionId, Result, TableSchema, TabletId};
+use tidemark_catalog::{Catalog, CatalogForward, NodeRecord};
 use tidemark_consensus::{MessageKind, RaftMessage, Transport, TransportError};
 use tidemark_proto::Dialer;
 use tidemark_proto::internal::{self as wire, peer_client::PeerClient};
@@ -112,8 +112,8 @@ impl PeerClients {
         &self.dialer
     }
 
-    /// Notes an error that says that this node's number belongs to another incarnation (`NODE_ID_USED`), or that it has founded a
-    /// catalog where there was one (`SECOND_CATALOG`); others are ignored.
+    /// Notes an error that says that this node's number belongs to another incarnation (`NODE_ID_IN_USE`), or that it has founded a
+    /// catalog where there was one (`CATALOG_MISMATCH`); others are ignored.
     pub fn note_refusal(&self, error: &Error) {
         note_refusal(&self.disowned, error);
     }
@@ -279,7 +279,7 @@ impl PeerClients {
         let address = self.address(node).ok_or_else(|| {
             let delay = Duration::from_millis(500);
             Error::unavailable(
-                "NODE_UNKNOWN",
+                Reason::NodeNotFound,
                 format!("the address of {node} is not known here"),
                 delay,
             )
@@ -435,12 +435,12 @@ impl CatalogForward for PeerClients {
                 .map_err(|error| match error.kind() {
                     ErrorKind::DeadlineExceeded => Error::new(
                         ErrorKind::UnknownOutcome,
-                        "CATALOG_SILENT",
+                        Reason::CatalogTimeout,
                         format!("{leader} did not answer in time"),
                     ),
                     // Its address is another's now. Others may know better, or the next ping.
-                    _ if error.reason() == "WRONG_NODE" => {
-                        Error::unavailable("WRONG_NODE", error.message(), Duration::from_millis(500))
+                    _ if error.reason() == Reason::WrongNode => {
+                        Error::unavailable(Reason::WrongNode, error.message(), Duration::from_millis(500))
                     }
                     _ => error,
                 })
@@ -465,7 +465,7 @@ impl CatalogForward for PeerClients {
 fn voters_of(node: NodeId, pong: wire::PingResponse) -> Result<BTreeSet<NodeId>> {
     if pong.catalog_voters.is_empty() && !pong.says_catalog_voters {
         let message = format!("{node} runs release {}, which does not say who votes", pong.version);
-        return Err(Error::new(ErrorKind::Unsupported, VOTERS_UNSAID, message));
+        return Err(Error::new(ErrorKind::Unsupported, Reason::VotersUnsaid, message));
     }
     Ok(pong.catalog_voters.into_iter().map(NodeId).collect())
 }
@@ -484,7 +484,7 @@ pub(crate) async fn within<T>(
 }
 
 fn note_refusal(disowned: &watch::Sender<Option<Error>>, error: &Error) {
-    if [NODE_ID_USED, SECOND_CATALOG].contains(&error.reason()) {
+    if [Reason::NodeIdInUse, Reason::CatalogMismatch].contains(&error.reason()) {
         disowned.send_replace(Some(error.clone()));
     }
 }
@@ -519,7 +519,7 @@ mod tests {
     #[test]
     fn a_release_that_does_not_know_the_question_has_not_said_that_there_is_no_catalog() {
         let old = wire::PingResponse::default();
-        assert_eq!(voters_of(NodeId(1), old).unwrap_err().reason(), VOTERS_UNSAID);
+        assert_eq!(voters_of(NodeId(1), old).unwrap_err().reason(), Reason::VotersUnsaid);
         let new = wire::PingResponse {
             says_catalog_voters: true,
             ..wire::PingResponse::default()

@@ -13,7 +13,7 @@ use futures::stream::{BoxStream, StreamExt};
 use prost::Message;
 use std::future::ready;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, GroupId, NodeId, TableSchema, TabletId};
+use tidemark_base::{Error, ErrorKind, GroupId, NodeId, Reason, TableSchema, TabletId};
 use tidemark_consensus::{HandleError, MessageKind, RaftMessage};
 use tidemark_proto::internal::{self as wire, peer_server::Peer};
 use tidemark_runtime::Shutdown;
@@ -47,7 +47,7 @@ impl PeerService {
         let code = u8::try_from(request.kind).ok().and_then(MessageKind::from_code);
         let kind = code.ok_or_else(|| {
             let message = format!("Raft message of kind {} is not known to this release", request.kind);
-            Failure::from(Error::new(ErrorKind::Unsupported, "MESSAGE_UNKNOWN", message))
+            Failure::from(Error::new(ErrorKind::Unsupported, Reason::MessageUnsupported, message))
         })?;
         let message = RaftMessage {
             group: GroupId(request.group),
@@ -94,7 +94,7 @@ impl PeerService {
         if [0, region].contains(&hello.region) && hello.cluster == identity.cluster && hello.to == identity.node.0 {
             if !hello.to_incarnation.is_empty() && hello.to_incarnation != identity.incarnation {
                 let message = format!("this is not the {} that {from} knows", identity.node);
-                return Err(Error::new(ErrorKind::FailedPrecondition, "WRONG_NODE", message)
+                return Err(Error::new(ErrorKind::FailedPrecondition, Reason::WrongNode, message)
                     .action("a node that lost its data directory starts under a new node.id")
                     .into());
             }
@@ -106,7 +106,7 @@ impl PeerService {
             "this is n{} of cluster {:?}, region {region}; the message is from n{} to n{} of cluster {:?}, region {}",
             identity.node.0, identity.cluster, hello.from, hello.to, hello.cluster, hello.region
         );
-        Err(Error::new(ErrorKind::FailedPrecondition, "WRONG_NODE", message)
+        Err(Error::new(ErrorKind::FailedPrecondition, Reason::WrongNode, message)
             .action(
                 "check region.number and the addresses of the seed nodes: two nodes share one, or clusters were mixed",
             )
@@ -228,7 +228,7 @@ impl Peer for PeerService {
             |_| async move {
                 self.check(message.hello)?;
                 let schema = TableSchema::decode(&message.schema)
-                    .map_err(|error| Error::invalid("SCHEMA_MALFORMED", error.to_string()))?;
+                    .map_err(|error| Error::invalid(Reason::SchemaMalformed, error.to_string()))?;
                 let tablet = self.led_here(message.tablet)?;
                 tablet.set_schema(schema.into(), message.require_empty).await?;
                 Ok(wire::SetSchemaResponse {})
@@ -282,9 +282,9 @@ fn handle_error(error: HandleError) -> Error {
     let message = error.to_string();
     match error {
         HandleError::UnknownGroup(group) => {
-            Error::new(ErrorKind::NotFound, "GROUP_UNKNOWN", message).object(group.to_string())
+            Error::new(ErrorKind::NotFound, Reason::GroupNotFound, message).object(group.to_string())
         }
-        HandleError::Malformed(_) => Error::invalid("MESSAGE_MALFORMED", message),
-        HandleError::Failed(_) => Error::new(ErrorKind::Unavailable, "GROUP_FAILED", message),
+        HandleError::Malformed(_) => Error::invalid(Reason::MessageMalformed, message),
+        HandleError::Failed(_) => Error::new(ErrorKind::Unavailable, Reason::GroupFailed, message),
     }
 }

@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, RegionId, Result};
+use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result};
 use tidemark_catalog::PeerRecord;
 use tidemark_proto::Dialer;
 use tidemark_proto::region::ShipResponse;
@@ -194,7 +194,7 @@ impl RegionLink {
             };
             if !matches!(
                 error.reason(),
-                "PEER_UNREACHABLE" | "CONNECTION_LOST" | "DEADLINE_EXCEEDED"
+                Reason::PeerUnreachable | Reason::ConnectionLost | Reason::DeadlineExceeded
             ) {
                 if same_everywhere(&error) {
                     leave.stay();
@@ -216,7 +216,7 @@ impl RegionLink {
     fn unreachable(&self, last: Option<String>) -> Error {
         let why = last.unwrap_or_else(|| "no address is registered".to_owned());
         let message = format!("no node of region {} answers; {why}", self.peer);
-        Error::new(ErrorKind::Unavailable, "PEER_UNREACHABLE", message)
+        Error::new(ErrorKind::Unavailable, Reason::PeerUnreachable, message)
             .object(format!("peer {}", self.peer))
             .action("check the region and the network between; addresses are changed with: tidemark peer add")
             .retry_after(Duration::from_millis(500))
@@ -230,7 +230,11 @@ fn same_everywhere(error: &Error) -> bool {
         error.kind(),
         ErrorKind::InvalidArgument | ErrorKind::NotFound | ErrorKind::AlreadyExists | ErrorKind::FailedPrecondition
     );
-    of_request || matches!(error.reason(), "QUARANTINE_FULL" | "STREAM_WINDOW" | "PEER_NOT_LINKED")
+    of_request
+        || matches!(
+            error.reason(),
+            Reason::QuarantineFull | Reason::StreamWindow | Reason::PeerNotLinked
+        )
 }
 
 #[async_trait]
@@ -325,7 +329,7 @@ mod tests {
             .unwrap_err();
         assert_eq!(
             (error.kind(), error.reason()),
-            (ErrorKind::Unavailable, "PEER_UNREACHABLE")
+            (ErrorKind::Unavailable, Reason::PeerUnreachable)
         );
         assert!(error.message().contains("west"), "{error}");
     }
@@ -378,14 +382,14 @@ mod tests {
             clock_quarantine: true,
             ..ShipResponse::default()
         };
-        let error = |kind, reason: &'static str| Err(Error::new(kind, reason, "m"));
+        let error = |kind, reason: Reason| Err(Error::new(kind, reason, "m"));
         let answers = [
             (Ok(wrong_clock), 1),
-            (error(ErrorKind::StorageFull, "DISK_FULL"), 1),
-            (error(ErrorKind::Busy, "RECEIVER_BUSY"), 1),
-            (error(ErrorKind::UnknownOutcome, "UNKNOWN_OUTCOME"), 1),
-            (error(ErrorKind::Unavailable, "QUARANTINE_FULL"), 0),
-            (error(ErrorKind::FailedPrecondition, "LINK_MISSING"), 0),
+            (error(ErrorKind::StorageFull, Reason::DiskFull), 1),
+            (error(ErrorKind::Busy, Reason::ReceiverBusy), 1),
+            (error(ErrorKind::UnknownOutcome, Reason::UnknownOutcome), 1),
+            (error(ErrorKind::Unavailable, Reason::QuarantineFull), 0),
+            (error(ErrorKind::FailedPrecondition, Reason::LinkMissing), 0),
             (Ok(ShipResponse::default()), 0),
         ];
         for (answer, then_at) in answers {
@@ -403,11 +407,8 @@ mod tests {
             let shipped = futures::future::join_all((0..3).map(|_| link.ship(message()))).await;
             for shipped in shipped {
                 assert_eq!(
-                    shipped.map_err(|error| error.reason().to_owned()),
-                    answer
-                        .clone()
-                        .map(convert::shipped)
-                        .map_err(|error| error.reason().to_owned())
+                    shipped.map_err(|error| error.reason()),
+                    answer.clone().map(convert::shipped).map_err(|error| error.reason())
                 );
             }
             assert_eq!(link.lanes[0].current.load(Ordering::Relaxed), then_at, "{answer:?}");

@@ -6,7 +6,7 @@ use crate::rpc::call::{ADMIN_LIMIT, answer};
 use crate::rpc::forward::leader_of;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind};
+use tidemark_base::{Error, ErrorKind, Reason};
 use tidemark_proto::region::{self as wire, region_server::Region};
 use tidemark_replication::Ship;
 use tokio::sync::Mutex;
@@ -62,7 +62,7 @@ impl RegionService {
             "what answers at this address is region {} number {}",
             here.region_name, here.region.0
         );
-        let error = Error::unavailable("OTHER_REGION", text, Duration::from_millis(100));
+        let error = Error::unavailable(Reason::RegionMismatch, text, Duration::from_millis(100));
         Err(error.action("correct the peer's addresses: tidemark peer add"))
     }
 
@@ -163,10 +163,10 @@ impl Region for RegionService {
 /// True for a refusal that ends a link, by what the catalog says. A node that has not heard of the link must not say it: the origin
 /// stays with whoever does, and its operator is told to give the link up. "Not yet" ends nothing, and is asked five times a second.
 fn ends_the_link(error: &Error) -> bool {
-    error.kind() == ErrorKind::FailedPrecondition && error.reason() != "LINK_PREPARING"
+    error.kind() == ErrorKind::FailedPrecondition && error.reason() != Reason::LinkPreparing
 }
 
 fn behind() -> Error {
     let message = "this node had not heard of a change of its catalog, and now it has";
-    Error::unavailable("CATALOG_BEHIND", message, Duration::from_millis(10))
+    Error::unavailable(Reason::CatalogStale, message, Duration::from_millis(10))
 }

@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Result};
+use tidemark_base::{Error, ErrorKind, Reason, Result};
 use tidemark_runtime::{ByteBudget, Permit};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
@@ -87,7 +87,7 @@ impl Admission {
         self.write_bytes.try_acquire(bytes).ok_or_else(|| {
             let held = self.write_bytes.used();
             busy(
-                "WRITES_BUSY",
+                Reason::WritesBusy,
                 format!("{held} bytes of writes are in flight on this node"),
             )
         })
@@ -98,7 +98,9 @@ impl Admission {
     pub async fn write_in_turn(&self, bytes: usize, patience: Duration) -> Result<Permit> {
         match tokio::time::timeout(patience, self.write_bytes.acquire(bytes)).await {
             Ok(Ok(permit)) => Ok(permit),
-            Ok(Err(over)) => Err(Error::invalid("BATCH_TOO_LARGE", over.to_string()).action("send smaller batches")),
+            Ok(Err(over)) => {
+                Err(Error::invalid(Reason::BatchTooLarge, over.to_string()).action("send smaller batches"))
+            }
             Err(_) => self.write(bytes),
         }
     }
@@ -108,7 +110,7 @@ impl Admission {
         let permit = self.scans.clone().try_acquire_owned();
         permit.map(|permit| Turn { _permit: permit }).map_err(|_| {
             busy(
-                "SCANS_BUSY",
+                Reason::ScansBusy,
                 format!("this node runs {} scans, which is its bound", self.scans_max),
             )
         })
@@ -131,7 +133,7 @@ impl Admission {
                 _permit: permit.expect("the semaphore is private and never closed"),
             }),
             Err(_) => Err(busy(
-                "READS_BUSY",
+                Reason::ReadsBusy,
                 "too many reads are under way on this node".to_owned(),
             )),
         }
@@ -151,9 +153,11 @@ impl Admission {
         if !low {
             return Ok(());
         }
-        Err(Error::new(ErrorKind::StorageFull, "DISK_FULL", self.guard.explain())
-            .action("make room on that disk; writes return by themselves, reads go on meanwhile")
-            .retry_after(RETRY_FULL))
+        Err(
+            Error::new(ErrorKind::StorageFull, Reason::DiskFull, self.guard.explain())
+                .action("make room on that disk; writes return by themselves, reads go on meanwhile")
+                .retry_after(RETRY_FULL),
+        )
     }
 
     /// Bytes of write requests held now, for status and metrics.
@@ -162,7 +166,7 @@ impl Admission {
     }
 }
 
-fn busy(reason: &'static str, message: String) -> Error {
+fn busy(reason: Reason, message: String) -> Error {
     Error::new(ErrorKind::Busy, reason, message)
         .action("repeat after the delay, with fewer requests at a time")
         .retry_after(RETRY)
@@ -188,7 +192,7 @@ mod tests {
         let admission = Admission::new(100, 1, Arc::new(Disk(false)));
         let held = admission.write(60).unwrap();
         let error = admission.write(41).unwrap_err();
-        assert_eq!((error.kind(), error.reason()), (ErrorKind::Busy, "WRITES_BUSY"));
+        assert_eq!((error.kind(), error.reason()), (ErrorKind::Busy, Reason::WritesBusy));
         assert!(error.delay().is_some());
         let short = Duration::from_millis(1);
         assert_eq!(
@@ -202,7 +206,7 @@ mod tests {
         drop(held);
         assert!(admission.write_in_turn(41, short).await.is_ok());
         let scan = admission.scan().unwrap();
-        assert_eq!(admission.scan().unwrap_err().reason(), "SCANS_BUSY");
+        assert_eq!(admission.scan().unwrap_err().reason(), Reason::ScansBusy);
         drop(scan);
         assert!(admission.scan().is_ok() && admission.read().await.is_ok());
         assert_eq!(admission.write_bytes_used(), 0);

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind};
+use tidemark_base::{Error, ErrorKind, Reason};
 use tidemark_runtime::{BUCKETS_SECONDS, Counter, CounterFamily, Histogram, HistogramFamily, SharedClock};
 use tokio::sync::mpsc;
 use tonic::metadata::MetadataMap;
@@ -148,7 +148,7 @@ fn check_cluster(context: &ServiceContext, metadata: &MetadataMap) -> Result<(),
         "{} of cluster {:?}, region {}, answers at that address, and does not have the sender's catalog",
         identity.node, identity.cluster, identity.region_name
     );
-    Err(Error::new(ErrorKind::Unavailable, "PEER_UNREACHABLE", message)
+    Err(Error::new(ErrorKind::Unavailable, Reason::PeerUnreachable, message)
         .action("check the addresses of the nodes: tidemark cluster status"))
 }
 
@@ -261,7 +261,7 @@ impl<T> Drop for LastWord<T> {
     fn drop(&mut self) {
         if let Some(place) = self.0.take() {
             let message = "the server stopped before the end of the stream";
-            let cut = Failure::from(Error::new(ErrorKind::UnknownOutcome, "STREAM_CUT", message));
+            let cut = Failure::from(Error::new(ErrorKind::UnknownOutcome, Reason::StreamAborted, message));
             drop(place.send(Err(cut.into())));
         }
     }
@@ -271,7 +271,7 @@ impl<T> Drop for LastWord<T> {
 pub fn overdue(limit: Duration) -> Error {
     Error::new(
         ErrorKind::DeadlineExceeded,
-        "DEADLINE_EXCEEDED",
+        Reason::DeadlineExceeded,
         format!(
             "no answer within {} ms; a write may still take effect",
             limit.as_millis()
@@ -323,22 +323,22 @@ mod tests {
             }
             let last = client.recv().await;
             assert!(client.recv().await.is_none());
-            last.map(|last| from_status(&last.unwrap_err()).error.reason().to_owned())
+            last.map(|last| from_status(&last.unwrap_err()).error.reason())
         };
 
         let (out, client, send) = full();
-        let stalled = Failure::from(Error::unavailable("SCAN_STALLED", "nobody reads", Duration::ZERO));
+        let stalled = Failure::from(Error::unavailable(Reason::ScanStalled, "nobody reads", Duration::ZERO));
         let work = send.map(|()| Err(stalled));
         let ended = to_the_end("test", out, work).now_or_never();
         assert!(ended.is_some(), "it waits for no client");
-        assert_eq!(last(client).await.as_deref(), Some("SCAN_STALLED"));
+        assert_eq!(last(client).await, Some(Reason::ScanStalled));
 
         let (out, client, send) = full();
         let work = send.then(|()| std::future::pending());
         let mut cut = Box::pin(to_the_end("test", out, work));
         assert!(futures::poll!(&mut cut).is_pending());
         drop(cut);
-        assert_eq!(last(client).await.as_deref(), Some("STREAM_CUT"));
+        assert_eq!(last(client).await, Some(Reason::StreamAborted));
 
         let (out, client, send) = full();
         to_the_end("test", out, send.map(Ok)).await;

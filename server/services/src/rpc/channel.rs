@@ -1,7 +1,7 @@
 //! Connections to other servers: one place for their settings, so that a dead node is noticed in the same time by all.
 
 use std::time::Duration;
-use tidemark_base::{Error, Result};
+use tidemark_base::{Error, Reason, Result};
 use tidemark_proto::Dialer;
 use tonic::transport::{Channel, Endpoint};
 
@@ -26,7 +26,11 @@ pub const MESSAGE_BYTES_MAX: usize = 24 << 20;
 /// A connection that is made when it is first used, and made again after it broke.
 pub fn channel(dialer: &Dialer, address: &str) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| {
-        Error::invalid("ADDRESS_INVALID", format!("{address:?} is not an address: {error}")).action("use HOST:PORT")
+        Error::invalid(
+            Reason::AddressInvalid,
+            format!("{address:?} is not an address: {error}"),
+        )
+        .action("use HOST:PORT")
     })?;
     let endpoint = endpoint
         .connect_timeout(CONNECT_LIMIT)

@@ -20,7 +20,7 @@
 use std::collections::HashMap;
 use std::error::Error as _;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, NodeId, TabletId};
+use tidemark_base::{Error, ErrorKind, NodeId, Reason, TabletId};
 use tidemark_proto::v1;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -107,7 +107,7 @@ pub fn to_status(error: &Error, hint: Option<&LeaderHint>) -> Status {
         metadata.insert("tablet".to_owned(), hint.tablet.0.to_string());
     }
     let mut details = ErrorDetails::new();
-    details.set_error_info(error.reason(), DOMAIN, metadata);
+    details.set_error_info(error.reason().name(), DOMAIN, metadata);
     if let Some(delay) = error.delay() {
         details.set_retry_info(Some(delay));
     }
@@ -127,7 +127,7 @@ pub fn from_status(status: &Status) -> Failure {
     let text = |key: &str| info.metadata.get(key).cloned().unwrap_or_default();
     let mut error = Error::new(
         kind.unwrap_or_else(|| kind_of_code(status.code())),
-        info.reason.clone(),
+        Reason::from_name(&info.reason),
         status.message(),
     )
     .object(text("object"))
@@ -148,7 +148,7 @@ pub fn from_status(status: &Status) -> Failure {
 pub fn to_wire(error: &Error) -> v1::Error {
     v1::Error {
         kind: error.kind().name().to_owned(),
-        reason: error.reason().to_owned(),
+        reason: error.reason().to_string(),
         object: error.object_name().to_owned(),
         message: error.message().to_owned(),
         action: error.next_action().to_owned(),
@@ -161,7 +161,7 @@ pub fn to_wire(error: &Error) -> v1::Error {
 /// The inverse of [`to_wire`]; a kind that this release does not know becomes [`ErrorKind::Internal`].
 pub fn from_wire(error: &v1::Error) -> Error {
     let kind = ErrorKind::from_name(&error.kind).unwrap_or(ErrorKind::Internal);
-    let out = Error::new(kind, error.reason.clone(), error.message.clone())
+    let out = Error::new(kind, Reason::from_name(&error.reason), error.message.clone())
         .object(error.object.clone())
         .action(error.action.clone());
     match error.retry_after_ms {
@@ -199,21 +199,21 @@ fn is_ours(status: &Status) -> bool {
 
 fn lost(status: &Status) -> Error {
     let message = format!("{:?}: {}", status.code(), cut(status.message()));
-    Error::new(ErrorKind::UnknownOutcome, "CONNECTION_LOST", message)
+    Error::new(ErrorKind::UnknownOutcome, Reason::ConnectionLost, message)
 }
 
 fn foreign(status: &Status) -> Error {
     if never_sent(status) {
         let delay = Duration::from_millis(100);
-        return Error::unavailable("PEER_UNREACHABLE", cut(status.message()), delay);
+        return Error::unavailable(Reason::PeerUnreachable, cut(status.message()), delay);
     }
     let message = || format!("{:?}: {}", status.code(), cut(status.message()));
     match status.code() {
-        Code::DeadlineExceeded => Error::new(ErrorKind::DeadlineExceeded, "DEADLINE_EXCEEDED", message()),
-        Code::InvalidArgument => Error::invalid("REFUSED", message()),
-        Code::Unimplemented => Error::new(ErrorKind::Unsupported, "UNSUPPORTED", message())
+        Code::DeadlineExceeded => Error::new(ErrorKind::DeadlineExceeded, Reason::DeadlineExceeded, message()),
+        Code::InvalidArgument => Error::invalid(Reason::RequestRejected, message()),
+        Code::Unimplemented => Error::new(ErrorKind::Unsupported, Reason::Unsupported, message())
             .action("upgrade the other side: it does not know this request"),
-        Code::OutOfRange | Code::ResourceExhausted => Error::invalid("MESSAGE_TOO_LARGE", message()),
+        Code::OutOfRange | Code::ResourceExhausted => Error::invalid(Reason::MessageTooLarge, message()),
         _ => lost(status),
     }
 }
@@ -266,7 +266,7 @@ mod tests {
     ];
 
     fn sample(kind: ErrorKind) -> Error {
-        Error::new(kind, "SOME_REASON", "it failed because of that")
+        Error::new(kind, Reason::RowInvalid, "it failed because of that")
             .object("table telemetry")
             .action("do this")
             .retry_after(Duration::from_millis(250))
@@ -283,7 +283,7 @@ mod tests {
             let failure = from_status(&to_status(&sample(kind), Some(&hint)));
             assert_eq!(failure.error, sample(kind));
             assert_eq!(failure.hint.as_ref(), Some(&hint));
-            let bare = Error::new(kind, "R", "m");
+            let bare = Error::new(kind, Reason::Internal, "m");
             assert_eq!(from_status(&to_status(&bare, None)), bare.into());
         }
     }
@@ -321,7 +321,7 @@ mod tests {
             );
         }
         let refused = Status::from_error(Box::new(tonic::ConnectError("connection refused".into())));
-        assert_eq!(from_write_status(&refused).error.reason(), "PEER_UNREACHABLE");
+        assert_eq!(from_write_status(&refused).error.reason(), Reason::PeerUnreachable);
         for kind in KINDS {
             let ours = to_status(&sample(kind), None);
             assert_eq!(from_write_status(&ours).error, sample(kind));

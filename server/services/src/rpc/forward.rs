@@ -21,7 +21,7 @@ use crate::rpc::channel::CONNECT_LIMIT;
 use crate::rpc::errors::{Failure, LeaderHint, from_status, from_write_status};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, NodeId, Result, TabletId};
+use tidemark_base::{Error, ErrorKind, NodeId, Reason, Result, TabletId};
 use tidemark_catalog::TabletRecord;
 use tidemark_proto::v1::{Redirect, data_client::DataClient};
 use tidemark_tablet::Tablet;
@@ -29,8 +29,6 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-/// The reason of the error after a search that found nobody who leads the tablet.
-pub const NO_LEADER: &str = "NO_LEADER";
 /// The delay told to a caller while no leader is known: an election takes well below a second.
 const NO_LEADER_RETRY: Duration = Duration::from_millis(100);
 
@@ -164,7 +162,7 @@ fn doubted(failure: Failure, uncertain: bool) -> Failure {
         return Failure { error, ..failure };
     }
     let message = format!("a try may have taken effect; the one after it failed: {error}");
-    Error::new(ErrorKind::UnknownOutcome, "OUTCOME_UNKNOWN", message)
+    Error::new(ErrorKind::UnknownOutcome, Reason::UnknownOutcome, message)
         .object(error.object_name())
         .action("repeat it with the same token, or read the row")
         .into()
@@ -218,7 +216,7 @@ where
             Ok(answer) => return Ok(Round::Answered(answer, Some(target.redirect()))),
             Err(failure) => failure,
         };
-        let unreachable = failure.error.reason() == "PEER_UNREACHABLE";
+        let unreachable = failure.error.reason() == Reason::PeerUnreachable;
         match failure.error.kind() {
             ErrorKind::NotLeader => search.prefer = failure.hint.map(|hint| hint.node),
             ErrorKind::Unavailable if unreachable => {
@@ -254,7 +252,7 @@ async fn answer_of<T>(
         () = replaced(context, tablet, node, repeat) => {
             // It may have acted on the request before it fell silent.
             let message = format!("{node} has not answered, and another node leads {tablet} now");
-            Err(Error::new(ErrorKind::UnknownOutcome, "LEADER_SILENT", message)
+            Err(Error::new(ErrorKind::UnknownOutcome, Reason::LeaderChanged, message)
                 .object(tablet.to_string())
                 .into())
         }
@@ -350,7 +348,7 @@ impl<'a> Search<'a> {
 pub fn not_leader(context: &ServiceContext, tablet: TabletId) -> Error {
     Error::new(
         ErrorKind::NotLeader,
-        "NOT_LEADER",
+        Reason::NotLeader,
         format!("{} does not lead {tablet}", context.identity.node),
     )
     .object(tablet.to_string())
@@ -375,7 +373,7 @@ fn exhausted(tablet: TabletId, last: Option<Error>) -> Error {
                 |error| error.message().to_owned(),
             );
             Error::unavailable(
-                NO_LEADER,
+                Reason::NoLeader,
                 format!("{tablet} has no leader right now: {why}"),
                 NO_LEADER_RETRY,
             )

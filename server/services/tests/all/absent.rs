@@ -5,7 +5,7 @@ use crate::world::{DEADLINE, Node, World, eventually};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tidemark_base::{ErrorKind, GroupId, NodeId, TabletId};
+use tidemark_base::{ErrorKind, GroupId, NodeId, Reason, TabletId};
 use tidemark_catalog::{CatalogForward, Command};
 use tidemark_consensus::MessageKind;
 use tidemark_proto::internal::{Hello, RaftRequest, peer_client::PeerClient};
@@ -121,7 +121,7 @@ async fn the_search_for_a_leader_ends_in_time_also_where_hosts_are_off() {
         .error;
     assert_eq!(
         (error.kind(), error.reason()),
-        (ErrorKind::Unavailable, "NO_LEADER"),
+        (ErrorKind::Unavailable, Reason::NoLeader),
         "{error}"
     );
     assert_eq!(asked.into_inner(), 2, "each of the others once");
@@ -177,7 +177,7 @@ async fn who_speaks_for_another_catalog_is_refused_and_ends() {
     let stranger = NodeId(3);
     for kind in [MessageKind::PreVote, MessageKind::Vote, MessageKind::Append] {
         let refused = from_status(&client.raft(message(stranger, kind)).await.unwrap_err()).error;
-        assert_eq!(refused.reason(), "SECOND_CATALOG");
+        assert_eq!(refused.reason(), Reason::CatalogMismatch);
         two.context.peers.note_refusal(&refused);
         let ended = tokio::time::timeout(Duration::ZERO, two.context.peers.disowned()).await;
         assert!(ended.is_ok(), "who is told so ends");

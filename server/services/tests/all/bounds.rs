@@ -4,7 +4,7 @@ use crate::world::request::*;
 use crate::world::{DEADLINE, SCANS_MAX, World, eventually};
 use futures::FutureExt;
 use std::time::Duration;
-use tidemark_base::ErrorKind;
+use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::v1;
 use tidemark_services::data::aggregate::aggregate;
 use tidemark_services::data::digest::digest;
@@ -134,7 +134,7 @@ async fn a_stream_of_writes_whose_answers_nobody_takes_ends_with_an_error() {
     };
     assert_eq!(
         (error.kind(), error.reason()),
-        (ErrorKind::UnknownOutcome, "ANSWERS_STALLED")
+        (ErrorKind::UnknownOutcome, Reason::ClientStalled)
     );
     assert!(answered < REQUESTS);
 }

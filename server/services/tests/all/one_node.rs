@@ -6,7 +6,7 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use tidemark_base::cells::for_each_cell;
-use tidemark_base::{BatchBuilder, ErrorKind, FamilyId};
+use tidemark_base::{BatchBuilder, ErrorKind, FamilyId, Reason};
 use tidemark_proto::v1;
 use tidemark_services::rpc::errors::from_status;
 use tokio_stream::StreamExt;
@@ -68,7 +68,7 @@ async fn a_table_is_made_and_its_first_write_works() {
         .read(crate::world::request::read("telemetry", &["a"]))
         .await
         .unwrap_err();
-    assert_eq!(from_status(&gone).error.reason(), "TABLE_UNKNOWN");
+    assert_eq!(from_status(&gone).error.reason(), Reason::TableNotFound);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -246,9 +246,9 @@ async fn deletes_of_ranges_reach_every_tablet_and_bad_rows_fail_alone() {
     let reasons: Vec<_> = written
         .failures
         .iter()
-        .map(|f| (f.index, f.error.clone().unwrap().reason))
+        .map(|f| (f.index, Reason::from_name(&f.error.as_ref().unwrap().reason)))
         .collect();
-    assert_eq!(reasons, [(0, "FAMILY_UNKNOWN".to_owned()), (3, "ROW_EMPTY".to_owned())]);
+    assert_eq!(reasons, [(0, Reason::FamilyNotFound), (3, Reason::RowEmpty)]);
     assert!(
         written.failures[0]
             .error
@@ -329,7 +329,7 @@ async fn a_row_is_tested_and_changed_once_per_token() {
         ..count.clone()
     };
     let refused = node.data().read_modify_write(unlike).await.unwrap_err();
-    assert_eq!(from_status(&refused).error.reason(), "NOT_A_COUNTER");
+    assert_eq!(from_status(&refused).error.reason(), Reason::NotACounter);
     let bad_token = v1::ReadModifyWriteRequest {
         token: vec![1; 15].into(),
         ..count
@@ -382,7 +382,10 @@ async fn a_stream_keeps_the_order_of_one_row_and_answers_each_request() {
                 assert_eq!((response.rows_written, response.failures.len()), (2, 0));
             }
             v1::write_stream_response::Result::Error(error) => {
-                assert_eq!((answer.id, error.reason.as_str()), (1_000, "TABLE_UNKNOWN"));
+                assert_eq!(
+                    (answer.id, error.reason.as_str()),
+                    (1_000, Reason::TableNotFound.name())
+                );
             }
         }
         assert!(seen.insert(answer.id));
@@ -476,7 +479,7 @@ async fn a_node_with_a_wrong_clock_changes_no_table() {
     let refused = from_status(&node.tables().alter_table(alter()).await.unwrap_err()).error;
     assert_eq!(
         (refused.kind(), refused.reason()),
-        (ErrorKind::Unavailable, "CLOCK_SKEW")
+        (ErrorKind::Unavailable, Reason::ClockSkew)
     );
     assert!(refused.message().contains("a day ahead") && refused.delay().is_some());
     node.context.clock_verdict.believe();
@@ -492,14 +495,14 @@ async fn bad_requests_get_clear_errors() {
     let mut data = node.data();
     let reason = |status: tonic::Status| {
         let error = from_status(&status).error;
-        (status.code(), error.reason().to_owned(), error.next_action().to_owned())
+        (status.code(), error.reason(), error.next_action().to_owned())
     };
     let (code, why, action) = reason(
         data.write(write("telemetri", vec![put("a", "m", "q", 1, "x")]))
             .await
             .unwrap_err(),
     );
-    assert_eq!((code, why.as_str()), (Code::NotFound, "TABLE_UNKNOWN"));
+    assert_eq!((code, why), (Code::NotFound, Reason::TableNotFound));
     assert!(action.contains("telemetry"), "{action}");
     let filter = |filter| v1::ScanRequest {
         filter: Some(filter),
@@ -511,18 +514,24 @@ async fn bad_requests_get_clear_errors() {
     };
     assert_eq!(
         reason(data.scan(filter(unknown)).await.unwrap_err()).1,
-        "FAMILY_UNKNOWN"
+        Reason::FamilyNotFound
     );
     let broken = v1::Filter {
         row_regex: "(".into(),
         ..v1::Filter::default()
     };
-    assert_eq!(reason(data.scan(filter(broken)).await.unwrap_err()).1, "REGEX_INVALID");
+    assert_eq!(
+        reason(data.scan(filter(broken)).await.unwrap_err()).1,
+        Reason::RegexInvalid
+    );
     let wrong_tablet = v1::ScanRequest {
         tablet: 77,
         ..scan("telemetry")
     };
-    assert_eq!(reason(data.scan(wrong_tablet).await.unwrap_err()).1, "TABLET_UNKNOWN");
+    assert_eq!(
+        reason(data.scan(wrong_tablet).await.unwrap_err()).1,
+        Reason::TabletNotFound
+    );
     let damaged = v1::WriteRequest {
         packed: "not a batch".into(),
         ..write("telemetry", vec![])
@@ -530,7 +539,7 @@ async fn bad_requests_get_clear_errors() {
     assert_eq!(reason(data.write(damaged).await.unwrap_err()).0, Code::InvalidArgument);
     assert_eq!(
         reason(data.write(write("telemetry", vec![])).await.unwrap_err()).1,
-        "BATCH_EMPTY"
+        Reason::BatchEmpty
     );
     let mut far = data
         .write(write("telemetry", vec![put("a", "m", "q", i64::MAX, "x")]))

@@ -3,7 +3,7 @@
 use crate::world::request::*;
 use crate::world::{DEADLINE, World, eventually};
 use std::time::Duration;
-use tidemark_base::{ErrorKind, TabletId};
+use tidemark_base::{ErrorKind, Reason, TabletId};
 use tidemark_proto::v1;
 use tidemark_services::rpc::call::FORWARDED;
 use tidemark_services::rpc::errors::from_status;
@@ -266,7 +266,7 @@ async fn messages_of_another_cluster_or_for_another_node_are_refused() {
     let none = PingRequest { hello: None };
     for wrong in [hello("test", 2), hello("other", 1), of_another_region, none] {
         let refused = client.ping(wrong).await.unwrap_err();
-        assert_eq!(from_status(&refused).error.reason(), "WRONG_NODE");
+        assert_eq!(from_status(&refused).error.reason(), Reason::WrongNode);
     }
 }
 
@@ -302,17 +302,17 @@ async fn another_incarnation_of_a_node_is_refused_both_ways() {
     assert!(client.ping(hello(&mine, &yours)).await.is_ok());
     assert!(client.ping(hello(&mine, "")).await.is_ok(), "not known yet");
     for (wiped, reason) in [
-        (hello(&mine, "new life"), "WRONG_NODE"),
-        (hello("new life", &yours), "NODE_ID_USED"),
-        (hello("new life", ""), "NODE_ID_USED"),
-        (hello("", ""), "NODE_ID_USED"),
+        (hello(&mine, "new life"), Reason::WrongNode),
+        (hello("new life", &yours), Reason::NodeIdInUse),
+        (hello("new life", ""), Reason::NodeIdInUse),
+        (hello("", ""), Reason::NodeIdInUse),
     ] {
         let refused = from_status(&client.ping(wiped).await.unwrap_err()).error;
         assert_eq!(refused.reason(), reason);
         // Only the one that is told so of itself may take it as a reason to end.
         two.context.peers.note_refusal(&refused);
         let ended = tokio::time::timeout(Duration::ZERO, two.context.peers.disowned()).await;
-        assert_eq!(ended.is_ok(), reason == "NODE_ID_USED", "{refused}");
+        assert_eq!(ended.is_ok(), reason == Reason::NodeIdInUse, "{refused}");
     }
     let untouched = tokio::time::timeout(Duration::ZERO, one.context.peers.disowned()).await;
     assert!(untouched.is_err());

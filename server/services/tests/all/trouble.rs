@@ -4,7 +4,7 @@ use crate::world::World;
 use crate::world::request::*;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, TabletId};
+use tidemark_base::{Error, ErrorKind, Reason, TabletId};
 use tidemark_proto::v1;
 use tidemark_services::rpc::call::{Call, DATA_LIMIT};
 use tidemark_services::rpc::errors::{from_status, from_wire, to_status};
@@ -26,7 +26,7 @@ async fn a_node_that_cannot_ask_the_catalog_does_not_say_what_does_not_exist() {
         let error = from_status(&status).error;
         assert_eq!(
             (error.kind(), error.reason()),
-            (ErrorKind::Unavailable, "CATALOG_UNAVAILABLE"),
+            (ErrorKind::Unavailable, Reason::CatalogUnavailable),
             "{error}"
         );
         assert!(error.delay().is_some());
@@ -56,7 +56,7 @@ async fn a_node_that_cannot_ask_the_catalog_does_not_say_what_does_not_exist() {
     let unknown_family = write("t", vec![put("a", "n", "q", 1, "1")]);
     let written = node.data().write(unknown_family).await.unwrap().into_inner();
     let error = from_wire(written.failures[0].error.as_ref().unwrap());
-    assert_eq!(error.reason(), "CATALOG_UNAVAILABLE", "{error}");
+    assert_eq!(error.reason(), Reason::CatalogUnavailable, "{error}");
 }
 
 /// Each would otherwise search for as long as the first did, one after the other, and most run out of time.
@@ -84,7 +84,7 @@ async fn a_stream_of_writes_searches_for_a_leader_once() {
                 panic!("nobody leads the tablet: {answer:?}")
             };
             // The first ones may have been on their way to the leader.
-            searched += u64::from(from_wire(&error).reason() == "NO_LEADER");
+            searched += u64::from(from_wire(&error).reason() == Reason::NoLeader);
         }
         assert!(searched > REQUESTS / 2, "{searched}");
     };
@@ -108,10 +108,10 @@ async fn a_stranger_at_the_address_of_a_dead_node_takes_no_write() {
     }
     // The first ones may go over connections to the dead.
     let mut reasons = Vec::new();
-    while reasons.last().is_none_or(|reason| reason != "NO_LEADER") {
+    while reasons.last().is_none_or(|reason| *reason != Reason::NoLeader) {
         assert!(reasons.len() < 10, "{reasons:?}");
         let written = left.data().write(write("t", vec![put("a", "m", "q", 1, "v")])).await;
-        reasons.push(from_status(&written.unwrap_err()).error.reason().to_owned());
+        reasons.push(from_status(&written.unwrap_err()).error.reason());
     }
     let there = stranger.data().read(read("t", &["a"])).await.unwrap().into_inner();
     assert_eq!(there.rows, []);
@@ -149,8 +149,8 @@ async fn once_a_change_may_have_been_made_no_later_failure_is_certain() {
         assert!(asked.into_inner() > 1 || repeat == Repeat::Risky);
         failure.error
     };
-    let gone = || Error::new(ErrorKind::NotFound, "FAMILY_UNKNOWN", "m");
-    let not_leader = || Error::new(ErrorKind::NotLeader, "NOT_LEADER", "m");
+    let gone = || Error::new(ErrorKind::NotFound, Reason::FamilyNotFound, "m");
+    let not_leader = || Error::new(ErrorKind::NotLeader, Reason::NotLeader, "m");
     assert_eq!(attempt(Repeat::Harmless, gone()).await, gone());
     for refusal in [gone(), not_leader()] {
         let error = attempt(Repeat::Once, refusal.clone()).await;
@@ -216,7 +216,7 @@ async fn a_node_that_cannot_ask_the_catalog_does_not_say_that_a_link_has_ended()
     };
     let mut client = RegionClient::new(node.channel());
     let status = client.release_table(release).await.unwrap_err();
-    assert_eq!(from_status(&status).error.reason(), "CATALOG_UNAVAILABLE");
+    assert_eq!(from_status(&status).error.reason(), Reason::CatalogUnavailable);
     // Nor to whoever ships over it.
     let ship = ShipRequest {
         from,
@@ -227,5 +227,5 @@ async fn a_node_that_cannot_ask_the_catalog_does_not_say_that_a_link_has_ended()
         ..ShipRequest::default()
     };
     let status = client.ship(ship).await.unwrap_err();
-    assert_eq!(from_status(&status).error.reason(), "CATALOG_UNAVAILABLE");
+    assert_eq!(from_status(&status).error.reason(), Reason::CatalogUnavailable);
 }

@@ -3,7 +3,7 @@
 use crate::world::request::*;
 use crate::world::{DEADLINE, Node, World};
 use std::sync::atomic::Ordering;
-use tidemark_base::{ErrorKind, NodeId, RegionId, TabletId};
+use tidemark_base::{ErrorKind, NodeId, Reason, RegionId, TabletId};
 use tidemark_proto::v1;
 use tidemark_services::rpc::errors::from_status;
 
@@ -126,14 +126,14 @@ async fn a_peer_is_asked_for_its_number() {
     let away = add("west", "127.0.0.1:2").await.unwrap_err();
     assert_eq!(
         (away.kind(), away.reason()),
-        (ErrorKind::Unavailable, "PEER_UNREACHABLE"),
+        (ErrorKind::Unavailable, Reason::PeerUnreachable),
         "{away}"
     );
     assert!(away.next_action().contains("--region"), "{away}");
     let other = add("south", &west.address).await.unwrap_err();
     assert_eq!(
         (other.kind(), other.reason()),
-        (ErrorKind::FailedPrecondition, "PEER_MISMATCH"),
+        (ErrorKind::FailedPrecondition, Reason::PeerMismatch),
         "{other}"
     );
     assert!(other.next_action().contains("west"), "{other}");
@@ -161,7 +161,7 @@ async fn a_node_with_a_wrong_clock_switches_no_replication_on() {
         let refused = from_status(&refused).error;
         assert_eq!(
             (refused.kind(), refused.reason()),
-            (ErrorKind::Unavailable, "CLOCK_SKEW")
+            (ErrorKind::Unavailable, Reason::ClockSkew)
         );
         assert!(refused.message().contains(region), "{refused}");
         assert!(east.context.catalog.view().table("t").unwrap().links.is_empty());
@@ -271,7 +271,7 @@ async fn rows_that_wait_are_shown_and_given_up_through_any_node() {
     samples.sort();
     assert_eq!(samples, ["a", "z"]);
     for entry in &entries {
-        assert!(entry.cause.contains("FAMILY_UNKNOWN") && entry.action.contains("tidemark replication enable t"));
+        assert!(entry.cause.contains("FAMILY_NOT_FOUND") && entry.action.contains("tidemark replication enable t"));
         assert_eq!((entry.peer.as_str(), entry.id.split(':').count()), ("east", 4));
         // What a node without a replica would be told.
         let tablet = TabletId(entry.tablet);
@@ -295,10 +295,10 @@ async fn rows_that_wait_are_shown_and_given_up_through_any_node() {
         let answer = node.replication().discard_quarantine(request).await;
         answer
             .map(|done| (done.get_ref().entries, done.get_ref().rows))
-            .map_err(|status| from_status(&status).error.reason().to_owned())
+            .map_err(|status| from_status(&status).error.reason())
     };
-    assert_eq!(discard(west, &[], false).await, Err("LOSS_NOT_ACCEPTED".to_owned()));
-    assert_eq!(discard(west, &["1:1:1:1"], true).await, Err("ENTRY_INVALID".to_owned()));
+    assert_eq!(discard(west, &[], false).await, Err(Reason::LossNotAccepted));
+    assert_eq!(discard(west, &["1:1:1:1"], true).await, Err(Reason::EntryInvalid));
     assert_eq!(list(west).await.len(), 2, "refusals discard nothing");
     assert_eq!(discard(west, &[&entries[0].id], true).await, Ok((1, 1)));
     assert_eq!(

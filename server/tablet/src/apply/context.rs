@@ -15,7 +15,7 @@ use crate::peer::feed::{at_offset, encode_close, encode_write};
 use crate::peer::quarantine::family_of;
 use bytes::Bytes;
 use std::sync::Arc;
-use tidemark_base::{CellRef, TombstoneRef};
+use tidemark_base::{CellRef, Reason, TombstoneRef};
 use tidemark_base::{
     Error, ErrorKind, FamilyId, MutationRef, PackedBatch, RowRange, RowRef, Scope, Stamp, TableSchema,
 };
@@ -195,7 +195,7 @@ impl<'a> Step<'a> {
         if remembered.kind != kind {
             let error = Error::new(
                 ErrorKind::FailedPrecondition,
-                "TOKEN_REUSED",
+                Reason::TokenReused,
                 "this idempotency token belongs to an operation of another kind",
             );
             let error = error.action("make a new token for each operation");
@@ -230,7 +230,7 @@ impl<'a> Step<'a> {
 /// Why nothing can be written to a tablet that has not seen its schema yet.
 pub(crate) fn schema_pending() -> Error {
     Error::unavailable(
-        "SCHEMA_PENDING",
+        Reason::SchemaPending,
         "the tablet has not received its schema yet",
         std::time::Duration::from_millis(100),
     )
@@ -239,7 +239,7 @@ pub(crate) fn schema_pending() -> Error {
 /// The error of a row that names a family which the table does not have.
 pub(crate) fn family_unknown(family: FamilyId) -> Error {
     Error::invalid(
-        "FAMILY_UNKNOWN",
+        Reason::FamilyNotFound,
         format!("family {family} does not belong to the table"),
     )
     .action("create the family: tidemark table alter TABLE --add-family FAMILY")
@@ -249,7 +249,7 @@ pub(crate) fn family_unknown(family: FamilyId) -> Error {
 pub(crate) fn epoch_fenced(given: u32, now: u32) -> Error {
     Error::new(
         ErrorKind::FailedPrecondition,
-        "EPOCH_FENCED",
+        Reason::EpochFenced,
         format!("the write carries epoch {given}, the table is in epoch {now}"),
     )
     .action("read the table's routing again and write where it says")

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
 use tidemark_base::commit_ts::STAMP_BYTES;
-use tidemark_base::{Error, ErrorKind, PackedBatch, RowRange, Stamp, limits};
+use tidemark_base::{Error, ErrorKind, PackedBatch, Reason, RowRange, Stamp, limits};
 
 /// Longest text of an error that is kept.
 const TEXT_BYTES_MAX: usize = 64 << 10;
@@ -62,7 +62,7 @@ pub(crate) fn get_batch(whole: &Bytes, r: &mut Reader<'_>) -> Result<PackedBatch
 pub(crate) fn put_error(out: &mut Vec<u8>, error: &Error) {
     let texts = [
         error.kind().name(),
-        error.reason(),
+        error.reason().name(),
         error.object_name(),
         error.message(),
         error.next_action(),
@@ -79,7 +79,7 @@ pub(crate) fn put_error(out: &mut Vec<u8>, error: &Error) {
 
 pub(crate) fn get_error(r: &mut Reader<'_>) -> Result<Error, Malformed> {
     let kind = ErrorKind::from_name(get_text(r)?).ok_or(Malformed("unknown kind of error"))?;
-    let reason = get_text(r)?.to_owned();
+    let reason = Reason::from_name(get_text(r)?);
     let object = get_text(r)?;
     let message = get_text(r)?;
     let action = get_text(r)?;
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn errors_come_back_as_they_went() {
-        let error = Error::unavailable("STREAM_WINDOW", "too far ahead", Duration::from_millis(50))
+        let error = Error::unavailable(Reason::StreamWindow, "too far ahead", Duration::from_millis(50))
             .object("stream r2/tablet-7")
             .action("wait");
         let mut out = Vec::new();

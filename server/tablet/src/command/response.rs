@@ -117,10 +117,14 @@ pub(crate) fn decode_cells(body: &Bytes) -> std::result::Result<Vec<OwnedCell>, 
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use tidemark_base::Reason;
 
     #[test]
     fn answers_come_back_as_they_went() {
-        let failures = vec![vec![], vec![(3, Error::invalid("FAMILY_UNKNOWN", "no such family"))]];
+        let failures = vec![
+            vec![],
+            vec![(3, Error::invalid(Reason::FamilyNotFound, "no such family"))],
+        ];
         let response = ok(&encode_write(&failures));
         assert_eq!(decode_write(&body(&response).unwrap()).unwrap(), failures);
         let cells = vec![OwnedCell {
@@ -130,9 +134,9 @@ mod tests {
             value: Bytes::from_static(b"v"),
         }];
         assert_eq!(decode_cells(&body(&ok(&encode_cells(&cells))).unwrap()).unwrap(), cells);
-        let error = Error::invalid("NOT_A_COUNTER", "three bytes");
+        let error = Error::invalid(Reason::NotACounter, "three bytes");
         assert_eq!(body(&failed(&error)).unwrap_err(), error);
-        assert_eq!(body(&Bytes::new()).unwrap_err().reason(), "INTERNAL");
+        assert_eq!(body(&Bytes::new()).unwrap_err().reason(), Reason::Internal);
     }
 
     proptest! {

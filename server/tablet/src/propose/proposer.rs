@@ -31,7 +31,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidemark_base::normalize::normalize;
-use tidemark_base::{Error, ErrorKind, PackedBatch, Result, Stamp, TableSchema, limits};
+use tidemark_base::{Error, ErrorKind, PackedBatch, Reason, Result, Stamp, TableSchema, limits};
 use tidemark_consensus::{Group, GroupStatus, LogStore, Pending, ProposeError, Role};
 use tidemark_runtime::mutants::{Bug, planted};
 use tidemark_runtime::{HlcClock, Permit, Shutdown, hlc_from_ms};
@@ -251,7 +251,7 @@ impl Proposer {
                 };
                 if let Err(ahead) = self.hlc.observe_within(greatest_hlc, offset_max) {
                     let text = ahead.to_string();
-                    let error = Error::unavailable("CLOCK_QUARANTINE", text, Duration::from_secs(1));
+                    let error = Error::unavailable(Reason::PeerClockAhead, text, Duration::from_secs(1));
                     return reply(answer, Err(error));
                 }
                 self.observe(greatest_hlc);
@@ -355,7 +355,7 @@ impl Proposer {
         // Whether the tablet will go by that one is for apply to say, and the history follows from it.
         if known < under_way && under_way < wanted.revision {
             let text = "an earlier schema is on its way to the tablet";
-            let error = Error::unavailable("SCHEMA_CHANGING", text, Duration::from_millis(50));
+            let error = Error::unavailable(Reason::SchemaChanging, text, Duration::from_millis(50));
             return reply(answer, Err(error));
         }
         let mut schema = wanted.clone();
@@ -475,7 +475,7 @@ impl Proposer {
             return Ok(());
         };
         let text = format!("this node's clock is not trusted: {reason}");
-        Err(Error::unavailable("CLOCK_SKEW", text, Duration::from_millis(500)))
+        Err(Error::unavailable(Reason::ClockSkew, text, Duration::from_millis(500)))
     }
 
     /// The first of `count` stamps, above every stamp given or observed before.
@@ -509,7 +509,7 @@ fn bounded(command: Bytes) -> Result<Bytes> {
         "the operation takes {} bytes in the log, over the limit of {CONDITIONAL_BYTES_MAX}",
         command.len()
     );
-    Err(Error::invalid("OPERATION_TOO_LARGE", text).action("change less of the row at a time"))
+    Err(Error::invalid(Reason::OperationTooLarge, text).action("change less of the row at a time"))
 }
 
 async fn outcome(shared: &Shared, log: &dyn LogStore, pending: Pending) -> Result<Bytes> {

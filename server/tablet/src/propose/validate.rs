@@ -10,7 +10,9 @@ use crate::descriptor::TabletDescriptor;
 use crate::peer::quarantine::family_not_living;
 use std::time::Duration;
 use tidemark_base::normalize::normalize;
-use tidemark_base::{Error, ErrorKind, MutationRef, PackedBatch, Result, RowRange, RowRef, TableSchema, limits};
+use tidemark_base::{
+    Error, ErrorKind, MutationRef, PackedBatch, Reason, Result, RowRange, RowRef, TableSchema, limits,
+};
 use tidemark_runtime::mutants::{Bug, planted};
 
 /// What is known when a request is admitted.
@@ -39,7 +41,7 @@ impl Gate<'_> {
         let now = self.schema.epoch;
         if epoch > now {
             return Err(Error::unavailable(
-                "EPOCH_AHEAD",
+                Reason::EpochAhead,
                 format!("the write carries epoch {epoch}, the tablet knows {now} yet"),
                 Duration::from_millis(200),
             ));
@@ -98,7 +100,7 @@ impl Gate<'_> {
         let one = matches!((rows.next(), rows.next()), (Some(RowRef::Mutation { row: key, .. }), None) if key == row);
         if !one {
             return Err(Error::invalid(
-                "BATCH_NOT_ONE_ROW",
+                Reason::BatchNotOneRow,
                 "a conditional write mutates exactly the row that it checks",
             ));
         }
@@ -114,7 +116,7 @@ impl Gate<'_> {
     pub(crate) fn admit_rules(&self, rules: &[RmwRule]) -> Result<()> {
         if rules.is_empty() || rules.len() > RULES_MAX {
             let text = format!("{} rules; an operation has 1 to {RULES_MAX}", rules.len());
-            return Err(Error::invalid("RULES_INVALID", text));
+            return Err(Error::invalid(Reason::RulesInvalid, text));
         }
         for rule in rules {
             if self.schema.family(rule.family).is_none() {
@@ -122,14 +124,14 @@ impl Gate<'_> {
             }
             if rule.qualifier.len() > limits::QUALIFIER_BYTES_MAX {
                 let text = format!("a qualifier of {} bytes", rule.qualifier.len());
-                return Err(Error::invalid("QUALIFIER_TOO_LARGE", text)
+                return Err(Error::invalid(Reason::QualifierTooLarge, text)
                     .action(format!("use at most {} bytes", limits::QUALIFIER_BYTES_MAX)));
             }
             if let crate::RmwChange::Append(bytes) = &rule.change
                 && bytes.len() > limits::VALUE_BYTES_MAX
             {
                 let text = format!("an appended value of {} bytes", bytes.len());
-                return Err(Error::invalid("VALUE_TOO_LARGE", text)
+                return Err(Error::invalid(Reason::ValueTooLarge, text)
                     .action(format!("use at most {} bytes", limits::VALUE_BYTES_MAX)));
             }
         }
@@ -139,11 +141,11 @@ impl Gate<'_> {
     /// Refuses a row outside this tablet's range.
     pub(crate) fn check_key(&self, row: &[u8]) -> Result<()> {
         if row.is_empty() {
-            return Err(Error::invalid("ROW_EMPTY", "a row key has at least one byte"));
+            return Err(Error::invalid(Reason::RowEmpty, "a row key has at least one byte"));
         }
         if row.len() > limits::ROW_BYTES_MAX {
             return Err(
-                Error::invalid("ROW_KEY_TOO_LARGE", format!("a row key of {} bytes", row.len()))
+                Error::invalid(Reason::RowKeyTooLarge, format!("a row key of {} bytes", row.len()))
                     .action(format!("use at most {} bytes", limits::ROW_BYTES_MAX)),
             );
         }
@@ -176,7 +178,7 @@ impl Gate<'_> {
                     end: end.map(|e| e.to_vec().into()),
                 };
                 if range.is_empty() {
-                    return Err(Error::invalid("RANGE_EMPTY", "an empty range deletes nothing"));
+                    return Err(Error::invalid(Reason::RangeEmpty, "an empty range deletes nothing"));
                 }
                 if range.intersect(&self.descriptor.range) != range {
                     return Err(self.elsewhere());
@@ -196,7 +198,7 @@ impl Gate<'_> {
     fn elsewhere(&self) -> Error {
         Error::new(
             ErrorKind::FailedPrecondition,
-            "ROW_NOT_IN_TABLET",
+            Reason::RowNotInTablet,
             "the row belongs to another tablet",
         )
         .object(self.descriptor.to_string())
@@ -209,7 +211,7 @@ impl Gate<'_> {
 fn range_tombstones_full() -> Error {
     Error::new(
         ErrorKind::FailedPrecondition,
-        "RANGE_TOMBSTONES_FULL",
+        Reason::RangeTombstonesFull,
         format!(
             "the tablet holds {} row-range deletes, the most it may",
             limits::RANGE_TOMBSTONES_MAX
@@ -222,7 +224,7 @@ fn range_tombstones_full() -> Error {
 fn version_ahead(version: i64, gate: &Gate<'_>) -> Error {
     let ahead_ms = version.saturating_sub(gate.now_micros) / 1_000;
     Error::invalid(
-        "VERSION_TOO_FAR_AHEAD",
+        Reason::TimestampTooFarAhead,
         format!("version {version} is {ahead_ms} ms ahead of the server's clock"),
     )
     .object(format!("table {}", gate.descriptor.table_name))
@@ -283,14 +285,14 @@ mod tests {
             .unwrap();
         put(&mut builder, b"g", family, tidemark_base::batch::SERVER_VERSION);
         let admitted = gate.admit(&builder.finish().unwrap()).unwrap();
-        let reasons: Vec<(u32, &str)> = admitted.failures.iter().map(|(i, e)| (*i, e.reason())).collect();
+        let reasons: Vec<(u32, Reason)> = admitted.failures.iter().map(|(i, e)| (*i, e.reason())).collect();
         assert_eq!(
             reasons,
             [
-                (1, "FAMILY_UNKNOWN"),
-                (2, "VERSION_TOO_FAR_AHEAD"),
-                (3, "ROW_NOT_IN_TABLET"),
-                (4, "RANGE_TOMBSTONES_FULL")
+                (1, Reason::FamilyNotFound),
+                (2, Reason::TimestampTooFarAhead),
+                (3, Reason::RowNotInTablet),
+                (4, Reason::RangeTombstonesFull)
             ]
         );
         assert_eq!(admitted.kept, Some(vec![0, 5]));
@@ -313,15 +315,15 @@ mod tests {
         for (rows, refused) in [
             (
                 vec![(&b"c"[..], family, latest), (b"z", family, 1)],
-                vec![(1, "ROW_NOT_IN_TABLET")],
+                vec![(1, Reason::RowNotInTablet)],
             ),
             (
                 vec![(b"c", family, latest + 1), (b"d", family, 1)],
-                vec![(0, "VERSION_TOO_FAR_AHEAD")],
+                vec![(0, Reason::TimestampTooFarAhead)],
             ),
             (
                 vec![(b"c", family, 1), (b"d", FamilyId(7), 1)],
-                vec![(1, "FAMILY_UNKNOWN")],
+                vec![(1, Reason::FamilyNotFound)],
             ),
         ] {
             let mut builder = BatchBuilder::new();
@@ -332,7 +334,7 @@ mod tests {
             assert!(parsed.is_ascending_puts() && !built.is_ascending_puts());
             for batch in [built, parsed] {
                 let admitted = gate.admit(&batch).unwrap();
-                let reasons: Vec<(u32, &str)> = admitted.failures.iter().map(|(i, e)| (*i, e.reason())).collect();
+                let reasons: Vec<(u32, Reason)> = admitted.failures.iter().map(|(i, e)| (*i, e.reason())).collect();
                 assert_eq!(reasons, refused);
             }
         }
@@ -379,9 +381,12 @@ mod tests {
         put(&mut builder, b"c", schema.families[0].id, 1);
         let batch = builder.finish().unwrap();
         assert!(gate.admit_row(b"c", &batch).is_ok());
-        assert_eq!(gate.admit_row(b"d", &batch).unwrap_err().reason(), "BATCH_NOT_ONE_ROW");
+        assert_eq!(
+            gate.admit_row(b"d", &batch).unwrap_err().reason(),
+            Reason::BatchNotOneRow
+        );
         assert!(gate.check_epoch(0).is_ok());
-        assert_eq!(gate.check_epoch(1).unwrap_err().reason(), "EPOCH_AHEAD");
-        assert_eq!(gate.admit_rules(&[]).unwrap_err().reason(), "RULES_INVALID");
+        assert_eq!(gate.check_epoch(1).unwrap_err().reason(), Reason::EpochAhead);
+        assert_eq!(gate.admit_rules(&[]).unwrap_err().reason(), Reason::RulesInvalid);
     }
 }

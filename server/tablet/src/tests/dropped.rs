@@ -6,7 +6,7 @@ use crate::command::operation::discard;
 use crate::peer::cursor::StreamId;
 use crate::peer::quarantine::{self, Discarded};
 use tidemark_base::{
-    BatchBuilder, FamilySettings, PackedBatch, RegionId, RowRange, Scope, Stamp, TableSchema, VersionRange,
+    BatchBuilder, FamilySettings, PackedBatch, Reason, RegionId, RowRange, Scope, Stamp, TableSchema, VersionRange,
 };
 use tidemark_engine::Engine;
 
@@ -130,7 +130,7 @@ fn dropping_the_family_here_releases_what_waited_for_it() {
     assert!(stable(&replica) > Stamp::MIN, "the stable cut moves again");
     // Nothing can be written to it here either.
     let failures = replica.write(9, puts(&[("d", "old", "x"), ("e", "f", "y")]));
-    assert_eq!((failures.len(), failures[0].1.reason()), (1, "FAMILY_UNKNOWN"));
+    assert_eq!((failures.len(), failures[0].1.reason()), (1, Reason::FamilyNotFound));
     // The next generation of the name is another family, and lives.
     let mut again = schema_without(3, &["f"], &["old"]);
     again.families.push(FamilySettings::new("old", 1));

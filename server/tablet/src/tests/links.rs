@@ -8,7 +8,7 @@ use crate::command::operation::acknowledge_feed::{self, AcknowledgeFeed};
 use crate::command::operation::set_schema;
 use crate::peer::batch::{RemoteBatch, UnreadableRecord};
 use bytes::Bytes;
-use tidemark_base::{RowRange, TableSchema};
+use tidemark_base::{Reason, RowRange, TableSchema};
 
 fn linked(revision: u64, link: u64) -> TableSchema {
     let mut schema = schema(revision, &[THERE], &["f"]);
@@ -68,14 +68,14 @@ fn what_comes_late_over_an_earlier_link_is_refused_at_apply() {
     replica.set_schema(linked(1, 1));
     let late = over(1, message(1, puts(&[("a", "f", "of the old table")])));
     replica.set_schema(linked(3, 3));
-    assert_eq!(take(&mut replica, &late).unwrap_err().reason(), "PEER_NOT_LINKED");
+    assert_eq!(take(&mut replica, &late).unwrap_err().reason(), Reason::PeerNotLinked);
     assert!(replica.view().is_empty() && replica.state.cursors.is_empty());
     replica.close(2);
     let refused = replica.apply(acknowledged(1, 1, PeerQuarantine::default()));
-    assert_eq!(refused.unwrap_err().reason(), "PEER_UNKNOWN");
+    assert_eq!(refused.unwrap_err().reason(), Reason::PeerNotFound);
     replica.apply(acknowledged(3, 1, PeerQuarantine::default())).unwrap();
     let ahead = over(4, message(1, puts(&[("a", "f", "x")])));
-    assert_eq!(take(&mut replica, &ahead).unwrap_err().reason(), "PEER_NOT_LINKED");
+    assert_eq!(take(&mut replica, &ahead).unwrap_err().reason(), Reason::PeerNotLinked);
 }
 
 /// A peer that came again while rows were written is a new peer: what it would lack is not in its feed.
@@ -85,7 +85,7 @@ fn a_link_that_comes_again_asks_for_an_empty_table() {
     replica.set_schema(linked(1, 1));
     replica.write(1, puts(&[("a", "f", "x")]));
     let refused = replica.apply(set_schema::encode(&linked(3, 3), true));
-    assert_eq!(refused.unwrap_err().reason(), "TABLE_NOT_EMPTY");
+    assert_eq!(refused.unwrap_err().reason(), Reason::TableNotEmpty);
     assert_eq!(shared_schema(&replica).revision, 1);
     replica.apply(set_schema::encode(&linked(2, 1), true)).unwrap();
     assert_eq!(
@@ -104,7 +104,7 @@ fn rows_of_an_earlier_peer_count_when_the_next_link_asks_for_an_empty_table() {
     replica.set_schema(schema(2, &[], &["f"]));
     let refused = replica.apply(set_schema::encode(&linked(3, 3), true));
     let refused = refused.expect_err("a link began over rows that nobody ships");
-    assert_eq!(refused.reason(), "TABLE_NOT_EMPTY");
+    assert_eq!(refused.reason(), Reason::TableNotEmpty);
 }
 
 /// R12, R17: the record may hold a row of this tablet, so neither `complete` nor the stable cut passes it here, although

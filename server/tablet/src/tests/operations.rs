@@ -6,7 +6,7 @@ use crate::command::operation::{acknowledge_feed, close, drain, set_schema, writ
 use crate::peer::feed::FeedEntry;
 use crate::{PeerQuarantine, RmwChange, RmwRule};
 use bytes::Bytes;
-use tidemark_base::{BatchBuilder, ReadFilter, RegionId, Stamp, VersionRange};
+use tidemark_base::{BatchBuilder, ReadFilter, Reason, RegionId, Stamp, VersionRange};
 use tidemark_engine::Engine;
 
 fn rule(name: &str, qualifier: &str, change: RmwChange) -> RmwRule {
@@ -91,7 +91,7 @@ fn rows_of_an_unknown_family_fail_alone_and_keep_the_others_stamps() {
     let mut replica = Replica::with(&[THERE], &["f"]);
     let failures = replica.write(1, puts(&[("a", "f", "1"), ("b", "gone", "2"), ("c", "f", "3")]));
     assert_eq!(failures.len(), 1);
-    assert_eq!((failures[0].0, failures[0].1.reason()), (1, "FAMILY_UNKNOWN"));
+    assert_eq!((failures[0].0, failures[0].1.reason()), (1, Reason::FamilyNotFound));
     let [FeedEntry::Write { first, offsets, batch }] = &feed_of(&replica)[..] else {
         panic!("one record");
     };
@@ -112,7 +112,7 @@ fn a_write_of_another_epoch_is_fenced() {
     replica.set_schema(newer);
     let failures = replica.write(1, puts(&[("a", "f", "1")]));
     assert_eq!(failures.len(), 1, "a writer of an older epoch was let in (R20)");
-    assert_eq!(failures[0].1.reason(), "EPOCH_FENCED");
+    assert_eq!(failures[0].1.reason(), Reason::EpochFenced);
     assert!(replica.view().is_empty());
 }
 
@@ -181,7 +181,7 @@ fn a_token_takes_effect_once_and_answers_again() {
     assert_eq!(replica.apply(command(3)).unwrap()[..], [0]);
     assert_eq!(replica.state.marks.facts, 1);
     let other = modify(4, 9, "a", vec![rule("f", "n", RmwChange::Increment(1))]);
-    assert_eq!(replica.apply(other).unwrap_err().reason(), "TOKEN_REUSED");
+    assert_eq!(replica.apply(other).unwrap_err().reason(), Reason::TokenReused);
 }
 
 #[test]
@@ -238,9 +238,9 @@ fn a_bad_filter_or_family_writes_nothing_and_is_not_remembered() {
         on_match: None,
         on_mismatch: None,
     });
-    assert_eq!(replica.apply(bad).unwrap_err().reason(), "FILTER_INVALID");
+    assert_eq!(replica.apply(bad).unwrap_err().reason(), Reason::FilterInvalid);
     let unknown = check(2, 1, "a", None, Some(puts(&[("a", "gone", "x")])));
-    assert_eq!(replica.apply(unknown).unwrap_err().reason(), "FAMILY_UNKNOWN");
+    assert_eq!(replica.apply(unknown).unwrap_err().reason(), Reason::FamilyNotFound);
     assert_eq!((replica.state.tokens.len(), replica.state.marks.facts), (0, 0));
 }
 
@@ -270,13 +270,13 @@ fn one_rule_that_fails_writes_nothing() {
     replica.write(1, puts(&[("a", "f", "text")]));
     let rules = vec![rule("f", "new", append("x")), rule("f", "q", RmwChange::Increment(1))];
     let error = replica.apply(modify(2, 1, "a", rules)).unwrap_err();
-    assert_eq!(error.reason(), "NOT_A_COUNTER");
+    assert_eq!(error.reason(), Reason::NotACounter);
     assert_eq!(replica.view().len(), 1);
     assert_eq!(replica.state.tokens.len(), 0);
     let unknown = vec![rule("gone", "q", append("x"))];
     assert_eq!(
         replica.apply(modify(3, 1, "a", unknown)).unwrap_err().reason(),
-        "FAMILY_UNKNOWN"
+        Reason::FamilyNotFound
     );
 }
 
@@ -301,7 +301,7 @@ fn a_row_that_grows_too_large_is_refused_before_the_rest_is_read() {
     let facts = replica.state.marks.facts;
     assert_eq!(
         replica.apply(modify(5, 2, "r", all)).unwrap_err().reason(),
-        "ROW_TOO_LARGE"
+        Reason::RowTooLarge
     );
     assert_eq!((replica.state.marks.facts, replica.state.tokens.len()), (facts, 1));
 }
@@ -351,8 +351,11 @@ fn the_feed_is_trimmed_by_the_slowest_peer() {
     replica.apply(ack(third, 1)).unwrap();
     assert_eq!(replica.state.acks[&third].seq, 2, "an acknowledgement never goes back");
     assert_eq!(replica.state.acks[&third].hlc, stamp(2).hlc);
-    assert_eq!(replica.apply(ack(third, 6)).unwrap_err().reason(), "ACK_AHEAD");
-    assert_eq!(replica.apply(ack(RegionId(9), 1)).unwrap_err().reason(), "PEER_UNKNOWN");
+    assert_eq!(replica.apply(ack(third, 6)).unwrap_err().reason(), Reason::AckAhead);
+    assert_eq!(
+        replica.apply(ack(RegionId(9), 1)).unwrap_err().reason(),
+        Reason::PeerNotFound
+    );
 
     replica.set_schema(schema(2, &[third], &["f"]));
     assert!(
@@ -383,7 +386,7 @@ fn a_peer_is_added_only_before_the_first_row() {
     replica.write(2, puts(&[("a", "f", "x")]));
     replica.apply(with_peer(3)).unwrap();
     let two = set_schema::encode(&schema(4, &[THERE, RegionId(3)], &["f"]), true);
-    assert_eq!(replica.apply(two).unwrap_err().reason(), "TABLE_NOT_EMPTY");
+    assert_eq!(replica.apply(two).unwrap_err().reason(), Reason::TableNotEmpty);
     assert_eq!(shared_schema(&replica).revision, 3);
     replica.set_schema(schema(2, &[], &["g"]));
     assert_eq!(shared_schema(&replica).revision, 3, "an older revision changes nothing");
@@ -409,6 +412,6 @@ fn a_delete_and_a_put_of_one_row_mutation_share_a_stamp() {
 fn nothing_is_written_before_the_schema() {
     let mut replica = Replica::new();
     let failures = replica.write(1, puts(&[("a", "f", "x")]));
-    assert_eq!(failures[0].1.reason(), "SCHEMA_PENDING");
+    assert_eq!(failures[0].1.reason(), Reason::SchemaPending);
     assert_eq!(replica.state.marks.last_stamp, Stamp::MIN);
 }

@@ -6,7 +6,7 @@ use crate::command::operation::drain;
 use crate::peer::batch::{RemotePart, UnreadableRecord};
 use crate::peer::cursor::{AHEAD_MAX, StreamId};
 use bytes::Bytes;
-use tidemark_base::{BatchBuilder, PackedBatch, RegionId, RowRange, Stamp, VersionRange};
+use tidemark_base::{BatchBuilder, PackedBatch, Reason, RegionId, RowRange, Stamp, VersionRange};
 
 #[test]
 fn facts_keep_their_stamps_and_stay_out_of_the_feed() {
@@ -133,7 +133,7 @@ fn a_window_too_wide_is_refused_and_takes_nothing() {
         &message(2 + AHEAD_MAX as u64 * 2, puts(&[("z", "f", "x")])),
     )
     .unwrap_err();
-    assert_eq!(error.reason(), "STREAM_WINDOW");
+    assert_eq!(error.reason(), Reason::StreamWindow);
     assert_eq!(replica.content().facts, before.facts);
     take(&mut replica, &message(1, puts(&[("a", "f", "x")]))).unwrap();
     take(
@@ -147,11 +147,11 @@ fn a_window_too_wide_is_refused_and_takes_nothing() {
 fn strangers_are_refused() {
     let mut replica = Replica::with(&[RegionId(7)], &["f"]);
     let error = take(&mut replica, &message(1, puts(&[("a", "f", "x")]))).unwrap_err();
-    assert_eq!(error.reason(), "PEER_NOT_LINKED");
+    assert_eq!(error.reason(), Reason::PeerNotLinked);
     assert!(replica.view().is_empty());
     let mut replica = Replica::new();
     let error = take(&mut replica, &message(1, puts(&[("a", "f", "x")]))).unwrap_err();
-    assert_eq!(error.reason(), "SCHEMA_PENDING");
+    assert_eq!(error.reason(), Reason::SchemaPending);
 }
 
 #[test]
@@ -247,7 +247,7 @@ fn a_full_quarantine_parks_the_stream() {
     let mut replica = Replica::with(&[THERE], &["f"]);
     take_bounded(&mut replica, &message(1, puts(&[("a", "late", "1")])), 1_024).unwrap();
     let error = take_bounded(&mut replica, &message(2, puts(&[("b", "late", "2")])), 1_024).unwrap_err();
-    assert_eq!(error.reason(), "QUARANTINE_FULL");
+    assert_eq!(error.reason(), Reason::QuarantineFull);
     assert_eq!(
         replica.state.cursors[&STREAM].contiguous_seq, 1,
         "nothing was taken, so nothing is lost"

@@ -125,7 +125,7 @@ async fn an_operator_sees_what_waits_and_gives_it_up() {
         .await?;
         let first = &waiting[0];
         let text = |key: &str| first[key].as_str().unwrap_or_default().to_owned();
-        ensure!(text("cause").contains("FAMILY_UNKNOWN"), "{first}");
+        ensure!(text("cause").contains("FAMILY_NOT_FOUND"), "{first}");
         ensure!(text("action").contains("replication enable"), "{first}");
         ensure!(first["sample_rows"][0] == "one" && text("peer") == peer, "{first}");
         ensure!(first["age_ms"].as_u64().is_some_and(|age| age < 120_000), "{first}");

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tidemark_client::{ErrorKind, LinkStatus, RowMutation, ScanRequest, Table, WriterOptions, now_micros};
+use tidemark_client::{ErrorKind, LinkStatus, Reason, RowMutation, ScanRequest, Table, WriterOptions, now_micros};
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::command::Tidemark;
 use tidemark_integration::scene::{FAMILY, SOON, Scene, TABLE, alone};
@@ -183,7 +183,7 @@ async fn a_table_with_rows_is_not_enabled() {
         let error = error.err().context("a table with a row was enabled")?;
         ensure!(error.kind() == ErrorKind::FailedPrecondition, "{error:?}");
         ensure!(
-            error.reason() == "TABLE_NOT_EMPTY" && error.to_string().contains(TABLE),
+            error.reason() == Reason::TableNotEmpty && error.to_string().contains(TABLE),
             "{error:?}"
         );
         let status = scene.clients[0].admin().replication_status(None, false).await?;

@@ -11,7 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 use tidemark_base::{
-    BatchBuilder, Error, FamilyId, NodeId, PackedBatch, RegionId, Result, RowRange, Stamp, TableSchema, TabletId,
+    BatchBuilder, Error, FamilyId, NodeId, PackedBatch, Reason, RegionId, Result, RowRange, Stamp, TableSchema,
+    TabletId,
 };
 use tidemark_catalog::{
     Catalog, CatalogForward, CatalogOptions, CatalogView, Command, FamilySpec, PeerRecord, RequestId,
@@ -62,7 +63,7 @@ pub struct Gate {
 impl Gate {
     pub fn get(&self, tablet: TabletId) -> Result<Tablet> {
         let found = self.tablets.read().get(&tablet).cloned();
-        found.ok_or_else(|| Error::unavailable("NO_LEADER", "not started yet", Duration::from_millis(50)))
+        found.ok_or_else(|| Error::unavailable(Reason::NoLeader, "not started yet", Duration::from_millis(50)))
     }
 }
 
@@ -76,8 +77,8 @@ impl TabletAccess for Gate {
         if self.leaderless.load(Ordering::Relaxed) {
             // First the dead leader is asked, then nobody is known.
             let reason = match self.turned_away.fetch_add(1, Ordering::Relaxed) {
-                0 => "PEER_UNREACHABLE",
-                _ => "NO_LEADER",
+                0 => Reason::PeerUnreachable,
+                _ => Reason::NoLeader,
             };
             let delay = Duration::from_millis(100);
             return Err(Error::unavailable(reason, "nobody leads it right now", delay));
@@ -156,7 +157,7 @@ struct TestLink {
 }
 
 fn unreachable() -> Error {
-    Error::unavailable("PEER_UNREACHABLE", "the link is cut", Duration::from_millis(20))
+    Error::unavailable(Reason::PeerUnreachable, "the link is cut", Duration::from_millis(20))
 }
 
 impl TestLink {

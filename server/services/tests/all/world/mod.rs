@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tidemark_base::{Error, NodeId, RegionId, Result, TableSchema, TabletId};
+use tidemark_base::{Error, NodeId, Reason, RegionId, Result, TableSchema, TabletId};
 use tidemark_catalog::{Catalog, CatalogOptions, Command, Leaders};
 use tidemark_consensus::{ConsensusSettings, Host, HostOptions, MemoryLog, Role};
 use tidemark_proto::Dialer;
@@ -390,7 +390,7 @@ impl Tablets {
     fn leader(&self, tablet: TabletId) -> Result<NodeId> {
         let here = self.get(tablet).and_then(|tablet| tablet.group().status().leader);
         let leader = here.or_else(|| self.leaders.leader(tablet.group()));
-        leader.ok_or_else(|| Error::unavailable("NO_LEADER", "no leader is known", Duration::from_millis(50)))
+        leader.ok_or_else(|| Error::unavailable(Reason::NoLeader, "no leader is known", Duration::from_millis(50)))
     }
 }
 

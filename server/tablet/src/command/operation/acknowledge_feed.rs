@@ -13,7 +13,7 @@ use crate::peer::feed::FeedEntry;
 use crate::peer::status::PeerQuarantine;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader};
-use tidemark_base::{Error, ErrorKind, RegionId, TableSchema};
+use tidemark_base::{Error, ErrorKind, Reason, RegionId, TableSchema};
 use tidemark_consensus::StateMachineFault;
 use tidemark_runtime::mutants::{Bug, planted};
 
@@ -54,12 +54,12 @@ pub(crate) fn apply(command: AcknowledgeFeed, step: &mut Step<'_>) -> Result<Byt
     let AcknowledgeFeed { peer, link, seq, held } = command;
     let Some(schema) = step.state.schema.clone().filter(|s| s.link(peer) == Some(link)) else {
         let say = format!("{peer} is not a peer of this table over link {link}");
-        return Ok(refuse("PEER_UNKNOWN", say));
+        return Ok(refuse(Reason::PeerNotFound, say));
     };
     let last = step.state.marks.feed_next - 1;
     if seq > last {
         return Ok(refuse(
-            "ACK_AHEAD",
+            Reason::AckAhead,
             format!("record {seq} was never written; the last is {last}"),
         ));
     }
@@ -101,6 +101,6 @@ pub(crate) fn trim(step: &mut Step<'_>, schema: &TableSchema) {
     }
 }
 
-fn refuse(reason: &'static str, message: String) -> Bytes {
+fn refuse(reason: Reason, message: String) -> Bytes {
     response::failed(&Error::new(ErrorKind::FailedPrecondition, reason, message))
 }

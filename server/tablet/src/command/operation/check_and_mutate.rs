@@ -16,7 +16,7 @@ use crate::command::response;
 use crate::peer::quarantine::family_not_living;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
-use tidemark_base::{Error, PackedBatch, ReadFilter, ReadSpec, Stamp, limits};
+use tidemark_base::{Error, PackedBatch, ReadFilter, ReadSpec, Reason, Stamp, limits};
 use tidemark_consensus::StateMachineFault;
 use tidemark_engine::EngineError;
 
@@ -107,7 +107,7 @@ fn decide(command: &CheckAndMutateCommand, step: &mut Step<'_>) -> Result<Result
     }
     let matched = match evaluate(command, step) {
         Ok(matched) => matched,
-        Err(EngineError::Invalid(text)) => return Ok(Err(Error::invalid("FILTER_INVALID", text))),
+        Err(EngineError::Invalid(text)) => return Ok(Err(Error::invalid(Reason::FilterInvalid, text))),
         Err(error) => return Err(fault(error)),
     };
     let chosen = if matched {

@@ -19,7 +19,7 @@ use crate::command::response::{self, OwnedCell};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::read::QualifierFilter;
-use tidemark_base::{BatchBuilder, Error, ErrorKind, FamilyId, ReadFilter, ReadSpec, Stamp, limits};
+use tidemark_base::{BatchBuilder, Error, ErrorKind, FamilyId, ReadFilter, ReadSpec, Reason, Stamp, limits};
 use tidemark_consensus::StateMachineFault;
 use tidemark_runtime::mutants::{Bug, planted};
 
@@ -173,7 +173,7 @@ fn row_too_large() -> Error {
         "the values of the row mutation would have more than {} bytes",
         limits::ROW_MUTATION_BYTES_MAX
     );
-    Error::invalid("ROW_TOO_LARGE", text).action("change fewer columns at a time")
+    Error::invalid(Reason::RowTooLarge, text).action("change fewer columns at a time")
 }
 
 fn admit(command: &ReadModifyWriteCommand, step: &Step<'_>) -> Result<(), Error> {
@@ -227,7 +227,7 @@ fn changed(value: &Bytes, change: &RmwChange) -> Result<Bytes, Error> {
                     "the value would have {len} bytes, over the limit of {}",
                     limits::VALUE_BYTES_MAX
                 );
-                return Err(Error::invalid("VALUE_TOO_LARGE", text));
+                return Err(Error::invalid(Reason::ValueTooLarge, text));
             }
             Ok([&value[..], &tail[..]].concat().into())
         }
@@ -235,7 +235,7 @@ fn changed(value: &Bytes, change: &RmwChange) -> Result<Bytes, Error> {
             let bytes: [u8; 8] = value[..].try_into().map_err(|_| {
                 Error::new(
                     ErrorKind::FailedPrecondition,
-                    "NOT_A_COUNTER",
+                    Reason::NotACounter,
                     format!("the latest value has {} bytes; a counter has eight", value.len()),
                 )
                 .action("delete the column first, or count in another one")

@@ -17,7 +17,7 @@ use crate::peer::quarantine::{self, Entry, Waiting, charge, unknown_family};
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader};
-use tidemark_base::{Error, TableSchema};
+use tidemark_base::{Error, Reason, TableSchema};
 use tidemark_consensus::StateMachineFault;
 use tidemark_runtime::mutants::{Bug, planted};
 use tidemark_runtime::{Mark, mark};
@@ -116,7 +116,7 @@ fn linked(schema: &TableSchema, batch: &RemoteBatch) -> Result<(), Error> {
         return Ok(());
     }
     Err(Error::unavailable(
-        "PEER_NOT_LINKED",
+        Reason::PeerNotLinked,
         format!(
             "the table is not replicated with {} over this link here, or not yet",
             stream.region
@@ -133,7 +133,7 @@ fn check_bounds(
 ) -> Result<(), Error> {
     if cursor.ahead_len() > AHEAD_MAX {
         return Err(Error::unavailable(
-            "STREAM_WINDOW",
+            Reason::StreamWindow,
             format!("more than {AHEAD_MAX} ranges of the stream wait for earlier ones"),
             Duration::from_millis(100),
         ));
@@ -141,7 +141,7 @@ fn check_bounds(
     let added: u64 = waiting.iter().map(|(_, _, value)| charge(value.len())).sum();
     if added > 0 && step.state.pins.charged().saturating_add(added) > quarantine_bytes_max {
         let error = Error::unavailable(
-            "QUARANTINE_FULL",
+            Reason::QuarantineFull,
             format!(
                 "the quarantine holds {} of {quarantine_bytes_max} bytes",
                 step.state.pins.charged()
@@ -183,7 +183,7 @@ fn unknown_rows(schema: &TableSchema, part: &RemotePart) -> Option<Entry> {
     }
     let unknown: Vec<Option<_>> = part.batch.rows().map(|row| unknown_family(schema, &row)).collect();
     let family = unknown.iter().flatten().next()?;
-    let cause = format!("FAMILY_UNKNOWN: family {family} does not belong to the table here");
+    let cause = format!("FAMILY_NOT_FOUND: family {family} does not belong to the table here");
     let rows = part.batch.subset(|index| unknown[index].is_some())?;
     let offsets = (0..unknown.len()).filter(|i| unknown[*i].is_some());
     let offsets = offsets

@@ -33,7 +33,7 @@ use crate::peer::quarantine;
 use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
-use tidemark_base::{Error, ErrorKind, RegionId, Stamp, TableSchema, limits};
+use tidemark_base::{Error, ErrorKind, Reason, RegionId, Stamp, TableSchema, limits};
 use tidemark_consensus::StateMachineFault;
 use tidemark_runtime::mutants::{Bug, planted};
 
@@ -83,7 +83,7 @@ pub(crate) fn apply(command: SetSchema, step: &mut Step<'_>) -> Result<Bytes, St
     if command.require_empty && adds_peer && holds_rows {
         let error = Error::new(
             ErrorKind::FailedPrecondition,
-            "TABLE_NOT_EMPTY",
+            Reason::TableNotEmpty,
             "rows were written to the table before replication was enabled",
         );
         let error = error.action("create a new table, enable replication on it, then write");
