@@ -86,9 +86,9 @@ announce() {
 }
 
 # Binaries and all tests, in one build: tests want more features of a few foreign crates, and binaries that were built without
-# those would have each of our own crates compiled twice. With bugs that a process can be told to have (TIDEMARK_PLANTED_BUG), so
+# those would have each of our own crates compiled twice. With bugs that a process can be told to have (TIDEMARK_MUTANT), so
 # that the mutants need no build of their own; tests/mutants/src/binaries.rs gives the same arguments.
-TESTS=(--locked --workspace --features planted-bugs)
+TESTS=(--locked --workspace --features mutants)
 build_tests() {
     announce "building binaries and tests"
     cargo build "${TESTS[@]}" --bins --tests

@@ -12,7 +12,7 @@ use std::time::Duration;
 const AFTER: &str = "\
 Times: RFC 3339 (2013-12-02T21:15:00Z), relative to now (-15m), or microseconds since 1970.
 Bytes that are not printable UTF-8 are written \\xNN, a backslash \\\\, in arguments and in answers.
-Exit codes: 0 done, 1 refused or not found, 2 usage, 3 unavailable or too late, 4 unknown outcome, 5 partly done.";
+Exit codes: 0 done, 1 rejected or not found, 2 usage, 3 unavailable or too late, 4 unknown outcome, 5 partly done.";
 
 const BEFORE: &str = "\
 Examples:

@@ -13,7 +13,7 @@ use tidemark_client::{ClientError, ErrorKind, Reason};
 /// Exit codes, documented in docs/operations/cli.md.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Code {
-    Refused = 1,
+    Rejected = 1,
     Usage = 2,
     Unavailable = 3,
     UnknownOutcome = 4,
@@ -28,7 +28,7 @@ pub(crate) struct Failure {
     place: String,
     next: String,
     /// What was asked for can never succeed as it is; what was not asked for with it is not concerned.
-    refusal: bool,
+    rejection: bool,
     /// Nobody reads any more: nothing to say, and no failure either.
     quiet: bool,
 }
@@ -40,7 +40,7 @@ impl Failure {
             what: what.into(),
             place: String::new(),
             next: String::new(),
-            refusal: matches!(code, Code::Refused | Code::Usage),
+            rejection: matches!(code, Code::Rejected | Code::Usage),
             quiet: false,
         }
     }
@@ -70,8 +70,8 @@ impl Failure {
     }
 
     /// True if the fault is in what was asked for, and not in files, servers or the way to them.
-    pub(crate) fn is_refusal(&self) -> bool {
-        self.refusal
+    pub(crate) fn is_rejection(&self) -> bool {
+        self.rejection
     }
 
     /// Part of the work is done.
@@ -113,7 +113,7 @@ impl From<ClientError> for Failure {
                 Code::Unavailable
             }
             ErrorKind::UnknownOutcome => Code::UnknownOutcome,
-            _ => Code::Refused,
+            _ => Code::Rejected,
         };
         let mut what = format!("{}: {}", error.reason(), error.message());
         if !error.object().is_empty() && !error.message().contains(error.object()) {
@@ -139,7 +139,7 @@ impl From<ClientError> for Failure {
             what,
             place: place.join(", "),
             next,
-            refusal: error.kind() == ErrorKind::InvalidArgument,
+            rejection: error.kind() == ErrorKind::InvalidArgument,
             quiet: false,
         }
     }
@@ -158,8 +158,8 @@ fn suggestion(error: &ClientError) -> String {
 
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
-        let mut failure = Failure::new(Code::Refused, error.to_string());
-        failure.refusal = false;
+        let mut failure = Failure::new(Code::Rejected, error.to_string());
+        failure.rejection = false;
         // `tidemark scan … | head` is no error.
         failure.quiet = error.kind() == io::ErrorKind::BrokenPipe;
         failure
@@ -170,7 +170,7 @@ impl From<csv::Error> for Failure {
     fn from(error: csv::Error) -> Failure {
         match error.into_kind() {
             csv::ErrorKind::Io(error) => error.into(),
-            other => Failure::new(Code::Refused, format!("CSV: {other:?}")),
+            other => Failure::new(Code::Rejected, format!("CSV: {other:?}")),
         }
     }
 }

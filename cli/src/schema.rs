@@ -15,7 +15,7 @@ pub(crate) fn family(text: &str) -> Result<Family> {
         match key {
             "ttl" => family.ttl = Some(duration(value)?),
             "max-versions" => match value.parse() {
-                Ok(versions) if versions > 0 => family.max_versions = Some(versions),
+                Ok(timestamps) if timestamps > 0 => family.max_versions = Some(timestamps),
                 _ => return Err(wrong(text, "max-versions is a positive number")),
             },
             "compression" => {
@@ -59,8 +59,8 @@ pub(crate) fn show(family: &Family) -> String {
     if let Some(ttl) = family.ttl {
         settings.push(format!("ttl={}", show_duration(ttl)));
     }
-    if let Some(versions) = family.max_versions {
-        settings.push(format!("max-versions={versions}"));
+    if let Some(timestamps) = family.max_versions {
+        settings.push(format!("max-versions={timestamps}"));
     }
     match family.compression {
         Compression::Lz4 => {}

@@ -4,7 +4,7 @@ use crate::failure::{Failure, Result};
 use crate::text::{column, unescape};
 use crate::times::moment;
 use clap::Args;
-use tidemark_client::{CompareOp, Filter, RowRange, ScanRequest, VersionRange, now_micros};
+use tidemark_client::{CompareOp, Filter, RowRange, ScanRequest, TimestampRange, now_micros};
 
 /// Flags that choose rows and cells.
 #[derive(Clone, Debug, Default, Args)]
@@ -121,7 +121,7 @@ impl CellSelection {
         if let Some(regex) = &self.qualifier_regex {
             filter = filter.qualifier_regex(regex);
         }
-        filter = filter.versions(self.versions()?);
+        filter = filter.timestamps(self.timestamps()?);
         if let Some(latest) = self.latest {
             filter = filter.latest(latest);
         }
@@ -169,19 +169,19 @@ impl CellSelection {
     }
 
     /// The versions that were asked for.
-    pub(crate) fn versions(&self) -> Result<VersionRange> {
+    pub(crate) fn timestamps(&self) -> Result<TimestampRange> {
         let now = now_micros();
         let at = |text: &Option<String>| text.as_deref().map(|text| moment(text, now)).transpose();
-        let versions = VersionRange {
+        let timestamps = TimestampRange {
             from: at(&self.since)?.unwrap_or(i64::MIN),
             to: at(&self.until)?.unwrap_or(i64::MAX),
         };
-        if versions.from > versions.to {
+        if timestamps.from > timestamps.to {
             return Err(Failure::usage(
                 "--until is before --since, so that no version lies between them",
             ));
         }
-        Ok(versions)
+        Ok(timestamps)
     }
 }
 
@@ -218,19 +218,19 @@ mod tests {
     }
 
     #[test]
-    fn empty_selections_are_refused_before_they_are_sent() {
+    fn empty_selections_are_rejected_before_they_are_sent() {
         let rows = Selection {
             start: Some("b".into()),
             end: Some("a".into()),
             ..Selection::default()
         };
         assert!(rows.request().is_err());
-        let versions = CellSelection {
+        let timestamps = CellSelection {
             since: Some("now".into()),
             until: Some("-1h".into()),
             ..CellSelection::default()
         };
-        assert!(versions.filter().is_err());
+        assert!(timestamps.filter().is_err());
         let columns = CellSelection {
             columns: vec!["m:a".into(), "n:b".into()],
             ..CellSelection::default()

@@ -41,7 +41,7 @@ pub(crate) fn moment(text: &str, now_micros: i64) -> Result<i64> {
 }
 
 /// The version of a cell: a [`moment`] from 1970 on. Below that the wire has a mark of its own, "the server's time".
-pub(crate) fn version(text: &str, now_micros: i64) -> Result<i64> {
+pub(crate) fn timestamp(text: &str, now_micros: i64) -> Result<i64> {
     let micros = moment(text, now_micros)?;
     if micros < 0 {
         return Err(Failure::usage(format!("{text:?} is before 1970, where versions begin"))
@@ -58,10 +58,10 @@ pub(crate) fn duration(text: &str) -> Result<Duration> {
 }
 
 /// A version as it is shown; one beyond the calendar as the integer that it is.
-pub(crate) fn show(version: i64) -> String {
-    match Timestamp::from_microsecond(version) {
-        Ok(timestamp) => timestamp.to_string(),
-        Err(_) => version.to_string(),
+pub(crate) fn show(timestamp: i64) -> String {
+    match Timestamp::from_microsecond(timestamp) {
+        Ok(time) => time.to_string(),
+        Err(_) => timestamp.to_string(),
     }
 }
 
@@ -108,8 +108,8 @@ mod tests {
     }
 
     #[test]
-    fn versions_round_trip_through_what_is_shown() {
-        for version in [
+    fn timestamps_round_trip_through_what_is_shown() {
+        for timestamp in [
             0,
             1,
             1_386_018_900_000_000,
@@ -117,16 +117,16 @@ mod tests {
             1_386_018_900_123_000,
             i64::MAX,
         ] {
-            assert_eq!(moment(&show(version), 0).unwrap(), version, "{}", show(version));
+            assert_eq!(moment(&show(timestamp), 0).unwrap(), timestamp, "{}", show(timestamp));
         }
         assert_eq!(show(1_386_018_900_000_000), "2013-12-02T21:15:00Z");
     }
 
     #[test]
-    fn no_version_is_negative() {
-        assert_eq!(version("1970-01-01T00:00:00Z", 0).unwrap(), 0);
+    fn no_timestamp_is_negative() {
+        assert_eq!(timestamp("1970-01-01T00:00:00Z", 0).unwrap(), 0);
         for before in ["1969-12-31T23:59:59.999999Z", "1969-12-31 23:59:59", "-1s", "-1"] {
-            assert!(version(before, 0).is_err(), "{before}");
+            assert!(timestamp(before, 0).is_err(), "{before}");
         }
     }
 

@@ -163,7 +163,7 @@ pub struct LinkStatus {
     /// Age of the oldest write of this region that the peer has not applied, milliseconds (R23).
     pub lag_ms: u64,
     /// False if something is not known: then `lag_ms` is an upper bound.
-    pub lag_known: bool,
+    pub lag_exact: bool,
     /// Records not yet applied at the peer.
     pub backlog_records: u64,
     /// Their bytes.
@@ -177,7 +177,7 @@ pub struct LinkStatus {
     /// What would be missing here if the peer were lost now, as an age in milliseconds.
     pub rpo_ms: u64,
     /// False if something is not known: then `rpo_ms` is an upper bound.
-    pub rpo_known: bool,
+    pub rpo_exact: bool,
     /// Everything of the peer up to here is applied here, holes allowed; microseconds of the peer's clock.
     pub applied_micros: i64,
     /// The same without a hole.
@@ -208,8 +208,8 @@ pub struct StreamStatus {
     pub state: String,
     /// As in [`LinkStatus::lag_ms`].
     pub lag_ms: u64,
-    /// As in [`LinkStatus::lag_known`].
-    pub lag_known: bool,
+    /// As in [`LinkStatus::lag_exact`].
+    pub lag_exact: bool,
     /// As in [`LinkStatus::backlog_records`].
     pub backlog_records: u64,
     /// As in [`LinkStatus::backlog_bytes`].
@@ -257,7 +257,7 @@ pub struct NodeStatus {
     /// Its software's version.
     pub version: String,
     /// What is wrong with it; empty = nothing.
-    pub trouble: String,
+    pub error: String,
 }
 
 /// One tablet.
@@ -276,7 +276,7 @@ pub struct TabletStatus {
     /// Bytes on the leader's disk.
     pub disk_bytes: u64,
     /// What is wrong with it; empty = nothing.
-    pub trouble: String,
+    pub error: String,
 }
 
 /// Administration of one region. Any node of it answers.

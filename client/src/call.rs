@@ -29,7 +29,7 @@ const DOUBT_AFTER: Duration = Duration::from_millis(400);
 const DOUBT_AGAIN: Duration = Duration::from_millis(150);
 const DOUBT_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// What is under way in a region that was lost is given up after this. A node whose process is gone refuses the connection within
+/// What is under way in a region that was lost is given up after this. A node whose process is gone rejects the connection within
 /// a round trip: that is proof that nothing was sent, and what must not be repeated may then go to the next region. Given up at
 /// once, it would end as an unknown outcome.
 const LAST_WORD_WITHIN: Duration = Duration::from_millis(50);
@@ -68,13 +68,13 @@ pub(crate) enum Verdict {
     Unknown,
 }
 
-/// The routing view by which a request was first refused: its region and generation. Kept over the attempts of one
-/// request, so that a refusal which an old view would explain is tried again with a newer one, and only once.
+/// The routing view by which a request was first rejected: its region and generation. Kept over the attempts of one
+/// request, so that a rejection which an old view would explain is tried again with a newer one, and only once.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Blame(Option<(usize, u64)>);
 
 impl Blame {
-    /// True while a refusal under that view may still be the fault of the first one.
+    /// True while a rejection under that view may still be the fault of the first one.
     fn falls_on(&mut self, view: (usize, u64)) -> bool {
         let (region, generation) = *self.0.get_or_insert(view);
         if region != view.0 {
@@ -385,15 +385,15 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_blamed_on_the_routing_view_once_a_region() {
+    fn a_rejection_is_blamed_on_the_routing_view_once_a_region() {
         for reason in [Reason::TabletNotFound, Reason::FamilyNotFound] {
-            let refused = Failure {
+            let rejected = Failure {
                 error: ClientError::new(ErrorKind::NotFound, reason, "x"),
                 ..failure(Reach::Answered, ErrorKind::NotFound)
             };
-            assert!(blames_routing(&refused) && !blames_leader(&refused));
+            assert!(blames_routing(&rejected) && !blames_leader(&rejected));
             let mut blame = Blame::default();
-            let mut at = |view| judge(Safety::Once, &refused, &mut blame, view);
+            let mut at = |view| judge(Safety::Once, &rejected, &mut blame, view);
             assert_eq!(at(None), Verdict::Fail, "no view, no blame");
             assert_eq!(at(Some((0, 7))), Verdict::Retry);
             assert_eq!(at(Some((0, 7))), Verdict::Retry, "no newer one could be had");

@@ -34,7 +34,7 @@ pub struct Digest {
     /// Over the cells as readers see them.
     pub content_hash: [u8; 16],
     /// Over the cells with their stamps: equal in two regions only if every winner is the same write.
-    pub stamps_hash: [u8; 16],
+    pub commit_ts_hash: [u8; 16],
 }
 
 impl Digest {
@@ -45,7 +45,7 @@ impl Digest {
         self.rows += other.rows;
         self.cells += other.cells;
         self.content_hash = sum(self.content_hash, other.content_hash);
-        self.stamps_hash = sum(self.stamps_hash, other.stamps_hash);
+        self.commit_ts_hash = sum(self.commit_ts_hash, other.commit_ts_hash);
     }
 }
 
@@ -126,7 +126,7 @@ impl Table {
             rows: answer.rows,
             cells: answer.cells,
             content_hash: hash(&answer.content_hash)?,
-            stamps_hash: hash(&answer.stamps_hash)?,
+            commit_ts_hash: hash(&answer.commit_ts_hash)?,
         }))
     }
 

@@ -2,7 +2,7 @@
 //! value, cells per row, strip; rows are chosen by ranges, row regex and sample before.
 
 use bytes::Bytes;
-use tidemark_base::VersionRange;
+use tidemark_base::TimestampRange;
 use tidemark_proto::v1::{self, compare, qualifier_filter, value_filter};
 
 /// How a value is compared with an operand, byte by byte.
@@ -75,8 +75,8 @@ impl Filter {
     }
 
     /// Only versions in that closed range, microseconds since 1970.
-    pub fn versions(mut self, versions: VersionRange) -> Filter {
-        self.wire.versions = wire_versions(versions);
+    pub fn timestamps(mut self, timestamps: TimestampRange) -> Filter {
+        self.wire.timestamps = wire_timestamps(timestamps);
         self
     }
 
@@ -148,10 +148,10 @@ impl Filter {
 }
 
 /// The wire's form: an end that is open is absent.
-pub(crate) fn wire_versions(versions: VersionRange) -> Option<v1::VersionRange> {
-    (versions != VersionRange::ALL).then(|| v1::VersionRange {
-        from: (versions.from != i64::MIN).then_some(versions.from),
-        to: (versions.to != i64::MAX).then_some(versions.to),
+pub(crate) fn wire_timestamps(timestamps: TimestampRange) -> Option<v1::TimestampRange> {
+    (timestamps != TimestampRange::ALL).then(|| v1::TimestampRange {
+        from: (timestamps.from != i64::MIN).then_some(timestamps.from),
+        to: (timestamps.to != i64::MAX).then_some(timestamps.to),
     })
 }
 

@@ -73,18 +73,18 @@ pub use client::Client;
 pub use digest::Digest;
 pub use error::{ClientError, Result};
 pub use filter::{CompareOp, Filter};
-pub use mutation::{RowMutation, SERVER_VERSION};
+pub use mutation::{RowMutation, SERVER_TIMESTAMP};
 pub use options::{ClientOptions, ClientOptionsBuilder, RegionEndpoints, RetryPolicy};
 pub use row::{Cell, Row};
 pub use scan::{Consistency, Scan, ScanRequest};
 pub use table::{Count, Rule, Table};
 pub use tidemark_base::aggregate::{NumberForm, Stats};
-pub use tidemark_base::{ErrorKind, Reason, RowRange, VersionRange};
+pub use tidemark_base::{ErrorKind, Reason, RowRange, TimestampRange};
 pub use tidemark_proto::{ByteStream, Dial, Dialer};
 pub use writer::{WriteTicket, Writer, WriterOptions, Written};
 
 /// The wall clock in microseconds since 1970: a version for a reading taken now. Giving a version makes a put a fact that
-/// may be sent twice; [`SERVER_VERSION`] does not.
+/// may be sent twice; [`SERVER_TIMESTAMP`] does not.
 pub fn now_micros() -> i64 {
     std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)

@@ -3,23 +3,23 @@
 use crate::error::ClientError;
 use bytes::Bytes;
 use std::collections::HashMap;
-use tidemark_base::{BatchBuilder, FamilyId, MutationRef, Reason, Scope, VersionRange};
+use tidemark_base::{BatchBuilder, FamilyId, MutationRef, Reason, Scope, TimestampRange};
 
-pub use tidemark_base::batch::SERVER_VERSION;
+pub use tidemark_base::batch::SERVER_TIMESTAMP;
 
 /// Mutations of one row, applied in order and atomically: either all or none, at the peer region too.
 ///
 /// Versions are microseconds since 1970. A put with its own version is a fact, and is sent again when its answer is lost. That does no
 /// harm unless somebody puts another value at that very version meanwhile: the repeat, which the store takes for a later write, would
 /// win over it. To change a value in place use [`Table::check_and_mutate`](crate::Table::check_and_mutate), which counts once. With
-/// [`SERVER_VERSION`] a put may not be repeated, and neither may a delete (a write that came between would be deleted as well), so a
+/// [`SERVER_TIMESTAMP`] a put may not be repeated, and neither may a delete (a write that came between would be deleted as well), so a
 /// lost answer to such a mutation is an unknown outcome.
 ///
 /// ```
-/// use tidemark_client::{RowMutation, SERVER_VERSION};
+/// use tidemark_client::{RowMutation, SERVER_TIMESTAMP};
 /// let safe = RowMutation::new("device-17").put("m", "temperature", 1_700_000_000_000_000, "21.5");
 /// assert!(safe.may_repeat());
-/// assert!(!safe.put("m", "humidity", SERVER_VERSION, "40").may_repeat());
+/// assert!(!safe.put("m", "humidity", SERVER_TIMESTAMP, "40").may_repeat());
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowMutation {
@@ -37,19 +37,19 @@ enum Op {
         family: u32,
         qualifier_bytes: u32,
         value_bytes: u32,
-        version: i64,
+        timestamp: i64,
     },
     DeleteColumn {
         family: u32,
         qualifier_bytes: u32,
-        versions: VersionRange,
+        timestamps: TimestampRange,
     },
     DeleteFamily {
         family: u32,
-        versions: VersionRange,
+        timestamps: TimestampRange,
     },
     DeleteRow {
-        versions: VersionRange,
+        timestamps: TimestampRange,
     },
 }
 
@@ -59,7 +59,7 @@ pub(crate) enum Unencodable {
     /// The routing table knows no family of that name; a newer one may.
     FamilyUnknown(String),
     /// It breaks a limit.
-    Refused(tidemark_base::Error),
+    Rejected(tidemark_base::Error),
 }
 
 impl RowMutation {
@@ -80,51 +80,56 @@ impl RowMutation {
         }
     }
 
-    /// Writes one cell. `version` in microseconds since 1970, or [`SERVER_VERSION`].
-    pub fn put(mut self, family: &str, qualifier: impl AsRef<[u8]>, version: i64, value: impl AsRef<[u8]>) -> Self {
+    /// Writes one cell. `timestamp` in microseconds since 1970, or [`SERVER_TIMESTAMP`].
+    pub fn put(mut self, family: &str, qualifier: impl AsRef<[u8]>, timestamp: i64, value: impl AsRef<[u8]>) -> Self {
         let op = Op::Put {
             family: self.family(family),
             qualifier_bytes: self.append(qualifier.as_ref()),
             value_bytes: self.append(value.as_ref()),
-            version,
+            timestamp,
         };
-        self.may_repeat &= version != SERVER_VERSION;
+        self.may_repeat &= timestamp != SERVER_TIMESTAMP;
         self.ops.push(op);
         self
     }
 
     /// Deletes one version of a column.
-    pub fn delete_cell(self, family: &str, qualifier: impl AsRef<[u8]>, version: i64) -> Self {
-        self.delete_column_versions(family, qualifier, VersionRange::one(version))
+    pub fn delete_cell(self, family: &str, qualifier: impl AsRef<[u8]>, timestamp: i64) -> Self {
+        self.delete_column_timestamps(family, qualifier, TimestampRange::one(timestamp))
     }
 
     /// Deletes all versions of a column.
     pub fn delete_column(self, family: &str, qualifier: impl AsRef<[u8]>) -> Self {
-        self.delete_column_versions(family, qualifier, VersionRange::ALL)
+        self.delete_column_timestamps(family, qualifier, TimestampRange::ALL)
     }
 
     /// Deletes those versions of a column.
-    pub fn delete_column_versions(mut self, family: &str, qualifier: impl AsRef<[u8]>, versions: VersionRange) -> Self {
+    pub fn delete_column_timestamps(
+        mut self,
+        family: &str,
+        qualifier: impl AsRef<[u8]>,
+        timestamps: TimestampRange,
+    ) -> Self {
         let op = Op::DeleteColumn {
             family: self.family(family),
             qualifier_bytes: self.append(qualifier.as_ref()),
-            versions,
+            timestamps,
         };
         self.delete(op)
     }
 
-    /// Deletes a family of the row; [`VersionRange::ALL`] for all of it.
-    pub fn delete_family(mut self, family: &str, versions: VersionRange) -> Self {
+    /// Deletes a family of the row; [`TimestampRange::ALL`] for all of it.
+    pub fn delete_family(mut self, family: &str, timestamps: TimestampRange) -> Self {
         let op = Op::DeleteFamily {
             family: self.family(family),
-            versions,
+            timestamps,
         };
         self.delete(op)
     }
 
-    /// Deletes the row; [`VersionRange::ALL`] for all of it.
-    pub fn delete_row(self, versions: VersionRange) -> Self {
-        self.delete(Op::DeleteRow { versions })
+    /// Deletes the row; [`TimestampRange::ALL`] for all of it.
+    pub fn delete_row(self, timestamps: TimestampRange) -> Self {
+        self.delete(Op::DeleteRow { timestamps })
     }
 
     /// The row's key.
@@ -166,7 +171,7 @@ impl RowMutation {
         at as u32
     }
 
-    /// Lengths beyond 32 bits are capped; the batch builder refuses them long before.
+    /// Lengths beyond 32 bits are capped; the batch builder rejects them long before.
     fn append(&mut self, bytes: &[u8]) -> u32 {
         self.data.extend_from_slice(bytes);
         u32::try_from(bytes.len()).unwrap_or(u32::MAX)
@@ -183,8 +188,8 @@ impl RowMutation {
             let id = ids.get(&**name).copied();
             families.push(id.ok_or_else(|| Unencodable::FamilyUnknown(name.to_string()))?);
         }
-        let refuse = Unencodable::Refused;
-        batch.begin_row(&self.row).map_err(refuse)?;
+        let reject = Unencodable::Rejected;
+        batch.begin_row(&self.row).map_err(reject)?;
         let mut rest = &self.data[..];
         for op in &self.ops {
             let mut take = |len: u32| {
@@ -197,38 +202,38 @@ impl RowMutation {
                     family,
                     qualifier_bytes,
                     value_bytes,
-                    version,
+                    timestamp,
                 } => MutationRef::Put {
                     family: families[family as usize],
                     qualifier: take(qualifier_bytes),
-                    version,
+                    timestamp,
                     value: take(value_bytes),
                 },
                 Op::DeleteColumn {
                     family,
                     qualifier_bytes,
-                    versions,
+                    timestamps,
                 } => MutationRef::Delete {
                     scope: Scope::Column {
                         family: families[family as usize],
                         qualifier: take(qualifier_bytes),
                     },
-                    versions,
+                    timestamps,
                 },
-                Op::DeleteFamily { family, versions } => MutationRef::Delete {
+                Op::DeleteFamily { family, timestamps } => MutationRef::Delete {
                     scope: Scope::Family {
                         family: families[family as usize],
                     },
-                    versions,
+                    timestamps,
                 },
-                Op::DeleteRow { versions } => MutationRef::Delete {
+                Op::DeleteRow { timestamps } => MutationRef::Delete {
                     scope: Scope::Row,
-                    versions,
+                    timestamps,
                 },
             };
-            batch.push(mutation).map_err(refuse)?;
+            batch.push(mutation).map_err(reject)?;
         }
-        batch.end_row().map_err(refuse)
+        batch.end_row().map_err(reject)
     }
 
     /// The readable wire form, for the requests that do not take packed batches.
@@ -246,28 +251,28 @@ impl RowMutation {
                 family,
                 qualifier_bytes,
                 value_bytes,
-                version,
+                timestamp,
             } => M::Put(v1::Put {
                 family: name(family),
                 qualifier: take(qualifier_bytes),
-                version: Some(version),
+                timestamp: Some(timestamp),
                 value: take(value_bytes),
             }),
             Op::DeleteColumn {
                 family,
                 qualifier_bytes,
-                versions,
+                timestamps,
             } => M::DeleteFromColumn(v1::DeleteFromColumn {
                 family: name(family),
                 qualifier: take(qualifier_bytes),
-                versions: crate::filter::wire_versions(versions),
+                timestamps: crate::filter::wire_timestamps(timestamps),
             }),
-            Op::DeleteFamily { family, versions } => M::DeleteFromFamily(v1::DeleteFromFamily {
+            Op::DeleteFamily { family, timestamps } => M::DeleteFromFamily(v1::DeleteFromFamily {
                 family: name(family),
-                versions: crate::filter::wire_versions(versions),
+                timestamps: crate::filter::wire_timestamps(timestamps),
             }),
-            Op::DeleteRow { versions } => M::DeleteFromRow(v1::DeleteFromRow {
-                versions: crate::filter::wire_versions(versions),
+            Op::DeleteRow { timestamps } => M::DeleteFromRow(v1::DeleteFromRow {
+                timestamps: crate::filter::wire_timestamps(timestamps),
             }),
         };
         let wrap = |mutation| v1::Mutation {
@@ -294,11 +299,11 @@ mod tests {
     use tidemark_base::RowRef;
 
     #[test]
-    fn a_row_is_encoded_in_order_and_a_refused_one_leaves_no_trace() {
+    fn a_row_is_encoded_in_order_and_a_rejected_one_leaves_no_trace() {
         let ids = HashMap::from([("m".to_owned(), FamilyId(7))]);
         let mut batch = BatchBuilder::default();
         let row = RowMutation::new("r")
-            .delete_row(VersionRange::ALL)
+            .delete_row(TimestampRange::ALL)
             .put("m", "a", 5, "x")
             .delete_column("m", "b")
             .put("m", "c", 6, "yz");
@@ -309,7 +314,7 @@ mod tests {
         ));
         assert!(matches!(
             RowMutation::new("").put("m", "a", 5, "x").encode(&ids, &mut batch),
-            Err(Unencodable::Refused(_))
+            Err(Unencodable::Rejected(_))
         ));
         let packed = batch.finish().unwrap();
         let rows: Vec<RowRef<'_>> = packed.rows().collect();
@@ -322,7 +327,7 @@ mod tests {
         let expected = MutationRef::Put {
             family: FamilyId(7),
             qualifier: b"c",
-            version: 6,
+            timestamp: 6,
             value: b"yz",
         };
         assert_eq!(last, Some(expected));

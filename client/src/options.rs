@@ -238,7 +238,7 @@ impl ClientOptionsBuilder {
     }
 }
 
-/// Checks `host:port`. A scheme is refused, because an address that people copy from elsewhere should fail here and
+/// Checks `host:port`. A scheme is rejected, because an address that people copy from elsewhere should fail here and
 /// not as a connection that never opens.
 pub(crate) fn check_address(address: &str) -> Result<()> {
     let good = address.rsplit_once(':').is_some_and(|(host, port)| {
@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_outside_their_bounds_are_refused() {
+    fn settings_outside_their_bounds_are_rejected() {
         let good = || ClientOptions::builder().region("east", ["h:1"]);
         assert!(good().build().is_ok());
         assert!(good().region("east", ["h:1"]).build().is_err());

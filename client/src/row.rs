@@ -26,7 +26,7 @@ pub struct Cell {
     /// The column's qualifier.
     pub qualifier: Bytes,
     /// Microseconds since 1970.
-    pub version: i64,
+    pub timestamp: i64,
     /// The value.
     pub value: Bytes,
 }
@@ -39,7 +39,7 @@ impl Row {
             .cells
             .iter()
             .filter(|c| *c.family == *family && c.qualifier == qualifier);
-        cells.max_by_key(|c| c.version).map(|c| &c.value)
+        cells.max_by_key(|c| c.timestamp).map(|c| &c.value)
     }
 }
 
@@ -54,7 +54,7 @@ impl From<v1::Row> for Row {
             Cell {
                 family: last.clone(),
                 qualifier: cell.qualifier,
-                version: cell.version,
+                timestamp: cell.timestamp,
                 value: cell.value,
             }
         };
@@ -94,7 +94,7 @@ pub(crate) fn unpack(packed: &Bytes, families: &HashMap<FamilyId, Arc<str>>) -> 
             row.cells.push(Cell {
                 family: family.clone(),
                 qualifier: packed.slice_ref(cell.qualifier),
-                version: cell.version,
+                timestamp: cell.timestamp,
                 value: packed.slice_ref(cell.value),
             });
         }

@@ -136,7 +136,7 @@ fn sorted(mut ranges: Vec<RowRange>) -> Vec<RowRange> {
 /// scan holds some 8 MiB that nobody has read yet: count that for each scan that runs at the same time.
 ///
 /// **Long rows** are held whole, with some 90 bytes a cell beside the values: months of readings in one row are gigabytes. Ask for them
-/// by parts of their time ([`Filter::versions`]), or for sums ([`Table::aggregate`]).
+/// by parts of their time ([`Filter::timestamps`]), or for sums ([`Table::aggregate`]).
 ///
 /// **Interruptions**: it goes on behind the last row, and gives up only if a retry deadline later still nothing has come.
 pub struct Scan {

@@ -14,7 +14,7 @@ use futures::{StreamExt, TryStreamExt};
 use rand::RngCore;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tidemark_base::{BatchBuilder, ErrorKind, PackedBatch, Reason, RowRange, VersionRange, limits};
+use tidemark_base::{BatchBuilder, ErrorKind, PackedBatch, Reason, RowRange, TimestampRange, limits};
 use tidemark_proto::v1;
 use tokio::time::Instant;
 
@@ -92,10 +92,10 @@ impl Table {
         row: impl AsRef<[u8]>,
         family: &str,
         qualifier: impl AsRef<[u8]>,
-        version: i64,
+        timestamp: i64,
         value: impl AsRef<[u8]>,
     ) -> Result<Written> {
-        self.mutate_row(RowMutation::new(row).put(family, qualifier, version, value))
+        self.mutate_row(RowMutation::new(row).put(family, qualifier, timestamp, value))
             .await
     }
 
@@ -158,9 +158,9 @@ impl Table {
     }
 
     /// Deletes those versions of every row of a range. Not atomic over rows, and not repeated if its outcome is unknown.
-    pub async fn delete_range(&self, range: RowRange, versions: VersionRange) -> Result<Written> {
+    pub async fn delete_range(&self, range: RowRange, timestamps: TimestampRange) -> Result<Written> {
         let mut batch = BatchBuilder::default();
-        batch.push_range_delete(&range, versions)?;
+        batch.push_range_delete(&range, timestamps)?;
         let batch = batch.finish().expect("one row was added just now");
         let attempt = |target: Target| {
             let batch = batch.clone();
@@ -419,7 +419,7 @@ impl Table {
 /// The failure of a row that cannot be encoded by the routing view at hand.
 pub(crate) fn unencodable(table: &str, error: Unencodable) -> Failure {
     Failure::local(match error {
-        Unencodable::Refused(error) => error.into(),
+        Unencodable::Rejected(error) => error.into(),
         Unencodable::FamilyUnknown(family) => family_unknown(table, &family),
     })
 }

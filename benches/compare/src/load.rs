@@ -20,7 +20,7 @@ impl Batch {
         self.values.clear();
         while self.ticks.len() < ticks {
             let Some(tick) = part.tick() else { break };
-            self.ticks.push((tick.device, tick.version));
+            self.ticks.push((tick.device, tick.timestamp));
             self.values.extend_from_slice(tick.values);
         }
     }
@@ -32,7 +32,7 @@ impl Batch {
         self.ticks
             .iter()
             .zip(values)
-            .map(|((device, version), values)| (*device, *version, values))
+            .map(|((device, timestamp), values)| (*device, *timestamp, values))
     }
 }
 

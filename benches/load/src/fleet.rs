@@ -18,7 +18,7 @@ pub const SECOND: i64 = 1_000_000;
 /// Microseconds in an hour.
 pub const HOUR: i64 = 3_600 * SECOND;
 
-/// 2025-10-09T08:53:20Z: a moment in the past, so that no clock refuses the versions, and the same for every run.
+/// 2025-10-09T08:53:20Z: a moment in the past, so that no clock rejects the versions, and the same for every run.
 const START_MICROS: i64 = 1_760_000_000 * SECOND;
 const MIDDLE: i32 = 50;
 const SCALES: [i32; 3] = [10, 100, 1_000];
@@ -141,7 +141,7 @@ pub struct Tick<'a> {
     /// Which device.
     pub device: u64,
     /// Microseconds since 1970.
-    pub version: i64,
+    pub timestamp: i64,
     /// One a metric.
     pub values: &'a [f64],
 }
@@ -194,7 +194,7 @@ impl Part {
         }
         Some(Tick {
             device,
-            version: self.fleet.due(device, tick) + jitter,
+            timestamp: self.fleet.due(device, tick) + jitter,
             values: &self.values,
         })
     }
@@ -207,7 +207,7 @@ mod tests {
     fn all(mut part: Part) -> Vec<(u64, i64, Vec<f64>)> {
         let mut ticks = Vec::new();
         while let Some(tick) = part.tick() {
-            ticks.push((tick.device, tick.version, tick.values.to_vec()));
+            ticks.push((tick.device, tick.timestamp, tick.values.to_vec()));
         }
         ticks
     }
@@ -234,12 +234,12 @@ mod tests {
     #[test]
     fn readings_never_change() {
         let ticks = all(Fleet::of(2, 3).part(0, 2));
-        let (device, version, values) = &ticks[5];
+        let (device, timestamp, values) = &ticks[5];
         let values: Vec<String> = values.iter().map(f64::to_string).collect();
-        assert_eq!((*device, *version), (1, GOLDEN_VERSION));
+        assert_eq!((*device, *timestamp), (1, GOLDEN_TIMESTAMP));
         assert_eq!(values.join(" "), GOLDEN_VALUES);
     }
-    const GOLDEN_VERSION: i64 = 1_760_000_029_371_000;
+    const GOLDEN_TIMESTAMP: i64 = 1_760_000_029_371_000;
     const GOLDEN_VALUES: &str = "50 50 50.007 50.6 49.99 50.002 48.4 49.9 50.002 50";
 
     #[test]

@@ -41,7 +41,7 @@ pub(crate) async fn run(bench: Bench, context: &Context) -> Result<()> {
     let report = bench.workload.run(&setting).await.map_err(failure)?;
     if let Some(path) = &bench.json {
         let text = serde_json::to_string_pretty(&report)
-            .map_err(|error| Failure::new(Code::Refused, format!("the report cannot be written as JSON: {error}")))?;
+            .map_err(|error| Failure::new(Code::Rejected, format!("the report cannot be written as JSON: {error}")))?;
         std::fs::write(path, text + "\n").map_err(|error| Failure::from(error).doing(&path.display().to_string()))?;
     }
     let fields = report.fields();
@@ -55,7 +55,7 @@ pub(crate) async fn run(bench: Bench, context: &Context) -> Result<()> {
             "{failed} ops failed or were answered wrongly: {}",
             report.first_error.unwrap_or_default()
         );
-        return Err(Failure::new(Code::Refused, what).partial());
+        return Err(Failure::new(Code::Rejected, what).partial());
     }
     Ok(())
 }
@@ -64,6 +64,6 @@ pub(crate) async fn run(bench: Bench, context: &Context) -> Result<()> {
 fn failure(error: anyhow::Error) -> Failure {
     match error.downcast::<ClientError>() {
         Ok(error) => error.into(),
-        Err(error) => Failure::new(Code::Refused, format!("{error:#}")),
+        Err(error) => Failure::new(Code::Rejected, format!("{error:#}")),
     }
 }

@@ -5,7 +5,7 @@ use crate::connect::Context;
 use crate::failure::{Code, Failure, Result};
 use crate::text::{assignment, column, unescape};
 use clap::{ArgGroup, Args};
-use tidemark_client::{CompareOp, Filter, RowMutation, SERVER_VERSION};
+use tidemark_client::{CompareOp, Filter, RowMutation, SERVER_TIMESTAMP};
 
 /// Write cells of a row if a condition holds, atomically; exit code 1 if it does not
 #[derive(Debug, Args)]
@@ -64,14 +64,14 @@ pub(crate) async fn run(check: CheckPut, context: &Context) -> Result<()> {
     if matched == absent {
         let what = format!("nothing was written: the condition does not hold for row {}", check.row);
         let next = format!("tidemark get {} {}", check.table, check.row);
-        return Err(Failure::new(Code::Refused, what).next(next));
+        return Err(Failure::new(Code::Rejected, what).next(next));
     }
     Ok(())
 }
 
 /// With versions by the servers: by a slow clock here, the cells would lie beneath what was checked.
 fn new_cells(check: &CheckPut) -> Result<RowMutation> {
-    mutation(&check.row, &check.cells, SERVER_VERSION)
+    mutation(&check.row, &check.cells, SERVER_TIMESTAMP)
 }
 
 #[cfg(test)]
@@ -88,7 +88,7 @@ mod tests {
             if_present: None,
             if_absent: None,
         };
-        let expected = RowMutation::new("lock").put("m", "o", SERVER_VERSION, "bob");
+        let expected = RowMutation::new("lock").put("m", "o", SERVER_TIMESTAMP, "bob");
         assert_eq!(new_cells(&check).unwrap(), expected);
     }
 }

@@ -48,7 +48,7 @@ fn print_nodes(status: &ClusterStatus, context: &Context) -> Result<()> {
         "disk_used_bytes",
         "disk_free_bytes",
         "version",
-        "trouble",
+        "error",
     ];
     let mut printer = Printer::stdout(context.form, &columns)?;
     for node in &status.nodes {
@@ -62,7 +62,7 @@ fn print_nodes(status: &ClusterStatus, context: &Context) -> Result<()> {
             node.disk_used_bytes.into(),
             node.disk_free_bytes.into(),
             node.version.as_str().into(),
-            node.trouble.as_str().into(),
+            node.error.as_str().into(),
         ])?;
     }
     printer.finish()
@@ -77,7 +77,7 @@ fn print_tablets(status: &ClusterStatus, context: &Context) -> Result<()> {
         "leader",
         "replicas",
         "disk_bytes",
-        "trouble",
+        "error",
     ];
     let mut printer = Printer::stdout(context.form, &columns)?;
     for tablet in &status.tablets {
@@ -95,7 +95,7 @@ fn print_tablets(status: &ClusterStatus, context: &Context) -> Result<()> {
             leader,
             tablet.replicas.clone().into(),
             tablet.disk_bytes.into(),
-            tablet.trouble.as_str().into(),
+            tablet.error.as_str().into(),
         ])?;
     }
     printer.finish()

@@ -6,7 +6,7 @@ use crate::select::{CellSelection, Selection};
 use crate::text::{column, unescape};
 use crate::times;
 use clap::Args;
-use tidemark_client::{RowMutation, VersionRange, now_micros};
+use tidemark_client::{RowMutation, TimestampRange, now_micros};
 
 /// Delete a row, parts of it, or a range of rows
 #[derive(Debug, Args)]
@@ -16,7 +16,7 @@ Examples:
   tidemark delete telemetry device-17 m                                a family of it
   tidemark delete telemetry device-17 m:temperature                    a column
   tidemark delete telemetry device-17 m:temperature --until -90d       its older versions
-  tidemark delete telemetry device-17 m:temperature --version 2013-12-02T21:15:00Z
+  tidemark delete telemetry device-17 m:temperature --timestamp 2013-12-02T21:15:00Z
   tidemark delete telemetry --prefix test- --yes                       a range of rows")]
 pub(crate) struct Delete {
     /// The table
@@ -38,7 +38,7 @@ pub(crate) struct Delete {
     end: Option<String>,
     /// Only this version
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, conflicts_with_all = ["since", "until"])]
-    version: Option<String>,
+    timestamp: Option<String>,
     /// Only versions from this time on
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     since: Option<String>,
@@ -52,18 +52,18 @@ pub(crate) struct Delete {
 
 /// Runs it.
 pub(crate) async fn run(delete: Delete, context: &Context) -> Result<()> {
-    let versions = versions(&delete)?;
+    let timestamps = timestamps(&delete)?;
     let Some(row) = &delete.row else {
-        return delete_range(delete, versions, context).await;
+        return delete_range(delete, timestamps, context).await;
     };
     let mut mutation = RowMutation::new(unescape(row)?);
     if delete.columns.is_empty() {
-        mutation = mutation.delete_row(versions);
+        mutation = mutation.delete_row(timestamps);
     }
     for text in &delete.columns {
         mutation = match column(text)? {
-            (family, Some(qualifier)) => mutation.delete_column_versions(&family, qualifier, versions),
-            (family, None) => mutation.delete_family(&family, versions),
+            (family, Some(qualifier)) => mutation.delete_column_timestamps(&family, qualifier, timestamps),
+            (family, None) => mutation.delete_family(&family, timestamps),
         };
     }
     let table = context.table(&delete.table).await?;
@@ -71,19 +71,19 @@ pub(crate) async fn run(delete: Delete, context: &Context) -> Result<()> {
     Ok(())
 }
 
-fn versions(delete: &Delete) -> Result<VersionRange> {
-    if let Some(text) = &delete.version {
-        return Ok(VersionRange::one(times::version(text, now_micros())?));
+fn timestamps(delete: &Delete) -> Result<TimestampRange> {
+    if let Some(text) = &delete.timestamp {
+        return Ok(TimestampRange::one(times::timestamp(text, now_micros())?));
     }
     let cells = CellSelection {
         since: delete.since.clone(),
         until: delete.until.clone(),
         ..CellSelection::default()
     };
-    cells.versions()
+    cells.timestamps()
 }
 
-async fn delete_range(delete: Delete, versions: VersionRange, context: &Context) -> Result<()> {
+async fn delete_range(delete: Delete, timestamps: TimestampRange, context: &Context) -> Result<()> {
     let selection = Selection {
         prefix: delete.prefix,
         start: delete.start,
@@ -99,6 +99,6 @@ async fn delete_range(delete: Delete, versions: VersionRange, context: &Context)
         );
     }
     let table = context.table(&delete.table).await?;
-    table.delete_range(range, versions).await?;
+    table.delete_range(range, timestamps).await?;
     Ok(())
 }

@@ -44,7 +44,7 @@ pub(crate) async fn run(digest: Digest, context: &Context) -> Result<()> {
         ("rows", found.rows.into()),
         ("cells", found.cells.into()),
         ("content_hash", hex(&found.content_hash).into()),
-        ("stamps_hash", hex(&found.stamps_hash).into()),
+        ("commit_ts_hash", hex(&found.commit_ts_hash).into()),
     ];
     one(context.form, &fields)
 }

@@ -30,7 +30,7 @@ Examples:
   tidemark export telemetry --prefix device- --since -1d --output jsonl --to device.jsonl
   tidemark export telemetry --wide --column m:temperature --column m:humidity",
     after_help = "\
-By default one record a cell (row,family,qualifier,version,value), which import reads back as it was. With --wide one
+By default one record a cell (row,family,qualifier,timestamp,value), which import reads back as it was. With --wide one
 record a row and version, with a column for each column of the table; the table is then read twice."
 )]
 pub(crate) struct Export {
@@ -155,7 +155,7 @@ async fn wide<W: Write>(table: &Table, request: ScanRequest, filter: Filter, for
             return Err(Failure::usage(what).next("choose some with --column, or leave --wide away"));
         }
     }
-    let header = ["row".to_owned(), "version".to_owned()]
+    let header = ["row".to_owned(), "timestamp".to_owned()]
         .into_iter()
         .chain(columns.iter().cloned());
     let mut printer = Printer::new(form, header.collect(), out)?;
@@ -183,7 +183,7 @@ fn check_wide(row: &Row) -> Result<()> {
         "row {} has an empty value, which a wide CSV file cannot show",
         escape(&row.key)
     );
-    Err(Failure::new(Code::Refused, what).next("leave --wide away, or take --output jsonl"))
+    Err(Failure::new(Code::Rejected, what).next("leave --wide away, or take --output jsonl"))
 }
 
 fn column(cell: &tidemark_client::Cell) -> String {
@@ -193,23 +193,23 @@ fn column(cell: &tidemark_client::Cell) -> String {
 /// One record a version, ascending. A column that came into being between the two readings of the table is left out.
 fn wide_records(row: &Row, columns: &BTreeSet<String>) -> Vec<Vec<Value>> {
     let key = escape(&row.key);
-    let mut versions: BTreeMap<i64, BTreeMap<String, String>> = BTreeMap::new();
+    let mut timestamps: BTreeMap<i64, BTreeMap<String, String>> = BTreeMap::new();
     for cell in &row.cells {
-        versions
-            .entry(cell.version)
+        timestamps
+            .entry(cell.timestamp)
             .or_default()
             .insert(column(cell), escape(&cell.value));
     }
-    let record = |(version, cells): (i64, BTreeMap<String, String>)| {
+    let record = |(timestamp, cells): (i64, BTreeMap<String, String>)| {
         let fields = columns
             .iter()
             .map(|c| cells.get(c).map_or(Value::Null, |v| v.as_str().into()));
-        [key.as_str().into(), show(version).into()]
+        [key.as_str().into(), show(timestamp).into()]
             .into_iter()
             .chain(fields)
             .collect()
     };
-    versions.into_iter().map(record).collect()
+    timestamps.into_iter().map(record).collect()
 }
 
 #[cfg(test)]
@@ -247,7 +247,7 @@ mod tests {
             cells: vec![Cell {
                 family: "m".into(),
                 qualifier: "a".into(),
-                version: 1,
+                timestamp: 1,
                 value: value.into(),
             }],
         };
@@ -255,11 +255,11 @@ mod tests {
     }
 
     #[test]
-    fn wide_records_are_by_version() {
-        let cell = |qualifier: &'static str, version, value: &'static str| Cell {
+    fn wide_records_are_by_timestamp() {
+        let cell = |qualifier: &'static str, timestamp, value: &'static str| Cell {
             family: "m".into(),
             qualifier: qualifier.into(),
-            version,
+            timestamp,
             value: value.into(),
         };
         let row = Row {

@@ -35,7 +35,7 @@ pub(crate) async fn run(get: Get, context: &Context) -> Result<()> {
     let table = context.table(&get.table).await?;
     let row = table.get_filtered(key, filter).await?.ok_or_else(|| {
         Failure::new(
-            Code::Refused,
+            Code::Rejected,
             format!("row {} of {} has no cell that matches", get.row, get.table),
         )
         .next(format!("tidemark scan {} --limit 10", get.table))

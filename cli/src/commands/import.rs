@@ -21,7 +21,7 @@ const TICKETS_MAX: usize = 100_000;
 /// Importing is patient by default: a leader or a region may be lost on the way.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What to do about a record that is refused.
+/// What to do about a record that is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OnError {
     /// End the import there
@@ -40,7 +40,7 @@ Examples:
   tidemark import fleet.csv --table telemetry --family m --row 'device-{id}' --time-column at --time-unit ms
   tidemark import cells.csv --table telemetry --resume",
     after_help = "\
-A CSV file has a header. With the header row,family,qualifier,version,value (as export writes it) each record is a cell;
+A CSV file has a header. With the header row,family,qualifier,timestamp,value (as export writes it) each record is a cell;
 so is each line of a .jsonl file. In any other file each record is a moment of a row: one column is its time, and every
 other column is a column of the table, FAMILY:NAME or, with --family, NAME. Empty fields are left out.
 An import can be repeated: the same file writes the same cells."
@@ -74,7 +74,7 @@ pub(crate) struct Import {
     /// Go on where an interrupted import of the same file ended; what it did not reach may have been corrected
     #[arg(long)]
     resume: bool,
-    /// What to do about a record that is refused
+    /// What to do about a record that is rejected
     #[arg(long, value_enum, default_value_t = OnError::Stop)]
     on_error: OnError,
 }
@@ -100,7 +100,7 @@ enum Outcome {
     /// It has no cell.
     Nothing,
     /// The file's fault.
-    Refused(Failure),
+    Rejected(Failure),
     Sent {
         line: u64,
         cells: usize,
@@ -163,7 +163,7 @@ pub(crate) async fn run(import: Import, context: &Context) -> Result<()> {
     } = run.tally;
     let seconds = began.elapsed().as_secs_f64();
     if let Err(failure) = result {
-        let next = match failure.is_refusal() {
+        let next = match failure.is_rejection() {
             true => "correct it and repeat with --resume, or leave such records out with --on-error skip",
             false => "repeat with --resume",
         };
@@ -210,7 +210,7 @@ async fn notes(import: &Import, reading: &Reading, client: &Client) -> Result<Ve
         }
         other => {
             return Err(Failure::new(
-                Code::Refused,
+                Code::Rejected,
                 format!("the flags cannot be noted: {other:?}"),
             ));
         }
@@ -239,7 +239,7 @@ fn bar(files: &[PathBuf]) -> Result<ProgressBar> {
     // Hidden by itself where stderr is no terminal.
     let bar = ProgressBar::with_draw_target(Some(bytes), ProgressDrawTarget::stderr());
     let template = "{msg} [{bar:30}] {bytes}/{total_bytes} {bytes_per_sec} {eta}";
-    let style = ProgressStyle::with_template(template).map_err(|e| Failure::new(Code::Refused, e.to_string()))?;
+    let style = ProgressStyle::with_template(template).map_err(|e| Failure::new(Code::Rejected, e.to_string()))?;
     bar.set_style(style);
     Ok(bar)
 }
@@ -261,7 +261,7 @@ impl Tally {
     /// True if the import goes on after that. Only what is wrong with a record itself can be left out: a region that
     /// does not answer, or an outcome that nobody knows, says nothing about the record.
     fn leaves_out(&self, failure: &Failure) -> bool {
-        self.on_error == OnError::Skip && failure.is_refusal()
+        self.on_error == OnError::Skip && failure.is_rejection()
     }
 
     /// The next record, up to `end`, was written, with so many cells.
@@ -338,7 +338,7 @@ impl Run<'_> {
             let ends = record.as_ref().is_err_and(|failure| !self.tally.leaves_out(failure));
             let outcome = match record {
                 Ok(record) => self.send(record).await?,
-                Err(failure) => Outcome::Refused(failure),
+                Err(failure) => Outcome::Rejected(failure),
             };
             self.waiting.push_back((end, outcome));
             if ends || (end.records - before.records).is_multiple_of(RECORDS_PER_STATE) {
@@ -380,7 +380,7 @@ impl Run<'_> {
                     None => return Ok(()),
                     result => result,
                 },
-                Some((_, Outcome::Nothing | Outcome::Refused(_))) => None,
+                Some((_, Outcome::Nothing | Outcome::Rejected(_))) => None,
             };
             let Some((end, outcome)) = self.waiting.pop_front() else {
                 return Ok(());
@@ -394,7 +394,7 @@ impl Run<'_> {
                     let place = format!("{}, line {line}", file.display());
                     self.tally.failed(end, Failure::from(error).doing(&place))?
                 }
-                (Outcome::Refused(failure), _) => self.tally.failed(end, failure)?,
+                (Outcome::Rejected(failure), _) => self.tally.failed(end, failure)?,
                 (Outcome::Nothing | Outcome::Sent { .. }, _) => {
                     self.tally.empty(end);
                     continue;
@@ -438,12 +438,16 @@ mod tests {
     }
 
     #[test]
-    fn only_refusals_are_left_out() {
+    fn only_rejections_are_left_out() {
         let mut tally = Tally::new(OnError::Skip, "first".into());
         tally.written(place(1), 2, "first");
         tally.empty(place(2));
         assert!(tally.failed(place(3), Failure::usage("not a time")).is_ok());
-        assert!(tally.failed(place(4), Failure::new(Code::Refused, "no family")).is_ok());
+        assert!(
+            tally
+                .failed(place(4), Failure::new(Code::Rejected, "no family"))
+                .is_ok()
+        );
         let unread = Failure::from(std::io::Error::other("the disk"));
         let others = [
             Failure::new(Code::Unavailable, "nobody leads"),

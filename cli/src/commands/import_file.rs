@@ -2,7 +2,7 @@
 //!
 //! | layout | recognised by | a record is |
 //! |---|---|---|
-//! | cells | CSV with the header `row,family,qualifier,version,value`, as `export` writes it | one cell |
+//! | cells | CSV with the header `row,family,qualifier,timestamp,value`, as `export` writes it | one cell |
 //! | cells | a file that ends in `.jsonl`, with the same fields | one cell |
 //! | wide | any other CSV: a time column, the rest columns of the table | a row's cells of one time |
 
@@ -19,7 +19,7 @@ use std::path::Path;
 use tidemark_client::RowMutation;
 
 /// Names of time columns that need not be named.
-const TIME_COLUMNS: [&str; 4] = ["timestamp", "time", "version", "datetime"];
+const TIME_COLUMNS: [&str; 3] = ["timestamp", "time", "datetime"];
 /// The longest line of JSON: the greatest value, escaped byte by byte, and its coordinates.
 const LINE_BYTES_MAX: usize = 48 << 20;
 
@@ -108,7 +108,7 @@ struct Line {
     row: String,
     family: String,
     qualifier: String,
-    version: String,
+    timestamp: String,
     value: String,
 }
 
@@ -186,13 +186,13 @@ fn field_bytes(text: &str, literal: bool) -> Result<Vec<u8>> {
     unescape(text).map_err(|e| e.next("give --literal if the file holds no escapes"))
 }
 
-fn cell(row: &str, family: &str, qualifier: &str, version: &str, value: &str, literal: bool) -> Result<RowMutation> {
-    let version = times::version(version, 0)?;
+fn cell(row: &str, family: &str, qualifier: &str, timestamp: &str, value: &str, literal: bool) -> Result<RowMutation> {
+    let timestamp = times::timestamp(timestamp, 0)?;
     let row = RowMutation::new(field_bytes(row, literal)?);
     Ok(row.put(
         family,
         field_bytes(qualifier, literal)?,
-        version,
+        timestamp,
         field_bytes(value, literal)?,
     ))
 }
@@ -236,8 +236,8 @@ fn next_line(
             continue;
         }
         let parsed = serde_json::from_slice::<Line>(&text)
-            .map_err(|e| Failure::new(Code::Refused, format!("not a cell as JSON: {e}")));
-        let mutation = parsed.and_then(|l| cell(&l.row, &l.family, &l.qualifier, &l.version, &l.value, literal));
+            .map_err(|e| Failure::new(Code::Rejected, format!("not a cell as JSON: {e}")));
+        let mutation = parsed.and_then(|l| cell(&l.row, &l.family, &l.qualifier, &l.timestamp, &l.value, literal));
         let record = mutation.map(|mutation| Record { line: *line, mutation });
         return Some((*line, record));
     }
@@ -248,7 +248,7 @@ fn wide(csv: csv::Reader<File>, header: &StringRecord, stem: &str, reading: &Rea
     let find = |name: &str| {
         header.iter().position(|h| h == name).ok_or_else(|| {
             Failure::new(
-                Code::Refused,
+                Code::Rejected,
                 format!("there is no column {name:?}; the columns are {}", names()),
             )
         })
@@ -257,7 +257,7 @@ fn wide(csv: csv::Reader<File>, header: &StringRecord, stem: &str, reading: &Rea
         Some(name) => find(name)?,
         None => TIME_COLUMNS.iter().find_map(|name| find(name).ok()).ok_or_else(|| {
             Failure::new(
-                Code::Refused,
+                Code::Rejected,
                 format!("no time column is named; the columns are {}", names()),
             )
             .next("say which with --time-column")
@@ -332,7 +332,7 @@ fn unsaid(number: i64) -> Result<TimeUnit> {
         _ => return Ok(TimeUnit::Us),
     };
     let what = format!("the time {number} lies in 1970 if it counts microseconds: say --time-unit {looks_like}, or us");
-    Err(Failure::new(Code::Refused, what))
+    Err(Failure::new(Code::Rejected, what))
 }
 
 fn wide_record(
@@ -344,12 +344,12 @@ fn wide_record(
     literal: bool,
 ) -> Result<RowMutation> {
     let field = |at: usize| record.get(at).unwrap_or_default();
-    let version = match field(time).trim().parse::<i64>() {
+    let timestamp = match field(time).trim().parse::<i64>() {
         Ok(number) => number
             .checked_mul(unit.map_or_else(|| unsaid(number), Ok)?.micros())
             .filter(|micros| *micros >= 0)
-            .ok_or_else(|| Failure::new(Code::Refused, format!("{number} is not a time")))?,
-        Err(_) => times::version(field(time), 0)?,
+            .ok_or_else(|| Failure::new(Code::Rejected, format!("{number} is not a time")))?,
+        Err(_) => times::timestamp(field(time), 0)?,
     };
     let mut key = Vec::new();
     for part in row {
@@ -362,7 +362,7 @@ fn wide_record(
     for (at, family, qualifier) in columns {
         // An empty field is no reading.
         if !field(*at).is_empty() {
-            mutation = mutation.put(family, qualifier, version, field_bytes(field(*at), literal)?);
+            mutation = mutation.put(family, qualifier, timestamp, field_bytes(field(*at), literal)?);
         }
     }
     Ok(mutation)
@@ -406,8 +406,8 @@ mod tests {
     fn times_that_look_like_another_unit_are_asked_about() {
         for (time, unit) in [("1386018900", "s"), ("1386018900000", "ms")] {
             let text = format!("time,v\n{time},1\n");
-            let refused = read("f.csv", &text, &reading()).remove(0).unwrap_err().to_string();
-            assert!(refused.contains(&format!("--time-unit {unit}")), "{refused}");
+            let rejected = read("f.csv", &text, &reading()).remove(0).unwrap_err().to_string();
+            assert!(rejected.contains(&format!("--time-unit {unit}")), "{rejected}");
             let said = Reading {
                 time_unit: Some(TimeUnit::Us),
                 ..reading()
@@ -457,27 +457,28 @@ mod tests {
     #[test]
     fn cells_as_exported_in_both_forms() {
         let expected = RowMutation::new("r\n").put("m", "a,\"b", MICROS, [0, b'x']);
-        let csv = "row,family,qualifier,version,value\nr\\x0a,m,\"a,\"\"b\",2013-12-02T21:15:00Z,\\x00x\n";
+        let csv = "row,family,qualifier,timestamp,value\nr\\x0a,m,\"a,\"\"b\",2013-12-02T21:15:00Z,\\x00x\n";
         assert_eq!(read("c.csv", csv, &reading())[0].as_ref().unwrap(), &expected);
         let json = "{\"row\":\"r\\\\x0a\",\"family\":\"m\",\"qualifier\":\"a,\\\"b\",\
-                    \"version\":\"2013-12-02T21:15:00Z\",\"value\":\"\\\\x00x\"}\n\n";
+                    \"timestamp\":\"2013-12-02T21:15:00Z\",\"value\":\"\\\\x00x\"}\n\n";
         assert_eq!(read("c.jsonl", json, &reading())[0].as_ref().unwrap(), &expected);
     }
 
     #[test]
-    fn times_before_1970_are_refused() {
+    fn times_before_1970_are_rejected() {
         let before = "1969-12-31T23:59:59.999999Z";
         for text in [
             format!("time,v\n{before},1\n-1,1\n"),
-            format!("row,family,qualifier,version,value\na,m,q,{before},1\n"),
+            format!("row,family,qualifier,timestamp,value\na,m,q,{before},1\n"),
         ] {
             for record in read("f.csv", &text, &reading()) {
                 let failure = record.unwrap_err();
-                assert!(failure.is_refusal(), "{failure}");
+                assert!(failure.is_rejection(), "{failure}");
             }
         }
-        let line =
-            format!("{{\"row\":\"a\",\"family\":\"m\",\"qualifier\":\"q\",\"version\":\"{before}\",\"value\":\"\"}}\n");
+        let line = format!(
+            "{{\"row\":\"a\",\"family\":\"m\",\"qualifier\":\"q\",\"timestamp\":\"{before}\",\"value\":\"\"}}\n"
+        );
         assert!(read("f.jsonl", &line, &reading())[0].is_err());
     }
 

@@ -15,7 +15,7 @@ use tidemark_client::{Cell, Row};
 const EXAMPLES: [(&str, &str); 4] = [
     (
         "cells.csv",
-        "row,family,qualifier,version,value\nr\\x0a,m,\"a,\"\"b\",2013-12-02T21:15:00Z,\\x00x\nr,m,t,1386018900000000,\"2\n0\"\n",
+        "row,family,qualifier,timestamp,value\nr\\x0a,m,\"a,\"\"b\",2013-12-02T21:15:00Z,\\x00x\nr,m,t,1386018900000000,\"2\n0\"\n",
     ),
     (
         "wide.csv",
@@ -23,7 +23,7 @@ const EXAMPLES: [(&str, &str); 4] = [
     ),
     (
         "cells.jsonl",
-        "{\"row\":\"r\\\\x0a\",\"family\":\"m\",\"qualifier\":\"t\",\"version\":\"2013-12-02T21:15:00Z\",\"value\":\"\\u00e9\"}\n\n{}\n",
+        "{\"row\":\"r\\\\x0a\",\"family\":\"m\",\"qualifier\":\"t\",\"timestamp\":\"2013-12-02T21:15:00Z\",\"value\":\"\\u00e9\"}\n\n{}\n",
     ),
     (
         "wide.csv.tidemark-import",
@@ -128,7 +128,7 @@ proptest! {
     #[test]
     fn escapes_come_back_as_they_went(bytes in proptest::collection::vec(any::<u8>(), 0..60), text in ".{0,60}") {
         prop_assert_eq!(unescape(&escape(&bytes)).unwrap(), bytes);
-        // What is typed may be no escape; then it is refused.
+        // What is typed may be no escape; then it is rejected.
         if let Ok(read) = unescape(&text) {
             prop_assert_eq!(unescape(&escape(&read)).unwrap(), read);
         }
@@ -139,16 +139,16 @@ proptest! {
         key in proptest::collection::vec(any::<u8>(), 1..20),
         qualifier in proptest::collection::vec(any::<u8>(), 0..20),
         value in proptest::collection::vec(any::<u8>(), 0..40),
-        version in prop_oneof![0..=i64::MAX, 0..4_000_000_000_000_000i64],
+        timestamp in prop_oneof![0..=i64::MAX, 0..4_000_000_000_000_000i64],
     ) {
         let cell = Cell {
             family: "m".into(),
             qualifier: qualifier.clone().into(),
-            version,
+            timestamp,
             value: value.clone().into(),
         };
         let row = Row { key: key.clone().into(), cells: vec![cell] };
-        let expected = RowMutation::new(&key).put("m", &qualifier, version, &value);
+        let expected = RowMutation::new(&key).put("m", &qualifier, timestamp, &value);
         for (form, name) in [(Form::Csv, "f.csv"), (Form::Jsonl, "f.jsonl")] {
             let mut out = Vec::new();
             let mut printer = Printer::new(form, COLUMNS.map(str::to_owned).to_vec(), &mut out).unwrap();

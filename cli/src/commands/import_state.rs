@@ -135,10 +135,10 @@ impl Notes {
     }
 
     fn parse(&self, text: &[u8]) -> Result<State> {
-        let unreadable = |e: serde_json::Error| self.refused(&format!("cannot be read: {e}"));
+        let unreadable = |e: serde_json::Error| self.rejected(&format!("cannot be read: {e}"));
         let Format { format } = serde_json::from_slice(text).map_err(unreadable)?;
         if format != FORMAT {
-            return Err(self.refused(&format!("has format {format}, and this program reads {FORMAT}")));
+            return Err(self.rejected(&format!("has format {format}, and this program reads {FORMAT}")));
         }
         serde_json::from_slice(text).map_err(unreadable)
     }
@@ -160,7 +160,7 @@ impl Notes {
         if different.is_empty() {
             return Ok(());
         }
-        Err(self.refused(&format!("belongs to another import: {}", different.join("; "))))
+        Err(self.rejected(&format!("belongs to another import: {}", different.join("; "))))
     }
 
     fn check_prefix(&mut self, state: &State) -> Result<()> {
@@ -169,12 +169,12 @@ impl Notes {
         let next = match self.prefix.advance(&self.file, *bytes) {
             Ok(next) => next,
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
-                return Err(self.refused(&format!("does not fit the file: {imported}, and the file is shorter")));
+                return Err(self.rejected(&format!("does not fit the file: {imported}, and the file is shorter")));
             }
             Err(error) => return Err(error.into()),
         };
         if self.prefix.hex() != state.xxh3 {
-            return Err(self.refused(&format!(
+            return Err(self.rejected(&format!(
                 "does not fit the file: {imported}, and they were changed since"
             )));
         }
@@ -199,7 +199,7 @@ impl Notes {
 
     /// The error for a file whose last imported record has become longer.
     pub(crate) fn goes_on(&self) -> Failure {
-        self.refused("does not fit the file: the last record imported was written on since")
+        self.rejected("does not fit the file: the last record imported was written on since")
     }
 
     /// Notes that everything before that place is settled; places only rise.
@@ -213,7 +213,7 @@ impl Notes {
             xxh3: self.prefix.hex(),
             import: self.about.clone(),
         };
-        let text = serde_json::to_vec(&state).map_err(|e| Failure::new(Code::Refused, e.to_string()))?;
+        let text = serde_json::to_vec(&state).map_err(|e| Failure::new(Code::Rejected, e.to_string()))?;
         let draft = beside(&self.file, ".tidemark-import-draft");
         std::fs::write(&draft, text)?;
         std::fs::rename(&draft, state_path(&self.file))?;
@@ -230,9 +230,9 @@ impl Notes {
         }
     }
 
-    fn refused(&self, why: &str) -> Failure {
+    fn rejected(&self, why: &str) -> Failure {
         let state = state_path(&self.file).display().to_string();
-        Failure::new(Code::Refused, format!("{state} {why}")).next(
+        Failure::new(Code::Rejected, format!("{state} {why}")).next(
             "repeat it as it was begun, or leave --resume away: the whole file is imported, and the same records write \
              the same cells",
         )
@@ -285,7 +285,7 @@ mod tests {
         (directory, file)
     }
 
-    fn refusal(file: &Path, about: About) -> String {
+    fn rejection(file: &Path, about: About) -> String {
         Notes::resume(file, about).map(|_| ()).unwrap_err().to_string()
     }
 
@@ -305,7 +305,7 @@ mod tests {
             ("", "cannot be read"),
         ] {
             std::fs::write(state_path(&file), other).unwrap();
-            let why = refusal(&file, east());
+            let why = rejection(&file, east());
             assert!(why.contains(said), "{why}");
         }
     }
@@ -331,7 +331,7 @@ mod tests {
             ("time,v\n1,2\n", "shorter"),
         ] {
             std::fs::write(&file, text).unwrap();
-            let why = refusal(&file, east());
+            let why = rejection(&file, east());
             assert!(why.contains(said) && why.contains("2 records"), "{text:?}: {why}");
         }
     }
@@ -352,13 +352,13 @@ mod tests {
             assert_eq!(Notes::resume(&file, east()).unwrap().1, end, "{more:?}");
         }
         std::fs::write(&file, "time,v\n1,25\n").unwrap();
-        assert!(refusal(&file, east()).contains("written on"));
+        assert!(rejection(&file, east()).contains("written on"));
     }
 
     #[test]
     fn every_difference_of_the_import_is_named() {
         let (_directory, file) = noted();
-        let why = refusal(&file, about(&[("region", "west"), ("table", "t"), ("row", "r-{id}")]));
+        let why = rejection(&file, about(&[("region", "west"), ("table", "t"), ("row", "r-{id}")]));
         assert!(why.contains("region was \"east\" and is \"west\""), "{why}");
         assert!(why.contains("family was \"m\" and is not given"), "{why}");
         assert!(why.contains("row was not given and is \"r-{id}\""), "{why}");

@@ -149,9 +149,11 @@ async fn named_peer(admin: &Admin, link: &Link, of_table: bool) -> Result<String
     };
     match (peers.pop(), peers.is_empty()) {
         (Some(peer), true) => Ok(peer),
-        (None, _) if of_table => Err(Failure::new(Code::Refused, format!("{} is not replicated", link.table))
-            .next(format!("tidemark replication enable {} --peer NAME", link.table))),
-        (None, _) => Err(Failure::new(Code::Refused, "this region knows no peer")
+        (None, _) if of_table => Err(
+            Failure::new(Code::Rejected, format!("{} is not replicated", link.table))
+                .next(format!("tidemark replication enable {} --peer NAME", link.table)),
+        ),
+        (None, _) => Err(Failure::new(Code::Rejected, "this region knows no peer")
             .next("tidemark peer add NAME --addresses host:port,…")),
         (Some(_), false) => {
             Err(Failure::usage("there are several peers: say which with --peer").next("tidemark peer list"))
@@ -182,15 +184,15 @@ fn fields(form: Form, link: &LinkStatus) -> Vec<(&'static str, Value)> {
         ("table", link.table.as_str().into()),
         ("peer", link.peer.as_str().into()),
         ("state", link.state.as_str().into()),
-        ("lag_ms", age(form, link.lag_ms, link.lag_known)),
-        ("lag_known", link.lag_known.into()),
+        ("lag_ms", age(form, link.lag_ms, link.lag_exact)),
+        ("lag_exact", link.lag_exact.into()),
         ("backlog_records", link.backlog_records.into()),
         ("backlog_bytes", link.backlog_bytes.into()),
-        ("acknowledged", time(link.acknowledged_micros)),
-        ("rpo_ms", age(form, link.rpo_ms, link.rpo_known)),
-        ("rpo_known", link.rpo_known.into()),
-        ("applied", time(link.applied_micros)),
-        ("complete", time(link.complete_micros)),
+        ("acknowledged_through", time(link.acknowledged_micros)),
+        ("rpo_ms", age(form, link.rpo_ms, link.rpo_exact)),
+        ("rpo_exact", link.rpo_exact.into()),
+        ("applied_through", time(link.applied_micros)),
+        ("complete_through", time(link.complete_micros)),
         ("rows_shipped", link.rows_shipped.into()),
         ("rows_applied", link.rows_applied.into()),
         ("rows_quarantined", link.rows_quarantined.into()),
@@ -198,7 +200,7 @@ fn fields(form: Form, link: &LinkStatus) -> Vec<(&'static str, Value)> {
         ("action", link.action.as_str().into()),
     ];
     if form == Form::Table {
-        fields.retain(|(name, _)| !["acknowledged", "applied"].contains(name));
+        fields.retain(|(name, _)| !["acknowledged_through", "applied_through"].contains(name));
     }
     fields
 }
@@ -218,7 +220,7 @@ fn show_tablets(links: &[LinkStatus], context: &Context) -> Result<()> {
         "tablet",
         "state",
         "lag_ms",
-        "lag_known",
+        "lag_exact",
         "backlog_records",
         "backlog_bytes",
         "cause",
@@ -231,8 +233,8 @@ fn show_tablets(links: &[LinkStatus], context: &Context) -> Result<()> {
                 link.peer.as_str().into(),
                 stream.tablet.into(),
                 stream.state.as_str().into(),
-                age(context.form, stream.lag_ms, stream.lag_known),
-                stream.lag_known.into(),
+                age(context.form, stream.lag_ms, stream.lag_exact),
+                stream.lag_exact.into(),
                 stream.backlog_records.into(),
                 stream.backlog_bytes.into(),
                 stream.cause.as_str().into(),
@@ -274,20 +276,20 @@ async fn wait_for(wait: Wait, context: &Context) -> Result<()> {
                 .map(|peer| format!(" with {peer}"))
                 .unwrap_or_default();
             return Err(
-                Failure::new(Code::Refused, format!("{} is not replicated{with}", wait.table))
+                Failure::new(Code::Rejected, format!("{} is not replicated{with}", wait.table))
                     .next(format!("tidemark replication enable {} --peer NAME", wait.table)),
             );
         }
         let behind = links.iter().find(|link| !link.has_caught_up(wait.max_lag));
         let Some(behind) = behind else {
             let lag_ms = links.iter().map(|link| link.lag_ms).max().unwrap_or(0);
-            let known = links.iter().all(|link| link.lag_known);
+            let known = links.iter().all(|link| link.lag_exact);
             return one(
                 context.form,
                 &[
                     ("table", wait.table.into()),
                     ("lag_ms", age(context.form, lag_ms, known)),
-                    ("lag_known", known.into()),
+                    ("lag_exact", known.into()),
                     ("waited_ms", (began.elapsed().as_millis() as u64).into()),
                 ],
             );
@@ -297,7 +299,7 @@ async fn wait_for(wait: Wait, context: &Context) -> Result<()> {
                 peer,
                 state,
                 lag_ms,
-                lag_known,
+                lag_exact,
                 cause,
                 action,
                 ..
@@ -307,7 +309,7 @@ async fn wait_for(wait: Wait, context: &Context) -> Result<()> {
             } else {
                 format!(": {cause}")
             };
-            let lag = in_words(*lag_ms, *lag_known);
+            let lag = in_words(*lag_ms, *lag_exact);
             let what = format!("{peer} is {lag} behind in {} and {state}{because}", wait.table);
             return Err(Failure::new(Code::Unavailable, what)
                 .next(action.as_str())
@@ -327,12 +329,12 @@ mod tests {
             complete_micros: 1_386_018_900_000_000,
             ..LinkStatus::default()
         };
-        let complete = ("complete", Value::from("2013-12-02T21:15:00Z"));
+        let complete = ("complete_through", Value::from("2013-12-02T21:15:00Z"));
         for form in [Form::Table, Form::Json, Form::Jsonl, Form::Csv] {
             let fields = fields(form, &link);
             assert!(fields.contains(&complete), "{form:?}");
             let programs = form != Form::Table;
-            for name in ["acknowledged", "applied"] {
+            for name in ["acknowledged_through", "applied_through"] {
                 assert_eq!(fields.contains(&(name, Value::Null)), programs, "{form:?} {name}");
             }
         }
@@ -343,7 +345,7 @@ mod tests {
         assert_eq!(age(Form::Table, 7, false), Value::from("<= 7"));
         assert_eq!(age(Form::Table, 7, true), Value::from(7));
         for form in [Form::Json, Form::Jsonl, Form::Csv] {
-            assert_eq!(age(form, 7, false), Value::from(7), "programs read lag_known: {form:?}");
+            assert_eq!(age(form, 7, false), Value::from(7), "programs read lag_exact: {form:?}");
         }
         assert_eq!(in_words(7, true), "7 ms");
         assert_eq!(in_words(7, false), "at most 7 ms (not known exactly)");

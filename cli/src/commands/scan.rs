@@ -12,7 +12,7 @@ use std::io::Write;
 use tidemark_client::Row;
 
 /// Columns of answers that list cells; `export` writes and `import` reads the same.
-pub(crate) const COLUMNS: [&str; 5] = ["row", "family", "qualifier", "version", "value"];
+pub(crate) const COLUMNS: [&str; 5] = ["row", "family", "qualifier", "timestamp", "value"];
 
 /// List cells, row by row
 #[derive(Debug, Args)]
@@ -63,7 +63,7 @@ pub(crate) fn push_row<W: Write>(printer: &mut Printer<W>, row: &Row) -> Result<
             key.clone().into(),
             (*cell.family).into(),
             escape(&cell.qualifier).into(),
-            show(cell.version).into(),
+            show(cell.timestamp).into(),
             escape(&cell.value).into(),
         ])?;
     }

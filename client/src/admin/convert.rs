@@ -129,14 +129,14 @@ impl From<v1::LinkStatus> for LinkStatus {
             cause: link.cause,
             action: link.action,
             lag_ms: outgoing.lag_ms,
-            lag_known: outgoing.lag_known,
+            lag_exact: outgoing.lag_exact,
             backlog_records: outgoing.backlog_records,
             backlog_bytes: outgoing.backlog_bytes,
             rows_shipped: outgoing.rows_shipped,
             bytes_shipped: outgoing.bytes_shipped,
             acknowledged_micros: outgoing.acknowledged_micros,
             rpo_ms: incoming.rpo_ms,
-            rpo_known: incoming.rpo_known,
+            rpo_exact: incoming.rpo_exact,
             applied_micros: incoming.applied_micros,
             complete_micros: incoming.complete_micros,
             rows_quarantined: incoming.rows_quarantined,
@@ -152,7 +152,7 @@ impl From<v1::StreamStatus> for StreamStatus {
             tablet: stream.tablet,
             state: stream.state,
             lag_ms: stream.lag_ms,
-            lag_known: stream.lag_known,
+            lag_exact: stream.lag_exact,
             backlog_records: stream.backlog_records,
             backlog_bytes: stream.backlog_bytes,
             cause: stream.cause,
@@ -186,7 +186,7 @@ impl From<v1::NodeStatus> for NodeStatus {
             disk_used_bytes: status.disk_used_bytes,
             disk_free_bytes: status.disk_free_bytes,
             version: status.version,
-            trouble: status.trouble,
+            error: status.error,
         }
     }
 }
@@ -204,7 +204,7 @@ impl From<v1::TabletStatus> for TabletStatus {
             replicas: tablet.replicas,
             leader: tablet.leader,
             disk_bytes: tablet.disk_bytes,
-            trouble: tablet.trouble,
+            error: tablet.error,
         }
     }
 }

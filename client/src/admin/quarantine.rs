@@ -69,7 +69,7 @@ impl Admin {
     }
 
     /// Gives up the named entries, or with no id everything of that peer that waits now. The rows are lost to this region:
-    /// the peer does not send them again. `accept_loss` says that this is meant; without it the servers refuse.
+    /// the peer does not send them again. `accept_loss` says that this is meant; without it the servers reject.
     pub async fn discard_quarantine(
         &self,
         table: &str,

@@ -51,7 +51,7 @@ pub(crate) struct Pending {
     attempts: u32,
     /// Some attempt may have taken effect.
     uncertain: bool,
-    /// The routing view by which it was refused.
+    /// The routing view by which it was rejected.
     blame: Blame,
     last_error: Option<ClientError>,
 }

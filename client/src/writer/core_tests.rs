@@ -97,7 +97,7 @@ impl World {
         self.core.poll(now)
     }
 
-    /// Settles a batch with one outcome a row: `+` written, `?` lost, `~` busy, `-` refused.
+    /// Settles a batch with one outcome a row: `+` written, `?` lost, `~` busy, `-` rejected.
     fn settle(&mut self, batch: Batch, outcomes: &str) {
         let outcome = |c: char| match c {
             '+' => Ok("east".into()),
@@ -451,7 +451,7 @@ impl Storm {
 /// The version says how many mutations of the row came before.
 fn number(pending: &Pending) -> usize {
     match &pending.mutation.to_wire()[0].mutation {
-        Some(v1::mutation::Mutation::Put(put)) => put.version.unwrap() as usize,
+        Some(v1::mutation::Mutation::Put(put)) => put.timestamp.unwrap() as usize,
         other => panic!("a put, not {other:?}"),
     }
 }
@@ -522,7 +522,7 @@ fn a_write_that_may_have_arrived_is_unknown_also_when_its_table_is_gone() {
 }
 
 #[test]
-fn a_refusal_that_an_old_view_explains_is_tried_once_more_with_a_newer_one() {
+fn a_rejection_that_an_old_view_explains_is_tried_once_more_with_a_newer_one() {
     for reach in [Reach::Local, Reach::Answered] {
         let mut world = World::new();
         world.write("a1 b1");

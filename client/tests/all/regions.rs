@@ -3,7 +3,7 @@
 use crate::fake::{FakeRegion, Fault, eventually, options};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tidemark_client::{Client, Reason, RetryPolicy, RowMutation, SERVER_VERSION, ScanRequest, WriterOptions};
+use tidemark_client::{Client, Reason, RetryPolicy, RowMutation, SERVER_TIMESTAMP, ScanRequest, WriterOptions};
 use tidemark_proto::dial::{ByteStream, Dial, Dialer, Dialing};
 use tidemark_proto::v1;
 
@@ -66,7 +66,7 @@ async fn what_is_under_way_in_a_region_that_is_left_for_a_better_one_ends_there(
     let (mut east, west, client) = away_from_east().await;
     let writer = client.table("t").writer(WriterOptions::default());
     west.gate.send_replace(false);
-    let once = RowMutation::new("a").put("m", "q", SERVER_VERSION, "v");
+    let once = RowMutation::new("a").put("m", "q", SERVER_TIMESTAMP, "v");
     let under_way = writer.write(once).await.unwrap();
     eventually("the write is under way", || west.state.lock().bytes_now > 0).await;
     east.revive_all();
@@ -100,17 +100,17 @@ async fn one_lost_node_is_no_lost_region() {
     assert!(west.state.lock().rows.is_empty());
 }
 
-/// Connections that take their time to be refused, so that one is under way whenever the region is given up.
-struct SlowToRefuse;
+/// Connections that take their time to be rejected, so that one is under way whenever the region is given up.
+struct SlowToReject;
 
-impl Dial for SlowToRefuse {
+impl Dial for SlowToReject {
     fn dial(&self, address: String) -> Dialing {
         Box::pin(async move {
             match tokio::net::TcpStream::connect(address).await {
                 Ok(stream) => Ok(Box::new(stream) as Box<dyn ByteStream>),
-                Err(refused) => {
+                Err(rejected) => {
                     tokio::time::sleep(Duration::from_millis(25)).await;
-                    Err(refused)
+                    Err(rejected)
                 }
             }
         })
@@ -121,19 +121,19 @@ impl Dial for SlowToRefuse {
 async fn what_may_not_be_repeated_does_not_cross_over() {
     let mut east = FakeRegion::start("east", 1, &[]);
     let west = FakeRegion::start("west", 1, &[]);
-    let options = options(&[&east, &west]).dialer(Dialer::through(Arc::new(SlowToRefuse)));
+    let options = options(&[&east, &west]).dialer(Dialer::through(Arc::new(SlowToReject)));
     let client = Client::connect(options.build().unwrap()).await.unwrap();
     let table = client.table("t");
     table.put("a", "m", "q", 7, "v").await.unwrap();
     east.gate.send_replace(false);
     let writer = table.writer(WriterOptions::default());
     let under_way = writer
-        .write(RowMutation::new("a").put("m", "q", SERVER_VERSION, "v"))
+        .write(RowMutation::new("a").put("m", "q", SERVER_TIMESTAMP, "v"))
         .await
         .unwrap();
     eventually("the write is under way", || east.state.lock().bytes_now > 0).await;
     let behind = writer
-        .write(RowMutation::new("a").put("m", "q", SERVER_VERSION, "w"))
+        .write(RowMutation::new("a").put("m", "q", SERVER_TIMESTAMP, "w"))
         .await
         .unwrap();
     east.kill_all();
@@ -213,7 +213,7 @@ async fn a_region_that_serves_nothing_is_left_although_it_says_where_rows_live()
     // The second: its leader can write, and its followers' disks hang.
     for answer in ["UNAVAILABLE", "UNKNOWN_OUTCOME"] {
         let (east, _west, client) = leaves_soon().await;
-        east.state.lock().faults = vec![Fault::Refuse(answer); 10_000].into();
+        east.state.lock().faults = vec![Fault::Reject(answer); 10_000].into();
         let table = client.table("t");
         let put = table.put("a", "m", "q", 7, "v");
         let written = tokio::time::timeout(Duration::from_secs(10), put).await;
@@ -226,7 +226,7 @@ async fn a_region_that_serves_nothing_is_left_although_it_says_where_rows_live()
 #[tokio::test]
 async fn reads_that_take_too_long_are_no_reason_to_leave_a_region() {
     let (east, _west, client) = leaves_soon().await;
-    east.state.lock().reads_refused = Some("DEADLINE_EXCEEDED");
+    east.state.lock().reads_rejected = Some("DEADLINE_EXCEEDED");
     let table = client.table("t");
     let reading = async {
         while table.get("a").await.is_err() {
@@ -251,13 +251,13 @@ async fn a_silent_region_is_left_in_time_also_with_a_table_that_the_other_lacks(
     assert!(began.elapsed() < Duration::from_secs(4), "{:?}", began.elapsed());
 }
 
-/// One batch was refused and waits for its turn behind another, which hangs, when the region is lost; and the next region does not
+/// One batch was rejected and waits for its turn behind another, which hangs, when the region is lost; and the next region does not
 /// say where rows live.
 #[tokio::test]
 async fn writes_end_by_their_deadline_also_when_the_next_region_does_not_help() {
     let east = FakeRegion::start("east", 1, &[]);
     let west = FakeRegion::start("west", 1, &[]);
-    west.state.lock().routing_refused = Some("UNAVAILABLE");
+    west.state.lock().routing_rejected = Some("UNAVAILABLE");
     let retry = RetryPolicy {
         initial: Duration::from_millis(500),
         max: Duration::from_millis(500),
@@ -272,9 +272,9 @@ async fn writes_end_by_their_deadline_also_when_the_next_region_does_not_help() 
     });
     let put = |row: &str| RowMutation::new(row).put("m", "q", 7, "v");
     let asked = || east.state.lock().writes.get(&0).copied().unwrap_or(0);
-    east.state.lock().faults.push_back(Fault::Refuse("BUSY"));
+    east.state.lock().faults.push_back(Fault::Reject("BUSY"));
     let again = writer.write(put("a")).await.unwrap();
-    eventually("the first is refused", || asked() == 1).await;
+    eventually("the first is rejected", || asked() == 1).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
     east.state.lock().silent = Some(0);
     let under_way = writer.write(put("b")).await.unwrap();
@@ -288,7 +288,7 @@ async fn writes_end_by_their_deadline_also_when_the_next_region_does_not_help() 
 #[tokio::test]
 async fn a_region_whose_catalog_cannot_be_asked_is_left_whatever_it_says_of_other_tables() {
     let (east, _west, client) = leaves_soon().await;
-    east.state.lock().routing_refused = Some("UNAVAILABLE");
+    east.state.lock().routing_rejected = Some("UNAVAILABLE");
     let missing = client.table("missing");
     let asking = tokio::spawn(async move {
         loop {
@@ -306,12 +306,12 @@ async fn nobody_returns_to_a_region_that_does_not_know_a_table_in_use() {
     let (mut east, _west, client) = away_from_east().await;
     client.table("t").put("a", "m", "q", 7, "v").await.unwrap();
     assert!(client.table("missing").get("a").await.is_err());
-    east.state.lock().routing_refused = Some("NOT_FOUND");
+    east.state.lock().routing_rejected = Some("NOT_FOUND");
     east.revive_all();
     let asked = || east.state.lock().routings;
     eventually("the region is looked at", || asked() >= 3).await;
     assert_eq!(client.active_region(), "west");
-    east.state.lock().routing_refused = None;
+    east.state.lock().routing_rejected = None;
     eventually("the better region is used", || client.active_region() == "east").await;
 }
 

@@ -195,7 +195,7 @@ async fn a_scan_of_a_missing_table_ends_with_its_error() {
     let region = FakeRegion::start("east", 1, &[]);
     let table = client(&region).await.table("missing");
     let mut scan = table.scan(ScanRequest::all());
-    assert_eq!(scan.try_next().await.unwrap_err().message(), "refused as NOT_FOUND");
+    assert_eq!(scan.try_next().await.unwrap_err().message(), "rejected as NOT_FOUND");
     assert_eq!(scan.try_next().await.unwrap(), None);
 }
 

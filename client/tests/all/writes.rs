@@ -3,7 +3,7 @@
 use crate::fake::{FakeRegion, Fault, eventually, options};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
-use tidemark_client::{Client, ErrorKind, Reason, RetryPolicy, RowMutation, Rule, SERVER_VERSION, WriterOptions};
+use tidemark_client::{Client, ErrorKind, Reason, RetryPolicy, RowMutation, Rule, SERVER_TIMESTAMP, WriterOptions};
 
 fn quick() -> RetryPolicy {
     RetryPolicy {
@@ -23,10 +23,10 @@ async fn client(region: &FakeRegion) -> Client {
 async fn a_batch_goes_to_its_tablets_and_again_after_failures() {
     let region = FakeRegion::start("east", 2, &["row-2"]);
     let faults = [
-        Fault::Refuse("BUSY"),
+        Fault::Reject("BUSY"),
         Fault::Lost,
         Fault::None,
-        Fault::Refuse("UNAVAILABLE"),
+        Fault::Reject("UNAVAILABLE"),
     ];
     region.state.lock().faults = faults.into_iter().collect();
     let table = client(&region).await.table("t");
@@ -46,7 +46,7 @@ async fn a_batch_goes_to_its_tablets_and_again_after_failures() {
     table.mutate_rows(&[]).await.unwrap();
     let unsafe_one = [
         put(0, "x"),
-        RowMutation::new("row-0").put("m", "q", SERVER_VERSION, "y"),
+        RowMutation::new("row-0").put("m", "q", SERVER_TIMESTAMP, "y"),
     ];
     let error = table.mutate_rows(&unsafe_one).await.unwrap_err();
     assert_eq!(
@@ -64,9 +64,9 @@ async fn a_batch_goes_to_its_tablets_and_again_after_failures() {
 async fn a_rows_mutations_take_effect_in_order_whatever_fails() {
     let region = FakeRegion::start("east", 2, &["row-2"]);
     let faults = (0..400).map(|n| match n % 5 {
-        0 => Fault::Refuse("BUSY"),
+        0 => Fault::Reject("BUSY"),
         2 => Fault::Lost,
-        3 => Fault::Refuse("UNAVAILABLE"),
+        3 => Fault::Reject("UNAVAILABLE"),
         _ => Fault::None,
     });
     region.state.lock().faults = faults.collect();
@@ -154,13 +154,13 @@ async fn redirects_are_learnt() {
 }
 
 #[tokio::test]
-async fn a_refusal_without_a_hint_refreshes_the_routing() {
+async fn a_rejection_without_a_hint_refreshes_the_routing() {
     let region = FakeRegion::start("east", 2, &[]);
     let table = client(&region).await.table("t");
     table.put("a", "m", "q", 7, "v").await.unwrap();
     let before = {
         let mut state = region.state.lock();
-        state.refuse_forwarding = true;
+        state.reject_forwarding = true;
         state.tablets[0].leader = 1;
         state.routings
     };
@@ -231,8 +231,8 @@ async fn a_lost_answer_is_an_unknown_outcome_only_where_a_repeat_does_harm() {
     let region = FakeRegion::start("east", 1, &[]);
     let table = client(&region).await.table("t");
     let writer = table.writer(WriterOptions::default());
-    let once = || RowMutation::new("a").put("m", "q", SERVER_VERSION, "v");
-    let facts = || RowMutation::new("a").put("m", "q", 7, "v");
+    let once = || RowMutation::new("a").put("m", "q", SERVER_TIMESTAMP, "v");
+    let row_entries = || RowMutation::new("a").put("m", "q", 7, "v");
     let next = |fault| region.state.lock().faults.push_back(fault);
 
     next(Fault::Lost);
@@ -255,13 +255,13 @@ async fn a_lost_answer_is_an_unknown_outcome_only_where_a_repeat_does_harm() {
             .is_unknown_outcome()
     );
 
-    for fault in [Fault::Lost, Fault::Refuse("BUSY"), Fault::Refuse("UNKNOWN_OUTCOME")] {
+    for fault in [Fault::Lost, Fault::Reject("BUSY"), Fault::Reject("UNKNOWN_OUTCOME")] {
         next(fault);
-        table.mutate_row(facts()).await.unwrap();
+        table.mutate_row(row_entries()).await.unwrap();
         next(fault);
-        writer.write(facts()).await.unwrap().await.unwrap();
+        writer.write(row_entries()).await.unwrap().await.unwrap();
     }
-    for fault in [Fault::Refuse("BUSY"), Fault::Refuse("NOT_LEADER")] {
+    for fault in [Fault::Reject("BUSY"), Fault::Reject("NOT_LEADER")] {
         next(fault);
         table.mutate_row(once()).await.unwrap();
         next(fault);
@@ -339,7 +339,7 @@ async fn a_token_is_kept_over_retries() {
         .state
         .lock()
         .token_faults
-        .extend([Fault::Lost, Fault::Refuse("BUSY"), Fault::Lost]);
+        .extend([Fault::Lost, Fault::Reject("BUSY"), Fault::Lost]);
     let rule = || {
         vec![Rule::Increment {
             family: "m".into(),
@@ -399,7 +399,7 @@ async fn a_leader_that_vanishes_without_a_word_is_left_for_its_successor() {
         .write(RowMutation::new("b").put("m", "q", 7, "after"))
         .await
         .unwrap();
-    let once = RowMutation::new("c").put("m", "q", SERVER_VERSION, "v");
+    let once = RowMutation::new("c").put("m", "q", SERVER_TIMESTAMP, "v");
     let (gap, once, ()) = tokio::join!(
         async {
             table.put("a", "m", "q", 7, "after").await.unwrap();
@@ -465,7 +465,7 @@ async fn a_slow_leader_is_waited_for() {
     let client = client(&region).await;
     region.gate.send_replace(false);
     let table = client.table("t");
-    let once = RowMutation::new("a").put("m", "q", SERVER_VERSION, "v");
+    let once = RowMutation::new("a").put("m", "q", SERVER_TIMESTAMP, "v");
     let (once, ()) = tokio::join!(table.mutate_row(once), async {
         tokio::time::sleep(Duration::from_millis(1_200)).await;
         region.gate.send_replace(true);

@@ -56,9 +56,9 @@ pub struct AggregateSpec {
 
 impl AggregateSpec {
     /// Where the bucket of a version begins.
-    pub fn bucket(&self, version: i64) -> i64 {
+    pub fn bucket(&self, timestamp: i64) -> i64 {
         match self.bucket_micros {
-            Some(length) => version.saturating_sub(version.rem_euclid(length.max(1))),
+            Some(length) => timestamp.saturating_sub(timestamp.rem_euclid(length.max(1))),
             None => 0,
         }
     }
@@ -191,9 +191,9 @@ impl Aggregates {
     }
 
     /// Adds a cell.
-    pub fn add(&mut self, row: &[u8], family: FamilyId, qualifier: &[u8], version: i64, value: &[u8]) -> Result<()> {
+    pub fn add(&mut self, row: &[u8], family: FamilyId, qualifier: &[u8], timestamp: i64, value: &[u8]) -> Result<()> {
         let number = self.spec.form.number(value);
-        let bucket = self.spec.bucket(version);
+        let bucket = self.spec.bucket(timestamp);
         self.group(row, family, qualifier, bucket)?.add(number);
         Ok(())
     }
@@ -204,20 +204,20 @@ impl Aggregates {
         row: &[u8],
         family: FamilyId,
         qualifier: &[u8],
-        versions: &[i64],
+        timestamps: &[i64],
         numbers: &[f64],
     ) -> Result<()> {
-        debug_assert_eq!(versions.len(), numbers.len());
+        debug_assert_eq!(timestamps.len(), numbers.len());
         let mut from = 0;
-        while from < versions.len() {
-            let bucket = self.spec.bucket(versions[from]);
+        while from < timestamps.len() {
+            let bucket = self.spec.bucket(timestamps[from]);
             let run = match self.spec.bucket_micros {
-                None => versions.len(),
+                None => timestamps.len(),
                 Some(length) => {
                     let end = bucket.saturating_add(length.max(1));
-                    let inside = |version: &i64| (bucket..end).contains(version);
-                    let beyond = versions[from..].iter().position(|version| !inside(version));
-                    beyond.map_or(versions.len(), |beyond| from + beyond)
+                    let inside = |timestamp: &i64| (bucket..end).contains(timestamp);
+                    let beyond = timestamps[from..].iter().position(|timestamp| !inside(timestamp));
+                    beyond.map_or(timestamps.len(), |beyond| from + beyond)
                 }
             };
             self.group(row, family, qualifier, bucket)?.add_all(&numbers[from..run]);
@@ -340,8 +340,8 @@ mod tests {
 
     #[test]
     fn columns_and_cells_come_to_the_same() {
-        let versions: Vec<i64> = (-7..30).collect();
-        let numbers: Vec<f64> = versions
+        let timestamps: Vec<i64> = (-7..30).collect();
+        let numbers: Vec<f64> = timestamps
             .iter()
             .map(|v| if v % 5 == 0 { f64::NAN } else { *v as f64 / 2.0 })
             .collect();
@@ -350,9 +350,9 @@ mod tests {
                 Aggregates::new(spec(bucket, false)),
                 Aggregates::new(spec(bucket, false)),
             );
-            columns.add_column(b"r", F, b"q", &versions, &numbers).unwrap();
-            for (version, number) in versions.iter().zip(&numbers) {
-                cells.add(b"r", F, b"q", *version, &number.to_be_bytes()).unwrap();
+            columns.add_column(b"r", F, b"q", &timestamps, &numbers).unwrap();
+            for (timestamp, number) in timestamps.iter().zip(&numbers) {
+                cells.add(b"r", F, b"q", *timestamp, &number.to_be_bytes()).unwrap();
             }
             let (cells, columns): (Vec<_>, Vec<_>) = (cells.groups().collect(), columns.groups().collect());
             assert_eq!(cells, columns, "{bucket:?}");
@@ -374,14 +374,14 @@ mod tests {
             ),
         ] {
             let mut all = Aggregates::new(spec(Some(10), by_row));
-            for (row, qualifier, version, number) in [
+            for (row, qualifier, timestamp, number) in [
                 ("r", "a", 1, 1f64),
                 ("s", "a", 9, 2.0),
                 ("s", "a", 10, 4.0),
                 ("s", "b", -1, 8.0),
             ] {
                 let (row, qualifier) = (row.as_bytes(), qualifier.as_bytes());
-                all.add(row, F, qualifier, version, &number.to_be_bytes()).unwrap();
+                all.add(row, F, qualifier, timestamp, &number.to_be_bytes()).unwrap();
             }
             let expected: Vec<_> = expected
                 .iter()
@@ -394,11 +394,11 @@ mod tests {
     #[test]
     fn groups_are_bounded() {
         let mut all = Aggregates::new(spec(Some(1), false));
-        for version in 0..limits::AGGREGATE_GROUPS_MAX as i64 {
-            all.add(b"r", F, b"q", version, b"").unwrap();
+        for timestamp in 0..limits::AGGREGATE_GROUPS_MAX as i64 {
+            all.add(b"r", F, b"q", timestamp, b"").unwrap();
         }
         all.add(b"r", F, b"q", 0, b"").unwrap();
-        let refused = all.add(b"r", F, b"q", -1, b"").unwrap_err();
-        assert_eq!(refused.reason(), Reason::GroupsTooMany);
+        let rejected = all.add(b"r", F, b"q", -1, b"").unwrap_err();
+        assert_eq!(rejected.reason(), Reason::GroupsTooMany);
     }
 }

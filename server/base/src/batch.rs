@@ -2,7 +2,7 @@
 //! Raft log, apply, the feed and the wire to the peer region, behind small headers. It is decoded once per apply.
 //!
 //! ```text
-//! batch    := 'T' 0x02 | flags u8 (bit 0: some version is SERVER_VERSION; other bits zero)
+//! batch    := 'T' 0x02 | flags u8 (bit 0: some version is SERVER_TIMESTAMP; other bits zero)
 //!             | rows varint (1..=65,536) | families varint (0..=64), n x u32   little endian throughout
 //!             | columns varint (0..=128), n x (family varint (index), qualifier slice)
 //!             | row{rows} | crc32c u32 over all bytes before it
@@ -28,16 +28,16 @@ use crate::codec::{Malformed, Reader, put_slice, put_varint, varint_len};
 use crate::error::{Error, Result};
 use crate::ids::FamilyId;
 use crate::limits;
-use crate::range::{RowRange, VersionRange};
+use crate::range::{RowRange, TimestampRange};
 use crate::row_entry::Scope;
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// In a put: the leader assigns the version, from its clock, before the log.
-pub const SERVER_VERSION: i64 = -1;
+pub const SERVER_TIMESTAMP: i64 = -1;
 
 const MAGIC: [u8; 2] = [b'T', 2];
 const MAGIC_WITHOUT_COLUMNS: [u8; 2] = [b'T', 1];
-const FLAG_SERVER_VERSIONS: u8 = 1;
+const FLAG_SERVER_TIMESTAMPS: u8 = 1;
 const ROW_MUTATION: u8 = 0;
 const ROW_RANGE_DELETE: u8 = 1;
 const OP_PUT: u8 = 1;
@@ -46,8 +46,8 @@ const OP_DELETE_FAMILY: u8 = 3;
 const OP_DELETE_ROW: u8 = 4;
 const OP_PUT_LISTED: u8 = 5;
 /// And the index of a listed column.
-const OP_PUT_SAME_VERSION: u8 = 0x80;
-/// Columns that a batch lists: as many as fit beside [`OP_PUT_SAME_VERSION`].
+const OP_PUT_SAME_TIMESTAMP: u8 = 0x80;
+/// Columns that a batch lists: as many as fit beside [`OP_PUT_SAME_TIMESTAMP`].
 const COLUMNS_MAX: usize = 128;
 /// A longer qualifier is hardly a column that comes again, and a put of two bytes must not stand for much more.
 const LISTED_QUALIFIER_BYTES_MAX: usize = 64;
@@ -62,8 +62,8 @@ pub enum MutationRef<'a> {
         family: FamilyId,
         /// Qualifier.
         qualifier: &'a [u8],
-        /// Version in microseconds, or [`SERVER_VERSION`].
-        version: i64,
+        /// Version in microseconds, or [`SERVER_TIMESTAMP`].
+        timestamp: i64,
         /// Value.
         value: &'a [u8],
     },
@@ -72,7 +72,7 @@ pub enum MutationRef<'a> {
         /// What is deleted.
         scope: Scope<'a>,
         /// Which versions.
-        versions: VersionRange,
+        timestamps: TimestampRange,
     },
 }
 
@@ -93,7 +93,7 @@ pub enum RowRef<'a> {
         /// First row not covered; `None` = to the end of the table.
         end: Option<&'a [u8]>,
         /// Which versions.
-        versions: VersionRange,
+        timestamps: TimestampRange,
     },
 }
 
@@ -114,7 +114,7 @@ pub struct Mutations<'a> {
     names: &'a Names,
     left: usize,
     /// Of the last put.
-    version: Option<i64>,
+    timestamp: Option<i64>,
 }
 
 impl<'a> Iterator for Mutations<'a> {
@@ -126,7 +126,7 @@ impl<'a> Iterator for Mutations<'a> {
         }
         self.left -= 1;
         // The batch was walked whole when it was parsed, so this cannot fail; if it does, the row just ends.
-        read_mutation(&mut self.reader, self.names, &mut self.version).ok()
+        read_mutation(&mut self.reader, self.names, &mut self.timestamp).ok()
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
@@ -143,7 +143,7 @@ pub struct PackedBatch {
     names_at: usize,
     rows: usize,
     body: usize,
-    server_versions: bool,
+    server_timestamps: bool,
     shape: Shape,
 }
 
@@ -159,8 +159,8 @@ struct Names {
 struct Shape {
     /// Only puts, and in each row in strictly ascending order of (family, qualifier, version).
     ascending_puts: bool,
-    /// The greatest version of a put; [`SERVER_VERSION`] without one.
-    version_max: i64,
+    /// The greatest version of a put; [`SERVER_TIMESTAMP`] without one.
+    timestamp_max: i64,
     /// Bytes of all cells written out, each with its row and its column.
     expanded_bytes: usize,
 }
@@ -201,21 +201,21 @@ impl PackedBatch {
         let names_at = r.position();
         let names = read_names(&mut r, &bytes, lists_columns).map_err(malformed)?;
         let body = r.position();
-        let mut server_versions = false;
+        let mut server_timestamps = false;
         let mut shape = Shape {
             ascending_puts: true,
-            version_max: SERVER_VERSION,
+            timestamp_max: SERVER_TIMESTAMP,
             expanded_bytes: 0,
         };
         for _ in 0..rows {
             let from = r.position();
             let row = read_row(&mut r, &names).map_err(malformed)?;
-            server_versions |= check_row(&row, r.position() - from, &mut shape)?;
+            server_timestamps |= check_row(&row, r.position() - from, &mut shape)?;
         }
         if !r.is_empty() {
             return Err(malformed(Malformed("bytes after the last row")));
         }
-        if server_versions != (flags & FLAG_SERVER_VERSIONS != 0) {
+        if server_timestamps != (flags & FLAG_SERVER_TIMESTAMPS != 0) {
             return Err(malformed(Malformed("the server-version flag does not match the rows")));
         }
         Ok(PackedBatch {
@@ -224,7 +224,7 @@ impl PackedBatch {
             names_at,
             rows,
             body,
-            server_versions,
+            server_timestamps,
             shape,
         })
     }
@@ -240,8 +240,8 @@ impl PackedBatch {
     }
 
     /// True if some put asks the leader for its version.
-    pub fn has_server_versions(&self) -> bool {
-        self.server_versions
+    pub fn has_server_timestamps(&self) -> bool {
+        self.server_timestamps
     }
 
     /// True if it is known to have only puts, in each row in strictly ascending order of (family, qualifier, version): the
@@ -250,9 +250,9 @@ impl PackedBatch {
         self.shape.ascending_puts
     }
 
-    /// No put of it has a greater version; [`SERVER_VERSION`] if it has no other.
-    pub fn version_max(&self) -> i64 {
-        self.shape.version_max
+    /// No put of it has a greater version; [`SERVER_TIMESTAMP`] if it has no other.
+    pub fn timestamp_max(&self) -> i64 {
+        self.shape.timestamp_max
     }
 
     /// The families that the batch names.
@@ -276,14 +276,14 @@ impl PackedBatch {
         let mut rows = self.rows();
         let mut body = Vec::new();
         let mut kept = 0;
-        let mut server_versions = false;
+        let mut server_timestamps = false;
         for index in 0..self.rows {
             let from = rows.reader.position();
             let row = rows.next()?;
             if keep(index) {
                 let start = self.body + from;
                 body.extend_from_slice(&self.bytes[start..self.body + rows.reader.position()]);
-                server_versions |= asks_for_version(&row);
+                server_timestamps |= asks_for_timestamp(&row);
                 kept += 1;
             }
         }
@@ -291,7 +291,7 @@ impl PackedBatch {
         if self.bytes.starts_with(&MAGIC_WITHOUT_COLUMNS) {
             put_varint(&mut names, 0);
         }
-        (kept > 0).then(|| assemble(&names, kept, server_versions, self.shape, &body))
+        (kept > 0).then(|| assemble(&names, kept, server_timestamps, self.shape, &body))
     }
 }
 
@@ -323,7 +323,7 @@ fn read_header(r: &mut Reader<'_>) -> std::result::Result<(bool, usize, u8), Mal
         _ => return Err(Malformed("not a packed batch of format 1 or 2")),
     };
     let flags = r.u8()?;
-    if flags & !FLAG_SERVER_VERSIONS != 0 {
+    if flags & !FLAG_SERVER_TIMESTAMPS != 0 {
         return Err(Malformed("unknown flags"));
     }
     let rows = r.length(limits::BATCH_ROWS_MAX, "too many rows in the batch")?;
@@ -374,7 +374,7 @@ fn read_row<'a>(r: &mut Reader<'a>, names: &'a Names) -> std::result::Result<Row
                     reader: Reader::new(body),
                     names,
                     left,
-                    version: None,
+                    timestamp: None,
                 },
             })
         }
@@ -388,41 +388,41 @@ fn read_row<'a>(r: &mut Reader<'a>, names: &'a Names) -> std::result::Result<Row
             Ok(RowRef::RangeDelete {
                 start,
                 end,
-                versions: read_versions(r)?,
+                timestamps: read_timestamps(r)?,
             })
         }
         _ => Err(Malformed("unknown kind of row")),
     }
 }
 
-/// `version`: of the put before it in the row, then its own.
+/// `timestamp`: of the put before it in the row, then its own.
 #[inline]
 fn read_mutation<'a>(
     r: &mut Reader<'a>,
     names: &'a Names,
-    version: &mut Option<i64>,
+    timestamp: &mut Option<i64>,
 ) -> std::result::Result<MutationRef<'a>, Malformed> {
     let op = r.u8()?;
-    if op >= OP_PUT_SAME_VERSION {
-        let version = version.ok_or(Malformed("no put before it whose version it could have"))?;
-        return read_listed(r, names, usize::from(op - OP_PUT_SAME_VERSION), version);
+    if op >= OP_PUT_SAME_TIMESTAMP {
+        let timestamp = timestamp.ok_or(Malformed("no put before it whose version it could have"))?;
+        return read_listed(r, names, usize::from(op - OP_PUT_SAME_TIMESTAMP), timestamp);
     }
     match op {
         OP_PUT_LISTED => {
             let column = r.length(COLUMNS_MAX, "column index out of range")?;
             let own = r.i64()?;
-            *version = Some(own);
+            *timestamp = Some(own);
             read_listed(r, names, column, own)
         }
         OP_PUT => {
             let family = read_family(r, &names.families)?;
             let qualifier = r.slice(limits::QUALIFIER_BYTES_MAX, "qualifier too long")?;
             let own = r.i64()?;
-            *version = Some(own);
+            *timestamp = Some(own);
             Ok(MutationRef::Put {
                 family,
                 qualifier,
-                version: own,
+                timestamp: own,
                 value: r.slice(limits::VALUE_BYTES_MAX, "value too long")?,
             })
         }
@@ -436,7 +436,7 @@ fn read_listed<'a>(
     r: &mut Reader<'a>,
     names: &'a Names,
     column: usize,
-    version: i64,
+    timestamp: i64,
 ) -> std::result::Result<MutationRef<'a>, Malformed> {
     let (family, qualifier) = names
         .columns
@@ -445,7 +445,7 @@ fn read_listed<'a>(
     Ok(MutationRef::Put {
         family: *family,
         qualifier,
-        version,
+        timestamp,
         value: r.slice(limits::VALUE_BYTES_MAX, "value too long")?,
     })
 }
@@ -463,19 +463,19 @@ fn read_delete<'a>(r: &mut Reader<'a>, names: &Names, op: u8) -> std::result::Re
         (_, Some(family)) => Scope::Family { family },
         (_, None) => Scope::Row,
     };
-    let versions = read_versions(r)?;
-    Ok(MutationRef::Delete { scope, versions })
+    let timestamps = read_timestamps(r)?;
+    Ok(MutationRef::Delete { scope, timestamps })
 }
 
-fn read_versions(r: &mut Reader<'_>) -> std::result::Result<VersionRange, Malformed> {
-    let versions = VersionRange {
+fn read_timestamps(r: &mut Reader<'_>) -> std::result::Result<TimestampRange, Malformed> {
+    let timestamps = TimestampRange {
         from: r.i64()?,
         to: r.i64()?,
     };
-    if versions.from > versions.to {
+    if timestamps.from > timestamps.to {
         Err(Malformed("empty version range"))
     } else {
-        Ok(versions)
+        Ok(timestamps)
     }
 }
 
@@ -500,32 +500,32 @@ fn check_row(row: &RowRef<'_>, encoded_bytes: usize, shape: &mut Shape) -> Resul
     if mutations.left == 0 {
         return Err(malformed(Malformed("a row mutation has at least one mutation")));
     }
-    let mut server_versions = false;
+    let mut server_timestamps = false;
     let Mutations {
         mut reader,
         names,
         left,
-        version: mut last_version,
+        timestamp: mut last_timestamp,
     } = mutations.clone();
     let mut last: Option<(FamilyId, &[u8], i64)> = None;
     for _ in 0..left {
         if let MutationRef::Put {
             family,
             qualifier,
-            version,
+            timestamp,
             value,
-        } = read_mutation(&mut reader, names, &mut last_version).map_err(malformed)?
+        } = read_mutation(&mut reader, names, &mut last_timestamp).map_err(malformed)?
         {
-            if version < SERVER_VERSION {
+            if timestamp < SERVER_TIMESTAMP {
                 return Err(
-                    Error::invalid(Reason::TimestampInvalid, format!("version {version} is negative"))
+                    Error::invalid(Reason::TimestampInvalid, format!("version {timestamp} is negative"))
                         .action("versions are microseconds since 1970, or -1 to let the server assign one"),
                 );
             }
-            server_versions |= version == SERVER_VERSION;
-            let at = (family, qualifier, version);
+            server_timestamps |= timestamp == SERVER_TIMESTAMP;
+            let at = (family, qualifier, timestamp);
             shape.ascending_puts &= last.is_none_or(|last| last < at);
-            shape.version_max = shape.version_max.max(version);
+            shape.timestamp_max = shape.timestamp_max.max(timestamp);
             shape.expanded_bytes += expanded_bytes(row, qualifier, value);
             last = Some(at);
         } else {
@@ -536,7 +536,7 @@ fn check_row(row: &RowRef<'_>, encoded_bytes: usize, shape: &mut Shape) -> Resul
         return Err(malformed(Malformed("bytes after a row's last mutation")));
     }
     check_expanded(shape.expanded_bytes)?;
-    Ok(server_versions)
+    Ok(server_timestamps)
 }
 
 /// What a put takes where it is written out: a name of two bytes may stand for a long row and column.
@@ -554,13 +554,13 @@ fn check_expanded(bytes: usize) -> Result<()> {
     )
 }
 
-fn asks_for_version(row: &RowRef<'_>) -> bool {
+fn asks_for_timestamp(row: &RowRef<'_>) -> bool {
     match row {
         RowRef::Mutation { mutations, .. } => mutations.clone().any(|m| {
             matches!(
                 m,
                 MutationRef::Put {
-                    version: SERVER_VERSION,
+                    timestamp: SERVER_TIMESTAMP,
                     ..
                 }
             )
@@ -570,9 +570,9 @@ fn asks_for_version(row: &RowRef<'_>) -> bool {
 }
 
 /// `names`: families and columns, encoded.
-fn assemble(names: &[u8], rows: usize, server_versions: bool, shape: Shape, body: &[u8]) -> PackedBatch {
+fn assemble(names: &[u8], rows: usize, server_timestamps: bool, shape: Shape, body: &[u8]) -> PackedBatch {
     let mut head = MAGIC.to_vec();
-    head.push(if server_versions { FLAG_SERVER_VERSIONS } else { 0 });
+    head.push(if server_timestamps { FLAG_SERVER_TIMESTAMPS } else { 0 });
     put_varint(&mut head, rows as u64);
     let names_at = head.len();
     let mut out = BytesMut::with_capacity(head.len() + names.len() + body.len() + CRC_BYTES);
@@ -591,7 +591,7 @@ fn assemble(names: &[u8], rows: usize, server_versions: bool, shape: Shape, body
         names_at,
         rows,
         body,
-        server_versions,
+        server_timestamps,
         shape,
     }
 }
@@ -609,7 +609,7 @@ fn too_large(reason: Reason, what: &str, bytes: usize, max: usize) -> Error {
 }
 
 /// Builds a packed batch. Mutations of a row are added between [`BatchBuilder::begin_row`] and
-/// [`BatchBuilder::end_row`]; a row that breaks a limit is refused whole and leaves the batch as it was.
+/// [`BatchBuilder::end_row`]; a row that breaks a limit is rejected whole and leaves the batch as it was.
 #[derive(Debug, Default)]
 pub struct BatchBuilder {
     families: Vec<FamilyId>,
@@ -617,7 +617,7 @@ pub struct BatchBuilder {
     expanded_bytes: usize,
     body: Vec<u8>,
     rows: usize,
-    server_versions: bool,
+    server_timestamps: bool,
     /// The row under construction, if `is_open`; its memory serves one row after the other.
     row: OpenRow,
     is_open: bool,
@@ -628,9 +628,9 @@ struct OpenRow {
     key: Vec<u8>,
     mutations: usize,
     body: Vec<u8>,
-    server_versions: bool,
+    server_timestamps: bool,
     /// Of the last put.
-    version: Option<i64>,
+    timestamp: Option<i64>,
     expanded_bytes: usize,
 }
 
@@ -723,8 +723,8 @@ impl BatchBuilder {
         open.key.extend_from_slice(row);
         open.body.clear();
         open.mutations = 0;
-        open.server_versions = false;
-        open.version = None;
+        open.server_timestamps = false;
+        open.timestamp = None;
         open.expanded_bytes = 0;
         self.is_open = true;
         Ok(())
@@ -736,15 +736,15 @@ impl BatchBuilder {
             MutationRef::Put {
                 family,
                 qualifier,
-                version,
+                timestamp,
                 value,
-            } => self.put(family, qualifier, version, value),
-            MutationRef::Delete { scope, versions } => self.delete(scope, versions),
+            } => self.put(family, qualifier, timestamp, value),
+            MutationRef::Delete { scope, timestamps } => self.delete(scope, timestamps),
         }
     }
 
-    /// Adds a put. `version` in microseconds, or [`SERVER_VERSION`].
-    pub fn put(&mut self, family: FamilyId, qualifier: &[u8], version: i64, value: &[u8]) -> Result<()> {
+    /// Adds a put. `timestamp` in microseconds, or [`SERVER_TIMESTAMP`].
+    pub fn put(&mut self, family: FamilyId, qualifier: &[u8], timestamp: i64, value: &[u8]) -> Result<()> {
         check_len(
             Reason::QualifierTooLarge,
             "qualifier",
@@ -752,9 +752,9 @@ impl BatchBuilder {
             limits::QUALIFIER_BYTES_MAX,
         )?;
         check_len(Reason::ValueTooLarge, "value", value.len(), limits::VALUE_BYTES_MAX)?;
-        if version < SERVER_VERSION {
+        if timestamp < SERVER_TIMESTAMP {
             return Err(
-                Error::invalid(Reason::TimestampInvalid, format!("version {version} is negative"))
+                Error::invalid(Reason::TimestampInvalid, format!("version {timestamp} is negative"))
                     .action("versions are microseconds since 1970, or -1 to let the server assign one"),
             );
         }
@@ -762,30 +762,30 @@ impl BatchBuilder {
         let column = self.columns.place(index, qualifier);
         let row = self.open_row()?;
         match column {
-            Some(column) if row.version == Some(version) => row.body.push(OP_PUT_SAME_VERSION + column as u8),
+            Some(column) if row.timestamp == Some(timestamp) => row.body.push(OP_PUT_SAME_TIMESTAMP + column as u8),
             Some(column) => {
                 row.body.push(OP_PUT_LISTED);
                 put_varint(&mut row.body, column as u64);
-                row.body.extend_from_slice(&version.to_le_bytes());
+                row.body.extend_from_slice(&timestamp.to_le_bytes());
             }
             None => {
                 row.body.push(OP_PUT);
                 put_varint(&mut row.body, index as u64);
                 put_slice(&mut row.body, qualifier);
-                row.body.extend_from_slice(&version.to_le_bytes());
+                row.body.extend_from_slice(&timestamp.to_le_bytes());
             }
         }
-        row.version = Some(version);
+        row.timestamp = Some(timestamp);
         row.expanded_bytes += expanded_bytes(&row.key, qualifier, value);
         put_slice(&mut row.body, value);
-        row.server_versions |= version == SERVER_VERSION;
+        row.server_timestamps |= timestamp == SERVER_TIMESTAMP;
         row.mutations += 1;
         Ok(())
     }
 
     /// Adds a tombstone. A row range is not a mutation of a row: see [`BatchBuilder::push_range_delete`].
-    pub fn delete(&mut self, scope: Scope<'_>, versions: VersionRange) -> Result<()> {
-        if versions.from > versions.to {
+    pub fn delete(&mut self, scope: Scope<'_>, timestamps: TimestampRange) -> Result<()> {
+        if timestamps.from > timestamps.to {
             return Err(Error::invalid(
                 Reason::TimestampInvalid,
                 "an empty version range deletes nothing",
@@ -819,13 +819,13 @@ impl BatchBuilder {
         if let Some(qualifier) = qualifier {
             put_slice(&mut row.body, qualifier);
         }
-        row.body.extend_from_slice(&versions.from.to_le_bytes());
-        row.body.extend_from_slice(&versions.to.to_le_bytes());
+        row.body.extend_from_slice(&timestamps.from.to_le_bytes());
+        row.body.extend_from_slice(&timestamps.to.to_le_bytes());
         row.mutations += 1;
         Ok(())
     }
 
-    /// Closes the open row. A row without a mutation is refused.
+    /// Closes the open row. A row without a mutation is rejected.
     pub fn end_row(&mut self) -> Result<()> {
         if !std::mem::take(&mut self.is_open) {
             return Err(no_open_row());
@@ -864,13 +864,13 @@ impl BatchBuilder {
         put_varint(&mut self.body, row.mutations as u64);
         self.body.extend_from_slice(&(row.body.len() as u32).to_le_bytes());
         self.body.extend_from_slice(&row.body);
-        self.server_versions |= row.server_versions;
+        self.server_timestamps |= row.server_timestamps;
         self.rows += 1;
         Ok(())
     }
 
     /// Adds the delete of a row range as a row of its own.
-    pub fn push_range_delete(&mut self, range: &RowRange, versions: VersionRange) -> Result<()> {
+    pub fn push_range_delete(&mut self, range: &RowRange, timestamps: TimestampRange) -> Result<()> {
         check_len(
             Reason::RowKeyTooLarge,
             "row key",
@@ -883,7 +883,7 @@ impl BatchBuilder {
             range.end.as_ref().map_or(0, |e| e.len()),
             limits::ROW_BYTES_MAX,
         )?;
-        if range.is_empty() || versions.from > versions.to {
+        if range.is_empty() || timestamps.from > timestamps.to {
             return Err(Error::invalid(Reason::RangeEmpty, "an empty range deletes nothing"));
         }
         check_len(
@@ -906,8 +906,8 @@ impl BatchBuilder {
         if let Some(end) = &range.end {
             put_slice(&mut self.body, end);
         }
-        self.body.extend_from_slice(&versions.from.to_le_bytes());
-        self.body.extend_from_slice(&versions.to.to_le_bytes());
+        self.body.extend_from_slice(&timestamps.from.to_le_bytes());
+        self.body.extend_from_slice(&timestamps.to.to_le_bytes());
         self.rows += 1;
         Ok(())
     }
@@ -918,7 +918,7 @@ impl BatchBuilder {
         // What was built here is walked by whoever takes it in; nothing is claimed of it that was not looked at.
         let unknown = Shape {
             ascending_puts: false,
-            version_max: i64::MAX,
+            timestamp_max: i64::MAX,
             expanded_bytes: this.expanded_bytes,
         };
         let mut names = Vec::new();
@@ -928,7 +928,7 @@ impl BatchBuilder {
         }
         put_varint(&mut names, this.columns.listed.len() as u64);
         names.extend_from_slice(&this.columns.encoded);
-        (this.rows > 0).then(|| assemble(&names, this.rows, this.server_versions, unknown, &this.body))
+        (this.rows > 0).then(|| assemble(&names, this.rows, this.server_timestamps, unknown, &this.body))
     }
 
     fn open_row(&mut self) -> Result<&mut OpenRow> {

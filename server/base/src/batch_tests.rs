@@ -6,10 +6,10 @@ use proptest::prelude::*;
 
 const F: FamilyId = FamilyId(0x8000_0001);
 
-fn one_put(row: &[u8], qualifier: &[u8], version: i64, value: &[u8]) -> Result<PackedBatch> {
+fn one_put(row: &[u8], qualifier: &[u8], timestamp: i64, value: &[u8]) -> Result<PackedBatch> {
     let mut b = BatchBuilder::new();
     b.begin_row(row)?;
-    b.put(F, qualifier, version, value)?;
+    b.put(F, qualifier, timestamp, value)?;
     b.end_row()?;
     Ok(b.finish().unwrap())
 }
@@ -25,7 +25,7 @@ fn golden() {
             family: F,
             qualifier: b"u",
         },
-        VersionRange::one(7),
+        TimestampRange::one(7),
     )
     .unwrap();
     b.end_row().unwrap();
@@ -34,7 +34,7 @@ fn golden() {
             start: "x".into(),
             end: Some("y".into()),
         },
-        VersionRange { from: 0, to: 1 },
+        TimestampRange { from: 0, to: 1 },
     )
     .unwrap();
     let batch = b.finish().unwrap();
@@ -93,12 +93,12 @@ fn puts_of(batch: &PackedBatch) -> Vec<Cell> {
         for mutation in mutations {
             if let MutationRef::Put {
                 qualifier,
-                version,
+                timestamp,
                 value,
                 ..
             } = mutation
             {
-                out.push((row.to_vec(), qualifier.to_vec(), version, value.to_vec()));
+                out.push((row.to_vec(), qualifier.to_vec(), timestamp, value.to_vec()));
             }
         }
     }
@@ -107,7 +107,7 @@ fn puts_of(batch: &PackedBatch) -> Vec<Cell> {
 
 /// Ticks of the same metrics: a cell costs its value, a length and a byte; the tick its version once.
 #[test]
-fn a_tick_names_its_version_and_its_columns_once() {
+fn a_tick_names_its_timestamp_and_its_columns_once() {
     let build = |ticks: u64| {
         let mut b = BatchBuilder::new();
         for tick in 0..ticks {
@@ -134,9 +134,9 @@ fn more_columns_than_the_list_holds_come_back_whole() {
         b.begin_row(&row).unwrap();
         // New ones, one that is always the same, and one that is too long for the list.
         for qualifier in [n.to_be_bytes().to_vec(), b"same".to_vec(), vec![b'l'; 65]] {
-            let version = i64::from(n % 3);
-            b.put(F, &qualifier, version, b"v").unwrap();
-            put.push((row.clone(), qualifier, version, b"v".to_vec()));
+            let timestamp = i64::from(n % 3);
+            b.put(F, &qualifier, timestamp, b"v").unwrap();
+            put.push((row.clone(), qualifier, timestamp, b"v".to_vec()));
         }
         b.end_row().unwrap();
     }
@@ -154,7 +154,7 @@ fn more_columns_than_the_list_holds_come_back_whole() {
 }
 
 #[test]
-fn numbers_that_name_nothing_are_refused() {
+fn numbers_that_name_nothing_are_rejected() {
     let content = |columns: &[u8], body: &[u8]| {
         let mut out = vec![b'T', 2, 0, 1, 1, 1, 0, 0, 0x80];
         out.extend_from_slice(columns);
@@ -169,7 +169,7 @@ fn numbers_that_name_nothing_are_refused() {
         (&one[..], put(&[OP_PUT_LISTED, 1])),
         (&[0], put(&[OP_PUT_LISTED, 0])),
         // No put before it has a version.
-        (one, vec![OP_PUT_SAME_VERSION, 1, b'v']),
+        (one, vec![OP_PUT_SAME_TIMESTAMP, 1, b'v']),
         // A family that is not there; more columns than there may be, or than there are.
         (&[1, 1, 1, b'q'], put(&[OP_PUT_LISTED, 0])),
         (&[129, 1], put(&[OP_PUT_LISTED, 0])),
@@ -184,7 +184,7 @@ fn numbers_that_name_nothing_are_refused() {
 
 /// A put of two bytes stands for a cell with its row and column: what all of them take is bounded, for builder and parser.
 #[test]
-fn a_batch_that_would_burst_when_it_is_applied_is_refused() {
+fn a_batch_that_would_burst_when_it_is_applied_is_rejected() {
     let row = vec![b'r'; limits::ROW_BYTES_MAX];
     let puts = 1_024;
     let cell = limits::ROW_BYTES_MAX + 2 + 16;
@@ -233,23 +233,23 @@ fn parsing_sees_what_all_rows_share() {
         b.end_row().unwrap();
         PackedBatch::parse(b.finish().unwrap().bytes().clone()).unwrap()
     };
-    let put = |b: &mut BatchBuilder, qualifier: &[u8], version| b.put(F, qualifier, version, b"v").unwrap();
+    let put = |b: &mut BatchBuilder, qualifier: &[u8], timestamp| b.put(F, qualifier, timestamp, b"v").unwrap();
     let rising = parsed(&|b| {
         [(b"a", 9), (b"b", 2), (b"b", 4)]
             .iter()
             .for_each(|(q, v)| put(b, *q, *v))
     });
-    assert_eq!((rising.is_ascending_puts(), rising.version_max()), (true, 9));
+    assert_eq!((rising.is_ascending_puts(), rising.timestamp_max()), (true, 9));
     let twice = parsed(&|b| [(b"a", 2), (b"a", 2)].iter().for_each(|(q, v)| put(b, *q, *v)));
     assert!(!twice.is_ascending_puts(), "one coordinate twice");
     let falling = parsed(&|b| [(b"b", 2), (b"a", 12)].iter().for_each(|(q, v)| put(b, *q, *v)));
-    assert_eq!((falling.is_ascending_puts(), falling.version_max()), (false, 12));
-    let deletes = parsed(&|b| b.delete(Scope::Row, VersionRange::ALL).unwrap());
-    assert_eq!((deletes.is_ascending_puts(), deletes.version_max()), (false, 3));
+    assert_eq!((falling.is_ascending_puts(), falling.timestamp_max()), (false, 12));
+    let deletes = parsed(&|b| b.delete(Scope::Row, TimestampRange::ALL).unwrap());
+    assert_eq!((deletes.is_ascending_puts(), deletes.timestamp_max()), (false, 3));
     // A part of a batch is claimed no better than the whole, and what was only built not at all.
-    assert!(rising.subset(|row| row == 1).unwrap().version_max() >= 3);
+    assert!(rising.subset(|row| row == 1).unwrap().timestamp_max() >= 3);
     let built = one_put(b"r", b"q", 5, b"v").unwrap();
-    assert!(!built.is_ascending_puts() && built.version_max() >= 5);
+    assert!(!built.is_ascending_puts() && built.timestamp_max() >= 5);
 }
 
 #[test]
@@ -319,15 +319,15 @@ fn range_deletes_count_towards_the_size_of_a_batch() {
         start: vec![b'a'; limits::ROW_BYTES_MAX].into(),
         end: Some(vec![b'b'; limits::ROW_BYTES_MAX].into()),
     };
-    let refused = loop {
+    let rejected = loop {
         let before = b.bytes_len();
-        if let Err(error) = b.push_range_delete(&range, VersionRange::ALL) {
+        if let Err(error) = b.push_range_delete(&range, TimestampRange::ALL) {
             break error;
         }
         let added = b.bytes_len() - before;
         assert_eq!(added, 2 + 2 * (2 + limits::ROW_BYTES_MAX) + 16);
     };
-    assert_eq!(refused.reason(), Reason::BatchTooLarge);
+    assert_eq!(rejected.reason(), Reason::BatchTooLarge);
     let rows = b.rows_len();
     assert_eq!(rows, limits::BATCH_BYTES_MAX / (2 * limits::ROW_BYTES_MAX + 22));
     let batch = b.finish().unwrap();
@@ -335,7 +335,7 @@ fn range_deletes_count_towards_the_size_of_a_batch() {
 }
 
 #[test]
-fn a_refused_row_leaves_the_batch_as_it_was() {
+fn a_rejected_row_leaves_the_batch_as_it_was() {
     let mut b = BatchBuilder::new();
     b.begin_row(b"a").unwrap();
     b.put(F, b"q", 1, b"v").unwrap();
@@ -352,15 +352,15 @@ fn a_refused_row_leaves_the_batch_as_it_was() {
 #[test]
 fn subsets_keep_bytes_and_flags() {
     let mut b = BatchBuilder::new();
-    for (row, version) in [(&b"a"[..], 1), (b"b", SERVER_VERSION), (b"c", 3)] {
+    for (row, timestamp) in [(&b"a"[..], 1), (b"b", SERVER_TIMESTAMP), (b"c", 3)] {
         b.begin_row(row).unwrap();
-        b.put(F, b"q", version, b"v").unwrap();
+        b.put(F, b"q", timestamp, b"v").unwrap();
         b.end_row().unwrap();
     }
     let batch = b.finish().unwrap();
-    assert!(batch.has_server_versions());
+    assert!(batch.has_server_timestamps());
     let some = batch.subset(|i| i != 1).unwrap();
-    assert!(!some.has_server_versions());
+    assert!(!some.has_server_timestamps());
     let again = PackedBatch::parse(some.bytes().clone()).unwrap();
     assert_eq!(
         again.rows().map(|r| r.key().to_vec()).collect::<Vec<_>>(),

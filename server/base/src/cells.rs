@@ -18,7 +18,7 @@ const MAGIC: [u8; 2] = [b'C', 1];
 const SAME_ROW: u8 = 1;
 const SAME_FAMILY: u8 = 2;
 const SAME_QUALIFIER: u8 = 4;
-const SAME_VERSION: u8 = 8;
+const SAME_TIMESTAMP: u8 = 8;
 
 /// One visible cell, borrowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct PackedCell<'a> {
     /// Qualifier.
     pub qualifier: &'a [u8],
     /// Version in microseconds.
-    pub version: i64,
+    pub timestamp: i64,
     /// Value.
     pub value: &'a [u8],
 }
@@ -43,7 +43,7 @@ pub struct CellsBuilder {
     row: Vec<u8>,
     family: FamilyId,
     qualifier: Vec<u8>,
-    version: i64,
+    timestamp: i64,
 }
 
 impl CellsBuilder {
@@ -82,7 +82,11 @@ impl CellsBuilder {
             } else {
                 0
             };
-            flags |= if self.version == cell.version { SAME_VERSION } else { 0 };
+            flags |= if self.timestamp == cell.timestamp {
+                SAME_TIMESTAMP
+            } else {
+                0
+            };
         }
         self.out.push(flags);
         if flags & SAME_ROW == 0 {
@@ -99,9 +103,9 @@ impl CellsBuilder {
             self.qualifier.clear();
             self.qualifier.extend_from_slice(cell.qualifier);
         }
-        if flags & SAME_VERSION == 0 {
-            self.out.extend_from_slice(&cell.version.to_le_bytes());
-            self.version = cell.version;
+        if flags & SAME_TIMESTAMP == 0 {
+            self.out.extend_from_slice(&cell.timestamp.to_le_bytes());
+            self.timestamp = cell.timestamp;
         }
         put_slice(&mut self.out, cell.value);
         self.cells += 1;
@@ -136,13 +140,13 @@ pub fn for_each_cell(bytes: &[u8], mut each: impl FnMut(PackedCell<'_>)) -> Resu
         row: &[],
         family: FamilyId(0),
         qualifier: &[],
-        version: 0,
+        timestamp: 0,
         value: &[],
     };
     let mut first = true;
     while !r.is_empty() {
         let flags = r.u8()?;
-        if flags & !(SAME_ROW | SAME_FAMILY | SAME_QUALIFIER | SAME_VERSION) != 0 || (first && flags != 0) {
+        if flags & !(SAME_ROW | SAME_FAMILY | SAME_QUALIFIER | SAME_TIMESTAMP) != 0 || (first && flags != 0) {
             return Err(Malformed("unknown cell flags"));
         }
         first = false;
@@ -155,8 +159,8 @@ pub fn for_each_cell(bytes: &[u8], mut each: impl FnMut(PackedCell<'_>)) -> Resu
         if flags & SAME_QUALIFIER == 0 {
             cell.qualifier = r.slice(limits::QUALIFIER_BYTES_MAX, "qualifier too long")?;
         }
-        if flags & SAME_VERSION == 0 {
-            cell.version = r.i64()?;
+        if flags & SAME_TIMESTAMP == 0 {
+            cell.timestamp = r.i64()?;
         }
         cell.value = r.slice(limits::VALUE_BYTES_MAX, "value too long")?;
         each(cell);
@@ -173,12 +177,12 @@ mod tests {
 
     fn pack(cells: &[Owned]) -> Bytes {
         let mut b = CellsBuilder::new();
-        for (row, family, qualifier, version, value) in cells {
+        for (row, family, qualifier, timestamp, value) in cells {
             b.push(PackedCell {
                 row,
                 family: FamilyId(*family),
                 qualifier,
-                version: *version,
+                timestamp: *timestamp,
                 value,
             });
         }
@@ -192,7 +196,7 @@ mod tests {
                 c.row.to_vec(),
                 c.family.0,
                 c.qualifier.to_vec(),
-                c.version,
+                c.timestamp,
                 c.value.to_vec(),
             ))
         })?;

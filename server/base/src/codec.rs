@@ -84,7 +84,7 @@ impl<'a> Reader<'a> {
         Ok(i64::from_le_bytes(self.array()?))
     }
 
-    /// A LEB128 integer of at most ten bytes; longer or overflowing forms are refused.
+    /// A LEB128 integer of at most ten bytes; longer or overflowing forms are rejected.
     #[inline]
     pub fn varint(&mut self) -> Result<u64, Malformed> {
         // Lengths and indexes are nearly always below 128.
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_huge_length_is_refused_before_anything_is_allocated() {
+    fn a_huge_length_is_rejected_before_anything_is_allocated() {
         let mut out = Vec::new();
         put_varint(&mut out, u64::MAX);
         assert!(Reader::new(&out).slice(usize::MAX, "x").is_err());

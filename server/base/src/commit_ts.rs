@@ -15,7 +15,7 @@ use std::fmt;
 /// `(epoch, hlc, region)`, compared left to right. The derived `Ord` is the one order that reads, compaction,
 /// replication and repair use.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct Stamp {
+pub struct CommitTs {
     /// 0 for active-active tables, the writer's epoch for single-writer tables (R20).
     pub epoch: u32,
     /// Hybrid logical clock: milliseconds since the Unix epoch in the upper 48 bits, a logical count in the lower 16.
@@ -25,35 +25,35 @@ pub struct Stamp {
 }
 
 /// Bytes of an encoded stamp.
-pub const STAMP_BYTES: usize = 14;
+pub const COMMIT_TS_BYTES: usize = 14;
 
-impl Stamp {
+impl CommitTs {
     /// Below every stamp that is ever given.
-    pub const MIN: Stamp = Stamp {
+    pub const MIN: CommitTs = CommitTs {
         epoch: 0,
         hlc: 0,
         region: RegionId(0),
     };
     /// Above every stamp that is ever given.
-    pub const MAX: Stamp = Stamp {
+    pub const MAX: CommitTs = CommitTs {
         epoch: u32::MAX,
         hlc: u64::MAX,
         region: RegionId(u16::MAX),
     };
 
     /// The order-preserving encoding.
-    pub fn encode(self) -> [u8; STAMP_BYTES] {
-        let mut out = [0; STAMP_BYTES];
+    pub fn encode(self) -> [u8; COMMIT_TS_BYTES] {
+        let mut out = [0; COMMIT_TS_BYTES];
         out[..4].copy_from_slice(&self.epoch.to_be_bytes());
         out[4..12].copy_from_slice(&self.hlc.to_be_bytes());
         out[12..].copy_from_slice(&self.region.0.to_be_bytes());
         out
     }
 
-    /// The inverse of [`Stamp::encode`]; every 14 bytes are a stamp.
-    pub fn decode(bytes: &[u8; STAMP_BYTES]) -> Stamp {
+    /// The inverse of [`CommitTs::encode`]; every 14 bytes are a stamp.
+    pub fn decode(bytes: &[u8; COMMIT_TS_BYTES]) -> CommitTs {
         let [a, b, c, d, h0, h1, h2, h3, h4, h5, h6, h7, r0, r1] = *bytes;
-        Stamp {
+        CommitTs {
             epoch: u32::from_be_bytes([a, b, c, d]),
             hlc: u64::from_be_bytes([h0, h1, h2, h3, h4, h5, h6, h7]),
             region: RegionId(u16::from_be_bytes([r0, r1])),
@@ -66,7 +66,7 @@ impl Stamp {
     }
 }
 
-impl fmt::Debug for Stamp {
+impl fmt::Debug for CommitTs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -84,8 +84,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn any_stamp() -> impl Strategy<Value = Stamp> {
-        (any::<u32>(), any::<u64>(), any::<u16>()).prop_map(|(epoch, hlc, r)| Stamp {
+    fn any_commit_ts() -> impl Strategy<Value = CommitTs> {
+        (any::<u32>(), any::<u64>(), any::<u16>()).prop_map(|(epoch, hlc, r)| CommitTs {
             epoch,
             hlc,
             region: RegionId(r),
@@ -94,19 +94,19 @@ mod tests {
 
     #[test]
     fn golden() {
-        let stamp = Stamp {
+        let commit_ts = CommitTs {
             epoch: 1,
             hlc: (2 << 16) | 3,
             region: RegionId(4),
         };
-        assert_eq!(stamp.encode(), [0, 0, 0, 1, 0, 0, 0, 0, 0, 2, 0, 3, 0, 4]);
+        assert_eq!(commit_ts.encode(), [0, 0, 0, 1, 0, 0, 0, 0, 0, 2, 0, 3, 0, 4]);
     }
 
     proptest! {
         #[test]
-        fn bytes_order_as_stamps(a in any_stamp(), b in any_stamp()) {
+        fn bytes_order_as_commit_timestamps(a in any_commit_ts(), b in any_commit_ts()) {
             prop_assert_eq!(a.encode().cmp(&b.encode()), a.cmp(&b));
-            prop_assert_eq!(Stamp::decode(&a.encode()), a);
+            prop_assert_eq!(CommitTs::decode(&a.encode()), a);
         }
     }
 }

@@ -73,7 +73,7 @@ impl FamilyId {
     /// The id of the `generation`-th family of that name in a table (0 for the first, one more after each drop).
     ///
     /// 32 bits of XXH3 over `name 0x00 generation_le`. The top bit is always set, so that 0, the row level in keys,
-    /// is never a family. Two names of one table that collide are refused at creation: 64 families collide with a
+    /// is never a family. Two names of one table that collide are rejected at creation: 64 families collide with a
     /// probability of about one in a million.
     pub fn derive(name: &str, generation: u32) -> FamilyId {
         let mut bytes = Vec::with_capacity(name.len() + 5);

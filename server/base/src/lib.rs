@@ -11,9 +11,9 @@
 //! | [`limits`] | every size bound of the data model, with its arithmetic |
 //! | [`error`] | the coarse error kinds: what should the caller do? |
 //! | [`names`] | which names are legal |
-//! | [`stamp`] | what decides the winner (R2) |
+//! | [`commit_ts`] | what decides the winner (R2) |
 //! | [`range`] | row ranges and version ranges |
-//! | [`fact`] | cells and tombstones, visibility (R3, R4) |
+//! | [`row_entry`] | cells and tombstones, visibility (R3, R4) |
 //! | [`schema`] | families and their settings as a tablet needs them |
 //! | [`codec`] | bounds-checked reading, varints |
 //! | [`batch`] | the packed batch: encode once, pass through log, feed and wire |
@@ -41,10 +41,10 @@ pub mod row_entry;
 pub mod schema;
 
 pub use batch::{BatchBuilder, MutationRef, PackedBatch, RowRef};
-pub use commit_ts::Stamp;
+pub use commit_ts::CommitTs;
 pub use error::{Error, ErrorKind, Result};
 pub use ids::{FamilyId, GroupId, NodeId, RegionId, TableId, TabletId};
-pub use range::{RowRange, VersionRange};
+pub use range::{RowRange, TimestampRange};
 pub use read::{ReadFilter, ReadSpec};
 pub use reason::Reason;
 pub use row_entry::{CellRef, Scope, TombstoneRef};

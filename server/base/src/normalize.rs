@@ -4,17 +4,17 @@
 //!
 //! The leader also assigns server versions here, before the log.
 
-use crate::batch::{BatchBuilder, MutationRef, PackedBatch, RowRef, SERVER_VERSION};
+use crate::batch::{BatchBuilder, MutationRef, PackedBatch, RowRef, SERVER_TIMESTAMP};
 use crate::error::Result;
 use crate::ids::FamilyId;
-use crate::range::{RowRange, VersionRange};
+use crate::range::{RowRange, TimestampRange};
 use crate::row_entry::Scope;
 use std::collections::BTreeMap;
 
 /// Returns the batch in normal form with server versions set to `now_micros`. A batch that is already so is returned as
 /// it is, the same bytes: that is the usual case, and it costs nothing where parsing has seen it, else one look at each row.
 pub fn normalize(batch: &PackedBatch, now_micros: i64) -> Result<PackedBatch> {
-    if !batch.has_server_versions() && (batch.is_ascending_puts() || batch.rows().all(|row| is_normal(&row))) {
+    if !batch.has_server_timestamps() && (batch.is_ascending_puts() || batch.rows().all(|row| is_normal(&row))) {
         return Ok(batch.clone());
     }
     let mut builder = BatchBuilder::new();
@@ -27,12 +27,12 @@ pub fn normalize(batch: &PackedBatch, now_micros: i64) -> Result<PackedBatch> {
                 }
                 builder.end_row()?;
             }
-            RowRef::RangeDelete { start, end, versions } => {
+            RowRef::RangeDelete { start, end, timestamps } => {
                 let range = RowRange {
                     start: start.to_vec().into(),
                     end: end.map(|e| e.to_vec().into()),
                 };
-                builder.push_range_delete(&range, versions)?;
+                builder.push_range_delete(&range, timestamps)?;
             }
         }
     }
@@ -55,10 +55,10 @@ fn is_normal(row: &RowRef<'_>) -> bool {
             MutationRef::Put {
                 family,
                 qualifier,
-                version,
+                timestamp,
                 ..
             } => {
-                let at = (family, qualifier, version);
+                let at = (family, qualifier, timestamp);
                 ascending &= last.is_none_or(|l| l < at);
                 last = Some(at);
             }
@@ -72,9 +72,9 @@ fn is_normal(row: &RowRef<'_>) -> bool {
             MutationRef::Put {
                 family,
                 qualifier,
-                version,
+                timestamp,
                 ..
-            } => seen.insert((family, qualifier, version)),
+            } => seen.insert((family, qualifier, timestamp)),
             MutationRef::Delete { .. } => true,
         })
     }
@@ -93,22 +93,26 @@ fn normal_form<'a>(mutations: impl Iterator<Item = MutationRef<'a>>, now_micros:
             MutationRef::Put {
                 family,
                 qualifier,
-                version,
+                timestamp,
                 value,
             } => {
-                let version = if version == SERVER_VERSION { now_micros } else { version };
-                if let Some(earlier) = puts.insert((family, qualifier, version), out.len()) {
+                let timestamp = if timestamp == SERVER_TIMESTAMP {
+                    now_micros
+                } else {
+                    timestamp
+                };
+                if let Some(earlier) = puts.insert((family, qualifier, timestamp), out.len()) {
                     out[earlier] = None;
                 }
                 out.push(Some(MutationRef::Put {
                     family,
                     qualifier,
-                    version,
+                    timestamp,
                     value,
                 }));
             }
-            MutationRef::Delete { scope, versions } => {
-                for at in covered(&puts, scope, versions) {
+            MutationRef::Delete { scope, timestamps } => {
+                for at in covered(&puts, scope, timestamps) {
                     if let Some(index) = puts.remove(&at) {
                         out[index] = None;
                     }
@@ -124,26 +128,26 @@ fn normal_form<'a>(mutations: impl Iterator<Item = MutationRef<'a>>, now_micros:
 fn covered<'a>(
     puts: &BTreeMap<Coordinate<'a>, usize>,
     scope: Scope<'a>,
-    versions: VersionRange,
+    timestamps: TimestampRange,
 ) -> Vec<Coordinate<'a>> {
     let first: Coordinate<'a> = match scope {
-        Scope::Column { family, qualifier } => (family, qualifier, versions.from),
+        Scope::Column { family, qualifier } => (family, qualifier, timestamps.from),
         Scope::Family { family } => (family, &b""[..], i64::MIN),
         Scope::Row | Scope::RowRange { .. } => (FamilyId(0), &b""[..], i64::MIN),
     };
     let in_scope = |at: &Coordinate<'a>| match scope {
-        Scope::Column { family, qualifier } => (at.0, at.1) == (family, qualifier) && at.2 <= versions.to,
+        Scope::Column { family, qualifier } => (at.0, at.1) == (family, qualifier) && at.2 <= timestamps.to,
         Scope::Family { family } => at.0 == family,
         Scope::Row | Scope::RowRange { .. } => true,
     };
     let all = puts.range(first..).map(|(at, _)| *at).take_while(in_scope);
-    all.filter(|at| versions.contains(at.2)).collect()
+    all.filter(|at| timestamps.contains(at.2)).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commit_ts::Stamp;
+    use crate::commit_ts::CommitTs;
     use crate::limits;
     use crate::row_entry::TombstoneRef;
     use proptest::prelude::*;
@@ -158,11 +162,11 @@ mod tests {
         b.finish().unwrap()
     }
 
-    fn put(qualifier: &'static [u8], version: i64, value: &'static [u8]) -> MutationRef<'static> {
+    fn put(qualifier: &'static [u8], timestamp: i64, value: &'static [u8]) -> MutationRef<'static> {
         MutationRef::Put {
             family: F,
             qualifier,
-            version,
+            timestamp,
             value,
         }
     }
@@ -192,7 +196,7 @@ mod tests {
                 family: F,
                 qualifier: b"a",
             },
-            versions: VersionRange::ALL,
+            timestamps: TimestampRange::ALL,
         };
         let batch = build(&[
             put(b"a", 1, b"x"),
@@ -206,8 +210,8 @@ mod tests {
     }
 
     #[test]
-    fn server_versions_are_assigned_and_then_collide_like_any_other() {
-        let batch = build(&[put(b"a", SERVER_VERSION, b"x"), put(b"a", 9, b"y")]);
+    fn server_timestamps_are_assigned_and_then_collide_like_any_other() {
+        let batch = build(&[put(b"a", SERVER_TIMESTAMP, b"x"), put(b"a", 9, b"y")]);
         assert_eq!(list(&normalize(&batch, 9).unwrap()), vec![put(b"a", 9, b"y")]);
     }
 
@@ -220,12 +224,12 @@ mod tests {
             let scope = Scope::Column { family: F, qualifier };
             let delete = MutationRef::Delete {
                 scope,
-                versions: VersionRange::ALL,
+                timestamps: TimestampRange::ALL,
             };
             let put = MutationRef::Put {
                 family: F,
                 qualifier,
-                version: SERVER_VERSION,
+                timestamp: SERVER_TIMESTAMP,
                 value: b"v",
             };
             [delete, put]
@@ -240,19 +244,19 @@ mod tests {
             MutationRef::Put {
                 family,
                 qualifier,
-                version,
+                timestamp,
                 ..
-            } => Some((family, qualifier, version)),
+            } => Some((family, qualifier, timestamp)),
             MutationRef::Delete { .. } => None,
         };
         let replaces = |later: &MutationRef<'a>, put: Coordinate<'a>| match *later {
             MutationRef::Put { .. } => coordinate(later) == Some(put),
-            MutationRef::Delete { scope, versions } => {
+            MutationRef::Delete { scope, timestamps } => {
                 let tombstone = TombstoneRef {
                     row: b"r",
                     scope,
-                    versions,
-                    stamp: Stamp::MAX,
+                    timestamps,
+                    commit_ts: CommitTs::MAX,
                 };
                 tombstone.covers(b"r", put.0, put.1, put.2)
             }
@@ -267,12 +271,12 @@ mod tests {
     fn any_mutation() -> impl Strategy<Value = MutationRef<'static>> {
         let family = prop_oneof![Just(FamilyId(0)), Just(F), Just(FamilyId(u32::MAX))];
         let qualifier = prop_oneof![Just(&b""[..]), Just(&b"a"[..]), Just(&b"a\0"[..]), Just(&b"b"[..])];
-        let versions = (0i64..4, 0i64..4).prop_map(|(a, b)| VersionRange {
+        let timestamps = (0i64..4, 0i64..4).prop_map(|(a, b)| TimestampRange {
             from: a.min(b),
             to: a.max(b),
         });
-        let versions = prop_oneof![Just(VersionRange::ALL), versions];
-        (family, qualifier, 0i64..4, versions, 0u8..8).prop_map(|(family, qualifier, version, versions, kind)| {
+        let timestamps = prop_oneof![Just(TimestampRange::ALL), timestamps];
+        (family, qualifier, 0i64..4, timestamps, 0u8..8).prop_map(|(family, qualifier, timestamp, timestamps, kind)| {
             let scope = match kind {
                 0 => Scope::Row,
                 1 => Scope::Family { family },
@@ -281,12 +285,12 @@ mod tests {
                     return MutationRef::Put {
                         family,
                         qualifier,
-                        version,
+                        timestamp,
                         value: b"v",
                     };
                 }
             };
-            MutationRef::Delete { scope, versions }
+            MutationRef::Delete { scope, timestamps }
         })
     }
 

@@ -75,31 +75,31 @@ pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
 ///
 /// Closed, because a tombstone of one version is then `from == to` without arithmetic at the ends of `i64`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct VersionRange {
+pub struct TimestampRange {
     /// Least version in the range.
     pub from: i64,
     /// Greatest version in the range.
     pub to: i64,
 }
 
-impl VersionRange {
+impl TimestampRange {
     /// Every version.
-    pub const ALL: VersionRange = VersionRange {
+    pub const ALL: TimestampRange = TimestampRange {
         from: i64::MIN,
         to: i64::MAX,
     };
 
     /// Exactly one version.
-    pub fn one(version: i64) -> VersionRange {
-        VersionRange {
-            from: version,
-            to: version,
+    pub fn one(timestamp: i64) -> TimestampRange {
+        TimestampRange {
+            from: timestamp,
+            to: timestamp,
         }
     }
 
-    /// True if `version` lies in the range.
-    pub fn contains(self, version: i64) -> bool {
-        self.from <= version && version <= self.to
+    /// True if `timestamp` lies in the range.
+    pub fn contains(self, timestamp: i64) -> bool {
+        self.from <= timestamp && timestamp <= self.to
     }
 }
 

@@ -15,7 +15,7 @@ use crate::codec::{Malformed, Reader, put_slice, put_varint};
 use crate::error::{Error, Result};
 use crate::ids::FamilyId;
 use crate::limits;
-use crate::range::{RowRange, VersionRange};
+use crate::range::{RowRange, TimestampRange};
 use bytes::Bytes;
 
 /// Which qualifiers.
@@ -86,8 +86,8 @@ pub struct ReadFilter {
     /// Qualifiers.
     pub qualifier: QualifierFilter,
     /// Versions, closed at both ends.
-    pub versions: VersionRange,
-    /// The newest N versions of each column within `versions`.
+    pub timestamps: TimestampRange,
+    /// The newest N versions of each column within `timestamps`.
     pub latest: Option<u32>,
     /// Values, after `latest`.
     pub value: ValueFilter,
@@ -106,7 +106,7 @@ impl Default for ReadFilter {
         ReadFilter {
             families: None,
             qualifier: QualifierFilter::Any,
-            versions: VersionRange::ALL,
+            timestamps: TimestampRange::ALL,
             latest: None,
             value: ValueFilter::Any,
             row_regex: None,
@@ -185,8 +185,8 @@ impl ReadFilter {
             families.iter().for_each(|f| out.extend_from_slice(&f.0.to_le_bytes()));
         }
         encode_qualifier(out, &self.qualifier);
-        out.extend_from_slice(&self.versions.from.to_le_bytes());
-        out.extend_from_slice(&self.versions.to.to_le_bytes());
+        out.extend_from_slice(&self.timestamps.from.to_le_bytes());
+        out.extend_from_slice(&self.timestamps.to.to_le_bytes());
         put_option(out, self.latest);
         match &self.value {
             ValueFilter::Any => out.push(0),
@@ -223,7 +223,7 @@ impl ReadFilter {
             Some(families)
         };
         let qualifier = decode_qualifier(r)?;
-        let versions = VersionRange {
+        let timestamps = TimestampRange {
             from: r.i64()?,
             to: r.i64()?,
         };
@@ -244,7 +244,7 @@ impl ReadFilter {
         Ok(ReadFilter {
             families,
             qualifier,
-            versions,
+            timestamps,
             latest,
             value,
             row_regex,
@@ -350,7 +350,7 @@ mod tests {
                 start: "a".into(),
                 end: Some("b".into()),
             },
-            versions: VersionRange { from: 1, to: 2 },
+            timestamps: TimestampRange { from: 1, to: 2 },
             latest: Some(3),
             value: ValueFilter::Compare(CompareOp::GreaterOrEqual, "x".into()),
             row_regex: Some("d.*".into()),

@@ -4,9 +4,9 @@
 //! Of several cells at one coordinate the one with the greatest stamp counts. Two facts with one coordinate and one
 //! stamp but different bytes are corruption (R5): raise an alarm, never pick one.
 
-use crate::commit_ts::Stamp;
+use crate::commit_ts::CommitTs;
 use crate::ids::FamilyId;
-use crate::range::VersionRange;
+use crate::range::TimestampRange;
 use bytes::Bytes;
 
 /// A cell: `(row, family, qualifier, version)` is its coordinate.
@@ -19,9 +19,9 @@ pub struct CellRef<'a> {
     /// Column qualifier; may be empty.
     pub qualifier: &'a [u8],
     /// Microseconds since the Unix epoch, not negative.
-    pub version: i64,
+    pub timestamp: i64,
     /// What decides the winner at this coordinate.
-    pub stamp: Stamp,
+    pub commit_ts: CommitTs,
     /// The value; may be empty.
     pub value: &'a [u8],
 }
@@ -59,14 +59,14 @@ pub struct TombstoneRef<'a> {
     /// What is covered.
     pub scope: Scope<'a>,
     /// Which versions are covered.
-    pub versions: VersionRange,
+    pub timestamps: TimestampRange,
     /// When it was written.
-    pub stamp: Stamp,
+    pub commit_ts: CommitTs,
 }
 
 impl TombstoneRef<'_> {
     /// True if the tombstone's scope and versions contain that coordinate, stamps aside.
-    pub fn covers(&self, row: &[u8], family: FamilyId, qualifier: &[u8], version: i64) -> bool {
+    pub fn covers(&self, row: &[u8], family: FamilyId, qualifier: &[u8], timestamp: i64) -> bool {
         let scope = match self.scope {
             Scope::Column {
                 family: f,
@@ -76,18 +76,18 @@ impl TombstoneRef<'_> {
             Scope::Row => row == self.row,
             Scope::RowRange { end } => row >= self.row && end.is_none_or(|end| row < end),
         };
-        scope && self.versions.contains(version)
+        scope && self.timestamps.contains(timestamp)
     }
 
     /// R4, the only visibility rule.
     pub fn kills(&self, cell: &CellRef<'_>) -> bool {
-        cell.stamp < self.stamp && self.covers(cell.row, cell.family, cell.qualifier, cell.version)
+        cell.commit_ts < self.commit_ts && self.covers(cell.row, cell.family, cell.qualifier, cell.timestamp)
     }
 }
 
 /// An owned fact, for tests, oracles and tools; the hot paths use the borrowed forms.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fact {
+pub enum RowEntry {
     /// A cell.
     Cell {
         /// Row key.
@@ -97,9 +97,9 @@ pub enum Fact {
         /// Qualifier.
         qualifier: Bytes,
         /// Version in microseconds.
-        version: i64,
+        timestamp: i64,
         /// Stamp.
-        stamp: Stamp,
+        commit_ts: CommitTs,
         /// Value.
         value: Bytes,
     },
@@ -110,9 +110,9 @@ pub enum Fact {
         /// Scope.
         scope: OwnedScope,
         /// Versions covered.
-        versions: VersionRange,
+        timestamps: TimestampRange,
         /// Stamp.
-        stamp: Stamp,
+        commit_ts: CommitTs,
     },
 }
 
@@ -177,8 +177,8 @@ mod tests {
     use super::*;
     use crate::ids::RegionId;
 
-    fn stamp(hlc: u64) -> Stamp {
-        Stamp {
+    fn commit_ts(hlc: u64) -> CommitTs {
+        CommitTs {
             epoch: 0,
             hlc,
             region: RegionId(1),
@@ -186,20 +186,20 @@ mod tests {
     }
 
     #[test]
-    fn a_put_after_a_delete_is_visible_even_with_an_older_version() {
+    fn a_put_after_a_delete_is_visible_even_with_an_older_timestamp() {
         let family = FamilyId(9);
         let delete = TombstoneRef {
             row: b"r",
             scope: Scope::Row,
-            versions: VersionRange::ALL,
-            stamp: stamp(10),
+            timestamps: TimestampRange::ALL,
+            commit_ts: commit_ts(10),
         };
-        let cell = |version, hlc| CellRef {
+        let cell = |timestamp, hlc| CellRef {
             row: b"r",
             family,
             qualifier: b"q",
-            version,
-            stamp: stamp(hlc),
+            timestamp,
+            commit_ts: commit_ts(hlc),
             value: b"",
         };
         assert!(
@@ -219,8 +219,8 @@ mod tests {
         let with = |scope| TombstoneRef {
             row: b"b",
             scope,
-            versions: VersionRange { from: 5, to: 6 },
-            stamp: stamp(1),
+            timestamps: TimestampRange { from: 5, to: 6 },
+            commit_ts: commit_ts(1),
         };
         assert!(
             with(Scope::Column {

@@ -18,7 +18,7 @@
 //! ```
 
 use crate::codec::{Malformed, Reader, put_slice, put_varint};
-use crate::commit_ts::Stamp;
+use crate::commit_ts::CommitTs;
 use crate::ids::{FamilyId, RegionId};
 use crate::limits;
 use std::collections::BTreeMap;
@@ -58,14 +58,14 @@ impl Layout {
     }
 }
 
-/// In [`PastLimit::max_versions`]: there was no limit.
+/// In [`PreviousLimit::max_versions`]: there was no limit.
 pub const NO_LIMIT: u32 = u32::MAX;
 
 /// A limit that was in force and has since been raised, or the time without one that a limit ended (see
-/// [`FamilySettings::past_limits`]).
+/// [`FamilySettings::previous_limits`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PastLimit {
-    /// Facts with `stamp.hlc <= until` were subject to it.
+pub struct PreviousLimit {
+    /// Facts with `commit_ts.hlc <= until` were subject to it.
     pub until: u64,
     /// The limit, or [`NO_LIMIT`].
     pub max_versions: u32,
@@ -76,15 +76,15 @@ pub struct PastLimit {
 pub struct LimitsHistory {
     /// As [`FamilySettings::expiry_floor`].
     pub expiry_floor: i64,
-    /// As [`FamilySettings::past_limits`].
-    pub past_limits: Vec<PastLimit>,
+    /// As [`FamilySettings::previous_limits`].
+    pub previous_limits: Vec<PreviousLimit>,
 }
 
 impl Default for LimitsHistory {
     fn default() -> LimitsHistory {
         LimitsHistory {
             expiry_floor: i64::MIN,
-            past_limits: Vec::new(),
+            previous_limits: Vec::new(),
         }
     }
 }
@@ -96,7 +96,7 @@ pub struct FamilySettings {
     pub id: FamilyId,
     /// Name.
     pub name: String,
-    /// A cell is expired iff `version + ttl <= now`, computed when it is read, never shipped (R10).
+    /// A cell is expired iff `timestamp + ttl <= now`, computed when it is read, never shipped (R10).
     pub ttl_micros: Option<i64>,
     /// How many versions of a column count, ranked over everything ever written there, dead ones included (R11).
     pub max_versions: Option<u32>,
@@ -106,7 +106,7 @@ pub struct FamilySettings {
     /// Limits of earlier days, oldest first. They cut the facts into eras by stamp, and [`VersionRank`] applies each
     /// limit as if every replica had compacted when it ended: a fact that some replica may have dropped then stays
     /// hidden for ever, and does not count. Bounded at [`FamilySettings::PAST_LIMITS_MAX`].
-    pub past_limits: Vec<PastLimit>,
+    pub previous_limits: Vec<PreviousLimit>,
     /// Storage compression.
     pub compression: Compression,
     /// Physical layout. It is given when the family is made and never changed.
@@ -125,7 +125,7 @@ impl FamilySettings {
             ttl_micros: None,
             max_versions: None,
             expiry_floor: i64::MIN,
-            past_limits: Vec::new(),
+            previous_limits: Vec::new(),
             compression: Compression::default(),
             layout: Layout::default(),
         }
@@ -135,21 +135,21 @@ impl FamilySettings {
     pub fn history(&self) -> LimitsHistory {
         LimitsHistory {
             expiry_floor: self.expiry_floor,
-            past_limits: self.past_limits.clone(),
+            previous_limits: self.previous_limits.clone(),
         }
     }
 
     /// R10. `now` and versions in microseconds.
-    pub fn expired(&self, version: i64, now_micros: i64) -> bool {
-        version <= self.expiry_floor
+    pub fn expired(&self, timestamp: i64, now_micros: i64) -> bool {
+        timestamp <= self.expiry_floor
             || self
                 .ttl_micros
-                .is_some_and(|ttl| version.checked_add(ttl).is_some_and(|end| end <= now_micros))
+                .is_some_and(|ttl| timestamp.checked_add(ttl).is_some_and(|end| end <= now_micros))
     }
 
     /// True if some version limit, present or past, can hide a cell.
     pub fn limits_versions(&self) -> bool {
-        self.max_versions.is_some() || !self.past_limits.is_empty()
+        self.max_versions.is_some() || !self.previous_limits.is_empty()
     }
 
     /// Changes the TTL. `now` is when the change is decided; raising or removing a TTL leaves an expiry floor.
@@ -164,14 +164,17 @@ impl FamilySettings {
     }
 
     /// The era of a fact: which limit was in force when it was stamped. Past limits count from 0; the last era is now.
-    pub fn era(&self, stamp: Stamp) -> usize {
-        let past = self.past_limits.iter().position(|limit| stamp.hlc <= limit.until);
-        past.unwrap_or(self.past_limits.len())
+    pub fn era(&self, commit_ts: CommitTs) -> usize {
+        let past = self
+            .previous_limits
+            .iter()
+            .position(|limit| commit_ts.hlc <= limit.until);
+        past.unwrap_or(self.previous_limits.len())
     }
 
     /// The limit of an era; `None` where there was none.
     pub fn era_limit(&self, era: usize) -> Option<u32> {
-        match self.past_limits.get(era) {
+        match self.previous_limits.get(era) {
             Some(limit) => Some(limit.max_versions).filter(|max| *max != NO_LIMIT),
             None => self.max_versions,
         }
@@ -179,7 +182,7 @@ impl FamilySettings {
 
     /// Up to which `hlc` an era reaches.
     pub fn era_until(&self, era: usize) -> u64 {
-        self.past_limits.get(era).map_or(u64::MAX, |limit| limit.until)
+        self.previous_limits.get(era).map_or(u64::MAX, |limit| limit.until)
     }
 
     /// Changes the version limit. `hlc` must be at or above every stamp that may have been compacted under the old
@@ -192,13 +195,13 @@ impl FamilySettings {
             _ => None,
         };
         if let Some(ended) = ended {
-            self.past_limits.push(PastLimit {
-                until: self.past_limits.last().map_or(hlc, |last| last.until.max(hlc)),
+            self.previous_limits.push(PreviousLimit {
+                until: self.previous_limits.last().map_or(hlc, |last| last.until.max(hlc)),
                 max_versions: ended,
             });
-            if self.past_limits.len() > Self::PAST_LIMITS_MAX {
-                let oldest = self.past_limits.remove(0);
-                self.past_limits[0].max_versions = self.past_limits[0].max_versions.min(oldest.max_versions);
+            if self.previous_limits.len() > Self::PAST_LIMITS_MAX {
+                let oldest = self.previous_limits.remove(0);
+                self.previous_limits[0].max_versions = self.previous_limits[0].max_versions.min(oldest.max_versions);
             }
         }
         self.max_versions = max_versions;
@@ -245,7 +248,7 @@ impl VersionRank {
     /// Counts one version, given the eras of all the facts at its coordinate that count; true if a limit hides it.
     pub fn count(&mut self, family: &FamilySettings, eras: Eras) -> bool {
         let mut inside = false;
-        for era in 0..=family.past_limits.len().min(FamilySettings::PAST_LIMITS_MAX) {
+        for era in 0..=family.previous_limits.len().min(FamilySettings::PAST_LIMITS_MAX) {
             inside |= eras.contains(era);
             if let Some(limit) = family.era_limit(era).filter(|_| inside) {
                 self.counts[era] = self.counts[era].saturating_add(1);
@@ -412,8 +415,8 @@ fn encode_family(out: &mut Vec<u8>, family: &FamilySettings) {
         out.extend_from_slice(&block.to_le_bytes());
     }
     out.extend_from_slice(&family.expiry_floor.to_le_bytes());
-    put_varint(out, family.past_limits.len() as u64);
-    for past in &family.past_limits {
+    put_varint(out, family.previous_limits.len() as u64);
+    for past in &family.previous_limits {
         out.extend_from_slice(&past.until.to_le_bytes());
         out.extend_from_slice(&past.max_versions.to_le_bytes());
     }
@@ -457,9 +460,9 @@ fn decode_family(r: &mut Reader<'_>, format: u8) -> Result<FamilySettings, Malfo
         return Err(Malformed("a time block without length"));
     }
     let expiry_floor = r.i64()?;
-    let mut past_limits = Vec::new();
+    let mut previous_limits = Vec::new();
     for _ in 0..r.length(FamilySettings::PAST_LIMITS_MAX, "too many past limits")? {
-        past_limits.push(PastLimit {
+        previous_limits.push(PreviousLimit {
             until: r.u64()?,
             max_versions: r.u32()?,
         });
@@ -476,7 +479,7 @@ fn decode_family(r: &mut Reader<'_>, format: u8) -> Result<FamilySettings, Malfo
         ttl_micros,
         max_versions,
         expiry_floor,
-        past_limits,
+        previous_limits,
         compression,
         layout,
     })
@@ -673,8 +676,8 @@ mod tests {
         let mut f = FamilySettings::new("m", 0);
         f.set_max_versions(Some(2), 50);
         assert_eq!(
-            f.past_limits,
-            vec![PastLimit {
+            f.previous_limits,
+            vec![PreviousLimit {
                 until: 50,
                 max_versions: NO_LIMIT
             }]
@@ -689,13 +692,13 @@ mod tests {
             f.set_max_versions(None, 100 + n);
             f.set_max_versions(Some(1), 100 + n);
         }
-        assert_eq!(f.past_limits.len(), FamilySettings::PAST_LIMITS_MAX);
+        assert_eq!(f.previous_limits.len(), FamilySettings::PAST_LIMITS_MAX);
     }
 
     fn eras(family: &FamilySettings, hlcs: &[u64]) -> Eras {
         let mut eras = Eras::default();
         for hlc in hlcs {
-            eras.insert(family.era(Stamp {
+            eras.insert(family.era(CommitTs {
                 epoch: 0,
                 hlc: *hlc,
                 region: RegionId(1),

@@ -10,10 +10,10 @@
 //! ```
 //! Without the question a region that grows by new entries in `seeds` would get a second catalog: to found one takes most of the
 //! seeds, and most of them may be new. A seed that does not answer may be the one that knows. A new region must start without it,
-//! so it is not waited for; instead every node that knows the catalog refuses whoever speaks for another, and that one ends.
+//! so it is not waited for; instead every node that knows the catalog rejects whoever speaks for another, and that one ends.
 //!
 //! Fewer than most could elect nobody. But a new node that is cut off for a moment would have it in its log that it is a founder, and
-//! would be refused for good by the region that it was to join.
+//! would be rejected for good by the region that it was to join.
 
 use crate::catalog::CatalogForward;
 use crate::machine::Published;
@@ -56,7 +56,7 @@ impl Founders {
         self.told.get().cloned().unwrap_or_default()
     }
 
-    /// Refuses (`CATALOG_MISMATCH`) a message that only a voter sends and that comes from another node.
+    /// Rejects (`CATALOG_MISMATCH`) a message that only a voter sends and that comes from another node.
     pub(crate) fn check_sender(&self, from: NodeId, kind: MessageKind) -> Result<()> {
         // What a follower says that need not vote.
         if kind == MessageKind::Wake {
@@ -75,7 +75,7 @@ impl Founders {
             .object(from.to_string())
             .action(
                 "start it with an empty data directory while those nodes are up, under a new node.id if its own is \
-                 refused then",
+                 rejected then",
             ))
     }
 

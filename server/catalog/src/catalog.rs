@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, GroupId, NodeId, Reason, RegionId, Result};
 use tidemark_consensus::{ConsensusError, Group, GroupStatus, Host, MessageKind, ProposeError, ReadError, Role};
-use tidemark_runtime::{Entropy, SharedClock};
+use tidemark_runtime::{RngSource, SharedClock};
 use tokio::sync::watch;
 
 /// How long [`Catalog::execute`] tries. Several elections fit in.
@@ -61,7 +61,7 @@ pub struct CatalogOptions {
     /// Wall time for commands.
     pub clock: SharedClock,
     /// Request ids, the cluster's id, jitter.
-    pub entropy: Entropy,
+    pub rng_source: RngSource,
     /// The way to the leader on another node.
     pub forward: Arc<dyn CatalogForward>,
     /// The seeds: the nodes that found the catalog's group, if the region has none yet. The same on every node.
@@ -94,7 +94,7 @@ struct Inner {
     node: NodeId,
     seeds: BTreeSet<NodeId>,
     clock: SharedClock,
-    entropy: Entropy,
+    rng_source: RngSource,
     forward: Arc<dyn CatalogForward>,
 }
 
@@ -130,7 +130,7 @@ impl Catalog {
             node: options.node,
             seeds: options.voters,
             clock: options.clock,
-            entropy: options.entropy,
+            rng_source: options.rng_source,
             forward: options.forward,
         });
         tokio::spawn(keep(inner.group.watch(), Arc::downgrade(&inner)));
@@ -149,7 +149,7 @@ impl Catalog {
 
     /// Does it, wherever the leader is, and returns when this node's view shows it.
     ///
-    /// A refusal is the verb's own error. `UNAVAILABLE` after ten seconds without a leader: nothing was done.
+    /// A rejection is the verb's own error. `UNAVAILABLE` after ten seconds without a leader: nothing was done.
     /// `UNKNOWN_OUTCOME`: it may have been done or may be done yet; a repeat of a create or alter with the same request id
     /// is safe.
     pub async fn execute(&self, command: Command) -> Result<Answer> {
@@ -192,7 +192,7 @@ impl Catalog {
         self.inner.founders.voters()
     }
 
-    /// To be asked before a message of the catalog's group is handled: refuses (`CATALOG_MISMATCH`) what another catalog's
+    /// To be asked before a message of the catalog's group is handled: rejects (`CATALOG_MISMATCH`) what another catalog's
     /// leaders and candidates send.
     pub fn check_sender(&self, from: NodeId, kind: MessageKind) -> Result<()> {
         self.inner.founders.check_sender(from, kind)
@@ -245,7 +245,7 @@ impl Inner {
     /// An id that no earlier request had. Time and node are part of it: a process that is started again with the same seed
     /// draws the same numbers, and would otherwise be given the answers of its former life.
     fn fresh_request(&self) -> RequestId {
-        let drawn = self.entropy.next_u64() ^ self.node.0.rotate_left(48);
+        let drawn = self.rng_source.next_u64() ^ self.node.0.rotate_left(48);
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&self.clock.now_micros().to_be_bytes());
         bytes[8..].copy_from_slice(&drawn.to_be_bytes());
@@ -268,7 +268,7 @@ impl Inner {
             let mut pause = RETRY_PAUSE;
             let error = match result {
                 Ok(response) => match &response.outcome {
-                    // Each of these attempts is an entry in the log: not more often than the refusal itself proposes.
+                    // Each of these attempts is an entry in the log: not more often than the rejection itself proposes.
                     Err(error) if [Reason::CatalogNotReady, Reason::NodesMissing].contains(&error.reason()) => {
                         pause = error.delay().unwrap_or(pause);
                         error.clone()
@@ -289,7 +289,7 @@ impl Inner {
                 _ => return Err(error),
             }
             attempts.last = Some(error);
-            tokio::time::sleep(self.entropy.jitter(pause)).await;
+            tokio::time::sleep(self.rng_source.jitter(pause)).await;
         }
     }
 
@@ -391,7 +391,7 @@ impl Inner {
     async fn lead(&self, status: &GroupStatus) {
         let view = self.published.view();
         if view.cluster_id.is_none() {
-            let cluster_id = RequestId::random(&self.entropy).to_string();
+            let cluster_id = RequestId::random(&self.rng_source).to_string();
             let envelope = self.envelope(Command::Bootstrap { cluster_id });
             if let Err(error) = self.propose(codec::encode_envelope(&envelope)).await {
                 tracing::info!(%error, "cluster not founded yet");

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use tidemark_base::schema::{Compression, Layout, LimitsHistory};
 use tidemark_base::{NodeId, TableId};
-use tidemark_runtime::Entropy;
+use tidemark_runtime::RngSource;
 
 /// Identifies one request through all its retries.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -18,9 +18,9 @@ pub struct RequestId(pub [u8; 16]);
 
 impl RequestId {
     /// A fresh one. Not with entropy that repeats after a restart: the catalog would answer with what it remembers.
-    pub fn random(entropy: &Entropy) -> RequestId {
+    pub fn random(rng_source: &RngSource) -> RequestId {
         let mut bytes = [0; 16];
-        entropy.fill(&mut bytes);
+        rng_source.fill(&mut bytes);
         RequestId(bytes)
     }
 }
@@ -75,7 +75,7 @@ impl FamilySpec {
 pub enum LinkChange {
     /// Begin: the feed is written from now on. No effect on a link that is there already.
     Prepare,
-    /// The peer is ready. Refused unless prepared, and if the link is enabled with another table; no effect if enabled.
+    /// The peer is ready. Rejected unless prepared, and if the link is enabled with another table; no effect if enabled.
     Enable {
         /// The number of the table there.
         peer_table: TableId,
@@ -93,12 +93,12 @@ pub enum LinkChange {
 pub enum Command {
     /// Founds the cluster: its first command, issued by the leader itself and by every node at its start. Carries, out of
     /// the caller's sight, the region that this node is configured for and the seeds. Later ones of the same cluster have
-    /// no effect and answer with the first one's id; one of another cluster is refused.
+    /// no effect and answer with the first one's id; one of another cluster is rejected.
     Bootstrap {
         /// Random.
         cluster_id: String,
     },
-    /// A node announces itself at start, or after its address changed. A repeat that changes nothing has no effect. Refused
+    /// A node announces itself at start, or after its address changed. A repeat that changes nothing has no effect. Rejected
     /// (`NODE_ID_IN_USE`) for a number that is known under another incarnation.
     RegisterNode {
         /// Its number.
@@ -146,7 +146,7 @@ pub enum Command {
         drop: Vec<String>,
         /// None = as it was.
         max_future_micros: Option<i64>,
-        /// As in `CreateTable`, for the added families. Refused if one is below what this region has used already.
+        /// As in `CreateTable`, for the added families. Rejected if one is below what this region has used already.
         generations: Option<BTreeMap<String, u32>>,
         /// By family name, how many generations another region has used up: families that it dropped before this one heard of them. No
         /// family comes into being under such a generation any more, and what waits for one need not wait.
@@ -157,14 +157,14 @@ pub enum Command {
         /// greatest offset between clocks (R11). See [`crate::alter_hlc`].
         hlc: u64,
     },
-    /// Removes a table and its tablets. Refused while a link exists.
+    /// Removes a table and its tablets. Rejected while a link exists.
     DropTable {
         /// The table.
         name: String,
     },
     /// Registers a peer or changes its addresses.
     PutPeer(PeerRecord),
-    /// Forgets a peer. Refused while a link uses it.
+    /// Forgets a peer. Rejected while a link uses it.
     RemovePeer {
         /// The peer.
         name: String,
@@ -207,7 +207,7 @@ impl Command {
     }
 }
 
-/// What a command came to; refusals are `tidemark_base::Error`.
+/// What a command came to; rejections are `tidemark_base::Error`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// It is so now.

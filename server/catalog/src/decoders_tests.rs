@@ -68,14 +68,14 @@ fn commands() {
 
 #[test]
 fn answers() {
-    let refusal = Error::unavailable(Reason::NodesMissing, "n2", Duration::from_millis(500)).action("start n2");
+    let rejection = Error::unavailable(Reason::NodesMissing, "n2", Duration::from_millis(500)).action("start n2");
     let answer = |name, outcome| {
         let bytes = codec::encode_response(&Response { revision: 3, outcome });
         ("catalog-command", name, bytes.to_vec())
     };
     corpus::holds(&[
         answer("answer", Ok(Answer::Table(TableId(4)))),
-        answer("refusal", Err(refusal)),
+        answer("rejection", Err(rejection)),
     ]);
 }
 

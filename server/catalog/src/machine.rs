@@ -66,7 +66,7 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// Loads what the last flush left. Refuses a damaged document and one of another cluster.
+    /// Loads what the last flush left. Rejects a damaged document and one of another cluster.
     pub(crate) fn open(dir: &Path, identity: &Identity) -> Result<Machine> {
         store::prepare(dir)?;
         let (applied, state) = match store::load(dir)? {

@@ -266,7 +266,7 @@ fn questions_are_no_reason_for_a_flush() {
     assert_eq!(machine.durable_index(), 0);
 }
 
-/// The catalog's log is replayed only when there is a leader again. Until then, too, a node must know whom to refuse.
+/// The catalog's log is replayed only when there is a leader again. Until then, too, a node must know whom to reject.
 #[test]
 fn a_nodes_incarnation_is_flushed_at_once() {
     let home = tempfile::tempdir().unwrap();
@@ -281,7 +281,7 @@ fn a_nodes_incarnation_is_flushed_at_once() {
 }
 
 #[test]
-fn another_clusters_state_is_refused() {
+fn another_clusters_state_is_rejected() {
     let home = tempfile::tempdir().unwrap();
     let mut machine = Machine::open(home.path(), &identity()).unwrap();
     machine.apply(log(Vec::new())).unwrap();
@@ -312,7 +312,7 @@ fn an_unreadable_command_stops_the_replica() {
 }
 
 #[test]
-fn a_damaged_document_is_refused_by_name() {
+fn a_damaged_document_is_rejected_by_name() {
     let home = tempfile::tempdir().unwrap();
     let mut machine = Machine::open(home.path(), &identity()).unwrap();
     machine.apply(log(Vec::new())).unwrap();
@@ -328,7 +328,7 @@ fn a_damaged_document_is_refused_by_name() {
 }
 
 #[test]
-fn an_uncertain_write_poisons_and_a_refused_one_does_not() {
+fn an_uncertain_write_poisons_and_a_rejected_one_does_not() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("catalog");
     let mut machine = Machine::open(&dir, &identity()).unwrap();

@@ -20,12 +20,12 @@ pub struct NodeRecord {
     /// When this registration was last changed; milliseconds since the Unix epoch, by the clock of the registering node.
     pub registered_ms: u64,
     /// Which life of that number this is: random, made with the node's data directory and kept with it. Another one under
-    /// the same number has forgotten its votes and what it acknowledged, and is refused. Empty = not told yet.
+    /// the same number has forgotten its votes and what it acknowledged, and is rejected. Empty = not told yet.
     pub incarnation: String,
 }
 
 impl NodeRecord {
-    /// Refuses (`NODE_ID_IN_USE`) whoever comes under this number and is another incarnation of it. A record that was not
+    /// Rejects (`NODE_ID_IN_USE`) whoever comes under this number and is another incarnation of it. A record that was not
     /// told yet takes anyone.
     pub fn check_incarnation(&self, incarnation: &str) -> Result<()> {
         if self.incarnation.is_empty() || self.incarnation == incarnation {
@@ -135,7 +135,7 @@ impl TableRecord {
 
     /// Every id that no family of this table can have any more, ascending (INV-30): those of generations that are used up
     /// and do not live. A generation that was skipped here, because the peer was further on, is among them: what the peer
-    /// still ships of it can never be of use here. At most `FAMILIES_EVER_MAX`, because a new family is refused beyond.
+    /// still ships of it can never be of use here. At most `FAMILIES_EVER_MAX`, because a new family is rejected beyond.
     ///
     /// Derived and not stored: a second list could disagree with `next_generations`, which decides about new families.
     fn dropped_families(&self) -> Vec<FamilyId> {

@@ -4,7 +4,7 @@
 //! execute(envelope):
 //!     request remembered?            -> the remembered answer, nothing else
 //!     not bootstrapped, other verb?  -> CATALOG_NOT_READY
-//!     operation::<verb>::apply       -> changes records, or refuses and changes nothing
+//!     operation::<verb>::apply       -> changes records, or rejects and changes nothing
 //!     changed?                       -> revision + 1, indexes rebuilt
 //!     done?                          -> the answer is remembered under the request's id
 //! ```

@@ -16,7 +16,7 @@ use tidemark_base::{Error, ErrorKind, NodeId, Reason, RegionId, Result};
 use tidemark_catalog::{Answer, Catalog, CatalogForward, CatalogOptions, Command, FamilySpec, RequestId};
 use tidemark_consensus::testing::MemoryNetwork;
 use tidemark_consensus::{ConsensusSettings, Host, HostOptions, MemoryLog};
-use tidemark_runtime::{Entropy, SystemClock};
+use tidemark_runtime::{RngSource, SystemClock};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -136,7 +136,7 @@ impl Cluster {
             snapshot_dir: home.join("snapshots"),
             transport: self.network.transport(node),
             settings,
-            entropy: tidemark_runtime::Entropy::from_os(),
+            rng_source: tidemark_runtime::RngSource::from_os(),
         };
         std::fs::create_dir_all(&home).unwrap();
         let host = Host::open(options).await.unwrap();
@@ -151,7 +151,7 @@ impl Cluster {
             region: RegionId(1),
             node,
             clock: SystemClock::shared(),
-            entropy: Entropy::from_seed(node.0),
+            rng_source: RngSource::from_seed(node.0),
             forward: Arc::new(Wire(self.wires.clone())),
             voters: self.seeds.clone(),
         });
@@ -421,7 +421,7 @@ async fn new_seeds_join_a_catalog_whose_node_does_not_say_that_it_has_one() {
     }
 }
 
-/// Alone it could not found one either. Had it written that it is a founder, the region would refuse it for good.
+/// Alone it could not found one either. Had it written that it is a founder, the region would reject it for good.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_seed_that_reaches_nobody_founds_nothing_and_joins_later() {
     let mut cluster = Cluster::start(1).await;

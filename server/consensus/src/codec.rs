@@ -85,7 +85,7 @@ impl Reader {
         }
     }
 
-    /// Refuses trailing bytes: a message that says more than we read was not written by this format.
+    /// Rejects trailing bytes: a message that says more than we read was not written by this format.
     pub(crate) fn finish(self, field: &'static str) -> Result<(), Malformed> {
         if self.rest.is_empty() {
             Ok(())

@@ -9,7 +9,7 @@ pub enum ConsensusError {
     /// The settings contradict each other.
     #[error("consensus settings: {0}")]
     Settings(String),
-    /// The log store failed or refuses.
+    /// The log store failed or rejects.
     #[error(transparent)]
     Log(#[from] LogError),
     /// The state machine or the group is stopped because of a fault on this node.
@@ -28,8 +28,8 @@ pub enum ConsensusError {
         leader: Option<NodeId>,
     },
     /// The group is not able to do this now, for example because another membership change runs. Try again later.
-    #[error("refused: {0}")]
-    Refused(String),
+    #[error("rejected: {0}")]
+    Rejected(String),
     /// It did not happen, or did not become visible, in time.
     #[error("timed out: {0}")]
     Timeout(String),

@@ -27,7 +27,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
-use tidemark_runtime::Entropy;
+use tidemark_runtime::RngSource;
 use tokio::sync::{Semaphore, oneshot, watch};
 
 /// Groups that are looked after at the same time.
@@ -46,7 +46,7 @@ pub struct HostOptions {
     /// Timing and bounds.
     pub settings: ConsensusSettings,
     /// For what must differ between two starts of a node, and for times that must not be alike on all nodes.
-    pub entropy: Entropy,
+    pub rng_source: RngSource,
 }
 
 /// The groups of this node. Cheap to clone.
@@ -71,7 +71,7 @@ struct HostInner {
     groups: Mutex<Groups>,
     beats: Arc<Beats>,
     confirmer: Arc<Confirmer>,
-    entropy: Entropy,
+    rng_source: RngSource,
 }
 
 #[derive(Default)]
@@ -107,8 +107,8 @@ impl Host {
                 sessions: Arc::new(AtomicU64::new(1)),
                 turns: Arc::default(),
                 groups: Mutex::new(Groups::default()),
-                beats: Arc::new(Beats::new(options.node, options.entropy.next_u64())),
-                entropy: options.entropy,
+                beats: Arc::new(Beats::new(options.node, options.rng_source.next_u64())),
+                rng_source: options.rng_source,
             });
             tokio::spawn(housekeeping(Arc::downgrade(&inner)));
             tokio::spawn(looking_out(Arc::downgrade(&inner), quiesce::period(&inner.settings)));
@@ -253,10 +253,10 @@ impl Host {
         self.inner.groups.lock().running.keys().copied().collect()
     }
 
-    /// How many of them are at rest; see [`ConsensusSettings::rest_after_ms`].
+    /// How many of them are at rest; see [`ConsensusSettings::quiesce_after_ms`].
     pub fn groups_at_rest(&self) -> usize {
         let groups = self.inner.groups.lock();
-        groups.running.values().filter(|group| group.is_at_rest()).count()
+        groups.running.values().filter(|group| group.is_quiescent()).count()
     }
 
     /// Stops a group and closes its state machine; its log and vote stay for the next start.
@@ -372,7 +372,7 @@ async fn looking_out(host: Weak<HostInner>, period: Duration) {
             let leading = groups.iter().filter(|group| group.leadership().is_own());
             leading.for_each(|group| group.give_up(&reason));
         }
-        let chance = || inner.entropy.range(0..1_000) as f64 / 1_000.0;
+        let chance = || inner.rng_source.range(0..1_000) as f64 / 1_000.0;
         let (nodes, body) = inner.beats.look(&groups, chance);
         let timeout = Duration::from_millis(2 * inner.settings.heartbeat_ms);
         for node in nodes {

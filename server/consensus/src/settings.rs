@@ -8,7 +8,7 @@ use std::time::Duration;
 /// Kill-to-leader arithmetic: openraft lets a follower campaign after its lease on the old leader (half of the longest
 /// silence) plus a random time. The two add up to `election_timeout_min_ms..election_timeout_max_ms` since the last
 /// heartbeat. That heartbeat was up to one interval before the death, so a new leader appears 430 to 750 ms after it, plus
-/// one round of votes, with the defaults. Other nodes refuse to vote while their own lease runs: that is what keeps a
+/// one round of votes, with the defaults. Other nodes reject to vote while their own lease runs: that is what keeps a
 /// returned node from disturbing a healthy leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsensusSettings {
@@ -55,7 +55,7 @@ pub struct ConsensusSettings {
     /// Milliseconds between two rounds of purging, flush requests and expiry of abandoned snapshots.
     pub housekeeping_ms: u64,
     /// Milliseconds without anything to do after which a group goes to rest, in whole rounds of housekeeping; 0 for never.
-    pub rest_after_ms: u64,
+    pub quiesce_after_ms: u64,
 }
 
 impl Default for ConsensusSettings {
@@ -80,7 +80,7 @@ impl Default for ConsensusSettings {
             snapshot_chunk_timeout_ms: 5_000,
             snapshot_install_timeout_ms: 120_000,
             housekeeping_ms: 500,
-            rest_after_ms: 3_000,
+            quiesce_after_ms: 3_000,
         }
     }
 }
@@ -97,7 +97,7 @@ impl ConsensusSettings {
         (shortest.min(lease - 1), lease)
     }
 
-    /// How long a follower that heard its leader refuses others its vote.
+    /// How long a follower that heard its leader rejects others its vote.
     pub(crate) fn lease(&self) -> Duration {
         Duration::from_millis(self.election_timeouts_ms().1)
     }
@@ -111,33 +111,33 @@ impl ConsensusSettings {
         )
     }
 
-    /// Refuses combinations that cannot work, naming the field.
+    /// Rejects combinations that cannot work, naming the field.
     pub fn validate(&self) -> Result<(), ConsensusError> {
-        let refuse = |text: &str| Err(ConsensusError::Settings(text.to_string()));
+        let reject = |text: &str| Err(ConsensusError::Settings(text.to_string()));
         if !(10..=10_000).contains(&self.heartbeat_ms) {
-            return refuse("heartbeat_ms must be 10..=10000");
+            return reject("heartbeat_ms must be 10..=10000");
         }
         if self.election_timeout_max_ms <= 3 * self.heartbeat_ms {
-            return refuse("election_timeout_max_ms must exceed three times heartbeat_ms");
+            return reject("election_timeout_max_ms must exceed three times heartbeat_ms");
         }
         if self.election_timeout_max_ms <= self.election_timeout_min_ms {
-            return refuse("election_timeout_max_ms must exceed election_timeout_min_ms");
+            return reject("election_timeout_max_ms must exceed election_timeout_min_ms");
         }
         if !(1..=100_000).contains(&self.append_entries_max) || self.append_bytes_max == 0 {
-            return refuse("append_entries_max must be 1..=100000 and append_bytes_max positive");
+            return reject("append_entries_max must be 1..=100000 and append_bytes_max positive");
         }
         if self.append_timeout_ms < self.heartbeat_ms {
-            return refuse("append_timeout_ms must be at least heartbeat_ms");
+            return reject("append_timeout_ms must be at least heartbeat_ms");
         }
         if !(4 << 10..=16 << 20).contains(&self.snapshot_chunk_bytes) {
-            return refuse("snapshot_chunk_bytes must be 4 KiB..=16 MiB");
+            return reject("snapshot_chunk_bytes must be 4 KiB..=16 MiB");
         }
         if self.proposals_in_flight_max == 0 || self.proposal_bytes_in_flight_max == 0 || self.barrier_waiters_max == 0
         {
-            return refuse("in-flight bounds must be positive");
+            return reject("in-flight bounds must be positive");
         }
         if self.housekeeping_ms == 0 || self.propose_timeout_ms == 0 || self.read_timeout_ms == 0 {
-            return refuse("intervals and timeouts must be positive");
+            return reject("intervals and timeouts must be positive");
         }
         Ok(())
     }

@@ -46,7 +46,7 @@ impl MemoryNetwork {
         self.hosts.lock().insert(node, host);
     }
 
-    /// A dead process: connections are refused at once.
+    /// A dead process: connections are rejected at once.
     pub fn detach(&self, node: NodeId) {
         self.hosts.lock().remove(&node);
     }
@@ -104,7 +104,7 @@ impl Transport for MemoryTransport {
                 if network.is_cut(target, node) {
                     std::future::pending::<()>().await;
                 }
-                answer.map_err(|error: HandleError| TransportError::Refused(error.to_string()))
+                answer.map_err(|error: HandleError| TransportError::Rejected(error.to_string()))
             };
             tokio::time::timeout(timeout, exchange)
                 .await
@@ -130,7 +130,7 @@ struct MachineState {
     fail_apply: Option<String>,
     allow_gaps: bool,
     full: bool,
-    refusals: u64,
+    rejections: u64,
 }
 
 /// The "disk" of a state machine in memory. Keep it across restarts of a replica; [`MachineDisk::machine`] opens it, which
@@ -161,9 +161,9 @@ impl MachineDisk {
         self.state.lock().full = full;
     }
 
-    /// How often something was refused because it was full.
-    pub fn refusals(&self) -> u64 {
-        self.state.lock().refusals
+    /// How often something was rejected because it was full.
+    pub fn rejections(&self) -> u64 {
+        self.state.lock().rejections
     }
 
     fn check_room(&self) -> Result<(), CheckpointError> {
@@ -171,7 +171,7 @@ impl MachineDisk {
         if !state.full {
             return Ok(());
         }
-        state.refusals += 1;
+        state.rejections += 1;
         Err(CheckpointError::Kept("full on command".to_string()))
     }
 
@@ -251,7 +251,7 @@ impl StateMachine for MemoryMachine {
         let mut responses = Vec::with_capacity(entries.len());
         for entry in entries {
             if state.full && matches!(entry.payload, Payload::Command(_)) {
-                state.refusals += 1;
+                state.rejections += 1;
                 let why = "full on command".to_string();
                 return Err(ApplyError::NoSpace { responses, why });
             }

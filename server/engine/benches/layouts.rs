@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use tidemark_base::aggregate::{AggregateSpec, Aggregates};
 use tidemark_base::read::ReadFilter;
 use tidemark_base::schema::Layout;
-use tidemark_base::{CellRef, FamilyId, FamilySettings, ReadSpec, RegionId, Stamp, TableSchema, VersionRange};
+use tidemark_base::{CellRef, CommitTs, FamilyId, FamilySettings, ReadSpec, RegionId, TableSchema, TimestampRange};
 use tidemark_engine::series::{ByteOrder, DecodeScratch, Merger, TickBuilder, for_each_segment};
 use tidemark_engine::{Engine, RocksEngine, RocksSettings, RocksShared};
 use tidemark_runtime::ManualClock;
@@ -25,8 +25,8 @@ fn family() -> FamilyId {
     FamilyId::derive("m", 0)
 }
 
-fn stamp(n: i64) -> Stamp {
-    Stamp {
+fn commit_ts(n: i64) -> CommitTs {
+    CommitTs {
         epoch: 0,
         hlc: (n as u64) << 16,
         region: RegionId(1),
@@ -50,7 +50,7 @@ fn at(device: usize, tick: i64) -> i64 {
 fn ticks_of_an_hour() -> Vec<Vec<u8>> {
     let names = names();
     let tick = |n: i64| {
-        let mut tick = TickBuilder::new(Vec::new(), at(0, n), stamp(at(0, n) / 1_000));
+        let mut tick = TickBuilder::new(Vec::new(), at(0, n), commit_ts(at(0, n) / 1_000));
         for (metric, name) in names.iter().enumerate() {
             tick.push(name, &value(0, n, metric));
         }
@@ -120,8 +120,8 @@ fn put(engine: &RocksEngine, devices: std::ops::Range<usize>, tick: i64) {
                 row: row.as_bytes(),
                 family: family(),
                 qualifier: name,
-                version: at(device, tick),
-                stamp: stamp(at(device, tick) / 1_000 + device as i64),
+                timestamp: at(device, tick),
+                commit_ts: commit_ts(at(device, tick) / 1_000 + device as i64),
                 value: &value(device, tick, metric),
             });
         }
@@ -180,7 +180,7 @@ fn reading(c: &mut Criterion) {
         let engine = &opened.engine;
         let all = (DEVICES * METRICS) as u64 * TICKS as u64;
         let row = |device: usize| format!("device-{device:07}");
-        let hour = VersionRange {
+        let hour = TimestampRange {
             from: BEGAN + HOUR_MICROS,
             to: BEGAN + 2 * HOUR_MICROS,
         };
@@ -218,7 +218,7 @@ fn reading(c: &mut Criterion) {
         group.bench_function("an hour of a device", |b| {
             b.iter(|| {
                 let filter = ReadFilter {
-                    versions: hour,
+                    timestamps: hour,
                     ..ReadFilter::default()
                 };
                 assert!(count(engine, &of(next(), filter)) >= cells - METRICS as u64);

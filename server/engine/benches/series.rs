@@ -3,8 +3,10 @@
 //! `cargo bench -p tidemark-engine --bench series -- [DIR]`; DIR holds CSV files of `time,value` to be packed as well.
 
 use std::path::Path;
-use tidemark_base::{RegionId, Stamp};
-use tidemark_engine::series::{ByteOrder, DecodeScratch, Encoder, Facts, Merger, Tick, TickBuilder, for_each_segment};
+use tidemark_base::{CommitTs, RegionId};
+use tidemark_engine::series::{
+    ByteOrder, DecodeScratch, Encoder, Merger, RowEntries, Tick, TickBuilder, for_each_segment,
+};
 
 const HOUR: i64 = 3_600_000_000;
 const INTERVAL: i64 = 10_000_000;
@@ -54,12 +56,12 @@ impl Load {
             let mut last = None;
             for t in 0..self.ticks {
                 let jitter = noise.below(self.jitter_micros.max(1)) as i64;
-                let version = 1_760_000_000_000_000 + device * 7_919 + t * INTERVAL + jitter;
+                let timestamp = 1_760_000_000_000_000 + device * 7_919 + t * INTERVAL + jitter;
                 let hlc = match self.live {
-                    true => ((version as u64 / 1_000 + 5 + noise.below(20)) << 16) + device as u64 % 1_000,
+                    true => ((timestamp as u64 / 1_000 + 5 + noise.below(20)) << 16) + device as u64 % 1_000,
                     false => ((1_770_000_000_000 + t as u64 / 1_000 * 37) << 16) + t as u64 % 1_000,
                 };
-                let mut tick = TickBuilder::new(Vec::new(), version, stamp(hlc));
+                let mut tick = TickBuilder::new(Vec::new(), timestamp, commit_ts(hlc));
                 for (m, name) in names.iter().enumerate() {
                     let scale = [10.0, 100.0, 1_000.0][m % 3];
                     levels[m] += noise.normal() * [1.0, 2.0, 4.0, 8.0][m % 4] / scale + (50.0 - levels[m]) * 0.001;
@@ -69,7 +71,7 @@ impl Load {
                         false => tick.push(name.as_bytes(), &value.to_be_bytes()),
                     }
                 }
-                let block = version.div_euclid(self.block_micros);
+                let block = timestamp.div_euclid(self.block_micros);
                 if last != Some(block) {
                     blocks.push(Vec::new());
                     last = Some(block);
@@ -101,10 +103,10 @@ impl Load {
         let join = least(samples, || halves.iter().map(|h| merge(h).len()).sum());
         let mut merger = Merger::new();
         let unpack = least(samples, || {
-            let facts = blocks
+            let row_entries = blocks
                 .iter()
                 .map(|b| merger.union([&b[..]]).map(|f| f.len()).unwrap_or(0));
-            facts.sum()
+            row_entries.sum()
         });
         let sum = least(samples, || aggregate(&blocks));
         println!(
@@ -115,8 +117,8 @@ impl Load {
     }
 }
 
-fn stamp(hlc: u64) -> Stamp {
-    Stamp {
+fn commit_ts(hlc: u64) -> CommitTs {
+    CommitTs {
         epoch: 0,
         hlc,
         region: RegionId(1),
@@ -126,11 +128,11 @@ fn stamp(hlc: u64) -> Stamp {
 /// Count of all cells; their versions, sum, least and greatest are looked at.
 fn aggregate(blocks: &[Vec<u8>]) -> usize {
     let mut scratch = DecodeScratch::default();
-    let (mut floats, mut versions) = (Vec::new(), Vec::new());
+    let (mut floats, mut timestamps) = (Vec::new(), Vec::new());
     let (mut cells, mut sum, mut least, mut greatest) = (0, 0.0, f64::MAX, f64::MIN);
     for block in blocks {
         let read = for_each_segment(block, |segment| {
-            segment.versions(&mut versions)?;
+            segment.timestamps(&mut timestamps)?;
             for column in segment.columns() {
                 if column.floats(ByteOrder::Big, &mut floats, &mut scratch)?
                     || column.texts(&mut floats, &mut scratch)?
@@ -184,23 +186,23 @@ fn files(dir: &Path, text: bool) {
     let (mut samples, mut bytes) = (0, 0);
     for file in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let content = std::fs::read_to_string(file.path()).unwrap_or_default();
-        let mut facts = Facts::new();
+        let mut row_entries = RowEntries::new();
         for (at, (time, value)) in content.lines().filter_map(|line| line.split_once(',')).enumerate() {
-            let (Some(version), Ok(number)) = (micros(time), value.parse::<f64>()) else {
+            let (Some(timestamp), Ok(number)) = (micros(time), value.parse::<f64>()) else {
                 continue;
             };
             let tick = Tick {
-                version,
-                stamp: stamp((1_770_000_000_000 << 16) + at as u64 % 1_000),
+                timestamp,
+                commit_ts: commit_ts((1_770_000_000_000 << 16) + at as u64 % 1_000),
             };
             match text {
-                true => facts.push(b"value", tick, value.as_bytes()),
-                false => facts.push(b"value", tick, &number.to_be_bytes()),
+                true => row_entries.push(b"value", tick, value.as_bytes()),
+                false => row_entries.push(b"value", tick, &number.to_be_bytes()),
             }
         }
-        facts.settle();
-        samples += facts.len();
-        bytes += Encoder::new().encode(&facts).len();
+        row_entries.settle();
+        samples += row_entries.len();
+        bytes += Encoder::new().encode(&row_entries).len();
     }
     println!(
         "files, text {text}: {samples} samples, {:.3} bytes each",

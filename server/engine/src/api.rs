@@ -14,7 +14,7 @@ use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
 use tidemark_base::aggregate::Aggregates;
-use tidemark_base::{CellRef, FamilyId, ReadSpec, RowRange, Stamp, TableSchema, TombstoneRef};
+use tidemark_base::{CellRef, CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, TombstoneRef};
 
 /// Why an engine call failed.
 #[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub enum EngineError {
     /// [`Engine::read`].
     #[error("not in memory: {0}")]
     NotInMemory(String),
-    /// A long pass was told to end early: see [`GoOn`].
+    /// A long pass was told to end early: see [`CancelCheck`].
     #[error("ended early, because nobody waits for it")]
     Abandoned,
 }
@@ -56,24 +56,24 @@ pub struct FeedRecord {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteSize {
     /// Facts.
-    pub facts: usize,
+    pub row_entries: usize,
     /// Bytes, as encoded for storage.
     pub bytes: usize,
 }
 
 /// Up to where garbage may be forgotten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct GarbageCut {
-    /// Tombstones with a stamp at or below it may go (R12): no covered, older fact can still arrive. `Stamp::MIN` keeps
+pub struct GcSafePoint {
+    /// Tombstones with a stamp at or below it may go (R12): no covered, older fact can still arrive. `CommitTs::MIN` keeps
     /// all of them.
-    pub stable: Stamp,
-    /// Expired cells go when `version + ttl + max_offset <= now`; microseconds.
+    pub stable: CommitTs,
+    /// Expired cells go when `timestamp + ttl + max_offset <= now`; microseconds.
     pub now_micros: i64,
 }
 
 /// What a garbage collection did.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct GarbageReport {
+pub struct GcReport {
     /// Cells dropped.
     pub cells_dropped: u64,
     /// Tombstones dropped.
@@ -85,7 +85,7 @@ pub struct GarbageReport {
 /// An order-free digest of the visible cells of a range (R25): the sum of two ranges' digests is the digest of both.
 ///
 /// Computed over (row, family id, qualifier, version, value); stamps are left out on purpose, so that an oracle that
-/// knows only values can compare, and kept in `stamps_hash`.
+/// knows only values can compare, and kept in `commit_ts_hash`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RangeDigest {
     /// Rows with at least one visible cell.
@@ -95,7 +95,7 @@ pub struct RangeDigest {
     /// Wrapping sum of XXH3-128 over each visible cell without its stamp.
     pub content_hash: u128,
     /// Wrapping sum of XXH3-128 over each visible cell with its stamp.
-    pub stamps_hash: u128,
+    pub commit_ts_hash: u128,
 }
 
 impl RangeDigest {
@@ -104,7 +104,7 @@ impl RangeDigest {
         self.rows += other.rows;
         self.cells += other.cells;
         self.content_hash = self.content_hash.wrapping_add(other.content_hash);
-        self.stamps_hash = self.stamps_hash.wrapping_add(other.stamps_hash);
+        self.commit_ts_hash = self.commit_ts_hash.wrapping_add(other.commit_ts_hash);
     }
 }
 
@@ -166,7 +166,7 @@ pub type EachCell<'a> = &'a mut dyn FnMut(&CellRef<'_>, u64) -> bool;
 
 /// Is asked at every step of a long pass whether anybody still waits for it; once it says false, the pass ends with
 /// [`EngineError::Abandoned`]. A step costs a hundred times as much as the question should.
-pub type GoOn<'a> = &'a (dyn Fn() -> bool + Sync);
+pub type CancelCheck<'a> = &'a (dyn Fn() -> bool + Sync);
 
 /// One tablet's storage. Calls are synchronous; reads may run beside one writer.
 pub trait Engine: Send + Sync {
@@ -205,7 +205,7 @@ pub trait Engine: Send + Sync {
         &'a self,
         spec: &ReadSpec,
         now_micros: i64,
-        go_on: GoOn<'a>,
+        go_on: CancelCheck<'a>,
     ) -> Result<Box<dyn CellCursor + 'a>, EngineError>;
     /// The same for a thread that must not wait for a disk: it, or its advances, end with [`EngineError::NotInMemory`] where
     /// the answer is not in memtables and caches alone. What was seen before that is true, and incomplete.
@@ -225,16 +225,16 @@ pub trait Engine: Send + Sync {
         spec: &ReadSpec,
         now_micros: i64,
         out: &mut Aggregates,
-        go_on: GoOn<'_>,
+        go_on: CancelCheck<'_>,
     ) -> Result<(), EngineError>;
     /// The digest of the visible cells in a range.
-    fn digest(&self, range: &RowRange, now_micros: i64, go_on: GoOn<'_>) -> Result<RangeDigest, EngineError>;
+    fn digest(&self, range: &RowRange, now_micros: i64, go_on: CancelCheck<'_>) -> Result<RangeDigest, EngineError>;
     /// True if there is no fact at all, tombstones included.
     fn is_empty(&self) -> Result<bool, EngineError>;
     /// Number of row-range tombstones held.
     fn range_tombstones(&self) -> usize;
     /// Every fact, in no promised order: for oracles, tools and tests; streams nothing, so small tablets only.
-    fn facts(&self) -> Result<Vec<tidemark_base::row_entry::Fact>, EngineError>;
+    fn row_entries(&self) -> Result<Vec<tidemark_base::row_entry::RowEntry>, EngineError>;
 
     /// Makes everything committed so far durable, from one cut over facts, feed and state. Blocks.
     fn flush(&self) -> Result<(), EngineError>;
@@ -251,7 +251,7 @@ pub trait Engine: Send + Sync {
     /// Flushes, then compacts everything and forgets what nobody can see and no arrival can revive. Blocks; reads and
     /// writes go on. Neutral to every read and every later merge (R6). Where too little can have become garbage since the last
     /// call (nothing, or of a large tablet less than a sixteenth), it does nothing and says so.
-    fn collect_garbage(&self, cut: GarbageCut) -> Result<GarbageReport, EngineError>;
+    fn collect_garbage(&self, cut: GcSafePoint) -> Result<GcReport, EngineError>;
     /// Bytes on disk.
     fn disk_bytes(&self) -> u64;
     /// Why the engine no longer takes writes, if so.
@@ -263,5 +263,5 @@ pub trait Engine: Send + Sync {
     /// Approximate middle row of the stored rows, for splitting; `None` when too few.
     fn middle_row(&self) -> Result<Option<Bytes>, EngineError>;
     /// Facts of that family, for tests and dropped families.
-    fn has_family_facts(&self, family: FamilyId) -> Result<bool, EngineError>;
+    fn has_family_row_entries(&self, family: FamilyId) -> Result<bool, EngineError>;
 }

@@ -31,8 +31,8 @@
 
 use bytes::Bytes;
 use tidemark_base::codec::Malformed;
-use tidemark_base::commit_ts::STAMP_BYTES;
-use tidemark_base::{FamilyId, Scope, Stamp, TombstoneRef, VersionRange};
+use tidemark_base::commit_ts::COMMIT_TS_BYTES;
+use tidemark_base::{CommitTs, FamilyId, Scope, TimestampRange, TombstoneRef};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// First byte of a live cell's stored value.
@@ -49,8 +49,8 @@ const BEHIND: u8 = 0x02;
 const KIND_TOMBSTONE: u8 = 0x00;
 const KIND_DEEPER: u8 = 0x01;
 const SIGN: u64 = 1 << 63;
-const TOMBSTONE_BYTES: usize = STAMP_BYTES + 16;
-const CELL_BYTES: usize = 8 + STAMP_BYTES + DIGEST_BYTES;
+const TOMBSTONE_BYTES: usize = COMMIT_TS_BYTES + 16;
+const CELL_BYTES: usize = 8 + COMMIT_TS_BYTES + DIGEST_BYTES;
 /// Bytes of the digest at the end of a cell's key.
 pub const DIGEST_BYTES: usize = 2;
 
@@ -119,10 +119,10 @@ pub fn family_start(out: &mut Vec<u8>, row_prefix: &[u8], family: FamilyId) {
     out.extend_from_slice(&family.0.to_be_bytes());
 }
 
-/// Appends to a column's prefix what makes it the first key that a cell at or below `version` can have.
-pub fn push_version(column_prefix: &mut Vec<u8>, version: i64) {
+/// Appends to a column's prefix what makes it the first key that a cell at or below `timestamp` can have.
+pub fn push_timestamp(column_prefix: &mut Vec<u8>, timestamp: i64) {
     column_prefix.push(KIND_DEEPER);
-    column_prefix.extend_from_slice(&(!ordered(version)).to_be_bytes());
+    column_prefix.extend_from_slice(&(!ordered(timestamp)).to_be_bytes());
 }
 
 /// What all keys of a cell's column begin with, out of the cell's key.
@@ -131,14 +131,21 @@ pub fn column_of(cell_key: &[u8]) -> &[u8] {
 }
 
 /// A cell's key.
-pub fn cell_key(row: &[u8], family: FamilyId, qualifier: &[u8], version: i64, stamp: Stamp, value: &[u8]) -> Vec<u8> {
+pub fn cell_key(
+    row: &[u8],
+    family: FamilyId,
+    qualifier: &[u8],
+    timestamp: i64,
+    commit_ts: CommitTs,
+    value: &[u8],
+) -> Vec<u8> {
     let mut out = Vec::with_capacity(row.len() + qualifier.len() + 4 + 4 + 2 + CELL_BYTES);
     push_escaped(&mut out, row);
     out.extend_from_slice(&family.0.to_be_bytes());
     out.push(KIND_DEEPER);
     push_escaped(&mut out, qualifier);
-    push_version(&mut out, version);
-    out.extend_from_slice(&stamp.encode().map(|b| !b));
+    push_timestamp(&mut out, timestamp);
+    out.extend_from_slice(&commit_ts.encode().map(|b| !b));
     out.extend_from_slice(&(xxh3_64(value) as u16).to_be_bytes());
     out
 }
@@ -171,7 +178,7 @@ pub fn tombstone_key(tombstone: TombstoneRef<'_>) -> Option<Vec<u8>> {
         }
         Scope::RowRange { .. } => return None,
     }
-    push_tombstone(&mut out, tombstone.stamp, tombstone.versions);
+    push_tombstone(&mut out, tombstone.commit_ts, tombstone.timestamps);
     Some(out)
 }
 
@@ -183,9 +190,9 @@ pub struct RangeTombstone {
     /// First row not covered; `None` = to the end.
     pub end: Option<Bytes>,
     /// Which versions.
-    pub versions: VersionRange,
+    pub timestamps: TimestampRange,
     /// When it was written.
-    pub stamp: Stamp,
+    pub commit_ts: CommitTs,
 }
 
 impl RangeTombstone {
@@ -201,7 +208,7 @@ impl RangeTombstone {
         if let Some(end) = &self.end {
             push_escaped(&mut out, end);
         }
-        push_tombstone(&mut out, self.stamp, self.versions);
+        push_tombstone(&mut out, self.commit_ts, self.timestamps);
         out
     }
 
@@ -217,12 +224,12 @@ impl RangeTombstone {
             }
             _ => return Err(Malformed("a row range is neither bounded nor unbounded")),
         };
-        let (stamp, versions) = read_tombstone(rest)?;
+        let (commit_ts, timestamps) = read_tombstone(rest)?;
         Ok(RangeTombstone {
             start: unescaped(start),
             end,
-            versions,
-            stamp,
+            timestamps,
+            commit_ts,
         })
     }
 }
@@ -256,8 +263,14 @@ pub enum Level {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum What {
-    Tombstone { versions: VersionRange, stamp: Stamp },
-    Cell { version: i64, stamp: Stamp },
+    Tombstone {
+        timestamps: TimestampRange,
+        commit_ts: CommitTs,
+    },
+    Cell {
+        timestamp: i64,
+        commit_ts: CommitTs,
+    },
 }
 
 /// Reads the part of a fact's key behind `esc(row)`. Never panics.
@@ -266,12 +279,12 @@ pub fn parse_tail(tail: &[u8]) -> Result<Tail, Malformed> {
     let (family, rest) = tail.split_first_chunk::<4>().ok_or(short)?;
     let family = FamilyId(u32::from_be_bytes(*family));
     let tombstone = |level, qualifier_end, rest| {
-        let (stamp, versions) = read_tombstone(rest)?;
+        let (commit_ts, timestamps) = read_tombstone(rest)?;
         Ok(Tail {
             level,
             family,
             qualifier_end,
-            what: What::Tombstone { versions, stamp },
+            what: What::Tombstone { timestamps, commit_ts },
         })
     };
     if family.0 == 0 {
@@ -289,8 +302,8 @@ pub fn parse_tail(tail: &[u8]) -> Result<Tail, Malformed> {
         (&KIND_DEEPER, rest) => rest,
         _ => return Err(Malformed("a column's key has an unknown kind")),
     };
-    let (version, rest) = rest.split_first_chunk::<8>().ok_or(short)?;
-    let (stamp, rest) = rest.split_first_chunk::<STAMP_BYTES>().ok_or(short)?;
+    let (timestamp, rest) = rest.split_first_chunk::<8>().ok_or(short)?;
+    let (commit_ts, rest) = rest.split_first_chunk::<COMMIT_TS_BYTES>().ok_or(short)?;
     if rest.len() != DIGEST_BYTES {
         return Err(Malformed("a cell's key has another length"));
     }
@@ -299,32 +312,32 @@ pub fn parse_tail(tail: &[u8]) -> Result<Tail, Malformed> {
         family,
         qualifier_end,
         what: What::Cell {
-            version: unordered(!u64::from_be_bytes(*version)),
-            stamp: Stamp::decode(&stamp.map(|b| !b)),
+            timestamp: unordered(!u64::from_be_bytes(*timestamp)),
+            commit_ts: CommitTs::decode(&commit_ts.map(|b| !b)),
         },
     })
 }
 
-fn push_tombstone(out: &mut Vec<u8>, stamp: Stamp, versions: VersionRange) {
-    out.extend_from_slice(&stamp.encode().map(|b| !b));
-    out.extend_from_slice(&ordered(versions.from).to_be_bytes());
-    out.extend_from_slice(&ordered(versions.to).to_be_bytes());
+fn push_tombstone(out: &mut Vec<u8>, commit_ts: CommitTs, timestamps: TimestampRange) {
+    out.extend_from_slice(&commit_ts.encode().map(|b| !b));
+    out.extend_from_slice(&ordered(timestamps.from).to_be_bytes());
+    out.extend_from_slice(&ordered(timestamps.to).to_be_bytes());
 }
 
-fn read_tombstone(bytes: &[u8]) -> Result<(Stamp, VersionRange), Malformed> {
+fn read_tombstone(bytes: &[u8]) -> Result<(CommitTs, TimestampRange), Malformed> {
     let wrong = Malformed("a tombstone's key has another length");
-    let (stamp, rest) = bytes.split_first_chunk::<STAMP_BYTES>().ok_or(wrong)?;
+    let (commit_ts, rest) = bytes.split_first_chunk::<COMMIT_TS_BYTES>().ok_or(wrong)?;
     let (from, rest) = rest.split_first_chunk::<8>().ok_or(wrong)?;
     let to: &[u8; 8] = rest.try_into().map_err(|_| wrong)?;
-    let versions = VersionRange {
+    let timestamps = TimestampRange {
         from: unordered(u64::from_be_bytes(*from)),
         to: unordered(u64::from_be_bytes(*to)),
     };
-    Ok((Stamp::decode(&stamp.map(|b| !b)), versions))
+    Ok((CommitTs::decode(&commit_ts.map(|b| !b)), timestamps))
 }
 
-fn ordered(version: i64) -> u64 {
-    version as u64 ^ SIGN
+fn ordered(timestamp: i64) -> u64 {
+    timestamp as u64 ^ SIGN
 }
 
 fn unordered(bits: u64) -> i64 {
@@ -343,8 +356,8 @@ mod tests {
     use proptest::prelude::*;
     use tidemark_base::RegionId;
 
-    fn stamp(hlc: u64) -> Stamp {
-        Stamp {
+    fn commit_ts(hlc: u64) -> CommitTs {
+        CommitTs {
             epoch: 1,
             hlc,
             region: RegionId(4),
@@ -353,7 +366,7 @@ mod tests {
 
     #[test]
     fn golden() {
-        let key = cell_key(b"r\0", FamilyId(0x8000_0001), b"q", 5, stamp((2 << 16) | 3), b"v");
+        let key = cell_key(b"r\0", FamilyId(0x8000_0001), b"q", 5, commit_ts((2 << 16) | 3), b"v");
         let expected: &[u8] = &[
             0x72, 0, 0xff, 0, 1, 0x80, 0, 0, 1, 1, 0x71, 0, 1, 1, 0x7f, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xfa, 0xff,
             0xff, 0xff, 0xfe, 0xff, 0xff, 0xff, 0xff, 0xff, 0xfd, 0xff, 0xfc, 0xff, 0xfb, 0x07, 0x14,
@@ -362,8 +375,8 @@ mod tests {
         let row = tombstone_key(TombstoneRef {
             row: b"r",
             scope: Scope::Row,
-            versions: VersionRange { from: 0, to: 1 },
-            stamp: stamp((2 << 16) | 3),
+            timestamps: TimestampRange { from: 0, to: 1 },
+            commit_ts: commit_ts((2 << 16) | 3),
         })
         .unwrap();
         let expected: &[u8] = &[
@@ -400,7 +413,7 @@ mod tests {
 
         #[test]
         fn cells_order_by_row_family_qualifier_then_newest_first(a in coordinate(), b in coordinate()) {
-            let key = |c: &Coordinate| cell_key(&c.0, FamilyId(c.1), &c.2, c.3, stamp(c.4), b"");
+            let key = |c: &Coordinate| cell_key(&c.0, FamilyId(c.1), &c.2, c.3, commit_ts(c.4), b"");
             let order = |c: &Coordinate| {
                 (c.0.clone(), c.1, c.2.clone(), std::cmp::Reverse(c.3), std::cmp::Reverse(c.4))
             };
@@ -408,7 +421,7 @@ mod tests {
             let k = key(&a);
             let row = escaped_len(&k).unwrap();
             let tail = parse_tail(&k[row..]).unwrap();
-            prop_assert_eq!(tail.what, What::Cell { version: a.3, stamp: stamp(a.4) });
+            prop_assert_eq!(tail.what, What::Cell { timestamp: a.3, commit_ts: commit_ts(a.4) });
             prop_assert_eq!((tail.level, tail.family), (Level::Column, FamilyId(a.1)));
             let mut qualifier = Vec::new();
             unescape(&k[row + QUALIFIER_AT..row + tail.qualifier_end], &mut qualifier);
@@ -417,21 +430,21 @@ mod tests {
 
         #[test]
         fn tombstones_stand_before_what_they_cover(c in coordinate(), from in any::<i64>(), to in any::<i64>()) {
-            let versions = VersionRange { from, to };
-            let cell = cell_key(&c.0, FamilyId(c.1), &c.2, c.3, stamp(c.4), b"");
+            let timestamps = TimestampRange { from, to };
+            let cell = cell_key(&c.0, FamilyId(c.1), &c.2, c.3, commit_ts(c.4), b"");
             let scopes = [
                 (Scope::Row, Level::Row),
                 (Scope::Family { family: FamilyId(c.1) }, Level::Family),
                 (Scope::Column { family: FamilyId(c.1), qualifier: &c.2 }, Level::Column),
             ];
             for (scope, level) in scopes {
-                let key = tombstone_key(TombstoneRef { row: &c.0, scope, versions, stamp: stamp(c.4) }).unwrap();
+                let key = tombstone_key(TombstoneRef { row: &c.0, scope, timestamps, commit_ts: commit_ts(c.4) }).unwrap();
                 prop_assert!(key < cell);
                 let tail = parse_tail(&key[escaped_len(&key).unwrap()..]).unwrap();
                 prop_assert_eq!(tail.level, level);
-                prop_assert_eq!(tail.what, What::Tombstone { versions, stamp: stamp(c.4) });
+                prop_assert_eq!(tail.what, What::Tombstone { timestamps, commit_ts: commit_ts(c.4) });
             }
-            let range = RangeTombstone { start: c.0.into(), end: Some(c.2.into()), versions, stamp: stamp(c.4) };
+            let range = RangeTombstone { start: c.0.into(), end: Some(c.2.into()), timestamps, commit_ts: commit_ts(c.4) };
             prop_assert_eq!(RangeTombstone::decode(&range.key()), Ok(range.clone()));
             let open = RangeTombstone { end: None, ..range };
             prop_assert_eq!(RangeTombstone::decode(&open.key()), Ok(open));

@@ -16,7 +16,7 @@
 //! series     blocks of cells in columns: the second layout's bytes             docs/formats/series-block.md
 //! memory     the twin
 //! //! ```
-//! What flows through: mutations come as facts and become keys (`key`); a read opens a `FactSource` (an iterator of
+//! What flows through: mutations come as facts and become keys (`key`); a read opens a `EntryIterator` (an iterator of
 //! RocksDB, or a walk over a map), `view` turns its entries into visible cells; compaction and garbage collection show
 //! the same entries to `reap`.
 //!
@@ -40,7 +40,7 @@ pub mod row_cache;
 pub mod series;
 
 pub use api::{
-    CellCursor, EachCell, Engine, EngineError, FeedRecord, GarbageCut, GarbageReport, GoOn, RangeDigest, RowParts,
+    CancelCheck, CellCursor, EachCell, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, RangeDigest, RowParts,
     WriteBatch, WriteSize,
 };
 pub use memory::MemoryEngine;

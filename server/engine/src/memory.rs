@@ -11,14 +11,14 @@
 //! ```
 
 use crate::api::{
-    CellCursor, EachCell, Engine, EngineError, FeedRecord, GarbageCut, GarbageReport, GoOn, RangeDigest, RowParts,
+    CancelCheck, CellCursor, EachCell, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, RangeDigest, RowParts,
     WriteBatch, WriteSize, is_durable_key,
 };
 use crate::gc::policy::{Leftovers, Reaper, Rules};
 use crate::gc::trigger::{self, LastCollection, Wanted};
 use crate::key::{self, RangeTombstone};
 use crate::ops::{self, Edit};
-use crate::read::iterator::{FactSource, Watched};
+use crate::read::iterator::{EntryIterator, Watched};
 use crate::read::scanner::{RangeTombstones, View};
 use crate::row_cache::{KeptBatch, KeptBudget, KeptRows};
 use bytes::Bytes;
@@ -29,9 +29,9 @@ use std::path::Path;
 use std::sync::Arc;
 use tidemark_base::aggregate::Aggregates;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
-use tidemark_base::row_entry::Fact;
-use tidemark_base::{CellRef, FamilyId, ReadSpec, RowRange, Scope, Stamp, TableSchema, TombstoneRef};
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_base::row_entry::RowEntry;
+use tidemark_base::{CellRef, CommitTs, FamilyId, ReadSpec, RowRange, Scope, TableSchema, TombstoneRef};
+use tidemark_runtime::mutants::{Mutant, planted};
 
 type Map = Arc<BTreeMap<Bytes, Bytes>>;
 
@@ -64,14 +64,14 @@ struct Inner {
     /// After so many commits, so many find no room.
     no_space: (u64, u64),
     /// Facts ever committed, as [`trigger::weight`] counts them.
-    facts_written: u64,
+    row_entries_written: u64,
     last_collection: LastCollection,
 }
 
 /// The maps are copied when a reader or the durable cut still holds them: readers see one moment, and never wait.
 #[derive(Clone, Default)]
 struct Content {
-    facts: Map,
+    row_entries: Map,
     ranges: RangeTombstones,
     feed: Arc<BTreeMap<u64, Bytes>>,
     state: Map,
@@ -120,12 +120,12 @@ impl MemoryEngine {
     }
 
     /// After `after` more commits, `commits` of them fail with [`EngineError::NoSpace`] and write nothing; for tests.
-    pub fn refuse_commits(&self, after: u64, commits: u64) {
+    pub fn reject_commits(&self, after: u64, commits: u64) {
         self.inner.lock().no_space = (after, commits);
     }
 
-    /// How many refusals are left.
-    pub fn refusals_left(&self) -> u64 {
+    /// How many rejections are left.
+    pub fn rejections_left(&self) -> u64 {
         self.inner.lock().no_space.1
     }
 
@@ -134,7 +134,7 @@ impl MemoryEngine {
         self.sweep(now_micros, None).map(|_| ())
     }
 
-    fn sweep(&self, now_micros: i64, stable: Option<Stamp>) -> Result<(GarbageReport, Leftovers, bool), EngineError> {
+    fn sweep(&self, now_micros: i64, stable: Option<CommitTs>) -> Result<(GcReport, Leftovers, bool), EngineError> {
         let mut inner = self.inner.lock();
         let mut reaper = Reaper::new(Rules {
             schema: inner.schema.clone(),
@@ -143,7 +143,7 @@ impl MemoryEngine {
             stable,
         });
         let mut edits = Vec::new();
-        let count = ops::sweep(MapSource::new(&inner.now.facts), &mut reaper, |edit, _, _| {
+        let count = ops::sweep(MapSource::new(&inner.now.row_entries), &mut reaper, |edit, _, _| {
             edits.push(edit);
             Ok(())
         })?;
@@ -152,30 +152,30 @@ impl MemoryEngine {
         }
         let mut leftovers = reaper.leftovers();
         let changed = count.tombstones_dropped > 0 || leftovers.is_much(edits.len() as u64);
-        let facts = Arc::make_mut(&mut inner.now.facts);
+        let row_entries = Arc::make_mut(&mut inner.now.row_entries);
         for edit in edits {
             match edit {
-                Edit::Delete(key) => facts.remove(&key[..]),
-                Edit::Strip(key) => facts.insert(key.into(), Bytes::from_static(&[key::VALUE_DEAD])),
-                Edit::Move(key, value) => facts.insert(key.into(), value.into()),
+                Edit::Delete(key) => row_entries.remove(&key[..]),
+                Edit::Strip(key) => row_entries.insert(key.into(), Bytes::from_static(&[key::VALUE_DEAD])),
+                Edit::Move(key, value) => row_entries.insert(key.into(), value.into()),
             };
         }
-        let mut report = GarbageReport {
+        let mut report = GcReport {
             cells_dropped: count.cells_dropped,
             tombstones_dropped: count.tombstones_dropped,
             skipped: false,
         };
-        let above = |t: &&RangeTombstone| stable.is_none_or(|stable| t.stamp > stable);
+        let above = |t: &&RangeTombstone| stable.is_none_or(|stable| t.commit_ts > stable);
         inner
             .now
             .ranges
             .iter()
             .filter(above)
-            .for_each(|t| leftovers.tombstone(t.stamp));
+            .for_each(|t| leftovers.tombstone(t.commit_ts));
         if let Some(stable) = stable.filter(|_| !count.ranges_needed) {
             let ranges = Arc::make_mut(&mut inner.now.ranges);
             let before = ranges.len();
-            ranges.retain(|t| t.stamp > stable);
+            ranges.retain(|t| t.commit_ts > stable);
             report.tombstones_dropped += (before - ranges.len()) as u64;
         }
         Ok((report, leftovers, changed))
@@ -190,19 +190,19 @@ impl MemoryEngine {
         &self,
         spec: &ReadSpec,
         now_micros: i64,
-        go_on: GoOn<'a>,
+        go_on: CancelCheck<'a>,
     ) -> Result<View<Watched<'a, MapSource>>, EngineError> {
         self.view_through(spec, now_micros, |source| Watched::new(source, go_on))
     }
 
-    fn view_through<S: FactSource>(
+    fn view_through<S: EntryIterator>(
         &self,
         spec: &ReadSpec,
         now_micros: i64,
         wrap: impl FnOnce(MapSource) -> S,
     ) -> Result<View<S>, EngineError> {
         let inner = self.inner.lock();
-        let source = MapSource::new(&inner.now.facts);
+        let source = MapSource::new(&inner.now.row_entries);
         View::new(
             wrap(source),
             spec,
@@ -212,8 +212,8 @@ impl MemoryEngine {
         )
     }
 
-    fn facts_source(&self) -> MapSource {
-        MapSource::new(&self.inner.lock().now.facts)
+    fn row_entries_source(&self) -> MapSource {
+        MapSource::new(&self.inner.lock().now.row_entries)
     }
 }
 
@@ -245,7 +245,7 @@ impl MapSource {
     }
 }
 
-impl FactSource for MapSource {
+impl EntryIterator for MapSource {
     fn seek(&mut self, key: &[u8]) {
         self.first(Bound::Included(key));
     }
@@ -289,7 +289,7 @@ struct MemoryBatch<'a> {
 }
 
 enum Op {
-    Fact(Bytes, Bytes),
+    RowEntry(Bytes, Bytes),
     Range(RangeTombstone),
     Feed(u64, Bytes),
     TrimFeed(u64),
@@ -299,10 +299,10 @@ enum Op {
 }
 
 impl MemoryBatch<'_> {
-    fn push_fact(&mut self, key: Vec<u8>, value: Vec<u8>) {
-        self.size.facts += 1;
+    fn push_row_entry(&mut self, key: Vec<u8>, value: Vec<u8>) {
+        self.size.row_entries += 1;
         self.size.bytes += key.len() + value.len();
-        self.ops.push(Op::Fact(key.into(), value.into()));
+        self.ops.push(Op::RowEntry(key.into(), value.into()));
     }
 }
 
@@ -314,16 +314,16 @@ impl WriteBatch for MemoryBatch<'_> {
             cell.row,
             cell.family,
             cell.qualifier,
-            cell.version,
-            cell.stamp,
+            cell.timestamp,
+            cell.commit_ts,
             cell.value,
         );
         // Planted: of two values of one time, the one that comes last stays.
-        if planted(Bug::TieByArrival) {
+        if planted(Mutant::TieByArrival) {
             let ties = key::ties(&key).map(|(from, below)| Op::Forget(from, below));
             self.ops.extend(ties);
         }
-        self.push_fact(key, [&[key::VALUE_LIVE], cell.value].concat());
+        self.push_row_entry(key, [&[key::VALUE_LIVE], cell.value].concat());
     }
 
     fn put_tombstone(&mut self, tombstone: TombstoneRef<'_>) {
@@ -331,12 +331,12 @@ impl WriteBatch for MemoryBatch<'_> {
         match key::tombstone_key(tombstone) {
             Some(key) => {
                 self.kept.delete(tombstone.row, scoped_family(tombstone));
-                self.push_fact(key, vec![key::VALUE_TOMBSTONE]);
+                self.push_row_entry(key, vec![key::VALUE_TOMBSTONE]);
             }
             None => {
                 self.kept.delete_range();
                 let range = range_tombstone(tombstone);
-                self.size.facts += 1;
+                self.size.row_entries += 1;
                 self.size.bytes += range.key().len();
                 self.ops.push(Op::Range(range));
             }
@@ -377,17 +377,17 @@ impl WriteBatch for MemoryBatch<'_> {
             (0, 0) => {}
             (0, left) => {
                 inner.no_space.1 = left - 1;
-                return Err(EngineError::NoSpace("refused on command".to_owned()));
+                return Err(EngineError::NoSpace("rejected on command".to_owned()));
             }
             (after, _) => inner.no_space.0 = after - 1,
         }
         inner.unflushed_bytes += self.size.bytes as u64;
-        inner.facts_written += trigger::weight(self.size.facts, self.tombstones);
+        inner.row_entries_written += trigger::weight(self.size.row_entries, self.tombstones);
         let now = &mut inner.now;
         for op in self.ops {
             match op {
-                Op::Fact(key, value) => {
-                    Arc::make_mut(&mut now.facts).insert(key, value);
+                Op::RowEntry(key, value) => {
+                    Arc::make_mut(&mut now.row_entries).insert(key, value);
                 }
                 Op::Range(range) => {
                     Arc::make_mut(&mut now.ranges).insert(range);
@@ -406,7 +406,7 @@ impl WriteBatch for MemoryBatch<'_> {
                     Arc::make_mut(&mut now.state).remove(&key);
                 }
                 Op::Forget(from, below) => {
-                    Arc::make_mut(&mut now.facts).retain(|key, _| key[..] < from[..] || key[..] >= below[..]);
+                    Arc::make_mut(&mut now.row_entries).retain(|key, _| key[..] < from[..] || key[..] >= below[..]);
                 }
             }
         }
@@ -438,8 +438,8 @@ pub(crate) fn range_tombstone(tombstone: TombstoneRef<'_>) -> RangeTombstone {
             Scope::RowRange { end } => end.map(Bytes::copy_from_slice),
             _ => row.end,
         },
-        versions: tombstone.versions,
-        stamp: tombstone.stamp,
+        timestamps: tombstone.timestamps,
+        commit_ts: tombstone.commit_ts,
     }
 }
 
@@ -515,7 +515,7 @@ impl Engine for MemoryEngine {
         &'a self,
         spec: &ReadSpec,
         now_micros: i64,
-        go_on: GoOn<'a>,
+        go_on: CancelCheck<'a>,
     ) -> Result<Box<dyn CellCursor + 'a>, EngineError> {
         Ok(Box::new(self.pass(spec, now_micros, go_on)?))
     }
@@ -543,12 +543,12 @@ impl Engine for MemoryEngine {
         spec: &ReadSpec,
         now_micros: i64,
         out: &mut Aggregates,
-        go_on: GoOn<'_>,
+        go_on: CancelCheck<'_>,
     ) -> Result<(), EngineError> {
         ops::aggregate_of(&mut self.pass(spec, now_micros, go_on)?, out)
     }
 
-    fn digest(&self, range: &RowRange, now_micros: i64, go_on: GoOn<'_>) -> Result<RangeDigest, EngineError> {
+    fn digest(&self, range: &RowRange, now_micros: i64, go_on: CancelCheck<'_>) -> Result<RangeDigest, EngineError> {
         let spec = ReadSpec {
             ranges: vec![range.clone()],
             ..ReadSpec::default()
@@ -558,16 +558,16 @@ impl Engine for MemoryEngine {
 
     fn is_empty(&self) -> Result<bool, EngineError> {
         let inner = self.inner.lock();
-        Ok(inner.now.facts.is_empty() && inner.now.ranges.is_empty())
+        Ok(inner.now.row_entries.is_empty() && inner.now.ranges.is_empty())
     }
 
     fn range_tombstones(&self) -> usize {
         self.inner.lock().now.ranges.len()
     }
 
-    fn facts(&self) -> Result<Vec<Fact>, EngineError> {
+    fn row_entries(&self) -> Result<Vec<RowEntry>, EngineError> {
         let ranges = self.inner.lock().now.ranges.clone();
-        ops::all_facts(self.facts_source(), ranges.iter())
+        ops::all_row_entries(self.row_entries_source(), ranges.iter())
     }
 
     fn flush(&self) -> Result<(), EngineError> {
@@ -602,37 +602,37 @@ impl Engine for MemoryEngine {
         write().map_err(|e| EngineError::Io(format!("{}: {e}", dir.display())))
     }
 
-    fn collect_garbage(&self, cut: GarbageCut) -> Result<GarbageReport, EngineError> {
+    fn collect_garbage(&self, cut: GcSafePoint) -> Result<GcReport, EngineError> {
         self.flush()?;
-        let (facts_written, schema) = {
+        let (row_entries_written, schema) = {
             let inner = self.inner.lock();
             let wanted = Wanted {
                 cut,
                 schema: inner.schema.as_ref(),
-                facts_written: inner.facts_written,
+                row_entries_written: inner.row_entries_written,
                 // What is kept in memory is small.
                 disk_bytes: 0,
                 range_tombstones: inner.now.ranges.len(),
                 remembered: None,
             };
             if !inner.last_collection.is_due(wanted) {
-                return Ok(GarbageReport {
+                return Ok(GcReport {
                     skipped: true,
-                    ..GarbageReport::default()
+                    ..GcReport::default()
                 });
             }
-            (inner.facts_written, inner.schema.clone())
+            (inner.row_entries_written, inner.schema.clone())
         };
         let (report, leftovers, changed) = self.sweep(cut.now_micros, Some(cut.stable))?;
         self.flush()?;
         let last = &mut self.inner.lock().last_collection;
-        last.note(cut, schema, facts_written, leftovers, changed);
+        last.note(cut, schema, row_entries_written, leftovers, changed);
         Ok(report)
     }
 
     fn disk_bytes(&self) -> u64 {
         let inner = self.inner.lock();
-        let maps = [&inner.durable.facts, &inner.durable.state];
+        let maps = [&inner.durable.row_entries, &inner.durable.state];
         let bytes = |map: &Map| map.iter().map(|(k, v)| (k.len() + v.len()) as u64).sum::<u64>();
         let feed: u64 = inner.durable.feed.values().map(|record| 8 + record.len() as u64).sum();
         maps.into_iter().map(bytes).sum::<u64>() + feed
@@ -643,11 +643,11 @@ impl Engine for MemoryEngine {
     }
 
     fn middle_row(&self) -> Result<Option<Bytes>, EngineError> {
-        ops::middle_row(self.facts_source())
+        ops::middle_row(self.row_entries_source())
     }
 
-    fn has_family_facts(&self, family: FamilyId) -> Result<bool, EngineError> {
-        ops::has_family(self.facts_source(), family)
+    fn has_family_row_entries(&self, family: FamilyId) -> Result<bool, EngineError> {
+        ops::has_family(self.row_entries_source(), family)
     }
 }
 
@@ -656,8 +656,8 @@ impl Content {
         let mut out = MAGIC.to_vec();
         put_map(
             &mut out,
-            self.facts.iter().map(|(k, v)| (&k[..], &v[..])),
-            self.facts.len(),
+            self.row_entries.iter().map(|(k, v)| (&k[..], &v[..])),
+            self.row_entries.len(),
         );
         put_varint(&mut out, self.ranges.len() as u64);
         self.ranges.iter().for_each(|range| put_slice(&mut out, &range.key()));
@@ -687,7 +687,7 @@ impl Content {
         if r.take(2)? != MAGIC {
             return Err(Malformed("not a checkpoint of format 1"));
         }
-        let facts = Arc::new(read_map(&mut r)?);
+        let row_entries = Arc::new(read_map(&mut r)?);
         let mut ranges = std::collections::BTreeSet::new();
         for _ in 0..r.varint()? {
             ranges.insert(RangeTombstone::decode(r.slice(usize::MAX, "range too long")?)?);
@@ -700,7 +700,7 @@ impl Content {
             feed.insert(u64::from_be_bytes(seq), record);
         }
         Ok(Content {
-            facts,
+            row_entries,
             ranges: Arc::new(ranges),
             feed: Arc::new(feed),
             state: Arc::new(read_map(&mut r)?),

@@ -3,16 +3,16 @@
 use crate::api::{CellCursor, EngineError, RangeDigest};
 use crate::gc::policy::{Reaper, Verdict};
 use crate::key::{self, Level, QUALIFIER_AT, RangeTombstone, VALUE_LIVE, What};
-use crate::read::iterator::{FactSource, Patience, Place};
+use crate::read::iterator::{EntryIterator, Patience, Place};
 use bytes::Bytes;
 use tidemark_base::aggregate::Aggregates;
-use tidemark_base::row_entry::{Fact, OwnedScope};
-use tidemark_base::{CellRef, FamilyId, RegionId, Stamp, VersionRange};
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_base::row_entry::{OwnedScope, RowEntry};
+use tidemark_base::{CellRef, CommitTs, FamilyId, RegionId, TimestampRange};
+use tidemark_runtime::mutants::{Mutant, planted};
 use xxhash_rust::xxh3::xxh3_128;
 
 /// XXH3-128 of a visible cell as [`RangeDigest`] sums it: over `row | family u32 | qualifier | version i64 | value`,
-/// byte strings behind their length as u32, everything little endian; with the stamp behind it for `stamps_hash`.
+/// byte strings behind their length as u32, everything little endian; with the stamp behind it for `commit_ts_hash`.
 ///
 /// Returns (content, with stamp). `buffer` is reused.
 pub fn cell_hashes(cell: &CellRef<'_>, buffer: &mut Vec<u8>) -> (u128, u128) {
@@ -24,10 +24,10 @@ pub fn cell_hashes(cell: &CellRef<'_>, buffer: &mut Vec<u8>) -> (u128, u128) {
     slice(cell.row, buffer);
     buffer.extend_from_slice(&cell.family.0.to_le_bytes());
     slice(cell.qualifier, buffer);
-    buffer.extend_from_slice(&cell.version.to_le_bytes());
+    buffer.extend_from_slice(&cell.timestamp.to_le_bytes());
     slice(cell.value, buffer);
     let content = xxh3_128(buffer);
-    buffer.extend_from_slice(&cell.stamp.encode());
+    buffer.extend_from_slice(&cell.commit_ts.encode());
     (content, xxh3_128(buffer))
 }
 
@@ -36,11 +36,11 @@ pub(crate) fn digest_of(cursor: &mut dyn CellCursor) -> Result<RangeDigest, Engi
     let mut digest = RangeDigest::default();
     let mut buffer = Vec::new();
     while cursor.advance()? {
-        let (content, with_stamp) = cell_hashes(&cursor.cell(), &mut buffer);
+        let (content, with_commit_ts) = cell_hashes(&cursor.cell(), &mut buffer);
         digest.rows += u64::from(cursor.is_row_start());
         digest.cells += 1;
         digest.content_hash = digest.content_hash.wrapping_add(content);
-        digest.stamps_hash = digest.stamps_hash.wrapping_add(with_stamp);
+        digest.commit_ts_hash = digest.commit_ts_hash.wrapping_add(with_commit_ts);
     }
     Ok(digest)
 }
@@ -49,46 +49,50 @@ pub(crate) fn digest_of(cursor: &mut dyn CellCursor) -> Result<RangeDigest, Engi
 pub(crate) fn aggregate_of(cursor: &mut dyn CellCursor, out: &mut Aggregates) -> Result<(), EngineError> {
     while cursor.advance()? {
         let cell = cursor.cell();
-        out.add(cell.row, cell.family, cell.qualifier, cell.version, cell.value)
-            .map_err(refused)?;
+        out.add(cell.row, cell.family, cell.qualifier, cell.timestamp, cell.value)
+            .map_err(rejected)?;
     }
     Ok(())
 }
 
 /// A request that cannot be answered, as the engine says it.
-pub(crate) fn refused(error: tidemark_base::Error) -> EngineError {
+pub(crate) fn rejected(error: tidemark_base::Error) -> EngineError {
     EngineError::Invalid(format!("{}; {}", error.message(), error.next_action()))
 }
 
 /// Every fact of the store. A dead marker comes out as an empty cell and a tombstone that kills only it and what it
 /// superseded, so that a copy of the facts means the same. (But for a family with an era that had no version limit: there
 /// the tombstone can look older than the end of the era, and the copy may count one dead version less.)
-pub(crate) fn all_facts<'a, S: FactSource>(
+pub(crate) fn all_row_entries<'a, S: EntryIterator>(
     mut source: S,
     ranges: impl Iterator<Item = &'a RangeTombstone>,
-) -> Result<Vec<Fact>, EngineError> {
-    let mut facts: Vec<Fact> = ranges.map(range_fact).collect();
+) -> Result<Vec<RowEntry>, EngineError> {
+    let mut row_entries: Vec<RowEntry> = ranges.map(range_row_entry).collect();
     source.seek(&[]);
     while let Some((key, value)) = source.entry() {
-        push_facts(key, value, &mut facts).map_err(|e| source.corruption(format!("{e}: {key:02x?}")))?;
+        push_row_entries(key, value, &mut row_entries).map_err(|e| source.corruption(format!("{e}: {key:02x?}")))?;
         source.next();
     }
     source.status()?;
-    Ok(facts)
+    Ok(row_entries)
 }
 
-fn range_fact(tombstone: &RangeTombstone) -> Fact {
-    Fact::Tombstone {
+fn range_row_entry(tombstone: &RangeTombstone) -> RowEntry {
+    RowEntry::Tombstone {
         row: tombstone.start.clone(),
         scope: OwnedScope::RowRange {
             end: tombstone.end.clone(),
         },
-        versions: tombstone.versions,
-        stamp: tombstone.stamp,
+        timestamps: tombstone.timestamps,
+        commit_ts: tombstone.commit_ts,
     }
 }
 
-fn push_facts(key: &[u8], value: &[u8], facts: &mut Vec<Fact>) -> Result<(), tidemark_base::codec::Malformed> {
+fn push_row_entries(
+    key: &[u8],
+    value: &[u8],
+    row_entries: &mut Vec<RowEntry>,
+) -> Result<(), tidemark_base::codec::Malformed> {
     let row_end = key::escaped_len(key)?;
     let tail = key::parse_tail(&key[row_end..])?;
     let unescaped = |escaped: &[u8]| {
@@ -103,35 +107,35 @@ fn push_facts(key: &[u8], value: &[u8], facts: &mut Vec<Fact>) -> Result<(), tid
         _ => Bytes::new(),
     };
     match tail.what {
-        What::Tombstone { versions, stamp } => facts.push(Fact::Tombstone {
+        What::Tombstone { timestamps, commit_ts } => row_entries.push(RowEntry::Tombstone {
             row,
             scope: match tail.level {
                 Level::Row => OwnedScope::Row,
                 Level::Family => OwnedScope::Family { family },
                 Level::Column => OwnedScope::Column { family, qualifier },
             },
-            versions,
-            stamp,
+            timestamps,
+            commit_ts,
         }),
-        What::Cell { version, stamp } => {
+        What::Cell { timestamp, commit_ts } => {
             let live = value.first() == Some(&VALUE_LIVE);
             if !live {
-                facts.push(Fact::Tombstone {
+                row_entries.push(RowEntry::Tombstone {
                     row: row.clone(),
                     scope: OwnedScope::Column {
                         family,
                         qualifier: qualifier.clone(),
                     },
-                    versions: VersionRange::one(version),
-                    stamp: successor(stamp),
+                    timestamps: TimestampRange::one(timestamp),
+                    commit_ts: successor(commit_ts),
                 });
             }
-            facts.push(Fact::Cell {
+            row_entries.push(RowEntry::Cell {
                 row,
                 family,
                 qualifier,
-                version,
-                stamp,
+                timestamp,
+                commit_ts,
                 value: Bytes::copy_from_slice(if live { &value[1..] } else { &[] }),
             });
         }
@@ -140,18 +144,18 @@ fn push_facts(key: &[u8], value: &[u8], facts: &mut Vec<Fact>) -> Result<(), tid
 }
 
 /// The least greater stamp.
-fn successor(stamp: Stamp) -> Stamp {
-    let (region, carry) = stamp.region.0.overflowing_add(1);
-    let (hlc, carry) = stamp.hlc.overflowing_add(u64::from(carry));
-    Stamp {
-        epoch: stamp.epoch.saturating_add(u32::from(carry)),
+fn successor(commit_ts: CommitTs) -> CommitTs {
+    let (region, carry) = commit_ts.region.0.overflowing_add(1);
+    let (hlc, carry) = commit_ts.hlc.overflowing_add(u64::from(carry));
+    CommitTs {
+        epoch: commit_ts.epoch.saturating_add(u32::from(carry)),
         hlc,
         region: RegionId(region),
     }
 }
 
 /// True if some fact names that family.
-pub(crate) fn has_family<S: FactSource>(mut source: S, family: FamilyId) -> Result<bool, EngineError> {
+pub(crate) fn has_family<S: EntryIterator>(mut source: S, family: FamilyId) -> Result<bool, EngineError> {
     source.seek(&[]);
     let (mut prefix, mut scratch) = (Vec::new(), Vec::new());
     while let Some((key, _)) = source.entry() {
@@ -173,7 +177,7 @@ pub(crate) fn has_family<S: FactSource>(mut source: S, family: FamilyId) -> Resu
 const SAMPLE_ROWS_MAX: usize = 4_096;
 
 /// The middle one of the stored rows, by count; `None` with fewer than two. Walks from row to row: for small tablets.
-pub(crate) fn middle_row<S: FactSource>(mut source: S) -> Result<Option<Bytes>, EngineError> {
+pub(crate) fn middle_row<S: EntryIterator>(mut source: S) -> Result<Option<Bytes>, EngineError> {
     let (mut sample, mut every, mut count) = (Vec::<Bytes>::new(), 1usize, 0usize);
     let (mut row, mut target) = (Vec::new(), Vec::new());
     source.seek(&[]);
@@ -224,7 +228,7 @@ pub(crate) struct SweepCount {
 
 /// Judges every fact and gives the changes to `apply`, a tombstone's only after those of everything in its row: whatever
 /// part of the changes becomes visible or durable first, no cell outlives the tombstone that kills it.
-pub(crate) fn sweep<S: FactSource>(
+pub(crate) fn sweep<S: EntryIterator>(
     mut source: S,
     reaper: &mut Reaper,
     mut apply: impl FnMut(Edit, FamilyId, Place) -> Result<(), EngineError>,
@@ -243,7 +247,7 @@ pub(crate) fn sweep<S: FactSource>(
         let place = source.place();
         match reaper.judge(key, value) {
             // Planted: what survives is as new as the collection that it survived.
-            Verdict::Keep if planted(Bug::CompactionRestamps) => {
+            Verdict::Keep if planted(Mutant::CompactionRestamps) => {
                 if let Some(stamped_anew) = reaper.restamped(key) {
                     apply(Edit::Move(stamped_anew, value.to_vec()), reaper.family(), place)?;
                     apply(Edit::Delete(key.to_vec()), reaper.family(), place)?;

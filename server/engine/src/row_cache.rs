@@ -4,7 +4,7 @@
 //! ```text
 //! read     kept? -> answered from here                         no: read the store, and keep what it gave
 //! write    begin: take the row out ─> the store's commit ─> finish: put it back, with what was written
-//!                 └────── the stripe refuses to keep anything ──────┘
+//!                 └────── the stripe rejects to keep anything ──────┘
 //! ```
 //! A kept row must never show less or more than the store would (INV-12):
 //!
@@ -20,7 +20,7 @@
 //! that finds no room forgets its rows, and every tablet gives up a part of its own.
 
 use crate::api::{CellCursor, EachCell, EngineError, RowParts};
-use crate::read::iterator::FactSource;
+use crate::read::iterator::EntryIterator;
 use crate::read::scanner::View;
 use parking_lot::Mutex;
 use std::cmp::Ordering;
@@ -28,7 +28,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering as Memory};
 use std::sync::{Arc, OnceLock};
 use tidemark_base::read::{QualifierFilter, ReadFilter, ReadSpec, ValueFilter};
-use tidemark_base::{CellRef, FamilyId, FamilySettings, Stamp, TableSchema};
+use tidemark_base::{CellRef, CommitTs, FamilyId, FamilySettings, TableSchema};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Locks of one tablet's kept rows, made when somebody asks: 80 KiB beside the budget. As many as a large batch has rows: what a
@@ -48,7 +48,7 @@ pub struct KeptBudget {
     max_bytes: u64,
     used_bytes: AtomicU64,
     /// How often there was no room.
-    refused: AtomicU64,
+    rejected: AtomicU64,
 }
 
 impl KeptBudget {
@@ -57,7 +57,7 @@ impl KeptBudget {
         Arc::new(KeptBudget {
             max_bytes,
             used_bytes: AtomicU64::new(0),
-            refused: AtomicU64::new(0),
+            rejected: AtomicU64::new(0),
         })
     }
 
@@ -91,7 +91,7 @@ pub(crate) struct KeptRows {
     /// How often the schema was set.
     schemas: AtomicU64,
     budget: Arc<KeptBudget>,
-    /// The budget's refusals that were seen, and the part that was given up last.
+    /// The budget's rejections that were seen, and the part that was given up last.
     shed: Mutex<(u64, usize)>,
 }
 
@@ -141,8 +141,8 @@ struct KeptRow {
 
 #[derive(Clone, Copy)]
 struct KeptCell {
-    version: i64,
-    stamp: Stamp,
+    timestamp: i64,
+    commit_ts: CommitTs,
     qualifier: Slice,
     value: Slice,
 }
@@ -204,8 +204,8 @@ impl KeptRow {
         let at = match found {
             Ok(at) => {
                 let kept = self.cells[at];
-                match (cell.version, cell.stamp).cmp(&(kept.version, kept.stamp)) {
-                    Ordering::Less if cell.version < kept.version => return (at, Applied::Yes),
+                match (cell.timestamp, cell.commit_ts).cmp(&(kept.timestamp, kept.commit_ts)) {
+                    Ordering::Less if cell.timestamp < kept.timestamp => return (at, Applied::Yes),
                     Ordering::Equal if kept.value.of(&self.bytes) == cell.value => return (at, Applied::Yes),
                     // Of two values under one stamp (R5) the store must tell, here or further down the coordinate.
                     Ordering::Less | Ordering::Equal => return (at, Applied::Ends),
@@ -219,8 +219,8 @@ impl KeptRow {
                     self.add(cell.value)
                 };
                 self.cells[at] = KeptCell {
-                    version: cell.version,
-                    stamp: cell.stamp,
+                    timestamp: cell.timestamp,
+                    commit_ts: cell.commit_ts,
                     value,
                     ..kept
                 };
@@ -228,8 +228,8 @@ impl KeptRow {
             }
             Err(at) => {
                 let kept = KeptCell {
-                    version: cell.version,
-                    stamp: cell.stamp,
+                    timestamp: cell.timestamp,
+                    commit_ts: cell.commit_ts,
                     qualifier: self.add(cell.qualifier),
                     value: self.add(cell.value),
                 };
@@ -265,7 +265,7 @@ impl KeptRows {
         };
         *self.families.lock() = Arc::new(Families {
             all: sorted(|_| true),
-            plain: sorted(|family| family.past_limits.is_empty()),
+            plain: sorted(|family| family.previous_limits.is_empty()),
         });
         self.schemas.fetch_add(1, Memory::SeqCst);
         if self.active.load(Memory::SeqCst) {
@@ -292,12 +292,12 @@ impl KeptRows {
     /// Called every second or so: gives up a part of the rows if somebody found no room since the last call. So what nobody asks for any
     /// longer goes, sooner or later, and what is asked for comes back.
     pub(crate) fn shed(&self) {
-        let refused = self.budget.refused.load(Memory::Relaxed);
+        let rejected = self.budget.rejected.load(Memory::Relaxed);
         let mut shed = self.shed.lock();
-        if shed.0 == refused || self.stripes.get().is_none() {
+        if shed.0 == rejected || self.stripes.get().is_none() {
             return;
         }
-        *shed = (refused, (shed.1 + 1) % PARTS);
+        *shed = (rejected, (shed.1 + 1) % PARTS);
         for stripe in self.stripes().iter().skip(shed.1).step_by(PARTS) {
             self.forget(&mut stripe.lock());
         }
@@ -338,14 +338,14 @@ impl KeptRows {
             for cell in kept
                 .cells
                 .iter()
-                .filter(|cell| !settings.expired(cell.version, now_micros))
+                .filter(|cell| !settings.expired(cell.timestamp, now_micros))
             {
                 let cell = CellRef {
                     row,
                     family: kept.family,
                     qualifier: cell.qualifier.of(&kept.bytes),
-                    version: cell.version,
-                    stamp: cell.stamp,
+                    timestamp: cell.timestamp,
+                    commit_ts: cell.commit_ts,
                     value: cell.value.of(&kept.bytes),
                 };
                 visited += (row.len() + cell.qualifier.len() + cell.value.len()) as u64;
@@ -382,7 +382,7 @@ impl KeptRows {
         }
         row.charged = row.size();
         if !self.budget.take(row.charged) {
-            self.budget.refused.fetch_add(1, Memory::Relaxed);
+            self.budget.rejected.fetch_add(1, Memory::Relaxed);
             self.forget(&mut stripe);
             if !self.budget.take(row.charged) {
                 return;
@@ -395,7 +395,7 @@ impl KeptRows {
 
     /// Reads the newest cells of a row, by a view of it alone, until `each` returns false; keeps them if it read all and that is
     /// right.
-    pub(crate) fn read_through<S: FactSource>(
+    pub(crate) fn read_through<S: EntryIterator>(
         &self,
         asked: &RowParts<'_>,
         view: impl FnOnce(&ReadSpec) -> Result<View<S>, EngineError>,
@@ -460,7 +460,7 @@ pub fn asks_for_newest(spec: &ReadSpec) -> bool {
     };
     chosen
         && filter.latest == Some(1)
-        && filter.versions.to == i64::MAX
+        && filter.timestamps.to == i64::MAX
         && filter.value == ValueFilter::Any
         && filter.row_regex.is_none()
         && filter.row_sample_per_million.is_none()
@@ -485,12 +485,12 @@ pub fn wants_newest(filter: &ReadFilter, cell: &CellRef<'_>) -> bool {
         QualifierFilter::Exact(list) => list.iter().any(|qualifier| *qualifier == *cell.qualifier),
         _ => true,
     };
-    column && cell.version >= filter.versions.from
+    column && cell.timestamp >= filter.timestamps.from
 }
 
 /// True if the filter chooses nothing among the newest cells of its families: then what is read can be kept.
 pub fn wants_all_newest(filter: &ReadFilter) -> bool {
-    filter.qualifier == QualifierFilter::Any && filter.versions.from == i64::MIN
+    filter.qualifier == QualifierFilter::Any && filter.timestamps.from == i64::MIN
 }
 
 /// What one write batch does to kept rows. Dropped without [`KeptBatch::finish`], its rows are no longer kept.

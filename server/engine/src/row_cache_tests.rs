@@ -3,7 +3,7 @@
 use super::*;
 use crate::{Engine, MemoryEngine, RocksEngine, RocksSettings, RocksShared};
 use std::sync::atomic::AtomicBool;
-use tidemark_base::{FamilySettings, RegionId, Scope, TombstoneRef, VersionRange};
+use tidemark_base::{FamilySettings, RegionId, Scope, TimestampRange, TombstoneRef};
 use tidemark_runtime::ManualClock;
 
 fn family(name: &str) -> FamilyId {
@@ -34,16 +34,16 @@ fn engine() -> MemoryEngine {
     engine
 }
 
-fn put(engine: &dyn Engine, row: &str, of: &str, qualifier: &str, version: i64, value: &str) {
+fn put(engine: &dyn Engine, row: &str, of: &str, qualifier: &str, timestamp: i64, value: &str) {
     let mut batch = engine.write_batch();
     batch.put_cell(CellRef {
         row: row.as_bytes(),
         family: family(of),
         qualifier: qualifier.as_bytes(),
-        version,
-        stamp: Stamp {
+        timestamp,
+        commit_ts: CommitTs {
             hlc: 1 << 16,
-            ..Stamp::MIN
+            ..CommitTs::MIN
         },
         value: value.as_bytes(),
     });
@@ -55,10 +55,10 @@ fn delete(engine: &dyn Engine, row: &str, scope: Scope<'_>) {
     batch.put_tombstone(TombstoneRef {
         row: row.as_bytes(),
         scope,
-        versions: VersionRange::one(1),
-        stamp: Stamp {
+        timestamps: TimestampRange::one(1),
+        commit_ts: CommitTs {
             hlc: 2 << 16,
-            ..Stamp::MIN
+            ..CommitTs::MIN
         },
     });
     batch.commit().unwrap();
@@ -66,7 +66,7 @@ fn delete(engine: &dyn Engine, row: &str, scope: Scope<'_>) {
 
 fn text(cells: &mut String, cell: &CellRef<'_>) {
     let word = |bytes| String::from_utf8_lossy(bytes).into_owned();
-    *cells += &format!("{}={}@{} ", word(cell.qualifier), word(cell.value), cell.version);
+    *cells += &format!("{}={}@{} ", word(cell.qualifier), word(cell.value), cell.timestamp);
 }
 
 fn asked(row: &str, now_micros: i64) -> RowParts<'_> {
@@ -186,14 +186,14 @@ fn a_batch_that_fails_ends_it() {
     let engine = engine();
     put(&engine, "r", "plain", "a", 1, "x");
     read(&engine, "r", 0);
-    engine.refuse_commits(0, 1);
+    engine.reject_commits(0, 1);
     let mut batch = engine.write_batch();
     batch.put_cell(CellRef {
         row: b"r",
         family: family("plain"),
         qualifier: b"a",
-        version: 9,
-        stamp: Stamp::MIN,
+        timestamp: 9,
+        commit_ts: CommitTs::MIN,
         value: b"never",
     });
     // While it is on its way the store answers.
@@ -214,8 +214,8 @@ fn what_was_read_before_a_write_is_not_kept_behind_it() {
         row: b"r",
         family: family("plain"),
         qualifier: b"a",
-        version: 1,
-        stamp: Stamp::MIN,
+        timestamp: 1,
+        commit_ts: CommitTs::MIN,
         value: b"x",
     };
     let plain = [family("plain")];
@@ -258,8 +258,8 @@ fn a_batch_that_spans_a_schema_hides_nothing() {
         row: b"r",
         family: family("new"),
         qualifier,
-        version: 1,
-        stamp: Stamp::MIN,
+        timestamp: 1,
+        commit_ts: CommitTs::MIN,
         value: b"x",
     };
     put(&engine, "r", "plain", "a", 1, "x");
@@ -315,7 +315,7 @@ fn what_nobody_asks_for_makes_room() {
     let kept = budget.used_bytes();
     new.shed();
     new.shed();
-    assert!(budget.used_bytes() <= kept, "once for each time somebody was refused");
+    assert!(budget.used_bytes() <= kept, "once for each time somebody was rejected");
 }
 
 #[test]
@@ -357,10 +357,10 @@ fn nobody_sees_a_row_go_back(engine: &dyn Engine) {
                             row: row.to_string().as_bytes(),
                             family: family("plain"),
                             qualifier: qualifier.as_bytes(),
-                            version: n,
-                            stamp: Stamp {
+                            timestamp: n,
+                            commit_ts: CommitTs {
                                 hlc: (n as u64) << 16,
-                                ..Stamp::MIN
+                                ..CommitTs::MIN
                             },
                             value: n.to_string().as_bytes(),
                         });
@@ -383,9 +383,9 @@ fn nobody_sees_a_row_go_back(engine: &dyn Engine) {
                     let row = turn % ROWS;
                     let before = seen[row].load(Memory::SeqCst);
                     let name = row.to_string();
-                    let mut versions = Vec::new();
+                    let mut timestamps = Vec::new();
                     let mut each = |cell: &CellRef<'_>, _| {
-                        versions.push(cell.version as u64);
+                        timestamps.push(cell.timestamp as u64);
                         true
                     };
                     if turn % 3 == 0 {
@@ -400,10 +400,10 @@ fn nobody_sees_a_row_go_back(engine: &dyn Engine) {
                             each(&cursor.cell(), 0);
                         }
                     }
-                    assert_eq!(versions.len(), 2);
-                    assert_eq!(versions[0], versions[1], "a row in two pieces");
-                    assert!(versions[0] >= before, "{} after {before} was seen", versions[0]);
-                    seen[row].fetch_max(versions[0], Memory::SeqCst);
+                    assert_eq!(timestamps.len(), 2);
+                    assert_eq!(timestamps[0], timestamps[1], "a row in two pieces");
+                    assert!(timestamps[0] >= before, "{} after {before} was seen", timestamps[0]);
+                    seen[row].fetch_max(timestamps[0], Memory::SeqCst);
                 }
             });
         }

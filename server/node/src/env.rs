@@ -17,17 +17,17 @@ use tidemark_consensus::{ConsensusSettings, FileLogOptions, LogDisk, SystemDisk}
 use tidemark_engine::{RocksSettings, RocksShared};
 use tidemark_proto::{Accepted, Dialer};
 use tidemark_replication::ReplicationSettings;
-use tidemark_runtime::{Entropy, SharedClock, SystemClock};
+use tidemark_runtime::{RngSource, SharedClock, SystemClock};
 use tidemark_tablet::{EngineFactory, RocksFactory, TabletSettings};
 use tokio::net::TcpListener;
 
 /// Everything that a node takes from outside.
 #[derive(Clone)]
-pub struct Surroundings {
+pub struct Env {
     /// Time.
     pub clock: SharedClock,
     /// Chance.
-    pub entropy: Entropy,
+    pub rng_source: RngSource,
     /// Other processes.
     pub network: Arc<dyn Network>,
     /// What outlives the process.
@@ -36,12 +36,12 @@ pub struct Surroundings {
     pub bounds: Bounds,
 }
 
-impl Surroundings {
+impl Env {
     /// The operating system's, with the bounds that the settings say.
-    pub fn system(settings: &Settings) -> Surroundings {
-        Surroundings {
+    pub fn system(settings: &Settings) -> Env {
+        Env {
             clock: SystemClock::shared(),
-            entropy: Entropy::from_os(),
+            rng_source: RngSource::from_os(),
             network: Arc::new(SystemNetwork),
             storage: Arc::new(SystemStorage),
             bounds: Bounds::of(settings),
@@ -69,12 +69,12 @@ impl Bounds {
                 heartbeat_ms: typed.consensus.heartbeat_ms,
                 election_timeout_min_ms: typed.consensus.election_min_ms,
                 election_timeout_max_ms: typed.consensus.election_max_ms,
-                rest_after_ms: typed.consensus.rest_after_ms,
+                quiesce_after_ms: typed.consensus.quiesce_after_ms,
                 ..ConsensusSettings::default()
             },
             tablet: TabletSettings {
-                close_interval_ms: typed.replication.close_interval_ms,
-                gc_interval_ms: settings.garbage_interval.as_millis() as u64,
+                closed_timestamp_interval_ms: typed.replication.closed_timestamp_interval_ms,
+                gc_interval_ms: settings.gc_interval.as_millis() as u64,
                 ..TabletSettings::default()
             },
             replication: ReplicationSettings::default(),
@@ -171,7 +171,7 @@ impl Storage for SystemStorage {
             // All of the budget may be one tablet's.
             memtables_bytes: settings.typed.storage.memtables.as_u64() as usize,
             memtable_bytes: settings.typed.storage.memtables.as_u64() as usize,
-            kept_rows_bytes: settings.typed.storage.kept_rows.as_u64(),
+            kept_rows_bytes: settings.typed.storage.row_cache.as_u64(),
             ..RocksSettings::default()
         };
         let shared = RocksShared::new(rocks).map_err(|e| anyhow!("cannot set up storage: {e}"))?;
@@ -206,7 +206,7 @@ mod tests {
             format: 1,
             cluster: settings.cluster.clone(),
             region: settings.typed.region.name.clone(),
-            region_number: settings.region.0,
+            region_id: settings.region.0,
             node: settings.node.0,
             incarnation: "first".into(),
             log_begun: false,

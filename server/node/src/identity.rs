@@ -1,13 +1,13 @@
 //! Whose directory is this? One process at a time (a lock), one node of one cluster for ever (an identity file).
 //!
 //! ```text
-//! identity.json := { format, cluster, region, region_number, node, incarnation, log_begun }
+//! identity.json := { format, cluster, region, region_id, node, incarnation, log_begun }
 //! ```
-//! `incarnation` is made with the directory and goes with it: the others refuse a node that comes back under its old number
+//! `incarnation` is made with the directory and goes with it: the others reject a node that comes back under its old number
 //! without it. `log_begun` is set, durably, before anybody may rely on what the Raft log holds: from then on a directory
-//! without a log is refused, because an empty log would deny what the node had voted for and acknowledged.
+//! without a log is rejected, because an empty log would deny what the node had voted for and acknowledged.
 //!
-//! A directory that belongs to another node or cluster is refused: a Raft node that came up with somebody else's log or
+//! A directory that belongs to another node or cluster is rejected: a Raft node that came up with somebody else's log or
 //! vote would break every promise made by the two.
 
 use anyhow::{Context, Result, bail};
@@ -32,7 +32,7 @@ pub struct Identity {
     /// Region name.
     pub region: String,
     /// Region number.
-    pub region_number: u16,
+    pub region_id: u16,
     /// Node number.
     pub node: u64,
     /// Which life of that number: 32 hex digits. Empty in a directory of an older release, until it is opened.
@@ -45,7 +45,7 @@ pub struct Identity {
 
 impl Identity {
     fn has_same_owner(&self, other: &Identity) -> bool {
-        let owner = |i: &Identity| (i.format, i.cluster.clone(), i.region.clone(), i.region_number, i.node);
+        let owner = |i: &Identity| (i.format, i.cluster.clone(), i.region.clone(), i.region_id, i.node);
         owner(self) == owner(other)
     }
 }
@@ -133,11 +133,11 @@ impl DataDir {
                 found.node,
                 found.cluster,
                 found.region,
-                found.region_number,
+                found.region_id,
                 identity.node,
                 identity.cluster,
                 identity.region,
-                identity.region_number
+                identity.region_id
             );
         }
         if found.incarnation.is_empty() {
@@ -206,7 +206,7 @@ mod tests {
             format: 1,
             cluster: "c".into(),
             region: "east".into(),
-            region_number: 1,
+            region_id: 1,
             node,
             incarnation: "first".into(),
             log_begun: false,
@@ -224,7 +224,7 @@ mod tests {
         assert_eq!((open(&identity(1)), open(&later)), ("first".into(), "first".into()));
         // A directory of a release that did not know incarnations gets one, once.
         let path = root.path().join("identity.json");
-        let old = r#"{"format":1,"cluster":"c","region":"east","region_number":1,"node":1}"#;
+        let old = r#"{"format":1,"cluster":"c","region":"east","region_id":1,"node":1}"#;
         fs::write(&path, old).unwrap();
         assert_eq!((open(&later), open(&identity(1))), ("later".into(), "later".into()));
         // A crash while the very first identity was written.
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_without_its_log_is_refused() {
+    fn a_directory_without_its_log_is_rejected() {
         let root = tempfile::tempdir().unwrap();
         let log = root.path().join("log");
         let segment = log.join("log-0000000000000001.seg");
@@ -264,7 +264,7 @@ mod tests {
     fn one_process_one_owner() {
         let root = tempfile::tempdir().unwrap();
         let held = DataDir::open(root.path(), &identity(1), &SystemDisk).unwrap();
-        // flock locks belong to the open file, so a second open in this process is refused like another process is.
+        // flock locks belong to the open file, so a second open in this process is rejected like another process is.
         assert!(
             DataDir::open(root.path(), &identity(1), &SystemDisk)
                 .unwrap_err()
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_directory_is_refused() {
+    fn a_foreign_directory_is_rejected() {
         let root = tempfile::tempdir().unwrap();
         fs::write(root.path().join("precious.txt"), "x").unwrap();
         assert!(

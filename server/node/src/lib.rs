@@ -5,7 +5,7 @@
 //! | module | what |
 //! |---|---|
 //! | [`args`], [`settings`], [`config_page`] | what was typed, checked, shown |
-//! | [`surroundings`] | what a node takes from outside: clock, entropy, network, storage |
+//! | [`env`] | what a node takes from outside: clock, entropy, network, storage |
 //! | [`identity`] | whose data directory it is, and that one process at a time has it |
 //! | [`serve`] | building the layers and taking them down |
 //! | [`tablets`] | making this node's tablets agree with the catalog |

@@ -6,16 +6,16 @@
 //! ```
 
 use crate::config::args::Options;
-use crate::env::{Bounds, Listener, Storage, Surroundings};
+use crate::env::{Bounds, Env, Listener, Storage};
 use crate::health::disk::DiskGauge;
 use crate::health::liveness::Liveness;
-use crate::health::status::NodeFacts;
+use crate::health::status::NodeStatus;
 use crate::identity::{DataDir, Identity};
 use crate::logging;
 use crate::open_files;
 use crate::settings::Settings;
 use crate::tablets::maintenance;
-use crate::tablets::registry::{TabletGate, TabletKeeper, TabletKit};
+use crate::tablets::registry::{TabletDeps, TabletRegistry, TabletRouter};
 use anyhow::{Context, Result, anyhow};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,10 +26,10 @@ use tidemark_consensus::{FileLog, Host, HostOptions, LogStore};
 use tidemark_ops::Ops;
 use tidemark_proto::Dialer;
 use tidemark_replication::{Replicator, ReplicatorOptions};
-use tidemark_runtime::{ClockVerdict, Entropy, Metrics, SharedClock, Shutdown, Tasks};
+use tidemark_runtime::{ClockVerdict, Metrics, RngSource, SharedClock, Shutdown, Tasks};
 use tidemark_services::data::read::Unconfirmed;
 use tidemark_services::rpc::call::CallMetrics;
-use tidemark_services::{Admission, NodeIdentity, PeerClients, RegionClients, ServiceContext};
+use tidemark_services::{Admission, NodeClients, NodeIdentity, RegionClients, ServiceContext};
 use tokio::net::TcpListener;
 use tracing::{error, info};
 
@@ -89,10 +89,10 @@ pub struct Node {
     tasks: Tasks,
     host: Host,
     log: Arc<FileLog>,
-    keeper: Arc<TabletKeeper>,
+    keeper: Arc<TabletRegistry>,
     replicator: Replicator,
-    peers: Arc<PeerClients>,
-    facts: Arc<NodeFacts>,
+    peers: Arc<NodeClients>,
+    status: Arc<NodeStatus>,
     _data: Arc<DataDir>,
 }
 
@@ -100,23 +100,23 @@ impl Node {
     /// Builds and starts everything on this machine. Returns as soon as it listens; readiness comes with the first catalog
     /// leader.
     pub async fn start(settings: Settings) -> Result<Node> {
-        let surroundings = Surroundings::system(&settings);
-        Node::start_in(settings, surroundings).await
+        let env = Env::system(&settings);
+        Node::start_in(settings, env).await
     }
 
     /// The same in other surroundings.
-    pub async fn start_in(settings: Settings, surroundings: Surroundings) -> Result<Node> {
-        let Surroundings {
+    pub async fn start_in(settings: Settings, env: Env) -> Result<Node> {
+        let Env {
             clock,
-            entropy,
+            rng_source,
             network,
             storage,
             bounds,
-        } = surroundings;
+        } = env;
         let log_disk = storage.log_disk();
         let data = DataDir::open(
             &settings.typed.node.data_dir,
-            &identity(&settings, &entropy),
+            &identity(&settings, &rng_source),
             &*log_disk,
         )?;
         let data = Arc::new(data);
@@ -126,7 +126,7 @@ impl Node {
         let base = Base {
             clock_verdict: ClockVerdict::new(clock.clone()),
             clock,
-            entropy,
+            rng_source,
             storage,
             bounds,
             dialer: network.dialer(),
@@ -144,7 +144,7 @@ impl Node {
             .await
             .with_context(|| format!("cannot listen on {}", settings.admin))?;
         let layers = Layers::build(&settings, &data, &base).await?;
-        let facts = Arc::new(NodeFacts::new(
+        let status = Arc::new(NodeStatus::new(
             settings.clone(),
             layers.catalog.clone(),
             layers.keeper.clone(),
@@ -157,7 +157,7 @@ impl Node {
             (base.clock.clone(), base.clock_verdict.clone()),
             base.metrics.clone(),
         ));
-        spawn_tasks(&settings, &base, &layers, &facts, grpc, admin);
+        spawn_tasks(&settings, &base, &layers, &status, grpc, admin);
         let Base { tasks, shutdown, .. } = base;
         let Layers {
             host,
@@ -178,19 +178,19 @@ impl Node {
             keeper,
             replicator,
             peers,
-            facts,
+            status,
             _data: data,
         })
     }
 
-    /// Returns, with the reason, when the node cannot go on: a task that must not die did, or the others refuse this node
+    /// Returns, with the reason, when the node cannot go on: a task that must not die did, or the others reject this node
     /// for good.
     pub async fn ended(&self) -> String {
         tokio::select! {
             () = self.fatal.wait() => "a task that must not end has ended".into(),
-            refused = self.peers.disowned() => {
-                let why = format!("{}; {}", refused.message(), refused.next_action());
-                error!(reason = %refused.reason(), "{why}");
+            rejected = self.peers.disowned() => {
+                let why = format!("{}; {}", rejected.message(), rejected.next_action());
+                error!(reason = %rejected.reason(), "{why}");
                 self.fatal.trigger();
                 why
             }
@@ -198,8 +198,8 @@ impl Node {
     }
 
     /// What the node says of itself.
-    pub fn facts(&self) -> &Arc<NodeFacts> {
-        &self.facts
+    pub fn status(&self) -> &Arc<NodeStatus> {
+        &self.status
     }
 
     /// The Raft groups here.
@@ -213,7 +213,7 @@ impl Node {
     }
 
     /// The tablets' replicas here.
-    pub fn tablets(&self) -> &Arc<TabletKeeper> {
+    pub fn tablets(&self) -> &Arc<TabletRegistry> {
         &self.keeper
     }
 
@@ -225,7 +225,7 @@ impl Node {
     /// Takes everything down, bounded in time.
     pub async fn stop(self, why: &str) -> Result<()> {
         info!(why, "stopping");
-        self.facts.set_stopping();
+        self.status.set_stopping();
         self.host.shutdown(STOP_LIMIT / 3).await;
         self.shutdown.trigger();
         self.replicator.stop();
@@ -251,7 +251,7 @@ impl Node {
 struct Base {
     clock: SharedClock,
     clock_verdict: Arc<ClockVerdict>,
-    entropy: Entropy,
+    rng_source: RngSource,
     storage: Arc<dyn Storage>,
     bounds: Bounds,
     dialer: Dialer,
@@ -263,12 +263,12 @@ struct Base {
 /// The layers, from below to above.
 struct Layers {
     identity: NodeIdentity,
-    peers: Arc<PeerClients>,
+    peers: Arc<NodeClients>,
     log: Arc<FileLog>,
     host: Host,
     catalog: Catalog,
     leaders: Leaders,
-    keeper: Arc<TabletKeeper>,
+    keeper: Arc<TabletRegistry>,
     replicator: Replicator,
 }
 
@@ -283,7 +283,7 @@ impl Layers {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             incarnation: data.incarnation(),
         };
-        let peers = PeerClients::new(identity.clone(), settings.seeds.clone(), base.dialer.clone());
+        let peers = NodeClients::new(identity.clone(), settings.seeds.clone(), base.dialer.clone());
         let log = open_log(settings, data, base).await?;
         let host = Host::open(HostOptions {
             node: settings.node,
@@ -291,14 +291,14 @@ impl Layers {
             snapshot_dir: data.join("snapshots"),
             transport: peers.clone(),
             settings: base.bounds.consensus.clone(),
-            entropy: base.entropy.fork(),
+            rng_source: base.rng_source.fork(),
         })
         .await
         .map_err(|e| anyhow!("cannot start consensus: {e}"))?;
-        let catalog = start_catalog(settings, data, &host, &base.clock, &base.entropy, &peers).await?;
+        let catalog = start_catalog(settings, data, &host, &base.clock, &base.rng_source, &peers).await?;
         peers.follow(catalog.clone());
         let leaders = Leaders::default();
-        let kit = TabletKit {
+        let kit = TabletDeps {
             node: settings.node,
             host: host.clone(),
             factory: base.storage.engines(settings, data, &base.clock)?,
@@ -308,8 +308,8 @@ impl Layers {
             settings: base.bounds.tablet.clone(),
             metrics: base.metrics.clone(),
         };
-        let keeper = TabletKeeper::new(kit, catalog.clone());
-        let gate = Arc::new(TabletGate {
+        let keeper = TabletRegistry::new(kit, catalog.clone());
+        let gate = Arc::new(TabletRouter {
             keeper: keeper.clone(),
             peers: peers.clone(),
             catalog: catalog.clone(),
@@ -321,7 +321,7 @@ impl Layers {
             tablets: gate,
             peers: RegionClients::new(identity.clone(), base.dialer.clone()),
             clock: base.clock.clone(),
-            entropy: base.entropy.fork(),
+            rng_source: base.rng_source.fork(),
             tasks: base.tasks.clone(),
             metrics: base.metrics.clone(),
             settings: base.bounds.replication.clone(),
@@ -344,7 +344,7 @@ fn spawn_tasks(
     settings: &Settings,
     base: &Base,
     layers: &Layers,
-    facts: &Arc<NodeFacts>,
+    status: &Arc<NodeStatus>,
     grpc: Listener,
     admin: Option<TcpListener>,
 ) {
@@ -356,17 +356,17 @@ fn spawn_tasks(
         peers: layers.peers.clone(),
         clock: base.clock.clone(),
         clock_verdict: base.clock_verdict.clone(),
-        entropy: base.entropy.fork(),
+        rng_source: base.rng_source.fork(),
         admission: Arc::new(Admission::new(
             settings.typed.limits.write_bytes_in_flight.as_u64() as usize,
             settings.typed.limits.scans,
-            facts.clone(),
+            status.clone(),
         )),
         unconfirmed: Unconfirmed::default(),
         calls: CallMetrics::new(&base.metrics),
         identity: layers.identity.clone(),
         host: layers.host.clone(),
-        node_info: facts.clone(),
+        node_info: status.clone(),
     };
     let liveness = Arc::new(Liveness {
         node: settings.node,
@@ -379,8 +379,8 @@ fn spawn_tasks(
         steady_since: Default::default(),
         found_right: Default::default(),
     });
-    let pages = facts.clone();
-    let ops = Ops::new(base.metrics.clone(), facts.clone(), move || pages.status());
+    let pages = status.clone();
+    let ops = Ops::new(base.metrics.clone(), status.clone(), move || pages.status());
     let (tasks, stop) = (&base.tasks, || base.shutdown.child());
     match grpc {
         Listener::Socket(socket) => tasks.spawn("grpc", tidemark_services::serve(socket, context, stop())),
@@ -394,32 +394,32 @@ fn spawn_tasks(
     tasks.spawn("tablets", layers.keeper.clone().run(stop()));
     tasks.spawn("liveness", liveness.run(stop()));
     let keeper = &layers.keeper;
-    tasks.spawn("disk", maintenance::watch_disk(facts.clone(), keeper.clone(), stop()));
+    tasks.spawn("disk", maintenance::watch_disk(status.clone(), keeper.clone(), stop()));
     tasks.spawn(
         "maintenance",
-        maintenance::tend_tablets(facts.clone(), keeper.clone(), stop()),
+        maintenance::tend_tablets(status.clone(), keeper.clone(), stop()),
     );
     tasks.spawn("garbage", maintenance::collect_garbage(keeper.clone(), stop()));
     let registering = maintenance::register(
-        facts.clone(),
+        status.clone(),
         layers.catalog.clone(),
         layers.peers.clone(),
         layers.identity.clone(),
-        base.entropy.fork(),
+        base.rng_source.fork(),
         stop(),
     );
     tasks.spawn("registration", registering);
 }
 
 /// What a new directory is given.
-fn identity(settings: &Settings, entropy: &Entropy) -> Identity {
+fn identity(settings: &Settings, rng_source: &RngSource) -> Identity {
     Identity {
         format: 1,
         cluster: settings.cluster.clone(),
         region: settings.typed.region.name.clone(),
-        region_number: settings.region.0,
+        region_id: settings.region.0,
         node: settings.node.0,
-        incarnation: format!("{:016x}{:016x}", entropy.next_u64(), entropy.next_u64()),
+        incarnation: format!("{:016x}{:016x}", rng_source.next_u64(), rng_source.next_u64()),
         log_begun: false,
     }
 }
@@ -452,8 +452,8 @@ async fn start_catalog(
     data: &DataDir,
     host: &Host,
     clock: &SharedClock,
-    entropy: &Entropy,
-    peers: &Arc<PeerClients>,
+    rng_source: &RngSource,
+    peers: &Arc<NodeClients>,
 ) -> Result<Catalog> {
     let voters: BTreeSet<NodeId> = settings.seeds.keys().copied().collect();
     Catalog::start(CatalogOptions {
@@ -464,7 +464,7 @@ async fn start_catalog(
         region: settings.region,
         node: settings.node,
         clock: clock.clone(),
-        entropy: entropy.fork(),
+        rng_source: rng_source.fork(),
         forward: peers.clone(),
         voters,
     })
@@ -483,12 +483,12 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let settings = settings::alone_in(root.path());
         let dir = settings.typed.node.data_dir.clone();
-        let surroundings = Surroundings::system(&settings);
-        let new = identity(&settings, &surroundings.entropy);
-        drop(DataDir::open(&dir, &new, &*surroundings.storage.log_disk()).unwrap());
+        let env = Env::system(&settings);
+        let new = identity(&settings, &env.rng_source);
+        drop(DataDir::open(&dir, &new, &*env.storage.log_disk()).unwrap());
         // Nothing more can be noted there.
         std::fs::create_dir(dir.join("identity.json.tmp")).unwrap();
-        let started = Node::start_in(settings, surroundings).await;
+        let started = Node::start_in(settings, env).await;
         assert!(started.is_err());
         let groups = dir.join("snapshots");
         assert!(dir.join("log").exists() && !groups.exists(), "it ends before that");

@@ -1,4 +1,4 @@
-//! Settings in two stages: what was typed ([`Typed`], from defaults, file, environment and flags, in rising order of
+//! Settings in two stages: what was typed ([`RawSettings`], from defaults, file, environment and flags, in rising order of
 //! precedence), then checked and given units ([`Settings`]). Components (clock, store, transport) are not settings; what
 //! must agree across a region lives in the catalog.
 //!
@@ -15,10 +15,10 @@ use std::path::{Path, PathBuf};
 use tidemark_base::names::check_name;
 use tidemark_base::{NodeId, RegionId};
 
-/// What was typed. Unknown fields are refused, so that a misspelt one is not silently a default.
+/// What was typed. Unknown fields are rejected, so that a misspelt one is not silently a default.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Typed {
+pub struct RawSettings {
     /// This process.
     pub node: NodeSection,
     /// The region that it belongs to.
@@ -59,7 +59,7 @@ pub struct RegionSection {
     pub name: String,
     /// The region's number, 1..=65535, part of every stamp, never reused.
     pub number: u16,
-    /// Name of the cluster; the region's name unless set. Nodes of another cluster are refused.
+    /// Name of the cluster; the region's name unless set. Nodes of another cluster are rejected.
     pub cluster: String,
 }
 
@@ -96,13 +96,13 @@ pub struct StorageSection {
     /// Memtables of all tablets together.
     pub memtables: ByteSize,
     /// Rows whose newest cells are kept ready, all tablets together; 0 = none.
-    pub kept_rows: ByteSize,
-    /// Writes are refused while less than this is free on the disk, so that Raft and flushes always find room.
+    pub row_cache: ByteSize,
+    /// Writes are rejected while less than this is free on the disk, so that Raft and flushes always find room.
     pub disk_reserve: ByteSize,
     /// A segment of the shared Raft log.
     pub log_segment: ByteSize,
     /// How often each tablet forgets garbage.
-    pub garbage_interval: String,
+    pub gc_interval: String,
 }
 
 /// `[limits]`
@@ -126,7 +126,7 @@ pub struct ConsensusSection {
     /// Greatest election time-out, milliseconds.
     pub election_max_ms: u64,
     /// After so many milliseconds without anything to do a group stops beating; 0 = never.
-    pub rest_after_ms: u64,
+    pub quiesce_after_ms: u64,
 }
 
 /// `[replication]`
@@ -134,7 +134,7 @@ pub struct ConsensusSection {
 #[serde(deny_unknown_fields, default)]
 pub struct ReplicationSection {
     /// How often an idle replicated tablet tells its peers that nothing is missing, milliseconds.
-    pub close_interval_ms: u64,
+    pub closed_timestamp_interval_ms: u64,
 }
 
 /// `[log]`
@@ -183,10 +183,10 @@ impl Default for StorageSection {
         StorageSection {
             block_cache: ByteSize::mib(256),
             memtables: ByteSize::mib(256),
-            kept_rows: ByteSize::mib(64),
+            row_cache: ByteSize::mib(64),
             disk_reserve: ByteSize::mib(512),
             log_segment: ByteSize::mib(64),
-            garbage_interval: "1h".into(),
+            gc_interval: "1h".into(),
         }
     }
 }
@@ -206,14 +206,16 @@ impl Default for ConsensusSection {
             heartbeat_ms: 150,
             election_min_ms: 500,
             election_max_ms: 750,
-            rest_after_ms: 3_000,
+            quiesce_after_ms: 3_000,
         }
     }
 }
 
 impl Default for ReplicationSection {
     fn default() -> Self {
-        ReplicationSection { close_interval_ms: 200 }
+        ReplicationSection {
+            closed_timestamp_interval_ms: 200,
+        }
     }
 }
 
@@ -230,7 +232,7 @@ impl Default for LogSection {
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// As typed, for display.
-    pub typed: Typed,
+    pub typed: RawSettings,
     /// This node.
     pub node: NodeId,
     /// This region.
@@ -246,13 +248,13 @@ pub struct Settings {
     /// Founders of the cluster, by node; contains this node if it is one.
     pub seeds: BTreeMap<NodeId, String>,
     /// Between garbage collections of a tablet.
-    pub garbage_interval: std::time::Duration,
+    pub gc_interval: std::time::Duration,
     /// Where each value came from, by its dotted name: for `config check`.
     pub origins: BTreeMap<String, String>,
 }
 
 /// Variables with the prefix of settings that are none: the tool's, and in a test build those of the tests.
-const NOT_SETTINGS: &[&str] = match cfg!(feature = "planted-bugs") {
+const NOT_SETTINGS: &[&str] = match cfg!(feature = "mutants") {
     true => &[
         "address",
         "region_addresses",
@@ -267,7 +269,7 @@ const NOT_SETTINGS: &[&str] = match cfg!(feature = "planted-bugs") {
 
 /// Reads defaults, then `file`, then the environment, then `flags` (dotted name -> value).
 pub fn load(file: Option<&Path>, flags: &BTreeMap<String, figment::value::Value>) -> Result<Settings> {
-    let mut figment = Figment::from(Serialized::defaults(Typed::default()));
+    let mut figment = Figment::from(Serialized::defaults(RawSettings::default()));
     if let Some(path) = file {
         ensure!(path.exists(), "configuration file {} does not exist", path.display());
         figment = figment.merge(Toml::file_exact(path));
@@ -276,7 +278,7 @@ pub fn load(file: Option<&Path>, flags: &BTreeMap<String, figment::value::Value>
     for (name, value) in flags {
         figment = figment.merge(Serialized::global(name, value.clone()));
     }
-    let typed: Typed = figment.extract().map_err(explain)?;
+    let typed: RawSettings = figment.extract().map_err(explain)?;
     let origins = origins(&figment, &typed, flags);
     check(typed, origins)
 }
@@ -307,7 +309,7 @@ fn explain(error: figment::Error) -> anyhow::Error {
 
 fn origins(
     figment: &Figment,
-    typed: &Typed,
+    typed: &RawSettings,
     flags: &BTreeMap<String, figment::value::Value>,
 ) -> BTreeMap<String, String> {
     let mut out = BTreeMap::new();
@@ -336,7 +338,7 @@ fn origins(
 }
 
 /// Checks what was typed. `origins` is for display.
-pub fn check(typed: Typed, origins: BTreeMap<String, String>) -> Result<Settings> {
+pub fn check(typed: RawSettings, origins: BTreeMap<String, String>) -> Result<Settings> {
     ensure!(typed.node.id >= 1, "node.id is 0; nodes are numbered from 1");
     ensure!(
         typed.region.number >= 1,
@@ -390,9 +392,9 @@ pub fn check(typed: Typed, origins: BTreeMap<String, String>) -> Result<Settings
         c.election_max_ms
     );
     ensure!(
-        (20..=60_000).contains(&typed.replication.close_interval_ms),
-        "replication.close_interval_ms is {}; 20 to 60000",
-        typed.replication.close_interval_ms
+        (20..=60_000).contains(&typed.replication.closed_timestamp_interval_ms),
+        "replication.closed_timestamp_interval_ms is {}; 20 to 60000",
+        typed.replication.closed_timestamp_interval_ms
     );
     ensure!(
         matches!(typed.log.format.as_str(), "text" | "json"),
@@ -403,16 +405,9 @@ pub fn check(typed: Typed, origins: BTreeMap<String, String>) -> Result<Settings
         "storage.log_segment is at least 1 MiB"
     );
     ensure!(typed.limits.scans >= 1, "limits.scans is at least 1");
-    let garbage_interval = humantime::parse_duration(&typed.storage.garbage_interval).with_context(|| {
-        format!(
-            "storage.garbage_interval {:?} is not a duration",
-            typed.storage.garbage_interval
-        )
-    })?;
-    ensure!(
-        garbage_interval.as_millis() > 0,
-        "storage.garbage_interval is at least 1ms"
-    );
+    let gc_interval = humantime::parse_duration(&typed.storage.gc_interval)
+        .with_context(|| format!("storage.gc_interval {:?} is not a duration", typed.storage.gc_interval))?;
+    ensure!(gc_interval.as_millis() > 0, "storage.gc_interval is at least 1ms");
     let region = RegionId(typed.region.number);
     Ok(Settings {
         typed,
@@ -423,7 +418,7 @@ pub fn check(typed: Typed, origins: BTreeMap<String, String>) -> Result<Settings
         admin,
         advertise,
         seeds,
-        garbage_interval,
+        gc_interval,
         origins,
     })
 }
@@ -443,7 +438,7 @@ fn listener(name: &str, text: &str, insecure: bool) -> Result<SocketAddr> {
 /// Those of a test's node, which is alone and keeps what it has in that directory.
 #[cfg(test)]
 pub(crate) fn alone_in(dir: &Path) -> Settings {
-    let mut typed = Typed::default();
+    let mut typed = RawSettings::default();
     typed.node.data_dir = dir.join("node");
     typed.listen.grpc = "127.0.0.1:0".into();
     typed.listen.admin = "127.0.0.1:0".into();

@@ -225,7 +225,7 @@ async fn connections_beyond_the_bound_wait_their_turn() {
 }
 
 #[tokio::test]
-async fn an_oversized_header_is_refused() {
+async fn an_oversized_header_is_rejected() {
     let server = start(ready_ops(), Limits::default()).await;
     let large = format!(
         "GET /healthz HTTP/1.1\r\nhost: x\r\nlarge: {}\r\n\r\n",

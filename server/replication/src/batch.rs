@@ -136,7 +136,7 @@ pub fn compress(run: Vec<u8>) -> (ShipCodec, Bytes) {
 }
 
 /// The run as it was before [`compress`]. `declared` is its size as the origin says; more than [`RUN_BYTES_MAX`] is
-/// refused before anything is allocated, and bytes that come out longer or shorter are refused too.
+/// rejected before anything is allocated, and bytes that come out longer or shorter are rejected too.
 pub fn decompress(codec: ShipCodec, packed: &Bytes, declared: u64) -> Result<Bytes> {
     let declared = usize::try_from(declared)
         .ok()
@@ -212,7 +212,7 @@ mod tests {
     const GOLDEN_HEX: &str = "520102050000000000000000026162443d7a8306000000000000000103626164013fb598cb63";
 
     #[test]
-    fn a_damaged_or_unordered_run_is_refused() {
+    fn a_damaged_or_unordered_run_is_rejected() {
         let good = encode_run(&sample());
         for at in 0..good.len() {
             let mut bad = good.clone();
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn compression_round_trips_and_refuses_what_it_did_not_say() {
+    fn compression_round_trips_and_rejects_what_it_did_not_say() {
         let run = vec![7u8; 100_000];
         let (codec, packed) = compress(run.clone());
         assert_eq!(codec, ShipCodec::Zstd);

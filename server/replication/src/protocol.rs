@@ -153,15 +153,15 @@ pub struct Ship {
     pub codec: ShipCodec,
     /// The packed run (docs/formats/ship.md), compressed.
     pub records: Bytes,
-    /// Size of `records` before compression, in bytes: the receiver refuses more than its limit before it allocates.
+    /// Size of `records` before compression, in bytes: the receiver rejects more than its limit before it allocates.
     pub records_bytes: u64,
     /// The stream's lag at the origin when this was sent, so that the receiver knows its RPO without comparing clocks.
     pub lag_ms: u64,
     /// False if `lag_ms` is only an upper bound.
-    pub lag_known: bool,
+    pub lag_exact: bool,
     /// When that was, in milliseconds by the clock of the region asked: what it said in its last answer to this stream, and the time
     /// since that came. So the time for which the message was under way counts, and no clocks of two regions are compared. It is
-    /// early by the time for which that answer was under way. 0 = no answer has said it yet; before the first one `lag_known` is false.
+    /// early by the time for which that answer was under way. 0 = no answer has said it yet; before the first one `lag_exact` is false.
     pub lag_at_ms: u64,
 }
 

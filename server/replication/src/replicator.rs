@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Result, RowRange};
 use tidemark_catalog::{Catalog, LinkChange};
-use tidemark_runtime::{Entropy, Metrics, SharedClock, Shutdown, Tasks};
+use tidemark_runtime::{Metrics, RngSource, SharedClock, Shutdown, Tasks};
 use tidemark_tablet::{StreamId, StreamState, Tablet};
 
 /// A tablet that is handed over has no stream for a moment: the old leader has ended its own, and the new one looks five times a second
@@ -36,7 +36,7 @@ pub struct ReplicatorOptions {
     /// Time.
     pub clock: SharedClock,
     /// Jitter and request ids.
-    pub entropy: Entropy,
+    pub rng_source: RngSource,
     /// Where its tasks run.
     pub tasks: Tasks,
     /// Where its metrics are declared.
@@ -77,7 +77,7 @@ impl Replicator {
             tablets: options.tablets.clone(),
             peers: options.peers.clone(),
             clock: options.clock.clone(),
-            entropy: options.entropy.fork(),
+            rng_source: options.rng_source.fork(),
             tasks: options.tasks.clone(),
             settings: settings.clone(),
             counters: counters.clone(),
@@ -95,7 +95,7 @@ impl Replicator {
             tablets: options.tablets.clone(),
             peers: options.peers,
             clock: options.clock.clone(),
-            entropy: options.entropy.fork(),
+            rng_source: options.rng_source.fork(),
             patience: Duration::from_millis(settings.verb_timeout_ms),
         };
         let inner = Arc::new(Inner {
@@ -286,7 +286,7 @@ impl Inner {
             let link = links.entry((report.table, report.peer)).or_default();
             link.lag_ms = link.lag_ms.max(report.lag_ms);
             // INV-43: nobody watches what comes to a link that has no stream.
-            let known = report.lag_known && has_stream;
+            let known = report.lag_exact && has_stream;
             link.lag_unknown_tablets += u64::from(!known);
             link.backlog_records += report.backlog_records;
         }

@@ -37,7 +37,7 @@ pub struct ReplicationSettings {
     /// Bytes of runs that all streams of this node to one peer hold together, before compression; at least 32 MiB. A stream
     /// takes as much as the greatest run may have before it reads, because nobody knows how large the next record is, and
     /// gives back what was not needed: so the bound holds, and some 18 MiB of it serve reading.
-    pub ship_memory_bytes_max: usize,
+    pub inflight_bytes_max: usize,
     /// Bytes of runs that this node unpacks and applies at a time; beyond it the origin is told to wait. At least 32 MiB.
     pub receive_memory_bytes_max: usize,
     /// First delay after a failed message; doubles up to `retry_delay_max_ms`, with jitter. 1 to 10,000 ms.
@@ -66,7 +66,7 @@ impl Default for ReplicationSettings {
             ship_window: 8,
             ship_linger_ms: 20,
             ship_timeout_ms: 15_000,
-            ship_memory_bytes_max: 64 << 20,
+            inflight_bytes_max: 64 << 20,
             receive_memory_bytes_max: 128 << 20,
             retry_delay_ms: 100,
             retry_delay_max_ms: 3_000,
@@ -86,7 +86,7 @@ impl ReplicationSettings {
         self.ship_window = self.ship_window.clamp(1, 32);
         self.ship_linger_ms = self.ship_linger_ms.min(1_000);
         self.ship_timeout_ms = self.ship_timeout_ms.clamp(1_000, SHIP_TIMEOUT_MS_MAX);
-        self.ship_memory_bytes_max = self.ship_memory_bytes_max.max(32 << 20);
+        self.inflight_bytes_max = self.inflight_bytes_max.max(32 << 20);
         self.receive_memory_bytes_max = self.receive_memory_bytes_max.max(32 << 20);
         self.retry_delay_ms = self.retry_delay_ms.clamp(1, 10_000);
         self.retry_delay_max_ms = self.retry_delay_max_ms.clamp(self.retry_delay_ms, 60_000);
@@ -149,11 +149,11 @@ mod tests {
         assert_eq!((wild.ship_bytes_max, wild.ship_window), (2 << 20, 1));
         assert_eq!((wild.retry_delay_ms, wild.retry_delay_max_ms), (1, 1));
         let small = ReplicationSettings {
-            ship_memory_bytes_max: 0,
+            inflight_bytes_max: 0,
             ..ReplicationSettings::default()
         };
         // A read asks for that much at once: more than there is would never be met.
-        assert!(small.clamped().ship_memory_bytes_max >= RUN_HELD_BYTES_MAX);
+        assert!(small.clamped().inflight_bytes_max >= RUN_HELD_BYTES_MAX);
         let default = ReplicationSettings::default();
         assert_eq!(default.clone().clamped(), default);
     }

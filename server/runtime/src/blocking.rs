@@ -33,21 +33,21 @@ pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
 }
 
 /// A channel from blocking work to an async reader; the work may be `ahead` messages ahead.
-pub fn handover<T: Send>(ahead: usize) -> (HandoverSender<T>, mpsc::Receiver<T>) {
+pub fn handover<T: Send>(ahead: usize) -> (BlockingSender<T>, mpsc::Receiver<T>) {
     let ahead = if is_on_one_thread() { AHEAD_ON_ONE_THREAD } else { ahead };
     let (sender, receiver) = mpsc::channel(ahead);
-    (HandoverSender(sender), receiver)
+    (BlockingSender(sender), receiver)
 }
 
 /// The blocking end of [`handover`].
 #[derive(Debug)]
-pub struct HandoverSender<T>(mpsc::Sender<T>);
+pub struct BlockingSender<T>(mpsc::Sender<T>);
 
 /// The reader has gone away.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReaderLeft;
 
-impl<T: Send> HandoverSender<T> {
+impl<T: Send> BlockingSender<T> {
     /// True if the reader has gone away.
     pub fn is_abandoned(&self) -> bool {
         self.0.is_closed()

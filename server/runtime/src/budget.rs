@@ -1,7 +1,7 @@
 //! A semaphore counted in bytes: who wants to hold payload takes its size first, and waits when there is no room.
 //!
 //! First come, first served: a large request is not starved by small ones. A request above the whole capacity can
-//! never be met and is refused at once; waiting for it would block everybody behind it for ever.
+//! never be met and is rejected at once; waiting for it would block everybody behind it for ever.
 
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -111,12 +111,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_above_the_capacity_is_refused_and_blocks_nobody() {
+    async fn a_request_above_the_capacity_is_rejected_and_blocks_nobody() {
         let budget = ByteBudget::new(100);
         let _held = budget.try_acquire(100).expect("the budget is empty");
-        let refused = budget.acquire(101).await.expect_err("it can never fit");
+        let rejected = budget.acquire(101).await.expect_err("it can never fit");
         assert_eq!(
-            refused,
+            rejected,
             OverCapacity {
                 bytes: 101,
                 capacity: 100
@@ -134,7 +134,7 @@ mod tests {
             let budget = budget.clone();
             async move { budget.acquire(100).await.map(|permit| permit.bytes()) }
         });
-        // The large request is in the queue as soon as a small one, which would fit, is refused.
+        // The large request is in the queue as soon as a small one, which would fit, is rejected.
         let queued = async {
             while budget.try_acquire(10).is_some() {
                 tokio::task::yield_now().await;

@@ -66,15 +66,15 @@ impl Clock for SystemClock {
 /// A moment at which the wall clock was found right. From then on the monotonic clock, which nobody sets, tells whether the wall clock
 /// has jumped.
 #[derive(Debug, Clone, Copy)]
-pub struct FoundRight {
+pub struct ClockAnchor {
     wall_ms: u64,
     monotonic: Duration,
 }
 
-impl FoundRight {
+impl ClockAnchor {
     /// The clock is right now.
-    pub fn now(clock: &SharedClock) -> FoundRight {
-        FoundRight {
+    pub fn now(clock: &SharedClock) -> ClockAnchor {
+        ClockAnchor {
             wall_ms: clock.now_ms(),
             monotonic: clock.monotonic(),
         }
@@ -95,7 +95,7 @@ impl FoundRight {
 pub struct ClockVerdict {
     clock: SharedClock,
     /// Believed unless a reason is given.
-    now: Mutex<(Option<FoundRight>, Option<String>)>,
+    now: Mutex<(Option<ClockAnchor>, Option<String>)>,
 }
 
 impl ClockVerdict {
@@ -109,7 +109,7 @@ impl ClockVerdict {
 
     /// The clock is right at this moment.
     pub fn believe(&self) {
-        *self.now.lock() = (Some(FoundRight::now(&self.clock)), None);
+        *self.now.lock() = (Some(ClockAnchor::now(&self.clock)), None);
     }
 
     /// The clock is wrong, for a reason that its operator understands.
@@ -196,7 +196,7 @@ mod tests {
     fn a_jump_is_seen_and_time_that_passes_is_none() {
         let manual = ManualClock::new(1_700_000_000_000_000);
         let clock = manual.shared();
-        let right = FoundRight::now(&clock);
+        let right = ClockAnchor::now(&clock);
         manual.advance(Duration::from_secs(3_600));
         assert_eq!(right.jumped_ms(&clock), 0);
         manual.set_back(Duration::from_secs(7_200));

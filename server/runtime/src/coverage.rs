@@ -36,10 +36,10 @@ marks! {
     LeaderChangedUnderLoad => "leader changed under load",
     /// A remote row mutation had to wait in quarantine.
     QuarantineUsed => "quarantine used",
-    /// A node that had been the leader refused what only a leader may do.
-    StaleLeaderRefused => "stale leader refused",
+    /// A node that had been the leader rejected what only a leader may do.
+    StaleLeaderRejected => "stale leader rejected",
     /// A group without anything to do went to rest.
-    GroupAtRest => "group at rest",
+    GroupQuiescent => "group at rest",
     /// A log was opened whose last frame was torn, and cut.
     TailTorn => "tail torn",
 }

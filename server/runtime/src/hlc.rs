@@ -50,19 +50,19 @@ impl HlcClock {
     /// physical time. `count` 0 is taken as 1.
     pub fn reserve(&mut self, count: u32) -> u64 {
         let physical = hlc_from_ms(self.clock.now_ms());
-        let exhausted = "the clock stands after the year 10889: observe() was given a value that R8 must refuse";
+        let exhausted = "the clock stands after the year 10889: observe() was given a value that R8 must reject";
         let first = self.last.checked_add(1).expect(exhausted).max(physical);
         self.last = first.checked_add(u64::from(count.max(1)) - 1).expect(exhausted);
         first
     }
 
-    /// A fact with this value was applied: whatever is given from now on is above it. The caller has refused values
+    /// A fact with this value was applied: whatever is given from now on is above it. The caller has rejected values
     /// that are too far ahead (R8), or uses `observe_within`.
     pub fn observe(&mut self, hlc: u64) {
         self.last = self.last.max(hlc);
     }
 
-    /// Like `observe`, but a value more than `offset_max` ahead of the wall clock is refused and changes nothing (R8):
+    /// Like `observe`, but a value more than `offset_max` ahead of the wall clock is rejected and changes nothing (R8):
     /// one node with a clock in the next century must not drag everybody there.
     pub fn observe_within(&mut self, hlc: u64, offset_max: Duration) -> Result<(), TooFarAhead> {
         let offset_max_ms = u64::try_from(offset_max.as_millis()).unwrap_or(u64::MAX);
@@ -162,14 +162,14 @@ mod tests {
     }
 
     #[test]
-    fn a_value_too_far_ahead_is_refused_and_changes_nothing() {
+    fn a_value_too_far_ahead_is_rejected_and_changes_nothing() {
         let mut hlc = HlcClock::new(manual().shared(), 0);
         let limit = Duration::from_secs(10);
         assert_eq!(hlc.observe_within(hlc_from_ms(START_MS + 10_000), limit), Ok(()));
         let last = hlc.last();
-        let refused = hlc.observe_within(hlc_from_ms(START_MS + 10_001), limit);
+        let rejected = hlc.observe_within(hlc_from_ms(START_MS + 10_001), limit);
         assert_eq!(
-            refused,
+            rejected,
             Err(TooFarAhead {
                 ahead_ms: 10_001,
                 offset_max_ms: 10_000
@@ -201,7 +201,7 @@ mod tests {
     proptest! {
         /// O4: whatever is reserved is above everything reserved or observed before, and not below physical time.
         #[test]
-        fn stamps_rise_over_every_history(events in prop::collection::vec(event(), 1..200)) {
+        fn commit_timestamps_rise_over_every_history(events in prop::collection::vec(event(), 1..200)) {
             let clock = manual();
             let mut hlc = HlcClock::new(clock.shared(), 0);
             let mut greatest = 0u64;

@@ -31,13 +31,13 @@ pub mod tasks;
 
 pub use blocking::spawn_blocking;
 pub use budget::{ByteBudget, OverCapacity, Permit};
-pub use clock::{Clock, ClockVerdict, FoundRight, ManualClock, SharedClock, SystemClock};
+pub use clock::{Clock, ClockAnchor, ClockVerdict, ManualClock, SharedClock, SystemClock};
 pub use coverage::{Mark, mark};
 pub use hlc::{HlcClock, TooFarAhead, hlc_from_ms, hlc_ms};
 pub use metrics::{
     BUCKETS_BYTES, BUCKETS_COUNT, BUCKETS_SECONDS, Counter, CounterFamily, Gauge, GaugeFamily, Histogram,
     HistogramFamily, Metrics,
 };
-pub use rng::{Entropy, Randomness, SeededRng};
+pub use rng::{Randomness, RngSource, SeededRng};
 pub use shutdown::Shutdown;
 pub use tasks::{FatalHook, Tasks};

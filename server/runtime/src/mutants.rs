@@ -1,17 +1,17 @@
 //! Bugs planted on purpose, so that the tests can prove that they would find the real ones.
 //!
-//! A checker that has never caught anything proves nothing. Each variant of [`Bug`] is a mistake that a store like this
+//! A checker that has never caught anything proves nothing. Each variant of [`Mutant`] is a mistake that a store like this
 //! has made somewhere; the product asks [`planted`] at the line where it would be made, and `./x mutants` runs the rig
 //! with one of them at a time and fails unless the rig fails.
 //!
-//! Without the feature `planted-bugs` the question is the constant `false` and the mistake is not even compiled; with it
-//! a release build is refused. One build holds them all, and the run chooses: a build for each would compile the
+//! Without the feature `mutants` the question is the constant `false` and the mistake is not even compiled; with it
+//! a release build is rejected. One build holds them all, and the run chooses: a build for each would compile the
 //! workspace once a bug for the same evidence.
 
 /// A mistake that can be planted. The name in the environment is the variant's name in kebab case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Bug {
+pub enum Mutant {
     /// Log entries are reported durable without a sync.
     LogNotSynced = 1,
     /// A vote is reported durable without a sync.
@@ -79,44 +79,44 @@ pub enum Bug {
     FencedWriterAccepted,
 }
 
-impl Bug {
+impl Mutant {
     /// All of them, in the order in which `./x mutants` runs them.
-    pub const ALL: [Bug; 32] = [
-        Bug::LogNotSynced,
-        Bug::VoteNotSynced,
-        Bug::AckBeforeQuorum,
-        Bug::ReadNotConfirmed,
-        Bug::OldLeaderConfirmed,
-        Bug::TieByArrival,
-        Bug::TombstoneDroppedEarly,
-        Bug::CursorBeforeApply,
-        Bug::CompactionRestamps,
-        Bug::HlcNotMerged,
-        Bug::OriginShippedBack,
-        Bug::IncrementTwice,
-        Bug::FailedSyncTrusted,
-        Bug::SnapshotWithoutMembership,
-        Bug::QuarantineNotCounted,
-        Bug::RowCutInTheMiddle,
-        Bug::TornTailTrusted,
-        Bug::DeleteOvertakesPut,
-        Bug::RowNotNormalised,
-        Bug::PausedStreamRetried,
-        Bug::DroppedFamilyReturns,
-        Bug::QueueStuckOnBadRecord,
-        Bug::RetriesFlood,
-        Bug::QuarantineNotPinned,
-        Bug::FeedTrimmedByFastest,
-        Bug::StalledAfterSchemaChange,
-        Bug::StuckBehindFilledHole,
-        Bug::LaterDeleteForgotten,
-        Bug::CutAsksOnePeer,
-        Bug::DeleteShippedBack,
-        Bug::BootstrapSkipped,
-        Bug::FencedWriterAccepted,
+    pub const ALL: [Mutant; 32] = [
+        Mutant::LogNotSynced,
+        Mutant::VoteNotSynced,
+        Mutant::AckBeforeQuorum,
+        Mutant::ReadNotConfirmed,
+        Mutant::OldLeaderConfirmed,
+        Mutant::TieByArrival,
+        Mutant::TombstoneDroppedEarly,
+        Mutant::CursorBeforeApply,
+        Mutant::CompactionRestamps,
+        Mutant::HlcNotMerged,
+        Mutant::OriginShippedBack,
+        Mutant::IncrementTwice,
+        Mutant::FailedSyncTrusted,
+        Mutant::SnapshotWithoutMembership,
+        Mutant::QuarantineNotCounted,
+        Mutant::RowCutInTheMiddle,
+        Mutant::TornTailTrusted,
+        Mutant::DeleteOvertakesPut,
+        Mutant::RowNotNormalised,
+        Mutant::PausedStreamRetried,
+        Mutant::DroppedFamilyReturns,
+        Mutant::QueueStuckOnBadRecord,
+        Mutant::RetriesFlood,
+        Mutant::QuarantineNotPinned,
+        Mutant::FeedTrimmedByFastest,
+        Mutant::StalledAfterSchemaChange,
+        Mutant::StuckBehindFilledHole,
+        Mutant::LaterDeleteForgotten,
+        Mutant::CutAsksOnePeer,
+        Mutant::DeleteShippedBack,
+        Mutant::BootstrapSkipped,
+        Mutant::FencedWriterAccepted,
     ];
 
-    /// The name on the command line and in `TIDEMARK_PLANTED_BUG`: `log-not-synced`.
+    /// The name on the command line and in `TIDEMARK_MUTANT`: `log-not-synced`.
     pub fn name(self) -> String {
         let mut name = String::new();
         for letter in format!("{self:?}").chars() {
@@ -129,32 +129,32 @@ impl Bug {
     }
 
     /// The bug of that name.
-    pub fn parse(name: &str) -> Option<Bug> {
-        Bug::ALL.into_iter().find(|bug| bug.name() == name)
+    pub fn parse(name: &str) -> Option<Mutant> {
+        Mutant::ALL.into_iter().find(|bug| bug.name() == name)
     }
 }
 
 /// Whether this process runs with that bug.
-#[cfg(not(feature = "planted-bugs"))]
+#[cfg(not(feature = "mutants"))]
 #[inline(always)]
-pub const fn planted(_bug: Bug) -> bool {
+pub const fn planted(_bug: Mutant) -> bool {
     false
 }
 
-#[cfg(feature = "planted-bugs")]
+#[cfg(feature = "mutants")]
 pub use switch::{planted, select};
 
-#[cfg(feature = "planted-bugs")]
+#[cfg(feature = "mutants")]
 mod switch {
-    use super::Bug;
+    use super::Mutant;
     use std::sync::OnceLock;
     use std::sync::atomic::{AtomicU8, Ordering};
 
     #[cfg(not(debug_assertions))]
-    compile_error!("planted bugs belong to test builds: build without the feature `planted-bugs`");
+    compile_error!("planted bugs belong to test builds: build without the feature `mutants`");
 
     /// Where a process that was not told otherwise finds the name of its bug.
-    const VARIABLE: &str = "TIDEMARK_PLANTED_BUG";
+    const VARIABLE: &str = "TIDEMARK_MUTANT";
 
     static SELECTED: OnceLock<AtomicU8> = OnceLock::new();
 
@@ -165,7 +165,7 @@ mod switch {
                 .filter(|name| !name.is_empty())
                 .map(|name| {
                     // A mutant that silently runs without its bug would count as caught or missed for no reason.
-                    Bug::parse(&name).unwrap_or_else(|| panic!("{VARIABLE}: there is no bug named {name:?}"))
+                    Mutant::parse(&name).unwrap_or_else(|| panic!("{VARIABLE}: there is no bug named {name:?}"))
                 });
             if let Some(bug) = bug {
                 tracing::warn!(bug = %bug.name(), "this process runs with a planted bug");
@@ -175,12 +175,12 @@ mod switch {
     }
 
     /// Whether this process runs with that bug.
-    pub fn planted(bug: Bug) -> bool {
+    pub fn planted(bug: Mutant) -> bool {
         selected().load(Ordering::Relaxed) == bug as u8
     }
 
     /// Chooses the bug of this process; `None` is the product as it is. For a world inside one process.
-    pub fn select(bug: Option<Bug>) {
+    pub fn select(bug: Option<Mutant>) {
         selected().store(bug.map_or(0, |bug| bug as u8), Ordering::Relaxed);
     }
 }
@@ -191,16 +191,16 @@ mod tests {
 
     #[test]
     fn every_bug_has_a_name_of_its_own() {
-        for bug in Bug::ALL {
-            assert_eq!(Bug::parse(&bug.name()), Some(bug));
+        for bug in Mutant::ALL {
+            assert_eq!(Mutant::parse(&bug.name()), Some(bug));
         }
-        assert_eq!(Bug::LogNotSynced.name(), "log-not-synced");
-        assert_eq!(Bug::parse(""), None);
+        assert_eq!(Mutant::LogNotSynced.name(), "log-not-synced");
+        assert_eq!(Mutant::parse(""), None);
     }
 
-    #[cfg(not(feature = "planted-bugs"))]
+    #[cfg(not(feature = "mutants"))]
     #[test]
     fn the_product_has_none() {
-        const _: () = assert!(!planted(Bug::LogNotSynced));
+        const _: () = assert!(!planted(Mutant::LogNotSynced));
     }
 }

@@ -51,7 +51,7 @@ pub struct SeededRng {
 }
 
 /// What components are handed: the process's randomness.
-pub type Entropy = SeededRng;
+pub type RngSource = SeededRng;
 
 impl SeededRng {
     /// A stream that is given by its seed alone.

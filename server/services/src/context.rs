@@ -2,7 +2,7 @@
 
 use crate::data::partition::RowMap;
 use crate::data::read::Unconfirmed;
-use crate::internode::client::PeerClients;
+use crate::internode::client::NodeClients;
 use crate::rpc::admission::Admission;
 use crate::rpc::call::CallMetrics;
 use crate::rpc::errors::Failure;
@@ -13,7 +13,7 @@ use tidemark_base::{Error, GroupId, NodeId, Reason, RegionId, Result, RowRange, 
 use tidemark_catalog::{Catalog, CatalogView, Leaders};
 use tidemark_consensus::Host;
 use tidemark_replication::{RegionIdentity, Replicator};
-use tidemark_runtime::{ClockVerdict, Entropy, SharedClock};
+use tidemark_runtime::{ClockVerdict, RngSource, SharedClock};
 use tidemark_tablet::Tablet;
 
 /// How long a request waits for a newer catalog when it names something that this node has not heard of.
@@ -26,7 +26,7 @@ const CLOCK_RETRY: Duration = Duration::from_millis(500);
 /// Who this node is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeIdentity {
-    /// The cluster's configured name: nodes of another cluster are refused.
+    /// The cluster's configured name: nodes of another cluster are rejected.
     pub cluster: String,
     /// The region's name.
     pub region_name: String,
@@ -70,7 +70,7 @@ pub struct LeadingGroup {
     /// Bytes on disk of this replica.
     pub disk_bytes: u64,
     /// What is wrong with it, in words; empty = nothing.
-    pub trouble: String,
+    pub error: String,
 }
 
 /// A node's answer to a ping.
@@ -87,7 +87,7 @@ pub struct Pong {
     /// Bytes free there.
     pub disk_free_bytes: u64,
     /// What is wrong with the node, in words; empty = nothing.
-    pub trouble: String,
+    pub error: String,
     /// What it leads.
     pub leading: Vec<LeadingGroup>,
 }
@@ -110,13 +110,13 @@ pub struct ServiceContext {
     /// Best known leaders.
     pub leaders: Leaders,
     /// The other nodes of this region.
-    pub peers: Arc<PeerClients>,
+    pub peers: Arc<NodeClients>,
     /// Time.
     pub clock: SharedClock,
     /// Whether it is believed (R8).
     pub clock_verdict: Arc<ClockVerdict>,
     /// Randomness, for tokens and request ids.
-    pub entropy: Entropy,
+    pub rng_source: RngSource,
     /// Bounds.
     pub admission: Arc<Admission>,
     /// Reads that are not under way yet.
@@ -194,7 +194,7 @@ impl ServiceContext {
         }
     }
 
-    /// Refuses with CLOCK_SKEW, as a write is refused, while this node's clock is not believed (R8): for what carries its time into
+    /// Rejects with CLOCK_SKEW, as a write is rejected, while this node's clock is not believed (R8): for what carries its time into
     /// the catalog, where it stays, or is decided by it for good. Asked after the clock was read, where it is read here, so that a
     /// jump between the two is seen.
     pub fn check_clock(&self) -> Result<()> {

@@ -22,7 +22,7 @@
 //! | [`split`] | rows of a request to tablets, pure |
 //! | [`data`] | the data service; its methods in [`write`], [`write_stream`], [`read`], [`scan`], [`single_row`], [`digest`], [`aggregate`] |
 //! | [`tables`], [`replication`], [`quarantine`], [`cluster`] | administration |
-//! | [`peer`], [`peer_client`], `raft_line` | node to node, both sides |
+//! | [`peer`], [`peer_client`], `raft_stream` | node to node, both sides |
 //! | [`region`], [`region_client`] | region to region, both sides |
 //! | [`channel`] | connections and their settings |
 //!
@@ -39,7 +39,7 @@ pub mod rpc;
 pub mod server;
 
 pub use context::{LeadingGroup, NodeIdentity, NodeInfo, Pong, ServiceContext, TabletDirectory};
-pub use internode::client::PeerClients;
+pub use internode::client::NodeClients;
 pub use region::client::RegionClients;
 pub use rpc::admission::{Admission, DiskGuard};
 pub use rpc::errors::{Failure, LeaderHint};

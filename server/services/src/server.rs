@@ -8,11 +8,11 @@ use crate::admin::replication::ReplicationService;
 use crate::admin::tables::TablesService;
 use crate::context::ServiceContext;
 use crate::data::DataService;
-use crate::internode::service::PeerService;
+use crate::internode::service::InternodeService;
 use crate::region::service::RegionService;
 use crate::rpc::channel::{HEADER_BYTES_MAX, MESSAGE_BYTES_MAX};
 use std::time::Duration;
-use tidemark_proto::internal::peer_server::PeerServer;
+use tidemark_proto::internal::internode_server::InternodeServer;
 use tidemark_proto::region::region_server::RegionServer;
 use tidemark_proto::v1::cluster_server::ClusterServer;
 use tidemark_proto::v1::data_server::DataServer;
@@ -125,7 +125,10 @@ async fn routes(
         .add_service(sized!(TablesServer::new(TablesService::new(context.clone()))))
         .add_service(sized!(ReplicationServer::new(ReplicationService::new(context.clone()))))
         .add_service(sized!(ClusterServer::new(ClusterService::new(context.clone()))))
-        .add_service(sized!(PeerServer::new(PeerService::new(context.clone(), shutdown))))
+        .add_service(sized!(InternodeServer::new(InternodeService::new(
+            context.clone(),
+            shutdown
+        ))))
         .add_service(sized!(RegionServer::new(RegionService::new(context))));
     Ok((routes.routes(), health))
 }

@@ -10,15 +10,15 @@ use crate::peer::cursor::{StreamId, Taken};
 use crate::peer::quarantine::Waiting;
 use crate::peer::status::PeerQuarantine;
 use tidemark_base::{
-    BatchBuilder, Error, FamilyId, FamilySettings, PackedBatch, ReadFilter, Reason, Scope, Stamp, TableSchema,
-    VersionRange,
+    BatchBuilder, CommitTs, Error, FamilyId, FamilySettings, PackedBatch, ReadFilter, Reason, Scope, TableSchema,
+    TimestampRange,
 };
 
 #[path = "../../../tests/decoders/src/corpus.rs"]
 mod corpus;
 
 const FAMILY: FamilyId = FamilyId(0x8000_0001);
-const FIRST: Stamp = Stamp {
+const FIRST: CommitTs = CommitTs {
     epoch: 0,
     hlc: 0x0102,
     region: RegionId(1),
@@ -50,7 +50,7 @@ fn batch() -> PackedBatch {
     let mut batch = BatchBuilder::new();
     push_row(&mut batch);
     batch.begin_row(b"device/8").unwrap();
-    batch.delete(Scope::Row, VersionRange::ALL).unwrap();
+    batch.delete(Scope::Row, TimestampRange::ALL).unwrap();
     batch.end_row().unwrap();
     batch.finish().unwrap()
 }
@@ -85,7 +85,7 @@ fn commands() {
         tokens_max: 3,
     };
     let check = check_and_mutate::CheckAndMutateCommand {
-        stamp: FIRST,
+        commit_ts: FIRST,
         terms,
         row: Bytes::from_static(b"device/7"),
         predicate: ReadFilter::default(),
@@ -98,7 +98,7 @@ fn commands() {
         change,
     };
     let rmw = read_modify_write::ReadModifyWriteCommand {
-        stamp: FIRST,
+        commit_ts: FIRST,
         terms,
         now_micros: 5,
         row: Bytes::from_static(b"device/7"),
@@ -152,7 +152,11 @@ fn what_peers_are_told() {
     };
     corpus::holds(&[
         example("feed-entry", "write-with-offsets", written.encode()),
-        example("feed-entry", "close-of-r1", FeedEntry::Close { stamp: FIRST }.encode()),
+        example(
+            "feed-entry",
+            "close-of-r1",
+            FeedEntry::Close { commit_ts: FIRST }.encode(),
+        ),
         example("remote-batch", "with-unreadable", remote().encode()),
         example("remote-batch", "outcome", outcome.encode()),
     ]);
@@ -162,12 +166,12 @@ fn what_peers_are_told() {
 fn what_a_tablet_remembers() {
     let marks = Marks {
         hlc_max: 0x0103,
-        last_stamp: FIRST,
+        last_commit_ts: FIRST,
         closed: 4,
         feed_first: 5,
         feed_next: 6,
         last_rows_seq: 7,
-        facts: 8,
+        row_entries: 8,
     };
     let ack = Ack {
         seq: 1,
@@ -224,7 +228,7 @@ fn what_apply_answers() {
     let cells = [OwnedCell {
         family: FAMILY,
         qualifier: Bytes::from_static(b"t"),
-        version: 5,
+        timestamp: 5,
         value: Bytes::from_static(b"20.5"),
     }];
     let answer = |name, body: Vec<u8>| example("tablet-answer", name, response::ok(&body));

@@ -32,7 +32,7 @@
 //! | [`factory`] | where engines come from, and their directories |
 //!
 //! Invariants: INV-20, local stamps rise strictly along the log and lie above every stamp before them: by the proposer's
-//! order, checked at apply (`Step::take_local_stamps`). INV-21, replicas apply alike: apply reads no clock, no setting and
+//! order, checked at apply (`Step::take_local_commit_timestamps`). INV-21, replicas apply alike: apply reads no clock, no setting and
 //! nothing that garbage collection changes.
 //!
 //! When you change a command: its drawing and golden test in `operation/`, docs/formats/commands.md, and think of a group

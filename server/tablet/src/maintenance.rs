@@ -6,8 +6,8 @@ use crate::propose::proposer::What;
 use crate::shared::durable_log_micros;
 use crate::tablet::Tablet;
 use std::sync::atomic::Ordering;
-use tidemark_base::{Stamp, TabletId, limits};
-use tidemark_engine::{EngineError, GarbageCut};
+use tidemark_base::{CommitTs, TabletId, limits};
+use tidemark_engine::{EngineError, GcSafePoint};
 use tokio::sync::oneshot;
 
 /// Bytes of a command that carries nothing but numbers, for the queue's budget.
@@ -57,7 +57,7 @@ impl Tablet {
         let state = shared.replication();
         let wanted = state.drain_pending || (state.tokens > 0 && self.token_round());
         // Tokens expire by this clock: not while it is not trusted.
-        let trusted = shared.refused_stamping().is_none();
+        let trusted = shared.rejected_stamping().is_none();
         if !wanted || !trusted || !self.leads() {
             return;
         }
@@ -98,7 +98,7 @@ impl Tablet {
             shared.flush()?;
             let engine = shared.engine();
             let now_micros = durable_log_micros(&*engine).unwrap_or(i64::MIN).min(wall);
-            let report = engine.collect_garbage(GarbageCut { stable, now_micros })?;
+            let report = engine.collect_garbage(GcSafePoint { stable, now_micros })?;
             if !report.skipped {
                 shared.counters.garbage_collections.inc();
             }
@@ -119,11 +119,11 @@ impl Tablet {
     }
 
     /// R12 in its simple form: no fact with a stamp at or below it can arrive here any more.
-    pub fn stable_cut(&self) -> Stamp {
+    pub fn stable_cut(&self) -> CommitTs {
         let shared = self.shared();
         match shared.schema() {
             Some(schema) => shared.replication().stable_cut(&schema, &shared.descriptor.range),
-            None => Stamp::MIN,
+            None => CommitTs::MIN,
         }
     }
 

@@ -12,18 +12,18 @@ use bytes::Bytes;
 use std::future::Future;
 use std::time::Duration;
 use tidemark_base::codec::Reader;
-use tidemark_base::row_entry::Fact;
-use tidemark_base::{BatchBuilder, MutationRef, PackedBatch, ReadSpec, Result, RowRef, Stamp};
+use tidemark_base::row_entry::RowEntry;
+use tidemark_base::{BatchBuilder, CommitTs, MutationRef, PackedBatch, ReadSpec, Result, RowRef};
 use tidemark_engine::Engine;
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_runtime::mutants::{Mutant, planted};
 
 /// How long a hasty leader waits for a quorum.
 const HASTE: Duration = Duration::from_millis(50);
 
-/// [`Bug::AckBeforeQuorum`]: what a write is answered whose quorum is slow. Only writes: the other verbs answer with what
+/// [`Mutant::AckBeforeQuorum`]: what a write is answered whose quorum is slow. Only writes: the other verbs answer with what
 /// apply found, which nobody knows yet.
 pub(crate) fn hasty_answer(command: &Bytes) -> Option<Bytes> {
-    if !planted(Bug::AckBeforeQuorum) {
+    if !planted(Mutant::AckBeforeQuorum) {
         return None;
     }
     let mut reader = Reader::new(command);
@@ -40,9 +40,9 @@ pub(crate) async fn answer_in_haste(outcome: impl Future<Output = Result<Bytes>>
     tokio::time::timeout(HASTE, outcome).await.unwrap_or(Ok(answer))
 }
 
-/// [`Bug::CursorBeforeApply`]: the position of a batch is written down although the batch was refused.
+/// [`Mutant::CursorBeforeApply`]: the position of a batch is written down although the batch was rejected.
 pub(crate) fn keep_position(step: &mut Step<'_>, batch: &RemoteBatch) {
-    if !planted(Bug::CursorBeforeApply) {
+    if !planted(Mutant::CursorBeforeApply) {
         return;
     }
     let known = step.state.cursors.get(&batch.stream).cloned();
@@ -58,21 +58,25 @@ pub(crate) fn keep_position(step: &mut Step<'_>, batch: &RemoteBatch) {
     }
 }
 
-/// [`Bug::DeleteOvertakesPut`]: true for a row mutation of deletes alone whose row holds nothing.
+/// [`Mutant::DeleteOvertakesPut`]: true for a row mutation of deletes alone whose row holds nothing.
 ///
-/// [`Bug::LaterDeleteForgotten`]: only if the row holds nothing because it was deleted before.
+/// [`Mutant::LaterDeleteForgotten`]: only if the row holds nothing because it was deleted before.
 pub(crate) fn finds_nothing_to_delete(engine: &dyn Engine, row: &RowRef<'_>) -> bool {
     let RowRef::Mutation { row: key, .. } = row else {
         return false;
     };
     let finds_a_cell = || engine.read(&ReadSpec::row(key), 0)?.advance();
-    let deleted = |fact: &Fact| matches!(fact, Fact::Tombstone { row, .. } if row == key);
-    let was_deleted = || engine.facts().is_ok_and(|facts| facts.iter().any(deleted));
+    let deleted = |row_entry: &RowEntry| matches!(row_entry, RowEntry::Tombstone { row, .. } if row == key);
+    let was_deleted = || {
+        engine
+            .row_entries()
+            .is_ok_and(|row_entries| row_entries.iter().any(deleted))
+    };
     let nothing = deletes_alone(row) && finds_a_cell().is_ok_and(|found| !found);
-    nothing && (planted(Bug::DeleteOvertakesPut) || was_deleted())
+    nothing && (planted(Mutant::DeleteOvertakesPut) || was_deleted())
 }
 
-/// [`Bug::DeleteShippedBack`]: true for a row that only deletes.
+/// [`Mutant::DeleteShippedBack`]: true for a row that only deletes.
 pub(crate) fn deletes_alone(row: &RowRef<'_>) -> bool {
     match row {
         RowRef::Mutation { mutations, .. } => mutations.clone().all(|m| matches!(m, MutationRef::Delete { .. })),
@@ -80,9 +84,9 @@ pub(crate) fn deletes_alone(row: &RowRef<'_>) -> bool {
     }
 }
 
-/// [`Bug::RowCutInTheMiddle`]: two feed records of one batch, of which the first ends inside its last row mutation. None
+/// [`Mutant::RowCutInTheMiddle`]: two feed records of one batch, of which the first ends inside its last row mutation. None
 /// if there is nothing to cut there.
-pub(crate) fn cut_in_the_middle(first: Stamp, offsets: Option<&[u32]>, batch: &PackedBatch) -> Option<[Vec<u8>; 2]> {
+pub(crate) fn cut_in_the_middle(first: CommitTs, offsets: Option<&[u32]>, batch: &PackedBatch) -> Option<[Vec<u8>; 2]> {
     let last = batch.rows_len().checked_sub(1)?;
     let (mut head, mut tail) = (BatchBuilder::new(), BatchBuilder::new());
     for (index, row) in batch.rows().enumerate() {

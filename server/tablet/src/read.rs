@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use tidemark_base::{CellRef, Error, FamilyId, ReadSpec};
 use tidemark_engine::row_cache::{single_row, wants_all_newest, wants_newest};
-use tidemark_engine::{EachCell, Engine, EngineError, GoOn, RowParts};
+use tidemark_engine::{CancelCheck, EachCell, Engine, EngineError, RowParts};
 
 /// How a walk over a tablet's cells ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,7 +112,7 @@ fn sorted_families(spec: &ReadSpec) -> Option<Vec<FamilyId>> {
 /// what counts threads belongs in there, and not beside the future.
 pub(crate) async fn pass<T: Send + 'static>(
     held: impl Send + 'static,
-    work: impl FnOnce(GoOn<'_>) -> tidemark_base::Result<T> + Send + 'static,
+    work: impl FnOnce(CancelCheck<'_>) -> tidemark_base::Result<T> + Send + 'static,
 ) -> tidemark_base::Result<T> {
     // Lives as long as this future.
     let caller = Arc::new(());

@@ -12,7 +12,7 @@ pub struct TabletSettings {
     pub proposal_bytes_max: usize,
     /// Log entries on their way to commit at one time, 1..=4,096.
     pub proposals_in_flight_max: usize,
-    /// Bytes of requests that wait for the proposer or are in flight; more is refused as busy. At least as large as the
+    /// Bytes of requests that wait for the proposer or are in flight; more is rejected as busy. At least as large as the
     /// greatest batch.
     pub queue_bytes_max: usize,
     /// Unflushed bytes after which `maintain` flushes the engine.
@@ -27,12 +27,12 @@ pub struct TabletSettings {
     /// How long a write waits for commit and apply before its outcome is called unknown, milliseconds.
     pub write_timeout_ms: u64,
     /// Of a tablet with peers: silence, in milliseconds, after which its leader commits a closing stamp.
-    pub close_interval_ms: u64,
+    pub closed_timestamp_interval_ms: u64,
     /// Bytes of remote row mutations in quarantine; beyond that their stream parks. An entry counts at least 1 KiB, and has some 100
     /// bytes of memory on each replica: 3 MiB a tablet with the default, because a family that a region lacks may be missing in
     /// hundreds of tablets at once. The greatest message of a peer (20 MiB) must fit.
     pub quarantine_bytes_max: u64,
-    /// Bytes of feed beyond which writes are refused, so that an unreachable peer cannot fill the disk; 0 = no bound but
+    /// Bytes of feed beyond which writes are rejected, so that an unreachable peer cannot fill the disk; 0 = no bound but
     /// the disk's, which is the default: a lost region must not stop the one that is left.
     pub feed_bytes_max: u64,
     /// Milliseconds between two full garbage collections of a tablet.
@@ -50,7 +50,7 @@ impl Default for TabletSettings {
             tokens_max: 100_000,
             token_ttl_ms: 600_000,
             write_timeout_ms: 10_000,
-            close_interval_ms: 200,
+            closed_timestamp_interval_ms: 200,
             quarantine_bytes_max: 32 << 20,
             feed_bytes_max: 0,
             gc_interval_ms: 3_600_000,
@@ -59,23 +59,23 @@ impl Default for TabletSettings {
 }
 
 impl TabletSettings {
-    /// Refuses values that cannot work, naming the field.
+    /// Rejects values that cannot work, naming the field.
     pub fn validate(&self) -> Result<()> {
-        let refuse = |text: &str| Err(Error::invalid(Reason::SettingsInvalid, text));
+        let reject = |text: &str| Err(Error::invalid(Reason::SettingsInvalid, text));
         if !(4 << 10..=16 << 20).contains(&self.proposal_bytes_max) {
-            return refuse("proposal_bytes_max must be 4 KiB..=16 MiB");
+            return reject("proposal_bytes_max must be 4 KiB..=16 MiB");
         }
         if !(1..=4_096).contains(&self.proposals_in_flight_max) {
-            return refuse("proposals_in_flight_max must be 1..=4096");
+            return reject("proposals_in_flight_max must be 1..=4096");
         }
         if self.queue_bytes_max < limits::BATCH_BYTES_MAX {
-            return refuse("queue_bytes_max must hold the greatest batch (16 MiB and 64 KiB)");
+            return reject("queue_bytes_max must hold the greatest batch (16 MiB and 64 KiB)");
         }
         if !(1..=1_000_000).contains(&self.tokens_max) {
-            return refuse("tokens_max must be 1..=1000000");
+            return reject("tokens_max must be 1..=1000000");
         }
-        if self.write_timeout_ms == 0 || self.close_interval_ms == 0 || self.gc_interval_ms == 0 {
-            return refuse("write_timeout_ms, close_interval_ms and gc_interval_ms must be positive");
+        if self.write_timeout_ms == 0 || self.closed_timestamp_interval_ms == 0 || self.gc_interval_ms == 0 {
+            return reject("write_timeout_ms, closed_timestamp_interval_ms and gc_interval_ms must be positive");
         }
         Ok(())
     }
@@ -113,7 +113,7 @@ mod tests {
         bad.proposal_bytes_max = 100;
         assert!(bad.validate().is_err());
         let mut bad = good;
-        bad.close_interval_ms = 0;
+        bad.closed_timestamp_interval_ms = 0;
         assert!(bad.validate().is_err());
     }
 }

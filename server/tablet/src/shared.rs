@@ -76,7 +76,7 @@ impl Shared {
     /// Why this node must not stamp now (R8), if so. Neighbours are compared with twice a second; a clock that jumps in
     /// between is caught by the monotonic one, before it gives a single stamp: one stamp of an hour ahead would hold
     /// the stream to every peer up for that hour.
-    pub(crate) fn refused_stamping(&self) -> Option<String> {
+    pub(crate) fn rejected_stamping(&self) -> Option<String> {
         self.clock_verdict.doubted(MAX_SKEW_MS)
     }
 

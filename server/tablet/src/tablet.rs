@@ -27,7 +27,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::aggregate::{AggregateSpec, Aggregates};
 use tidemark_base::{
-    CellRef, Error, PackedBatch, ReadFilter, ReadSpec, Reason, RegionId, Result, RowRange, Stamp, TableSchema,
+    CellRef, CommitTs, Error, PackedBatch, ReadFilter, ReadSpec, Reason, RegionId, Result, RowRange, TableSchema,
 };
 use tidemark_consensus::{Group, Host, Role};
 use tidemark_engine::row_cache::asks_for_newest;
@@ -70,7 +70,7 @@ pub struct WriteOutcome {
     /// Rows that were written.
     pub rows_written: u32,
     /// Stamp of the first row that went through the log; `None` if none did.
-    pub first_stamp: Option<Stamp>,
+    pub first_commit_ts: Option<CommitTs>,
 }
 
 /// A conditional write of one row.
@@ -246,21 +246,21 @@ impl Tablet {
             return Ok(WriteOutcome {
                 failures,
                 rows_written: 0,
-                first_stamp: None,
+                first_commit_ts: None,
             });
         };
         let (answer, outcome) = oneshot::channel();
         self.send(batch.bytes().len(), What::Write(batch, answer))?;
-        let (first, refused) = self.wait(outcome).await?;
+        let (first, rejected) = self.wait(outcome).await?;
         let original = |row: u32| kept.as_ref().map_or(row, |kept| kept[row as usize]);
-        failures.extend(refused.into_iter().map(|(row, error)| (original(row), error)));
+        failures.extend(rejected.into_iter().map(|(row, error)| (original(row), error)));
         failures.sort_by_key(|(row, _)| *row);
         let rows_written = rows.saturating_sub(failures.len()) as u32;
         shared.counters.rows_written.add(u64::from(rows_written));
         Ok(WriteOutcome {
             failures,
             rows_written,
-            first_stamp: Some(first),
+            first_commit_ts: Some(first),
         })
     }
 
@@ -273,7 +273,7 @@ impl Tablet {
         self.check_feed_room()?;
         let admit = |batch: Option<PackedBatch>| batch.map(|b| gate.admit_row(&op.row, &b)).transpose();
         let command = CheckAndMutateCommand {
-            stamp: Stamp::MIN,
+            commit_ts: CommitTs::MIN,
             terms: self.terms(op.token),
             on_match: admit(op.on_match)?,
             on_mismatch: admit(op.on_mismatch)?,
@@ -306,7 +306,7 @@ impl Tablet {
         };
         let bytes = op.rules.iter().map(size).sum::<usize>() + op.row.len();
         let command = ReadModifyWriteCommand {
-            stamp: Stamp::MIN,
+            commit_ts: CommitTs::MIN,
             terms: self.terms(op.token),
             now_micros: 0,
             row: op.row,
@@ -320,11 +320,11 @@ impl Tablet {
     /// Applies a peer's facts, on the leader: an encoded [`RemoteBatch`] in, an encoded [`crate::RemoteOutcome`] out. May be
     /// repeated and reordered.
     ///
-    /// Refusals took nothing: `STREAM_WINDOW`, `QUARANTINE_FULL`, `PEER_NOT_LINKED`, `PEER_CLOCK_AHEAD` (R8).
+    /// Rejections took nothing: `STREAM_WINDOW`, `QUARANTINE_FULL`, `PEER_NOT_LINKED`, `PEER_CLOCK_AHEAD` (R8).
     ///
     /// Range deletes are taken however many there are: [`tidemark_base::limits::RANGE_TOMBSTONES_MAX`] is for clients. Tombstones go
-    /// behind the stable cut (R12), and the cut waits for the very message that a bound would refuse: two regions that were apart would
-    /// refuse each other for ever.
+    /// behind the stable cut (R12), and the cut waits for the very message that a bound would reject: two regions that were apart would
+    /// reject each other for ever.
     pub async fn apply_remote(&self, command: Bytes) -> Result<Bytes> {
         let shared = &self.inner.shared;
         let batch = RemoteBatch::decode(&command).map_err(|e| {
@@ -345,7 +345,7 @@ impl Tablet {
         Ok(body)
     }
 
-    /// Proposes a schema if it is newer than the applied one. With `require_empty` it is refused (`TABLE_NOT_EMPTY`) if it
+    /// Proposes a schema if it is newer than the applied one. With `require_empty` it is rejected (`TABLE_NOT_EMPTY`) if it
     /// adds a peer after rows were written; decided at apply, so that no write slips in between. `SCHEMA_CHANGING`: an earlier one
     /// has not been applied yet; ask again.
     pub async fn set_schema(&self, schema: Arc<TableSchema>, require_empty: bool) -> Result<()> {
@@ -553,7 +553,7 @@ impl Tablet {
     }
 
     /// What an operator must look at: a poisoned engine, a fault of apply or of the group.
-    pub fn trouble(&self) -> Option<String> {
+    pub fn error(&self) -> Option<String> {
         let shared = &self.inner.shared;
         let fault = shared.fault.lock().clone();
         let fault = fault.or_else(|| self.inner.group.status().fault);

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use support::*;
-use tidemark_base::batch::SERVER_VERSION;
+use tidemark_base::batch::SERVER_TIMESTAMP;
 use tidemark_base::read::{CompareOp, ValueFilter};
 use tidemark_base::{
-    BatchBuilder, ErrorKind, NodeId, PackedBatch, ReadFilter, ReadSpec, Reason, RowRange, Stamp, TableSchema,
-    VersionRange,
+    BatchBuilder, CommitTs, ErrorKind, NodeId, PackedBatch, ReadFilter, ReadSpec, Reason, RowRange, TableSchema,
+    TimestampRange,
 };
 use tidemark_consensus::ConsensusSettings;
 use tidemark_runtime::Clock;
@@ -38,7 +38,7 @@ fn increment(token: u8) -> ReadModifyWrite {
 
 /// Without its list of columns a batch is many times as large; joined by their first size, some would fit into no message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_that_grow_with_their_versions_are_not_joined() {
+async fn writes_that_grow_with_their_timestamps_are_not_joined() {
     const WRITES: u64 = 12;
     let settings = TabletSettings {
         proposal_bytes_max: 128 << 10,
@@ -57,7 +57,7 @@ async fn writes_that_grow_with_their_versions_are_not_joined() {
                 1 => format!("{column}"),
                 _ => format!("{column:064}"),
             };
-            builder.put(family(), name.as_bytes(), SERVER_VERSION, b"").unwrap();
+            builder.put(family(), name.as_bytes(), SERVER_TIMESTAMP, b"").unwrap();
         }
         builder.end_row().unwrap();
     }
@@ -84,10 +84,14 @@ async fn concurrent_writes_are_joined_and_reach_every_replica() {
         let leader = leader.clone();
         async move { leader.write(put(&format!("r{i:03}"), i, "v"), 0).await.unwrap() }
     });
-    let mut stamps: Vec<Stamp> = join_all(writes).await.iter().map(|o| o.first_stamp.unwrap()).collect();
-    stamps.sort();
-    stamps.dedup();
-    assert_eq!(stamps.len(), 500, "no stamp is given twice");
+    let mut commit_timestamps: Vec<CommitTs> = join_all(writes)
+        .await
+        .iter()
+        .map(|o| o.first_commit_ts.unwrap())
+        .collect();
+    commit_timestamps.sort();
+    commit_timestamps.dedup();
+    assert_eq!(commit_timestamps.len(), 500, "no stamp is given twice");
     let entries = leader.group().status().last_index.unwrap();
     assert!(entries < 400, "{entries} entries for 500 writes");
     cluster.wait_all_equal().await;
@@ -104,15 +108,15 @@ async fn concurrent_writes_are_joined_and_reach_every_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stamps_rise_over_leader_changes_and_a_clock_that_jumps_back() {
+async fn commit_timestamps_rise_over_leader_changes_and_a_clock_that_jumps_back() {
     let mut cluster = Cluster::start(3, schema(1, EAST, &[]), TabletSettings::default()).await;
-    let mut last = Stamp::MIN;
+    let mut last = CommitTs::MIN;
     for round in 0..4 {
         for i in 0..5 {
-            let outcome = write_somewhere(&cluster, put("same", SERVER_VERSION, &format!("{round}-{i}"))).await;
-            let stamp = outcome.first_stamp.unwrap();
-            assert!(stamp > last, "{stamp:?} after {last:?}");
-            last = stamp;
+            let outcome = write_somewhere(&cluster, put("same", SERVER_TIMESTAMP, &format!("{round}-{i}"))).await;
+            let commit_ts = outcome.first_commit_ts.unwrap();
+            assert!(commit_ts > last, "{commit_ts:?} after {last:?}");
+            last = commit_ts;
         }
         cluster.clock.set_back(Duration::from_secs(3_600));
         let leader = cluster.leader().await.group().status().node;
@@ -123,7 +127,7 @@ async fn stamps_rise_over_leader_changes_and_a_clock_that_jumps_back() {
     cluster.wait_all_equal().await;
     // Versions are of the server's clock, which went back, and rise all the same: what was written last is what is read.
     let leader = cluster.leader().await;
-    assert_eq!(leader.engine().facts().unwrap().len(), 20);
+    assert_eq!(leader.engine().row_entries().unwrap().len(), 20);
     assert_eq!(values(&leader).into_values().collect::<Vec<_>>(), ["3-4"]);
     cluster.stop().await;
 }
@@ -167,7 +171,7 @@ async fn a_follower_behind_a_purged_log_gets_the_engine_of_another() {
     cluster.start_node(away).await;
     cluster.wait_all_equal().await;
     assert_eq!(values(&cluster.nodes[&away].tablet).len(), 61);
-    assert!(cluster.nodes[&away].tablet.trouble().is_none());
+    assert!(cluster.nodes[&away].tablet.error().is_none());
     cluster.stop().await;
 }
 
@@ -179,7 +183,7 @@ async fn conditional_writes_are_decided_once() {
         row: Bytes::from_static(b"lock"),
         predicate: ReadFilter::default(),
         on_match: None,
-        on_mismatch: Some(put("lock", SERVER_VERSION, value)),
+        on_mismatch: Some(put("lock", SERVER_TIMESTAMP, value)),
         token: [token; 16],
         epoch: 0,
     };
@@ -214,12 +218,12 @@ async fn one_alone_takes_a_lock_although_the_clock_steps_back() {
             value: ValueFilter::Compare(CompareOp::Equal, Bytes::from_static(b"free")),
             ..ReadFilter::default()
         },
-        on_match: Some(put("lock", SERVER_VERSION, value)),
+        on_match: Some(put("lock", SERVER_TIMESTAMP, value)),
         on_mismatch: None,
         token: [token; 16],
         epoch: 0,
     };
-    let free = || put("lock", SERVER_VERSION, "free");
+    let free = || put("lock", SERVER_TIMESTAMP, "free");
     for round in 0..2 {
         leader.write(free(), 0).await.unwrap();
         cluster.clock.set_back(Duration::from_millis(100));
@@ -230,20 +234,20 @@ async fn one_alone_takes_a_lock_although_the_clock_steps_back() {
 
     // After an error of days the time of what is written counts for more than its place among what is there.
     cluster.clock.set_back(Duration::from_secs(2 * 86_400));
-    leader.write(put("late", SERVER_VERSION, "v"), 0).await.unwrap();
-    let mut versions = Vec::new();
+    leader.write(put("late", SERVER_TIMESTAMP, "v"), 0).await.unwrap();
+    let mut timestamps = Vec::new();
     let read = leader.read_cells(&ReadSpec::row(b"late"), false, |cell, _| {
-        versions.push(cell.version);
+        timestamps.push(cell.timestamp);
         true
     });
     read.unwrap();
-    assert_eq!(versions, [cluster.clock.now_micros()]);
+    assert_eq!(timestamps, [cluster.clock.now_micros()]);
     cluster.stop().await;
 }
 
 /// A command of which the others cannot be told would stand on the leader for ever, and all writes behind it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_conditional_write_that_no_message_holds_is_refused() {
+async fn a_conditional_write_that_no_message_holds_is_rejected() {
     let mut cluster = Cluster::start(1, schema(1, EAST, &[]), TabletSettings::default()).await;
     let leader = cluster.leader().await;
     let value = Bytes::from(vec![b'v'; 7 << 20]);
@@ -262,9 +266,9 @@ async fn a_conditional_write_that_no_message_holds_is_refused() {
         token: [token; 16],
         epoch: 0,
     };
-    let refused = leader.check_and_mutate(check(1, large.clone())).await.unwrap_err();
+    let rejected = leader.check_and_mutate(check(1, large.clone())).await.unwrap_err();
     assert_eq!(
-        (refused.kind(), refused.reason()),
+        (rejected.kind(), rejected.reason()),
         (ErrorKind::InvalidArgument, Reason::OperationTooLarge)
     );
     let rule = |qualifier: &'static [u8]| RmwRule {
@@ -276,8 +280,8 @@ async fn a_conditional_write_that_no_message_holds_is_refused() {
         rules: vec![rule(b"a"), rule(b"b"), rule(b"c")],
         ..increment(2)
     };
-    let refused = leader.read_modify_write(appends).await.unwrap_err();
-    assert_eq!(refused.reason(), Reason::OperationTooLarge);
+    let rejected = leader.read_modify_write(appends).await.unwrap_err();
+    assert_eq!(rejected.reason(), Reason::OperationTooLarge);
     assert!(!leader.check_and_mutate(check(3, None)).await.unwrap());
     cluster.stop().await;
 }
@@ -292,7 +296,12 @@ async fn a_leader_notes_in_a_schema_how_long_the_limits_before_it_held() {
     let mut cluster = Cluster::start(1, earlier.clone(), TabletSettings::default()).await;
     let leader = cluster.leader().await;
     cluster.clock.advance(Duration::from_secs(3_600));
-    let written = leader.write(put("a", 1, "v"), 0).await.unwrap().first_stamp.unwrap();
+    let written = leader
+        .write(put("a", 1, "v"), 0)
+        .await
+        .unwrap()
+        .first_commit_ts
+        .unwrap();
     cluster.clock.set_back(Duration::from_secs(1_800));
 
     let mut later = earlier;
@@ -301,8 +310,8 @@ async fn a_leader_notes_in_a_schema_how_long_the_limits_before_it_held() {
     later.families[0].set_ttl(Some(60 * MINUTE), NOW);
     leader.set_schema(Arc::new(later), false).await.unwrap();
     let noted = leader.schema().unwrap().families[0].clone();
-    assert_eq!(noted.past_limits.len(), 1);
-    assert!(noted.past_limits[0].until >= written.hlc);
+    assert_eq!(noted.previous_limits.len(), 1);
+    assert!(noted.previous_limits[0].until >= written.hlc);
     let expired_at = cluster.clock.now_micros() - 10_000_000;
     assert_eq!(
         noted.expiry_floor,
@@ -313,10 +322,15 @@ async fn a_leader_notes_in_a_schema_how_long_the_limits_before_it_held() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_idle_tablet_with_peers_closes_and_a_peers_facts_come_in() {
+async fn an_idle_tablet_with_peers_closes_and_a_peers_row_entries_come_in() {
     let mut cluster = Cluster::start(1, schema(1, EAST, &[WEST]), TabletSettings::default()).await;
     let leader = cluster.leader().await;
-    let written = leader.write(put("mine", 1, "v"), 0).await.unwrap().first_stamp.unwrap();
+    let written = leader
+        .write(put("mine", 1, "v"), 0)
+        .await
+        .unwrap()
+        .first_commit_ts
+        .unwrap();
     assert_eq!(leader.oldest_unacked_hlc(WEST).unwrap(), Some(written.hlc));
     cluster.clock.advance(Duration::from_millis(300));
     until("a closing stamp", || leader.replication_state().closed > written.hlc).await;
@@ -338,7 +352,7 @@ async fn an_idle_tablet_with_peers_closes_and_a_peers_facts_come_in() {
         last_seq: seq,
         closed_hlc: hlc,
         parts: vec![RemotePart {
-            first: Stamp {
+            first: CommitTs {
                 epoch: 0,
                 hlc,
                 region: WEST,
@@ -359,7 +373,7 @@ async fn an_idle_tablet_with_peers_closes_and_a_peers_facts_come_in() {
         .write(put("theirs", 1, "after"), 0)
         .await
         .unwrap()
-        .first_stamp
+        .first_commit_ts
         .unwrap();
     assert!(next.hlc > hlc, "a write after a peer's fact beats it (R7)");
     let far = leader
@@ -383,7 +397,7 @@ fn range_deletes(count: usize) -> PackedBatch {
     let mut builder = BatchBuilder::new();
     for row in 0..count {
         let row = RowRange::row(format!("r{row:04}").as_bytes());
-        builder.push_range_delete(&row, VersionRange::ALL).unwrap();
+        builder.push_range_delete(&row, TimestampRange::ALL).unwrap();
     }
     builder.finish().unwrap()
 }
@@ -396,10 +410,10 @@ async fn a_peers_range_deletes_are_taken_however_many_there_are() {
     let leader = cluster.leader().await;
     let written = leader.write(range_deletes(600), 0).await.unwrap();
     assert_eq!(written.rows_written, 600);
-    let theirs = Stamp {
-        hlc: written.first_stamp.unwrap().hlc + (1_000 << 16),
+    let theirs = CommitTs {
+        hlc: written.first_commit_ts.unwrap().hlc + (1_000 << 16),
         region: WEST,
-        ..Stamp::MIN
+        ..CommitTs::MIN
     };
     let message = |seq: u64, closed_hlc: u64, parts: Vec<RemotePart>| RemoteBatch {
         stream: StreamId {
@@ -426,9 +440,9 @@ async fn a_peers_range_deletes_are_taken_however_many_there_are() {
         assert_eq!((outcome.contiguous_seq, outcome.duplicate), (1, repeated));
     }
     assert_eq!(leader.engine().range_tombstones(), 1_200);
-    let refused = leader.write(range_deletes(1), 0).await.unwrap();
+    let rejected = leader.write(range_deletes(1), 0).await.unwrap();
     assert_eq!(
-        refused.failures[0].1.reason(),
+        rejected.failures[0].1.reason(),
         Reason::RangeTombstonesFull,
         "a client waits"
     );
@@ -456,12 +470,12 @@ async fn a_peers_range_deletes_are_taken_however_many_there_are() {
 
 /// O14: facts of a peer that are on their way to commit do not put a close off; only own stamps do.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_close_does_not_wait_for_a_peers_facts() {
+async fn a_close_does_not_wait_for_a_peers_row_entries() {
     let mut cluster = Cluster::start(1, schema(1, EAST, &[WEST]), TabletSettings::default()).await;
     let leader = cluster.leader().await;
     let engine = cluster.engine(NodeId(1));
     // Apply stands still, so the message stays on its way for as long as the test wants.
-    engine.refuse_commits(0, u64::MAX);
+    engine.reject_commits(0, u64::MAX);
     let message = RemoteBatch {
         stream: StreamId {
             region: WEST,
@@ -479,12 +493,12 @@ async fn a_close_does_not_wait_for_a_peers_facts() {
         let leader = leader.clone();
         async move { leader.apply_remote(message.encode()).await }
     });
-    until("apply to meet the message", || engine.refusals_left() < u64::MAX).await;
+    until("apply to meet the message", || engine.rejections_left() < u64::MAX).await;
     let before = leader.group().status().last_index;
     cluster.clock.advance(Duration::from_millis(300));
     until("a close in the log", || leader.group().status().last_index > before).await;
     assert!(!waiting.is_finished());
-    engine.refuse_commits(0, 0);
+    engine.reject_commits(0, 0);
     waiting.await.unwrap().unwrap();
     until("the close to be applied", || {
         leader.replication_state().feed_last_seq > 0
@@ -498,7 +512,12 @@ async fn a_close_does_not_wait_for_a_peers_facts() {
 async fn a_tablet_that_only_receives_closes_too() {
     let mut cluster = Cluster::start(1, schema(1, EAST, &[WEST]), TabletSettings::default()).await;
     let leader = cluster.leader().await;
-    let written = leader.write(put("mine", 1, "v"), 0).await.unwrap().first_stamp.unwrap();
+    let written = leader
+        .write(put("mine", 1, "v"), 0)
+        .await
+        .unwrap()
+        .first_commit_ts
+        .unwrap();
     let done = Arc::new(AtomicBool::new(false));
     // So many at a time that something is always in the queue, and something always on its way.
     let streams = (0..48u64).map(|tablet| {
@@ -537,7 +556,7 @@ async fn a_tablet_that_only_receives_closes_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_must_not_stamp_writes_nothing() {
+async fn a_node_that_must_not_commit_ts_writes_nothing() {
     let mut cluster = Cluster::start(1, schema(1, EAST, &[]), TabletSettings::default()).await;
     let leader = cluster.leader().await;
     cluster.clock_verdict.doubt("400 ms from the median");
@@ -557,7 +576,7 @@ async fn a_node_that_must_not_stamp_writes_nothing() {
 
 /// R8: one stamp of an hour ahead would hold the stream to every peer up for that hour.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_clock_that_jumps_between_two_comparisons_gives_no_stamp() {
+async fn a_clock_that_jumps_between_two_comparisons_gives_no_commit_ts() {
     let mut cluster = Cluster::start(1, schema(1, EAST, &[]), TabletSettings::default()).await;
     let leader = cluster.leader().await;
     cluster.clock_verdict.believe();
@@ -609,11 +628,11 @@ async fn garbage_goes_while_reads_stay_the_same() {
     for i in 0..20 {
         leader.write(put("row", 1, &format!("v{i}")), 0).await.unwrap();
     }
-    assert_eq!(leader.engine().facts().unwrap().len(), 20);
+    assert_eq!(leader.engine().row_entries().unwrap().len(), 20);
     leader.maintain().await;
     cluster.clock.advance(Duration::from_secs(2));
     leader.maintain().await;
-    assert_eq!(leader.engine().facts().unwrap().len(), 1);
+    assert_eq!(leader.engine().row_entries().unwrap().len(), 1);
     assert_eq!(values(&leader).values().next().unwrap(), "v19");
     until("collecting has flushed", || {
         leader.group().status().durable_index > Some(20)
@@ -688,22 +707,22 @@ async fn a_write_that_meets_a_full_disk_in_apply_waits_and_is_done_when_there_is
     let tablet = cluster.leader().await;
     tablet.write(put("before", 1, "v"), 0).await.unwrap();
     let engine = cluster.engine(NodeId(1));
-    engine.refuse_commits(0, u64::MAX);
+    engine.reject_commits(0, u64::MAX);
     let waiting = tokio::spawn({
         let tablet = tablet.clone();
         async move { tablet.write(put("during", 1, "v"), 0).await }
     });
-    until("two refusals", || engine.refusals_left() < u64::MAX - 1).await;
+    until("two rejections", || engine.rejections_left() < u64::MAX - 1).await;
     // Nothing more is taken in, nothing is broken, and what was applied is there.
-    let refused = tablet.write(put("refused", 1, "v"), 0).await.unwrap_err();
+    let rejected = tablet.write(put("rejected", 1, "v"), 0).await.unwrap_err();
     assert_eq!(
-        (refused.kind(), refused.reason()),
+        (rejected.kind(), rejected.reason()),
         (ErrorKind::StorageFull, Reason::DiskFull)
     );
-    assert_eq!(tablet.trouble(), None);
+    assert_eq!(tablet.error(), None);
     assert_eq!(values(&tablet).len(), 1);
     assert!(!waiting.is_finished());
-    engine.refuse_commits(0, 0);
+    engine.reject_commits(0, 0);
     assert_eq!(waiting.await.unwrap().unwrap().rows_written, 1);
     tablet.write(put("after", 1, "v"), 0).await.unwrap();
     let rows: Vec<_> = values(&tablet).into_keys().collect();

@@ -110,7 +110,7 @@ async fn a_tablet_stops_and_starts_on_its_files_and_its_log() {
         snapshot_dir: root.path().join("snapshots"),
         transport: network.transport(NodeId(1)),
         settings: ConsensusSettings::default(),
-        entropy: tidemark_runtime::Entropy::from_os(),
+        rng_source: tidemark_runtime::RngSource::from_os(),
     })
     .await
     .unwrap();
@@ -145,7 +145,7 @@ async fn a_tablet_stops_and_starts_on_its_files_and_its_log() {
         drop(cursor);
         drop(engine);
         tablet.maintain().await;
-        assert_eq!(tablet.trouble(), None);
+        assert_eq!(tablet.error(), None);
         assert_eq!(tablet.group().id(), GroupId(7));
         tablet.stop().await;
         assert!(tablet.engine().is_empty().is_err());

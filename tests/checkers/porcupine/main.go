@@ -5,7 +5,7 @@
 // The model is written for itself, from the meaning of the operations, not from the Rust one. An operation of unknown
 // outcome returns at the end of time with any answer: taking effect after everything else is the same as never.
 //
-// A column that is incremented or appended to has versions of the servers' own: of it only the newest value is known, and
+// A column that is incremented or appended to has timestamps of the servers' own: of it only the newest value is known, and
 // nothing else may put there.
 package main
 
@@ -32,7 +32,7 @@ func (c column) place() string {
 	return c.Family + "\x00" + c.Qualifier
 }
 
-type versions struct {
+type timestamps struct {
 	From int64 `json:"from"`
 	To   int64 `json:"to"`
 }
@@ -40,14 +40,14 @@ type versions struct {
 type mutation struct {
 	Do string `json:"do"`
 	column
-	Version  int64     `json:"version"`
+	Timestamp  int64     `json:"timestamp"`
 	Value    string    `json:"value"`
-	Versions *versions `json:"versions"`
+	Timestamps *timestamps `json:"timestamps"`
 }
 
 type cell struct {
 	column
-	Version int64  `json:"version"`
+	Timestamp int64  `json:"timestamp"`
 	Value   string `json:"value"`
 }
 
@@ -92,7 +92,7 @@ type operation struct {
 	counters map[string]bool
 }
 
-// A row: plain cells by column and version; of a counter its bytes.
+// A row: plain cells by column and timestamp; of a counter its bytes.
 type row struct {
 	cells    map[string]map[int64]string
 	counters map[string]string
@@ -102,18 +102,18 @@ func empty() row {
 	return row{map[string]map[int64]string{}, map[string]string{}}
 }
 
-func (r row) put(at string, version int64, value string) {
+func (r row) put(at string, timestamp int64, value string) {
 	if r.cells[at] == nil {
 		r.cells[at] = map[int64]string{}
 	}
-	r.cells[at][version] = value
+	r.cells[at][timestamp] = value
 }
 
 func (r row) copy() row {
 	next := empty()
 	for at, cells := range r.cells {
-		for version, value := range cells {
-			next.put(at, version, value)
+		for timestamp, value := range cells {
+			next.put(at, timestamp, value)
 		}
 	}
 	for at, value := range r.counters {
@@ -138,13 +138,13 @@ func (r row) apply(mutations []mutation) row {
 	next := r.copy()
 	for _, m := range mutations {
 		if m.Do == "put" {
-			next.put(m.place(), m.Version, m.Value)
+			next.put(m.place(), m.Timestamp, m.Value)
 			continue
 		}
 		for at, cells := range next.cells {
-			for version := range cells {
-				if m.deletes(at) && (m.Versions == nil || (m.Versions.From <= version && version <= m.Versions.To)) {
-					delete(cells, version)
+			for timestamp := range cells {
+				if m.deletes(at) && (m.Timestamps == nil || (m.Timestamps.From <= timestamp && timestamp <= m.Timestamps.To)) {
+					delete(cells, timestamp)
 				}
 			}
 			if len(cells) == 0 {
@@ -166,9 +166,9 @@ func (r row) newest(c column) (string, bool) {
 		return value, true
 	}
 	newest, value, found := int64(math.MinInt64), "", false
-	for version, v := range r.cells[c.place()] {
-		if version >= newest {
-			newest, value, found = version, bytes(v), true
+	for timestamp, v := range r.cells[c.place()] {
+		if timestamp >= newest {
+			newest, value, found = timestamp, bytes(v), true
 		}
 	}
 	return value, found
@@ -182,21 +182,21 @@ func (r row) holds(p *predicate) bool {
 	return found && value == bytes(p.Newest.Value)
 }
 
-// What a read shows, as text: of one column or all, of each the newest so many versions or all.
+// What a read shows, as text: of one column or all, of each the newest so many timestamps or all.
 func (r row) text(only *column, latest *int) string {
 	var lines []string
 	for at, cells := range r.cells {
 		var of []int64
-		for version := range cells {
-			of = append(of, version)
+		for timestamp := range cells {
+			of = append(of, timestamp)
 		}
 		sort.Slice(of, func(a, b int) bool { return of[a] > of[b] })
 		if latest != nil && len(of) > *latest {
 			of = of[:*latest]
 		}
-		for _, version := range of {
+		for _, timestamp := range of {
 			if only == nil || only.place() == at {
-				lines = append(lines, at+"\x00"+strconv.FormatInt(version, 10)+"\x00"+cells[version])
+				lines = append(lines, at+"\x00"+strconv.FormatInt(timestamp, 10)+"\x00"+cells[timestamp])
 			}
 		}
 	}
@@ -215,11 +215,11 @@ func shown(cells []cell, counters map[string]bool) string {
 	newest := map[string]int64{}
 	for _, c := range cells {
 		if !counters[c.place()] {
-			seen.put(c.place(), c.Version, c.Value)
+			seen.put(c.place(), c.Timestamp, c.Value)
 			continue
 		}
-		if last, found := newest[c.place()]; !found || c.Version > last {
-			newest[c.place()], seen.counters[c.place()] = c.Version, bytes(c.Value)
+		if last, found := newest[c.place()]; !found || c.Timestamp > last {
+			newest[c.place()], seen.counters[c.place()] = c.Timestamp, bytes(c.Value)
 		}
 	}
 	return seen.text(nil, nil)

@@ -116,7 +116,7 @@ pub struct Operation {
     pub seen: Option<Seen>,
     /// The write's stamp, if the observer can know it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stamp: Option<Stamp>,
+    pub commit_ts: Option<CommitTs>,
     /// The error's kind and reason, for people.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
@@ -133,7 +133,7 @@ pub struct Decided {
     /// The row.
     pub row: Octets,
     /// Its stamp.
-    pub stamp: Stamp,
+    pub commit_ts: CommitTs,
     /// In their order.
     pub mutations: Vec<Mutation>,
 }
@@ -204,7 +204,7 @@ pub enum Action {
         end: Option<Octets>,
         /// Which versions.
         #[serde(default)]
-        versions: Versions,
+        timestamps: Timestamps,
     },
 }
 
@@ -228,7 +228,7 @@ pub enum Mutation {
         /// The qualifier.
         qualifier: Octets,
         /// Microseconds.
-        version: i64,
+        timestamp: i64,
         /// Unique at its coordinate.
         value: Octets,
     },
@@ -240,7 +240,7 @@ pub enum Mutation {
         qualifier: Octets,
         /// Which versions.
         #[serde(default)]
-        versions: Versions,
+        timestamps: Timestamps,
     },
     /// Deletes versions of a family.
     DeleteFamily {
@@ -248,41 +248,41 @@ pub enum Mutation {
         family: String,
         /// Which versions.
         #[serde(default)]
-        versions: Versions,
+        timestamps: Timestamps,
     },
     /// Deletes versions of the row.
     DeleteRow {
         /// Which versions.
         #[serde(default)]
-        versions: Versions,
+        timestamps: Timestamps,
     },
 }
 
 /// A closed range of versions; the default is all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Versions {
+pub struct Timestamps {
     /// First.
     pub from: i64,
     /// Last.
     pub to: i64,
 }
 
-impl Versions {
+impl Timestamps {
     /// All.
-    pub const ALL: Versions = Versions {
+    pub const ALL: Timestamps = Timestamps {
         from: i64::MIN,
         to: i64::MAX,
     };
 
     /// True if it is in the range.
-    pub fn contains(&self, version: i64) -> bool {
-        self.from <= version && version <= self.to
+    pub fn contains(&self, timestamp: i64) -> bool {
+        self.from <= timestamp && timestamp <= self.to
     }
 }
 
-impl Default for Versions {
+impl Default for Timestamps {
     fn default() -> Self {
-        Versions::ALL
+        Timestamps::ALL
     }
 }
 
@@ -330,17 +330,17 @@ pub struct Cell {
     /// The qualifier.
     pub qualifier: Octets,
     /// Microseconds.
-    pub version: i64,
+    pub timestamp: i64,
     /// The value.
     pub value: Octets,
     /// Its stamp, if the observer can see it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stamp: Option<Stamp>,
+    pub commit_ts: Option<CommitTs>,
 }
 
 /// A stamp (R2), compared left to right.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Stamp {
+pub struct CommitTs {
     /// 0 for active-active tables.
     pub epoch: u32,
     /// Milliseconds since 1970 in the upper 48 bits, a count in the lower 16.
@@ -453,7 +453,7 @@ pub struct TableState {
     pub content_hash: Option<String>,
     /// The same with stamps.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stamps_hash: Option<String>,
+    pub commit_ts_hash: Option<String>,
 }
 
 /// What crossed a directed link, in row mutations, counted when all was quiet.
@@ -553,11 +553,11 @@ impl<'de> Deserialize<'de> for Octets {
 
 impl Mutation {
     /// A put.
-    pub fn put(family: &str, qualifier: impl AsRef<[u8]>, version: i64, value: impl AsRef<[u8]>) -> Mutation {
+    pub fn put(family: &str, qualifier: impl AsRef<[u8]>, timestamp: i64, value: impl AsRef<[u8]>) -> Mutation {
         Mutation::Put {
             family: family.to_owned(),
             qualifier: qualifier.into(),
-            version,
+            timestamp,
             value: value.into(),
         }
     }
@@ -677,7 +677,7 @@ impl Operation {
             returned: None,
             outcome: Outcome::Unknown,
             seen: None,
-            stamp: None,
+            commit_ts: None,
             error: None,
         }
     }

@@ -62,7 +62,7 @@ pub fn check(history: &History, finals: &[FinalState], logs: &[NodeLog], plan: &
     checks::decided::check(&evidence, &mut report);
     checks::converged::check(&evidence, &mut report);
     checks::watermark::check(&evidence, &mut report);
-    checks::stamps::check(&evidence, &mut report);
+    checks::commit_ts::check(&evidence, &mut report);
     checks::causality::check(&evidence, &mut report);
     checks::atomic::check(&evidence, &mut report);
     checks::crossed::check(&evidence, &mut report);

@@ -1,8 +1,8 @@
 //! Reads a history. Whatever the bytes, it returns: a line that is no record is kept as such, and fails the run.
 
 use crate::history::{
-    Action, Decided, FORMAT, Fault, Mark, Mutation, Octets, Operation, Outcome, Phase, PhaseName, Record, Run, Stamp,
-    Table, Watermark,
+    Action, CommitTs, Decided, FORMAT, Fault, Mark, Mutation, Octets, Operation, Outcome, Phase, PhaseName, Record,
+    Run, Table, Watermark,
 };
 use std::collections::{HashMap, HashSet};
 use std::io::{BufRead, Read};
@@ -142,30 +142,34 @@ impl History {
             }
         }
         problems.into_iter().for_each(|problem| self.problem(problem));
-        self.stamp_operations();
+        self.commit_ts_operations();
     }
 
     /// Gives operations the stamps that their region's log gave them. A value names its writer, so a put is found by it; what only
     /// deletes stays without, and so does what was made twice.
-    fn stamp_operations(&mut self) {
+    fn commit_ts_operations(&mut self) {
         type Value<'a> = (&'a str, &'a str, &'a Octets, &'a Octets);
-        let mut stamps: HashMap<Value<'_>, Option<Stamp>> = HashMap::new();
+        let mut commit_timestamps: HashMap<Value<'_>, Option<CommitTs>> = HashMap::new();
         for decided in &self.decided {
             for value in decided.mutations.iter().filter_map(value_of) {
-                stamps
+                commit_timestamps
                     .entry((&decided.region, &decided.table, &decided.row, value))
-                    .and_modify(|stamp| *stamp = stamp.filter(|known| *known == decided.stamp))
-                    .or_insert(Some(decided.stamp));
+                    .and_modify(|commit_ts| *commit_ts = commit_ts.filter(|known| *known == decided.commit_ts))
+                    .or_insert(Some(decided.commit_ts));
             }
         }
-        for operation in self.operations.iter_mut().filter(|operation| operation.stamp.is_none()) {
+        for operation in self
+            .operations
+            .iter_mut()
+            .filter(|operation| operation.commit_ts.is_none())
+        {
             let Action::Write { mutations } = &operation.action else {
                 continue;
             };
             let value = mutations.iter().find_map(value_of);
-            operation.stamp = value.and_then(|value| {
+            operation.commit_ts = value.and_then(|value| {
                 let key = (&*operation.region, &*operation.table, &operation.row, value);
-                stamps.get(&key).copied().flatten()
+                commit_timestamps.get(&key).copied().flatten()
             });
         }
     }
@@ -189,7 +193,7 @@ fn value_of(mutation: &Mutation) -> Option<&Octets> {
 mod tests {
     use super::*;
     use crate::history::{Action, Mutation, Octets, Recorder, Seen};
-    use crate::history::{Cell, Column, Predicate, Stamp, Versions};
+    use crate::history::{Cell, Column, CommitTs, Predicate, Timestamps};
     use parking_lot::Mutex;
     use proptest::prelude::*;
     use std::sync::Arc;
@@ -278,22 +282,22 @@ mod tests {
     }
 
     fn any_operation() -> impl Strategy<Value = Operation> {
-        let mutation = (any_octets(), any::<i64>(), any_octets(), 0u8..4).prop_map(|(q, version, value, kind)| {
-            let (family, versions) = ("m".to_owned(), Versions { from: 0, to: version });
+        let mutation = (any_octets(), any::<i64>(), any_octets(), 0u8..4).prop_map(|(q, timestamp, value, kind)| {
+            let (family, timestamps) = ("m".to_owned(), Timestamps { from: 0, to: timestamp });
             match kind {
                 0 => Mutation::Put {
                     family,
                     qualifier: q,
-                    version,
+                    timestamp,
                     value,
                 },
                 1 => Mutation::DeleteColumn {
                     family,
                     qualifier: q,
-                    versions,
+                    timestamps,
                 },
-                2 => Mutation::DeleteFamily { family, versions },
-                _ => Mutation::DeleteRow { versions },
+                2 => Mutation::DeleteFamily { family, timestamps },
+                _ => Mutation::DeleteRow { timestamps },
             }
         });
         let mutations = proptest::collection::vec(mutation, 0..3);
@@ -318,12 +322,12 @@ mod tests {
                 5 => Action::Scan { end: Some(q) },
                 _ => Action::DeleteRange {
                     end: None,
-                    versions: Versions::ALL,
+                    timestamps: Timestamps::ALL,
                 },
             }
         });
         (action, any_octets(), any::<(u64, u64, u64)>()).prop_map(|(action, row, (id, call, hlc))| {
-            let stamp = Some(Stamp {
+            let commit_ts = Some(CommitTs {
                 epoch: 1,
                 hlc,
                 region: 2,
@@ -331,9 +335,9 @@ mod tests {
             let cell = Cell {
                 family: "m".to_owned(),
                 qualifier: row.clone(),
-                version: -1,
+                timestamp: -1,
                 value: row.clone(),
-                stamp,
+                commit_ts,
             };
             let mut operation = Operation::begun(id, 1, "east", "t", &row.0, action, call);
             operation.seen = Some(Seen::Cells(vec![cell]));

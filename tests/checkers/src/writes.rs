@@ -10,7 +10,7 @@
 //! Whatever else happened, the order of the two is open and each may win. So every judgement here says only what no
 //! correct system can show.
 
-use crate::history::{Action, Cell, Column, Mutation, Nanos, Octets, Operation, Outcome, Seen, Versions};
+use crate::history::{Action, Cell, Column, Mutation, Nanos, Octets, Operation, Outcome, Seen, Timestamps};
 use crate::plan::Plan;
 use crate::read::History;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -38,7 +38,7 @@ pub struct Write<'a> {
 pub struct Delete<'a> {
     family: Option<&'a str>,
     qualifier: Option<&'a Octets>,
-    versions: Versions,
+    timestamps: Timestamps,
 }
 
 impl Delete<'_> {
@@ -46,7 +46,7 @@ impl Delete<'_> {
     pub fn covers(&self, at: &Coordinate<'_>) -> bool {
         self.family.is_none_or(|family| family == at.0)
             && self.qualifier.is_none_or(|qualifier| qualifier == at.1)
-            && self.versions.contains(at.2)
+            && self.timestamps.contains(at.2)
     }
 }
 
@@ -90,30 +90,30 @@ pub fn normalised(mutations: &[Mutation]) -> Normalised<'_> {
             Mutation::Put {
                 family,
                 qualifier,
-                version,
+                timestamp,
                 value,
             } => {
-                puts.insert((&**family, qualifier, *version), value);
+                puts.insert((&**family, qualifier, *timestamp), value);
                 continue;
             }
             Mutation::DeleteColumn {
                 family,
                 qualifier,
-                versions,
+                timestamps,
             } => Delete {
                 family: Some(family),
                 qualifier: Some(qualifier),
-                versions: *versions,
+                timestamps: *timestamps,
             },
-            Mutation::DeleteFamily { family, versions } => Delete {
+            Mutation::DeleteFamily { family, timestamps } => Delete {
                 family: Some(family),
                 qualifier: None,
-                versions: *versions,
+                timestamps: *timestamps,
             },
-            Mutation::DeleteRow { versions } => Delete {
+            Mutation::DeleteRow { timestamps } => Delete {
                 family: None,
                 qualifier: None,
-                versions: *versions,
+                timestamps: *timestamps,
             },
         };
         puts.retain(|at, _| !delete.covers(at));
@@ -202,21 +202,21 @@ impl<'a> Writes<'a> {
         let mut rows: BTreeMap<(&'a str, &'a Octets), RowWrites<'a>> = BTreeMap::new();
         let mut ranges = Vec::new();
         for operation in history.operations.iter().filter(|operation| operation.may_write()) {
-            if let Action::DeleteRange { end, versions } = &operation.action {
-                ranges.push((operation, end.as_ref(), *versions));
+            if let Action::DeleteRange { end, timestamps } = &operation.action {
+                ranges.push((operation, end.as_ref(), *timestamps));
                 continue;
             }
             let row = rows.entry((&operation.table, &operation.row)).or_default();
             row.writes.extend(row_writes(operation));
         }
         for ((table, row), writes) in &mut rows {
-            for (operation, end, versions) in &ranges {
+            for (operation, end, timestamps) in &ranges {
                 if operation.table == *table && operation.row <= **row && end.is_none_or(|end| *row < end) {
                     let mut write = Write::new(operation, operation.outcome == Outcome::Ok);
                     write.deletes.push(Delete {
                         family: None,
                         qualifier: None,
-                        versions: *versions,
+                        timestamps: *timestamps,
                     });
                     writes.writes.push(write);
                 }
@@ -255,7 +255,7 @@ impl<'a> Writes<'a> {
         if a.id == b.id {
             return false;
         }
-        if let (Some(a), Some(b)) = (a.stamp, b.stamp) {
+        if let (Some(a), Some(b)) = (a.commit_ts, b.commit_ts) {
             return a < b;
         }
         self.ended_before(a, b)
@@ -468,7 +468,7 @@ fn row_writes(operation: &Operation) -> Vec<Write<'_>> {
 impl Cell {
     /// Where it stands in its row.
     pub fn coordinate(&self) -> Coordinate<'_> {
-        (&self.family, &self.qualifier, self.version)
+        (&self.family, &self.qualifier, self.timestamp)
     }
 }
 
@@ -505,7 +505,7 @@ impl<'a> RowRead<'a> {
         let newer = self
             .cells
             .iter()
-            .filter(|cell| cell.family == at.0 && cell.qualifier == *at.1 && cell.version > at.2);
+            .filter(|cell| cell.family == at.0 && cell.qualifier == *at.1 && cell.timestamp > at.2);
         asked && self.latest.is_none_or(|n| newer.count() < n as usize)
     }
 }

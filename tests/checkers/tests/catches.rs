@@ -39,26 +39,26 @@ fn put(id: u64, region: &str, table: &str, row: &str, qualifiers: &[&str], times
 }
 
 fn delete_row() -> Action {
-    let versions = Versions::ALL;
+    let timestamps = Timestamps::ALL;
     Action::Write {
-        mutations: vec![Mutation::DeleteRow { versions }],
+        mutations: vec![Mutation::DeleteRow { timestamps }],
     }
 }
 
-fn cell(qualifier: &str, version: i64, value: &str) -> Cell {
+fn cell(qualifier: &str, timestamp: i64, value: &str) -> Cell {
     Cell {
         family: "m".to_owned(),
         qualifier: qualifier.into(),
-        version,
+        timestamp,
         value: value.into(),
-        stamp: None,
+        commit_ts: None,
     }
 }
 
 fn cells(shown: &[(&str, i64, &str)]) -> Vec<Cell> {
     shown
         .iter()
-        .map(|(q, version, value)| cell(q, *version, value))
+        .map(|(q, timestamp, value)| cell(q, *timestamp, value))
         .collect()
 }
 
@@ -78,8 +78,8 @@ fn read(id: u64, region: &str, table: &str, row: &str, shown: &[(&str, i64, &str
     read
 }
 
-fn stamp(n: u64, region: u16) -> Option<Stamp> {
-    Some(Stamp {
+fn commit_ts(n: u64, region: u16) -> Option<CommitTs> {
+    Some(CommitTs {
         epoch: 0,
         hlc: n,
         region,
@@ -117,7 +117,7 @@ fn final_state(region: &str) -> FinalState {
         table: name.to_owned(),
         rows,
         content_hash: Some("ab".to_owned()),
-        stamps_hash: None,
+        commit_ts_hash: None,
     };
     let mut tables = vec![table("t", final_rows())];
     if region == "east" {
@@ -150,7 +150,7 @@ fn operations() -> Vec<Operation> {
     let delete_and_put = Action::Write {
         mutations: vec![
             Mutation::DeleteRow {
-                versions: Versions::ALL,
+                timestamps: Timestamps::ALL,
             },
             Mutation::put("m", "c", 6, "op8"),
         ],
@@ -411,8 +411,8 @@ fn regions_that_differ_o5() {
         p.finals[0].tables[0].rows[1].cells[1].value = "op4".into()
     });
     caught("O5", "\"y\" differs", |p| {
-        p.finals[0].tables[0].rows[3].cells[0].stamp = stamp(5, 2);
-        p.finals[1].tables[0].rows[3].cells[0].stamp = stamp(6, 2);
+        p.finals[0].tables[0].rows[3].cells[0].commit_ts = commit_ts(5, 2);
+        p.finals[1].tables[0].rows[3].cells[0].commit_ts = commit_ts(6, 2);
     });
     caught("O5", "content digests", |p| {
         p.finals[1].tables[0].content_hash = Some("cd".to_owned())
@@ -427,8 +427,8 @@ fn regions_that_agree_on_the_wrong_winner_o5() {
             .retain(|o| o.table != "t" || !["r", "d"].contains(&o.row.text().as_str()));
         p.operations.push(put(30, "east", "t", "r", &["a"], (0, 10)));
         p.operations.push(put(31, "west", "t", "r", &["a"], (5, 9)));
-        p.op(30).stamp = stamp(1_000, 1);
-        p.op(31).stamp = stamp(1_000, 2);
+        p.op(30).commit_ts = commit_ts(1_000, 1);
+        p.op(31).commit_ts = commit_ts(1_000, 2);
         p.finals
             .iter_mut()
             .for_each(|state| state.tables[0].rows.retain(|r| r.row != "d".into()));
@@ -457,7 +457,7 @@ fn decide(parts: &mut Parts) {
                 region: o.region.clone(),
                 table: o.table.clone(),
                 row: o.row.clone(),
-                stamp: stamp(1_000 + o.id, if o.region == "east" { 1 } else { 2 })?,
+                commit_ts: commit_ts(1_000 + o.id, if o.region == "east" { 1 } else { 2 })?,
                 mutations: mutations.clone(),
             }),
             _ => None,
@@ -480,7 +480,7 @@ fn what_the_logs_have_is_held_against_what_clients_were_told_o6() {
         // Operation 4: the final states cannot say so, because operation 6 hides it.
         p.decided.remove(1);
     });
-    caught("O6", "refused a write and its log has it", |p| {
+    caught("O6", "rejected a write and its log has it", |p| {
         decide(p);
         p.op(4).outcome = Outcome::Fail;
         p.sees(5, &[]);
@@ -522,16 +522,16 @@ fn a_watermark_that_runs_ahead_o7() {
         p.sees(5, &[("a", 1, "op1")]);
     });
     // By the watermark itself, where stamps are known; the lag alone would allow it.
-    let by_stamp = |complete: u64, parts: &mut Parts| {
+    let by_commit_ts = |complete: u64, parts: &mut Parts| {
         parts.operations.retain(|o| ![4, 6].contains(&o.id));
         parts.end_with("r", &[("a", 1, "op1"), ("b", 1, "op1")]);
         parts.sees(5, &[]);
-        parts.op(1).stamp = stamp(77, 1);
+        parts.op(1).commit_ts = commit_ts(77, 1);
         parts.watermarks[0].lag_ms = Some(45);
         parts.watermarks[0].complete_hlc = Some(complete);
     };
-    caught("O7", "shows nothing", |p| by_stamp(77, p));
-    passes(|p| by_stamp(76, p));
+    caught("O7", "shows nothing", |p| by_commit_ts(77, p));
+    passes(|p| by_commit_ts(76, p));
 }
 
 #[test]
@@ -561,7 +561,7 @@ fn what_was_read_before_it_was_overwritten_comes_back_o8() {
         p.plan.clock_margin = 10_000 * MS;
         p.op(6).action = Action::Write {
             mutations: vec![Mutation::DeleteRow {
-                versions: Versions::ALL,
+                timestamps: Timestamps::ALL,
             }],
         };
         p.end_with("r", &[("a", 1, "op4"), ("b", 1, "op4")]);
@@ -612,14 +612,14 @@ fn a_row_that_is_torn_o12() {
 }
 
 #[test]
-fn stamps_that_fall_or_are_shared_o4() {
+fn commit_timestamps_that_fall_or_are_shared_o4() {
     caught("O4", "the stamp fell", |p| {
-        p.op(20).stamp = stamp(9, 1);
-        p.op(21).stamp = stamp(8, 1);
+        p.op(20).commit_ts = commit_ts(9, 1);
+        p.op(21).commit_ts = commit_ts(8, 1);
     });
     caught("O4", "two writes have the stamp", |p| {
-        p.op(4).stamp = stamp(9, 2);
-        p.op(6).stamp = stamp(9, 2);
+        p.op(4).commit_ts = commit_ts(9, 2);
+        p.op(6).commit_ts = commit_ts(9, 2);
     });
 }
 

@@ -75,7 +75,7 @@ fn packed_batch(bytes: &[u8]) -> bool {
         assert_eq!(odd.map_or(0, |odd| odd.rows_len()), batch.rows_len() / 2);
         let normal = tidemark_base::normalize::normalize(batch, 1);
         if let Ok(normal) = normal {
-            assert!(!normal.has_server_versions());
+            assert!(!normal.has_server_timestamps());
             assert_eq!(PackedBatch::parse(normal.bytes().clone()).as_ref(), Ok(&normal));
         }
     }
@@ -132,16 +132,16 @@ fn series_record(bytes: &[u8]) -> bool {
     let mut read = false;
     for value in [Bytes::copy_from_slice(bytes), with_sum(bytes), with_sum(content)] {
         numbers_of_columns(&value);
-        let Ok(facts) = merger.union([&value[..]]) else {
+        let Ok(row_entries) = merger.union([&value[..]]) else {
             continue;
         };
         read = true;
-        if facts.is_empty() {
+        if row_entries.is_empty() {
             continue;
         }
-        let block = merger.encode(&facts);
+        let block = merger.encode(&row_entries);
         let again = merger.union([&block[..]]).expect("what was encoded is read");
-        assert_eq!(again.len(), facts.len());
+        assert_eq!(again.len(), row_entries.len());
         assert_eq!(merger.encode(&again), block, "a set of facts has one block");
     }
     read
@@ -150,9 +150,9 @@ fn series_record(bytes: &[u8]) -> bool {
 /// The ways around cells, which aggregates take.
 fn numbers_of_columns(value: &[u8]) {
     let (mut scratch, mut floats, mut integers) = (DecodeScratch::default(), Vec::new(), Vec::new());
-    let (mut versions, mut positions) = (Vec::new(), Vec::new());
+    let (mut timestamps, mut positions) = (Vec::new(), Vec::new());
     let _ = for_each_segment(value, |segment| {
-        segment.versions(&mut versions)?;
+        segment.timestamps(&mut timestamps)?;
         for column in segment.columns() {
             let counts = |read: bool, found: usize| assert!(!read || found == column.cells(), "a number for each cell");
             counts(column.floats(ByteOrder::Big, &mut floats, &mut scratch)?, floats.len());
@@ -163,7 +163,7 @@ fn numbers_of_columns(value: &[u8]) {
             );
             column.positions(&mut positions, &mut scratch)?;
             assert!(
-                positions.iter().all(|at| (*at as usize) < versions.len()),
+                positions.iter().all(|at| (*at as usize) < timestamps.len()),
                 "a tick for each cell"
             );
         }

@@ -78,7 +78,7 @@ fn message<M: Message + Default>(bytes: &[u8], take: fn(M) -> Result<()>) -> boo
     M::decode(Bytes::copy_from_slice(bytes)).is_ok_and(|message| take(message).is_ok())
 }
 
-/// Whatever the batch, each of its rows goes somewhere or is refused.
+/// Whatever the batch, each of its rows goes somewhere or is rejected.
 fn write(request: v1::WriteRequest) -> Result<()> {
     let split = match request.packed.is_empty() {
         true => split_readable(&request.rows, &SCHEMA, TABLE, &TABLETS),

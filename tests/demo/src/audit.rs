@@ -49,7 +49,7 @@ impl Shown {
         if row.key.starts_with(SENSOR_ROWS) {
             let cells = row.cells.iter().map(|c| {
                 (
-                    (row.key.clone(), c.family.to_string(), c.qualifier.clone(), c.version),
+                    (row.key.clone(), c.family.to_string(), c.qualifier.clone(), c.timestamp),
                     c.value.clone(),
                 )
             });
@@ -57,26 +57,26 @@ impl Shown {
             return;
         }
         if row.key.ends_with(b"~beat") {
-            let versions = self
+            let timestamps = self
                 .beats
                 .entry(String::from_utf8_lossy(&row.key).into_owned())
                 .or_default();
             for cell in &row.cells {
                 let ours = *cell.family == *FAMILY && cell.qualifier == BEAT.as_bytes();
                 self.strangers += u64::from(!ours);
-                self.beats_different += u64::from(ours && cell.value != cell.version.to_string().as_bytes());
-                versions.insert(cell.version);
+                self.beats_different += u64::from(ours && cell.value != cell.timestamp.to_string().as_bytes());
+                timestamps.insert(cell.timestamp);
             }
             return;
         }
         let ledger = shared.ledger.lock();
         for cell in &row.cells {
             self.strangers += u64::from(*cell.family != *FAMILY);
-            ledger.see(&mut self.check, &row.key, &cell.qualifier, cell.version, &cell.value);
+            ledger.see(&mut self.check, &row.key, &cell.qualifier, cell.timestamp, &cell.value);
         }
     }
 
-    fn versions(&self, row: &str) -> HashSet<i64> {
+    fn timestamps(&self, row: &str) -> HashSet<i64> {
         self.beats.get(row).cloned().unwrap_or_default()
     }
 }
@@ -86,7 +86,7 @@ impl Shown {
 pub fn missing_of_east(shared: &Shared, probe_rows: &[String], shown: &Shown) -> (u64, Option<u64>) {
     let (mut count, mut oldest) = shared.ledger.lock().missing_of(0, &shown.check);
     for (beats, row) in shared.beats.iter().zip(probe_rows) {
-        let (more, when) = beats.lock().missing(Some(0), &shown.versions(row));
+        let (more, when) = beats.lock().missing(Some(0), &shown.timestamps(row));
         count += more;
         oldest = [oldest, when].into_iter().flatten().min();
     }
@@ -110,7 +110,7 @@ pub fn full(
     };
     let mut examples = verdict.examples;
     for (beats, row) in shared.beats.iter().zip(probe_rows) {
-        let (missing, _) = beats.lock().missing(None, &shown.versions(row));
+        let (missing, _) = beats.lock().missing(None, &shown.timestamps(row));
         report.cells_missing += missing;
         if missing > 0 {
             examples.push(format!("{missing} beats of {row}"));

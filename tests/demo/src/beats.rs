@@ -11,7 +11,7 @@ pub struct Beat {
     /// By which region.
     pub region: RegionIndex,
     /// The version of the cell that it wrote, unique in its row; its value is the same number as text.
-    pub version: i64,
+    pub timestamp: i64,
 }
 
 /// Acknowledgements of one tablet's prober, in the order of time.
@@ -69,7 +69,7 @@ impl Beats {
         for beat in self
             .beats
             .iter()
-            .filter(|b| region.is_none_or(|r| r == b.region) && !shown.contains(&b.version))
+            .filter(|b| region.is_none_or(|r| r == b.region) && !shown.contains(&b.timestamp))
         {
             count += 1;
             oldest = oldest.or(Some(beat.at_micros));
@@ -88,7 +88,7 @@ mod tests {
             beats.note(Beat {
                 at_micros: *at,
                 region: *by,
-                version: *at as i64,
+                timestamp: *at as i64,
             })
         });
         beats

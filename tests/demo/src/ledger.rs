@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! issue ──> pending ──┬─ acknowledge(region, when)  must be in both regions at the end
-//!                     ├─ refuse                     was never applied, says the server
+//!                     ├─ reject                     was never applied, says the server
 //!                     └─ leave unknown              may be there or not: counted, not lost
 //! ```
 
@@ -26,15 +26,15 @@ pub enum Outcome {
         /// When, in microseconds since the start of the run.
         at_micros: u64,
     },
-    /// Refused for certain: not applied.
-    Refused,
+    /// Rejected for certain: not applied.
+    Rejected,
     /// Sent, and nobody knows.
     Unknown,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Entry {
-    version: i64,
+    timestamp: i64,
     tick: Tick,
     outcome: Outcome,
 }
@@ -55,21 +55,21 @@ pub struct Totals {
     pub issued: u64,
     /// Acknowledged by any region.
     pub acknowledged: u64,
-    /// Refused for certain.
-    pub refused: u64,
+    /// Rejected for certain.
+    pub rejected: u64,
     /// Unknown or still pending.
     pub unknown: u64,
 }
 
 impl Ledger {
     /// Notes a tick that is about to be written. Versions must rise.
-    pub fn issue(&mut self, version: i64, tick: Tick) -> TickNumber {
+    pub fn issue(&mut self, timestamp: i64, tick: Tick) -> TickNumber {
         assert!(
-            self.entries.last().is_none_or(|last| last.version < version),
+            self.entries.last().is_none_or(|last| last.timestamp < timestamp),
             "versions of a run rise"
         );
         self.entries.push(Entry {
-            version,
+            timestamp,
             tick,
             outcome: Outcome::Pending,
         });
@@ -90,7 +90,7 @@ impl Ledger {
         for entry in &self.entries {
             match entry.outcome {
                 Outcome::Acknowledged { .. } => totals.acknowledged += 1,
-                Outcome::Refused => totals.refused += 1,
+                Outcome::Rejected => totals.rejected += 1,
                 Outcome::Pending | Outcome::Unknown => totals.unknown += 1,
             }
         }
@@ -107,8 +107,8 @@ impl Ledger {
     }
 
     /// Adds one shown cell of a device's row to a comparison.
-    pub fn see(&self, check: &mut Check, row: &[u8], qualifier: &[u8], version: i64, value: &[u8]) {
-        let number = self.entries.binary_search_by_key(&version, |e| e.version).ok();
+    pub fn see(&self, check: &mut Check, row: &[u8], qualifier: &[u8], timestamp: i64, value: &[u8]) {
+        let number = self.entries.binary_search_by_key(&timestamp, |e| e.timestamp).ok();
         let metric = KINDS.iter().position(|k| k.name.as_bytes() == qualifier);
         let (Some(number), Some(metric)) = (number, metric) else {
             // A tick that was issued after the comparison began is no stranger, and none of its business.
@@ -147,7 +147,7 @@ impl Ledger {
             if different + missing > 0 && verdict.examples.len() < 3 {
                 verdict
                     .examples
-                    .push(format!("device {} version {}", entry.tick.device, entry.version));
+                    .push(format!("device {} version {}", entry.tick.device, entry.timestamp));
             }
         }
         verdict
@@ -210,7 +210,7 @@ mod tests {
                 check,
                 row.as_bytes(),
                 kind.name.as_bytes(),
-                entry.version,
+                entry.timestamp,
                 value_text(value).as_bytes(),
             );
         }
@@ -251,7 +251,7 @@ mod tests {
             Totals {
                 issued: 4,
                 acknowledged: 3,
-                refused: 0,
+                rejected: 0,
                 unknown: 1
             }
         );

@@ -60,7 +60,7 @@ pub struct Shared {
     pub first_error: Mutex<String>,
     /// Names of the regions, by [`RegionIndex`].
     pub regions: Vec<String>,
-    last_version: Mutex<i64>,
+    last_timestamp: Mutex<i64>,
 }
 
 impl Shared {
@@ -75,7 +75,7 @@ impl Shared {
             lag_max_ms: AtomicU64::new(0),
             first_error: Mutex::default(),
             regions,
-            last_version: Mutex::new(0),
+            last_timestamp: Mutex::new(0),
         }
     }
 
@@ -85,8 +85,8 @@ impl Shared {
     }
 
     /// A version that no other write of this run has, near the wall clock.
-    pub fn next_version(&self) -> i64 {
-        let mut last = self.last_version.lock();
+    pub fn next_timestamp(&self) -> i64 {
+        let mut last = self.last_timestamp.lock();
         *last = now_micros().max(*last + 1);
         *last
     }
@@ -141,13 +141,13 @@ async fn issue(
     tick: Tick,
     tickets: &mpsc::Sender<(TickNumber, WriteTicket)>,
 ) -> Result<()> {
-    let (number, version) = {
+    let (number, timestamp) = {
         // Both under the ledger's lock: versions rise in the ledger.
         let mut ledger = shared.ledger.lock();
-        let version = shared.next_version();
-        (ledger.issue(version, tick), version)
+        let timestamp = shared.next_timestamp();
+        (ledger.issue(timestamp, tick), timestamp)
     };
-    match writer.write(mutation(&tick, version)).await {
+    match writer.write(mutation(&tick, timestamp)).await {
         Ok(ticket) => tickets
             .send((number, ticket))
             .await
@@ -158,12 +158,12 @@ async fn issue(
 }
 
 /// One tick as one row mutation.
-fn mutation(tick: &Tick, version: i64) -> RowMutation {
+fn mutation(tick: &Tick, timestamp: i64) -> RowMutation {
     KINDS
         .iter()
         .zip(tick.values)
         .fold(RowMutation::new(device_row(tick.device)), |row, (kind, value)| {
-            row.put(FAMILY, kind.name, version, value_text(value))
+            row.put(FAMILY, kind.name, timestamp, value_text(value))
         })
 }
 
@@ -197,7 +197,7 @@ fn settle(shared: &Shared, number: TickNumber, result: Result<String, ClientErro
             if error.is_unknown_outcome() {
                 Outcome::Unknown
             } else {
-                Outcome::Refused
+                Outcome::Rejected
             }
         }
     };
@@ -211,8 +211,8 @@ pub async fn probe(shared: Arc<Shared>, writer: Writer, tablet: usize, row: Stri
     beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while !*stop.borrow() {
         beat.tick().await;
-        let version = shared.next_version();
-        let mutation = RowMutation::new(&row).put(FAMILY, BEAT, version, version.to_string());
+        let timestamp = shared.next_timestamp();
+        let mutation = RowMutation::new(&row).put(FAMILY, BEAT, timestamp, timestamp.to_string());
         let result = match writer.write(mutation).await {
             Ok(ticket) => ticket.await,
             Err(error) => Err(error),
@@ -223,7 +223,7 @@ pub async fn probe(shared: Arc<Shared>, writer: Writer, tablet: usize, row: Stri
                 shared.beats[tablet].lock().note(Beat {
                     at_micros: shared.at_micros(),
                     region,
-                    version,
+                    timestamp,
                 });
             }
             Err(error) => shared.note_error(&error),
@@ -242,8 +242,8 @@ pub async fn load_series(shared: &Shared, writer: &Writer, series: &[Series]) ->
         for readings in one.readings.chunks(READINGS_PER_MUTATION) {
             let mutation = readings
                 .iter()
-                .fold(RowMutation::new(&row), |mutation, (version, value)| {
-                    mutation.put(FAMILY, READING, *version, value)
+                .fold(RowMutation::new(&row), |mutation, (timestamp, value)| {
+                    mutation.put(FAMILY, READING, *timestamp, value)
                 });
             tickets.push((readings, writer.write(mutation).await));
         }
@@ -257,9 +257,9 @@ pub async fn load_series(shared: &Shared, writer: &Writer, series: &[Series]) ->
                 failed += readings.len() as u64;
                 continue;
             }
-            for (version, value) in readings {
+            for (timestamp, value) in readings {
                 let qualifier = Bytes::from_static(READING.as_bytes());
-                oracle.note(row.clone(), FAMILY, qualifier, *version, Bytes::from(value.clone()));
+                oracle.note(row.clone(), FAMILY, qualifier, *timestamp, Bytes::from(value.clone()));
             }
         }
     }
@@ -296,10 +296,10 @@ mod tests {
     }
 
     #[test]
-    fn versions_rise_and_are_never_given_twice() {
+    fn timestamps_rise_and_are_never_given_twice() {
         let shared = Shared::new(vec!["east".into()], 1);
-        let versions: Vec<i64> = (0..1_000).map(|_| shared.next_version()).collect();
-        assert!(versions.windows(2).all(|w| w[0] < w[1]));
+        let timestamps: Vec<i64> = (0..1_000).map(|_| shared.next_timestamp()).collect();
+        assert!(timestamps.windows(2).all(|w| w[0] < w[1]));
         assert_eq!(
             (shared.region_index("east"), shared.region_index("south")),
             (0, RegionIndex::MAX)

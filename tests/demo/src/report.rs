@@ -38,7 +38,7 @@ pub struct Report {
     /// What the audits found, one a region.
     pub regions: Vec<RegionReport>,
     /// What went wrong, in words; empty if nothing.
-    pub troubles: Vec<String>,
+    pub errors: Vec<String>,
 }
 
 /// The demo's settings.
@@ -63,8 +63,8 @@ pub struct WritesReport {
     pub ticks_issued: u64,
     /// Acknowledged.
     pub ticks_acknowledged: u64,
-    /// Refused for certain.
-    pub ticks_refused: u64,
+    /// Rejected for certain.
+    pub ticks_rejected: u64,
     /// Answer lost: applied or not, nobody knows. Counted, not lost.
     pub ticks_unknown: u64,
     /// Due, and not even tried, because the client was two seconds behind.
@@ -91,7 +91,7 @@ pub struct RegionReport {
     /// Hash of the visible cells, hexadecimal.
     pub content_hash: String,
     /// The same with the cells' stamps.
-    pub stamps_hash: String,
+    pub commit_ts_hash: String,
     /// Acknowledged cells that it does not show.
     pub cells_missing: u64,
     /// Acknowledged cells that it shows with another value.
@@ -120,16 +120,16 @@ impl Report {
     /// Decides `ok`, `lost` and `equal` from the regions' numbers.
     pub fn judge(&mut self) {
         self.lost = self.regions.iter().map(|r| r.cells_missing + r.cells_different).sum();
-        let hashes = |r: &RegionReport| (r.rows, r.cells, r.content_hash.clone(), r.stamps_hash.clone());
+        let hashes = |r: &RegionReport| (r.rows, r.cells, r.content_hash.clone(), r.commit_ts_hash.clone());
         self.equal = self.regions.len() == 2
             && !self.regions[0].content_hash.is_empty()
             && hashes(&self.regions[0]) == hashes(&self.regions[1]);
         let strangers: u64 = self.regions.iter().map(|r| r.strangers).sum();
         if strangers > 0 {
-            self.troubles
+            self.errors
                 .push(format!("{strangers} cells are shown that nobody wrote"));
         }
-        self.ok = self.lost == 0 && self.equal && self.troubles.is_empty();
+        self.ok = self.lost == 0 && self.equal && self.errors.is_empty();
     }
 
     /// The report for people, without the last line.
@@ -155,8 +155,8 @@ impl Report {
         line(
             "writes not acknowledged",
             format!(
-                "{} unknown, {} refused, {} not tried",
-                w.ticks_unknown, w.ticks_refused, w.ticks_skipped
+                "{} unknown, {} rejected, {} not tried",
+                w.ticks_unknown, w.ticks_rejected, w.ticks_skipped
             ),
         );
         line("acknowledged cells lost", self.lost.to_string());
@@ -183,7 +183,7 @@ impl Report {
                 &format!("{}: content hash", r.name),
                 format!("{} ({} rows, {} cells)", r.content_hash, r.rows, r.cells),
             );
-            line(&format!("{}: stamps hash", r.name), r.stamps_hash.clone());
+            line(&format!("{}: stamps hash", r.name), r.commit_ts_hash.clone());
             line(
                 &format!("{}: audit", r.name),
                 format!(
@@ -195,8 +195,8 @@ impl Report {
         if !w.first_error.is_empty() {
             line("first error of a write", w.first_error.clone());
         }
-        for trouble in &self.troubles {
-            line("trouble", trouble.clone());
+        for trouble in &self.errors {
+            line("error", trouble.clone());
         }
         out
     }

@@ -295,7 +295,7 @@ impl Run {
                 .progress
                 .say(&format!("equal {} ms after the load ended", self.report.settle_ms)),
             // Not the end of the story: the audit tells what is lost.
-            Err(e) => self.report.troubles.push(format!("{e:#}")),
+            Err(e) => self.report.errors.push(format!("{e:#}")),
         }
         Ok(())
     }
@@ -351,10 +351,10 @@ impl Run {
             region.rows = digest.rows;
             region.cells = digest.cells;
             region.content_hash = hex(&digest.content_hash);
-            region.stamps_hash = hex(&digest.stamps_hash);
+            region.commit_ts_hash = hex(&digest.commit_ts_hash);
             for example in examples.iter().take(6) {
                 self.report
-                    .troubles
+                    .errors
                     .push(format!("{} lacks or changed: {example}", region.name));
             }
             self.report.regions.push(region);
@@ -370,7 +370,7 @@ impl Run {
         let writes = &mut self.report.writes;
         writes.ticks_issued = totals.issued;
         writes.ticks_acknowledged = totals.acknowledged;
-        writes.ticks_refused = totals.refused;
+        writes.ticks_rejected = totals.rejected;
         writes.ticks_unknown = totals.unknown;
         writes.ticks_skipped = self.shared.skipped.load(Ordering::Relaxed);
         writes.probes_acknowledged = probes;

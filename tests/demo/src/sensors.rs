@@ -56,9 +56,9 @@ fn read(stem: &str, from: impl std::io::Read) -> Result<Series> {
         let (Some(time), Some(value)) = (record.get(0), record.get(1)) else {
             bail!("line {line} has no two columns")
         };
-        let version = version_of(time)
+        let timestamp = timestamp_of(time)
             .with_context(|| format!("line {line}: {time:?} is not a time like 2013-12-02 21:15:00"))?;
-        replaced += u64::from(readings.insert(version, value.to_owned()).is_some());
+        replaced += u64::from(readings.insert(timestamp, value.to_owned()).is_some());
     }
     Ok(Series {
         row: format!("sensor/{stem}"),
@@ -68,7 +68,7 @@ fn read(stem: &str, from: impl std::io::Read) -> Result<Series> {
 }
 
 /// Microseconds since 1970 of a UTC time without a zone.
-pub fn version_of(time: &str) -> Result<i64> {
+pub fn timestamp_of(time: &str) -> Result<i64> {
     let civil: jiff::civil::DateTime = time.trim().parse()?;
     Ok(civil.to_zoned(jiff::tz::TimeZone::UTC)?.timestamp().as_microsecond())
 }
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn fractions_are_kept_and_mistakes_name_the_line() {
-        assert_eq!(version_of("1970-01-01 00:00:00.000123").unwrap(), 123);
+        assert_eq!(timestamp_of("1970-01-01 00:00:00.000123").unwrap(), 123);
         let error = read("a", "timestamp,value\n2013-12-02 21:15:00,1\nnever,2\n".as_bytes()).unwrap_err();
         assert!(error.to_string().contains("line 3"), "{error:#}");
         let error = read("a", "time,value\n".as_bytes()).unwrap_err();

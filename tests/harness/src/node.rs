@@ -12,7 +12,7 @@ pub struct NodeSpec {
     /// Region name.
     pub region: String,
     /// Region number.
-    pub region_number: u16,
+    pub region_id: u16,
     /// Node number.
     pub id: u64,
     /// Zone name.
@@ -80,7 +80,7 @@ impl NodeProcess {
             s.zone,
             self.data_dir(),
             s.region,
-            s.region_number,
+            s.region_id,
             s.grpc,
             s.admin
         );

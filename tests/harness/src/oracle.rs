@@ -32,8 +32,8 @@ pub struct Audit {
 
 impl Acknowledged {
     /// Notes one acknowledged cell.
-    pub fn note(&mut self, row: Bytes, family: &str, qualifier: Bytes, version: i64, value: Bytes) {
-        self.cells.insert((row, family.to_owned(), qualifier, version), value);
+    pub fn note(&mut self, row: Bytes, family: &str, qualifier: Bytes, timestamp: i64, value: Bytes) {
+        self.cells.insert((row, family.to_owned(), qualifier, timestamp), value);
     }
 
     /// Takes what another one noted.

@@ -129,7 +129,7 @@ impl World {
             for id in 1..=region.nodes {
                 let spec = NodeSpec {
                     region: region.name.clone(),
-                    region_number: region.number,
+                    region_id: region.number,
                     id,
                     zone: format!("{}-{}", region.name, (b'a' + (id - 1) as u8) as char),
                     grpc: address(id, 7311),

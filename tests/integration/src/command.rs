@@ -70,7 +70,7 @@ impl Tidemark {
     }
 
     /// Runs a command that must fail with that code and say each of those words on standard error.
-    pub async fn refused<S: AsRef<str>>(&self, arguments: &[S], code: i32, words: &[&str]) -> Result<()> {
+    pub async fn rejected<S: AsRef<str>>(&self, arguments: &[S], code: i32, words: &[&str]) -> Result<()> {
         let said = self.run(arguments).await?;
         let shown: Vec<&str> = arguments
             .iter()

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn stamps_within_the_margin_may_be_in_either_order() {
+    fn commit_timestamps_within_the_margin_may_be_in_either_order() {
         let zero = Instant::now();
         let mut history = History::new(Duration::from_millis(2));
         let ms = Duration::from_millis(1);

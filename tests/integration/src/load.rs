@@ -68,10 +68,10 @@ async fn write_rows(writer: Writer, rows: String, value_bytes: usize, stop: watc
     let mut count = 0u64;
     while !*stop.borrow() {
         count += 1;
-        let (row, version) = (format!("{rows}{count:08}"), now_micros());
+        let (row, timestamp) = (format!("{rows}{count:08}"), now_micros());
         let value = value_of(&row, value_bytes);
         let mutation = QUALIFIERS.iter().fold(RowMutation::new(&row), |mutation, q| {
-            mutation.put(FAMILY, q, version, &value)
+            mutation.put(FAMILY, q, timestamp, &value)
         });
         let outcome = match writer.write(mutation).await {
             Ok(ticket) => ticket.await,
@@ -81,7 +81,7 @@ async fn write_rows(writer: Writer, rows: String, value_bytes: usize, stop: watc
             Ok(_) => {
                 for q in QUALIFIERS {
                     let (row, q) = (Bytes::from(row.clone()), Bytes::from_static(q.as_bytes()));
-                    notes.acknowledged.note(row, FAMILY, q, version, value.clone());
+                    notes.acknowledged.note(row, FAMILY, q, timestamp, value.clone());
                 }
                 notes.gap = notes.gap.max(last.elapsed());
                 last = Instant::now();

@@ -19,7 +19,12 @@ pub async fn scanned(table: &Table, request: ScanRequest) -> Result<Vec<(Coordin
     while let Some(row) = rows.next().await {
         let row = row?;
         let cells = row.cells.into_iter();
-        out.extend(cells.map(|c| ((row.key.clone(), c.family.to_string(), c.qualifier, c.version), c.value)));
+        out.extend(cells.map(|c| {
+            (
+                (row.key.clone(), c.family.to_string(), c.qualifier, c.timestamp),
+                c.value,
+            )
+        }));
     }
     Ok(out)
 }

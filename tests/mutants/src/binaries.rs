@@ -1,4 +1,4 @@
-//! Everything that evidence runs, from one build of the whole workspace with the feature `planted-bugs`: the bug is chosen
+//! Everything that evidence runs, from one build of the whole workspace with the feature `mutants`: the bug is chosen
 //! by the run, so one build serves all of them.
 //!
 //! It is the build of which `./x test` runs all tests, so nothing is compiled for the mutants alone. A build of what they need
@@ -18,7 +18,7 @@ const BUILD: [&str; 8] = [
     "--bins",
     "--tests",
     "--features",
-    "planted-bugs",
+    "mutants",
     "--message-format=json-render-diagnostics",
 ];
 /// The simulation's program.

@@ -4,7 +4,7 @@
 //! bug as its users would, that layer has a row of its own. `says` is a part of the failure's own words: a test that fails
 //! for another reason has found something else, or nothing.
 
-use tidemark_runtime::mutants::Bug;
+use tidemark_runtime::mutants::Mutant;
 
 /// Where evidence stands, from the cheapest to the dearest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -153,47 +153,47 @@ const FEED: &str = "stamps rise";
 const ACKNOWLEDGED: &str = "O6 acknowledged: ";
 
 /// The evidence against a bug. Exhaustive, so that a bug without evidence does not compile.
-pub fn evidence(bug: Bug) -> Vec<Evidence> {
+pub fn evidence(bug: Mutant) -> Vec<Evidence> {
     match bug {
-        Bug::LogNotSynced
-        | Bug::VoteNotSynced
-        | Bug::FailedSyncTrusted
-        | Bug::TornTailTrusted
-        | Bug::ReadNotConfirmed
-        | Bug::OldLeaderConfirmed
-        | Bug::AckBeforeQuorum
-        | Bug::SnapshotWithoutMembership => of_groups(bug),
-        Bug::TieByArrival
-        | Bug::TombstoneDroppedEarly
-        | Bug::CompactionRestamps
-        | Bug::DeleteOvertakesPut
-        | Bug::RowNotNormalised
-        | Bug::DroppedFamilyReturns
-        | Bug::IncrementTwice => of_facts(bug),
-        Bug::CursorBeforeApply
-        | Bug::HlcNotMerged
-        | Bug::OriginShippedBack
-        | Bug::QuarantineNotCounted
-        | Bug::RowCutInTheMiddle
-        | Bug::PausedStreamRetried
-        | Bug::QueueStuckOnBadRecord
-        | Bug::RetriesFlood
-        | Bug::QuarantineNotPinned
-        | Bug::FeedTrimmedByFastest => of_streams(bug),
-        Bug::StalledAfterSchemaChange
-        | Bug::StuckBehindFilledHole
-        | Bug::LaterDeleteForgotten
-        | Bug::CutAsksOnePeer
-        | Bug::DeleteShippedBack
-        | Bug::BootstrapSkipped
-        | Bug::FencedWriterAccepted => of_regions(bug),
+        Mutant::LogNotSynced
+        | Mutant::VoteNotSynced
+        | Mutant::FailedSyncTrusted
+        | Mutant::TornTailTrusted
+        | Mutant::ReadNotConfirmed
+        | Mutant::OldLeaderConfirmed
+        | Mutant::AckBeforeQuorum
+        | Mutant::SnapshotWithoutMembership => of_groups(bug),
+        Mutant::TieByArrival
+        | Mutant::TombstoneDroppedEarly
+        | Mutant::CompactionRestamps
+        | Mutant::DeleteOvertakesPut
+        | Mutant::RowNotNormalised
+        | Mutant::DroppedFamilyReturns
+        | Mutant::IncrementTwice => of_row_entries(bug),
+        Mutant::CursorBeforeApply
+        | Mutant::HlcNotMerged
+        | Mutant::OriginShippedBack
+        | Mutant::QuarantineNotCounted
+        | Mutant::RowCutInTheMiddle
+        | Mutant::PausedStreamRetried
+        | Mutant::QueueStuckOnBadRecord
+        | Mutant::RetriesFlood
+        | Mutant::QuarantineNotPinned
+        | Mutant::FeedTrimmedByFastest => of_streams(bug),
+        Mutant::StalledAfterSchemaChange
+        | Mutant::StuckBehindFilledHole
+        | Mutant::LaterDeleteForgotten
+        | Mutant::CutAsksOnePeer
+        | Mutant::DeleteShippedBack
+        | Mutant::BootstrapSkipped
+        | Mutant::FencedWriterAccepted => of_regions(bug),
     }
 }
 
 /// Log, votes, reads, members.
-fn of_groups(bug: Bug) -> Vec<Evidence> {
+fn of_groups(bug: Mutant) -> Vec<Evidence> {
     match bug {
-        Bug::LogNotSynced => vec![
+        Mutant::LogNotSynced => vec![
             rules(
                 CONSENSUS,
                 "log::file_tests::an_entry_is_reported_only_behind_a_sync",
@@ -211,7 +211,7 @@ fn of_groups(bug: Bug) -> Vec<Evidence> {
             ),
             servers("power-loss", 1, 3, &[ACKNOWLEDGED]),
         ],
-        Bug::VoteNotSynced => vec![
+        Mutant::VoteNotSynced => vec![
             rules(
                 CONSENSUS,
                 "log::file_tests::a_vote_is_reported_only_behind_a_sync",
@@ -220,7 +220,7 @@ fn of_groups(bug: Bug) -> Vec<Evidence> {
             // What was written behind the lost vote is there: a hole in the log.
             seeds(14, &["log damaged", "election safety"]),
         ],
-        Bug::FailedSyncTrusted => vec![
+        Mutant::FailedSyncTrusted => vec![
             rules(
                 CONSENSUS,
                 "log::file_tests::a_failed_sync_poisons_the_store_for_ever",
@@ -228,24 +228,24 @@ fn of_groups(bug: Bug) -> Vec<Evidence> {
             ),
             seeds(14, &["log damaged", "committed on a quorum", "O6"]),
         ],
-        Bug::TornTailTrusted => vec![rules(
+        Mutant::TornTailTrusted => vec![rules(
             CONSENSUS,
             "log::file_tests::a_write_interrupted_anywhere_is_cut_off",
             &["cut at"],
         )],
-        Bug::ReadNotConfirmed => vec![file(
+        Mutant::ReadNotConfirmed => vec![file(
             Layer::Groups,
             CONSENSUS,
             "all",
             "cluster::a_partitioned_old_leader_answers_no_linearizable_read",
             &["unwrap_err"],
         )],
-        Bug::OldLeaderConfirmed => vec![rules(
+        Mutant::OldLeaderConfirmed => vec![rules(
             CONSENSUS,
             "confirm::tests::a_voter_that_has_promised_itself_to_somebody_newer_says_no",
             &["an old leadership was confirmed"],
         )],
-        Bug::AckBeforeQuorum => vec![
+        Mutant::AckBeforeQuorum => vec![
             file(
                 Layer::Groups,
                 TABLET,
@@ -255,7 +255,7 @@ fn of_groups(bug: Bug) -> Vec<Evidence> {
             ),
             seeds(1, &["O6", "linearizable"]),
         ],
-        Bug::SnapshotWithoutMembership => vec![file(
+        Mutant::SnapshotWithoutMembership => vec![file(
             Layer::Groups,
             CONSENSUS,
             "all",
@@ -267,11 +267,11 @@ fn of_groups(bug: Bug) -> Vec<Evidence> {
 }
 
 /// What wins, what is visible, what is forgotten.
-fn of_facts(bug: Bug) -> Vec<Evidence> {
+fn of_row_entries(bug: Mutant) -> Vec<Evidence> {
     const NEUTRAL: &str = "neutral::schedules_are_neutral_in_memory";
     const SHOWN: &[&str] = &["Test failed: assertion failed: `(left == right)`"];
     match bug {
-        Bug::TieByArrival => vec![
+        Mutant::TieByArrival => vec![
             file(
                 Layer::Rules,
                 ENGINE,
@@ -281,13 +281,13 @@ fn of_facts(bug: Bug) -> Vec<Evidence> {
             ),
             seeds(2, &["O5 converged"]),
         ],
-        Bug::TombstoneDroppedEarly | Bug::CompactionRestamps => {
+        Mutant::TombstoneDroppedEarly | Mutant::CompactionRestamps => {
             vec![
                 file(Layer::Rules, ENGINE, "conformance", NEUTRAL, SHOWN),
                 seeds(1, &[STATE, WATERMARK, "O5", "O6", "O8"]),
             ]
         }
-        Bug::DeleteOvertakesPut => vec![
+        Mutant::DeleteOvertakesPut => vec![
             rules(
                 TABLET,
                 "tests::remote::a_delete_hides_an_older_put_that_comes_behind_it",
@@ -295,7 +295,7 @@ fn of_facts(bug: Bug) -> Vec<Evidence> {
             ),
             seeds(3, &[STATE, WATERMARK, "O5"]),
         ],
-        Bug::RowNotNormalised => vec![
+        Mutant::RowNotNormalised => vec![
             rules(
                 TABLET,
                 "admit::tests::two_values_at_one_coordinate_of_a_row_mutation_become_the_later_one",
@@ -303,12 +303,12 @@ fn of_facts(bug: Bug) -> Vec<Evidence> {
             ),
             seeds(1, &["two values with one stamp"]),
         ],
-        Bug::DroppedFamilyReturns => vec![rules(
+        Mutant::DroppedFamilyReturns => vec![rules(
             CATALOG,
             "operation::tests::a_dropped_family_comes_back_as_another_one",
             &["a name alone is no family"],
         )],
-        Bug::IncrementTwice => vec![
+        Mutant::IncrementTwice => vec![
             rules(TABLET, "tests::properties::a_token_counts_once", SHOWN),
             file(
                 Layer::Groups,
@@ -324,10 +324,10 @@ fn of_facts(bug: Bug) -> Vec<Evidence> {
 }
 
 /// What crosses between regions, and what is known of it.
-fn of_streams(bug: Bug) -> Vec<Evidence> {
-    const KEPT: &str = "tests::remote::facts_keep_their_stamps_and_stay_out_of_the_feed";
+fn of_streams(bug: Mutant) -> Vec<Evidence> {
+    const KEPT: &str = "tests::remote::row_entries_keep_their_commit_timestamps_and_stay_out_of_the_feed";
     match bug {
-        Bug::CursorBeforeApply => vec![
+        Mutant::CursorBeforeApply => vec![
             rules(
                 TABLET,
                 "tests::remote::a_full_quarantine_parks_the_stream",
@@ -335,17 +335,17 @@ fn of_streams(bug: Bug) -> Vec<Evidence> {
             ),
             seeds(5, &[WATERMARK, "O5", "O6"]),
         ],
-        Bug::HlcNotMerged => vec![
+        Mutant::HlcNotMerged => vec![
             rules(TABLET, KEPT, &["R7"]),
             file(
                 Layer::Groups,
                 TABLET,
                 "cluster",
-                "an_idle_tablet_with_peers_closes_and_a_peers_facts_come_in",
+                "an_idle_tablet_with_peers_closes_and_a_peers_row_entries_come_in",
                 &["a write after a peer's fact beats it (R7)"],
             ),
         ],
-        Bug::OriginShippedBack => vec![
+        Mutant::OriginShippedBack => vec![
             rules(TABLET, KEPT, &["only what originated here (R14)"]),
             file(
                 Layer::Groups,
@@ -356,7 +356,7 @@ fn of_streams(bug: Bug) -> Vec<Evidence> {
             ),
             seeds(1, &[FEED, "O13"]),
         ],
-        Bug::QuarantineNotCounted => vec![
+        Mutant::QuarantineNotCounted => vec![
             rules(
                 TABLET,
                 "tests::remote::unknown_families_wait_whole_and_hold_the_complete_watermark",
@@ -364,7 +364,7 @@ fn of_streams(bug: Bug) -> Vec<Evidence> {
             ),
             seeds(1, &[WATERMARK]),
         ],
-        Bug::RowCutInTheMiddle => vec![
+        Mutant::RowCutInTheMiddle => vec![
             rules(
                 TABLET,
                 "tests::operations::a_row_mutation_stands_whole_in_one_feed_record",
@@ -372,29 +372,29 @@ fn of_streams(bug: Bug) -> Vec<Evidence> {
             ),
             seeds(1, &[FEED, "O12"]),
         ],
-        Bug::PausedStreamRetried => vec![rules(
+        Mutant::PausedStreamRetried => vec![rules(
             REPLICATION,
             "stream_core::tests::a_paused_stream_retries_nothing_until_it_is_resumed",
             &["sent again while paused"],
         )],
-        Bug::QueueStuckOnBadRecord => vec![file(
+        Mutant::QueueStuckOnBadRecord => vec![file(
             Layer::Groups,
             REPLICATION,
             "all",
             "receiving::a_record_that_cannot_be_read_is_kept_aside_once_and_the_rest_flows",
             &["a record of it cannot be read"],
         )],
-        Bug::RetriesFlood => vec![rules(
+        Mutant::RetriesFlood => vec![rules(
             REPLICATION,
             "window::tests::after_a_failure_one_message_at_a_time_goes_until_one_succeeds",
             &["take_retry"],
         )],
-        Bug::QuarantineNotPinned => vec![rules(
+        Mutant::QuarantineNotPinned => vec![rules(
             TABLET,
             "replication_state::tests::the_cut_is_the_least_of_all_that_may_still_arrive",
             &["what waits holds the cut"],
         )],
-        Bug::FeedTrimmedByFastest => vec![rules(
+        Mutant::FeedTrimmedByFastest => vec![rules(
             TABLET,
             "tests::operations::the_feed_is_trimmed_by_the_slowest_peer",
             &["the other peer holds everything"],
@@ -405,33 +405,33 @@ fn of_streams(bug: Bug) -> Vec<Evidence> {
 
 /// What only shows with a third region, a changed schema, or a peer that was replaced: each is another store's mistake, and one
 /// rule sees it.
-fn of_regions(bug: Bug) -> Vec<Evidence> {
+fn of_regions(bug: Mutant) -> Vec<Evidence> {
     let (name, says): (_, &[&str]) = match bug {
-        Bug::StalledAfterSchemaChange => (
+        Mutant::StalledAfterSchemaChange => (
             "tests::remote::unknown_families_wait_whole_and_hold_the_complete_watermark",
             &["what waited for it still waits"],
         ),
-        Bug::StuckBehindFilledHole => (
+        Mutant::StuckBehindFilledHole => (
             "stream::tests::the_watermark_waits_for_the_hole",
             &["what waited behind it counts"],
         ),
-        Bug::LaterDeleteForgotten => (
+        Mutant::LaterDeleteForgotten => (
             "tests::remote::of_two_deletes_the_later_one_counts_against_a_third_regions_put",
             &["a put came back from between two deletes"],
         ),
-        Bug::CutAsksOnePeer => (
+        Mutant::CutAsksOnePeer => (
             "replication_state::tests::the_cut_waits_for_the_slowest_of_two_peers",
             &["may still send what is newer"],
         ),
-        Bug::DeleteShippedBack => (
+        Mutant::DeleteShippedBack => (
             "tests::remote::a_peers_delete_stays_out_of_the_feed",
             &["a peer's delete would go back to it (R14)"],
         ),
-        Bug::BootstrapSkipped => (
+        Mutant::BootstrapSkipped => (
             "tests::links::rows_of_an_earlier_peer_count_when_the_next_link_asks_for_an_empty_table",
             &["a link began over rows that nobody ships"],
         ),
-        Bug::FencedWriterAccepted => (
+        Mutant::FencedWriterAccepted => (
             "tests::operations::a_write_of_another_epoch_is_fenced",
             &["a writer of an older epoch was let in"],
         ),
@@ -446,7 +446,7 @@ mod tests {
 
     #[test]
     fn every_bug_has_evidence_that_says_what_is_wrong() {
-        for bug in Bug::ALL {
+        for bug in Mutant::ALL {
             let all = evidence(bug);
             assert!(!all.is_empty(), "{}: nothing would catch it", bug.name());
             assert!(

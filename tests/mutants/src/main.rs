@@ -12,7 +12,7 @@ use tidemark_mutants::evidence::{Evidence, Layer, Means, evidence};
 use tidemark_mutants::judge::{Verdict, caught};
 use tidemark_mutants::run::run;
 use tidemark_mutants::table::{Row, Table};
-use tidemark_runtime::mutants::Bug;
+use tidemark_runtime::mutants::Mutant;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -29,7 +29,7 @@ The last line is `N passed, N failed`; the exit code is 0 only if every bug was 
 struct Options {
     /// Only this bug; may be given several times.
     #[arg(long, value_name = "NAME", value_parser = bug)]
-    bug: Vec<Bug>,
+    bug: Vec<Mutant>,
 
     /// Only evidence of this layer: rules, groups, simulation, servers.
     #[arg(long, value_name = "LAYER", value_parser = layer)]
@@ -44,8 +44,8 @@ struct Options {
     list: bool,
 }
 
-fn bug(name: &str) -> Result<Bug, String> {
-    Bug::parse(name).ok_or_else(|| format!("there is no bug of that name; see --list ({} bugs)", Bug::ALL.len()))
+fn bug(name: &str) -> Result<Mutant, String> {
+    Mutant::parse(name).ok_or_else(|| format!("there is no bug of that name; see --list ({} bugs)", Mutant::ALL.len()))
 }
 
 fn layer(name: &str) -> Result<Layer, String> {
@@ -72,8 +72,8 @@ fn perform(options: &Options) -> Result<bool> {
     if without_root {
         eprintln!("without root: evidence of real servers is left out");
     }
-    let wanted = |bug: &Bug| options.bug.is_empty() || options.bug.contains(bug);
-    let plan: Vec<(Bug, Evidence)> = Bug::ALL
+    let wanted = |bug: &Mutant| options.bug.is_empty() || options.bug.contains(bug);
+    let plan: Vec<(Mutant, Evidence)> = Mutant::ALL
         .into_iter()
         .filter(wanted)
         .flat_map(|bug| evidence(bug).into_iter().map(move |one| (bug, one)))
@@ -108,8 +108,8 @@ fn perform(options: &Options) -> Result<bool> {
 }
 
 /// Real servers mostly wait, for elections and for each other: their evidence runs beside the rest.
-fn try_all(plan: &[(Bug, Evidence)], binaries: &Binaries) -> Result<Table> {
-    let of_servers = |numbered: &(usize, &(Bug, Evidence))| numbered.1.1.layer == Layer::Servers;
+fn try_all(plan: &[(Mutant, Evidence)], binaries: &Binaries) -> Result<Table> {
+    let of_servers = |numbered: &(usize, &(Mutant, Evidence))| numbered.1.1.layer == Layer::Servers;
     let (servers, rest): (Vec<_>, Vec<_>) = plan.iter().enumerate().partition(of_servers);
     let (servers, rest) = std::thread::scope(|scope| {
         let beside = scope.spawn(|| try_in_turn(&servers, binaries));
@@ -124,7 +124,7 @@ fn try_all(plan: &[(Bug, Evidence)], binaries: &Binaries) -> Result<Table> {
     Ok(Table { rows })
 }
 
-fn try_in_turn(plan: &[(usize, &(Bug, Evidence))], binaries: &Binaries) -> Result<Vec<(usize, Row)>> {
+fn try_in_turn(plan: &[(usize, &(Mutant, Evidence))], binaries: &Binaries) -> Result<Vec<(usize, Row)>> {
     let dir = tempfile::Builder::new().prefix("tidemark-mutants-").tempdir()?;
     // Evidence that several bugs share is run once without a bug.
     let mut without: BTreeMap<Means, Verdict> = BTreeMap::new();

@@ -8,10 +8,10 @@ use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use tidemark_runtime::mutants::Bug;
+use tidemark_runtime::mutants::Mutant;
 
 /// Tells a process of a test build which bug it has.
-const VARIABLE: &str = "TIDEMARK_PLANTED_BUG";
+const VARIABLE: &str = "TIDEMARK_MUTANT";
 /// No process of evidence may take longer, also on a machine that is ten times slower than the one it was tried on.
 const TIME_MAX: Duration = Duration::from_secs(180);
 /// The same for a run of real servers, which checks itself that nothing in it waits for ever.
@@ -35,7 +35,7 @@ pub struct Tried {
 ///
 /// Of seeds with a bug the first counts that says them: one in which the bug breaks something else first, such as a panic of
 /// a neighbour, proves nothing, and another may. So it is with runs of real servers, of which no two are alike.
-pub fn run(program: &Program, means: &Means, bug: Option<Bug>, says: &[&str], dir: &Path) -> Result<Tried> {
+pub fn run(program: &Program, means: &Means, bug: Option<Mutant>, says: &[&str], dir: &Path) -> Result<Tried> {
     match *means {
         Means::Test { name, .. } => {
             let arguments = [name, "--exact", "--test-threads=1"].map(str::to_owned);
@@ -98,7 +98,7 @@ pub fn run(program: &Program, means: &Means, bug: Option<Bug>, says: &[&str], di
 fn process(
     program: &Program,
     arguments: &[String],
-    bug: Option<Bug>,
+    bug: Option<Mutant>,
     dir: &Path,
     time_max: Duration,
 ) -> Result<(Ended, String)> {
@@ -107,7 +107,7 @@ fn process(
     let mut child = Command::new(&program.path)
         .args(arguments)
         .current_dir(&program.dir)
-        .env(VARIABLE, bug.map_or(String::new(), Bug::name))
+        .env(VARIABLE, bug.map_or(String::new(), Mutant::name))
         // A case that fails on purpose is not for the regressions, and shrinking it tells nobody anything.
         .env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1")
         .env("PROPTEST_MAX_SHRINK_ITERS", "0")

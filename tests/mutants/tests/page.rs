@@ -1,12 +1,12 @@
 //! The table of planted bugs in docs/TESTING.md is the list that is run.
 
 use tidemark_mutants::evidence::evidence;
-use tidemark_runtime::mutants::Bug;
+use tidemark_runtime::mutants::Mutant;
 
 #[test]
 fn the_page_names_every_bug_and_what_catches_it() {
     let page = include_str!("../../../docs/TESTING.md");
-    for bug in Bug::ALL {
+    for bug in Mutant::ALL {
         let row = format!("| `{}` |", bug.name());
         let line = page.lines().find(|line| line.starts_with(&row));
         let line = line.unwrap_or_else(|| panic!("docs/TESTING.md has no row {row} in its table of planted bugs"));

@@ -184,7 +184,7 @@ impl Arena {
         let index = at.node as usize - 1;
         NodeSpec {
             region: REGIONS[at.region].into(),
-            region_number: at.region as u16 + 1,
+            region_id: at.region as u16 + 1,
             id: at.node,
             zone: format!("{}-{}", REGIONS[at.region], (b'a' + index as u8) as char),
             grpc: addresses[index].clone(),

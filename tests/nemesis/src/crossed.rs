@@ -1,7 +1,7 @@
 //! What crossed each link, by the counts that replicas keep on their disks (O13).
 //!
 //! ```text
-//! origin   rows_made            ──feed, link──>   peer   rows_from[origin]        of each tablet the replica that applied most
+//! origin   rows_local            ──feed, link──>   peer   rows_from[origin]        of each tablet the replica that applied most
 //! ```
 //! What a node says of its links will not do: those counts begin anew with its process. Whether a row mutation of a third region
 //! came over a link cannot be seen from outside; with two regions it would be one that came back, and the counts would differ.
@@ -47,7 +47,7 @@ fn links(region: usize, pages: &[(At, Page)]) -> Vec<LinkCount> {
             table: (*table).to_owned(),
             origin: REGIONS[origin].to_owned(),
             peer: REGIONS[region].to_owned(),
-            originated: made.iter().map(|tablet| tablet.rows_made).sum(),
+            originated: made.iter().map(|tablet| tablet.rows_local).sum(),
             applied: arrived.sum(),
             foreign: 0,
         }
@@ -73,11 +73,11 @@ mod tests {
     use super::*;
 
     fn page(region: usize, node: u64, tablets: &[(u64, u64, u64, u64)]) -> (At, Page) {
-        let tablets = tablets.iter().map(|(tablet, applied, rows_made, came)| TabletPage {
+        let tablets = tablets.iter().map(|(tablet, applied, rows_local, came)| TabletPage {
             tablet: *tablet,
             table: REPLICATED[0].to_owned(),
             applied: Some(*applied),
-            rows_made: *rows_made,
+            rows_local: *rows_local,
             rows_from: BTreeMap::from([(2 - region as u16, *came)]),
             ..TabletPage::default()
         });

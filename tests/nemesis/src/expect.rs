@@ -1,6 +1,6 @@
 //! What a run must have done, met and looked at, so that one which did not fails; and which lines of which logs its faults excuse.
 
-use crate::fault::{SNAPSHOT_INSTALLED, STALE_LEADER_REFUSED};
+use crate::fault::{SNAPSHOT_INSTALLED, STALE_LEADER_REJECTED};
 use crate::load::PRIVATE;
 use crate::plan::{Fault, NODES, Plan, REGIONS, SKEW_ALLOWED_MS, Target};
 use crate::report::FaultReport;
@@ -22,7 +22,7 @@ type Demand = (&'static str, usize, fn(&Fault) -> bool);
 /// ```text
 /// profile       demands, beside what every run does
 /// kill          snapshot installed
-/// partition     stale leader refused, leader changed under load
+/// partition     stale leader rejected, leader changed under load
 /// power-loss    tail torn
 /// mix           all of it
 /// ```
@@ -34,7 +34,7 @@ const DEMANDS: &[Demand] = &[
     (LEADER_CHANGED, 1, |fault| fault.region().is_some()),
     (SNAPSHOT_INSTALLED, 1, |fault| matches!(fault, Fault::FallBehind { .. })),
     // Clients still reach it, and nobody else does.
-    (STALE_LEADER_REFUSED, 1, left_alone),
+    (STALE_LEADER_REJECTED, 1, left_alone),
     ("leader changed under load", 1, left_alone),
     // A region loses its power in the middle of a write.
     ("tail torn", 1, |fault| matches!(fault, Fault::RegionPowerLoss { .. })),
@@ -177,7 +177,7 @@ mod tests {
             ("--profile kill", &[LEADER_CHANGED, SNAPSHOT_INSTALLED]),
             (
                 "--profile partition",
-                &[LEADER_CHANGED, STALE_LEADER_REFUSED, "leader changed under load"],
+                &[LEADER_CHANGED, STALE_LEADER_REJECTED, "leader changed under load"],
             ),
             ("--profile power-loss", &[LEADER_CHANGED, "tail torn"]),
             ("--profile fsync", &[LEADER_CHANGED]),
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_may_not_stamp_does_not_widen_the_margin() {
+    fn a_clock_that_may_not_commit_ts_does_not_widen_the_margin() {
         assert_eq!(margin(&plan("--profile kill")), nanos(ROUNDED_MS));
         let clock = plan("--profile clock");
         let most = 2 * (SKEW_ALLOWED_MS + clock.offset_max_ms()) + ROUNDED_MS;

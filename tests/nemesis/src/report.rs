@@ -60,7 +60,7 @@ pub struct Report {
     /// Of these.
     pub succeeded: u64,
     /// Failures by kind, with one example of each.
-    pub refusals: BTreeMap<String, u64>,
+    pub rejections: BTreeMap<String, u64>,
     /// One example each.
     pub examples: BTreeMap<String, String>,
     /// How often a tablet got another leader.
@@ -133,7 +133,7 @@ impl Report {
             self.converged_ms
                 .map_or_else(|| "never".to_owned(), |ms| format!("{ms} ms"))
         );
-        for (kind, count) in &self.refusals {
+        for (kind, count) in &self.rejections {
             let _ = writeln!(out, "  {count:>9} {kind}");
         }
         for (kind, example) in self.examples.iter().filter(|_| !self.ok) {

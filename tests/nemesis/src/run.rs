@@ -264,7 +264,7 @@ impl<'a> Run<'a> {
         let verdict = tidemark_checkers::check(&history, &self.finals, &logs, &expected);
         report.summarise();
         (report.operations, report.succeeded) = self.shared.totals();
-        report.refusals = self.shared.all_refusals();
+        report.rejections = self.shared.all_rejections();
         report.examples = self.shared.examples();
         report.leader_changes = changes;
         report.marks = marks;

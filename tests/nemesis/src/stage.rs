@@ -55,7 +55,7 @@ impl Stage {
             };
             stage.create(region, PULSE, &PULSE_SPLITS, newest).await?;
         }
-        wait_for("both links to run", LINKED_MAX, || stage.at_rest()).await?;
+        wait_for("both links to run", LINKED_MAX, || stage.quiescent()).await?;
         Ok(stage)
     }
 
@@ -72,7 +72,7 @@ impl Stage {
     }
 
     /// `Some` if nothing is under way between the regions.
-    async fn at_rest(&self) -> Result<Option<()>> {
+    async fn quiescent(&self) -> Result<Option<()>> {
         for (client, name) in self.clients.iter().zip(REGIONS) {
             let links = client.admin().replication_status(None, false).await?;
             ensure!(links.len() == REPLICATED.len(), "{name} has {} links", links.len());
@@ -94,7 +94,7 @@ impl Stage {
     /// Waits until nothing is under way and both regions say that they have the same content (O14).
     pub async fn converge(&self, limit: Duration) -> Result<()> {
         wait_for("both regions to be equal", limit, || async {
-            self.at_rest().await?;
+            self.quiescent().await?;
             for table in REPLICATED {
                 let [east, west] = self.digests(table, now_micros()).await?;
                 ensure!(
@@ -144,7 +144,7 @@ impl Stage {
                     table: table.to_owned(),
                     rows: rows.iter().map(seen).collect(),
                     content_hash: Some(hex(&digest.content_hash)),
-                    stamps_hash: Some(hex(&digest.stamps_hash)),
+                    commit_ts_hash: Some(hex(&digest.commit_ts_hash)),
                 });
             }
         }

@@ -23,8 +23,8 @@ const ANSWER_MAX: Duration = Duration::from_millis(700);
 pub struct Page {
     /// What is wrong with the node; empty = nothing.
     #[serde(default)]
-    pub trouble: String,
-    /// Writes are refused.
+    pub error: String,
+    /// Writes are rejected.
     #[serde(default)]
     pub disk_low: bool,
     /// Replicas.
@@ -58,7 +58,7 @@ pub struct TabletPage {
     pub purged: Option<u64>,
     /// Row mutations that its region made of it.
     #[serde(default)]
-    pub rows_made: u64,
+    pub rows_local: u64,
     /// Row mutations that came from peers, by the number of their region.
     #[serde(default)]
     pub rows_from: BTreeMap<u16, u64>,

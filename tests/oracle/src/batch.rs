@@ -4,74 +4,74 @@
 //! coordinate, a delete removes what earlier puts of the same row mutation left in its scope.
 
 use crate::covers;
-use tidemark_base::row_entry::{Fact, OwnedScope};
-use tidemark_base::{MutationRef, PackedBatch, RowRef, Stamp, VersionRange};
+use tidemark_base::row_entry::{OwnedScope, RowEntry};
+use tidemark_base::{CommitTs, MutationRef, PackedBatch, RowRef, TimestampRange};
 
 /// The facts of a batch whose first row has that stamp. Versions must have been assigned.
-pub fn facts_of(batch: &PackedBatch, first: Stamp) -> Vec<Fact> {
-    let mut facts = Vec::new();
+pub fn row_entries_of(batch: &PackedBatch, first: CommitTs) -> Vec<RowEntry> {
+    let mut row_entries = Vec::new();
     for (at, row) in batch.rows().enumerate() {
-        let stamp = Stamp {
+        let commit_ts = CommitTs {
             hlc: first.hlc + at as u64,
             ..first
         };
         match row {
             RowRef::Mutation { row, mutations } => {
                 let mut of_row = Vec::new();
-                mutations.for_each(|mutation| push(&mut of_row, row, mutation, stamp));
-                facts.extend(of_row);
+                mutations.for_each(|mutation| push(&mut of_row, row, mutation, commit_ts));
+                row_entries.extend(of_row);
             }
-            RowRef::RangeDelete { start, end, versions } => {
+            RowRef::RangeDelete { start, end, timestamps } => {
                 let end = end.map(|end| end.to_vec().into());
-                facts.push(tombstone(start, OwnedScope::RowRange { end }, versions, stamp));
+                row_entries.push(tombstone(start, OwnedScope::RowRange { end }, timestamps, commit_ts));
             }
         }
     }
-    facts
+    row_entries
 }
 
-fn push(facts: &mut Vec<Fact>, row: &[u8], mutation: MutationRef<'_>, stamp: Stamp) {
+fn push(row_entries: &mut Vec<RowEntry>, row: &[u8], mutation: MutationRef<'_>, commit_ts: CommitTs) {
     match mutation {
         MutationRef::Put {
             family,
             qualifier,
-            version,
+            timestamp,
             value,
         } => {
-            facts.retain(|fact| {
-                !matches!(fact, Fact::Cell { family: f, qualifier: q, version: v, .. }
-                    if (*f, &q[..], *v) == (family, qualifier, version))
+            row_entries.retain(|row_entry| {
+                !matches!(row_entry, RowEntry::Cell { family: f, qualifier: q, timestamp: v, .. }
+                    if (*f, &q[..], *v) == (family, qualifier, timestamp))
             });
-            facts.push(Fact::Cell {
+            row_entries.push(RowEntry::Cell {
                 row: row.to_vec().into(),
                 family,
                 qualifier: qualifier.to_vec().into(),
-                version,
-                stamp,
+                timestamp,
+                commit_ts,
                 value: value.to_vec().into(),
             });
         }
-        MutationRef::Delete { scope, versions } => {
+        MutationRef::Delete { scope, timestamps } => {
             let scope = scope.to_owned();
-            facts.retain(|fact| match fact {
-                Fact::Cell {
+            row_entries.retain(|row_entry| match row_entry {
+                RowEntry::Cell {
                     family,
                     qualifier,
-                    version,
+                    timestamp,
                     ..
-                } => !covers(row, &scope, versions, (row, *family, qualifier, *version)),
-                Fact::Tombstone { .. } => true,
+                } => !covers(row, &scope, timestamps, (row, *family, qualifier, *timestamp)),
+                RowEntry::Tombstone { .. } => true,
             });
-            facts.push(tombstone(row, scope, versions, stamp));
+            row_entries.push(tombstone(row, scope, timestamps, commit_ts));
         }
     }
 }
 
-fn tombstone(row: &[u8], scope: OwnedScope, versions: VersionRange, stamp: Stamp) -> Fact {
-    Fact::Tombstone {
+fn tombstone(row: &[u8], scope: OwnedScope, timestamps: TimestampRange, commit_ts: CommitTs) -> RowEntry {
+    RowEntry::Tombstone {
         row: row.to_vec().into(),
         scope,
-        versions,
-        stamp,
+        timestamps,
+        commit_ts,
     }
 }

@@ -20,7 +20,7 @@ pub struct Digest {
     /// Without stamps.
     pub content_hash: u128,
     /// With stamps.
-    pub stamps_hash: u128,
+    pub commit_ts_hash: u128,
 }
 
 impl Digest {
@@ -37,13 +37,13 @@ impl Digest {
             slice(&mut bytes, &cell.row);
             bytes.extend_from_slice(&cell.family.0.to_le_bytes());
             slice(&mut bytes, &cell.qualifier);
-            bytes.extend_from_slice(&cell.version.to_le_bytes());
+            bytes.extend_from_slice(&cell.timestamp.to_le_bytes());
             slice(&mut bytes, &cell.value);
             digest.content_hash = digest.content_hash.wrapping_add(xxh3_128(&bytes));
-            bytes.extend_from_slice(&cell.stamp.epoch.to_be_bytes());
-            bytes.extend_from_slice(&cell.stamp.hlc.to_be_bytes());
-            bytes.extend_from_slice(&cell.stamp.region.0.to_be_bytes());
-            digest.stamps_hash = digest.stamps_hash.wrapping_add(xxh3_128(&bytes));
+            bytes.extend_from_slice(&cell.commit_ts.epoch.to_be_bytes());
+            bytes.extend_from_slice(&cell.commit_ts.hlc.to_be_bytes());
+            bytes.extend_from_slice(&cell.commit_ts.region.0.to_be_bytes());
+            digest.commit_ts_hash = digest.commit_ts_hash.wrapping_add(xxh3_128(&bytes));
             digest.cells += 1;
             digest.rows += u64::from(last != Some(&cell.row));
             last = Some(&cell.row);

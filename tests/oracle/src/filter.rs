@@ -39,7 +39,7 @@ fn wants_row(spec: &ReadSpec, row: &[u8]) -> bool {
     chosen && sampled && filter.row_regex.as_ref().is_none_or(|source| matches(source, row))
 }
 
-/// The whole of the bytes, any byte for `.`. One that is no regular expression matches nothing here; that engines refuse
+/// The whole of the bytes, any byte for `.`. One that is no regular expression matches nothing here; that engines reject
 /// it is tested elsewhere.
 fn matches(source: &str, bytes: &[u8]) -> bool {
     let whole = format!(r"\A(?:{source})\z");
@@ -58,12 +58,12 @@ fn of_row(filter: &ReadFilter, mut cells: Vec<VisibleCell>) -> Vec<VisibleCell> 
             .is_none_or(|families| families.contains(&cell.family))
     });
     cells.retain(|cell| wants_qualifier(&filter.qualifier, &cell.qualifier));
-    cells.retain(|cell| filter.versions.from <= cell.version && cell.version <= filter.versions.to);
+    cells.retain(|cell| filter.timestamps.from <= cell.timestamp && cell.timestamp <= filter.timestamps.to);
     if let Some(n) = filter.latest {
         let all = cells.clone();
         cells.retain(|cell| {
             let newer = all.iter().filter(|other| {
-                (other.family, &other.qualifier) == (cell.family, &cell.qualifier) && other.version > cell.version
+                (other.family, &other.qualifier) == (cell.family, &cell.qualifier) && other.timestamp > cell.timestamp
             });
             newer.count() < n as usize
         });

@@ -21,13 +21,13 @@ mod digest;
 mod filter;
 mod limits;
 
-pub use batch::facts_of;
+pub use batch::row_entries_of;
 pub use digest::Digest;
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use tidemark_base::row_entry::{Fact, OwnedScope};
-use tidemark_base::{CellRef, FamilyId, ReadSpec, RowRange, Stamp, TableSchema, VersionRange};
+use tidemark_base::row_entry::{OwnedScope, RowEntry};
+use tidemark_base::{CellRef, CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, TimestampRange};
 
 /// A visible cell.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,9 +39,9 @@ pub struct VisibleCell {
     /// Qualifier.
     pub qualifier: Bytes,
     /// Version in microseconds.
-    pub version: i64,
+    pub timestamp: i64,
     /// Stamp of the winner.
-    pub stamp: Stamp,
+    pub commit_ts: CommitTs,
     /// Value.
     pub value: Bytes,
 }
@@ -53,8 +53,8 @@ impl VisibleCell {
             row: &self.row,
             family: self.family,
             qualifier: &self.qualifier,
-            version: self.version,
-            stamp: self.stamp,
+            timestamp: self.timestamp,
+            commit_ts: self.commit_ts,
             value: &self.value,
         }
     }
@@ -63,14 +63,14 @@ impl VisibleCell {
 /// A set of facts (R3), as a list. Merging two is adding one's facts to the other's.
 #[derive(Clone, Debug, Default)]
 pub struct Oracle {
-    facts: Vec<Fact>,
+    row_entries: Vec<RowEntry>,
 }
 
 /// A column's facts: by version, newest first; at each version by stamp, greatest first, with the values.
-type Column = Vec<(i64, Vec<(Stamp, Bytes)>)>;
+type Column = Vec<(i64, Vec<(CommitTs, Bytes)>)>;
 
 /// The same while it is collected.
-type ByVersion = BTreeMap<i64, BTreeMap<Stamp, Bytes>>;
+type ByTimestamp = BTreeMap<i64, BTreeMap<CommitTs, Bytes>>;
 
 impl Oracle {
     /// No facts.
@@ -79,49 +79,49 @@ impl Oracle {
     }
 
     /// Adds a fact; the same twice is one.
-    pub fn add(&mut self, fact: Fact) {
-        self.facts.push(fact);
+    pub fn add(&mut self, row_entry: RowEntry) {
+        self.row_entries.push(row_entry);
     }
 
     /// Adds all facts of the other.
     pub fn merge(&mut self, other: &Oracle) {
-        self.facts.extend(other.facts.iter().cloned());
+        self.row_entries.extend(other.row_entries.iter().cloned());
     }
 
     /// The facts in order, each once.
-    pub fn facts(&self) -> Vec<Fact> {
-        let mut facts = self.facts.clone();
-        facts.sort();
-        facts.dedup();
-        facts
+    pub fn row_entries(&self) -> Vec<RowEntry> {
+        let mut row_entries = self.row_entries.clone();
+        row_entries.sort();
+        row_entries.dedup();
+        row_entries
     }
 
     /// R5: two cells with one coordinate and one stamp but different values. There must be none.
-    pub fn corruption(&self) -> Option<(Fact, Fact)> {
-        let facts = self.facts();
-        let same_place = |pair: &&[Fact]| match pair {
+    pub fn corruption(&self) -> Option<(RowEntry, RowEntry)> {
+        let row_entries = self.row_entries();
+        let same_place = |pair: &&[RowEntry]| match pair {
             [
-                Fact::Cell {
+                RowEntry::Cell {
                     row: r,
                     family: f,
                     qualifier: q,
-                    version: v,
-                    stamp: s,
+                    timestamp: v,
+                    commit_ts: s,
                     ..
                 },
-                Fact::Cell {
+                RowEntry::Cell {
                     row,
                     family,
                     qualifier,
-                    version,
-                    stamp,
+                    timestamp,
+                    commit_ts,
                     ..
                 },
-            ] => (r, f, q, v, s) == (row, family, qualifier, version, stamp),
+            ] => (r, f, q, v, s) == (row, family, qualifier, timestamp, commit_ts),
             _ => false,
         };
         // Facts are ordered by coordinate, stamp, value: the two stand side by side.
-        let pair = facts.windows(2).find(same_place)?;
+        let pair = row_entries.windows(2).find(same_place)?;
         Some((pair[0].clone(), pair[1].clone()))
     }
 
@@ -135,21 +135,21 @@ impl Oracle {
             let Some(settings) = schema.families.iter().find(|settings| settings.id == family) else {
                 continue;
             };
-            let kept = limits::within(settings, &column, |version, stamp, hlc_max| {
-                self.is_killed(&row, family, &qualifier, version, stamp, hlc_max)
+            let kept = limits::within(settings, &column, |timestamp, commit_ts, hlc_max| {
+                self.is_killed(&row, family, &qualifier, timestamp, commit_ts, hlc_max)
             });
-            for (version, facts) in column {
-                let (stamp, value) = facts[0].clone();
-                let dead = self.is_killed(&row, family, &qualifier, version, stamp, u64::MAX);
-                if dead || limits::expired(settings, version, now_micros) || !kept.contains(&(version, stamp)) {
+            for (timestamp, row_entries) in column {
+                let (commit_ts, value) = row_entries[0].clone();
+                let dead = self.is_killed(&row, family, &qualifier, timestamp, commit_ts, u64::MAX);
+                if dead || limits::expired(settings, timestamp, now_micros) || !kept.contains(&(timestamp, commit_ts)) {
                     continue;
                 }
                 out.push(VisibleCell {
                     row: row.clone(),
                     family,
                     qualifier: qualifier.clone(),
-                    version,
-                    stamp,
+                    timestamp,
+                    commit_ts,
                     value,
                 });
             }
@@ -187,25 +187,25 @@ impl Oracle {
     }
 
     fn columns(&self) -> BTreeMap<(Bytes, FamilyId, Bytes), Column> {
-        let mut columns: BTreeMap<(Bytes, FamilyId, Bytes), ByVersion> = BTreeMap::new();
-        for fact in &self.facts {
-            if let Fact::Cell {
+        let mut columns: BTreeMap<(Bytes, FamilyId, Bytes), ByTimestamp> = BTreeMap::new();
+        for row_entry in &self.row_entries {
+            if let RowEntry::Cell {
                 row,
                 family,
                 qualifier,
-                version,
-                stamp,
+                timestamp,
+                commit_ts,
                 value,
-            } = fact
+            } = row_entry
             {
                 let column = columns.entry((row.clone(), *family, qualifier.clone())).or_default();
-                column.entry(*version).or_default().insert(*stamp, value.clone());
+                column.entry(*timestamp).or_default().insert(*commit_ts, value.clone());
             }
         }
-        let newest_first = |column: ByVersion| {
-            let versions = column.into_iter().rev();
-            versions
-                .map(|(version, facts)| (version, facts.into_iter().rev().collect()))
+        let newest_first = |column: ByTimestamp| {
+            let timestamps = column.into_iter().rev();
+            timestamps
+                .map(|(timestamp, row_entries)| (timestamp, row_entries.into_iter().rev().collect()))
                 .collect()
         };
         columns
@@ -220,29 +220,29 @@ impl Oracle {
         row: &[u8],
         family: FamilyId,
         qualifier: &[u8],
-        version: i64,
-        stamp: Stamp,
+        timestamp: i64,
+        commit_ts: CommitTs,
         hlc_max: u64,
     ) -> bool {
-        self.facts.iter().any(|fact| match fact {
-            Fact::Cell { .. } => false,
-            Fact::Tombstone {
+        self.row_entries.iter().any(|row_entry| match row_entry {
+            RowEntry::Cell { .. } => false,
+            RowEntry::Tombstone {
                 row: at,
                 scope,
-                versions,
-                stamp: deleted,
+                timestamps,
+                commit_ts: deleted,
             } => {
                 deleted.hlc <= hlc_max
-                    && stamp < *deleted
-                    && covers(at, scope, *versions, (row, family, qualifier, version))
+                    && commit_ts < *deleted
+                    && covers(at, scope, *timestamps, (row, family, qualifier, timestamp))
             }
         })
     }
 }
 
 /// R9: the scopes of a delete. A single version is a column with a range of one.
-fn covers(at: &[u8], scope: &OwnedScope, versions: VersionRange, cell: (&[u8], FamilyId, &[u8], i64)) -> bool {
-    let (row, family, qualifier, version) = cell;
+fn covers(at: &[u8], scope: &OwnedScope, timestamps: TimestampRange, cell: (&[u8], FamilyId, &[u8], i64)) -> bool {
+    let (row, family, qualifier, timestamp) = cell;
     let in_scope = match scope {
         OwnedScope::Column {
             family: f,
@@ -253,5 +253,5 @@ fn covers(at: &[u8], scope: &OwnedScope, versions: VersionRange, cell: (&[u8], F
         OwnedScope::RowRange { end: None } => at <= row,
         OwnedScope::RowRange { end: Some(end) } => at <= row && *row < end[..],
     };
-    in_scope && versions.from <= version && version <= versions.to
+    in_scope && timestamps.from <= timestamp && timestamp <= timestamps.to
 }

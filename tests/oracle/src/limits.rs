@@ -17,14 +17,14 @@
 use crate::Column;
 use std::collections::BTreeSet;
 use tidemark_base::schema::NO_LIMIT;
-use tidemark_base::{FamilySettings, Stamp};
+use tidemark_base::{CommitTs, FamilySettings};
 
 /// R10.
-pub(crate) fn expired(family: &FamilySettings, version: i64, now_micros: i64) -> bool {
+pub(crate) fn expired(family: &FamilySettings, timestamp: i64, now_micros: i64) -> bool {
     let by_age = family
         .ttl_micros
-        .is_some_and(|ttl| i128::from(version) + i128::from(ttl) <= i128::from(now_micros));
-    by_age || version <= family.expiry_floor
+        .is_some_and(|ttl| i128::from(timestamp) + i128::from(ttl) <= i128::from(now_micros));
+    by_age || timestamp <= family.expiry_floor
 }
 
 /// R11: the facts, by version and stamp, that no limit hides. `killed(version, stamp, hlc_max)`: a tombstone with an hlc
@@ -32,31 +32,32 @@ pub(crate) fn expired(family: &FamilySettings, version: i64, now_micros: i64) ->
 pub(crate) fn within(
     family: &FamilySettings,
     column: &Column,
-    killed: impl Fn(i64, Stamp, u64) -> bool,
-) -> BTreeSet<(i64, Stamp)> {
+    killed: impl Fn(i64, CommitTs, u64) -> bool,
+) -> BTreeSet<(i64, CommitTs)> {
     let mut eras: Vec<(u64, Option<u32>)> = Vec::new();
-    for past in &family.past_limits {
+    for past in &family.previous_limits {
         eras.push((past.until, Some(past.max_versions).filter(|max| *max != NO_LIMIT)));
     }
     let now = eras.len();
     eras.push((u64::MAX, family.max_versions));
 
-    let mut left: BTreeSet<(i64, Stamp)> = BTreeSet::new();
+    let mut left: BTreeSet<(i64, CommitTs)> = BTreeSet::new();
     for (era, (until, limit)) in eras.iter().enumerate() {
-        for (version, facts) in column {
-            for (stamp, _) in facts {
+        for (timestamp, row_entries) in column {
+            for (commit_ts, _) in row_entries {
                 // An era ends for good where an earlier one does not reach.
-                let of_this_era = stamp.hlc <= *until && eras[..era].iter().all(|(earlier, _)| stamp.hlc > *earlier);
-                let forgotten = limit.is_none() && era != now && killed(*version, *stamp, *until);
+                let of_this_era =
+                    commit_ts.hlc <= *until && eras[..era].iter().all(|(earlier, _)| commit_ts.hlc > *earlier);
+                let forgotten = limit.is_none() && era != now && killed(*timestamp, *commit_ts, *until);
                 if of_this_era && !forgotten {
-                    left.insert((*version, *stamp));
+                    left.insert((*timestamp, *commit_ts));
                 }
             }
         }
         if let Some(limit) = limit {
-            let versions: BTreeSet<i64> = left.iter().map(|(version, _)| *version).collect();
-            let greatest: Vec<i64> = versions.into_iter().rev().take(*limit as usize).collect();
-            left.retain(|(version, _)| greatest.contains(version));
+            let timestamps: BTreeSet<i64> = left.iter().map(|(timestamp, _)| *timestamp).collect();
+            let greatest: Vec<i64> = timestamps.into_iter().rev().take(*limit as usize).collect();
+            left.retain(|(timestamp, _)| greatest.contains(timestamp));
         }
     }
     left

@@ -6,17 +6,17 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::time::Duration;
-use tidemark_base::batch::SERVER_VERSION;
+use tidemark_base::batch::SERVER_TIMESTAMP;
 use tidemark_base::codec::Reader;
 use tidemark_base::normalize::normalize;
 use tidemark_base::read::{CompareOp, QualifierFilter, ReadFilter, ValueFilter};
-use tidemark_base::row_entry::{Fact, OwnedScope};
-use tidemark_base::schema::{Compression, Eras, NO_LIMIT, PastLimit, VersionRank};
+use tidemark_base::row_entry::{OwnedScope, RowEntry};
+use tidemark_base::schema::{Compression, Eras, NO_LIMIT, PreviousLimit, VersionRank};
 use tidemark_base::{
-    BatchBuilder, CellRef, FamilyId, FamilySettings, MutationRef, PackedBatch, ReadSpec, RegionId, RowRange, RowRef,
-    Stamp, TableSchema, TombstoneRef, VersionRange,
+    BatchBuilder, CellRef, CommitTs, FamilyId, FamilySettings, MutationRef, PackedBatch, ReadSpec, RegionId, RowRange,
+    RowRef, TableSchema, TimestampRange, TombstoneRef,
 };
-use tidemark_oracle::{Oracle, facts_of};
+use tidemark_oracle::{Oracle, row_entries_of};
 use tidemark_runtime::{HlcClock, ManualClock};
 
 const NOW: i64 = 1_000;
@@ -25,8 +25,8 @@ fn family(n: u32) -> FamilyId {
     FamilyId(0x8000_0000 | n)
 }
 
-fn stamp(hlc: u64, region: u16) -> Stamp {
-    Stamp {
+fn commit_ts(hlc: u64, region: u16) -> CommitTs {
+    CommitTs {
         epoch: 0,
         hlc,
         region: RegionId(region),
@@ -56,12 +56,12 @@ fn any_key() -> impl Strategy<Value = Bytes> {
     proptest::collection::vec(prop_oneof![Just(0u8), Just(1), Just(b'a'), Just(0xff)], 0..3).prop_map(Bytes::from)
 }
 
-fn any_versions() -> impl Strategy<Value = VersionRange> {
-    let some = (0i64..6, 0i64..6).prop_map(|(a, b)| VersionRange {
+fn any_timestamps() -> impl Strategy<Value = TimestampRange> {
+    let some = (0i64..6, 0i64..6).prop_map(|(a, b)| TimestampRange {
         from: a.min(b),
         to: a.max(b),
     });
-    prop_oneof![2 => Just(VersionRange::ALL), 1 => some]
+    prop_oneof![2 => Just(TimestampRange::ALL), 1 => some]
 }
 
 fn any_scope() -> impl Strategy<Value = OwnedScope> {
@@ -74,35 +74,35 @@ fn any_scope() -> impl Strategy<Value = OwnedScope> {
 }
 
 /// A value follows from its coordinate and stamp, as R5 demands.
-fn any_cell() -> impl Strategy<Value = Fact> {
+fn any_cell() -> impl Strategy<Value = RowEntry> {
     let parts = (any_key(), 1u32..3, any_key(), 0i64..6, 0u64..20, 1u16..3);
-    parts.prop_map(|(row, f, qualifier, version, hlc, region)| Fact::Cell {
+    parts.prop_map(|(row, f, qualifier, timestamp, hlc, region)| RowEntry::Cell {
         row,
         family: family(f),
         qualifier,
-        version,
-        stamp: stamp(hlc, region),
+        timestamp,
+        commit_ts: commit_ts(hlc, region),
         value: Bytes::from(format!("{hlc}@{region}")),
     })
 }
 
-fn any_tombstone() -> impl Strategy<Value = Fact> {
-    let parts = (any_key(), any_scope(), any_versions(), 0u64..20, 1u16..3);
-    parts.prop_map(|(row, scope, versions, hlc, region)| Fact::Tombstone {
+fn any_tombstone() -> impl Strategy<Value = RowEntry> {
+    let parts = (any_key(), any_scope(), any_timestamps(), 0u64..20, 1u16..3);
+    parts.prop_map(|(row, scope, timestamps, hlc, region)| RowEntry::Tombstone {
         row,
         scope,
-        versions,
-        stamp: stamp(hlc, region),
+        timestamps,
+        commit_ts: commit_ts(hlc, region),
     })
 }
 
-fn any_fact() -> impl Strategy<Value = Fact> {
+fn any_row_entry() -> impl Strategy<Value = RowEntry> {
     prop_oneof![4 => any_cell(), 1 => any_tombstone()]
 }
 
-fn oracle_of(facts: &[Fact]) -> Oracle {
+fn oracle_of(row_entries: &[RowEntry]) -> Oracle {
     let mut oracle = Oracle::new();
-    facts.iter().for_each(|fact| oracle.add(fact.clone()));
+    row_entries.iter().for_each(|row_entry| oracle.add(row_entry.clone()));
     oracle
 }
 
@@ -110,35 +110,35 @@ fn oracle_of(facts: &[Fact]) -> Oracle {
 #[derive(Clone, Debug)]
 enum Mutation {
     Put(u32, Bytes, i64, Bytes),
-    Delete(OwnedScope, VersionRange),
+    Delete(OwnedScope, TimestampRange),
 }
 
 fn any_mutation() -> impl Strategy<Value = Mutation> {
-    let version = prop_oneof![6 => 0i64..4, 1 => Just(SERVER_VERSION)];
+    let timestamp = prop_oneof![6 => 0i64..4, 1 => Just(SERVER_TIMESTAMP)];
     let row_scope = any_scope().prop_map(|scope| match scope {
         OwnedScope::RowRange { .. } => OwnedScope::Row,
         scope => scope,
     });
     prop_oneof![
-        3 => (1u32..3, any_key(), version, any_key()).prop_map(|(f, q, v, value)| Mutation::Put(f, q, v, value)),
-        1 => (row_scope, any_versions()).prop_map(|(scope, versions)| Mutation::Delete(scope, versions)),
+        3 => (1u32..3, any_key(), timestamp, any_key()).prop_map(|(f, q, v, value)| Mutation::Put(f, q, v, value)),
+        1 => (row_scope, any_timestamps()).prop_map(|(scope, timestamps)| Mutation::Delete(scope, timestamps)),
     ]
 }
 
-type Row = Result<(Bytes, Vec<Mutation>), (Bytes, Bytes, VersionRange)>;
+type Row = Result<(Bytes, Vec<Mutation>), (Bytes, Bytes, TimestampRange)>;
 
 /// Row mutations, and range deletes between them.
 fn any_rows() -> impl Strategy<Value = Vec<Row>> {
-    let key = any_key().prop_filter("an empty row key is refused", |key| !key.is_empty());
+    let key = any_key().prop_filter("an empty row key is rejected", |key| !key.is_empty());
     let row = (key, proptest::collection::vec(any_mutation(), 1..8)).prop_map(Ok);
-    let range = (any_key(), any_key(), any_versions())
-        .prop_filter("an empty range is refused", |(start, end, _)| start < end)
+    let range = (any_key(), any_key(), any_timestamps())
+        .prop_filter("an empty range is rejected", |(start, end, _)| start < end)
         .prop_map(Err);
     proptest::collection::vec(prop_oneof![5 => row, 1 => range], 1..5)
 }
 
 /// With server versions as they are, or set to a time.
-fn build(rows: &[Row], server_version: i64) -> PackedBatch {
+fn build(rows: &[Row], server_timestamp: i64) -> PackedBatch {
     let mut batch = BatchBuilder::new();
     for row in rows {
         match row {
@@ -146,32 +146,32 @@ fn build(rows: &[Row], server_version: i64) -> PackedBatch {
                 batch.begin_row(key).unwrap();
                 for mutation in mutations {
                     match mutation {
-                        Mutation::Put(f, q, version, value) => {
-                            let version = if *version == SERVER_VERSION {
-                                server_version
+                        Mutation::Put(f, q, timestamp, value) => {
+                            let timestamp = if *timestamp == SERVER_TIMESTAMP {
+                                server_timestamp
                             } else {
-                                *version
+                                *timestamp
                             };
-                            batch.put(family(*f), q, version, value).unwrap();
+                            batch.put(family(*f), q, timestamp, value).unwrap();
                         }
-                        Mutation::Delete(scope, versions) => batch.delete(scope.borrow(), *versions).unwrap(),
+                        Mutation::Delete(scope, timestamps) => batch.delete(scope.borrow(), *timestamps).unwrap(),
                     }
                 }
                 batch.end_row().unwrap();
             }
-            Err((start, end, versions)) => {
+            Err((start, end, timestamps)) => {
                 let (start, end) = (start.clone(), Some(end.clone()));
-                batch.push_range_delete(&RowRange { start, end }, *versions).unwrap();
+                batch.push_range_delete(&RowRange { start, end }, *timestamps).unwrap();
             }
         }
     }
     batch.finish().unwrap()
 }
 
-fn sorted_facts(batch: &PackedBatch) -> Vec<Fact> {
-    let mut facts = facts_of(batch, stamp(7, 1));
-    facts.sort();
-    facts
+fn sorted_row_entries(batch: &PackedBatch) -> Vec<RowEntry> {
+    let mut row_entries = row_entries_of(batch, commit_ts(7, 1));
+    row_entries.sort();
+    row_entries
 }
 
 fn texts(batch: &PackedBatch) -> Vec<String> {
@@ -217,7 +217,7 @@ fn any_filter() -> impl Strategy<Value = ReadFilter> {
     let parts = (
         families,
         qualifier,
-        any_versions(),
+        any_timestamps(),
         value,
         some(),
         some(),
@@ -225,10 +225,10 @@ fn any_filter() -> impl Strategy<Value = ReadFilter> {
         any::<bool>(),
     );
     parts.prop_map(
-        |(families, qualifier, versions, value, latest, sample, cells_per_row, strip_values)| ReadFilter {
+        |(families, qualifier, timestamps, value, latest, sample, cells_per_row, strip_values)| ReadFilter {
             families,
             qualifier,
-            versions,
+            timestamps,
             latest,
             value,
             row_regex: latest.map(|n| format!("r{n}")),
@@ -245,14 +245,14 @@ proptest! {
     /// O1: whatever the order, the grouping and the repeats, a union is a union.
     #[test]
     fn merge_is_associative_commutative_and_idempotent(
-        a in proptest::collection::vec(any_fact(), 0..12),
-        b in proptest::collection::vec(any_fact(), 0..12),
-        c in proptest::collection::vec(any_fact(), 0..12),
+        a in proptest::collection::vec(any_row_entry(), 0..12),
+        b in proptest::collection::vec(any_row_entry(), 0..12),
+        c in proptest::collection::vec(any_row_entry(), 0..12),
     ) {
-        let merged = |parts: &[&[Fact]]| {
+        let merged = |parts: &[&[RowEntry]]| {
             let mut all = Oracle::new();
             parts.iter().for_each(|part| all.merge(&oracle_of(part)));
-            (all.facts(), all.visible(&plain_schema(), NOW))
+            (all.row_entries(), all.visible(&plain_schema(), NOW))
         };
         let one = merged(&[&a, &b, &c]);
         prop_assert_eq!(&one, &merged(&[&c, &a, &b]));
@@ -261,7 +261,7 @@ proptest! {
         right.merge(&oracle_of(&c));
         let mut left = oracle_of(&a);
         left.merge(&right);
-        prop_assert_eq!(one.0, left.facts());
+        prop_assert_eq!(one.0, left.row_entries());
     }
 
     /// R4, R9: base's judgement of one cell and one tombstone is the oracle's, for every scope.
@@ -269,8 +269,8 @@ proptest! {
     fn one_tombstone_kills_what_the_rules_say(cell in any_cell(), tombstone in any_tombstone()) {
         let visible = !oracle_of(&[cell.clone(), tombstone.clone()]).visible(&plain_schema(), NOW).is_empty();
         let shown = oracle_of(&[cell]).alive();
-        if let Fact::Tombstone { row, scope, versions, stamp } = &tombstone {
-            let tombstone = TombstoneRef { row, scope: scope.borrow(), versions: *versions, stamp: *stamp };
+        if let RowEntry::Tombstone { row, scope, timestamps, commit_ts } = &tombstone {
+            let tombstone = TombstoneRef { row, scope: scope.borrow(), timestamps: *timestamps, commit_ts: *commit_ts };
             prop_assert_eq!(visible, !tombstone.kills(&shown[0].borrow()));
         }
     }
@@ -278,26 +278,26 @@ proptest! {
     /// R3, R4: at a coordinate the greatest stamp wins, and what is visible is alive by every tombstone there is; what is
     /// not is beaten or dead.
     #[test]
-    fn what_is_visible_wins_its_coordinate_and_is_alive(facts in proptest::collection::vec(any_fact(), 0..40)) {
-        let oracle = oracle_of(&facts);
+    fn what_is_visible_wins_its_coordinate_and_is_alive(row_entries in proptest::collection::vec(any_row_entry(), 0..40)) {
+        let oracle = oracle_of(&row_entries);
         prop_assert_eq!(oracle.corruption(), None);
         let visible = oracle.visible(&plain_schema(), NOW);
         prop_assert_eq!(&visible, &oracle.alive());
-        let tombstones = || facts.iter().filter_map(|fact| match fact {
-            Fact::Tombstone { row, scope, versions, stamp } => {
-                Some(TombstoneRef { row, scope: scope.borrow(), versions: *versions, stamp: *stamp })
+        let tombstones = || row_entries.iter().filter_map(|row_entry| match row_entry {
+            RowEntry::Tombstone { row, scope, timestamps, commit_ts } => {
+                Some(TombstoneRef { row, scope: scope.borrow(), timestamps: *timestamps, commit_ts: *commit_ts })
             }
-            Fact::Cell { .. } => None,
+            RowEntry::Cell { .. } => None,
         });
-        let cells: Vec<CellRef<'_>> = facts.iter().filter_map(|fact| match fact {
-            Fact::Cell { row, family, qualifier, version, stamp, value } => {
-                Some(CellRef { row, family: *family, qualifier, version: *version, stamp: *stamp, value })
+        let cells: Vec<CellRef<'_>> = row_entries.iter().filter_map(|row_entry| match row_entry {
+            RowEntry::Cell { row, family, qualifier, timestamp, commit_ts, value } => {
+                Some(CellRef { row, family: *family, qualifier, timestamp: *timestamp, commit_ts: *commit_ts, value })
             }
-            Fact::Tombstone { .. } => None,
+            RowEntry::Tombstone { .. } => None,
         }).collect();
-        let at = |cell: &CellRef<'_>| (cell.row.to_vec(), cell.family, cell.qualifier.to_vec(), -cell.version);
+        let at = |cell: &CellRef<'_>| (cell.row.to_vec(), cell.family, cell.qualifier.to_vec(), -cell.timestamp);
         for cell in &cells {
-            let beaten = cells.iter().any(|other| at(other) == at(cell) && other.stamp > cell.stamp);
+            let beaten = cells.iter().any(|other| at(other) == at(cell) && other.commit_ts > cell.commit_ts);
             let dead = tombstones().any(|tombstone| tombstone.kills(cell));
             let shown = visible.iter().any(|shown| shown.borrow() == *cell);
             prop_assert_eq!(shown, !beaten && !dead, "{:?}", cell);
@@ -308,22 +308,22 @@ proptest! {
     /// R5: normalising a batch leaves exactly the facts that its mutations leave when they are applied in order.
     #[test]
     fn normal_form_is_the_mutations_in_their_order(rows in any_rows()) {
-        let (batch, assigned) = (build(&rows, SERVER_VERSION), build(&rows, NOW));
+        let (batch, assigned) = (build(&rows, SERVER_TIMESTAMP), build(&rows, NOW));
         let normal = normalize(&batch, NOW).unwrap();
-        prop_assert!(!normal.has_server_versions());
-        let facts = sorted_facts(&normal);
-        prop_assert_eq!(&facts, &sorted_facts(&assigned));
-        prop_assert_eq!(oracle_of(&facts).corruption(), None);
+        prop_assert!(!normal.has_server_timestamps());
+        let row_entries = sorted_row_entries(&normal);
+        prop_assert_eq!(&row_entries, &sorted_row_entries(&assigned));
+        prop_assert_eq!(oracle_of(&row_entries).corruption(), None);
         prop_assert_eq!(&normalize(&normal, NOW + 1).unwrap(), &normal, "normal form is normal");
         // Nothing is left that the oracle would have to take away.
         let count = |row: RowRef<'_>| if let RowRef::Mutation { mutations, .. } = row { mutations.count() } else { 1 };
-        prop_assert_eq!(normal.rows().map(count).sum::<usize>(), facts.len());
+        prop_assert_eq!(normal.rows().map(count).sum::<usize>(), row_entries.len());
     }
 
     /// The batch's bytes hold what was put into it, and a subset of its rows keeps theirs.
     #[test]
     fn a_packed_batch_comes_back(rows in any_rows(), keep in any::<u8>()) {
-        let batch = build(&rows, SERVER_VERSION);
+        let batch = build(&rows, SERVER_TIMESTAMP);
         let parsed = PackedBatch::parse(batch.bytes().clone()).unwrap();
         prop_assert_eq!((parsed.rows_len(), texts(&parsed)), (rows.len(), texts(&batch)));
         let kept = |row: usize| keep >> (row % 8) & 1 == 1;
@@ -340,46 +340,46 @@ proptest! {
     #[test]
     fn version_limits_are_those_of_the_definition(
         settings in any_family_settings(),
-        facts in proptest::collection::vec((0i64..8, 0u64..60), 0..14),
+        row_entries in proptest::collection::vec((0i64..8, 0u64..60), 0..14),
     ) {
-        let cell = |(version, hlc): &(i64, u64)| Fact::Cell {
+        let cell = |(timestamp, hlc): &(i64, u64)| RowEntry::Cell {
             row: Bytes::from_static(b"r"),
             family: family(1),
             qualifier: Bytes::new(),
-            version: *version,
-            stamp: stamp(*hlc, 1),
+            timestamp: *timestamp,
+            commit_ts: commit_ts(*hlc, 1),
             value: Bytes::from(hlc.to_string()),
         };
-        let cells: Vec<Fact> = facts.iter().map(cell).collect();
+        let cells: Vec<RowEntry> = row_entries.iter().map(cell).collect();
         let visible = oracle_of(&cells).visible(&schema(vec![settings.clone()]), NOW);
-        let shown: Vec<i64> = visible.into_iter().map(|cell| cell.version).collect();
+        let shown: Vec<i64> = visible.into_iter().map(|cell| cell.timestamp).collect();
         let mut rank = VersionRank::new();
         let mut expected = Vec::new();
-        for version in (0..8).rev() {
+        for timestamp in (0..8).rev() {
             let mut eras = Eras::default();
-            let here: Vec<_> = facts.iter().filter(|(v, _)| *v == version).collect();
-            here.iter().for_each(|(_, hlc)| eras.insert(settings.era(stamp(*hlc, 1))));
-            if !here.is_empty() && !rank.count(&settings, eras) && !settings.expired(version, NOW) {
-                expected.push(version);
+            let here: Vec<_> = row_entries.iter().filter(|(v, _)| *v == timestamp).collect();
+            here.iter().for_each(|(_, hlc)| eras.insert(settings.era(commit_ts(*hlc, 1))));
+            if !here.is_empty() && !rank.count(&settings, eras) && !settings.expired(timestamp, NOW) {
+                expected.push(timestamp);
             }
         }
-        prop_assert_eq!(shown, expected, "{:?} now {:?}", settings.past_limits, settings.max_versions);
+        prop_assert_eq!(shown, expected, "{:?} now {:?}", settings.previous_limits, settings.max_versions);
     }
 
     /// R10 without overflow, at the ends of time too.
     #[test]
-    fn expiry_is_version_plus_ttl(version in any::<i64>(), ttl in 0i64.., now in any::<i64>(), floor in any::<i64>()) {
+    fn expiry_is_timestamp_plus_ttl(timestamp in any::<i64>(), ttl in 0i64.., now in any::<i64>(), floor in any::<i64>()) {
         let settings = FamilySettings { ttl_micros: Some(ttl), expiry_floor: floor, ..unlimited(1) };
-        let cell = Fact::Cell {
+        let cell = RowEntry::Cell {
             row: Bytes::new(),
             family: family(1),
             qualifier: Bytes::new(),
-            version,
-            stamp: stamp(1, 1),
+            timestamp,
+            commit_ts: commit_ts(1, 1),
             value: Bytes::new(),
         };
         let visible = !oracle_of(&[cell]).visible(&schema(vec![settings.clone()]), now).is_empty();
-        prop_assert_eq!(visible, !settings.expired(version, now));
+        prop_assert_eq!(visible, !settings.expired(timestamp, now));
     }
 
     /// A normalised read asks for the same rows.
@@ -433,8 +433,8 @@ proptest! {
         schema.peers = peers.into_iter().map(RegionId).collect();
         for (at, family) in schema.families.iter_mut().enumerate() {
             family.compression = [Compression::None, Compression::Lz4, Compression::Zstd][at % 3];
-            family.past_limits.truncate(FamilySettings::PAST_LIMITS_MAX - 1);
-            family.past_limits.push(PastLimit { until: u64::MAX, max_versions: NO_LIMIT });
+            family.previous_limits.truncate(FamilySettings::PAST_LIMITS_MAX - 1);
+            family.previous_limits.push(PreviousLimit { until: u64::MAX, max_versions: NO_LIMIT });
         }
         prop_assert_eq!(TableSchema::decode(&schema.encode()), Ok(schema));
     }
@@ -478,22 +478,22 @@ proptest! {
 
     /// R2: stamps order by epoch, then time, then region, and so do their bytes.
     #[test]
-    fn stamps_order_left_to_right(a in any::<(u32, u64, u16)>(), b in any::<(u32, u64, u16)>()) {
-        let stamp = |(epoch, hlc, region)| Stamp { epoch, hlc, region: RegionId(region) };
-        prop_assert_eq!(stamp(a).cmp(&stamp(b)), a.cmp(&b));
-        prop_assert_eq!(stamp(a).encode().cmp(&stamp(b).encode()), a.cmp(&b));
-        prop_assert_eq!(Stamp::decode(&stamp(a).encode()), stamp(a));
+    fn commit_timestamps_order_left_to_right(a in any::<(u32, u64, u16)>(), b in any::<(u32, u64, u16)>()) {
+        let commit_ts = |(epoch, hlc, region)| CommitTs { epoch, hlc, region: RegionId(region) };
+        prop_assert_eq!(commit_ts(a).cmp(&commit_ts(b)), a.cmp(&b));
+        prop_assert_eq!(commit_ts(a).encode().cmp(&commit_ts(b).encode()), a.cmp(&b));
+        prop_assert_eq!(CommitTs::decode(&commit_ts(a).encode()), commit_ts(a));
     }
 }
 
 #[test]
-fn two_values_at_one_coordinate_and_stamp_are_corruption() {
-    let cell = |value: &'static str| Fact::Cell {
+fn two_values_at_one_coordinate_and_commit_ts_are_corruption() {
+    let cell = |value: &'static str| RowEntry::Cell {
         row: Bytes::new(),
         family: family(1),
         qualifier: Bytes::new(),
-        version: 1,
-        stamp: stamp(1, 1),
+        timestamp: 1,
+        commit_ts: commit_ts(1, 1),
         value: value.into(),
     };
     assert_eq!(oracle_of(&[cell("a"), cell("a")]).corruption(), None);

@@ -181,7 +181,7 @@ pub async fn audit(regions: usize, control: Control, sites: Vec<Arc<Site>>) -> t
                 rows: shown(client, &name).await,
                 table: name,
                 content_hash: digest.map(|digest| format!("{:032x}", u128::from_be_bytes(digest.content_hash))),
-                stamps_hash: digest.map(|digest| format!("{:032x}", u128::from_be_bytes(digest.stamps_hash))),
+                commit_ts_hash: digest.map(|digest| format!("{:032x}", u128::from_be_bytes(digest.commit_ts_hash))),
             });
         }
         finals.push(FinalState {
@@ -231,11 +231,11 @@ async fn streams_rest(clients: &[Client], control: &Control) -> bool {
                 return false;
             }
         };
-        let busy = |link: &LinkStatus| link.lag_ms > 0 || !link.lag_known || link.rows_quarantined > 0;
+        let busy = |link: &LinkStatus| link.lag_ms > 0 || !link.lag_exact || link.rows_quarantined > 0;
         if let Some(link) = links.iter().find(|link| busy(link)) {
             control.awaits(format!(
                 "regions are equal, and {} says of {}: {} {}, lag {} ms (known: {}), {} rows in quarantine",
-                REGIONS[region], link.peer, link.state, link.cause, link.lag_ms, link.lag_known, link.rows_quarantined
+                REGIONS[region], link.peer, link.state, link.cause, link.lag_ms, link.lag_exact, link.rows_quarantined
             ));
             return false;
         }
@@ -295,7 +295,7 @@ fn links(region: usize, sites: &[Arc<Site>]) -> Vec<LinkCount> {
         peer: REGIONS[region].to_owned(),
         originated: states(origin, sites)
             .iter()
-            .map(|state| state.facts.saturating_sub(remote(state, None)))
+            .map(|state| state.row_entries.saturating_sub(remote(state, None)))
             .sum(),
         applied: here.iter().map(|state| remote(state, Some(origin))).sum(),
         foreign: 0,

@@ -11,7 +11,7 @@ pub fn stream(seed: u64, part: &str) -> ChaCha8Rng {
 }
 
 /// The same as nodes take it.
-pub fn entropy(seed: u64, part: &str) -> SeededRng {
+pub fn rng_source(seed: u64, part: &str) -> SeededRng {
     SeededRng::from_seed(stream(seed, part).next_u64())
 }
 

@@ -62,7 +62,7 @@ pub struct Counts {
     /// Operations that failed with EIO on command.
     pub failed: u64,
     /// Writes that found no room.
-    pub refused: u64,
+    pub rejected: u64,
     /// Syncs that took long on command.
     pub slow_syncs: u64,
     /// Bits that were flipped on command.
@@ -381,7 +381,7 @@ impl LogFile for SimulatedFile {
         // What is written over needs none.
         let more = (offset + bytes.len() as u64).saturating_sub(inner.content(self.content)?.bytes.len() as u64);
         if room < more {
-            inner.counts.refused += 1;
+            inner.counts.rejected += 1;
             // As much as fits is written, as a file system does.
             let fits = bytes.len() - (more - room) as usize;
             let content = inner.content(self.content)?;
@@ -520,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_sync_loses_what_it_was_to_keep_and_a_full_disk_refuses() {
+    fn a_failed_sync_loses_what_it_was_to_keep_and_a_full_disk_rejects() {
         let disk = disk(1, 1_000);
         let file = disk.create(Path::new("log/a.seg")).unwrap();
         disk.sync_dir(Path::new("log")).unwrap();
@@ -536,7 +536,7 @@ mod tests {
         assert_eq!((file.len().unwrap(), disk.counts().failed), (5, 2));
         let error = file.write_all_at(&[1; 2_000], 0).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
-        assert_eq!(disk.counts().refused, 1);
+        assert_eq!(disk.counts().rejected, 1);
     }
 
     /// INV-01: a log that is opened again counts on nothing that a loss of power would take.

@@ -92,7 +92,7 @@ impl Faults {
     }
 
     /// True if a node has every reason not to start.
-    pub fn may_refuse(&self, site: &str) -> bool {
+    pub fn may_reject(&self, site: &str) -> bool {
         self.plan.iter().enumerate().any(|(n, planned)| match &planned.kind {
             Kind::FlippedBit(damaged) => damaged == site && self.times.contains_key(&n),
             Kind::FailedRead(unread) => unread == site && self.on.contains_key(&n),
@@ -196,7 +196,7 @@ impl Faults {
     fn effect_of(&self, n: usize, on: &On) -> Option<String> {
         let planned = &self.plan[n];
         match &planned.kind {
-            Kind::FlippedBit(site) | Kind::FailedRead(site) => return self.sites[site].refused(),
+            Kind::FlippedBit(site) | Kind::FailedRead(site) => return self.sites[site].rejected(),
             Kind::ClockOffset(..) => return on.clock.as_ref()?.effect(),
             _ => {}
         }
@@ -261,7 +261,7 @@ impl Faults {
                 // Tablets write in larger pieces than the log, so they find no room first. The other way round nothing new would
                 // reach them, and they would not be seen to wait.
                 let storage = &self.sites[site].storage;
-                if !on.log_is_full && storage.engines.refused() > on.before[0] {
+                if !on.log_is_full && storage.engines.rejected() > on.before[0] {
                     on.log_is_full = true;
                     storage.disk.leave_free(FULL_BYTES);
                 }
@@ -342,8 +342,8 @@ impl Faults {
             Kind::SlowDisk(site) => (disk(site).slow_syncs, "slow syncs"),
             Kind::FullDisk(site) => {
                 return vec![
-                    (storage(site).engines.refused(), "writes of tablets without room"),
-                    (disk(site).refused, "writes of the log without room"),
+                    (storage(site).engines.rejected(), "writes of tablets without room"),
+                    (disk(site).rejected, "writes of the log without room"),
                 ];
             }
             Kind::FailedSync(site) => match planned.failing {

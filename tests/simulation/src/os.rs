@@ -12,11 +12,11 @@ use rand::RngCore;
 use rand_chacha::ChaCha8Rng;
 use tidemark_simulation::time;
 
-static ENTROPY: Mutex<Option<ChaCha8Rng>> = Mutex::new(None);
+static RNG_SOURCE: Mutex<Option<ChaCha8Rng>> = Mutex::new(None);
 
 /// From now on this thread's entropy comes from there, and its time from the simulation.
-pub fn simulate(entropy: ChaCha8Rng) {
-    *ENTROPY.lock() = Some(entropy);
+pub fn simulate(rng_source: ChaCha8Rng) {
+    *RNG_SOURCE.lock() = Some(rng_source);
     time::simulate_this_thread();
 }
 
@@ -59,11 +59,11 @@ pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, out: *mut libc::t
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(buffer: *mut u8, bytes: usize, flags: libc::c_uint) -> libc::ssize_t {
     if time::is_simulated()
-        && let Some(entropy) = &mut *ENTROPY.lock()
+        && let Some(rng_source) = &mut *RNG_SOURCE.lock()
         && !buffer.is_null()
     {
         // SAFETY: the caller's promise.
-        entropy.fill_bytes(unsafe { std::slice::from_raw_parts_mut(buffer, bytes) });
+        rng_source.fill_bytes(unsafe { std::slice::from_raw_parts_mut(buffer, bytes) });
         return bytes as libc::ssize_t;
     }
     // SAFETY: the caller's promise is the kernel's condition.

@@ -46,10 +46,10 @@ pub enum Kind {
     FullDisk(String),
     /// The disk fails a write or a sync with EIO, of the log or of a tablet: see [`Failing`].
     FailedSync(String),
-    /// The process is killed, and when it comes back the disk fails one read of its log: it must refuse to start, and lose
+    /// The process is killed, and when it comes back the disk fails one read of its log: it must reject to start, and lose
     /// nothing. The next start finds everything.
     FailedRead(String),
-    /// The process is killed and a bit of its log flips: it must refuse to start, for ever.
+    /// The process is killed and a bit of its log flips: it must reject to start, for ever.
     FlippedBit(String),
 }
 

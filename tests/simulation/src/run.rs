@@ -352,9 +352,9 @@ impl Driver<'_> {
         self.faults.step(&mut self.sim);
         if self.steps.is_multiple_of(LOOK_EVERY) {
             for site in &self.sites {
-                if let Some(why) = site.refused() {
+                if let Some(why) = site.rejected() {
                     ensure!(
-                        self.faults.may_refuse(&site.name),
+                        self.faults.may_reject(&site.name),
                         "{} does not start: {why}",
                         site.name
                     );

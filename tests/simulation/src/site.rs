@@ -17,10 +17,10 @@ use std::time::Duration;
 use tidemark_base::NodeId;
 use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_catalog::Catalog;
-use tidemark_node::env::{Bounds, Surroundings};
+use tidemark_node::env::{Bounds, Env};
 use tidemark_node::serve::Node;
-use tidemark_node::settings::{self, SeedSection, Settings, Typed};
-use tidemark_node::tablets::registry::TabletKeeper;
+use tidemark_node::settings::{self, RawSettings, SeedSection, Settings};
+use tidemark_node::tablets::registry::TabletRegistry;
 use tidemark_services::TabletDirectory;
 use tidemark_tablet::Tablet;
 
@@ -34,7 +34,7 @@ const DISK_BYTES: u64 = 64 << 20;
 /// Of so many seeds one has three regions: half as much again to simulate, and what only a third region shows needs a
 /// cut between two of them.
 const THREE_REGIONS_EVERY: u32 = 4;
-/// A quarantine bound that a run's rows of an unknown family exceed, so that batches are refused; an entry counts 1 KiB.
+/// A quarantine bound that a run's rows of an unknown family exceed, so that batches are rejected; an entry counts 1 KiB.
 const SMALL_QUARANTINE_BYTES: u64 = 3 << 10;
 /// The smallest run of feed records, so that a backlog needs several.
 const SMALL_RUN_BYTES: usize = 4 << 10;
@@ -56,7 +56,7 @@ pub struct Shape {
     pub garbage_ms: u64,
     /// Runs of feed records are small, and some values are large.
     pub small_runs: bool,
-    /// The quarantine holds a few rows only: then batches are refused.
+    /// The quarantine holds a few rows only: then batches are rejected.
     pub small_quarantine: bool,
     /// Groups go to rest in every pause between two commands, not after seconds.
     pub rests_quickly: bool,
@@ -130,14 +130,14 @@ pub struct Site {
     data_dir: PathBuf,
     lives: AtomicU64,
     inside: Mutex<Option<Inside>>,
-    refused: Mutex<Option<String>>,
+    rejected: Mutex<Option<String>>,
 }
 
 /// What is looked at in a running node.
 #[derive(Clone)]
 pub struct Inside {
     /// Its tablets.
-    pub tablets: Arc<TabletKeeper>,
+    pub tablets: Arc<TabletRegistry>,
     /// Its catalog.
     pub catalog: Catalog,
     /// The log of all its groups.
@@ -188,7 +188,7 @@ impl Site {
             data_dir: root.join(&name),
             lives: AtomicU64::new(0),
             inside: Mutex::new(None),
-            refused: Mutex::new(None),
+            rejected: Mutex::new(None),
             name,
         })
     }
@@ -198,12 +198,12 @@ impl Site {
         logs::speaks_here(&self.name);
         let life = self.lives.fetch_add(1, Ordering::Relaxed);
         let settings = self.settings().map_err(|e| e.to_string())?;
-        let surroundings = self.surroundings(&settings, life);
-        let node = match Node::start_in(settings, surroundings).await {
+        let env = self.env(&settings, life);
+        let node = match Node::start_in(settings, env).await {
             Ok(node) => node,
             Err(error) => {
                 // A process that exits with an error, and a supervisor that gives up.
-                *self.refused.lock() = Some(format!("{error:#}"));
+                *self.rejected.lock() = Some(format!("{error:#}"));
                 return std::future::pending().await;
             }
         };
@@ -219,7 +219,7 @@ impl Site {
     /// The process is about to be killed: nothing may keep a hand in it.
     pub fn forget(&self) {
         *self.inside.lock() = None;
-        *self.refused.lock() = None;
+        *self.rejected.lock() = None;
     }
 
     /// The running process, if it is up.
@@ -228,8 +228,8 @@ impl Site {
     }
 
     /// Why it did not start, if it did not.
-    pub fn refused(&self) -> Option<String> {
-        self.refused.lock().clone()
+    pub fn rejected(&self) -> Option<String> {
+        self.rejected.lock().clone()
     }
 
     /// How often it was started.
@@ -243,7 +243,7 @@ impl Site {
     }
 
     fn settings(&self) -> anyhow::Result<Settings> {
-        let mut typed = Typed::default();
+        let mut typed = RawSettings::default();
         typed.node.id = self.node.0;
         typed.node.zone = format!("zone-{}", self.node.0);
         typed.node.data_dir.clone_from(&self.data_dir);
@@ -260,11 +260,11 @@ impl Site {
             })
             .collect();
         typed.storage.disk_reserve = ByteSize::kib(256);
-        typed.storage.garbage_interval = format!("{}ms", self.shape.garbage_ms);
+        typed.storage.gc_interval = format!("{}ms", self.shape.garbage_ms);
         settings::check(typed, Default::default())
     }
 
-    fn surroundings(&self, settings: &Settings, life: u64) -> Surroundings {
+    fn env(&self, settings: &Settings, life: u64) -> Env {
         let mut bounds = Bounds::of(settings);
         bounds.tablet.flush_bytes = self.shape.flush_bytes;
         bounds.consensus.snapshot_lag_entries = self.shape.lag_entries;
@@ -272,7 +272,7 @@ impl Site {
         bounds.consensus.log_bytes_before_flush = self.shape.flush_bytes;
         if self.shape.rests_quickly {
             bounds.consensus.housekeeping_ms = 40;
-            bounds.consensus.rest_after_ms = 40;
+            bounds.consensus.quiesce_after_ms = 40;
         }
         if self.shape.small_runs {
             bounds.replication.ship_bytes_max = SMALL_RUN_BYTES;
@@ -280,9 +280,9 @@ impl Site {
         if self.shape.small_quarantine {
             bounds.tablet.quarantine_bytes_max = SMALL_QUARANTINE_BYTES;
         }
-        Surroundings {
+        Env {
             clock: Arc::new(self.clock.clone()),
-            entropy: chance::entropy(self.shape.seed, &format!("{} life {life}", self.name)),
+            rng_source: chance::rng_source(self.shape.seed, &format!("{} life {life}", self.name)),
             network: Arc::new(SimulatedNetwork::of(&self.name)),
             storage: Arc::new(self.storage.clone()),
             bounds,

@@ -64,13 +64,13 @@ pub struct SimulatedEngines {
 struct Engines {
     open: BTreeSet<TabletId>,
     full: bool,
-    /// Commits that found no room, of engines that refuse no more.
-    refused: u64,
+    /// Commits that found no room, of engines that reject no more.
+    rejected: u64,
     /// Tablets that were opened again after a failed write.
     mended: u64,
 }
 
-/// As many commits as an engine can refuse, which it counts down.
+/// As many commits as an engine can reject, which it counts down.
 const ALL: u64 = u64::MAX;
 
 impl SimulatedEngines {
@@ -80,16 +80,16 @@ impl SimulatedEngines {
         inner.full = full;
         let open = inner.open.clone();
         for engine in open.iter().filter_map(|tablet| self.memory.engine(*tablet)) {
-            inner.refused += refusals(&engine);
-            engine.refuse_commits(0, if full { ALL } else { 0 });
+            inner.rejected += rejections(&engine);
+            engine.reject_commits(0, if full { ALL } else { 0 });
         }
     }
 
     /// Commits that found no room.
-    pub fn refused(&self) -> u64 {
+    pub fn rejected(&self) -> u64 {
         let inner = self.inner.lock();
         let open = inner.open.iter().filter_map(|tablet| self.memory.engine(*tablet));
-        inner.refused + open.map(|engine| refusals(&engine)).sum::<u64>()
+        inner.rejected + open.map(|engine| rejections(&engine)).sum::<u64>()
     }
 
     /// A write fails in one of the tablets, and nobody knows what became of it: its engine takes no more.
@@ -106,9 +106,9 @@ impl SimulatedEngines {
     }
 }
 
-/// How often an engine has refused since it was told to.
-fn refusals(engine: &MemoryEngine) -> u64 {
-    match engine.refusals_left() {
+/// How often an engine has rejected since it was told to.
+fn rejections(engine: &MemoryEngine) -> u64 {
+    match engine.rejections_left() {
         0 => 0,
         left => ALL - left,
     }
@@ -124,7 +124,7 @@ impl EngineFactory for SimulatedEngines {
             && inner.full
             && let Some(engine) = self.memory.engine(tablet)
         {
-            engine.refuse_commits(0, ALL);
+            engine.reject_commits(0, ALL);
         }
         Ok(opened)
     }
@@ -143,7 +143,7 @@ impl EngineFactory for SimulatedEngines {
     fn destroy(&self, tablet: TabletId) -> Result<(), EngineError> {
         let mut inner = self.inner.lock();
         inner.open.remove(&tablet);
-        inner.refused += self.memory.engine(tablet).map_or(0, |engine| refusals(&engine));
+        inner.rejected += self.memory.engine(tablet).map_or(0, |engine| rejections(&engine));
         self.memory.destroy(tablet)
     }
 }
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_refuses_every_tablet_and_then_takes_it() {
+    fn a_full_disk_rejects_every_tablet_and_then_takes_it() {
         let engines = SimulatedEngines::default();
         let old = engines.open(TabletId(1)).unwrap();
         engines.be_full(true);
@@ -170,12 +170,12 @@ mod tests {
         }
         let installed = engines.install(TabletId(1), Path::new("nowhere"));
         assert!(matches!(installed, Err(EngineError::NoSpace(_))));
-        assert_eq!(engines.refused(), 2);
+        assert_eq!(engines.rejected(), 2);
         engines.be_full(false);
         for engine in [&old, &new] {
             commit(&**engine).unwrap();
         }
-        assert_eq!(engines.refused(), 2);
+        assert_eq!(engines.rejected(), 2);
     }
 
     #[test]

@@ -10,10 +10,10 @@ use rand_chacha::ChaCha8Rng;
 use std::time::Duration;
 use tidemark_checkers::Recorder;
 use tidemark_checkers::history::{
-    Action, Cell, Column, Mutation, Octets, Operation, Outcome, Predicate, Seen, SeenRow, Versions,
+    Action, Cell, Column, Mutation, Octets, Operation, Outcome, Predicate, Seen, SeenRow, Timestamps,
 };
 use tidemark_client::{
-    Client, ClientError, ClientOptions, Filter, RetryPolicy, Row, RowMutation, Rule, ScanRequest, Table, VersionRange,
+    Client, ClientError, ClientOptions, Filter, RetryPolicy, Row, RowMutation, Rule, ScanRequest, Table, TimestampRange,
 };
 
 /// The table that both regions have.
@@ -223,12 +223,12 @@ impl Worker {
         let mut mutation = RowMutation::new(row);
         let mut mutations = Vec::new();
         for n in 0..self.rng.random_range(1..=3) {
-            let (qualifier, version) = (self.qualifier(), self.rng.random_range(1..=4));
+            let (qualifier, timestamp) = (self.qualifier(), self.rng.random_range(1..=4));
             let value = self.value(id, n);
-            mutation = mutation.put(FAMILY, &qualifier, version, &value);
+            mutation = mutation.put(FAMILY, &qualifier, timestamp, &value);
             // The later put of one coordinate replaces the earlier one.
-            mutations.retain(|m| !matches!(m, Mutation::Put { qualifier: q, version: v, .. } if *q == Octets::from(&qualifier) && *v == version));
-            mutations.push(Mutation::put(FAMILY, &qualifier, version, &value));
+            mutations.retain(|m| !matches!(m, Mutation::Put { qualifier: q, timestamp: v, .. } if *q == Octets::from(&qualifier) && *v == timestamp));
+            mutations.push(Mutation::put(FAMILY, &qualifier, timestamp, &value));
         }
         let asked = self.begin(table, row, id, true, Action::Write { mutations });
         let answer = table.mutate_row(mutation).await;
@@ -241,7 +241,7 @@ impl Worker {
         let mutations = vec![Mutation::DeleteColumn {
             family: FAMILY.into(),
             qualifier: Octets::from(&qualifier),
-            versions: Versions::ALL,
+            timestamps: Timestamps::ALL,
         }];
         let asked = self.begin(table, row, id, true, Action::Write { mutations });
         let answer = table
@@ -253,11 +253,11 @@ impl Worker {
     pub(crate) async fn delete_row(&mut self, table: &Table, row: &str) {
         let id = self.recorder.next_id();
         let mutations = vec![Mutation::DeleteRow {
-            versions: Versions::ALL,
+            timestamps: Timestamps::ALL,
         }];
         let asked = self.begin(table, row, id, true, Action::Write { mutations });
         let answer = table
-            .mutate_row(RowMutation::new(row).delete_row(VersionRange::ALL))
+            .mutate_row(RowMutation::new(row).delete_row(TimestampRange::ALL))
             .await;
         self.end(asked, &answer, |_| None);
     }
@@ -302,11 +302,11 @@ impl Worker {
     /// Puts if the row is not empty, else puts something else.
     async fn compare(&mut self, table: &Table, row: &str) {
         let id = self.recorder.next_id();
-        let (qualifier, version) = (self.qualifier(), self.rng.random_range(1..=4));
+        let (qualifier, timestamp) = (self.qualifier(), self.rng.random_range(1..=4));
         let mut put = |what: &str| {
             let value = self.value(id, what);
-            let mutation = RowMutation::new(row).put(FAMILY, &qualifier, version, &value);
-            (mutation, vec![Mutation::put(FAMILY, &qualifier, version, &value)])
+            let mutation = RowMutation::new(row).put(FAMILY, &qualifier, timestamp, &value);
+            (mutation, vec![Mutation::put(FAMILY, &qualifier, timestamp, &value)])
         };
         let ((yes, on_match), (no, on_mismatch)) = (put("full"), put("empty"));
         let action = Action::CheckAndMutate {
@@ -328,9 +328,9 @@ fn cells(row: &Row) -> Vec<Cell> {
     let cell = |cell: &tidemark_client::Cell| Cell {
         family: cell.family.to_string(),
         qualifier: Octets::from(&cell.qualifier),
-        version: cell.version,
+        timestamp: cell.timestamp,
         value: Octets::from(&cell.value),
-        stamp: None,
+        commit_ts: None,
     };
     row.cells.iter().map(cell).collect()
 }

@@ -24,7 +24,7 @@ struct Ban {
 }
 
 const TIME: &str = "take a tidemark_runtime::SharedClock: one seed must reproduce a run";
-const CHANCE: &str = "take a tidemark_runtime::Entropy: one seed must reproduce a run";
+const CHANCE: &str = "take a tidemark_runtime::RngSource: one seed must reproduce a run";
 const BOUND: &str = "nothing grows without a bound: use a channel with a capacity and let the sender wait";
 
 const BANS: &[Ban] = &[

@@ -11,7 +11,7 @@
 //! manifest    every dependency says why it is here
 //! lengths     files and functions
 //! bans        clocks, randomness, unbounded channels, what may not be left behind
-//! names       drawers and generations that we refuse, words that do not belong here
+//! names       drawers and generations that we reject, words that do not belong here
 //! planted     bugs on purpose: each planted, none in builds for use
 //! outside     decoders of bytes from outside: each is run with arbitrary ones
 //! invariants  INV-.. numbers: document, code and tests agree

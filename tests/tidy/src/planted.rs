@@ -6,16 +6,16 @@
 use crate::{Breach, Repository};
 
 const PAGE: &str = "server/runtime/src/mutants.rs";
-const FEATURE: &str = "planted-bugs";
+const FEATURE: &str = "mutants";
 
-/// Every variant of `Bug` is asked for by product code outside `runtime`, in a file that asks `planted(`.
+/// Every variant of `Mutant` is asked for by product code outside `runtime`, in a file that asks `planted(`.
 pub fn everywhere(repository: &Repository) -> Vec<Breach> {
     let Some(page) = repository.text(PAGE) else {
         return vec![Breach::at(PAGE, 0, "the list of planted bugs is missing")];
     };
     let bugs = variants(page);
     if bugs.is_empty() {
-        return vec![Breach::at(PAGE, 0, "there is no `pub enum Bug` with variants")];
+        return vec![Breach::at(PAGE, 0, "there is no `pub enum Mutant` with variants")];
     }
     let mut missing = bugs;
     let product = repository.sources().filter(|(file, _)| {
@@ -32,14 +32,14 @@ pub fn everywhere(repository: &Repository) -> Vec<Breach> {
     missing.into_iter().map(breach).collect()
 }
 
-/// The feature is nobody's default and asked for by no dependency; a build without debug assertions refuses it, and the
+/// The feature is nobody's default and asked for by no dependency; a build without debug assertions rejects it, and the
 /// release profile has none.
 pub fn never_in_use(repository: &Repository) -> Vec<Breach> {
     let mut breaches = Vec::new();
     let page = repository.text(PAGE).unwrap_or_default();
-    let refusal = page.find("#[cfg(not(debug_assertions))]").map(|at| &page[at..]);
-    if !refusal.is_some_and(|rest| rest.lines().nth(1).is_some_and(|line| line.contains("compile_error!"))) {
-        let say = "`#[cfg(not(debug_assertions))] compile_error!(…)` must refuse the feature in builds for use";
+    let rejection = page.find("#[cfg(not(debug_assertions))]").map(|at| &page[at..]);
+    if !rejection.is_some_and(|rest| rest.lines().nth(1).is_some_and(|line| line.contains("compile_error!"))) {
+        let say = "`#[cfg(not(debug_assertions))] compile_error!(…)` must reject the feature in builds for use";
         breaches.push(Breach::at(PAGE, 0, say));
     }
     for file in repository.files().filter(|file| file.path.ends_with("Cargo.toml")) {
@@ -51,7 +51,7 @@ pub fn never_in_use(repository: &Repository) -> Vec<Breach> {
             breaches.push(Breach::at(&file.path, 0, "the release profile has no debug assertions"));
         }
         for (at, line) in file.text.lines().enumerate().filter(|(_, line)| line.contains(FEATURE)) {
-            let declared = line.starts_with("planted-bugs = [") || line.trim_start().starts_with('#');
+            let declared = line.starts_with("mutants = [") || line.trim_start().starts_with('#');
             if !declared {
                 let say = format!("`{FEATURE}` is only asked for on the command line, by `./x mutants`");
                 breaches.push(Breach::at(&file.path, at + 1, say));
@@ -61,12 +61,12 @@ pub fn never_in_use(repository: &Repository) -> Vec<Breach> {
     breaches
 }
 
-/// The variants of `pub enum Bug`, with their lines.
+/// The variants of `pub enum Mutant`, with their lines.
 fn variants(page: &str) -> Vec<(usize, String)> {
     let inside = page
         .lines()
         .enumerate()
-        .skip_while(|(_, line)| !line.starts_with("pub enum Bug"));
+        .skip_while(|(_, line)| !line.starts_with("pub enum Mutant"));
     let body = inside.skip(1).take_while(|(_, line)| !line.starts_with('}'));
     body.filter_map(|(at, line)| {
         let name: String = line.trim().chars().take_while(char::is_ascii_alphanumeric).collect();
@@ -80,7 +80,7 @@ fn variants(page: &str) -> Vec<(usize, String)> {
 mod tests {
     use super::*;
 
-    const LIST: &str = "//! Doc.\n/// Doc.\npub enum Bug {\n    /// One.\n    One = 1,\n    /// Two.\n    TwoOfThem,\n}\n#[cfg(not(debug_assertions))]\ncompile_error!(\"no\");\n";
+    const LIST: &str = "//! Doc.\n/// Doc.\npub enum Mutant {\n    /// One.\n    One = 1,\n    /// Two.\n    TwoOfThem,\n}\n#[cfg(not(debug_assertions))]\ncompile_error!(\"no\");\n";
     const BOTH: &str = "//! Doc.\nfn f() { if planted(Bug::One) || planted(Bug::TwoOfThem) {} }\n";
 
     fn say(breaches: Vec<Breach>) -> Vec<String> {
@@ -115,11 +115,11 @@ mod tests {
         let with = |manifest: &str, list: &str| {
             never_in_use(&Repository::planted(&[(PAGE, list), ("server/x/Cargo.toml", manifest)]))
         };
-        let fine = "[features]\n# For tests: planted-bugs.\nplanted-bugs = [\"runtime/planted-bugs\"]\n";
+        let fine = "[features]\n# For tests: mutants.\nmutants = [\"runtime/mutants\"]\n";
         assert_eq!(with(fine, LIST), Vec::new());
         for bad in [
-            "[features]\ndefault = [\"planted-bugs\"]\n",
-            "[dependencies]\nruntime = { workspace = true, features = [\"planted-bugs\"] }\n",
+            "[features]\ndefault = [\"mutants\"]\n",
+            "[dependencies]\nruntime = { workspace = true, features = [\"mutants\"] }\n",
             "[profile.release]\ndebug-assertions = true\n",
         ] {
             assert_eq!(with(bad, LIST).len(), 1, "{bad}");

@@ -147,7 +147,7 @@ impl Sender for RowSender {
         let rows = batch.iter().map(|(device, version, values)| {
             let tick = Tick {
                 device,
-                version,
+                timestamp: version,
                 values,
             };
             mutation(&tick, &self.names)

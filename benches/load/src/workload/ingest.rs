@@ -145,7 +145,7 @@ pub fn mutation(tick: &Tick<'_>, names: &[String]) -> RowMutation {
     let row = RowMutation::with_capacity(fleet::row(tick.device), names.len(), bytes);
     let columns = names.iter().zip(tick.values);
     columns.fold(row, |row, (name, value)| {
-        row.put(FAMILY, name, tick.version, value.to_be_bytes())
+        row.put(FAMILY, name, tick.timestamp, value.to_be_bytes())
     })
 }
 

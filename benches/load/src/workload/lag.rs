@@ -173,8 +173,8 @@ impl Worker for Prober {
             Some(there) => there.clone(),
             None => self.there.insert(self.here.in_region(&self.second)?).clone(),
         };
-        let version = now_micros();
-        self.here.put(&self.row, FAMILY, "probe", version, b"x").await?;
+        let timestamp = now_micros();
+        self.here.put(&self.row, FAMILY, "probe", timestamp, b"x").await?;
         let deadline = Instant::now() + SEEN_WITHIN;
         let mut done = Done {
             rows: 1,
@@ -183,7 +183,7 @@ impl Worker for Prober {
         };
         loop {
             let row = there.get(&self.row).await?;
-            if row.is_some_and(|row| row.cells.iter().any(|cell| cell.version == version)) {
+            if row.is_some_and(|row| row.cells.iter().any(|cell| cell.timestamp == timestamp)) {
                 return Ok(done);
             }
             if Instant::now() >= deadline {

@@ -9,7 +9,7 @@ use crate::table::{self, FAMILY};
 use anyhow::Result;
 use clap::Args;
 use serde::Serialize;
-use tidemark_client::{ClientError, Filter, Row, Table, VersionRange};
+use tidemark_client::{ClientError, Filter, Row, Table, TimestampRange};
 
 /// Options of `latest`.
 #[derive(Args, Clone, Debug, Serialize)]
@@ -105,11 +105,11 @@ impl Worker for HourReader {
         let device = self.noise.below(self.fleet.devices);
         let first = self.noise.below(self.fleet.ticks - ticks + 1);
         let from = self.fleet.due(device, first);
-        let hour = VersionRange {
+        let hour = TimestampRange {
             from,
             to: from + ticks as i64 * self.fleet.interval_micros() - 1,
         };
-        let filter = Filter::new().families([FAMILY]).versions(hour);
+        let filter = Filter::new().families([FAMILY]).timestamps(hour);
         let row = self.table.get_filtered(fleet::row(device), filter).await?;
         Ok(returned(row.as_slice(), 1, ticks * self.fleet.metrics))
     }

@@ -172,9 +172,9 @@ fn bytes(noise: &mut Noise) -> Vec<u8> {
 }
 
 fn whole_row(record: u64, noise: &mut Noise) -> RowMutation {
-    let version = now_micros();
+    let timestamp = now_micros();
     (0..FIELDS).fold(RowMutation::new(row(record)), |mutation, n| {
-        mutation.put(FAMILY, field(n), version, bytes(noise))
+        mutation.put(FAMILY, field(n), timestamp, bytes(noise))
     })
 }
 

@@ -23,8 +23,8 @@ use tonic_types::{ErrorDetails, StatusExt};
 /// What happens to a request instead of being served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Refused with that kind, nothing done.
-    Refuse(&'static str),
+    /// Rejected with that kind, nothing done.
+    Reject(&'static str),
     /// Done, but the answer is lost.
     Lost,
     /// Served.
@@ -53,8 +53,8 @@ pub struct State {
     pub families: Vec<String>,
     /// How often the table was dropped and made anew: goes into the ids of its families.
     pub era: u32,
-    /// The kind with which requests for the routing are refused.
-    pub routing_refused: Option<&'static str>,
+    /// The kind with which requests for the routing are rejected.
+    pub routing_rejected: Option<&'static str>,
     /// Scans send a sign of life after each message.
     pub scan_quiet: bool,
     pub addresses: Vec<String>,
@@ -73,14 +73,14 @@ pub struct State {
     pub bytes_most: usize,
     /// How long a read takes.
     pub read_takes: Duration,
-    /// Reads are refused with that kind.
-    pub reads_refused: Option<&'static str>,
+    /// Reads are rejected with that kind.
+    pub reads_rejected: Option<&'static str>,
     /// After how many messages the next scans break, each once.
     pub scan_breaks: VecDeque<usize>,
     /// After how many messages the next scans end as if those were all, each once.
     pub scan_ends: VecDeque<usize>,
     /// A node that does not lead answers NOT_LEADER instead of forwarding.
-    pub refuse_forwarding: bool,
+    pub reject_forwarding: bool,
     pub tokens: Vec<Vec<u8>>,
     /// Faults of the next read-modify-writes.
     pub token_faults: VecDeque<Fault>,
@@ -212,11 +212,15 @@ impl FakeRegion {
         (0..self.nodes.len()).for_each(|at| self.revive(at));
     }
 
-    pub fn value(&self, row: &str, qualifier: &str, version: i64) -> Option<Vec<u8>> {
+    pub fn value(&self, row: &str, qualifier: &str, timestamp: i64) -> Option<Vec<u8>> {
         let state = self.state.lock();
         let columns = state.rows.get(row.as_bytes())?;
         columns
-            .get(&(FamilyId::derive("m", state.era), qualifier.as_bytes().to_vec(), version))
+            .get(&(
+                FamilyId::derive("m", state.era),
+                qualifier.as_bytes().to_vec(),
+                timestamp,
+            ))
             .cloned()
     }
 
@@ -269,13 +273,13 @@ pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// A refusal as the servers make it.
-pub fn refusal(kind: &str, leader: Option<&str>) -> Status {
-    refusal_because(kind, &format!("{kind}_HERE"), leader)
+/// A rejection as the servers make it.
+pub fn rejection(kind: &str, leader: Option<&str>) -> Status {
+    rejection_because(kind, &format!("{kind}_HERE"), leader)
 }
 
 /// The same with its reason.
-pub fn refusal_because(kind: &str, reason: &str, leader: Option<&str>) -> Status {
+pub fn rejection_because(kind: &str, reason: &str, leader: Option<&str>) -> Status {
     let mut metadata = HashMap::from([("kind".to_owned(), kind.to_owned())]);
     if let Some(leader) = leader {
         metadata.insert("leader_address".to_owned(), leader.to_owned());
@@ -288,7 +292,7 @@ pub fn refusal_because(kind: &str, reason: &str, leader: Option<&str>) -> Status
         "UNKNOWN_OUTCOME" => tonic::Code::Unknown,
         _ => tonic::Code::Unavailable,
     };
-    Status::with_error_details(code, format!("refused as {kind}"), details)
+    Status::with_error_details(code, format!("rejected as {kind}"), details)
 }
 
 impl Node {
@@ -307,8 +311,8 @@ impl Node {
         if tablet.leader == self.at {
             return Ok(None);
         }
-        if state.refuse_forwarding {
-            return Err(refusal("NOT_LEADER", None));
+        if state.reject_forwarding {
+            return Err(rejection("NOT_LEADER", None));
         }
         Ok(Some(v1::Redirect {
             tablet: tablet.id,
@@ -354,13 +358,13 @@ impl Node {
                 if let MutationRef::Put {
                     family,
                     qualifier,
-                    version,
+                    timestamp,
                     value,
                 } = mutation
                 {
                     state.log.push((row.to_vec(), value.to_vec()));
                     let columns = state.rows.entry(row.to_vec()).or_default();
-                    columns.insert((family, qualifier.to_vec(), version), value.to_vec());
+                    columns.insert((family, qualifier.to_vec(), timestamp), value.to_vec());
                 }
             }
         }
@@ -387,8 +391,8 @@ impl v1::data_server::Data for Node {
         self.state.lock().bytes_now -= batch.bytes().len();
         open.map_err(|_| Status::unavailable("gone"))?;
         let redirect = self.route(&first)?;
-        if let Fault::Refuse(kind) = fault {
-            return Err(refusal(kind, None));
+        if let Fault::Reject(kind) = fault {
+            return Err(rejection(kind, None));
         }
         let failures = self.apply(&batch);
         if fault == Fault::Lost {
@@ -417,15 +421,15 @@ impl v1::data_server::Data for Node {
             tokio::time::sleep(takes).await;
         }
         let state = self.state.lock();
-        if let Some(kind) = state.reads_refused {
-            return Err(refusal(kind, None));
+        if let Some(kind) = state.reads_rejected {
+            return Err(rejection(kind, None));
         }
         let rows = request.rows.iter().filter_map(|key| {
             let columns = state.rows.get(&key[..])?;
-            let cell = |((_, qualifier, version), value): (&(FamilyId, Vec<u8>, i64), &Vec<u8>)| v1::Cell {
+            let cell = |((_, qualifier, timestamp), value): (&(FamilyId, Vec<u8>, i64), &Vec<u8>)| v1::Cell {
                 family: "m".into(),
                 qualifier: qualifier.clone().into(),
-                version: *version,
+                timestamp: *timestamp,
                 value: value.clone().into(),
             };
             Some(v1::Row {
@@ -445,7 +449,7 @@ impl v1::data_server::Data for Node {
         let request = request.into_inner();
         let mut state = self.state.lock();
         if !state.tablets.iter().any(|tablet| tablet.id == request.tablet) {
-            return Err(refusal_because("NOT_FOUND", Reason::TabletNotFound.name(), None));
+            return Err(rejection_because("NOT_FOUND", Reason::TabletNotFound.name(), None));
         }
         let breaks_after = state.scan_breaks.pop_front();
         let mut messages: Vec<Result<v1::ScanResponse, Status>> =
@@ -475,7 +479,7 @@ impl v1::data_server::Data for Node {
         let mut state = self.state.lock();
         state.tokens.push(request.token.to_vec());
         match state.token_faults.pop_front().unwrap_or(Fault::None) {
-            Fault::Refuse(kind) => Err(refusal(kind, None)),
+            Fault::Reject(kind) => Err(rejection(kind, None)),
             Fault::Lost => Err(Status::unavailable("the connection broke")),
             Fault::None => Ok(Response::new(v1::ReadModifyWriteResponse::default())),
         }
@@ -510,7 +514,7 @@ impl v1::data_server::Data for Node {
             rows: rows as u64,
             cells,
             content_hash: sum.to_le_bytes().to_vec().into(),
-            stamps_hash: vec![0_u8; 16].into(),
+            commit_ts_hash: vec![0_u8; 16].into(),
         }))
     }
 }
@@ -541,20 +545,20 @@ fn scan_messages(state: &State, request: &v1::ScanRequest) -> Vec<v1::ScanRespon
     }
     let mut cells = Vec::new();
     for key in keys {
-        for ((family, qualifier, version), value) in &state.rows[key] {
-            cells.push((key, *family, qualifier, *version, value));
+        for ((family, qualifier, timestamp), value) in &state.rows[key] {
+            cells.push((key, *family, qualifier, *timestamp, value));
         }
     }
     let mut messages = Vec::new();
     let mut complete: Vec<u8> = Vec::new();
     for (at, chunk) in cells.chunks(7).enumerate() {
         let mut builder = CellsBuilder::new();
-        for (row, family, qualifier, version, value) in chunk {
+        for (row, family, qualifier, timestamp, value) in chunk {
             builder.push(PackedCell {
                 row,
                 family: *family,
                 qualifier,
-                version: *version,
+                timestamp: *timestamp,
                 value,
             });
         }
@@ -605,11 +609,11 @@ impl v1::tables_server::Tables for Node {
         let table = request.into_inner().table;
         let mut state = self.state.lock();
         state.routings += 1;
-        if let Some(kind) = state.routing_refused.filter(|_| table == "t") {
-            return Err(refusal(kind, None));
+        if let Some(kind) = state.routing_rejected.filter(|_| table == "t") {
+            return Err(rejection(kind, None));
         }
         if table != "t" {
-            return Err(refusal("NOT_FOUND", None));
+            return Err(rejection("NOT_FOUND", None));
         }
         let family = |name: &String| v1::Family {
             name: name.clone(),

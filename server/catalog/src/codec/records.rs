@@ -4,7 +4,7 @@ use super::{Malformed, from_base64, to_base64};
 use crate::record::{FamilyRecord, LinkRecord, LinkState, NodeRecord, PeerRecord, TableRecord, TabletRecord};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use tidemark_base::schema::{Compression, FamilySettings, Layout, LimitsHistory, PastLimit};
+use tidemark_base::schema::{Compression, FamilySettings, Layout, LimitsHistory, PreviousLimit};
 use tidemark_base::{FamilyId, NodeId, RegionId, RowRange, TableId, TabletId};
 
 #[derive(Serialize, Deserialize)]
@@ -130,8 +130,8 @@ struct PastLimitForm {
     max_versions: u32,
 }
 
-impl From<&PastLimit> for PastLimitForm {
-    fn from(limit: &PastLimit) -> PastLimitForm {
+impl From<&PreviousLimit> for PastLimitForm {
+    fn from(limit: &PreviousLimit) -> PastLimitForm {
         PastLimitForm {
             until: limit.until,
             max_versions: limit.max_versions,
@@ -139,9 +139,9 @@ impl From<&PastLimit> for PastLimitForm {
     }
 }
 
-impl From<PastLimitForm> for PastLimit {
-    fn from(form: PastLimitForm) -> PastLimit {
-        PastLimit {
+impl From<PastLimitForm> for PreviousLimit {
+    fn from(form: PastLimitForm) -> PreviousLimit {
+        PreviousLimit {
             until: form.until,
             max_versions: form.max_versions,
         }
@@ -155,14 +155,14 @@ pub(super) struct HistoryForm {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     expiry_floor: Option<i64>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    past_limits: Vec<PastLimitForm>,
+    previous_limits: Vec<PastLimitForm>,
 }
 
 impl From<&LimitsHistory> for HistoryForm {
     fn from(history: &LimitsHistory) -> HistoryForm {
         HistoryForm {
             expiry_floor: Some(history.expiry_floor).filter(|floor| *floor != i64::MIN),
-            past_limits: history.past_limits.iter().map(PastLimitForm::from).collect(),
+            previous_limits: history.previous_limits.iter().map(PastLimitForm::from).collect(),
         }
     }
 }
@@ -171,7 +171,7 @@ impl From<HistoryForm> for LimitsHistory {
     fn from(form: HistoryForm) -> LimitsHistory {
         LimitsHistory {
             expiry_floor: form.expiry_floor.unwrap_or(i64::MIN),
-            past_limits: form.past_limits.into_iter().map(PastLimit::from).collect(),
+            previous_limits: form.previous_limits.into_iter().map(PreviousLimit::from).collect(),
         }
     }
 }
@@ -189,7 +189,7 @@ struct FamilyForm {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     expiry_floor: Option<i64>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    past_limits: Vec<PastLimitForm>,
+    previous_limits: Vec<PastLimitForm>,
     compression: CompressionForm,
     /// None = cells.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -206,7 +206,7 @@ impl From<&FamilyRecord> for FamilyForm {
             ttl_micros: settings.ttl_micros,
             max_versions: settings.max_versions,
             expiry_floor: Some(settings.expiry_floor).filter(|floor| *floor != i64::MIN),
-            past_limits: settings.past_limits.iter().map(PastLimitForm::from).collect(),
+            previous_limits: settings.previous_limits.iter().map(PastLimitForm::from).collect(),
             compression: settings.compression.into(),
             layout: Some(settings.layout)
                 .filter(|layout| *layout != Layout::Cells)
@@ -217,7 +217,7 @@ impl From<&FamilyRecord> for FamilyForm {
 
 impl FamilyForm {
     fn into_record(self) -> Result<FamilyRecord, Malformed> {
-        if self.past_limits.len() > FamilySettings::PAST_LIMITS_MAX {
+        if self.previous_limits.len() > FamilySettings::PAST_LIMITS_MAX {
             return Err(Malformed::new(format!("family {} has too many past limits", self.name)));
         }
         let settings = FamilySettings {
@@ -226,7 +226,7 @@ impl FamilyForm {
             ttl_micros: self.ttl_micros,
             max_versions: self.max_versions,
             expiry_floor: self.expiry_floor.unwrap_or(i64::MIN),
-            past_limits: self.past_limits.into_iter().map(PastLimit::from).collect(),
+            previous_limits: self.previous_limits.into_iter().map(PreviousLimit::from).collect(),
             compression: self.compression.into(),
             layout: self.layout.map(Layout::from).unwrap_or_default(),
         };

@@ -178,7 +178,7 @@ fn link_changes_have_their_names() {
 
 #[test]
 fn responses_have_the_documented_text() {
-    let refusal = Error::unavailable(Reason::NodesMissing, "n2", Duration::from_millis(500))
+    let rejection = Error::unavailable(Reason::NodesMissing, "n2", Duration::from_millis(500))
         .object("table t")
         .action("start n2");
     let golden = [
@@ -186,7 +186,7 @@ fn responses_have_the_documented_text() {
         (Ok(Answer::Table(TableId(4))), r#""ok":{"table":4}"#),
         (Ok(Answer::Cluster("c".into())), r#""ok":{"cluster":"c"}"#),
         (
-            Err(refusal),
+            Err(rejection),
             concat!(
                 r#""error":{"kind":"UNAVAILABLE","reason":"NODES_MISSING","object":"table t","message":"n2","#,
                 r#""action":"start n2","retry_after_ms":500}"#
@@ -284,7 +284,7 @@ fn unknown_fields_are_ignored_and_newer_forms_are_called_newer() {
 }
 
 #[test]
-fn malformed_bytes_are_refused() {
+fn malformed_bytes_are_rejected() {
     for bad in [
         "",
         "{}",

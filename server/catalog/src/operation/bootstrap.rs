@@ -4,7 +4,7 @@ use crate::command::{Answer, Founding};
 use crate::state::{CatalogState, Identity, Outcome};
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 
-/// Founds the cluster, or answers with the id of the one that is there. Refused if that is another cluster.
+/// Founds the cluster, or answers with the id of the one that is there. Rejected if that is another cluster.
 pub(crate) fn apply(state: &mut CatalogState, cluster_id: &str, founding: Option<&Founding>) -> Result<Outcome> {
     let Some(founding) = founding else {
         return Err(Error::invalid(

@@ -103,19 +103,19 @@ fn check_splits(split_at: &[Bytes]) -> Result<()> {
 
 /// A table of that name is there: an answer only if that was asked for and nothing differs.
 fn existing(table: &TableRecord, request: &Request<'_>) -> Result<Outcome> {
-    let refuse = |reason: Reason, say: String| {
+    let reject = |reason: Reason, say: String| {
         Err(Error::new(ErrorKind::AlreadyExists, reason, say)
             .object(format!("table {}", table.name))
             .action(format!("look at it: tidemark table describe {}", table.name)))
     };
     if !request.if_not_exists {
-        return refuse(Reason::TableExists, format!("table {} exists", table.name));
+        return reject(Reason::TableExists, format!("table {} exists", table.name));
     }
     let same_future = request
         .max_future_micros
         .is_none_or(|micros| micros == table.max_future_micros);
     if !same_future || !family::same(table, request.families, request.generations) {
-        return refuse(
+        return reject(
             Reason::TableMismatch,
             format!("table {} exists with other families or settings", table.name),
         );

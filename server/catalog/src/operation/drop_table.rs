@@ -4,7 +4,7 @@ use crate::command::Answer;
 use crate::state::{CatalogState, Outcome};
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 
-/// Removes the table and its tablets. Refused while it is replicated: the peer would go on shipping into nothing.
+/// Removes the table and its tablets. Rejected while it is replicated: the peer would go on shipping into nothing.
 pub(crate) fn apply(state: &mut CatalogState, name: &str) -> Result<Outcome> {
     let table = state.view.table_or_error(name)?;
     if !table.links.is_empty() {

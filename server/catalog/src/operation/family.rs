@@ -8,7 +8,7 @@ use tidemark_base::limits::{FAMILIES_EVER_MAX, FAMILIES_MAX};
 use tidemark_base::names::check_name;
 use tidemark_base::schema::{FamilySettings, Layout};
 use tidemark_base::{Error, ErrorKind, FamilyId, Reason, Result};
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_runtime::mutants::{Mutant, planted};
 
 /// Generations by family name, as a peer region has them.
 pub(crate) type Generations = BTreeMap<String, u32>;
@@ -27,7 +27,7 @@ pub(crate) fn check_spec(spec: &FamilySpec) -> Result<()> {
             .object(object)
             .action("give 1 or more, or none to keep all versions"));
     }
-    let past = spec.history.as_ref().map_or(0, |history| history.past_limits.len());
+    let past = spec.history.as_ref().map_or(0, |history| history.previous_limits.len());
     if past > FamilySettings::PAST_LIMITS_MAX {
         let say = format!("a family has at most {} past limits", FamilySettings::PAST_LIMITS_MAX);
         return Err(Error::invalid(Reason::PreviousLimitsTooMany, say).object(object));
@@ -96,7 +96,7 @@ pub(crate) fn add(table: &mut TableRecord, spec: &FamilySpec, generation: Option
     }
     let unused = table.next_generations.get(&spec.name).copied().unwrap_or(0);
     // Planted: a name has one id, whatever became of the family that had it.
-    let unused = match planted(Bug::DroppedFamilyReturns) {
+    let unused = match planted(Mutant::DroppedFamilyReturns) {
         true => unused.saturating_sub(1),
         false => unused,
     };
@@ -120,7 +120,7 @@ pub(crate) fn add(table: &mut TableRecord, spec: &FamilySpec, generation: Option
     settings.compression = spec.compression;
     settings.layout = spec.layout.unwrap_or_default();
     let history = spec.history.clone().unwrap_or_default();
-    (settings.expiry_floor, settings.past_limits) = (history.expiry_floor, history.past_limits);
+    (settings.expiry_floor, settings.previous_limits) = (history.expiry_floor, history.previous_limits);
     table.families.push(FamilyRecord { settings, generation });
     table.next_generations.insert(spec.name.clone(), generation + 1);
     Ok(())

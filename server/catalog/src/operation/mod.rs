@@ -1,4 +1,4 @@
-//! One file per verb, each with `apply`: check everything, then change everything, or refuse and change nothing.
+//! One file per verb, each with `apply`: check everything, then change everything, or reject and change nothing.
 
 pub(crate) mod alter_table;
 pub(crate) mod bootstrap;

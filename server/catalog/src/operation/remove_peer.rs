@@ -4,7 +4,7 @@ use crate::command::Answer;
 use crate::state::{CatalogState, Outcome};
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 
-/// Removes the record. Refused while a table is replicated with the peer.
+/// Removes the record. Rejected while a table is replicated with the peer.
 pub(crate) fn apply(state: &mut CatalogState, name: &str) -> Result<Outcome> {
     state.view.peer_or_error(name)?;
     if let Some(table) = state.view.tables.values().find(|table| table.links.contains_key(name)) {

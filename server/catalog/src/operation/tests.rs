@@ -1,4 +1,4 @@
-//! Each verb: what it does, what it refuses and with which reason, and that a refusal changes nothing.
+//! Each verb: what it does, what it rejects and with which reason, and that a rejection changes nothing.
 
 use crate::command::{Answer, Command, Envelope, FamilySpec, Founding, LinkChange, RequestId};
 use crate::limits;
@@ -47,7 +47,7 @@ impl World {
         self.run_for("east", command)
     }
 
-    /// Runs it under a fresh request id; checks that a refusal changes nothing.
+    /// Runs it under a fresh request id; checks that a rejection changes nothing.
     fn run_for(&mut self, region_name: &str, command: Command) -> Result<Answer> {
         self.serial += 1;
         let founding = matches!(command, Command::Bootstrap { .. }).then(|| Founding {
@@ -64,7 +64,7 @@ impl World {
         let response = self.state.execute(&envelope);
         assert_eq!(response.revision, self.state.view.revision);
         if response.outcome.is_err() {
-            assert_eq!(self.state, before, "a refusal changed something");
+            assert_eq!(self.state, before, "a rejection changed something");
         }
         let again = self.state.clone();
         let repeated = self.state.execute(&envelope);
@@ -74,7 +74,7 @@ impl World {
     }
 
     #[track_caller]
-    fn refused(&mut self, command: Command, reason: Reason) {
+    fn rejected(&mut self, command: Command, reason: Reason) {
         let error = self.run(command).expect_err(reason.name());
         assert_eq!(error.reason(), reason, "{error}");
     }
@@ -202,7 +202,7 @@ fn link(change: LinkChange) -> Command {
 #[test]
 fn bootstrap_comes_first_and_counts_once() {
     let mut world = World::empty();
-    world.refused(register(1, "a", 1), Reason::CatalogNotReady);
+    world.rejected(register(1, "a", 1), Reason::CatalogNotReady);
     assert_eq!(world.run(Command::Barrier), Ok(Answer::Done));
     assert_eq!(world.run(bootstrap()), Ok(Answer::Cluster("id".into())));
     let second = world.run(Command::Bootstrap {
@@ -227,8 +227,8 @@ fn nodes_register_again_and_again() {
     world.run(register(1, "b", 9)).unwrap();
     assert_eq!(world.state.view.nodes[&NodeId(1)].zone, "b");
     assert_eq!(world.state.view.nodes[&NodeId(1)].registered_ms, 9);
-    world.refused(register(0, "a", 1), Reason::NodeIdInvalid);
-    world.refused(register(4, "no zone", 1), Reason::NameInvalid);
+    world.rejected(register(0, "a", 1), Reason::NodeIdInvalid);
+    world.rejected(register(4, "no zone", 1), Reason::NameInvalid);
     let with = |address: &str, version: &str| Command::RegisterNode {
         id: NodeId(4),
         address: address.into(),
@@ -237,8 +237,8 @@ fn nodes_register_again_and_again() {
         now_ms: 1,
         incarnation: String::new(),
     };
-    world.refused(with("nowhere", "1"), Reason::AddressInvalid);
-    world.refused(
+    world.rejected(with("nowhere", "1"), Reason::AddressInvalid);
+    world.rejected(
         with("h:1", &"v".repeat(limits::VERSION_BYTES_MAX + 1)),
         Reason::VersionTooLong,
     );
@@ -262,12 +262,12 @@ fn a_number_belongs_to_one_incarnation() {
     world.run(come("h:1", "first")).unwrap();
     world.run(come("h:2", "first")).unwrap();
     for other in ["second", ""] {
-        world.refused(come("h:2", other), Reason::NodeIdInUse);
+        world.rejected(come("h:2", other), Reason::NodeIdInUse);
     }
     let record = &world.state.view.nodes[&NodeId(4)];
     assert_eq!((record.address.as_str(), record.incarnation.as_str()), ("h:2", "first"));
     let long = "i".repeat(limits::INCARNATION_BYTES_MAX + 1);
-    world.refused(come("h:2", &long), Reason::IncarnationTooLong);
+    world.rejected(come("h:2", &long), Reason::IncarnationTooLong);
 }
 
 /// Checks INV-32.
@@ -312,9 +312,9 @@ fn a_table_is_made_with_its_tablets() {
 #[test]
 fn names_families_and_splits_are_checked() {
     let mut world = World::ready();
-    world.refused(Create::new("1t", &[]).command(), Reason::NameInvalid);
-    world.refused(Create::new("t", &["a b"]).command(), Reason::NameInvalid);
-    world.refused(Create::new("t", &["m", "m"]).command(), Reason::FamilyDuplicate);
+    world.rejected(Create::new("1t", &[]).command(), Reason::NameInvalid);
+    world.rejected(Create::new("t", &["a b"]).command(), Reason::NameInvalid);
+    world.rejected(Create::new("t", &["m", "m"]).command(), Reason::FamilyDuplicate);
     for (splits, ok) in [
         (vec!["b", "a"], false),
         (vec!["a", "a"], false),
@@ -337,9 +337,9 @@ fn names_families_and_splits_are_checked() {
         }
         .command()
     };
-    world.refused(with(spec(Some(999), None)), Reason::TtlTooShort);
-    world.refused(with(spec(Some(-1), None)), Reason::TtlTooShort);
-    world.refused(with(spec(None, Some(0))), Reason::MaxVersionsInvalid);
+    world.rejected(with(spec(Some(999), None)), Reason::TtlTooShort);
+    world.rejected(with(spec(Some(-1), None)), Reason::TtlTooShort);
+    world.rejected(with(spec(None, Some(0))), Reason::MaxVersionsInvalid);
     world.run(with(spec(Some(1_000), Some(1)))).unwrap();
     let future = |micros| {
         Create {
@@ -348,8 +348,8 @@ fn names_families_and_splits_are_checked() {
         }
         .command()
     };
-    world.refused(future(-1), Reason::MaxFutureInvalid);
-    world.refused(future(limits::MAX_FUTURE_MICROS_MAX + 1), Reason::MaxFutureInvalid);
+    world.rejected(future(-1), Reason::MaxFutureInvalid);
+    world.rejected(future(limits::MAX_FUTURE_MICROS_MAX + 1), Reason::MaxFutureInvalid);
     world.run(future(limits::MAX_FUTURE_MICROS_MAX)).unwrap();
 }
 
@@ -367,7 +367,7 @@ fn limits_at_n_minus_1_n_and_n_plus_1() {
         assert_eq!(outcome.is_ok(), ok, "{count} families: {outcome:?}");
     }
     world.run(add_family("last").command("a")).unwrap();
-    world.refused(add_family("more").command("b"), Reason::FamiliesTooMany);
+    world.rejected(add_family("more").command("b"), Reason::FamiliesTooMany);
     for (count, table, ok) in [
         (TABLETS_AT_CREATE_MAX - 2, "d", true),
         (TABLETS_AT_CREATE_MAX - 1, "e", true),
@@ -420,21 +420,21 @@ fn a_table_waits_for_every_seed() {
 fn if_not_exists_wants_the_same_table() {
     let mut world = World::ready();
     let first = world.run(Create::new("t", &["m"]).command()).unwrap();
-    world.refused(Create::new("t", &["m"]).command(), Reason::TableExists);
+    world.rejected(Create::new("t", &["m"]).command(), Reason::TableExists);
     let again = |create: Create| Create {
         if_not_exists: true,
         ..create
     };
     assert_eq!(world.run(again(Create::new("t", &["m"])).command()), Ok(first.clone()));
-    world.refused(again(Create::new("t", &["m", "s"])).command(), Reason::TableMismatch);
-    world.refused(again(Create::new("t", &["s"])).command(), Reason::TableMismatch);
+    world.rejected(again(Create::new("t", &["m", "s"])).command(), Reason::TableMismatch);
+    world.rejected(again(Create::new("t", &["s"])).command(), Reason::TableMismatch);
     let generations = |generation| Some(BTreeMap::from([("m".to_owned(), generation)]));
     let with = |generation| Create {
         generations: generations(generation),
         ..again(Create::new("t", &["m"]))
     };
     assert_eq!(world.run(with(0).command()), Ok(first));
-    world.refused(with(1).command(), Reason::TableMismatch);
+    world.rejected(with(1).command(), Reason::TableMismatch);
 }
 
 #[test]
@@ -452,8 +452,8 @@ fn a_dropped_family_comes_back_as_another_one() {
     assert_eq!(schema.dropped, [old], "tablets learn what can never come back (R17)");
     assert!(!schema.is_dropped(family.settings.id) && !schema.is_unknown(family.settings.id));
     assert_eq!(world.table("t").revision, 3);
-    world.refused(add_family("m").command("t"), Reason::FamilyExists);
-    world.refused(drop_family("x").command("t"), Reason::FamilyNotFound);
+    world.rejected(add_family("m").command("t"), Reason::FamilyExists);
+    world.rejected(drop_family("x").command("t"), Reason::FamilyNotFound);
     // In one request: away and back.
     world
         .run(
@@ -471,7 +471,7 @@ fn a_dropped_family_comes_back_as_another_one() {
 }
 
 #[test]
-fn a_peers_generations_are_taken_over_or_refused() {
+fn a_peers_generations_are_taken_over_or_rejected() {
     let mut world = World::ready();
     let generations = |generation| Some(BTreeMap::from([("m".to_owned(), generation)]));
     world
@@ -493,7 +493,7 @@ fn a_peers_generations_are_taken_over_or_refused() {
     );
     world.run(drop_family("m").command("t")).unwrap();
     assert_eq!(gone(&world), 4);
-    world.refused(
+    world.rejected(
         Alter {
             generations: generations(3),
             ..add_family("m")
@@ -512,7 +512,7 @@ fn a_peers_generations_are_taken_over_or_refused() {
         .unwrap();
     assert_eq!(world.table("t").family("m").unwrap().generation, 5);
     world.run(drop_family("m").command("t")).unwrap();
-    world.refused(
+    world.rejected(
         Alter {
             generations: generations(u32::MAX),
             ..add_family("m")
@@ -540,7 +540,7 @@ fn a_layout_is_given_once() {
     };
     let (least, most) = (limits::SERIES_BLOCK_MICROS_MIN, limits::SERIES_BLOCK_MICROS_MAX);
     for bad in [least - 1, most + 1, 0, i64::MIN] {
-        world.refused(create("t", series(bad)), Reason::TimeBlockInvalid);
+        world.rejected(create("t", series(bad)), Reason::TimeBlockInvalid);
     }
     for (name, good) in [("t0", least), ("t1", least + 1), ("t2", most - 1), ("t3", most)] {
         world.run(create(name, series(good))).unwrap();
@@ -555,7 +555,7 @@ fn a_layout_is_given_once() {
         ("t0", Some(Layout::Cells)),
         ("cells", series(least)),
     ] {
-        world.refused(set(other).command(table), Reason::LayoutImmutable);
+        world.rejected(set(other).command(table), Reason::LayoutImmutable);
     }
     for same in [None, series(least)] {
         world.run(set(same).command("t0")).unwrap();
@@ -592,15 +592,18 @@ fn altered_settings_leave_floors_behind() {
     assert_eq!((settings.ttl_micros, settings.max_versions), (None, None));
     assert_eq!(settings.expiry_floor, 9_000_000);
     assert_eq!(
-        (settings.past_limits[0].until, settings.past_limits[0].max_versions),
+        (
+            settings.previous_limits[0].until,
+            settings.previous_limits[0].max_versions
+        ),
         (77, 1)
     );
     let revision = world.table("t").revision;
     world.run(set(FamilySpec::new("m")).command("t")).unwrap();
     assert_eq!(world.table("t").revision, revision, "nothing changed");
-    world.refused(Alter::default().command("t"), Reason::NothingToChange);
-    world.refused(set(limited).command("nope"), Reason::TableNotFound);
-    world.refused(set(FamilySpec::new("x")).command("t"), Reason::FamilyNotFound);
+    world.rejected(Alter::default().command("t"), Reason::NothingToChange);
+    world.rejected(set(limited).command("nope"), Reason::TableNotFound);
+    world.rejected(set(FamilySpec::new("x")).command("t"), Reason::FamilyNotFound);
     let future = Alter {
         max_future_micros: Some(5),
         ..Alter::default()
@@ -630,7 +633,7 @@ fn numbers_are_never_reused() {
     assert_eq!(made, Ok(Answer::Table(TableId(2))));
     assert_eq!(world.state.view.tablets_of(TableId(2)).next().unwrap().id, TabletId(4));
     world.run(Command::DropTable { name: "t".into() }).unwrap();
-    world.refused(Command::DropTable { name: "t".into() }, Reason::TableNotFound);
+    world.rejected(Command::DropTable { name: "t".into() }, Reason::TableNotFound);
 }
 
 #[test]
@@ -667,11 +670,11 @@ fn unknown_tables_suggest_names() {
 fn peers_have_names_and_numbers_of_their_own() {
     let mut world = World::ready();
     world.run(peer("west", 2)).unwrap();
-    world.refused(peer("east", 3), Reason::PeerIsSelf);
-    world.refused(peer("other", 1), Reason::PeerIsSelf);
-    world.refused(peer("other", 2), Reason::RegionInUse);
-    world.refused(peer("other", 0), Reason::RegionInvalid);
-    world.refused(peer("no name", 3), Reason::NameInvalid);
+    world.rejected(peer("east", 3), Reason::PeerIsSelf);
+    world.rejected(peer("other", 1), Reason::PeerIsSelf);
+    world.rejected(peer("other", 2), Reason::RegionInUse);
+    world.rejected(peer("other", 0), Reason::RegionInvalid);
+    world.rejected(peer("no name", 3), Reason::NameInvalid);
     let with = |addresses: Vec<String>| {
         Command::PutPeer(PeerRecord {
             name: "west".into(),
@@ -679,25 +682,25 @@ fn peers_have_names_and_numbers_of_their_own() {
             addresses,
         })
     };
-    world.refused(with(vec![]), Reason::AddressesInvalid);
-    world.refused(
+    world.rejected(with(vec![]), Reason::AddressesInvalid);
+    world.rejected(
         with(vec!["a:1".into(); limits::PEER_ADDRESSES_MAX + 1]),
         Reason::AddressesInvalid,
     );
-    world.refused(with(vec!["a".into()]), Reason::AddressInvalid);
+    world.rejected(with(vec!["a".into()]), Reason::AddressInvalid);
     world.run(with(vec!["a:1".into(), "b:1".into()])).unwrap();
     assert_eq!(world.state.view.peer_by_region(RegionId(2)).unwrap().addresses.len(), 2);
     world.run(peer("west", 5)).unwrap();
     world.run(Command::RemovePeer { name: "west".into() }).unwrap();
-    world.refused(Command::RemovePeer { name: "west".into() }, Reason::PeerNotFound);
+    world.rejected(Command::RemovePeer { name: "west".into() }, Reason::PeerNotFound);
 }
 
 #[test]
 fn a_link_goes_through_its_life() {
     let mut world = World::ready();
     world.run(Create::new("t", &["m"]).command()).unwrap();
-    world.refused(link(ENABLE), Reason::LinkNotPrepared);
-    world.refused(link(LinkChange::Pause), Reason::LinkNotFound);
+    world.rejected(link(ENABLE), Reason::LinkNotPrepared);
+    world.rejected(link(LinkChange::Pause), Reason::LinkNotFound);
     assert_eq!(world.run(link(LinkChange::Remove)), Ok(Answer::Done));
     world.run(link(LinkChange::Prepare)).unwrap();
     assert_eq!(world.table("t").revision, 2);
@@ -721,7 +724,7 @@ fn a_link_goes_through_its_life() {
     assert!(record.since_ms > made_ms);
     let other = LinkChange::Enable { peer_table: TableId(6) };
     assert_eq!(world.table("t").links["west"].peer_table, Some(TableId(5)));
-    world.refused(link(other), Reason::LinkStale);
+    world.rejected(link(other), Reason::LinkStale);
     assert_eq!(world.state.view.schema(TableId(1)).unwrap().link(RegionId(2)), Some(2));
     world.run(link(LinkChange::Remove)).unwrap();
     assert_eq!(world.table("t").revision, 3);
@@ -741,12 +744,12 @@ fn what_is_replicated_is_not_pulled_away() {
         peer: peer.into(),
         change: LinkChange::Prepare,
     };
-    world.refused(elsewhere("south", "t"), Reason::PeerNotFound);
-    world.refused(elsewhere("west", "u"), Reason::TableNotFound);
+    world.rejected(elsewhere("south", "t"), Reason::PeerNotFound);
+    world.rejected(elsewhere("west", "u"), Reason::TableNotFound);
     world.run(link(LinkChange::Prepare)).unwrap();
-    world.refused(Command::DropTable { name: "t".into() }, Reason::TableReplicated);
-    world.refused(Command::RemovePeer { name: "west".into() }, Reason::PeerInUse);
-    world.refused(peer("west", 7), Reason::PeerInUse);
+    world.rejected(Command::DropTable { name: "t".into() }, Reason::TableReplicated);
+    world.rejected(Command::RemovePeer { name: "west".into() }, Reason::PeerInUse);
+    world.rejected(peer("west", 7), Reason::PeerInUse);
     world.run(drop_family("m").command("t")).unwrap();
     world.run(link(LinkChange::Remove)).unwrap();
     world.run(Command::DropTable { name: "t".into() }).unwrap();

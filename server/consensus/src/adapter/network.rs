@@ -97,8 +97,8 @@ impl Connection {
                 target: self.target.0,
                 timeout,
             }),
-            // A node that refuses (unknown group, failed replica) is left in peace for a while, like one that is away.
-            TransportError::Unreachable(_) | TransportError::Refused(_) => {
+            // A node that rejects (unknown group, failed replica) is left in peace for a while, like one that is away.
+            TransportError::Unreachable(_) | TransportError::Rejected(_) => {
                 RPCError::Unreachable(Unreachable::new(&error))
             }
         }

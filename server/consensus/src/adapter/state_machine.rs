@@ -28,7 +28,7 @@ use tidemark_runtime::{Mark, mark};
 const APPLY_ENTRIES_MAX: usize = 512;
 /// Bytes after which a call is closed.
 const APPLY_BYTES_MAX: usize = 4 << 20;
-/// Pause before what a full disk refused is tried again. The machine is free meanwhile: it can be read and closed.
+/// Pause before what a full disk rejected is tried again. The machine is free meanwhile: it can be read and closed.
 const ROOM_PAUSE: Duration = Duration::from_millis(200);
 
 /// A directory with a checkpoint or a received snapshot; removed when nobody needs it any more.

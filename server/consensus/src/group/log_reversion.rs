@@ -13,12 +13,12 @@ use std::collections::BTreeMap;
 use tidemark_base::NodeId;
 
 /// For each node that has followed this replica, the newest leadership that it answered and the last index that it held of its log.
-/// One for a replica: heartbeats and entries go over connections of their own, and either may be the first to be refused.
+/// One for a replica: heartbeats and entries go over connections of their own, and either may be the first to be rejected.
 #[derive(Default)]
 pub(crate) struct Acknowledged(Mutex<BTreeMap<NodeId, (RaftVote, u64)>>);
 
 impl Acknowledged {
-    /// True if the follower has acknowledged the entry that the request builds on. To be asked before the request leaves: a refusal
+    /// True if the follower has acknowledged the entry that the request builds on. To be asked before the request leaves: a rejection
     /// may be overtaken by the acknowledgement of what it lacked.
     pub(crate) fn covers(&self, follower: NodeId, request: &AppendEntriesRequest<Types>) -> bool {
         let held = self.0.lock().get(&follower).copied();
@@ -44,7 +44,7 @@ impl Acknowledged {
         }
     }
 
-    /// Takes the follower's word back, and returns the index that it was given for: once, however many requests were refused.
+    /// Takes the follower's word back, and returns the index that it was given for: once, however many requests were rejected.
     pub(crate) fn withdraw(&self, follower: NodeId) -> Option<u64> {
         self.0.lock().remove(&follower).map(|(_, index)| index)
     }

@@ -36,7 +36,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_runtime::mutants::{Mutant, planted};
 use tidemark_runtime::{Mark, mark};
 use tokio::sync::watch;
 
@@ -99,7 +99,7 @@ impl Group {
             match self.inner.raft.initialize(nodes).await {
                 Ok(()) => Ok(()),
                 Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-                Err(RaftError::APIError(error)) => Err(ConsensusError::Refused(error.to_string())),
+                Err(RaftError::APIError(error)) => Err(ConsensusError::Rejected(error.to_string())),
                 Err(RaftError::Fatal(fatal)) => Err(self.stopped(&fatal)),
             }
         })
@@ -167,7 +167,7 @@ impl Group {
                 return Err(ReadError::Stopped(reason));
             }
             // Planted: who leads as far as he knows does not ask.
-            if planted(Bug::ReadNotConfirmed) && self.status().leader_ready {
+            if planted(Mutant::ReadNotConfirmed) && self.status().leader_ready {
                 return Ok(());
             }
             let group = Arc::downgrade(&self.inner);
@@ -185,7 +185,7 @@ impl Group {
     }
 
     async fn confirm_leadership(&self) -> Result<(), ReadError> {
-        self.refuse_if_following()?;
+        self.reject_if_following()?;
         self.inner.touch();
         // Behind a rest openraft takes no proposal before a round of its own, and a proposal may be what waits here.
         if self.inner.rest.is_confirmed()
@@ -208,7 +208,7 @@ impl Group {
                 });
             }
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
-                mark(Mark::StaleLeaderRefused);
+                mark(Mark::StaleLeaderRejected);
                 return Err(ReadError::Unavailable(
                     "no quorum confirmed the leader in time".to_string(),
                 ));
@@ -303,7 +303,7 @@ impl Group {
             && (silence..Duration::MAX).contains(&leadership.unconfirmed)
             && self.inner.was_awake_for(silence)
             // Planted: who leads as far as he knows goes on believing it.
-            && !planted(Bug::ReadNotConfirmed)
+            && !planted(Mutant::ReadNotConfirmed)
         {
             leadership.leader = None;
         }
@@ -382,13 +382,13 @@ impl Group {
         if self.inner.stopped.load(Ordering::Acquire) {
             return Err(HandleError::Failed("stopped".to_owned()));
         }
-        if self.is_at_rest() {
+        if self.is_quiescent() {
             self.disturbed_by(message.kind).await?;
         }
         match message.kind {
             MessageKind::Append => {
                 let request = wire::decode_append(message.body).map_err(bad)?;
-                if self.is_at_rest() {
+                if self.is_quiescent() {
                     self.stirred_by(&request);
                 }
                 if !request.entries.is_empty() && self.apply_lags() {
@@ -445,7 +445,7 @@ impl Group {
         }
         // Asked behind the heartbeat in the same queue: if the vote is still the sender's, the heartbeat was accepted.
         let current = raft.with_raft_state(|state| *state.vote_ref()).await?;
-        // Its own answer may have come meanwhile, and may be a refusal: it goes first.
+        // Its own answer may have come meanwhile, and may be a rejection: it goes first.
         if let Some(answer) = (&mut answer).now_or_never() {
             return answer;
         }
@@ -465,7 +465,7 @@ impl Group {
                 MessageKind::SnapshotBegin => match group.stop_reason() {
                     // It could not install it. Looked at under the lock: whoever stops the replica says so first, and then lets go of
                     // what it receives.
-                    Some(reason) => Err(SnapshotError::Refused(reason)),
+                    Some(reason) => Err(SnapshotError::Rejected(reason)),
                     None => receiver
                         .begin(&inner.snapshot_root, inner.id, message.body)
                         .map(|()| None),
@@ -483,7 +483,7 @@ impl Group {
         let membership = types::stored_membership(&received.files.state.membership)
             .map_err(|error| HandleError::Malformed(error.to_string()))?;
         // Planted: the members that the snapshot names are left out.
-        let membership = match planted(Bug::SnapshotWithoutMembership) {
+        let membership = match planted(Mutant::SnapshotWithoutMembership) {
             true => types::StoredMembership::default(),
             false => membership,
         };
@@ -606,7 +606,7 @@ impl Group {
     }
 
     /// Its log takes nothing more (INV-04). A leader that has something to write ends over that; one without would beat on, and its group
-    /// be refused everything until this node is started again.
+    /// be rejected everything until this node is started again.
     pub(crate) fn give_up(&self, reason: &str) {
         if self.inner.machine.fault().is_some() {
             return;
@@ -647,7 +647,7 @@ impl Group {
             RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => ConsensusError::NotLeader {
                 leader: forward.leader_id.map(NodeId),
             },
-            RaftError::APIError(error) => ConsensusError::Refused(error.to_string()),
+            RaftError::APIError(error) => ConsensusError::Rejected(error.to_string()),
             RaftError::Fatal(fatal) => self.stopped(&fatal),
         }
     }
@@ -804,7 +804,7 @@ pub(crate) fn view(group: GroupId, node: NodeId, machine: Arc<MachineShared>) ->
 }
 
 /// Translates openraft's metrics into statuses until the replica ends. An end that nobody asked for, a panic of openraft's
-/// task included, becomes the replica's fault, so that the last status shows it and callers are refused at once.
+/// task included, becomes the replica's fault, so that the last status shows it and callers are rejected at once.
 pub(crate) async fn follow_metrics(
     view: View,
     mut metrics: openraft::alias::WatchReceiverOf<Types, RaftMetrics<Types>>,
@@ -844,7 +844,7 @@ pub struct Leadership {
     pub term: u64,
     /// As [`GroupStatus::leader_ready`].
     pub ready: bool,
-    /// Of a leader: zero while nobody else can lead, because a quorum has heard from this one so lately that it refuses its votes to
+    /// Of a leader: zero while nobody else can lead, because a quorum has heard from this one so lately that it rejects its votes to
     /// others; else how long ago it has. Others may have acknowledged since then, and no longer, what this node does not know.
     ///
     /// Known gap: the voter that a leadership is handed to may lead within the old one's lease, and a leader that is cut off just
@@ -882,7 +882,7 @@ fn unconfirmed(metrics: &RaftMetrics<Types>, lease: Duration) -> Duration {
     if metrics.membership_config.membership().voter_ids().count() == 1 {
         return Duration::ZERO;
     }
-    // Counted from when the message was sent that the quorum has answered; whoever answered refuses others from then on at least.
+    // Counted from when the message was sent that the quorum has answered; whoever answered rejects others from then on at least.
     let heard = metrics.last_quorum_acked.map(|at| at.elapsed());
     match heard {
         Some(ago) if ago <= lease => Duration::ZERO,

@@ -24,7 +24,7 @@
 //!
 //! A beat stands for heartbeats that were not sent. If somebody asks for a follower's vote while its leader's node is heard,
 //! the follower first takes the leader's last heartbeat in again, as if the network had repeated it: so its lease runs as it
-//! would have, and it refuses. Without that, any node that lost sight of a leader at rest could take its place.
+//! would have, and it rejects. Without that, any node that lost sight of a leader at rest could take its place.
 //!
 //! CockroachDB (quiescence) and TiKV (hibernated regions) have the same idea. A follower must not wait for a node that was
 //! started again (here: the life), and one that was stopped for a while must not judge by the beats that it slept through. So
@@ -267,7 +267,7 @@ impl Rest {
         if quiet.rounds < rounds {
             return None;
         }
-        // Who is refused waits as long again.
+        // Who is rejected waits as long again.
         quiet.rounds = 0;
         Some(touched)
     }
@@ -410,15 +410,15 @@ impl GroupInner {
 }
 
 impl Group {
-    /// True while this replica has nothing to do and sends nothing; see [`crate::ConsensusSettings::rest_after_ms`].
-    pub fn is_at_rest(&self) -> bool {
+    /// True while this replica has nothing to do and sends nothing; see [`crate::ConsensusSettings::quiesce_after_ms`].
+    pub fn is_quiescent(&self) -> bool {
         self.inner.rest.is_resting()
     }
 
     /// Puts the group to rest if it has been quiet for long enough. Called by each round of housekeeping.
     pub(crate) async fn consider_rest(&self) {
         let inner = &self.inner;
-        let (after_ms, round_ms) = (inner.settings.rest_after_ms, inner.settings.housekeeping_ms);
+        let (after_ms, round_ms) = (inner.settings.quiesce_after_ms, inner.settings.housekeeping_ms);
         if after_ms == 0 || inner.rest.is_resting() {
             return;
         }
@@ -456,14 +456,14 @@ impl Group {
         // Else something came meanwhile and woke it.
         if matches!(*state, State::Asking { .. }) {
             inner.change(&mut state, State::Leading { followers });
-            mark(Mark::GroupAtRest);
+            mark(Mark::GroupQuiescent);
             tracing::debug!(group = %inner.id, "at rest");
         }
     }
 
     /// Before a proposal: touches the group, and if it led at rest has its leadership confirmed first. Callers share a round.
     pub(crate) async fn rouse(&self) -> Result<(), ReadError> {
-        self.refuse_if_following()?;
+        self.reject_if_following()?;
         self.inner.touch();
         match self.inner.rest.is_confirmed() {
             true => Ok(()),
@@ -473,7 +473,7 @@ impl Group {
 
     /// A follower at rest knows its leader, and who asks it in error does not wake it: its time-out has long passed, and it would
     /// campaign at once.
-    pub(crate) fn refuse_if_following(&self) -> Result<(), ReadError> {
+    pub(crate) fn reject_if_following(&self) -> Result<(), ReadError> {
         match self.inner.following() {
             Some(following) => Err(ReadError::NotLeader {
                 leader: Some(following.leader.node),
@@ -538,7 +538,7 @@ impl Group {
         Ok(Bytes::from_static(YES))
     }
 
-    /// A message for a replica at rest. Who asks a leader at rest for its vote is refused: the leader has to beat first, or it
+    /// A message for a replica at rest. Who asks a leader at rest for its vote is rejected: the leader has to beat first, or it
     /// would not know that its followers still hear it.
     pub(crate) async fn disturbed_by(&self, kind: MessageKind) -> Result<(), HandleError> {
         match (kind, self.inner.following()) {
@@ -660,7 +660,7 @@ impl Beats {
         let mut to_beat = BTreeSet::new();
         for group in groups {
             group.check_leadership();
-            if group.is_at_rest() {
+            if group.is_quiescent() {
                 group.look_around(chance(), &mut to_beat);
             }
         }

@@ -73,7 +73,7 @@ proptest::proptest! {
 fn quiet_is_so_many_rounds_without_a_touch() {
     let rest = Rest::new();
     assert_eq!([rest.quiet_for(2), rest.quiet_for(2)], [None, Some(0)]);
-    assert_eq!(rest.quiet_for(2), None, "who was refused waits as long again");
+    assert_eq!(rest.quiet_for(2), None, "who was rejected waits as long again");
     rest.touched.fetch_add(1, Ordering::SeqCst);
     assert_eq!(
         [rest.quiet_for(2), rest.quiet_for(2), rest.quiet_for(2)],

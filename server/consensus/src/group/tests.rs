@@ -31,7 +31,7 @@ async fn alone(dir: &Path, log: Arc<dyn LogStore>) -> Host {
         snapshot_dir: dir.join("snapshots"),
         transport: MemoryNetwork::new().transport(NODE),
         settings: ConsensusSettings::default(),
-        entropy: tidemark_runtime::Entropy::from_os(),
+        rng_source: tidemark_runtime::RngSource::from_os(),
     };
     Host::open(options).await.unwrap()
 }
@@ -58,8 +58,8 @@ async fn a_panic_in_the_raft_task_is_a_fault_and_the_group_starts_again() {
     let mut shown = group.watch();
     let showing = shown.wait_for(|shown| shown.fault == status.fault);
     assert!(tokio::time::timeout(PATIENCE, showing).await.unwrap().is_ok());
-    let refused = ProposeError::Stopped("the Raft task ended".to_string());
-    assert_eq!(group.propose(Bytes::from("two")).await.unwrap_err(), refused);
+    let rejected = ProposeError::Stopped("the Raft task ended".to_string());
+    assert_eq!(group.propose(Bytes::from("two")).await.unwrap_err(), rejected);
     assert!(matches!(group.read_barrier().await, Err(ReadError::Stopped(_))));
 
     host.stop_group(G).await;
@@ -80,15 +80,15 @@ async fn a_panic_in_the_raft_task_is_a_fault_and_the_group_starts_again() {
 
 /// A node that stops in order still has its groups for a moment, and its neighbours do not know.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopped_replica_refuses_messages_itself() {
+async fn a_stopped_replica_rejects_messages_itself() {
     let dir = tempfile::tempdir().unwrap();
     let host = alone(dir.path(), MemoryLog::new()).await;
     let group = host.start_group(G, MachineDisk::new().machine()).await.unwrap();
     group.stop().await;
-    let refused = host.handle(append(0)).await;
+    let rejected = host.handle(append(0)).await;
     assert!(
-        matches!(&refused, Err(HandleError::Failed(why)) if why == "stopped"),
-        "{refused:?}"
+        matches!(&rejected, Err(HandleError::Failed(why)) if why == "stopped"),
+        "{rejected:?}"
     );
 }
 

@@ -2,7 +2,7 @@
 //!
 //! From the moment that it hands over, openraft's leader neither beats nor takes proposals, and only a greater vote ends that. Mostly
 //! one comes: from the chosen one, or from whoever misses the beats. But where those that are up lack entries of which the leader
-//! believes that they have them, it refuses them its vote and sends them nothing, for ever. Raft calls a hand-over off that takes too
+//! believes that they have them, it rejects them its vote and sends them nothing, for ever. Raft calls a hand-over off that takes too
 //! long (Ongaro's dissertation, section 3.10). openraft has no call for that, nor does it let a leader campaign; so the leader resigns,
 //! and stands for election like the others.
 
@@ -36,7 +36,7 @@ impl Group {
                 return Ok(());
             }
             if !status.voters.contains(&to) {
-                return Err(ConsensusError::Refused(format!(
+                return Err(ConsensusError::Rejected(format!(
                     "{to} is not a voter of {}",
                     self.inner.id
                 )));
@@ -80,7 +80,7 @@ impl Group {
     }
 
     /// Votes for nobody in the term after `term`. That vote is greater than the leadership's and less than any real one of a later term:
-    /// it elects no one, hinders no candidate, and is refused if a successor has come meanwhile.
+    /// it elects no one, hinders no candidate, and is rejected if a successor has come meanwhile.
     async fn resign(&self, term: u64) {
         let leadership = self.leadership();
         if !leadership.is_own() || leadership.term != term || self.stop_reason().is_some() {
@@ -90,7 +90,7 @@ impl Group {
             vote: RaftVote::new(term + 1, NOBODY),
             // Only compared: no entry of this leadership is greater.
             last_log_id: Some(LogId::new(LeaderId::new(term, self.inner.node.0), u64::MAX)),
-            // Else its own lease may refuse it.
+            // Else its own lease may reject it.
             leadership_transfer: true,
         };
         if self

@@ -149,7 +149,7 @@ fn a_read_stops_at_its_byte_bound_but_not_before_one_entry() {
 }
 
 #[test]
-fn a_hole_is_refused_and_changes_nothing() {
+fn a_hole_is_rejected_and_changes_nothing() {
     for subject in subjects() {
         let store = subject.store();
         append(&*store, G, entries(1, 0..3));

@@ -156,7 +156,7 @@ pub struct FileLog {
 }
 
 impl FileLog {
-    /// Opens or creates the log in `dir`. Reads every segment; cuts a torn last frame off; refuses anything else that is
+    /// Opens or creates the log in `dir`. Reads every segment; cuts a torn last frame off; rejects anything else that is
     /// damaged ([`LogError::Damaged`] names file and offset). The caller holds a lock on the directory.
     pub fn open(dir: &Path, options: FileLogOptions) -> Result<Arc<FileLog>, LogError> {
         if options.segment_bytes > SEGMENT_BYTES_MAX {

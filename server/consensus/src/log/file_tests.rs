@@ -183,7 +183,7 @@ fn a_head_across_two_sectors_of_which_one_was_never_written_is_an_interrupted_wr
 
 /// Checks INV-06.
 #[test]
-fn a_flipped_bit_is_refused_naming_the_file() {
+fn a_flipped_bit_is_rejected_naming_the_file() {
     let dir = tempfile::tempdir().unwrap();
     let segment = three_frames(dir.path());
     let whole = fs::read(&segment).unwrap();
@@ -204,7 +204,7 @@ fn a_flipped_bit_is_refused_naming_the_file() {
 }
 
 #[test]
-fn damage_in_an_older_segment_and_a_missing_one_are_refused() {
+fn damage_in_an_older_segment_and_a_missing_one_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let options = FileLogOptions {
         segment_bytes: 200,

@@ -110,7 +110,7 @@ impl GroupIndex {
         (self.first..).zip(self.slots.iter())
     }
 
-    /// Refuses entries that would leave a hole; an empty log without a purge mark may start anywhere.
+    /// Rejects entries that would leave a hole; an empty log without a purge mark may start anywhere.
     pub(crate) fn check_follows(&self, group: GroupId, index: u64) -> Result<(), LogError> {
         let last = self.last();
         let follows = match last {

@@ -10,7 +10,7 @@
 //! - **INV-04** after a write whose outcome is unknown (a failed sync, a failed write other than "no space") the store is
 //!   poisoned for ever: it never retries a sync and trusts the result;
 //! - **INV-05** (kept by the callers) a group's log is purged only at or below what its state machine says is durable;
-//! - **INV-06** damage other than a torn last record is an error that names the file and the offset, and open refuses.
+//! - **INV-06** damage other than a torn last record is an error that names the file and the offset, and open rejects.
 
 mod disk;
 mod file;

@@ -3,7 +3,7 @@
 //! A frame is followed by another one only after it was synced. So the only frame that a crash can leave incomplete is the
 //! last frame of the last segment, and it was never acknowledged: it is cut off if it looks like an interrupted write (the
 //! file ends within it, or a disk sector of it was never written and reads as zeros). Everything else that does not check
-//! is damage to data that was acknowledged: open refuses and names the file and the offset (INV-06), because silently
+//! is damage to data that was acknowledged: open rejects and names the file and the offset (INV-06), because silently
 //! dropping it could make this replica forget a promise to its group.
 //!
 //! For the same reason only the last frame can be whole and yet not durable: the process died between its write and its sync, or
@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tidemark_base::GroupId;
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_runtime::mutants::{Mutant, planted};
 use tidemark_runtime::{Mark, mark};
 
 /// The unit in which a disk writes at least.
@@ -271,7 +271,7 @@ fn read_frame(window: &mut Window<'_>, at: u64, expected: Option<u64>) -> Result
     }
     let start = at + FRAME_HEAD_BYTES as u64;
     // Planted: what is there of the frame is taken for all of it.
-    let bytes = match planted(Bug::TornTailTrusted) {
+    let bytes = match planted(Mutant::TornTailTrusted) {
         true => u64::from(bytes).min(size - start) as u32,
         false => bytes,
     };

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::GroupId;
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_runtime::mutants::{Mutant, planted};
 
 /// Bytes of payload after which a frame is closed; what waits beyond goes into the next one.
 const FRAME_BYTES_MAX: usize = 4 << 20;
@@ -133,7 +133,7 @@ enum Put {
     NoSpace,
 }
 
-fn refuse(batch: Vec<Queued>, error: &LogError) {
+fn reject(batch: Vec<Queued>, error: &LogError) {
     for done in batch.into_iter().filter_map(|queued| queued.done) {
         done(Err(error.clone()));
     }
@@ -218,7 +218,7 @@ impl Writer {
     fn end(&mut self, batch: Vec<Queued>, healthy: &Result<(), LogError>) {
         match healthy {
             Ok(()) => self.finish(batch),
-            Err(error) => refuse(batch, error),
+            Err(error) => reject(batch, error),
         }
     }
 
@@ -445,13 +445,17 @@ impl Writer {
     fn sync(&self, segment: &Segment, new: bool) -> Result<(), LogError> {
         // Planted: what was written counts as durable.
         let entries = self.written.iter().any(|written| !written.moved);
-        if planted(if entries { Bug::LogNotSynced } else { Bug::VoteNotSynced }) {
+        if planted(if entries {
+            Mutant::LogNotSynced
+        } else {
+            Mutant::VoteNotSynced
+        }) {
             return Ok(());
         }
         self.shared.syncs.fetch_add(1, Ordering::Relaxed);
         let mut synced = segment.file.sync_data();
         // Planted: the second try is believed.
-        if synced.is_err() && planted(Bug::FailedSyncTrusted) {
+        if synced.is_err() && planted(Mutant::FailedSyncTrusted) {
             synced = segment.file.sync_data();
         }
         synced.map_err(|error| {

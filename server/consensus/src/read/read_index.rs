@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_full_queue_refuses() {
+    async fn a_full_queue_rejects() {
         let barrier = Barrier::new(0);
         let round: Round = Arc::new(|| Box::pin(async { Ok(()) }));
         assert!(matches!(barrier.wait(round).await, Err(ReadError::Unavailable(_))));

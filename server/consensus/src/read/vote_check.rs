@@ -29,7 +29,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_runtime::mutants::{Mutant, planted};
 use tokio::sync::oneshot;
 
 /// `group u64 | term u64 | leader u64`
@@ -247,7 +247,7 @@ fn encode(questions: impl Iterator<Item = Question>) -> Bytes {
 /// True if this node's replica has promised itself to that leadership and to nobody since (INV-08).
 pub(crate) fn holds(log: &dyn LogStore, question: &Question) -> bool {
     // Planted: whoever asks is told what he hopes for.
-    if planted(Bug::OldLeaderConfirmed) {
+    if planted(Mutant::OldLeaderConfirmed) {
         return true;
     }
     // The log store shows a vote when it is on disk, and before anybody is told of it.
@@ -341,7 +341,7 @@ mod tests {
             _: Duration,
         ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
             let answered = match self.0.get(&target) {
-                Some(log) => answer(&**log, message.body).map_err(|error| TransportError::Refused(error.to_string())),
+                Some(log) => answer(&**log, message.body).map_err(|error| TransportError::Rejected(error.to_string())),
                 None => Err(TransportError::Unreachable("away".to_string())),
             };
             Box::pin(async { answered })

@@ -10,7 +10,7 @@
 //!
 //! The receiver writes into a directory of its own that is removed on any doubt, verifies every length and checksum, syncs
 //! every file and directory, and only then lets the state machine install it. A newer `begin` replaces an older transfer. A
-//! node receives few at a time and refuses to begin another one; see `turns`.
+//! node receives few at a time and rejects to begin another one; see `turns`.
 //! File names are relative, of plain components only: a sender can never make a receiver write elsewhere.
 
 pub(crate) mod reservation;
@@ -43,9 +43,9 @@ const NAME_BYTES_MAX: usize = 512;
 /// A snapshot of at most so many bytes waits for no turn: it costs next to nothing, and what it holds may be what all others of the
 /// node depend on.
 const SMALL_BYTES_MAX: u64 = 4 << 20;
-/// Pause after a follower refused to begin. openraft alone would ask again after less than half a second, for each of hundreds of
+/// Pause after a follower rejected to begin. openraft alone would ask again after less than half a second, for each of hundreds of
 /// groups.
-const REFUSED_PAUSE: Duration = Duration::from_secs(1);
+const REJECTED_PAUSE: Duration = Duration::from_secs(1);
 
 /// Why a transfer failed, on either side.
 #[derive(Debug, thiserror::Error)]
@@ -57,7 +57,7 @@ pub(crate) enum SnapshotError {
     #[error("{0}")]
     Io(String),
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }
 
 fn io_error(path: &Path, error: io::Error) -> SnapshotError {
@@ -96,7 +96,7 @@ pub(crate) async fn send(
     let dir = files
         .dir
         .clone()
-        .ok_or_else(|| SnapshotError::Refused("a snapshot without files".to_string()))?;
+        .ok_or_else(|| SnapshotError::Rejected("a snapshot without files".to_string()))?;
     let listing = dir.clone();
     let list = blocking(move || list_files(listing.path())).await?;
     let id = TransferId {
@@ -106,8 +106,8 @@ pub(crate) async fn send(
     let timeout = Duration::from_millis(settings.snapshot_chunk_timeout_ms);
     let begin = encode_begin(id, &types::vote(&vote), &files.state, &list);
     let begun = connection.send(MessageKind::SnapshotBegin, begin, timeout).await;
-    if matches!(begun, Err(TransportError::Refused(_))) {
-        tokio::time::sleep(REFUSED_PAUSE).await;
+    if matches!(begun, Err(TransportError::Rejected(_))) {
+        tokio::time::sleep(REJECTED_PAUSE).await;
     }
     begun?;
     let taking = dir.hold().take();
@@ -158,7 +158,7 @@ fn list_files(root: &Path) -> Result<Vec<FileEntry>, SnapshotError> {
             let name = format!("{prefix}{}", entry.file_name().to_string_lossy());
             let metadata = entry.metadata().map_err(|e| io_error(&path, e))?;
             if !name_is_plain(&name) || files.len() >= FILES_MAX {
-                return Err(SnapshotError::Refused(format!(
+                return Err(SnapshotError::Rejected(format!(
                     "{}: not a name for a snapshot",
                     path.display()
                 )));
@@ -347,7 +347,7 @@ impl Receiver {
         // It would fill the disk, end there, and be sent again.
         if let Some(free) = free_bytes(root).filter(|free| bytes > *free) {
             let why = format!("a snapshot of {bytes} bytes does not fit: {free} are free");
-            return Err(SnapshotError::Refused(why));
+            return Err(SnapshotError::Rejected(why));
         }
         let path = root.join(format!("in-{}-{}-{}", group.0, begin.id.sender.0, begin.id.session));
         let dir = SnapshotDir::new(path);
@@ -382,7 +382,7 @@ impl Receiver {
         let chunk = decode_chunk(body)?;
         let result = match &mut self.current {
             Some(incoming) if incoming.id == chunk.id => incoming.write(&chunk),
-            _ => return Err(SnapshotError::Refused("no such transfer".to_string())),
+            _ => return Err(SnapshotError::Rejected("no such transfer".to_string())),
         };
         if result.is_err() {
             self.current = None;
@@ -398,7 +398,7 @@ impl Receiver {
             Some(incoming) if incoming.id == id => incoming.complete(),
             other => {
                 self.current = other;
-                Err(SnapshotError::Refused("no such transfer".to_string()))
+                Err(SnapshotError::Rejected("no such transfer".to_string()))
             }
         }
     }
@@ -420,7 +420,7 @@ impl Receiver {
 }
 
 fn busy() -> SnapshotError {
-    SnapshotError::Refused("this node takes other snapshots in: ask again".to_string())
+    SnapshotError::Rejected("this node takes other snapshots in: ask again".to_string())
 }
 
 impl Incoming {
@@ -449,14 +449,14 @@ impl Incoming {
     fn write(&mut self, chunk: &Chunk) -> Result<(), SnapshotError> {
         self.idle = 0;
         if crc32c::crc32c(&chunk.data) != chunk.crc {
-            return Err(SnapshotError::Refused("chunk checksum".to_string()));
+            return Err(SnapshotError::Rejected("chunk checksum".to_string()));
         }
         let (Some(entry), Some(file)) = (self.files.get(self.file), &mut self.open) else {
-            return Err(SnapshotError::Refused("more chunks than files".to_string()));
+            return Err(SnapshotError::Rejected("more chunks than files".to_string()));
         };
         let in_order = chunk.file as usize == self.file && chunk.offset == self.written;
         if !in_order || chunk.data.is_empty() || chunk.data.len() as u64 > entry.bytes - self.written {
-            return Err(SnapshotError::Refused("chunk out of order".to_string()));
+            return Err(SnapshotError::Rejected("chunk out of order".to_string()));
         }
         let path = self.dir.path().join(&entry.name);
         file.write_all(&chunk.data).map_err(|error| io_error(&path, error))?;
@@ -471,7 +471,7 @@ impl Incoming {
 
     fn complete(self) -> Result<Received, SnapshotError> {
         if self.file != self.files.len() {
-            return Err(SnapshotError::Refused(format!(
+            return Err(SnapshotError::Rejected(format!(
                 "{} of {} files arrived",
                 self.file,
                 self.files.len()
@@ -579,15 +579,15 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused_before_it_fills_the_disk() {
+    fn what_does_not_fit_is_rejected_before_it_fills_the_disk() {
         let root = tempfile::tempdir().unwrap();
         let mut receiver = Receiver::default();
         let (_, begin) = begin_with(&[("a", u64::MAX / 2)]);
         for _ in 0..2 {
-            let refused = receiver.begin(root.path(), GroupId(4), begin.clone()).unwrap_err();
+            let rejected = receiver.begin(root.path(), GroupId(4), begin.clone()).unwrap_err();
             assert!(
-                matches!(&refused, SnapshotError::Refused(why) if why.contains("does not fit")),
-                "{refused}"
+                matches!(&rejected, SnapshotError::Rejected(why) if why.contains("does not fit")),
+                "{rejected}"
             );
         }
         assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
@@ -620,7 +620,7 @@ mod tests {
     }
 
     #[test]
-    fn an_incomplete_transfer_is_refused() {
+    fn an_incomplete_transfer_is_rejected() {
         let root = tempfile::tempdir().unwrap();
         let mut receiver = Receiver::default();
         let (id, begin) = begin_with(&[("a", 3)]);
@@ -640,7 +640,7 @@ mod tests {
         let begin = |receiver: &mut Receiver, group: u64| receiver.begin(root.path(), GroupId(group), large.clone());
         begin(&mut one, 1).unwrap();
         begin(&mut two, 2).unwrap();
-        assert!(matches!(begin(&mut three, 3), Err(SnapshotError::Refused(_))));
+        assert!(matches!(begin(&mut three, 3), Err(SnapshotError::Rejected(_))));
         let (_, small) = begin_with(&[("a", SMALL_BYTES_MAX)]);
         three.begin(root.path(), GroupId(3), small).unwrap();
         three.abandon();

@@ -2,11 +2,11 @@
 //!
 //! A node that was away for a few minutes lacks what the leaders have purged meanwhile, and all of them send at once. Taken in
 //! together, each snapshot would take as long as all the data; by then most leaders keep the log behind theirs no longer (see
-//! `hold`), and the copy is of no use. So a few are taken in at a time. The others are refused, and their senders ask again
+//! `hold`), and the copy is of no use. So a few are taken in at a time. The others are rejected, and their senders ask again
 //! about once a second.
 //!
 //! There is no queue: a free place would stand empty until the first in line asks, with hundreds of small groups for most of the
-//! time. Whoever asks first has it. But whoever has had a turn is refused while somebody waits who has not, so that one group that
+//! time. Whoever asks first has it. But whoever has had a turn is rejected while somebody waits who has not, so that one group that
 //! falls behind again and again holds nobody up.
 
 use parking_lot::Mutex;
@@ -28,7 +28,7 @@ pub(crate) struct Turns {
 #[derive(Debug, Default)]
 struct State {
     taken: usize,
-    /// Who was refused, and the rounds since then.
+    /// Who was rejected, and the rounds since then.
     waiting: BTreeMap<GroupId, u32>,
     /// Who had a turn while others waited.
     served: BTreeSet<GroupId>,

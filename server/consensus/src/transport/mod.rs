@@ -86,8 +86,8 @@ pub enum TransportError {
     #[error("timed out")]
     Timeout,
     /// The other node answered that it will not: unknown group, malformed, or failed.
-    #[error("refused: {0}")]
-    Refused(String),
+    #[error("rejected: {0}")]
+    Rejected(String),
 }
 
 /// Sends one message to a node and returns its answer. Must give up by itself when `timeout` has passed.

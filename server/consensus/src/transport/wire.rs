@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_in_the_indexes_is_refused() {
+    fn a_jump_in_the_indexes_is_rejected() {
         let request = AppendEntriesRequest {
             vote: types::raft_vote(&Vote {
                 term: 2,

@@ -479,7 +479,7 @@ async fn a_full_disk_everywhere_stops_writes_and_nothing_else() {
     }
     eventually("writes to go on", async || leader.propose(numbered(3)).await.is_ok()).await;
     assert!(leader.status().fault.is_none());
-    // The one with the unknown outcome took effect after all; the refused one did not.
+    // The one with the unknown outcome took effect after all; the rejected one did not.
     cluster.wait_all_equal(G, 3).await;
     assert_eq!(
         cluster.disk(leader.status().node, G).commands(),
@@ -554,7 +554,7 @@ async fn a_state_machine_without_room_waits_and_goes_on_by_itself() {
         let leader = leader.clone();
         async move { leader.propose(numbered(1)).await }
     });
-    eventually("a refusal", async || disk.refusals() > 1).await;
+    eventually("a rejection", async || disk.rejections() > 1).await;
     assert_eq!(leader.status().fault, None);
     // Reads stay up: what waits has been promised to nobody.
     leader.read_barrier().await.unwrap();
@@ -564,9 +564,9 @@ async fn a_state_machine_without_room_waits_and_goes_on_by_itself() {
     cluster.wait_all_equal(G, 2).await;
     // A group that waits can be stopped.
     disk.set_full(true);
-    let refusals = disk.refusals();
+    let rejections = disk.rejections();
     let waiting = tokio::spawn(async move { leader.propose(numbered(2)).await });
-    eventually("another refusal", async || disk.refusals() > refusals).await;
+    eventually("another rejection", async || disk.rejections() > rejections).await;
     cluster.host(node).stop_group(G).await;
     assert!(waiting.await.unwrap().is_err());
     disk.set_full(false);
@@ -630,9 +630,9 @@ async fn a_group_does_not_start_without_room_for_what_its_log_holds() {
     let disk = cluster.disk(node, G);
     disk.set_full(true);
     let host = cluster.host(node);
-    let refused = tokio::time::timeout(PATIENCE, host.start_group(G, disk.machine())).await;
-    let refused = refused.expect("it does not wait").map(drop);
-    assert!(matches!(refused, Err(ConsensusError::NoSpace(_))), "{refused:?}");
+    let rejected = tokio::time::timeout(PATIENCE, host.start_group(G, disk.machine())).await;
+    let rejected = rejected.expect("it does not wait").map(drop);
+    assert!(matches!(rejected, Err(ConsensusError::NoSpace(_))), "{rejected:?}");
     disk.set_full(false);
     cluster.start_group_on(node, G).await;
     cluster.wait_all_equal(G, COMMANDS as usize).await;
@@ -662,10 +662,10 @@ async fn a_snapshot_without_room_on_either_side_waits_and_arrives() {
     eventually("the log to be purged", async || purged_past(&leader, Some(50)).await).await;
     cluster.restart(away).await;
     let group = cluster.start_group_on(away, G).await;
-    eventually("no checkpoint", async || sender.refusals() > 1).await;
+    eventually("no checkpoint", async || sender.rejections() > 1).await;
     assert_eq!(leader.status().fault, None);
     sender.set_full(false);
-    eventually("no installation", async || receiver.refusals() > 1).await;
+    eventually("no installation", async || receiver.rejections() > 1).await;
     assert_eq!(group.status().fault, None);
     receiver.set_full(false);
     cluster.wait_all_equal(G, 100).await;
@@ -689,7 +689,7 @@ async fn with_a_checkpoint_on_its_way() -> (Cluster, Group, NodeId) {
     disk.set_full(true);
     cluster.restart(away).await;
     cluster.start_group_on(away, G).await;
-    eventually("an installation", async || disk.refusals() > 0).await;
+    eventually("an installation", async || disk.rejections() > 0).await;
     (cluster, leader, away)
 }
 
@@ -724,9 +724,9 @@ async fn a_node_that_was_away_takes_two_snapshots_in_at_a_time() {
         cluster.start_group_on(away, group).await;
     }
     // Without room, an installation is tried five times a second.
-    let refused = |times: u64| disks.iter().filter(|disk| disk.refusals() >= times).count();
-    eventually("two installations", async || refused(5) >= 2).await;
-    assert_eq!(refused(1), 2, "the third came as well");
+    let rejected = |times: u64| disks.iter().filter(|disk| disk.rejections() >= times).count();
+    eventually("two installations", async || rejected(5) >= 2).await;
+    assert_eq!(rejected(1), 2, "the third came as well");
     disks.iter().for_each(|disk| disk.set_full(false));
     for group in groups {
         cluster.wait_all_equal(group, 25).await;
@@ -803,8 +803,8 @@ async fn a_leader_whose_log_hangs_passes_its_callers_on() {
     let next = cluster.leader_except(G, node).await;
     next.propose(numbered(2)).await.unwrap();
     assert_eq!(old.status().role, Role::Leader, "as far as it knows");
-    let refused = tokio::time::timeout(PATIENCE, old.read_barrier()).await.unwrap();
-    assert_eq!(refused, Err(ReadError::NotLeader { leader: None }));
+    let rejected = tokio::time::timeout(PATIENCE, old.read_barrier()).await.unwrap();
+    assert_eq!(rejected, Err(ReadError::NotLeader { leader: None }));
     eventually("callers to be sent elsewhere at once", async || old.leader().is_none()).await;
 
     drop(full);

@@ -12,14 +12,14 @@ const OTHER: GroupId = GroupId(8);
 fn resting() -> ConsensusSettings {
     ConsensusSettings {
         housekeeping_ms: 50,
-        rest_after_ms: 200,
+        quiesce_after_ms: 200,
         election_timeout_min_ms: 1_500,
         election_timeout_max_ms: 2_000,
         ..ConsensusSettings::default()
     }
 }
 
-async fn at_rest(cluster: &Cluster, groups: usize) {
+async fn quiescent(cluster: &Cluster, groups: usize) {
     eventually("all replicas to rest", async || {
         let nodes = cluster.nodes();
         nodes.iter().all(|node| cluster.host(*node).groups_at_rest() == groups)
@@ -42,7 +42,7 @@ async fn many_groups_at_rest_cost_a_beat_a_pair_of_nodes_and_wake_for_work() {
     for group in 1..=32 {
         cluster.propose_anywhere(GroupId(group), numbered(1)).await;
     }
-    at_rest(&cluster, 32).await;
+    quiescent(&cluster, 32).await;
     let before = cluster.network.delivered();
     tokio::time::sleep(Duration::from_millis(1_500)).await;
     let sent = cluster.network.delivered() - before;
@@ -57,7 +57,7 @@ async fn many_groups_at_rest_cost_a_beat_a_pair_of_nodes_and_wake_for_work() {
     assert_eq!(leader.status().term, term, "it is the same leadership");
     cluster.wait_all_equal(GroupId(5), 2).await;
     // And again.
-    at_rest(&cluster, 32).await;
+    quiescent(&cluster, 32).await;
     assert_eq!(leader.status().term, term);
     cluster.stop().await;
 }
@@ -67,7 +67,7 @@ async fn a_leader_that_dies_at_rest_is_replaced() {
     let mut cluster = Cluster::start(3, resting()).await;
     cluster.start_group(G).await;
     cluster.propose_anywhere(G, numbered(1)).await;
-    at_rest(&cluster, 1).await;
+    quiescent(&cluster, 1).await;
     let (_, old, term) = place(&cluster.leader(G).await);
     cluster.kill(old).await;
     let next = cluster.leader_except(G, old).await;
@@ -76,7 +76,7 @@ async fn a_leader_that_dies_at_rest_is_replaced() {
     cluster.restart(old).await;
     cluster.start_group_on(old, G).await;
     cluster.wait_all_equal(G, 2).await;
-    at_rest(&cluster, 1).await;
+    quiescent(&cluster, 1).await;
     cluster.stop().await;
 }
 
@@ -95,7 +95,7 @@ async fn a_node_that_starts_again_at_once_leads_nothing_by_its_beats() {
         cluster.group(node, OTHER).status().leader_ready
     })
     .await;
-    at_rest(&cluster, 2).await;
+    quiescent(&cluster, 2).await;
     let term = cluster.group(node, G).status().term;
 
     // As after a fault in one group: its replica ends, the process lives and beats for the other. It has just been woken, and
@@ -125,7 +125,7 @@ async fn a_follower_that_is_asked_at_rest_knows_its_leader_and_rests_on() {
     let cluster = Cluster::start(3, resting()).await;
     cluster.start_group(G).await;
     cluster.propose_anywhere(G, numbered(1)).await;
-    at_rest(&cluster, 1).await;
+    quiescent(&cluster, 1).await;
     let leader = cluster.leader(G).await;
     let before = place(&leader);
     let knows = Some(before.1);
@@ -135,8 +135,8 @@ async fn a_follower_that_is_asked_at_rest_knows_its_leader_and_rests_on() {
             follower.read_barrier().await,
             Err(ReadError::NotLeader { leader: knows })
         );
-        let refused = ProposeError::NotLeader { leader: knows };
-        assert_eq!(follower.propose(numbered(2)).await.unwrap_err(), refused);
+        let rejected = ProposeError::NotLeader { leader: knows };
+        assert_eq!(follower.propose(numbered(2)).await.unwrap_err(), rejected);
     }
     assert!(
         cluster
@@ -148,13 +148,13 @@ async fn a_follower_that_is_asked_at_rest_knows_its_leader_and_rests_on() {
     cluster.stop().await;
 }
 
-/// A follower that cannot hear the leader's node campaigns; the other one, whose leader's node is heard, refuses it.
+/// A follower that cannot hear the leader's node campaigns; the other one, whose leader's node is heard, rejects it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_that_lost_sight_of_a_leader_at_rest_does_not_take_its_place() {
     let cluster = Cluster::start(3, resting()).await;
     cluster.start_group(G).await;
     cluster.propose_anywhere(G, numbered(1)).await;
-    at_rest(&cluster, 1).await;
+    quiescent(&cluster, 1).await;
     let leader = cluster.leader(G).await;
     let before = place(&leader);
     let away = cluster.other_than(before.1);
@@ -171,7 +171,7 @@ async fn a_follower_that_lost_sight_of_a_leader_at_rest_does_not_take_its_place(
     cluster.network.heal();
     cluster.wait_all_equal(G, 2).await;
     assert_eq!(place(&leader), before);
-    at_rest(&cluster, 1).await;
+    quiescent(&cluster, 1).await;
     cluster.stop().await;
 }
 
@@ -182,7 +182,7 @@ async fn a_hand_over_that_nobody_took_up_ends_in_an_election() {
     let cluster = Cluster::start(3, resting()).await;
     cluster.start_group(G).await;
     cluster.propose_anywhere(G, numbered(1)).await;
-    at_rest(&cluster, 1).await;
+    quiescent(&cluster, 1).await;
     let leader = cluster.leader(G).await;
     let (_, node, term) = place(&leader);
     let others: Vec<NodeId> = cluster.nodes().into_iter().filter(|other| *other != node).collect();
@@ -219,6 +219,6 @@ async fn a_group_with_a_follower_away_does_not_rest() {
     cluster.restart(away).await;
     cluster.start_group_on(away, G).await;
     cluster.wait_all_equal(G, 2).await;
-    at_rest(&cluster, 1).await;
+    quiescent(&cluster, 1).await;
     cluster.stop().await;
 }

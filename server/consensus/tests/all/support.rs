@@ -105,7 +105,7 @@ impl Cluster {
             snapshot_dir: dir.join("snapshots"),
             transport: self.network.transport(node),
             settings: self.settings.clone(),
-            entropy: tidemark_runtime::Entropy::from_os(),
+            rng_source: tidemark_runtime::RngSource::from_os(),
         };
         let host = Host::open(options).await.unwrap();
         self.network.attach(node, host.clone());

@@ -32,10 +32,10 @@ use crate::key::{self, Level, QUALIFIER_AT, VALUE_LIVE, What};
 use crate::read::scanner::{RangeTombstones, counted_era, tied};
 use crate::read::tombstone_set::Cover;
 use std::sync::Arc;
-use tidemark_base::commit_ts::STAMP_BYTES;
+use tidemark_base::commit_ts::COMMIT_TS_BYTES;
 use tidemark_base::schema::Eras;
-use tidemark_base::{FamilyId, FamilySettings, Stamp, TableSchema, limits};
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_base::{CommitTs, FamilyId, FamilySettings, TableSchema, limits};
+use tidemark_runtime::mutants::{Mutant, planted};
 
 /// What becomes of a stored fact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,20 +53,20 @@ pub(crate) enum Verdict {
 #[derive(Clone)]
 pub(crate) struct Rules {
     pub(crate) schema: Option<Arc<TableSchema>>,
-    /// Expired cells go when `version + ttl + max_offset <= now`.
+    /// Expired cells go when `timestamp + ttl + max_offset <= now`.
     pub(crate) now_micros: i64,
     pub(crate) range_tombstones: RangeTombstones,
     /// The pass sees every fact, and none with a stamp at or below this can arrive any more.
-    pub(crate) stable: Option<Stamp>,
+    pub(crate) stable: Option<CommitTs>,
 }
 
 /// What a pass with a stable cut kept although it will go some day, without anything being written: see `due`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Leftovers {
     /// How many facts the pass judged.
-    pub(crate) facts: u64,
+    pub(crate) row_entries: u64,
     /// The least stamp of a tombstone above the cut.
-    pub(crate) first_tombstone: Option<Stamp>,
+    pub(crate) first_tombstone: Option<CommitTs>,
     /// When the first of the kept cells may be dropped as expired, and has waited for its part; microseconds.
     pub(crate) first_expiry_micros: Option<i64>,
     /// How many of the kept cells expire within 2^n seconds of the pass, but not within half of that, by n.
@@ -77,20 +77,22 @@ pub(crate) struct Leftovers {
 /// part of its time to live has passed since the last collection.
 const WAITING_PART: u32 = 16;
 /// Tablets of fewer facts are collected for any garbage: most are rewritten within a second.
-const SMALL_FACTS: u64 = 64 << 10;
+const SMALL_ROW_ENTRIES: u64 = 64 << 10;
 /// Expired cells that are few in a large tablet wait at most so long: 30 days.
 const EXPIRED_WAIT_MAX_MICROS: i64 = 30 * 24 * 3_600 * 1_000_000;
 
 impl Leftovers {
     /// Notes a tombstone that is above the cut.
-    pub(crate) fn tombstone(&mut self, stamp: Stamp) {
-        self.first_tombstone = Some(self.first_tombstone.map_or(stamp, |first| first.min(stamp)));
+    pub(crate) fn tombstone(&mut self, commit_ts: CommitTs) {
+        self.first_tombstone = Some(self.first_tombstone.map_or(commit_ts, |first| first.min(commit_ts)));
     }
 
     /// Notes a cell that is kept by a pass at that time.
-    pub(crate) fn cell(&mut self, family: &FamilySettings, version: i64, now_micros: i64) {
+    pub(crate) fn cell(&mut self, family: &FamilySettings, timestamp: i64, now_micros: i64) {
         let Some(ttl) = family.ttl_micros else { return };
-        let end = version.checked_add(ttl).and_then(|end| end.checked_add(OFFSET_MICROS));
+        let end = timestamp
+            .checked_add(ttl)
+            .and_then(|end| end.checked_add(OFFSET_MICROS));
         if let Some(end) = end {
             let left_seconds = u64::try_from(end.saturating_sub(now_micros)).unwrap_or(0) / 1_000_000;
             let within = (u64::BITS - left_seconds.leading_zeros()) as usize;
@@ -110,19 +112,19 @@ impl Leftovers {
             .filter(|(n, _)| waited_seconds >= 1 << n)
             .map(|(_, cells)| cells)
             .sum();
-        let is_much = expired >= self.facts / u64::from(WAITING_PART);
+        let is_much = expired >= self.row_entries / u64::from(WAITING_PART);
         self.first_expiry_micros.is_some_and(|at| at <= now_micros)
             && (self.is_small() || is_much || waited >= EXPIRED_WAIT_MAX_MICROS)
     }
 
     /// True of a tablet that is collected for any garbage.
     pub(crate) fn is_small(&self) -> bool {
-        self.facts < SMALL_FACTS
+        self.row_entries < SMALL_ROW_ENTRIES
     }
 
     /// True if so many changes to what the pass saw are worth another collection.
     pub(crate) fn is_much(&self, changes: u64) -> bool {
-        changes > 0 && (self.is_small() || changes >= self.facts / u64::from(WAITING_PART))
+        changes > 0 && (self.is_small() || changes >= self.row_entries / u64::from(WAITING_PART))
     }
 }
 
@@ -151,9 +153,9 @@ pub(crate) struct Reaper {
 
 #[derive(Clone, Copy)]
 struct Coordinate {
-    version: i64,
+    timestamp: i64,
     /// Of the fact before.
-    stamp: Stamp,
+    commit_ts: CommitTs,
     /// Eras of the facts before that count.
     eras: Eras,
 }
@@ -187,7 +189,7 @@ impl Reaper {
 
     /// Judges the next fact of the pass. What it does not understand it keeps: reads will name it.
     pub(crate) fn judge(&mut self, key: &[u8], value: &[u8]) -> Verdict {
-        self.leftovers.facts += 1;
+        self.leftovers.row_entries += 1;
         if self.row_prefix.is_empty() || !key.starts_with(&self.row_prefix) {
             match key::escaped_len(key) {
                 Ok(length) => self.enter_row(&key[..length]),
@@ -211,43 +213,45 @@ impl Reaper {
             }
         }
         match tail.what {
-            What::Tombstone { versions, stamp } => {
+            What::Tombstone { timestamps, commit_ts } => {
                 let cover = match tail.level {
                     Level::Row => &mut self.row_cover,
                     Level::Family => &mut self.family_cover,
                     Level::Column => &mut self.column_cover,
                 };
-                cover.add(versions, stamp);
+                cover.add(timestamps, commit_ts);
                 match self.rules.stable {
-                    Some(stable) if stamp <= stable => Verdict::Drop,
+                    Some(stable) if commit_ts <= stable => Verdict::Drop,
                     // Planted: all files were seen, so what it covers is gone; what may still arrive is not thought of.
-                    Some(_) if planted(Bug::TombstoneDroppedEarly) => Verdict::Drop,
+                    Some(_) if planted(Mutant::TombstoneDroppedEarly) => Verdict::Drop,
                     _ => {
-                        self.leftovers.tombstone(stamp);
+                        self.leftovers.tombstone(commit_ts);
                         Verdict::Keep
                     }
                 }
             }
-            What::Cell { version, stamp } => self.judge_cell(version, stamp, value.first() == Some(&VALUE_LIVE)),
+            What::Cell { timestamp, commit_ts } => {
+                self.judge_cell(timestamp, commit_ts, value.first() == Some(&VALUE_LIVE))
+            }
         }
     }
 
     /// The key of a cell that this collection has judged, stamped a second behind the stable cut; for a planted bug.
     pub(crate) fn restamped(&self, key: &[u8]) -> Option<Vec<u8>> {
         let tail = key::parse_tail(&key[self.row_prefix.len()..]).ok()?;
-        let (What::Cell { stamp, .. }, Some(stable)) = (tail.what, self.rules.stable) else {
+        let (What::Cell { commit_ts, .. }, Some(stable)) = (tail.what, self.rules.stable) else {
             return None;
         };
-        if stamp > stable {
+        if commit_ts > stable {
             return None;
         }
-        let stamp = Stamp {
+        let commit_ts = CommitTs {
             hlc: stable.hlc + (1_000 << 16),
-            ..stamp
+            ..commit_ts
         };
-        let at = key.len() - key::DIGEST_BYTES - STAMP_BYTES;
+        let at = key.len() - key::DIGEST_BYTES - COMMIT_TS_BYTES;
         let digest = &key[key.len() - key::DIGEST_BYTES..];
-        Some([&key[..at], &stamp.encode().map(|byte| !byte), digest].concat())
+        Some([&key[..at], &commit_ts.encode().map(|byte| !byte), digest].concat())
     }
 
     /// True if, since it was asked last, a cell was kept that only a tombstone hides: that tombstone must stay.
@@ -276,7 +280,7 @@ impl Reaper {
         key::unescape(prefix, &mut self.row);
         self.row_cover.clear();
         for tombstone in self.rules.range_tombstones.iter().filter(|t| t.covers_row(&self.row)) {
-            self.row_cover.add(tombstone.versions, tombstone.stamp);
+            self.row_cover.add(tombstone.timestamps, tombstone.commit_ts);
         }
         self.enter_family(FamilyId(0));
     }
@@ -298,9 +302,9 @@ impl Reaper {
         self.coordinate = None;
     }
 
-    fn judge_cell(&mut self, version: i64, stamp: Stamp, live: bool) -> Verdict {
+    fn judge_cell(&mut self, timestamp: i64, commit_ts: CommitTs, live: bool) -> Verdict {
         let before = match self.coordinate {
-            Some(c) if c.version == version => Some(c),
+            Some(c) if c.timestamp == timestamp => Some(c),
             Some(c) => {
                 self.count(c.eras);
                 None
@@ -308,53 +312,61 @@ impl Reaper {
             None => None,
         };
         // INV-10: what supersedes a fact comes before it; in another order the winner would be dropped.
-        debug_assert!(before.is_none_or(|c| c.stamp >= stamp), "INV-10: facts out of order");
+        debug_assert!(
+            before.is_none_or(|c| c.commit_ts >= commit_ts),
+            "INV-10: facts out of order"
+        );
         let mut eras = before.map(|c| c.eras).unwrap_or_default();
         let schema = self.rules.schema.clone();
         let settings = self.settings.and_then(|at| schema.as_ref()?.families.get(at));
         let verdict = match (settings, before) {
-            (_, Some(c)) if c.stamp == stamp => {
-                self.alarm(version, stamp);
+            (_, Some(c)) if c.commit_ts == commit_ts => {
+                self.alarm(timestamp, commit_ts);
                 Verdict::Keep
             }
             (None, _) => {
-                self.unknown_killed |= self.killed(version, stamp, u64::MAX);
+                self.unknown_killed |= self.killed(timestamp, commit_ts, u64::MAX);
                 Verdict::Keep
             }
-            (Some(family), before) => self.verdict(family, version, stamp, live, before),
+            (Some(family), before) => self.verdict(family, timestamp, commit_ts, live, before),
         };
         if let Some(family) = settings.filter(|_| matches!(verdict, Verdict::Keep | Verdict::Strip)) {
-            self.leftovers.cell(family, version, self.rules.now_micros);
+            self.leftovers.cell(family, timestamp, self.rules.now_micros);
         }
-        let era = settings.and_then(|f| counted_era(f, stamp, |hlc_max| self.killed(version, stamp, hlc_max)));
+        let era =
+            settings.and_then(|f| counted_era(f, commit_ts, |hlc_max| self.killed(timestamp, commit_ts, hlc_max)));
         if let Some(era) = era {
             eras.insert(era);
         }
-        self.coordinate = Some(Coordinate { version, stamp, eras });
+        self.coordinate = Some(Coordinate {
+            timestamp,
+            commit_ts,
+            eras,
+        });
         verdict
     }
 
     fn verdict(
         &self,
         family: &FamilySettings,
-        version: i64,
-        stamp: Stamp,
+        timestamp: i64,
+        commit_ts: CommitTs,
         live: bool,
         before: Option<Coordinate>,
     ) -> Verdict {
-        if expired_for_good(family, version, self.rules.now_micros) {
+        if expired_for_good(family, timestamp, self.rules.now_micros) {
             return Verdict::Drop;
         }
-        let killed = self.killed(version, stamp, u64::MAX);
+        let killed = self.killed(timestamp, commit_ts, u64::MAX);
         if !family.limits_versions() {
             let forget = before.is_some() || killed || !live;
             return if forget { Verdict::Drop } else { Verdict::Keep };
         }
-        let era = family.era(stamp);
-        let last = family.past_limits.len();
+        let era = family.era(commit_ts);
+        let last = family.previous_limits.len();
         let beyond = (era..=last).any(|e| family.era_limit(e).is_some_and(|limit| self.counts[e] >= limit));
         let superseded = before.is_some_and(|c| c.eras.contains(era));
-        let uncounted = family.era_limit(era).is_none() && self.killed(version, stamp, family.era_until(era));
+        let uncounted = family.era_limit(era).is_none() && self.killed(timestamp, commit_ts, family.era_until(era));
         if beyond || superseded || uncounted {
             Verdict::Drop
         } else if live && (killed || before.is_some()) {
@@ -371,7 +383,7 @@ impl Reaper {
             return;
         };
         let mut carried = false;
-        for era in 0..self.counts.len().min(family.past_limits.len() + 1) {
+        for era in 0..self.counts.len().min(family.previous_limits.len() + 1) {
             let here = eras.contains(era) || carried;
             carried = false;
             match family.era_limit(era) {
@@ -384,23 +396,23 @@ impl Reaper {
         }
     }
 
-    fn killed(&self, version: i64, stamp: Stamp, hlc_max: u64) -> bool {
+    fn killed(&self, timestamp: i64, commit_ts: CommitTs, hlc_max: u64) -> bool {
         [&self.row_cover, &self.family_cover, &self.column_cover]
             .iter()
-            .any(|cover| cover.kills(version, stamp, hlc_max))
+            .any(|cover| cover.kills(timestamp, commit_ts, hlc_max))
     }
 
-    fn alarm(&mut self, version: i64, stamp: Stamp) {
+    fn alarm(&mut self, timestamp: i64, commit_ts: CommitTs) {
         if self.alarms.len() < ALARMS_MAX {
             let mut qualifier = Vec::new();
             key::unescape(&self.column, &mut qualifier);
             self.alarms
-                .push(tied(&self.row, self.family, &qualifier, version, stamp));
+                .push(tied(&self.row, self.family, &qualifier, timestamp, commit_ts));
         }
     }
 }
 
 /// True if no reader anywhere, whatever its clock within the bounds of R8, can still see that version.
-fn expired_for_good(family: &FamilySettings, version: i64, now_micros: i64) -> bool {
-    family.expired(version, now_micros.saturating_sub(OFFSET_MICROS))
+fn expired_for_good(family: &FamilySettings, timestamp: i64, now_micros: i64) -> bool {
+    family.expired(timestamp, now_micros.saturating_sub(OFFSET_MICROS))
 }

@@ -18,10 +18,10 @@
 //! judge goes by (`reap`) follows from facts, schema, time and cut, so a collection that is not due would drop little, and of
 //! that ordinary compaction drops most meanwhile. No read can tell (O15).
 
-use crate::api::GarbageCut;
+use crate::api::GcSafePoint;
 use crate::gc::policy::Leftovers;
 use std::sync::Arc;
-use tidemark_base::{Stamp, TableSchema, limits};
+use tidemark_base::{CommitTs, TableSchema, limits};
 
 /// How long a large tablet waits for what a day may bring more of.
 const PATIENCE_MICROS: i64 = 24 * 3_600 * 1_000_000;
@@ -70,10 +70,10 @@ impl Remembered {
 /// What is asked of [`LastCollection::is_due`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Wanted<'a> {
-    pub(crate) cut: GarbageCut,
+    pub(crate) cut: GcSafePoint,
     pub(crate) schema: Option<&'a Arc<TableSchema>>,
     /// The facts ever committed, by [`weight`].
-    pub(crate) facts_written: u64,
+    pub(crate) row_entries_written: u64,
     pub(crate) disk_bytes: u64,
     pub(crate) range_tombstones: usize,
     pub(crate) remembered: Option<Remembered>,
@@ -81,9 +81,9 @@ pub(crate) struct Wanted<'a> {
 
 #[derive(Debug)]
 pub(crate) struct Collected {
-    facts_written: u64,
+    row_entries_written: u64,
     schema: Option<Arc<TableSchema>>,
-    stable: Stamp,
+    stable: CommitTs,
     now_micros: i64,
     leftovers: Leftovers,
     changed: bool,
@@ -104,10 +104,13 @@ impl LastCollection {
             LastCollection::Failed => return true,
             LastCollection::Done(last) => last,
         };
-        let written = wanted.facts_written.wrapping_sub(last.facts_written);
+        let written = wanted.row_entries_written.wrapping_sub(last.row_entries_written);
         let deleted = last.changed
             || written >= TOMBSTONE_WEIGHT
-            || last.leftovers.first_tombstone.is_some_and(|stamp| stamp <= cut.stable);
+            || last
+                .leftovers
+                .first_tombstone
+                .is_some_and(|commit_ts| commit_ts <= cut.stable);
         deleted && (hurry || last.leftovers.is_small() || waited(last.now_micros))
             || last.leftovers.is_much(written % TOMBSTONE_WEIGHT)
             || last.schema.as_ref() != wanted.schema
@@ -115,18 +118,18 @@ impl LastCollection {
             || ends_an_era(last.schema.as_deref(), last.stable, cut.stable)
     }
 
-    /// Notes a collection. `facts_written` as it was before the collection looked at the first fact; `changed` if what it dropped
+    /// Notes a collection. `row_entries_written` as it was before the collection looked at the first fact; `changed` if what it dropped
     /// or stripped is worth another one.
     pub(crate) fn note(
         &mut self,
-        cut: GarbageCut,
+        cut: GcSafePoint,
         schema: Option<Arc<TableSchema>>,
-        facts_written: u64,
+        row_entries_written: u64,
         leftovers: Leftovers,
         changed: bool,
     ) {
         *self = LastCollection::Done(Box::new(Collected {
-            facts_written,
+            row_entries_written,
             schema,
             stable: cut.stable,
             now_micros: cut.now_micros,
@@ -145,16 +148,16 @@ impl LastCollection {
 const TOMBSTONE_WEIGHT: u64 = 1 << 32;
 
 /// What a commit adds to the count of facts written.
-pub(crate) fn weight(facts: usize, tombstones: u64) -> u64 {
-    facts as u64 + tombstones * TOMBSTONE_WEIGHT
+pub(crate) fn weight(row_entries: usize, tombstones: u64) -> u64 {
+    row_entries as u64 + tombstones * TOMBSTONE_WEIGHT
 }
 
 /// True if a cut that moved so far passed the end of an era without a version limit: only then is known what that era
 /// leaves to the next one.
-fn ends_an_era(schema: Option<&TableSchema>, from: Stamp, to: Stamp) -> bool {
+fn ends_an_era(schema: Option<&TableSchema>, from: CommitTs, to: CommitTs) -> bool {
     let families = schema.map_or(&[][..], |schema| &schema.families);
     families.iter().any(|family| {
-        let eras = 0..family.past_limits.len();
+        let eras = 0..family.previous_limits.len();
         eras.filter(|era| family.era_limit(*era).is_none())
             .any(|era| (from.hlc..to.hlc).contains(&family.era_until(era).saturating_sub(1)))
     })
@@ -165,17 +168,17 @@ mod tests {
     use super::*;
     use tidemark_base::{FamilySettings, RegionId};
 
-    fn stamp(hlc: u64) -> Stamp {
-        Stamp {
+    fn commit_ts(hlc: u64) -> CommitTs {
+        CommitTs {
             epoch: 0,
             hlc,
             region: RegionId(1),
         }
     }
 
-    fn cut(hlc: u64, now_micros: i64) -> GarbageCut {
-        GarbageCut {
-            stable: stamp(hlc),
+    fn cut(hlc: u64, now_micros: i64) -> GcSafePoint {
+        GcSafePoint {
+            stable: commit_ts(hlc),
             now_micros,
         }
     }
@@ -187,11 +190,11 @@ mod tests {
     }
 
     /// Asks for a tablet on that many bytes of disk.
-    fn asked(cut: GarbageCut, schema: &Arc<TableSchema>, facts_written: u64, disk_bytes: u64) -> Wanted<'_> {
+    fn asked(cut: GcSafePoint, schema: &Arc<TableSchema>, row_entries_written: u64, disk_bytes: u64) -> Wanted<'_> {
         Wanted {
             cut,
             schema: Some(schema),
-            facts_written,
+            row_entries_written,
             disk_bytes,
             range_tombstones: 0,
             remembered: None,
@@ -204,7 +207,7 @@ mod tests {
         let mut last = LastCollection::default();
         assert!(last.is_due(asked(cut(0, 0), &schema, 0, 0)), "nothing is known yet");
         let leftovers = Leftovers {
-            first_tombstone: Some(stamp(50)),
+            first_tombstone: Some(commit_ts(50)),
             first_expiry_micros: Some(900),
             ..Leftovers::default()
         };
@@ -236,20 +239,25 @@ mod tests {
 
     #[test]
     fn a_large_tablet_is_not_rewritten_for_a_few_cells() {
-        const FACTS: usize = 1 << 30;
+        const ROW_ENTRIES: usize = 1 << 30;
         let schema = schema();
         let leftovers = Leftovers {
-            facts: FACTS as u64,
+            row_entries: ROW_ENTRIES as u64,
             ..Leftovers::default()
         };
         let mut last = LastCollection::default();
         last.note(cut(40, 100), Some(schema.clone()), 7, leftovers, false);
         let later = |waited| cut(40, 100 + waited);
-        let is_due = |facts, tombstones, waited| {
-            last.is_due(asked(later(waited), &schema, 7 + weight(facts, tombstones), u64::MAX))
+        let is_due = |row_entries, tombstones, waited| {
+            last.is_due(asked(
+                later(waited),
+                &schema,
+                7 + weight(row_entries, tombstones),
+                u64::MAX,
+            ))
         };
-        assert!(!is_due(FACTS / 16 - 1, 0, 0));
-        assert!(is_due(FACTS / 16, 0, 0), "a sixteenth may be garbage");
+        assert!(!is_due(ROW_ENTRIES / 16 - 1, 0, 0));
+        assert!(is_due(ROW_ENTRIES / 16, 0, 0), "a sixteenth may be garbage");
         assert!(!is_due(1, 1, PATIENCE_MICROS - 1), "a delete an hour");
         assert!(is_due(1, 1, PATIENCE_MICROS), "something was deleted a day ago");
         assert!(!leftovers.is_much(1_000), "nor for what the last collection changed");
@@ -308,7 +316,7 @@ mod tests {
     fn a_few_short_lived_cells_do_not_rewrite_a_large_tablet() {
         const HOUR: i64 = 3_600_000_000;
         const DAY: i64 = 24 * HOUR;
-        const FACTS: i64 = 1 << 20;
+        const ROW_ENTRIES: i64 = 1 << 20;
         let family = |name, ttl| {
             let mut family = FamilySettings::new(name, 0);
             family.ttl_micros = Some(ttl);
@@ -316,11 +324,11 @@ mod tests {
         };
         let (readings, alarms) = (family("m", 30 * DAY), family("alarms", HOUR / 60));
         let mut leftovers = Leftovers {
-            facts: FACTS as u64,
+            row_entries: ROW_ENTRIES as u64,
             ..Leftovers::default()
         };
-        (1..FACTS).for_each(|n| leftovers.cell(&readings, -(n * 30 * DAY / FACTS), 0));
-        (0..FACTS / 100).for_each(|_| leftovers.cell(&alarms, 0, 0));
+        (1..ROW_ENTRIES).for_each(|n| leftovers.cell(&readings, -(n * 30 * DAY / ROW_ENTRIES), 0));
+        (0..ROW_ENTRIES / 100).for_each(|_| leftovers.cell(&alarms, 0, 0));
         let schema = schema();
         let mut last = LastCollection::default();
         last.note(cut(40, 0), Some(schema.clone()), 7, leftovers, false);
@@ -334,9 +342,9 @@ mod tests {
         const TTL: i64 = 16_000_000_000;
         let mut family = FamilySettings::new("f", 0);
         family.ttl_micros = Some(TTL);
-        let due_at = |version, now_micros| {
+        let due_at = |timestamp, now_micros| {
             let mut leftovers = Leftovers::default();
-            leftovers.cell(&family, version, now_micros);
+            leftovers.cell(&family, timestamp, now_micros);
             leftovers.first_expiry_micros.unwrap()
         };
         let expires_at = due_at(0, 0);

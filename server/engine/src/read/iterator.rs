@@ -1,11 +1,11 @@
 //! What the read path and garbage collection ask of an ordered store of facts. Two implementations: an iterator of
 //! RocksDB and a walk over a map in memory.
 
-use crate::api::{EngineError, GoOn};
-use tidemark_base::{FamilyId, Stamp};
+use crate::api::{CancelCheck, EngineError};
+use tidemark_base::{CommitTs, FamilyId};
 
 /// Entries of the facts space in key order, from one moment.
-pub(crate) trait FactSource: Send {
+pub(crate) trait EntryIterator: Send {
     /// Moves to the first entry at or behind `key`.
     fn seek(&mut self, key: &[u8]);
     /// Moves to the last entry before `key`, which is a row's prefix (never an entry's whole key).
@@ -31,7 +31,7 @@ pub(crate) trait FactSource: Send {
         0
     }
     /// The `n`th cell of the run, from 0: version and stamp; its value is appended to `value`. `None` behind the run.
-    fn run_cell(&self, _n: usize, _value: &mut Vec<u8>) -> Option<(i64, Stamp)> {
+    fn run_cell(&self, _n: usize, _value: &mut Vec<u8>) -> Option<(i64, CommitTs)> {
         None
     }
     /// Moves over the first `n` entries of the run.
@@ -72,12 +72,12 @@ impl Place {
 /// comes out, because a filter that lets nothing through walks just as long.
 pub(crate) struct Watched<'a, S> {
     source: S,
-    go_on: GoOn<'a>,
+    go_on: CancelCheck<'a>,
     ended: bool,
 }
 
 impl<'a, S> Watched<'a, S> {
-    pub(crate) fn new(source: S, go_on: GoOn<'a>) -> Watched<'a, S> {
+    pub(crate) fn new(source: S, go_on: CancelCheck<'a>) -> Watched<'a, S> {
         Watched {
             source,
             go_on,
@@ -92,7 +92,7 @@ impl<'a, S> Watched<'a, S> {
     }
 }
 
-impl<S: FactSource> FactSource for Watched<'_, S> {
+impl<S: EntryIterator> EntryIterator for Watched<'_, S> {
     fn seek(&mut self, key: &[u8]) {
         if let Some(source) = self.moving() {
             source.seek(key);
@@ -140,7 +140,7 @@ impl<S: FactSource> FactSource for Watched<'_, S> {
         self.source.run()
     }
 
-    fn run_cell(&self, n: usize, value: &mut Vec<u8>) -> Option<(i64, Stamp)> {
+    fn run_cell(&self, n: usize, value: &mut Vec<u8>) -> Option<(i64, CommitTs)> {
         self.source.run_cell(n, value)
     }
 
@@ -178,7 +178,7 @@ impl Default for Patience {
 }
 
 /// Moves forward to the first entry at or behind `target`, by steps where it is near.
-pub(crate) fn skip_to<S: FactSource>(source: &mut S, target: &[u8], visited: &mut u64, patience: &mut Patience) {
+pub(crate) fn skip_to<S: EntryIterator>(source: &mut S, target: &[u8], visited: &mut u64, patience: &mut Patience) {
     for _ in 0..patience.steps {
         match source.entry() {
             Some((key, value)) if key < target => *visited += (key.len() + value.len()) as u64,

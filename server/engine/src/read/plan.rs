@@ -5,7 +5,7 @@ use bytes::Bytes;
 use regex::bytes::{Regex, RegexBuilder};
 use tidemark_base::range::prefix_end;
 use tidemark_base::read::{QualifierFilter, ReadFilter, ValueFilter};
-use tidemark_base::{FamilyId, FamilySettings, TableSchema, VersionRange, limits};
+use tidemark_base::{FamilyId, FamilySettings, TableSchema, TimestampRange, limits};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// A compiled [`ReadFilter`], with the schema's families that it selects.
@@ -13,7 +13,7 @@ pub(crate) struct Plan {
     /// Selected families in key order.
     pub(crate) families: Vec<FamilySettings>,
     pub(crate) qualifiers: Qualifiers,
-    pub(crate) versions: VersionRange,
+    pub(crate) timestamps: TimestampRange,
     pub(crate) latest: Option<u32>,
     pub(crate) values: Values,
     row_regex: Option<Regex>,
@@ -66,7 +66,7 @@ impl Plan {
         Ok(Plan {
             families,
             qualifiers: Qualifiers::new(&filter.qualifier)?,
-            versions: filter.versions,
+            timestamps: filter.timestamps,
             latest: filter.latest,
             values: match &filter.value {
                 ValueFilter::Any => Values::Any,

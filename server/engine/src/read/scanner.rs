@@ -14,15 +14,15 @@
 
 use crate::api::{CellCursor, EngineError};
 use crate::key::{self, Level, QUALIFIER_AT, RangeTombstone, Tail, VALUE_LIVE, What};
-use crate::read::iterator::{FactSource, Patience, skip_to};
+use crate::read::iterator::{EntryIterator, Patience, skip_to};
 use crate::read::plan::{Column, Plan, Values};
 use crate::read::tombstone_set::Cover;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use tidemark_base::commit_ts::STAMP_BYTES;
+use tidemark_base::commit_ts::COMMIT_TS_BYTES;
 use tidemark_base::read::ReadSpec;
 use tidemark_base::schema::{Eras, VersionRank};
-use tidemark_base::{CellRef, FamilyId, FamilySettings, RowRange, Stamp, TableSchema};
+use tidemark_base::{CellRef, CommitTs, FamilyId, FamilySettings, RowRange, TableSchema};
 
 /// Row-range tombstones, shared with readers.
 pub(crate) type RangeTombstones = Arc<BTreeSet<RangeTombstone>>;
@@ -50,7 +50,7 @@ pub(crate) struct View<S> {
     scratch: Vec<u8>,
 }
 
-/// Cells of the current column that need no look at their keys; see [`FactSource::run`].
+/// Cells of the current column that need no look at their keys; see [`EntryIterator::run`].
 #[derive(Default)]
 struct Run {
     /// How many; 0 while there is no run.
@@ -97,8 +97,8 @@ struct ColumnState {
 
 #[derive(Default)]
 struct CurrentCell {
-    version: i64,
-    stamp: Stamp,
+    timestamp: i64,
+    commit_ts: CommitTs,
     value: Vec<u8>,
     row_start: bool,
     /// The key of the coordinate being read, up to its version.
@@ -112,7 +112,7 @@ enum Step {
     RowEnd,
 }
 
-impl<S: FactSource> View<S> {
+impl<S: EntryIterator> View<S> {
     /// A cursor before the first cell. The spec is normalised.
     pub(crate) fn new(
         source: S,
@@ -249,7 +249,7 @@ impl<S: FactSource> View<S> {
         self.row.plain = true;
         for tombstone in self.range_tombstones.iter().filter(|t| t.covers_row(&self.row.row)) {
             self.row.plain = false;
-            self.row.cover.add(tombstone.versions, tombstone.stamp);
+            self.row.cover.add(tombstone.timestamps, tombstone.commit_ts);
         }
         self.row.cells_returned = 0;
         self.row.family = None;
@@ -282,18 +282,18 @@ impl<S: FactSource> View<S> {
             return Ok(self.enter_column(tail));
         }
         match tail.what {
-            What::Tombstone { versions, stamp } => {
+            What::Tombstone { timestamps, commit_ts } => {
                 self.row.plain = false;
                 let cover = match tail.level {
                     Level::Row => &mut self.row.cover,
                     Level::Family => &mut self.row.family_cover,
                     Level::Column => &mut self.column.cover,
                 };
-                cover.add(versions, stamp);
+                cover.add(timestamps, commit_ts);
                 self.source.next();
                 Ok(Step::Continue)
             }
-            What::Cell { version, stamp } => self.coordinate(version, stamp),
+            What::Cell { timestamp, commit_ts } => self.coordinate(timestamp, commit_ts),
         }
     }
 
@@ -370,15 +370,15 @@ impl<S: FactSource> View<S> {
     }
 
     /// At the winner of a coordinate: reads all its facts and decides whether the cell is returned.
-    fn coordinate(&mut self, version: i64, stamp: Stamp) -> Result<Step, EngineError> {
+    fn coordinate(&mut self, timestamp: i64, commit_ts: CommitTs) -> Result<Step, EngineError> {
         let family = &self.plan.families[self.row.family.expect("a family was entered before its cells")];
         let limited = family.limits_versions();
-        if version > self.plan.versions.to && !limited {
-            self.skip_to_version();
+        if timestamp > self.plan.timestamps.to && !limited {
+            self.skip_to_timestamp();
             return Ok(Step::Continue);
         }
         // Versions fall from here on, and so it goes for the rest of the column.
-        if version < self.plan.versions.from || family.expired(version, self.now_micros) {
+        if timestamp < self.plan.timestamps.from || family.expired(timestamp, self.now_micros) {
             self.column.done = true;
             return Ok(Step::Continue);
         }
@@ -393,9 +393,9 @@ impl<S: FactSource> View<S> {
             return Ok(Step::Continue);
         }
         let live = value.first() == Some(&VALUE_LIVE);
-        self.row.plain &= live && family.past_limits.is_empty();
-        let dead = !live || killed(&self.row, &self.column, version, stamp, u64::MAX);
-        let copied = !dead && version <= self.plan.versions.to && self.needs_value();
+        self.row.plain &= live && family.previous_limits.is_empty();
+        let dead = !live || killed(&self.row, &self.column, timestamp, commit_ts, u64::MAX);
+        let copied = !dead && timestamp <= self.plan.timestamps.to && self.needs_value();
         self.cell.value.clear();
         if copied {
             self.cell.value.extend_from_slice(&value[1..]);
@@ -403,15 +403,15 @@ impl<S: FactSource> View<S> {
         self.cell.coordinate.clear();
         self.cell
             .coordinate
-            .extend_from_slice(&key[..key.len() - STAMP_BYTES - key::DIGEST_BYTES]);
-        let eras = self.pass_coordinate(version, stamp)?;
+            .extend_from_slice(&key[..key.len() - COMMIT_TS_BYTES - key::DIGEST_BYTES]);
+        let eras = self.pass_coordinate(timestamp, commit_ts)?;
         let family = &self.plan.families[self.row.family.expect("still in it")];
         if limited && self.column.rank.count(family, eras) {
             // Without eras, everything further down is hidden as well.
-            self.column.done = family.past_limits.is_empty();
+            self.column.done = family.previous_limits.is_empty();
             return Ok(Step::Continue);
         }
-        if dead || version > self.plan.versions.to {
+        if dead || timestamp > self.plan.timestamps.to {
             return Ok(Step::Continue);
         }
         self.column.latest += 1;
@@ -419,8 +419,8 @@ impl<S: FactSource> View<S> {
         if !self.plan.values.wants(&self.cell.value) {
             return Ok(Step::Continue);
         }
-        self.cell.version = version;
-        self.cell.stamp = stamp;
+        self.cell.timestamp = timestamp;
+        self.cell.commit_ts = commit_ts;
         Ok(Step::Cell)
     }
 
@@ -432,25 +432,25 @@ impl<S: FactSource> View<S> {
         };
         while !self.column.done {
             self.cell.value.clear();
-            let Some((version, stamp)) = self.source.run_cell(self.run.taken, &mut self.cell.value) else {
+            let Some((timestamp, commit_ts)) = self.source.run_cell(self.run.taken, &mut self.cell.value) else {
                 self.source.pass_run(self.run.taken);
                 self.run = Run::default();
                 return Step::Continue;
             };
-            if version < self.plan.versions.from || family.expired(version, self.now_micros) {
+            if timestamp < self.plan.timestamps.from || family.expired(timestamp, self.now_micros) {
                 self.column.done = true;
                 break;
             }
             self.run.taken += 1;
             self.visited += (self.run.key_bytes + self.cell.value.len()) as u64;
-            if killed(&self.row, &self.column, version, stamp, u64::MAX) {
+            if killed(&self.row, &self.column, timestamp, commit_ts, u64::MAX) {
                 continue;
             }
             self.column.latest += 1;
             self.column.done = self.plan.latest.is_some_and(|n| self.column.latest >= n);
             if self.plan.values.wants(&self.cell.value) {
-                self.cell.version = version;
-                self.cell.stamp = stamp;
+                self.cell.timestamp = timestamp;
+                self.cell.commit_ts = commit_ts;
                 return Step::Cell;
             }
         }
@@ -464,23 +464,23 @@ impl<S: FactSource> View<S> {
         !self.plan.strip_values || !matches!(self.plan.values, Values::Any)
     }
 
-    fn skip_to_version(&mut self) {
+    fn skip_to_timestamp(&mut self) {
         if let Some(family) = self.row.family {
             let family = self.plan.families[family].id;
             key::column_start(&mut self.scratch, &self.row.prefix, family, &self.column.qualifier);
-            key::push_version(&mut self.scratch, self.plan.versions.to);
+            key::push_timestamp(&mut self.scratch, self.plan.timestamps.to);
             skip_to(&mut self.source, &self.scratch, &mut self.visited, &mut self.patience);
         }
     }
 
     /// Moves behind all facts of the coordinate. Returns the eras of those that count.
-    fn pass_coordinate(&mut self, version: i64, winner: Stamp) -> Result<Eras, EngineError> {
+    fn pass_coordinate(&mut self, timestamp: i64, winner: CommitTs) -> Result<Eras, EngineError> {
         let family = &self.plan.families[self.row.family.expect("a family was entered before its cells")];
         let mut eras = Eras::default();
-        let mut stamp = winner;
+        let mut commit_ts = winner;
         loop {
-            if let Some(era) = counted_era(family, stamp, |hlc_max| {
-                killed(&self.row, &self.column, version, stamp, hlc_max)
+            if let Some(era) = counted_era(family, commit_ts, |hlc_max| {
+                killed(&self.row, &self.column, timestamp, commit_ts, hlc_max)
             }) {
                 eras.insert(era);
             }
@@ -492,55 +492,59 @@ impl<S: FactSource> View<S> {
                 return Ok(eras);
             }
             self.visited += (key.len() + value.len()) as u64;
-            let next = stamp_of(key).ok_or_else(|| self.source.corruption("a cell's key ends early".to_owned()))?;
-            if next == stamp {
+            let next = commit_ts_of(key).ok_or_else(|| self.source.corruption("a cell's key ends early".to_owned()))?;
+            if next == commit_ts {
                 return Err(self.source.corruption(tied(
                     &self.row.row,
                     family.id,
                     &self.column.qualifier,
-                    version,
-                    stamp,
+                    timestamp,
+                    commit_ts,
                 )));
             }
-            stamp = next;
+            commit_ts = next;
         }
     }
 }
 
-/// True if a tombstone seen so far, with `stamp.hlc <= hlc_max`, kills a cell of the current column.
-fn killed(row: &RowState, column: &ColumnState, version: i64, stamp: Stamp, hlc_max: u64) -> bool {
+/// True if a tombstone seen so far, with `commit_ts.hlc <= hlc_max`, kills a cell of the current column.
+fn killed(row: &RowState, column: &ColumnState, timestamp: i64, commit_ts: CommitTs, hlc_max: u64) -> bool {
     [&row.cover, &row.family_cover, &column.cover]
         .iter()
-        .any(|cover| cover.kills(version, stamp, hlc_max))
+        .any(|cover| cover.kills(timestamp, commit_ts, hlc_max))
 }
 
 /// The era in which a fact counts for version limits. In an era without a limit, facts that were killed before it ended
 /// count nowhere: they could be forgotten (see [`VersionRank`]). `killed_by(hlc_max)` asks for such a tombstone.
-pub(crate) fn counted_era(family: &FamilySettings, stamp: Stamp, killed_by: impl Fn(u64) -> bool) -> Option<usize> {
-    if family.past_limits.is_empty() {
+pub(crate) fn counted_era(
+    family: &FamilySettings,
+    commit_ts: CommitTs,
+    killed_by: impl Fn(u64) -> bool,
+) -> Option<usize> {
+    if family.previous_limits.is_empty() {
         return Some(0);
     }
-    let era = family.era(stamp);
+    let era = family.era(commit_ts);
     (family.era_limit(era).is_some() || !killed_by(family.era_until(era))).then_some(era)
 }
 
 /// The stamp in a cell's key.
-pub(crate) fn stamp_of(key: &[u8]) -> Option<Stamp> {
+pub(crate) fn commit_ts_of(key: &[u8]) -> Option<CommitTs> {
     let end = key.len().checked_sub(key::DIGEST_BYTES)?;
-    let bytes: &[u8; STAMP_BYTES] = key.get(end.checked_sub(STAMP_BYTES)?..end)?.try_into().ok()?;
-    Some(Stamp::decode(&bytes.map(|b| !b)))
+    let bytes: &[u8; COMMIT_TS_BYTES] = key.get(end.checked_sub(COMMIT_TS_BYTES)?..end)?.try_into().ok()?;
+    Some(CommitTs::decode(&bytes.map(|b| !b)))
 }
 
 /// The message of R5's alarm.
-pub(crate) fn tied(row: &[u8], family: FamilyId, qualifier: &[u8], version: i64, stamp: Stamp) -> String {
+pub(crate) fn tied(row: &[u8], family: FamilyId, qualifier: &[u8], timestamp: i64, commit_ts: CommitTs) -> String {
     format!(
-        "two values with one stamp {stamp:?} at row {:?}, family {family}, qualifier {:?}, version {version}",
+        "two values with one stamp {commit_ts:?} at row {:?}, family {family}, qualifier {:?}, version {timestamp}",
         bytes::Bytes::copy_from_slice(row),
         bytes::Bytes::copy_from_slice(qualifier)
     )
 }
 
-impl<S: FactSource> CellCursor for View<S> {
+impl<S: EntryIterator> CellCursor for View<S> {
     fn advance(&mut self) -> Result<bool, EngineError> {
         loop {
             if self.visited > self.visited_max {
@@ -574,8 +578,8 @@ impl<S: FactSource> CellCursor for View<S> {
             row: &self.row.row,
             family: self.row.family.map_or(FamilyId(0), |at| self.plan.families[at].id),
             qualifier: &self.column.qualifier,
-            version: self.cell.version,
-            stamp: self.cell.stamp,
+            timestamp: self.cell.timestamp,
+            commit_ts: self.cell.commit_ts,
             value: if self.plan.strip_values { &[] } else { &self.cell.value },
         }
     }
@@ -589,7 +593,7 @@ impl<S: FactSource> CellCursor for View<S> {
     }
 }
 
-impl<S: FactSource> View<S> {
+impl<S: EntryIterator> View<S> {
     fn end_row(&mut self) {
         self.column.done = false;
         self.run = Run::default();

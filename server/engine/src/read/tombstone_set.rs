@@ -4,13 +4,13 @@
 //! found by their version; only tombstones over a real range of versions are looked through.
 
 use std::collections::HashMap;
-use tidemark_base::{Stamp, VersionRange};
+use tidemark_base::{CommitTs, TimestampRange};
 
 /// The tombstones of one scope (a row, a family in it, a column in it).
 #[derive(Debug, Default)]
 pub(crate) struct Cover {
-    singles: HashMap<i64, Vec<Stamp>>,
-    wide: Vec<(VersionRange, Stamp)>,
+    singles: HashMap<i64, Vec<CommitTs>>,
+    wide: Vec<(TimestampRange, CommitTs)>,
 }
 
 impl Cover {
@@ -23,26 +23,26 @@ impl Cover {
     }
 
     /// Adds a tombstone.
-    pub(crate) fn add(&mut self, versions: VersionRange, stamp: Stamp) {
-        if versions.from == versions.to {
-            self.singles.entry(versions.from).or_default().push(stamp);
+    pub(crate) fn add(&mut self, timestamps: TimestampRange, commit_ts: CommitTs) {
+        if timestamps.from == timestamps.to {
+            self.singles.entry(timestamps.from).or_default().push(commit_ts);
         } else {
-            self.wide.push((versions, stamp));
+            self.wide.push((timestamps, commit_ts));
         }
     }
 
-    /// True if one of them, with `stamp.hlc <= hlc_max`, kills a cell of that version and stamp (R4).
-    pub(crate) fn kills(&self, version: i64, stamp: Stamp, hlc_max: u64) -> bool {
-        let newer = |tombstone: &Stamp| *tombstone > stamp && tombstone.hlc <= hlc_max;
+    /// True if one of them, with `commit_ts.hlc <= hlc_max`, kills a cell of that version and stamp (R4).
+    pub(crate) fn kills(&self, timestamp: i64, commit_ts: CommitTs, hlc_max: u64) -> bool {
+        let newer = |tombstone: &CommitTs| *tombstone > commit_ts && tombstone.hlc <= hlc_max;
         let wide = self
             .wide
             .iter()
-            .any(|(versions, s)| versions.contains(version) && newer(s));
+            .any(|(timestamps, s)| timestamps.contains(timestamp) && newer(s));
         wide || (!self.singles.is_empty()
             && self
                 .singles
-                .get(&version)
-                .is_some_and(|stamps| stamps.iter().any(newer)))
+                .get(&timestamp)
+                .is_some_and(|commit_timestamps| commit_timestamps.iter().any(newer)))
     }
 }
 
@@ -53,14 +53,14 @@ mod tests {
 
     #[test]
     fn singles_and_ranges() {
-        let at = |hlc| Stamp {
+        let at = |hlc| CommitTs {
             epoch: 0,
             hlc,
             region: RegionId(1),
         };
         let mut cover = Cover::default();
-        cover.add(VersionRange::one(5), at(10));
-        cover.add(VersionRange { from: 7, to: 8 }, at(20));
+        cover.add(TimestampRange::one(5), at(10));
+        cover.add(TimestampRange { from: 7, to: 8 }, at(20));
         assert!(
             cover.kills(5, at(9), u64::MAX) && !cover.kills(5, at(10), u64::MAX) && !cover.kills(6, at(9), u64::MAX)
         );

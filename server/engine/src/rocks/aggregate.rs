@@ -15,20 +15,20 @@
 use super::engine::RocksEngine;
 use super::series::SeriesRecords;
 use super::source::RocksSource;
-use crate::api::{EngineError, GoOn};
+use crate::api::{CancelCheck, EngineError};
 use crate::key::{self, Level};
 use crate::ops;
-use crate::read::iterator::{FactSource, Watched};
+use crate::read::iterator::{EntryIterator, Watched};
 use crate::read::plan::{Column, Plan};
 use crate::read::scanner::{RangeTombstones, tied};
 use crate::series::source::{group_prefix, record_start, records_from};
 use crate::series::unite::{for_each_value, is_tick};
-use crate::series::{ByteOrder, DecodeScratch, Facts, FreshColumns, Merger, Segment, single_segment};
+use crate::series::{ByteOrder, DecodeScratch, FreshColumns, Merger, RowEntries, Segment, single_segment};
 use rocksdb::ReadOptions;
 use tidemark_base::aggregate::{Aggregates, NumberForm};
 use tidemark_base::codec::Malformed;
 use tidemark_base::read::{ReadSpec, ValueFilter};
-use tidemark_base::{FamilyId, FamilySettings, RowRange, VersionRange};
+use tidemark_base::{FamilyId, FamilySettings, RowRange, TimestampRange};
 
 /// True if a filter chooses by rows, families, qualifiers and versions alone.
 fn takes_columns(spec: &ReadSpec) -> bool {
@@ -43,7 +43,7 @@ struct Pass<'a> {
     spec: &'a ReadSpec,
     now_micros: i64,
     plan: Plan,
-    go_on: GoOn<'a>,
+    go_on: CancelCheck<'a>,
     cells: Watched<'a, RocksSource<'a>>,
     records: Watched<'a, SeriesRecords<'a>>,
     ranges: RangeTombstones,
@@ -56,7 +56,7 @@ struct Pass<'a> {
     merger: Merger,
     scratch: DecodeScratch,
     fresh: FreshColumns,
-    versions: Vec<i64>,
+    timestamps: Vec<i64>,
     chosen: Vec<i64>,
     positions: Vec<u32>,
     numbers: Vec<f64>,
@@ -70,7 +70,7 @@ impl RocksEngine {
         spec: &ReadSpec,
         now_micros: i64,
         out: &mut Aggregates,
-        go_on: GoOn<'_>,
+        go_on: CancelCheck<'_>,
     ) -> Result<(), EngineError> {
         let schema = self.schema.load_full();
         let plan = Plan::new(&spec.filter, schema.as_deref())?;
@@ -103,7 +103,7 @@ impl RocksEngine {
             merger: Merger::new(),
             scratch: DecodeScratch::default(),
             fresh: FreshColumns::default(),
-            versions: Vec::new(),
+            timestamps: Vec::new(),
             chosen: Vec::new(),
             positions: Vec::new(),
             numbers: Vec::new(),
@@ -128,7 +128,7 @@ impl Pass<'_> {
             }
             let mut behind = Vec::new();
             key::behind(&self.prefix, &mut behind);
-            for source in [&mut self.cells as &mut dyn FactSource, &mut self.records] {
+            for source in [&mut self.cells as &mut dyn EntryIterator, &mut self.records] {
                 if source.entry().is_some_and(|(key, _)| key < &behind[..]) {
                     source.seek(&behind);
                 }
@@ -199,8 +199,8 @@ impl Pass<'_> {
     }
 
     /// The versions of a plain family that can be seen.
-    fn wanted_versions(&self, family: &FamilySettings) -> VersionRange {
-        let mut wanted = self.plan.versions;
+    fn wanted_timestamps(&self, family: &FamilySettings) -> TimestampRange {
+        let mut wanted = self.plan.timestamps;
         wanted.from = wanted.from.max(family.expiry_floor.saturating_add(1));
         if let Some(ttl) = family.ttl_micros {
             wanted.from = wanted.from.max(self.now_micros.saturating_sub(ttl).saturating_add(1));
@@ -211,7 +211,7 @@ impl Pass<'_> {
     /// What the row has in one plain family, from the newest time block down.
     fn group(&mut self, family: &FamilySettings) -> Result<(), EngineError> {
         let length = family.layout.block_micros().unwrap_or(i64::MAX);
-        let wanted = self.wanted_versions(family);
+        let wanted = self.wanted_timestamps(family);
         if wanted.from > wanted.to {
             return Ok(());
         }
@@ -242,7 +242,7 @@ impl Pass<'_> {
         }
     }
 
-    fn time_block(&mut self, family: FamilyId, wanted: VersionRange) -> Result<(), EngineError> {
+    fn time_block(&mut self, family: FamilyId, wanted: TimestampRange) -> Result<(), EngineError> {
         let values = std::mem::take(&mut self.values);
         let result = match self.parts(family, &values, wanted) {
             Ok(false) => self.united(family, &values, wanted),
@@ -253,7 +253,7 @@ impl Pass<'_> {
     }
 
     /// Adds each block and the fresh ticks by themselves; false, and nothing added, where a version may stand in two of them.
-    fn parts(&mut self, family: FamilyId, values: &[Vec<u8>], wanted: VersionRange) -> Result<bool, EngineError> {
+    fn parts(&mut self, family: FamilyId, values: &[Vec<u8>], wanted: TimestampRange) -> Result<bool, EngineError> {
         let mut blocks = Vec::new();
         self.fresh.clear();
         for value in values {
@@ -292,29 +292,29 @@ impl Pass<'_> {
         let Some((fresh, _)) = self.fresh.get() else {
             return Ok(false);
         };
-        let span = |versions: &[i64]| Some((*versions.first()?, *versions.last()?));
+        let span = |timestamps: &[i64]| Some((*timestamps.first()?, *timestamps.last()?));
         let mut spans = Vec::from_iter(span(fresh));
         if segments.len() + spans.len() < 2 {
             return Ok(true);
         }
         for (_, segment) in segments {
-            let read = segment.versions(&mut self.versions);
+            let read = segment.timestamps(&mut self.timestamps);
             read.map_err(|e| self.damaged(family, e))?;
-            if !self.versions.is_sorted_by(|a, b| a < b) {
+            if !self.timestamps.is_sorted_by(|a, b| a < b) {
                 return Ok(false);
             }
-            spans.extend(span(&self.versions));
+            spans.extend(span(&self.timestamps));
         }
         spans.sort_unstable();
         Ok(spans.is_sorted_by(|a, b| a.1 < b.0))
     }
 
-    fn fresh(&mut self, family: FamilyId, wanted: VersionRange) -> Result<(), EngineError> {
-        let Some((versions, columns)) = self.fresh.get() else {
+    fn fresh(&mut self, family: FamilyId, wanted: TimestampRange) -> Result<(), EngineError> {
+        let Some((timestamps, columns)) = self.fresh.get() else {
             return Ok(());
         };
-        let from = versions.partition_point(|version| *version < wanted.from);
-        let to = versions.partition_point(|version| *version <= wanted.to);
+        let from = timestamps.partition_point(|timestamp| *timestamp < wanted.from);
+        let to = timestamps.partition_point(|timestamp| *timestamp <= wanted.to);
         let form = self.out.spec().form;
         for column in columns {
             if self.plan.qualifiers.judge(&column.qualifier) != Column::Wanted {
@@ -324,8 +324,14 @@ impl Pass<'_> {
             self.numbers.clear();
             self.numbers.extend(column.words[from..to].iter().map(number));
             self.out
-                .add_column(&self.row, family, &column.qualifier, &versions[from..to], &self.numbers)
-                .map_err(ops::refused)?;
+                .add_column(
+                    &self.row,
+                    family,
+                    &column.qualifier,
+                    &timestamps[from..to],
+                    &self.numbers,
+                )
+                .map_err(ops::rejected)?;
         }
         Ok(())
     }
@@ -342,13 +348,13 @@ impl Pass<'_> {
         family: FamilyId,
         value: &[u8],
         segment: &Segment<'_>,
-        wanted: VersionRange,
+        wanted: TimestampRange,
     ) -> Result<bool, EngineError> {
-        let mut versions = std::mem::take(&mut self.versions);
-        let read = segment.versions(&mut versions);
+        let mut timestamps = std::mem::take(&mut self.timestamps);
+        let read = segment.timestamps(&mut timestamps);
         read.map_err(|e| self.damaged(family, e))?;
-        if !versions.is_sorted_by(|a, b| a < b) {
-            self.versions = versions;
+        if !timestamps.is_sorted_by(|a, b| a < b) {
+            self.timestamps = timestamps;
             return Ok(false);
         }
         for column in segment.columns() {
@@ -362,17 +368,17 @@ impl Pass<'_> {
                 continue;
             }
             let chosen = if column.is_full() {
-                &versions
+                &timestamps
             } else {
                 let read = column.positions(&mut self.positions, &mut self.scratch);
                 read.map_err(|e| self.damaged(family, e))?;
                 self.chosen.clear();
                 self.chosen
-                    .extend(self.positions.iter().map(|at| versions[*at as usize]));
+                    .extend(self.positions.iter().map(|at| timestamps[*at as usize]));
                 &self.chosen
             };
-            let from = chosen.partition_point(|version| *version < wanted.from);
-            let to = chosen.partition_point(|version| *version <= wanted.to);
+            let from = chosen.partition_point(|timestamp| *timestamp < wanted.from);
+            let to = chosen.partition_point(|timestamp| *timestamp <= wanted.to);
             self.out
                 .add_column(
                     &self.row,
@@ -381,9 +387,9 @@ impl Pass<'_> {
                     &chosen[from..to],
                     &self.numbers[from..to],
                 )
-                .map_err(ops::refused)?;
+                .map_err(ops::rejected)?;
         }
-        self.versions = versions;
+        self.timestamps = timestamps;
         Ok(true)
     }
 
@@ -402,12 +408,12 @@ impl Pass<'_> {
     }
 
     /// Adds what several records of a time block come to together.
-    fn united(&mut self, family: FamilyId, values: &[Vec<u8>], wanted: VersionRange) -> Result<(), EngineError> {
-        let facts = self.merger.union(values.iter().map(Vec::as_slice));
-        let facts = facts.map_err(|e| self.damaged(family, e))?;
-        for column in 0..facts.columns().len() {
-            if self.plan.qualifiers.judge(&facts.columns()[column].qualifier) == Column::Wanted {
-                self.winners(family, &facts, column, wanted)?;
+    fn united(&mut self, family: FamilyId, values: &[Vec<u8>], wanted: TimestampRange) -> Result<(), EngineError> {
+        let row_entries = self.merger.union(values.iter().map(Vec::as_slice));
+        let row_entries = row_entries.map_err(|e| self.damaged(family, e))?;
+        for column in 0..row_entries.columns().len() {
+            if self.plan.qualifiers.judge(&row_entries.columns()[column].qualifier) == Column::Wanted {
+                self.winners(family, &row_entries, column, wanted)?;
             }
         }
         Ok(())
@@ -418,16 +424,16 @@ impl Pass<'_> {
         family: FamilyId,
         values: &[&[u8]],
         qualifier: &[u8],
-        wanted: VersionRange,
+        wanted: TimestampRange,
     ) -> Result<(), EngineError> {
-        let mut facts = Facts::new();
+        let mut row_entries = RowEntries::new();
         for value in values {
-            let added = facts.add_column(value, Some(qualifier), &mut self.scratch);
+            let added = row_entries.add_column(value, Some(qualifier), &mut self.scratch);
             added.map_err(|e| self.damaged(family, e))?;
         }
-        facts.settle();
-        match facts.find(qualifier) {
-            Some(column) => self.winners(family, &facts, column, wanted),
+        row_entries.settle();
+        match row_entries.find(qualifier) {
+            Some(column) => self.winners(family, &row_entries, column, wanted),
             None => Ok(()),
         }
     }
@@ -436,35 +442,37 @@ impl Pass<'_> {
     fn winners(
         &mut self,
         family: FamilyId,
-        facts: &Facts,
+        row_entries: &RowEntries,
         column: usize,
-        wanted: VersionRange,
+        wanted: TimestampRange,
     ) -> Result<(), EngineError> {
-        let column = &facts.columns()[column];
-        let tick = |at: usize| facts.ticks()[column.ticks[at] as usize];
+        let column = &row_entries.columns()[column];
+        let tick = |at: usize| row_entries.ticks()[column.ticks[at] as usize];
         let form = self.out.spec().form;
         self.chosen.clear();
         self.numbers.clear();
         for at in 0..column.ticks.len() {
             let here = tick(at);
             let next = (at + 1 < column.ticks.len()).then(|| tick(at + 1));
-            if !wanted.contains(here.version) || next.is_some_and(|next| next.version == here.version && next != here) {
+            if !wanted.contains(here.timestamp)
+                || next.is_some_and(|next| next.timestamp == here.timestamp && next != here)
+            {
                 continue;
             }
             if next == Some(here) {
-                let what = tied(&self.row, family, &column.qualifier, here.version, here.stamp);
+                let what = tied(&self.row, family, &column.qualifier, here.timestamp, here.commit_ts);
                 return Err(self.engine.corruption(what));
             }
             let slot = column.values[at];
             if slot.dead_digest().is_some() {
                 continue;
             }
-            let number = slot.with_bytes(facts.arena(), |bytes| form.number(bytes));
-            self.chosen.push(here.version);
+            let number = slot.with_bytes(row_entries.arena(), |bytes| form.number(bytes));
+            self.chosen.push(here.timestamp);
             self.numbers.push(number.unwrap_or(f64::NAN));
         }
         self.out
             .add_column(&self.row, family, &column.qualifier, &self.chosen, &self.numbers)
-            .map_err(ops::refused)
+            .map_err(ops::rejected)
     }
 }

@@ -10,7 +10,7 @@ use crate::row_cache::KeptBatch;
 use crate::series::gathered::Gathered;
 use crate::series::pending::Pending;
 use tidemark_base::{CellRef, FamilyId, TombstoneRef};
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_runtime::mutants::{Mutant, planted};
 
 /// A batch before its commit.
 pub(super) struct RocksBatch<'a> {
@@ -66,10 +66,10 @@ impl<'a> RocksBatch<'a> {
     }
 
     /// Puts a fact where facts of that family belong.
-    fn put_fact(&mut self, family: FamilyId, key: &[u8], value: &[u8]) {
+    fn put_row_entry(&mut self, family: FamilyId, key: &[u8], value: &[u8]) {
         let layer = self.home_of(family).layer;
         self.layers |= 1 << layer;
-        self.batch.put_cf(self.engine.facts_cf(layer), key, value);
+        self.batch.put_cf(self.engine.row_entries_cf(layer), key, value);
     }
 
     fn home_of(&mut self, family: FamilyId) -> Home {
@@ -90,7 +90,7 @@ impl<'a> RocksBatch<'a> {
         }
         self.pending_micros = block_micros;
         self.pending.push(cell);
-        self.size.facts += 1;
+        self.size.row_entries += 1;
         self.size.bytes += cell.qualifier.len() + cell.value.len() + SERIES_CELL_BYTES;
     }
 
@@ -120,8 +120,8 @@ impl<'a> RocksBatch<'a> {
         }
     }
 
-    fn count(&mut self, facts: usize, bytes: usize) {
-        self.size.facts += facts;
+    fn count(&mut self, row_entries: usize, bytes: usize) {
+        self.size.row_entries += row_entries;
         self.size.bytes += bytes;
     }
 }
@@ -171,22 +171,22 @@ impl WriteBatch for RocksBatch<'_> {
             cell.row,
             cell.family,
             cell.qualifier,
-            cell.version,
-            cell.stamp,
+            cell.timestamp,
+            cell.commit_ts,
             cell.value,
         );
         // Planted: of two values of one time, the one that comes last stays.
-        if planted(Bug::TieByArrival) {
-            let facts = self.engine.facts_cf(self.engine.layer_of(cell.family));
+        if planted(Mutant::TieByArrival) {
+            let row_entries = self.engine.row_entries_cf(self.engine.layer_of(cell.family));
             for (from, below) in key::ties(&key) {
-                self.batch.delete_range_cf(facts, from, below);
+                self.batch.delete_range_cf(row_entries, from, below);
             }
         }
         let mut value = std::mem::take(&mut self.value);
         value.clear();
         value.push(key::VALUE_LIVE);
         value.extend_from_slice(cell.value);
-        self.put_fact(cell.family, &key, &value);
+        self.put_row_entry(cell.family, &key, &value);
         self.value = value;
         self.count(1, key.len() + cell.value.len() + 1);
     }
@@ -197,7 +197,7 @@ impl WriteBatch for RocksBatch<'_> {
             Some(key) => {
                 let family = scoped_family(tombstone);
                 self.kept.delete(tombstone.row, family);
-                self.put_fact(family.unwrap_or(FamilyId(0)), &key, &[key::VALUE_TOMBSTONE]);
+                self.put_row_entry(family.unwrap_or(FamilyId(0)), &key, &[key::VALUE_TOMBSTONE]);
                 self.count(1, key.len() + 1);
             }
             None => {

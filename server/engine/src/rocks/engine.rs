@@ -25,17 +25,17 @@ use super::error::{self, io};
 use super::feed::FeedMeter;
 use super::filter::FilterState;
 use super::series::{SeriesEdits, SeriesRecords, TabletSource};
-use super::shared::{FACTS, FEED, RocksShared, SERIES, SERIES_LAYER, STATE};
+use super::shared::{FEED, ROW_ENTRIES, RocksShared, SERIES, SERIES_LAYER, STATE};
 use super::source::RocksSource;
 use crate::api::{
-    CellCursor, EachCell, Engine, EngineError, FeedRecord, GarbageCut, GarbageReport, GoOn, RangeDigest, RowParts,
+    CancelCheck, CellCursor, EachCell, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, RangeDigest, RowParts,
     WriteBatch, is_durable_key,
 };
 use crate::gc::policy::{Leftovers, Reaper, Rules};
 use crate::gc::trigger::{self, LastCollection, Remembered, Wanted};
 use crate::key::{self, RangeTombstone};
 use crate::ops::{self, Edit};
-use crate::read::iterator::{FactSource, Watched};
+use crate::read::iterator::{EntryIterator, Watched};
 use crate::read::scanner::{RangeTombstones, View};
 use crate::row_cache::KeptRows;
 use crate::series::merged::Merged;
@@ -55,8 +55,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use tidemark_base::aggregate::Aggregates;
 use tidemark_base::range::prefix_end;
-use tidemark_base::row_entry::Fact;
-use tidemark_base::{FamilyId, FamilySettings, ReadSpec, RowRange, TableSchema, VersionRange};
+use tidemark_base::row_entry::RowEntry;
+use tidemark_base::{FamilyId, FamilySettings, ReadSpec, RowRange, TableSchema, TimestampRange};
 use tidemark_runtime::SharedClock;
 
 /// First byte of a state record's key.
@@ -96,7 +96,7 @@ pub struct RocksEngine {
     unflushed_bytes: AtomicU64,
     /// Facts ever committed through this handle, as [`trigger::weight`] counts them. It rises after the write, so whoever reads it
     /// first and the facts then has seen at least what it counts.
-    facts_written: AtomicU64,
+    row_entries_written: AtomicU64,
     /// One collection at a time, and what the last one left.
     collecting: Mutex<LastCollection>,
     poisoned: Mutex<Option<String>>,
@@ -152,11 +152,11 @@ impl RocksEngine {
             writer: Mutex::default(),
             flushing: Mutex::default(),
             unflushed_bytes: AtomicU64::new(0),
-            facts_written: AtomicU64::new(0),
+            row_entries_written: AtomicU64::new(0),
             collecting: Mutex::default(),
             poisoned: Mutex::default(),
             retired: AtomicBool::new(false),
-            kept: KeptRows::new(shared.kept_rows().clone()),
+            kept: KeptRows::new(shared.row_cache().clone()),
             _shared: shared.clone(),
         };
         engine.check_format()?;
@@ -186,9 +186,9 @@ impl RocksEngine {
         self.filter.compactions.load(Ordering::Relaxed)
     }
 
-    /// The column family of a layer of the facts: they are numbered as in [`FACTS`].
-    pub(super) fn facts_cf(&self, layer: usize) -> &ColumnFamily {
-        let (name, _) = FACTS[layer];
+    /// The column family of a layer of the facts: they are numbered as in [`ROW_ENTRIES`].
+    pub(super) fn row_entries_cf(&self, layer: usize) -> &ColumnFamily {
+        let (name, _) = ROW_ENTRIES[layer];
         self.db.cf_handle(name).expect("opened with this column family")
     }
 
@@ -196,7 +196,7 @@ impl RocksEngine {
     fn layer_cf(&self, layer: usize) -> &ColumnFamily {
         match layer {
             SERIES_LAYER => self.series_cf(),
-            facts => self.facts_cf(facts),
+            row_entries => self.row_entries_cf(row_entries),
         }
     }
 
@@ -206,10 +206,13 @@ impl RocksEngine {
         let schema = self.schema.load();
         let settings = schema.as_ref().and_then(|schema| schema.family(family));
         let compression = settings.map(|family| family.compression).unwrap_or_default();
-        FACTS.iter().position(|(_, kind)| *kind == compression).unwrap_or(0)
+        ROW_ENTRIES
+            .iter()
+            .position(|(_, kind)| *kind == compression)
+            .unwrap_or(0)
     }
 
-    /// Those of [`FACTS`], and [`SERIES_LAYER`].
+    /// Those of [`ROW_ENTRIES`], and [`SERIES_LAYER`].
     fn layers_in_use(&self) -> impl Iterator<Item = usize> + use<> {
         let used = self.layers.load(Ordering::Acquire);
         (0..=SERIES_LAYER).filter(move |layer| used >> layer & 1 == 1)
@@ -228,8 +231,11 @@ impl RocksEngine {
     }
 
     fn all_cfs(&self) -> Vec<&ColumnFamily> {
-        let facts = (0..=SERIES_LAYER).map(|layer| self.layer_cf(layer));
-        [self.state_cf(), self.feed_cf()].into_iter().chain(facts).collect()
+        let row_entries = (0..=SERIES_LAYER).map(|layer| self.layer_cf(layer));
+        [self.state_cf(), self.feed_cf()]
+            .into_iter()
+            .chain(row_entries)
+            .collect()
     }
 
     fn check_format(&self) -> Result<(), EngineError> {
@@ -265,10 +271,10 @@ impl RocksEngine {
         self.ranges_held.store(ranges.len(), Ordering::Relaxed);
         *self.ranges.write() = ranges;
         for layer in 1..=SERIES_LAYER {
-            let mut facts = self.db.raw_iterator_cf(self.layer_cf(layer));
-            facts.seek_to_first();
-            facts.status().map_err(|e| self.error(&e))?;
-            if facts.valid() {
+            let mut row_entries = self.db.raw_iterator_cf(self.layer_cf(layer));
+            row_entries.seek_to_first();
+            row_entries.status().map_err(|e| self.error(&e))?;
+            if row_entries.valid() {
                 self.layers.fetch_or(1 << layer, Ordering::Release);
             }
         }
@@ -296,7 +302,7 @@ impl RocksEngine {
 
     /// After a write that failed for any reason but a full disk nobody knows what was written.
     ///
-    /// A full disk is different: without a write-ahead log a write touches memory only, and RocksDB refuses it at the
+    /// A full disk is different: without a write-ahead log a write touches memory only, and RocksDB rejects it at the
     /// door while a flush cannot be finished; it resumes by itself when there is room again.
     fn failed_write(&self, error: &rocksdb::Error) -> EngineError {
         match self.error(error) {
@@ -333,7 +339,7 @@ impl RocksEngine {
     /// Waits as long as the store makes writers wait, which can be many seconds. To be called before a lock is taken that
     /// readers need, or that others take on threads of the runtime: an empty write waits as any other, and pays for the one
     /// before it where the store slows writers down. The next one, under the lock, finds the way clear but for what began in
-    /// the moment between. (RocksDB could also refuse instead of waiting, but takes the batch with it.)
+    /// the moment between. (RocksDB could also reject instead of waiting, but takes the batch with it.)
     fn pass_stall(&self) -> Result<(), EngineError> {
         self.write_raw(rocksdb::WriteBatch::default())
     }
@@ -371,8 +377,8 @@ impl RocksEngine {
             .for_each(|change: &FeedChange| writer.feed.apply(change));
         self.unflushed_bytes
             .fetch_add(batch.size.bytes as u64, Ordering::Relaxed);
-        let written = trigger::weight(batch.size.facts, batch.tombstones);
-        self.facts_written.fetch_add(written, Ordering::Release);
+        let written = trigger::weight(batch.size.row_entries, batch.tombstones);
+        self.row_entries_written.fetch_add(written, Ordering::Release);
         batch.kept.finish();
         Ok(())
     }
@@ -383,7 +389,7 @@ impl RocksEngine {
     }
 
     /// `_moment`: what is held while iterators are made, so that all of them are from one.
-    fn facts_source(
+    fn row_entries_source(
         &self,
         options: impl Fn() -> ReadOptions,
         windows: Vec<Window>,
@@ -433,7 +439,7 @@ impl RocksEngine {
             options
         };
         (
-            self.facts_source(options, Vec::new(), Held::READER, &ranges),
+            self.row_entries_source(options, Vec::new(), Held::READER, &ranges),
             ranges.clone(),
         )
     }
@@ -453,7 +459,7 @@ impl RocksEngine {
         let home = self.layer_of(family);
         let delete = |batch: &mut rocksdb::WriteBatch, key: &[u8], but: Option<usize>| {
             for layer in self.cell_layers_in_use().filter(|layer| Some(*layer) != but) {
-                batch.delete_cf(self.facts_cf(layer), key);
+                batch.delete_cf(self.row_entries_cf(layer), key);
             }
         };
         let (key, value) = match edit {
@@ -466,7 +472,7 @@ impl RocksEngine {
             let _moment = self.ranges.write();
             self.layers.fetch_or(1 << home, Ordering::Release);
         }
-        batch.put_cf(self.facts_cf(home), key, value);
+        batch.put_cf(self.row_entries_cf(home), key, value);
     }
 
     fn view(&self, spec: &ReadSpec, now_micros: i64, reach: Reach) -> Result<View<TabletSource<'_>>, EngineError> {
@@ -474,7 +480,7 @@ impl RocksEngine {
     }
 
     /// The same over what `wrap` makes of the source.
-    fn view_through<'a, S: FactSource>(
+    fn view_through<'a, S: EntryIterator>(
         &'a self,
         spec: &ReadSpec,
         now_micros: i64,
@@ -502,12 +508,12 @@ impl RocksEngine {
                 Reach::Memory => self.ranges.try_read().ok_or_else(write_under_way)?,
                 Reach::Disk | Reach::PassingBy => self.ranges.read(),
             };
-            let windows = windows(schema.as_deref(), spec.filter.versions);
+            let windows = windows(schema.as_deref(), spec.filter.timestamps);
             let held = match reach {
                 Reach::Memory => Held::SHORT,
                 Reach::Disk | Reach::PassingBy => Held::READER,
             };
-            (self.facts_source(options, windows, held, &ranges), ranges.clone())
+            (self.row_entries_source(options, windows, held, &ranges), ranges.clone())
         };
         let view = View::new(wrap(source), spec, schema.as_deref(), ranges, now_micros)?;
         Ok(match reach {
@@ -521,7 +527,7 @@ impl RocksEngine {
         &'a self,
         spec: &ReadSpec,
         now_micros: i64,
-        go_on: GoOn<'a>,
+        go_on: CancelCheck<'a>,
     ) -> Result<View<Watched<'a, TabletSource<'a>>>, EngineError> {
         self.view_through(spec, now_micros, Reach::PassingBy, |source| Watched::new(source, go_on))
     }
@@ -544,7 +550,7 @@ impl RocksEngine {
     }
 
     /// Judges everything and writes the verdicts; then forgets row ranges, whose cells are gone now.
-    fn sweep(&self, cut: GarbageCut) -> Result<Swept, EngineError> {
+    fn sweep(&self, cut: GcSafePoint) -> Result<Swept, EngineError> {
         let (source, ranges) = self.whole_source();
         // Whoever opens it anew waits for all that still reads it.
         let go_on = || !self.retired.load(Ordering::Relaxed) && self.check().is_ok();
@@ -578,11 +584,11 @@ impl RocksEngine {
         self.write_edits(batch)?;
         let mut leftovers = reaper.leftovers();
         let changed = count.tombstones_dropped > 0 || leftovers.is_much(count.edits);
-        let above = ranges.iter().filter(|t| t.stamp > cut.stable);
-        above.for_each(|t| leftovers.tombstone(t.stamp));
+        let above = ranges.iter().filter(|t| t.commit_ts > cut.stable);
+        above.for_each(|t| leftovers.tombstone(t.commit_ts));
         let gone: Vec<&RangeTombstone> = ranges
             .iter()
-            .filter(|t| !count.ranges_needed && t.stamp <= cut.stable)
+            .filter(|t| !count.ranges_needed && t.commit_ts <= cut.stable)
             .collect();
         if !gone.is_empty() {
             self.pass_stall()?;
@@ -599,7 +605,7 @@ impl RocksEngine {
             self.ranges_held.store(held.len(), Ordering::Relaxed);
         }
         Ok(Swept {
-            report: GarbageReport {
+            report: GcReport {
                 cells_dropped: count.cells_dropped,
                 tombstones_dropped: count.tombstones_dropped + gone.len() as u64,
                 skipped: false,
@@ -622,7 +628,8 @@ impl RocksEngine {
             .map_err(|e| self.error(&e))?
             .into_iter()
             .filter(|file| {
-                FACTS.iter().any(|(name, _)| file.column_family_name == *name) || file.column_family_name == SERIES
+                ROW_ENTRIES.iter().any(|(name, _)| file.column_family_name == *name)
+                    || file.column_family_name == SERIES
             })
             .filter_map(|file| Some((file.start_key?, file.size as u64)))
             .collect();
@@ -645,25 +652,25 @@ impl RocksEngine {
 
 /// What a sweep did and left.
 struct Swept {
-    report: GarbageReport,
+    report: GcReport,
     leftovers: Leftovers,
     /// What it deleted or stripped is worth another collection: it lies in the files until they are rewritten.
     changed: bool,
 }
 
 /// Which versions of series families matter to a read of these. Where versions are counted (R11), newer ones matter as well.
-fn windows(schema: Option<&TableSchema>, versions: VersionRange) -> Vec<Window> {
+fn windows(schema: Option<&TableSchema>, timestamps: TimestampRange) -> Vec<Window> {
     let families = schema.map_or(&[][..], |schema| &schema.families[..]);
     let window = |family: &FamilySettings| {
         let to = if family.limits_versions() {
             i64::MAX
         } else {
-            versions.to
+            timestamps.to
         };
         let length = family.layout.block_micros()?;
         Some(Window {
             family: family.id,
-            versions: VersionRange { to, ..versions },
+            timestamps: TimestampRange { to, ..timestamps },
             length,
         })
     };
@@ -690,7 +697,7 @@ impl Engine for RocksEngine {
             return true;
         }
         // Where too many memtables wait to be flushed, writers stop inside of the write that meets it, so that no property knows before.
-        // Only a write can tell: one that holds nothing, and is refused instead of waiting.
+        // Only a write can tell: one that holds nothing, and is rejected instead of waiting.
         let mut options = WriteOptions::default();
         options.disable_wal(true);
         options.set_no_slowdown(true);
@@ -764,7 +771,7 @@ impl Engine for RocksEngine {
         &'a self,
         spec: &ReadSpec,
         now_micros: i64,
-        go_on: GoOn<'a>,
+        go_on: CancelCheck<'a>,
     ) -> Result<Box<dyn CellCursor + 'a>, EngineError> {
         let watched = |source| Watched::new(source, go_on);
         Ok(Box::new(self.view_through(spec, now_micros, Reach::Disk, watched)?))
@@ -794,12 +801,12 @@ impl Engine for RocksEngine {
         spec: &ReadSpec,
         now_micros: i64,
         out: &mut Aggregates,
-        go_on: GoOn<'_>,
+        go_on: CancelCheck<'_>,
     ) -> Result<(), EngineError> {
         self.aggregate_read(spec, now_micros, out, go_on)
     }
 
-    fn digest(&self, range: &RowRange, now_micros: i64, go_on: GoOn<'_>) -> Result<RangeDigest, EngineError> {
+    fn digest(&self, range: &RowRange, now_micros: i64, go_on: CancelCheck<'_>) -> Result<RangeDigest, EngineError> {
         let spec = ReadSpec {
             ranges: vec![range.clone()],
             ..ReadSpec::default()
@@ -821,9 +828,9 @@ impl Engine for RocksEngine {
         self.ranges_held.load(Ordering::Relaxed)
     }
 
-    fn facts(&self) -> Result<Vec<Fact>, EngineError> {
+    fn row_entries(&self) -> Result<Vec<RowEntry>, EngineError> {
         let (source, ranges) = self.whole_source();
-        ops::all_facts(source, ranges.iter())
+        ops::all_row_entries(source, ranges.iter())
     }
 
     fn flush(&self) -> Result<(), EngineError> {
@@ -886,21 +893,24 @@ impl Engine for RocksEngine {
         std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700)).map_err(|e| io(dir, &e))
     }
 
-    fn collect_garbage(&self, cut: GarbageCut) -> Result<GarbageReport, EngineError> {
+    fn collect_garbage(&self, cut: GcSafePoint) -> Result<GcReport, EngineError> {
         let mut last = self.collecting.lock();
-        let (facts_written, schema) = (self.facts_written.load(Ordering::Acquire), self.schema.load_full());
+        let (row_entries_written, schema) = (
+            self.row_entries_written.load(Ordering::Acquire),
+            self.schema.load_full(),
+        );
         let wanted = Wanted {
             cut,
             schema: schema.as_ref(),
-            facts_written,
+            row_entries_written,
             disk_bytes: self.disk_bytes(),
             range_tombstones: self.range_tombstones(),
             remembered: self.remembered_collection()?,
         };
         if !last.is_due(wanted) {
-            return Ok(GarbageReport {
+            return Ok(GcReport {
                 skipped: true,
-                ..GarbageReport::default()
+                ..GcReport::default()
             });
         }
         last.forget();
@@ -921,7 +931,7 @@ impl Engine for RocksEngine {
         };
         self.write(|batch| batch.put_cf(self.state_cf(), COLLECTED_KEY, remembered.encode()))?;
         self.flush()?;
-        last.note(cut, schema, facts_written, leftovers, changed);
+        last.note(cut, schema, row_entries_written, leftovers, changed);
         Ok(report)
     }
 
@@ -945,7 +955,7 @@ impl Engine for RocksEngine {
     fn middle_row(&self) -> Result<Option<Bytes>, EngineError> {
         let size = rocksdb::properties::TOTAL_SST_FILES_SIZE.as_c_str();
         let layers = self.layers_in_use().map(|layer| self.layer_cf(layer));
-        let bytes: u64 = layers.map(|facts| self.property(facts, size)).sum();
+        let bytes: u64 = layers.map(|row_entries| self.property(row_entries, size)).sum();
         if bytes >= MIDDLE_BY_FILES_BYTES
             && let Some(row) = self.middle_by_files()?
         {
@@ -954,7 +964,7 @@ impl Engine for RocksEngine {
         ops::middle_row(self.whole_source().0)
     }
 
-    fn has_family_facts(&self, family: FamilyId) -> Result<bool, EngineError> {
+    fn has_family_row_entries(&self, family: FamilyId) -> Result<bool, EngineError> {
         ops::has_family(self.whole_source().0, family)
     }
 }

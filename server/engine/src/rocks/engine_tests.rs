@@ -5,7 +5,7 @@ use crate::rocks::RocksSettings;
 use rocksdb::MergeOperands;
 use std::sync::atomic::AtomicBool;
 use tidemark_base::schema::Compression;
-use tidemark_base::{CellRef, RegionId, Stamp};
+use tidemark_base::{CellRef, CommitTs, RegionId};
 use tidemark_runtime::ManualClock;
 
 /// A tablet with a family that does not stand in the first layer: its writes take the lock of readers.
@@ -23,16 +23,16 @@ fn open_with(shared: &Arc<RocksShared>, dir: &Path) -> RocksEngine {
     engine
 }
 
-fn put(engine: &RocksEngine, version: i64) -> Result<(), EngineError> {
+fn put(engine: &RocksEngine, timestamp: i64) -> Result<(), EngineError> {
     let mut batch = engine.write_batch();
     batch.put_cell(CellRef {
         row: b"r",
         family: FamilyId::derive("f", 0),
         qualifier: b"q",
-        version,
-        stamp: Stamp {
+        timestamp,
+        commit_ts: CommitTs {
             hlc: 1 << 16,
-            ..Stamp::MIN
+            ..CommitTs::MIN
         },
         value: b"v",
     });
@@ -80,7 +80,7 @@ fn who_must_not_wait_does_not_wait_for_a_write() {
 /// The store stops writers where a column family has that many files that no compaction has taken yet.
 fn stop_writers_at(engine: &RocksEngine, files: &str) {
     let options = [("level0_stop_writes_trigger", files)];
-    engine.db.set_options_cf(engine.facts_cf(1), &options).unwrap();
+    engine.db.set_options_cf(engine.row_entries_cf(1), &options).unwrap();
 }
 
 #[test]
@@ -185,9 +185,9 @@ fn nothing_goes_on_in_a_store_that_is_poisoned_or_that_nobody_needs() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir.path().join("t"));
     put(&engine, 1).unwrap();
-    let cut = GarbageCut {
+    let cut = GcSafePoint {
         now_micros: 0,
-        stable: Stamp::MIN,
+        stable: CommitTs::MIN,
     };
     engine.retire();
     assert!(matches!(engine.sweep(cut), Err(EngineError::Abandoned)));

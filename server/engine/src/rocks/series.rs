@@ -15,7 +15,7 @@ use super::filter::FilterState;
 use super::source::RocksSource;
 use crate::api::EngineError;
 use crate::ops::Edit;
-use crate::read::iterator::{FactSource, Place};
+use crate::read::iterator::{EntryIterator, Place};
 use crate::series::collect::{Edits, Left};
 use crate::series::limits::BLOCK_BYTES_TARGET;
 use crate::series::merged::Merged;
@@ -29,7 +29,7 @@ use std::ffi::CStr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tidemark_base::range::prefix_end;
-use tidemark_base::{FamilyId, Stamp, TableSchema, limits};
+use tidemark_base::{CommitTs, FamilyId, TableSchema, limits};
 
 /// Changes of a sweep that are gathered before records are rewritten: some 200 bytes each.
 const EDITS_MAX: usize = 64 << 10;
@@ -126,7 +126,7 @@ impl CompactionFilter for SeriesFilter {
         if !self.forgets(key) {
             return CompactionDecision::Keep;
         }
-        let cells = self.merger.union([value]).map_or(0, |facts| facts.len());
+        let cells = self.merger.union([value]).map_or(0, |row_entries| row_entries.len());
         self.state.cells_dropped.fetch_add(cells as u64, Ordering::Relaxed);
         CompactionDecision::Remove
     }
@@ -148,7 +148,7 @@ impl<'a> SeriesRecords<'a> {
     }
 }
 
-impl FactSource for SeriesRecords<'_> {
+impl EntryIterator for SeriesRecords<'_> {
     fn seek(&mut self, key: &[u8]) {
         let _reading = Reading::begin();
         self.iterator.seek(key);
@@ -201,7 +201,7 @@ macro_rules! on {
     };
 }
 
-impl FactSource for TabletSource<'_> {
+impl EntryIterator for TabletSource<'_> {
     fn seek(&mut self, key: &[u8]) {
         on!(self, source => source.seek(key))
     }
@@ -238,7 +238,7 @@ impl FactSource for TabletSource<'_> {
         on!(self, source => source.run())
     }
 
-    fn run_cell(&self, n: usize, value: &mut Vec<u8>) -> Option<(i64, Stamp)> {
+    fn run_cell(&self, n: usize, value: &mut Vec<u8>) -> Option<(i64, CommitTs)> {
         on!(self, source => source.run_cell(n, value))
     }
 
@@ -444,7 +444,7 @@ const REWRITTEN_AT_ONCE: usize = 64;
 mod tests {
     use super::*;
     use crate::rocks::{RocksSettings, RocksShared};
-    use crate::{Engine, GarbageCut};
+    use crate::{Engine, GcSafePoint};
     use tidemark_base::aggregate::{AggregateSpec, Aggregates};
     use tidemark_base::schema::Layout;
     use tidemark_base::{CellRef, FamilySettings, ReadSpec, RegionId};
@@ -463,19 +463,19 @@ mod tests {
         schema
     }
 
-    fn put(engine: &RocksEngine, versions: std::ops::Range<i64>, n: u64) {
+    fn put(engine: &RocksEngine, timestamps: std::ops::Range<i64>, n: u64) {
         let mut batch = engine.write_batch();
-        for version in versions {
+        for timestamp in timestamps {
             batch.put_cell(CellRef {
                 row: b"r",
                 family: FamilyId::derive("s", 0),
                 qualifier: b"q",
-                version,
-                stamp: Stamp {
+                timestamp,
+                commit_ts: CommitTs {
                     hlc: n << 16,
-                    ..Stamp::MIN
+                    ..CommitTs::MIN
                 },
-                value: &version.to_be_bytes(),
+                value: &timestamp.to_be_bytes(),
             });
         }
         batch.commit().unwrap();
@@ -485,7 +485,7 @@ mod tests {
         let mut cursor = engine.read(&ReadSpec::default(), now_micros).unwrap();
         let mut found = Vec::new();
         while cursor.advance().unwrap() {
-            found.push(cursor.cell().version);
+            found.push(cursor.cell().timestamp);
         }
         found
     }
@@ -517,19 +517,19 @@ mod tests {
         for round in 0..ROUNDS {
             let mut batch = engine.write_batch();
             for tick in 0..TICKS {
-                let version = tick * ROUNDS + round;
+                let timestamp = tick * ROUNDS + round;
                 for qualifier in [b"a", b"b"] {
                     // Nothing that could be packed.
                     let value =
-                        (version as u64 + 7).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ u64::from(qualifier[0]) << 33;
+                        (timestamp as u64 + 7).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ u64::from(qualifier[0]) << 33;
                     batch.put_cell(CellRef {
                         row: b"r",
                         family: FamilyId::derive("s", 0),
                         qualifier,
-                        version,
-                        stamp: Stamp {
-                            hlc: (version as u64) << 16,
-                            ..Stamp::MIN
+                        timestamp,
+                        commit_ts: CommitTs {
+                            hlc: (timestamp as u64) << 16,
+                            ..CommitTs::MIN
                         },
                         value: &value.to_be_bytes(),
                     });
@@ -575,9 +575,9 @@ mod tests {
         engine.flush().unwrap();
         engine.compact();
         assert_eq!((visible(&engine, 0).len(), records(&engine)), (250, 3));
-        let mut facts = engine.db.raw_iterator_cf(engine.facts_cf(0));
-        facts.seek_to_first();
-        assert!(!facts.valid(), "everything stands in blocks");
+        let mut row_entries = engine.db.raw_iterator_cf(engine.row_entries_cf(0));
+        row_entries.seek_to_first();
+        assert!(!row_entries.valid(), "everything stands in blocks");
 
         let mut expiring = schema();
         expiring.families[0].ttl_micros = Some(50);
@@ -586,13 +586,13 @@ mod tests {
         clock.set_micros(10_000_000 + 100 + 50);
         engine.compact();
         assert_eq!(records(&engine), 2, "the first time block is expired from end to end");
-        let cut = GarbageCut {
-            stable: Stamp::MIN,
+        let cut = GcSafePoint {
+            stable: CommitTs::MIN,
             now_micros: 10_000_000 + 150 + 50,
         };
         engine.collect_garbage(cut).unwrap();
         assert_eq!(
-            engine.facts().unwrap().len(),
+            engine.row_entries().unwrap().len(),
             99,
             "the sweep takes the half of the second one"
         );

@@ -28,14 +28,14 @@ use std::sync::Arc;
 use tidemark_base::schema::Compression;
 
 /// The column families of cells and tombstones. Names on disk: they never change meaning.
-pub(super) const FACTS: [(&str, Compression); LAYERS] = [
+pub(super) const ROW_ENTRIES: [(&str, Compression); LAYERS] = [
     ("facts", Compression::Lz4),
     ("facts.zstd", Compression::Zstd),
     ("facts.none", Compression::None),
 ];
 /// How many there are.
 pub(super) const LAYERS: usize = 3;
-/// The column family of series records, and its number among the layers: behind those of [`FACTS`].
+/// The column family of series records, and its number among the layers: behind those of [`ROW_ENTRIES`].
 pub(super) const SERIES: &str = "series";
 pub(super) const SERIES_LAYER: usize = LAYERS;
 /// Memtables grow by blocks of this size, and a block counts against the budget of all tablets as soon as one record is in it.
@@ -91,15 +91,15 @@ pub struct RocksShared {
     template: Options,
     cache: Cache,
     write_buffers: WriteBufferManager,
-    kept_rows: Arc<KeptBudget>,
+    row_cache: Arc<KeptBudget>,
     settings: RocksSettings,
 }
 
 impl RocksShared {
-    /// Creates them. Fails only if RocksDB refuses an option.
+    /// Creates them. Fails only if RocksDB rejects an option.
     pub fn new(settings: RocksSettings) -> Result<Arc<RocksShared>, EngineError> {
-        let refused = |e: rocksdb::Error| error::map(Path::new("options"), &e);
-        let mut env = Env::new().map_err(refused)?;
+        let rejected = |e: rocksdb::Error| error::map(Path::new("options"), &e);
+        let mut env = Env::new().map_err(rejected)?;
         env.set_background_threads(settings.background_threads.max(1));
         env.set_high_priority_background_threads((settings.background_threads / 2).max(1));
         let cache = Cache::new_lru_cache(settings.block_cache_bytes);
@@ -113,7 +113,7 @@ impl RocksShared {
             .get_options_from_string(
                 "avoid_flush_during_shutdown=true;memtable_insert_with_hint_prefix_extractor=capped:1",
             )
-            .map_err(refused)?;
+            .map_err(rejected)?;
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         // INV-11: one cut over all column families.
@@ -141,7 +141,7 @@ impl RocksShared {
             template: options,
             cache,
             write_buffers,
-            kept_rows: KeptBudget::new(settings.kept_rows_bytes),
+            row_cache: KeptBudget::new(settings.kept_rows_bytes),
             settings,
         }))
     }
@@ -158,11 +158,11 @@ impl RocksShared {
 
     /// Bytes held by rows that are kept ready.
     pub fn kept_rows_bytes(&self) -> u64 {
-        self.kept_rows.used_bytes()
+        self.row_cache.used_bytes()
     }
 
-    pub(super) fn kept_rows(&self) -> &Arc<KeptBudget> {
-        &self.kept_rows
+    pub(super) fn row_cache(&self) -> &Arc<KeptBudget> {
+        &self.row_cache
     }
 
     /// Bytes held by the block cache.
@@ -183,10 +183,10 @@ impl RocksShared {
             ColumnFamilyDescriptor::new(STATE, self.column_family(4 << 20, state_blocks, lz4)),
             ColumnFamilyDescriptor::new(FEED, feed),
         ];
-        all.extend(FACTS.map(|(name, compression)| {
-            let mut facts = self.column_family(self.settings.memtable_bytes, self.blocks(), compression);
-            facts.set_compaction_filter_factory(FilterFactory(filter.clone()));
-            ColumnFamilyDescriptor::new(name, facts)
+        all.extend(ROW_ENTRIES.map(|(name, compression)| {
+            let mut row_entries = self.column_family(self.settings.memtable_bytes, self.blocks(), compression);
+            row_entries.set_compaction_filter_factory(FilterFactory(filter.clone()));
+            ColumnFamilyDescriptor::new(name, row_entries)
         }));
         // Blocks are packed; what they have in common with their neighbours, names above all, only Zstandard finds.
         let mut series = self.column_family(self.settings.memtable_bytes, self.blocks(), Compression::Zstd);

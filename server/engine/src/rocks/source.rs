@@ -13,7 +13,7 @@
 
 use super::engine::RocksEngine;
 use crate::api::EngineError;
-use crate::read::iterator::FactSource;
+use crate::read::iterator::EntryIterator;
 use rocksdb::DBRawIterator;
 
 /// See the module. All iterators are from one moment.
@@ -83,7 +83,7 @@ impl<'a> RocksSource<'a> {
     }
 }
 
-impl FactSource for RocksSource<'_> {
+impl EntryIterator for RocksSource<'_> {
     fn seek(&mut self, key: &[u8]) {
         self.iterators.iter_mut().for_each(|iterator| iterator.seek(key));
         self.ended = 0;

@@ -6,8 +6,8 @@
 //! Ticks fill segments in order; a segment is closed before the tick that would bring it over a limit, and a single tick
 //! with more cells than a segment holds is spread over several. So the bytes are a function of the facts.
 
-use super::facts::Facts;
-use super::limits::{FACTS_MAX, SEGMENT_VALUES_BYTES, TICKS_MAX};
+use super::columns::RowEntries;
+use super::limits::{ROW_ENTRIES_MAX, SEGMENT_VALUES_BYTES, TICKS_MAX};
 use super::segment::{self, Scratch, Segment};
 use super::tick::{open, seal};
 use super::values::DecodeScratch;
@@ -31,18 +31,18 @@ impl Encoder {
     }
 
     /// The block of a settled set of facts.
-    pub fn encode(&mut self, facts: &Facts) -> Vec<u8> {
+    pub fn encode(&mut self, row_entries: &RowEntries) -> Vec<u8> {
         let mut out = vec![BLOCK];
-        for part in parts(facts) {
+        for part in parts(row_entries) {
             self.segment.clear();
-            let ticks = &facts.ticks()[part.ticks.start as usize..part.ticks.end as usize];
-            let columns = facts.columns()[part.columns].iter();
+            let ticks = &row_entries.ticks()[part.ticks.start as usize..part.ticks.end as usize];
+            let columns = row_entries.columns()[part.columns].iter();
             segment::encode(
                 &mut self.segment,
                 ticks,
                 part.ticks,
                 columns,
-                facts.arena(),
+                row_entries.arena(),
                 &mut self.scratch,
             );
             put_slice(&mut out, &self.segment);
@@ -58,16 +58,16 @@ struct Part {
     columns: Range<usize>,
 }
 
-fn parts(facts: &Facts) -> Vec<Part> {
-    let n = facts.ticks().len() as u32;
-    let all = 0..facts.columns().len();
-    let (cells, bytes) = weigh(facts);
+fn parts(row_entries: &RowEntries) -> Vec<Part> {
+    let n = row_entries.ticks().len() as u32;
+    let all = 0..row_entries.columns().len();
+    let (cells, bytes) = weigh(row_entries);
     let mut parts = Vec::new();
     let (mut from, mut cells_sum, mut bytes_sum) = (0u32, 0usize, 0usize);
     for tick in 0..n {
         let (c, b) = (cells[tick as usize] as usize, bytes[tick as usize]);
         let full =
-            (tick - from) as usize == TICKS_MAX || cells_sum + c > FACTS_MAX || bytes_sum >= SEGMENT_VALUES_BYTES;
+            (tick - from) as usize == TICKS_MAX || cells_sum + c > ROW_ENTRIES_MAX || bytes_sum >= SEGMENT_VALUES_BYTES;
         if full && tick > from {
             parts.push(Part {
                 ticks: from..tick,
@@ -76,11 +76,11 @@ fn parts(facts: &Facts) -> Vec<Part> {
             (from, cells_sum, bytes_sum) = (tick, 0, 0);
         }
         (cells_sum, bytes_sum) = (cells_sum + c, bytes_sum + b);
-        if c > FACTS_MAX {
+        if c > ROW_ENTRIES_MAX {
             // Only this tick stands since `from`.
-            parts.extend(all.clone().step_by(FACTS_MAX).map(|start| Part {
+            parts.extend(all.clone().step_by(ROW_ENTRIES_MAX).map(|start| Part {
                 ticks: tick..tick + 1,
-                columns: start..all.end.min(start + FACTS_MAX),
+                columns: start..all.end.min(start + ROW_ENTRIES_MAX),
             }));
             (from, cells_sum, bytes_sum) = (tick + 1, 0, 0);
         }
@@ -95,10 +95,10 @@ fn parts(facts: &Facts) -> Vec<Part> {
 }
 
 /// For each tick its cells and the bytes of their values.
-fn weigh(facts: &Facts) -> (Vec<u32>, Vec<usize>) {
-    let mut cells = vec![0; facts.ticks().len()];
-    let mut bytes = vec![0; facts.ticks().len()];
-    for column in facts.columns() {
+fn weigh(row_entries: &RowEntries) -> (Vec<u32>, Vec<usize>) {
+    let mut cells = vec![0; row_entries.ticks().len()];
+    let mut bytes = vec![0; row_entries.ticks().len()];
+    for column in row_entries.columns() {
         for (tick, value) in column.ticks.iter().zip(&column.values) {
             cells[*tick as usize] += 1;
             bytes[*tick as usize] += value.len();
@@ -163,7 +163,7 @@ pub struct Merger {
     encoder: Encoder,
     scratch: DecodeScratch,
     /// Of the last merge.
-    facts: Facts,
+    row_entries: RowEntries,
 }
 
 impl Default for Merger {
@@ -178,32 +178,32 @@ impl Merger {
         Merger {
             encoder: Encoder::new(),
             scratch: DecodeScratch::default(),
-            facts: Facts::new(),
+            row_entries: RowEntries::new(),
         }
     }
 
     /// The union of stored values. Fails if one of them is damaged.
     pub fn merge<'a>(&mut self, values: impl IntoIterator<Item = &'a [u8]>) -> Result<Vec<u8>, Malformed> {
-        self.facts.clear();
+        self.row_entries.clear();
         for value in values {
-            self.facts.add(value, &mut self.scratch)?;
+            self.row_entries.add(value, &mut self.scratch)?;
         }
-        self.facts.settle();
-        Ok(self.encoder.encode(&self.facts))
+        self.row_entries.settle();
+        Ok(self.encoder.encode(&self.row_entries))
     }
 
     /// The union as a settled set.
-    pub fn union<'a>(&mut self, values: impl IntoIterator<Item = &'a [u8]>) -> Result<Facts, Malformed> {
-        let mut facts = Facts::new();
+    pub fn union<'a>(&mut self, values: impl IntoIterator<Item = &'a [u8]>) -> Result<RowEntries, Malformed> {
+        let mut row_entries = RowEntries::new();
         for value in values {
-            facts.add(value, &mut self.scratch)?;
+            row_entries.add(value, &mut self.scratch)?;
         }
-        facts.settle();
-        Ok(facts)
+        row_entries.settle();
+        Ok(row_entries)
     }
 
     /// The block of a settled set.
-    pub fn encode(&mut self, facts: &Facts) -> Vec<u8> {
-        self.encoder.encode(facts)
+    pub fn encode(&mut self, row_entries: &RowEntries) -> Vec<u8> {
+        self.encoder.encode(row_entries)
     }
 }

@@ -8,7 +8,7 @@
 //! facts that were judged are forgotten, whatever else stands there by then.
 
 use super::block::Merger;
-use super::facts::{Facts, Fate, Tick, digest};
+use super::columns::{Fate, RowEntries, Tick, digest};
 use super::slot::{Arena, Slot};
 use super::source::{group_len, push_entry, record_place};
 use crate::ops::Edit;
@@ -78,11 +78,11 @@ fn change(
     mut fate: impl FnMut(&[u8], &[u8], Tick, Slot, &Arena) -> Fate,
 ) -> Result<Left, Malformed> {
     let group = &key[..group_len(key)?];
-    let mut facts: Facts = merger.union([value])?;
-    let changed = facts.judge(|qualifier, tick, slot, arena| fate(group, qualifier, tick, slot, arena));
+    let mut row_entries: RowEntries = merger.union([value])?;
+    let changed = row_entries.judge(|qualifier, tick, slot, arena| fate(group, qualifier, tick, slot, arena));
     Ok(match changed {
         false => Left::All,
-        true if facts.is_empty() => Left::Nothing,
-        true => Left::Some(merger.encode(&facts)),
+        true if row_entries.is_empty() => Left::Nothing,
+        true => Left::Some(merger.encode(&row_entries)),
     })
 }

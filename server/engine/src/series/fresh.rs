@@ -5,7 +5,7 @@
 //! tick 10:00:10 t 20.6 h 40.0  ->  t         20.5     20.6     …      h  40.1 40.0 …
 //! ```
 //! It takes what devices nearly always send: the same columns each time, values of eight bytes, one tick after the other. Anything
-//! else is for [`super::Facts`], which know stamps and cost several times as much.
+//! else is for [`super::RowEntries`], which know stamps and cost several times as much.
 
 use super::limits::QUALIFIER_BYTES_MAX;
 use super::tick::TickRef;
@@ -14,7 +14,7 @@ use tidemark_base::codec::{Malformed, same_name};
 /// See the module. Its memory is kept from use to use.
 #[derive(Debug, Default)]
 pub(crate) struct FreshColumns {
-    versions: Vec<i64>,
+    timestamps: Vec<i64>,
     columns: Vec<FreshColumn>,
     /// How many of `columns` the ticks have.
     width: usize,
@@ -32,7 +32,7 @@ pub(crate) struct FreshColumn {
 impl FreshColumns {
     /// Forgets the ticks.
     pub(crate) fn clear(&mut self) {
-        self.versions.clear();
+        self.timestamps.clear();
         self.width = 0;
         self.irregular = false;
     }
@@ -43,9 +43,9 @@ impl FreshColumns {
             return Ok(());
         }
         let tick = TickRef::parse(tick)?;
-        let first = self.versions.is_empty();
-        let mut fits = self.versions.last().is_none_or(|last| *last < tick.version);
-        self.versions.push(tick.version);
+        let first = self.timestamps.is_empty();
+        let mut fits = self.timestamps.last().is_none_or(|last| *last < tick.timestamp);
+        self.timestamps.push(tick.timestamp);
         let mut at = 0;
         tick.for_each(|qualifier, value| {
             if first {
@@ -78,7 +78,7 @@ impl FreshColumns {
 
     /// The versions, rising strictly, and the columns, each with a value for every version; `None` if some tick did not fit.
     pub(crate) fn get(&self) -> Option<(&[i64], &[FreshColumn])> {
-        (!self.irregular).then(|| (&self.versions[..], &self.columns[..self.width]))
+        (!self.irregular).then(|| (&self.timestamps[..], &self.columns[..self.width]))
     }
 }
 
@@ -86,10 +86,10 @@ impl FreshColumns {
 mod tests {
     use super::*;
     use crate::series::TickBuilder;
-    use tidemark_base::Stamp;
+    use tidemark_base::CommitTs;
 
-    fn tick(version: i64, cells: &[(&str, &[u8])]) -> Vec<u8> {
-        let mut tick = TickBuilder::new(Vec::new(), version, Stamp::MIN);
+    fn tick(timestamp: i64, cells: &[(&str, &[u8])]) -> Vec<u8> {
+        let mut tick = TickBuilder::new(Vec::new(), timestamp, CommitTs::MIN);
         cells
             .iter()
             .for_each(|(qualifier, value)| tick.push(qualifier.as_bytes(), value));
@@ -99,9 +99,9 @@ mod tests {
     fn gathered(columns: &mut FreshColumns, ticks: &[Vec<u8>]) -> Option<(usize, usize)> {
         columns.clear();
         ticks.iter().for_each(|tick| columns.add(tick).unwrap());
-        columns.get().map(|(versions, columns)| {
-            assert!(columns.iter().all(|column| column.words.len() == versions.len()));
-            (versions.len(), columns.len())
+        columns.get().map(|(timestamps, columns)| {
+            assert!(columns.iter().all(|column| column.words.len() == timestamps.len()));
+            (timestamps.len(), columns.len())
         })
     }
 
@@ -111,9 +111,9 @@ mod tests {
         let mut columns = FreshColumns::default();
         let alike = [tick(1, &[("t", &a), ("h", &b)]), tick(2, &[("t", &b), ("h", &a)])];
         assert_eq!(gathered(&mut columns, &alike), Some((2, 2)));
-        let (versions, found) = columns.get().unwrap();
+        let (timestamps, found) = columns.get().unwrap();
         assert_eq!(
-            (versions, &found[0].words[..], &found[1].words[..]),
+            (timestamps, &found[0].words[..], &found[1].words[..]),
             (&[1, 2][..], &[7, 9][..], &[9, 7][..])
         );
         for other in [

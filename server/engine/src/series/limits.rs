@@ -4,7 +4,7 @@
 /// Ticks of one segment: 24 bytes each when decoded, so 384 KiB.
 pub const TICKS_MAX: usize = 16 << 10;
 /// Cells of one segment: 20 bytes each when decoded, so 5 MiB. A row mutation (at most 100,000 puts) always fits.
-pub const FACTS_MAX: usize = 256 << 10;
+pub const ROW_ENTRIES_MAX: usize = 256 << 10;
 /// A segment is closed when its values reach this.
 pub const SEGMENT_VALUES_BYTES: usize = 1 << 20;
 /// One value.

@@ -2,9 +2,9 @@
 
 use crate::api::EngineError;
 use crate::key;
-use crate::read::iterator::{FactSource, Place};
+use crate::read::iterator::{EntryIterator, Place};
 use std::cmp::Ordering;
-use tidemark_base::{FamilyId, Stamp};
+use tidemark_base::{CommitTs, FamilyId};
 
 /// Two stores of facts shown as one. What stands in both is shown once, as the first has it.
 pub(crate) struct Merged<A, B> {
@@ -26,7 +26,7 @@ enum At {
     Both,
 }
 
-impl<A: FactSource, B: FactSource> Merged<A, B> {
+impl<A: EntryIterator, B: EntryIterator> Merged<A, B> {
     /// Of two stores, from one moment.
     pub(crate) fn new(a: A, b: B) -> Merged<A, B> {
         Merged {
@@ -78,7 +78,7 @@ fn shares_column(cell: Option<(&[u8], &[u8])>, other: Option<(&[u8], &[u8])>) ->
     }
 }
 
-impl<A: FactSource, B: FactSource> FactSource for Merged<A, B> {
+impl<A: EntryIterator, B: EntryIterator> EntryIterator for Merged<A, B> {
     fn seek(&mut self, key: &[u8]) {
         self.ended = [false; 2];
         self.a.seek(key);
@@ -153,7 +153,7 @@ impl<A: FactSource, B: FactSource> FactSource for Merged<A, B> {
         }
     }
 
-    fn run_cell(&self, n: usize, value: &mut Vec<u8>) -> Option<(i64, Stamp)> {
+    fn run_cell(&self, n: usize, value: &mut Vec<u8>) -> Option<(i64, CommitTs)> {
         match self.at {
             At::End | At::Both => None,
             At::A => self.a.run_cell(n, value),

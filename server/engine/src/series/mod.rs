@@ -43,7 +43,7 @@
 mod bits;
 mod block;
 pub(crate) mod collect;
-mod facts;
+mod columns;
 mod fixed;
 mod fresh;
 pub(crate) mod gathered;
@@ -63,7 +63,7 @@ mod values;
 
 pub(crate) use block::segments_as_blocks;
 pub use block::{Encoder, Merger, for_each_segment, single_segment};
-pub use facts::{Column, Facts, Fate, Tick, digest};
+pub use columns::{Column, Fate, RowEntries, Tick, digest};
 pub use fixed::ByteOrder;
 pub(crate) use fresh::FreshColumns;
 pub use segment::{ColumnRef, Segment};

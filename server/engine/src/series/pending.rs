@@ -8,11 +8,11 @@
 //! A mutation's records are merge operands. What does not suit a block is not taken: it becomes a cell record.
 
 use super::block::Merger;
-use super::facts::{Facts, Tick};
+use super::columns::{RowEntries, Tick};
 use super::source::{push_record_key, time_block};
 use super::tick::TickBuilder;
 use std::ops::Range;
-use tidemark_base::{CellRef, FamilyId, Stamp};
+use tidemark_base::{CellRef, CommitTs, FamilyId};
 
 /// Values beyond it gain nothing from columns, and would make blocks expensive to merge.
 const VALUE_BYTES_MAX: usize = 4 << 10;
@@ -24,7 +24,7 @@ const QUALIFIER_BYTES_MAX: usize = 256;
 pub(crate) struct Pending {
     row: Vec<u8>,
     family: FamilyId,
-    stamp: Stamp,
+    commit_ts: CommitTs,
     cells: Vec<Held>,
     bytes: Vec<u8>,
     key: Vec<u8>,
@@ -34,7 +34,7 @@ pub(crate) struct Pending {
 
 /// A cell, by where its parts lie.
 struct Held {
-    version: i64,
+    timestamp: i64,
     qualifier: Range<usize>,
     value: Range<usize>,
 }
@@ -47,7 +47,8 @@ impl Pending {
 
     /// True if a cell comes from the same row mutation as those that wait, or if none do.
     pub(crate) fn takes(&self, cell: &CellRef<'_>) -> bool {
-        self.cells.is_empty() || (self.stamp == cell.stamp && self.family == cell.family && self.row == cell.row)
+        self.cells.is_empty()
+            || (self.commit_ts == cell.commit_ts && self.family == cell.family && self.row == cell.row)
     }
 
     /// Adds a cell that [`Pending::takes`].
@@ -57,12 +58,12 @@ impl Pending {
             self.row.clear();
             self.row.extend_from_slice(cell.row);
             self.family = cell.family;
-            self.stamp = cell.stamp;
+            self.commit_ts = cell.commit_ts;
         }
         let qualifier = append(&mut self.bytes, cell.qualifier);
         let value = append(&mut self.bytes, cell.value);
         self.cells.push(Held {
-            version: cell.version,
+            timestamp: cell.timestamp,
             qualifier,
             value,
         });
@@ -70,9 +71,9 @@ impl Pending {
 
     /// Gives key and value of each record to `merge`, for a family with time blocks of that length, and forgets the cells.
     pub(crate) fn emit(&mut self, length: i64, mut merge: impl FnMut(&[u8], &[u8])) {
-        let start = |cell: &Held| time_block(cell.version, length);
-        if !self.cells.is_sorted_by_key(|cell| cell.version) {
-            self.cells.sort_by_key(|cell| cell.version);
+        let start = |cell: &Held| time_block(cell.timestamp, length);
+        if !self.cells.is_sorted_by_key(|cell| cell.timestamp) {
+            self.cells.sort_by_key(|cell| cell.timestamp);
         }
         for cells in self.cells.chunk_by(|a, b| start(a) == start(b)) {
             let Some((first, rest)) = cells.split_first() else {
@@ -80,8 +81,8 @@ impl Pending {
             };
             push_record_key(&mut self.key, &self.row, self.family, start(first));
             let parts = |cell: &Held| (&self.bytes[cell.qualifier.clone()], &self.bytes[cell.value.clone()]);
-            if rest.iter().all(|cell| cell.version == first.version) {
-                let mut tick = TickBuilder::new(std::mem::take(&mut self.value), first.version, self.stamp);
+            if rest.iter().all(|cell| cell.timestamp == first.timestamp) {
+                let mut tick = TickBuilder::new(std::mem::take(&mut self.value), first.timestamp, self.commit_ts);
                 for cell in cells {
                     let (qualifier, value) = parts(cell);
                     tick.push(qualifier, value);
@@ -89,17 +90,17 @@ impl Pending {
                 self.value = tick.finish();
                 merge(&self.key, &self.value);
             } else {
-                let mut facts = Facts::new();
+                let mut row_entries = RowEntries::new();
                 for cell in cells {
                     let (qualifier, value) = parts(cell);
                     let tick = Tick {
-                        version: cell.version,
-                        stamp: self.stamp,
+                        timestamp: cell.timestamp,
+                        commit_ts: self.commit_ts,
                     };
-                    facts.push(qualifier, tick, value);
+                    row_entries.push(qualifier, tick, value);
                 }
-                facts.settle();
-                merge(&self.key, &self.merger.encode(&facts));
+                row_entries.settle();
+                merge(&self.key, &self.merger.encode(&row_entries));
             }
         }
         self.cells.clear();

@@ -12,18 +12,18 @@
 //! A stamp's clock is taken apart into milliseconds and count. Milliseconds are written as they are (form 0) or as their
 //! distance from the tick's version (form 1): readings that arrive as they are made have their jitter in both.
 //!
-//! A stored segment's ticks and columns are settled (see `facts`), and so few that what decoding takes is bounded
+//! A stored segment's ticks and columns are settled (see `row_entries`), and so few that what decoding takes is bounded
 //! (see `limits`). Entries stand together, so that one column is found without a look at the others' data.
 
 use super::bits::mask;
-use super::facts::{Column, Tick};
-use super::limits::{FACTS_MAX, QUALIFIER_BYTES_MAX, TICKS_MAX};
+use super::columns::{Column, Tick};
+use super::limits::{QUALIFIER_BYTES_MAX, ROW_ENTRIES_MAX, TICKS_MAX};
 use super::slot::{Arena, Slot};
 use super::values::{self, Coding, DecodeScratch};
 use super::{fixed::ByteOrder, ints};
 use std::ops::Range;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
-use tidemark_base::{RegionId, Stamp};
+use tidemark_base::{CommitTs, RegionId};
 
 const PRESENT_ALL: u8 = 0;
 const PRESENT_LIST: u8 = 1;
@@ -78,25 +78,25 @@ fn encode_table(out: &mut Vec<u8>, ticks: &[Tick], numbers: &mut Vec<i64>) {
         numbers.clear();
         numbers.extend(ticks.iter().map(number));
     };
-    fill(numbers, &|tick| tick.version);
+    fill(numbers, &|tick| tick.timestamp);
     ints::encode(out, numbers);
     fill(numbers, &distance_ms);
     let distance = ints::bits_estimate(numbers);
-    fill(numbers, &|tick| tick.stamp.ms() as i64);
-    let from_version = distance < ints::bits_estimate(numbers);
-    out.push(u8::from(from_version));
-    if from_version {
+    fill(numbers, &|tick| tick.commit_ts.ms() as i64);
+    let from_timestamp = distance < ints::bits_estimate(numbers);
+    out.push(u8::from(from_timestamp));
+    if from_timestamp {
         fill(numbers, &distance_ms);
     }
     ints::encode(out, numbers);
-    fill(numbers, &|tick| (tick.stamp.hlc & mask(16)) as i64);
+    fill(numbers, &|tick| (tick.commit_ts.hlc & mask(16)) as i64);
     ints::encode(out, numbers);
-    encode_runs(out, ticks.iter().map(|tick| tick.stamp.epoch));
-    encode_runs(out, ticks.iter().map(|tick| u32::from(tick.stamp.region.0)));
+    encode_runs(out, ticks.iter().map(|tick| tick.commit_ts.epoch));
+    encode_runs(out, ticks.iter().map(|tick| u32::from(tick.commit_ts.region.0)));
 }
 
 fn distance_ms(tick: &Tick) -> i64 {
-    (tick.stamp.ms() as i64).wrapping_sub(tick.version.div_euclid(1_000))
+    (tick.commit_ts.ms() as i64).wrapping_sub(tick.timestamp.div_euclid(1_000))
 }
 
 fn encode_runs(out: &mut Vec<u8>, values: impl Iterator<Item = u32> + Clone) {
@@ -217,14 +217,14 @@ impl<'a> Segment<'a> {
     pub(super) fn parse(bytes: &'a [u8]) -> Result<Segment<'a>, Malformed> {
         let mut r = Reader::new(bytes);
         let ticks = r.length(TICKS_MAX, "too many ticks")?;
-        let count = r.length(FACTS_MAX.min(r.remaining()), "too many columns")?;
+        let count = r.length(ROW_ENTRIES_MAX.min(r.remaining()), "too many columns")?;
         let table = r.slice(bytes.len(), "the table is too long")?;
         let mut columns = Vec::with_capacity(count);
-        let mut facts = 0;
+        let mut row_entries = 0;
         for _ in 0..count {
             let (column, length) = read_entry(&mut r, ticks)?;
-            facts += column.cells;
-            if facts > FACTS_MAX {
+            row_entries += column.cells;
+            if row_entries > ROW_ENTRIES_MAX {
                 return Err(Malformed("too many cells"));
             }
             columns.push((column, length));
@@ -255,7 +255,7 @@ impl<'a> Segment<'a> {
     }
 
     /// Replaces `out` by the versions of the ticks, ascending.
-    pub fn versions(&self, out: &mut Vec<i64>) -> Result<(), Malformed> {
+    pub fn timestamps(&self, out: &mut Vec<i64>) -> Result<(), Malformed> {
         ints::decode(&mut Reader::new(self.table), self.ticks, out)
     }
 
@@ -264,35 +264,35 @@ impl<'a> Segment<'a> {
         let mut r = Reader::new(self.table);
         let first = out.len();
         ints::decode(&mut r, self.ticks, &mut scratch.numbers)?;
-        out.extend(scratch.numbers.iter().map(|version| Tick {
-            version: *version,
-            stamp: Stamp::MIN,
+        out.extend(scratch.numbers.iter().map(|timestamp| Tick {
+            timestamp: *timestamp,
+            commit_ts: CommitTs::MIN,
         }));
         let ticks = &mut out[first..];
-        let from_version = match r.u8()? {
+        let from_timestamp = match r.u8()? {
             0 => false,
             1 => true,
             _ => return Err(Malformed("unknown form of milliseconds")),
         };
         ints::decode(&mut r, self.ticks, &mut scratch.numbers)?;
         for (tick, ms) in ticks.iter_mut().zip(&scratch.numbers) {
-            let base = if from_version {
-                tick.version.div_euclid(1_000)
+            let base = if from_timestamp {
+                tick.timestamp.div_euclid(1_000)
             } else {
                 0
             };
-            tick.stamp.hlc = (ms.wrapping_add(base) as u64) << 16;
+            tick.commit_ts.hlc = (ms.wrapping_add(base) as u64) << 16;
         }
         ints::decode(&mut r, self.ticks, &mut scratch.numbers)?;
         for (tick, count) in ticks.iter_mut().zip(&scratch.numbers) {
-            tick.stamp.hlc |= u64::from(u16::try_from(*count).map_err(|_| Malformed("a stamp's count"))?);
+            tick.commit_ts.hlc |= u64::from(u16::try_from(*count).map_err(|_| Malformed("a stamp's count"))?);
         }
         decode_runs(&mut r, ticks, |tick, epoch| {
-            tick.stamp.epoch = epoch;
+            tick.commit_ts.epoch = epoch;
             Ok(())
         })?;
         decode_runs(&mut r, ticks, |tick, region| {
-            tick.stamp.region = RegionId(u16::try_from(region).map_err(|_| Malformed("a stamp's region"))?);
+            tick.commit_ts.region = RegionId(u16::try_from(region).map_err(|_| Malformed("a stamp's region"))?);
             Ok(())
         })
     }

@@ -12,15 +12,15 @@
 //! again: a row of many years costs time, not memory.
 
 use super::block::is_block;
-use super::facts::{Column, Facts, Qualifiers, Tick, digest};
+use super::columns::{Column, Qualifiers, RowEntries, Tick, digest};
 use super::values::DecodeScratch;
 use crate::api::EngineError;
 use crate::key::{self, DIGEST_BYTES, VALUE_DEAD, VALUE_LIVE, What};
-use crate::read::iterator::{FactSource, Place};
+use crate::read::iterator::{EntryIterator, Place};
 use std::cmp::Reverse;
 use tidemark_base::codec::Malformed;
-use tidemark_base::commit_ts::STAMP_BYTES;
-use tidemark_base::{FamilyId, Stamp, VersionRange};
+use tidemark_base::commit_ts::COMMIT_TS_BYTES;
+use tidemark_base::{CommitTs, FamilyId, TimestampRange};
 
 /// Behind the family in a record's key: greater than what a cell or a tombstone has there.
 const KIND_SERIES: u8 = 2;
@@ -29,7 +29,7 @@ const KIND_BEHIND: u8 = 3;
 /// Behind the family in a column's key.
 const KIND_COLUMN: u8 = 1;
 const FAMILY_BYTES: usize = 4;
-const VERSION_BYTES: usize = 8;
+const TIMESTAMP_BYTES: usize = 8;
 
 /// What is held of one group.
 #[derive(Clone, Copy, Debug)]
@@ -61,14 +61,14 @@ impl Held {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Window {
     pub(crate) family: FamilyId,
-    pub(crate) versions: VersionRange,
+    pub(crate) timestamps: TimestampRange,
     /// Length of the family's time blocks.
     pub(crate) length: i64,
 }
 
 impl Window {
     fn is_past(&self, start: i64) -> bool {
-        start.saturating_add(self.length - 1) < self.versions.from
+        start.saturating_add(self.length - 1) < self.timestamps.from
     }
 }
 
@@ -80,9 +80,9 @@ pub(super) fn push_record_key(out: &mut Vec<u8>, row: &[u8], family: FamilyId, s
     push_start(out, start);
 }
 
-/// Where the time block of that length begins that holds `version`.
-pub(crate) fn time_block(version: i64, length: i64) -> i64 {
-    version.saturating_sub(version.rem_euclid(length.max(1)))
+/// Where the time block of that length begins that holds `timestamp`.
+pub(crate) fn time_block(timestamp: i64, length: i64) -> i64 {
+    timestamp.saturating_sub(timestamp.rem_euclid(length.max(1)))
 }
 
 /// Length of `esc(row) | family` at the head of a key.
@@ -98,9 +98,9 @@ pub(super) fn group_len(key: &[u8]) -> Result<usize, Malformed> {
 pub(super) fn record_place(cell_key: &[u8], length: i64) -> Result<Vec<u8>, Malformed> {
     let group = group_len(cell_key)?;
     match key::parse_tail(&cell_key[group - FAMILY_BYTES..])?.what {
-        What::Cell { version, .. } => {
+        What::Cell { timestamp, .. } => {
             let mut place = cell_key[..group].to_vec();
-            push_start(&mut place, time_block(version, length));
+            push_start(&mut place, time_block(timestamp, length));
             Ok(place)
         }
         What::Tombstone { .. } => Err(Malformed("a tombstone is no series record")),
@@ -115,8 +115,8 @@ pub(super) fn push_entry(out: &mut Vec<u8>, group: &[u8], qualifier: &[u8], tick
 
 /// Appends what stands behind the column in a cell's key.
 fn push_coordinate(out: &mut Vec<u8>, tick: Tick, digest: u16) {
-    key::push_version(out, tick.version);
-    out.extend_from_slice(&tick.stamp.encode().map(|b| !b));
+    key::push_timestamp(out, tick.timestamp);
+    out.extend_from_slice(&tick.commit_ts.encode().map(|b| !b));
     out.extend_from_slice(&digest.to_be_bytes());
 }
 
@@ -126,9 +126,9 @@ pub(crate) fn group_prefix(row_prefix: &[u8], family: FamilyId) -> Vec<u8> {
 }
 
 /// The first key of a group's records that may hold that version or an older one.
-pub(crate) fn records_from(group: &[u8], version: i64, length: i64) -> Vec<u8> {
+pub(crate) fn records_from(group: &[u8], timestamp: i64, length: i64) -> Vec<u8> {
     let mut key = group.to_vec();
-    push_start(&mut key, time_block(version, length));
+    push_start(&mut key, time_block(timestamp, length));
     key
 }
 
@@ -140,7 +140,7 @@ pub(crate) fn group_range(key: &[u8]) -> Result<(Vec<u8>, Vec<u8>), Malformed> {
 
 /// Which of several records of its time block a record is; none for the first, to which ticks go.
 pub(crate) fn record_number(key: &[u8]) -> Option<u32> {
-    let tail = key.get(group_len(key).ok()? + 1 + VERSION_BYTES..)?;
+    let tail = key.get(group_len(key).ok()? + 1 + TIMESTAMP_BYTES..)?;
     tail.try_into().ok().map(u32::from_be_bytes)
 }
 
@@ -170,8 +170,8 @@ fn push_start(out: &mut Vec<u8>, start: i64) {
 }
 
 /// A version as keys order it, upwards.
-fn ordered(version: i64) -> u64 {
-    version as u64 ^ 1 << 63
+fn ordered(timestamp: i64) -> u64 {
+    timestamp as u64 ^ 1 << 63
 }
 
 /// See the module.
@@ -191,7 +191,7 @@ pub(crate) struct SeriesSource<B> {
     value: Vec<u8>,
     scratch: DecodeScratch,
     /// Memory of a part that was united, for the next one.
-    spare: Facts,
+    spare: RowEntries,
     failed: Option<EngineError>,
 }
 
@@ -213,16 +213,16 @@ struct Part {
     /// Its records, unless that would be too much.
     held: Option<Vec<Vec<u8>>>,
     /// All of it, if there was room.
-    facts: Option<Facts>,
+    row_entries: Option<RowEntries>,
 }
 
 impl Group {
     /// After the last record of a part.
     fn close_part(&mut self, qualifiers: &mut Qualifiers) {
-        if let Some(facts) = self.parts.last_mut().and_then(|part| part.facts.as_mut()) {
-            facts.settle();
-            self.cells_held += facts.len();
-            qualifiers.add_columns(facts);
+        if let Some(row_entries) = self.parts.last_mut().and_then(|part| part.row_entries.as_mut()) {
+            row_entries.settle();
+            self.cells_held += row_entries.len();
+            qualifiers.add_columns(row_entries);
         }
     }
 }
@@ -232,7 +232,7 @@ impl Group {
 struct Open {
     place: Option<(usize, usize)>,
     /// The column alone, where the part does not hold everything.
-    facts: Option<Facts>,
+    row_entries: Option<RowEntries>,
     column: Option<usize>,
     cells: usize,
     /// The facts are plain: entries are the column from its end.
@@ -259,7 +259,7 @@ struct Position {
     cell: usize,
 }
 
-impl<B: FactSource> SeriesSource<B> {
+impl<B: EntryIterator> SeriesSource<B> {
     /// Of a store of series records.
     #[cfg(test)]
     pub(crate) fn new(records: B, held: Held) -> SeriesSource<B> {
@@ -280,7 +280,7 @@ impl<B: FactSource> SeriesSource<B> {
             keyed: None,
             value: Vec::new(),
             scratch: DecodeScratch::default(),
-            spare: Facts::new(),
+            spare: RowEntries::new(),
             failed: None,
         }
     }
@@ -288,8 +288,8 @@ impl<B: FactSource> SeriesSource<B> {
     /// Loads the group of the record here; false at the end.
     fn load(&mut self) -> Result<bool, Malformed> {
         let group = std::mem::take(&mut self.group);
-        if let Some(facts) = group.parts.into_iter().find_map(|part| part.facts) {
-            self.spare = facts;
+        if let Some(row_entries) = group.parts.into_iter().find_map(|part| part.row_entries) {
+            self.spare = row_entries;
         }
         self.open = Open::default();
         self.keyed = None;
@@ -301,7 +301,7 @@ impl<B: FactSource> SeriesSource<B> {
         let family = RecordPlace::parse(key)?.family;
         let window = self.windows.iter().find(|window| window.family == family).copied();
         if let Some(window) = window {
-            let from = records_from(&self.group.prefix, window.versions.to, window.length);
+            let from = records_from(&self.group.prefix, window.timestamps.to, window.length);
             if *key < from[..] {
                 self.records.seek(&from);
             }
@@ -331,16 +331,16 @@ impl<B: FactSource> SeriesSource<B> {
                 self.group.parts.push(Part {
                     start,
                     held: (!unite).then(Vec::new),
-                    facts: unite.then(|| {
-                        let mut facts = std::mem::take(&mut self.spare);
-                        facts.clear();
-                        facts
+                    row_entries: unite.then(|| {
+                        let mut row_entries = std::mem::take(&mut self.spare);
+                        row_entries.clear();
+                        row_entries
                     }),
                 });
             }
             let part = self.group.parts.last_mut().expect("just pushed");
-            if let Some(facts) = &mut part.facts {
-                facts.add(value, &mut self.scratch)?;
+            if let Some(row_entries) = &mut part.row_entries {
+                row_entries.add(value, &mut self.scratch)?;
             } else {
                 qualifiers.add(value)?;
                 held += value.len();
@@ -377,50 +377,56 @@ impl<B: FactSource> SeriesSource<B> {
             return Ok(self.open.cells);
         }
         self.open.place = None;
-        self.open.facts = None;
-        if self.group.parts[part].facts.is_none() {
+        self.open.row_entries = None;
+        if self.group.parts[part].row_entries.is_none() {
             self.unite(part, column)?;
         }
-        let facts = self.group.parts[part].facts.as_ref().or(self.open.facts.as_ref());
-        let facts = facts.expect("a part is united before it is looked at");
-        self.open.column = facts.find(&self.group.qualifiers[column]);
-        self.open.plain = facts.is_plain();
-        self.open.cells = self.open.column.map_or(0, |column| facts.columns()[column].ticks.len());
+        let row_entries = self.group.parts[part]
+            .row_entries
+            .as_ref()
+            .or(self.open.row_entries.as_ref());
+        let row_entries = row_entries.expect("a part is united before it is looked at");
+        self.open.column = row_entries.find(&self.group.qualifiers[column]);
+        self.open.plain = row_entries.is_plain();
+        self.open.cells = self
+            .open
+            .column
+            .map_or(0, |column| row_entries.columns()[column].ticks.len());
         self.open.order.clear();
         if let Some(column) = self.open.column.filter(|_| !self.open.plain) {
-            put_in_order(facts, &facts.columns()[column], &mut self.open.order);
+            put_in_order(row_entries, &row_entries.columns()[column], &mut self.open.order);
         }
         self.open.place = Some((column, part));
         Ok(self.open.cells)
     }
 
     /// The open column and the facts that it belongs to.
-    fn opened(&self, part: usize) -> Option<(&Facts, &Column)> {
-        let facts = self
+    fn opened(&self, part: usize) -> Option<(&RowEntries, &Column)> {
+        let row_entries = self
             .group
             .parts
             .get(part)?
-            .facts
+            .row_entries
             .as_ref()
-            .or(self.open.facts.as_ref())?;
-        Some((facts, facts.columns().get(self.open.column?)?))
+            .or(self.open.row_entries.as_ref())?;
+        Some((row_entries, row_entries.columns().get(self.open.column?)?))
     }
 
     /// Unites a part: whole, if it fits beside what is held, else one column of it.
     fn unite(&mut self, part: usize, column: usize) -> Result<(), Malformed> {
         let qualifier = &self.group.qualifiers[column][..];
-        let mut facts = std::mem::take(&mut self.spare);
-        facts.clear();
+        let mut row_entries = std::mem::take(&mut self.spare);
+        row_entries.clear();
         match &self.group.parts[part].held {
             Some(held) => {
                 let whole = self.group.cells_held < self.held.cells_max;
                 for value in held {
-                    facts.add_column(value, (!whole).then_some(qualifier), &mut self.scratch)?;
+                    row_entries.add_column(value, (!whole).then_some(qualifier), &mut self.scratch)?;
                 }
-                facts.settle();
+                row_entries.settle();
                 if whole {
-                    self.group.cells_held += facts.len();
-                    self.group.parts[part].facts = Some(facts);
+                    self.group.cells_held += row_entries.len();
+                    self.group.parts[part].row_entries = Some(row_entries);
                     return Ok(());
                 }
             }
@@ -430,15 +436,15 @@ impl<B: FactSource> SeriesSource<B> {
                 self.behind = false;
                 self.records.seek(&from);
                 while let Some((_, value)) = self.records.entry().filter(|(key, _)| key.starts_with(&from)) {
-                    facts.add_column(value, Some(qualifier), &mut self.scratch)?;
+                    row_entries.add_column(value, Some(qualifier), &mut self.scratch)?;
                     self.records.next();
                 }
-                facts.settle();
+                row_entries.settle();
                 // What was united is not all then; no entry is shown any more.
                 self.records_failed();
             }
         }
-        self.open.facts = Some(facts);
+        self.open.row_entries = Some(row_entries);
         Ok(())
     }
 
@@ -479,13 +485,16 @@ impl<B: FactSource> SeriesSource<B> {
 
     /// Writes the entry of a position that exists, whose column is open.
     fn show(&mut self, place: Position) -> Result<(), Malformed> {
-        let opened = self.group.parts[place.part].facts.as_ref().or(self.open.facts.as_ref());
-        let (Some(facts), Some(column)) = (opened, self.open.column) else {
+        let opened = self.group.parts[place.part]
+            .row_entries
+            .as_ref()
+            .or(self.open.row_entries.as_ref());
+        let (Some(row_entries), Some(column)) = (opened, self.open.column) else {
             return Err(Malformed("a column that was open is not"));
         };
-        let column = &facts.columns()[column];
+        let column = &row_entries.columns()[column];
         let at = self.open.index(place.cell);
-        let tick = facts.ticks()[column.ticks[at] as usize];
+        let tick = row_entries.ticks()[column.ticks[at] as usize];
         let slot = column.values[at];
         self.value.clear();
         let digest = match slot.dead_digest() {
@@ -495,7 +504,7 @@ impl<B: FactSource> SeriesSource<B> {
             }
             None => {
                 self.value.push(VALUE_LIVE);
-                slot.with_bytes(facts.arena(), |bytes| {
+                slot.with_bytes(row_entries.arena(), |bytes| {
                     self.value.extend_from_slice(bytes);
                     digest(bytes)
                 })
@@ -536,10 +545,10 @@ impl<B: FactSource> SeriesSource<B> {
         let inside = target
             .strip_prefix(&column[..])
             .and_then(|tail| tail.first_chunk::<8>());
-        if let Some(version) = inside {
-            let version = (!u64::from_be_bytes(*version) ^ 1 << 63) as i64;
+        if let Some(timestamp) = inside {
+            let timestamp = (!u64::from_be_bytes(*timestamp) ^ 1 << 63) as i64;
             // Time blocks that begin later hold newer versions only.
-            place.part = self.group.parts.partition_point(|part| part.start > version);
+            place.part = self.group.parts.partition_point(|part| part.start > timestamp);
         }
         self.settle_at(place)?;
         // What is left stands in one column of one time block, or the target names no more than a column.
@@ -637,7 +646,7 @@ impl<B: FactSource> SeriesSource<B> {
 pub(crate) fn record_start(tail: &[u8]) -> Result<i64, Malformed> {
     let wrong = Malformed("a series key has another form");
     let (kind, rest) = tail.split_first().ok_or(wrong)?;
-    let (start, number) = rest.split_first_chunk::<VERSION_BYTES>().ok_or(wrong)?;
+    let (start, number) = rest.split_first_chunk::<TIMESTAMP_BYTES>().ok_or(wrong)?;
     if *kind != KIND_SERIES || !matches!(number.len(), 0 | 4) {
         return Err(wrong);
     }
@@ -653,9 +662,9 @@ fn push_column(out: &mut Vec<u8>, group: &[u8], qualifier: &[u8]) {
 }
 
 /// The indexes of a column's facts as keys order them: newest version first, greatest stamp first, then by digest.
-fn put_in_order(facts: &Facts, column: &Column, order: &mut Vec<u32>) {
+fn put_in_order(row_entries: &RowEntries, column: &Column, order: &mut Vec<u32>) {
     order.extend((0..column.ticks.len() as u32).rev());
-    let tick = |at: &u32| facts.ticks()[column.ticks[*at as usize] as usize];
+    let tick = |at: &u32| row_entries.ticks()[column.ticks[*at as usize] as usize];
     if order.is_sorted_by(|a, b| tick(a) > tick(b)) {
         return;
     }
@@ -664,12 +673,12 @@ fn put_in_order(facts: &Facts, column: &Column, order: &mut Vec<u32>) {
         let slot = column.values[*at as usize];
         let digest = slot
             .dead_digest()
-            .unwrap_or_else(|| slot.with_bytes(facts.arena(), digest));
+            .unwrap_or_else(|| slot.with_bytes(row_entries.arena(), digest));
         (Reverse(tick(at)), digest)
     });
 }
 
-impl<B: FactSource> FactSource for SeriesSource<B> {
+impl<B: EntryIterator> EntryIterator for SeriesSource<B> {
     fn seek(&mut self, key: &[u8]) {
         let result = self.seek_or_fail(key);
         self.note(result);
@@ -705,13 +714,13 @@ impl<B: FactSource> FactSource for SeriesSource<B> {
     }
 
     #[inline]
-    fn run_cell(&self, n: usize, value: &mut Vec<u8>) -> Option<(i64, Stamp)> {
+    fn run_cell(&self, n: usize, value: &mut Vec<u8>) -> Option<(i64, CommitTs)> {
         let at = self.at.filter(|at| at.cell + n < self.open.cells)?;
-        let (facts, column) = self.opened(at.part)?;
+        let (row_entries, column) = self.opened(at.part)?;
         let index = self.open.index(at.cell + n);
-        let tick = facts.ticks()[column.ticks[index] as usize];
-        column.values[index].with_bytes(facts.arena(), |bytes| value.extend_from_slice(bytes));
-        Some((tick.version, tick.stamp))
+        let tick = row_entries.ticks()[column.ticks[index] as usize];
+        column.values[index].with_bytes(row_entries.arena(), |bytes| value.extend_from_slice(bytes));
+        Some((tick.timestamp, tick.commit_ts))
     }
 
     fn pass_run(&mut self, n: usize) {
@@ -736,7 +745,7 @@ impl<B: FactSource> FactSource for SeriesSource<B> {
     }
 
     fn entry(&self) -> Option<(&[u8], &[u8])> {
-        debug_assert!(self.at.is_none() || self.key.len() > STAMP_BYTES + DIGEST_BYTES);
+        debug_assert!(self.at.is_none() || self.key.len() > COMMIT_TS_BYTES + DIGEST_BYTES);
         self.at
             .filter(|_| self.failed.is_none())
             .map(|_| (&self.key[..], &self.value[..]))

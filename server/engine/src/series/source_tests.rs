@@ -14,7 +14,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 use std::collections::BTreeMap;
 use tidemark_base::read::{QualifierFilter, ReadFilter, ReadSpec};
-use tidemark_base::{CellRef, FamilySettings, RegionId, Scope, Stamp, TableSchema, TombstoneRef, VersionRange};
+use tidemark_base::{CellRef, CommitTs, FamilySettings, RegionId, Scope, TableSchema, TimestampRange, TombstoneRef};
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -35,7 +35,7 @@ impl MapSource {
     }
 }
 
-impl FactSource for MapSource {
+impl EntryIterator for MapSource {
     fn seek(&mut self, key: &[u8]) {
         self.at = Some(self.entries.partition_point(|(k, _)| k[..] < *key));
     }
@@ -70,8 +70,8 @@ impl FactSource for MapSource {
 struct Write {
     row: Vec<u8>,
     family: u8,
-    version: i64,
-    stamp: Stamp,
+    timestamp: i64,
+    commit_ts: CommitTs,
     cells: BTreeMap<Vec<u8>, Vec<u8>>,
     /// As a tick of its own, merged with what is there, or in a record of its own number.
     kept: u8,
@@ -84,7 +84,7 @@ fn family(n: u8) -> FamilyId {
 fn any_write() -> impl Strategy<Value = Write> {
     let bytes = |n| proptest::collection::vec(0u8..3, 0..n);
     let cells = proptest::collection::btree_map(bytes(3), bytes(10), 1..4);
-    let stamp = (0u64..5, 1u16..3).prop_map(|(hlc, region)| Stamp {
+    let commit_ts = (0u64..5, 1u16..3).prop_map(|(hlc, region)| CommitTs {
         epoch: 0,
         hlc,
         region: RegionId(region),
@@ -93,15 +93,15 @@ fn any_write() -> impl Strategy<Value = Write> {
         proptest::collection::vec(0u8..3, 1..3),
         0u8..3,
         0i64..40,
-        stamp,
+        commit_ts,
         cells,
         0u8..3,
     )
-        .prop_map(|(row, family, version, stamp, cells, kept)| Write {
+        .prop_map(|(row, family, timestamp, commit_ts, cells, kept)| Write {
             row,
             family,
-            version,
-            stamp,
+            timestamp,
+            commit_ts,
             cells,
             kept,
         })
@@ -113,15 +113,15 @@ fn both(writes: &[Write]) -> (Map, Map) {
     let mut merger = Merger::new();
     for (number, write) in writes.iter().enumerate() {
         let family = family(write.family);
-        let mut tick = TickBuilder::new(Vec::new(), write.version, write.stamp);
+        let mut tick = TickBuilder::new(Vec::new(), write.timestamp, write.commit_ts);
         for (qualifier, value) in &write.cells {
             tick.push(qualifier, value);
-            let key = key::cell_key(&write.row, family, qualifier, write.version, write.stamp, value);
+            let key = key::cell_key(&write.row, family, qualifier, write.timestamp, write.commit_ts, value);
             cells.insert(key, [&[VALUE_LIVE], &value[..]].concat());
         }
         let tick = tick.finish();
         let mut key = Vec::new();
-        push_record_key(&mut key, &write.row, family, time_block(write.version, LENGTH));
+        push_record_key(&mut key, &write.row, family, time_block(write.timestamp, LENGTH));
         if write.kept == 2 {
             key.extend_from_slice(&(number as u32).to_be_bytes());
         }
@@ -151,7 +151,7 @@ fn any_held() -> impl Strategy<Value = Held> {
     ]
 }
 
-fn walk(source: &mut impl FactSource) -> Vec<(Vec<u8>, Vec<u8>)> {
+fn walk(source: &mut impl EntryIterator) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut out = Vec::new();
     while let Some((key, value)) = source.entry() {
         out.push((key.to_vec(), value.to_vec()));
@@ -161,7 +161,7 @@ fn walk(source: &mut impl FactSource) -> Vec<(Vec<u8>, Vec<u8>)> {
     out
 }
 
-fn here(source: &impl FactSource) -> Option<(Vec<u8>, Vec<u8>)> {
+fn here(source: &impl EntryIterator) -> Option<(Vec<u8>, Vec<u8>)> {
     source.entry().map(|(k, v)| (k.to_vec(), v.to_vec()))
 }
 
@@ -193,11 +193,11 @@ fn any_step() -> impl Strategy<Value = Step> {
 }
 
 /// The cells of the run here.
-fn run(source: &mut impl FactSource) -> Vec<(i64, Stamp, Vec<u8>)> {
+fn run(source: &mut impl EntryIterator) -> Vec<(i64, CommitTs, Vec<u8>)> {
     let cell = |n| {
         let mut value = Vec::new();
-        let (version, stamp) = source.run_cell(n, &mut value)?;
-        Some((version, stamp, value))
+        let (timestamp, commit_ts) = source.run_cell(n, &mut value)?;
+        Some((timestamp, commit_ts, value))
     };
     let cells: Vec<_> = (0..).map_while(cell).collect();
     let n = source.run();
@@ -206,7 +206,7 @@ fn run(source: &mut impl FactSource) -> Vec<(i64, Stamp, Vec<u8>)> {
 }
 
 /// Runs of `series` show what entries of `plain` do; both stand at the same entry before and afterwards.
-fn apply_to_run(step: &Step, plain: &mut MapSource, series: &mut impl FactSource) {
+fn apply_to_run(step: &Step, plain: &mut MapSource, series: &mut impl EntryIterator) {
     let shown = run(series);
     let Some((key, _)) = here(plain).filter(|_| !shown.is_empty()) else {
         return;
@@ -222,10 +222,10 @@ fn apply_to_run(step: &Step, plain: &mut MapSource, series: &mut impl FactSource
         entry
     });
     let of_column: Vec<_> = entries.take_while(|(key, _)| key.starts_with(&column)).collect();
-    for (at, (version, stamp, value)) in shown.iter().enumerate() {
+    for (at, (timestamp, commit_ts, value)) in shown.iter().enumerate() {
         let (key, stored) = &of_column[at];
         let tail = key::parse_tail(&key[key::escaped_len(key).unwrap()..]).unwrap().what;
-        assert!(matches!(tail, What::Cell { version: v, stamp: s } if v == *version && s == *stamp));
+        assert!(matches!(tail, What::Cell { timestamp: v, commit_ts: s } if v == *timestamp && s == *commit_ts));
         assert_eq!(stored[..], [&[VALUE_LIVE], &value[..]].concat());
     }
     let passed = match step {
@@ -242,7 +242,7 @@ fn apply_to_run(step: &Step, plain: &mut MapSource, series: &mut impl FactSource
     (0..passed).for_each(|_| plain.next());
 }
 
-fn apply(step: &Step, keys: &[Vec<u8>], source: &mut impl FactSource) {
+fn apply(step: &Step, keys: &[Vec<u8>], source: &mut impl EntryIterator) {
     let row = |key: &Vec<u8>| key[..key::escaped_len(key).unwrap()].to_vec();
     match step {
         Step::Next => source.next(),
@@ -274,7 +274,7 @@ fn any_spec() -> impl Strategy<Value = ReadSpec> {
     (filter, any::<bool>()).prop_map(|((latest, (a, b), qualifier, cells_per_row), reverse)| ReadSpec {
         filter: ReadFilter {
             latest,
-            versions: VersionRange {
+            timestamps: TimestampRange {
                 from: a.min(b),
                 to: a.max(b),
             },
@@ -287,9 +287,9 @@ fn any_spec() -> impl Strategy<Value = ReadSpec> {
     })
 }
 
-type Seen = (Vec<u8>, FamilyId, Vec<u8>, i64, Stamp, Vec<u8>);
+type Seen = (Vec<u8>, FamilyId, Vec<u8>, i64, CommitTs, Vec<u8>);
 
-fn read(source: impl FactSource, spec: &ReadSpec, schema: &TableSchema) -> Result<Vec<Seen>, EngineError> {
+fn read(source: impl EntryIterator, spec: &ReadSpec, schema: &TableSchema) -> Result<Vec<Seen>, EngineError> {
     let mut view = View::new(source, spec, Some(schema), RangeTombstones::default(), 30)?;
     let mut out = Vec::new();
     while view.advance()? {
@@ -298,8 +298,8 @@ fn read(source: impl FactSource, spec: &ReadSpec, schema: &TableSchema) -> Resul
             c.row.to_vec(),
             c.family,
             c.qualifier.to_vec(),
-            c.version,
-            c.stamp,
+            c.timestamp,
+            c.commit_ts,
             c.value.to_vec(),
         ));
     }
@@ -368,8 +368,8 @@ proptest! {
                     1 => Scope::Family { family: family(like.family) },
                     _ => Scope::Row,
                 },
-                versions: VersionRange { from: 0, to: *to },
-                stamp: like.stamp,
+                timestamps: TimestampRange { from: 0, to: *to },
+                commit_ts: like.commit_ts,
             }).unwrap();
             all.insert(tombstone.clone(), vec![key::VALUE_TOMBSTONE]);
             cells.insert(tombstone, vec![key::VALUE_TOMBSTONE]);
@@ -401,7 +401,7 @@ fn put_left(records: &mut Map, key: &[u8], left: Left) {
     }
 }
 
-fn rules(schema: &TableSchema, now_micros: i64, stable: Option<Stamp>) -> Rules {
+fn rules(schema: &TableSchema, now_micros: i64, stable: Option<CommitTs>) -> Rules {
     Rules {
         schema: Some(std::sync::Arc::new(schema.clone())),
         now_micros,
@@ -461,14 +461,14 @@ proptest! {
             let value = unite(values.clone()).filter(|_| values.count() > 1).unwrap_or_else(|| value.to_vec());
             records.insert(key.to_vec(), value);
         };
-        for (write, versions) in &puts {
+        for (write, timestamps) in &puts {
             for (qualifier, value) in &write.cells {
-                for version in versions {
+                for timestamp in timestamps {
                     let cell = CellRef {
-                        row: &write.row, family: family(write.family), qualifier, version: *version,
-                        stamp: write.stamp, value,
+                        row: &write.row, family: family(write.family), qualifier, timestamp: *timestamp,
+                        commit_ts: write.commit_ts, value,
                     };
-                    let key = key::cell_key(cell.row, cell.family, qualifier, cell.version, cell.stamp, value);
+                    let key = key::cell_key(cell.row, cell.family, qualifier, cell.timestamp, cell.commit_ts, value);
                     cells.insert(key, [&[VALUE_LIVE], &value[..]].concat());
                     if !pending.takes(&cell) {
                         pending.emit(LENGTH, |key, value| merge(&mut records, key, value));
@@ -498,13 +498,13 @@ proptest! {
             let tombstone = key::tombstone_key(TombstoneRef {
                 row: &like.row,
                 scope: if to % 2 == 0 { Scope::Row } else { Scope::Family { family: family(like.family) } },
-                versions: VersionRange { from: 0, to: *to },
-                stamp: like.stamp,
+                timestamps: TimestampRange { from: 0, to: *to },
+                commit_ts: like.commit_ts,
             }).unwrap();
             tombstones.insert(tombstone, vec![key::VALUE_TOMBSTONE]);
         }
         all.extend(tombstones.clone());
-        let stable = Some(Stamp { hlc: stable, ..Stamp::MIN });
+        let stable = Some(CommitTs { hlc: stable, ..CommitTs::MIN });
         // Past the offset that a reader's clock may have.
         let rules = rules(&schema(), now + 10_000_000, stable);
         sweep_series(&mut tombstones, &mut records, held, rules.clone());
@@ -526,11 +526,11 @@ proptest! {
 /// marker in the time block makes it entries.
 #[test]
 fn a_column_of_a_time_block_is_a_run() {
-    let write = |version, hlc, kept| Write {
+    let write = |timestamp, hlc, kept| Write {
         row: b"r".to_vec(),
         family: 0,
-        version,
-        stamp: Stamp { hlc, ..Stamp::MIN },
+        timestamp,
+        commit_ts: CommitTs { hlc, ..CommitTs::MIN },
         cells: [(b"p".to_vec(), vec![1; 8]), (b"q".to_vec(), vec![2; 9])].into(),
         kept,
     };
@@ -548,7 +548,7 @@ fn a_column_of_a_time_block_is_a_run() {
         lengths
     };
     for kept in 0..2 {
-        let mut writes: Vec<Write> = (0..15).map(|version| write(version, 1, kept)).collect();
+        let mut writes: Vec<Write> = (0..15).map(|timestamp| write(timestamp, 1, kept)).collect();
         // The newer time block has five, the older one ten.
         assert_eq!(runs(&writes, &Map::new()), [5, 10, 5, 10]);
         // A cell record in the first column.
@@ -566,8 +566,8 @@ fn damage_is_named() {
     let (_, mut records) = both(&[Write {
         row: b"r".to_vec(),
         family: 0,
-        version: 5,
-        stamp: Stamp::MIN,
+        timestamp: 5,
+        commit_ts: CommitTs::MIN,
         cells: [(b"q".to_vec(), b"v".to_vec())].into(),
         kept: 1,
     }]);
@@ -597,7 +597,7 @@ impl Cold {
     }
 }
 
-impl FactSource for Cold {
+impl EntryIterator for Cold {
     fn seek(&mut self, key: &[u8]) {
         self.inner.seek(key);
     }
@@ -633,18 +633,18 @@ impl FactSource for Cold {
 /// A reader that goes on elsewhere must not forget that a group was not loaded to its end.
 #[test]
 fn a_group_that_was_loaded_in_part_is_no_whole_one() {
-    let write = |version, hlc, qualifier: &[u8]| Write {
+    let write = |timestamp, hlc, qualifier: &[u8]| Write {
         row: b"r".to_vec(),
         family: 0,
-        version,
-        stamp: Stamp { hlc, ..Stamp::MIN },
+        timestamp,
+        commit_ts: CommitTs { hlc, ..CommitTs::MIN },
         cells: [(qualifier.to_vec(), b"v".to_vec())].into(),
         kept: 1,
     };
     // What is asked for stands in the older time block alone; the newer one has more than a reader steps over.
     let mut writes = vec![write(5, 1, b"p")];
-    for version in 10..20 {
-        writes.extend([write(version, 1, b"q"), write(version, 2, b"q")]);
+    for timestamp in 10..20 {
+        writes.extend([write(timestamp, 1, b"q"), write(timestamp, 2, b"q")]);
     }
     let records = both(&writes).1;
     assert_eq!(records.len(), 2);

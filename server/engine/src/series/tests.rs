@@ -5,15 +5,15 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 use std::collections::BTreeSet;
 use tidemark_base::aggregate::NumberForm;
-use tidemark_base::{RegionId, Stamp};
+use tidemark_base::{CommitTs, RegionId};
 
 /// The meaning: a set of facts. A live value, or the digest of a dead one.
-type Fact = (Vec<u8>, i64, Stamp, Result<Vec<u8>, u16>);
-type Set = BTreeSet<Fact>;
+type RowEntry = (Vec<u8>, i64, CommitTs, Result<Vec<u8>, u16>);
+type Set = BTreeSet<RowEntry>;
 
 /// Dead markers stand for the values that they were.
 fn normal(mut set: Set) -> Set {
-    let dead: Vec<Fact> = set.iter().filter(|f| f.3.is_err()).cloned().collect();
+    let dead: Vec<RowEntry> = set.iter().filter(|f| f.3.is_err()).cloned().collect();
     set.retain(|(q, v, s, value)| {
         value.as_ref().map_or(true, |value| {
             let twin = (q.clone(), *v, *s, Err(digest(value)));
@@ -23,20 +23,20 @@ fn normal(mut set: Set) -> Set {
     set
 }
 
-fn list(facts: &Facts) -> Set {
+fn list(row_entries: &RowEntries) -> Set {
     let mut set = Set::new();
-    for column in facts.columns() {
+    for column in row_entries.columns() {
         for (tick, slot) in column.ticks.iter().zip(&column.values) {
-            let tick = facts.ticks()[*tick as usize];
+            let tick = row_entries.ticks()[*tick as usize];
             let value = match slot.dead_digest() {
                 Some(digest) => Err(digest),
-                None => Ok(slot.with_bytes(facts.arena(), <[u8]>::to_vec)),
+                None => Ok(slot.with_bytes(row_entries.arena(), <[u8]>::to_vec)),
             };
-            let new = set.insert((column.qualifier.clone(), tick.version, tick.stamp, value));
+            let new = set.insert((column.qualifier.clone(), tick.timestamp, tick.commit_ts, value));
             assert!(new, "a settled set holds each fact once");
         }
     }
-    assert_eq!(set.len(), facts.len());
+    assert_eq!(set.len(), row_entries.len());
     set
 }
 
@@ -49,12 +49,12 @@ fn merge(values: &[Vec<u8>]) -> Vec<u8> {
 }
 
 /// A tick as it is stored, and the facts in it.
-fn tick(version: i64, stamp: Stamp, cells: &[(Vec<u8>, Vec<u8>)]) -> (Vec<u8>, Set) {
-    let mut builder = TickBuilder::new(Vec::new(), version, stamp);
+fn tick(timestamp: i64, commit_ts: CommitTs, cells: &[(Vec<u8>, Vec<u8>)]) -> (Vec<u8>, Set) {
+    let mut builder = TickBuilder::new(Vec::new(), timestamp, commit_ts);
     let mut set = Set::new();
     for (qualifier, value) in cells {
         builder.push(qualifier, value);
-        set.insert((qualifier.clone(), version, stamp, Ok(value.clone())));
+        set.insert((qualifier.clone(), timestamp, commit_ts, Ok(value.clone())));
     }
     (builder.finish(), set)
 }
@@ -69,8 +69,8 @@ fn any_value() -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
-fn any_stamp() -> impl Strategy<Value = Stamp> {
-    (0u32..2, 0u64..4, 0u64..3, 0u16..3).prop_map(|(epoch, ms, count, region)| Stamp {
+fn any_commit_ts() -> impl Strategy<Value = CommitTs> {
+    (0u32..2, 0u64..4, 0u64..3, 0u16..3).prop_map(|(epoch, ms, count, region)| CommitTs {
         epoch,
         hlc: ms << 16 | count,
         region: RegionId(region),
@@ -80,9 +80,9 @@ fn any_stamp() -> impl Strategy<Value = Stamp> {
 /// Few coordinates and stamps, so that overwrites, repeats and ties happen.
 fn any_tick() -> impl Strategy<Value = (Vec<u8>, Set)> {
     let cells = proptest::collection::btree_map(proptest::collection::vec(97u8..101, 0..2), any_value(), 1..5);
-    (0i64..12, any_stamp(), cells).prop_map(|(version, stamp, cells)| {
+    (0i64..12, any_commit_ts(), cells).prop_map(|(timestamp, commit_ts, cells)| {
         let cells: Vec<_> = cells.into_iter().collect();
-        tick(version * 1_000_000 - 3_000_000, stamp, &cells)
+        tick(timestamp * 1_000_000 - 3_000_000, commit_ts, &cells)
     })
 }
 
@@ -90,9 +90,9 @@ fn any_tick() -> impl Strategy<Value = (Vec<u8>, Set)> {
 fn any_stored() -> impl Strategy<Value = (Vec<u8>, Set)> {
     let block = (proptest::collection::vec(any_tick(), 1..8), any::<u64>()).prop_map(|(ticks, dead)| {
         let mut merger = Merger::new();
-        let mut facts = merger.union(ticks.iter().map(|(bytes, _)| &bytes[..])).unwrap();
+        let mut row_entries = merger.union(ticks.iter().map(|(bytes, _)| &bytes[..])).unwrap();
         let mut at = 0;
-        facts.judge(|_, _, _, _| {
+        row_entries.judge(|_, _, _, _| {
             at += 1;
             if dead >> (at % 64) & 7 == 7 {
                 Fate::Strip
@@ -100,7 +100,7 @@ fn any_stored() -> impl Strategy<Value = (Vec<u8>, Set)> {
                 Fate::Keep
             }
         });
-        (merger.encode(&facts), list(&facts))
+        (merger.encode(&row_entries), list(&row_entries))
     });
     prop_oneof![3 => any_tick(), 1 => block]
 }
@@ -111,7 +111,7 @@ fn union(all: &[(Vec<u8>, Set)]) -> Set {
 
 proptest! {
     #[test]
-    fn a_block_holds_exactly_the_facts(all in proptest::collection::vec(any_stored(), 1..20)) {
+    fn a_block_holds_exactly_the_row_entries(all in proptest::collection::vec(any_stored(), 1..20)) {
         let block = merge(&all.iter().map(|(bytes, _)| bytes.clone()).collect::<Vec<_>>());
         prop_assert_eq!(decode(&block), union(&all));
     }
@@ -147,10 +147,10 @@ proptest! {
         all in proptest::collection::vec(any_stored(), 1..12), pattern in any::<u64>(),
     ) {
         let mut merger = Merger::new();
-        let mut facts = merger.union(all.iter().map(|(bytes, _)| &bytes[..])).unwrap();
+        let mut row_entries = merger.union(all.iter().map(|(bytes, _)| &bytes[..])).unwrap();
         let mut expected = Set::new();
         let (mut at, mut last) = (0u32, None);
-        facts.judge(|qualifier, tick, slot, arena| {
+        row_entries.judge(|qualifier, tick, slot, arena| {
             let place = (qualifier.to_vec(), std::cmp::Reverse(tick));
             assert!(last.as_ref().is_none_or(|last| *last <= place), "columns in order, newest first");
             last = Some(place);
@@ -162,12 +162,12 @@ proptest! {
                 1 => (Fate::Strip, Some(Err(dead))),
                 _ => (Fate::Keep, Some(slot.dead_digest().map_or(Ok(value), Err))),
             };
-            expected.extend(value.map(|value| (qualifier.to_vec(), tick.version, tick.stamp, value)));
+            expected.extend(value.map(|value| (qualifier.to_vec(), tick.timestamp, tick.commit_ts, value)));
             fate
         });
         let expected = normal(expected);
-        prop_assert_eq!(list(&facts), expected.clone());
-        let block = merger.encode(&facts);
+        prop_assert_eq!(list(&row_entries), expected.clone());
+        let block = merger.encode(&row_entries);
         prop_assert_eq!(decode(&block), expected);
         prop_assert_eq!(merge(std::slice::from_ref(&block)), block);
     }
@@ -178,10 +178,10 @@ proptest! {
         let block = merge(&all.iter().map(|(bytes, _)| bytes.clone()).collect::<Vec<_>>());
         let mut seen = BTreeSet::new();
         let mut expected = BTreeSet::new();
-        let (mut versions, mut positions, mut floats) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut timestamps, mut positions, mut floats) = (Vec::new(), Vec::new(), Vec::new());
         let mut scratch = DecodeScratch::default();
         for_each_segment(&block, |segment| {
-            segment.versions(&mut versions)?;
+            segment.timestamps(&mut timestamps)?;
             for column in segment.columns() {
                 column.positions(&mut positions, &mut scratch)?;
                 assert_eq!(positions.len(), column.cells());
@@ -191,9 +191,9 @@ proptest! {
                 }
                 assert_eq!(floats.len(), column.cells());
                 for (position, float) in positions.iter().zip(&floats) {
-                    seen.insert((column.qualifier().to_vec(), versions[*position as usize], float.to_bits()));
+                    seen.insert((column.qualifier().to_vec(), timestamps[*position as usize], float.to_bits()));
                 }
-                for (q, v, _, value) in union(&all).iter().filter(|fact| fact.0 == column.qualifier()) {
+                for (q, v, _, value) in union(&all).iter().filter(|row_entry| row_entry.0 == column.qualifier()) {
                     let value = value.as_ref().unwrap();
                     let float = match eight {
                         true => f64::from_be_bytes(value[..].try_into().unwrap()),
@@ -208,7 +208,7 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_block_is_refused_or_read_without_a_panic(
+    fn a_damaged_block_is_rejected_or_read_without_a_panic(
         all in proptest::collection::vec(any_stored(), 1..8),
         at in any::<Index>(), flip in 1u8..=255, cut in any::<Index>(), reseal in any::<bool>(),
     ) {
@@ -233,7 +233,7 @@ proptest! {
                 let _ = column.floats(ByteOrder::Big, &mut Vec::new(), &mut scratch);
                 let _ = column.texts(&mut Vec::new(), &mut scratch);
             }
-            segment.versions(&mut Vec::new())
+            segment.timestamps(&mut Vec::new())
         });
     }
 
@@ -246,8 +246,8 @@ proptest! {
     }
 }
 
-fn stamp(hlc: u64) -> Stamp {
-    Stamp {
+fn commit_ts(hlc: u64) -> CommitTs {
+    CommitTs {
         epoch: 0,
         hlc,
         region: RegionId(1),
@@ -256,17 +256,17 @@ fn stamp(hlc: u64) -> Stamp {
 
 #[test]
 fn long_blocks_are_cut_into_segments_and_come_back() {
-    let mut facts = Facts::new();
+    let mut row_entries = RowEntries::new();
     let n = limits::TICKS_MAX as i64 * 2 + 5;
     for i in (0..n).rev() {
         let at = Tick {
-            version: i * 10,
-            stamp: stamp(i as u64 % 7),
+            timestamp: i * 10,
+            commit_ts: commit_ts(i as u64 % 7),
         };
-        facts.push(b"q", at, &i.to_be_bytes());
+        row_entries.push(b"q", at, &i.to_be_bytes());
     }
-    facts.settle();
-    let block = Encoder::new().encode(&facts);
+    row_entries.settle();
+    let block = Encoder::new().encode(&row_entries);
     let mut segments = Vec::new();
     for_each_segment(&block, |segment| {
         segments.push(segment.ticks_len());
@@ -274,51 +274,51 @@ fn long_blocks_are_cut_into_segments_and_come_back() {
     })
     .unwrap();
     assert_eq!(segments, [limits::TICKS_MAX, limits::TICKS_MAX, 5]);
-    assert_eq!(decode(&block), list(&facts));
+    assert_eq!(decode(&block), list(&row_entries));
 }
 
 #[test]
 fn a_tick_wider_than_a_segment_and_large_values_are_cut() {
-    let mut facts = Facts::new();
-    let at = |version| Tick {
-        version,
-        stamp: stamp(9),
+    let mut row_entries = RowEntries::new();
+    let at = |timestamp| Tick {
+        timestamp,
+        commit_ts: commit_ts(9),
     };
-    for i in 0..limits::FACTS_MAX as u32 + 3 {
-        facts.push(&i.to_be_bytes(), at(5), b"1");
+    for i in 0..limits::ROW_ENTRIES_MAX as u32 + 3 {
+        row_entries.push(&i.to_be_bytes(), at(5), b"1");
     }
-    for version in 6..9 {
-        facts.push(
+    for timestamp in 6..9 {
+        row_entries.push(
             b"large",
-            at(version),
-            &vec![version as u8; limits::SEGMENT_VALUES_BYTES],
+            at(timestamp),
+            &vec![timestamp as u8; limits::SEGMENT_VALUES_BYTES],
         );
     }
-    facts.settle();
-    let block = Encoder::new().encode(&facts);
+    row_entries.settle();
+    let block = Encoder::new().encode(&row_entries);
     let mut segments = Vec::new();
     for_each_segment(&block, |segment| {
         segments.push((segment.ticks_len(), segment.columns().len()));
         Ok(())
     })
     .unwrap();
-    assert_eq!(segments, [(1, limits::FACTS_MAX), (1, 3), (1, 1), (1, 1), (1, 1)]);
+    assert_eq!(segments, [(1, limits::ROW_ENTRIES_MAX), (1, 3), (1, 1), (1, 1), (1, 1)]);
     assert_eq!(Merger::new().merge([&block[..], &block[..]]).unwrap(), block);
-    assert_eq!(decode(&block).len(), limits::FACTS_MAX + 6);
+    assert_eq!(decode(&block).len(), limits::ROW_ENTRIES_MAX + 6);
 }
 
 #[test]
-fn two_values_with_one_stamp_are_both_kept() {
+fn two_values_with_one_commit_ts_are_both_kept() {
     let (a, _) = tick(
         5,
-        stamp(1),
+        commit_ts(1),
         &[(b"q".to_vec(), b"1".to_vec()), (b"r".to_vec(), b"7".to_vec())],
     );
-    let (b, _) = tick(5, stamp(1), &[(b"q".to_vec(), b"2".to_vec())]);
+    let (b, _) = tick(5, commit_ts(1), &[(b"q".to_vec(), b"2".to_vec())]);
     let block = merge(&[a, b]);
-    let facts = Merger::new().union([&block[..]]).unwrap();
-    assert_eq!(facts.len(), 3);
-    assert_eq!(facts.ticks().len(), 2, "the tick stands twice in the table");
+    let row_entries = Merger::new().union([&block[..]]).unwrap();
+    assert_eq!(row_entries.len(), 3);
+    assert_eq!(row_entries.ticks().len(), 2, "the tick stands twice in the table");
 }
 
 /// Docs/formats/series-block.md draws these bytes.
@@ -332,8 +332,8 @@ fn golden() {
     let ticks: Vec<Vec<u8>> = ticks
         .iter()
         .zip(0..)
-        .map(|((version, temperature, state), i)| {
-            let mut tick = TickBuilder::new(Vec::new(), *version, stamp((5_000 << 16) + i));
+        .map(|((timestamp, temperature, state), i)| {
+            let mut tick = TickBuilder::new(Vec::new(), *timestamp, commit_ts((5_000 << 16) + i));
             tick.push(b"s", state.as_bytes());
             tick.push(b"t", &temperature.to_be_bytes());
             tick.finish()

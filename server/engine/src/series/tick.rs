@@ -8,9 +8,9 @@
 //! quick to write and repeats its qualifiers.
 
 use super::limits::{QUALIFIER_BYTES_MAX, VALUE_BYTES_MAX};
-use tidemark_base::Stamp;
+use tidemark_base::CommitTs;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
-use tidemark_base::commit_ts::STAMP_BYTES;
+use tidemark_base::commit_ts::COMMIT_TS_BYTES;
 
 /// First byte of a tick.
 pub(super) const TICK: u8 = 1;
@@ -24,11 +24,11 @@ pub struct TickBuilder {
 
 impl TickBuilder {
     /// A tick without cells. `out` is reused.
-    pub fn new(mut out: Vec<u8>, version: i64, stamp: Stamp) -> TickBuilder {
+    pub fn new(mut out: Vec<u8>, timestamp: i64, commit_ts: CommitTs) -> TickBuilder {
         out.clear();
         out.push(TICK);
-        out.extend_from_slice(&version.to_le_bytes());
-        out.extend_from_slice(&stamp.encode());
+        out.extend_from_slice(&timestamp.to_le_bytes());
+        out.extend_from_slice(&commit_ts.encode());
         TickBuilder { out }
     }
 
@@ -69,9 +69,9 @@ pub(super) fn open(bytes: &[u8]) -> Result<&[u8], Malformed> {
 #[derive(Clone, Copy, Debug)]
 pub struct TickRef<'a> {
     /// Version of all its cells.
-    pub version: i64,
+    pub timestamp: i64,
     /// Stamp of all its cells.
-    pub stamp: Stamp,
+    pub commit_ts: CommitTs,
     cells: Reader<'a>,
 }
 
@@ -83,8 +83,8 @@ impl<'a> TickRef<'a> {
             return Err(Malformed("not a tick of format 1"));
         }
         Ok(TickRef {
-            version: r.i64()?,
-            stamp: Stamp::decode(&r.array::<STAMP_BYTES>()?),
+            timestamp: r.i64()?,
+            commit_ts: CommitTs::decode(&r.array::<COMMIT_TS_BYTES>()?),
             cells: r,
         })
     }
@@ -108,12 +108,12 @@ mod tests {
 
     #[test]
     fn golden() {
-        let stamp = Stamp {
+        let commit_ts = CommitTs {
             epoch: 0,
             hlc: 2 << 16 | 3,
             region: RegionId(1),
         };
-        let mut tick = TickBuilder::new(Vec::new(), 5, stamp);
+        let mut tick = TickBuilder::new(Vec::new(), 5, commit_ts);
         tick.push(b"t", b"20.5");
         let bytes = tick.finish();
         let expected: &[u8] = &[
@@ -123,7 +123,7 @@ mod tests {
         let mut cells = Vec::new();
         let tick = TickRef::parse(&bytes).unwrap();
         tick.for_each(|q, v| cells.push((q.to_vec(), v.to_vec()))).unwrap();
-        assert_eq!((tick.version, tick.stamp), (5, stamp));
+        assert_eq!((tick.timestamp, tick.commit_ts), (5, commit_ts));
         assert_eq!(cells, [(b"t".to_vec(), b"20.5".to_vec())]);
     }
 

@@ -113,12 +113,12 @@ pub(crate) fn for_each_value<'a>(
 mod tests {
     use super::*;
     use crate::series::TickBuilder;
-    use tidemark_base::Stamp;
+    use tidemark_base::CommitTs;
 
     #[test]
     fn a_reader_gets_the_values_and_a_writer_their_union() {
-        let tick = |version: i64| {
-            let mut tick = TickBuilder::new(Vec::new(), version, Stamp::MIN);
+        let tick = |timestamp: i64| {
+            let mut tick = TickBuilder::new(Vec::new(), timestamp, CommitTs::MIN);
             tick.push(b"q", b"v");
             tick.finish()
         };

@@ -1,15 +1,15 @@
 //! The interface, point by point, on both engines.
 
 use crate::world::{
-    self, LATEST_NOW, NOW, World, cell, family, read_engine, read_once, stamp, tombstone, write_engine,
+    self, LATEST_NOW, NOW, World, cell, commit_ts, family, read_engine, read_once, tombstone, write_engine,
 };
 use bytes::Bytes;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tidemark_base::read::{QualifierFilter, ReadFilter};
-use tidemark_base::row_entry::{Fact, OwnedScope};
-use tidemark_base::{CellRef, FamilyId, ReadSpec, RowRange, Stamp, VersionRange, limits};
+use tidemark_base::row_entry::{OwnedScope, RowEntry};
+use tidemark_base::{CellRef, CommitTs, FamilyId, ReadSpec, RowRange, TimestampRange, limits};
 use tidemark_engine::api::DURABLE_KEY_BYTES_MAX;
-use tidemark_engine::{Engine, EngineError, GarbageCut};
+use tidemark_engine::{Engine, EngineError, GcSafePoint};
 
 fn values(engine: &dyn Engine) -> Vec<String> {
     let cells = read_engine(engine, &ReadSpec::default(), NOW).unwrap();
@@ -25,9 +25,9 @@ fn put_state(engine: &dyn Engine, key: &[u8], value: &[u8]) {
     batch.commit().unwrap();
 }
 
-fn cut(n: u64) -> GarbageCut {
-    GarbageCut {
-        stable: stamp(n),
+fn cut(n: u64) -> GcSafePoint {
+    GcSafePoint {
+        stable: commit_ts(n),
         now_micros: LATEST_NOW,
     }
 }
@@ -56,11 +56,11 @@ fn a_batch_is_written_as_a_whole_or_not_at_all() {
             row: b"r",
             family: family(0),
             qualifier: b"q",
-            version: 1,
-            stamp: stamp(1),
+            timestamp: 1,
+            commit_ts: commit_ts(1),
             value: b"x",
         });
-        assert_eq!(batch.size().facts, 1);
+        assert_eq!(batch.size().row_entries, 1);
         batch.commit().unwrap();
         assert_eq!(values(engine), ["x"]);
         assert_eq!(engine.feed_bounds().unwrap(), Some((1, 1)));
@@ -72,15 +72,15 @@ fn a_batch_is_written_as_a_whole_or_not_at_all() {
 }
 
 #[test]
-fn family_zero_is_refused() {
+fn family_zero_is_rejected() {
     for world in World::both() {
         let mut batch = world.engine().write_batch();
         batch.put_cell(CellRef {
             row: b"r",
             family: FamilyId(0),
             qualifier: b"q",
-            version: 1,
-            stamp: stamp(1),
+            timestamp: 1,
+            commit_ts: commit_ts(1),
             value: b"x",
         });
         assert!(matches!(batch.commit(), Err(EngineError::Invalid(_))));
@@ -90,32 +90,32 @@ fn family_zero_is_refused() {
 
 #[test]
 fn the_five_scopes_hide_what_they_cover_and_nothing_else() {
-    let scopes: [(OwnedScope, VersionRange, &[&str]); 5] = [
-        (column(0, "q"), VersionRange::one(1), &["2", "p", "b", "s"]),
-        (column(0, "q"), VersionRange::ALL, &["p", "b", "s"]),
+    let scopes: [(OwnedScope, TimestampRange, &[&str]); 5] = [
+        (column(0, "q"), TimestampRange::one(1), &["2", "p", "b", "s"]),
+        (column(0, "q"), TimestampRange::ALL, &["p", "b", "s"]),
         (
             OwnedScope::Family { family: family(0) },
-            VersionRange { from: 0, to: 1 },
+            TimestampRange { from: 0, to: 1 },
             &["2", "b", "s"],
         ),
-        (OwnedScope::Row, VersionRange::ALL, &["s"]),
+        (OwnedScope::Row, TimestampRange::ALL, &["s"]),
         (
             OwnedScope::RowRange { end: Some("s".into()) },
-            VersionRange::ALL,
+            TimestampRange::ALL,
             &["s"],
         ),
     ];
-    for (scope, versions, left) in scopes {
+    for (scope, timestamps, left) in scopes {
         for world in World::both() {
-            let facts = [
+            let row_entries = [
                 cell("r", 0, "q", 1, 1, "1"),
                 cell("r", 0, "q", 2, 1, "2"),
                 cell("r", 0, "p", 1, 1, "p"),
                 cell("r", 1, "q", 1, 1, "b"),
                 cell("s", 0, "q", 1, 1, "s"),
-                tombstone("r", scope.clone(), versions, 2),
+                tombstone("r", scope.clone(), timestamps, 2),
             ];
-            write_engine(world.engine(), &facts).unwrap();
+            write_engine(world.engine(), &row_entries).unwrap();
             let mut found = values(world.engine());
             let mut left: Vec<String> = left.iter().map(|v| (*v).to_owned()).collect();
             found.sort();
@@ -134,7 +134,7 @@ fn state_records_are_ordered_and_by_themselves() {
         let engine = world.engine();
         // A row range is stored nearby and must not show.
         let range = OwnedScope::RowRange { end: None };
-        write_engine(engine, &[tombstone("", range, VersionRange::ALL, 1)]).unwrap();
+        write_engine(engine, &[tombstone("", range, TimestampRange::ALL, 1)]).unwrap();
         for key in ["a", "ab", "abc", "b", "\u{7f}"] {
             put_state(engine, key.as_bytes(), key.as_bytes());
         }
@@ -209,8 +209,8 @@ fn a_crash_returns_to_the_last_flush() {
                 row: format!("r{n}").as_bytes(),
                 family: family(0),
                 qualifier: b"q",
-                version: 1,
-                stamp: stamp(n),
+                timestamp: 1,
+                commit_ts: commit_ts(n),
                 value: n.to_string().as_bytes(),
             });
             batch.put_feed(n, b"record");
@@ -229,7 +229,7 @@ fn a_crash_returns_to_the_last_flush() {
         step(world.engine(), 4);
         step(world.engine(), 5);
         let range = OwnedScope::RowRange { end: None };
-        write_engine(world.engine(), &[tombstone("", range, VersionRange::ALL, 30)]).unwrap();
+        write_engine(world.engine(), &[tombstone("", range, TimestampRange::ALL, 30)]).unwrap();
         let mut batch = world.engine().write_batch();
         batch.delete_state(b"once1");
         batch.trim_feed(3);
@@ -267,14 +267,14 @@ fn only_records_with_short_keys_are_known_in_the_durable_cut() {
 }
 
 #[test]
-fn two_values_with_one_stamp_are_an_alarm_before_and_after_compaction() {
+fn two_values_with_one_commit_ts_are_an_alarm_before_and_after_compaction() {
     for world in World::both() {
-        let facts = [
+        let row_entries = [
             cell("r", 0, "q", 7, 1, "one"),
             cell("r", 0, "q", 7, 1, "two"),
             cell("s", 0, "q", 7, 1, "fine"),
         ];
-        write_engine(world.engine(), &facts).unwrap();
+        write_engine(world.engine(), &row_entries).unwrap();
         for _ in 0..3 {
             let error = read_engine(world.engine(), &ReadSpec::default(), NOW).unwrap_err();
             let EngineError::Corruption(message) = &error else {
@@ -298,34 +298,35 @@ fn garbage_goes_and_what_is_needed_stays() {
         let mut schema = world::schema();
         schema.families[1].max_versions = Some(2);
         world.set_schema(schema);
-        let facts = [
+        let row_entries = [
             // Superseded, deleted, deleted with the row.
             cell("a", 0, "q", 1, 1, "old"),
             cell("a", 0, "q", 1, 3, "new"),
             cell("a", 0, "p", 1, 1, "deleted"),
-            tombstone("a", column(0, "p"), VersionRange::ALL, 2),
+            tombstone("a", column(0, "p"), TimestampRange::ALL, 2),
             cell("b", 0, "q", 1, 1, "row"),
-            tombstone("b", OwnedScope::Row, VersionRange::ALL, 2),
+            tombstone("b", OwnedScope::Row, TimestampRange::ALL, 2),
             // A tombstone above the cut stays.
-            tombstone("b", OwnedScope::Row, VersionRange::ALL, 9),
+            tombstone("b", OwnedScope::Row, TimestampRange::ALL, 9),
             // Beyond the limit, and within it but dead.
             cell("c", 1, "q", 3, 1, "3"),
             cell("c", 1, "q", 2, 1, "2"),
             cell("c", 1, "q", 1, 1, "1"),
-            tombstone("c", column(1, "q"), VersionRange::one(3), 2),
+            tombstone("c", column(1, "q"), TimestampRange::one(3), 2),
             // A range of rows.
             cell("x", 0, "q", 1, 1, "range"),
-            tombstone("w", OwnedScope::RowRange { end: None }, VersionRange::ALL, 2),
+            tombstone("w", OwnedScope::RowRange { end: None }, TimestampRange::ALL, 2),
         ];
-        write_engine(world.engine(), &facts).unwrap();
+        write_engine(world.engine(), &row_entries).unwrap();
         let before = read_engine(world.engine(), &ReadSpec::default(), NOW).unwrap();
         let report = world.engine().collect_garbage(cut(5)).unwrap();
         assert_eq!(report.cells_dropped, 5, "old, deleted, row, 1, range");
         assert_eq!(report.tombstones_dropped, 4);
         assert_eq!(world.engine().range_tombstones(), 0);
         assert_eq!(read_engine(world.engine(), &ReadSpec::default(), NOW).unwrap(), before);
-        let left = world.engine().facts().unwrap();
-        let (cells, tombstones): (Vec<&Fact>, Vec<&Fact>) = left.iter().partition(|f| matches!(f, Fact::Cell { .. }));
+        let left = world.engine().row_entries().unwrap();
+        let (cells, tombstones): (Vec<&RowEntry>, Vec<&RowEntry>) =
+            left.iter().partition(|f| matches!(f, RowEntry::Cell { .. }));
         assert_eq!(cells.len(), 3, "new, the dead marker of 3, and 2: {cells:?}");
         assert_eq!(
             tombstones.len(),
@@ -341,29 +342,34 @@ fn garbage_goes_and_what_is_needed_stays() {
 #[test]
 fn everything_deleted_leaves_nothing() {
     for world in World::both() {
-        let mut facts: Vec<Fact> = (0..50).map(|n| cell(&format!("r{n}"), 0, "q", 1, 1, "v")).collect();
-        facts.push(tombstone("", OwnedScope::RowRange { end: None }, VersionRange::ALL, 2));
-        write_engine(world.engine(), &facts).unwrap();
-        assert!(!world.engine().is_empty().unwrap() && world.engine().has_family_facts(family(0)).unwrap());
+        let mut row_entries: Vec<RowEntry> = (0..50).map(|n| cell(&format!("r{n}"), 0, "q", 1, 1, "v")).collect();
+        row_entries.push(tombstone(
+            "",
+            OwnedScope::RowRange { end: None },
+            TimestampRange::ALL,
+            2,
+        ));
+        write_engine(world.engine(), &row_entries).unwrap();
+        assert!(!world.engine().is_empty().unwrap() && world.engine().has_family_row_entries(family(0)).unwrap());
         world.engine().collect_garbage(cut(2)).unwrap();
-        assert!(world.engine().is_empty().unwrap() && !world.engine().has_family_facts(family(0)).unwrap());
+        assert!(world.engine().is_empty().unwrap() && !world.engine().has_family_row_entries(family(0)).unwrap());
     }
 }
 
 #[test]
-fn facts_of_unknown_families_are_invisible_and_kept() {
+fn row_entries_of_unknown_families_are_invisible_and_kept() {
     for mut world in World::both() {
-        let facts = [
+        let row_entries = [
             cell("r", 2, "q", 1, 1, "dead"),
-            tombstone("r", OwnedScope::Row, VersionRange::ALL, 2),
+            tombstone("r", OwnedScope::Row, TimestampRange::ALL, 2),
             cell("r", 2, "q", 1, 3, "alive"),
             cell("r", 2, "p", 1, 1, "dead too"),
         ];
-        write_engine(world.engine(), &facts).unwrap();
+        write_engine(world.engine(), &row_entries).unwrap();
         world.engine().collect_garbage(cut(5)).unwrap();
         assert!(values(world.engine()).is_empty());
-        assert!(world.engine().has_family_facts(family(2)).unwrap());
-        assert!(!world.engine().has_family_facts(family(0)).unwrap());
+        assert!(world.engine().has_family_row_entries(family(2)).unwrap());
+        assert!(!world.engine().has_family_row_entries(family(0)).unwrap());
         let mut schema = world::schema();
         schema
             .families
@@ -378,8 +384,8 @@ fn facts_of_unknown_families_are_invisible_and_kept() {
 fn collections_are_skipped_where_nothing_can_have_become_garbage() {
     for mut world in World::both() {
         let collect = |world: &World, n: u64, now_micros: i64| {
-            let cut = GarbageCut {
-                stable: stamp(n),
+            let cut = GcSafePoint {
+                stable: commit_ts(n),
                 now_micros,
             };
             world.engine().collect_garbage(cut).unwrap()
@@ -391,13 +397,13 @@ fn collections_are_skipped_where_nothing_can_have_become_garbage() {
         let mut schema = world::schema();
         schema.families[1].ttl_micros = Some(1_000);
         world.set_schema(schema.clone());
-        let facts = [
+        let row_entries = [
             cell("r", 0, "q", NOW, 1, "stays"),
             cell("r", 1, "q", NOW, 1, "expires"),
             cell("s", 0, "q", NOW, 2, "dies"),
-            tombstone("s", OwnedScope::Row, VersionRange::ALL, 30),
+            tombstone("s", OwnedScope::Row, TimestampRange::ALL, 30),
         ];
-        write_engine(world.engine(), &facts).unwrap();
+        write_engine(world.engine(), &row_entries).unwrap();
         let expires_at = NOW + 1_000 + LATEST_NOW - NOW;
         assert!(!collect(&world, 20, NOW).skipped, "the first looks");
         // What the first deleted is still in files, so a second compaction is due; from then on nothing is.
@@ -435,21 +441,21 @@ fn collections_are_skipped_where_nothing_can_have_become_garbage() {
 }
 
 #[test]
-fn facts_of_dropped_families_go_whoever_comes_first_and_unknown_ones_stay() {
-    let family_facts = |f: usize| {
+fn row_entries_of_dropped_families_go_whoever_comes_first_and_unknown_ones_stay() {
+    let family_row_entries = |f: usize| {
         [
             cell("r", f, "q", 1, 1, "old"),
             cell("r", f, "q", 1, 9, "new"),
             cell("s", f, "q", 1, 2, "alone"),
-            tombstone("r", OwnedScope::Family { family: family(f) }, VersionRange::ALL, 5),
-            tombstone("s", column(f, "q"), VersionRange::ALL, 1),
+            tombstone("r", OwnedScope::Family { family: family(f) }, TimestampRange::ALL, 5),
+            tombstone("s", column(f, "q"), TimestampRange::ALL, 1),
         ]
     };
     // By background compaction, and by a collection that may drop no tombstone yet: nothing waits for the cut.
     for collect in [false, true] {
         for mut world in World::both() {
             for f in 0..3 {
-                write_engine(world.engine(), &family_facts(f)).unwrap();
+                write_engine(world.engine(), &family_row_entries(f)).unwrap();
             }
             let mut schema = world::schema();
             schema.families.remove(1);
@@ -459,8 +465,8 @@ fn facts_of_dropped_families_go_whoever_comes_first_and_unknown_ones_stay() {
             world.engine().flush().unwrap();
             match collect {
                 true => {
-                    let keep_tombstones = GarbageCut {
-                        stable: Stamp::MIN,
+                    let keep_tombstones = GcSafePoint {
+                        stable: CommitTs::MIN,
                         now_micros: LATEST_NOW,
                     };
                     let report = world.engine().collect_garbage(keep_tombstones).unwrap();
@@ -468,7 +474,7 @@ fn facts_of_dropped_families_go_whoever_comes_first_and_unknown_ones_stay() {
                 }
                 false => world.compact(),
             }
-            let held = [0, 1, 2].map(|f| world.engine().has_family_facts(family(f)).unwrap());
+            let held = [0, 1, 2].map(|f| world.engine().has_family_row_entries(family(f)).unwrap());
             assert_eq!(held, [true, false, true], "living, dropped, unknown");
             assert_eq!(values(world.engine()), ["new", "alone"]);
             // What was unknown may come to life, whole.
@@ -479,7 +485,7 @@ fn facts_of_dropped_families_go_whoever_comes_first_and_unknown_ones_stay() {
             assert_eq!(values(world.engine()).len(), 4);
             world.engine().flush().unwrap();
             world.crash();
-            assert!(!world.engine().has_family_facts(family(1)).unwrap());
+            assert!(!world.engine().has_family_row_entries(family(1)).unwrap());
         }
     }
 }
@@ -488,15 +494,15 @@ fn facts_of_dropped_families_go_whoever_comes_first_and_unknown_ones_stay() {
 fn a_cursor_shows_one_moment() {
     for world in World::both() {
         let engine = world.engine();
-        let facts: Vec<Fact> = (0..20).map(|n| cell(&format!("r{n:02}"), 0, "q", 1, 1, "v")).collect();
-        write_engine(engine, &facts).unwrap();
+        let row_entries: Vec<RowEntry> = (0..20).map(|n| cell(&format!("r{n:02}"), 0, "q", 1, 1, "v")).collect();
+        write_engine(engine, &row_entries).unwrap();
         let mut cursor = engine.read(&ReadSpec::default(), NOW).unwrap();
         assert!(cursor.advance().unwrap());
         let range = OwnedScope::RowRange { end: None };
         write_engine(
             engine,
             &[
-                tombstone("", range, VersionRange::ALL, 5),
+                tombstone("", range, TimestampRange::ALL, 5),
                 cell("r99", 0, "q", 1, 6, "v"),
             ],
         )
@@ -515,7 +521,7 @@ fn a_cursor_shows_one_moment() {
 #[test]
 fn a_scan_resumes_behind_its_last_row_in_both_directions() {
     for world in World::both() {
-        let facts: Vec<Fact> = (0..10)
+        let row_entries: Vec<RowEntry> = (0..10)
             .flat_map(|n| {
                 [
                     cell(&format!("r{n}"), 0, "q", 1, 1, "v"),
@@ -523,7 +529,7 @@ fn a_scan_resumes_behind_its_last_row_in_both_directions() {
                 ]
             })
             .collect();
-        write_engine(world.engine(), &facts).unwrap();
+        write_engine(world.engine(), &row_entries).unwrap();
         for reverse in [false, true] {
             let mut rows = Vec::new();
             let mut range = RowRange::all();
@@ -557,8 +563,8 @@ fn a_scan_resumes_behind_its_last_row_in_both_directions() {
 #[test]
 fn digests_of_parts_add_up() {
     for world in World::both() {
-        let facts: Vec<Fact> = (0..30).map(|n| cell(&format!("r{n:02}"), 0, "q", 1, n, "v")).collect();
-        write_engine(world.engine(), &facts).unwrap();
+        let row_entries: Vec<RowEntry> = (0..30).map(|n| cell(&format!("r{n:02}"), 0, "q", 1, n, "v")).collect();
+        write_engine(world.engine(), &row_entries).unwrap();
         let range = |start: &str, end: Option<&str>| RowRange {
             start: start.to_owned().into(),
             end: end.map(|e| e.to_owned().into()),
@@ -588,7 +594,7 @@ fn the_middle_of_too_little_is_none() {
 }
 
 #[test]
-fn bad_filters_are_refused_when_the_read_begins() {
+fn bad_filters_are_rejected_when_the_read_begins() {
     for world in World::both() {
         for source in ["(".to_owned(), "a".repeat(limits::REGEX_BYTES_MAX + 1)] {
             let filter = ReadFilter {
@@ -608,7 +614,7 @@ fn bad_filters_are_refused_when_the_read_begins() {
 fn cells_at_their_limits_are_stored_and_read() {
     let big = |n: usize| "x".repeat(n);
     for world in World::both() {
-        let fact = cell(
+        let row_entry = cell(
             &big(limits::ROW_BYTES_MAX),
             0,
             &big(limits::QUALIFIER_BYTES_MAX),
@@ -616,7 +622,7 @@ fn cells_at_their_limits_are_stored_and_read() {
             1,
             &big(limits::VALUE_BYTES_MAX),
         );
-        write_engine(world.engine(), &[fact, cell("", 0, "", 0, 1, "")]).unwrap();
+        write_engine(world.engine(), &[row_entry, cell("", 0, "", 0, 1, "")]).unwrap();
         world.engine().flush().unwrap();
         let cells = read_engine(world.engine(), &ReadSpec::default(), NOW).unwrap();
         assert_eq!(cells.len(), 2);
@@ -634,9 +640,9 @@ fn readers_never_see_half_a_batch() {
         let engine = world.engine();
         let generation = |n: u64| {
             let range = OwnedScope::RowRange { end: None };
-            let mut facts = vec![tombstone("", range, VersionRange::ALL, 2 * n)];
-            facts.extend((0..ROWS).map(|r| cell(&format!("r{r}"), 0, "q", n as i64, 2 * n + 1, &n.to_string())));
-            write_engine(engine, &facts).unwrap();
+            let mut row_entries = vec![tombstone("", range, TimestampRange::ALL, 2 * n)];
+            row_entries.extend((0..ROWS).map(|r| cell(&format!("r{r}"), 0, "q", n as i64, 2 * n + 1, &n.to_string())));
+            write_engine(engine, &row_entries).unwrap();
         };
         generation(1);
         let done = AtomicBool::new(false);
@@ -675,14 +681,14 @@ fn expired_cells_go_only_after_every_clock_agrees() {
         let mut schema = world::schema();
         schema.families[0].ttl_micros = Some(3);
         world.set_schema(schema);
-        let facts = [
+        let row_entries = [
             cell("r", 0, "q", NOW - 3, 1, "gone"),
             cell("r", 0, "q", NOW - 2, 1, "stays"),
         ];
-        write_engine(world.engine(), &facts).unwrap();
+        write_engine(world.engine(), &row_entries).unwrap();
         assert_eq!(values(world.engine()), ["stays"]);
-        let early = GarbageCut {
-            stable: Stamp::MIN,
+        let early = GcSafePoint {
+            stable: CommitTs::MIN,
             now_micros: NOW,
         };
         world.engine().flush().unwrap();
@@ -691,7 +697,7 @@ fn expired_cells_go_only_after_every_clock_agrees() {
         let compacted = matches!(world, World::Rocks { .. });
         assert_eq!(report.cells_dropped, u64::from(compacted));
         world.engine().collect_garbage(cut(0)).unwrap();
-        assert_eq!(world.engine().facts().unwrap().len(), 1);
+        assert_eq!(world.engine().row_entries().unwrap().len(), 1);
         assert_eq!(values(world.engine()), ["stays"]);
     }
 }
@@ -703,8 +709,8 @@ fn a_poisoned_twin_takes_no_writes_until_it_is_reopened() {
     if let World::Memory(engine, _) = &world {
         engine.poison("a test says so");
     }
-    let refused = write_engine(world.engine(), &[cell("r", 0, "q", 2, 1, "v")]);
-    assert!(matches!(refused, Err(EngineError::Poisoned(_))));
+    let rejected = write_engine(world.engine(), &[cell("r", 0, "q", 2, 1, "v")]);
+    assert!(matches!(rejected, Err(EngineError::Poisoned(_))));
     assert!(world.engine().poisoned().is_some() && world.engine().flush().is_err());
     world.crash();
     assert!(world.engine().poisoned().is_none() && world.engine().is_empty().unwrap());

@@ -1,6 +1,6 @@
 //! What only files can show: crashes at any moment, damaged bytes, checkpoints, compression.
 
-use crate::world::{self, NOW, World, cell, family, open, read_engine, stamp, tombstone, write_engine};
+use crate::world::{self, NOW, World, cell, commit_ts, family, open, read_engine, tombstone, write_engine};
 use bytes::Bytes;
 use std::fs;
 use std::io::BufRead;
@@ -8,11 +8,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use tidemark_base::row_entry::{Fact, OwnedScope};
+use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::schema::Compression;
-use tidemark_base::{CellRef, ReadSpec, RowRange, VersionRange};
+use tidemark_base::{CellRef, ReadSpec, RowRange, TimestampRange};
 use tidemark_engine::{
-    Engine, EngineError, GarbageCut, MemoryEngine, RangeDigest, RocksEngine, RocksSettings, RocksShared,
+    Engine, EngineError, GcSafePoint, MemoryEngine, RangeDigest, RocksEngine, RocksSettings, RocksShared,
 };
 use tidemark_runtime::ManualClock;
 
@@ -37,8 +37,8 @@ fn apply(engine: &dyn Engine, n: u64) {
         row: format!("{n:08}").as_bytes(),
         family: family(0),
         qualifier: b"q",
-        version: 1,
-        stamp: stamp(n),
+        timestamp: 1,
+        commit_ts: commit_ts(n),
         value: &[n as u8; 200],
     });
     batch.put_feed(n, &[n as u8; 100]);
@@ -158,7 +158,7 @@ fn a_damaged_file_is_named_and_nothing_is_silently_dropped() {
     let good = temp.path().join("good");
     {
         let engine = open(&good).unwrap();
-        let facts: Vec<Fact> = (0..3_000)
+        let row_entries: Vec<RowEntry> = (0..3_000)
             .map(|n| {
                 cell(
                     &format!("row {n:06}"),
@@ -170,7 +170,7 @@ fn a_damaged_file_is_named_and_nothing_is_silently_dropped() {
                 )
             })
             .collect();
-        write_engine(&engine, &facts).unwrap();
+        write_engine(&engine, &row_entries).unwrap();
         let mut batch = engine.write_batch();
         for n in 1..500u64 {
             batch.put_feed(n, format!("record {}", n * 7_919).as_bytes());
@@ -272,12 +272,12 @@ fn a_checkpoint_is_the_tablet_of_that_moment() {
     let temp = tempfile::tempdir().unwrap();
     for (index, world) in World::both().into_iter().enumerate() {
         let range = OwnedScope::RowRange { end: Some("c".into()) };
-        let facts = [
+        let row_entries = [
             cell("a", 0, "q", 1, 1, "hidden"),
-            tombstone("a", range, VersionRange::ALL, 2),
+            tombstone("a", range, TimestampRange::ALL, 2),
             cell("d", 0, "q", 1, 3, "shown"),
         ];
-        write_engine(world.engine(), &facts).unwrap();
+        write_engine(world.engine(), &row_entries).unwrap();
         let mut batch = world.engine().write_batch();
         batch.put_feed(1, b"one");
         batch.put_state(b"k", b"v");
@@ -302,7 +302,7 @@ fn a_checkpoint_is_the_tablet_of_that_moment() {
 }
 
 #[test]
-fn a_damaged_checkpoint_of_the_twin_is_refused() {
+fn a_damaged_checkpoint_of_the_twin_is_rejected() {
     let temp = tempfile::tempdir().unwrap();
     let world = World::memory();
     write_engine(world.engine(), &[cell("a", 0, "q", 1, 1, "v")]).unwrap();
@@ -335,8 +335,8 @@ fn bytes_of(first: Compression, then: Compression) -> (u64, u64) {
         Arc::new(schema)
     };
     let collect = |engine: &RocksEngine| {
-        let cut = GarbageCut {
-            stable: stamp(50),
+        let cut = GcSafePoint {
+            stable: commit_ts(50),
             now_micros: NOW,
         };
         while !engine.collect_garbage(cut).unwrap().skipped {}
@@ -344,10 +344,10 @@ fn bytes_of(first: Compression, then: Compression) -> (u64, u64) {
     };
     let engine = open(&dir).unwrap();
     engine.set_schema(with(first, 1));
-    let facts: Vec<Fact> = (0..2_000)
+    let row_entries: Vec<RowEntry> = (0..2_000)
         .map(|n| cell(&format!("{n:05}"), 1, "q", 1, n % 40, &format!("{:>1024}", n * 7_919)))
         .collect();
-    write_engine(&engine, &facts).unwrap();
+    write_engine(&engine, &row_entries).unwrap();
     // Beside a family of another kind, so that there is something to merge.
     write_engine(&engine, &[cell("00007", 0, "q", 1, 1, "other")]).unwrap();
     let read = |engine: &RocksEngine| read_engine(engine, &ReadSpec::default(), NOW).unwrap();
@@ -356,7 +356,7 @@ fn bytes_of(first: Compression, then: Compression) -> (u64, u64) {
     let before = collect(&engine);
     engine.set_schema(with(then, 2));
     assert_eq!(read(&engine), shown, "facts are found wherever they stand");
-    write_engine(&engine, &facts[..100]).unwrap();
+    write_engine(&engine, &row_entries[..100]).unwrap();
     assert_eq!(read(&engine), shown, "and once, where they stand twice");
     let after = collect(&engine);
     assert_eq!(read(&engine), shown);
@@ -388,18 +388,21 @@ fn compaction_goes_by_the_flushed_schema_and_row_ranges() {
     let temp = tempfile::tempdir().unwrap();
     let engine = open(&temp.path().join("t")).unwrap();
     engine.set_schema(Arc::new(world::schema()));
-    let facts: Vec<Fact> = (0..5).map(|v| cell("r", 0, "q", v, 1, &v.to_string())).collect();
-    write_engine(&engine, &facts).unwrap();
+    let row_entries: Vec<RowEntry> = (0..5).map(|v| cell("r", 0, "q", v, 1, &v.to_string())).collect();
+    write_engine(&engine, &row_entries).unwrap();
     write_engine(&engine, &[cell("s", 0, "q", 1, 1, "v")]).unwrap();
     engine.flush().unwrap();
     let range = OwnedScope::RowRange { end: None };
-    write_engine(&engine, &[tombstone("s", range, VersionRange::ALL, 2)]).unwrap();
+    write_engine(&engine, &[tombstone("s", range, TimestampRange::ALL, 2)]).unwrap();
     let mut narrow = world::schema();
     narrow.families[0].max_versions = Some(1);
     engine.set_schema(Arc::new(narrow));
     let cells = |engine: &dyn Engine| {
-        let facts = engine.facts().unwrap();
-        facts.iter().filter(|f| matches!(f, Fact::Cell { .. })).count()
+        let row_entries = engine.row_entries().unwrap();
+        row_entries
+            .iter()
+            .filter(|f| matches!(f, RowEntry::Cell { .. }))
+            .count()
     };
     engine.compact();
     assert_eq!(cells(&engine), 6);
@@ -424,18 +427,18 @@ fn compaction_keeps_what_was_written_under_a_schema_that_is_not_flushed() {
     engine.flush().unwrap();
 
     schema.revision += 1;
-    schema.families[0].set_max_versions(Some(10), stamp(2).hlc);
-    schema.families[1].set_max_versions(Some(1), stamp(2).hlc);
+    schema.families[0].set_max_versions(Some(10), commit_ts(2).hlc);
+    schema.families[1].set_max_versions(Some(1), commit_ts(2).hlc);
     engine.set_schema(Arc::new(schema));
-    let mut facts: Vec<Fact> = (2..12).map(|v| cell("r", 0, "q", v, 3, &v.to_string())).collect();
+    let mut row_entries: Vec<RowEntry> = (2..12).map(|v| cell("r", 0, "q", v, 3, &v.to_string())).collect();
     // A newest version that is deleted still counts, and hides the older one (R11).
-    facts.push(cell("r", 1, "q", 2, 3, "deleted"));
+    row_entries.push(cell("r", 1, "q", 2, 3, "deleted"));
     let column = OwnedScope::Column {
         family: family(1),
         qualifier: "q".into(),
     };
-    facts.push(tombstone("r", column, VersionRange::one(2), 4));
-    write_engine(&engine, &facts).unwrap();
+    row_entries.push(tombstone("r", column, TimestampRange::one(2), 4));
+    write_engine(&engine, &row_entries).unwrap();
     let shown = || read_engine(&engine, &ReadSpec::default(), NOW).unwrap();
     let before = shown();
     assert_eq!(before.len(), 10);

@@ -8,22 +8,22 @@
 //! A cut is the callers' promise that nothing at or below it arrives any more; whether garbage is then collected is an
 //! option. The first options are the plainest; every other's answers must equal theirs, and theirs the oracle's.
 
-use crate::world::{self, LATEST_NOW, NOW, any_fact, read_engine, stamp, write_engine};
+use crate::world::{self, LATEST_NOW, NOW, any_row_entry, commit_ts, read_engine, write_engine};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use tempfile::TempDir;
 use tidemark_base::read::{QualifierFilter, ReadFilter};
-use tidemark_base::row_entry::Fact;
-use tidemark_base::{FamilySettings, ReadSpec, RowRange, Stamp, TableSchema};
-use tidemark_engine::{Engine, GarbageCut, MemoryEngine, RocksEngine, RocksSettings, RocksShared};
+use tidemark_base::row_entry::RowEntry;
+use tidemark_base::{CommitTs, FamilySettings, ReadSpec, RowRange, TableSchema};
+use tidemark_engine::{Engine, GcSafePoint, MemoryEngine, RocksEngine, RocksSettings, RocksShared};
 use tidemark_oracle::{Oracle, VisibleCell};
 use tidemark_runtime::ManualClock;
 
 #[derive(Clone, Debug)]
 enum Operation {
-    Write(Vec<Fact>),
+    Write(Vec<RowEntry>),
     Cut(u64),
     MaxVersions(usize, Option<u32>),
     Ttl(usize, Option<i64>),
@@ -141,8 +141,8 @@ struct Run {
     /// Directories so far: a copy lives in the next one.
     places: u32,
     schema: TableSchema,
-    cut: Stamp,
-    greatest: Stamp,
+    cut: CommitTs,
+    greatest: CommitTs,
 }
 
 /// Resources per sizes, made once: a cache and its threads for each run would cost more than the runs.
@@ -171,8 +171,8 @@ impl Run {
             dir: tempfile::tempdir().unwrap(),
             places: 0,
             schema: world::schema(),
-            cut: Stamp::MIN,
-            greatest: Stamp::MIN,
+            cut: CommitTs::MIN,
+            greatest: CommitTs::MIN,
         };
         if run.shared.is_some() {
             run.open();
@@ -247,7 +247,7 @@ impl Run {
             }
             Behind::Copy => self.copy(),
             Behind::Collect => {
-                let cut = GarbageCut {
+                let cut = GcSafePoint {
                     stable: self.cut,
                     now_micros: LATEST_NOW,
                 };
@@ -258,12 +258,15 @@ impl Run {
 
     fn step(&mut self, operation: &Operation) -> Option<Answer> {
         match operation {
-            Operation::Write(facts) => {
-                let facts = arriving(facts, self.cut);
-                write_engine(self.engine(), &facts).unwrap();
-                self.greatest = facts.iter().map(world::stamp_of).fold(self.greatest, Stamp::max);
+            Operation::Write(row_entries) => {
+                let row_entries = arriving(row_entries, self.cut);
+                write_engine(self.engine(), &row_entries).unwrap();
+                self.greatest = row_entries
+                    .iter()
+                    .map(world::commit_ts_of)
+                    .fold(self.greatest, CommitTs::max);
             }
-            Operation::Cut(n) => self.cut = self.cut.max(stamp(*n)),
+            Operation::Cut(n) => self.cut = self.cut.max(commit_ts(*n)),
             Operation::MaxVersions(..) | Operation::Ttl(..) => {
                 alter(&mut self.schema, operation, self.greatest);
                 self.set_schema();
@@ -279,17 +282,17 @@ impl Run {
     }
 }
 
-fn arriving(facts: &[Fact], cut: Stamp) -> Vec<Fact> {
-    facts
+fn arriving(row_entries: &[RowEntry], cut: CommitTs) -> Vec<RowEntry> {
+    row_entries
         .iter()
-        .filter(|fact| world::stamp_of(fact) > cut)
+        .filter(|row_entry| world::commit_ts_of(row_entry) > cut)
         .cloned()
         .collect()
 }
 
 type Change<'a> = Box<dyn Fn(&mut FamilySettings) + 'a>;
 
-fn alter(schema: &mut TableSchema, operation: &Operation, greatest: Stamp) {
+fn alter(schema: &mut TableSchema, operation: &Operation, greatest: CommitTs) {
     let (index, change): (usize, Change<'_>) = match operation {
         Operation::MaxVersions(f, max) => (*f, Box::new(|family| family.set_max_versions(*max, greatest.hlc))),
         Operation::Ttl(f, ttl) => (*f, Box::new(|family| family.set_ttl(*ttl, NOW))),
@@ -297,7 +300,7 @@ fn alter(schema: &mut TableSchema, operation: &Operation, greatest: Stamp) {
     };
     // Folding the oldest limits is the one place where eras are not exact.
     let family = &mut schema.families[index];
-    if family.past_limits.len() + 1 < FamilySettings::PAST_LIMITS_MAX {
+    if family.previous_limits.len() + 1 < FamilySettings::PAST_LIMITS_MAX {
         change(family);
     }
 }
@@ -305,17 +308,17 @@ fn alter(schema: &mut TableSchema, operation: &Operation, greatest: Stamp) {
 /// The answers of the oracle, which has no options.
 fn expected(list: &[Operation]) -> Vec<Answer> {
     let (mut oracle, mut schema) = (Oracle::new(), world::schema());
-    let (mut cut, mut greatest) = (Stamp::MIN, Stamp::MIN);
+    let (mut cut, mut greatest) = (CommitTs::MIN, CommitTs::MIN);
     let mut answers = Vec::new();
     for operation in list {
         match operation {
-            Operation::Write(facts) => {
-                for fact in arriving(facts, cut) {
-                    greatest = greatest.max(world::stamp_of(&fact));
-                    oracle.add(fact);
+            Operation::Write(row_entries) => {
+                for row_entry in arriving(row_entries, cut) {
+                    greatest = greatest.max(world::commit_ts_of(&row_entry));
+                    oracle.add(row_entry);
                 }
             }
-            Operation::Cut(n) => cut = cut.max(stamp(*n)),
+            Operation::Cut(n) => cut = cut.max(commit_ts(*n)),
             Operation::Read(spec) => {
                 answers.push((
                     oracle.read(spec, &schema, NOW),
@@ -380,7 +383,7 @@ fn any_list(length: usize) -> impl Strategy<Value = Vec<Operation>> {
     let limit = prop_oneof![Just(None), (1u32..4).prop_map(Some)];
     let ttl = prop_oneof![Just(None), (1i64..5).prop_map(Some)];
     let one = prop_oneof![
-        8 => proptest::collection::vec(any_fact(), 1..10).prop_map(Operation::Write),
+        8 => proptest::collection::vec(any_row_entry(), 1..10).prop_map(Operation::Write),
         2 => (0u64..40).prop_map(Operation::Cut),
         2 => (0usize..2, limit).prop_map(|(f, max)| Operation::MaxVersions(f, max)),
         1 => (0usize..2, ttl).prop_map(|(f, ttl)| Operation::Ttl(f, ttl)),

@@ -1,17 +1,19 @@
 //! O1, O2 and O15, INV-10: whatever is flushed, compacted, collected, restarted or changed in the schema, and in whatever
 //! order facts arrive, both engines show what the oracle shows, which forgets nothing.
 
-use crate::world::{self, LATEST_NOW, NOW, World, any_fact, any_fact_of_one_column, read_engine, stamp, write_engine};
+use crate::world::{
+    self, LATEST_NOW, NOW, World, any_row_entry, any_row_entry_of_one_column, commit_ts, read_engine, write_engine,
+};
 use proptest::prelude::*;
-use tidemark_base::row_entry::Fact;
+use tidemark_base::row_entry::RowEntry;
 use tidemark_base::schema::{Compression, NO_LIMIT};
-use tidemark_base::{CellRef, FamilySettings, ReadSpec, RowRange, Stamp, TableSchema};
-use tidemark_engine::{Engine, GarbageCut, RowParts};
+use tidemark_base::{CellRef, CommitTs, FamilySettings, ReadSpec, RowRange, TableSchema};
+use tidemark_engine::{Engine, GcSafePoint, RowParts};
 use tidemark_oracle::{Oracle, VisibleCell};
 
 #[derive(Clone, Debug)]
 enum Step {
-    Write(Vec<Fact>),
+    Write(Vec<RowEntry>),
     Flush,
     /// Behind a flush that was asked for, or with one that RocksDB makes by itself.
     Compact(bool),
@@ -27,17 +29,17 @@ enum Step {
 /// Half of the schedules stay in one column.
 fn any_steps(max: usize) -> impl Strategy<Value = Vec<Step>> {
     prop_oneof![
-        proptest::collection::vec(any_step(any_fact().boxed(), 0..3), 1..max),
-        proptest::collection::vec(any_step(any_fact_of_one_column().boxed(), 0..1), 1..max),
+        proptest::collection::vec(any_step(any_row_entry().boxed(), 0..3), 1..max),
+        proptest::collection::vec(any_step(any_row_entry_of_one_column().boxed(), 0..1), 1..max),
     ]
 }
 
-fn any_step(fact: BoxedStrategy<Fact>, families: std::ops::Range<usize>) -> impl Strategy<Value = Step> {
+fn any_step(row_entry: BoxedStrategy<RowEntry>, families: std::ops::Range<usize>) -> impl Strategy<Value = Step> {
     let limit = prop_oneof![Just(None), (0u32..4).prop_map(Some)];
     let ttl = prop_oneof![Just(None), (0i64..5).prop_map(Some)];
     let compression = prop_oneof![Just(Compression::None), Just(Compression::Lz4), Just(Compression::Zstd)];
     prop_oneof![
-        10 => proptest::collection::vec(fact, 1..8).prop_map(Step::Write),
+        10 => proptest::collection::vec(row_entry, 1..8).prop_map(Step::Write),
         2 => Just(Step::Flush),
         4 => any::<bool>().prop_map(Step::Compact),
         2 => (0u64..40).prop_map(Step::Collect),
@@ -56,8 +58,8 @@ struct Run {
     schema: TableSchema,
     oracle: Oracle,
     /// No fact at or below it arrives any more.
-    stable: Option<Stamp>,
-    greatest: Stamp,
+    stable: Option<CommitTs>,
+    greatest: CommitTs,
 }
 
 impl Run {
@@ -69,19 +71,19 @@ impl Run {
             schema,
             oracle: Oracle::new(),
             stable: None,
-            greatest: Stamp::MIN,
+            greatest: CommitTs::MIN,
         }
     }
 
     fn step(&mut self, step: &Step) {
         match step {
-            Step::Write(facts) => {
-                let arriving = |fact: &&Fact| self.stable.is_none_or(|s| world::stamp_of(fact) > s);
-                let facts: Vec<Fact> = facts.iter().filter(arriving).cloned().collect();
-                write_engine(self.world.engine(), &facts).unwrap();
-                for fact in facts {
-                    self.greatest = self.greatest.max(world::stamp_of(&fact));
-                    self.oracle.add(fact);
+            Step::Write(row_entries) => {
+                let arriving = |row_entry: &&RowEntry| self.stable.is_none_or(|s| world::commit_ts_of(row_entry) > s);
+                let row_entries: Vec<RowEntry> = row_entries.iter().filter(arriving).cloned().collect();
+                write_engine(self.world.engine(), &row_entries).unwrap();
+                for row_entry in row_entries {
+                    self.greatest = self.greatest.max(world::commit_ts_of(&row_entry));
+                    self.oracle.add(row_entry);
                 }
             }
             Step::Flush => self.world.engine().flush().unwrap(),
@@ -92,9 +94,9 @@ impl Run {
                 self.world.compact();
             }
             Step::Collect(n) => {
-                let stable = self.stable.unwrap_or(Stamp::MIN).max(stamp(*n));
+                let stable = self.stable.unwrap_or(CommitTs::MIN).max(commit_ts(*n));
                 self.stable = Some(stable);
-                let cut = GarbageCut {
+                let cut = GcSafePoint {
                     stable,
                     now_micros: LATEST_NOW,
                 };
@@ -133,7 +135,7 @@ impl Run {
     fn alter(&mut self, index: usize, change: impl FnOnce(&mut FamilySettings)) {
         if let Some(family) = self.schema.families.get_mut(index) {
             // Folding the oldest limits is the one place where eras are not exact.
-            if family.past_limits.len() + 1 < FamilySettings::PAST_LIMITS_MAX {
+            if family.previous_limits.len() + 1 < FamilySettings::PAST_LIMITS_MAX {
                 change(family);
                 self.world.set_schema(self.schema.clone());
             }
@@ -207,14 +209,18 @@ impl Run {
     }
 }
 
-/// What `facts` returns means the same as the engine itself, also after garbage collection.
+/// What `row_entries` returns means the same as the engine itself, also after garbage collection.
 fn copies_mean_the_same(engine: &dyn Engine, schema: &TableSchema) -> Result<(), TestCaseError> {
-    let unlimited = |family: &FamilySettings| family.past_limits.iter().any(|past| past.max_versions == NO_LIMIT);
+    let unlimited = |family: &FamilySettings| family.previous_limits.iter().any(|past| past.max_versions == NO_LIMIT);
     if schema.families.iter().any(unlimited) {
         return Ok(());
     }
     let mut copy = Oracle::new();
-    engine.facts().unwrap().into_iter().for_each(|fact| copy.add(fact));
+    engine
+        .row_entries()
+        .unwrap()
+        .into_iter()
+        .for_each(|row_entry| copy.add(row_entry));
     let shown = read_engine(engine, &ReadSpec::default(), NOW).unwrap();
     prop_assert_eq!(shown, copy.visible(schema, NOW));
     Ok(())
@@ -251,25 +257,25 @@ proptest! {
     /// O1: a set has no order and holds everything once.
     #[test]
     fn order_and_duplicates_do_not_matter(
-        facts in proptest::collection::vec(any_fact(), 1..40),
+        row_entries in proptest::collection::vec(any_row_entry(), 1..40),
         order in proptest::collection::vec(any::<prop::sample::Index>(), 0..40),
     ) {
-        let mut shuffled = facts.clone();
-        for (at, index) in order.iter().enumerate().take(facts.len()) {
-            shuffled.swap(at, index.index(facts.len()));
+        let mut shuffled = row_entries.clone();
+        for (at, index) in order.iter().enumerate().take(row_entries.len()) {
+            shuffled.swap(at, index.index(row_entries.len()));
         }
-        shuffled.extend(facts.iter().take(5).cloned());
+        shuffled.extend(row_entries.iter().take(5).cloned());
         let mut oracle = Oracle::new();
-        facts.iter().for_each(|fact| oracle.add(fact.clone()));
+        row_entries.iter().for_each(|row_entry| oracle.add(row_entry.clone()));
         for world in World::both() {
             for chunk in shuffled.chunks(3) {
                 write_engine(world.engine(), chunk).unwrap();
             }
             let shown = read_engine(world.engine(), &ReadSpec::default(), NOW).unwrap();
             prop_assert_eq!(shown, oracle.visible(&world::schema(), NOW));
-            let mut stored = world.engine().facts().unwrap();
+            let mut stored = world.engine().row_entries().unwrap();
             stored.sort();
-            prop_assert_eq!(stored, oracle.facts());
+            prop_assert_eq!(stored, oracle.row_entries());
         }
     }
 }
@@ -280,16 +286,16 @@ fn raised(limits: (u32, u32), raised: u64, first: &[(i64, u64)], then: &[(i64, u
     for mut world in World::both() {
         let mut schema = world::schema();
         schema.families[0].max_versions = Some(limits.0);
-        schema.families[0].set_max_versions(Some(limits.1), stamp(raised).hlc);
+        schema.families[0].set_max_versions(Some(limits.1), commit_ts(raised).hlc);
         world.set_schema(schema.clone());
         let mut oracle = Oracle::new();
         for round in [first, then] {
-            let facts: Vec<Fact> = round
+            let row_entries: Vec<RowEntry> = round
                 .iter()
-                .map(|(version, n)| world::cell("r", 0, "q", *version, *n, &n.to_string()))
+                .map(|(timestamp, n)| world::cell("r", 0, "q", *timestamp, *n, &n.to_string()))
                 .collect();
-            write_engine(world.engine(), &facts).unwrap();
-            facts.into_iter().for_each(|fact| oracle.add(fact));
+            write_engine(world.engine(), &row_entries).unwrap();
+            row_entries.into_iter().for_each(|row_entry| oracle.add(row_entry));
             world.engine().flush().unwrap();
             world.compact();
             let shown = read_engine(world.engine(), &ReadSpec::default(), NOW).unwrap();
@@ -299,7 +305,7 @@ fn raised(limits: (u32, u32), raised: u64, first: &[(i64, u64)], then: &[(i64, u
 }
 
 #[test]
-fn a_version_written_again_still_counts_in_the_era_of_its_first_writing() {
+fn a_timestamp_written_again_still_counts_in_the_era_of_its_first_writing() {
     raised((1, 2), 40, &[(10, 40), (10, 50)], &[(9, 30)]);
 }
 

@@ -1,15 +1,15 @@
 //! Every read against the oracle, on generated facts and generated specs.
 
-use crate::world::{self, NOW, World, any_fact, family, read_engine, walk, write_engine};
+use crate::world::{self, NOW, World, any_row_entry, family, read_engine, walk, write_engine};
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tidemark_base::aggregate::{AggregateSpec, Aggregates, NumberForm};
 use tidemark_base::read::{CompareOp, QualifierFilter, ReadFilter, ReadSpec, ValueFilter};
-use tidemark_base::row_entry::{Fact, OwnedScope};
+use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::schema::Layout;
-use tidemark_base::{RowRange, VersionRange};
+use tidemark_base::{RowRange, TimestampRange};
 use tidemark_engine::EngineError;
 use tidemark_oracle::Oracle;
 
@@ -55,15 +55,15 @@ fn any_value_filter() -> impl Strategy<Value = ValueFilter> {
 }
 
 fn any_filter() -> impl Strategy<Value = ReadFilter> {
-    let versions = prop_oneof![
-        2 => Just(VersionRange::ALL),
-        1 => (NOW - 6..NOW + 3, NOW - 6..NOW + 3).prop_map(|(from, to)| VersionRange { from, to }),
+    let timestamps = prop_oneof![
+        2 => Just(TimestampRange::ALL),
+        1 => (NOW - 6..NOW + 3, NOW - 6..NOW + 3).prop_map(|(from, to)| TimestampRange { from, to }),
     ];
     let some = |max| proptest::option::weighted(0.3, 0u32..max);
     (
         proptest::option::weighted(0.4, proptest::collection::vec((0usize..3).prop_map(family), 0..3)),
         any_qualifier_filter(),
-        versions,
+        timestamps,
         some(4),
         any_value_filter(),
         proptest::option::weighted(0.2, Just("a.?".to_owned())),
@@ -72,11 +72,11 @@ fn any_filter() -> impl Strategy<Value = ReadFilter> {
         any::<bool>(),
     )
         .prop_map(
-            |(families, qualifier, versions, latest, value, row_regex, sample, cells_per_row, strip_values)| {
+            |(families, qualifier, timestamps, latest, value, row_regex, sample, cells_per_row, strip_values)| {
                 ReadFilter {
                     families,
                     qualifier,
-                    versions,
+                    timestamps,
                     latest,
                     value,
                     row_regex,
@@ -117,7 +117,7 @@ proptest! {
 
     #[test]
     fn reads_are_what_the_oracle_says(
-        facts in proptest::collection::vec(any_fact(), 0..120),
+        row_entries in proptest::collection::vec(any_row_entry(), 0..120),
         flushed in any::<prop::sample::Index>(),
         specs in proptest::collection::vec(any_spec(), 1..40),
         limits in (proptest::option::of(1u32..4), proptest::option::of(1i64..6)),
@@ -126,10 +126,10 @@ proptest! {
         schema.families[0].max_versions = limits.0;
         schema.families[1].ttl_micros = limits.1;
         let mut oracle = Oracle::new();
-        facts.iter().for_each(|fact| oracle.add(fact.clone()));
+        row_entries.iter().for_each(|row_entry| oracle.add(row_entry.clone()));
         for mut world in World::both() {
             world.set_schema(schema.clone());
-            let (before, after) = facts.split_at(flushed.index(facts.len() + 1));
+            let (before, after) = row_entries.split_at(flushed.index(row_entries.len() + 1));
             write_engine(world.engine(), before).unwrap();
             world.engine().flush().unwrap();
             write_engine(world.engine(), after).unwrap();
@@ -142,21 +142,24 @@ proptest! {
 }
 
 /// The same facts with numbers as values, and here and there something else; still a function of coordinate and stamp (R5).
-fn with_numbers(fact: &Fact) -> Fact {
-    let mut fact = fact.clone();
-    if let Fact::Cell {
-        version, stamp, value, ..
-    } = &mut fact
+fn with_numbers(row_entry: &RowEntry) -> RowEntry {
+    let mut row_entry = row_entry.clone();
+    if let RowEntry::Cell {
+        timestamp,
+        commit_ts,
+        value,
+        ..
+    } = &mut row_entry
     {
-        let n = (stamp.hlc >> 16) as i64 % 40;
+        let n = (commit_ts.hlc >> 16) as i64 % 40;
         *value = match n % 9 {
             0 => "none".into(),
             1 => "12345678".into(),
             2 => " 12.5 ".into(),
-            _ => Bytes::copy_from_slice(&((n + *version % 100) as f64 / 2.0).to_be_bytes()),
+            _ => Bytes::copy_from_slice(&((n + *timestamp % 100) as f64 / 2.0).to_be_bytes()),
         };
     }
-    fact
+    row_entry
 }
 
 fn any_aggregate() -> impl Strategy<Value = AggregateSpec> {
@@ -175,7 +178,7 @@ proptest! {
     /// Whether cells are looked at one by one or columns are decoded as numbers.
     #[test]
     fn aggregates_are_those_of_what_a_read_returns(
-        facts in proptest::collection::vec(any_fact(), 0..120),
+        row_entries in proptest::collection::vec(any_row_entry(), 0..120),
         cells_only in any::<bool>(),
         flushed in any::<prop::sample::Index>(),
         specs in proptest::collection::vec((any_spec(), any_aggregate(), any::<bool>()), 1..40),
@@ -184,13 +187,13 @@ proptest! {
         let mut schema = world::schema();
         schema.families[0].max_versions = limits.0;
         schema.families[0].ttl_micros = limits.1;
-        let wanted = |fact: &&Fact| !cells_only || matches!(fact, Fact::Cell { .. });
-        let facts: Vec<Fact> = facts.iter().filter(wanted).map(with_numbers).collect();
+        let wanted = |row_entry: &&RowEntry| !cells_only || matches!(row_entry, RowEntry::Cell { .. });
+        let row_entries: Vec<RowEntry> = row_entries.iter().filter(wanted).map(with_numbers).collect();
         let mut oracle = Oracle::new();
-        facts.iter().for_each(|fact| oracle.add(fact.clone()));
+        row_entries.iter().for_each(|row_entry| oracle.add(row_entry.clone()));
         for mut world in World::both() {
             world.set_schema(schema.clone());
-            let (before, after) = facts.split_at(flushed.index(facts.len() + 1));
+            let (before, after) = row_entries.split_at(flushed.index(row_entries.len() + 1));
             write_engine(world.engine(), before).unwrap();
             world.engine().flush().unwrap();
             world.compact();
@@ -203,13 +206,13 @@ proptest! {
                     spec.filter = ReadFilter {
                         families: spec.filter.families,
                         qualifier: spec.filter.qualifier,
-                        versions: spec.filter.versions,
+                        timestamps: spec.filter.timestamps,
                         ..ReadFilter::default()
                     };
                 }
                 let mut expected = Aggregates::new(*aggregate);
                 for cell in oracle.read(&spec, &schema, NOW) {
-                    expected.add(&cell.row, cell.family, &cell.qualifier, cell.version, &cell.value).unwrap();
+                    expected.add(&cell.row, cell.family, &cell.qualifier, cell.timestamp, &cell.value).unwrap();
                 }
                 let mut found = Aggregates::new(*aggregate);
                 world.engine().aggregate(&spec, NOW, &mut found, &|| true).unwrap();
@@ -240,8 +243,8 @@ fn numbers_as_text_are_the_same_before_and_after_a_flush() {
         7 => format!(" {n}.5 "),
         _ => format!("{n}.5"),
     };
-    let facts: Vec<Fact> = (0..40).map(|n| world::cell("r", 0, "q", n, 1, &text(n))).collect();
-    write_engine(engine, &facts).unwrap();
+    let row_entries: Vec<RowEntry> = (0..40).map(|n| world::cell("r", 0, "q", n, 1, &text(n))).collect();
+    write_engine(engine, &row_entries).unwrap();
     let count = || {
         let mut found = Aggregates::new(AggregateSpec {
             form: NumberForm::Text,
@@ -275,7 +278,7 @@ fn a_pass_ends_when_nobody_waits_for_it() {
     for world in World::both() {
         let engine = world.engine();
         let rows = (0..200).map(|n| world::cell(&format!("r{n:03}"), 0, "q", 1, 1, "v"));
-        write_engine(engine, &rows.collect::<Vec<Fact>>()).unwrap();
+        write_engine(engine, &rows.collect::<Vec<RowEntry>>()).unwrap();
         engine.flush().unwrap();
         world.compact();
         let asked = AtomicUsize::new(0);
@@ -305,10 +308,10 @@ fn a_read_that_may_not_go_to_the_disk_says_where_it_would_have_to() {
         let on_disk = !matches!(world, World::Memory(..));
         // Many blocks: a flush may leave the first one in the cache.
         let value = "v".repeat(3_000);
-        let facts: Vec<Fact> = (0..60)
+        let row_entries: Vec<RowEntry> = (0..60)
             .map(|row| world::cell(&format!("{row:02}"), 0, "q", 1, 1, &value))
             .collect();
-        write_engine(world.engine(), &facts).unwrap();
+        write_engine(world.engine(), &row_entries).unwrap();
         let mut seen = Vec::new();
         let everything = ReadSpec::default();
         walk(
@@ -338,10 +341,10 @@ fn a_read_in_memory_does_not_walk_a_long_history() {
     let mut world = World::series();
     world.set_schema(world::schema());
     let value = "v".repeat(3_000);
-    let facts: Vec<Fact> = (0..200)
+    let row_entries: Vec<RowEntry> = (0..200)
         .map(|n| world::cell("r", 0, &format!("q{n:03}"), n, n as u64, &value))
         .collect();
-    write_engine(world.engine(), &facts).unwrap();
+    write_engine(world.engine(), &row_entries).unwrap();
     for reverse in [false, true] {
         let spec = ReadSpec {
             reverse,
@@ -358,11 +361,11 @@ fn a_read_in_memory_does_not_walk_a_long_history() {
 #[test]
 fn a_read_in_memory_does_not_walk_a_dead_history() {
     let [_, world, _] = World::both();
-    let mut facts: Vec<Fact> = (0..60_000)
+    let mut row_entries: Vec<RowEntry> = (0..60_000)
         .map(|n| world::cell("r", 0, "q", n, n as u64, "v"))
         .collect();
-    facts.push(world::tombstone("r", OwnedScope::Row, VersionRange::ALL, 70_000));
-    write_engine(world.engine(), &facts).unwrap();
+    row_entries.push(world::tombstone("r", OwnedScope::Row, TimestampRange::ALL, 70_000));
+    write_engine(world.engine(), &row_entries).unwrap();
     let mut newest = ReadSpec::row("r".as_bytes());
     newest.filter.latest = Some(1);
     let mut cursor = world.engine().read_in_memory(&newest, NOW).unwrap();
@@ -375,21 +378,21 @@ fn a_read_in_memory_does_not_walk_a_dead_history() {
 #[test]
 fn narrow_reads_do_not_visit_everything() {
     for world in World::both() {
-        let mut facts = Vec::new();
+        let mut row_entries = Vec::new();
         for column in 0..200 {
-            for version in 0..100 {
-                facts.push(world::cell(
+            for timestamp in 0..100 {
+                row_entries.push(world::cell(
                     "r",
                     0,
                     &format!("q{column:03}"),
-                    version,
-                    version as u64,
+                    timestamp,
+                    timestamp as u64,
                     "some value",
                 ));
             }
         }
-        facts.push(world::cell("r", 1, "last", 1, 1, "v"));
-        write_engine(world.engine(), &facts).unwrap();
+        row_entries.push(world::cell("r", 1, "last", 1, 1, "v"));
+        write_engine(world.engine(), &row_entries).unwrap();
         world.engine().flush().unwrap();
         let visited = |filter: ReadFilter, cells: usize| {
             let spec = ReadSpec {
@@ -422,7 +425,7 @@ fn narrow_reads_do_not_visit_everything() {
         };
         assert!(visited(other, 1) < everything / 200);
         let early = ReadFilter {
-            versions: VersionRange::one(3),
+            timestamps: TimestampRange::one(3),
             ..ReadFilter::default()
         };
         assert!(visited(early, 200) < everything / 4);

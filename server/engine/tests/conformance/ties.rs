@@ -1,8 +1,8 @@
 //! Two facts of one coordinate whose stamps differ in their region alone. Regions stamp by themselves, so it happens that
 //! two of them give the same time; the winner must be the same wherever and in whatever order the two arrive (R3).
 
-use crate::world::{NOW, World, family, stamp};
-use tidemark_base::{CellRef, ReadSpec, RegionId, Stamp};
+use crate::world::{NOW, World, commit_ts, family};
+use tidemark_base::{CellRef, CommitTs, ReadSpec, RegionId};
 
 fn put(world: &World, region: u16, value: &str) {
     let mut batch = world.engine().write_batch();
@@ -10,10 +10,10 @@ fn put(world: &World, region: u16, value: &str) {
         row: b"r",
         family: family(0),
         qualifier: b"q",
-        version: NOW,
-        stamp: Stamp {
+        timestamp: NOW,
+        commit_ts: CommitTs {
             region: RegionId(region),
-            ..stamp(1)
+            ..commit_ts(1)
         },
         value: value.as_bytes(),
     });

@@ -4,10 +4,11 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use std::sync::{Arc, OnceLock};
 use tempfile::TempDir;
-use tidemark_base::row_entry::{Fact, OwnedScope};
+use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::schema::{Compression, Layout};
 use tidemark_base::{
-    CellRef, FamilyId, FamilySettings, ReadSpec, RegionId, RowRange, Stamp, TableSchema, TombstoneRef, VersionRange,
+    CellRef, CommitTs, FamilyId, FamilySettings, ReadSpec, RegionId, RowRange, TableSchema, TimestampRange,
+    TombstoneRef,
 };
 use tidemark_engine::{CellCursor, Engine, EngineError, MemoryEngine, RocksEngine, RocksSettings, RocksShared};
 use tidemark_oracle::VisibleCell;
@@ -48,37 +49,37 @@ pub fn new_family(index: usize) -> FamilySettings {
 }
 
 /// The `n`-th stamp; 20 s after 1970 and later, so that a replica that has applied one is not behind [`LATEST_NOW`].
-pub fn stamp(n: u64) -> Stamp {
-    Stamp {
+pub fn commit_ts(n: u64) -> CommitTs {
+    CommitTs {
         epoch: 0,
         hlc: (20_000 + n) << 16,
         region: RegionId(1),
     }
 }
 
-pub fn cell(row: &str, family_index: usize, qualifier: &str, version: i64, n: u64, value: &str) -> Fact {
-    Fact::Cell {
+pub fn cell(row: &str, family_index: usize, qualifier: &str, timestamp: i64, n: u64, value: &str) -> RowEntry {
+    RowEntry::Cell {
         row: row.to_owned().into(),
         family: family(family_index),
         qualifier: qualifier.to_owned().into(),
-        version,
-        stamp: stamp(n),
+        timestamp,
+        commit_ts: commit_ts(n),
         value: value.to_owned().into(),
     }
 }
 
-pub fn tombstone(row: &str, scope: OwnedScope, versions: VersionRange, n: u64) -> Fact {
-    Fact::Tombstone {
+pub fn tombstone(row: &str, scope: OwnedScope, timestamps: TimestampRange, n: u64) -> RowEntry {
+    RowEntry::Tombstone {
         row: row.to_owned().into(),
         scope,
-        versions,
-        stamp: stamp(n),
+        timestamps,
+        commit_ts: commit_ts(n),
     }
 }
 
-pub fn stamp_of(fact: &Fact) -> Stamp {
-    match fact {
-        Fact::Cell { stamp, .. } | Fact::Tombstone { stamp, .. } => *stamp,
+pub fn commit_ts_of(row_entry: &RowEntry) -> CommitTs {
+    match row_entry {
+        RowEntry::Cell { commit_ts, .. } | RowEntry::Tombstone { commit_ts, .. } => *commit_ts,
     }
 }
 
@@ -193,16 +194,16 @@ impl World {
 }
 
 /// Facts over a small space, so that they meet. A cell's value follows from its coordinate and stamp (R5).
-pub fn any_fact() -> impl Strategy<Value = Fact> {
+pub fn any_row_entry() -> impl Strategy<Value = RowEntry> {
     let row = prop_oneof![Just(""), Just("a"), Just("a\0"), Just("b")];
     let qualifier = prop_oneof![Just(""), Just("x"), Just("x\0"), Just("y")];
-    let version = || NOW - 5..NOW + 2;
-    let cells = (row.clone(), 0usize..3, qualifier.clone(), version(), 0u64..40)
+    let timestamp = || NOW - 5..NOW + 2;
+    let cells = (row.clone(), 0usize..3, qualifier.clone(), timestamp(), 0u64..40)
         .prop_map(|(row, f, q, v, n)| cell(row, f, q, v, n, &format!("{n}/{v}/{q}")));
-    let versions = prop_oneof![
-        3 => Just(VersionRange::ALL),
-        1 => version().prop_map(VersionRange::one),
-        1 => (version(), version()).prop_map(|(a, b)| VersionRange { from: a.min(b), to: a.max(b) }),
+    let timestamps = prop_oneof![
+        3 => Just(TimestampRange::ALL),
+        1 => timestamp().prop_map(TimestampRange::one),
+        1 => (timestamp(), timestamp()).prop_map(|(a, b)| TimestampRange { from: a.min(b), to: a.max(b) }),
     ];
     let scope = (
         0usize..3,
@@ -221,23 +222,23 @@ pub fn any_fact() -> impl Strategy<Value = Fact> {
                 end: end.map(|end: &str| end.to_owned().into()),
             },
         });
-    let tombstones = (row, scope, versions, 0u64..40).prop_map(|(row, s, v, n)| tombstone(row, s, v, n));
+    let tombstones = (row, scope, timestamps, 0u64..40).prop_map(|(row, s, v, n)| tombstone(row, s, v, n));
     prop_oneof![5 => cells, 1 => tombstones]
 }
 
 /// Facts of one column, so that version limits and eras have something to decide.
-pub fn any_fact_of_one_column() -> impl Strategy<Value = Fact> {
-    let version = || NOW - 5..NOW + 2;
-    let cells = (version(), 0u64..40).prop_map(|(v, n)| cell("a", 0, "x", v, n, &format!("{n}/{v}/x")));
-    let versions = prop_oneof![
-        1 => Just(VersionRange::ALL),
-        4 => version().prop_map(VersionRange::one),
+pub fn any_row_entry_of_one_column() -> impl Strategy<Value = RowEntry> {
+    let timestamp = || NOW - 5..NOW + 2;
+    let cells = (timestamp(), 0u64..40).prop_map(|(v, n)| cell("a", 0, "x", v, n, &format!("{n}/{v}/x")));
+    let timestamps = prop_oneof![
+        1 => Just(TimestampRange::ALL),
+        4 => timestamp().prop_map(TimestampRange::one),
     ];
     let column = OwnedScope::Column {
         family: family(0),
         qualifier: "x".into(),
     };
-    let tombstones = (versions, 0u64..40).prop_map(move |(v, n)| tombstone("a", column.clone(), v, n));
+    let tombstones = (timestamps, 0u64..40).prop_map(move |(v, n)| tombstone("a", column.clone(), v, n));
     prop_oneof![5 => cells, 1 => tombstones]
 }
 
@@ -280,42 +281,45 @@ pub fn visible(cell: &CellRef<'_>) -> VisibleCell {
         row: Bytes::copy_from_slice(cell.row),
         family: cell.family,
         qualifier: Bytes::copy_from_slice(cell.qualifier),
-        version: cell.version,
-        stamp: cell.stamp,
+        timestamp: cell.timestamp,
+        commit_ts: cell.commit_ts,
         value: Bytes::copy_from_slice(cell.value),
     }
 }
 
 /// Adds facts to an engine, in one atomic write.
-pub fn write_engine<'a>(engine: &dyn Engine, facts: impl IntoIterator<Item = &'a Fact>) -> Result<(), EngineError> {
+pub fn write_engine<'a>(
+    engine: &dyn Engine,
+    row_entries: impl IntoIterator<Item = &'a RowEntry>,
+) -> Result<(), EngineError> {
     let mut batch = engine.write_batch();
-    for fact in facts {
-        match fact {
-            Fact::Cell {
+    for row_entry in row_entries {
+        match row_entry {
+            RowEntry::Cell {
                 row,
                 family,
                 qualifier,
-                version,
-                stamp,
+                timestamp,
+                commit_ts,
                 value,
             } => batch.put_cell(CellRef {
                 row,
                 family: *family,
                 qualifier,
-                version: *version,
-                stamp: *stamp,
+                timestamp: *timestamp,
+                commit_ts: *commit_ts,
                 value,
             }),
-            Fact::Tombstone {
+            RowEntry::Tombstone {
                 row,
                 scope,
-                versions,
-                stamp,
+                timestamps,
+                commit_ts,
             } => batch.put_tombstone(TombstoneRef {
                 row,
                 scope: scope.borrow(),
-                versions: *versions,
-                stamp: *stamp,
+                timestamps: *timestamps,
+                commit_ts: *commit_ts,
             }),
         }
     }
@@ -329,6 +333,6 @@ pub fn digest(engine: &dyn Engine) -> tidemark_oracle::Digest {
         rows: digest.rows,
         cells: digest.cells,
         content_hash: digest.content_hash,
-        stamps_hash: digest.stamps_hash,
+        commit_ts_hash: digest.commit_ts_hash,
     }
 }

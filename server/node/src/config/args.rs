@@ -68,7 +68,7 @@ pub struct Options {
     pub region: Option<String>,
     /// Number of the region, 1..=65535.
     #[arg(long, global = true, value_name = "N")]
-    pub region_number: Option<u16>,
+    pub region_id: Option<u16>,
     /// gRPC address.
     #[arg(long, global = true, value_name = "IP:PORT")]
     pub listen: Option<String>,
@@ -113,7 +113,7 @@ impl Options {
         set("node.id", self.node_id.map(Value::from));
         set("node.zone", self.zone.as_deref().map(Value::from));
         set("region.name", self.region.as_deref().map(Value::from));
-        set("region.number", self.region_number.map(Value::from));
+        set("region.number", self.region_id.map(Value::from));
         set("listen.grpc", self.listen.as_deref().map(Value::from));
         set("listen.admin", self.admin_listen.as_deref().map(Value::from));
         set("listen.insecure", self.insecure.then(|| Value::from(true)));

@@ -12,7 +12,7 @@
 //! clocks that differ and nobody else to ask, give no stamps until one of the clocks is mended.
 //!
 //! With fewer than three nodes a tablet has one replica, and nobody takes over from a node that gives no stamps. There one that was started
-//! again beside a wrong clock would refuse every write, so it believes its own. The price: it does so too if its own is the wrong one.
+//! again beside a wrong clock would reject every write, so it believes its own. The price: it does so too if its own is the wrong one.
 //! Its log says that the clocks differ.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! The disk guard: writes are refused while the free space is under the reserve, so that the Raft log, votes and flushes
+//! The disk guard: writes are rejected while the free space is under the reserve, so that the Raft log, votes and flushes
 //! of what has been accepted always find room. Space is looked at, not assumed: when it returns, writes return, without
 //! a restart.
 
@@ -52,7 +52,7 @@ impl DiskGauge {
         was != is
     }
 
-    /// True while writes must be refused.
+    /// True while writes must be rejected.
     pub fn is_low(&self) -> bool {
         self.low.load(Ordering::Relaxed)
     }

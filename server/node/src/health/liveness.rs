@@ -2,15 +2,15 @@
 //! leadership should go back to the replica that the catalog prefers.
 
 use crate::health::clock_offset::{self, Comparison, OwnClock};
-use crate::tablets::registry::TabletKeeper;
+use crate::tablets::registry::TabletRegistry;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
 use tidemark_catalog::{Catalog, Leaders};
-use tidemark_runtime::{ClockVerdict, FoundRight, SharedClock, Shutdown};
-use tidemark_services::{PeerClients, Pong, TabletDirectory};
+use tidemark_runtime::{ClockAnchor, ClockVerdict, SharedClock, Shutdown};
+use tidemark_services::{NodeClients, Pong, TabletDirectory};
 use tracing::{info, warn};
 
 /// Between two rounds of pings.
@@ -25,9 +25,9 @@ pub struct Liveness {
     /// Placement.
     pub catalog: Catalog,
     /// This node's tablets.
-    pub keeper: Arc<TabletKeeper>,
+    pub keeper: Arc<TabletRegistry>,
     /// The way to the neighbours.
-    pub peers: Arc<PeerClients>,
+    pub peers: Arc<NodeClients>,
     /// Where leaders are noted.
     pub leaders: Leaders,
     /// Time.
@@ -37,7 +37,7 @@ pub struct Liveness {
     /// Since when (monotonic milliseconds) each neighbour has answered without a gap, and without trouble.
     pub steady_since: Mutex<BTreeMap<NodeId, u64>>,
     /// When this node's clock was last found right; `None` = never yet.
-    pub found_right: Mutex<Option<FoundRight>>,
+    pub found_right: Mutex<Option<ClockAnchor>>,
 }
 
 impl Liveness {
@@ -120,7 +120,7 @@ impl Liveness {
         };
         let Comparison { trusted, found_right } = clock_offset::compare(&own, offsets_ms);
         if found_right {
-            *right_since = Some(FoundRight::now(&self.clock));
+            *right_since = Some(ClockAnchor::now(&self.clock));
         }
         if trusted.contains(&self.node) {
             self.clock_verdict.believe();
@@ -197,12 +197,12 @@ impl Liveness {
     }
 }
 
-/// Notes since when a neighbour could lead; true if it could before. One in trouble (no room, a log that takes nothing) would refuse
+/// Notes since when a neighbour could lead; true if it could before. One in trouble (no room, a log that takes nothing) would reject
 /// what it is handed.
 fn note_steady(steady: &mut BTreeMap<NodeId, u64>, node: NodeId, pong: Option<&Pong>, now_ms: u64) -> bool {
     let before = steady.contains_key(&node);
     match pong {
-        Some(pong) if pong.trouble.is_empty() => {
+        Some(pong) if pong.error.is_empty() => {
             steady.entry(node).or_insert(now_ms);
         }
         _ => {
@@ -221,7 +221,7 @@ mod tests {
         let (node, mut steady) = (NodeId(2), BTreeMap::new());
         let well = Pong::default();
         let full = Pong {
-            trouble: "disk low".into(),
+            error: "disk low".into(),
             ..Pong::default()
         };
         assert!(!note_steady(&mut steady, node, Some(&well), 1));

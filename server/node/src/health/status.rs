@@ -2,7 +2,7 @@
 
 use crate::health::disk::DiskGauge;
 use crate::settings::Settings;
-use crate::tablets::registry::TabletKeeper;
+use crate::tablets::registry::TabletRegistry;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,16 +12,16 @@ use tidemark_base::{NodeId, TabletId};
 use tidemark_catalog::Catalog;
 use tidemark_consensus::{FileLog, GroupStatus};
 use tidemark_ops::Readiness;
-use tidemark_runtime::coverage::Mark;
+use tidemark_runtime::coverage::CoverageMark;
 use tidemark_runtime::{ClockVerdict, GaugeFamily, Metrics, SharedClock};
 use tidemark_services::{DiskGuard, LeadingGroup, NodeInfo, Pong, TabletDirectory};
 use tidemark_tablet::ReplicationState;
 
 /// Everything about this node that others ask for.
-pub struct NodeFacts {
+pub struct NodeStatus {
     settings: Settings,
     catalog: Catalog,
-    keeper: Arc<TabletKeeper>,
+    keeper: Arc<TabletRegistry>,
     disk: Arc<DiskGauge>,
     log: Arc<FileLog>,
     clock: SharedClock,
@@ -31,23 +31,23 @@ pub struct NodeFacts {
     disk_free: GaugeFamily,
     log_bytes: GaugeFamily,
     tablets: GaugeFamily,
-    at_rest: GaugeFamily,
+    quiescent: GaugeFamily,
     /// Bytes on disk of each tablet, as last measured: neighbours ask several times a second.
     tablet_bytes: Mutex<BTreeMap<TabletId, u64>>,
 }
 
-impl NodeFacts {
+impl NodeStatus {
     /// Facts about a node that has just been built.
     pub fn new(
         settings: Settings,
         catalog: Catalog,
-        keeper: Arc<TabletKeeper>,
+        keeper: Arc<TabletRegistry>,
         disk: Arc<DiskGauge>,
         log: Arc<FileLog>,
         (clock, clock_verdict): (SharedClock, Arc<ClockVerdict>),
         metrics: Metrics,
-    ) -> NodeFacts {
-        NodeFacts {
+    ) -> NodeStatus {
+        NodeStatus {
             settings,
             catalog,
             keeper,
@@ -63,9 +63,9 @@ impl NodeFacts {
                 &[],
             ),
             log_bytes: metrics.gauge("tidemark_raft_log_bytes", "Bytes of Raft log segments on disk", &[]),
-            tablets: metrics.gauge("tidemark_tablets_count", "Replicas on this node, by role", &["role"]),
-            at_rest: metrics.gauge(
-                "tidemark_tablets_at_rest_count",
+            tablets: metrics.gauge("tidemark_replicas", "Replicas on this node, by role", &["role"]),
+            quiescent: metrics.gauge(
+                "tidemark_replicas_quiescent",
                 "Replicas on this node that have nothing to do and send nothing",
                 &[],
             ),
@@ -106,8 +106,8 @@ impl NodeFacts {
         let all = self.keeper.all();
         let leaders = all.iter().filter(|t| t.group().leadership().is_own()).count();
         self.tablets.with(&["leader"]).set(leaders as f64);
-        let at_rest = all.iter().filter(|t| t.group().is_at_rest()).count();
-        self.at_rest.plain().set(at_rest as f64);
+        let quiescent = all.iter().filter(|t| t.group().is_quiescent()).count();
+        self.quiescent.plain().set(quiescent as f64);
         self.tablets.with(&["follower"]).set((all.len() - leaders) as f64);
         let bytes = all.iter().map(|t| (t.descriptor().tablet, t.engine().disk_bytes()));
         *self.tablet_bytes.lock() = bytes.collect();
@@ -126,7 +126,7 @@ impl NodeFacts {
             .iter()
             .map(|tablet| {
                 let s = tablet.group().status();
-                let (rows_made, rows_from) = rows(&tablet.replication_state());
+                let (rows_local, rows_from) = rows(&tablet.replication_state());
                 serde_json::json!({
                     "tablet": tablet.descriptor().tablet.0,
                     "table": tablet.descriptor().table_name,
@@ -136,12 +136,12 @@ impl NodeFacts {
                     "applied": s.applied_index,
                     "durable": s.durable_index,
                     "last": s.last_index,
-                    "at_rest": tablet.group().is_at_rest(),
+                    "quiescent": tablet.group().is_quiescent(),
                     "purged": s.purged_index,
                     "snapshot": s.snapshot_index,
-                    "rows_made": rows_made,
+                    "rows_local": rows_local,
                     "rows_from": rows_from,
-                    "trouble": tablet.trouble(),
+                    "error": tablet.error(),
                 })
             })
             .collect();
@@ -153,14 +153,14 @@ impl NodeFacts {
             "disk_free_bytes": self.disk.free_bytes(),
             "disk_low": self.disk.is_low(),
             "raft_log_bytes": self.log.bytes_on_disk(),
-            "trouble": self.trouble(),
+            "error": self.error(),
             "tablets": tablets,
             "marks": marks(),
         })
     }
 
     /// What is wrong with this node, in words; empty = nothing.
-    pub fn trouble(&self) -> String {
+    pub fn error(&self) -> String {
         let mut parts: Vec<String> = Vec::new();
         // Or its neighbours would hand back the leaderships that it has just handed over.
         if self.stopping.load(Ordering::Relaxed) {
@@ -183,12 +183,7 @@ impl NodeFacts {
         if let Some(why) = self.catalog.group().status().fault {
             parts.push(format!("the catalog replica stopped: {why}; restart this node"));
         }
-        parts.extend(
-            self.keeper
-                .troubles()
-                .into_iter()
-                .map(|(id, why)| format!("{id}: {why}")),
-        );
+        parts.extend(self.keeper.errors().into_iter().map(|(id, why)| format!("{id}: {why}")));
         parts.join("; ")
     }
 }
@@ -216,18 +211,18 @@ fn rows(state: &ReplicationState) -> (u64, BTreeMap<u16, u64>) {
     for (stream, at) in &state.streams {
         *from.entry(stream.region.0).or_default() += at.rows_applied;
     }
-    (state.facts.saturating_sub(from.values().sum()), from)
+    (state.row_entries.saturating_sub(from.values().sum()), from)
 }
 
 /// Rare events since the process started: what a test run of real servers looks for.
 fn marks() -> serde_json::Value {
-    let all = Mark::ALL
+    let all = CoverageMark::ALL
         .iter()
         .map(|mark| (mark.name().to_owned(), tidemark_runtime::coverage::count(*mark).into()));
     serde_json::Value::Object(all.collect())
 }
 
-impl Readiness for NodeFacts {
+impl Readiness for NodeStatus {
     fn lost(&self) -> Option<String> {
         let why = self.log.poisoned()?;
         Some(format!("the Raft log takes nothing more: {why}"))
@@ -262,7 +257,7 @@ impl Readiness for NodeFacts {
     }
 }
 
-impl NodeInfo for NodeFacts {
+impl NodeInfo for NodeStatus {
     fn pong(&self) -> Pong {
         let all = self.keeper.all();
         let bytes = self.tablet_bytes.lock();
@@ -274,8 +269,8 @@ impl NodeInfo for NodeFacts {
                 group: tablet.group().id(),
                 term: leadership.term,
                 disk_bytes: bytes.get(&tablet.descriptor().tablet).copied().unwrap_or(0),
-                trouble: tablet
-                    .trouble()
+                error: tablet
+                    .error()
                     .or_else(|| lacking(&tablet.group().status()))
                     .unwrap_or_default(),
             })
@@ -287,13 +282,13 @@ impl NodeInfo for NodeFacts {
             tablets: all.len() as u32,
             disk_used_bytes: self.disk.used_bytes(),
             disk_free_bytes: self.disk.free_bytes(),
-            trouble: self.trouble(),
+            error: self.error(),
             leading,
         }
     }
 }
 
-impl DiskGuard for NodeFacts {
+impl DiskGuard for NodeStatus {
     fn is_low(&self) -> bool {
         self.disk.is_low() || self.log.stalled_no_space()
     }
@@ -360,9 +355,9 @@ mod tests {
     async fn a_node_that_stops_is_given_no_leadership_back() {
         let dir = tempfile::tempdir().unwrap();
         let node = Node::start(settings::alone_in(dir.path())).await.unwrap();
-        assert_eq!(node.facts().pong().trouble, "");
-        node.facts().set_stopping();
-        assert_eq!(node.facts().pong().trouble, "stopping");
+        assert_eq!(node.status().pong().error, "");
+        node.status().set_stopping();
+        assert_eq!(node.status().pong().error, "stopping");
         node.stop("the test is over").await.unwrap();
     }
 
@@ -370,10 +365,10 @@ mod tests {
     async fn a_clock_that_is_not_believed_is_trouble_of_its_node() {
         let dir = tempfile::tempdir().unwrap();
         let node = Node::start(settings::alone_in(dir.path())).await.unwrap();
-        let facts = node.facts();
+        let status = node.status();
         let is_said = || {
-            facts.clock_verdict.doubt("it is an hour ahead");
-            facts.trouble().contains("it is an hour ahead")
+            status.clock_verdict.doubt("it is an hour ahead");
+            status.error().contains("it is an hour ahead")
         };
         // The node may find its clock right just between the two, but not twice in a row.
         assert!((0..2).any(|_| is_said()));
@@ -399,7 +394,7 @@ mod tests {
             (id, state)
         };
         let state = ReplicationState {
-            facts: 100,
+            row_entries: 100,
             streams: [stream(2, 1, 10), stream(2, 2, 5), stream(3, 1, 7)].into(),
             ..ReplicationState::default()
         };

@@ -1,14 +1,14 @@
 //! The node's slow loops: measuring, flushing, forgetting garbage, and making itself known to the catalog.
 //!
 //! ```text
-//! disk, memory      five times a second     waits for nothing: writes are refused and taken again by its last look
+//! disk, memory      five times a second     waits for nothing: writes are rejected and taken again by its last look
 //! tablets           every second            waits for proposals: flushes that are due, quarantine, tokens
 //! garbage           where it is due         waits for one tablet after the other to be rewritten, which may take hours
 //! ```
 
-use crate::health::status::NodeFacts;
+use crate::health::status::NodeStatus;
 use crate::identity::DataDir;
-use crate::tablets::registry::TabletKeeper;
+use crate::tablets::registry::TabletRegistry;
 use anyhow::{Context, Result};
 use futures::future::join_all;
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use std::time::Duration;
 use tidemark_base::{GroupId, Reason, TabletId};
 use tidemark_catalog::{Catalog, Command};
 use tidemark_consensus::{FileLog, LogStore};
-use tidemark_runtime::{Entropy, Shutdown};
-use tidemark_services::{NodeIdentity, PeerClients, TabletDirectory};
+use tidemark_runtime::{RngSource, Shutdown};
+use tidemark_services::{NodeClients, NodeIdentity, TabletDirectory};
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
@@ -34,7 +34,7 @@ const NOBODY: GroupId = GroupId(0);
 const BEGIN_LIMIT: Duration = Duration::from_secs(30);
 
 /// Makes the Raft log exist on disk and notes in the identity that it does, before any group runs: from here on a directory
-/// without its log is refused, and no vote or entry was promised before that. Not by a look now and then, which leaves a
+/// without its log is rejected, and no vote or entry was promised before that. Not by a look now and then, which leaves a
 /// moment in which a promise could be lost unseen.
 pub async fn begin_log(data: &DataDir, log: &FileLog) -> Result<()> {
     if log.segments() == 0 {
@@ -51,14 +51,14 @@ pub async fn begin_log(data: &DataDir, log: &FileLog) -> Result<()> {
 }
 
 /// Watches the disk, and the memory that all tablets share, until told to stop.
-pub async fn watch_disk(facts: Arc<NodeFacts>, keeper: Arc<TabletKeeper>, shutdown: Shutdown) {
+pub async fn watch_disk(status: Arc<NodeStatus>, keeper: Arc<TabletRegistry>, shutdown: Shutdown) {
     loop {
-        if facts.measure_disk() {
-            let (free, reserve) = (facts.disk().free_bytes(), facts.disk().reserve_bytes());
-            if facts.disk().is_low() {
+        if status.measure_disk() {
+            let (free, reserve) = (status.disk().free_bytes(), status.disk().reserve_bytes());
+            if status.disk().is_low() {
                 warn!(
                     free,
-                    reserve, "the disk is nearly full: writes are refused until space returns"
+                    reserve, "the disk is nearly full: writes are rejected until space returns"
                 );
             } else {
                 info!(free, reserve, "disk space has returned: writes are taken again");
@@ -73,9 +73,9 @@ pub async fn watch_disk(facts: Arc<NodeFacts>, keeper: Arc<TabletKeeper>, shutdo
 }
 
 /// Measures and tends the tablets until told to stop.
-pub async fn tend_tablets(facts: Arc<NodeFacts>, keeper: Arc<TabletKeeper>, shutdown: Shutdown) {
+pub async fn tend_tablets(status: Arc<NodeStatus>, keeper: Arc<TabletRegistry>, shutdown: Shutdown) {
     loop {
-        facts.measure_tablets();
+        status.measure_tablets();
         let tablets = keeper.all();
         // All at once: one without a quorum lets its proposal wait for seconds.
         join_all(tablets.iter().map(|tablet| tablet.tend())).await;
@@ -87,7 +87,7 @@ pub async fn tend_tablets(facts: Arc<NodeFacts>, keeper: Arc<TabletKeeper>, shut
 }
 
 /// Collects garbage where it is due until told to stop: in one tablet at a time, because each collection keeps the disk busy.
-pub async fn collect_garbage(keeper: Arc<TabletKeeper>, shutdown: Shutdown) {
+pub async fn collect_garbage(keeper: Arc<TabletRegistry>, shutdown: Shutdown) {
     loop {
         let ids: Vec<TabletId> = keeper.all().iter().map(|tablet| tablet.descriptor().tablet).collect();
         for id in ids {
@@ -104,22 +104,22 @@ pub async fn collect_garbage(keeper: Arc<TabletKeeper>, shutdown: Shutdown) {
 }
 
 /// Bootstraps the catalog if it is new, and registers this node (again with each start: address, zone and version may have
-/// changed). Tries until it is done, or refused for good because the number belongs to another incarnation; readiness waits
+/// changed). Tries until it is done, or rejected for good because the number belongs to another incarnation; readiness waits
 /// for it.
 pub async fn register(
-    facts: Arc<NodeFacts>,
+    status: Arc<NodeStatus>,
     catalog: Catalog,
-    peers: Arc<PeerClients>,
+    peers: Arc<NodeClients>,
     identity: NodeIdentity,
-    entropy: Entropy,
+    rng_source: RngSource,
     shutdown: Shutdown,
 ) {
-    let settings = facts.settings();
+    let settings = status.settings();
     loop {
         let step = async {
             // Only founders found; a node that joins later sees the catalog after it has registered.
             if settings.seeds.contains_key(&settings.node) && catalog.view().cluster_id.is_none() {
-                let cluster_id = format!("{:016x}{:016x}", entropy.next_u64(), entropy.next_u64());
+                let cluster_id = format!("{:016x}{:016x}", rng_source.next_u64(), rng_source.next_u64());
                 catalog.execute(Command::Bootstrap { cluster_id }).await?;
             }
             catalog
@@ -128,18 +128,18 @@ pub async fn register(
                     address: settings.advertise.clone(),
                     zone: settings.typed.node.zone.clone(),
                     version: env!("CARGO_PKG_VERSION").to_owned(),
-                    now_ms: facts.now_ms(),
+                    now_ms: status.now_ms(),
                     incarnation: identity.incarnation.clone(),
                 })
                 .await
         };
         match step.await {
             Ok(_) => {
-                facts.set_registered();
+                status.set_registered();
                 info!(node = settings.node.0, "registered in the catalog");
                 return;
             }
-            Err(e) if e.reason() == Reason::NodeIdInUse => return peers.note_refusal(&e),
+            Err(e) if e.reason() == Reason::NodeIdInUse => return peers.note_rejection(&e),
             Err(e) => tracing::debug!(error = %e, "cannot register yet"),
         }
         tokio::select! {
@@ -152,7 +152,7 @@ pub async fn register(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::{Space, Storage, Surroundings, SystemStorage};
+    use crate::env::{Env, Space, Storage, SystemStorage};
     use crate::serve::Node;
     use crate::settings::{self, Settings};
     use std::path::Path;
@@ -200,11 +200,11 @@ mod tests {
             engines: MemoryFactory::new(),
             free_bytes: Arc::new(AtomicU64::new(u64::MAX)),
         };
-        let surroundings = Surroundings {
+        let env = Env {
             storage: Arc::new(storage.clone()),
-            ..Surroundings::system(&settings)
+            ..Env::system(&settings)
         };
-        let node = Node::start_in(settings, surroundings).await.unwrap();
+        let node = Node::start_in(settings, env).await.unwrap();
         (node, storage)
     }
 
@@ -224,13 +224,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let settings = settings::alone_in(dir.path());
         let (node, storage) = started(settings).await;
-        let facts = node.facts().clone();
-        let reserve = facts.disk().reserve_bytes();
+        let status = node.status().clone();
+        let reserve = status.disk().reserve_bytes();
         storage.free_bytes.store(reserve - 1, Ordering::Relaxed);
-        soon("clients are refused", || facts.is_low()).await;
-        assert!(!facts.is_low_for_peers());
+        soon("clients are rejected", || status.is_low()).await;
+        assert!(!status.is_low_for_peers());
         storage.free_bytes.store(reserve / 2 - 1, Ordering::Relaxed);
-        soon("peers are refused too", || facts.is_low_for_peers()).await;
+        soon("peers are rejected too", || status.is_low_for_peers()).await;
         node.stop("the test is over").await.unwrap();
     }
 
@@ -238,10 +238,10 @@ mod tests {
     async fn the_disk_is_watched_while_a_collection_takes_long() {
         let dir = tempfile::tempdir().unwrap();
         let mut settings = settings::alone_in(dir.path());
-        settings.garbage_interval = Duration::from_millis(1);
+        settings.gc_interval = Duration::from_millis(1);
         let (node, storage) = started(settings).await;
         let create = Command::CreateTable {
-            request_id: RequestId::random(&Entropy::from_os()),
+            request_id: RequestId::random(&RngSource::from_os()),
             name: "t".into(),
             families: Vec::new(),
             split_at: Vec::new(),
@@ -256,14 +256,14 @@ mod tests {
 
         // A collection begins with an entry that says how late it is. This one is not applied before its proposer gives up.
         let engine = storage.engines.engine(tablet().unwrap().descriptor().tablet).unwrap();
-        engine.refuse_commits(0, u64::MAX);
-        soon("a collection is under way", || engine.refusals_left() < u64::MAX).await;
+        engine.reject_commits(0, u64::MAX);
+        soon("a collection is under way", || engine.rejections_left() < u64::MAX).await;
         storage.free_bytes.store(0, Ordering::Relaxed);
-        soon("writes are refused", || node.facts().disk().is_low()).await;
+        soon("writes are rejected", || node.status().disk().is_low()).await;
         storage.free_bytes.store(u64::MAX, Ordering::Relaxed);
-        soon("writes are taken again", || !node.facts().disk().is_low()).await;
+        soon("writes are taken again", || !node.status().disk().is_low()).await;
 
-        engine.refuse_commits(0, 0);
+        engine.reject_commits(0, 0);
         node.stop("the test is over").await.unwrap();
     }
 }

@@ -16,7 +16,7 @@ use tidemark_catalog::{Catalog, CatalogView, TabletRecord};
 use tidemark_consensus::{GroupStatus, Host};
 use tidemark_replication::{NodeReport, TabletAccess};
 use tidemark_runtime::{ClockVerdict, Metrics, SharedClock, Shutdown, Tasks};
-use tidemark_services::{PeerClients, TabletDirectory};
+use tidemark_services::{NodeClients, TabletDirectory};
 use tidemark_tablet::{EngineFactory, Tablet, TabletDescriptor, TabletOptions, TabletSettings};
 use tracing::{error, info, warn};
 
@@ -38,7 +38,7 @@ const FLUSHED_AT_ONCE: usize = 4;
 const STOP_LIMIT: Duration = Duration::from_secs(5);
 
 /// What a tablet needs to start on this node.
-pub struct TabletKit {
+pub struct TabletDeps {
     /// This node.
     pub node: NodeId,
     /// Raft groups.
@@ -58,8 +58,8 @@ pub struct TabletKit {
 }
 
 /// The tablets that run here.
-pub struct TabletKeeper {
-    kit: TabletKit,
+pub struct TabletRegistry {
+    kit: TabletDeps,
     catalog: Catalog,
     running: RwLock<BTreeMap<TabletId, Tablet>>,
     /// Why a tablet that should run does not, and when that was noticed (monotonic milliseconds).
@@ -68,10 +68,10 @@ pub struct TabletKeeper {
     asked_to_flush: Mutex<Option<(TabletId, u64, u32)>>,
 }
 
-impl TabletKeeper {
+impl TabletRegistry {
     /// A keeper with nothing running yet.
-    pub fn new(kit: TabletKit, catalog: Catalog) -> Arc<TabletKeeper> {
-        Arc::new(TabletKeeper {
+    pub fn new(kit: TabletDeps, catalog: Catalog) -> Arc<TabletRegistry> {
+        Arc::new(TabletRegistry {
             kit,
             catalog,
             running: RwLock::default(),
@@ -197,7 +197,7 @@ impl TabletKeeper {
     /// A poisoned engine or a fault of the group ends the replica; reopening replays from the flushed cut. Where the
     /// cause has not gone (a damaged file) the reopening fails, and says so again at most every few seconds.
     async fn mend(&self, view: &CatalogView, record: &TabletRecord, tablet: Tablet) {
-        let Some(trouble) = tablet.trouble() else {
+        let Some(trouble) = tablet.error() else {
             return;
         };
         if !self.may_try_again(record.id) {
@@ -262,7 +262,7 @@ impl TabletKeeper {
     }
 
     /// What is wrong with tablets of this node, in words; empty = nothing.
-    pub fn troubles(&self) -> BTreeMap<TabletId, String> {
+    pub fn errors(&self) -> BTreeMap<TabletId, String> {
         let mut out: BTreeMap<TabletId, String> = self
             .troubled
             .read()
@@ -271,7 +271,7 @@ impl TabletKeeper {
             .map(|(id, (why, _))| (*id, why.clone()))
             .collect();
         for tablet in self.all() {
-            if let Some(why) = tablet.trouble() {
+            if let Some(why) = tablet.error() {
                 out.insert(tablet.descriptor().tablet, why);
             }
         }
@@ -337,7 +337,7 @@ impl TabletKeeper {
     }
 }
 
-impl TabletDirectory for TabletKeeper {
+impl TabletDirectory for TabletRegistry {
     fn get(&self, tablet: TabletId) -> Option<Tablet> {
         self.running.read().get(&tablet).cloned()
     }
@@ -348,11 +348,11 @@ impl TabletDirectory for TabletKeeper {
 }
 
 /// The replication layer's way to tablets: local ones directly, the others at their leaders.
-pub struct TabletGate {
+pub struct TabletRouter {
     /// This node's tablets.
-    pub keeper: Arc<TabletKeeper>,
+    pub keeper: Arc<TabletRegistry>,
     /// The other nodes.
-    pub peers: Arc<PeerClients>,
+    pub peers: Arc<NodeClients>,
     /// Placement.
     pub catalog: Catalog,
     /// Known leaders.
@@ -361,7 +361,7 @@ pub struct TabletGate {
     pub node: NodeId,
 }
 
-impl TabletGate {
+impl TabletRouter {
     /// The local replica if it leads, else the node that should be asked.
     fn leader_of(&self, tablet: TabletId) -> Result<std::result::Result<Tablet, NodeId>> {
         let local = self.keeper.get(tablet);
@@ -386,7 +386,7 @@ impl TabletGate {
     }
 }
 
-impl TabletGate {
+impl TabletRouter {
     /// Returns when the replica here hears of another leader; never where there is none to hear it.
     async fn leader_moves(&self, tablet: TabletId, from: NodeId) {
         let Some(local) = self.keeper.get(tablet) else {
@@ -401,7 +401,7 @@ impl TabletGate {
 }
 
 #[async_trait]
-impl TabletAccess for TabletGate {
+impl TabletAccess for TabletRouter {
     fn local(&self) -> Vec<Tablet> {
         self.keeper.all()
     }
@@ -444,7 +444,7 @@ impl TabletAccess for TabletGate {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::{Space, Storage, Surroundings, SystemStorage};
+    use crate::env::{Env, Space, Storage, SystemStorage};
     use crate::identity::DataDir;
     use crate::serve::Node;
     use crate::settings::{self, Settings};
@@ -454,7 +454,7 @@ mod tests {
     use tidemark_consensus::testing::FaultyDisk;
     use tidemark_consensus::{FileLogOptions, LogDisk};
     use tidemark_engine::{Engine, EngineError};
-    use tidemark_runtime::Entropy;
+    use tidemark_runtime::RngSource;
     use tidemark_tablet::MemoryFactory;
 
     const SOON: Duration = Duration::from_secs(5);
@@ -520,13 +520,13 @@ mod tests {
     async fn node_with_two(dir: &Path) -> (Node, InPairs) {
         let storage = InPairs::default();
         let settings = settings::alone_in(dir);
-        let surroundings = Surroundings {
+        let env = Env {
             storage: Arc::new(storage.clone()),
-            ..Surroundings::system(&settings)
+            ..Env::system(&settings)
         };
-        let node = Node::start_in(settings, surroundings).await.unwrap();
+        let node = Node::start_in(settings, env).await.unwrap();
         let create = Command::CreateTable {
-            request_id: RequestId::random(&Entropy::from_os()),
+            request_id: RequestId::random(&RngSource::from_os()),
             name: "t".into(),
             families: Vec::new(),
             split_at: vec![Bytes::from_static(b"m")],
@@ -585,10 +585,10 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        let refused = node.catalog().execute(Command::DropTable { name: "t".into() });
-        let both = async { tokio::join!(refused, poisoned) };
-        let (refused, ()) = tokio::time::timeout(6 * SOON, both).await.unwrap();
-        assert!(refused.is_err(), "its log is of no use");
+        let rejected = node.catalog().execute(Command::DropTable { name: "t".into() });
+        let both = async { tokio::join!(rejected, poisoned) };
+        let (rejected, ()) = tokio::time::timeout(6 * SOON, both).await.unwrap();
+        assert!(rejected.is_err(), "its log is of no use");
         let opened = || *storage.asked.0.lock();
         let before = opened();
         tokio::time::sleep(4 * ROUND).await;

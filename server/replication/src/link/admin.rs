@@ -14,11 +14,11 @@
 //! 4  families that only the peer has
 //! 5  link ENABLED, with the peer's table's number: streams start
 //! ```
-//! A refusal in 2 or 3 is rolled back by the call that made the link (the peer rolls itself back). An outcome that is not
+//! A rejection in 2 or 3 is rolled back by the call that made the link (the peer rolls itself back). An outcome that is not
 //! known is not: the peer may have switched on already; the link stays PREPARING, visibly, until the verb is run again or
-//! replication is disabled. Nor is a refusal of a repeat: the feed of the first call holds writes by then.
+//! replication is disabled. Nor is a rejection of a repeat: the feed of the first call holds writes by then.
 
-use crate::link::prepare::{missing_here, refuse_history};
+use crate::link::prepare::{missing_here, reject_history};
 use crate::link::schema_sync::push_schema;
 use crate::protocol::{
     PeerConnector, PeerFamily, PeerLink, PrepareTable, Prepared, RegionIdentity, ReleaseTable, TabletAccess,
@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
 use tidemark_catalog::{Catalog, CatalogView, Command, FamilyRecord, LinkChange, LinkState, PeerRecord, TableRecord};
-use tidemark_runtime::{Entropy, SharedClock};
+use tidemark_runtime::{RngSource, SharedClock};
 
 /// What switching on came to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub(crate) struct Verbs {
     pub(crate) tablets: Arc<dyn TabletAccess>,
     pub(crate) peers: Arc<dyn PeerConnector>,
     pub(crate) clock: SharedClock,
-    pub(crate) entropy: Entropy,
+    pub(crate) rng_source: RngSource,
     pub(crate) patience: Duration,
 }
 
@@ -63,8 +63,8 @@ impl Verbs {
         let mut promised = Prepared::default();
         match state {
             None => {
-                self.refuse_rows(record, &peer.name)?;
-                refuse_history(record, &view.region_name, self.clock.now_ms())?;
+                self.reject_rows(record, &peer.name)?;
+                reject_history(record, &view.region_name, self.clock.now_ms())?;
                 promised = match link.prepare_table(prepare(true)).await {
                     // Somebody switched it on from there meanwhile.
                     Err(error) if error.reason() == Reason::LinkStale && self.is_linked(table, &peer.name) => {
@@ -139,14 +139,14 @@ impl Verbs {
         state: Option<LinkState>,
         error: Error,
     ) -> Error {
-        if refused(&error) && state.is_none() {
+        if rejected(&error) && state.is_none() {
             self.undo(table.id, &table.name, &peer.name).await;
             return error;
         }
         again(&table.name, &peer.name, error)
     }
 
-    /// The link becomes PREPARING and every tablet takes the schema over that names the peer; undone if one refuses, and
+    /// The link becomes PREPARING and every tablet takes the schema over that names the peer; undone if one rejects, and
     /// only if there was no link before (`state`): a feed that an earlier call began holds writes by now.
     pub(crate) async fn prepare_link(
         &self,
@@ -159,7 +159,7 @@ impl Verbs {
         let Err(error) = self.push(id).await else {
             return Ok(());
         };
-        let undone = refused(&error) && state.is_none();
+        let undone = rejected(&error) && state.is_none();
         if undone {
             self.undo(id, table, peer).await;
         }
@@ -195,7 +195,7 @@ impl Verbs {
             &self.catalog,
             &self.tablets,
             &self.clock,
-            &self.entropy,
+            &self.rng_source,
             table,
             require_empty,
             patience,
@@ -211,8 +211,8 @@ impl Verbs {
             .map(|_| ())
     }
 
-    /// An early refusal for the usual case, before anything changes. What decides is the tablets' own check at apply.
-    pub(crate) fn refuse_rows(&self, table: &TableRecord, peer: &str) -> Result<()> {
+    /// An early rejection for the usual case, before anything changes. What decides is the tablets' own check at apply.
+    pub(crate) fn reject_rows(&self, table: &TableRecord, peer: &str) -> Result<()> {
         let view = self.catalog.view();
         let rows = self.tablets.local().into_iter().any(|tablet| {
             tablet.descriptor().table == table.id && tablet.engine().is_empty().is_ok_and(|empty| !empty)
@@ -285,7 +285,7 @@ fn known_peer<'a>(view: &'a CatalogView, peer: &str) -> Result<&'a PeerRecord> {
 async fn check_identity(view: &CatalogView, peer: &PeerRecord, link: &dyn PeerLink) -> Result<()> {
     let us = identity(view);
     let answer = link.identify(us.clone()).await?;
-    let refuse = |reason: Reason, why: String, action: String| {
+    let reject = |reason: Reason, why: String, action: String| {
         Err(Error::new(ErrorKind::FailedPrecondition, reason, why)
             .object(format!("peer {}", peer.name))
             .action(action))
@@ -306,7 +306,7 @@ async fn check_identity(view: &CatalogView, peer: &PeerRecord, link: &dyn PeerLi
             answer.region.region.0,
             peer.addresses.join(",")
         );
-        return refuse(Reason::PeerMismatch, why, action);
+        return reject(Reason::PeerMismatch, why, action);
     }
     if !answer.knows_asker {
         let addresses: Vec<&str> = view.nodes.values().map(|node| node.address.as_str()).collect();
@@ -319,7 +319,7 @@ async fn check_identity(view: &CatalogView, peer: &PeerRecord, link: &dyn PeerLi
             "run in region {}: tidemark peer add {} --region {} --addresses {addresses}",
             peer.name, us.name, us.region.0
         );
-        return refuse(Reason::NotRegisteredAtPeer, why, action);
+        return reject(Reason::NotRegisteredAtPeer, why, action);
     }
     Ok(())
 }
@@ -358,7 +358,7 @@ pub(crate) fn peer_family(family: &FamilyRecord) -> PeerFamily {
 
 /// True for an answer that will be the same next time. After any other the step may have been done, or may be later. That something
 /// exists already comes of another call that was faster: the next plan finds it.
-fn refused(error: &Error) -> bool {
+fn rejected(error: &Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::FailedPrecondition | ErrorKind::InvalidArgument | ErrorKind::NotFound | ErrorKind::Unsupported
@@ -399,7 +399,7 @@ fn merge(promised: Prepared, done: Prepared) -> Prepared {
     }
 }
 
-/// The refusal where one region has a complete link and the other none: it is left from an earlier life of the table, and
+/// The rejection where one region has a complete link and the other none: it is left from an earlier life of the table, and
 /// its watermarks speak of rows that the other may no longer have.
 pub(crate) fn stale(table: &str, here: &str, other: &str) -> Error {
     Error::new(
@@ -413,7 +413,7 @@ pub(crate) fn stale(table: &str, here: &str, other: &str) -> Error {
     ))
 }
 
-/// The refusal of a table that holds rows.
+/// The rejection of a table that holds rows.
 pub(crate) fn not_empty(table: &str, region: &str) -> Error {
     Error::new(
         ErrorKind::FailedPrecondition,
@@ -435,13 +435,13 @@ mod tests {
 
     /// To undo the link over it would throw away what was written meanwhile.
     #[test]
-    fn what_another_call_has_just_made_is_no_refusal() {
-        assert!(!refused(&Error::new(
+    fn what_another_call_has_just_made_is_no_rejection() {
+        assert!(!rejected(&Error::new(
             ErrorKind::AlreadyExists,
             Reason::FamilyExists,
             "m"
         )));
-        assert!(refused(&Error::new(
+        assert!(rejected(&Error::new(
             ErrorKind::FailedPrecondition,
             Reason::FamilyMismatch,
             "m"

@@ -21,12 +21,12 @@ impl Verbs {
         let link = table.and_then(|table| table.links.get(&request.from.name));
         let linked = link.map(|link| link.state);
         if let Some(table) = table {
-            self.refuse_rows(table, &request.from.name)?;
+            self.reject_rows(table, &request.from.name)?;
             if linked.is_none() {
-                refuse_history(table, &view.region_name, self.clock.now_ms())?;
+                reject_history(table, &view.region_name, self.clock.now_ms())?;
             }
         }
-        // INV-42: a complete link is with one table of the asker. An asker without a link takes the refusal of a dry run for
+        // INV-42: a complete link is with one table of the asker. An asker without a link takes the rejection of a dry run for
         // one; one that is complete itself takes it for the answer.
         let other = link.is_some_and(|link| link.peer_table != Some(request.table_id));
         if linked == Some(LinkState::Enabled) && (other || request.dry_run) {
@@ -55,7 +55,7 @@ impl Verbs {
     async fn carry_out(&self, request: &PrepareTable, plan: &Plan) -> Result<()> {
         if plan.create {
             let create = Command::CreateTable {
-                request_id: RequestId::random(&self.entropy),
+                request_id: RequestId::random(&self.rng_source),
                 name: request.table.clone(),
                 families: request.families.iter().map(spec).collect(),
                 split_at: request.split_at.clone(),
@@ -94,7 +94,7 @@ impl Verbs {
 
     async fn alter(&self, table: &str, families: &[PeerFamily], used: BTreeMap<String, u32>) -> Result<()> {
         let alter = Command::AlterTable {
-            request_id: RequestId::random(&self.entropy),
+            request_id: RequestId::random(&self.rng_source),
             name: table.to_owned(),
             add: families.iter().map(spec).collect(),
             set: Vec::new(),
@@ -232,7 +232,7 @@ fn generations(families: &[PeerFamily]) -> BTreeMap<String, u32> {
     families.iter().map(generation).collect()
 }
 
-/// The families that the peer has and this region has not, as a request of the peer to have them here. Refused if this region
+/// The families that the peer has and this region has not, as a request of the peer to have them here. Rejected if this region
 /// cannot have them under the same ids.
 pub(crate) fn missing_here(
     view: &CatalogView,
@@ -265,11 +265,11 @@ fn same_settings(table: &str, here: &PeerFamily, region: &str, there: &PeerFamil
             .ttl_micros
             .map_or("none".to_owned(), |ttl| format!("{} ms", ttl / 1_000))
     };
-    let versions = |family: &PeerFamily| family.max_versions.map_or("no limit".to_owned(), |max| max.to_string());
+    let timestamps = |family: &PeerFamily| family.max_versions.map_or("no limit".to_owned(), |max| max.to_string());
     let compression = |family: &PeerFamily| format!("{:?}", family.compression).to_lowercase();
     let settings: [(&str, String, String); 3] = [
         ("ttl", ttl(here), ttl(there)),
-        ("max_versions", versions(here), versions(there)),
+        ("max_versions", timestamps(here), timestamps(there)),
         ("compression", compression(here), compression(there)),
     ];
     let Some((what, ours, theirs)) = settings.into_iter().find(|(_, ours, theirs)| ours != theirs) else {
@@ -292,11 +292,11 @@ fn same_settings(table: &str, here: &PeerFamily, region: &str, there: &PeerFamil
 
 /// A family that hides versions because of limits that it had earlier cannot be made alike in another region: that history
 /// is not told. A table that is being linked is empty, so the family may as well begin anew.
-pub(crate) fn refuse_history(table: &TableRecord, region: &str, now_ms: u64) -> Result<()> {
+pub(crate) fn reject_history(table: &TableRecord, region: &str, now_ms: u64) -> Result<()> {
     let hides = |family: &&FamilyRecord| {
         let settings = &family.settings;
         // An era that has ended before the first row is written hides nothing.
-        settings.expiry_floor != i64::MIN || settings.past_limits.iter().any(|past| past.until >> 16 >= now_ms)
+        settings.expiry_floor != i64::MIN || settings.previous_limits.iter().any(|past| past.until >> 16 >= now_ms)
     };
     let Some(family) = table.families.iter().find(hides) else {
         return Ok(());
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn families_are_created_added_or_refused() {
+    fn families_are_created_added_or_rejected() {
         let asked = request(vec![family("m", 1), family("n", 0)]);
         assert!(plan_for(None, "west", &asked).unwrap().create);
         let plan = plan_for(Some(&table(&[("m", 1)], &[("m", 2)])), "west", &asked).unwrap();
@@ -395,7 +395,7 @@ mod tests {
         assert!(plan_for(None, "west", &request(vec![strange])).is_err());
     }
 
-    /// Whoever does what the refusal says is not refused again.
+    /// Whoever does what the rejection says is not rejected again.
     #[test]
     fn of_two_families_of_one_name_the_older_is_to_go() {
         let (old, new) = (request(vec![family("m", 0)]), request(vec![family("m", 1)]));
@@ -424,7 +424,7 @@ mod tests {
 
     /// Without it the regions would differ for ever, and nobody would know why (R10, R11, O5).
     #[test]
-    fn families_with_other_limits_are_refused_with_both_values() {
+    fn families_with_other_limits_are_rejected_with_both_values() {
         let differs = |change: &dyn Fn(&mut PeerFamily)| {
             let mut theirs = family("m", 0);
             change(&mut theirs);
@@ -448,18 +448,18 @@ mod tests {
     }
 
     #[test]
-    fn a_family_that_hides_by_earlier_limits_is_refused() {
+    fn a_family_that_hides_by_earlier_limits_is_rejected() {
         let mut here = table(&[("m", 0)], &[("m", 1)]);
-        assert!(refuse_history(&here, "west", 1_000).is_ok());
+        assert!(reject_history(&here, "west", 1_000).is_ok());
         here.families[0].settings.set_max_versions(Some(3), 1_000 << 16);
         assert_eq!(
-            refuse_history(&here, "west", 1_000).unwrap_err().reason(),
+            reject_history(&here, "west", 1_000).unwrap_err().reason(),
             Reason::FamilyHasHistory
         );
-        assert!(refuse_history(&here, "west", 1_001).is_ok(), "the era is over");
+        assert!(reject_history(&here, "west", 1_001).is_ok(), "the era is over");
         here.families[0].settings.set_ttl(Some(1_000), 5_000);
         here.families[0].settings.set_ttl(None, 9_000);
-        let error = refuse_history(&here, "west", 1_001).unwrap_err();
+        let error = reject_history(&here, "west", 1_001).unwrap_err();
         assert!(error.next_action().contains("--drop-family m"), "{error}");
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TableId, TableSchema};
 use tidemark_catalog::{Catalog, CatalogView};
-use tidemark_runtime::{Entropy, SharedClock, Shutdown};
+use tidemark_runtime::{RngSource, SharedClock, Shutdown};
 use tidemark_tablet::Tablet;
 
 /// How often the tablets are compared with the catalog, besides on every change of the catalog.
@@ -69,7 +69,7 @@ pub(crate) async fn push_schema(
     catalog: &Catalog,
     tablets: &Arc<dyn TabletAccess>,
     clock: &SharedClock,
-    entropy: &Entropy,
+    rng_source: &RngSource,
     table: TableId,
     require_empty: bool,
     patience: Duration,
@@ -96,13 +96,13 @@ pub(crate) async fn push_schema(
                 if !may_pass || clock.monotonic() >= deadline {
                     return Err(error.object(tablet.to_string()));
                 }
-                tokio::time::sleep(entropy.jitter(RETRY_DELAY)).await;
+                tokio::time::sleep(rng_source.jitter(RETRY_DELAY)).await;
             }
         }
     });
     let outcomes: Vec<Result<()>> = join_all(all).await;
     let count = outcomes.len();
-    // A refusal says more than a time-out of another tablet.
+    // A rejection says more than a time-out of another tablet.
     let mut errors: Vec<Error> = outcomes.into_iter().filter_map(Result::err).collect();
     errors.sort_by_key(|error| error.kind().is_retryable());
     match errors.into_iter().next() {

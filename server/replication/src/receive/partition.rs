@@ -20,7 +20,7 @@
 
 use crate::batch::RunRecord;
 use bytes::Bytes;
-use tidemark_base::{BatchBuilder, PackedBatch, Result, RowRange, RowRef, Stamp, TabletId};
+use tidemark_base::{BatchBuilder, CommitTs, PackedBatch, Result, RowRange, RowRef, TabletId};
 use tidemark_tablet::{FeedEntry, RemoteBatch, RemotePart, StreamId, UnreadableRecord};
 
 /// A record as the receiver understands it.
@@ -31,7 +31,7 @@ pub enum Decoded {
         /// Position in the stream.
         seq: u64,
         /// Stamp of the first row.
-        first: Stamp,
+        first: CommitTs,
         /// Offset of each row's stamp from it.
         offsets: Vec<u32>,
         /// The rows.
@@ -44,7 +44,7 @@ pub enum Decoded {
         /// Position in the stream.
         seq: u64,
         /// The stamp.
-        stamp: Stamp,
+        commit_ts: CommitTs,
     },
     /// To be kept for an operator.
     Unreadable(UnreadableRecord),
@@ -83,9 +83,9 @@ pub fn decode_records(records: Vec<RunRecord>) -> DecodedRun {
                 run.rows += batch.rows_len() as u64;
                 run.oldest_rows_hlc.get_or_insert(first.hlc);
             }
-            Decoded::Close { stamp, .. } => {
-                run.hlc_max = run.hlc_max.max(stamp.hlc);
-                run.closed_hlc = run.closed_hlc.max(stamp.hlc);
+            Decoded::Close { commit_ts, .. } => {
+                run.hlc_max = run.hlc_max.max(commit_ts.hlc);
+                run.closed_hlc = run.closed_hlc.max(commit_ts.hlc);
             }
             // Nobody knows its time, but it may be a write: it counts as one, as old as what was complete before it.
             Decoded::Unreadable(_) => {
@@ -108,7 +108,7 @@ fn decode_record(record: RunRecord) -> Decoded {
             if offsets.len() != batch.rows_len() {
                 return unreadable_record(seq, "stamps and rows differ in number".to_owned(), body);
             }
-            if batch.has_server_versions() {
+            if batch.has_server_timestamps() {
                 return unreadable_record(seq, "a put whose version was never assigned".to_owned(), body);
             }
             Decoded::Write {
@@ -119,7 +119,7 @@ fn decode_record(record: RunRecord) -> Decoded {
                 body,
             }
         }
-        Ok(FeedEntry::Close { stamp }) => Decoded::Close { seq, stamp },
+        Ok(FeedEntry::Close { commit_ts }) => Decoded::Close { seq, commit_ts },
         Err(error) => unreadable_record(seq, error.to_string(), body),
     }
 }
@@ -217,7 +217,7 @@ fn pin_all(batches: &mut [(TabletId, RemoteBatch)], record: UnreadableRecord) {
 /// every tablet: then the whole record is kept for an operator, because a part of it would not be all of it.
 fn cut_write(
     seq: u64,
-    first: Stamp,
+    first: CommitTs,
     offsets: &[u32],
     batch: &PackedBatch,
     range: &RowRange,
@@ -342,12 +342,12 @@ fn clip(batch: &PackedBatch, routes: &[Route], at: usize, tablet: &RowRange) -> 
                 }
                 builder.end_row()?;
             }
-            RowRef::RangeDelete { start, end, versions } => {
+            RowRef::RangeDelete { start, end, timestamps } => {
                 let deleted = RowRange {
                     start: Bytes::copy_from_slice(start),
                     end: end.map(Bytes::copy_from_slice),
                 };
-                builder.push_range_delete(&deleted.intersect(tablet), versions)?;
+                builder.push_range_delete(&deleted.intersect(tablet), timestamps)?;
             }
         }
     }

@@ -3,7 +3,7 @@
 use super::*;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
-use tidemark_base::{FamilyId, RegionId, VersionRange};
+use tidemark_base::{FamilyId, RegionId, TimestampRange};
 
 const FAMILY: FamilyId = FamilyId(0x8000_0001);
 
@@ -14,8 +14,8 @@ fn range(start: &str, end: &str) -> RowRange {
     }
 }
 
-fn stamp(hlc: u64) -> Stamp {
-    Stamp {
+fn commit_ts(hlc: u64) -> CommitTs {
+    CommitTs {
         epoch: 0,
         hlc,
         region: RegionId(1),
@@ -43,7 +43,7 @@ fn batch(rows: &[Row]) -> PackedBatch {
                     start: start.clone().into(),
                     end: end.clone().map(Bytes::from),
                 };
-                builder.push_range_delete(&range, VersionRange::ALL).unwrap();
+                builder.push_range_delete(&range, TimestampRange::ALL).unwrap();
             }
         }
     }
@@ -71,7 +71,7 @@ fn run(range: RowRange, records: Vec<Decoded>) -> Run {
 fn write(seq: u64, first: u64, offsets: &[u32], rows: &[Row]) -> Decoded {
     Decoded::Write {
         seq,
-        first: stamp(first),
+        first: commit_ts(first),
         offsets: offsets.to_vec(),
         batch: batch(rows),
         body: Bytes::from_static(b"body"),
@@ -94,7 +94,7 @@ fn put(key: &str) -> Row {
 fn every_tablet_gets_the_whole_range_of_sequences_also_without_rows() {
     let close = Decoded::Close {
         seq: 9,
-        stamp: stamp(500),
+        commit_ts: commit_ts(500),
     };
     let batches = cut(run(RowRange::all(), vec![close]), &tablets());
     assert_eq!(batches.len(), 3);
@@ -105,7 +105,7 @@ fn every_tablet_gets_the_whole_range_of_sequences_also_without_rows() {
 }
 
 #[test]
-fn rows_go_to_their_tablet_with_their_stamps() {
+fn rows_go_to_their_tablet_with_their_commit_timestamps() {
     let record = write(3, 100, &[0, 2, 5], &[put("k"), put("b"), put("z")]);
     let batches = cut(run(RowRange::all(), vec![record]), &tablets());
     let parts = |at: usize| batches[at].1.parts.clone();
@@ -113,7 +113,7 @@ fn rows_go_to_their_tablet_with_their_stamps() {
     assert!(parts(1).is_empty());
     assert_eq!(
         (parts(2)[0].offsets.clone(), parts(2)[0].seq, parts(2)[0].first),
-        (vec![0, 5], 3, stamp(100))
+        (vec![0, 5], 3, commit_ts(100))
     );
     let keys: Vec<Vec<u8>> = parts(2)[0].batch.rows().map(|row| row.key().to_vec()).collect();
     assert_eq!(keys, [b"k".to_vec(), b"z".to_vec()]);
@@ -131,7 +131,7 @@ fn a_batch_of_one_tablet_passes_as_it_is() {
 }
 
 #[test]
-fn a_range_delete_is_clipped_and_keeps_its_stamp() {
+fn a_range_delete_is_clipped_and_keeps_its_commit_ts() {
     let record = write(
         1,
         100,
@@ -181,19 +181,21 @@ fn what_a_peer_has_committed_is_taken_also_where_its_part_would_be_too_long() {
     let mut builder = BatchBuilder::new();
     let mut write = |key: &str, first: &[String], times: i64| {
         builder.begin_row(key.as_bytes()).unwrap();
-        let rest = (0..times).flat_map(|version| long.iter().map(move |column| (version, column)));
-        for (version, column) in first.iter().map(|column| (0, column)).chain(rest) {
-            builder.put(FAMILY, column.as_bytes(), version, &[b'v'; 50]).unwrap();
+        let rest = (0..times).flat_map(|timestamp| long.iter().map(move |column| (timestamp, column)));
+        for (timestamp, column) in first.iter().map(|column| (0, column)).chain(rest) {
+            builder.put(FAMILY, column.as_bytes(), timestamp, &[b'v'; 50]).unwrap();
         }
         builder.end_row().unwrap();
     };
     write("a", &[], 1);
     write("d", &short, 650);
     write("e", &[], 650);
-    builder.push_range_delete(&range("b", "m"), VersionRange::ALL).unwrap();
+    builder
+        .push_range_delete(&range("b", "m"), TimestampRange::ALL)
+        .unwrap();
     let record = Decoded::Write {
         seq: 1,
-        first: stamp(100),
+        first: commit_ts(100),
         offsets: vec![0, 1, 2, 3],
         batch: builder.finish().unwrap(),
         body: Bytes::new(),

@@ -27,7 +27,7 @@ use std::time::Duration;
 use tidemark_base::limits::MAX_OFFSET_MS;
 use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result, RowRange, TableId, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, LinkRecord, LinkState, TableRecord};
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_runtime::mutants::{Mutant, planted};
 use tidemark_runtime::{ByteBudget, Permit, SharedClock};
 use tidemark_tablet::{RemoteBatch, RemoteOutcome, StreamId};
 
@@ -50,7 +50,7 @@ struct Heard {
     range: RowRange,
     last_seq: u64,
     lag_ms: u64,
-    lag_known: bool,
+    lag_exact: bool,
     at: Duration,
 }
 
@@ -94,9 +94,9 @@ impl Receiver {
         let _memory = self.reserve(&ship)?;
         self.hear(link, &ship);
         let run = unpack(&ship, link_number).await?;
-        // Planted: a message with something unreadable in it is refused, every time.
+        // Planted: a message with something unreadable in it is rejected, every time.
         let unreadable = |record: &Decoded| matches!(record, Decoded::Unreadable(_));
-        if planted(Bug::QueueStuckOnBadRecord) && run.decoded.records.iter().any(unreadable) {
+        if planted(Mutant::QueueStuckOnBadRecord) && run.decoded.records.iter().any(unreadable) {
             return Err(damaged("a record of it cannot be read"));
         }
         if let Some(cause) = self.clock_trouble(run.decoded.hlc_max) {
@@ -162,11 +162,11 @@ impl Receiver {
         })
     }
 
-    /// Remembers what the origin says of its lag: the ground of RPO, also when the message itself is refused later.
+    /// Remembers what the origin says of its lag: the ground of RPO, also when the message itself is rejected later.
     fn hear(&self, link: LinkKey, ship: &Ship) {
         // INV-43: a stream that has no answer yet, as after a change of leaders, cannot say when its lag was so; over a slow link that may
         // be long ago. What was heard before and the time since is right until the next message; without it, the age of the link.
-        if ship.lag_at_ms == 0 && !ship.lag_known {
+        if ship.lag_at_ms == 0 && !ship.lag_exact {
             return;
         }
         // INV-43: what was written while the message was under way is missing too. Both times are this region's; a sender of an
@@ -179,7 +179,7 @@ impl Receiver {
             range: ship.range.clone(),
             last_seq: ship.last_seq,
             lag_ms: ship.lag_ms.saturating_add(under_way_ms),
-            lag_known: ship.lag_known && under_way_ms <= UNDER_WAY_MS,
+            lag_exact: ship.lag_exact && under_way_ms <= UNDER_WAY_MS,
             at: self.clock.monotonic(),
         };
         let mut all = self.heard.lock();
@@ -209,7 +209,7 @@ impl Receiver {
                 start: heard.range.start.to_vec(),
                 end: heard.range.end.as_ref().map(|end| end.to_vec()),
                 rpo_ms: heard.lag_ms.saturating_add(millis(now.saturating_sub(heard.at))),
-                rpo_known: heard.lag_known,
+                rpo_exact: heard.lag_exact,
             })
         });
         reports.collect()

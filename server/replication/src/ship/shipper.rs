@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tidemark_base::{TableId, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, LinkState, PeerRecord, TableRecord};
-use tidemark_runtime::{ByteBudget, Entropy, SharedClock, Shutdown, Tasks};
+use tidemark_runtime::{ByteBudget, RngSource, SharedClock, Shutdown, Tasks};
 use tidemark_tablet::{ReplicationState, Tablet};
 use tokio::sync::watch;
 
@@ -28,7 +28,7 @@ pub(crate) struct ShipperParts {
     pub(crate) tablets: Arc<dyn TabletAccess>,
     pub(crate) peers: Arc<dyn PeerConnector>,
     pub(crate) clock: SharedClock,
-    pub(crate) entropy: Entropy,
+    pub(crate) rng_source: RngSource,
     pub(crate) tasks: Tasks,
     pub(crate) settings: Arc<ReplicationSettings>,
     pub(crate) counters: Arc<Counters>,
@@ -259,7 +259,7 @@ impl Shipper {
             settings: parts.settings.clone(),
             memory: self.memory_of(&identity.peer.name),
             clock: parts.clock.clone(),
-            entropy: parts.entropy.clone(),
+            rng_source: parts.rng_source.clone(),
             counters: parts.counters.clone(),
             paused,
             view: stream_view.clone(),
@@ -285,7 +285,7 @@ impl Shipper {
         let mut memory = self.memory.lock();
         memory
             .entry(peer.to_owned())
-            .or_insert_with(|| ByteBudget::new(self.parts.settings.ship_memory_bytes_max))
+            .or_insert_with(|| ByteBudget::new(self.parts.settings.inflight_bytes_max))
             .clone()
     }
 }

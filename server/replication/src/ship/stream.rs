@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, Reason, RegionId, Result, TableId};
-use tidemark_runtime::{ByteBudget, Entropy, Permit, SharedClock, Shutdown};
+use tidemark_runtime::{ByteBudget, Permit, RngSource, SharedClock, Shutdown};
 use tidemark_tablet::{ReplicationState, Tablet};
 use tokio::sync::watch;
 
@@ -55,7 +55,7 @@ pub struct StreamParts {
     /// Time.
     pub clock: SharedClock,
     /// Jitter.
-    pub entropy: Entropy,
+    pub rng_source: RngSource,
     /// What was moved.
     pub counters: Arc<Counters>,
     /// True while an operator holds the link.
@@ -162,7 +162,7 @@ impl StreamView {
             cause: words,
             action,
             lag_ms: lag.ms,
-            lag_known: lag.known,
+            lag_exact: lag.known,
             backlog_records: self.last_seq.saturating_sub(self.acked_seq),
             backlog_bytes: if self.last_seq > self.acked_seq {
                 self.feed_bytes
@@ -375,7 +375,7 @@ fn finished_read(parts: &StreamParts, core: &mut StreamCore, running: &mut Runni
                 records: run.records,
                 records_bytes: run.records_bytes,
                 lag_ms: 0,
-                lag_known: false,
+                lag_exact: false,
                 lag_at_ms: 0,
             };
             let memory = permit.map(|mut permit| {
@@ -484,7 +484,7 @@ fn answered(parts: &StreamParts, core: &mut StreamCore, first_seq: u64, answer: 
                     cause = %cause.words(&parts.peer), "shipping is held up"
                 );
             }
-            core.sent_failed(first_seq, cause, now + parts.entropy.jitter(delay));
+            core.sent_failed(first_seq, cause, now + parts.rng_source.jitter(delay));
         }
     }
 }

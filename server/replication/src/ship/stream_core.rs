@@ -10,7 +10,7 @@
 //! events: feed_at, read_back and what was read, sent_ok, sent_failed, peeked, ack_done, set_paused, set_schema_known
 //! ```
 //! How much is under way at a time follows the link. Each failure leaves one message at a time and, unless a smaller one would have
-//! been refused as well, halves the next runs; each answer that comes soon doubles the runs and, once they have their full size, the
+//! been rejected as well, halves the next runs; each answer that comes soon doubles the runs and, once they have their full size, the
 //! messages. Whatever size fits a fast link alone is too much for many streams over a slow one: all of their messages would be late
 //! together, again and again, and nothing get through.
 
@@ -22,7 +22,7 @@ use crate::status::lag::{Lacking, Lag, Oldest, millis};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::Error;
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_runtime::mutants::{Mutant, planted};
 use tidemark_tablet::PeerQuarantine;
 
 /// After so many failures in a row the window is given up and read anew, one message at a time: what is held for a peer
@@ -182,7 +182,7 @@ impl StreamCore {
             return Step::Ack(seq, self.held);
         }
         // Planted: a pause stops reading, and nobody thought of the retries.
-        if planted(Bug::PausedStreamRetried)
+        if planted(Mutant::PausedStreamRetried)
             && self.paused
             && let Some(ship) = self.window.take_retry(now)
         {
@@ -201,7 +201,7 @@ impl StreamCore {
                     bytes_max: self.run_bytes,
                 };
             }
-        } else if self.window.only_waits() && !planted(Bug::PausedStreamRetried) {
+        } else if self.window.only_waits() && !planted(Mutant::PausedStreamRetried) {
             // No retry will come that could succeed, or fail often enough; and other tables need the memory to read at all.
             self.give_up();
         }
@@ -472,7 +472,7 @@ impl StreamCore {
         if may_be_size {
             self.run_bytes = (self.run_bytes / 2).max(SHIP_BYTES_MIN);
         }
-        let damaged = matches!(self.cause, Some(Cause::Refused(_)));
+        let damaged = matches!(self.cause, Some(Cause::Rejected(_)));
         if damaged || self.failures >= FAILURES_BEFORE_RESTART {
             self.give_up();
             self.read_retry_at = Some(retry_at);
@@ -493,7 +493,7 @@ impl StreamCore {
 
     /// The error of a message as a cause and the delay before its retry, before jitter.
     ///
-    /// Only who does not answer, or refuses for good, is asked ever more rarely. What passes within a moment (a tablet
+    /// Only who does not answer, or rejects for good, is asked ever more rarely. What passes within a moment (a tablet
     /// that changes its leader, a link that is being switched on) is asked for again soon, however often: such a pause
     /// would be added to the lag, and to what is missing if this region is lost meanwhile (R23).
     pub fn judge(&self, error: &Error) -> (Cause, Duration) {
@@ -624,7 +624,7 @@ impl StreamCore {
     /// where it arrives.
     pub fn put_lag(&self, ship: &mut Ship, now_ms: u64, now: Duration) {
         let lag = self.lag(now_ms, now);
-        (ship.lag_ms, ship.lag_known) = (lag.ms, lag.known && self.peer_clock.is_some());
+        (ship.lag_ms, ship.lag_exact) = (lag.ms, lag.known && self.peer_clock.is_some());
         ship.lag_at_ms = match self.peer_clock {
             Some((peer_ms, at)) if peer_ms > 0 => peer_ms.saturating_add(millis(now.saturating_sub(at))),
             _ => 0,
@@ -635,11 +635,11 @@ impl StreamCore {
     pub fn put_confirmed_lag(&self, ship: &mut Ship, unconfirmed: Duration, now_ms: u64) {
         let lag = Lag {
             ms: ship.lag_ms,
-            known: ship.lag_known,
+            known: ship.lag_exact,
         };
         let link_age_ms = now_ms.saturating_sub(self.lacking().linked_at_ms);
         let lag = lag.confirmed(unconfirmed, link_age_ms);
-        (ship.lag_ms, ship.lag_known) = (lag.ms, lag.known);
+        (ship.lag_ms, ship.lag_exact) = (lag.ms, lag.known);
     }
 }
 

@@ -76,7 +76,7 @@ fn message(first_seq: u64, last_seq: u64, rows: u64, now: Duration) -> Message {
             records: Bytes::new(),
             records_bytes: 0,
             lag_ms: 0,
-            lag_known: true,
+            lag_exact: true,
             lag_at_ms: 0,
         },
         rows,
@@ -348,7 +348,7 @@ fn runs_shrink_until_they_come_through_and_grow_while_answers_come_soon() {
 
 /// A link that is being made is asked several times a second: small runs would be all that it gets over a link that others fill.
 #[test]
-fn refusals_that_have_nothing_to_do_with_size_do_not_shrink_the_runs() {
+fn rejections_that_have_nothing_to_do_with_size_do_not_shrink_the_runs() {
     let mut core = core(Some(0));
     feed(&mut core, 9, 9, secs(0));
     let full = next_run(&mut core, 1, secs(0));
@@ -365,14 +365,14 @@ fn a_message_says_when_its_lag_was_stated_by_the_clock_of_the_peer() {
     let mut core = core(Some(0));
     feed(&mut core, 9, 9, secs(0));
     let first = read(&mut core, 1, 1, secs(1));
-    assert_eq!((first.lag_at_ms, first.lag_known), (0, false), "nothing was heard yet");
+    assert_eq!((first.lag_at_ms, first.lag_exact), (0, false), "nothing was heard yet");
     let answer = Shipped {
         answered_at_ms: 5_000,
         ..applied(1)
     };
     core.sent_ok(1, &answer, secs(2));
     let second = read(&mut core, 2, 1, secs(5));
-    assert_eq!((second.lag_at_ms, second.lag_known), (8_000, true));
+    assert_eq!((second.lag_at_ms, second.lag_exact), (8_000, true));
 }
 
 #[test]

@@ -23,8 +23,8 @@ pub enum Cause {
     QuarantineFull(String),
     /// Row mutations wait in the peer's quarantine; the rest flows.
     Quarantined(u64),
-    /// The peer refuses what we ship, and a repeat will not help.
-    Refused(String),
+    /// The peer rejects what we ship, and a repeat will not help.
+    Rejected(String),
     /// The tablet has not yet learned that it has this peer.
     SchemaPending,
     /// Records that the peer needs are no longer in the feed.
@@ -93,7 +93,7 @@ impl Cause {
                 | ErrorKind::DeadlineExceeded
                 | ErrorKind::StorageFull,
             ) => Cause::PeerUnreachable(message),
-            _ => Cause::Refused(message),
+            _ => Cause::Rejected(message),
         }
     }
 
@@ -117,7 +117,7 @@ impl Cause {
         }
     }
 
-    /// True if a smaller message might have come through. Who has no link, or no room for rows aside, refuses any.
+    /// True if a smaller message might have come through. Who has no link, or no room for rows aside, rejects any.
     pub fn may_be_size(&self) -> bool {
         !matches!(
             self,
@@ -145,10 +145,10 @@ impl Cause {
             Cause::LinkMissing(why) => format!("{peer} has no link with this region for the table: {why}"),
             Cause::LinkPreparing(why) => format!("{peer} is switching replication on: {why}"),
             Cause::OtherTable(why) => format!("{peer} replicates another table of that name: {why}"),
-            Cause::ClockQuarantine(why) => format!("clock quarantine: {peer} refuses stamps from its future: {why}"),
+            Cause::ClockQuarantine(why) => format!("clock quarantine: {peer} rejects stamps from its future: {why}"),
             Cause::QuarantineFull(why) => format!("the quarantine at {peer} is full: {why}"),
             Cause::Quarantined(rows) => format!("{rows} row mutations wait in the quarantine at {peer}"),
-            Cause::Refused(why) => format!("{peer} refuses what is shipped: {why}"),
+            Cause::Rejected(why) => format!("{peer} rejects what is shipped: {why}"),
             Cause::SchemaPending => "the tablet has not yet taken over the schema that names the peer".to_owned(),
             Cause::FeedTrimmed { wanted_seq, first_seq } => {
                 format!("{peer} needs feed record {wanted_seq}, but the feed begins at {first_seq}")
@@ -193,7 +193,7 @@ impl Cause {
                 "give {peer} the families that it lacks: tidemark replication enable {table} --peer {peer}; the rows are then \
                  applied by themselves"
             ),
-            Cause::Refused(_) => format!("compare the releases of both regions; see the log of {peer}'s nodes"),
+            Cause::Rejected(_) => format!("compare the releases of both regions; see the log of {peer}'s nodes"),
             Cause::FeedTrimmed { .. } | Cause::PeerBehind { .. } | Cause::PeerAhead { .. } => format!(
                 "do not rely on {peer} for this table until it is built anew: disable replication, and see \
                  docs/operations/replication.md"
@@ -234,7 +234,7 @@ mod tests {
         assert!(missing.action("t", "west").contains("replication enable t --peer west"));
         assert!(matches!(
             Cause::from_error(&Error::invalid(Reason::ShipBatchCorrupt, "m")),
-            Cause::Refused(_)
+            Cause::Rejected(_)
         ));
         let stale = Cause::from_error(&Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, "m"));
         assert!(matches!(stale, Cause::OtherTable(_)) && stale.blocks());

@@ -51,7 +51,7 @@ impl Counters {
                 LINK,
             ),
             ship_memory: metrics.gauge(
-                "tidemark_replication_ship_memory_bytes",
+                "tidemark_replication_inflight_bytes",
                 "Bytes of feed records that this node holds for the peer until it has acknowledged them, before compression.",
                 &["peer"],
             ),

@@ -21,7 +21,7 @@ use tidemark_catalog::{CatalogView, LinkState};
 
 /// A link as the catalog has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LinkFacts {
+pub struct LinkInputs {
     /// Table name.
     pub table: String,
     /// Peer name.
@@ -37,7 +37,7 @@ pub struct LinkFacts {
 }
 
 /// The links of one table, or of all.
-pub fn links(view: &CatalogView, table: Option<&str>) -> Vec<LinkFacts> {
+pub fn links(view: &CatalogView, table: Option<&str>) -> Vec<LinkInputs> {
     let tables = view
         .tables
         .values()
@@ -45,7 +45,7 @@ pub fn links(view: &CatalogView, table: Option<&str>) -> Vec<LinkFacts> {
     tables
         .flat_map(|record| {
             let tablets: Vec<TabletId> = view.tablets_of(record.id).map(|tablet| tablet.id).collect();
-            record.links.iter().map(move |(peer, link)| LinkFacts {
+            record.links.iter().map(move |(peer, link)| LinkInputs {
                 table: record.name.clone(),
                 peer: peer.clone(),
                 state: link.state,
@@ -70,7 +70,7 @@ impl LastKnown {
         self.streams.insert(key, (stream.lag_ms, asked));
     }
 
-    fn bound_ms(&self, link: &LinkFacts, tablet: TabletId, now_ms: u64, now: Duration) -> u64 {
+    fn bound_ms(&self, link: &LinkInputs, tablet: TabletId, now_ms: u64, now: Duration) -> u64 {
         let key = (link.table.clone(), link.peer.clone(), tablet.0);
         let of_link = now_ms.saturating_sub(link.linked_at_ms);
         match self.streams.get(&key) {
@@ -81,7 +81,7 @@ impl LastKnown {
     }
 
     /// Forgets streams of links that are gone.
-    fn retain(&mut self, links: &[LinkFacts]) {
+    fn retain(&mut self, links: &[LinkInputs]) {
         let living: BTreeSet<(&str, &str)> = links.iter().map(|l| (l.table.as_str(), l.peer.as_str())).collect();
         self.streams
             .retain(|(table, peer, _), _| living.contains(&(table.as_str(), peer.as_str())));
@@ -103,7 +103,7 @@ pub struct Now {
 /// Merges the reports of the nodes that answered. `all` are all links of the region, so that what is known of the others
 /// is kept.
 pub fn merge(
-    all: &[LinkFacts],
+    all: &[LinkInputs],
     table: Option<&str>,
     reports: &[NodeReport],
     known: &mut LastKnown,
@@ -118,7 +118,7 @@ pub fn merge(
 }
 
 fn merge_link(
-    link: &LinkFacts,
+    link: &LinkInputs,
     reports: &[NodeReport],
     known: &mut LastKnown,
     now: Now,
@@ -130,18 +130,18 @@ fn merge_link(
         .flat_map(|report| report.streams.iter().map(|stream| (report.node, stream)));
     let streams = streams.filter(|(_, stream)| of_link(&stream.table, &stream.peer));
     let newest = of_latest_leaders(streams, |stream| (stream.tablet, stream.term));
-    let mut lag_known = true;
+    let mut lag_exact = true;
     let streams: Vec<StreamReport> = link
         .tablets
         .iter()
         .map(|tablet| match newest.get(&tablet.0) {
-            Some(stream) if stream.lag_known => {
+            Some(stream) if stream.lag_exact => {
                 known.learn(stream, now.asked);
                 (*stream).clone()
             }
             // Two bounds from above: the lesser one is right too.
             Some(stream) => {
-                lag_known = false;
+                lag_exact = false;
                 let bound_ms = known.bound_ms(link, *tablet, now.ms, now.monotonic);
                 StreamReport {
                     lag_ms: stream.lag_ms.min(bound_ms),
@@ -149,7 +149,7 @@ fn merge_link(
                 }
             }
             None => {
-                lag_known = false;
+                lag_exact = false;
                 unreported(link, *tablet, known, now)
             }
         })
@@ -163,7 +163,7 @@ fn merge_link(
         .max_by_key(|stream| (stream.state, !stream.cause.is_empty(), stream.lag_ms));
     let outgoing = OutgoingReport {
         lag_ms: streams.iter().map(|stream| stream.lag_ms).max().unwrap_or(0),
-        lag_known,
+        lag_exact,
         backlog_records: streams.iter().map(|stream| stream.backlog_records).sum(),
         backlog_bytes: streams.iter().map(|stream| stream.backlog_bytes).sum(),
         rows_shipped: counters().map(|counters| counters.rows_shipped).sum(),
@@ -191,11 +191,11 @@ fn merge_link(
 }
 
 /// True if nobody reports a stream that a link should have.
-pub(crate) fn lack_a_stream(links: &[LinkFacts], table: Option<&str>, reports: &[NodeReport]) -> bool {
-    let wanted = |link: &&LinkFacts| {
+pub(crate) fn lack_a_stream(links: &[LinkInputs], table: Option<&str>, reports: &[NodeReport]) -> bool {
+    let wanted = |link: &&LinkInputs| {
         link.state == LinkState::Enabled && !link.paused && table.is_none_or(|table| table == link.table)
     };
-    let lacks_one = |link: &LinkFacts| {
+    let lacks_one = |link: &LinkInputs| {
         let reported: BTreeSet<u64> = reports
             .iter()
             .flat_map(|report| &report.streams)
@@ -207,7 +207,7 @@ pub(crate) fn lack_a_stream(links: &[LinkFacts], table: Option<&str>, reports: &
     links.iter().filter(wanted).any(lacks_one)
 }
 
-fn unreported(link: &LinkFacts, tablet: TabletId, known: &LastKnown, now: Now) -> StreamReport {
+fn unreported(link: &LinkInputs, tablet: TabletId, known: &LastKnown, now: Now) -> StreamReport {
     let cause = Cause::NoLeader;
     StreamReport {
         table: link.table.clone(),
@@ -218,7 +218,7 @@ fn unreported(link: &LinkFacts, tablet: TabletId, known: &LastKnown, now: Now) -
         cause: cause.words(&link.peer),
         action: cause.action(&link.table, &link.peer),
         lag_ms: known.bound_ms(link, tablet, now.ms, now.monotonic),
-        lag_known: false,
+        lag_exact: false,
         backlog_records: 0,
         backlog_bytes: 0,
         acked_seq: 0,
@@ -245,7 +245,7 @@ fn of_latest_leaders<'a, T>(
     latest.into_iter().map(|(tablet, (_, one))| (tablet, one)).collect()
 }
 
-fn merge_incoming(link: &LinkFacts, reports: &[NodeReport], duplicates: u64, now: Now) -> IncomingTotals {
+fn merge_incoming(link: &LinkInputs, reports: &[NodeReport], duplicates: u64, now: Now) -> IncomingTotals {
     let of_link = |table: &str, peer: &str| table == link.table && peer == link.peer;
     let incoming = reports
         .iter()
@@ -268,7 +268,7 @@ fn merge_incoming(link: &LinkFacts, reports: &[NodeReport], duplicates: u64, now
     });
     IncomingTotals {
         rpo_ms: rpo.ms,
-        rpo_known: rpo.known,
+        rpo_exact: rpo.known,
         applied_micros: least(|report| report.applied_hlc),
         complete_micros: least(|report| report.complete_hlc),
         rows_quarantined: newest.values().map(|report| report.rows_quarantined).sum(),
@@ -300,7 +300,7 @@ fn rpo<'a>(heard: impl Iterator<Item = &'a HeardReport>) -> Option<Lag> {
     ranges.sort();
     covers(&ranges, b"", None).then(|| Lag {
         ms: latest.values().map(|stream| stream.rpo_ms).max().unwrap_or(0),
-        known: latest.values().all(|stream| stream.rpo_known),
+        known: latest.values().all(|stream| stream.rpo_exact),
     })
 }
 

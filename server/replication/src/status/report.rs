@@ -61,7 +61,7 @@ pub struct StreamReport {
     /// Age of the oldest write that the peer has not applied; 0 if there is none. Milliseconds.
     pub lag_ms: u64,
     /// False if `lag_ms` is only an upper bound.
-    pub lag_known: bool,
+    pub lag_exact: bool,
     /// Feed records that the peer has not acknowledged.
     pub backlog_records: u64,
     /// Bytes of the feed kept for the slowest peer: an upper bound of what this one lacks.
@@ -134,7 +134,7 @@ pub struct HeardReport {
     /// The lag that the peer reported, plus the time since, in milliseconds.
     pub rpo_ms: u64,
     /// False if the peer itself knew only an upper bound.
-    pub rpo_known: bool,
+    pub rpo_exact: bool,
 }
 
 /// Everything that one node knows of replication at one moment.
@@ -171,7 +171,7 @@ pub struct OutgoingReport {
     /// Age of the oldest write of this region that the peer has not applied (R23).
     pub lag_ms: u64,
     /// False if something of some tablet's stream is not known: then `lag_ms` is an upper bound.
-    pub lag_known: bool,
+    pub lag_exact: bool,
     /// Feed records that the peer has not acknowledged.
     pub backlog_records: u64,
     /// Bytes of feed kept, an upper bound of what the peer lacks.
@@ -191,7 +191,7 @@ pub struct IncomingTotals {
     pub rpo_ms: u64,
     /// False if not every row of the table is covered by a stream heard of, or the peer itself did not know its lag: then
     /// `rpo_ms` is an upper bound.
-    pub rpo_known: bool,
+    pub rpo_exact: bool,
     /// Everything of the peer up to here is applied here, holes allowed; microseconds of the peer's clock; 0 = not known.
     pub applied_micros: i64,
     /// The same without a hole.
@@ -242,7 +242,7 @@ mod tests {
                 cause: "c".into(),
                 action: "a".into(),
                 lag_ms: u64::MAX,
-                lag_known: true,
+                lag_exact: true,
                 backlog_records: 1,
                 backlog_bytes: 2,
                 acked_seq: 3,
@@ -257,7 +257,7 @@ mod tests {
                 start: vec![0, 255],
                 end: None,
                 rpo_ms: 5,
-                rpo_known: false,
+                rpo_exact: false,
             }],
             ..NodeReport::default()
         };

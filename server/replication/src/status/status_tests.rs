@@ -8,8 +8,8 @@ const NOW: Now = Now {
     asked: Duration::from_secs(100),
 };
 
-fn link() -> LinkFacts {
-    LinkFacts {
+fn link() -> LinkInputs {
+    LinkInputs {
         table: "t".into(),
         peer: "west".into(),
         state: LinkState::Enabled,
@@ -29,7 +29,7 @@ fn stream(tablet: u64, term: u64, state: StreamState, lag_ms: u64) -> StreamRepo
         cause: String::new(),
         action: String::new(),
         lag_ms,
-        lag_known: true,
+        lag_exact: true,
         backlog_records: 1,
         backlog_bytes: 10,
         acked_seq: 0,
@@ -46,7 +46,7 @@ fn node(streams: Vec<StreamReport>) -> NodeReport {
     }
 }
 
-fn merged(links: &[LinkFacts], reports: &[NodeReport], known: &mut LastKnown, now: Now) -> LinkReport {
+fn merged(links: &[LinkInputs], reports: &[NodeReport], known: &mut LastKnown, now: Now) -> LinkReport {
     merge(links, None, reports, known, now, true).remove(0)
 }
 
@@ -61,7 +61,7 @@ fn the_worst_stream_speaks_for_the_link_and_the_later_term_for_a_stream() {
     ];
     let merged = merged(&[link()], &reports, &mut LastKnown::default(), NOW);
     assert_eq!((merged.state, merged.outgoing.lag_ms), (StreamState::Lagging, 20_000));
-    assert!(merged.outgoing.lag_known);
+    assert!(merged.outgoing.lag_exact);
     assert_eq!((merged.outgoing.backlog_records, merged.streams.len()), (2, 2));
 }
 
@@ -93,8 +93,8 @@ fn a_tablet_that_nobody_reports_is_blocked_with_an_upper_bound() {
     let one = [node(vec![stream(2, 1, StreamState::Streaming, 0)])];
     let never = merged(&[link()], &one, &mut known, NOW);
     assert_eq!((never.state, never.outgoing.lag_ms), (StreamState::Blocked, 600_000));
-    assert!(!never.outgoing.lag_known && never.cause.contains("leads"));
-    assert!(merged(&[link()], &all, &mut known, NOW).outgoing.lag_known);
+    assert!(!never.outgoing.lag_exact && never.cause.contains("leads"));
+    assert!(merged(&[link()], &all, &mut known, NOW).outgoing.lag_exact);
     let later = Now {
         ms: NOW.ms + 30_000,
         monotonic: NOW.monotonic + Duration::from_secs(30),
@@ -107,12 +107,12 @@ fn a_tablet_that_nobody_reports_is_blocked_with_an_upper_bound() {
 fn only_what_should_be_shipped_is_missed_for_a_moment() {
     let one = [node(vec![stream(2, 1, StreamState::Streaming, 0)])];
     let other = [node(vec![stream(3, 1, StreamState::Blocked, 0)])];
-    let missed = |links: &[LinkFacts], table, reports: &[NodeReport]| lack_a_stream(links, table, reports);
+    let missed = |links: &[LinkInputs], table, reports: &[NodeReport]| lack_a_stream(links, table, reports);
     assert!(missed(&[link()], None, &one) && missed(&[link()], Some("t"), &other));
     assert!(!missed(&[link()], None, &[one, other].concat()));
     assert!(!missed(&[link()], Some("u"), &[]), "another table was asked for");
-    let paused = LinkFacts { paused: true, ..link() };
-    let preparing = LinkFacts {
+    let paused = LinkInputs { paused: true, ..link() };
+    let preparing = LinkInputs {
         state: LinkState::Preparing,
         ..link()
     };
@@ -144,13 +144,13 @@ fn a_report_is_as_old_as_the_question() {
 #[test]
 fn a_stream_that_does_not_know_its_lag_is_shown_with_the_least_bound() {
     let unknown = |lag_ms: u64| StreamReport {
-        lag_known: false,
+        lag_exact: false,
         ..stream(2, 2, StreamState::Streaming, lag_ms)
     };
     let with = |first: StreamReport| [node(vec![first, stream(3, 1, StreamState::Streaming, 0)])];
     let mut known = LastKnown::default();
     let never = merged(&[link()], &with(unknown(600_000)), &mut known, NOW);
-    assert_eq!((never.outgoing.lag_ms, never.outgoing.lag_known), (600_000, false));
+    assert_eq!((never.outgoing.lag_ms, never.outgoing.lag_exact), (600_000, false));
     merged(
         &[link()],
         &with(stream(2, 1, StreamState::Streaming, 40)),
@@ -163,11 +163,11 @@ fn a_stream_that_does_not_know_its_lag_is_shown_with_the_least_bound() {
         ..NOW
     };
     let again = merged(&[link()], &with(unknown(602_000)), &mut known, later);
-    assert_eq!((again.outgoing.lag_ms, again.outgoing.lag_known), (2_040, false));
+    assert_eq!((again.outgoing.lag_ms, again.outgoing.lag_exact), (2_040, false));
     // A bound is not learnt: later it would be taken for what was known.
     let third = merged(&[link()], &with(unknown(602_000)), &mut known, later);
     assert_eq!(third.outgoing.lag_ms, 2_040);
-    assert!(!third.streams[0].lag_known && third.streams[1].lag_known);
+    assert!(!third.streams[0].lag_exact && third.streams[1].lag_exact);
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn heard(tablet: u64, start: &str, end: Option<&str>, rpo_ms: u64) -> HeardRepor
         start: start.as_bytes().to_vec(),
         end: end.map(|end| end.as_bytes().to_vec()),
         rpo_ms,
-        rpo_known: true,
+        rpo_exact: true,
     }
 }
 
@@ -212,7 +212,7 @@ fn rpo_is_the_worst_stream_as_any_node_last_heard_it_and_unknown_with_a_gap() {
     assert_eq!(of(vec![right.clone()]), None);
     assert_eq!(of(vec![]), None);
     let bound = HeardReport {
-        rpo_known: false,
+        rpo_exact: false,
         ..right.clone()
     };
     let whole = |left: &HeardReport, right: &HeardReport| rpo([left, right].into_iter()).unwrap();
@@ -226,7 +226,7 @@ fn rpo_is_the_worst_stream_as_any_node_last_heard_it_and_unknown_with_a_gap() {
         ..NodeReport::default()
     };
     let merged = merged(&[link()], &[report], &mut LastKnown::default(), NOW);
-    assert_eq!((merged.incoming.rpo_ms, merged.incoming.rpo_known), (600_000, false));
+    assert_eq!((merged.incoming.rpo_ms, merged.incoming.rpo_exact), (600_000, false));
 }
 
 #[test]

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tidemark_base::normalize::normalize;
-use tidemark_base::row_entry::Fact;
-use tidemark_base::{BatchBuilder, FamilyId, PackedBatch, RowRange, Scope, VersionRange};
-use tidemark_oracle::facts_of;
+use tidemark_base::row_entry::RowEntry;
+use tidemark_base::{BatchBuilder, FamilyId, PackedBatch, RowRange, Scope, TimestampRange};
+use tidemark_oracle::row_entries_of;
 use tidemark_replication::StreamState;
-use tidemark_runtime::Entropy;
+use tidemark_runtime::RngSource;
 
 fn family(name: &str) -> FamilyId {
     FamilyId::derive(name, 0)
@@ -19,38 +19,44 @@ fn family(name: &str) -> FamilyId {
 
 /// One random row mutation or, now and then, the delete of a range inside `range`; rows and columns are few, so that the
 /// regions meet.
-fn random_batch(entropy: &Entropy, range: &RowRange, tag: &str) -> Option<PackedBatch> {
+fn random_batch(rng_source: &RngSource, range: &RowRange, tag: &str) -> Option<PackedBatch> {
     let mut batch = BatchBuilder::new();
-    for n in 0..entropy.range(1..4) {
-        let row = format!("{}{}", (b'a' + entropy.range(0..20) as u8) as char, entropy.range(0..3));
+    for n in 0..rng_source.range(1..4) {
+        let row = format!(
+            "{}{}",
+            (b'a' + rng_source.range(0..20) as u8) as char,
+            rng_source.range(0..3)
+        );
         if !range.contains(row.as_bytes()) {
             continue;
         }
-        if entropy.range(0..12) == 0 {
+        if rng_source.range(0..12) == 0 {
             let end = format!("{}~", &row[..1]);
             let deleted = RowRange {
                 start: row.into(),
                 end: Some(end.into()),
             };
             let inside = deleted.intersect(range);
-            batch.push_range_delete(&inside, VersionRange::ALL).unwrap();
+            batch.push_range_delete(&inside, TimestampRange::ALL).unwrap();
             continue;
         }
         batch.begin_row(row.as_bytes()).unwrap();
-        for _ in 0..entropy.range(1..5) {
-            let qualifier = [b'p' + entropy.range(0..4) as u8];
-            let name = if entropy.range(0..2) == 0 { "m" } else { "n" };
-            let version = entropy.range(1..4) as i64;
+        for _ in 0..rng_source.range(1..5) {
+            let qualifier = [b'p' + rng_source.range(0..4) as u8];
+            let name = if rng_source.range(0..2) == 0 { "m" } else { "n" };
+            let timestamp = rng_source.range(1..4) as i64;
             let scope = Scope::Column {
                 family: family(name),
                 qualifier: &qualifier,
             };
-            match entropy.range(0..8) {
-                0 => batch.delete(scope, VersionRange::one(version)).unwrap(),
-                1 => batch.delete(Scope::Row, VersionRange::ALL).unwrap(),
+            match rng_source.range(0..8) {
+                0 => batch.delete(scope, TimestampRange::one(timestamp)).unwrap(),
+                1 => batch.delete(Scope::Row, TimestampRange::ALL).unwrap(),
                 _ => {
-                    let value = format!("{tag}-{n}-{}", entropy.range(0..1_000_000));
-                    batch.put(family(name), &qualifier, version, value.as_bytes()).unwrap();
+                    let value = format!("{tag}-{n}-{}", rng_source.range(0..1_000_000));
+                    batch
+                        .put(family(name), &qualifier, timestamp, value.as_bytes())
+                        .unwrap();
                 }
             }
         }
@@ -60,23 +66,23 @@ fn random_batch(entropy: &Entropy, range: &RowRange, tag: &str) -> Option<Packed
 }
 
 /// Writes random batches, each inside one tablet; the facts acknowledged.
-async fn write_randomly(region: &Region, table: &str, batches: usize, seed: u64) -> (Vec<Fact>, u64) {
-    let entropy = Entropy::from_seed(seed);
+async fn write_randomly(region: &Region, table: &str, batches: usize, seed: u64) -> (Vec<RowEntry>, u64) {
+    let rng_source = RngSource::from_seed(seed);
     let ranges: Vec<RowRange> = region
         .tablets(table)
         .iter()
         .map(|tablet| tablet.descriptor().range.clone())
         .collect();
-    let (mut facts, mut rows) = (Vec::new(), 0);
+    let (mut row_entries, mut rows) = (Vec::new(), 0);
     for _ in 0..batches {
-        let range = &ranges[entropy.range(0..ranges.len() as u64) as usize];
-        if let Some(batch) = random_batch(&entropy, range, &region.name) {
+        let range = &ranges[rng_source.range(0..ranges.len() as u64) as usize];
+        if let Some(batch) = random_batch(&rng_source, range, &region.name) {
             let first = region.write(table, &batch).await;
-            facts.extend(facts_of(&batch, first));
+            row_entries.extend(row_entries_of(&batch, first));
             rows += batch.rows_len() as u64;
         }
     }
-    (facts, rows)
+    (row_entries, rows)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -86,11 +92,11 @@ async fn two_regions_with_other_splits_write_the_same_cells_and_end_equal_to_the
     west.create_table("t", &["m", "n"], &["d", "m"]).await;
     let enabled = east.replicator.enable("t", "west").await.unwrap();
     assert!(!enabled.created_at_peer && enabled.families_added.is_empty());
-    let ((mut facts, east_rows), (west_facts, west_rows)) =
+    let ((mut row_entries, east_rows), (west_row_entries, west_rows)) =
         tokio::join!(write_randomly(&east, "t", 250, 11), write_randomly(&west, "t", 250, 12),);
-    facts.extend(west_facts);
+    row_entries.extend(west_row_entries);
     until_equal("t", &[&east, &west]).await;
-    let expected = visible(facts);
+    let expected = visible(row_entries);
     assert!(!expected.is_empty());
     assert_eq!(east.cells("t"), expected);
     assert_eq!(west.cells("t"), expected);
@@ -119,11 +125,11 @@ async fn repeats_lost_answers_and_reordering_change_nothing() {
     east.create_table("t", &["m", "n"], &["h"]).await;
     assert!(east.replicator.enable("t", "west").await.unwrap().created_at_peer);
     west.table_ready("t").await;
-    let ((mut facts, east_rows), (west_facts, west_rows)) =
+    let ((mut row_entries, east_rows), (west_row_entries, west_rows)) =
         tokio::join!(write_randomly(&east, "t", 150, 21), write_randomly(&west, "t", 150, 22),);
-    facts.extend(west_facts);
+    row_entries.extend(west_row_entries);
     until_equal("t", &[&east, &west]).await;
-    let expected = visible(facts);
+    let expected = visible(row_entries);
     assert_eq!(east.cells("t"), expected);
     assert_eq!(west.cells("t"), expected);
     let (at_east, at_west) = (east.status("t").await, west.status("t").await);
@@ -154,14 +160,14 @@ async fn three_regions_in_a_mesh_ship_each_write_once_over_each_link() {
     east.replicator.enable("t", "west").await.unwrap();
     east.replicator.enable("t", "north").await.unwrap();
     west.replicator.enable("t", "north").await.unwrap();
-    let ((mut facts, rows_e), (facts_w, rows_w), (facts_n, rows_n)) = tokio::join!(
+    let ((mut row_entries, rows_e), (row_entries_w, rows_w), (row_entries_n, rows_n)) = tokio::join!(
         write_randomly(east, "t", 80, 31),
         write_randomly(west, "t", 80, 32),
         write_randomly(north, "t", 80, 33),
     );
-    facts.extend(facts_w.into_iter().chain(facts_n));
+    row_entries.extend(row_entries_w.into_iter().chain(row_entries_n));
     until_equal("t", &[east, west, north]).await;
-    let expected = visible(facts);
+    let expected = visible(row_entries);
     for region in [east, west, north] {
         assert_eq!(region.cells("t"), expected, "{}", region.name);
     }
@@ -254,7 +260,7 @@ async fn a_peer_that_goes_away_and_comes_back_gets_what_it_lacks() {
     // Rows may arrive before both streams have once said a lag that they knew: their first messages may carry a bound.
     until("both streams have said what they lack", || {
         let heard = west.replicator.node_report().heard;
-        heard.len() == 2 && heard.iter().all(|stream| stream.rpo_known)
+        heard.len() == 2 && heard.iter().all(|stream| stream.rpo_exact)
     })
     .await;
     wires.wire("east", "west").cut.store(true, Ordering::Relaxed);
@@ -275,7 +281,7 @@ async fn a_peer_that_goes_away_and_comes_back_gets_what_it_lacks() {
     assert!(after >= before + 250, "{before} -> {after}");
     // The survivor knows what it would miss: what it last heard grows older.
     let lacking = west.status("t").await.incoming;
-    assert!(lacking.rpo_known && lacking.rpo_ms >= 500, "{lacking:?}");
+    assert!(lacking.rpo_exact && lacking.rpo_ms >= 500, "{lacking:?}");
     wires.wire("east", "west").cut.store(false, Ordering::Relaxed);
     until_equal("t", &[&east, &west]).await;
     let healed = east
@@ -304,7 +310,7 @@ async fn idle_streams_are_right_and_their_feeds_short() {
         .await;
     let later = west
         .until_status("t", "the watermark goes on without writes", |link| {
-            link.incoming.rpo_known && link.incoming.complete_micros > first.incoming.complete_micros + 200_000
+            link.incoming.rpo_exact && link.incoming.complete_micros > first.incoming.complete_micros + 200_000
         })
         .await;
     assert_eq!(later.incoming.complete_micros, later.incoming.applied_micros);
@@ -333,10 +339,10 @@ async fn crashes_of_leaders_lose_and_double_nothing() {
     east.create_table("t", &["m", "n"], &["h"]).await;
     east.replicator.enable("t", "west").await.unwrap();
     west.table_ready("t").await;
-    let (mut facts, mut rows) = (Vec::new(), 0);
+    let (mut row_entries, mut rows) = (Vec::new(), 0);
     for round in 0..4 {
         let (written, count) = write_randomly(&east, "t", 40, 70 + round).await;
-        facts.extend(written);
+        row_entries.extend(written);
         rows += count;
         if round % 2 == 0 { &east } else { &west }.restart_tablets().await;
         for region in [&east, &west] {
@@ -344,7 +350,7 @@ async fn crashes_of_leaders_lose_and_double_nothing() {
         }
     }
     until_equal("t", &[&east, &west]).await;
-    let expected = visible(facts);
+    let expected = visible(row_entries);
     assert_eq!(east.cells("t"), expected);
     assert_eq!(west.cells("t"), expected);
     assert_eq!(west.status("t").await.incoming.rows_applied, rows);

@@ -4,7 +4,7 @@
 use crate::support::{Region, Wires, cell, east_and_west, replication, tablet_settings, until, until_equal};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tidemark_base::{BatchBuilder, FamilyId, Reason, RegionId, RowRange, Stamp, TableId, TabletId};
+use tidemark_base::{BatchBuilder, CommitTs, FamilyId, Reason, RegionId, RowRange, TableId, TabletId};
 use tidemark_catalog::{Command, FamilySpec, PeerRecord};
 use tidemark_replication::batch::{RunRecord, encode_run};
 use tidemark_replication::{RegionIdentity, ReplicationSettings, Ship, ShipCodec, StreamState};
@@ -13,7 +13,7 @@ use tidemark_tablet::{FeedEntry, PeerQuarantine};
 
 /// A message with one row, as a tablet of east's table shipped it to west's; it may have been under way for long.
 fn under_way(east: &Region, from_table: TableId, to_table: TableId) -> Ship {
-    let first = Stamp {
+    let first = CommitTs {
         epoch: 0,
         hlc: east.clock.now_ms() << 16,
         region: RegionId(1),
@@ -44,7 +44,7 @@ fn under_way(east: &Region, from_table: TableId, to_table: TableId) -> Ship {
         records_bytes: run.len() as u64,
         records: run.into(),
         lag_ms: 0,
-        lag_known: true,
+        lag_exact: true,
         lag_at_ms: 0,
     }
 }
@@ -77,9 +77,9 @@ async fn a_message_of_an_earlier_table_is_never_taken_for_the_present_one() {
         }
         east.replicator.enable("t", "west").await.unwrap();
         west.table_ready("t").await;
-        let refused = west.replicator.on_ship(late).await.unwrap_err();
-        assert_eq!(refused.reason(), Reason::LinkStale, "{refused}");
-        assert!(west.cells("t").is_empty() && west.facts("t").is_empty());
+        let rejected = west.replicator.on_ship(late).await.unwrap_err();
+        assert_eq!(rejected.reason(), Reason::LinkStale, "{rejected}");
+        assert!(west.cells("t").is_empty() && west.row_entries("t").is_empty());
         let now = under_way(&east, table_id(&east), table_id(&west));
         let heard = west.replicator.node_report().heard;
         assert!(
@@ -117,7 +117,7 @@ async fn families_that_only_the_peer_has_are_created_here() {
 
 /// R10, R11, O5: limits that differ would show different cells for ever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn families_with_other_limits_are_refused_and_nothing_changes() {
+async fn families_with_other_limits_are_rejected_and_nothing_changes() {
     let (_wires, east, west) = east_and_west(23).await;
     let month = FamilySpec {
         ttl_micros: Some(30 * 86_400_000_000),
@@ -126,10 +126,10 @@ async fn families_with_other_limits_are_refused_and_nothing_changes() {
     east.create_table("t", &["m"], &[]).await;
     west.create_table("t", &["m"], &[]).await;
     east.set_family("t", month.clone()).await;
-    let refused = east.replicator.enable("t", "west").await.unwrap_err();
-    assert_eq!(refused.reason(), Reason::FamilySettingsMismatch);
+    let rejected = east.replicator.enable("t", "west").await.unwrap_err();
+    assert_eq!(rejected.reason(), Reason::FamilySettingsMismatch);
     assert_eq!(
-        refused.message(),
+        rejected.message(),
         "family m: ttl is none in region west and 2592000000 ms in region east"
     );
     for region in [&east, &west] {
@@ -142,7 +142,7 @@ async fn families_with_other_limits_are_refused_and_nothing_changes() {
     let differ = east.replicator.enable("t", "west").await.unwrap_err();
     assert_eq!(differ.reason(), Reason::FamilySettingsMismatch);
     east.put("t", "a", "m", "1").await;
-    until("the link works", || west.facts("t").len() == 1).await;
+    until("the link works", || west.row_entries("t").len() == 1).await;
     east.stop().await;
     west.stop().await;
 }
@@ -226,7 +226,7 @@ async fn memory_for_shipping_is_counted_and_bounded() {
     const MIB: usize = 1 << 20;
     let wires = Wires::new(26);
     let least = ReplicationSettings {
-        ship_memory_bytes_max: 0,
+        inflight_bytes_max: 0,
         ..replication()
     };
     let east = Region::start_with("east", 1, &wires, tablet_settings(), least).await;
@@ -253,7 +253,7 @@ async fn memory_for_shipping_is_counted_and_bounded() {
         let text = east.metrics.encode();
         let line = text
             .lines()
-            .find(|line| line.starts_with("tidemark_replication_ship_memory_bytes{"));
+            .find(|line| line.starts_with("tidemark_replication_inflight_bytes{"));
         line.and_then(|line| line.rsplit(' ').next())
             .and_then(|number| number.parse::<f64>().ok())
             .unwrap_or(0.0) as usize

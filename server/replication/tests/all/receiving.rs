@@ -1,8 +1,8 @@
-//! What a region takes and refuses when it is asked directly, as a peer with a defect or of another release would.
+//! What a region takes and rejects when it is asked directly, as a peer with a defect or of another release would.
 
 use crate::support::{Region, cell, east_and_west};
 use bytes::Bytes;
-use tidemark_base::{Error, ErrorKind, Reason, RegionId, RowRange, Stamp, TabletId};
+use tidemark_base::{CommitTs, Error, ErrorKind, Reason, RegionId, RowRange, TabletId};
 use tidemark_replication::batch::{RunRecord, encode_run};
 use tidemark_replication::settings::RUN_BYTES_MAX;
 use tidemark_replication::{RegionIdentity, Ship, ShipCodec};
@@ -19,7 +19,7 @@ fn record(seq: u64, body: Bytes) -> RunRecord {
 
 /// A record with one row, stamped now by east.
 fn write(region: &Region, seq: u64, row: &str) -> RunRecord {
-    let first = Stamp {
+    let first = CommitTs {
         epoch: 0,
         hlc: (region.clock.now_ms() << 16) + seq,
         region: RegionId(1),
@@ -53,7 +53,7 @@ fn ship(west: &Region, records: &[RunRecord]) -> Ship {
         records_bytes: run.len() as u64,
         records: run.into(),
         lag_ms: 5,
-        lag_known: true,
+        lag_exact: true,
         lag_at_ms: 0,
     }
 }
@@ -68,15 +68,15 @@ async fn linked(seed: u64) -> (Region, Region) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_and_damaged_messages_are_refused_and_nothing_is_taken() {
+async fn strangers_and_damaged_messages_are_rejected_and_nothing_is_taken() {
     let (east, west) = linked(1).await;
     let good = ship(&west, &[write(&east, 1, "a"), write(&east, 2, "z")]);
-    let refused = async |change: &dyn Fn(&mut Ship)| -> Error {
+    let rejected = async |change: &dyn Fn(&mut Ship)| -> Error {
         let mut bad = good.clone();
         change(&mut bad);
         west.replicator.on_ship(bad).await.unwrap_err()
     };
-    let reason = async |change: &dyn Fn(&mut Ship)| refused(change).await.reason();
+    let reason = async |change: &dyn Fn(&mut Ship)| rejected(change).await.reason();
     assert_eq!(
         reason(&|ship| ship.from.name = "nord".into()).await,
         Reason::PeerNotFound
@@ -106,9 +106,9 @@ async fn strangers_and_damaged_messages_are_refused_and_nothing_is_taken() {
     );
     let too_large = reason(&|ship| ship.records_bytes = RUN_BYTES_MAX as u64 + 1).await;
     assert_eq!(too_large, Reason::ShipBatchTooLarge);
-    let busy = refused(&|ship| ship.records_bytes = u64::MAX).await;
+    let busy = rejected(&|ship| ship.records_bytes = u64::MAX).await;
     assert_eq!((busy.kind(), busy.delay().is_some()), (ErrorKind::Busy, true));
-    let unlinked = refused(&|ship| ship.table = "u".into()).await;
+    let unlinked = rejected(&|ship| ship.table = "u".into()).await;
     assert_eq!(unlinked.kind(), ErrorKind::FailedPrecondition);
     assert!(west.cells("t").is_empty());
     let taken = west.replicator.on_ship(good.clone()).await.unwrap();
@@ -127,7 +127,7 @@ async fn the_time_that_a_message_was_under_way_counts_as_missing() {
         let taken = west.replicator.on_ship(message.clone()).await.unwrap();
         let report = west.replicator.node_report();
         let of_stream = report.heard.into_iter().find(|stream| stream.tablet == 77).unwrap();
-        (taken.answered_at_ms, of_stream.rpo_ms, of_stream.rpo_known)
+        (taken.answered_at_ms, of_stream.rpo_ms, of_stream.rpo_exact)
     };
     // A peer of an earlier release does not say when it stated its lag.
     let (answered_at_ms, _, known) = heard(&message).await;
@@ -136,7 +136,7 @@ async fn the_time_that_a_message_was_under_way_counts_as_missing() {
     let (_, rpo_ms, known) = heard(&message).await;
     assert!(rpo_ms >= 60_005 && !known, "{rpo_ms}");
     // A leader that has just come has no answer of ours to count from: its message may have been under way for as long.
-    (message.lag_ms, message.lag_known, message.lag_at_ms) = (0, false, 0);
+    (message.lag_ms, message.lag_exact, message.lag_at_ms) = (0, false, 0);
     let (_, rpo_ms, _) = heard(&message).await;
     assert!(rpo_ms >= 60_005, "{rpo_ms}");
     east.stop().await;

@@ -1,4 +1,4 @@
-//! Switching on and off, and the states that an operator meets: refusals with the next command, repeats after a crash at
+//! Switching on and off, and the states that an operator meets: rejections with the next command, repeats after a crash at
 //! each step, pause, quarantine, clocks.
 
 use crate::support::{Region, Wires, east_and_west, tablet_settings, until, until_equal};
@@ -46,7 +46,7 @@ async fn enabling_creates_the_table_with_the_same_tablets_and_families() {
     assert_eq!(starts, [b"".to_vec(), b"h".to_vec(), b"p".to_vec()]);
     assert_eq!(link_state(&east, "t", "west"), Some(LinkState::Enabled));
     assert_eq!(link_state(&west, "t", "east"), Some(LinkState::Enabled));
-    // Again: nothing to do, nothing refused, although there are rows by now.
+    // Again: nothing to do, nothing rejected, although there are rows by now.
     west.put("t", "a", "m", "1").await;
     until_equal("t", &[&east, &west]).await;
     assert_eq!(east.replicator.enable("t", "west").await.unwrap(), Default::default());
@@ -56,12 +56,12 @@ async fn enabling_creates_the_table_with_the_same_tablets_and_families() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refusals_name_the_next_command_and_change_nothing() {
+async fn rejections_name_the_next_command_and_change_nothing() {
     let wires = Wires::new(2);
     let east = Region::start("east", 1, &wires, tablet_settings()).await;
     let west = Region::start("west", 2, &wires, tablet_settings()).await;
     east.create_table("t", &["m"], &["h"]).await;
-    let refused = |error: tidemark_base::Error, reason: Reason, action: &str| {
+    let rejected = |error: tidemark_base::Error, reason: Reason, action: &str| {
         assert_eq!(error.kind(), ErrorKind::FailedPrecondition, "{error}");
         assert_eq!(error.reason(), reason, "{error}");
         assert!(error.next_action().contains(action), "{error}");
@@ -71,26 +71,26 @@ async fn refusals_name_the_next_command_and_change_nothing() {
         east.replicator.enable("nope", "west").await.unwrap_err().reason(),
         Reason::TableNotFound
     );
-    refused(
+    rejected(
         enable().await.unwrap_err(),
         Reason::PeerNotFound,
         "tidemark peer add west",
     );
     east.add_peer(&west).await;
     let action = "run in region west: tidemark peer add east --region 1 --addresses east.example:7311";
-    refused(enable().await.unwrap_err(), Reason::NotRegisteredAtPeer, action);
+    rejected(enable().await.unwrap_err(), Reason::NotRegisteredAtPeer, action);
     west.add_peer(&east).await;
     // Rows at the peer.
     west.create_table("t", &["m"], &[]).await;
     west.put("t", "a", "m", "1").await;
-    refused(enable().await.unwrap_err(), Reason::TableNotEmpty, "tidemark export t");
+    rejected(enable().await.unwrap_err(), Reason::TableNotEmpty, "tidemark export t");
     west.catalog
         .execute(Command::DropTable { name: "t".into() })
         .await
         .unwrap();
     // Rows here.
     east.put("t", "x", "m", "1").await;
-    refused(enable().await.unwrap_err(), Reason::TableNotEmpty, "tidemark export t");
+    rejected(enable().await.unwrap_err(), Reason::TableNotEmpty, "tidemark export t");
     assert_eq!(link_state(&east, "t", "west"), None);
     assert!(west.view().table("t").is_none(), "a dry run creates nothing");
     assert!(
@@ -109,7 +109,7 @@ async fn refusals_name_the_next_command_and_change_nothing() {
         .await
         .unwrap();
     east.catalog.execute(Command::PutPeer(wrong)).await.unwrap();
-    refused(
+    rejected(
         enable().await.unwrap_err(),
         Reason::PeerMismatch,
         "tidemark peer add west --region 2",
@@ -118,7 +118,7 @@ async fn refusals_name_the_next_command_and_change_nothing() {
     west.stop().await;
 }
 
-/// The advice of the refusal mends a linked table that holds rows.
+/// The advice of the rejection mends a linked table that holds rows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_family_begun_anew_in_one_region_comes_to_the_other_by_enabling_again() {
     let (_wires, east, west) = east_and_west(13).await;
@@ -158,11 +158,11 @@ async fn enabling_again_after_a_lost_answer_loses_nothing() {
     assert_eq!(link_state(&east, "t", "west"), Some(LinkState::Preparing));
     let status = east.status("t").await;
     assert_eq!(status.state, StreamState::Blocked);
-    // Both sides take writes; the peer's stream is refused until this side has finished, and says why.
+    // Both sides take writes; the peer's stream is rejected until this side has finished, and says why.
     east.put("t", "a", "m", "east").await;
     west.put("t", "z", "m", "west").await;
     let waiting = west
-        .until_status("t", "refused", |link| {
+        .until_status("t", "rejected", |link| {
             link.state == StreamState::Blocked && !link.cause.is_empty()
         })
         .await;
@@ -227,8 +227,8 @@ async fn ending_one_link_brings_no_other_over_rows() {
     east.catalog.execute(begin).await.unwrap();
     east.replicator.disable("t", "west", false).await.unwrap();
     // It goes on.
-    let refused = east.replicator.enable("t", "north").await.unwrap_err();
-    assert_eq!(refused.reason(), Reason::TableNotEmpty, "{refused}");
+    let rejected = east.replicator.enable("t", "north").await.unwrap_err();
+    assert_eq!(rejected.reason(), Reason::TableNotEmpty, "{rejected}");
     assert!(north.view().table("t").is_none());
     // With it gone, the tablets learn that the first link has ended.
     east.replicator.disable("t", "north", true).await.unwrap();
@@ -241,9 +241,9 @@ async fn ending_one_link_brings_no_other_over_rows() {
     }
 }
 
-/// A repeat that is refused keeps the link, and with it the feed that the first call began.
+/// A repeat that is rejected keeps the link, and with it the feed that the first call began.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refused_repeat_keeps_the_feed() {
+async fn a_rejected_repeat_keeps_the_feed() {
     let (east, west, _) = with_an_unfinished_link(9).await;
     east.put("t", "a", "m", "written meanwhile").await;
     let drop_at_peer = async || {
@@ -254,14 +254,18 @@ async fn a_refused_repeat_keeps_the_feed() {
     drop_at_peer().await;
     west.create_table("t", &["m"], &[]).await;
     west.put("t", "b", "m", "in the way").await;
-    let refused = east.replicator.enable("t", "west").await.unwrap_err();
-    assert_eq!(refused.reason(), Reason::TableNotEmpty);
-    assert!(refused.next_action().contains("nothing is lost: repeat"), "{refused}");
+    let rejected = east.replicator.enable("t", "west").await.unwrap_err();
+    assert_eq!(rejected.reason(), Reason::TableNotEmpty);
+    assert!(rejected.next_action().contains("nothing is lost: repeat"), "{rejected}");
     assert_eq!(link_state(&east, "t", "west"), Some(LinkState::Preparing));
     drop_at_peer().await;
     east.replicator.enable("t", "west").await.unwrap();
     until_equal("t", &[&east, &west]).await;
-    assert_eq!(west.cells("t").len(), 1, "what was written before the refusal has come");
+    assert_eq!(
+        west.cells("t").len(),
+        1,
+        "what was written before the rejection has come"
+    );
     east.stop().await;
     west.stop().await;
 }
@@ -359,7 +363,7 @@ async fn a_link_with_a_table_created_again_begins_anew() {
     let since = tidemark_runtime::Clock::now_micros(&*west.clock);
     // Both move on beyond this moment: nothing of the earlier stream holds them.
     west.until_status("t", "complete and rpo move", |link| {
-        link.incoming.complete_micros > since + 1_500_000 && link.incoming.rpo_known && link.incoming.rpo_ms < 1_000
+        link.incoming.complete_micros > since + 1_500_000 && link.incoming.rpo_exact && link.incoming.rpo_ms < 1_000
     })
     .await;
     assert_eq!(west.replicator.node_report().heard.len(), 1);
@@ -445,7 +449,7 @@ async fn an_unknown_family_waits_in_quarantine_and_drains_by_itself() {
 
 /// R8: stamps from the future are not taken; the stream parks visibly and goes on when the clocks agree.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stamps_from_the_future_park_the_stream() {
+async fn commit_timestamps_from_the_future_park_the_stream() {
     let (_wires, east, west) = east_and_west(7).await;
     east.create_table("t", &["m"], &["h"]).await;
     east.replicator.enable("t", "west").await.unwrap();
@@ -481,11 +485,11 @@ async fn a_tablet_that_nobody_leads_is_shown_as_blocked() {
     east.put("t", "a", "m", "1").await;
     until_equal("t", &[&east, &west]).await;
     let well = east.status("t").await;
-    assert!(well.outgoing.lag_known && well.outgoing.lag_ms == 0);
+    assert!(well.outgoing.lag_exact && well.outgoing.lag_ms == 0);
     east.tablets("t")[1].stop().await;
     let lost = east
         .until_status("t", "blocked", |link| {
-            !link.outgoing.lag_known && link.outgoing.lag_ms > 300
+            !link.outgoing.lag_exact && link.outgoing.lag_ms > 300
         })
         .await;
     assert_eq!(lost.state, StreamState::Blocked);
@@ -526,10 +530,10 @@ async fn a_family_comes_with_what_its_earlier_limits_hide() {
     east.create_table("t", &["m"], &[]).await;
     east.replicator.enable("t", "west").await.unwrap();
     east.add_family("t", "late").await;
-    for version in [1, 2] {
+    for timestamp in [1, 2] {
         let mut row = BatchBuilder::new();
         row.begin_row(b"a").unwrap();
-        row.put(FamilyId::derive("late", 0), b"q", version, b"v").unwrap();
+        row.put(FamilyId::derive("late", 0), b"q", timestamp, b"v").unwrap();
         row.end_row().unwrap();
         east.write("t", &row.finish().unwrap()).await;
     }

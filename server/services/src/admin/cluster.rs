@@ -80,8 +80,8 @@ impl ClusterService {
                 replicas: tablet.replicas.iter().map(|node| node.0).collect(),
                 leader: leading.map_or(0, |(node, _)| node.0),
                 disk_bytes: leading.map_or(0, |(_, leading)| leading.disk_bytes),
-                trouble: match leading {
-                    Some((_, leading)) => leading.trouble.clone(),
+                error: match leading {
+                    Some((_, leading)) => leading.error.clone(),
                     None => "no node says that it leads this tablet".to_owned(),
                 },
             }
@@ -133,8 +133,8 @@ fn nodes(view: &CatalogView, pongs: &BTreeMap<NodeId, Pong>) -> Vec<v1::NodeStat
             disk_used_bytes: known.disk_used_bytes,
             disk_free_bytes: known.disk_free_bytes,
             version: pong.map_or_else(|| record.version.clone(), |pong| pong.version.clone()),
-            trouble: match pong {
-                Some(pong) => pong.trouble.clone(),
+            error: match pong {
+                Some(pong) => pong.error.clone(),
                 None => format!("does not answer at {}", record.address),
             },
         }
@@ -182,7 +182,7 @@ mod tests {
             [(true, 0), (true, 1), (false, 0)]
         );
         assert_eq!((nodes[0].version.as_str(), nodes[2].version.as_str()), ("9", "1"));
-        assert!(nodes[2].trouble.contains("h:3"));
+        assert!(nodes[2].error.contains("h:3"));
     }
 
     #[test]

@@ -258,7 +258,7 @@ fn wire_link(link: LinkReport) -> v1::LinkStatus {
             rows_shipped: link.outgoing.rows_shipped,
             bytes_shipped: link.outgoing.bytes_shipped,
             acknowledged_micros: link.outgoing.acknowledged_micros,
-            lag_known: link.outgoing.lag_known,
+            lag_exact: link.outgoing.lag_exact,
         }),
         incoming: Some(v1::Incoming {
             rpo_ms: link.incoming.rpo_ms,
@@ -266,7 +266,7 @@ fn wire_link(link: LinkReport) -> v1::LinkStatus {
             complete_micros: link.incoming.complete_micros,
             rows_quarantined: link.incoming.rows_quarantined,
             rows_applied: link.incoming.rows_applied,
-            rpo_known: link.incoming.rpo_known,
+            rpo_exact: link.incoming.rpo_exact,
         }),
         streams: link.streams.into_iter().map(wire_stream).collect(),
     }
@@ -277,7 +277,7 @@ fn wire_stream(stream: StreamReport) -> v1::StreamStatus {
         tablet: stream.tablet,
         state: stream.state.name().to_owned(),
         lag_ms: stream.lag_ms,
-        lag_known: stream.lag_known,
+        lag_exact: stream.lag_exact,
         backlog_records: stream.backlog_records,
         backlog_bytes: stream.backlog_bytes,
         cause: stream.cause,

@@ -52,7 +52,7 @@ impl TablesService {
             ms => Some(convert::max_future_micros(ms)?),
         };
         let command = Command::CreateTable {
-            request_id: RequestId::random(&self.context.entropy),
+            request_id: RequestId::random(&self.context.rng_source),
             name: request.name.clone(),
             families: convert::family_specs(&request.families)?,
             split_at: request.split_at,
@@ -68,7 +68,7 @@ impl TablesService {
     async fn alter(&self, call: &Call, request: v1::AlterTableRequest) -> std::result::Result<v1::Table, Failure> {
         let clock = &self.context.clock;
         let command = Command::AlterTable {
-            request_id: RequestId::random(&self.context.entropy),
+            request_id: RequestId::random(&self.context.rng_source),
             name: request.name.clone(),
             add: convert::family_specs(&request.add_families)?,
             set: convert::family_specs(&request.set_families)?,
@@ -113,7 +113,7 @@ impl TablesService {
             return;
         };
         if is_being_linked(record) {
-            // The schema with the new peer must reach each tablet through the replication layer, which refuses tablets
+            // The schema with the new peer must reach each tablet through the replication layer, which rejects tablets
             // that are not empty; here it would slip past that.
             return;
         }

@@ -1,6 +1,6 @@
 //! Filters: names to ids, limits, and whether the regular expressions compile, before a read starts anywhere.
 
-use super::{at_most, family_unknown, versions};
+use super::{at_most, family_unknown, timestamps};
 use bytes::Bytes;
 use regex::bytes::RegexBuilder;
 use tidemark_base::read::{CompareOp, QualifierFilter, ValueFilter};
@@ -36,7 +36,7 @@ pub fn filter(filter: Option<&v1::Filter>, schema: &TableSchema, table: &str) ->
     Ok(ReadFilter {
         families: (!families.is_empty()).then_some(families),
         qualifier: qualifier(filter.qualifier.as_ref())?,
-        versions: versions(filter.versions.as_ref())?,
+        timestamps: timestamps(filter.timestamps.as_ref())?,
         latest: filter.latest,
         value: value(filter.value.as_ref())?,
         row_regex: (!filter.row_regex.is_empty()).then(|| filter.row_regex.clone()),
@@ -146,7 +146,7 @@ fn invalid(message: impl Into<String>) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidemark_base::{FamilySettings, RegionId, VersionRange};
+    use tidemark_base::{FamilySettings, RegionId, TimestampRange};
 
     fn schema() -> TableSchema {
         TableSchema {
@@ -174,7 +174,7 @@ mod tests {
                     end: Some("b".into()),
                 })),
             }),
-            versions: Some(v1::VersionRange {
+            timestamps: Some(v1::TimestampRange {
                 from: Some(1),
                 to: None,
             }),
@@ -196,7 +196,7 @@ mod tests {
                 start: "a".into(),
                 end: Some("b".into()),
             },
-            versions: VersionRange { from: 1, to: i64::MAX },
+            timestamps: TimestampRange { from: 1, to: i64::MAX },
             latest: Some(3),
             value: ValueFilter::Compare(CompareOp::Less, "x".into()),
             row_regex: Some("d.*".into()),
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_filters_are_refused_with_their_reason() {
+    fn bad_filters_are_rejected_with_their_reason() {
         let base = v1::Filter::default;
         let unknown = check(v1::Filter {
             families: vec!["zz".into()],

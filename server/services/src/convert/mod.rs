@@ -14,7 +14,7 @@ pub use table::{
 };
 
 use bytes::Bytes;
-use tidemark_base::{Error, Reason, Result, RowRange, TableSchema, VersionRange, limits};
+use tidemark_base::{Error, Reason, Result, RowRange, TableSchema, TimestampRange, limits};
 use tidemark_proto::v1;
 
 /// A row key: 1 to [`limits::ROW_BYTES_MAX`] bytes.
@@ -59,11 +59,11 @@ pub fn wire_range(range: &RowRange) -> v1::RowRange {
 }
 
 /// Versions, closed at both ends; absent means all.
-pub fn versions(range: Option<&v1::VersionRange>) -> Result<VersionRange> {
+pub fn timestamps(range: Option<&v1::TimestampRange>) -> Result<TimestampRange> {
     let Some(range) = range else {
-        return Ok(VersionRange::ALL);
+        return Ok(TimestampRange::ALL);
     };
-    let range = VersionRange {
+    let range = TimestampRange {
         from: range.from.unwrap_or(i64::MIN),
         to: range.to.unwrap_or(i64::MAX),
     };
@@ -121,11 +121,11 @@ pub struct RowsBuilder {
 
 impl RowsBuilder {
     /// Adds one cell. A row whose last cells went into an earlier message begins anew.
-    pub fn push(&mut self, row: &[u8], family: &str, qualifier: &[u8], version: i64, value: &[u8]) {
+    pub fn push(&mut self, row: &[u8], family: &str, qualifier: &[u8], timestamp: i64, value: &[u8]) {
         let cell = v1::Cell {
             family: family.to_owned(),
             qualifier: Bytes::copy_from_slice(qualifier),
-            version,
+            timestamp,
             value: Bytes::copy_from_slice(value),
         };
         // Field tags and lengths of a cell take about 16 bytes.
@@ -191,13 +191,16 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_open_where_nothing_is_said() {
-        assert_eq!(versions(None).unwrap(), VersionRange::ALL);
-        let range = |from, to| v1::VersionRange { from, to };
-        assert_eq!(versions(Some(&range(Some(5), None))).unwrap().to, i64::MAX);
-        assert_eq!(versions(Some(&range(Some(5), Some(5)))).unwrap(), VersionRange::one(5));
+    fn timestamps_are_open_where_nothing_is_said() {
+        assert_eq!(timestamps(None).unwrap(), TimestampRange::ALL);
+        let range = |from, to| v1::TimestampRange { from, to };
+        assert_eq!(timestamps(Some(&range(Some(5), None))).unwrap().to, i64::MAX);
         assert_eq!(
-            versions(Some(&range(Some(6), Some(5)))).unwrap_err().reason(),
+            timestamps(Some(&range(Some(5), Some(5)))).unwrap(),
+            TimestampRange::one(5)
+        );
+        assert_eq!(
+            timestamps(Some(&range(Some(6), Some(5)))).unwrap_err().reason(),
             Reason::TimestampInvalid
         );
     }

@@ -1,9 +1,9 @@
 //! Readable mutations into the packed form, at the edge: from here on a batch is bytes that nobody encodes again.
 
-use super::{at_most, family_unknown, row_key, row_range, versions};
-use tidemark_base::batch::SERVER_VERSION;
+use super::{at_most, family_unknown, row_key, row_range, timestamps};
+use tidemark_base::batch::SERVER_TIMESTAMP;
 use tidemark_base::{
-    BatchBuilder, Error, FamilyId, PackedBatch, Reason, Result, RowRange, Scope, TableSchema, VersionRange, limits,
+    BatchBuilder, Error, FamilyId, PackedBatch, Reason, Result, RowRange, Scope, TableSchema, TimestampRange, limits,
 };
 use tidemark_proto::v1;
 use tidemark_tablet::{RmwChange, RmwRule};
@@ -25,7 +25,7 @@ pub enum Encoded<'a> {
         /// The rows.
         range: RowRange,
         /// Their versions.
-        versions: VersionRange,
+        timestamps: TimestampRange,
     },
 }
 
@@ -49,7 +49,7 @@ impl<'a> Encoded<'a> {
             }
             return Ok(Encoded::Range {
                 range,
-                versions: versions(delete.versions.as_ref())?,
+                timestamps: timestamps(delete.timestamps.as_ref())?,
             });
         }
         row_key(&row.row)?;
@@ -142,23 +142,23 @@ fn push(builder: &mut BatchBuilder, mutation: &v1::Mutation, schema: &TableSchem
     match &mutation.mutation {
         None => Err(Error::invalid(Reason::MutationInvalid, "a mutation says what it does")),
         Some(Mutation::Put(put)) => {
-            let version = put.version.unwrap_or(SERVER_VERSION);
-            builder.put(id(&put.family)?, &put.qualifier, version, &put.value)
+            let timestamp = put.timestamp.unwrap_or(SERVER_TIMESTAMP);
+            builder.put(id(&put.family)?, &put.qualifier, timestamp, &put.value)
         }
         Some(Mutation::DeleteFromColumn(delete)) => {
             let scope = Scope::Column {
                 family: id(&delete.family)?,
                 qualifier: &delete.qualifier,
             };
-            builder.delete(scope, versions(delete.versions.as_ref())?)
+            builder.delete(scope, timestamps(delete.timestamps.as_ref())?)
         }
         Some(Mutation::DeleteFromFamily(delete)) => {
             let scope = Scope::Family {
                 family: id(&delete.family)?,
             };
-            builder.delete(scope, versions(delete.versions.as_ref())?)
+            builder.delete(scope, timestamps(delete.timestamps.as_ref())?)
         }
-        Some(Mutation::DeleteFromRow(delete)) => builder.delete(Scope::Row, versions(delete.versions.as_ref())?),
+        Some(Mutation::DeleteFromRow(delete)) => builder.delete(Scope::Row, timestamps(delete.timestamps.as_ref())?),
     }
 }
 
@@ -186,12 +186,12 @@ mod tests {
         }
     }
 
-    fn put(family: &str, version: Option<i64>) -> v1::Mutation {
+    fn put(family: &str, timestamp: Option<i64>) -> v1::Mutation {
         v1::Mutation {
             mutation: Some(Mutation::Put(v1::Put {
                 family: family.into(),
                 qualifier: "q".into(),
-                version,
+                timestamp,
                 value: "v".into(),
             })),
         }
@@ -200,7 +200,7 @@ mod tests {
     fn delete_row() -> v1::Mutation {
         v1::Mutation {
             mutation: Some(Mutation::DeleteFromRow(v1::DeleteFromRow {
-                versions: Some(v1::VersionRange {
+                timestamps: Some(v1::TimestampRange {
                     from: Some(3),
                     to: None,
                 }),
@@ -216,18 +216,18 @@ mod tests {
             panic!("a row mutation")
         };
         let family = schema().families[0].id;
-        let put = |version| MutationRef::Put {
+        let put = |timestamp| MutationRef::Put {
             family,
             qualifier: b"q",
-            version,
+            timestamp,
             value: b"v",
         };
         let delete = MutationRef::Delete {
             scope: Scope::Row,
-            versions: VersionRange { from: 3, to: i64::MAX },
+            timestamps: TimestampRange { from: 3, to: i64::MAX },
         };
         assert_eq!(row, b"r");
-        assert_eq!(mutations.collect::<Vec<_>>(), [put(7), delete, put(SERVER_VERSION)]);
+        assert_eq!(mutations.collect::<Vec<_>>(), [put(7), delete, put(SERVER_TIMESTAMP)]);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use super::table::{compression_code, compression_from_code, region_id};
 use super::{at_most, row_range};
 use std::collections::{BTreeMap, HashMap};
-use tidemark_base::schema::{FamilySettings, Layout, LimitsHistory, PastLimit};
+use tidemark_base::schema::{FamilySettings, Layout, LimitsHistory, PreviousLimit};
 use tidemark_base::{Error, FamilyId, Reason, Result, TableId, TabletId, limits};
 use tidemark_proto::{region as wire, v1};
 use tidemark_replication::{
@@ -60,32 +60,32 @@ fn wire_family(family: &PeerFamily) -> wire::FamilySpec {
         compression: compression_code(family.compression),
         block_micros: family.layout.block_micros(),
         expiry_floor: Some(family.history.expiry_floor).filter(|floor| *floor != i64::MIN),
-        past_limits: family.history.past_limits.iter().map(wire_past_limit).collect(),
+        previous_limits: family.history.previous_limits.iter().map(wire_past_limit).collect(),
     }
 }
 
-fn wire_past_limit(limit: &PastLimit) -> wire::PastLimit {
-    wire::PastLimit {
+fn wire_past_limit(limit: &PreviousLimit) -> wire::PreviousLimit {
+    wire::PreviousLimit {
         until: limit.until,
         max_versions: limit.max_versions,
     }
 }
 
-fn history(expiry_floor: Option<i64>, past_limits: Vec<wire::PastLimit>) -> Result<LimitsHistory> {
+fn history(expiry_floor: Option<i64>, previous_limits: Vec<wire::PreviousLimit>) -> Result<LimitsHistory> {
     let most = FamilySettings::PAST_LIMITS_MAX;
     at_most(
         Reason::PreviousLimitsTooMany,
         "list of past limits",
-        past_limits.len(),
+        previous_limits.len(),
         most,
     )?;
-    let past = |limit: wire::PastLimit| PastLimit {
+    let past = |limit: wire::PreviousLimit| PreviousLimit {
         until: limit.until,
         max_versions: limit.max_versions,
     };
     Ok(LimitsHistory {
         expiry_floor: expiry_floor.unwrap_or(i64::MIN),
-        past_limits: past_limits.into_iter().map(past).collect(),
+        previous_limits: previous_limits.into_iter().map(past).collect(),
     })
 }
 
@@ -115,11 +115,11 @@ fn families(families: Vec<wire::FamilySpec>) -> Result<Vec<PeerFamily>> {
             max_versions: family.max_versions,
             compression: compression_from_code(family.compression)?,
             layout: match family.block_micros {
-                // The catalog refuses what is no length.
+                // The catalog rejects what is no length.
                 Some(block_micros) => Layout::Series { block_micros },
                 None => Layout::Cells,
             },
-            history: history(family.expiry_floor, family.past_limits)?,
+            history: history(family.expiry_floor, family.previous_limits)?,
             name: family.name,
         })
     };
@@ -212,7 +212,7 @@ pub fn wire_ship(ship: Ship) -> wire::ShipRequest {
         records: ship.records,
         records_bytes: ship.records_bytes,
         lag_ms: ship.lag_ms,
-        lag_known: ship.lag_known,
+        lag_exact: ship.lag_exact,
         lag_at_ms: ship.lag_at_ms,
         from_table: ship.from_table.0,
         to_table: ship.to_table.0,
@@ -243,7 +243,7 @@ pub fn ship(request: wire::ShipRequest) -> Result<Ship> {
         records: request.records,
         records_bytes: request.records_bytes,
         lag_ms: request.lag_ms,
-        lag_known: request.lag_known,
+        lag_exact: request.lag_exact,
         lag_at_ms: request.lag_at_ms,
         from_table: TableId(request.from_table),
         to_table: TableId(request.to_table),
@@ -298,7 +298,7 @@ mod tests {
             layout: Layout::Series { block_micros: 9 },
             history: LimitsHistory {
                 expiry_floor: 3,
-                past_limits: vec![PastLimit {
+                previous_limits: vec![PreviousLimit {
                     until: 4,
                     max_versions: 1,
                 }],
@@ -340,7 +340,7 @@ mod tests {
             records: "bytes".into(),
             records_bytes: 100,
             lag_ms: 12,
-            lag_known: true,
+            lag_exact: true,
             lag_at_ms: 13,
         };
         assert_eq!(ship(wire_ship(run.clone())).unwrap(), run);
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_later_release_may_send_is_refused_in_words() {
+    fn what_a_later_release_may_send_is_rejected_in_words() {
         let unknown = wire::ShipRequest {
             codec: 9,
             ..wire::ShipRequest::default()

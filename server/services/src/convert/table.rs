@@ -94,7 +94,7 @@ fn layout(family: &v1::Family) -> Result<Option<Layout>> {
     };
     let block_micros = match family.block_ms {
         None => SERIES_BLOCK_MICROS_DEFAULT,
-        // The catalog refuses what is too long.
+        // The catalog rejects what is too long.
         Some(ms) => i64::try_from(ms.saturating_mul(1_000)).unwrap_or(i64::MAX),
     };
     match v1::Layout::try_from(family.layout).map_err(|_| unknown())? {
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_families_are_refused() {
+    fn bad_families_are_rejected() {
         let with = |change: fn(&mut v1::Family)| {
             let mut family = v1::Family {
                 name: "m".into(),

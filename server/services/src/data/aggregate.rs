@@ -215,13 +215,13 @@ mod tests {
         let mut united = Aggregates::new(wanted);
         for part in 0..3i64 {
             let mut tablet = Aggregates::new(wanted);
-            for version in 0..30 {
-                let value = match version % 7 {
+            for timestamp in 0..30 {
+                let value = match timestamp % 7 {
                     0 => b"none".to_vec(),
-                    _ => ((part * 100 + version) as f64).to_be_bytes().to_vec(),
+                    _ => ((part * 100 + timestamp) as f64).to_be_bytes().to_vec(),
                 };
                 for all in [&mut tablet, &mut whole] {
-                    all.add(b"r", family, b"q", version, &value).unwrap();
+                    all.add(b"r", family, b"q", timestamp, &value).unwrap();
                 }
             }
             unite(&mut united, &wire(&mut tablet, &names).unwrap(), &schema).unwrap();
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_requests_are_refused() {
+    fn bad_requests_are_rejected() {
         let reason = |request: v1::AggregateRequest| wanted(&request).unwrap_err().reason();
         let request = v1::AggregateRequest {
             form: 9,

@@ -21,7 +21,7 @@ struct Sum {
     rows: u64,
     cells: u64,
     content: u128,
-    stamps: u128,
+    commit_timestamps: u128,
 }
 
 impl Sum {
@@ -29,7 +29,7 @@ impl Sum {
         self.rows += other.rows;
         self.cells += other.cells;
         self.content = self.content.wrapping_add(other.content);
-        self.stamps = self.stamps.wrapping_add(other.stamps);
+        self.commit_timestamps = self.commit_timestamps.wrapping_add(other.commit_timestamps);
     }
 
     fn wire(self) -> v1::DigestResponse {
@@ -37,18 +37,18 @@ impl Sum {
             rows: self.rows,
             cells: self.cells,
             content_hash: self.content.to_le_bytes().to_vec().into(),
-            stamps_hash: self.stamps.to_le_bytes().to_vec().into(),
+            commit_ts_hash: self.commit_timestamps.to_le_bytes().to_vec().into(),
         }
     }
 
     fn from_wire(response: &v1::DigestResponse) -> tidemark_base::Result<Sum> {
         let hash = |bytes: &[u8]| <[u8; 16]>::try_from(bytes).map(u128::from_le_bytes);
-        match (hash(&response.content_hash), hash(&response.stamps_hash)) {
-            (Ok(content), Ok(stamps)) => Ok(Sum {
+        match (hash(&response.content_hash), hash(&response.commit_ts_hash)) {
+            (Ok(content), Ok(commit_timestamps)) => Ok(Sum {
                 rows: response.rows,
                 cells: response.cells,
                 content,
-                stamps,
+                commit_timestamps,
             }),
             _ => Err(Error::internal("another node's digest does not have 16 bytes")),
         }
@@ -113,7 +113,7 @@ async fn part(
                 rows: digest.rows,
                 cells: digest.cells,
                 content: digest.content_hash,
-                stamps: digest.stamps_hash,
+                commit_timestamps: digest.commit_ts_hash,
             };
             Ok(sum.wire())
         }
@@ -141,15 +141,15 @@ mod tests {
             rows: 1,
             cells: 2,
             content: u128::MAX,
-            stamps: 5,
+            commit_timestamps: 5,
         };
         sum.add(Sum {
             rows: 1,
             cells: 1,
             content: 3,
-            stamps: 1,
+            commit_timestamps: 1,
         });
-        assert_eq!((sum.rows, sum.cells, sum.content, sum.stamps), (2, 3, 2, 6));
+        assert_eq!((sum.rows, sum.cells, sum.content, sum.commit_timestamps), (2, 3, 2, 6));
         assert_eq!(Sum::from_wire(&sum.wire()).unwrap(), sum);
         assert!(Sum::from_wire(&v1::DigestResponse::default()).is_err());
     }

@@ -11,7 +11,7 @@
 use crate::convert::{Encoded, encode_row};
 use std::collections::BTreeMap;
 use tidemark_base::{
-    BatchBuilder, Error, PackedBatch, Result, RowRange, RowRef, TableSchema, TabletId, VersionRange, limits,
+    BatchBuilder, Error, PackedBatch, Result, RowRange, RowRef, TableSchema, TabletId, TimestampRange, limits,
 };
 use tidemark_proto::v1;
 
@@ -50,7 +50,7 @@ impl Piece {
 pub struct Split {
     /// For each tablet its batches, to be written one after the other.
     pub tablets: BTreeMap<TabletId, Vec<Piece>>,
-    /// Rows that were refused here, by their index in the request.
+    /// Rows that were rejected here, by their index in the request.
     pub failures: BTreeMap<u32, Error>,
     /// Rows in the request.
     pub rows: u32,
@@ -127,8 +127,8 @@ impl Members {
                     mutations.clone().try_for_each(|mutation| builder.push(mutation))?;
                     builder.end_row()?;
                 }
-                RowRef::RangeDelete { versions, .. } => {
-                    builder.push_range_delete(&range_of(&row).intersect(&self.range), *versions)?;
+                RowRef::RangeDelete { timestamps, .. } => {
+                    builder.push_range_delete(&range_of(&row).intersect(&self.range), *timestamps)?;
                 }
             }
         }
@@ -136,7 +136,7 @@ impl Members {
     }
 }
 
-/// Encodes readable rows, each for its tablet. A row that is refused fails alone.
+/// Encodes readable rows, each for its tablet. A row that is rejected fails alone.
 pub fn split_readable(rows: &[v1::RowMutation], schema: &TableSchema, table: &str, map: &impl RowMap) -> Split {
     let mut out = Split {
         rows: rows.len() as u32,
@@ -158,7 +158,7 @@ pub fn split_readable(rows: &[v1::RowMutation], schema: &TableSchema, table: &st
                 building.indexes.push(index);
                 Ok(())
             }
-            Encoded::Range { range, versions } => place_range(&mut open, index, &range, versions, map),
+            Encoded::Range { range, timestamps } => place_range(&mut open, index, &range, timestamps, map),
         });
         if let Err(error) = placed {
             out.failures.insert(index, error);
@@ -177,7 +177,7 @@ fn place_range(
     open: &mut BTreeMap<TabletId, Building>,
     index: u32,
     range: &RowRange,
-    versions: VersionRange,
+    timestamps: TimestampRange,
     map: &impl RowMap,
 ) -> Result<()> {
     for (tablet, tablet_range) in map.overlapping(range) {
@@ -185,7 +185,7 @@ fn place_range(
         building.make_room(2 * limits::ROW_BYTES_MAX + 64);
         building
             .builder
-            .push_range_delete(&range.intersect(tablet_range), versions)?;
+            .push_range_delete(&range.intersect(tablet_range), timestamps)?;
         building.indexes.push(index);
     }
     Ok(())

@@ -57,7 +57,7 @@ fn put(row: &[u8], family: &str) -> v1::RowMutation {
             mutation: Some(v1::mutation::Mutation::Put(v1::Put {
                 family: family.into(),
                 qualifier: "q".into(),
-                version: Some(1),
+                timestamp: Some(1),
                 value: row.to_vec().into(),
             })),
         }],
@@ -72,7 +72,7 @@ fn delete(start: &[u8], end: Option<&[u8]>) -> v1::RowMutation {
                 start: start.to_vec().into(),
                 end: end.map(|end| end.to_vec().into()),
             }),
-            versions: None,
+            timestamps: None,
         }),
         ..v1::RowMutation::default()
     }
@@ -129,7 +129,7 @@ fn rows_go_to_their_tablets_in_order_and_bad_ones_fail_alone() {
     assert_eq!(split.rows, 6);
 }
 
-/// What is refused was not done in part.
+/// What is rejected was not done in part.
 #[test]
 fn a_range_delete_with_too_long_an_end_reaches_no_tablet() {
     let map = Map::at(&[b"m"]);
@@ -139,8 +139,8 @@ fn a_range_delete_with_too_long_an_end_reaches_no_tablet() {
         (split.tablets.len(), reasons)
     };
     assert_eq!(failures(limits::ROW_BYTES_MAX), (2, vec![]));
-    let refused = vec![Reason::RowKeyTooLarge];
-    assert_eq!(failures(limits::ROW_BYTES_MAX + 1), (0, refused));
+    let rejected = vec![Reason::RowKeyTooLarge];
+    assert_eq!(failures(limits::ROW_BYTES_MAX + 1), (0, rejected));
 }
 
 #[test]

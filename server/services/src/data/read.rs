@@ -51,7 +51,7 @@ impl Default for Unconfirmed {
 }
 
 impl Unconfirmed {
-    /// Waits until that replica is confirmed as the leader, or refuses with BUSY.
+    /// Waits until that replica is confirmed as the leader, or rejects with BUSY.
     pub(crate) async fn confirm(&self, replica: &Tablet) -> Result<()> {
         let Ok(_place) = self.0.try_acquire() else {
             let message = format!("{UNCONFIRMED_MAX} reads wait on this node for leaders to be confirmed");
@@ -246,8 +246,8 @@ struct Reading {
 
 impl Reading {
     fn is_short(&self) -> bool {
-        let versions = self.spec.filter.latest;
-        self.spec.ranges.len() <= SHORT_ROWS_MAX && versions.is_some_and(|n| n <= SHORT_VERSIONS_MAX)
+        let timestamps = self.spec.filter.latest;
+        self.spec.ranges.len() <= SHORT_ROWS_MAX && timestamps.is_some_and(|n| n <= SHORT_VERSIONS_MAX)
     }
 
     /// Reads all of it from rows that are kept ready; `None` if that cannot be, or is too large.
@@ -304,12 +304,12 @@ impl Answer {
             return;
         };
         match self {
-            Answer::Readable(rows) => rows.push(cell.row, family, cell.qualifier, cell.version, cell.value),
+            Answer::Readable(rows) => rows.push(cell.row, family, cell.qualifier, cell.timestamp, cell.value),
             Answer::Packed(cells) => cells.push(PackedCell {
                 row: cell.row,
                 family: cell.family,
                 qualifier: cell.qualifier,
-                version: cell.version,
+                timestamp: cell.timestamp,
                 value: cell.value,
             }),
         }

@@ -24,7 +24,7 @@ use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, ReadSpec, Reason, Result, RowRange, TabletId};
 use tidemark_proto::v1;
 use tidemark_runtime::SharedClock;
-use tidemark_runtime::blocking::{HandoverSender, handover};
+use tidemark_runtime::blocking::{BlockingSender, handover};
 use tidemark_tablet::Tablet;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -347,7 +347,7 @@ struct Reader {
 }
 
 impl Reader {
-    fn run(self, out: &HandoverSender<v1::ScanResponse>) -> Result<u64> {
+    fn run(self, out: &BlockingSender<v1::ScanResponse>) -> Result<u64> {
         let engine = self.tablet.engine();
         let error = tidemark_tablet::engine_error;
         let go_on = || !out.is_abandoned();

@@ -69,14 +69,14 @@ impl Assembler {
         match &mut self.form {
             Form::Readable(rows, names) => {
                 if let Some(family) = names.get(cell.family) {
-                    rows.push(cell.row, family, cell.qualifier, cell.version, cell.value);
+                    rows.push(cell.row, family, cell.qualifier, cell.timestamp, cell.value);
                 }
             }
             Form::Packed(cells) => cells.push(PackedCell {
                 row: cell.row,
                 family: cell.family,
                 qualifier: cell.qualifier,
-                version: cell.version,
+                timestamp: cell.timestamp,
                 value: cell.value,
             }),
         }
@@ -133,7 +133,7 @@ pub struct RowCounter {
 }
 
 impl RowCounter {
-    /// Counts the rows that this message begins. Packed cells that cannot be read are the client's to refuse.
+    /// Counts the rows that this message begins. Packed cells that cannot be read are the client's to reject.
     pub fn add(&mut self, message: &v1::ScanResponse) {
         for row in &message.rows {
             self.see(&row.key);
@@ -160,7 +160,7 @@ impl RowCounter {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use tidemark_base::{FamilySettings, RegionId, Stamp, TableSchema};
+    use tidemark_base::{CommitTs, FamilySettings, RegionId, TableSchema};
 
     fn schema() -> TableSchema {
         TableSchema {
@@ -182,8 +182,8 @@ mod tests {
                     row,
                     family: schema.families[0].id,
                     qualifier: b"q",
-                    version: at as i64,
-                    stamp: Stamp::MIN,
+                    timestamp: at as i64,
+                    commit_ts: CommitTs::MIN,
                     value: &value,
                 };
                 messages.extend(assembler.push(&cell, at == 0, now));

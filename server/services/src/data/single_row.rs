@@ -118,7 +118,7 @@ pub async fn read_modify_write(
             let cells = written.into_iter().map(|cell| v1::Cell {
                 family: names.get(cell.family).unwrap_or_default().to_owned(),
                 qualifier: cell.qualifier,
-                version: cell.version,
+                timestamp: cell.timestamp,
                 value: cell.value,
             });
             Ok(cells.collect::<Vec<_>>())
@@ -145,7 +145,7 @@ pub async fn read_modify_write(
 
 fn make_token(context: &ServiceContext) -> [u8; limits::TOKEN_BYTES] {
     let mut token = [0; limits::TOKEN_BYTES];
-    context.entropy.fill(&mut token);
+    context.rng_source.fill(&mut token);
     token
 }
 

@@ -85,7 +85,7 @@ impl Place {
     }
 }
 
-/// The places of a request, by tablet. None = order does not matter, and a tablet that refuses is looked for elsewhere.
+/// The places of a request, by tablet. None = order does not matter, and a tablet that rejects is looked for elsewhere.
 pub type Places = Option<BTreeMap<TabletId, Place>>;
 
 /// Answers one Write.
@@ -420,7 +420,7 @@ mod tests {
         let piece = |rows: &[u32]| {
             let mut builder = tidemark_base::BatchBuilder::new();
             for _ in rows {
-                let all = tidemark_base::VersionRange::ALL;
+                let all = tidemark_base::TimestampRange::ALL;
                 builder.push_range_delete(&tidemark_base::RowRange::all(), all).unwrap();
             }
             Piece {

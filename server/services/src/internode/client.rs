@@ -5,7 +5,7 @@
 
 use crate::admin::quarantine;
 use crate::context::{LeadingGroup, NodeIdentity, Pong};
-use crate::internode::raft_stream::{Lost, RaftLine};
+use crate::internode::raft_stream::{Lost, RaftStream};
 use crate::rpc::channel::{CONNECT_LIMIT, MESSAGE_BYTES_MAX, channel};
 use crate::rpc::errors::{DOMAIN, from_status, from_wire, never_sent};
 use bytes::Bytes;
@@ -19,7 +19,7 @@ use tidemark_base::{Error, ErrorKind, GroupId, NodeId, Reason, RegionId, Result,
 use tidemark_catalog::{Catalog, CatalogForward, NodeRecord};
 use tidemark_consensus::{MessageKind, RaftMessage, Transport, TransportError};
 use tidemark_proto::Dialer;
-use tidemark_proto::internal::{self as wire, peer_client::PeerClient};
+use tidemark_proto::internal::{self as wire, internode_client::InternodeClient};
 use tidemark_proto::v1::data_client::DataClient;
 use tidemark_replication::NodeReport;
 use tidemark_tablet::{Discarded, QuarantinePage, StreamId};
@@ -46,7 +46,7 @@ const MISSED_PINGS: u32 = 3;
 const SMALL_BYTES_MAX: usize = 512;
 
 /// Connections to the nodes of this region.
-pub struct PeerClients {
+pub struct NodeClients {
     identity: NodeIdentity,
     dialer: Dialer,
     /// Addresses from the settings: the catalog itself must be reached before it can be asked.
@@ -71,8 +71,8 @@ struct NodeChannels {
     address: String,
     /// Of the first connection, for what is small.
     ping: Channel,
-    small: RaftLine,
-    large: RaftLine,
+    small: RaftStream,
+    large: RaftStream,
     bulk: Channel,
     data: Channel,
 }
@@ -80,7 +80,7 @@ struct NodeChannels {
 impl NodeChannels {
     fn new(dialer: &Dialer, address: String) -> Result<NodeChannels> {
         let channel = || channel(dialer, &address);
-        let line = |channel: Channel| RaftLine::new(sized(PeerClient::new(channel)));
+        let line = |channel: Channel| RaftStream::new(sized(InternodeClient::new(channel)));
         let ping = channel()?;
         Ok(NodeChannels {
             small: line(ping.clone()),
@@ -93,10 +93,10 @@ impl NodeChannels {
     }
 }
 
-impl PeerClients {
+impl NodeClients {
     /// No connection yet. `seeds` are the configured addresses.
-    pub fn new(identity: NodeIdentity, seeds: BTreeMap<NodeId, String>, dialer: Dialer) -> Arc<PeerClients> {
-        Arc::new(PeerClients {
+    pub fn new(identity: NodeIdentity, seeds: BTreeMap<NodeId, String>, dialer: Dialer) -> Arc<NodeClients> {
+        Arc::new(NodeClients {
             identity,
             dialer,
             seeds,
@@ -114,8 +114,8 @@ impl PeerClients {
 
     /// Notes an error that says that this node's number belongs to another incarnation (`NODE_ID_IN_USE`), or that it has founded a
     /// catalog where there was one (`CATALOG_MISMATCH`); others are ignored.
-    pub fn note_refusal(&self, error: &Error) {
-        note_refusal(&self.disowned, error);
+    pub fn note_rejection(&self, error: &Error) {
+        note_rejection(&self.disowned, error);
     }
 
     /// Returns when a neighbour or the catalog has said such a thing: this node can never take part and should end.
@@ -158,7 +158,7 @@ impl PeerClients {
         let request = wire::PingRequest {
             hello: self.hello(node),
         };
-        let mut client = sized(PeerClient::new(channel));
+        let mut client = sized(InternodeClient::new(channel));
         let answer = within(PING_LIMIT, client.ping(request)).await;
         self.note_place(node, elsewhere, answer.is_ok());
         let pong = answer?;
@@ -166,7 +166,7 @@ impl PeerClients {
             group: GroupId(leading.group),
             term: leading.term,
             disk_bytes: leading.disk_bytes,
-            trouble: leading.trouble,
+            error: leading.error,
         });
         Ok(Pong {
             version: pong.version,
@@ -174,7 +174,7 @@ impl PeerClients {
             tablets: pong.tablets,
             disk_used_bytes: pong.disk_used_bytes,
             disk_free_bytes: pong.disk_free_bytes,
-            trouble: pong.trouble,
+            error: pong.error,
             leading: leading.collect(),
         })
     }
@@ -271,8 +271,8 @@ impl PeerClients {
         })
     }
 
-    fn client(&self, node: NodeId, pick: impl Fn(&NodeChannels) -> Channel) -> Result<PeerClient<Channel>> {
-        Ok(sized(PeerClient::new(pick(&self.channels(node)?))))
+    fn client(&self, node: NodeId, pick: impl Fn(&NodeChannels) -> Channel) -> Result<InternodeClient<Channel>> {
+        Ok(sized(InternodeClient::new(pick(&self.channels(node)?))))
     }
 
     fn channels(&self, node: NodeId) -> Result<NodeChannels> {
@@ -348,7 +348,7 @@ impl PeerClients {
     }
 }
 
-impl Transport for PeerClients {
+impl Transport for NodeClients {
     fn send(
         &self,
         target: NodeId,
@@ -373,7 +373,7 @@ impl Transport for PeerClients {
         Box::pin(async move {
             let channels = channels.map_err(|error| TransportError::Unreachable(error.to_string()))?;
             if bulk {
-                let mut client = sized(PeerClient::new(channels.bulk));
+                let mut client = sized(InternodeClient::new(channels.bulk));
                 return match tokio::time::timeout(timeout, client.raft(request)).await {
                     Ok(Ok(response)) => Ok(response.into_inner().body),
                     Ok(Err(status)) => Err(failed(&disowned, &status)),
@@ -383,7 +383,7 @@ impl Transport for PeerClients {
             let line = if light { channels.small } else { channels.large };
             match line.send(request, timeout).await {
                 Ok(answer) if answer.error.is_empty() => Ok(answer.body),
-                Ok(answer) => Err(refused(&disowned, &answer.error)),
+                Ok(answer) => Err(rejected(&disowned, &answer.error)),
                 Err(Lost::Broken(status)) => Err(failed(&disowned, &status)),
                 Err(Lost::Timeout) => Err(TransportError::Timeout),
             }
@@ -398,27 +398,27 @@ fn is_light(kind: MessageKind, bytes: usize) -> bool {
 }
 
 /// The failure of a message of a line, as the other node says it.
-fn refused(disowned: &watch::Sender<Option<Error>>, encoded: &[u8]) -> TransportError {
+fn rejected(disowned: &watch::Sender<Option<Error>>, encoded: &[u8]) -> TransportError {
     let error = match tidemark_proto::v1::Error::decode(encoded) {
         Ok(error) => from_wire(&error),
-        Err(malformed) => return TransportError::Refused(format!("an error that cannot be read: {malformed}")),
+        Err(malformed) => return TransportError::Rejected(format!("an error that cannot be read: {malformed}")),
     };
-    note_refusal(disowned, &error);
-    TransportError::Refused(error.message().to_owned())
+    note_rejection(disowned, &error);
+    TransportError::Rejected(error.message().to_owned())
 }
 
 fn failed(disowned: &watch::Sender<Option<Error>>, status: &Status) -> TransportError {
-    note_refusal(disowned, &from_status(status).error);
+    note_rejection(disowned, &from_status(status).error);
     transport_error(status)
 }
 
-fn sized(client: PeerClient<Channel>) -> PeerClient<Channel> {
+fn sized(client: InternodeClient<Channel>) -> InternodeClient<Channel> {
     client
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-impl CatalogForward for PeerClients {
+impl CatalogForward for NodeClients {
     fn propose_at(&self, leader: NodeId, command: Bytes) -> BoxFuture<'static, Result<Bytes>> {
         let client = self.client(leader, |channels| channels.bulk.clone());
         let request = wire::ProposeCatalogRequest {
@@ -429,7 +429,7 @@ impl CatalogForward for PeerClients {
         Box::pin(async move {
             let mut client = client?;
             let answer = within(CATALOG_LIMIT, client.propose_catalog(request)).await;
-            let _ = answer.as_ref().inspect_err(|error| note_refusal(&disowned, error));
+            let _ = answer.as_ref().inspect_err(|error| note_rejection(&disowned, error));
             answer
                 .map(|answer| answer.response)
                 .map_err(|error| match error.kind() {
@@ -455,7 +455,7 @@ impl CatalogForward for PeerClients {
         let disowned = self.disowned.clone();
         Box::pin(async move {
             let answer = within(VOTERS_LIMIT, client?.ping(request)).await;
-            let _ = answer.as_ref().inspect_err(|error| note_refusal(&disowned, error));
+            let _ = answer.as_ref().inspect_err(|error| note_rejection(&disowned, error));
             voters_of(node, answer?)
         })
     }
@@ -483,7 +483,7 @@ pub(crate) async fn within<T>(
     }
 }
 
-fn note_refusal(disowned: &watch::Sender<Option<Error>>, error: &Error) {
+fn note_rejection(disowned: &watch::Sender<Option<Error>>, error: &Error) {
     if [Reason::NodeIdInUse, Reason::CatalogMismatch].contains(&error.reason()) {
         disowned.send_replace(Some(error.clone()));
     }
@@ -497,9 +497,11 @@ fn transport_error(status: &Status) -> TransportError {
         .get_details_error_info()
         .is_some_and(|info| info.domain == DOMAIN);
     match status.code() {
-        _ if ours => TransportError::Refused(status.message().to_owned()),
+        _ if ours => TransportError::Rejected(status.message().to_owned()),
         Code::DeadlineExceeded | Code::Cancelled => TransportError::Timeout,
-        Code::Unimplemented | Code::ResourceExhausted | Code::OutOfRange => TransportError::Refused(status.to_string()),
+        Code::Unimplemented | Code::ResourceExhausted | Code::OutOfRange => {
+            TransportError::Rejected(status.to_string())
+        }
         _ => TransportError::Unreachable(status.to_string()),
     }
 }
@@ -536,8 +538,8 @@ mod tests {
 
     #[test]
     fn transport_errors_say_whether_the_other_node_answered() {
-        let refused = to_status(&Error::internal("no such group"), None);
-        assert!(matches!(transport_error(&refused), TransportError::Refused(_)));
+        let rejected = to_status(&Error::internal("no such group"), None);
+        assert!(matches!(transport_error(&rejected), TransportError::Rejected(_)));
         let lost = Status::unavailable("connection reset");
         assert!(matches!(transport_error(&lost), TransportError::Unreachable(_)));
         assert_eq!(
@@ -546,7 +548,7 @@ mod tests {
         );
         assert!(matches!(
             transport_error(&Status::unimplemented("")),
-            TransportError::Refused(_)
+            TransportError::Rejected(_)
         ));
     }
 }

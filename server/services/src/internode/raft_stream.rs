@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tidemark_proto::internal::{self as wire, peer_client::PeerClient};
+use tidemark_proto::internal::{self as wire, internode_client::InternodeClient};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
@@ -37,8 +37,8 @@ pub(crate) enum Lost {
 
 /// See the module. Cheap to clone; clones are the same line.
 #[derive(Clone)]
-pub(crate) struct RaftLine {
-    client: PeerClient<Channel>,
+pub(crate) struct RaftStream {
+    client: InternodeClient<Channel>,
     open: Arc<Mutex<Option<Open>>>,
     /// The other node knows no lines.
     singly: Arc<AtomicBool>,
@@ -62,10 +62,10 @@ struct Book {
     closed: Option<Status>,
 }
 
-impl RaftLine {
+impl RaftStream {
     /// A line that is opened by its first message.
-    pub(crate) fn new(client: PeerClient<Channel>) -> RaftLine {
-        RaftLine {
+    pub(crate) fn new(client: InternodeClient<Channel>) -> RaftStream {
+        RaftStream {
             client,
             open: Arc::default(),
             singly: Arc::default(),
@@ -114,7 +114,7 @@ impl RaftLine {
                 ..wire::RaftAnswer::default()
             }),
             Ok(Err(status)) => {
-                // The connection went, and a newer node may come back. A refusal says nothing of that.
+                // The connection went, and a newer node may come back. A rejection says nothing of that.
                 if status.code() == Code::Unavailable {
                     self.singly.store(false, Ordering::Relaxed);
                 }
@@ -142,8 +142,8 @@ impl RaftLine {
 }
 
 /// Carries one line to its end.
-async fn run(mut client: PeerClient<Channel>, requests: mpsc::Receiver<wire::RaftRequest>, waiting: Arc<Waiting>) {
-    let end = match client.raft_line(ReceiverStream::new(requests)).await {
+async fn run(mut client: InternodeClient<Channel>, requests: mpsc::Receiver<wire::RaftRequest>, waiting: Arc<Waiting>) {
+    let end = match client.raft_stream(ReceiverStream::new(requests)).await {
         Err(status) => status,
         Ok(response) => {
             let mut answers = response.into_inner();
@@ -258,18 +258,18 @@ mod tests {
     struct Older;
 
     #[tonic::async_trait]
-    impl wire::peer_server::Peer for Older {
+    impl wire::internode_server::Internode for Older {
         async fn raft(&self, request: Request<wire::RaftRequest>) -> Result<Response<wire::RaftResponse>, Status> {
             let body = request.into_inner().body;
             Ok(Response::new(wire::RaftResponse { body }))
         }
 
-        type RaftLineStream = BoxStream<'static, Result<wire::RaftAnswer, Status>>;
+        type RaftStreamStream = BoxStream<'static, Result<wire::RaftAnswer, Status>>;
 
-        async fn raft_line(
+        async fn raft_stream(
             &self,
             _: Request<Streaming<wire::RaftRequest>>,
-        ) -> Result<Response<Self::RaftLineStream>, Status> {
+        ) -> Result<Response<Self::RaftStreamStream>, Status> {
             Err(Status::unimplemented("what is a line?"))
         }
 
@@ -315,12 +315,13 @@ mod tests {
     async fn an_older_node_gets_its_messages_one_by_one() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let server = tonic::transport::Server::builder().add_service(wire::peer_server::PeerServer::new(Older));
+        let server =
+            tonic::transport::Server::builder().add_service(wire::internode_server::InternodeServer::new(Older));
         let serving = tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
         let channel = Channel::from_shared(format!("http://{address}"))
             .unwrap()
             .connect_lazy();
-        let line = RaftLine::new(PeerClient::new(channel));
+        let line = RaftStream::new(InternodeClient::new(channel));
         let message = || wire::RaftRequest {
             body: "hello".into(),
             ..wire::RaftRequest::default()

@@ -15,7 +15,7 @@ use std::future::ready;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, GroupId, NodeId, Reason, TableSchema, TabletId};
 use tidemark_consensus::{HandleError, MessageKind, RaftMessage};
-use tidemark_proto::internal::{self as wire, peer_server::Peer};
+use tidemark_proto::internal::{self as wire, internode_server::Internode};
 use tidemark_runtime::Shutdown;
 use tidemark_tablet::Tablet;
 use tonic::{Request, Response, Status, Streaming};
@@ -29,15 +29,15 @@ type Answered<T> = Result<Response<T>, Status>;
 
 /// The service.
 #[derive(Clone)]
-pub struct PeerService {
+pub struct InternodeService {
     context: ServiceContext,
     shutdown: Shutdown,
 }
 
-impl PeerService {
+impl InternodeService {
     /// Answers for this node. Lines end with `shutdown`, or the server would wait for them.
-    pub fn new(context: ServiceContext, shutdown: Shutdown) -> PeerService {
-        PeerService { context, shutdown }
+    pub fn new(context: ServiceContext, shutdown: Shutdown) -> InternodeService {
+        InternodeService { context, shutdown }
     }
 
     async fn raft_message(&self, request: wire::RaftRequest) -> Result<Bytes, Failure> {
@@ -126,15 +126,15 @@ impl PeerService {
 }
 
 #[tonic::async_trait]
-impl Peer for PeerService {
+impl Internode for InternodeService {
     async fn raft(&self, request: Request<wire::RaftRequest>) -> Answered<wire::RaftResponse> {
         let body = self.raft_message(request.into_inner()).await?;
         Ok(Response::new(wire::RaftResponse { body }))
     }
 
-    type RaftLineStream = BoxStream<'static, Result<wire::RaftAnswer, Status>>;
+    type RaftStreamStream = BoxStream<'static, Result<wire::RaftAnswer, Status>>;
 
-    async fn raft_line(&self, request: Request<Streaming<wire::RaftRequest>>) -> Answered<Self::RaftLineStream> {
+    async fn raft_stream(&self, request: Request<Streaming<wire::RaftRequest>>) -> Answered<Self::RaftStreamStream> {
         let service = self.clone();
         let over = self.shutdown.wait_owned();
         // Behind a request that cannot be read nothing comes any more.
@@ -154,7 +154,7 @@ impl Peer for PeerService {
             group: leading.group.0,
             term: leading.term,
             disk_bytes: leading.disk_bytes,
-            trouble: leading.trouble,
+            error: leading.error,
         });
         Ok(Response::new(wire::PingResponse {
             version: pong.version,
@@ -162,7 +162,7 @@ impl Peer for PeerService {
             tablets: pong.tablets,
             disk_used_bytes: pong.disk_used_bytes,
             disk_free_bytes: pong.disk_free_bytes,
-            trouble: pong.trouble,
+            error: pong.error,
             leading: leading.collect(),
             // Just after a start the catalog is known and its voters are not yet: that is no answer.
             says_catalog_voters: !voters.is_empty() || self.context.catalog.view().cluster_id.is_none(),

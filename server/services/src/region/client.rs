@@ -223,8 +223,8 @@ impl RegionLink {
     }
 }
 
-/// True for a refusal that any node of the peer would give, because it is about the request or comes from the tablet behind the node.
-/// Any other may be the node's own trouble: a full disk, no memory, no way to its neighbours.
+/// True for a rejection that any node of the peer would give, because it is about the request or comes from the tablet behind the node.
+/// Any other may be the node's own error: a full disk, no memory, no way to its neighbours.
 fn same_everywhere(error: &Error) -> bool {
     let of_request = matches!(
         error.kind(),
@@ -374,7 +374,7 @@ mod tests {
         convert::ship(request).unwrap()
     }
 
-    /// One node with a full disk or a wrong clock must not hold up what its neighbours would take; and what they would refuse too
+    /// One node with a full disk or a wrong clock must not hold up what its neighbours would take; and what they would reject too
     /// sends nobody round.
     #[tokio::test]
     async fn a_node_that_answers_but_cannot_serve_is_left() {

@@ -160,7 +160,7 @@ impl Region for RegionService {
     }
 }
 
-/// True for a refusal that ends a link, by what the catalog says. A node that has not heard of the link must not say it: the origin
+/// True for a rejection that ends a link, by what the catalog says. A node that has not heard of the link must not say it: the origin
 /// stays with whoever does, and its operator is told to give the link up. "Not yet" ends nothing, and is asked five times a second.
 fn ends_the_link(error: &Error) -> bool {
     error.kind() == ErrorKind::FailedPrecondition && error.reason() != Reason::LinkPreparing

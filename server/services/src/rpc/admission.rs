@@ -1,4 +1,4 @@
-//! Admission: what this node takes on at one time. Beyond it a request is refused at once with a delay, before it has
+//! Admission: what this node takes on at one time. Beyond it a request is rejected at once with a delay, before it has
 //! cost anything further; nothing queues without a bound.
 
 use std::sync::{Arc, Weak};
@@ -9,20 +9,20 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
 /// Point reads at one time. Each holds a blocking thread for some microseconds to milliseconds; tokio has 512.
 const READS_MAX: usize = 128;
-/// How long a point read waits for its turn before it is refused.
+/// How long a point read waits for its turn before it is rejected.
 const READ_PATIENCE: Duration = Duration::from_millis(500);
-/// How long a request to scan that has had its turn waits for the next one before it is refused.
+/// How long a request to scan that has had its turn waits for the next one before it is rejected.
 const SCAN_PATIENCE: Duration = Duration::from_secs(2);
-/// The delay that a refused caller is told. About the time in which a full budget drains at disk speed.
+/// The delay that a rejected caller is told. About the time in which a full budget drains at disk speed.
 const RETRY: Duration = Duration::from_millis(100);
 /// The delay while the disk is full: an operator is needed.
 const RETRY_FULL: Duration = Duration::from_secs(5);
 
-/// Says whether writes must be refused for want of disk space. Implemented by the node, which measures.
+/// Says whether writes must be rejected for want of disk space. Implemented by the node, which measures.
 pub trait DiskGuard: Send + Sync {
-    /// True while writes must be refused.
+    /// True while writes must be rejected.
     fn is_low(&self) -> bool;
-    /// The same for what another region ships. It may use a part of the reserve: two full regions that refuse each other never cut
+    /// The same for what another region ships. It may use a part of the reserve: two full regions that reject each other never cut
     /// their feeds.
     fn is_low_for_peers(&self) -> bool {
         self.is_low()
@@ -55,7 +55,7 @@ pub struct Turn {
 pub(crate) struct ScanTurn(Mutex<Option<Weak<Turn>>>);
 
 impl ScanTurn {
-    /// For a part whose tablet has been found. A request that has begun comes before those that have not, which are refused at once:
+    /// For a part whose tablet has been found. A request that has begun comes before those that have not, which are rejected at once:
     /// otherwise none that reads many tablets would end on a busy node.
     pub(crate) async fn take(&self, admission: &Admission) -> Result<Arc<Turn>> {
         let mut last = self.0.lock().await;
@@ -82,7 +82,7 @@ impl Admission {
         }
     }
 
-    /// Takes the bytes of a write request, or refuses with BUSY.
+    /// Takes the bytes of a write request, or rejects with BUSY.
     pub fn write(&self, bytes: usize) -> Result<Permit> {
         self.write_bytes.try_acquire(bytes).ok_or_else(|| {
             let held = self.write_bytes.used();
@@ -139,17 +139,17 @@ impl Admission {
         }
     }
 
-    /// Refuses with STORAGE_FULL while the disk is low. Asked where a write is about to enter this node's own log.
+    /// Rejects with STORAGE_FULL while the disk is low. Asked where a write is about to enter this node's own log.
     pub fn check_disk(&self) -> Result<()> {
-        self.refuse_if(self.guard.is_low())
+        self.reject_if(self.guard.is_low())
     }
 
     /// The same for what another region ships.
     pub fn check_disk_for_peers(&self) -> Result<()> {
-        self.refuse_if(self.guard.is_low_for_peers())
+        self.reject_if(self.guard.is_low_for_peers())
     }
 
-    fn refuse_if(&self, low: bool) -> Result<()> {
+    fn reject_if(&self, low: bool) -> Result<()> {
         if !low {
             return Ok(());
         }
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_refuses_writes_in_words() {
+    fn a_full_disk_rejects_writes_in_words() {
         let error = Admission::new(1, 1, Arc::new(Disk(true))).check_disk().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::StorageFull);
         assert!(error.message().contains("1 byte is free") && error.delay().is_some());

@@ -134,7 +134,7 @@ impl CallMetrics {
     }
 }
 
-/// Refuses what is meant for another cluster, one of whose nodes had this address: a write would be acknowledged there and kept here.
+/// Rejects what is meant for another cluster, one of whose nodes had this address: a write would be acknowledged there and kept here.
 /// For the sender that node cannot be reached, and it asks the next.
 fn check_cluster(context: &ServiceContext, metadata: &MetadataMap) -> Result<(), Error> {
     let Some(meant) = metadata.get(CLUSTER_ID) else {

@@ -304,10 +304,10 @@ mod tests {
     fn a_status_of_somebody_else_is_uncertain_unless_the_connection_was_never_made() {
         let lost = from_status(&Status::unavailable("broken pipe"));
         assert_eq!(lost.error.kind(), ErrorKind::UnknownOutcome);
-        let refused = tonic::ConnectError("connection refused".into());
-        let refused = from_status(&Status::from_error(Box::new(refused)));
-        assert_eq!(refused.error.kind(), ErrorKind::Unavailable, "{refused:?}");
-        assert!(refused.error.delay().is_some());
+        let rejected = tonic::ConnectError("connection refused".into());
+        let rejected = from_status(&Status::from_error(Box::new(rejected)));
+        assert_eq!(rejected.error.kind(), ErrorKind::Unavailable, "{rejected:?}");
+        assert!(rejected.error.delay().is_some());
     }
 
     #[test]
@@ -320,8 +320,8 @@ mod tests {
                 "{status:?}"
             );
         }
-        let refused = Status::from_error(Box::new(tonic::ConnectError("connection refused".into())));
-        assert_eq!(from_write_status(&refused).error.reason(), Reason::PeerUnreachable);
+        let rejected = Status::from_error(Box::new(tonic::ConnectError("connection refused".into())));
+        assert_eq!(from_write_status(&rejected).error.reason(), Reason::PeerUnreachable);
         for kind in KINDS {
             let ours = to_status(&sample(kind), None);
             assert_eq!(from_write_status(&ours).error, sample(kind));

@@ -67,7 +67,7 @@ pub struct Forwarding {
     pub repeat: Repeat,
     /// Who may answer.
     pub answerer: Answerer,
-    /// False = once the replica here has refused, say so instead of asking elsewhere: for requests whose order counts.
+    /// False = once the replica here has rejected, say so instead of asking elsewhere: for requests whose order counts.
     pub onward: bool,
 }
 
@@ -309,7 +309,7 @@ struct Search<'a> {
     context: &'a ServiceContext,
     tablet: &'a TabletRecord,
     tried: BTreeSet<NodeId>,
-    /// Named by the last node that refused.
+    /// Named by the last node that rejected.
     prefer: Option<NodeId>,
 }
 
@@ -356,7 +356,7 @@ pub fn not_leader(context: &ServiceContext, tablet: TabletId) -> Error {
     .retry_after(NO_LEADER_RETRY)
 }
 
-/// Adds where the leader is, unless that would be this node, which has just refused.
+/// Adds where the leader is, unless that would be this node, which has just rejected.
 fn with_hint(context: &ServiceContext, tablet: &TabletRecord, error: Error) -> Failure {
     let useful = error.kind() == ErrorKind::NotLeader;
     let known = hint(context, tablet.id).filter(|hint| useful && hint.node != context.identity.node);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tidemark_base::{ErrorKind, GroupId, NodeId, Reason, TabletId};
 use tidemark_catalog::{CatalogForward, Command};
 use tidemark_consensus::MessageKind;
-use tidemark_proto::internal::{Hello, RaftRequest, peer_client::PeerClient};
+use tidemark_proto::internal::{Hello, RaftRequest, internode_client::InternodeClient};
 use tidemark_services::rpc::call::{Call, DATA_LIMIT};
 use tidemark_services::rpc::errors::from_status;
 use tidemark_services::rpc::forward::{Answerer, Forwarding, Repeat, at_leader, leader_of};
@@ -25,7 +25,7 @@ fn to_the_leader(repeat: Repeat) -> Forwarding {
     }
 }
 
-/// Clients judge a region by this answer and wait half a second for it. A host without power refuses nothing.
+/// Clients judge a region by this answer and wait half a second for it. A host without power rejects nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_neighbour_does_not_use_up_the_time_of_who_asks_for_the_status() {
     let world = World::start(1).await;
@@ -156,13 +156,13 @@ async fn a_node_that_left_its_registered_address_is_found_at_that_of_the_setting
 
 /// Nodes that founded a catalog while they could not ask whether there is one. That of the region must not follow them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_speaks_for_another_catalog_is_refused_and_ends() {
+async fn who_speaks_for_another_catalog_is_rejected_and_ends() {
     let world = World::start(2).await;
     let [one, two] = [&world.nodes[0], &world.nodes[1]];
     let voters = one.context.peers.voters_at(two.id).await.unwrap();
     assert_eq!(voters, BTreeSet::from([one.id, two.id]));
 
-    let mut client = PeerClient::new(one.channel());
+    let mut client = InternodeClient::new(one.channel());
     let message = |from: NodeId, kind: MessageKind| RaftRequest {
         hello: Some(Hello {
             cluster: "test".into(),
@@ -176,9 +176,9 @@ async fn who_speaks_for_another_catalog_is_refused_and_ends() {
     };
     let stranger = NodeId(3);
     for kind in [MessageKind::PreVote, MessageKind::Vote, MessageKind::Append] {
-        let refused = from_status(&client.raft(message(stranger, kind)).await.unwrap_err()).error;
-        assert_eq!(refused.reason(), Reason::CatalogMismatch);
-        two.context.peers.note_refusal(&refused);
+        let rejected = from_status(&client.raft(message(stranger, kind)).await.unwrap_err()).error;
+        assert_eq!(rejected.reason(), Reason::CatalogMismatch);
+        two.context.peers.note_rejection(&rejected);
         let ended = tokio::time::timeout(Duration::ZERO, two.context.peers.disowned()).await;
         assert!(ended.is_ok(), "who is told so ends");
     }

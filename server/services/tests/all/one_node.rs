@@ -328,8 +328,8 @@ async fn a_row_is_tested_and_changed_once_per_token() {
         token: vec![].into(),
         ..count.clone()
     };
-    let refused = node.data().read_modify_write(unlike).await.unwrap_err();
-    assert_eq!(from_status(&refused).error.reason(), Reason::NotACounter);
+    let rejected = node.data().read_modify_write(unlike).await.unwrap_err();
+    assert_eq!(from_status(&rejected).error.reason(), Reason::NotACounter);
     let bad_token = v1::ReadModifyWriteRequest {
         token: vec![1; 15].into(),
         ..count
@@ -476,12 +476,12 @@ async fn a_node_with_a_wrong_clock_changes_no_table() {
         ..v1::AlterTableRequest::default()
     };
     node.context.clock_verdict.doubt("a day ahead of its neighbours'");
-    let refused = from_status(&node.tables().alter_table(alter()).await.unwrap_err()).error;
+    let rejected = from_status(&node.tables().alter_table(alter()).await.unwrap_err()).error;
     assert_eq!(
-        (refused.kind(), refused.reason()),
+        (rejected.kind(), rejected.reason()),
         (ErrorKind::Unavailable, Reason::ClockSkew)
     );
-    assert!(refused.message().contains("a day ahead") && refused.delay().is_some());
+    assert!(rejected.message().contains("a day ahead") && rejected.delay().is_some());
     node.context.clock_verdict.believe();
     let table = node.tables().alter_table(alter()).await.unwrap().into_inner();
     assert_eq!(table.families[0].max_versions, Some(1));
@@ -560,14 +560,14 @@ async fn bad_requests_get_clear_errors() {
         "{late}"
     );
 
-    node.facts.disk_low.store(true, Ordering::Relaxed);
+    node.info.disk_low.store(true, Ordering::Relaxed);
     let full = data
         .write(write("telemetry", vec![put("a", "m", "q", 1, "x")]))
         .await
         .unwrap_err();
     assert_eq!(from_status(&full).error.kind(), ErrorKind::StorageFull);
     assert!(data.read(read("telemetry", &["a"])).await.is_ok(), "reads go on");
-    node.facts.disk_low.store(false, Ordering::Relaxed);
+    node.info.disk_low.store(false, Ordering::Relaxed);
     assert!(
         data.write(write("telemetry", vec![put("a", "m", "q", 1, "x")]))
             .await
@@ -669,7 +669,7 @@ async fn peers_are_registered_and_the_cluster_shows_itself() {
         status
             .tablets
             .iter()
-            .all(|tablet| tablet.leader == 1 && tablet.trouble.is_empty())
+            .all(|tablet| tablet.leader == 1 && tablet.error.is_empty())
     );
     let metrics = node.metrics.encode();
     assert!(

@@ -248,10 +248,10 @@ async fn writes_resume_through_any_node_after_the_leader_died() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_of_another_cluster_or_for_another_node_are_refused() {
-    use tidemark_proto::internal::{Hello, PingRequest, peer_client::PeerClient};
+async fn messages_of_another_cluster_or_for_another_node_are_rejected() {
+    use tidemark_proto::internal::{Hello, PingRequest, internode_client::InternodeClient};
     let world = World::start(1).await;
-    let mut client = PeerClient::new(world.nodes[0].channel());
+    let mut client = InternodeClient::new(world.nodes[0].channel());
     let hello = |cluster: &str, to| PingRequest {
         hello: Some(Hello {
             cluster: cluster.into(),
@@ -265,15 +265,15 @@ async fn messages_of_another_cluster_or_for_another_node_are_refused() {
     of_another_region.hello.as_mut().unwrap().region = 2;
     let none = PingRequest { hello: None };
     for wrong in [hello("test", 2), hello("other", 1), of_another_region, none] {
-        let refused = client.ping(wrong).await.unwrap_err();
-        assert_eq!(from_status(&refused).error.reason(), Reason::WrongNode);
+        let rejected = client.ping(wrong).await.unwrap_err();
+        assert_eq!(from_status(&rejected).error.reason(), Reason::WrongNode);
     }
 }
 
 /// A node that lost its directory and comes back under its old number, seen from both ends.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_incarnation_of_a_node_is_refused_both_ways() {
-    use tidemark_proto::internal::{Hello, PingRequest, peer_client::PeerClient};
+async fn another_incarnation_of_a_node_is_rejected_both_ways() {
+    use tidemark_proto::internal::{Hello, PingRequest, internode_client::InternodeClient};
     let world = World::start(2).await;
     let [one, two] = [&world.nodes[0], &world.nodes[1]];
     eventually("both know both", || {
@@ -286,7 +286,7 @@ async fn another_incarnation_of_a_node_is_refused_both_ways() {
         one.context.peers.ping(two.id).await.is_ok(),
         "both fill in what they know"
     );
-    let mut client = PeerClient::new(one.channel());
+    let mut client = InternodeClient::new(one.channel());
     let incarnation = |node: &crate::world::Node| node.context.identity.incarnation.clone();
     let hello = |from_incarnation: &str, to_incarnation: &str| PingRequest {
         hello: Some(Hello {
@@ -307,12 +307,12 @@ async fn another_incarnation_of_a_node_is_refused_both_ways() {
         (hello("new life", ""), Reason::NodeIdInUse),
         (hello("", ""), Reason::NodeIdInUse),
     ] {
-        let refused = from_status(&client.ping(wiped).await.unwrap_err()).error;
-        assert_eq!(refused.reason(), reason);
+        let rejected = from_status(&client.ping(wiped).await.unwrap_err()).error;
+        assert_eq!(rejected.reason(), reason);
         // Only the one that is told so of itself may take it as a reason to end.
-        two.context.peers.note_refusal(&refused);
+        two.context.peers.note_rejection(&rejected);
         let ended = tokio::time::timeout(Duration::ZERO, two.context.peers.disowned()).await;
-        assert_eq!(ended.is_ok(), reason == Reason::NodeIdInUse, "{refused}");
+        assert_eq!(ended.is_ok(), reason == Reason::NodeIdInUse, "{rejected}");
     }
     let untouched = tokio::time::timeout(Duration::ZERO, one.context.peers.disowned()).await;
     assert!(untouched.is_err());

@@ -125,8 +125,8 @@ async fn once_a_change_may_have_been_made_no_later_failure_is_certain() {
     let context = &world.other(TABLET).await.context;
     let record = context.catalog.view().tablets[&TABLET].clone();
 
-    // The first node asked breaks under way, the others refuse.
-    let attempt = async |repeat, refusal: Error| {
+    // The first node asked breaks under way, the others reject.
+    let attempt = async |repeat, rejection: Error| {
         let call = Call::new(&context.clock, &MetadataMap::new(), DATA_LIMIT);
         let how = Forwarding {
             repeat,
@@ -139,7 +139,7 @@ async fn once_a_change_may_have_been_made_no_later_failure_is_certain() {
             let first = asked.fetch_add(1, Ordering::Relaxed) == 0;
             let status = match first {
                 true => Status::unavailable("connection reset"),
-                false => to_status(&refusal, None),
+                false => to_status(&rejection, None),
             };
             async move { Err(status) }
         };
@@ -152,9 +152,9 @@ async fn once_a_change_may_have_been_made_no_later_failure_is_certain() {
     let gone = || Error::new(ErrorKind::NotFound, Reason::FamilyNotFound, "m");
     let not_leader = || Error::new(ErrorKind::NotLeader, Reason::NotLeader, "m");
     assert_eq!(attempt(Repeat::Harmless, gone()).await, gone());
-    for refusal in [gone(), not_leader()] {
-        let error = attempt(Repeat::Once, refusal.clone()).await;
-        assert_eq!(error.kind(), ErrorKind::UnknownOutcome, "{refusal}: {error}");
+    for rejection in [gone(), not_leader()] {
+        let error = attempt(Repeat::Once, rejection.clone()).await;
+        assert_eq!(error.kind(), ErrorKind::UnknownOutcome, "{rejection}: {error}");
         assert!(!error.next_action().is_empty());
     }
     assert_eq!(attempt(Repeat::Risky, gone()).await.kind(), ErrorKind::UnknownOutcome);

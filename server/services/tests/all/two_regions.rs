@@ -157,20 +157,20 @@ async fn a_node_with_a_wrong_clock_switches_no_replication_on() {
     };
     for (wrong, region) in [(east, "region east"), (west, "region west")] {
         wrong.context.clock_verdict.doubt("a day ahead of its neighbours'");
-        let refused = east.replication().enable_replication(enable()).await.unwrap_err();
-        let refused = from_status(&refused).error;
+        let rejected = east.replication().enable_replication(enable()).await.unwrap_err();
+        let rejected = from_status(&rejected).error;
         assert_eq!(
-            (refused.kind(), refused.reason()),
+            (rejected.kind(), rejected.reason()),
             (ErrorKind::Unavailable, Reason::ClockSkew)
         );
-        assert!(refused.message().contains(region), "{refused}");
+        assert!(rejected.message().contains(region), "{rejected}");
         assert!(east.context.catalog.view().table("t").unwrap().links.is_empty());
         wrong.context.clock_verdict.believe();
     }
     east.replication().enable_replication(enable()).await.unwrap();
 }
 
-/// What is for a neighbour does not enter the log of the node that is asked: its full disk is no reason to refuse it.
+/// What is for a neighbour does not enter the log of the node that is asked: its full disk is no reason to reject it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_full_disk_passes_on_what_its_neighbours_lead() {
     let east_world = World::start_region("east", RegionId(1), 1).await;
@@ -191,7 +191,7 @@ async fn a_node_with_a_full_disk_passes_on_what_its_neighbours_lead() {
     };
     // From here on only this node is asked.
     let full = west_world.other(tablet).await;
-    full.facts.disk_low.store(true, Ordering::Relaxed);
+    full.info.disk_low.store(true, Ordering::Relaxed);
     add_peer(east, "west", 2, full).await;
     east.data()
         .write(write("t", vec![put("a", "m", "q", 1, "east")]))
@@ -201,7 +201,7 @@ async fn a_node_with_a_full_disk_passes_on_what_its_neighbours_lead() {
 
     // A full leader is not reached in this way either, and the origin says why.
     let leader = west_world.leader(tablet).await;
-    leader.facts.disk_low.store(true, Ordering::Relaxed);
+    leader.info.disk_low.store(true, Ordering::Relaxed);
     east.data()
         .write(write("t", vec![put("b", "m", "q", 1, "east")]))
         .await
@@ -299,7 +299,7 @@ async fn rows_that_wait_are_shown_and_given_up_through_any_node() {
     };
     assert_eq!(discard(west, &[], false).await, Err(Reason::LossNotAccepted));
     assert_eq!(discard(west, &["1:1:1:1"], true).await, Err(Reason::EntryInvalid));
-    assert_eq!(list(west).await.len(), 2, "refusals discard nothing");
+    assert_eq!(list(west).await.len(), 2, "rejections discard nothing");
     assert_eq!(discard(west, &[&entries[0].id], true).await, Ok((1, 1)));
     assert_eq!(
         discard(&west_world.nodes[1], &[], true).await,

@@ -17,11 +17,11 @@ use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::{CellRef, Reason, TombstoneRef};
 use tidemark_base::{
-    Error, ErrorKind, FamilyId, MutationRef, PackedBatch, RowRange, RowRef, Scope, Stamp, TableSchema,
+    CommitTs, Error, ErrorKind, FamilyId, MutationRef, PackedBatch, RowRange, RowRef, Scope, TableSchema,
 };
 use tidemark_consensus::StateMachineFault;
 use tidemark_engine::{Engine, EngineError, WriteBatch};
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_runtime::mutants::{Mutant, planted};
 
 /// Bytes after which a batch is committed between two entries.
 const BATCH_BYTES_MAX: usize = 4 << 20;
@@ -33,7 +33,7 @@ pub(crate) struct Step<'a> {
     batch: Box<dyn WriteBatch + 'a>,
     /// True if the state in memory is ahead of what was committed.
     dirty: bool,
-    /// A commit was refused for want of room: nothing of the batch was written.
+    /// A commit was rejected for want of room: nothing of the batch was written.
     no_space: bool,
 }
 
@@ -87,7 +87,11 @@ impl<'a> Step<'a> {
 
     /// Checks and remembers stamps that this tablet's leader gave: the first of `count` consecutive ones. INV-20: they lie
     /// above every stamp, local or remote, that stands earlier in the log.
-    pub(crate) fn take_local_stamps(&mut self, first: Stamp, count: usize) -> Result<(), StateMachineFault> {
+    pub(crate) fn take_local_commit_timestamps(
+        &mut self,
+        first: CommitTs,
+        count: usize,
+    ) -> Result<(), StateMachineFault> {
         let marks = &mut self.state.marks;
         if first.hlc <= marks.hlc_max {
             return Err(fault(format!(
@@ -103,12 +107,12 @@ impl<'a> Step<'a> {
 
     /// Appends rows written here to the feed, if there is a peer to read it (R13, R14). INV-41:
     /// remote facts never come through here.
-    pub(crate) fn feed_rows(&mut self, first: Stamp, offsets: Option<&[u32]>, batch: &PackedBatch) {
+    pub(crate) fn feed_rows(&mut self, first: CommitTs, offsets: Option<&[u32]>, batch: &PackedBatch) {
         if !self.state.has_peers() {
             return;
         }
         // Planted: a record is cut without a look at where its rows end.
-        if planted(Bug::RowCutInTheMiddle)
+        if planted(Mutant::RowCutInTheMiddle)
             && let Some([head, tail]) = crate::mutants::cut_in_the_middle(first, offsets, batch)
         {
             self.append_feed(&head);
@@ -120,9 +124,9 @@ impl<'a> Step<'a> {
     }
 
     /// Appends a closing stamp to the feed, if there is a peer to read it.
-    pub(crate) fn feed_close(&mut self, stamp: Stamp) {
+    pub(crate) fn feed_close(&mut self, commit_ts: CommitTs) {
         if self.state.has_peers() {
-            self.append_feed(&encode_close(stamp));
+            self.append_feed(&encode_close(commit_ts));
         }
     }
 
@@ -134,27 +138,27 @@ impl<'a> Step<'a> {
     }
 
     /// Writes the facts of one row that was written here. All its families live: the verb has checked.
-    pub(crate) fn put_local_row(&mut self, row: &RowRef<'_>, stamp: Stamp) {
-        put_row(&mut *self.batch, row, stamp, &[]);
+    pub(crate) fn put_local_row(&mut self, row: &RowRef<'_>, commit_ts: CommitTs) {
+        put_row(&mut *self.batch, row, commit_ts, &[]);
         let marks = &mut self.state.marks;
-        marks.facts += 1;
-        marks.last_stamp = marks.last_stamp.max(stamp);
+        marks.row_entries += 1;
+        marks.last_commit_ts = marks.last_commit_ts.max(commit_ts);
     }
 
     /// Writes the facts of one row of a peer, cut to this tablet's range; false if nothing of it lies here. What it says of
     /// families that were dropped here is dead and left out; a row of nothing else counts as applied all the same.
-    pub(crate) fn put_remote_row(&mut self, row: &RowRef<'_>, stamp: Stamp) -> bool {
+    pub(crate) fn put_remote_row(&mut self, row: &RowRef<'_>, commit_ts: CommitTs) -> bool {
         // Planted: there is nothing to delete, or it is deleted already, so there is nothing to do.
-        let hasty = planted(Bug::DeleteOvertakesPut) || planted(Bug::LaterDeleteForgotten);
-        if hasty && self.batch.size().facts == 0 && crate::mutants::finds_nothing_to_delete(self.engine, row) {
+        let hasty = planted(Mutant::DeleteOvertakesPut) || planted(Mutant::LaterDeleteForgotten);
+        if hasty && self.batch.size().row_entries == 0 && crate::mutants::finds_nothing_to_delete(self.engine, row) {
             return true;
         }
         let schema = self.state.schema.clone();
         let dead = schema.as_ref().map_or(&[][..], |schema| &schema.dropped[..]);
         match row {
             RowRef::Mutation { row: key, .. } if !self.state.range.contains(key) => return false,
-            RowRef::Mutation { .. } => put_row(&mut *self.batch, row, stamp, dead),
-            RowRef::RangeDelete { start, end, versions } => {
+            RowRef::Mutation { .. } => put_row(&mut *self.batch, row, commit_ts, dead),
+            RowRef::RangeDelete { start, end, timestamps } => {
                 let range = RowRange {
                     start: Bytes::copy_from_slice(start),
                     end: end.map(Bytes::copy_from_slice),
@@ -166,15 +170,15 @@ impl<'a> Step<'a> {
                 let clipped = RowRef::RangeDelete {
                     start: &cut.start,
                     end: cut.end.as_deref(),
-                    versions: *versions,
+                    timestamps: *timestamps,
                 };
-                put_row(&mut *self.batch, &clipped, stamp, dead);
+                put_row(&mut *self.batch, &clipped, commit_ts, dead);
             }
         }
         let marks = &mut self.state.marks;
-        marks.facts += 1;
-        if !planted(Bug::HlcNotMerged) {
-            marks.hlc_max = marks.hlc_max.max(stamp.hlc);
+        marks.row_entries += 1;
+        if !planted(Mutant::HlcNotMerged) {
+            marks.hlc_max = marks.hlc_max.max(commit_ts.hlc);
         }
         true
     }
@@ -257,15 +261,15 @@ pub(crate) fn epoch_fenced(given: u32, now: u32) -> Error {
 
 /// The moment at which a command with that stamp is evaluated, microseconds. Taken from the stamp, not from a clock: it
 /// rises along the log, so what a replica may physically forget can be tied to it (see `time.rs`).
-pub(crate) fn evaluation_micros(stamp: Stamp) -> i64 {
-    i64::try_from(stamp.ms())
+pub(crate) fn evaluation_micros(commit_ts: CommitTs) -> i64 {
+    i64::try_from(commit_ts.ms())
         .unwrap_or(i64::MAX / 1_000)
         .saturating_mul(1_000)
 }
 
 /// Writes the facts of one row in normal form (R5): one stamp for all of them. `dead` are families of which nothing is
 /// kept, ascending.
-fn put_row(out: &mut dyn WriteBatch, row: &RowRef<'_>, stamp: Stamp, dead: &[FamilyId]) {
+fn put_row(out: &mut dyn WriteBatch, row: &RowRef<'_>, commit_ts: CommitTs, dead: &[FamilyId]) {
     match row {
         RowRef::Mutation { row, mutations } => {
             for mutation in mutations.clone() {
@@ -276,30 +280,30 @@ fn put_row(out: &mut dyn WriteBatch, row: &RowRef<'_>, stamp: Stamp, dead: &[Fam
                     MutationRef::Put {
                         family,
                         qualifier,
-                        version,
+                        timestamp,
                         value,
                     } => out.put_cell(CellRef {
                         row,
                         family,
                         qualifier,
-                        version,
-                        stamp,
+                        timestamp,
+                        commit_ts,
                         value,
                     }),
-                    MutationRef::Delete { scope, versions } => out.put_tombstone(TombstoneRef {
+                    MutationRef::Delete { scope, timestamps } => out.put_tombstone(TombstoneRef {
                         row,
                         scope,
-                        versions,
-                        stamp,
+                        timestamps,
+                        commit_ts,
                     }),
                 }
             }
         }
-        RowRef::RangeDelete { start, end, versions } => out.put_tombstone(TombstoneRef {
+        RowRef::RangeDelete { start, end, timestamps } => out.put_tombstone(TombstoneRef {
             row: start,
             scope: Scope::RowRange { end: *end },
-            versions: *versions,
-            stamp,
+            timestamps: *timestamps,
+            commit_ts,
         }),
     }
 }

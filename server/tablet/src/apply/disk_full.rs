@@ -1,7 +1,7 @@
-//! A full disk under apply: committed entries wait, new ones are refused at the door, and what was applied can be read.
+//! A full disk under apply: committed entries wait, new ones are rejected at the door, and what was applied can be read.
 //!
-//! The consensus layer gives what was refused again every fraction of a second ([`tidemark_consensus::ApplyError`]). Usually
-//! the engine goes on by itself when there is room. If it still refuses although a file of some size could be written for a
+//! The consensus layer gives what was rejected again every fraction of a second ([`tidemark_consensus::ApplyError`]). Usually
+//! the engine goes on by itself when there is room. If it still rejects although a file of some size could be written for a
 //! while, waiting is pointless: the fault ends the replica, and reopening mends it.
 
 use std::time::Duration;
@@ -27,7 +27,7 @@ impl RoomWait {
         }
     }
 
-    /// The engine refused again; true if it makes no sense to wait on. `has_room` is asked now and then.
+    /// The engine rejected again; true if it makes no sense to wait on. `has_room` is asked now and then.
     pub(crate) fn is_pointless(&mut self, now: Duration, has_room: impl FnOnce() -> bool) -> bool {
         if now.saturating_sub(self.looked) >= LOOK_EVERY {
             self.looked = now;

@@ -14,7 +14,7 @@
 use crate::apply::context::evaluation_micros;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
-use tidemark_base::Stamp;
+use tidemark_base::CommitTs;
 use tidemark_runtime::{Clock, SharedClock};
 
 /// The clock that an engine's background compaction is given. Stands at the beginning of time until it is told.
@@ -50,9 +50,9 @@ impl Clock for LogTime {
 
 /// The time of a log whose greatest stamp has that hlc, in microseconds.
 pub(crate) fn log_micros(hlc_max: u64) -> i64 {
-    evaluation_micros(Stamp {
+    evaluation_micros(CommitTs {
         hlc: hlc_max,
-        ..Stamp::MIN
+        ..CommitTs::MIN
     })
 }
 

@@ -5,7 +5,7 @@
 //! 'a'                      applied position and membership, as the consensus layer encodes them
 //! 'd'                      where draining the quarantine goes on: a key of the quarantine
 //! 'k' | region u16 be      ack := 0x01 | seq u64 | hlc u64 | rows held u64 | complete_hlc u64
-//! 'm'                      marks := 0x01 | hlc_max u64 | last_stamp(14) | closed u64 | feed_first u64 | feed_next u64
+//! 'm'                      marks := 0x01 | hlc_max u64 | last_commit_ts(14) | closed u64 | feed_first u64 | feed_next u64
 //!                                   | last_rows_seq u64 | facts u64
 //! 'q' …                    quarantine (quarantine.rs)
 //! 's'                      schema, as tidemark_base::schema draws it
@@ -14,7 +14,7 @@
 //! ```
 
 use crate::apply::idempotency::{self, Remembered, Tokens};
-use crate::command::codec::{done, get_stamp, put_stamp};
+use crate::command::codec::{done, get_commit_ts, put_commit_ts};
 use crate::peer::cursor::{Cursor, StreamId, StreamState};
 use crate::peer::quarantine::{self, Pins};
 use crate::peer::status::{PeerQuarantine, ReplicationState};
@@ -22,10 +22,10 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidemark_base::codec::{Malformed, Reader};
-use tidemark_base::{RegionId, RowRange, Stamp, TableSchema};
+use tidemark_base::{CommitTs, RegionId, RowRange, TableSchema};
 use tidemark_consensus::{AppliedState, StateMachineFault};
 use tidemark_engine::Engine;
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_runtime::mutants::{Mutant, planted};
 
 pub(crate) const KEY_APPLIED: &[u8] = b"a";
 pub(crate) const KEY_DRAIN: &[u8] = b"d";
@@ -49,7 +49,7 @@ pub(crate) struct Marks {
     /// The greatest hlc of any stamp applied, local or remote (R7).
     pub(crate) hlc_max: u64,
     /// The greatest stamp of a local row.
-    pub(crate) last_stamp: Stamp,
+    pub(crate) last_commit_ts: CommitTs,
     /// No local stamp at or below this hlc will be committed any more.
     pub(crate) closed: u64,
     /// First record that is kept in the feed, if there is one.
@@ -60,32 +60,32 @@ pub(crate) struct Marks {
     pub(crate) last_rows_seq: u64,
     /// Rows ever applied, local and remote. Emptiness is decided by it: what garbage collection has left on a replica is
     /// not the same everywhere, this is.
-    pub(crate) facts: u64,
+    pub(crate) row_entries: u64,
 }
 
 impl Marks {
     fn new() -> Marks {
         Marks {
             hlc_max: 0,
-            last_stamp: Stamp::MIN,
+            last_commit_ts: CommitTs::MIN,
             closed: 0,
             feed_first: 1,
             feed_next: 1,
             last_rows_seq: 0,
-            facts: 0,
+            row_entries: 0,
         }
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = vec![1];
         out.extend_from_slice(&self.hlc_max.to_le_bytes());
-        put_stamp(&mut out, self.last_stamp);
+        put_commit_ts(&mut out, self.last_commit_ts);
         for value in [
             self.closed,
             self.feed_first,
             self.feed_next,
             self.last_rows_seq,
-            self.facts,
+            self.row_entries,
         ] {
             out.extend_from_slice(&value.to_le_bytes());
         }
@@ -99,12 +99,12 @@ impl Marks {
         }
         let marks = Marks {
             hlc_max: r.u64()?,
-            last_stamp: get_stamp(&mut r)?,
+            last_commit_ts: get_commit_ts(&mut r)?,
             closed: r.u64()?,
             feed_first: r.u64()?,
             feed_next: r.u64()?,
             last_rows_seq: r.u64()?,
-            facts: r.u64()?,
+            row_entries: r.u64()?,
         };
         done(&r)?;
         Ok(marks)
@@ -234,7 +234,7 @@ impl State {
     pub(crate) fn complete_hlc(&self, stream: StreamId) -> u64 {
         let applied = self.cursors.get(&stream).map_or(0, |c| c.applied_hlc);
         // Planted: what waits counts as done.
-        if planted(Bug::QuarantineNotCounted) {
+        if planted(Mutant::QuarantineNotCounted) {
             return applied;
         }
         let below = self.pins.oldest_hlc(stream).map(|hlc| hlc.saturating_sub(1));
@@ -260,7 +260,7 @@ impl State {
             feed_last_seq: self.marks.feed_next - 1,
             feed_bytes,
             last_rows_seq: self.marks.last_rows_seq,
-            last_stamp: self.marks.last_stamp,
+            last_commit_ts: self.marks.last_commit_ts,
             closed: self.marks.closed,
             acked: self.acks.iter().map(|(region, ack)| (*region, ack.seq)).collect(),
             acked_hlc: self.acks.iter().map(|(region, ack)| (*region, ack.hlc)).collect(),
@@ -268,7 +268,7 @@ impl State {
             streams: streams.collect(),
             hlc_max: self.marks.hlc_max,
             quarantine_bytes: self.pins.charged(),
-            facts: self.marks.facts,
+            row_entries: self.marks.row_entries,
             tokens: self.tokens.len() as u64,
             drain_pending: self.drain_from.is_some(),
         }
@@ -307,7 +307,7 @@ mod tests {
     fn marks_have_the_documented_bytes() {
         let marks = Marks {
             hlc_max: 1,
-            last_stamp: Stamp {
+            last_commit_ts: CommitTs {
                 epoch: 0,
                 hlc: 2,
                 region: RegionId(3),
@@ -316,7 +316,7 @@ mod tests {
             feed_first: 5,
             feed_next: 6,
             last_rows_seq: 7,
-            facts: 8,
+            row_entries: 8,
         };
         let mut golden = vec![1, 1, 0, 0, 0, 0, 0, 0, 0];
         golden.extend_from_slice(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 3]);

@@ -12,18 +12,18 @@
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
-use tidemark_base::commit_ts::STAMP_BYTES;
-use tidemark_base::{Error, ErrorKind, PackedBatch, Reason, RowRange, Stamp, limits};
+use tidemark_base::commit_ts::COMMIT_TS_BYTES;
+use tidemark_base::{CommitTs, Error, ErrorKind, PackedBatch, Reason, RowRange, limits};
 
 /// Longest text of an error that is kept.
 const TEXT_BYTES_MAX: usize = 64 << 10;
 
-pub(crate) fn put_stamp(out: &mut Vec<u8>, stamp: Stamp) {
-    out.extend_from_slice(&stamp.encode());
+pub(crate) fn put_commit_ts(out: &mut Vec<u8>, commit_ts: CommitTs) {
+    out.extend_from_slice(&commit_ts.encode());
 }
 
-pub(crate) fn get_stamp(r: &mut Reader<'_>) -> Result<Stamp, Malformed> {
-    Ok(Stamp::decode(&r.array::<STAMP_BYTES>()?))
+pub(crate) fn get_commit_ts(r: &mut Reader<'_>) -> Result<CommitTs, Malformed> {
+    Ok(CommitTs::decode(&r.array::<COMMIT_TS_BYTES>()?))
 }
 
 pub(crate) fn put_range(out: &mut Vec<u8>, range: &RowRange) {

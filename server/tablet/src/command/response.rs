@@ -22,7 +22,7 @@ pub struct OwnedCell {
     /// Qualifier.
     pub qualifier: Bytes,
     /// Version in microseconds.
-    pub version: i64,
+    pub timestamp: i64,
     /// Value.
     pub value: Bytes,
 }
@@ -92,7 +92,7 @@ pub(crate) fn encode_cells(cells: &[OwnedCell]) -> Vec<u8> {
     for cell in cells {
         out.extend_from_slice(&cell.family.0.to_le_bytes());
         put_slice(&mut out, &cell.qualifier);
-        out.extend_from_slice(&cell.version.to_le_bytes());
+        out.extend_from_slice(&cell.timestamp.to_le_bytes());
         put_slice(&mut out, &cell.value);
     }
     out
@@ -105,7 +105,7 @@ pub(crate) fn decode_cells(body: &Bytes) -> std::result::Result<Vec<OwnedCell>, 
         cells.push(OwnedCell {
             family: FamilyId(r.u32()?),
             qualifier: body.slice_ref(r.slice(limits::QUALIFIER_BYTES_MAX, "qualifier too long")?),
-            version: r.i64()?,
+            timestamp: r.i64()?,
             value: body.slice_ref(r.slice(limits::VALUE_BYTES_MAX, "value too long")?),
         });
     }
@@ -130,7 +130,7 @@ mod tests {
         let cells = vec![OwnedCell {
             family: FamilyId(7),
             qualifier: Bytes::from_static(b"q"),
-            version: -5,
+            timestamp: -5,
             value: Bytes::from_static(b"v"),
         }];
         assert_eq!(decode_cells(&body(&ok(&encode_cells(&cells))).unwrap()).unwrap(), cells);

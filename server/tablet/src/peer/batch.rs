@@ -12,14 +12,16 @@
 //! last acknowledged one) even if the origin's feed begins later: what it does not hold is not meant for this peer.
 //!
 //! `link` is the link that the receiver let the message in by, as this region's schema numbers it. Between that and apply
-//! the link may have ended and another one begun: apply refuses what belongs to another link than its own (INV-42).
+//! the link may have ended and another one begun: apply rejects what belongs to another link than its own (INV-42).
 
-use crate::command::codec::{cut, done, get_batch, get_range, get_stamp, get_text, put_range, put_stamp, share};
+use crate::command::codec::{
+    cut, done, get_batch, get_commit_ts, get_range, get_text, put_commit_ts, put_range, share,
+};
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::{at_offset, get_offset_list};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
-use tidemark_base::{PackedBatch, RowRange, Stamp, limits};
+use tidemark_base::{CommitTs, PackedBatch, RowRange, limits};
 
 /// Bytes of an encoded remote batch: one record of the greatest size, or a message of several small ones.
 pub const REMOTE_BYTES_MAX: usize = limits::BATCH_BYTES_MAX + (4 << 20);
@@ -49,7 +51,7 @@ pub struct RemoteBatch {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemotePart {
     /// First stamp of the origin's batch.
-    pub first: Stamp,
+    pub first: CommitTs,
     /// Offset of each row's hlc from `first`, one per row; empty = 0, 1, 2, ….
     pub offsets: Vec<u32>,
     /// The rows, as they were written.
@@ -87,13 +89,13 @@ pub struct RemoteOutcome {
 
 impl RemotePart {
     /// The stamp of the `index`-th row.
-    pub fn stamp(&self, index: usize) -> Stamp {
+    pub fn commit_ts(&self, index: usize) -> CommitTs {
         let offset = self.offsets.get(index).map_or(index as u64, |o| u64::from(*o));
         at_offset(self.first, offset)
     }
 
     /// The greatest stamp of the part.
-    pub fn last_stamp(&self) -> Stamp {
+    pub fn last_commit_ts(&self) -> CommitTs {
         let identity = (self.batch.rows_len() as u64).saturating_sub(1);
         let greatest = self.offsets.iter().copied().max().map_or(identity, u64::from);
         at_offset(self.first, greatest)
@@ -101,18 +103,18 @@ impl RemotePart {
 }
 
 impl RemoteBatch {
-    /// The greatest stamp that the batch carries; [`Stamp::MIN`] without rows.
-    pub fn greatest_stamp(&self) -> Stamp {
+    /// The greatest stamp that the batch carries; [`CommitTs::MIN`] without rows.
+    pub fn greatest_commit_ts(&self) -> CommitTs {
         self.parts
             .iter()
-            .map(RemotePart::last_stamp)
+            .map(RemotePart::last_commit_ts)
             .max()
-            .unwrap_or(Stamp::MIN)
+            .unwrap_or(CommitTs::MIN)
     }
 
     /// The greatest hlc that the batch carries: what the local clock must be moved past before it stamps again (R7).
     pub fn greatest_hlc(&self) -> u64 {
-        self.parts.iter().map(|p| p.last_stamp().hlc).max().unwrap_or(0)
+        self.parts.iter().map(|p| p.last_commit_ts().hlc).max().unwrap_or(0)
     }
 
     /// See the module's drawing.
@@ -129,7 +131,7 @@ impl RemoteBatch {
         put_varint(&mut out, self.parts.len() as u64);
         for part in &self.parts {
             out.extend_from_slice(&part.seq.to_le_bytes());
-            put_stamp(&mut out, part.first);
+            put_commit_ts(&mut out, part.first);
             put_varint(&mut out, part.offsets.len() as u64);
             part.offsets.iter().for_each(|o| put_varint(&mut out, u64::from(*o)));
             put_slice(&mut out, part.batch.bytes());
@@ -206,14 +208,14 @@ impl RemoteBatch {
 
 fn get_part(whole: &Bytes, r: &mut Reader<'_>) -> Result<RemotePart, Malformed> {
     let seq = r.u64()?;
-    let first = get_stamp(r)?;
+    let first = get_commit_ts(r)?;
     let count = r.length(limits::BATCH_ROWS_MAX, "too many offsets")?;
     let offsets = get_offset_list(r, count)?;
     let batch = get_batch(whole, r)?;
     if !offsets.is_empty() && offsets.len() != batch.rows_len() {
         return Err(Malformed("not one offset per row"));
     }
-    if batch.has_server_versions() {
+    if batch.has_server_timestamps() {
         return Err(Malformed("a remote row without its version"));
     }
     Ok(RemotePart {
@@ -281,7 +283,7 @@ mod tests {
             last_seq: 3,
             closed_hlc: 0x50,
             parts: vec![RemotePart {
-                first: Stamp {
+                first: CommitTs {
                     epoch: 0,
                     hlc: 0x40,
                     region: RegionId(2),
@@ -315,7 +317,7 @@ mod tests {
         golden.extend_from_slice(b"\x08checksum\x01\x02??");
         assert_eq!(batch.encode(), golden);
         assert_eq!(RemoteBatch::decode(&golden.into()).unwrap(), batch);
-        assert_eq!(batch.greatest_stamp().hlc, 0x44);
+        assert_eq!(batch.greatest_commit_ts().hlc, 0x44);
         let mut elsewhere = batch;
         elsewhere.unreadable[0].bytes = None;
         let encoded = elsewhere.encode();
@@ -336,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_outside_the_range_is_refused() {
+    fn a_record_outside_the_range_is_rejected() {
         let mut batch = example();
         batch.parts[0].seq = 4;
         assert!(RemoteBatch::decode(&batch.encode()).is_err());

@@ -9,10 +9,10 @@
 //! no stamp at or below it will be committed here any more; after a rows record the same holds for its last stamp. The
 //! worked example is the golden test below, drawn in docs/formats/feed.md.
 
-use crate::command::codec::{done, get_batch, get_stamp, put_stamp};
+use crate::command::codec::{done, get_batch, get_commit_ts, put_commit_ts};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
-use tidemark_base::{PackedBatch, Stamp, limits};
+use tidemark_base::{CommitTs, PackedBatch, limits};
 
 const KIND_WRITE: u8 = 1;
 const KIND_CLOSE: u8 = 2;
@@ -24,7 +24,7 @@ pub enum FeedEntry {
     /// Row mutations that originated here.
     Write {
         /// Stamp of the first row of the client's batch.
-        first: Stamp,
+        first: CommitTs,
         /// Offset of each row's hlc from `first`; `None` = 0, 1, 2, ….
         offsets: Option<Vec<u32>>,
         /// The rows.
@@ -33,7 +33,7 @@ pub enum FeedEntry {
     /// Nothing at or below this stamp will follow.
     Close {
         /// The closing stamp.
-        stamp: Stamp,
+        commit_ts: CommitTs,
     },
 }
 
@@ -42,7 +42,7 @@ impl FeedEntry {
     pub fn encode(&self) -> Bytes {
         match self {
             FeedEntry::Write { first, offsets, batch } => encode_write(*first, offsets.as_deref(), batch).into(),
-            FeedEntry::Close { stamp } => encode_close(*stamp).into(),
+            FeedEntry::Close { commit_ts } => encode_close(*commit_ts).into(),
         }
     }
 
@@ -51,7 +51,7 @@ impl FeedEntry {
         let mut r = Reader::new(bytes);
         let entry = match r.u8()? {
             KIND_WRITE => {
-                let first = get_stamp(&mut r)?;
+                let first = get_commit_ts(&mut r)?;
                 let offsets = get_offsets(&mut r)?;
                 let batch = get_batch(bytes, &mut r)?;
                 if offsets.as_ref().is_some_and(|o| o.len() != batch.rows_len()) {
@@ -60,7 +60,7 @@ impl FeedEntry {
                 FeedEntry::Write { first, offsets, batch }
             }
             KIND_CLOSE => FeedEntry::Close {
-                stamp: get_stamp(&mut r)?,
+                commit_ts: get_commit_ts(&mut r)?,
             },
             _ => return Err(Malformed("unknown kind of feed record")),
         };
@@ -69,9 +69,9 @@ impl FeedEntry {
     }
 
     /// The greatest stamp in the record: the origin is complete through it once the record is applied.
-    pub fn last_stamp(&self) -> Stamp {
+    pub fn last_commit_ts(&self) -> CommitTs {
         match self {
-            FeedEntry::Close { stamp } => *stamp,
+            FeedEntry::Close { commit_ts } => *commit_ts,
             FeedEntry::Write { first, offsets, batch } => {
                 let identity = batch.rows_len() as u64 - 1;
                 let last = offsets
@@ -89,7 +89,7 @@ pub(crate) struct FeedHead {
     /// True for rows, false for a close.
     pub(crate) rows: bool,
     /// The record's first stamp.
-    pub(crate) first: Stamp,
+    pub(crate) first: CommitTs,
 }
 
 impl FeedHead {
@@ -100,15 +100,15 @@ impl FeedHead {
             KIND_CLOSE => false,
             _ => return Err(Malformed("unknown kind of feed record")),
         };
-        let first = get_stamp(&mut r)?;
+        let first = get_commit_ts(&mut r)?;
         Ok(FeedHead { rows, first })
     }
 }
 
-pub(crate) fn encode_write(first: Stamp, offsets: Option<&[u32]>, batch: &PackedBatch) -> Vec<u8> {
+pub(crate) fn encode_write(first: CommitTs, offsets: Option<&[u32]>, batch: &PackedBatch) -> Vec<u8> {
     let mut out = Vec::with_capacity(32 + batch.bytes().len());
     out.push(KIND_WRITE);
-    put_stamp(&mut out, first);
+    put_commit_ts(&mut out, first);
     out.push(if offsets.is_some() { FLAG_OFFSETS } else { 0 });
     if let Some(offsets) = offsets {
         put_varint(&mut out, offsets.len() as u64);
@@ -118,15 +118,15 @@ pub(crate) fn encode_write(first: Stamp, offsets: Option<&[u32]>, batch: &Packed
     out
 }
 
-pub(crate) fn encode_close(stamp: Stamp) -> Vec<u8> {
+pub(crate) fn encode_close(commit_ts: CommitTs) -> Vec<u8> {
     let mut out = vec![KIND_CLOSE];
-    put_stamp(&mut out, stamp);
+    put_commit_ts(&mut out, commit_ts);
     out
 }
 
 /// The stamp of a row whose hlc lies `offset` above the first.
-pub(crate) fn at_offset(first: Stamp, offset: u64) -> Stamp {
-    Stamp {
+pub(crate) fn at_offset(first: CommitTs, offset: u64) -> CommitTs {
+    CommitTs {
         hlc: first.hlc.saturating_add(offset),
         ..first
     }
@@ -165,8 +165,8 @@ mod tests {
     use proptest::prelude::*;
     use tidemark_base::{BatchBuilder, FamilyId, RegionId};
 
-    fn stamp(hlc: u64) -> Stamp {
-        Stamp {
+    fn commit_ts(hlc: u64) -> CommitTs {
+        CommitTs {
             epoch: 0,
             hlc,
             region: RegionId(7),
@@ -185,7 +185,9 @@ mod tests {
 
     #[test]
     fn a_close_has_the_documented_bytes() {
-        let entry = FeedEntry::Close { stamp: stamp(0x0102) };
+        let entry = FeedEntry::Close {
+            commit_ts: commit_ts(0x0102),
+        };
         let golden = [2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0, 7];
         assert_eq!(entry.encode(), &golden[..]);
         assert_eq!(FeedEntry::decode(&Bytes::copy_from_slice(&golden)).unwrap(), entry);
@@ -195,7 +197,7 @@ mod tests {
     fn a_write_has_the_documented_bytes() {
         let batch = batch(2);
         let entry = FeedEntry::Write {
-            first: stamp(0x0102),
+            first: commit_ts(0x0102),
             offsets: Some(vec![0, 3]),
             batch: batch.clone(),
         };
@@ -204,24 +206,24 @@ mod tests {
         golden.extend_from_slice(batch.bytes());
         assert_eq!(entry.encode(), golden);
         assert_eq!(FeedEntry::decode(&entry.encode()).unwrap(), entry);
-        assert_eq!(entry.last_stamp(), stamp(0x0105));
+        assert_eq!(entry.last_commit_ts(), commit_ts(0x0105));
     }
 
     #[test]
     fn a_write_without_offsets_ends_at_its_last_row() {
         let entry = FeedEntry::Write {
-            first: stamp(10),
+            first: commit_ts(10),
             offsets: None,
             batch: batch(3),
         };
-        assert_eq!(entry.last_stamp(), stamp(12));
+        assert_eq!(entry.last_commit_ts(), commit_ts(12));
         let head = FeedHead::decode(&entry.encode()).unwrap();
-        assert_eq!((head.rows, head.first), (true, stamp(10)));
+        assert_eq!((head.rows, head.first), (true, commit_ts(10)));
     }
 
     #[test]
     fn offsets_must_fit_the_rows() {
-        let bytes = encode_write(stamp(1), Some(&[0]), &batch(2));
+        let bytes = encode_write(commit_ts(1), Some(&[0]), &batch(2));
         assert!(FeedEntry::decode(&bytes.into()).is_err());
     }
 
@@ -234,7 +236,7 @@ mod tests {
 
         #[test]
         fn a_flipped_byte_is_noticed_or_harmless(at in 0usize..200, xor in 1u8..) {
-            let entry = FeedEntry::Write { first: stamp(9), offsets: None, batch: batch(4) };
+            let entry = FeedEntry::Write { first: commit_ts(9), offsets: None, batch: batch(4) };
             let mut bytes = entry.encode().to_vec();
             let at = at % bytes.len();
             bytes[at] ^= xor;

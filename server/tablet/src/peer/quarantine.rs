@@ -15,14 +15,14 @@
 //! the stream's watermark at that moment. In memory stand only the pins, about 100 bytes an entry; an entry counts at
 //! least [`ENTRY_BYTES_MIN`] against the bound, so that tiny entries cannot fill the memory.
 
-use crate::command::codec::{cut, done, get_batch, get_stamp, get_text, put_stamp, share};
+use crate::command::codec::{cut, done, get_batch, get_commit_ts, get_text, put_commit_ts, share};
 use crate::peer::batch::REMOTE_BYTES_MAX;
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::{at_offset, get_offset_list};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
-use tidemark_base::{FamilyId, MutationRef, PackedBatch, RegionId, RowRef, Scope, Stamp, TableSchema, limits};
+use tidemark_base::{CommitTs, FamilyId, MutationRef, PackedBatch, RegionId, RowRef, Scope, TableSchema, limits};
 use tidemark_engine::{Engine, EngineError};
 
 /// What an entry counts at least against the bound.
@@ -78,7 +78,7 @@ pub struct Discarded {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Waiting {
     Rows {
-        first: Stamp,
+        first: CommitTs,
         offsets: Vec<u32>,
         batch: PackedBatch,
     },
@@ -99,7 +99,7 @@ pub(crate) struct Entry {
 
 impl Entry {
     /// The rows of a part that name an unknown family, and why they wait. `offsets` has one entry per row of `batch`.
-    pub(crate) fn rows(first: Stamp, offsets: Vec<u32>, batch: PackedBatch, cause: String) -> Entry {
+    pub(crate) fn rows(first: CommitTs, offsets: Vec<u32>, batch: PackedBatch, cause: String) -> Entry {
         let least = offsets.iter().copied().min().unwrap_or(0);
         Entry {
             pin_hlc: at_offset(first, u64::from(least)).hlc,
@@ -123,7 +123,7 @@ impl Entry {
         match &self.waiting {
             Waiting::Rows { first, offsets, batch } => {
                 out.push(1);
-                put_stamp(&mut out, *first);
+                put_commit_ts(&mut out, *first);
                 put_varint(&mut out, offsets.len() as u64);
                 offsets.iter().for_each(|o| put_varint(&mut out, u64::from(*o)));
                 put_slice(&mut out, batch.bytes());
@@ -146,7 +146,7 @@ impl Entry {
         let cause = get_text(&mut r)?.to_owned();
         let waiting = match r.u8()? {
             1 => {
-                let first = get_stamp(&mut r)?;
+                let first = get_commit_ts(&mut r)?;
                 let count = r.length(limits::BATCH_ROWS_MAX, "too many offsets")?;
                 let offsets = get_offset_list(&mut r, count)?;
                 let batch = get_batch(value, &mut r)?;

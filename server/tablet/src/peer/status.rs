@@ -3,8 +3,8 @@
 
 use crate::peer::cursor::{StreamId, StreamState};
 use std::collections::BTreeMap;
-use tidemark_base::{RegionId, RowRange, Stamp, TableSchema};
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_base::{CommitTs, RegionId, RowRange, TableSchema};
+use tidemark_runtime::mutants::{Mutant, planted};
 
 /// What of a feed's acknowledged part waits in a peer's quarantine, as the peer last said: it may have drained since. It cannot
 /// have grown, because only what is being taken is put there.
@@ -28,7 +28,7 @@ pub struct ReplicationState {
     /// The last feed record that carries rows, 0 = none: a peer that acknowledged it lacks no write.
     pub last_rows_seq: u64,
     /// The greatest stamp of a row written here.
-    pub last_stamp: Stamp,
+    pub last_commit_ts: CommitTs,
     /// No stamp of this region at or below this hlc will be committed in this tablet any more.
     pub closed: u64,
     /// Up to which record each peer has everything. A peer that never acknowledged is not in it.
@@ -44,7 +44,7 @@ pub struct ReplicationState {
     /// Bytes in quarantine, each entry counted with at least 1 KiB.
     pub quarantine_bytes: u64,
     /// Rows ever applied, local and remote.
-    pub facts: u64,
+    pub row_entries: u64,
     /// Idempotency tokens remembered.
     pub tokens: u64,
     /// Rows in quarantine can be applied, and wait for the next step of draining.
@@ -57,14 +57,14 @@ impl ReplicationState {
     /// Without peers that is everything applied. With peers it is the least, over the peers, of what is complete from it
     /// here and what it has of ours; nothing while the peer's known streams do not cover `range`, or while anything waits in
     /// quarantine.
-    pub fn stable_cut(&self, schema: &TableSchema, range: &RowRange) -> Stamp {
+    pub fn stable_cut(&self, schema: &TableSchema, range: &RowRange) -> CommitTs {
         // Planted: only what was applied late counts as late.
-        let unpinned = planted(Bug::QuarantineNotPinned);
+        let unpinned = planted(Mutant::QuarantineNotPinned);
         if !unpinned && self.streams.values().any(|s| s.quarantined_rows > 0) {
-            return Stamp::MIN;
+            return CommitTs::MIN;
         }
         // Planted: where there are two regions, there is one to ask.
-        let asked = if planted(Bug::CutAsksOnePeer) {
+        let asked = if planted(Mutant::CutAsksOnePeer) {
             1
         } else {
             schema.peers.len()
@@ -74,7 +74,7 @@ impl ReplicationState {
             let streams = self.streams.iter().filter(|(id, _)| id.region == *peer);
             let relevant: Vec<&StreamState> = streams.map(|(_, s)| s).filter(|s| s.range.overlaps(range)).collect();
             if !covers(range, relevant.iter().map(|s| &s.range)) {
-                return Stamp::MIN;
+                return CommitTs::MIN;
             }
             let through = |s: &&StreamState| if unpinned { s.applied_hlc } else { s.complete_hlc };
             let complete = relevant.iter().map(through).min().unwrap_or(0);
@@ -82,9 +82,9 @@ impl ReplicationState {
             hlc = hlc.min(complete).min(acked);
         }
         if hlc == 0 {
-            return Stamp::MIN;
+            return CommitTs::MIN;
         }
-        Stamp {
+        CommitTs {
             epoch: schema.epoch,
             hlc,
             region: RegionId(u16::MAX),
@@ -160,16 +160,16 @@ mod tests {
         };
         assert_eq!(state.stable_cut(&schema, &RowRange::all()).hlc, 100);
         schema.peers.push(RegionId(2));
-        assert_eq!(state.stable_cut(&schema, &RowRange::all()), Stamp::MIN);
+        assert_eq!(state.stable_cut(&schema, &RowRange::all()), CommitTs::MIN);
         state.streams.insert(id(2, 5), stream(range(b"", Some(b"m")), 80));
         state.acked_hlc.insert(RegionId(2), 70);
-        assert_eq!(state.stable_cut(&schema, &RowRange::all()), Stamp::MIN);
+        assert_eq!(state.stable_cut(&schema, &RowRange::all()), CommitTs::MIN);
         assert_eq!(state.stable_cut(&schema, &range(b"a", Some(b"b"))).hlc, 70);
         state.streams.insert(id(2, 6), stream(range(b"m", None), 60));
         assert_eq!(state.stable_cut(&schema, &RowRange::all()).hlc, 60);
         state.streams.get_mut(&id(2, 6)).unwrap().quarantined_rows = 1;
         let pinned = state.stable_cut(&schema, &RowRange::all());
-        assert_eq!(pinned, Stamp::MIN, "what waits holds the cut");
+        assert_eq!(pinned, CommitTs::MIN, "what waits holds the cut");
     }
 
     /// Two regions may have agreed on a delete long ago: the third may still send what it covers.

@@ -31,9 +31,9 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidemark_base::normalize::normalize;
-use tidemark_base::{Error, ErrorKind, PackedBatch, Reason, Result, Stamp, TableSchema, limits};
+use tidemark_base::{CommitTs, Error, ErrorKind, PackedBatch, Reason, Result, TableSchema, limits};
 use tidemark_consensus::{Group, GroupStatus, LogStore, Pending, ProposeError, Role};
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_runtime::mutants::{Mutant, planted};
 use tidemark_runtime::{HlcClock, Permit, Shutdown, hlc_from_ms};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -60,15 +60,15 @@ pub(crate) struct Request {
 /// What is asked.
 pub(crate) enum What {
     /// Rows in normal form, unless the server has to give versions. Answered with the stamp of the first row and the rows that apply
-    /// refused.
-    Write(PackedBatch, Answer<(Stamp, Failures)>),
+    /// rejected.
+    Write(PackedBatch, Answer<(CommitTs, Failures)>),
     /// The stamp, versions and the token's expiry are filled in here.
     CheckAndMutate(Box<CheckAndMutateCommand>, Answer<Bytes>),
     /// The stamp, the version and the token's expiry are filled in here.
     ReadModifyWrite(Box<ReadModifyWriteCommand>, Answer<Bytes>),
     /// An encoded remote batch and the greatest hlc in it.
     Remote(Bytes, u64, Answer<Bytes>),
-    /// A schema as the catalog has it, and whether a tablet with rows refuses a new peer.
+    /// A schema as the catalog has it, and whether a tablet with rows rejects a new peer.
     SetSchema(Arc<TableSchema>, bool, Answer<Bytes>),
     /// A closing stamp.
     Close(Answer<Bytes>),
@@ -92,7 +92,7 @@ pub(crate) struct Proposer {
     stamped_in_flight: usize,
     hlc: HlcClock,
     /// The greatest version that a server gave to anything in the log, or a little more.
-    version_last: i64,
+    timestamp_last: i64,
     initial_schema: Option<Arc<TableSchema>>,
     /// The last schema that was proposed, for as long as its answer is waited for.
     schema_under_way: Weak<TableSchema>,
@@ -115,7 +115,7 @@ impl Proposer {
             stamped_at: shared.clock.monotonic(),
             in_flight: FuturesUnordered::new(),
             stamped_in_flight: 0,
-            version_last: 0,
+            timestamp_last: 0,
             schema_under_way: Weak::new(),
             held: None,
             shared,
@@ -141,18 +141,18 @@ impl Proposer {
                 changed = self.status.changed() => if changed.is_err() { break },
                 // A leader that is not ready yet lets requests wait: it will be in a moment.
                 request = self.queue.recv(), if !leads => match request {
-                    Some(request) => refuse(request, error::not_leader(&self.shared.descriptor, status.leader)),
+                    Some(request) => reject(request, error::not_leader(&self.shared.descriptor, status.leader)),
                     None => break,
                 },
                 Some(stamped) = self.in_flight.next() => self.landed(stamped),
             }
             if !leads && let Some(request) = self.held.take() {
-                refuse(request, error::not_leader(&self.shared.descriptor, status.leader));
+                reject(request, error::not_leader(&self.shared.descriptor, status.leader));
             }
         }
         self.queue.close();
         while let Some(request) = self.held.take().or_else(|| self.queue.try_recv().ok()) {
-            refuse(request, error::stopped("the tablet is stopping on this node"));
+            reject(request, error::stopped("the tablet is stopping on this node"));
         }
         // What is in flight is answered by the group's end, which comes next.
         while self.in_flight.next().await.is_some() {}
@@ -207,7 +207,7 @@ impl Proposer {
     /// that says more.
     fn close_in(&self) -> Option<Duration> {
         let schema = self.shared.schema()?;
-        if schema.peers.is_empty() || self.stamped_in_flight > 0 || self.refused_stamping().is_some() {
+        if schema.peers.is_empty() || self.stamped_in_flight > 0 || self.rejected_stamping().is_some() {
             return None;
         }
         let state = self.shared.replication();
@@ -218,7 +218,7 @@ impl Proposer {
             .min();
         let untaken = state.feed_last_seq - taken.unwrap_or(0).max(state.last_rows_seq).min(state.feed_last_seq);
         let slower = if untaken > CLOSES_UNTAKEN_MAX { 10 } else { 1 };
-        let interval = Duration::from_millis(self.shared.settings.close_interval_ms * slower);
+        let interval = Duration::from_millis(self.shared.settings.closed_timestamp_interval_ms * slower);
         let since = self.shared.clock.monotonic().saturating_sub(self.stamped_at);
         Some(interval.saturating_sub(since))
     }
@@ -245,7 +245,7 @@ impl Proposer {
                 // R8 before R7: a peer whose clock runs ahead must not drag ours along.
                 let offset_max = Duration::from_millis(limits::MAX_OFFSET_MS);
                 // Planted: facts of a peer come in, and our own time stays where it is.
-                let greatest_hlc = match planted(Bug::HlcNotMerged) {
+                let greatest_hlc = match planted(Mutant::HlcNotMerged) {
                     true => 0,
                     false => greatest_hlc,
                 };
@@ -272,7 +272,7 @@ impl Proposer {
         &mut self,
         term: u64,
         batch: PackedBatch,
-        answer: Answer<(Stamp, Failures)>,
+        answer: Answer<(CommitTs, Failures)>,
         permit: Permit,
     ) {
         let mut bytes = batch.bytes().len();
@@ -297,8 +297,8 @@ impl Proposer {
         let mut answers = Vec::with_capacity(writes.len());
         let mut bytes = 0;
         for (batch, answer, permit) in writes {
-            let batch = self.with_versions(batch);
-            match batch.and_then(|batch| Ok((self.stamp(batch.rows_len())?, batch))) {
+            let batch = self.with_timestamps(batch);
+            match batch.and_then(|batch| Ok((self.commit_ts(batch.rows_len())?, batch))) {
                 Ok((first, batch)) => {
                     // Given its versions a batch is written anew, and may be many times as large as it came: joined by their first size,
                     // a few would make an entry that no message between nodes can carry.
@@ -317,7 +317,7 @@ impl Proposer {
         self.submit_writes(term, stamped, answers).await;
     }
 
-    async fn submit_writes(&mut self, term: u64, stamped: Vec<(Stamp, PackedBatch)>, answers: Vec<Proposed>) {
+    async fn submit_writes(&mut self, term: u64, stamped: Vec<(CommitTs, PackedBatch)>, answers: Vec<Proposed>) {
         if !stamped.is_empty() {
             let done = move |outcome: Result<Bytes>| answer_writes(answers, outcome);
             self.submit(term, write::encode(&stamped), true, done).await;
@@ -326,17 +326,17 @@ impl Proposer {
 
     fn complete_check(&mut self, mut command: CheckAndMutateCommand) -> Result<Bytes> {
         for batch in [&mut command.on_match, &mut command.on_mismatch] {
-            *batch = batch.take().map(|batch| self.with_versions(batch)).transpose()?;
+            *batch = batch.take().map(|batch| self.with_timestamps(batch)).transpose()?;
         }
-        command.stamp = self.stamp(1)?;
-        command.terms.expiry_ms = self.expiry_ms(command.stamp);
+        command.commit_ts = self.commit_ts(1)?;
+        command.terms.expiry_ms = self.expiry_ms(command.commit_ts);
         bounded(check_and_mutate::encode(&command))
     }
 
     fn complete_modify(&mut self, mut command: ReadModifyWriteCommand) -> Result<Bytes> {
-        command.now_micros = self.next_version()?;
-        command.stamp = self.stamp(1)?;
-        command.terms.expiry_ms = self.expiry_ms(command.stamp);
+        command.now_micros = self.next_timestamp()?;
+        command.commit_ts = self.commit_ts(1)?;
+        command.terms.expiry_ms = self.expiry_ms(command.commit_ts);
         bounded(read_modify_write::encode(&command))
     }
 
@@ -383,9 +383,9 @@ impl Proposer {
     }
 
     async fn propose_close(&mut self, term: u64, answer: Answer<Bytes>, permit: Option<Permit>) {
-        match self.stamp(1) {
-            Ok(stamp) => {
-                self.submit_answered(term, close::encode(stamp), true, answer, permit)
+        match self.commit_ts(1) {
+            Ok(commit_ts) => {
+                self.submit_answered(term, close::encode(commit_ts), true, answer, permit)
                     .await;
             }
             Err(error) => reply(answer, Err(error)),
@@ -445,33 +445,34 @@ impl Proposer {
     fn observe(&mut self, hlc: u64) {
         self.hlc.observe(hlc);
         // The end of the stamp's millisecond: what got its version together with the stamp has none above it.
-        self.version_last = self.version_last.max(log_micros(hlc).saturating_add(999));
+        self.timestamp_last = self.timestamp_last.max(log_micros(hlc).saturating_add(999));
     }
 
     /// The batch in normal form (R5). What names all its versions was brought into it when it was admitted.
-    fn with_versions(&mut self, batch: PackedBatch) -> Result<PackedBatch> {
-        match batch.has_server_versions() {
-            true => normalize(&batch, self.next_version()?),
+    fn with_timestamps(&mut self, batch: PackedBatch) -> Result<PackedBatch> {
+        match batch.has_server_timestamps() {
+            true => normalize(&batch, self.next_timestamp()?),
             false => Ok(batch),
         }
     }
 
     /// The version of what names none: the time, and above every version that a server gave before.
-    fn next_version(&mut self) -> Result<i64> {
+    fn next_timestamp(&mut self) -> Result<i64> {
         self.check_clock()?;
         let now = self.shared.clock.now_micros();
-        let next = self.version_last.saturating_add(1);
+        let next = self.timestamp_last.saturating_add(1);
         // A log that is further ahead comes of a clock that was badly wrong. To follow it would be worse: nothing would expire in time.
         let follows = next.saturating_sub(now) <= limits::MAX_FUTURE_MICROS_DEFAULT;
-        self.version_last = if follows { next.max(now) } else { now.max(0) };
+        self.timestamp_last = if follows { next.max(now) } else { now.max(0) };
         // Of the versions before it the next leader knows only what the stamps say.
-        self.hlc.observe(hlc_from_ms(self.version_last.unsigned_abs() / 1_000));
-        Ok(self.version_last)
+        self.hlc
+            .observe(hlc_from_ms(self.timestamp_last.unsigned_abs() / 1_000));
+        Ok(self.timestamp_last)
     }
 
     /// R8: nothing is given out by a clock that is not believed.
     fn check_clock(&self) -> Result<()> {
-        let Some(reason) = self.refused_stamping() else {
+        let Some(reason) = self.rejected_stamping() else {
             return Ok(());
         };
         let text = format!("this node's clock is not trusted: {reason}");
@@ -479,25 +480,25 @@ impl Proposer {
     }
 
     /// The first of `count` stamps, above every stamp given or observed before.
-    fn stamp(&mut self, count: usize) -> Result<Stamp> {
+    fn commit_ts(&mut self, count: usize) -> Result<CommitTs> {
         let schema = self.shared.schema().ok_or_else(crate::apply::context::schema_pending)?;
         self.check_clock()?;
         self.stamped_at = self.shared.clock.monotonic();
         let count =
             u32::try_from(count).map_err(|_| Error::internal("a batch with more rows than a batch can have"))?;
-        Ok(Stamp {
+        Ok(CommitTs {
             epoch: schema.epoch,
             hlc: self.hlc.reserve(count),
             region: schema.region,
         })
     }
 
-    fn refused_stamping(&self) -> Option<String> {
-        self.shared.refused_stamping()
+    fn rejected_stamping(&self) -> Option<String> {
+        self.shared.rejected_stamping()
     }
 
-    fn expiry_ms(&self, stamp: Stamp) -> u64 {
-        stamp.ms().saturating_add(self.shared.settings.token_ttl_ms)
+    fn expiry_ms(&self, commit_ts: CommitTs) -> u64 {
+        commit_ts.ms().saturating_add(self.shared.settings.token_ttl_ms)
     }
 }
 
@@ -530,7 +531,7 @@ async fn keep_until_settled(schema: Arc<TableSchema>, group: Group, term: u64) {
 }
 
 /// A write that was proposed: its first stamp, where its answer goes, and its bytes in the budget.
-type Proposed = (Stamp, Answer<(Stamp, Failures)>, Permit);
+type Proposed = (CommitTs, Answer<(CommitTs, Failures)>, Permit);
 
 fn answer_writes(answers: Vec<Proposed>, outcome: Result<Bytes>) {
     let decoded = outcome.and_then(|body| response::decode_write(&body).map_err(response::defect));
@@ -552,7 +553,7 @@ fn answer_writes(answers: Vec<Proposed>, outcome: Result<Bytes>) {
     }
 }
 
-fn refuse(request: Request, error: Error) {
+fn reject(request: Request, error: Error) {
     match request.what {
         What::Write(_, answer) => reply(answer, Err(error)),
         What::CheckAndMutate(_, answer)

@@ -13,7 +13,7 @@ use tidemark_base::normalize::normalize;
 use tidemark_base::{
     Error, ErrorKind, MutationRef, PackedBatch, Reason, Result, RowRange, RowRef, TableSchema, limits,
 };
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_runtime::mutants::{Mutant, planted};
 
 /// What is known when a request is admitted.
 pub(crate) struct Gate<'a> {
@@ -31,12 +31,12 @@ pub(crate) struct Admitted {
     pub(crate) batch: Option<PackedBatch>,
     /// Index of each remaining row in the client's batch; `None` = all of them.
     pub(crate) kept: Option<Vec<u32>>,
-    /// Rows refused, by their index in the client's batch, ascending.
+    /// Rows rejected, by their index in the client's batch, ascending.
     pub(crate) failures: Failures,
 }
 
 impl Gate<'_> {
-    /// Refuses writers of another epoch (R20).
+    /// Rejects writers of another epoch (R20).
     pub(crate) fn check_epoch(&self, epoch: u32) -> Result<()> {
         let now = self.schema.epoch;
         if epoch > now {
@@ -58,7 +58,7 @@ impl Gate<'_> {
         let mut failures = Failures::new();
         // What holds for the whole batch is not asked of each mutation again.
         let latest = self.now_micros.saturating_add(self.schema.max_future_micros);
-        let mutations_pass = batch.version_max() <= latest
+        let mutations_pass = batch.timestamp_max() <= latest
             && batch
                 .families()
                 .iter()
@@ -88,7 +88,7 @@ impl Gate<'_> {
     /// R5, except for a batch that lacks versions: they are given in the order of the log, by the proposer, and the form depends on them.
     fn normal(&self, batch: &PackedBatch) -> Result<PackedBatch> {
         // Planted: what names all its versions is taken as it is.
-        if planted(Bug::RowNotNormalised) || batch.has_server_versions() {
+        if planted(Mutant::RowNotNormalised) || batch.has_server_timestamps() {
             return Ok(batch.clone());
         }
         normalize(batch, self.now_micros)
@@ -138,7 +138,7 @@ impl Gate<'_> {
         Ok(())
     }
 
-    /// Refuses a row outside this tablet's range.
+    /// Rejects a row outside this tablet's range.
     pub(crate) fn check_key(&self, row: &[u8]) -> Result<()> {
         if row.is_empty() {
             return Err(Error::invalid(Reason::RowEmpty, "a row key has at least one byte"));
@@ -165,10 +165,10 @@ impl Gate<'_> {
                 }
                 let latest = self.now_micros.saturating_add(self.schema.max_future_micros);
                 for mutation in mutations.clone() {
-                    if let MutationRef::Put { version, .. } = mutation
-                        && version > latest
+                    if let MutationRef::Put { timestamp, .. } = mutation
+                        && timestamp > latest
                     {
-                        return Err(version_ahead(version, self));
+                        return Err(timestamp_ahead(timestamp, self));
                     }
                 }
             }
@@ -221,11 +221,11 @@ fn range_tombstones_full() -> Error {
     .retry_after(Duration::from_secs(30))
 }
 
-fn version_ahead(version: i64, gate: &Gate<'_>) -> Error {
-    let ahead_ms = version.saturating_sub(gate.now_micros) / 1_000;
+fn timestamp_ahead(timestamp: i64, gate: &Gate<'_>) -> Error {
+    let ahead_ms = timestamp.saturating_sub(gate.now_micros) / 1_000;
     Error::invalid(
         Reason::TimestampTooFarAhead,
-        format!("version {version} is {ahead_ms} ms ahead of the server's clock"),
+        format!("version {timestamp} is {ahead_ms} ms ahead of the server's clock"),
     )
     .object(format!("table {}", gate.descriptor.table_name))
     .action(format!(
@@ -237,7 +237,7 @@ fn version_ahead(version: i64, gate: &Gate<'_>) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidemark_base::{BatchBuilder, FamilyId, FamilySettings, RegionId, TableId, TabletId, VersionRange};
+    use tidemark_base::{BatchBuilder, FamilyId, FamilySettings, RegionId, TableId, TabletId, TimestampRange};
 
     const NOW: i64 = 1_700_000_000_000_000;
 
@@ -259,9 +259,9 @@ mod tests {
         schema
     }
 
-    fn put(builder: &mut BatchBuilder, row: &[u8], family: FamilyId, version: i64) {
+    fn put(builder: &mut BatchBuilder, row: &[u8], family: FamilyId, timestamp: i64) {
         builder.begin_row(row).unwrap();
-        builder.put(family, b"q", version, b"v").unwrap();
+        builder.put(family, b"q", timestamp, b"v").unwrap();
         builder.end_row().unwrap();
     }
 
@@ -281,9 +281,9 @@ mod tests {
         put(&mut builder, b"e", family, NOW + schema.max_future_micros + 1);
         put(&mut builder, b"z", family, 1);
         builder
-            .push_range_delete(&RowRange::row(b"f"), VersionRange::ALL)
+            .push_range_delete(&RowRange::row(b"f"), TimestampRange::ALL)
             .unwrap();
-        put(&mut builder, b"g", family, tidemark_base::batch::SERVER_VERSION);
+        put(&mut builder, b"g", family, tidemark_base::batch::SERVER_TIMESTAMP);
         let admitted = gate.admit(&builder.finish().unwrap()).unwrap();
         let reasons: Vec<(u32, Reason)> = admitted.failures.iter().map(|(i, e)| (*i, e.reason())).collect();
         assert_eq!(
@@ -298,7 +298,7 @@ mod tests {
         assert_eq!(admitted.kept, Some(vec![0, 5]));
         let batch = admitted.batch.unwrap();
         assert_eq!(batch.rows_len(), 2);
-        assert!(batch.has_server_versions(), "given in the order of the log");
+        assert!(batch.has_server_timestamps(), "given in the order of the log");
     }
 
     #[test]
@@ -312,7 +312,7 @@ mod tests {
         };
         let family = schema.families[0].id;
         let latest = NOW + schema.max_future_micros;
-        for (rows, refused) in [
+        for (rows, rejected) in [
             (
                 vec![(&b"c"[..], family, latest), (b"z", family, 1)],
                 vec![(1, Reason::RowNotInTablet)],
@@ -328,14 +328,14 @@ mod tests {
         ] {
             let mut builder = BatchBuilder::new();
             rows.iter()
-                .for_each(|(row, family, version)| put(&mut builder, row, *family, *version));
+                .for_each(|(row, family, timestamp)| put(&mut builder, row, *family, *timestamp));
             let built = builder.finish().unwrap();
             let parsed = PackedBatch::parse(built.bytes().clone()).unwrap();
             assert!(parsed.is_ascending_puts() && !built.is_ascending_puts());
             for batch in [built, parsed] {
                 let admitted = gate.admit(&batch).unwrap();
                 let reasons: Vec<(u32, Reason)> = admitted.failures.iter().map(|(i, e)| (*i, e.reason())).collect();
-                assert_eq!(reasons, refused);
+                assert_eq!(reasons, rejected);
             }
         }
     }

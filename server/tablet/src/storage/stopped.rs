@@ -5,10 +5,10 @@ use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
 use tidemark_base::aggregate::Aggregates;
-use tidemark_base::row_entry::Fact;
+use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{CellRef, FamilyId, ReadSpec, RowRange, TableSchema, TombstoneRef};
 use tidemark_engine::{
-    CellCursor, EachCell, Engine, EngineError, FeedRecord, GarbageCut, GarbageReport, GoOn, RangeDigest, RowParts,
+    CancelCheck, CellCursor, EachCell, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, RangeDigest, RowParts,
     WriteBatch, WriteSize,
 };
 
@@ -63,7 +63,7 @@ impl Engine for ClosedEngine {
         &'a self,
         _spec: &ReadSpec,
         _now_micros: i64,
-        _go_on: GoOn<'a>,
+        _go_on: CancelCheck<'a>,
     ) -> Result<Box<dyn CellCursor + 'a>, EngineError> {
         closed()
     }
@@ -82,11 +82,11 @@ impl Engine for ClosedEngine {
         _spec: &ReadSpec,
         _now_micros: i64,
         _out: &mut Aggregates,
-        _go_on: GoOn<'_>,
+        _go_on: CancelCheck<'_>,
     ) -> Result<(), EngineError> {
         closed()
     }
-    fn digest(&self, _range: &RowRange, _now_micros: i64, _go_on: GoOn<'_>) -> Result<RangeDigest, EngineError> {
+    fn digest(&self, _range: &RowRange, _now_micros: i64, _go_on: CancelCheck<'_>) -> Result<RangeDigest, EngineError> {
         closed()
     }
     fn is_empty(&self) -> Result<bool, EngineError> {
@@ -95,7 +95,7 @@ impl Engine for ClosedEngine {
     fn range_tombstones(&self) -> usize {
         0
     }
-    fn facts(&self) -> Result<Vec<Fact>, EngineError> {
+    fn row_entries(&self) -> Result<Vec<RowEntry>, EngineError> {
         closed()
     }
     fn flush(&self) -> Result<(), EngineError> {
@@ -110,7 +110,7 @@ impl Engine for ClosedEngine {
     fn checkpoint(&self, _dir: &Path) -> Result<(), EngineError> {
         closed()
     }
-    fn collect_garbage(&self, _cut: GarbageCut) -> Result<GarbageReport, EngineError> {
+    fn collect_garbage(&self, _cut: GcSafePoint) -> Result<GcReport, EngineError> {
         closed()
     }
     fn disk_bytes(&self) -> u64 {
@@ -122,7 +122,7 @@ impl Engine for ClosedEngine {
     fn middle_row(&self) -> Result<Option<Bytes>, EngineError> {
         closed()
     }
-    fn has_family_facts(&self, _family: FamilyId) -> Result<bool, EngineError> {
+    fn has_family_row_entries(&self, _family: FamilyId) -> Result<bool, EngineError> {
         closed()
     }
 }

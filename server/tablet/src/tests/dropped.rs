@@ -6,7 +6,7 @@ use crate::command::operation::discard;
 use crate::peer::cursor::StreamId;
 use crate::peer::quarantine::{self, Discarded};
 use tidemark_base::{
-    BatchBuilder, FamilySettings, PackedBatch, Reason, RegionId, RowRange, Scope, Stamp, TableSchema, VersionRange,
+    BatchBuilder, CommitTs, FamilySettings, PackedBatch, Reason, RegionId, RowRange, Scope, TableSchema, TimestampRange,
 };
 use tidemark_engine::Engine;
 
@@ -68,7 +68,7 @@ fn rows_of_a_dropped_family_hold_nothing_up_and_their_other_families_apply() {
     let outcome = take(&mut replica, &message(2, row_of("b", &["old"]))).unwrap();
     assert_eq!((outcome.rows_applied, outcome.rows_quarantined_now), (1, 0));
     assert!(
-        !replica.engine.has_family_facts(family("old")).unwrap(),
+        !replica.engine.has_family_row_entries(family("old")).unwrap(),
         "dead on arrival, not kept"
     );
     assert_eq!(replica.view().len(), 1);
@@ -76,9 +76,9 @@ fn rows_of_a_dropped_family_hold_nothing_up_and_their_other_families_apply() {
     let mut builder = BatchBuilder::new();
     builder.begin_row(b"a").unwrap();
     builder
-        .delete(Scope::Family { family: family("old") }, VersionRange::ALL)
+        .delete(Scope::Family { family: family("old") }, TimestampRange::ALL)
         .unwrap();
-    builder.delete(Scope::Row, VersionRange::ALL).unwrap();
+    builder.delete(Scope::Row, TimestampRange::ALL).unwrap();
     builder.end_row().unwrap();
     let outcome = take(&mut replica, &message(3, builder.finish().unwrap())).unwrap();
     assert_eq!((outcome.rows_applied, outcome.rows_quarantined_now), (1, 0));
@@ -90,7 +90,7 @@ fn rows_of_a_dropped_family_hold_nothing_up_and_their_other_families_apply() {
     let row: Vec<_> = replica.view().into_iter().map(|(.., value)| value).collect();
     assert_eq!(row.len(), 2, "its living families came together: {row:?}");
     assert!(replica.state.pins.is_empty());
-    assert!(!replica.engine.has_family_facts(family("old")).unwrap());
+    assert!(!replica.engine.has_family_row_entries(family("old")).unwrap());
     let content = replica.content();
     replica.crash();
     assert_eq!(replica.content(), content);
@@ -127,7 +127,7 @@ fn dropping_the_family_here_releases_what_waited_for_it() {
             ..crate::apply::state::Ack::default()
         },
     );
-    assert!(stable(&replica) > Stamp::MIN, "the stable cut moves again");
+    assert!(stable(&replica) > CommitTs::MIN, "the stable cut moves again");
     // Nothing can be written to it here either.
     let failures = replica.write(9, puts(&[("d", "old", "x"), ("e", "f", "y")]));
     assert_eq!((failures.len(), failures[0].1.reason()), (1, Reason::FamilyNotFound));

@@ -10,9 +10,9 @@ use crate::peer::batch::RemoteBatch;
 use crate::peer::cursor::StreamId;
 use crate::{PeerQuarantine, RmwChange, RmwRule};
 use bytes::Bytes;
-use tidemark_base::{FamilyId, PackedBatch, ReadFilter, RowRange, Stamp};
+use tidemark_base::{CommitTs, FamilyId, PackedBatch, ReadFilter, RowRange};
 
-const FIRST: Stamp = Stamp {
+const FIRST: CommitTs = CommitTs {
     epoch: 0,
     hlc: 0x0102,
     region: HERE,
@@ -62,7 +62,7 @@ fn write_has_the_documented_bytes() {
 #[test]
 fn check_and_mutate_has_the_documented_bytes() {
     let command = CheckAndMutateCommand {
-        stamp: FIRST,
+        commit_ts: FIRST,
         terms: terms(),
         row: Bytes::from_static(b"a"),
         predicate: ReadFilter::default(),
@@ -95,7 +95,7 @@ fn read_modify_write_has_the_documented_bytes() {
         change,
     };
     let command = ReadModifyWriteCommand {
-        stamp: FIRST,
+        commit_ts: FIRST,
         terms: terms(),
         now_micros: 5,
         row: Bytes::from_static(b"a"),

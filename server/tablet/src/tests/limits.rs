@@ -8,7 +8,7 @@ use tidemark_base::{BatchBuilder, PackedBatch, TableSchema};
 const SECOND: i64 = 1_000_000;
 
 /// A version of one column.
-fn version(micros: i64) -> PackedBatch {
+fn timestamp(micros: i64) -> PackedBatch {
     let mut builder = BatchBuilder::new();
     builder.begin_row(b"a").unwrap();
     builder.put(family("f"), b"q", micros, b"v").unwrap();
@@ -16,11 +16,11 @@ fn version(micros: i64) -> PackedBatch {
     builder.finish().unwrap()
 }
 
-fn versions(replica: &Replica) -> Vec<i64> {
+fn timestamps(replica: &Replica) -> Vec<i64> {
     replica
         .view()
         .into_iter()
-        .map(|(.., version, _)| version - NOW)
+        .map(|(.., timestamp, _)| timestamp - NOW)
         .collect()
 }
 
@@ -53,7 +53,7 @@ impl Pair {
     }
 
     fn write(&mut self, step: u64, micros: i64) {
-        self.both(|replica| assert!(replica.write(step, version(micros)).is_empty()));
+        self.both(|replica| assert!(replica.write(step, timestamp(micros)).is_empty()));
     }
 
     /// The tablet gets the catalog's schema, as its leader proposes it.
@@ -67,8 +67,8 @@ impl Pair {
     }
 
     fn shown(&self) -> Vec<i64> {
-        let shown = versions(&self.whole);
-        assert_eq!(versions(&self.compacted), shown, "replicas answer alike");
+        let shown = timestamps(&self.whole);
+        assert_eq!(timestamps(&self.compacted), shown, "replicas answer alike");
         shown
     }
 }
@@ -85,7 +85,7 @@ fn a_raised_version_limit_ends_where_the_tablet_hears_of_it() {
 
     // For the catalog the old limit ended with the second write.
     pair.schema.revision = 2;
-    pair.schema.families[0].set_max_versions(Some(3), stamp(2).hlc);
+    pair.schema.families[0].set_max_versions(Some(3), commit_ts(2).hlc);
     pair.hear();
     assert_eq!(pair.shown(), [4]);
     pair.write(5, NOW + 5);
@@ -107,7 +107,7 @@ fn a_tablet_that_hears_in_time_takes_the_catalogs_word() {
     pair.write(1, NOW);
     for (revision, limit) in [(2, Some(2)), (3, Some(1)), (4, Some(5)), (5, None)] {
         pair.schema.revision = revision;
-        pair.schema.families[0].set_max_versions(limit, stamp(10_000 + revision).hlc);
+        pair.schema.families[0].set_max_versions(limit, commit_ts(10_000 + revision).hlc);
         pair.schema.families[0].set_ttl(limit.map(|n| i64::from(n) * 60 * SECOND), NOW);
         pair.hear();
         assert_eq!(*shared_schema(&pair.whole), pair.schema);
@@ -153,11 +153,11 @@ fn apply_takes_a_schema_as_it_stands_in_the_log() {
     earlier.families[0].ttl_micros = Some(SECOND);
     let mut replica = Replica::new();
     replica.set_schema(earlier.clone());
-    replica.write(60_000, version(NOW));
+    replica.write(60_000, timestamp(NOW));
 
     let mut later = earlier;
     later.revision = 2;
-    later.families[0].set_max_versions(Some(3), stamp(1).hlc);
+    later.families[0].set_max_versions(Some(3), commit_ts(1).hlc);
     later.families[0].set_ttl(None, NOW);
     replica.set_schema(later.clone());
     assert_eq!(*shared_schema(&replica), later);

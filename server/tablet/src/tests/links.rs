@@ -63,7 +63,7 @@ fn a_tablet_that_missed_the_end_of_a_link_forgets_it_when_the_next_one_comes() {
 
 /// INV-42: a row of an earlier table, let in before the link changed, and an acknowledgement for its feed.
 #[test]
-fn what_comes_late_over_an_earlier_link_is_refused_at_apply() {
+fn what_comes_late_over_an_earlier_link_is_rejected_at_apply() {
     let mut replica = Replica::new();
     replica.set_schema(linked(1, 1));
     let late = over(1, message(1, puts(&[("a", "f", "of the old table")])));
@@ -71,8 +71,8 @@ fn what_comes_late_over_an_earlier_link_is_refused_at_apply() {
     assert_eq!(take(&mut replica, &late).unwrap_err().reason(), Reason::PeerNotLinked);
     assert!(replica.view().is_empty() && replica.state.cursors.is_empty());
     replica.close(2);
-    let refused = replica.apply(acknowledged(1, 1, PeerQuarantine::default()));
-    assert_eq!(refused.unwrap_err().reason(), Reason::PeerNotFound);
+    let rejected = replica.apply(acknowledged(1, 1, PeerQuarantine::default()));
+    assert_eq!(rejected.unwrap_err().reason(), Reason::PeerNotFound);
     replica.apply(acknowledged(3, 1, PeerQuarantine::default())).unwrap();
     let ahead = over(4, message(1, puts(&[("a", "f", "x")])));
     assert_eq!(take(&mut replica, &ahead).unwrap_err().reason(), Reason::PeerNotLinked);
@@ -84,8 +84,8 @@ fn a_link_that_comes_again_asks_for_an_empty_table() {
     let mut replica = Replica::new();
     replica.set_schema(linked(1, 1));
     replica.write(1, puts(&[("a", "f", "x")]));
-    let refused = replica.apply(set_schema::encode(&linked(3, 3), true));
-    assert_eq!(refused.unwrap_err().reason(), Reason::TableNotEmpty);
+    let rejected = replica.apply(set_schema::encode(&linked(3, 3), true));
+    assert_eq!(rejected.unwrap_err().reason(), Reason::TableNotEmpty);
     assert_eq!(shared_schema(&replica).revision, 1);
     replica.apply(set_schema::encode(&linked(2, 1), true)).unwrap();
     assert_eq!(
@@ -102,9 +102,9 @@ fn rows_of_an_earlier_peer_count_when_the_next_link_asks_for_an_empty_table() {
     replica.set_schema(linked(1, 1));
     take(&mut replica, &over(1, message(1, puts(&[("a", "f", "theirs")])))).unwrap();
     replica.set_schema(schema(2, &[], &["f"]));
-    let refused = replica.apply(set_schema::encode(&linked(3, 3), true));
-    let refused = refused.expect_err("a link began over rows that nobody ships");
-    assert_eq!(refused.reason(), Reason::TableNotEmpty);
+    let rejected = replica.apply(set_schema::encode(&linked(3, 3), true));
+    let rejected = rejected.expect_err("a link began over rows that nobody ships");
+    assert_eq!(rejected.reason(), Reason::TableNotEmpty);
 }
 
 /// R12, R17: the record may hold a row of this tablet, so neither `complete` nor the stable cut passes it here, although

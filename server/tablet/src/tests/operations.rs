@@ -6,7 +6,7 @@ use crate::command::operation::{acknowledge_feed, close, drain, set_schema, writ
 use crate::peer::feed::FeedEntry;
 use crate::{PeerQuarantine, RmwChange, RmwRule};
 use bytes::Bytes;
-use tidemark_base::{BatchBuilder, ReadFilter, Reason, RegionId, Stamp, VersionRange};
+use tidemark_base::{BatchBuilder, CommitTs, ReadFilter, Reason, RegionId, TimestampRange};
 use tidemark_engine::Engine;
 
 fn rule(name: &str, qualifier: &str, change: RmwChange) -> RmwRule {
@@ -27,20 +27,20 @@ fn feed_of(replica: &Replica) -> Vec<FeedEntry> {
 }
 
 #[test]
-fn a_write_gives_each_row_its_stamp_and_feeds_the_clients_bytes() {
+fn a_write_gives_each_row_its_commit_ts_and_feeds_the_clients_bytes() {
     let mut replica = Replica::with(&[THERE], &["f"]);
     let batch = puts(&[("a", "f", "1"), ("b", "f", "2")]);
     let other = puts(&[("c", "f", "3")]);
-    let entry = write::encode(&[(stamp(1), batch.clone()), (stamp(2), other.clone())]);
+    let entry = write::encode(&[(commit_ts(1), batch.clone()), (commit_ts(2), other.clone())]);
     replica.apply(entry).unwrap();
     assert_eq!(replica.value("b", "f").as_deref(), Some("2"));
     let marks = replica.state.marks;
     assert_eq!(
-        (marks.hlc_max, marks.closed, marks.facts),
-        (stamp(2).hlc, stamp(2).hlc, 3)
+        (marks.hlc_max, marks.closed, marks.row_entries),
+        (commit_ts(2).hlc, commit_ts(2).hlc, 3)
     );
     assert_eq!((marks.feed_next, marks.last_rows_seq), (3, 2));
-    let expected = [(stamp(1), batch), (stamp(2), other)].map(|(first, batch)| FeedEntry::Write {
+    let expected = [(commit_ts(1), batch), (commit_ts(2), other)].map(|(first, batch)| FeedEntry::Write {
         first,
         offsets: None,
         batch,
@@ -83,11 +83,11 @@ fn a_table_without_peers_has_no_feed() {
     replica.write(1, puts(&[("a", "f", "1")]));
     replica.close(2);
     assert_eq!(replica.engine.feed_bounds().unwrap(), None);
-    assert_eq!(replica.state.marks.closed, stamp(2).hlc);
+    assert_eq!(replica.state.marks.closed, commit_ts(2).hlc);
 }
 
 #[test]
-fn rows_of_an_unknown_family_fail_alone_and_keep_the_others_stamps() {
+fn rows_of_an_unknown_family_fail_alone_and_keep_the_others_commit_timestamps() {
     let mut replica = Replica::with(&[THERE], &["f"]);
     let failures = replica.write(1, puts(&[("a", "f", "1"), ("b", "gone", "2"), ("c", "f", "3")]));
     assert_eq!(failures.len(), 1);
@@ -97,7 +97,7 @@ fn rows_of_an_unknown_family_fail_alone_and_keep_the_others_stamps() {
     };
     assert_eq!(
         (*first, offsets.as_deref(), batch.rows_len()),
-        (stamp(1), Some(&[0u32, 2][..]), 2)
+        (commit_ts(1), Some(&[0u32, 2][..]), 2)
     );
     let all = replica.write(2, puts(&[("a", "gone", "1")]));
     assert_eq!(all.len(), 1);
@@ -117,17 +117,17 @@ fn a_write_of_another_epoch_is_fenced() {
 }
 
 #[test]
-fn inv_20_a_local_stamp_that_does_not_rise_stops_the_replica() {
+fn inv_20_a_local_commit_ts_that_does_not_rise_stops_the_replica() {
     let mut replica = Replica::with(&[], &["f"]);
     replica.write(5, puts(&[("a", "f", "1"), ("b", "f", "1")]));
-    let mut late = stamp(5);
+    let mut late = commit_ts(5);
     late.hlc += 1;
     let entry = write::encode(&[(late, puts(&[("c", "f", "1")]))]);
     let fault = replica.try_apply(vec![entry]).unwrap_err();
     assert!(fault.to_string().contains("INV-20"), "{fault}");
     let mut replica = Replica::with(&[], &["f"]);
     replica.close(5);
-    assert!(replica.try_apply(vec![close::encode(stamp(5))]).is_err());
+    assert!(replica.try_apply(vec![close::encode(commit_ts(5))]).is_err());
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn a_command_that_does_not_decode_stops_the_replica() {
         assert!(replica.try_apply(vec![Bytes::copy_from_slice(bytes)]).is_err());
     }
     let mut replica = Replica::with(&[], &["f"]);
-    let mut damaged = write::encode(&[(stamp(1), puts(&[("a", "f", "1")]))]).to_vec();
+    let mut damaged = write::encode(&[(commit_ts(1), puts(&[("a", "f", "1")]))]).to_vec();
     let last = damaged.len() - 6;
     damaged[last] ^= 1;
     assert!(replica.try_apply(vec![damaged.into()]).is_err());
@@ -154,7 +154,7 @@ fn check_and_mutate_sees_the_entries_before_it_in_the_same_call() {
             Some(puts(&[("a", "f", "hit")])),
             Some(puts(&[("a", "f", "miss")])),
         ),
-        write::encode(&[(stamp(2), puts(&[("b", "f", "x")]))]),
+        write::encode(&[(commit_ts(2), puts(&[("b", "f", "x")]))]),
         check(3, 2, "b", Some(puts(&[("b", "f", "hit")])), None),
         check(4, 3, "c", Some(puts(&[("c", "f", "hit")])), None),
     ];
@@ -179,7 +179,7 @@ fn a_token_takes_effect_once_and_answers_again() {
     );
     replica.crash();
     assert_eq!(replica.apply(command(3)).unwrap()[..], [0]);
-    assert_eq!(replica.state.marks.facts, 1);
+    assert_eq!(replica.state.marks.row_entries, 1);
     let other = modify(4, 9, "a", vec![rule("f", "n", RmwChange::Increment(1))]);
     assert_eq!(replica.apply(other).unwrap_err().reason(), Reason::TokenReused);
 }
@@ -189,10 +189,10 @@ fn tokens_go_by_the_clock_of_the_log_and_by_number() {
     let mut replica = Replica::with(&[], &["f"]);
     let command = |step: u64, n: u8, tokens_max| {
         let mut terms = terms(n);
-        terms.expiry_ms = stamp(step).ms() + 10;
+        terms.expiry_ms = commit_ts(step).ms() + 10;
         terms.tokens_max = tokens_max;
         check_and_mutate::encode(&CheckAndMutateCommand {
-            stamp: stamp(step),
+            commit_ts: commit_ts(step),
             terms,
             row: Bytes::from_static(b"a"),
             predicate: ReadFilter::default(),
@@ -210,16 +210,16 @@ fn tokens_go_by_the_clock_of_the_log_and_by_number() {
         2,
         "3 and 4 have expired at 14; 5 and 6 stay"
     );
-    replica.apply(drain::encode(stamp(100).ms())).unwrap();
+    replica.apply(drain::encode(commit_ts(100).ms())).unwrap();
     assert_eq!(
         replica.state.tokens.len(),
         2,
         "a leader's clock that runs ahead of the log forgets nothing"
     );
     replica.close(100);
-    replica.apply(drain::encode(stamp(15).ms())).unwrap();
+    replica.apply(drain::encode(commit_ts(15).ms())).unwrap();
     assert_eq!(replica.state.tokens.len(), 1, "nor does the log ahead of the clock");
-    replica.apply(drain::encode(stamp(100).ms())).unwrap();
+    replica.apply(drain::encode(commit_ts(100).ms())).unwrap();
     assert_eq!(replica.state.tokens.len(), 0);
     assert_eq!(replica.engine.state_scan(b"t", b"", 10).unwrap(), []);
 }
@@ -228,7 +228,7 @@ fn tokens_go_by_the_clock_of_the_log_and_by_number() {
 fn a_bad_filter_or_family_writes_nothing_and_is_not_remembered() {
     let mut replica = Replica::with(&[], &["f"]);
     let bad = check_and_mutate::encode(&CheckAndMutateCommand {
-        stamp: stamp(1),
+        commit_ts: commit_ts(1),
         terms: terms(1),
         row: Bytes::from_static(b"a"),
         predicate: ReadFilter {
@@ -241,7 +241,7 @@ fn a_bad_filter_or_family_writes_nothing_and_is_not_remembered() {
     assert_eq!(replica.apply(bad).unwrap_err().reason(), Reason::FilterInvalid);
     let unknown = check(2, 1, "a", None, Some(puts(&[("a", "gone", "x")])));
     assert_eq!(replica.apply(unknown).unwrap_err().reason(), Reason::FamilyNotFound);
-    assert_eq!((replica.state.tokens.len(), replica.state.marks.facts), (0, 0));
+    assert_eq!((replica.state.tokens.len(), replica.state.marks.row_entries), (0, 0));
 }
 
 #[test]
@@ -257,7 +257,7 @@ fn appends_and_increments_build_on_each_other() {
     assert_eq!(cells.len(), 2);
     assert_eq!(cells[0].value, &b"abcd"[..]);
     assert_eq!(cells[1].value, &(-2i64).to_be_bytes()[..]);
-    assert_eq!(cells[0].version, NOW + 1_000);
+    assert_eq!(cells[0].timestamp, NOW + 1_000);
     let again = vec![rule("f", "n", RmwChange::Increment(i64::MIN))];
     let cells = Replica::cells(&replica.apply(modify(2, 2, "a", again)).unwrap());
     assert_eq!(cells[0].value, &(i64::MIN.wrapping_add(-2)).to_be_bytes()[..]);
@@ -282,7 +282,7 @@ fn one_rule_that_fails_writes_nothing() {
 
 /// What is there may be a thousand times as large as the request: it is not read further than the row may grow.
 #[test]
-fn a_row_that_grows_too_large_is_refused_before_the_rest_is_read() {
+fn a_row_that_grows_too_large_is_rejected_before_the_rest_is_read() {
     let mut replica = Replica::with(&[], &["f"]);
     let value = vec![b'v'; 6 << 20];
     for (step, qualifier) in [(1, "a"), (2, "b"), (3, "c")] {
@@ -298,16 +298,19 @@ fn a_row_that_grows_too_large_is_refused_before_the_rest_is_read() {
     // The last rule would fail for another reason.
     let no_counter = rule("f", "a", RmwChange::Increment(1));
     let all = vec![append("b"), append("c"), append("a"), no_counter];
-    let facts = replica.state.marks.facts;
+    let row_entries = replica.state.marks.row_entries;
     assert_eq!(
         replica.apply(modify(5, 2, "r", all)).unwrap_err().reason(),
         Reason::RowTooLarge
     );
-    assert_eq!((replica.state.marks.facts, replica.state.tokens.len()), (facts, 1));
+    assert_eq!(
+        (replica.state.marks.row_entries, replica.state.tokens.len()),
+        (row_entries, 1)
+    );
 }
 
 #[test]
-fn a_version_in_the_future_is_overwritten_in_place() {
+fn a_timestamp_in_the_future_is_overwritten_in_place() {
     let mut replica = Replica::with(&[], &["f"]);
     let mut builder = BatchBuilder::new();
     builder.begin_row(b"a").unwrap();
@@ -319,7 +322,7 @@ fn a_version_in_the_future_is_overwritten_in_place() {
     let rules = vec![rule("f", "n", RmwChange::Increment(1))];
     let cells = Replica::cells(&replica.apply(modify(2, 1, "a", rules)).unwrap());
     assert_eq!(
-        (cells[0].version, &cells[0].value[..]),
+        (cells[0].timestamp, &cells[0].value[..]),
         (NOW + 60_000_000, &2i64.to_be_bytes()[..])
     );
     assert_eq!(replica.view().len(), 1);
@@ -350,7 +353,7 @@ fn the_feed_is_trimmed_by_the_slowest_peer() {
     assert_eq!(replica.engine.feed_bounds().unwrap(), Some((3, 5)));
     replica.apply(ack(third, 1)).unwrap();
     assert_eq!(replica.state.acks[&third].seq, 2, "an acknowledgement never goes back");
-    assert_eq!(replica.state.acks[&third].hlc, stamp(2).hlc);
+    assert_eq!(replica.state.acks[&third].hlc, commit_ts(2).hlc);
     assert_eq!(replica.apply(ack(third, 6)).unwrap_err().reason(), Reason::AckAhead);
     assert_eq!(
         replica.apply(ack(RegionId(9), 1)).unwrap_err().reason(),
@@ -395,12 +398,12 @@ fn a_peer_is_added_only_before_the_first_row() {
 }
 
 #[test]
-fn a_delete_and_a_put_of_one_row_mutation_share_a_stamp() {
+fn a_delete_and_a_put_of_one_row_mutation_share_a_commit_ts() {
     let mut replica = Replica::with(&[], &["f"]);
     replica.write(1, puts(&[("a", "f", "old")]));
     let mut builder = BatchBuilder::new();
     builder.begin_row(b"a").unwrap();
-    builder.delete(tidemark_base::Scope::Row, VersionRange::ALL).unwrap();
+    builder.delete(tidemark_base::Scope::Row, TimestampRange::ALL).unwrap();
     builder.put(family("f"), b"q", NOW - 5, b"new").unwrap();
     builder.end_row().unwrap();
     replica.write(2, builder.finish().unwrap());
@@ -413,5 +416,5 @@ fn nothing_is_written_before_the_schema() {
     let mut replica = Replica::new();
     let failures = replica.write(1, puts(&[("a", "f", "x")]));
     assert_eq!(failures[0].1.reason(), Reason::SchemaPending);
-    assert_eq!(replica.state.marks.last_stamp, Stamp::MIN);
+    assert_eq!(replica.state.marks.last_commit_ts, CommitTs::MIN);
 }

@@ -9,9 +9,9 @@ use crate::peer::cursor::StreamId;
 use crate::{PeerQuarantine, RmwChange, RmwRule};
 use bytes::Bytes;
 use proptest::prelude::*;
-use tidemark_base::{BatchBuilder, PackedBatch, RowRange, Scope, Stamp, VersionRange};
+use tidemark_base::{BatchBuilder, CommitTs, PackedBatch, RowRange, Scope, TimestampRange};
 use tidemark_consensus::ApplyError;
-use tidemark_engine::{Engine, GarbageCut};
+use tidemark_engine::{Engine, GcSafePoint};
 
 const FAMILIES: [&str; 3] = ["f", "g", "late"];
 const STREAM: StreamId = StreamId {
@@ -76,13 +76,15 @@ fn log(verbs: &[Verb]) -> Vec<Bytes> {
         // A remote stamp of an earlier step may exceed this one's first millisecond; steps are far enough apart.
         let step = index as u64 * 10 + 10;
         log.push(match verb {
-            Verb::Write(rows) => write::encode(&[(stamp(step), batch(rows)), (stamp(step + 1), batch(&rows[..1]))]),
+            Verb::Write(rows) => {
+                write::encode(&[(commit_ts(step), batch(rows)), (commit_ts(step + 1), batch(&rows[..1]))])
+            }
             Verb::Delete(row) => {
                 let mut builder = BatchBuilder::new();
                 builder.begin_row(&[b'a' + row]).unwrap();
-                builder.delete(Scope::Row, VersionRange::ALL).unwrap();
+                builder.delete(Scope::Row, TimestampRange::ALL).unwrap();
                 builder.end_row().unwrap();
-                write::encode(&[(stamp(step), builder.finish().unwrap())])
+                write::encode(&[(commit_ts(step), builder.finish().unwrap())])
             }
             Verb::Check(row, token) => {
                 let name = char::from(b'a' + row).to_string();
@@ -111,9 +113,9 @@ fn log(verbs: &[Verb]) -> Vec<Bytes> {
                 let families: &[&str] = if *late { &FAMILIES } else { &FAMILIES[..2] };
                 set_schema::encode(&schema(revision, &[THERE], families), false)
             }
-            Verb::Close => close::encode(stamp(step)),
+            Verb::Close => close::encode(commit_ts(step)),
             Verb::Acknowledge(seq) => acknowledge_feed::encode(&acknowledgement(u64::from(*seq))),
-            Verb::Drain => drain::encode(stamp(step).ms()),
+            Verb::Drain => drain::encode(commit_ts(step).ms()),
         });
     }
     log
@@ -135,11 +137,11 @@ fn delivery(first_seq: u64, last_seq: u64, batch: PackedBatch, step: u64) -> Rem
         range: RowRange::all(),
         first_seq,
         last_seq,
-        closed_hlc: stamp(step).hlc + 50,
+        closed_hlc: commit_ts(step).hlc + 50,
         parts: vec![RemotePart {
-            first: Stamp {
+            first: CommitTs {
                 region: THERE,
-                ..stamp(step)
+                ..commit_ts(step)
             },
             offsets: Vec::new(),
             batch,
@@ -204,24 +206,24 @@ proptest! {
         prop_assert_eq!(one.state, other.state);
     }
 
-    /// What a full disk refused is given again, as consensus does; in between the state is what the engine holds.
+    /// What a full disk rejected is given again, as consensus does; in between the state is what the engine holds.
     #[test]
     fn inv_21_a_full_disk_changes_nothing(
         verbs in proptest::collection::vec(verb(), 1..40),
         lengths in proptest::collection::vec(1usize..9, 1..6),
-        refused_after in proptest::collection::vec(0u64..4, 1..6),
+        rejected_after in proptest::collection::vec(0u64..4, 1..6),
     ) {
         let log = log(&verbs);
         let (one, answers) = play(&log, &[5], |_, _| {});
         let mut other = Replica::new();
         other.log.extend(log.clone());
         let (mut others, mut at) = (Vec::new(), 0);
-        for (length, after) in lengths.iter().cycle().zip(refused_after.iter().cycle()) {
+        for (length, after) in lengths.iter().cycle().zip(rejected_after.iter().cycle()) {
             let to = (at + length).min(log.len());
             if at == to {
                 break;
             }
-            other.engine.refuse_commits(*after, 1);
+            other.engine.reject_commits(*after, 1);
             let applied = match other.play(at, to) {
                 Ok(applied) => applied,
                 Err(ApplyError::NoSpace { responses, .. }) => {
@@ -230,7 +232,7 @@ proptest! {
                     prop_assert_eq!(&held, &other.state);
                     at += responses.len();
                     others.extend(responses);
-                    other.engine.refuse_commits(0, 0);
+                    other.engine.reject_commits(0, 0);
                     other.play(at, to).unwrap()
                 }
                 Err(fault) => panic!("{fault}"),
@@ -238,7 +240,7 @@ proptest! {
             at += applied.len();
             others.extend(applied);
         }
-        other.engine.refuse_commits(0, 0);
+        other.engine.reject_commits(0, 0);
         prop_assert_eq!(answers, others);
         prop_assert_eq!(one.content(), other.content());
         prop_assert_eq!(one.state, other.state);
@@ -255,7 +257,7 @@ proptest! {
             if let Some(schema) = &replica.state.schema {
                 // Deliveries of this test come late and unordered, so nothing is stable but expiry and superseded cells.
                 let _ = schema;
-                let cut = GarbageCut { stable: Stamp::MIN, now_micros: NOW };
+                let cut = GcSafePoint { stable: CommitTs::MIN, now_micros: NOW };
                 replica.engine.collect_garbage(cut).unwrap();
             }
         });
@@ -297,11 +299,11 @@ proptest! {
             other.set_schema(late());
         }
         let (a, b) = (one.content(), other.content());
-        prop_assert_eq!(a.facts, b.facts);
+        prop_assert_eq!(a.row_entries, b.row_entries);
         prop_assert_eq!(one.view(), other.view());
         let (a, b) = (one.state.publish(0), other.state.publish(0));
         prop_assert_eq!(&a.streams, &b.streams);
-        prop_assert_eq!(a.streams[&STREAM].complete_hlc, stamp(batches.len() as u64 * 10).hlc + 50);
+        prop_assert_eq!(a.streams[&STREAM].complete_hlc, commit_ts(batches.len() as u64 * 10).hlc + 50);
         prop_assert_eq!(a.hlc_max, b.hlc_max);
     }
 

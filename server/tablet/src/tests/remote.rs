@@ -6,10 +6,10 @@ use crate::command::operation::drain;
 use crate::peer::batch::{RemotePart, UnreadableRecord};
 use crate::peer::cursor::{AHEAD_MAX, StreamId};
 use bytes::Bytes;
-use tidemark_base::{BatchBuilder, PackedBatch, Reason, RegionId, RowRange, Stamp, VersionRange};
+use tidemark_base::{BatchBuilder, CommitTs, PackedBatch, Reason, RegionId, RowRange, TimestampRange};
 
 #[test]
-fn facts_keep_their_stamps_and_stay_out_of_the_feed() {
+fn row_entries_keep_their_commit_timestamps_and_stay_out_of_the_feed() {
     let mut replica = Replica::with(&[THERE], &["f"]);
     replica.write(5, puts(&[("a", "f", "mine")]));
     let outcome = take(&mut replica, &message(1, puts(&[("a", "f", "older"), ("b", "f", "x")]))).unwrap();
@@ -24,8 +24,8 @@ fn facts_keep_their_stamps_and_stay_out_of_the_feed() {
     take(&mut replica, &message(9, puts(&[("a", "f", "newer")]))).unwrap();
     assert_eq!(replica.value("a", "f").as_deref(), Some("newer"));
     assert_eq!(replica.state.marks.hlc_max, theirs(9).hlc, "R7");
-    assert_eq!(replica.state.marks.closed, stamp(5).hlc);
-    assert_eq!(replica.state.marks.last_stamp, stamp(5));
+    assert_eq!(replica.state.marks.closed, commit_ts(5).hlc);
+    assert_eq!(replica.state.marks.last_commit_ts, commit_ts(5));
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn duplicates_and_gaps_move_only_what_they_should() {
 fn delete_of(row: &str) -> PackedBatch {
     let mut builder = BatchBuilder::new();
     builder.begin_row(row.as_bytes()).unwrap();
-    builder.delete(tidemark_base::Scope::Row, VersionRange::ALL).unwrap();
+    builder.delete(tidemark_base::Scope::Row, TimestampRange::ALL).unwrap();
     builder.end_row().unwrap();
     builder.finish().unwrap()
 }
@@ -122,7 +122,7 @@ fn a_delete_hides_an_older_put_that_comes_behind_it() {
 }
 
 #[test]
-fn a_window_too_wide_is_refused_and_takes_nothing() {
+fn a_window_too_wide_is_rejected_and_takes_nothing() {
     let mut replica = Replica::with(&[THERE], &["f"]);
     for n in 0..AHEAD_MAX as u64 {
         take(&mut replica, &message(2 + n * 2, puts(&[("a", "f", "x")]))).unwrap();
@@ -134,7 +134,7 @@ fn a_window_too_wide_is_refused_and_takes_nothing() {
     )
     .unwrap_err();
     assert_eq!(error.reason(), Reason::StreamWindow);
-    assert_eq!(replica.content().facts, before.facts);
+    assert_eq!(replica.content().row_entries, before.row_entries);
     take(&mut replica, &message(1, puts(&[("a", "f", "x")]))).unwrap();
     take(
         &mut replica,
@@ -144,7 +144,7 @@ fn a_window_too_wide_is_refused_and_takes_nothing() {
 }
 
 #[test]
-fn strangers_are_refused() {
+fn strangers_are_rejected() {
     let mut replica = Replica::with(&[RegionId(7)], &["f"]);
     let error = take(&mut replica, &message(1, puts(&[("a", "f", "x")]))).unwrap_err();
     assert_eq!(error.reason(), Reason::PeerNotLinked);
@@ -184,7 +184,7 @@ fn unknown_families_wait_whole_and_hold_the_complete_watermark() {
     assert_eq!(shown.streams[&STREAM].complete_hlc, theirs(2).hlc - 1, "complete waits");
     assert_eq!(
         shown.stable_cut(&shared_schema(&replica), &RowRange::all()),
-        Stamp::MIN,
+        CommitTs::MIN,
         "a pin"
     );
     replica.crash();
@@ -331,18 +331,20 @@ fn range_deletes_are_clipped_to_the_tablet() {
     replica.set_schema(schema(1, &[THERE], &["f"]));
     replica.write(1, puts(&[("b", "f", "1"), ("c", "f", "2")]));
     let mut builder = BatchBuilder::new();
-    builder.push_range_delete(&RowRange::all(), VersionRange::ALL).unwrap();
+    builder
+        .push_range_delete(&RowRange::all(), TimestampRange::ALL)
+        .unwrap();
     builder.begin_row(b"zz").unwrap();
     builder.put(family("f"), b"q", NOW, b"elsewhere").unwrap();
     builder.end_row().unwrap();
     let outcome = take(&mut replica, &message(9, builder.finish().unwrap())).unwrap();
     assert_eq!(outcome.rows_applied, 1, "a row of another tablet is not ours");
     assert!(replica.view().is_empty());
-    let facts = replica.content().facts;
+    let row_entries = replica.content().row_entries;
     assert!(
-        facts
+        row_entries
             .iter()
-            .any(|f| matches!(f, tidemark_base::row_entry::Fact::Tombstone { row, .. } if row == &b"b"[..])),
-        "{facts:?}"
+            .any(|f| matches!(f, tidemark_base::row_entry::RowEntry::Tombstone { row, .. } if row == &b"b"[..])),
+        "{row_entries:?}"
     );
 }

@@ -4,17 +4,17 @@ use super::support::*;
 use crate::command::operation::remote;
 use crate::peer::batch::{RemoteBatch, RemoteOutcome, RemotePart};
 use crate::peer::cursor::StreamId;
-use tidemark_base::{PackedBatch, Result, RowRange, Stamp};
+use tidemark_base::{CommitTs, PackedBatch, Result, RowRange};
 
 pub const STREAM: StreamId = StreamId {
     region: THERE,
     tablet: 40,
 };
 
-pub fn theirs(step: u64) -> Stamp {
-    Stamp {
+pub fn theirs(step: u64) -> CommitTs {
+    CommitTs {
         region: THERE,
-        ..stamp(step)
+        ..commit_ts(step)
     }
 }
 

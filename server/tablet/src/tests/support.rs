@@ -9,10 +9,10 @@ use crate::command::operation::{close, set_schema, write};
 use crate::command::response::{self, Failures, OwnedCell};
 use bytes::Bytes;
 use std::sync::Arc;
-use tidemark_base::row_entry::Fact;
+use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{
-    BatchBuilder, FamilyId, FamilySettings, NodeId, PackedBatch, ReadFilter, ReadSpec, RegionId, Result, RowRange,
-    Stamp, TableSchema,
+    BatchBuilder, CommitTs, FamilyId, FamilySettings, NodeId, PackedBatch, ReadFilter, ReadSpec, RegionId, Result,
+    RowRange, TableSchema,
 };
 use tidemark_consensus::{ApplyError, Entry, LogPosition, Payload};
 use tidemark_engine::{Engine, MemoryEngine};
@@ -35,8 +35,8 @@ pub fn schema(revision: u64, peers: &[RegionId], families: &[&str]) -> TableSche
 }
 
 /// The stamp of the `step`-th millisecond of the test, by this region.
-pub fn stamp(step: u64) -> Stamp {
-    Stamp {
+pub fn commit_ts(step: u64) -> CommitTs {
+    CommitTs {
         epoch: 0,
         hlc: ((NOW as u64 / 1_000) + step) << 16,
         region: HERE,
@@ -68,7 +68,7 @@ pub fn terms(n: u8) -> TokenTerms {
 
 pub fn check(step: u64, n: u8, row: &str, on_match: Option<PackedBatch>, on_mismatch: Option<PackedBatch>) -> Bytes {
     check_and_mutate::encode(&CheckAndMutateCommand {
-        stamp: stamp(step),
+        commit_ts: commit_ts(step),
         terms: terms(n),
         row: Bytes::copy_from_slice(row.as_bytes()),
         predicate: ReadFilter::default(),
@@ -79,7 +79,7 @@ pub fn check(step: u64, n: u8, row: &str, on_match: Option<PackedBatch>, on_mism
 
 pub fn modify(step: u64, n: u8, row: &str, rules: Vec<RmwRule>) -> Bytes {
     read_modify_write::encode(&ReadModifyWriteCommand {
-        stamp: stamp(step),
+        commit_ts: commit_ts(step),
         terms: terms(n),
         now_micros: NOW + step as i64 * 1_000,
         row: Bytes::copy_from_slice(row.as_bytes()),
@@ -93,7 +93,7 @@ pub type Seen = (Vec<u8>, FamilyId, Vec<u8>, i64, Vec<u8>);
 /// Everything a replica holds, for comparison.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Content {
-    pub facts: Vec<Fact>,
+    pub row_entries: Vec<RowEntry>,
     pub states: Vec<(Bytes, Bytes)>,
     pub feed: Vec<(u64, Bytes)>,
 }
@@ -162,7 +162,7 @@ impl Replica {
     }
 
     pub fn write(&mut self, step: u64, batch: PackedBatch) -> Failures {
-        let body = self.apply(write::encode(&[(stamp(step), batch)])).unwrap();
+        let body = self.apply(write::encode(&[(commit_ts(step), batch)])).unwrap();
         response::decode_write(&body).unwrap().remove(0)
     }
 
@@ -171,7 +171,7 @@ impl Replica {
     }
 
     pub fn close(&mut self, step: u64) {
-        self.apply(close::encode(stamp(step))).unwrap();
+        self.apply(close::encode(commit_ts(step))).unwrap();
     }
 
     pub fn cells(body: &Bytes) -> Vec<OwnedCell> {
@@ -179,12 +179,12 @@ impl Replica {
     }
 
     pub fn content(&self) -> Content {
-        let mut facts = self.engine.facts().unwrap();
-        facts.sort();
+        let mut row_entries = self.engine.row_entries().unwrap();
+        row_entries.sort();
         let states = self.engine.state_scan(b"", b"", usize::MAX).unwrap();
         let feed = self.engine.feed(1, usize::MAX).unwrap();
         Content {
-            facts,
+            row_entries,
             states,
             feed: feed.into_iter().map(|r| (r.seq, r.bytes)).collect(),
         }
@@ -201,7 +201,7 @@ impl Replica {
                 c.row.to_vec(),
                 c.family,
                 c.qualifier.to_vec(),
-                c.version,
+                c.timestamp,
                 c.value.to_vec(),
             ));
         }

@@ -35,10 +35,10 @@ pub fn schema(revision: u64, region: RegionId, peers: &[RegionId]) -> TableSchem
     schema
 }
 
-pub fn put(row: &str, version: i64, value: &str) -> PackedBatch {
+pub fn put(row: &str, timestamp: i64, value: &str) -> PackedBatch {
     let mut builder = BatchBuilder::new();
     builder.begin_row(row.as_bytes()).unwrap();
-    builder.put(family(), b"q", version, value.as_bytes()).unwrap();
+    builder.put(family(), b"q", timestamp, value.as_bytes()).unwrap();
     builder.end_row().unwrap();
     builder.finish().unwrap()
 }
@@ -125,7 +125,7 @@ impl Cluster {
             snapshot_dir: self.dir.path().join(format!("snapshots-{}", id.0)),
             transport: self.network.transport(id),
             settings: self.consensus.clone(),
-            entropy: tidemark_runtime::Entropy::from_os(),
+            rng_source: tidemark_runtime::RngSource::from_os(),
         })
         .await
         .unwrap();
@@ -189,11 +189,11 @@ impl Cluster {
     /// Every replica holds the same facts, feed position and marks.
     pub async fn wait_all_equal(&self) {
         let content = |tablet: &Tablet| {
-            let mut facts = tablet.engine().facts().unwrap();
-            facts.sort();
+            let mut row_entries = tablet.engine().row_entries().unwrap();
+            row_entries.sort();
             let mut state = (*tablet.replication_state()).clone();
             state.feed_bytes = 0;
-            (facts, state)
+            (row_entries, state)
         };
         until("all replicas are equal", || {
             let mut contents = self.nodes.values().map(|n| content(&n.tablet));

@@ -10,13 +10,13 @@
 //! ```
 
 use crate::history::{Action, Cell, FinalState, Mutation, Octets, Operation, Seen, SeenRow, TableState};
-use crate::history::{Stamp as HistoryStamp, Versions};
+use crate::history::{CommitTs as HistoryCommitTs, Timestamps};
 use crate::writes::{Coordinate, RowWrites, Write, normalised};
 use crate::{Evidence, Report};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use tidemark_base::row_entry::{Fact, OwnedScope};
-use tidemark_base::{FamilyId, FamilySettings, RegionId, Stamp, TableSchema, VersionRange};
+use tidemark_base::row_entry::{OwnedScope, RowEntry};
+use tidemark_base::{CommitTs, FamilyId, FamilySettings, RegionId, TableSchema, TimestampRange};
 use tidemark_oracle::Oracle;
 
 const PROPERTY: &str = "O5 converged";
@@ -78,7 +78,7 @@ fn compare((east, a): (&FinalState, &TableState), (west, b): (&FinalState, &Tabl
     }
     for (name, a, b) in [
         ("content", &a.content_hash, &b.content_hash),
-        ("stamps", &a.stamps_hash, &b.stamps_hash),
+        ("stamps", &a.commit_ts_hash, &b.commit_ts_hash),
     ] {
         if let (Some(left), Some(right)) = (a, b) {
             report.count("digests compared", 1);
@@ -98,16 +98,16 @@ fn rows(state: &TableState) -> BTreeMap<&Octets, &Vec<Cell>> {
 }
 
 fn same(a: &Cell, b: &Cell) -> bool {
-    let stamps = match (a.stamp, b.stamp) {
+    let commit_timestamps = match (a.commit_ts, b.commit_ts) {
         (Some(a), Some(b)) => a == b,
         _ => true,
     };
-    a.coordinate() == b.coordinate() && a.value == b.value && stamps
+    a.coordinate() == b.coordinate() && a.value == b.value && commit_timestamps
 }
 
 fn shown(cell: Option<&Cell>) -> String {
     cell.map_or("nothing more".to_owned(), |c| {
-        format!("{}:{:?}@{} = {:?}", c.family, c.qualifier, c.version, c.value)
+        format!("{}:{:?}@{} = {:?}", c.family, c.qualifier, c.timestamp, c.value)
     })
 }
 
@@ -125,14 +125,14 @@ fn compare_with_oracle(
         let expected: BTreeMap<(FamilyId, Bytes, i64), Bytes> = oracle
             .visible(&schema, state.now_micros)
             .into_iter()
-            .map(|cell| ((cell.family, cell.qualifier, cell.version), cell.value))
+            .map(|cell| ((cell.family, cell.qualifier, cell.timestamp), cell.value))
             .collect();
         let cells = rows_shown.get(name).map_or(&[][..], |cells| &cells[..]);
         let actual: BTreeMap<(FamilyId, Bytes, i64), Bytes> = cells
             .iter()
             .map(|cell| {
                 (
-                    (id(&cell.family), bytes(&cell.qualifier), cell.version),
+                    (id(&cell.family), bytes(&cell.qualifier), cell.timestamp),
                     bytes(&cell.value),
                 )
             })
@@ -161,7 +161,7 @@ fn oracles<'a>(
     if !history.decided.iter().any(|decided| decided.table == table) {
         let rows = evidence.writes.rows().filter(|(of, _, _)| *of == table);
         return rows
-            .filter_map(|(_, name, row)| Some((name, facts(evidence, name, row)?)))
+            .filter_map(|(_, name, row)| Some((name, row_entries(evidence, name, row)?)))
             .collect();
     }
     // A row that is shown and was never made must be empty.
@@ -169,27 +169,27 @@ fn oracles<'a>(
     for decided in history.decided.iter().filter(|decided| decided.table == table) {
         let oracle = oracles.entry(&decided.row).or_default();
         let (puts, _) = normalised(&decided.mutations);
-        add(oracle, &decided.row, &decided.mutations, &puts, decided.stamp);
+        add(oracle, &decided.row, &decided.mutations, &puts, decided.commit_ts);
     }
     oracles
 }
 
 /// The row's facts, if every write that may have had an effect is known, with its stamp or with its place among the others.
-fn facts(evidence: &Evidence<'_>, name: &Octets, row: &RowWrites<'_>) -> Option<Oracle> {
-    let stamped = row.writes.iter().all(|write| write.operation.stamp.is_some());
+fn row_entries(evidence: &Evidence<'_>, name: &Octets, row: &RowWrites<'_>) -> Option<Oracle> {
+    let stamped = row.writes.iter().all(|write| write.operation.commit_ts.is_some());
     if !row.writes.iter().all(|write| write.certain) || !(stamped || follow_each_other(evidence, row)) {
         return None;
     }
     let mut oracle = Oracle::new();
     // Writes stand by their call, and whoever ended before another's call was called before it.
     for (place, write) in (1..).zip(&row.writes) {
-        let by_place = HistoryStamp {
+        let by_place = HistoryCommitTs {
             epoch: 0,
             hlc: place,
             region: 1,
         };
-        let stamp = write.operation.stamp.filter(|_| stamped).unwrap_or(by_place);
-        add(&mut oracle, name, mutations(write.operation)?, &write.puts, stamp);
+        let commit_ts = write.operation.commit_ts.filter(|_| stamped).unwrap_or(by_place);
+        add(&mut oracle, name, mutations(write.operation)?, &write.puts, commit_ts);
     }
     Some(oracle)
 }
@@ -210,12 +210,14 @@ fn add(
     name: &Octets,
     mutations: &[Mutation],
     puts: &BTreeMap<Coordinate<'_>, &Octets>,
-    stamp: HistoryStamp,
+    commit_ts: HistoryCommitTs,
 ) {
-    let tombstones = mutations.iter().filter_map(|mutation| tombstone(name, mutation, stamp));
-    tombstones.for_each(|fact| oracle.add(fact));
+    let tombstones = mutations
+        .iter()
+        .filter_map(|mutation| tombstone(name, mutation, commit_ts));
+    tombstones.for_each(|row_entry| oracle.add(row_entry));
     puts.iter()
-        .for_each(|(at, value)| oracle.add(cell(name, at, value, stamp)));
+        .for_each(|(at, value)| oracle.add(cell(name, at, value, commit_ts)));
 }
 
 /// The mutations that an acknowledged operation made, if its one stamp is that of all of them.
@@ -231,36 +233,36 @@ fn mutations(operation: &Operation) -> Option<&[Mutation]> {
 }
 
 /// The tombstone of a delete; `None` for a put.
-fn tombstone(row: &Octets, mutation: &Mutation, stamp: HistoryStamp) -> Option<Fact> {
-    let (scope, versions) = match mutation {
+fn tombstone(row: &Octets, mutation: &Mutation, commit_ts: HistoryCommitTs) -> Option<RowEntry> {
+    let (scope, timestamps) = match mutation {
         Mutation::Put { .. } => return None,
         Mutation::DeleteColumn {
             family,
             qualifier,
-            versions,
+            timestamps,
         } => {
             let (family, qualifier) = (id(family), bytes(qualifier));
-            (OwnedScope::Column { family, qualifier }, versions)
+            (OwnedScope::Column { family, qualifier }, timestamps)
         }
-        Mutation::DeleteFamily { family, versions } => (OwnedScope::Family { family: id(family) }, versions),
-        Mutation::DeleteRow { versions } => (OwnedScope::Row, versions),
+        Mutation::DeleteFamily { family, timestamps } => (OwnedScope::Family { family: id(family) }, timestamps),
+        Mutation::DeleteRow { timestamps } => (OwnedScope::Row, timestamps),
     };
-    let Versions { from, to } = *versions;
-    Some(Fact::Tombstone {
+    let Timestamps { from, to } = *timestamps;
+    Some(RowEntry::Tombstone {
         row: bytes(row),
         scope,
-        versions: VersionRange { from, to },
-        stamp: base_stamp(stamp),
+        timestamps: TimestampRange { from, to },
+        commit_ts: base_commit_ts(commit_ts),
     })
 }
 
-fn cell(row: &Octets, at: &Coordinate<'_>, value: &Octets, stamp: HistoryStamp) -> Fact {
-    Fact::Cell {
+fn cell(row: &Octets, at: &Coordinate<'_>, value: &Octets, commit_ts: HistoryCommitTs) -> RowEntry {
+    RowEntry::Cell {
         row: bytes(row),
         family: id(at.0),
         qualifier: bytes(at.1),
-        version: at.2,
-        stamp: base_stamp(stamp),
+        timestamp: at.2,
+        commit_ts: base_commit_ts(commit_ts),
         value: bytes(value),
     }
 }
@@ -284,10 +286,10 @@ fn bytes(octets: &Octets) -> Bytes {
     Bytes::copy_from_slice(&octets.0)
 }
 
-fn base_stamp(stamp: HistoryStamp) -> Stamp {
-    Stamp {
-        epoch: stamp.epoch,
-        hlc: stamp.hlc,
-        region: RegionId(stamp.region),
+fn base_commit_ts(commit_ts: HistoryCommitTs) -> CommitTs {
+    CommitTs {
+        epoch: commit_ts.epoch,
+        hlc: commit_ts.hlc,
+        region: RegionId(commit_ts.region),
     }
 }

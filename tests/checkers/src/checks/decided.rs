@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! acknowledged     stands in the log, as often as it was acknowledged
-//! refused          does not stand there
+//! rejected          does not stand there
 //! unknown          either
 //! ```
 //! The final states cannot say this of a write that a later one hides, and of a delete never.
@@ -20,7 +20,7 @@ type Asked<'a> = (&'a str, &'a str, &'a Octets, Normalised<'a>);
 #[derive(Default)]
 struct Told {
     acknowledged: Vec<u64>,
-    refused: Vec<u64>,
+    rejected: Vec<u64>,
     unknown: u64,
 }
 
@@ -55,7 +55,7 @@ pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
         let told = told.entry(asked).or_default();
         match operation.outcome {
             Outcome::Ok => told.acknowledged.push(operation.id),
-            Outcome::Fail => told.refused.push(operation.id),
+            Outcome::Fail => told.rejected.push(operation.id),
             Outcome::Unknown => told.unknown += 1,
         }
     }
@@ -73,8 +73,8 @@ pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
             );
             report.find(PROPERTY, what, told.acknowledged);
         } else if made > 0 && told.acknowledged.is_empty() && told.unknown == 0 {
-            let what = format!("{table} {row:?}: {region} refused a write and its log has it");
-            report.find(PROPERTY, what, told.refused);
+            let what = format!("{table} {row:?}: {region} rejected a write and its log has it");
+            report.find(PROPERTY, what, told.rejected);
         }
     }
 }

@@ -3,6 +3,7 @@
 pub mod acknowledged;
 pub mod atomic;
 pub mod causality;
+pub mod commit_ts;
 pub mod conflicts;
 pub mod converged;
 pub mod crossed;
@@ -11,6 +12,5 @@ pub mod linearizable;
 pub mod liveness;
 pub mod logs;
 pub mod readable;
-pub mod stamps;
 pub mod vacuity;
 pub mod watermark;

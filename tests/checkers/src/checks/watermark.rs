@@ -78,9 +78,8 @@ pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
 fn check_read(evidence: &Evidence<'_>, read: &RowRead<'_>, origin: &str, promise: Promise, report: &mut Report) {
     let promised = |w: &Write<'_>| {
         let by_time = promise.up_to.is_some_and(|up_to| w.operation.end() < up_to);
-        let by_stamp =
-            matches!((w.operation.stamp, promise.complete), (Some(stamp), Some(complete)) if stamp.hlc <= complete);
-        w.certain && w.operation.region == origin && (by_time || by_stamp)
+        let by_commit_ts = matches!((w.operation.commit_ts, promise.complete), (Some(commit_ts), Some(complete)) if commit_ts.hlc <= complete);
+        w.certain && w.operation.region == origin && (by_time || by_commit_ts)
     };
     let row = evidence.writes.row(&read.operation.table, read.row);
     let judged = row.map_or(0, |row| row.writes.iter().filter(|w| promised(w)).count());

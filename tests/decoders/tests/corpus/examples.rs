@@ -6,8 +6,8 @@ use tidemark_base::cells::{CellsBuilder, PackedCell};
 use tidemark_base::read::{CompareOp, QualifierFilter, ValueFilter};
 use tidemark_base::schema::Layout;
 use tidemark_base::{
-    BatchBuilder, FamilyId, FamilySettings, PackedBatch, ReadFilter, RegionId, RowRange, Scope, Stamp, TableSchema,
-    VersionRange,
+    BatchBuilder, CommitTs, FamilyId, FamilySettings, PackedBatch, ReadFilter, RegionId, RowRange, Scope, TableSchema,
+    TimestampRange,
 };
 use tidemark_decoders::corpus::{self, Example};
 use tidemark_engine::key;
@@ -25,8 +25,8 @@ fn the_corpus_holds_what_is_written_today() {
     let range = key::RangeTombstone {
         start: Bytes::from_static(b"a\0b"),
         end: Some(Bytes::from_static(b"c")),
-        versions: VersionRange::ALL,
-        stamp: stamp(5),
+        timestamps: TimestampRange::ALL,
+        commit_ts: commit_ts(5),
     };
     corpus::holds(&[
         ("packed-batch", "all-kinds-listed", batch().bytes().to_vec()),
@@ -36,7 +36,7 @@ fn the_corpus_holds_what_is_written_today() {
         (
             "engine-key",
             "cell",
-            key::cell_key(b"a\0b", family, b"q\0", 5, stamp(7), b"v"),
+            key::cell_key(b"a\0b", family, b"q\0", 5, commit_ts(7), b"v"),
         ),
         ("engine-key", "range", range.key()),
         ("region-run", "two-records-listed", region_run()),
@@ -49,8 +49,8 @@ fn the_corpus_holds_what_is_written_today() {
     corpus::holds(&series_records());
 }
 
-fn stamp(n: u64) -> Stamp {
-    Stamp {
+fn commit_ts(n: u64) -> CommitTs {
+    CommitTs {
         epoch: 0,
         hlc: n,
         region: RegionId(1),
@@ -61,15 +61,15 @@ fn batch() -> PackedBatch {
     let family = FamilyId(0x8000_0001);
     let mut batch = BatchBuilder::new();
     batch.begin_row(b"device/7").unwrap();
-    batch.delete(Scope::Row, VersionRange { from: 0, to: 9 }).unwrap();
-    batch.delete(Scope::Family { family }, VersionRange::ALL).unwrap();
+    batch.delete(Scope::Row, TimestampRange { from: 0, to: 9 }).unwrap();
+    batch.delete(Scope::Family { family }, TimestampRange::ALL).unwrap();
     batch
         .delete(
             Scope::Column {
                 family,
                 qualifier: b"q",
             },
-            VersionRange::one(3),
+            TimestampRange::one(3),
         )
         .unwrap();
     batch.put(family, b"q", 5, b"value").unwrap();
@@ -78,18 +78,18 @@ fn batch() -> PackedBatch {
         start: Bytes::from_static(b"a"),
         end: Some(Bytes::from_static(b"b")),
     };
-    batch.push_range_delete(&range, VersionRange::ALL).unwrap();
+    batch.push_range_delete(&range, TimestampRange::ALL).unwrap();
     batch.finish().unwrap()
 }
 
 fn cells() -> Vec<u8> {
     let mut cells = CellsBuilder::new();
-    for (row, qualifier, version) in [("a", "q", 2), ("a", "q", 1), ("b", "q", 1)] {
+    for (row, qualifier, timestamp) in [("a", "q", 2), ("a", "q", 1), ("b", "q", 1)] {
         cells.push(PackedCell {
             row: row.as_bytes(),
             family: FamilyId(0x8000_0001),
             qualifier: qualifier.as_bytes(),
-            version,
+            timestamp,
             value: b"v",
         });
     }
@@ -115,11 +115,11 @@ fn schema() -> Vec<u8> {
 
 /// A tick; a block of floats, texts and a column with holes; what a reader gets of a tick beside a block.
 fn series_records() -> Vec<Example> {
-    let tick = |version: i64, text: &str| {
-        let mut tick = TickBuilder::new(Vec::new(), version, stamp(version as u64));
-        tick.push(b"f", &(version as f64 / 10.0).to_be_bytes());
+    let tick = |timestamp: i64, text: &str| {
+        let mut tick = TickBuilder::new(Vec::new(), timestamp, commit_ts(timestamp as u64));
+        tick.push(b"f", &(timestamp as f64 / 10.0).to_be_bytes());
         tick.push(b"text", text.as_bytes());
-        if version % 3 == 0 {
+        if timestamp % 3 == 0 {
             tick.push(b"holes", b"some value");
         }
         tick.finish()
@@ -159,7 +159,7 @@ fn filter() -> Vec<u8> {
 fn feed_entry() -> Vec<u8> {
     let offsets = Some(vec![0, 3]);
     let batch = batch();
-    let first = stamp(0x0102);
+    let first = commit_ts(0x0102);
     FeedEntry::Write { first, offsets, batch }.encode().to_vec()
 }
 
@@ -178,7 +178,7 @@ fn region_run() -> Vec<u8> {
 fn remote_batch() -> Vec<u8> {
     let part = RemotePart {
         seq: 2,
-        first: stamp(0x40),
+        first: commit_ts(0x40),
         offsets: vec![1, 4],
         batch: batch(),
     };
@@ -224,7 +224,7 @@ fn node_report() -> Vec<u8> {
         cause: "the peer is slow".into(),
         action: "wait".into(),
         lag_ms: u64::MAX,
-        lag_known: true,
+        lag_exact: true,
         backlog_records: 1,
         backlog_bytes: 2,
         acked_seq: 3,
@@ -256,7 +256,7 @@ fn node_report() -> Vec<u8> {
         start: vec![0, 255],
         end: None,
         rpo_ms: 5,
-        rpo_known: false,
+        rpo_exact: false,
     };
     let report = NodeReport {
         node: 3,
@@ -274,7 +274,7 @@ fn identity() -> Vec<u8> {
         format: 1,
         cluster: "tides".into(),
         region: "east".into(),
-        region_number: 1,
+        region_id: 1,
         node: 3,
         incarnation: "ab".into(),
         log_begun: true,

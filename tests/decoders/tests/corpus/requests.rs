@@ -20,7 +20,7 @@ fn filter() -> Option<v1::Filter> {
                 end: Some("b".into()),
             })),
         }),
-        versions: versions(),
+        timestamps: timestamps(),
         latest: Some(3),
         value: Some(v1::ValueFilter {
             filter: Some(value_filter::Filter::Compare(v1::Compare {
@@ -50,8 +50,8 @@ fn other_filter() -> Option<v1::Filter> {
     })
 }
 
-fn versions() -> Option<v1::VersionRange> {
-    Some(v1::VersionRange {
+fn timestamps() -> Option<v1::TimestampRange> {
+    Some(v1::TimestampRange {
         from: Some(1),
         to: Some(9),
     })
@@ -69,19 +69,21 @@ fn mutations() -> Vec<v1::Mutation> {
     let put = v1::Put {
         family: "m".into(),
         qualifier: "t".into(),
-        version: Some(5),
+        timestamp: Some(5),
         value: "20.5".into(),
     };
     let column = v1::DeleteFromColumn {
         family: "m".into(),
         qualifier: "h".into(),
-        versions: versions(),
+        timestamps: timestamps(),
     };
     let family = v1::DeleteFromFamily {
         family: "s".into(),
-        versions: None,
+        timestamps: None,
     };
-    let row = v1::DeleteFromRow { versions: versions() };
+    let row = v1::DeleteFromRow {
+        timestamps: timestamps(),
+    };
     let all = [
         Mutation::DeleteFromRow(row),
         Mutation::DeleteFromFamily(family),
@@ -98,7 +100,7 @@ fn mutations() -> Vec<v1::Mutation> {
 fn writes() {
     let delete = v1::RangeDelete {
         range: Some(range()),
-        versions: versions(),
+        timestamps: timestamps(),
     };
     let rows = vec![
         v1::RowMutation {
@@ -277,7 +279,7 @@ fn between_regions() {
     };
     let with_history = region::FamilySpec {
         expiry_floor: Some(7),
-        past_limits: vec![region::PastLimit {
+        previous_limits: vec![region::PreviousLimit {
             until: 9,
             max_versions: 1,
         }],
@@ -310,7 +312,7 @@ fn between_regions() {
         records: "a run".into(),
         records_bytes: 100,
         lag_ms: 12,
-        lag_known: true,
+        lag_exact: true,
         from_table: 4,
         to_table: 5,
         // As releases before the field wrote it.

@@ -21,7 +21,7 @@ async fn the_command_line_says_what_is_wrong() {
             (&["put", TABLE, "r", "x:q=v"], 1, &["x", "add-family"]),
             (&["put", TABLE, &long, "m:q=v"], 1, &["4096"]),
             (
-                &["put", TABLE, "r", "m:q=v", "--version", "2999-01-01T00:00:00Z"],
+                &["put", TABLE, "r", "m:q=v", "--timestamp", "2999-01-01T00:00:00Z"],
                 1,
                 &["ahead"],
             ),
@@ -46,11 +46,11 @@ async fn the_command_line_says_what_is_wrong() {
             (&["frobnicate"], 2, &["frobnicate"]),
         ];
         for (arguments, code, words) in cases {
-            tidemark.refused(arguments, *code, words).await?;
+            tidemark.rejected(arguments, *code, words).await?;
         }
         let nobody = Tidemark::new(&["127.0.0.1:1".to_owned()])?;
         nobody
-            .refused(&["--timeout", "2s", "scan", TABLE], 3, &["127.0.0.1:1"])
+            .rejected(&["--timeout", "2s", "scan", TABLE], 3, &["127.0.0.1:1"])
             .await?;
         ensure!(shown::cells(&scene.table(0)).await?.is_empty(), "something was written");
         Ok(())
@@ -66,7 +66,7 @@ async fn a_command_for_a_lost_region_is_not_carried_out_in_the_other() {
         let living = scene.world.regions[0].addresses().join(",");
         let lost = Tidemark::new(&["127.0.0.1:1".to_owned()])?;
         let other = ["--timeout", "2s", "--region-addresses", &living];
-        lost.refused(
+        lost.rejected(
             &[&other[..], &["table", "drop", TABLE, "--yes"]].concat(),
             3,
             &["127.0.0.1:1"],
@@ -74,7 +74,8 @@ async fn a_command_for_a_lost_region_is_not_carried_out_in_the_other() {
         .await?;
         // What tells about one region is not answered by the other: its digest would prove that the two are equal.
         for about in [&["digest", TABLE][..], &["replication", "status"]] {
-            lost.refused(&[&other[..], about].concat(), 3, &["127.0.0.1:1"]).await?;
+            lost.rejected(&[&other[..], about].concat(), 3, &["127.0.0.1:1"])
+                .await?;
         }
         // To read there is what the second region was named for.
         lost.ok(&[&other[..], &["table", "describe", TABLE]].concat()).await?;
@@ -93,12 +94,12 @@ async fn an_export_that_fails_leaves_the_file_of_the_last_one() {
         std::fs::write(&path, "kept")?;
         let to = path.to_str().context("a path in UTF-8")?;
         tidemark
-            .refused(&["export", "nowhere", "--to", to], 1, &["nowhere"])
+            .rejected(&["export", "nowhere", "--to", to], 1, &["nowhere"])
             .await?;
         // The server finds out when the export has begun.
         scene.create(&[]).await?;
         tidemark
-            .refused(&["export", TABLE, "--column", "typo", "--to", to], 1, &["typo"])
+            .rejected(&["export", TABLE, "--column", "typo", "--to", to], 1, &["typo"])
             .await?;
         ensure!(std::fs::read_to_string(&path)? == "kept");
         ensure!(std::fs::read_dir(dir.path())?.count() == 1, "a draft was left");
@@ -141,7 +142,7 @@ async fn limits_hold_at_the_edge_and_beyond() {
         table
             .put("r", FAMILY, "future", now_micros() + day - 60_000_000, "v")
             .await?;
-        let refused = [
+        let rejected = [
             table.mutate_row(put(&"k".repeat(ROW_BYTES_MAX + 1), "q")).await,
             table.mutate_row(put("r", &"q".repeat(QUALIFIER_BYTES_MAX + 1))).await,
             table.mutate_row(put("", "q")).await,
@@ -150,7 +151,7 @@ async fn limits_hold_at_the_edge_and_beyond() {
                 .mutate_row(RowMutation::new("r").put(FAMILY, "q", now_micros() + day + 60_000_000, "v"))
                 .await,
         ];
-        for (case, outcome) in refused.into_iter().enumerate() {
+        for (case, outcome) in rejected.into_iter().enumerate() {
             let error = outcome.err().with_context(|| format!("case {case} was accepted"))?;
             ensure!(error.kind() == ErrorKind::InvalidArgument, "case {case}: {error:?}");
         }

@@ -76,7 +76,7 @@ async fn every_mix_runs_and_reports_its_kinds_of_ops() {
             ensure!((mix == "a") <= ran["update_p50_ms"].is_number(), "{mix}: {ran}");
         }
         let elsewhere = ["bench", "ingest", "--devices", "1", "--server-pids", "4194305"];
-        tidemark.refused(&elsewhere, 1, &["--server-pids"]).await?;
+        tidemark.rejected(&elsewhere, 1, &["--server-pids"]).await?;
         Ok(())
     })
     .await;

@@ -6,14 +6,14 @@ use bytes::Bytes;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::time::{Duration, Instant};
-use tidemark_client::{RowMutation, Table, VersionRange};
+use tidemark_client::{RowMutation, Table, TimestampRange};
 use tidemark_integration::history::{Effect, History};
 use tidemark_integration::scene::{FAMILY, Scene, alone};
 use tidemark_integration::shown;
 
 const ROWS: u32 = 6;
 const QUALIFIERS: u32 = 3;
-const VERSIONS: i64 = 3;
+const TIMESTAMPS: i64 = 3;
 const WRITERS: u64 = 4;
 const WRITES: u32 = 150;
 
@@ -39,8 +39,8 @@ async fn concurrent_overwrites_and_deletes_converge_to_the_right_winners() {
         ensure!(east == west, "the digests are equal and the contents are not");
         let mut puts = 0;
         for coordinate in all_coordinates() {
-            let (row, qualifier, version) = coordinate.clone();
-            let cell = (Bytes::from(row), FAMILY.to_owned(), Bytes::from(qualifier), version);
+            let (row, qualifier, timestamp) = coordinate.clone();
+            let cell = (Bytes::from(row), FAMILY.to_owned(), Bytes::from(qualifier), timestamp);
             let shown = east.get(&cell);
             puts += usize::from(shown.is_some());
             ensure!(
@@ -63,7 +63,7 @@ fn all_coordinates() -> impl Iterator<Item = Coordinate> {
     rows.flat_map(|row| {
         (0..QUALIFIERS).flat_map(move |q| {
             let row = row.clone();
-            (1..=VERSIONS).map(move |version| (row.clone(), format!("q{q}"), version))
+            (1..=TIMESTAMPS).map(move |timestamp| (row.clone(), format!("q{q}"), timestamp))
         })
     })
 }
@@ -92,34 +92,34 @@ async fn write(table: Table, writer: u64) -> Result<History<Coordinate>> {
 fn random_mutation(rng: &mut ChaCha8Rng, value: &str) -> (RowMutation, Vec<(Coordinate, Effect)>) {
     let row = format!("c-{}", rng.random_range(0..ROWS));
     let qualifier = format!("q{}", rng.random_range(0..QUALIFIERS));
-    let version = rng.random_range(1..=VERSIONS);
+    let timestamp = rng.random_range(1..=TIMESTAMPS);
     let put = Effect::Put(Bytes::from(value.to_owned()));
-    let own: Coordinate = (row.clone(), qualifier.clone(), version);
+    let own: Coordinate = (row.clone(), qualifier.clone(), timestamp);
     let in_row = |of: &dyn Fn(&Coordinate) -> bool| {
         let touched = all_coordinates().filter(|c| c.0 == row && of(c));
         touched.map(|c| (c, Effect::Delete)).collect::<Vec<_>>()
     };
     let mutation = RowMutation::new(&row);
     match rng.random_range(0..100) {
-        0..60 => (mutation.put(FAMILY, &qualifier, version, value), vec![(own, put)]),
+        0..60 => (mutation.put(FAMILY, &qualifier, timestamp, value), vec![(own, put)]),
         60..70 => (
-            mutation.delete_cell(FAMILY, &qualifier, version),
+            mutation.delete_cell(FAMILY, &qualifier, timestamp),
             vec![(own, Effect::Delete)],
         ),
         70..80 => (
             mutation.delete_column(FAMILY, &qualifier),
             in_row(&|c| c.1 == qualifier),
         ),
-        80..85 => (mutation.delete_family(FAMILY, VersionRange::ALL), in_row(&|_| true)),
-        85..90 => (mutation.delete_row(VersionRange::ALL), in_row(&|_| true)),
+        80..85 => (mutation.delete_family(FAMILY, TimestampRange::ALL), in_row(&|_| true)),
+        85..90 => (mutation.delete_row(TimestampRange::ALL), in_row(&|_| true)),
         _ => {
             // A put after a delete in one mutation survives.
             let mut effects = in_row(&|c| *c != own);
             effects.push((own, put));
             (
                 mutation
-                    .delete_row(VersionRange::ALL)
-                    .put(FAMILY, &qualifier, version, value),
+                    .delete_row(TimestampRange::ALL)
+                    .put(FAMILY, &qualifier, timestamp, value),
                 effects,
             )
         }

@@ -1,4 +1,4 @@
-//! What a node refuses to start on or to read: another cluster's directory, a directory in use, a damaged file.
+//! What a node rejects to start on or to read: another cluster's directory, a directory in use, a damaged file.
 
 use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use tidemark_integration::scene::{FAMILY, SOON, Scene, alone};
 use tidemark_integration::shown;
 
 /// Starts a second node with the first one's data directory and an address of its own; it must end by itself, unhappy.
-fn ensure_refuses(
+fn ensure_rejects(
     owner: &NodeProcess,
     scratch: &Path,
     change: impl Fn(String) -> String,
@@ -52,15 +52,15 @@ async fn a_directory_belongs_to_one_process_and_one_cluster() {
         };
         let node = world.regions[0].node(1)?;
         let dir = node.data_dir().display().to_string();
-        ensure_refuses(node, &scratch, |c| elsewhere(c, node), &[&dir])?;
+        ensure_rejects(node, &scratch, |c| elsewhere(c, node), &[&dir])?;
         node.stop(Duration::from_secs(30))?;
         let other = |c: String| elsewhere(c, node).replace("name = \"east\"", "name = \"east\"\ncluster = \"other\"");
-        ensure_refuses(node, &scratch, other, &["other", "east"])?;
+        ensure_rejects(node, &scratch, other, &["other", "east"])?;
         let other = |c: String| {
             c.replace("[node]\nid = 1", "[node]\nid = 2")
                 .replace("[[seeds]]\nid = 1", "[[seeds]]\nid = 2")
         };
-        ensure_refuses(node, &scratch, other, &["node"])?;
+        ensure_rejects(node, &scratch, other, &["node"])?;
         // And the rightful owner still starts.
         node.start()?;
         world.regions[0].wait_ready(SOON).await

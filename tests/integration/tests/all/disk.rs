@@ -34,7 +34,7 @@ async fn a_full_disk_stops_writes_only_and_only_while_it_is_full() {
 
         let ballast = disk.path().join("ballast");
         fill(&ballast, disk.free()?.saturating_sub(16 * MIB))?;
-        let error = wait_for("writes to be refused", SOON, || async {
+        let error = wait_for("writes to be rejected", SOON, || async {
             Ok(table.put("during", FAMILY, "q", now_micros(), "v").await.err())
         })
         .await?;
@@ -78,7 +78,7 @@ async fn a_disk_filled_to_the_last_byte_under_load_loses_nothing_and_recovers() 
         let ballast = disk.path().join("ballast");
         // Until the file system itself says that it is full; again and again, because flushes make old log superfluous and
         // its removal makes room.
-        wait_for("writes to be refused", SOON, || async {
+        wait_for("writes to be rejected", SOON, || async {
             ensure!(fill(&ballast, u64::MAX).is_err());
             Ok(table.put("during", FAMILY, "q", now_micros(), "v").await.err())
         })
@@ -108,7 +108,7 @@ async fn a_disk_filled_to_the_last_byte_under_load_loses_nothing_and_recovers() 
 }
 
 /// The log has room and the tablets' stores have none: RocksDB itself says that the disk is full, while entries are already
-/// committed. They wait to be applied, new writes are refused at the door, and both end by themselves.
+/// committed. They wait to be applied, new writes are rejected at the door, and both end by themselves.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_without_room_waits_with_what_is_committed_and_goes_on_without_a_restart() {
     alone(Duration::from_secs(240), async {
@@ -124,14 +124,14 @@ async fn a_store_without_room_waits_with_what_is_committed_and_goes_on_without_a
         table.put("before", FAMILY, "q", now_micros(), "v").await?;
         let load = Load::start(&table, "k", 4, 4 << 10);
         let ballast = disk.path().join("ballast");
-        let refused = "the tablet's store has no room on its disk";
+        let rejected = "the tablet's store has no room on its disk";
         wait_for("the store to say that it has no room", SOON, || async {
             ensure!(fill(&ballast, u64::MAX).is_err(), "the file system ends");
             let error = table.put("during", FAMILY, "q", now_micros(), "v").await.err();
-            Ok(error.filter(|error| error.kind() == ErrorKind::StorageFull && error.to_string().contains(refused)))
+            Ok(error.filter(|error| error.kind() == ErrorKind::StorageFull && error.to_string().contains(rejected)))
         })
         .await?;
-        // Not for a moment only: refused and readable for as long as it lasts.
+        // Not for a moment only: rejected and readable for as long as it lasts.
         for _ in 0..10 {
             let _ = fill(&ballast, u64::MAX);
             let error = table.put("during", FAMILY, "q", now_micros(), "v").await.err();

@@ -63,7 +63,7 @@ async fn a_graceful_stop_hands_leaders_over() {
     .await;
 }
 
-/// Refused connections say at once that a node is gone; a host without power says nothing. Four nodes, because from then on whose clock is
+/// Rejected connections say at once that a node is gone; a host without power says nothing. Four nodes, because from then on whose clock is
 /// right is asked of those that are left (R8): their clocks once seemed as wrong as the silence was long, and nobody gave stamps.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_node_of_four_stops_nobody_else() {

@@ -131,11 +131,11 @@ async fn an_operator_sees_what_waits_and_gives_it_up() {
         ensure!(first["age_ms"].as_u64().is_some_and(|age| age < 120_000), "{first}");
 
         let mut discard = vec!["replication", "quarantine", "discard", TABLE, "--peer", &peer];
-        let refused = [&discard[..], &["--all"]].concat();
-        west.refused(&refused, 2, &["--accept-loss", "lost"]).await?;
+        let rejected = [&discard[..], &["--all"]].concat();
+        west.rejected(&rejected, 2, &["--accept-loss", "lost"]).await?;
         let stranger = [&discard[..], &["--entry", "1:9:1:1", "--accept-loss"]].concat();
-        west.refused(&stranger, 1, &["ENTRY_INVALID"]).await?;
-        ensure!(scene.link(1).await?.rows_quarantined == 2, "refusals discard nothing");
+        west.rejected(&stranger, 1, &["ENTRY_INVALID"]).await?;
+        ensure!(scene.link(1).await?.rows_quarantined == 2, "rejections discard nothing");
         ensure!(scene.link(0).await?.lag_ms > 0, "what waits is missing at the peer");
 
         // One by name, if the two came as two records; then whatever is left.

@@ -1,4 +1,4 @@
-//! Two regions: each mutation crosses once (O13), a row arrives whole (O12), pausing and resuming, refusing to begin on a
+//! Two regions: each mutation crosses once (O13), a row arrives whole (O12), pausing and resuming, rejecting to begin on a
 //! table that has rows.
 
 use anyhow::{Context, Result, bail, ensure};
@@ -99,8 +99,8 @@ async fn a_row_mutation_arrives_whole() {
 /// Scans; every mutation that is there at all must be there with all its cells. Mutations seen.
 async fn look(table: &Table) -> Result<u64> {
     let mut cells = BTreeMap::<_, usize>::new();
-    for ((row, _, _, version), _) in shown::cells(table).await? {
-        *cells.entry((row, version)).or_default() += 1;
+    for ((row, _, _, timestamp), _) in shown::cells(table).await? {
+        *cells.entry((row, timestamp)).or_default() += 1;
     }
     for (mutation, count) in &cells {
         ensure!(*count == CELLS, "{count} of {CELLS} cells of {mutation:?} are there");
@@ -112,13 +112,18 @@ async fn look(table: &Table) -> Result<u64> {
 async fn write_whole_rows(table: Table, done: Arc<AtomicBool>) -> Result<u64> {
     let writer = table.writer(WriterOptions::default());
     let end = std::time::Instant::now() + Duration::from_secs(6);
-    let (mut version, mut written) = (now_micros(), 0);
+    let (mut timestamp, mut written) = (now_micros(), 0);
     while std::time::Instant::now() < end {
         let mut tickets = Vec::new();
         for row in 0..6 {
-            version += 1;
+            timestamp += 1;
             let mutation = (0..CELLS).fold(RowMutation::new(format!("w-{row}")), |m, cell| {
-                m.put(FAMILY, format!("cell-{cell:02}"), version, format!("{version} {cell}"))
+                m.put(
+                    FAMILY,
+                    format!("cell-{cell:02}"),
+                    timestamp,
+                    format!("{timestamp} {cell}"),
+                )
             });
             tickets.push(writer.write(mutation).await?);
         }
@@ -187,7 +192,7 @@ async fn a_table_with_rows_is_not_enabled() {
             "{error:?}"
         );
         let status = scene.clients[0].admin().replication_status(None, false).await?;
-        ensure!(status.is_empty(), "a refused link is listed: {status:?}");
+        ensure!(status.is_empty(), "a rejected link is listed: {status:?}");
         // The table goes on as before.
         scene.table(0).put("row", FAMILY, "q", now_micros(), "w").await?;
         let unknown = scene.clients[0].admin().enable_replication(TABLE, "south").await;

@@ -117,7 +117,7 @@ fn cells(text: &str) -> Result<Cells> {
     let mut reader = csv::Reader::from_reader(text.as_bytes());
     let header: Vec<String> = reader.headers()?.iter().map(str::to_owned).collect();
     ensure!(
-        header == ["row", "family", "qualifier", "version", "value"],
+        header == ["row", "family", "qualifier", "timestamp", "value"],
         "{header:?}"
     );
     let mut cells = BTreeMap::new();

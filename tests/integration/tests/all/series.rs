@@ -4,7 +4,7 @@
 use anyhow::{Context, Result, ensure};
 use std::time::Duration;
 use tidemark_client::{
-    AggregateRequest, Family, Filter, Layout, NumberForm, RowMutation, ScanRequest, Table, TableSpec, VersionRange,
+    AggregateRequest, Family, Filter, Layout, NumberForm, RowMutation, ScanRequest, Table, TableSpec, TimestampRange,
     WriterOptions, now_micros,
 };
 use tidemark_harness::ready::wait_for;
@@ -99,7 +99,7 @@ async fn write(scene: &Scene, began: i64, ticks: std::ops::Range<i64>) -> Result
 }
 
 async fn delete(scene: &Scene, began: i64) -> Result<()> {
-    let some = VersionRange {
+    let some = TimestampRange {
         from: began + 40 * PERIOD_MICROS,
         to: began + 90 * PERIOD_MICROS,
     };
@@ -113,7 +113,7 @@ async fn delete(scene: &Scene, began: i64) -> Result<()> {
             .mutate_row(RowMutation::new("d-11").delete_family(FAMILY, some))
             .await?;
         table
-            .mutate_row(RowMutation::new("d-12").delete_row(VersionRange::ALL))
+            .mutate_row(RowMutation::new("d-12").delete_row(TimestampRange::ALL))
             .await?;
     }
     Ok(())
@@ -149,14 +149,14 @@ async fn same(scene: &Scene) -> Result<()> {
 
 async fn aggregates(scene: &Scene, began: i64) -> Result<()> {
     let [series, cells] = tables(scene);
-    let part = VersionRange {
+    let part = TimestampRange {
         from: began + 13 * PERIOD_MICROS,
         to: began + 222 * PERIOD_MICROS,
     };
     for (at, select) in [
         ScanRequest::all(),
         ScanRequest::prefix("d-0"),
-        ScanRequest::all().filter(Filter::new().versions(part)),
+        ScanRequest::all().filter(Filter::new().timestamps(part)),
         ScanRequest::all().filter(Filter::new().qualifier_prefix("m1").latest(3)),
     ]
     .into_iter()
@@ -226,5 +226,5 @@ async fn commands(scene: &Scene) -> Result<()> {
         "{said}"
     );
     let set = ["table", "alter", CELLS, "--set-family", "m:layout=series"];
-    tidemark.refused(&set, 1, &["layout", "add another family"]).await
+    tidemark.rejected(&set, 1, &["layout", "add another family"]).await
 }

@@ -29,10 +29,10 @@ async fn a_put_through_one_door_is_seen_through_the_other() {
         ensure!(row.cells.len() == 2, "{row:?}");
         ensure!(row.value(FAMILY, "temperature").is_some_and(|v| v == "21.5"), "{row:?}");
 
-        let version = now_micros();
+        let timestamp = now_micros();
         scene
             .table(0)
-            .mutate_row(RowMutation::new("device-18").put(FAMILY, "temperature", version, "-3"))
+            .mutate_row(RowMutation::new("device-18").put(FAMILY, "temperature", timestamp, "-3"))
             .await?;
         let listed = tidemark
             .ok(&["--output", "jsonl", "scan", TABLE, "--prefix", "device-"])

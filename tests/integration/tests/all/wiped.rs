@@ -1,4 +1,4 @@
-//! Nodes that lost their disk, all of it or the Raft log alone: refused, and nobody else is worse off. One that lost only the end of
+//! Nodes that lost their disk, all of it or the Raft log alone: rejected, and nobody else is worse off. One that lost only the end of
 //! its log gets it again.
 
 use anyhow::{Result, ensure};
@@ -15,7 +15,7 @@ use tidemark_integration::shown;
 const END: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wiped_node_is_refused_under_its_old_id_and_harms_nobody() {
+async fn a_wiped_node_is_rejected_under_its_old_id_and_harms_nobody() {
     alone(Duration::from_secs(240), async {
         let mut scene = Scene::one(3, "").await?;
         scene.create(&["k1-", "k2-"]).await?;
@@ -43,7 +43,7 @@ async fn a_wiped_node_is_refused_under_its_old_id_and_harms_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_directory_that_lost_its_log_is_refused() {
+async fn a_directory_that_lost_its_log_is_rejected() {
     alone(Duration::from_secs(180), async {
         let mut scene = Scene::one(3, "").await?;
         scene.create(&[]).await?;

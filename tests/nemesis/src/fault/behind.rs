@@ -43,7 +43,7 @@ pub(super) async fn fall_behind(ground: &Ground<'_>, target: Target) -> Result<D
     let mut forgotten = None;
     let mut puts = 0;
     while forgotten.is_none() && began.elapsed() < FORGOTTEN_MAX {
-        // A refusal changes nothing: it goes on until enough is written.
+        // A rejection changes nothing: it goes on until enough is written.
         let put = |row| table.put(format!("ballast-{row}"), FAMILY, "b", now_micros(), &ballast);
         futures::future::join_all((0..PUTS_AT_A_TIME).map(put)).await;
         puts += PUTS_AT_A_TIME;

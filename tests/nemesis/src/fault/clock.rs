@@ -41,7 +41,7 @@ fn well(ground: &Ground<'_>, at: At) -> Option<()> {
     ground
         .watch
         .page(at, Duration::from_secs(1))?
-        .trouble
+        .error
         .is_empty()
         .then_some(())
 }

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 /// A cut node that leads must be replaced within the cut's time and this.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// What a node says when it took itself for the leader, was asked, and found that no quorum agrees.
-pub(crate) const STALE_LEADER_REFUSED: &str = "stale leader refused";
+pub(crate) const STALE_LEADER_REJECTED: &str = "stale leader rejected";
 
 /// A node without its neighbours, or without anybody.
 pub(super) async fn isolate(ground: &Ground<'_>, target: Target, everybody: bool, lasting: Duration) -> Result<Done> {
@@ -20,18 +20,18 @@ pub(super) async fn isolate(ground: &Ground<'_>, target: Target, everybody: bool
     let _server = ground.arena.lock(at).await;
     let network = ground.arena.network()?;
     let before = ground.watch.leaders(at.region);
-    let refusals = || {
+    let rejections = || {
         let page = ground.watch.page(at, PATIENCE)?;
-        Some(page.marks.get(STALE_LEADER_REFUSED).copied().unwrap_or(0))
+        Some(page.marks.get(STALE_LEADER_REJECTED).copied().unwrap_or(0))
     };
-    let refused = refusals();
+    let rejected = rejections();
     let from = ground.seen.now();
     network.cut(at.region, at.node, Cut::Both, everybody)?;
     sleep(lasting).await;
     let led = before.values().any(|l| l.node == at.node);
     if led && !everybody {
-        // It refuses when it has waited for a quorum for two seconds, and would learn who leads if the cut ended before.
-        super::noticed(PATIENCE, || (refusals() > refused).then_some(())).await;
+        // It rejects when it has waited for a quorum for two seconds, and would learn who leads if the cut ended before.
+        super::noticed(PATIENCE, || (rejections() > rejected).then_some(())).await;
     }
     let moved = if led {
         ground.watch.successor(at, &before, PATIENCE).await

@@ -17,7 +17,7 @@ mod process;
 mod storage;
 
 pub(crate) use behind::SNAPSHOT_INSTALLED;
-pub(crate) use cuts::STALE_LEADER_REFUSED;
+pub(crate) use cuts::STALE_LEADER_REJECTED;
 
 use crate::arena::{Arena, At};
 use crate::load::Shared;

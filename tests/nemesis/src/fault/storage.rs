@@ -150,12 +150,12 @@ pub(super) async fn disk_full(ground: &Ground<'_>, target: Target, lasting: Dura
     let at = ground.watch.who(target)?;
     let server = ground.arena.lock(at).await;
     let disk = disk(&server)?;
-    let refused = ground.seen.refusals("STORAGE_FULL");
+    let rejected = ground.seen.rejections("STORAGE_FULL");
     let began = Instant::now();
     let taken = disk.fill()?;
     let low = noticed(NOTICED_MAX, || {
         let page = ground.watch.page_since(at, began)?;
-        (page.disk_low || page.trouble.contains("disk")).then_some(page.trouble)
+        (page.disk_low || page.error.contains("disk")).then_some(page.error)
     })
     .await;
     sleep(lasting).await;
@@ -163,13 +163,13 @@ pub(super) async fn disk_full(ground: &Ground<'_>, target: Target, lasting: Dura
     let relieved = Instant::now();
     let back = noticed(NOTICED_MAX, || {
         let page = ground.watch.page_since(at, relieved)?;
-        page.trouble.is_empty().then_some(())
+        page.error.is_empty().then_some(())
     })
     .await;
-    let refused = ground.seen.refusals("STORAGE_FULL") - refused;
+    let rejected = ground.seen.rejections("STORAGE_FULL") - rejected;
     let effect = low.zip(back).map(|(trouble, ())| {
         format!(
-            "{} MiB taken; it said: {trouble}; {refused} writes refused; well again without a restart",
+            "{} MiB taken; it said: {trouble}; {rejected} writes rejected; well again without a restart",
             taken >> 20
         )
     });
@@ -200,7 +200,7 @@ pub(super) async fn sync_fails(ground: &Ground<'_>, target: Target, skip: u64, s
             return Some("nothing, it ended".to_owned());
         }
         let page = ground.watch.page_since(at, since)?;
-        (!page.trouble.is_empty()).then_some(page.trouble)
+        (!page.error.is_empty()).then_some(page.error)
     })
     .await;
     shim.calm()?;

@@ -31,14 +31,14 @@ pub(super) async fn write(shared: Arc<Shared>, writer: Writer, region: usize, mu
         let row = row(region, device, shared.now() / ROW_NANOS);
         let id = shared.recorder().next_id();
         // A version that no other write has: the operation's number.
-        let version = i64::try_from(id).expect("a run has fewer operations");
+        let timestamp = i64::try_from(id).expect("a run has fewer operations");
         let value = value('r', id);
         let action = Action::Write {
-            mutations: COLUMNS.iter().map(|q| put(q, version, &value)).collect(),
+            mutations: COLUMNS.iter().map(|q| put(q, timestamp, &value)).collect(),
         };
         let mutation = COLUMNS
             .iter()
-            .fold(RowMutation::new(&row), |row, q| row.put(FAMILY, q, version, &value));
+            .fold(RowMutation::new(&row), |row, q| row.put(FAMILY, q, timestamp, &value));
         let ask = async { writer.write(mutation).await?.await };
         shared.operate(&who, row.as_bytes(), id, action, ask, |_| None).await;
     }

@@ -72,7 +72,7 @@ struct SeenByClients {
     ended: u64,
     succeeded: u64,
     /// Failures by error kind.
-    refusals: BTreeMap<&'static str, u64>,
+    rejections: BTreeMap<&'static str, u64>,
     /// An example of each kind and reason.
     examples: BTreeMap<String, String>,
     /// When each prober was answered, by region and tablet.
@@ -124,14 +124,17 @@ impl Shared {
     }
 
     /// Failures of that kind.
-    pub fn refusals(&self, kind: &str) -> u64 {
-        self.seen.lock().refusals.get(kind).copied().unwrap_or(0)
+    pub fn rejections(&self, kind: &str) -> u64 {
+        self.seen.lock().rejections.get(kind).copied().unwrap_or(0)
     }
 
     /// All failures by kind.
-    pub fn all_refusals(&self) -> BTreeMap<String, u64> {
+    pub fn all_rejections(&self) -> BTreeMap<String, u64> {
         let seen = self.seen.lock();
-        seen.refusals.iter().map(|(kind, n)| ((*kind).to_owned(), *n)).collect()
+        seen.rejections
+            .iter()
+            .map(|(kind, n)| ((*kind).to_owned(), *n))
+            .collect()
     }
 
     /// One example of each kind of failure.
@@ -178,7 +181,7 @@ impl Shared {
 
     fn note_error(&self, error: &ClientError) {
         let mut seen = self.seen.lock();
-        *seen.refusals.entry(error.kind().name()).or_default() += 1;
+        *seen.rejections.entry(error.kind().name()).or_default() += 1;
         let key = format!("{} {}", error.kind().name(), error.reason());
         seen.examples.entry(key).or_insert_with(|| error.to_string());
     }
@@ -256,9 +259,9 @@ pub(crate) fn cells(row: &Row) -> Vec<Cell> {
     let cell = |c: &tidemark_client::Cell| Cell {
         family: c.family.to_string(),
         qualifier: (&c.qualifier).into(),
-        version: c.version,
+        timestamp: c.timestamp,
         value: (&c.value).into(),
-        stamp: None,
+        commit_ts: None,
     };
     row.cells.iter().map(cell).collect()
 }
@@ -274,8 +277,8 @@ pub(crate) fn value(kind: char, id: u64) -> String {
 }
 
 /// A put of the history and of the client in one.
-pub(crate) fn put(qualifier: &str, version: i64, value: &str) -> Mutation {
-    Mutation::put(FAMILY, qualifier, version, value)
+pub(crate) fn put(qualifier: &str, timestamp: i64, value: &str) -> Mutation {
+    Mutation::put(FAMILY, qualifier, timestamp, value)
 }
 
 /// A client of one region.

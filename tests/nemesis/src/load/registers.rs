@@ -9,12 +9,12 @@ use crate::plan::REGIONS;
 use rand::Rng;
 use std::sync::Arc;
 use tidemark_checkers::history::{Action, Column, Mutation, Nanos, Predicate, Seen};
-use tidemark_client::{Client, CompareOp, Filter, Row, RowMutation, Rule, Table, VersionRange};
+use tidemark_client::{Client, CompareOp, Filter, Row, RowMutation, Rule, Table, TimestampRange};
 
 /// The column of a register.
 const VALUE: &str = "v";
 /// Every put of a register is of this version: later ones replace earlier ones.
-const VERSION: i64 = 1;
+const TIMESTAMP: i64 = 1;
 /// The column of a counter.
 const COUNT: &str = "n";
 /// Rows at a time.
@@ -91,9 +91,9 @@ async fn read(shared: &Shared, who: &Who, table: &Table, row: &str, id: u64) -> 
 async fn write(shared: &Shared, who: &Who, table: &Table, row: &str, id: u64) {
     let value = value('w', id);
     let action = Action::Write {
-        mutations: vec![put(VALUE, VERSION, &value)],
+        mutations: vec![put(VALUE, TIMESTAMP, &value)],
     };
-    let ask = table.put(row, FAMILY, VALUE, VERSION, &value);
+    let ask = table.put(row, FAMILY, VALUE, TIMESTAMP, &value);
     shared.operate(who, row.as_bytes(), id, action, ask, |_| None).await;
 }
 
@@ -106,7 +106,7 @@ async fn swap(shared: &Shared, who: &Who, table: &Table, row: &str, id: u64, exp
             column: column(VALUE),
             value: (&expected).into(),
         },
-        on_match: vec![put(VALUE, VERSION, &value)],
+        on_match: vec![put(VALUE, TIMESTAMP, &value)],
         on_mismatch: Vec::new(),
     };
     let filter = Filter::new()
@@ -114,7 +114,7 @@ async fn swap(shared: &Shared, who: &Who, table: &Table, row: &str, id: u64, exp
         .qualifiers([VALUE])
         .latest(1)
         .value(CompareOp::Equal, &expected);
-    let on_match = RowMutation::new(row).put(FAMILY, VALUE, VERSION, &value);
+    let on_match = RowMutation::new(row).put(FAMILY, VALUE, TIMESTAMP, &value);
     let ask = table.check_and_mutate(row, Some(filter), on_match, RowMutation::new(row));
     let matched = |matched: &bool| Some(Seen::Matched(*matched));
     shared.operate(who, row.as_bytes(), id, action, ask, matched).await;
@@ -123,10 +123,10 @@ async fn swap(shared: &Shared, who: &Who, table: &Table, row: &str, id: u64, exp
 async fn delete(shared: &Shared, who: &Who, table: &Table, row: &str, id: u64) {
     let action = Action::Write {
         mutations: vec![Mutation::DeleteRow {
-            versions: Default::default(),
+            timestamps: Default::default(),
         }],
     };
-    let ask = table.mutate_row(RowMutation::new(row).delete_row(VersionRange::ALL));
+    let ask = table.mutate_row(RowMutation::new(row).delete_row(TimestampRange::ALL));
     shared.operate(who, row.as_bytes(), id, action, ask, |_| None).await;
 }
 

@@ -6,14 +6,14 @@ use futures::TryStreamExt;
 use rand::Rng;
 use std::sync::Arc;
 use tidemark_checkers::history::{Action, Mutation, Nanos, Seen, SeenRow};
-use tidemark_client::{Client, Row, RowMutation, RowRange, ScanRequest, Table, VersionRange};
+use tidemark_client::{Client, Row, RowMutation, RowRange, ScanRequest, Table, TimestampRange};
 
 /// Rows at a time, in both tablets.
 const ROWS: [&str; 3] = ["both-0", "both-1", "rival-2"];
 /// Columns that are written together.
 const COLUMNS: [&str; 2] = ["a", "b"];
 /// The one version.
-const VERSION: i64 = 1;
+const TIMESTAMP: i64 = 1;
 /// A row is used that long.
 const ROW_NANOS: Nanos = 5_000_000_000;
 
@@ -61,18 +61,18 @@ async fn read(shared: &Shared, who: &Who, table: &Table, row: &str) {
 
 fn overwrite(row: &str, id: u64) -> (Vec<Mutation>, RowMutation) {
     let value = value('x', id);
-    let mutations = COLUMNS.iter().map(|q| put(q, VERSION, &value)).collect();
+    let mutations = COLUMNS.iter().map(|q| put(q, TIMESTAMP, &value)).collect();
     let mutation = COLUMNS
         .iter()
-        .fold(RowMutation::new(row), |row, q| row.put(FAMILY, q, VERSION, &value));
+        .fold(RowMutation::new(row), |row, q| row.put(FAMILY, q, TIMESTAMP, &value));
     (mutations, mutation)
 }
 
 fn delete(row: &str) -> (Vec<Mutation>, RowMutation) {
     let mutations = vec![Mutation::DeleteRow {
-        versions: Default::default(),
+        timestamps: Default::default(),
     }];
-    (mutations, RowMutation::new(row).delete_row(VersionRange::ALL))
+    (mutations, RowMutation::new(row).delete_row(TimestampRange::ALL))
 }
 
 /// Scans the rows that are fought over: each of them must be whole.

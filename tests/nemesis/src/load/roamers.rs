@@ -34,13 +34,13 @@ pub(super) async fn write(shared: Arc<Shared>, client: Client, home: usize, mut 
     let row = format!("roam-{}", REGIONS[home]);
     while pace.turn().await {
         let id = shared.recorder().next_id();
-        let version = i64::try_from(id).expect("a run has fewer operations");
+        let timestamp = i64::try_from(id).expect("a run has fewer operations");
         let value = value('m', id);
         let action = Action::Write {
-            mutations: vec![put("m", version, &value)],
+            mutations: vec![put("m", timestamp, &value)],
         };
         let mut operation = Operation::begun(id, pace.client, REGIONS[home], TELEMETRY, &row, action, shared.now());
-        let answer = table.put(&row, FAMILY, "m", version, &value).await;
+        let answer = table.put(&row, FAMILY, "m", timestamp, &value).await;
         operation.returned = Some(shared.now());
         match answer {
             Ok(written) => {

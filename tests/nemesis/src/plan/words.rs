@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn where_clocks_are_a_subject_no_two_agree_and_all_stamp() {
+    fn where_clocks_are_a_subject_no_two_agree_and_all_commit_ts() {
         for seed in 0..20 {
             let wrong = plan(&format!("--profile clock --seed {seed}"));
             assert!(wrong.offset_max_ms() <= 100, "{:?}", wrong.offsets_ms);

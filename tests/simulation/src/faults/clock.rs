@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::limits::MAX_SKEW_MS;
-use tidemark_base::{Stamp, TabletId};
+use tidemark_base::{CommitTs, TabletId};
 use tidemark_runtime::Clock;
 
 /// What a node logs when it does not trust its clock.
@@ -37,7 +37,7 @@ pub(super) struct WrongClock {
     said_before: usize,
     said: usize,
     /// The last stamp of each tablet that it was seen to lead, and since when.
-    led: BTreeMap<TabletId, (Stamp, Duration)>,
+    led: BTreeMap<TabletId, (CommitTs, Duration)>,
     stamped: u64,
     /// Since when it could know that it is wrong.
     comparable_since: Option<Duration>,
@@ -83,7 +83,7 @@ impl WrongClock {
     pub(super) fn look(&mut self, now: Duration, reaches_all: bool) {
         self.looked = now;
         if self.off_by_ms() <= MAX_SKEW_MS + MEASURED_WITHIN_MS {
-            self.look_at_stamps();
+            self.look_at_commit_timestamps();
             return;
         }
         self.said = said(&self.site.name).saturating_sub(self.said_before);
@@ -93,7 +93,7 @@ impl WrongClock {
         self.had_time |= since.is_some_and(|since| now - since > COMPARED_WITHIN);
     }
 
-    fn look_at_stamps(&mut self) {
+    fn look_at_commit_timestamps(&mut self) {
         // Where neighbours are skewed the other way it may still be too much.
         self.said = said(&self.site.name).saturating_sub(self.said_before);
         for tablet in self.site.tablets() {
@@ -103,9 +103,9 @@ impl WrongClock {
                 self.led.remove(&id);
                 continue;
             }
-            let stamp = tablet.replication_state().last_stamp;
-            let (before, since) = *self.led.entry(id).or_insert((stamp, self.looked));
-            self.stamped += u64::from(before < stamp);
+            let commit_ts = tablet.replication_state().last_commit_ts;
+            let (before, since) = *self.led.entry(id).or_insert((commit_ts, self.looked));
+            self.stamped += u64::from(before < commit_ts);
             // Where nobody has reason to elect anew, a node may lead nothing that anybody writes, to the end.
             let is_written = WRITTEN.iter().any(|row| descriptor.range.contains(row.as_bytes()));
             let long = self.looked - since > COMPARED_WITHIN;

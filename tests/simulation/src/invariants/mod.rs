@@ -4,11 +4,11 @@
 //! remembered.
 
 mod applied_committed;
+mod commit_ts_monotonic;
 mod committed_quorum;
 mod election_safety;
 #[cfg(test)]
 mod made_up;
-mod stamps_rise;
 mod state_hash;
 mod watermark_truth;
 
@@ -103,7 +103,7 @@ impl Invariants {
                 Box::new(applied_committed::AppliedCommitted::default()),
                 Box::new(committed_quorum::CommittedQuorum::default()),
                 Box::new(state_hash::StateHash::default()),
-                Box::new(stamps_rise::StampsRise::new(recorder)),
+                Box::new(commit_ts_monotonic::CommitTsMonotonic::new(recorder)),
                 Box::new(watermark_truth::WatermarkTruth::default()),
             ],
             counts: BTreeMap::new(),

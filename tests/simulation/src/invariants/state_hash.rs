@@ -64,7 +64,7 @@ fn hash(tablet: &Tablet) -> Result<u64> {
         .map_err(|e| anyhow!("{e}"))?;
     let mut hash = Xxh3::new();
     hash.update(&digest.content_hash.to_le_bytes());
-    hash.update(&digest.stamps_hash.to_le_bytes());
+    hash.update(&digest.commit_ts_hash.to_le_bytes());
     let records = engine.state_scan(b"", b"", RECORDS_MAX).map_err(|e| anyhow!("{e}"))?;
     for (key, value) in records {
         hash.update(&(key.len() as u64).to_le_bytes());

@@ -14,14 +14,14 @@ use super::{Invariant, Replica};
 use anyhow::{Result, anyhow, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use tidemark_base::row_entry::{Fact, OwnedScope};
-use tidemark_base::{RegionId, RowRange, Stamp, TombstoneRef};
+use tidemark_base::row_entry::{OwnedScope, RowEntry};
+use tidemark_base::{CommitTs, RegionId, RowRange, TombstoneRef};
 use tidemark_tablet::{ReplicationState, StreamId};
 
 #[derive(Default)]
 pub(super) struct WatermarkTruth {
     /// What the tablets held at the look before: a replica that lags may be all that is seen of one now.
-    before: Vec<Fact>,
+    before: Vec<RowEntry>,
     /// Tablets that were seen, and up to which entry one of their replicas had applied.
     furthest: BTreeMap<StreamId, Option<u64>>,
 }
@@ -34,7 +34,7 @@ struct Seen {
     range: RowRange,
     applied: Option<u64>,
     state: Arc<ReplicationState>,
-    facts: Vec<Fact>,
+    row_entries: Vec<RowEntry>,
 }
 
 impl Invariant for WatermarkTruth {
@@ -59,7 +59,7 @@ impl Invariant for WatermarkTruth {
                 range: tablet.descriptor().range.clone(),
                 applied: replica.applied.map(|applied| applied.index),
                 state: tablet.replication_state(),
-                facts: tablet.engine().facts().map_err(|e| anyhow!("{e}"))?,
+                row_entries: tablet.engine().row_entries().map_err(|e| anyhow!("{e}"))?,
             });
         }
         self.judge(all)
@@ -83,28 +83,32 @@ impl WatermarkTruth {
         };
         let origins: BTreeSet<usize> = origins.into_values().collect();
         let kept = all.into_iter().enumerate().filter(|(n, _)| origins.contains(n));
-        self.before = kept.flat_map(|(_, seen)| seen.facts).collect();
+        self.before = kept.flat_map(|(_, seen)| seen.row_entries).collect();
         Ok(compared)
     }
 
     fn compare(&self, all: &[Seen], origins: &BTreeMap<StreamId, usize>) -> Result<u64> {
         let mut compared = 0;
-        let now = origins.values().flat_map(|n| &all[*n].facts);
-        let everywhere: Vec<&Fact> = now.chain(&self.before).collect();
+        let now = origins.values().flat_map(|n| &all[*n].row_entries);
+        let everywhere: Vec<&RowEntry> = now.chain(&self.before).collect();
         for seen in all.iter().filter(|seen| !seen.state.streams.is_empty()) {
-            let known: BTreeSet<&Fact> = seen.facts.iter().collect();
+            let known: BTreeSet<&RowEntry> = seen.row_entries.iter().collect();
             for (stream, at) in &seen.state.streams {
                 let Some(origin) = origins.get(stream) else { continue };
                 let range = seen.range.intersect(&at.range);
-                for fact in &all[*origin].facts {
-                    let stamp = stamp(fact);
-                    if stamp.region != stream.region || stamp.hlc > at.complete_hlc || !rows(fact).overlaps(&range) {
+                for row_entry in &all[*origin].row_entries {
+                    let commit_ts = commit_ts(row_entry);
+                    if commit_ts.region != stream.region
+                        || commit_ts.hlc > at.complete_hlc
+                        || !rows(row_entry).overlaps(&range)
+                    {
                         continue;
                     }
                     compared += 1;
                     ensure!(
-                        known.contains(fact) || may_be_forgotten(fact, everywhere.iter().copied().chain(&seen.facts)),
-                        "{} {}: the stream of tablet {} of region {} is complete to {}, and {fact:?} is not there",
+                        known.contains(row_entry)
+                            || may_be_forgotten(row_entry, everywhere.iter().copied().chain(&seen.row_entries)),
+                        "{} {}: the stream of tablet {} of region {} is complete to {}, and {row_entry:?} is not there",
                         seen.who,
                         seen.tablet,
                         stream.tablet,
@@ -132,53 +136,53 @@ fn origins(all: &[Seen]) -> BTreeMap<StreamId, usize> {
 }
 
 /// Garbage: a tombstone behind the stable cut, or a cell that some fact hides.
-fn may_be_forgotten<'a>(fact: &Fact, mut all: impl Iterator<Item = &'a Fact>) -> bool {
-    let Fact::Cell {
+fn may_be_forgotten<'a>(row_entry: &RowEntry, mut all: impl Iterator<Item = &'a RowEntry>) -> bool {
+    let RowEntry::Cell {
         row,
         family,
         qualifier,
-        version,
-        stamp,
+        timestamp,
+        commit_ts,
         ..
-    } = fact
+    } = row_entry
     else {
         return true;
     };
     all.any(|other| match other {
-        Fact::Cell {
+        RowEntry::Cell {
             row: r,
             family: f,
             qualifier: q,
-            version: v,
-            stamp: s,
+            timestamp: v,
+            commit_ts: s,
             ..
-        } => (r, f, q, v) == (row, family, qualifier, version) && s > stamp,
-        Fact::Tombstone {
+        } => (r, f, q, v) == (row, family, qualifier, timestamp) && s > commit_ts,
+        RowEntry::Tombstone {
             row: first,
             scope,
-            versions,
-            stamp: s,
+            timestamps,
+            commit_ts: s,
         } => {
             let tombstone = TombstoneRef {
                 row: first,
                 scope: scope.borrow(),
-                versions: *versions,
-                stamp: *s,
+                timestamps: *timestamps,
+                commit_ts: *s,
             };
-            s > stamp && tombstone.covers(row, *family, qualifier, *version)
+            s > commit_ts && tombstone.covers(row, *family, qualifier, *timestamp)
         }
     })
 }
 
-fn stamp(fact: &Fact) -> Stamp {
-    match fact {
-        Fact::Cell { stamp, .. } | Fact::Tombstone { stamp, .. } => *stamp,
+fn commit_ts(row_entry: &RowEntry) -> CommitTs {
+    match row_entry {
+        RowEntry::Cell { commit_ts, .. } | RowEntry::Tombstone { commit_ts, .. } => *commit_ts,
     }
 }
 
-fn rows(fact: &Fact) -> RowRange {
-    match fact {
-        Fact::Tombstone {
+fn rows(row_entry: &RowEntry) -> RowRange {
+    match row_entry {
+        RowEntry::Tombstone {
             row,
             scope: OwnedScope::RowRange { end },
             ..
@@ -186,14 +190,14 @@ fn rows(fact: &Fact) -> RowRange {
             start: row.clone(),
             end: end.clone(),
         },
-        Fact::Cell { row, .. } | Fact::Tombstone { row, .. } => RowRange::row(row),
+        RowEntry::Cell { row, .. } | RowEntry::Tombstone { row, .. } => RowRange::row(row),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidemark_base::{FamilyId, VersionRange};
+    use tidemark_base::{FamilyId, TimestampRange};
     use tidemark_tablet::StreamState;
 
     const ORIGIN: StreamId = StreamId {
@@ -201,51 +205,51 @@ mod tests {
         tablet: 2,
     };
 
-    fn at(hlc: u64, region: u16) -> Stamp {
-        Stamp {
+    fn at(hlc: u64, region: u16) -> CommitTs {
+        CommitTs {
             epoch: 0,
             hlc,
             region: RegionId(region),
         }
     }
 
-    fn cell(row: &'static str, stamp: Stamp) -> Fact {
-        Fact::Cell {
+    fn cell(row: &'static str, commit_ts: CommitTs) -> RowEntry {
+        RowEntry::Cell {
             row: row.into(),
             family: FamilyId(1),
             qualifier: "q".into(),
-            version: 1,
-            stamp,
+            timestamp: 1,
+            commit_ts,
             value: "v".into(),
         }
     }
 
-    fn delete(row: &'static str, stamp: Stamp) -> Fact {
-        Fact::Tombstone {
+    fn delete(row: &'static str, commit_ts: CommitTs) -> RowEntry {
+        RowEntry::Tombstone {
             row: row.into(),
             scope: OwnedScope::Row,
-            versions: VersionRange::ALL,
-            stamp,
+            timestamps: TimestampRange::ALL,
+            commit_ts,
         }
     }
 
-    fn seen(who: &str, tablet: StreamId, applied: u64, facts: Vec<Fact>) -> Seen {
+    fn seen(who: &str, tablet: StreamId, applied: u64, row_entries: Vec<RowEntry>) -> Seen {
         Seen {
             who: who.to_owned(),
             tablet,
             range: RowRange::all(),
             applied: Some(applied),
             state: Arc::default(),
-            facts,
+            row_entries,
         }
     }
 
-    fn origin(facts: Vec<Fact>) -> Seen {
-        seen("e1", ORIGIN, 9, facts)
+    fn origin(row_entries: Vec<RowEntry>) -> Seen {
+        seen("e1", ORIGIN, 9, row_entries)
     }
 
     /// A peer that has everything of the origin through hlc 5, as it says.
-    fn peer(facts: Vec<Fact>) -> Seen {
+    fn peer(row_entries: Vec<RowEntry>) -> Seen {
         let (region, tablet) = (RegionId(2), 3);
         let stream = StreamState {
             range: RowRange::all(),
@@ -262,25 +266,25 @@ mod tests {
         };
         Seen {
             state: Arc::new(state),
-            ..seen("w1", StreamId { region, tablet }, 9, facts)
+            ..seen("w1", StreamId { region, tablet }, 9, row_entries)
         }
     }
 
     #[test]
     fn what_is_complete_is_there_and_what_comes_later_may_be() {
-        let facts = vec![cell("a", at(4, 1)), cell("b", at(5, 1)), cell("c", at(6, 1))];
-        let there = facts[..2].to_vec();
-        let judged = WatermarkTruth::default().judge(vec![origin(facts), peer(there)]);
+        let row_entries = vec![cell("a", at(4, 1)), cell("b", at(5, 1)), cell("c", at(6, 1))];
+        let there = row_entries[..2].to_vec();
+        let judged = WatermarkTruth::default().judge(vec![origin(row_entries), peer(there)]);
         assert_eq!(judged.unwrap(), 2);
     }
 
     #[test]
-    fn a_fact_that_is_missing_is_found() {
-        let facts = vec![cell("a", at(4, 1)), cell("b", at(5, 1))];
-        let there = facts[..1].to_vec();
+    fn a_row_entry_that_is_missing_is_found() {
+        let row_entries = vec![cell("a", at(4, 1)), cell("b", at(5, 1))];
+        let there = row_entries[..1].to_vec();
         // A replica of the origin that lags does not hide it.
         let late = seen("e2", ORIGIN, 3, Vec::new());
-        let judged = WatermarkTruth::default().judge(vec![late, origin(facts), peer(there)]);
+        let judged = WatermarkTruth::default().judge(vec![late, origin(row_entries), peer(there)]);
         let error = judged.unwrap_err().to_string();
         assert!(error.contains("w1 r2/tablet-3: the stream of tablet 2"), "{error}");
         assert!(
@@ -291,14 +295,14 @@ mod tests {
 
     #[test]
     fn garbage_may_be_missing() {
-        let facts = || vec![cell("a", at(4, 1)), delete("a", at(3, 1))];
+        let row_entries = || vec![cell("a", at(4, 1)), delete("a", at(3, 1))];
         for newer in [cell("a", at(7, 2)), delete("a", at(7, 2))] {
-            let judged = WatermarkTruth::default().judge(vec![origin(facts()), peer(vec![newer])]);
+            let judged = WatermarkTruth::default().judge(vec![origin(row_entries()), peer(vec![newer])]);
             assert_eq!(judged.unwrap(), 2);
         }
         // What hides another row, or is older, makes no garbage.
         for other in [delete("b", at(7, 2)), delete("a", at(2, 2))] {
-            let judged = WatermarkTruth::default().judge(vec![origin(facts()), peer(vec![other])]);
+            let judged = WatermarkTruth::default().judge(vec![origin(row_entries()), peer(vec![other])]);
             assert!(judged.is_err());
         }
     }
@@ -310,13 +314,13 @@ mod tests {
             region: RegionId(3),
             tablet: 2,
         };
-        let facts = || vec![cell("a", at(4, 1))];
-        let with_third = |held| vec![origin(facts()), peer(Vec::new()), seen("n1", third, 1, held)];
+        let row_entries = || vec![cell("a", at(4, 1))];
+        let with_third = |held| vec![origin(row_entries()), peer(Vec::new()), seen("n1", third, 1, held)];
         let newer = vec![cell("a", at(7, 3))];
         assert_eq!(invariant.judge(with_third(newer)).unwrap(), 1);
         // What it held at the look before counts as well; longer ago it does not.
         assert_eq!(invariant.judge(with_third(Vec::new())).unwrap(), 1);
-        let without = vec![origin(facts()), peer(Vec::new())];
+        let without = vec![origin(row_entries()), peer(Vec::new())];
         assert_eq!(invariant.judge(without).unwrap(), 0);
         assert!(invariant.judge(with_third(Vec::new())).is_err());
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 use tidemark_base::{
-    BatchBuilder, Error, FamilyId, NodeId, PackedBatch, Reason, RegionId, Result, RowRange, Stamp, TableSchema,
+    BatchBuilder, CommitTs, Error, FamilyId, NodeId, PackedBatch, Reason, RegionId, Result, RowRange, TableSchema,
     TabletId,
 };
 use tidemark_catalog::{
@@ -23,7 +23,7 @@ use tidemark_replication::{
     LinkReport, NodeReport, PeerConnector, PeerIdentity, PeerLink, PrepareTable, Prepared, RegionIdentity,
     ReleaseTable, ReplicationSettings, Replicator, ReplicatorOptions, Ship, Shipped, TabletAccess,
 };
-use tidemark_runtime::{Clock, ClockVerdict, Entropy, Metrics, SharedClock, SystemClock, Tasks};
+use tidemark_runtime::{Clock, ClockVerdict, Metrics, RngSource, SharedClock, SystemClock, Tasks};
 use tidemark_tablet::storage::factory::MemoryFactory;
 use tidemark_tablet::{Tablet, TabletDescriptor, TabletOptions, TabletSettings};
 
@@ -117,7 +117,7 @@ pub struct Wire {
 pub struct Wires {
     regions: RwLock<BTreeMap<String, Replicator>>,
     wires: Mutex<BTreeMap<(String, String), Arc<Wire>>>,
-    entropy: Entropy,
+    rng_source: RngSource,
 }
 
 impl Wires {
@@ -125,7 +125,7 @@ impl Wires {
         Arc::new(Wires {
             regions: RwLock::default(),
             wires: Mutex::default(),
-            entropy: Entropy::from_seed(seed),
+            rng_source: RngSource::from_seed(seed),
         })
     }
 
@@ -193,7 +193,7 @@ impl PeerLink for TestLink {
     async fn ship(&self, ship: Ship) -> Result<Shipped> {
         let delay_ms_max = self.wire.delay_ms_max.load(Ordering::Relaxed);
         if delay_ms_max > 0 {
-            let delay_ms = self.wires.entropy.range(0..delay_ms_max);
+            let delay_ms = self.wires.rng_source.range(0..delay_ms_max);
             tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         }
         while self.wire.hold.load(Ordering::Relaxed) {
@@ -231,7 +231,7 @@ pub struct Region {
     pub replicator: Replicator,
     pub clock: Arc<SkewedClock>,
     pub metrics: Metrics,
-    entropy: Entropy,
+    rng_source: RngSource,
     host: Host,
     tasks: Tasks,
     _dir: tempfile::TempDir,
@@ -271,7 +271,7 @@ impl Region {
         settings: ReplicationSettings,
     ) -> Region {
         let dir = tempfile::tempdir().unwrap();
-        let entropy = Entropy::from_seed(u64::from(number));
+        let rng_source = RngSource::from_seed(u64::from(number));
         let clock = Arc::new(SkewedClock {
             system: SystemClock::new(),
             skew_micros: AtomicI64::new(0),
@@ -284,7 +284,7 @@ impl Region {
             snapshot_dir: dir.path().join("snapshots"),
             transport: network.transport(NODE),
             settings: consensus(),
-            entropy: tidemark_runtime::Entropy::from_os(),
+            rng_source: tidemark_runtime::RngSource::from_os(),
         })
         .await
         .unwrap();
@@ -297,7 +297,7 @@ impl Region {
             region: RegionId(number),
             node: NODE,
             clock: shared.clone(),
-            entropy: entropy.fork(),
+            rng_source: rng_source.fork(),
             forward: Arc::new(Alone),
             voters: BTreeSet::from([NODE]),
         })
@@ -323,7 +323,7 @@ impl Region {
                 wires: wires.clone(),
             }),
             clock: shared,
-            entropy: entropy.fork(),
+            rng_source: rng_source.fork(),
             tasks: tasks.clone(),
             metrics: metrics.clone(),
             settings,
@@ -337,7 +337,7 @@ impl Region {
             replicator,
             clock,
             metrics,
-            entropy,
+            rng_source,
             host,
             tasks,
             _dir: dir,
@@ -374,7 +374,7 @@ impl Region {
 
     pub async fn create_table(&self, table: &str, families: &[&str], split_at: &[&str]) {
         let create = Command::CreateTable {
-            request_id: RequestId::random(&self.entropy),
+            request_id: RequestId::random(&self.rng_source),
             name: table.to_owned(),
             families: families.iter().map(|name| FamilySpec::new(*name)).collect(),
             split_at: split_at
@@ -404,7 +404,7 @@ impl Region {
 
     async fn alter(&self, table: &str, add: Vec<FamilySpec>, set: Vec<FamilySpec>, drop: &[&str]) {
         let alter = Command::AlterTable {
-            request_id: RequestId::random(&self.entropy),
+            request_id: RequestId::random(&self.rng_source),
             name: table.to_owned(),
             add,
             set,
@@ -444,7 +444,7 @@ impl Region {
     }
 
     /// Writes a batch whose rows all lie in one tablet, retrying what may pass; the stamp of its first row.
-    pub async fn write(&self, table: &str, batch: &PackedBatch) -> Stamp {
+    pub async fn write(&self, table: &str, batch: &PackedBatch) -> CommitTs {
         let key = batch.rows().next().unwrap().key().to_vec();
         let deadline = self.clock.monotonic() + PATIENCE;
         loop {
@@ -456,7 +456,7 @@ impl Region {
             match written {
                 Ok(outcome) => {
                     assert!(outcome.failures.is_empty(), "{:?}", outcome.failures);
-                    return outcome.first_stamp.expect("rows were written");
+                    return outcome.first_commit_ts.expect("rows were written");
                 }
                 Err(error) if error.kind().is_retryable() && self.clock.monotonic() < deadline => {
                     tokio::time::sleep(Duration::from_millis(10)).await;
@@ -467,20 +467,20 @@ impl Region {
     }
 
     /// Writes one cell.
-    pub async fn put(&self, table: &str, row: &str, family: &str, value: &str) -> Stamp {
+    pub async fn put(&self, table: &str, row: &str, family: &str, value: &str) -> CommitTs {
         self.write(table, &cell(row, family, value)).await
     }
 
     /// Every visible cell: row, family, qualifier, version, value.
     pub fn cells(&self, table: &str) -> oracle::Cells {
-        oracle::visible(self.facts(table))
+        oracle::visible(self.row_entries(table))
     }
 
-    pub fn facts(&self, table: &str) -> Vec<tidemark_base::row_entry::Fact> {
+    pub fn row_entries(&self, table: &str) -> Vec<tidemark_base::row_entry::RowEntry> {
         let tablets = self.tablets(table);
         tablets
             .iter()
-            .flat_map(|tablet| tablet.engine().facts().unwrap())
+            .flat_map(|tablet| tablet.engine().row_entries().unwrap())
             .collect()
     }
 
@@ -491,7 +491,7 @@ impl Region {
             let digest = tablet.digest(RowRange::all(), 0, ()).await.unwrap();
             sum.0 += digest.cells;
             sum.1 = sum.1.wrapping_add(digest.content_hash);
-            sum.2 = sum.2.wrapping_add(digest.stamps_hash);
+            sum.2 = sum.2.wrapping_add(digest.commit_ts_hash);
         }
         sum
     }
@@ -597,7 +597,7 @@ async fn keep_tablets(
 /// Settings of tablets for tests: closes come fast.
 pub fn tablet_settings() -> TabletSettings {
     TabletSettings {
-        close_interval_ms: 50,
+        closed_timestamp_interval_ms: 50,
         ..TabletSettings::default()
     }
 }
@@ -660,7 +660,7 @@ async fn settled(table: &str, regions: &[&Region]) -> bool {
         let links = region.replicator.status(Some(table), false).await.unwrap();
         if links
             .iter()
-            .any(|link| link.outgoing.lag_ms > 0 || !link.outgoing.lag_known)
+            .any(|link| link.outgoing.lag_ms > 0 || !link.outgoing.lag_exact)
         {
             return false;
         }

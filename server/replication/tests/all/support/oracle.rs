@@ -1,7 +1,7 @@
 //! What a table must hold, in the form that these tests compare: the oracle over acknowledged facts.
 
 use std::collections::BTreeMap;
-use tidemark_base::row_entry::Fact;
+use tidemark_base::row_entry::RowEntry;
 use tidemark_oracle::Oracle;
 
 /// Row, family, qualifier, version.
@@ -10,9 +10,9 @@ type Coordinate = (Vec<u8>, u32, Vec<u8>, i64);
 pub type Cells = BTreeMap<Coordinate, Vec<u8>>;
 
 /// What is visible of a set of facts in families without limits.
-pub fn visible(facts: Vec<Fact>) -> Cells {
+pub fn visible(row_entries: Vec<RowEntry>) -> Cells {
     let mut oracle = Oracle::new();
-    facts.into_iter().for_each(|fact| oracle.add(fact));
+    row_entries.into_iter().for_each(|row_entry| oracle.add(row_entry));
     assert_eq!(
         oracle.corruption(),
         None,
@@ -22,7 +22,7 @@ pub fn visible(facts: Vec<Fact>) -> Cells {
     cells
         .map(|c| {
             (
-                (c.row.to_vec(), c.family.0, c.qualifier.to_vec(), c.version),
+                (c.row.to_vec(), c.family.0, c.qualifier.to_vec(), c.timestamp),
                 c.value.to_vec(),
             )
         })

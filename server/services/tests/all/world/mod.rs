@@ -21,11 +21,11 @@ use tidemark_proto::v1::data_client::DataClient;
 use tidemark_proto::v1::replication_client::ReplicationClient;
 use tidemark_proto::v1::tables_client::TablesClient;
 use tidemark_replication::{NodeReport, ReplicationSettings, Replicator, ReplicatorOptions, TabletAccess};
-use tidemark_runtime::{ClockVerdict, Entropy, Metrics, Shutdown, SystemClock, Tasks};
+use tidemark_runtime::{ClockVerdict, Metrics, RngSource, Shutdown, SystemClock, Tasks};
 use tidemark_services::data::read::Unconfirmed;
 use tidemark_services::rpc::call::CallMetrics;
 use tidemark_services::{
-    Admission, DiskGuard, LeadingGroup, NodeIdentity, NodeInfo, PeerClients, Pong, RegionClients, ServiceContext,
+    Admission, DiskGuard, LeadingGroup, NodeClients, NodeIdentity, NodeInfo, Pong, RegionClients, ServiceContext,
     TabletDirectory, serve,
 };
 use tidemark_tablet::{MemoryFactory, Tablet, TabletDescriptor, TabletOptions, TabletSettings};
@@ -50,7 +50,7 @@ pub struct Node {
     pub address: String,
     pub context: ServiceContext,
     pub metrics: Metrics,
-    pub facts: Arc<Facts>,
+    pub info: Arc<FakeNodeInfo>,
     tablets: Arc<Tablets>,
     shutdown: Shutdown,
     _dir: tempfile::TempDir,
@@ -127,8 +127,12 @@ impl Node {
         listener: TcpListener,
     ) -> Node {
         let dir = tempfile::tempdir().unwrap();
-        let (clock, entropy, metrics, tasks) =
-            (SystemClock::shared(), Entropy::from_os(), Metrics::new(), Tasks::new());
+        let (clock, rng_source, metrics, tasks) = (
+            SystemClock::shared(),
+            RngSource::from_os(),
+            Metrics::new(),
+            Tasks::new(),
+        );
         let shutdown = Shutdown::new();
         let identity = NodeIdentity {
             cluster: CLUSTER.into(),
@@ -138,9 +142,9 @@ impl Node {
             address: seeds[&id].clone(),
             version: "test".into(),
             // Of its own: a world beside this one may be given the port of a node that was killed here.
-            incarnation: format!("life {:x}", entropy.next_u64()),
+            incarnation: format!("life {:x}", rng_source.next_u64()),
         };
-        let peers = PeerClients::new(identity.clone(), seeds.clone(), Dialer::system());
+        let peers = NodeClients::new(identity.clone(), seeds.clone(), Dialer::system());
         let host = open_host(id, dir.path(), peers.clone()).await;
         let catalog = Catalog::start(CatalogOptions {
             host: host.clone(),
@@ -150,7 +154,7 @@ impl Node {
             region,
             node: id,
             clock: clock.clone(),
-            entropy: entropy.fork(),
+            rng_source: rng_source.fork(),
             forward: peers.clone(),
             voters: seeds.keys().copied().collect(),
         })
@@ -169,12 +173,12 @@ impl Node {
             tablets: tablets.clone(),
             peers: RegionClients::new(identity.clone(), Dialer::system()),
             clock: clock.clone(),
-            entropy: entropy.fork(),
+            rng_source: rng_source.fork(),
             tasks: tasks.clone(),
             metrics: metrics.clone(),
             settings: ReplicationSettings::default(),
         });
-        let facts = Arc::new(Facts {
+        let info = Arc::new(FakeNodeInfo {
             tablets: tablets.clone(),
             disk_low: AtomicBool::new(false),
         });
@@ -186,13 +190,13 @@ impl Node {
             peers,
             clock_verdict: ClockVerdict::new(clock.clone()),
             clock: clock.clone(),
-            entropy,
-            admission: Arc::new(Admission::new(64 << 20, SCANS_MAX, facts.clone())),
+            rng_source,
+            admission: Arc::new(Admission::new(64 << 20, SCANS_MAX, info.clone())),
             unconfirmed: Unconfirmed::default(),
             calls: CallMetrics::new(&metrics),
             identity,
             host: host.clone(),
-            node_info: facts.clone(),
+            node_info: info.clone(),
         };
         tasks.spawn("grpc", serve(listener, context.clone(), shutdown.clone()));
         let kit = Kit {
@@ -207,7 +211,7 @@ impl Node {
             address: seeds[&id].clone(),
             context,
             metrics,
-            facts,
+            info,
             tablets,
             shutdown,
             _dir: dir,
@@ -291,7 +295,7 @@ impl Node {
     }
 }
 
-async fn open_host(node: NodeId, dir: &Path, peers: Arc<PeerClients>) -> Host {
+async fn open_host(node: NodeId, dir: &Path, peers: Arc<NodeClients>) -> Host {
     let options = HostOptions {
         node,
         log: MemoryLog::new(),
@@ -303,7 +307,7 @@ async fn open_host(node: NodeId, dir: &Path, peers: Arc<PeerClients>) -> Host {
             election_timeout_max_ms: 2_000,
             ..ConsensusSettings::default()
         },
-        entropy: tidemark_runtime::Entropy::from_os(),
+        rng_source: tidemark_runtime::RngSource::from_os(),
     };
     Host::open(options).await.unwrap()
 }
@@ -321,7 +325,7 @@ pub struct Tablets {
     node: NodeId,
     catalog: Catalog,
     running: RwLock<BTreeMap<TabletId, Tablet>>,
-    peers: Arc<PeerClients>,
+    peers: Arc<NodeClients>,
     leaders: Leaders,
 }
 
@@ -442,12 +446,12 @@ impl TabletAccess for Tablets {
 }
 
 /// What a node says of itself.
-pub struct Facts {
+pub struct FakeNodeInfo {
     tablets: Arc<Tablets>,
     pub disk_low: AtomicBool,
 }
 
-impl NodeInfo for Facts {
+impl NodeInfo for FakeNodeInfo {
     fn pong(&self) -> Pong {
         let all = self.tablets.all();
         let leading = all
@@ -469,7 +473,7 @@ impl NodeInfo for Facts {
     }
 }
 
-impl DiskGuard for Facts {
+impl DiskGuard for FakeNodeInfo {
     fn is_low(&self) -> bool {
         self.disk_low.load(Ordering::Relaxed)
     }

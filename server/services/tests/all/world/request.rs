@@ -24,21 +24,21 @@ pub fn create(name: &str, split_at: &[&str]) -> v1::CreateTableRequest {
 }
 
 /// One put of one row.
-pub fn put(row: &str, family: &str, qualifier: &str, version: i64, value: &str) -> v1::RowMutation {
+pub fn put(row: &str, family: &str, qualifier: &str, timestamp: i64, value: &str) -> v1::RowMutation {
     v1::RowMutation {
         row: row.to_owned().into(),
-        mutations: vec![put_cell(family, qualifier, Some(version), value)],
+        mutations: vec![put_cell(family, qualifier, Some(timestamp), value)],
         delete_range: None,
     }
 }
 
 /// A put without its row.
-pub fn put_cell(family: &str, qualifier: &str, version: Option<i64>, value: &str) -> v1::Mutation {
+pub fn put_cell(family: &str, qualifier: &str, timestamp: Option<i64>, value: &str) -> v1::Mutation {
     v1::Mutation {
         mutation: Some(v1::mutation::Mutation::Put(v1::Put {
             family: family.into(),
             qualifier: qualifier.to_owned().into(),
-            version,
+            timestamp,
             value: value.to_owned().into(),
         })),
     }
@@ -49,7 +49,7 @@ pub fn delete_range(start: &str, end: Option<&str>) -> v1::RowMutation {
     v1::RowMutation {
         delete_range: Some(v1::RangeDelete {
             range: Some(range(start, end)),
-            versions: None,
+            timestamps: None,
         }),
         ..v1::RowMutation::default()
     }

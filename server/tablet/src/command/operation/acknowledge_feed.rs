@@ -4,7 +4,7 @@
 //! acknowledge feed := 0x07 | peer u16 | link u64 | seq u64 | rows held u64 | complete_hlc u64
 //! ```
 //! Of what the peer acknowledges some may wait in its quarantine. That is written down too, so that a leader that comes later
-//! knows the lag without having heard the peer (R23). One for another link than the present one is refused (INV-42).
+//! knows the lag without having heard the peer (R23). One for another link than the present one is rejected (INV-42).
 
 use crate::apply::context::Step;
 use crate::apply::state::{Ack, ack_key, fault};
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{Error, ErrorKind, Reason, RegionId, TableSchema};
 use tidemark_consensus::StateMachineFault;
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_runtime::mutants::{Mutant, planted};
 
 pub(crate) const KIND: u8 = 7;
 
@@ -54,11 +54,11 @@ pub(crate) fn apply(command: AcknowledgeFeed, step: &mut Step<'_>) -> Result<Byt
     let AcknowledgeFeed { peer, link, seq, held } = command;
     let Some(schema) = step.state.schema.clone().filter(|s| s.link(peer) == Some(link)) else {
         let say = format!("{peer} is not a peer of this table over link {link}");
-        return Ok(refuse(Reason::PeerNotFound, say));
+        return Ok(reject(Reason::PeerNotFound, say));
     };
     let last = step.state.marks.feed_next - 1;
     if seq > last {
-        return Ok(refuse(
+        return Ok(reject(
             Reason::AckAhead,
             format!("record {seq} was never written; the last is {last}"),
         ));
@@ -82,7 +82,7 @@ fn closed_after(step: &Step<'_>, seq: u64) -> Result<Option<u64>, StateMachineFa
     let record = records.first().filter(|r| r.seq == seq);
     let decoded = record.map(|r| FeedEntry::decode(&r.bytes)).transpose();
     // A record that does not decode any more ships as unreadable; what it closed is not known, so the stable cut waits.
-    Ok(decoded.unwrap_or_default().map(|entry| entry.last_stamp().hlc))
+    Ok(decoded.unwrap_or_default().map(|entry| entry.last_commit_ts().hlc))
 }
 
 /// Forgets the records that every peer has. A peer that never acknowledged holds everything.
@@ -90,7 +90,7 @@ pub(crate) fn trim(step: &mut Step<'_>, schema: &TableSchema) {
     let acks = &step.state.acks;
     let each = schema.peers.iter().map(|p| acks.get(p).map_or(0, |a| a.seq) + 1);
     // Planted: what one peer has, all have.
-    let needed = match planted(Bug::FeedTrimmedByFastest) {
+    let needed = match planted(Mutant::FeedTrimmedByFastest) {
         true => each.max(),
         false => each.min(),
     };
@@ -101,6 +101,6 @@ pub(crate) fn trim(step: &mut Step<'_>, schema: &TableSchema) {
     }
 }
 
-fn refuse(reason: Reason, message: String) -> Bytes {
+fn reject(reason: Reason, message: String) -> Bytes {
     response::failed(&Error::new(ErrorKind::FailedPrecondition, reason, message))
 }

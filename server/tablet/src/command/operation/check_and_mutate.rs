@@ -11,12 +11,12 @@
 use crate::apply::context::{Step, epoch_fenced, evaluation_micros, family_unknown};
 use crate::apply::idempotency::TokenTerms;
 use crate::apply::state::fault;
-use crate::command::codec::{get_batch, get_stamp, put_stamp};
+use crate::command::codec::{get_batch, get_commit_ts, put_commit_ts};
 use crate::command::response;
 use crate::peer::quarantine::family_not_living;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
-use tidemark_base::{Error, PackedBatch, ReadFilter, ReadSpec, Reason, Stamp, limits};
+use tidemark_base::{CommitTs, Error, PackedBatch, ReadFilter, ReadSpec, Reason, limits};
 use tidemark_consensus::StateMachineFault;
 use tidemark_engine::EngineError;
 
@@ -27,7 +27,7 @@ const ON_MISMATCH: u8 = 2;
 /// The decoded command.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct CheckAndMutateCommand {
-    pub(crate) stamp: Stamp,
+    pub(crate) commit_ts: CommitTs,
     pub(crate) terms: TokenTerms,
     pub(crate) row: Bytes,
     pub(crate) predicate: ReadFilter,
@@ -37,7 +37,7 @@ pub(crate) struct CheckAndMutateCommand {
 
 pub(crate) fn encode(command: &CheckAndMutateCommand) -> Bytes {
     let mut out = vec![KIND];
-    put_stamp(&mut out, command.stamp);
+    put_commit_ts(&mut out, command.commit_ts);
     command.terms.put(&mut out);
     put_slice(&mut out, &command.row);
     command.predicate.encode(&mut out);
@@ -50,7 +50,7 @@ pub(crate) fn encode(command: &CheckAndMutateCommand) -> Bytes {
 }
 
 pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<CheckAndMutateCommand, Malformed> {
-    let stamp = get_stamp(r)?;
+    let commit_ts = get_commit_ts(r)?;
     let terms = TokenTerms::get(r)?;
     let row = whole.slice_ref(r.slice(limits::ROW_BYTES_MAX, "row key too long")?);
     let predicate = ReadFilter::decode(r)?;
@@ -63,13 +63,13 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<CheckAndMutate
             return Ok(None);
         }
         let batch = get_batch(whole, r)?;
-        if batch.has_server_versions() || batch.rows_len() != 1 {
+        if batch.has_server_timestamps() || batch.rows_len() != 1 {
             return Err(Malformed("not one row with its versions"));
         }
         Ok(Some(batch))
     };
     Ok(CheckAndMutateCommand {
-        stamp,
+        commit_ts,
         terms,
         row,
         predicate,
@@ -80,19 +80,19 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<CheckAndMutate
 
 pub(crate) fn apply(command: CheckAndMutateCommand, step: &mut Step<'_>) -> Result<Bytes, StateMachineFault> {
     step.commit()?;
-    step.take_local_stamps(command.stamp, 1)?;
+    step.take_local_commit_timestamps(command.commit_ts, 1)?;
     if let Some(answer) = step.remembered(&command.terms.token, KIND)? {
-        step.feed_close(command.stamp);
+        step.feed_close(command.commit_ts);
         return Ok(answer);
     }
     let response = match decide(&command, step)? {
         Ok(matched) => response::ok(&[u8::from(matched)]),
         Err(error) => {
-            step.feed_close(command.stamp);
+            step.feed_close(command.commit_ts);
             return Ok(response::failed(&error));
         }
     };
-    step.remember(&command.terms, KIND, command.stamp.ms(), &response);
+    step.remember(&command.terms, KIND, command.commit_ts.ms(), &response);
     Ok(response)
 }
 
@@ -102,8 +102,8 @@ fn decide(command: &CheckAndMutateCommand, step: &mut Step<'_>) -> Result<Result
         Ok(schema) => schema,
         Err(error) => return Ok(Err(error)),
     };
-    if command.stamp.epoch != schema.epoch {
-        return Ok(Err(epoch_fenced(command.stamp.epoch, schema.epoch)));
+    if command.commit_ts.epoch != schema.epoch {
+        return Ok(Err(epoch_fenced(command.commit_ts.epoch, schema.epoch)));
     }
     let matched = match evaluate(command, step) {
         Ok(matched) => matched,
@@ -116,16 +116,16 @@ fn decide(command: &CheckAndMutateCommand, step: &mut Step<'_>) -> Result<Result
         &command.on_mismatch
     };
     let Some(batch) = chosen else {
-        step.feed_close(command.stamp);
+        step.feed_close(command.commit_ts);
         return Ok(Ok(matched));
     };
     if let Some(family) = batch.rows().find_map(|row| family_not_living(&schema, &row)) {
         return Ok(Err(family_unknown(family)));
     }
     for row in batch.rows() {
-        step.put_local_row(&row, command.stamp);
+        step.put_local_row(&row, command.commit_ts);
     }
-    step.feed_rows(command.stamp, None, batch);
+    step.feed_rows(command.commit_ts, None, batch);
     Ok(Ok(matched))
 }
 
@@ -135,6 +135,6 @@ fn evaluate(command: &CheckAndMutateCommand, step: &Step<'_>) -> Result<bool, En
         rows_limit: Some(1),
         ..ReadSpec::row(&command.row)
     };
-    let mut cursor = step.engine.read(&spec, evaluation_micros(command.stamp))?;
+    let mut cursor = step.engine.read(&spec, evaluation_micros(command.commit_ts))?;
     cursor.advance()
 }

@@ -16,7 +16,7 @@ use crate::peer::feed::at_offset;
 use crate::peer::quarantine::{self, Entry, Waiting, unknown_family};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader};
-use tidemark_base::{PackedBatch, Stamp, TableSchema};
+use tidemark_base::{CommitTs, PackedBatch, TableSchema};
 use tidemark_consensus::StateMachineFault;
 
 pub(crate) const KIND: u8 = 8;
@@ -124,7 +124,7 @@ fn drain_entry(step: &mut Step<'_>, schema: &TableSchema, stream: StreamId, seq:
     }
 }
 
-fn apply_known(step: &mut Step<'_>, first: Stamp, offsets: &[u32], batch: &PackedBatch, known: &[bool]) -> u64 {
+fn apply_known(step: &mut Step<'_>, first: CommitTs, offsets: &[u32], batch: &PackedBatch, known: &[bool]) -> u64 {
     let mut rows = 0;
     for (index, row) in batch.rows().enumerate() {
         if known[index] {

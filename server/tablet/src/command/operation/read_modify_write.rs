@@ -14,14 +14,14 @@
 use crate::apply::context::{Step, epoch_fenced, evaluation_micros, family_unknown};
 use crate::apply::idempotency::TokenTerms;
 use crate::apply::state::fault;
-use crate::command::codec::{get_stamp, put_stamp};
+use crate::command::codec::{get_commit_ts, put_commit_ts};
 use crate::command::response::{self, OwnedCell};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::read::QualifierFilter;
-use tidemark_base::{BatchBuilder, Error, ErrorKind, FamilyId, ReadFilter, ReadSpec, Reason, Stamp, limits};
+use tidemark_base::{BatchBuilder, CommitTs, Error, ErrorKind, FamilyId, ReadFilter, ReadSpec, Reason, limits};
 use tidemark_consensus::StateMachineFault;
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_runtime::mutants::{Mutant, planted};
 
 pub(crate) const KIND: u8 = 3;
 const APPEND: u8 = 1;
@@ -52,7 +52,7 @@ pub enum RmwChange {
 /// The decoded command.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct ReadModifyWriteCommand {
-    pub(crate) stamp: Stamp,
+    pub(crate) commit_ts: CommitTs,
     pub(crate) terms: TokenTerms,
     pub(crate) now_micros: i64,
     pub(crate) row: Bytes,
@@ -61,7 +61,7 @@ pub(crate) struct ReadModifyWriteCommand {
 
 pub(crate) fn encode(command: &ReadModifyWriteCommand) -> Bytes {
     let mut out = vec![KIND];
-    put_stamp(&mut out, command.stamp);
+    put_commit_ts(&mut out, command.commit_ts);
     command.terms.put(&mut out);
     out.extend_from_slice(&command.now_micros.to_le_bytes());
     put_slice(&mut out, &command.row);
@@ -85,7 +85,7 @@ pub(crate) fn encode(command: &ReadModifyWriteCommand) -> Bytes {
 
 pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<ReadModifyWriteCommand, Malformed> {
     let mut command = ReadModifyWriteCommand {
-        stamp: get_stamp(r)?,
+        commit_ts: get_commit_ts(r)?,
         terms: TokenTerms::get(r)?,
         now_micros: r.i64()?,
         row: whole.slice_ref(r.slice(limits::ROW_BYTES_MAX, "row key too long")?),
@@ -110,25 +110,25 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<ReadModifyWrit
 
 pub(crate) fn apply(command: ReadModifyWriteCommand, step: &mut Step<'_>) -> Result<Bytes, StateMachineFault> {
     step.commit()?;
-    step.take_local_stamps(command.stamp, 1)?;
+    step.take_local_commit_timestamps(command.commit_ts, 1)?;
     // Planted: an operation that comes again is a new one.
-    let known = match planted(Bug::IncrementTwice) {
+    let known = match planted(Mutant::IncrementTwice) {
         true => None,
         false => step.remembered(&command.terms.token, KIND)?,
     };
     if let Some(answer) = known {
-        step.feed_close(command.stamp);
+        step.feed_close(command.commit_ts);
         return Ok(answer);
     }
     let cells = match change(&command, step)? {
         Ok(cells) => cells,
         Err(error) => {
-            step.feed_close(command.stamp);
+            step.feed_close(command.commit_ts);
             return Ok(response::failed(&error));
         }
     };
     let response = response::ok(&response::encode_cells(&cells));
-    step.remember(&command.terms, KIND, command.stamp.ms(), &response);
+    step.remember(&command.terms, KIND, command.commit_ts.ms(), &response);
     Ok(response)
 }
 
@@ -158,7 +158,7 @@ fn change(
             Ok(value) => cells[at].value = value,
             Err(error) => return Ok(Err(error)),
         }
-        // No change makes a value shorter, so this row would be refused at the end in any case. By then a small request could have
+        // No change makes a value shorter, so this row would be rejected at the end in any case. By then a small request could have
         // brought a thousand values of the greatest size into the memory of every replica.
         bytes += cells[at].value.len() - before;
         if bytes > limits::ROW_MUTATION_BYTES_MAX {
@@ -178,8 +178,8 @@ fn row_too_large() -> Error {
 
 fn admit(command: &ReadModifyWriteCommand, step: &Step<'_>) -> Result<(), Error> {
     let schema = step.schema()?;
-    if command.stamp.epoch != schema.epoch {
-        return Err(epoch_fenced(command.stamp.epoch, schema.epoch));
+    if command.commit_ts.epoch != schema.epoch {
+        return Err(epoch_fenced(command.commit_ts.epoch, schema.epoch));
     }
     match command.rules.iter().find(|r| schema.family(r.family).is_none()) {
         Some(rule) => Err(family_unknown(rule.family)),
@@ -200,17 +200,17 @@ fn latest(command: &ReadModifyWriteCommand, rule: &RmwRule, step: &Step<'_>) -> 
     };
     let mut cursor = step
         .engine
-        .read(&spec, evaluation_micros(command.stamp))
+        .read(&spec, evaluation_micros(command.commit_ts))
         .map_err(fault)?;
     let mut cell = OwnedCell {
         family: rule.family,
         qualifier: rule.qualifier.clone(),
-        version: command.now_micros.max(0),
+        timestamp: command.now_micros.max(0),
         value: Bytes::new(),
     };
     if cursor.advance().map_err(fault)? {
         let found = cursor.cell();
-        cell.version = cell.version.max(found.version);
+        cell.timestamp = cell.timestamp.max(found.timestamp);
         cell.value = Bytes::copy_from_slice(found.value);
     } else if matches!(rule.change, RmwChange::Increment(_)) {
         cell.value = Bytes::copy_from_slice(&0i64.to_be_bytes());
@@ -250,14 +250,14 @@ fn write(command: &ReadModifyWriteCommand, cells: &[OwnedCell], step: &mut Step<
     let mut builder = BatchBuilder::new();
     builder.begin_row(&command.row)?;
     for cell in cells {
-        builder.put(cell.family, &cell.qualifier, cell.version, &cell.value)?;
+        builder.put(cell.family, &cell.qualifier, cell.timestamp, &cell.value)?;
     }
     builder.end_row()?;
     if let Some(batch) = builder.finish() {
         for row in batch.rows() {
-            step.put_local_row(&row, command.stamp);
+            step.put_local_row(&row, command.commit_ts);
         }
-        step.feed_rows(command.stamp, None, &batch);
+        step.feed_rows(command.commit_ts, None, &batch);
     }
     Ok(())
 }

@@ -5,7 +5,7 @@
 //! ```
 //! The cursor of the stream moves in the same entry as the facts, so delivery at least once has its effect exactly once.
 //! A row that names an unknown family waits whole in quarantine; the rest is applied. Of a family that was dropped here
-//! nothing is kept, and nothing waits for it: it can never come back under that id. Refusals take nothing: the stream
+//! nothing is kept, and nothing waits for it: it can never come back under that id. Rejections take nothing: the stream
 //! sends the same again.
 
 use crate::apply::context::Step;
@@ -19,7 +19,7 @@ use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{Error, Reason, TableSchema};
 use tidemark_consensus::StateMachineFault;
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_runtime::mutants::{Mutant, planted};
 use tidemark_runtime::{Mark, mark};
 
 pub(crate) const KIND: u8 = 4;
@@ -86,8 +86,8 @@ pub(crate) fn apply(command: Remote, step: &mut Step<'_>) -> Result<Bytes, State
     for part in batch.parts.iter().filter(|part| !before.has(part.seq)) {
         rows += apply_part(step, &schema, part);
         // Planted: what the peer itself has written, or deleted, goes into our feed, and so back to it.
-        let goes_back = planted(Bug::OriginShippedBack)
-            || planted(Bug::DeleteShippedBack) && part.batch.rows().all(|row| crate::mutants::deletes_alone(&row));
+        let goes_back = planted(Mutant::OriginShippedBack)
+            || planted(Mutant::DeleteShippedBack) && part.batch.rows().all(|row| crate::mutants::deletes_alone(&row));
         if goes_back && part.first.region == stream.region {
             let offsets = (!part.offsets.is_empty()).then_some(&part.offsets[..]);
             step.feed_rows(part.first, offsets, &part.batch);
@@ -95,7 +95,7 @@ pub(crate) fn apply(command: Remote, step: &mut Step<'_>) -> Result<Bytes, State
     }
     // A quarantined row moves the clock too: whoever reads of it must write after it (R7).
     let marks = &mut step.state.marks;
-    if !planted(Bug::HlcNotMerged) {
+    if !planted(Mutant::HlcNotMerged) {
         marks.hlc_max = marks.hlc_max.max(batch.greatest_hlc());
     }
     for (seq, entry, value) in waiting {
@@ -197,7 +197,7 @@ fn apply_part(step: &mut Step<'_>, schema: &TableSchema, part: &RemotePart) -> u
     let mut rows = 0;
     for (index, row) in part.batch.rows().enumerate() {
         if all_known || unknown_family(schema, &row).is_none() {
-            rows += u64::from(step.put_remote_row(&row, part.stamp(index)));
+            rows += u64::from(step.put_remote_row(&row, part.commit_ts(index)));
         }
     }
     rows

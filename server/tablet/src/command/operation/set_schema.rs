@@ -3,7 +3,7 @@
 //! ```text
 //! set schema := 0x05 | require_empty u8 (0, 1) | schema slice
 //! ```
-//! An older or equal revision changes nothing and is no error, so that it may be sent again. `require_empty` refuses to add
+//! An older or equal revision changes nothing and is no error, so that it may be sent again. `require_empty` rejects to add
 //! a peer once any row was ever written: what was written before is not in the feed, so the peer would never get it. It is
 //! decided here, in the log, so that no write slips in between; by a count of rows, because what garbage collection has left
 //! differs between replicas.
@@ -18,7 +18,7 @@
 //! catalog    limit 1 ───────| raised to 3, for stamps behind now + 10 s
 //! tablet     limit 1 ───────────────────────────────| hears of it: its replicas may have dropped by limit 1 until here
 //! ```
-//! A tablet hears of a change late where nobody led it, or where the schema was refused for a peer. Had the old limit ended for it
+//! A tablet hears of a change late where nobody led it, or where the schema was rejected for a peer. Had the old limit ended for it
 //! when it did in the catalog, a replica that has compacted would lack versions for ever that another one shows. The leader writes
 //! that history into the schema before it proposes it, and apply stores what it is given: replicas of two releases, or one that
 //! replays with a newer one, come to the same state (INV-21).
@@ -33,9 +33,9 @@ use crate::peer::quarantine;
 use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
-use tidemark_base::{Error, ErrorKind, Reason, RegionId, Stamp, TableSchema, limits};
+use tidemark_base::{CommitTs, Error, ErrorKind, Reason, RegionId, TableSchema, limits};
 use tidemark_consensus::StateMachineFault;
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_runtime::mutants::{Mutant, planted};
 
 pub(crate) const KIND: u8 = 5;
 /// Bytes of an encoded schema: 64 families with names and limits (20 KiB), 65,535 peers (128 KiB), 4,096 dropped families
@@ -76,9 +76,9 @@ pub(crate) fn apply(command: SetSchema, step: &mut Step<'_>) -> Result<Bytes, St
     let schema = Arc::new(command.schema);
     let adds_peer = schema.has_new_link(&old);
     // Planted: what came from a peer is taken for what every peer has.
-    let holds_rows = match planted(Bug::BootstrapSkipped) {
-        true => step.state.marks.last_stamp > Stamp::MIN,
-        false => step.state.marks.facts > 0,
+    let holds_rows = match planted(Mutant::BootstrapSkipped) {
+        true => step.state.marks.last_commit_ts > CommitTs::MIN,
+        false => step.state.marks.row_entries > 0,
     };
     if command.require_empty && adds_peer && holds_rows {
         let error = Error::new(
@@ -98,7 +98,7 @@ pub(crate) fn apply(command: SetSchema, step: &mut Step<'_>) -> Result<Bytes, St
     }
     acknowledge_feed::trim(step, &schema);
     // Planted: what waits is looked at when it comes, and never again.
-    if !planted(Bug::StalledAfterSchemaChange) {
+    if !planted(Mutant::StalledAfterSchemaChange) {
         drain::begin(step)?;
     }
     Ok(response::ok(&[]))
@@ -116,10 +116,10 @@ pub(crate) fn keep_history(schema: &mut TableSchema, old: &TableSchema, hlc_last
         // Of a family that is new here nothing can have been dropped.
         let Some(before) = old.family(family.id) else { continue };
         let mut here = before.clone();
-        let until = family.past_limits.last().map_or(0, |past| past.until);
+        let until = family.previous_limits.last().map_or(0, |past| past.until);
         here.set_max_versions(family.max_versions, until.max(hlc_last));
         here.set_ttl(family.ttl_micros, expired_at);
-        family.past_limits = here.past_limits;
+        family.previous_limits = here.previous_limits;
         family.expiry_floor = family.expiry_floor.max(here.expiry_floor);
     }
 }

@@ -7,31 +7,31 @@
 //! not admit by the time they are applied fail alone; the rest of their batch is written.
 
 use crate::apply::context::{Step, epoch_fenced, family_unknown};
-use crate::command::codec::{get_batch, get_stamp, put_stamp};
+use crate::command::codec::{get_batch, get_commit_ts, put_commit_ts};
 use crate::command::response::{self, Failures};
 use crate::peer::feed::at_offset;
 use crate::peer::quarantine::family_not_living;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
-use tidemark_base::{Error, PackedBatch, Stamp, TableSchema};
+use tidemark_base::{CommitTs, Error, PackedBatch, TableSchema};
 use tidemark_consensus::StateMachineFault;
-use tidemark_runtime::mutants::{Bug, planted};
+use tidemark_runtime::mutants::{Mutant, planted};
 
 pub(crate) const KIND: u8 = 1;
 
 /// The decoded command.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Write {
-    pub(crate) batches: Vec<(Stamp, PackedBatch)>,
+    pub(crate) batches: Vec<(CommitTs, PackedBatch)>,
 }
 
-pub(crate) fn encode(batches: &[(Stamp, PackedBatch)]) -> Bytes {
+pub(crate) fn encode(batches: &[(CommitTs, PackedBatch)]) -> Bytes {
     let payload: usize = batches.iter().map(|(_, b)| b.bytes().len() + 20).sum();
     let mut out = Vec::with_capacity(payload + 8);
     out.push(KIND);
     put_varint(&mut out, batches.len() as u64);
     for (first, batch) in batches {
-        put_stamp(&mut out, *first);
+        put_commit_ts(&mut out, *first);
         put_slice(&mut out, batch.bytes());
     }
     out.into()
@@ -40,9 +40,9 @@ pub(crate) fn encode(batches: &[(Stamp, PackedBatch)]) -> Bytes {
 pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Write, Malformed> {
     let mut batches = Vec::new();
     for _ in 0..r.length(whole.len(), "too many batches")? {
-        let first = get_stamp(r)?;
+        let first = get_commit_ts(r)?;
         let batch = get_batch(whole, r)?;
-        if batch.has_server_versions() {
+        if batch.has_server_timestamps() {
             return Err(Malformed("a row without its version"));
         }
         batches.push((first, batch));
@@ -53,23 +53,23 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Write, Malform
 pub(crate) fn apply(command: Write, step: &mut Step<'_>) -> Result<Bytes, StateMachineFault> {
     let mut answers = Vec::with_capacity(command.batches.len());
     for (first, batch) in &command.batches {
-        step.take_local_stamps(*first, batch.rows_len())?;
+        step.take_local_commit_timestamps(*first, batch.rows_len())?;
         answers.push(write_batch(step, *first, batch));
     }
     Ok(response::ok(&response::encode_write(&answers)))
 }
 
-fn write_batch(step: &mut Step<'_>, first: Stamp, batch: &PackedBatch) -> Failures {
+fn write_batch(step: &mut Step<'_>, first: CommitTs, batch: &PackedBatch) -> Failures {
     let all = |error: Error| (0..batch.rows_len() as u32).map(|row| (row, error.clone())).collect();
     let schema = match step.schema() {
         Ok(schema) => schema,
         Err(error) => return all(error),
     };
     // Planted: whoever led when it was proposed was right to do so.
-    if first.epoch != schema.epoch && !planted(Bug::FencedWriterAccepted) {
+    if first.epoch != schema.epoch && !planted(Mutant::FencedWriterAccepted) {
         return all(epoch_fenced(first.epoch, schema.epoch));
     }
-    let failures = refused(&schema, batch);
+    let failures = rejected(&schema, batch);
     let mut next_failure = failures.iter().map(|(row, _)| *row).peekable();
     for (index, row) in batch.rows().enumerate() {
         if next_failure.next_if_eq(&(index as u32)).is_none() {
@@ -81,7 +81,7 @@ fn write_batch(step: &mut Step<'_>, first: Stamp, batch: &PackedBatch) -> Failur
 }
 
 /// The rows that the schema does not admit. Usually the batch's dictionary shows that there are none.
-fn refused(schema: &TableSchema, batch: &PackedBatch) -> Failures {
+fn rejected(schema: &TableSchema, batch: &PackedBatch) -> Failures {
     if batch.families().iter().all(|f| schema.family(*f).is_some()) {
         return Vec::new();
     }
@@ -90,8 +90,8 @@ fn refused(schema: &TableSchema, batch: &PackedBatch) -> Failures {
     unknown.map(|(index, family)| (index, family_unknown(family))).collect()
 }
 
-/// One feed record for what was written; the client's own bytes unless a row was refused.
-fn feed(step: &mut Step<'_>, first: Stamp, batch: &PackedBatch, failures: &Failures) {
+/// One feed record for what was written; the client's own bytes unless a row was rejected.
+fn feed(step: &mut Step<'_>, first: CommitTs, batch: &PackedBatch, failures: &Failures) {
     if failures.is_empty() {
         return step.feed_rows(first, None, batch);
     }

@@ -8,7 +8,7 @@
 //! ```
 //! Values are numbers into a table of byte strings. There is one state, which steps change and take back.
 
-use crate::history::{Action, Cell, Column, Mutation, Nanos, Octets, Operation, Outcome, Predicate, Seen, Versions};
+use crate::history::{Action, Cell, Column, Mutation, Nanos, Octets, Operation, Outcome, Predicate, Seen, Timestamps};
 use crate::writes::RowRead;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -120,14 +120,14 @@ pub fn check(inputs: &[Input<'_>]) -> Result<(), &'static str> {
             return Err("rows not searched: a conditional write does not say whether it matched");
         }
         for mutation in input.mutation_lists().into_iter().flatten() {
-            let partial = |versions: &Versions| *versions != Versions::ALL && !counters.is_empty();
+            let partial = |timestamps: &Timestamps| *timestamps != Timestamps::ALL && !counters.is_empty();
             let mixed = match mutation {
                 Mutation::Put { family, qualifier, .. } => counters
                     .iter()
                     .any(|c| c.family == *family && c.qualifier == *qualifier),
-                Mutation::DeleteColumn { versions, .. }
-                | Mutation::DeleteFamily { versions, .. }
-                | Mutation::DeleteRow { versions } => partial(versions),
+                Mutation::DeleteColumn { timestamps, .. }
+                | Mutation::DeleteFamily { timestamps, .. }
+                | Mutation::DeleteRow { timestamps } => partial(timestamps),
             };
             if mixed {
                 return Err("rows not searched: versions of clients and of servers in one column");
@@ -152,7 +152,7 @@ pub fn drop_unseen(inputs: &mut Vec<Input<'_>>) {
             shown.extend(
                 read.cells
                     .iter()
-                    .map(|c| (&*c.family, &c.qualifier, c.version, &c.value)),
+                    .map(|c| (&*c.family, &c.qualifier, c.timestamp, &c.value)),
             );
         }
     }
@@ -163,9 +163,9 @@ pub fn drop_unseen(inputs: &mut Vec<Input<'_>>) {
                 Mutation::Put {
                     family,
                     qualifier,
-                    version,
+                    timestamp,
                     value,
-                } => shown.contains(&(&**family, qualifier, *version, value)),
+                } => shown.contains(&(&**family, qualifier, *timestamp, value)),
                 _ => true,
             })
     });
@@ -207,8 +207,8 @@ impl State {
             None => self.cells.remove(&place),
         };
         for cell in [before, value].into_iter().flatten() {
-            let (column, Reverse(version)) = place;
-            self.fingerprint ^= fingerprint(&[u64::from(column), version as u64, u64::from(cell)]);
+            let (column, Reverse(timestamp)) = place;
+            self.fingerprint ^= fingerprint(&[u64::from(column), timestamp as u64, u64::from(cell)]);
         }
         undo.push((place, before));
     }
@@ -279,14 +279,15 @@ impl<'a> Model<'a> {
             let column = self.by_name.get(&(&*cell.family, &cell.qualifier)).copied()?;
             let counter = self.counters.contains(&column);
             // Of a counter only the newest cell counts.
-            let newer =
-                |c: &Cell| c.coordinate().0 == cell.family && c.qualifier == cell.qualifier && c.version > cell.version;
+            let newer = |c: &Cell| {
+                c.coordinate().0 == cell.family && c.qualifier == cell.qualifier && c.timestamp > cell.timestamp
+            };
             if !(counter && read.cells.iter().any(newer)) {
-                let version = if counter { COUNTER } else { cell.version };
-                shown.push((column, version, self.value(&cell.value)));
+                let timestamp = if counter { COUNTER } else { cell.timestamp };
+                shown.push((column, timestamp, self.value(&cell.value)));
             }
         }
-        shown.sort_by_key(|(column, version, _)| (*column, Reverse(*version)));
+        shown.sort_by_key(|(column, timestamp, _)| (*column, Reverse(*timestamp)));
         Some(shown)
     }
 
@@ -317,7 +318,7 @@ impl<'a> Model<'a> {
             Action::Increment { column, by } => {
                 let old = match self.newest(state, column) {
                     None => 0,
-                    // A value that is no counter: the server refuses, so an acknowledged one is not explained.
+                    // A value that is no counter: the server rejects, so an acknowledged one is not explained.
                     Some(bytes) => match <[u8; 8]>::try_from(&bytes.0[..]) {
                         Ok(bytes) => i64::from_be_bytes(bytes),
                         Err(_) => return (!certain).then(|| Undo(Vec::new())),
@@ -355,30 +356,30 @@ impl<'a> Model<'a> {
     fn mutate(&mut self, state: &mut State, mutations: &'a [Mutation]) -> Undo {
         let mut undo = Vec::new();
         for mutation in mutations {
-            let (family, qualifier, versions) = match mutation {
+            let (family, qualifier, timestamps) = match mutation {
                 Mutation::Put {
                     family,
                     qualifier,
-                    version,
+                    timestamp,
                     value,
                 } => {
                     let (column, value) = (self.column(family, qualifier), self.value(value));
-                    state.set((column, Reverse(*version)), Some(value), &mut undo);
+                    state.set((column, Reverse(*timestamp)), Some(value), &mut undo);
                     continue;
                 }
                 Mutation::DeleteColumn {
                     family,
                     qualifier,
-                    versions,
-                } => (Some(family), Some(qualifier), versions),
-                Mutation::DeleteFamily { family, versions } => (Some(family), None, versions),
-                Mutation::DeleteRow { versions } => (None, None, versions),
+                    timestamps,
+                } => (Some(family), Some(qualifier), timestamps),
+                Mutation::DeleteFamily { family, timestamps } => (Some(family), None, timestamps),
+                Mutation::DeleteRow { timestamps } => (None, None, timestamps),
             };
             let covered = |place: &&Place| {
                 let (of, name) = self.names[usize::from(place.0)];
                 family.is_none_or(|family| family == of)
                     && qualifier.is_none_or(|qualifier| qualifier == name)
-                    && versions.contains(place.1.0)
+                    && timestamps.contains(place.1.0)
             };
             let places: Vec<Place> = state.cells.keys().filter(covered).copied().collect();
             places.into_iter().for_each(|place| state.set(place, None, &mut undo));
@@ -411,7 +412,7 @@ impl<'a> Model<'a> {
         let cells = state
             .cells
             .iter()
-            .map(|((column, Reverse(version)), value)| (*column, *version, *value));
+            .map(|((column, Reverse(timestamp)), value)| (*column, *timestamp, *value));
         let expected = cells.filter(|(column, _, _)| asked.is_none_or(|asked| asked == Some(*column)));
         let expected = expected.filter(|(column, _, _)| {
             let count = counts.entry(*column).or_default();

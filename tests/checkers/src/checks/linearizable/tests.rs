@@ -3,7 +3,7 @@
 use super::model::{Input, Model};
 use super::search::{Verdict, search};
 use super::*;
-use crate::history::{Action, Cell, Column, Mutation, Predicate, Record, Run, Seen, Table, Versions};
+use crate::history::{Action, Cell, Column, Mutation, Predicate, Record, Run, Seen, Table, Timestamps};
 use crate::writes::Writes;
 use crate::{History, Plan};
 use proptest::prelude::*;
@@ -52,18 +52,18 @@ fn operation(id: u64, action: Action, times: (u64, u64)) -> Operation {
     operation
 }
 
-fn put(id: u64, qualifier: &str, version: i64, times: (u64, u64)) -> Operation {
-    let mutations = vec![Mutation::put("m", qualifier, version, format!("v{id}"))];
+fn put(id: u64, qualifier: &str, timestamp: i64, times: (u64, u64)) -> Operation {
+    let mutations = vec![Mutation::put("m", qualifier, timestamp, format!("v{id}"))];
     operation(id, Action::Write { mutations }, times)
 }
 
-fn cell(qualifier: &str, version: i64, value: &str) -> Cell {
+fn cell(qualifier: &str, timestamp: i64, value: &str) -> Cell {
     Cell {
         family: "m".to_owned(),
         qualifier: qualifier.into(),
-        version,
+        timestamp,
         value: value.into(),
-        stamp: None,
+        commit_ts: None,
     }
 }
 
@@ -178,7 +178,7 @@ fn an_unknown_write_may_come_late_or_never_but_does_not_go_again() {
 fn deletes_hide_and_a_put_after_them_shows() {
     let delete = |id, times| {
         let mutations = vec![Mutation::DeleteRow {
-            versions: Versions::ALL,
+            timestamps: Timestamps::ALL,
         }];
         operation(id, Action::Write { mutations }, times)
     };
@@ -305,19 +305,19 @@ pub(super) fn any_history() -> impl Strategy<Value = Vec<Operation>> {
     );
     proptest::collection::vec(one, 1..7).prop_map(|specs| {
         let mut planned: Vec<(u64, Operation, u8)> = Vec::new();
-        for (index, (kind, q, version, call, length, point, is_unknown, spoil)) in specs.into_iter().enumerate() {
+        for (index, (kind, q, timestamp, call, length, point, is_unknown, spoil)) in specs.into_iter().enumerate() {
             let id = index as u64 + 1;
             let q = ["a", "b"][usize::from(q)];
             let times = (call, call + length);
             let mut op = match kind {
-                0..=2 => put(id, q, version, times),
+                0..=2 => put(id, q, timestamp, times),
                 3 => operation(
                     id,
                     Action::Write {
                         mutations: vec![Mutation::DeleteColumn {
                             family: "m".to_owned(),
                             qualifier: q.into(),
-                            versions: Versions::ALL,
+                            timestamps: Timestamps::ALL,
                         }],
                     },
                     times,
@@ -327,8 +327,8 @@ pub(super) fn any_history() -> impl Strategy<Value = Vec<Operation>> {
                         column: column(q),
                         value: format!("v{}", id - 1).as_str().into(),
                     };
-                    let on_match = vec![Mutation::put("m", q, version, format!("v{id}"))];
-                    let on_mismatch = vec![Mutation::put("m", q, version, format!("w{id}"))];
+                    let on_match = vec![Mutation::put("m", q, timestamp, format!("v{id}"))];
+                    let on_mismatch = vec![Mutation::put("m", q, timestamp, format!("w{id}"))];
                     operation(
                         id,
                         Action::CheckAndMutate {
@@ -339,7 +339,7 @@ pub(super) fn any_history() -> impl Strategy<Value = Vec<Operation>> {
                         times,
                     )
                 }
-                5 => increment(id, version, 0, times),
+                5 => increment(id, timestamp, 0, times),
                 _ => read(id, &[], times),
             };
             if is_unknown && spoil % 2 == 0 && kind < 6 {
@@ -367,11 +367,11 @@ fn answer(mut planned: Vec<(u64, Operation, u8)>) -> Vec<Operation> {
                 match mutation {
                     Mutation::Put {
                         qualifier,
-                        version,
+                        timestamp,
                         value,
                         ..
                     } => {
-                        cells.insert((qualifier.text(), std::cmp::Reverse(*version)), value.clone());
+                        cells.insert((qualifier.text(), std::cmp::Reverse(*timestamp)), value.clone());
                     }
                     Mutation::DeleteColumn { qualifier, .. } => cells.retain(|(q, _), _| *q != qualifier.text()),
                     _ => {}
@@ -391,12 +391,12 @@ fn answer(mut planned: Vec<(u64, Operation, u8)>) -> Vec<Operation> {
                     for mutation in mutations {
                         if let Mutation::Put {
                             qualifier,
-                            version,
+                            timestamp,
                             value,
                             ..
                         } = mutation
                         {
-                            cells.insert((qualifier.text(), std::cmp::Reverse(*version)), value.clone());
+                            cells.insert((qualifier.text(), std::cmp::Reverse(*timestamp)), value.clone());
                         }
                     }
                 };
@@ -468,14 +468,14 @@ fn by_definition(inputs: &[Input<'_>]) -> bool {
 /// Long rows take memory for their operations, not for all the states on the way.
 #[test]
 fn a_long_row_is_searched_quickly() {
-    let version = |id: u64| i64::try_from(id).unwrap();
+    let timestamp = |id: u64| i64::try_from(id).unwrap();
     let mut operations: Vec<Operation> = (1..=4_000)
-        .map(|id| put(id, "a", version(id), (10 * id, 10 * id + 25)))
+        .map(|id| put(id, "a", timestamp(id), (10 * id, 10 * id + 25)))
         .collect();
-    let newest: Vec<(String, i64)> = (1..=4_000).rev().map(|id| (format!("v{id}"), version(id))).collect();
+    let newest: Vec<(String, i64)> = (1..=4_000).rev().map(|id| (format!("v{id}"), timestamp(id))).collect();
     let all: Vec<(&str, i64, &str)> = newest
         .iter()
-        .map(|(value, version)| ("a", *version, &**value))
+        .map(|(value, timestamp)| ("a", *timestamp, &**value))
         .collect();
     operations.push(read(5_000, &all, (50_000, 50_001)));
     assert!(linearizable(operations.clone()));

@@ -9,7 +9,7 @@
 //! ```
 //! Names and values stand as in histories.
 
-use crate::history::{Action, Cell, Column, Mutation, Octets, Operation, Outcome, Predicate, Seen, Versions};
+use crate::history::{Action, Cell, Column, Mutation, Octets, Operation, Outcome, Predicate, Seen, Timestamps};
 
 /// The text of a row's operations.
 pub fn write(operations: &[Operation]) -> String {
@@ -26,8 +26,8 @@ fn line(operation: &Operation) -> String {
     let seen = match &operation.seen {
         None => String::new(),
         Some(Seen::Cells(cells)) => cells.iter().fold(" ->".to_owned(), |text, cell| {
-            let (family, qualifier, version) = cell.coordinate();
-            format!("{text} {family}:{qualifier}@{version}={}", word(&cell.value))
+            let (family, qualifier, timestamp) = cell.coordinate();
+            format!("{text} {family}:{qualifier}@{timestamp}={}", word(&cell.value))
         }),
         Some(Seen::Matched(matched)) => format!(" -> {}", if *matched { "yes" } else { "no" }),
         Some(Seen::Rows(_)) => panic!("a scan is a read of each of its rows"),
@@ -70,24 +70,24 @@ fn word(value: &Octets) -> String {
 }
 
 fn changes(mutations: &[Mutation]) -> String {
-    let some = |versions: &Versions| match *versions {
-        Versions::ALL => String::new(),
-        Versions { from, to } => format!("@{from}..{to}"),
+    let some = |timestamps: &Timestamps| match *timestamps {
+        Timestamps::ALL => String::new(),
+        Timestamps { from, to } => format!("@{from}..{to}"),
     };
     let change = |mutation: &Mutation| match mutation {
         Mutation::Put {
             family,
             qualifier,
-            version,
+            timestamp,
             value,
-        } => format!(" +{family}:{qualifier}@{version}={}", word(value)),
+        } => format!(" +{family}:{qualifier}@{timestamp}={}", word(value)),
         Mutation::DeleteColumn {
             family,
             qualifier,
-            versions,
-        } => format!(" -{family}:{qualifier}{}", some(versions)),
-        Mutation::DeleteFamily { family, versions } => format!(" -{family}{}", some(versions)),
-        Mutation::DeleteRow { versions } => format!(" -{}", some(versions)),
+            timestamps,
+        } => format!(" -{family}:{qualifier}{}", some(timestamps)),
+        Mutation::DeleteFamily { family, timestamps } => format!(" -{family}{}", some(timestamps)),
+        Mutation::DeleteRow { timestamps } => format!(" -{}", some(timestamps)),
     };
     mutations.iter().map(change).collect()
 }
@@ -167,29 +167,29 @@ fn mutations(words: &[&str]) -> Vec<Mutation> {
             return Mutation::Put {
                 family: cell.family,
                 qualifier: cell.qualifier,
-                version: cell.version,
+                timestamp: cell.timestamp,
                 value: cell.value,
             };
         }
         let deleted = word.strip_prefix('-').unwrap();
-        let (place, versions) = match deleted.split_once('@') {
-            None => (deleted, Versions::ALL),
-            Some((place, versions)) => {
-                let (from, to) = versions.split_once("..").unwrap();
+        let (place, timestamps) = match deleted.split_once('@') {
+            None => (deleted, Timestamps::ALL),
+            Some((place, timestamps)) => {
+                let (from, to) = timestamps.split_once("..").unwrap();
                 let (from, to) = (from.parse().unwrap(), to.parse().unwrap());
-                (place, Versions { from, to })
+                (place, Timestamps { from, to })
             }
         };
         match place.split_once(':') {
             Some((family, qualifier)) => Mutation::DeleteColumn {
                 family: family.to_owned(),
                 qualifier: octets(qualifier),
-                versions,
+                timestamps,
             },
-            None if place.is_empty() => Mutation::DeleteRow { versions },
+            None if place.is_empty() => Mutation::DeleteRow { timestamps },
             None => Mutation::DeleteFamily {
                 family: place.to_owned(),
-                versions,
+                timestamps,
             },
         }
     };
@@ -198,14 +198,14 @@ fn mutations(words: &[&str]) -> Vec<Mutation> {
 
 fn cell(word: &str) -> Cell {
     let (place, value) = word.split_once('=').unwrap();
-    let (place, version) = place.split_once('@').unwrap();
+    let (place, timestamp) = place.split_once('@').unwrap();
     let Column { family, qualifier } = column(place);
     Cell {
         family,
         qualifier,
-        version: version.parse().unwrap(),
+        timestamp: timestamp.parse().unwrap(),
         value: octets(value),
-        stamp: None,
+        commit_ts: None,
     }
 }
 

@@ -1,7 +1,7 @@
 //! Random histories of one row: a few clients at a store that is right, or that makes one mistake of the kind that stores make.
 
 use super::super::model::fingerprint;
-use crate::history::{Action, Cell, Column, Mutation, Octets, Operation, Outcome, Predicate, Seen, Versions};
+use crate::history::{Action, Cell, Column, Mutation, Octets, Operation, Outcome, Predicate, Seen, Timestamps};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -30,12 +30,12 @@ pub fn history(seed: u64) -> Vec<Operation> {
     let mut again: Option<(usize, Action)> = None;
     let mut operations = Vec::new();
     for (place, slot) in slots.iter().enumerate() {
-        let version = 1_000 + 2 * place as i64;
+        let timestamp = 1_000 + 2 * place as i64;
         if let Some((_, action)) = again.take_if(|(at, _)| *at == place) {
-            row.apply(&row.answer(&action, version).1);
+            row.apply(&row.answer(&action, timestamp).1);
         }
         let action = any_action(&mut dice, &row, slot.id, with_counters);
-        let (mut seen, changes) = row.answer(&action, version + 1);
+        let (mut seen, changes) = row.answer(&action, timestamp + 1);
         let is_read = matches!(action, Action::Read { .. });
         let mut lost = slot.happens == u64::MAX;
         if place >= not_before && slot.answered {
@@ -167,19 +167,19 @@ fn any_action(dice: &mut Dice, row: &Row, id: u64, with_counters: bool) -> Actio
     }
 }
 
-fn deletion(dice: &mut Dice, column: Column, all_versions: bool) -> Mutation {
-    let versions = match all_versions || dice.one_in(2) {
-        true => Versions::ALL,
-        false => Versions { from: 1, to: 2 },
+fn deletion(dice: &mut Dice, column: Column, all_timestamps: bool) -> Mutation {
+    let timestamps = match all_timestamps || dice.one_in(2) {
+        true => Timestamps::ALL,
+        false => Timestamps { from: 1, to: 2 },
     };
     let Column { family, qualifier } = column;
     match dice.below(4) {
-        0 => Mutation::DeleteRow { versions },
-        1 => Mutation::DeleteFamily { family, versions },
+        0 => Mutation::DeleteRow { timestamps },
+        1 => Mutation::DeleteFamily { family, timestamps },
         _ => Mutation::DeleteColumn {
             family,
             qualifier,
-            versions,
+            timestamps,
         },
     }
 }
@@ -191,28 +191,28 @@ struct Row(BTreeMap<(String, Octets, Reverse<i64>), Octets>);
 impl Row {
     fn apply(&mut self, changes: &[Mutation]) {
         for change in changes {
-            let (of, at, versions) = match change {
+            let (of, at, timestamps) = match change {
                 Mutation::Put {
                     family,
                     qualifier,
-                    version,
+                    timestamp,
                     value,
                 } => {
-                    let place = (family.clone(), qualifier.clone(), Reverse(*version));
+                    let place = (family.clone(), qualifier.clone(), Reverse(*timestamp));
                     self.0.insert(place, value.clone());
                     continue;
                 }
                 Mutation::DeleteColumn {
                     family,
                     qualifier,
-                    versions,
-                } => (Some(family), Some(qualifier), versions),
-                Mutation::DeleteFamily { family, versions } => (Some(family), None, versions),
-                Mutation::DeleteRow { versions } => (None, None, versions),
+                    timestamps,
+                } => (Some(family), Some(qualifier), timestamps),
+                Mutation::DeleteFamily { family, timestamps } => (Some(family), None, timestamps),
+                Mutation::DeleteRow { timestamps } => (None, None, timestamps),
             };
-            self.0.retain(|(family, qualifier, version), _| {
+            self.0.retain(|(family, qualifier, timestamp), _| {
                 let covered = of.is_none_or(|of| of == family) && at.is_none_or(|at| at == qualifier);
-                !(covered && versions.contains(version.0))
+                !(covered && timestamps.contains(timestamp.0))
             });
         }
     }
@@ -226,7 +226,7 @@ impl Row {
 
     fn show(&self, latest: Option<u32>, column: Option<&Column>) -> Vec<Cell> {
         let mut shown: Vec<Cell> = Vec::new();
-        for ((family, qualifier, version), value) in &self.0 {
+        for ((family, qualifier, timestamp), value) in &self.0 {
             let is_there = |cell: &&Cell| cell.family == *family && cell.qualifier == *qualifier;
             let newer = shown.iter().filter(is_there).count();
             let asked = column.is_none_or(|column| column.family == *family && column.qualifier == *qualifier);
@@ -234,25 +234,25 @@ impl Row {
                 shown.push(Cell {
                     family: family.clone(),
                     qualifier: qualifier.clone(),
-                    version: version.0,
+                    timestamp: timestamp.0,
                     value: value.clone(),
-                    stamp: None,
+                    commit_ts: None,
                 });
             }
         }
         shown
     }
 
-    /// What an operation is told, and what it changes. `version` is for what the server gives one.
-    fn answer(&self, action: &Action, version: i64) -> (Option<Seen>, Vec<Mutation>) {
+    /// What an operation is told, and what it changes. `timestamp` is for what the server gives one.
+    fn answer(&self, action: &Action, timestamp: i64) -> (Option<Seen>, Vec<Mutation>) {
         let written = |column: &Column, value: Octets| {
-            let change = Mutation::put(&column.family, &column.qualifier.0, version, &value.0);
+            let change = Mutation::put(&column.family, &column.qualifier.0, timestamp, &value.0);
             let cell = Cell {
                 family: column.family.clone(),
                 qualifier: column.qualifier.clone(),
-                version,
+                timestamp,
                 value,
-                stamp: None,
+                commit_ts: None,
             };
             (Some(Seen::Cells(vec![cell])), vec![change])
         };

@@ -19,7 +19,7 @@ use super::unite::{for_each_value, values_estimate};
 use super::values::DecodeScratch;
 use std::cmp::Ordering;
 use std::collections::HashMap;
-use tidemark_base::Stamp;
+use tidemark_base::CommitTs;
 use tidemark_base::codec::{Malformed, same_name};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -27,9 +27,9 @@ use xxhash_rust::xxh3::xxh3_64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tick {
     /// Version in microseconds.
-    pub version: i64,
+    pub timestamp: i64,
     /// Stamp.
-    pub stamp: Stamp,
+    pub commit_ts: CommitTs,
 }
 
 /// The facts of one column.
@@ -45,7 +45,7 @@ pub struct Column {
 
 /// See the module's outline.
 #[derive(Debug, Default)]
-pub struct Facts {
+pub struct RowEntries {
     ticks: Vec<Tick>,
     columns: Vec<Column>,
     index: HashMap<Vec<u8>, u32>,
@@ -56,12 +56,12 @@ pub struct Facts {
     spare: Vec<Column>,
     /// Some fact is a dead marker.
     dead: bool,
-    /// See [`Facts::is_plain`].
+    /// See [`RowEntries::is_plain`].
     plain: bool,
 }
 
 /// A set of more facts than this, or of more bytes of long values, gives its memory back when it is cleared.
-const FACTS_KEPT_MAX: usize = 32 << 10;
+const ROW_ENTRIES_KEPT_MAX: usize = 32 << 10;
 const ARENA_KEPT_BYTES_MAX: usize = 1 << 20;
 /// Room that is made for joined values before they are looked at.
 const EXPECTED_MAX: usize = 512;
@@ -95,9 +95,9 @@ impl Qualifiers {
     }
 
     /// Adds those of a set.
-    pub(crate) fn add_columns(&mut self, facts: &Facts) {
+    pub(crate) fn add_columns(&mut self, row_entries: &RowEntries) {
         let mut next = 0;
-        for column in &facts.columns {
+        for column in &row_entries.columns {
             next = self.note(&column.qualifier, next);
         }
     }
@@ -123,7 +123,7 @@ impl Qualifiers {
     }
 }
 
-/// What becomes of a fact; see [`Facts::judge`].
+/// What becomes of a fact; see [`RowEntries::judge`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     /// It stays.
@@ -139,17 +139,17 @@ pub fn digest(value: &[u8]) -> u16 {
     xxh3_64(value) as u16
 }
 
-impl Facts {
+impl RowEntries {
     /// An empty set.
-    pub fn new() -> Facts {
-        Facts::default()
+    pub fn new() -> RowEntries {
+        RowEntries::default()
     }
 
     /// Empties the set. It keeps the memory of a set of usual size, for the next one: blocks are merged one after the other,
     /// and growing each column anew was a seventh of a flush.
     pub(super) fn clear(&mut self) {
-        if self.len() > FACTS_KEPT_MAX || self.arena.capacity() > ARENA_KEPT_BYTES_MAX {
-            *self = Facts::default();
+        if self.len() > ROW_ENTRIES_KEPT_MAX || self.arena.capacity() > ARENA_KEPT_BYTES_MAX {
+            *self = RowEntries::default();
             return;
         }
         self.ticks.clear();
@@ -165,7 +165,7 @@ impl Facts {
         }
     }
 
-    /// The ticks; see [`Facts::settle`].
+    /// The ticks; see [`RowEntries::settle`].
     pub fn ticks(&self) -> &[Tick] {
         &self.ticks
     }
@@ -240,7 +240,7 @@ impl Facts {
         self.add_column(value, None, scratch)
     }
 
-    /// As [`Facts::add`], of one column alone if one is named.
+    /// As [`RowEntries::add`], of one column alone if one is named.
     pub fn add_column(
         &mut self,
         value: &[u8],
@@ -266,8 +266,8 @@ impl Facts {
     fn add_tick(&mut self, tick: TickRef<'_>, only: Option<&[u8]>) -> Result<(), Malformed> {
         // Not shared with an equal tick before it: that may be another source's, with the same facts.
         self.ticks.push(Tick {
-            version: tick.version,
-            stamp: tick.stamp,
+            timestamp: tick.timestamp,
+            commit_ts: tick.commit_ts,
         });
         let at = self.ticks.len() as u32 - 1;
         let mut next = 0;
@@ -328,7 +328,7 @@ impl Facts {
             self.spread_ties();
         }
         // A tied version stands twice in the table.
-        self.plain = !self.dead && self.ticks.is_sorted_by(|a, b| a.version < b.version);
+        self.plain = !self.dead && self.ticks.is_sorted_by(|a, b| a.timestamp < b.timestamp);
     }
 
     /// Sorts the ticks and makes them unique; where that moves some, returns where each went.
@@ -446,11 +446,11 @@ impl Facts {
 
 /// Sorts a column and makes its facts unique; true if it has several values at one tick.
 fn settle_column(column: &mut Column, arena: &Arena) -> bool {
-    let mut facts: Vec<(u32, Slot)> = column.ticks.drain(..).zip(column.values.drain(..)).collect();
-    facts.sort_by(|a, b| a.0.cmp(&b.0).then_with(|| a.1.compare(b.1, arena)));
-    facts.dedup_by(|b, a| a.0 == b.0 && a.1.compare(b.1, arena) == Ordering::Equal);
+    let mut row_entries: Vec<(u32, Slot)> = column.ticks.drain(..).zip(column.values.drain(..)).collect();
+    row_entries.sort_by(|a, b| a.0.cmp(&b.0).then_with(|| a.1.compare(b.1, arena)));
+    row_entries.dedup_by(|b, a| a.0 == b.0 && a.1.compare(b.1, arena) == Ordering::Equal);
     let mut tied = false;
-    for run in facts.chunk_by(|a, b| a.0 == b.0) {
+    for run in row_entries.chunk_by(|a, b| a.0 == b.0) {
         // Dead markers come first, so all of them are seen before the values that they stand for.
         let dead = run.iter().filter_map(|(_, slot)| slot.dead_digest());
         let stands_for =

@@ -8,15 +8,15 @@ use crate::site::REGIONS;
 use crate::workload::{FAMILY, LATER_FAMILY};
 use anyhow::{Context, Result, anyhow, ensure};
 use std::collections::BTreeMap;
-use tidemark_base::{FamilyId, MutationRef, RowRef, Scope, Stamp, VersionRange};
+use tidemark_base::{CommitTs, FamilyId, MutationRef, RowRef, Scope, TimestampRange};
 use tidemark_checkers::Recorder;
-use tidemark_checkers::history::{Decided, Mutation, Record, Versions};
+use tidemark_checkers::history::{Decided, Mutation, Record, Timestamps};
 use tidemark_tablet::FeedEntry;
 
-pub(super) struct StampsRise {
+pub(super) struct CommitTsMonotonic {
     recorder: Recorder,
     /// The last stamp of each record that was seen.
-    seen: BTreeMap<Place, BTreeMap<u64, Stamp>>,
+    seen: BTreeMap<Place, BTreeMap<u64, CommitTs>>,
     /// Where each replica is read on.
     next: BTreeMap<(String, Place, u64), u64>,
 }
@@ -24,9 +24,9 @@ pub(super) struct StampsRise {
 /// Bytes of feed read at one look.
 const LOOK_BYTES: usize = 256 << 10;
 
-impl StampsRise {
-    pub(super) fn new(recorder: Recorder) -> StampsRise {
-        StampsRise {
+impl CommitTsMonotonic {
+    pub(super) fn new(recorder: Recorder) -> CommitTsMonotonic {
+        CommitTsMonotonic {
             recorder,
             seen: BTreeMap::new(),
             next: BTreeMap::new(),
@@ -35,7 +35,7 @@ impl StampsRise {
 }
 
 /// Looks each time: a record is trimmed when the peers have it, and until then a message went there and back.
-impl Invariant for StampsRise {
+impl Invariant for CommitTsMonotonic {
     fn name(&self) -> &'static str {
         "stamps rise"
     }
@@ -50,17 +50,18 @@ impl Invariant for StampsRise {
             let records = tablet.engine().feed(from, LOOK_BYTES).map_err(|e| anyhow!("{e}"))?;
             for record in records {
                 let entry = FeedEntry::decode(&record.bytes).map_err(|e| anyhow!("record {}: {e}", record.seq))?;
-                let last = entry.last_stamp();
+                let last = entry.last_commit_ts();
                 let first = match &entry {
                     FeedEntry::Write { first, .. } => *first,
-                    FeedEntry::Close { stamp } => *stamp,
+                    FeedEntry::Close { commit_ts } => *commit_ts,
                 };
                 let seen = self.seen.entry(place).or_default();
                 let before = seen.range(..record.seq).next_back();
                 let after = seen.range(record.seq + 1..).next();
                 let who = &replica.site.name;
                 ensure!(
-                    before.is_none_or(|(_, stamp)| *stamp < first) && after.is_none_or(|(_, stamp)| last < *stamp),
+                    before.is_none_or(|(_, commit_ts)| *commit_ts < first)
+                        && after.is_none_or(|(_, commit_ts)| last < *commit_ts),
                     "{who} {}: record {} has stamps {first:?}..{last:?} between {before:?} and {after:?}",
                     place.1,
                     record.seq
@@ -111,7 +112,7 @@ fn decided(region: &str, table: &str, entry: &FeedEntry) -> Result<Vec<Decided>>
             region: region.to_owned(),
             table: table.to_owned(),
             row: row.into(),
-            stamp: tidemark_checkers::history::Stamp {
+            commit_ts: tidemark_checkers::history::CommitTs {
                 epoch: first.epoch,
                 hlc: first.hlc + offset,
                 region: first.region.0,
@@ -127,22 +128,22 @@ fn mutation(mutation: MutationRef<'_>) -> Result<Mutation> {
         MutationRef::Put {
             family,
             qualifier,
-            version,
+            timestamp,
             value,
-        } => Mutation::put(name(family)?, qualifier, version, value),
-        MutationRef::Delete { scope, versions } => {
-            let VersionRange { from, to } = versions;
-            let versions = Versions { from, to };
+        } => Mutation::put(name(family)?, qualifier, timestamp, value),
+        MutationRef::Delete { scope, timestamps } => {
+            let TimestampRange { from, to } = timestamps;
+            let timestamps = Timestamps { from, to };
             match scope {
-                Scope::Row => Mutation::DeleteRow { versions },
+                Scope::Row => Mutation::DeleteRow { timestamps },
                 Scope::Family { family } => Mutation::DeleteFamily {
                     family: name(family)?.to_owned(),
-                    versions,
+                    timestamps,
                 },
                 Scope::Column { family, qualifier } => Mutation::DeleteColumn {
                     family: name(family)?.to_owned(),
                     qualifier: qualifier.into(),
-                    versions,
+                    timestamps,
                 },
                 Scope::RowRange { .. } => return Err(anyhow!("a range of rows inside a row mutation")),
             }
