@@ -31,7 +31,7 @@ use tidemark_base::aggregate::Aggregates;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{CellRef, CommitTs, FamilyId, ReadSpec, RowRange, Scope, TableSchema, TombstoneRef};
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 
 type Map = Arc<BTreeMap<Bytes, Bytes>>;
 
@@ -319,7 +319,7 @@ impl WriteBatch for MemoryBatch<'_> {
             cell.value,
         );
         // Planted: of two values of one time, the one that comes last stays.
-        if planted(Mutant::TieByArrival) {
+        if is_active(Mutant::TieByArrival) {
             let ties = key::ties(&key).map(|(from, below)| Op::Forget(from, below));
             self.ops.extend(ties);
         }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tidemark_base::aggregate::Aggregates;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::{CellRef, CommitTs, FamilyId, RegionId, TimestampRange};
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 use xxhash_rust::xxh3::xxh3_128;
 
 /// XXH3-128 of a visible cell as [`RangeDigest`] sums it: over `row | family u32 | qualifier | version i64 | value`,
@@ -247,7 +247,7 @@ pub(crate) fn sweep<S: EntryIterator>(
         let place = source.place();
         match reaper.judge(key, value) {
             // Planted: what survives is as new as the collection that it survived.
-            Verdict::Keep if planted(Mutant::CompactionRestamps) => {
+            Verdict::Keep if is_active(Mutant::CompactionRestamps) => {
                 if let Some(stamped_anew) = reaper.restamped(key) {
                     apply(Edit::Move(stamped_anew, value.to_vec()), reaper.family(), place)?;
                     apply(Edit::Delete(key.to_vec()), reaper.family(), place)?;

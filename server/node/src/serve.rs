@@ -26,7 +26,7 @@ use tidemark_consensus::{FileLog, Host, HostOptions, LogStore};
 use tidemark_ops::Ops;
 use tidemark_proto::Dialer;
 use tidemark_replication::{Replicator, ReplicatorOptions};
-use tidemark_runtime::{ClockVerdict, Metrics, RngSource, SharedClock, Shutdown, Tasks};
+use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, RngSource, SharedClock, Tasks};
 use tidemark_services::data::read::Unconfirmed;
 use tidemark_services::rpc::call::CallMetrics;
 use tidemark_services::{Admission, NodeClients, NodeIdentity, RegionClients, ServiceContext};
@@ -84,8 +84,8 @@ async fn wait_for_end(until_stdin_closes: bool, node: &Node) -> String {
 /// A running node.
 pub struct Node {
     catalog: Catalog,
-    shutdown: Shutdown,
-    fatal: Shutdown,
+    shutdown: CancellationToken,
+    fatal: CancellationToken,
     tasks: Tasks,
     host: Host,
     log: Arc<FileLog>,
@@ -121,7 +121,7 @@ impl Node {
         )?;
         let data = Arc::new(data);
         log_start(&settings);
-        let fatal = Shutdown::new();
+        let fatal = CancellationToken::new();
         let fatal_hook = fatal.clone();
         let base = Base {
             clock_verdict: ClockVerdict::new(clock.clone()),
@@ -131,8 +131,8 @@ impl Node {
             bounds,
             dialer: network.dialer(),
             metrics: Metrics::new(),
-            tasks: Tasks::with_fatal_hook(Arc::new(move |_name, _message| fatal_hook.trigger())),
-            shutdown: Shutdown::new(),
+            tasks: Tasks::with_fatal_hook(Arc::new(move |_name, _message| fatal_hook.cancel())),
+            shutdown: CancellationToken::new(),
         };
         // Bound before anything answers, so that an address in use is the first thing said.
         let grpc = network
@@ -187,11 +187,11 @@ impl Node {
     /// for good.
     pub async fn ended(&self) -> String {
         tokio::select! {
-            () = self.fatal.wait() => "a task that must not end has ended".into(),
+            () = self.fatal.cancelled() => "a task that must not end has ended".into(),
             rejected = self.peers.disowned() => {
                 let why = format!("{}; {}", rejected.message(), rejected.next_action());
                 error!(reason = %rejected.reason(), "{why}");
-                self.fatal.trigger();
+                self.fatal.cancel();
                 why
             }
         }
@@ -227,7 +227,7 @@ impl Node {
         info!(why, "stopping");
         self.status.set_stopping();
         self.host.shutdown(STOP_LIMIT / 3).await;
-        self.shutdown.trigger();
+        self.shutdown.cancel();
         self.replicator.stop();
         let stopping = async {
             self.keeper.stop_all(STOP_LIMIT / 3).await;
@@ -239,7 +239,7 @@ impl Node {
             Err(_) => error!("stopping took too long; what is acknowledged is in the log"),
         }
         self.log.close();
-        if self.fatal.is_triggered() {
+        if self.fatal.is_cancelled() {
             Err(anyhow!("stopped because {why}"))
         } else {
             Ok(())
@@ -257,7 +257,7 @@ struct Base {
     dialer: Dialer,
     metrics: Metrics,
     tasks: Tasks,
-    shutdown: Shutdown,
+    shutdown: CancellationToken,
 }
 
 /// The layers, from below to above.
@@ -381,7 +381,7 @@ fn spawn_tasks(
     });
     let pages = status.clone();
     let ops = Ops::new(base.metrics.clone(), status.clone(), move || pages.status());
-    let (tasks, stop) = (&base.tasks, || base.shutdown.child());
+    let (tasks, stop) = (&base.tasks, || base.shutdown.child_token());
     match grpc {
         Listener::Socket(socket) => tasks.spawn("grpc", tidemark_services::serve(socket, context, stop())),
         Listener::Connections(accepted) => {

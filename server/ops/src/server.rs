@@ -10,7 +10,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_runtime::Shutdown;
+use tidemark_runtime::CancellationToken;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
@@ -49,17 +49,17 @@ impl Default for Limits {
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// Serves the pages until the shutdown signal, then lets open requests finish for a bounded time.
-pub async fn serve(listener: TcpListener, ops: Ops, shutdown: Shutdown) {
+pub async fn serve(listener: TcpListener, ops: Ops, shutdown: CancellationToken) {
     serve_with(listener, ops, shutdown, Limits::default()).await;
 }
 
-pub(crate) async fn serve_with(listener: TcpListener, ops: Ops, shutdown: Shutdown, limits: Limits) {
+pub(crate) async fn serve_with(listener: TcpListener, ops: Ops, shutdown: CancellationToken, limits: Limits) {
     let router = ops.router(limits.answer_max);
     let places = Arc::new(Semaphore::new(limits.connections_max));
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
-            () = shutdown.wait() => break,
+            () = shutdown.cancelled() => break,
             accepted = accept(&listener, &places) => {
                 let (stream, place) = accepted;
                 connections.spawn(connection(stream, place, router.clone(), shutdown.clone(), limits.clone()));
@@ -99,7 +99,7 @@ async fn connection(
     stream: TcpStream,
     _place: OwnedSemaphorePermit,
     router: Router,
-    shutdown: Shutdown,
+    shutdown: CancellationToken,
     limits: Limits,
 ) {
     let connection = http1::Builder::new()
@@ -111,7 +111,7 @@ async fn connection(
     let mut connection = std::pin::pin!(connection);
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,
-        () = shutdown.wait() => {
+        () = shutdown.cancelled() => {
             connection.as_mut().graceful_shutdown();
             connection.await
         }

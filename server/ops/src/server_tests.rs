@@ -13,14 +13,14 @@ const LONG: Duration = Duration::from_secs(30);
 
 struct Server {
     address: SocketAddr,
-    shutdown: Shutdown,
+    shutdown: CancellationToken,
     task: JoinHandle<()>,
 }
 
 async fn start(ops: Ops, limits: Limits) -> Server {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback");
     let address = listener.local_addr().expect("bound");
-    let shutdown = Shutdown::new();
+    let shutdown = CancellationToken::new();
     let task = tokio::spawn(serve_with(listener, ops, shutdown.clone(), limits));
     Server {
         address,
@@ -76,7 +76,7 @@ async fn a_process_that_only_a_restart_helps_says_so_to_who_restarts_it() {
         answer.starts_with("HTTP/1.1 503") && answer.contains("its log"),
         "{answer}"
     );
-    server.shutdown.trigger();
+    server.shutdown.cancel();
     server.task.await.expect("it ends");
 }
 
@@ -259,7 +259,7 @@ async fn a_stop_answers_what_is_under_way_and_ends() {
     tokio::time::timeout(LONG, entered.notified())
         .await
         .expect("the request arrives");
-    server.shutdown.trigger();
+    server.shutdown.cancel();
     gate.wait();
     assert!(under_way.await.expect("no panic").contains("late"));
     tokio::time::timeout(LONG, server.task)

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Result, RowRange};
 use tidemark_catalog::{Catalog, LinkChange};
-use tidemark_runtime::{Metrics, RngSource, SharedClock, Shutdown, Tasks};
+use tidemark_runtime::{CancellationToken, Metrics, RngSource, SharedClock, Tasks};
 use tidemark_tablet::{StreamId, StreamState, Tablet};
 
 /// A tablet that is handed over has no stream for a moment: the old leader has ended its own, and the new one looks five times a second
@@ -63,7 +63,7 @@ struct Inner {
     known: Mutex<LastKnown>,
     /// Links whose gauges are shown.
     shown: Mutex<BTreeMap<(String, String), ()>>,
-    stop: Shutdown,
+    stop: CancellationToken,
 }
 
 impl Replicator {
@@ -71,7 +71,7 @@ impl Replicator {
     pub fn start(options: ReplicatorOptions) -> Replicator {
         let settings = Arc::new(options.settings.clamped());
         let counters = Arc::new(Counters::new(&options.metrics));
-        let stop = Shutdown::new();
+        let stop = CancellationToken::new();
         let shipper = Arc::new(Shipper::new(ShipperParts {
             catalog: options.catalog.clone(),
             tablets: options.tablets.clone(),
@@ -128,7 +128,7 @@ impl Replicator {
 
     /// Stops its tasks. What is under way is dropped; all of it is repeatable.
     pub fn stop(&self) {
-        self.inner.stop.trigger();
+        self.inner.stop.cancel();
     }
 
     /// What this node knows of replication now.
@@ -312,7 +312,7 @@ impl Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.stop.trigger();
+        self.stop.cancel();
     }
 }
 

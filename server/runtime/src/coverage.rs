@@ -11,18 +11,18 @@ macro_rules! marks {
         /// An event that every large enough batch of test runs must contain.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         #[repr(usize)]
-        pub enum Mark {
+        pub enum CoverageMark {
             $($(#[$doc])* $mark,)*
         }
 
-        impl Mark {
+        impl CoverageMark {
             /// All marks.
-            pub const ALL: &[Mark] = &[$(Mark::$mark,)*];
+            pub const ALL: &[CoverageMark] = &[$(CoverageMark::$mark,)*];
 
             /// The name in reports.
             pub fn name(self) -> &'static str {
                 match self {
-                    $(Mark::$mark => $name,)*
+                    $(CoverageMark::$mark => $name,)*
                 }
             }
         }
@@ -44,15 +44,15 @@ marks! {
     TailTorn => "tail torn",
 }
 
-static COUNTS: [AtomicU64; Mark::ALL.len()] = [const { AtomicU64::new(0) }; Mark::ALL.len()];
+static COUNTS: [AtomicU64; CoverageMark::ALL.len()] = [const { AtomicU64::new(0) }; CoverageMark::ALL.len()];
 
 /// Counts the event.
-pub fn mark(mark: Mark) {
+pub fn mark(mark: CoverageMark) {
     COUNTS[mark as usize].fetch_add(1, Ordering::Relaxed);
 }
 
 /// How often it was counted in this process.
-pub fn count(mark: Mark) -> u64 {
+pub fn count(mark: CoverageMark) -> u64 {
     COUNTS[mark as usize].load(Ordering::Relaxed)
 }
 
@@ -62,12 +62,12 @@ mod tests {
 
     #[test]
     fn marks_are_counted_each_by_itself() {
-        let before = count(Mark::TailTorn);
-        let others = count(Mark::QuarantineUsed);
-        mark(Mark::TailTorn);
-        assert_eq!(count(Mark::TailTorn), before + 1);
-        assert_eq!(count(Mark::QuarantineUsed), others);
-        for (place, mark) in Mark::ALL.iter().enumerate() {
+        let before = count(CoverageMark::TailTorn);
+        let others = count(CoverageMark::QuarantineUsed);
+        mark(CoverageMark::TailTorn);
+        assert_eq!(count(CoverageMark::TailTorn), before + 1);
+        assert_eq!(count(CoverageMark::QuarantineUsed), others);
+        for (place, mark) in CoverageMark::ALL.iter().enumerate() {
             assert_eq!((*mark as usize, mark.name().is_empty()), (place, false));
         }
     }

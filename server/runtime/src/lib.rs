@@ -6,7 +6,6 @@
 //! clock     wall and monotonic time, given to whoever needs it; a manual one for tests
 //! hlc       hybrid logical clock (R7): stamps that rise although the wall clock may not
 //! entropy   the one source of randomness, seedable, so that one seed reproduces a run
-//! shutdown  a signal to stop that flows from parents to children
 //! tasks     named tasks; a panic is never silent
 //! metrics   one registry; families with a bounded number of label sets
 //! budget    a semaphore counted in bytes: back-pressure for whatever holds payloads
@@ -26,18 +25,17 @@ pub mod hlc;
 pub mod metrics;
 pub mod mutants;
 pub mod rng;
-pub mod shutdown;
 pub mod tasks;
 
 pub use blocking::spawn_blocking;
 pub use budget::{ByteBudget, OverCapacity, Permit};
 pub use clock::{Clock, ClockAnchor, ClockVerdict, ManualClock, SharedClock, SystemClock};
-pub use coverage::{Mark, mark};
+pub use coverage::{CoverageMark, mark};
 pub use hlc::{HlcClock, TooFarAhead, hlc_from_ms, hlc_ms};
 pub use metrics::{
     BUCKETS_BYTES, BUCKETS_COUNT, BUCKETS_SECONDS, Counter, CounterFamily, Gauge, GaugeFamily, Histogram,
     HistogramFamily, Metrics,
 };
 pub use rng::{Randomness, RngSource, SeededRng};
-pub use shutdown::Shutdown;
 pub use tasks::{FatalHook, Tasks};
+pub use tokio_util::sync::CancellationToken;

@@ -1,7 +1,7 @@
 //! Bugs planted on purpose, so that the tests can prove that they would find the real ones.
 //!
 //! A checker that has never caught anything proves nothing. Each variant of [`Mutant`] is a mistake that a store like this
-//! has made somewhere; the product asks [`planted`] at the line where it would be made, and `./x mutants` runs the rig
+//! has made somewhere; the product asks [`is_active`] at the line where it would be made, and `./x mutants` runs the rig
 //! with one of them at a time and fails unless the rig fails.
 //!
 //! Without the feature `mutants` the question is the constant `false` and the mistake is not even compiled; with it
@@ -134,15 +134,42 @@ impl Mutant {
     }
 }
 
+/// Marks a place where a [`Mutant`] changes behaviour, like a failpoint. It compiles to nothing without the `mutants`
+/// feature. Keep each use on one line, and put longer faulty logic in the crate's own `mutants` module.
+///
+/// ```
+/// # use tidemark_runtime::mutant;
+/// # fn sync(offsets: &[u64]) -> Option<u64> {
+/// mutant!(LogNotSynced => return None); // a statement
+/// let needed = mutant!(FeedTrimmedByFastest => offsets.iter().max(), else offsets.iter().min()); // a value
+/// let skip_merge: bool = mutant!(HlcNotMerged); // a condition
+/// # needed.copied()
+/// # }
+/// ```
+#[macro_export]
+macro_rules! mutant {
+    ($name:ident) => {
+        $crate::mutants::is_active($crate::mutants::Mutant::$name)
+    };
+    ($name:ident => $faulty:expr) => {
+        if $crate::mutant!($name) {
+            $faulty;
+        }
+    };
+    ($name:ident => $faulty:expr, else $correct:expr) => {
+        if $crate::mutant!($name) { $faulty } else { $correct }
+    };
+}
+
 /// Whether this process runs with that bug.
 #[cfg(not(feature = "mutants"))]
 #[inline(always)]
-pub const fn planted(_bug: Mutant) -> bool {
+pub const fn is_active(_bug: Mutant) -> bool {
     false
 }
 
 #[cfg(feature = "mutants")]
-pub use switch::{planted, select};
+pub use switch::{is_active, select};
 
 #[cfg(feature = "mutants")]
 mod switch {
@@ -175,7 +202,7 @@ mod switch {
     }
 
     /// Whether this process runs with that bug.
-    pub fn planted(bug: Mutant) -> bool {
+    pub fn is_active(bug: Mutant) -> bool {
         selected().load(Ordering::Relaxed) == bug as u8
     }
 
@@ -201,6 +228,6 @@ mod tests {
     #[cfg(not(feature = "mutants"))]
     #[test]
     fn the_product_has_none() {
-        const _: () = assert!(!planted(Mutant::LogNotSynced));
+        const _: () = assert!(!is_active(Mutant::LogNotSynced));
     }
 }

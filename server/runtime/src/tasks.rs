@@ -194,19 +194,19 @@ fn panic_message(payload: &(dyn Any + Send)) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shutdown::Shutdown;
+    use crate::CancellationToken;
 
     const LONG: Duration = Duration::from_secs(30);
 
     #[tokio::test]
     async fn join_waits_for_tasks_that_heed_the_signal() {
-        let (tasks, shutdown) = (Tasks::new(), Shutdown::new());
+        let (tasks, shutdown) = (Tasks::new(), CancellationToken::new());
         for n in 0..10 {
             let shutdown = shutdown.clone();
-            tasks.spawn(format!("waiter {n}"), async move { shutdown.wait().await });
+            tasks.spawn(format!("waiter {n}"), async move { shutdown.cancelled().await });
         }
         assert_eq!(tasks.names().len(), 10);
-        shutdown.trigger();
+        shutdown.cancel();
         assert_eq!(tasks.join_all(LONG).await, Vec::<String>::new());
     }
 

@@ -18,7 +18,7 @@ use tidemark_proto::v1::cluster_server::ClusterServer;
 use tidemark_proto::v1::data_server::DataServer;
 use tidemark_proto::v1::replication_server::ReplicationServer;
 use tidemark_proto::v1::tables_server::TablesServer;
-use tidemark_runtime::Shutdown;
+use tidemark_runtime::CancellationToken;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -52,7 +52,7 @@ const DRAIN_LIMIT: Duration = Duration::from_secs(4);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Serves until `shutdown`, then lets requests under way end, bounded in time.
-pub async fn serve(listener: TcpListener, context: ServiceContext, shutdown: Shutdown) {
+pub async fn serve(listener: TcpListener, context: ServiceContext, shutdown: CancellationToken) {
     let accepted = TcpListenerStream::new(listener).then(|accepted| async {
         if let Ok(connection) = &accepted {
             // Set here, because the server sets it only on listeners of its own.
@@ -66,7 +66,7 @@ pub async fn serve(listener: TcpListener, context: ServiceContext, shutdown: Shu
 }
 
 /// The same for connections that come from elsewhere.
-pub async fn serve_connections<S, C>(accepted: S, context: ServiceContext, shutdown: Shutdown)
+pub async fn serve_connections<S, C>(accepted: S, context: ServiceContext, shutdown: CancellationToken)
 where
     S: Stream<Item = std::io::Result<C>>,
     C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
@@ -91,9 +91,9 @@ where
         .tcp_nodelay(true)
         .tcp_keepalive(Some(Duration::from_secs(30)))
         .add_routes(routes);
-    let serving = server.serve_with_incoming_shutdown(accepted, shutdown.wait_owned());
+    let serving = server.serve_with_incoming_shutdown(accepted, shutdown.clone().cancelled_owned());
     let overdue = async {
-        shutdown.wait().await;
+        shutdown.cancelled().await;
         report(&health, ServingStatus::NotServing).await;
         tokio::time::sleep(DRAIN_LIMIT).await;
     };
@@ -109,7 +109,7 @@ where
 /// All services, health and reflection.
 async fn routes(
     context: ServiceContext,
-    shutdown: Shutdown,
+    shutdown: CancellationToken,
 ) -> Result<(Routes, HealthReporter), tonic_reflection::server::Error> {
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(tidemark_proto::DESCRIPTORS)

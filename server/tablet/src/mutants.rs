@@ -15,7 +15,7 @@ use tidemark_base::codec::Reader;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{BatchBuilder, CommitTs, MutationRef, PackedBatch, ReadSpec, Result, RowRef};
 use tidemark_engine::Engine;
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 
 /// How long a hasty leader waits for a quorum.
 const HASTE: Duration = Duration::from_millis(50);
@@ -23,7 +23,7 @@ const HASTE: Duration = Duration::from_millis(50);
 /// [`Mutant::AckBeforeQuorum`]: what a write is answered whose quorum is slow. Only writes: the other verbs answer with what
 /// apply found, which nobody knows yet.
 pub(crate) fn hasty_answer(command: &Bytes) -> Option<Bytes> {
-    if !planted(Mutant::AckBeforeQuorum) {
+    if !is_active(Mutant::AckBeforeQuorum) {
         return None;
     }
     let mut reader = Reader::new(command);
@@ -42,7 +42,7 @@ pub(crate) async fn answer_in_haste(outcome: impl Future<Output = Result<Bytes>>
 
 /// [`Mutant::CursorBeforeApply`]: the position of a batch is written down although the batch was rejected.
 pub(crate) fn keep_position(step: &mut Step<'_>, batch: &RemoteBatch) {
-    if !planted(Mutant::CursorBeforeApply) {
+    if !is_active(Mutant::CursorBeforeApply) {
         return;
     }
     let known = step.state.cursors.get(&batch.stream).cloned();
@@ -73,7 +73,7 @@ pub(crate) fn finds_nothing_to_delete(engine: &dyn Engine, row: &RowRef<'_>) -> 
             .is_ok_and(|row_entries| row_entries.iter().any(deleted))
     };
     let nothing = deletes_alone(row) && finds_a_cell().is_ok_and(|found| !found);
-    nothing && (planted(Mutant::DeleteOvertakesPut) || was_deleted())
+    nothing && (is_active(Mutant::DeleteOvertakesPut) || was_deleted())
 }
 
 /// [`Mutant::DeleteShippedBack`]: true for a row that only deletes.

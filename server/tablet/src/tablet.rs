@@ -32,7 +32,7 @@ use tidemark_base::{
 use tidemark_consensus::{Group, Host, Role};
 use tidemark_engine::row_cache::asks_for_newest;
 use tidemark_engine::{Engine, EngineError, RangeDigest};
-use tidemark_runtime::{ByteBudget, ClockVerdict, Metrics, SharedClock, Shutdown, Tasks};
+use tidemark_runtime::{ByteBudget, CancellationToken, ClockVerdict, Metrics, SharedClock, Tasks};
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Bytes counted for a request besides its payload.
@@ -115,7 +115,7 @@ struct Inner {
     group: Group,
     queue: mpsc::Sender<Request>,
     budget: ByteBudget,
-    shutdown: Shutdown,
+    shutdown: CancellationToken,
 }
 
 impl Tablet {
@@ -159,17 +159,17 @@ impl Tablet {
             .await
             .map_err(|e| error::consensus(&named, e))?;
         let (queue, requests) = mpsc::channel(QUEUE_LEN);
-        let shutdown = Shutdown::new();
+        let shutdown = CancellationToken::new();
         let proposer = Proposer::new(
             shared.clone(),
             group.clone(),
             host.log().clone(),
-            shutdown.child(),
+            shutdown.child_token(),
             requests,
             initial_schema,
         );
         tasks.spawn(format!("proposer {}", shared.descriptor.tablet), proposer.run());
-        let flusher = flush_when_wanted(shared.clone(), shutdown.child());
+        let flusher = flush_when_wanted(shared.clone(), shutdown.child_token());
         tasks.spawn(format!("flusher {}", shared.descriptor.tablet), flusher);
         Ok(Tablet {
             inner: Arc::new(Inner {
@@ -210,7 +210,7 @@ impl Tablet {
     /// Stops the replica on this node; the log and the engine's files stay. What waits is answered. The engine closes as soon
     /// as the last cursor on it ends.
     pub async fn stop(&self) {
-        self.inner.shutdown.trigger();
+        self.inner.shutdown.cancel();
         self.inner.host.stop_group(self.inner.group.id()).await;
         // Handles may live on in other tasks; the engine must not, or it could not be opened again.
         self.inner.shared.replace_engine(Arc::new(ClosedEngine));
@@ -659,10 +659,10 @@ impl GateParts {
 }
 
 /// Flushes whenever someone asks, one flush at a time.
-async fn flush_when_wanted(shared: Arc<Shared>, shutdown: Shutdown) {
+async fn flush_when_wanted(shared: Arc<Shared>, shutdown: CancellationToken) {
     loop {
         tokio::select! {
-            _ = shutdown.wait() => return,
+            _ = shutdown.cancelled() => return,
             _ = shared.flush_wanted.notified() => {}
         }
         let flushing = shared.clone();

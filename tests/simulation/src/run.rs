@@ -20,7 +20,7 @@ use std::time::Duration;
 use tidemark_checkers::Recorder;
 use tidemark_checkers::history::{Mark as MarkRecord, Record, Run};
 use tidemark_checkers::plan::CONFLICT_SEEN;
-use tidemark_runtime::Mark;
+use tidemark_runtime::CoverageMark;
 use turmoil::Sim;
 
 /// Simulated time that hosts run in one go; messages arrive at its multiples.
@@ -91,7 +91,7 @@ pub struct Outcome {
 
 /// Names of all marks that a large enough batch of seeds must have.
 pub fn marks() -> impl Iterator<Item = &'static str> {
-    Mark::ALL.iter().map(|mark| mark.name()).chain([CONFLICT_SEEN])
+    CoverageMark::ALL.iter().map(|mark| mark.name()).chain([CONFLICT_SEEN])
 }
 
 /// The history while it is made.
@@ -128,7 +128,7 @@ pub fn run(options: &Options) -> Outcome {
     let mut driven = drive(options, &shape, &plan, &control, &mut outcome);
     outcome.simulated_ms = crate::time::elapsed().as_millis() as u64;
     (outcome.asked, outcome.succeeded) = control.totals();
-    for mark in Mark::ALL {
+    for mark in CoverageMark::ALL {
         let count = tidemark_runtime::coverage::count(*mark);
         if count > 0 {
             outcome.marks.insert(mark.name().to_owned(), count);

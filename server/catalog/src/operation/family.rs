@@ -8,7 +8,7 @@ use tidemark_base::limits::{FAMILIES_EVER_MAX, FAMILIES_MAX};
 use tidemark_base::names::check_name;
 use tidemark_base::schema::{FamilySettings, Layout};
 use tidemark_base::{Error, ErrorKind, FamilyId, Reason, Result};
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 
 /// Generations by family name, as a peer region has them.
 pub(crate) type Generations = BTreeMap<String, u32>;
@@ -96,7 +96,7 @@ pub(crate) fn add(table: &mut TableRecord, spec: &FamilySpec, generation: Option
     }
     let unused = table.next_generations.get(&spec.name).copied().unwrap_or(0);
     // Planted: a name has one id, whatever became of the family that had it.
-    let unused = match planted(Mutant::DroppedFamilyReturns) {
+    let unused = match is_active(Mutant::DroppedFamilyReturns) {
         true => unused.saturating_sub(1),
         false => unused,
     };

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tidemark_base::GroupId;
-use tidemark_runtime::{Mark, mark};
+use tidemark_runtime::{CoverageMark, mark};
 
 /// Entries applied in one call of the state machine, at most.
 const APPLY_ENTRIES_MAX: usize = 512;
@@ -489,7 +489,7 @@ impl RaftStateMachine<Types> for Machine {
             let (shared, files) = (self.shared.clone(), snapshot.clone());
             match blocking(move || shared.install(&files)).await? {
                 Ok(()) => {
-                    mark(Mark::SnapshotInstalled);
+                    mark(CoverageMark::SnapshotInstalled);
                     return Ok(());
                 }
                 Err(why) => {

@@ -36,8 +36,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
-use tidemark_runtime::mutants::{Mutant, planted};
-use tidemark_runtime::{Mark, mark};
+use tidemark_runtime::mutants::{Mutant, is_active};
+use tidemark_runtime::{CoverageMark, mark};
 use tokio::sync::watch;
 
 type Raft = openraft::Raft<Types, Machine>;
@@ -167,7 +167,7 @@ impl Group {
                 return Err(ReadError::Stopped(reason));
             }
             // Planted: who leads as far as he knows does not ask.
-            if planted(Mutant::ReadNotConfirmed) && self.status().leader_ready {
+            if is_active(Mutant::ReadNotConfirmed) && self.status().leader_ready {
                 return Ok(());
             }
             let group = Arc::downgrade(&self.inner);
@@ -208,7 +208,7 @@ impl Group {
                 });
             }
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
-                mark(Mark::StaleLeaderRejected);
+                mark(CoverageMark::StaleLeaderRejected);
                 return Err(ReadError::Unavailable(
                     "no quorum confirmed the leader in time".to_string(),
                 ));
@@ -303,7 +303,7 @@ impl Group {
             && (silence..Duration::MAX).contains(&leadership.unconfirmed)
             && self.inner.was_awake_for(silence)
             // Planted: who leads as far as he knows goes on believing it.
-            && !planted(Mutant::ReadNotConfirmed)
+            && !is_active(Mutant::ReadNotConfirmed)
         {
             leadership.leader = None;
         }
@@ -483,7 +483,7 @@ impl Group {
         let membership = types::stored_membership(&received.files.state.membership)
             .map_err(|error| HandleError::Malformed(error.to_string()))?;
         // Planted: the members that the snapshot names are left out.
-        let membership = match planted(Mutant::SnapshotWithoutMembership) {
+        let membership = match is_active(Mutant::SnapshotWithoutMembership) {
             true => types::StoredMembership::default(),
             false => membership,
         };
@@ -687,7 +687,7 @@ impl Pending {
                 response: done.data.0,
             }),
             Ok(Ok(Err(error))) => {
-                mark(Mark::LeaderChangedUnderLoad);
+                mark(CoverageMark::LeaderChangedUnderLoad);
                 Err(propose_error(error))
             }
             Ok(Err(_)) => Err(ProposeError::Unknown(

@@ -47,7 +47,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
-use tidemark_runtime::{Mark, mark};
+use tidemark_runtime::{CoverageMark, mark};
 
 /// A heartbeat that was on its way when the leader went to rest does not wake a follower that it finds at rest already: for so
 /// many looks, about a second.
@@ -456,7 +456,7 @@ impl Group {
         // Else something came meanwhile and woke it.
         if matches!(*state, State::Asking { .. }) {
             inner.change(&mut state, State::Leading { followers });
-            mark(Mark::GroupQuiescent);
+            mark(CoverageMark::GroupQuiescent);
             tracing::debug!(group = %inner.id, "at rest");
         }
     }

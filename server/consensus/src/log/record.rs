@@ -35,7 +35,7 @@ use crate::transport::wire;
 use crate::types::{Entry, LogPosition, Payload};
 use bytes::Bytes;
 use tidemark_base::GroupId;
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 
 pub(crate) const HEAD_BYTES: usize = 24;
 pub(crate) const FRAME_HEAD_BYTES: usize = 20;
@@ -218,7 +218,7 @@ pub(crate) fn decode(rest: &mut Bytes) -> Result<Record, Malformed> {
     }
     let (mut bytes, mut crc) = (u32_at(rest, 0) as usize, u32_at(rest, 4));
     // Planted: a record that ends early is whole, and what its checksum says does not count.
-    if planted(Mutant::TornTailTrusted) && rest.len() - RECORD_HEAD_BYTES < bytes {
+    if is_active(Mutant::TornTailTrusted) && rest.len() - RECORD_HEAD_BYTES < bytes {
         bytes = rest.len() - RECORD_HEAD_BYTES;
         crc = crc32c::crc32c(&rest[RECORD_HEAD_BYTES..]);
     }

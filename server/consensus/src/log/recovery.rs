@@ -24,8 +24,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tidemark_base::GroupId;
-use tidemark_runtime::mutants::{Mutant, planted};
-use tidemark_runtime::{Mark, mark};
+use tidemark_runtime::mutants::{Mutant, is_active};
+use tidemark_runtime::{CoverageMark, mark};
 
 /// The unit in which a disk writes at least.
 const SECTOR_BYTES: u64 = 512;
@@ -143,7 +143,7 @@ fn read_segment(
                     return Err(segment.damaged(at, detail));
                 }
                 tracing::warn!(path = %segment.path.display(), offset = at, "an interrupted write is cut off");
-                mark(Mark::TailTorn);
+                mark(CoverageMark::TailTorn);
                 cut(segment, at)?;
                 break;
             }
@@ -271,7 +271,7 @@ fn read_frame(window: &mut Window<'_>, at: u64, expected: Option<u64>) -> Result
     }
     let start = at + FRAME_HEAD_BYTES as u64;
     // Planted: what is there of the frame is taken for all of it.
-    let bytes = match planted(Mutant::TornTailTrusted) {
+    let bytes = match is_active(Mutant::TornTailTrusted) {
         true => u64::from(bytes).min(size - start) as u32,
         false => bytes,
     };

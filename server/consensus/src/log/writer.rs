@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::GroupId;
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 
 /// Bytes of payload after which a frame is closed; what waits beyond goes into the next one.
 const FRAME_BYTES_MAX: usize = 4 << 20;
@@ -445,7 +445,7 @@ impl Writer {
     fn sync(&self, segment: &Segment, new: bool) -> Result<(), LogError> {
         // Planted: what was written counts as durable.
         let entries = self.written.iter().any(|written| !written.moved);
-        if planted(if entries {
+        if is_active(if entries {
             Mutant::LogNotSynced
         } else {
             Mutant::VoteNotSynced
@@ -455,7 +455,7 @@ impl Writer {
         self.shared.syncs.fetch_add(1, Ordering::Relaxed);
         let mut synced = segment.file.sync_data();
         // Planted: the second try is believed.
-        if synced.is_err() && planted(Mutant::FailedSyncTrusted) {
+        if synced.is_err() && is_active(Mutant::FailedSyncTrusted) {
             synced = segment.file.sync_data();
         }
         synced.map_err(|error| {

@@ -29,7 +29,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 use tokio::sync::oneshot;
 
 /// `group u64 | term u64 | leader u64`
@@ -247,7 +247,7 @@ fn encode(questions: impl Iterator<Item = Question>) -> Bytes {
 /// True if this node's replica has promised itself to that leadership and to nobody since (INV-08).
 pub(crate) fn holds(log: &dyn LogStore, question: &Question) -> bool {
     // Planted: whoever asks is told what he hopes for.
-    if planted(Mutant::OldLeaderConfirmed) {
+    if is_active(Mutant::OldLeaderConfirmed) {
         return true;
     }
     // The log store shows a vote when it is on disk, and before anybody is told of it.

@@ -35,7 +35,7 @@ use std::sync::Arc;
 use tidemark_base::commit_ts::COMMIT_TS_BYTES;
 use tidemark_base::schema::Eras;
 use tidemark_base::{CommitTs, FamilyId, FamilySettings, TableSchema, limits};
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 
 /// What becomes of a stored fact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -223,7 +223,7 @@ impl Reaper {
                 match self.rules.stable {
                     Some(stable) if commit_ts <= stable => Verdict::Drop,
                     // Planted: all files were seen, so what it covers is gone; what may still arrive is not thought of.
-                    Some(_) if planted(Mutant::TombstoneDroppedEarly) => Verdict::Drop,
+                    Some(_) if is_active(Mutant::TombstoneDroppedEarly) => Verdict::Drop,
                     _ => {
                         self.leftovers.tombstone(commit_ts);
                         Verdict::Keep

@@ -10,7 +10,7 @@ use crate::row_cache::KeptBatch;
 use crate::series::gathered::Gathered;
 use crate::series::pending::Pending;
 use tidemark_base::{CellRef, FamilyId, TombstoneRef};
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 
 /// A batch before its commit.
 pub(super) struct RocksBatch<'a> {
@@ -176,7 +176,7 @@ impl WriteBatch for RocksBatch<'_> {
             cell.value,
         );
         // Planted: of two values of one time, the one that comes last stays.
-        if planted(Mutant::TieByArrival) {
+        if is_active(Mutant::TieByArrival) {
             let row_entries = self.engine.row_entries_cf(self.engine.layer_of(cell.family));
             for (from, below) in key::ties(&key) {
                 self.batch.delete_range_cf(row_entries, from, below);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
 use tidemark_catalog::{Catalog, Leaders};
-use tidemark_runtime::{ClockAnchor, ClockVerdict, SharedClock, Shutdown};
+use tidemark_runtime::{CancellationToken, ClockAnchor, ClockVerdict, SharedClock};
 use tidemark_services::{NodeClients, Pong, TabletDirectory};
 use tracing::{info, warn};
 
@@ -42,11 +42,11 @@ pub struct Liveness {
 
 impl Liveness {
     /// Pings until told to stop.
-    pub async fn run(self: Arc<Self>, shutdown: Shutdown) {
+    pub async fn run(self: Arc<Self>, shutdown: CancellationToken) {
         loop {
             self.round().await;
             tokio::select! {
-                () = shutdown.wait() => return,
+                () = shutdown.cancelled() => return,
                 () = tokio::time::sleep(ROUND) => {}
             }
         }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use tidemark_base::{GroupId, Reason, TabletId};
 use tidemark_catalog::{Catalog, Command};
 use tidemark_consensus::{FileLog, LogStore};
-use tidemark_runtime::{RngSource, Shutdown};
+use tidemark_runtime::{CancellationToken, RngSource};
 use tidemark_services::{NodeClients, NodeIdentity, TabletDirectory};
 use tokio::sync::oneshot;
 use tracing::{info, warn};
@@ -51,7 +51,7 @@ pub async fn begin_log(data: &DataDir, log: &FileLog) -> Result<()> {
 }
 
 /// Watches the disk, and the memory that all tablets share, until told to stop.
-pub async fn watch_disk(status: Arc<NodeStatus>, keeper: Arc<TabletRegistry>, shutdown: Shutdown) {
+pub async fn watch_disk(status: Arc<NodeStatus>, keeper: Arc<TabletRegistry>, shutdown: CancellationToken) {
     loop {
         if status.measure_disk() {
             let (free, reserve) = (status.disk().free_bytes(), status.disk().reserve_bytes());
@@ -66,28 +66,28 @@ pub async fn watch_disk(status: Arc<NodeStatus>, keeper: Arc<TabletRegistry>, sh
         }
         keeper.relieve_memory();
         tokio::select! {
-            () = shutdown.wait() => return,
+            () = shutdown.cancelled() => return,
             () = tokio::time::sleep(DISK_ROUND) => {}
         }
     }
 }
 
 /// Measures and tends the tablets until told to stop.
-pub async fn tend_tablets(status: Arc<NodeStatus>, keeper: Arc<TabletRegistry>, shutdown: Shutdown) {
+pub async fn tend_tablets(status: Arc<NodeStatus>, keeper: Arc<TabletRegistry>, shutdown: CancellationToken) {
     loop {
         status.measure_tablets();
         let tablets = keeper.all();
         // All at once: one without a quorum lets its proposal wait for seconds.
         join_all(tablets.iter().map(|tablet| tablet.tend())).await;
         tokio::select! {
-            () = shutdown.wait() => return,
+            () = shutdown.cancelled() => return,
             () = tokio::time::sleep(TABLET_ROUND) => {}
         }
     }
 }
 
 /// Collects garbage where it is due until told to stop: in one tablet at a time, because each collection keeps the disk busy.
-pub async fn collect_garbage(keeper: Arc<TabletRegistry>, shutdown: Shutdown) {
+pub async fn collect_garbage(keeper: Arc<TabletRegistry>, shutdown: CancellationToken) {
     loop {
         let ids: Vec<TabletId> = keeper.all().iter().map(|tablet| tablet.descriptor().tablet).collect();
         for id in ids {
@@ -97,7 +97,7 @@ pub async fn collect_garbage(keeper: Arc<TabletRegistry>, shutdown: Shutdown) {
             }
         }
         tokio::select! {
-            () = shutdown.wait() => return,
+            () = shutdown.cancelled() => return,
             () = tokio::time::sleep(TABLET_ROUND) => {}
         }
     }
@@ -112,7 +112,7 @@ pub async fn register(
     peers: Arc<NodeClients>,
     identity: NodeIdentity,
     rng_source: RngSource,
-    shutdown: Shutdown,
+    shutdown: CancellationToken,
 ) {
     let settings = status.settings();
     loop {
@@ -143,7 +143,7 @@ pub async fn register(
             Err(e) => tracing::debug!(error = %e, "cannot register yet"),
         }
         tokio::select! {
-            () = shutdown.wait() => return,
+            () = shutdown.cancelled() => return,
             () = tokio::time::sleep(REGISTER_PAUSE) => {}
         }
     }

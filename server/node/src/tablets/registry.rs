@@ -15,7 +15,7 @@ use tidemark_base::{Error, ErrorKind, GroupId, NodeId, Reason, Result, TableSche
 use tidemark_catalog::{Catalog, CatalogView, TabletRecord};
 use tidemark_consensus::{GroupStatus, Host};
 use tidemark_replication::{NodeReport, TabletAccess};
-use tidemark_runtime::{ClockVerdict, Metrics, SharedClock, Shutdown, Tasks};
+use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, SharedClock, Tasks};
 use tidemark_services::{NodeClients, TabletDirectory};
 use tidemark_tablet::{EngineFactory, Tablet, TabletDescriptor, TabletOptions, TabletSettings};
 use tracing::{error, info, warn};
@@ -81,12 +81,12 @@ impl TabletRegistry {
     }
 
     /// Makes the node agree with the catalog until told to stop.
-    pub async fn run(self: Arc<Self>, shutdown: Shutdown) {
+    pub async fn run(self: Arc<Self>, shutdown: CancellationToken) {
         let mut changes = self.catalog.watch();
         loop {
             self.round().await;
             tokio::select! {
-                () = shutdown.wait() => return,
+                () = shutdown.cancelled() => return,
                 _ = changes.changed() => {}
                 () = tokio::time::sleep(ROUND) => {}
             }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TableId, TableSchema};
 use tidemark_catalog::{Catalog, CatalogView};
-use tidemark_runtime::{RngSource, SharedClock, Shutdown};
+use tidemark_runtime::{CancellationToken, RngSource, SharedClock};
 use tidemark_tablet::Tablet;
 
 /// How often the tablets are compared with the catalog, besides on every change of the catalog.
@@ -19,7 +19,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// For every tablet led here whose applied schema is older than the catalog's: proposes the newer one. Runs until the
 /// shutdown. [`crate::Replicator::start`] starts one; a second is harmless.
-pub async fn keep_schemas(catalog: Catalog, tablets: Arc<dyn TabletAccess>, stop: Shutdown) {
+pub async fn keep_schemas(catalog: Catalog, tablets: Arc<dyn TabletAccess>, stop: CancellationToken) {
     let mut changes = catalog.watch();
     loop {
         let view = catalog.view();
@@ -29,12 +29,12 @@ pub async fn keep_schemas(catalog: Catalog, tablets: Arc<dyn TabletAccess>, stop
         });
         let due: Vec<_> = due.collect();
         tokio::select! {
-            _ = stop.wait() => return,
+            _ = stop.cancelled() => return,
             // A tablet that cannot answer now must not keep the others waiting; what was proposed for it stays proposed.
             _ = tokio::time::timeout(ROUND_MAX, join_all(due)) => {}
         }
         tokio::select! {
-            _ = stop.wait() => return,
+            _ = stop.cancelled() => return,
             changed = changes.changed() => if changed.is_err() { return },
             _ = tokio::time::sleep(KEEP_INTERVAL) => {}
         }

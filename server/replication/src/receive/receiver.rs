@@ -27,7 +27,7 @@ use std::time::Duration;
 use tidemark_base::limits::MAX_OFFSET_MS;
 use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result, RowRange, TableId, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, LinkRecord, LinkState, TableRecord};
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 use tidemark_runtime::{ByteBudget, Permit, SharedClock};
 use tidemark_tablet::{RemoteBatch, RemoteOutcome, StreamId};
 
@@ -96,7 +96,7 @@ impl Receiver {
         let run = unpack(&ship, link_number).await?;
         // Planted: a message with something unreadable in it is rejected, every time.
         let unreadable = |record: &Decoded| matches!(record, Decoded::Unreadable(_));
-        if planted(Mutant::QueueStuckOnBadRecord) && run.decoded.records.iter().any(unreadable) {
+        if is_active(Mutant::QueueStuckOnBadRecord) && run.decoded.records.iter().any(unreadable) {
             return Err(damaged("a record of it cannot be read"));
         }
         if let Some(cause) = self.clock_trouble(run.decoded.hlc_max) {

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tidemark_base::{TableId, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, LinkState, PeerRecord, TableRecord};
-use tidemark_runtime::{ByteBudget, RngSource, SharedClock, Shutdown, Tasks};
+use tidemark_runtime::{ByteBudget, CancellationToken, RngSource, SharedClock, Tasks};
 use tidemark_tablet::{ReplicationState, Tablet};
 use tokio::sync::watch;
 
@@ -32,7 +32,7 @@ pub(crate) struct ShipperParts {
     pub(crate) tasks: Tasks,
     pub(crate) settings: Arc<ReplicationSettings>,
     pub(crate) counters: Arc<Counters>,
-    pub(crate) stop: Shutdown,
+    pub(crate) stop: CancellationToken,
 }
 
 type StreamKey = (TabletId, String);
@@ -58,7 +58,7 @@ struct RunningStream {
     ended: Arc<AtomicBool>,
     paused: watch::Sender<bool>,
     view: Arc<Mutex<StreamView>>,
-    stop: Shutdown,
+    stop: CancellationToken,
 }
 
 struct WantedStream {
@@ -91,13 +91,13 @@ impl Shipper {
             self.reconcile();
             after_round();
             tokio::select! {
-                _ = self.parts.stop.wait() => break,
+                _ = self.parts.stop.cancelled() => break,
                 changed = changes.changed() => if changed.is_err() { break },
                 _ = tokio::time::sleep(interval) => {}
             }
         }
         for running in std::mem::take(&mut *self.running.lock()).into_values() {
-            running.stop.trigger();
+            running.stop.cancel();
         }
     }
 
@@ -150,7 +150,7 @@ impl Shipper {
                     && !stream.ended.load(Ordering::Relaxed)
             });
             if !keep {
-                stream.stop.trigger();
+                stream.stop.cancel();
             }
             keep
         });
@@ -231,7 +231,7 @@ impl Shipper {
             tablet,
             paused,
         } = wanted;
-        let stop = parts.stop.child();
+        let stop = parts.stop.child_token();
         let (pause, paused) = watch::channel(paused);
         let link = LinkStart {
             peer: identity.peer.region,

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, Reason, RegionId, Result, TableId};
-use tidemark_runtime::{ByteBudget, Permit, RngSource, SharedClock, Shutdown};
+use tidemark_runtime::{ByteBudget, CancellationToken, Permit, RngSource, SharedClock};
 use tidemark_tablet::{ReplicationState, Tablet};
 use tokio::sync::watch;
 
@@ -63,7 +63,7 @@ pub struct StreamParts {
     /// Where the stream shows itself.
     pub view: Arc<Mutex<StreamView>>,
     /// Ends the stream.
-    pub stop: Shutdown,
+    pub stop: CancellationToken,
 }
 
 /// How a stream stands, as last shown; ages are computed when it is asked for, so that a stuck task cannot keep a lag
@@ -216,7 +216,7 @@ pub async fn run(parts: StreamParts) {
         show(&parts, &core, &feed);
         let sleep = wait.map_or(tick, |wait| wait.clamp(Duration::from_millis(1), tick));
         tokio::select! {
-            _ = parts.stop.wait() => return,
+            _ = parts.stop.cancelled() => return,
             Some((first_seq, answer)) = running.sends.next(), if !running.sends.is_empty() => {
                 answered(&parts, &mut core, first_seq, answer);
             }

@@ -22,7 +22,7 @@ use crate::status::lag::{Lacking, Lag, Oldest, millis};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::Error;
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 use tidemark_tablet::PeerQuarantine;
 
 /// After so many failures in a row the window is given up and read anew, one message at a time: what is held for a peer
@@ -182,7 +182,7 @@ impl StreamCore {
             return Step::Ack(seq, self.held);
         }
         // Planted: a pause stops reading, and nobody thought of the retries.
-        if planted(Mutant::PausedStreamRetried)
+        if is_active(Mutant::PausedStreamRetried)
             && self.paused
             && let Some(ship) = self.window.take_retry(now)
         {
@@ -201,7 +201,7 @@ impl StreamCore {
                     bytes_max: self.run_bytes,
                 };
             }
-        } else if self.window.only_waits() && !planted(Mutant::PausedStreamRetried) {
+        } else if self.window.only_waits() && !is_active(Mutant::PausedStreamRetried) {
             // No retry will come that could succeed, or fail often enough; and other tables need the memory to read at all.
             self.give_up();
         }

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_runtime::Permit;
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 
 /// What the stream must remember of one message until all before it and itself is acknowledged.
 #[derive(Clone, Debug)]
@@ -177,7 +177,7 @@ impl Window {
     /// The message that begins there failed; it goes again not before `retry_at`. True if it was still under way.
     pub fn failed(&mut self, first_seq: u64, retry_at: Duration) -> bool {
         // Planted: whatever failed goes again at once, all of it together.
-        let flood = planted(Mutant::RetriesFlood);
+        let flood = is_active(Mutant::RetriesFlood);
         let retry_at = if flood { Duration::ZERO } else { retry_at };
         self.limit = if flood { self.limit_max } else { 1 };
         match self.slots.get_mut(&first_seq) {

@@ -16,7 +16,7 @@ use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, GroupId, NodeId, Reason, TableSchema, TabletId};
 use tidemark_consensus::{HandleError, MessageKind, RaftMessage};
 use tidemark_proto::internal::{self as wire, internode_server::Internode};
-use tidemark_runtime::Shutdown;
+use tidemark_runtime::CancellationToken;
 use tidemark_tablet::Tablet;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -31,12 +31,12 @@ type Answered<T> = Result<Response<T>, Status>;
 #[derive(Clone)]
 pub struct InternodeService {
     context: ServiceContext,
-    shutdown: Shutdown,
+    shutdown: CancellationToken,
 }
 
 impl InternodeService {
     /// Answers for this node. Lines end with `shutdown`, or the server would wait for them.
-    pub fn new(context: ServiceContext, shutdown: Shutdown) -> InternodeService {
+    pub fn new(context: ServiceContext, shutdown: CancellationToken) -> InternodeService {
         InternodeService { context, shutdown }
     }
 
@@ -136,7 +136,7 @@ impl Internode for InternodeService {
 
     async fn raft_stream(&self, request: Request<Streaming<wire::RaftRequest>>) -> Answered<Self::RaftStreamStream> {
         let service = self.clone();
-        let over = self.shutdown.wait_owned();
+        let over = self.shutdown.clone().cancelled_owned();
         // Behind a request that cannot be read nothing comes any more.
         let requests = request
             .into_inner()

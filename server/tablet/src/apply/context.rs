@@ -21,7 +21,7 @@ use tidemark_base::{
 };
 use tidemark_consensus::StateMachineFault;
 use tidemark_engine::{Engine, EngineError, WriteBatch};
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 
 /// Bytes after which a batch is committed between two entries.
 const BATCH_BYTES_MAX: usize = 4 << 20;
@@ -112,7 +112,7 @@ impl<'a> Step<'a> {
             return;
         }
         // Planted: a record is cut without a look at where its rows end.
-        if planted(Mutant::RowCutInTheMiddle)
+        if is_active(Mutant::RowCutInTheMiddle)
             && let Some([head, tail]) = crate::mutants::cut_in_the_middle(first, offsets, batch)
         {
             self.append_feed(&head);
@@ -149,7 +149,7 @@ impl<'a> Step<'a> {
     /// families that were dropped here is dead and left out; a row of nothing else counts as applied all the same.
     pub(crate) fn put_remote_row(&mut self, row: &RowRef<'_>, commit_ts: CommitTs) -> bool {
         // Planted: there is nothing to delete, or it is deleted already, so there is nothing to do.
-        let hasty = planted(Mutant::DeleteOvertakesPut) || planted(Mutant::LaterDeleteForgotten);
+        let hasty = is_active(Mutant::DeleteOvertakesPut) || is_active(Mutant::LaterDeleteForgotten);
         if hasty && self.batch.size().row_entries == 0 && crate::mutants::finds_nothing_to_delete(self.engine, row) {
             return true;
         }
@@ -177,7 +177,7 @@ impl<'a> Step<'a> {
         }
         let marks = &mut self.state.marks;
         marks.row_entries += 1;
-        if !planted(Mutant::HlcNotMerged) {
+        if !is_active(Mutant::HlcNotMerged) {
             marks.hlc_max = marks.hlc_max.max(commit_ts.hlc);
         }
         true

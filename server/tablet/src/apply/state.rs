@@ -25,7 +25,7 @@ use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{CommitTs, RegionId, RowRange, TableSchema};
 use tidemark_consensus::{AppliedState, StateMachineFault};
 use tidemark_engine::Engine;
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 
 pub(crate) const KEY_APPLIED: &[u8] = b"a";
 pub(crate) const KEY_DRAIN: &[u8] = b"d";
@@ -234,7 +234,7 @@ impl State {
     pub(crate) fn complete_hlc(&self, stream: StreamId) -> u64 {
         let applied = self.cursors.get(&stream).map_or(0, |c| c.applied_hlc);
         // Planted: what waits counts as done.
-        if planted(Mutant::QuarantineNotCounted) {
+        if is_active(Mutant::QuarantineNotCounted) {
             return applied;
         }
         let below = self.pins.oldest_hlc(stream).map(|hlc| hlc.saturating_sub(1));

@@ -13,7 +13,7 @@
 use crate::command::codec::{done, get_range, put_range};
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{RegionId, RowRange};
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 
 /// Ranges ahead of the prefix that are remembered per stream. The shipper has fewer messages in flight.
 pub const AHEAD_MAX: usize = 64;
@@ -128,7 +128,7 @@ impl Cursor {
         for next in self.ahead.drain(..) {
             let expected = self.contiguous_seq.saturating_add(1);
             // Planted: of what has waited, the record right behind the hole is held for one beyond it.
-            let held = planted(Mutant::StuckBehindFilledHole) && next != taken && next.first == expected;
+            let held = is_active(Mutant::StuckBehindFilledHole) && next != taken && next.first == expected;
             if next.first <= expected && !held {
                 if next.last >= self.contiguous_seq {
                     self.contiguous_seq = next.last;

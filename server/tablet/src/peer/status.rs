@@ -4,7 +4,7 @@
 use crate::peer::cursor::{StreamId, StreamState};
 use std::collections::BTreeMap;
 use tidemark_base::{CommitTs, RegionId, RowRange, TableSchema};
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 
 /// What of a feed's acknowledged part waits in a peer's quarantine, as the peer last said: it may have drained since. It cannot
 /// have grown, because only what is being taken is put there.
@@ -59,12 +59,12 @@ impl ReplicationState {
     /// quarantine.
     pub fn stable_cut(&self, schema: &TableSchema, range: &RowRange) -> CommitTs {
         // Planted: only what was applied late counts as late.
-        let unpinned = planted(Mutant::QuarantineNotPinned);
+        let unpinned = is_active(Mutant::QuarantineNotPinned);
         if !unpinned && self.streams.values().any(|s| s.quarantined_rows > 0) {
             return CommitTs::MIN;
         }
         // Planted: where there are two regions, there is one to ask.
-        let asked = if planted(Mutant::CutAsksOnePeer) {
+        let asked = if is_active(Mutant::CutAsksOnePeer) {
             1
         } else {
             schema.peers.len()

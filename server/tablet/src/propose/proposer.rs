@@ -33,8 +33,8 @@ use std::time::Duration;
 use tidemark_base::normalize::normalize;
 use tidemark_base::{CommitTs, Error, ErrorKind, PackedBatch, Reason, Result, TableSchema, limits};
 use tidemark_consensus::{Group, GroupStatus, LogStore, Pending, ProposeError, Role};
-use tidemark_runtime::mutants::{Mutant, planted};
-use tidemark_runtime::{HlcClock, Permit, Shutdown, hlc_from_ms};
+use tidemark_runtime::mutants::{Mutant, is_active};
+use tidemark_runtime::{CancellationToken, HlcClock, Permit, hlc_from_ms};
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Requests that wait in the queue, whatever their size; their bytes have a budget of their own.
@@ -81,7 +81,7 @@ pub(crate) struct Proposer {
     shared: Arc<Shared>,
     group: Group,
     log: Arc<dyn LogStore>,
-    shutdown: Shutdown,
+    shutdown: CancellationToken,
     queue: mpsc::Receiver<Request>,
     status: watch::Receiver<GroupStatus>,
     /// Taken from the queue, but could not be joined with what was proposed.
@@ -105,7 +105,7 @@ impl Proposer {
         shared: Arc<Shared>,
         group: Group,
         log: Arc<dyn LogStore>,
-        shutdown: Shutdown,
+        shutdown: CancellationToken,
         queue: mpsc::Receiver<Request>,
         initial_schema: Option<Arc<TableSchema>>,
     ) -> Proposer {
@@ -129,7 +129,7 @@ impl Proposer {
 
     /// Runs until the tablet stops; then answers everything that waits.
     pub(crate) async fn run(mut self) {
-        while !self.shutdown.is_triggered() {
+        while !self.shutdown.is_cancelled() {
             let status = self.status.borrow_and_update().clone();
             if status.leader_ready {
                 self.lead(status.term).await;
@@ -137,7 +137,7 @@ impl Proposer {
             }
             let leads = status.role == Role::Leader;
             tokio::select! {
-                _ = self.shutdown.wait() => break,
+                _ = self.shutdown.cancelled() => break,
                 changed = self.status.changed() => if changed.is_err() { break },
                 // A leader that is not ready yet lets requests wait: it will be in a moment.
                 request = self.queue.recv(), if !leads => match request {
@@ -168,7 +168,7 @@ impl Proposer {
             let (answer, _) = oneshot::channel();
             self.propose_schema(term, &schema, false, answer, None).await;
         }
-        while !self.shutdown.is_triggered() {
+        while !self.shutdown.is_cancelled() {
             let close_in = self.close_in();
             // Before everything else, and above the bound on proposals in flight: there is one at most.
             if close_in == Some(Duration::ZERO) {
@@ -182,7 +182,7 @@ impl Proposer {
             let room = self.in_flight.len() < self.shared.settings.proposals_in_flight_max;
             tokio::select! {
                 biased;
-                _ = self.shutdown.wait() => return,
+                _ = self.shutdown.cancelled() => return,
                 Some(stamped) = self.in_flight.next() => self.landed(stamped),
                 changed = self.status.changed() => {
                     let status = self.status.borrow_and_update();
@@ -245,7 +245,7 @@ impl Proposer {
                 // R8 before R7: a peer whose clock runs ahead must not drag ours along.
                 let offset_max = Duration::from_millis(limits::MAX_OFFSET_MS);
                 // Planted: facts of a peer come in, and our own time stays where it is.
-                let greatest_hlc = match planted(Mutant::HlcNotMerged) {
+                let greatest_hlc = match is_active(Mutant::HlcNotMerged) {
                     true => 0,
                     false => greatest_hlc,
                 };
@@ -365,7 +365,7 @@ impl Proposer {
         let schema = Arc::new(schema);
         self.schema_under_way = Arc::downgrade(&schema);
         let command = set_schema::encode(&schema, require_empty);
-        let (group, shutdown) = (self.group.clone(), self.shutdown.child());
+        let (group, shutdown) = (self.group.clone(), self.shutdown.child_token());
         let done = move |outcome: Result<Bytes>| {
             let unknown = outcome.as_ref().is_err_and(|e| e.kind() == ErrorKind::UnknownOutcome);
             reply(answer, outcome);
@@ -374,7 +374,7 @@ impl Proposer {
                 tokio::spawn(async move {
                     tokio::select! {
                         () = keep_until_settled(schema, group, term) => {}
-                        _ = shutdown.wait() => {}
+                        _ = shutdown.cancelled() => {}
                     }
                 });
             }
@@ -418,7 +418,7 @@ impl Proposer {
         let hasty = crate::mutants::hasty_answer(&command);
         let submitted = tokio::select! {
             submitted = self.group.submit_in_term(term, command) => submitted,
-            _ = self.shutdown.wait() => Err(ProposeError::Unknown("the tablet is stopping on this node".to_owned())),
+            _ = self.shutdown.cancelled() => Err(ProposeError::Unknown("the tablet is stopping on this node".to_owned())),
         };
         match submitted {
             Ok(pending) => {

@@ -13,7 +13,7 @@ use tidemark_base::normalize::normalize;
 use tidemark_base::{
     Error, ErrorKind, MutationRef, PackedBatch, Reason, Result, RowRange, RowRef, TableSchema, limits,
 };
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 
 /// What is known when a request is admitted.
 pub(crate) struct Gate<'a> {
@@ -88,7 +88,7 @@ impl Gate<'_> {
     /// R5, except for a batch that lacks versions: they are given in the order of the log, by the proposer, and the form depends on them.
     fn normal(&self, batch: &PackedBatch) -> Result<PackedBatch> {
         // Planted: what names all its versions is taken as it is.
-        if planted(Mutant::RowNotNormalised) || batch.has_server_timestamps() {
+        if is_active(Mutant::RowNotNormalised) || batch.has_server_timestamps() {
             return Ok(batch.clone());
         }
         normalize(batch, self.now_micros)

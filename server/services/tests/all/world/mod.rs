@@ -21,7 +21,7 @@ use tidemark_proto::v1::data_client::DataClient;
 use tidemark_proto::v1::replication_client::ReplicationClient;
 use tidemark_proto::v1::tables_client::TablesClient;
 use tidemark_replication::{NodeReport, ReplicationSettings, Replicator, ReplicatorOptions, TabletAccess};
-use tidemark_runtime::{ClockVerdict, Metrics, RngSource, Shutdown, SystemClock, Tasks};
+use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, RngSource, SystemClock, Tasks};
 use tidemark_services::data::read::Unconfirmed;
 use tidemark_services::rpc::call::CallMetrics;
 use tidemark_services::{
@@ -52,7 +52,7 @@ pub struct Node {
     pub metrics: Metrics,
     pub info: Arc<FakeNodeInfo>,
     tablets: Arc<Tablets>,
-    shutdown: Shutdown,
+    shutdown: CancellationToken,
     _dir: tempfile::TempDir,
 }
 
@@ -133,7 +133,7 @@ impl Node {
             Metrics::new(),
             Tasks::new(),
         );
-        let shutdown = Shutdown::new();
+        let shutdown = CancellationToken::new();
         let identity = NodeIdentity {
             cluster: CLUSTER.into(),
             region_name: region_name.into(),
@@ -284,7 +284,7 @@ impl Node {
 
     /// The node dies: it answers nothing any more.
     pub async fn kill(&self) {
-        self.shutdown.trigger();
+        self.shutdown.cancel();
         self.context.replicator.stop();
         // First, so that the host finds no leadership to hand over.
         let host = &self.context.host;
@@ -330,8 +330,8 @@ pub struct Tablets {
 }
 
 impl Tablets {
-    async fn keep(self: Arc<Self>, kit: Kit, shutdown: Shutdown) {
-        while !shutdown.is_triggered() {
+    async fn keep(self: Arc<Self>, kit: Kit, shutdown: CancellationToken) {
+        while !shutdown.is_cancelled() {
             let view = self.catalog.view();
             for record in view
                 .tablets_on(self.node)

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{Error, ErrorKind, Reason, RegionId, TableSchema};
 use tidemark_consensus::StateMachineFault;
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 
 pub(crate) const KIND: u8 = 7;
 
@@ -90,7 +90,7 @@ pub(crate) fn trim(step: &mut Step<'_>, schema: &TableSchema) {
     let acks = &step.state.acks;
     let each = schema.peers.iter().map(|p| acks.get(p).map_or(0, |a| a.seq) + 1);
     // Planted: what one peer has, all have.
-    let needed = match planted(Mutant::FeedTrimmedByFastest) {
+    let needed = match is_active(Mutant::FeedTrimmedByFastest) {
         true => each.max(),
         false => each.min(),
     };

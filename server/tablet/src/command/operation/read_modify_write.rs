@@ -21,7 +21,7 @@ use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::read::QualifierFilter;
 use tidemark_base::{BatchBuilder, CommitTs, Error, ErrorKind, FamilyId, ReadFilter, ReadSpec, Reason, limits};
 use tidemark_consensus::StateMachineFault;
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 
 pub(crate) const KIND: u8 = 3;
 const APPEND: u8 = 1;
@@ -112,7 +112,7 @@ pub(crate) fn apply(command: ReadModifyWriteCommand, step: &mut Step<'_>) -> Res
     step.commit()?;
     step.take_local_commit_timestamps(command.commit_ts, 1)?;
     // Planted: an operation that comes again is a new one.
-    let known = match planted(Mutant::IncrementTwice) {
+    let known = match is_active(Mutant::IncrementTwice) {
         true => None,
         false => step.remembered(&command.terms.token, KIND)?,
     };

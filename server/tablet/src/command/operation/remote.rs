@@ -19,8 +19,8 @@ use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{Error, Reason, TableSchema};
 use tidemark_consensus::StateMachineFault;
-use tidemark_runtime::mutants::{Mutant, planted};
-use tidemark_runtime::{Mark, mark};
+use tidemark_runtime::mutants::{Mutant, is_active};
+use tidemark_runtime::{CoverageMark, mark};
 
 pub(crate) const KIND: u8 = 4;
 
@@ -86,8 +86,8 @@ pub(crate) fn apply(command: Remote, step: &mut Step<'_>) -> Result<Bytes, State
     for part in batch.parts.iter().filter(|part| !before.has(part.seq)) {
         rows += apply_part(step, &schema, part);
         // Planted: what the peer itself has written, or deleted, goes into our feed, and so back to it.
-        let goes_back = planted(Mutant::OriginShippedBack)
-            || planted(Mutant::DeleteShippedBack) && part.batch.rows().all(|row| crate::mutants::deletes_alone(&row));
+        let goes_back = is_active(Mutant::OriginShippedBack)
+            || is_active(Mutant::DeleteShippedBack) && part.batch.rows().all(|row| crate::mutants::deletes_alone(&row));
         if goes_back && part.first.region == stream.region {
             let offsets = (!part.offsets.is_empty()).then_some(&part.offsets[..]);
             step.feed_rows(part.first, offsets, &part.batch);
@@ -95,7 +95,7 @@ pub(crate) fn apply(command: Remote, step: &mut Step<'_>) -> Result<Bytes, State
     }
     // A quarantined row moves the clock too: whoever reads of it must write after it (R7).
     let marks = &mut step.state.marks;
-    if !planted(Mutant::HlcNotMerged) {
+    if !is_active(Mutant::HlcNotMerged) {
         marks.hlc_max = marks.hlc_max.max(batch.greatest_hlc());
     }
     for (seq, entry, value) in waiting {
@@ -158,7 +158,7 @@ fn to_quarantine(schema: &TableSchema, batch: &RemoteBatch, before: &Cursor) -> 
     let mut out = Vec::new();
     for part in batch.parts.iter().filter(|part| !before.has(part.seq)) {
         if let Some(entry) = unknown_rows(schema, part) {
-            mark(Mark::QuarantineUsed);
+            mark(CoverageMark::QuarantineUsed);
             let value = entry.encode();
             out.push((part.seq, entry, value));
         }

@@ -35,7 +35,7 @@ use std::sync::Arc;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
 use tidemark_base::{CommitTs, Error, ErrorKind, Reason, RegionId, TableSchema, limits};
 use tidemark_consensus::StateMachineFault;
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 
 pub(crate) const KIND: u8 = 5;
 /// Bytes of an encoded schema: 64 families with names and limits (20 KiB), 65,535 peers (128 KiB), 4,096 dropped families
@@ -76,7 +76,7 @@ pub(crate) fn apply(command: SetSchema, step: &mut Step<'_>) -> Result<Bytes, St
     let schema = Arc::new(command.schema);
     let adds_peer = schema.has_new_link(&old);
     // Planted: what came from a peer is taken for what every peer has.
-    let holds_rows = match planted(Mutant::BootstrapSkipped) {
+    let holds_rows = match is_active(Mutant::BootstrapSkipped) {
         true => step.state.marks.last_commit_ts > CommitTs::MIN,
         false => step.state.marks.row_entries > 0,
     };
@@ -98,7 +98,7 @@ pub(crate) fn apply(command: SetSchema, step: &mut Step<'_>) -> Result<Bytes, St
     }
     acknowledge_feed::trim(step, &schema);
     // Planted: what waits is looked at when it comes, and never again.
-    if !planted(Mutant::StalledAfterSchemaChange) {
+    if !is_active(Mutant::StalledAfterSchemaChange) {
         drain::begin(step)?;
     }
     Ok(response::ok(&[]))

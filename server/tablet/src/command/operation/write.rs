@@ -15,7 +15,7 @@ use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, Error, PackedBatch, TableSchema};
 use tidemark_consensus::StateMachineFault;
-use tidemark_runtime::mutants::{Mutant, planted};
+use tidemark_runtime::mutants::{Mutant, is_active};
 
 pub(crate) const KIND: u8 = 1;
 
@@ -66,7 +66,7 @@ fn write_batch(step: &mut Step<'_>, first: CommitTs, batch: &PackedBatch) -> Fai
         Err(error) => return all(error),
     };
     // Planted: whoever led when it was proposed was right to do so.
-    if first.epoch != schema.epoch && !planted(Mutant::FencedWriterAccepted) {
+    if first.epoch != schema.epoch && !is_active(Mutant::FencedWriterAccepted) {
         return all(epoch_fenced(first.epoch, schema.epoch));
     }
     let failures = rejected(&schema, batch);
