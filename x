@@ -1,134 +1,349 @@
 #!/usr/bin/env bash
-# Everything that one does with a clone: build it, check it, see it work. `./x help` lists the verbs.
+# Builds, checks and runs Tidemark from a clone. `./x help` lists the commands.
 #
-# On a fresh Debian with rustup's cargo and nothing else, every verb first installs the Debian packages it needs (asks
-# sudo when not root). All verbs build the same workspace with the same flags: RocksDB, by far the longest step, is
-# compiled once in a target directory, and Debian's ccache serves later clones.
+# Needs only rustup's cargo: on Debian each command first installs the packages it needs (with sudo when not root).
 set -euo pipefail
+CALLER_DIR="$PWD"
 cd "$(dirname "${BASH_SOURCE[0]}")"
 
 TARGET="${CARGO_TARGET_DIR:-target}"
-# A fresh clone gains nothing from what incremental compilation writes, and a crate in one part takes a third less CPU than in sixteen; a
-# developer, who builds the same crates again and again, gains by both.
+# A one-off build gains nothing from incremental compilation, and one codegen unit takes a third less CPU than sixteen.
 if [[ "${CI:-}" == true ]]; then export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1; fi
-# What RocksDB, bindgen and compression need in order to build.
-PACKAGES=(clang libclang-dev cmake g++ make pkg-config ccache)
-# What the rig of real servers needs: namespaces, cuts, disks that lose power, wrong clocks.
+
+# Must be the version that librocksdb-sys bundles, because the bindings are generated from the bundled headers.
+ROCKSDB_VERSION=11.8.1
+CARGO_CONFIG=.cargo/config.toml
+CARGO_CONFIG_HEADER="# Written by ./x so that plain cargo links the same prebuilt RocksDB."
+# For bindgen and the compression libraries.
+BUILD_PACKAGES=(clang libclang-dev g++ make pkg-config)
+# For fault injection: network namespaces, partitions, power loss and clock skew.
 NEMESIS_PACKAGES=(iproute2 iptables xfsprogs faketime util-linux procps)
+# One build serves all tests and all mutants: TIDEMARK_MUTANT selects a mutant at run time.
+# tests/mutants passes the same arguments.
+TEST_BUILD=(--locked --workspace --features mutants)
+SEEDS_TEST=pinned_seeds_pass
 
 say() { printf '==> %s\n' "$*" >&2; }
 die() { printf 'x: %s\n' "$*" >&2; exit 1; }
 
 help() {
     cat <<'TEXT'
-./x VERB [ARGUMENTS]
+Examples:
+  ./x demo                     see two regions survive a lost leader and a lost region
+  ./x check engine             format, lint and test one crate
+  ./x test                     run the gate that CI runs
+  ./x install --prefix ~/opt   install tidemarkd and tidemark
 
+Usage: ./x COMMAND [ARGUMENTS]
+
+Use
   demo [--seconds N] [--csv DIR] [--seed S] [--json FILE]
-           two regions of three servers on this machine: load, a lost leader, a lost region, its return, and a report
-  nemesis --profile P [--minutes M] [--seed S] [--kills N] [--count N] [--json FILE] [--show-plan] [--without-root]
-           real servers in network namespaces, faults, and a verdict; P: kill, pause, partition, wan-cut, region-kill,
-           power-loss, disk-full, fsync, clock, mix; needs root
-  link [--rtt-ms MS] [--jitter-ms MS] [--loss-per-million N] -- COMMAND
-           two regions of three servers with a link of that length (80 ms) between them, and a command of tidemark beside
-           them, such as `bench lag --seconds 30 --rate 100000`; needs root
-  simulate [--release] [--seed S] [--seeds N] [--minutes M]
-           two or three regions of three nodes in one thread, under faults, each run from its seed; says how to repeat one
-           that fails; --release: a build for runs of thousands of seeds
-  compare [--peer NAME,...] [--samples N] [--devices N] [--runs N] [--json FILE]
-           the same rows into Tidemark, InfluxDB, VictoriaMetrics, etcd, raw RocksDB and more, one after the other, and one
-           table: throughput, CPU, bytes, latency, memory; a peer that cannot be had is skipped, loudly
-  test [--without-root]
-           everything that must hold: formatting, clippy, tidy, all tests; ends with `N passed, N failed`
-  mutants [--bug NAME] [--layer rules|groups|simulation|servers] [--json FILE] [--list] [--without-root]
-           mistakes planted in a test build, one at a time: fails unless the tests find each of them
-  fuzz [TARGET] [--seconds N]
-           one decoder under libFuzzer, guided by coverage, for 60 seconds or N, or all of them, one after the other;
-           targets: tests/decoders/corpus
-  build    all binaries, into target/debug: tidemarkd, tidemark, tidemark-demo, tidemark-nemesis, tidemark-link, tidemark-compare
-  fmt      formats the code
-  help     this text
+           run two regions of three nodes on this machine under load and faults, then print a report
+  build    build tidemarkd and tidemark into target/debug
+  install [--prefix DIR]
+           build release binaries and install them into DIR/bin (default: ~/.local)
 
-The first build compiles RocksDB: some 25 minutes on two cores. After that a build takes minutes, then seconds.
+Develop
+  check [CRATE]
+           formatting, repository rules and clippy; with CRATE (such as `tablet`), clippy and tests of that crate
+  test     formatting, clippy, rustdoc, all tests and the fast mutants; lists the tests skipped for lack of root
+  fmt      format the code
+  docs     regenerate docs/reference from the code
+
+Test for longer
+  soak --minutes N
+           all mutants, then about N minutes of new simulation seeds, fault injection and fuzzing
+  simulate [--release] [--seed S] [--seeds N] [--minutes M]
+           deterministic simulation of two or three regions under faults; prints how to replay a failed seed
+  nemesis --profile P [--minutes M] [--seed S] [--kills N] [--count N] [--json FILE] [--show-plan] [--without-root]
+           inject faults into real servers and check the history; needs root unless --without-root is given
+           P: kill, pause, partition, wan-cut, region-kill, power-loss, disk-full, fsync, clock, mix
+  mutants [--mutant NAME] [--layer rules|groups|simulation|servers]... [--json FILE] [--list]
+           enable one deliberate bug at a time, and fail unless the tests detect it
+  fuzz [TARGET] [--seconds N]
+           run one decoder, or each in turn, under libFuzzer (default: 60 s); targets: tests/decoders/corpus
+
+Measure
+  link [--rtt-ms MS] [--jitter-ms MS] [--loss-per-million N] -- COMMAND
+           run a tidemark command, such as `bench lag`, against two regions joined by a slow link; needs root
+  compare [--store NAME,...] [--samples N] [--devices N] [--runs N] [--json FILE]
+           load the same rows into Tidemark and other stores, and compare throughput, CPU, size and latency
+
+RocksDB: ./x links the library in ROCKSDB_LIB_DIR, or conda-forge's build if micromamba, mamba or conda is on the PATH.
+Otherwise, or with ROCKSDB_COMPILE=1, it compiles RocksDB, which takes about 25 minutes on two cores.
 TEXT
 }
 
-# Installs what is missing and nothing else; silent and quick when all is there. Arguments: more packages.
-setup() {
+# Installs those of the given Debian packages that are missing.
+install_packages() {
+    local missing=() package sudo=()
+    if ! command -v dpkg-query >/dev/null; then
+        say "this is not Debian: make sure that the equivalents of these packages are installed: $*"
+        return
+    fi
+    for package in "$@"; do
+        dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q 'ok installed' || missing+=("$package")
+    done
+    ((${#missing[@]})) || return 0
+    if [[ $EUID -ne 0 ]]; then
+        command -v sudo >/dev/null || die "ask an administrator to run: apt-get install ${missing[*]}"
+        sudo=(sudo)
+    fi
+    say "installing Debian packages: ${missing[*]}"
+    "${sudo[@]}" apt-get update -qq >&2
+    "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >&2
+}
+
+has_rocksdb() { compgen -G "$1/librocksdb.*$ROCKSDB_VERSION*" >/dev/null; }
+
+# Prints the directory of a prebuilt RocksDB, downloading it if necessary. Prints nothing if there is none.
+find_rocksdb() {
+    local prefix="${XDG_CACHE_HOME:-$HOME/.cache}/tidemark/rocksdb-$ROCKSDB_VERSION" dir conda
+    if [[ -n "${ROCKSDB_LIB_DIR:-}" ]]; then
+        has_rocksdb "$ROCKSDB_LIB_DIR" ||
+            die "$ROCKSDB_LIB_DIR has no shared RocksDB $ROCKSDB_VERSION; correct or unset ROCKSDB_LIB_DIR"
+        (cd "$ROCKSDB_LIB_DIR" && pwd)
+        return
+    fi
+    # The previous choice comes first, because another directory would rebuild everything.
+    for dir in "$(sed -n 's/^ROCKSDB_LIB_DIR = "\(.*\)"$/\1/p' "$CARGO_CONFIG" 2>/dev/null)" "$prefix/lib"; do
+        if [[ -n "$dir" ]] && has_rocksdb "$dir"; then echo "$dir" && return; fi
+    done
+    conda="$(type -P micromamba || type -P mamba || type -P conda)" || return 0
+    say "downloading RocksDB $ROCKSDB_VERSION from conda-forge into $prefix"
+    if "$conda" create -y -q -p "$prefix" --override-channels -c conda-forge "rocksdb=$ROCKSDB_VERSION" >&2 &&
+        has_rocksdb "$prefix/lib"; then
+        echo "$prefix/lib"
+    else
+        rm -rf "$prefix"
+        say "the download failed"
+    fi
+}
+
+is_our_cargo_config() { [[ ! -e "$CARGO_CONFIG" || "$(head -n 1 "$CARGO_CONFIG")" == "$CARGO_CONFIG_HEADER" ]]; }
+
+# Sets ROCKSDB_LIB_DIR and the run-time search path of the binaries, or prepares to compile RocksDB.
+select_rocksdb() {
+    local dir=
+    [[ "${ROCKSDB_COMPILE:-}" =~ ^(1|true)$ ]] || dir="$(find_rocksdb)"
+    if [[ -z "$dir" ]]; then
+        say "RocksDB: compiled from source, about 25 minutes on two cores the first time; see ./x help to avoid it"
+        unset ROCKSDB_LIB_DIR
+        if is_our_cargo_config; then rm -f "$CARGO_CONFIG"; fi
+        # ccache shares the compilation between profiles and clones.
+        install_packages ccache
+        if [[ -d /usr/lib/ccache ]]; then export PATH="/usr/lib/ccache:$PATH"; fi
+        return
+    fi
+    say "RocksDB: prebuilt $ROCKSDB_VERSION in $dir"
+    export ROCKSDB_LIB_DIR="$dir"
+    # Installed binaries find the library in the first directory; see run_install.
+    local rpath="-Clink-arg=-Wl,-rpath,\$ORIGIN/../lib/tidemark:$dir"
+    if is_our_cargo_config; then
+        mkdir -p .cargo
+        cat >"$CARGO_CONFIG" <<TOML
+$CARGO_CONFIG_HEADER
+[env]
+ROCKSDB_LIB_DIR = "$dir"
+
+[build]
+rustdocflags = ['$rpath']
+
+[target.'cfg(unix)']
+rustflags = ['$rpath']
+TOML
+    fi
+    # Cargo ignores the configured flags when the variable is set.
+    if [[ -n "${RUSTFLAGS+set}" ]] || ! is_our_cargo_config; then export RUSTFLAGS="${RUSTFLAGS:-} $rpath"; fi
+    if [[ -n "${RUSTDOCFLAGS+set}" ]] || ! is_our_cargo_config; then export RUSTDOCFLAGS="${RUSTDOCFLAGS:-} $rpath"; fi
+}
+
+find_cargo() {
     export PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$PATH"
     command -v cargo >/dev/null || die "cargo is missing; install it from https://rustup.rs and run this again"
-    local missing=() package
-    if command -v dpkg-query >/dev/null; then
-        for package in "${PACKAGES[@]}" "$@"; do
-            dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q 'ok installed' || missing+=("$package")
-        done
-    else
-        say "not a Debian: make sure that these are installed: ${PACKAGES[*]} $*"
-    fi
-    if ((${#missing[@]})); then
-        local root=()
-        [[ $EUID -eq 0 ]] || root=(sudo)
-        say "installing Debian packages (about a minute): ${missing[*]}"
-        "${root[@]}" apt-get update -qq >&2
-        "${root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
-            "${missing[@]}" >&2
-    fi
-    # Compilers found through here are ccache's: RocksDB in a second clone takes a minute instead of half an hour.
-    if [[ -d /usr/lib/ccache ]]; then export PATH="/usr/lib/ccache:$PATH"; fi
 }
 
-# Says how long it will be, by whether RocksDB has been compiled into this target directory.
-announce() {
-    if compgen -G "$TARGET/debug/build/librocksdb-sys-*/out/librocksdb.a" >/dev/null; then
-        say "$1"
-    else
-        say "$1; the first time this compiles RocksDB: some 25 minutes on two cores, a few with a filled ccache"
-    fi
+# Prepares a build. Arguments: additional Debian packages.
+setup() {
+    find_cargo
+    install_packages "${BUILD_PACKAGES[@]}" "$@"
+    select_rocksdb
 }
 
-# Binaries and all tests, in one build: tests want more features of a few foreign crates, and binaries that were built without
-# those would have each of our own crates compiled twice. With bugs that a process can be told to have (TIDEMARK_MUTANT), so
-# that the mutants need no build of their own; tests/mutants/src/binaries.rs gives the same arguments.
-TESTS=(--locked --workspace --features mutants)
+# Only root can use the fault injection tools, so other users are not asked to install them.
+setup_for_faults() {
+    if [[ $EUID -eq 0 ]]; then setup "${NEMESIS_PACKAGES[@]}"; else setup; fi
+}
+
+# rustup's minimal profile has neither rustfmt nor clippy.
+install_linters() {
+    cargo fmt --version >/dev/null 2>&1 || rustup component add rustfmt >&2
+    cargo clippy --version >/dev/null 2>&1 || rustup component add clippy >&2
+}
+
+check_formatting() {
+    install_linters
+    say "formatting"
+    cargo fmt --all --check || die "the code is not formatted; run ./x fmt"
+}
+
+# Builds the binaries of the given crates. A leading --release selects that profile.
+build_crates() {
+    local arguments=(--locked --bins) crate
+    for crate in "$@"; do
+        if [[ $crate == --* ]]; then arguments+=("$crate"); else arguments+=(--package "tidemark-$crate"); fi
+    done
+    say "building $*"
+    cargo build "${arguments[@]}"
+}
+
 build_tests() {
-    announce "building binaries and tests"
-    cargo build "${TESTS[@]}" --bins --tests
-}
-
-build() {
-    setup "$@"
-    announce "building the workspace"
-    # Always the whole workspace: a part of it would resolve other features and compile RocksDB again.
-    cargo build --locked --workspace --bins
+    say "building all binaries and tests"
+    cargo build "${TEST_BUILD[@]}" --bins --tests
 }
 
 run_demo() {
-    build
-    say "demo: two regions, three servers each"
+    setup
+    build_crates node cli demo
     exec "$TARGET/debug/tidemark-demo" "$@"
 }
 
-# The rig installs what it needs only where it may; it names what is missing itself.
-run_nemesis() {
-    local packages=("${NEMESIS_PACKAGES[@]}") argument
-    for argument in "$@"; do
-        [[ $argument != --without-root ]] || packages=(faketime)
+run_install() {
+    local prefix="$HOME/.local" binary library
+    case "$#:${1:-}" in
+        0:) ;;
+        1:--prefix=?*) prefix="${1#--prefix=}" ;;
+        2:--prefix) prefix="${2:?the prefix is empty}" ;;
+        *) die "usage: ./x install [--prefix DIR]" ;;
+    esac
+    [[ $prefix == /* ]] || prefix="$CALLER_DIR/$prefix"
+    mkdir -p "$prefix/bin" && [[ -w "$prefix/bin" ]] || die "cannot write to $prefix/bin; choose another --prefix"
+    setup
+    build_crates --release node cli
+    # Copies RocksDB and its dependencies, so that the installation works without the clone and the download cache.
+    if [[ -n "${ROCKSDB_LIB_DIR:-}" && "$ROCKSDB_LIB_DIR" != /usr/lib* ]]; then
+        for library in $(ldd "$TARGET/release/tidemarkd" | awk '$2 == "=>" { print $1 }'); do
+            [[ ! -e "$ROCKSDB_LIB_DIR/$library" ]] ||
+                install -D -m 644 "$ROCKSDB_LIB_DIR/$library" "$prefix/lib/tidemark/$library"
+        done
+    fi
+    for binary in tidemarkd tidemark; do
+        install -m 755 "$TARGET/release/$binary" "$prefix/bin/$binary"
+        "$prefix/bin/$binary" --version >&2 || die "$prefix/bin/$binary does not start"
     done
-    build "${packages[@]}"
-    exec "$TARGET/debug/tidemark-nemesis" "$@"
+    say "installed tidemarkd and tidemark into $prefix/bin"
+    [[ ":$PATH:" == *":$prefix/bin:"* ]] || say "add $prefix/bin to your PATH"
+}
+
+run_check() {
+    (($# <= 1)) || die "usage: ./x check [CRATE]"
+    local package="${1:+tidemark-${1#tidemark-}}"
+    setup
+    [[ -z "$package" ]] || grep -qxF "name = \"$package\"" Cargo.lock ||
+        die "no crate '$1'; choose one of: $(sed -n 's/^name = "tidemark-\(.*\)"/\1/p' Cargo.lock | xargs)"
+    check_formatting
+    say "repository rules"
+    cargo test --locked --quiet --package tidemark-tidy --test tidy
+    say "clippy"
+    if [[ -z "$package" ]]; then
+        cargo clippy "${TEST_BUILD[@]}" --all-targets -- --deny warnings
+    else
+        cargo clippy --locked --package "$package" --all-targets -- --deny warnings
+        say "tests of $package"
+        cargo test --locked --quiet --package "$package"
+    fi
+}
+
+run_tests() {
+    (($# == 0)) || die "./x test takes no arguments; to test one crate, run ./x check CRATE"
+    setup_for_faults
+    check_formatting
+    say "clippy"
+    cargo clippy "${TEST_BUILD[@]}" --all-targets -- --deny warnings
+    say "rustdoc"
+    cargo doc "${TEST_BUILD[@]}" --no-deps --lib
+    build_tests
+    local failed=0 seeds
+    LOG_DIR="$(mktemp -d)"
+    trap 'rm -rf "$LOG_DIR"' EXIT
+    say "tests"
+    # The simulation is CPU-bound and the cluster tests mostly wait, so they run side by side, and with more test
+    # threads than cores. Background jobs ignore SIGINT unless it is restored.
+    env --default-signal=INT nice -n 19 cargo test "${TEST_BUILD[@]}" --test seeds "$SEEDS_TEST" \
+        >"$LOG_DIR/seeds" 2>&1 &
+    seeds=$!
+    RUST_TEST_THREADS="${RUST_TEST_THREADS:-4}" cargo test "${TEST_BUILD[@]}" --no-fail-fast -- --skip "$SEEDS_TEST" \
+        2>&1 | tee "$LOG_DIR/tests" || failed=1
+    wait "$seeds" || failed=1
+    cat "$LOG_DIR/seeds"
+    say "fast mutants"
+    "$TARGET/debug/tidemark-mutants" --layer rules --layer groups | tee "$LOG_DIR/mutants" || failed=1
+    summarize "$failed" "$LOG_DIR"/*
+}
+
+# Lists the skipped tests and prints the totals. A crashed test binary or a broken build counts as a failure, so that
+# the last line never looks better than the exit code.
+summarize() {
+    awk -v broken="$1" '
+        match($0, /SKIPPED: /) { skipped++; print substr($0, RSTART) }
+        /^[0-9]+ passed, [0-9]+ failed/ { passed += $1; failed += $3 }
+        /^test result:/ { passed += $4; failed += $6 }
+        END {
+            if (broken && !failed) failed = 1
+            # libtest counts a test that skips itself as passed.
+            printf "%d passed, %d failed, %d skipped\n", passed - skipped, failed, skipped
+            exit (failed || !passed) ? 1 : 0
+        }' "${@:2}"
+}
+
+# Runs every stage even after a failure, and names the failed ones at the end.
+run_soak() {
+    [[ $# -eq 2 && "$1" == --minutes && "$2" =~ ^[1-9][0-9]*$ ]] || die "usage: ./x soak --minutes N"
+    local third=$((($2 + 2) / 3)) seed failed=() targets=(tests/decoders/corpus/*)
+    seed="$(date +%s)"
+    setup_for_faults
+    build_tests
+    say "all mutants"
+    "$TARGET/debug/tidemark-mutants" || failed+=(mutants)
+    say "simulation: $third min from seed $seed"
+    "$TARGET/debug/tidemark-simulate" --seed "$seed" --minutes "$third" || failed+=(simulation)
+    local faults=(--profile mix)
+    if [[ $EUID -ne 0 ]]; then
+        say "SKIPPED: network, disk and clock faults need root; injecting process kills only"
+        faults=(--profile kill --without-root)
+    fi
+    say "nemesis: $third min with seed $seed"
+    "$TARGET/debug/tidemark-nemesis" "${faults[@]}" --seed "$seed" --minutes "$third" || failed+=(nemesis)
+    ./x fuzz all --seconds $((third * 60 / ${#targets[@]} + 1)) || failed+=(fuzzing)
+    ((${#failed[@]} == 0)) || die "soak failed: ${failed[*]}"
+    say "soak passed"
+}
+
+# Runs a binary of the test build, so that it shares its compilation with ./x test.
+run_test_binary() {
+    setup_for_faults
+    build_tests
+    exec "$TARGET/debug/tidemark-$1" "${@:2}"
+}
+
+# A seed gives the same run in both profiles; the release build pays off for thousands of seeds.
+run_simulation() {
+    [[ "${1:-}" == --release ]] || run_test_binary simulate "$@"
+    setup
+    build_crates --release simulation
+    exec "$TARGET/release/tidemark-simulate" "${@:2}"
 }
 
 run_link() {
     setup iproute2 iptables util-linux procps
-    say "building with the release profile (the first time many minutes): what is measured is the product as it is used"
-    cargo build --locked --release --workspace --bins
+    build_crates --release node cli nemesis
     exec "$TARGET/release/tidemark-link" "$@"
 }
 
-# With the release profile, which compiles everything but RocksDB once more: ccache has that from the other profile.
 run_compare() {
     local packages=(util-linux)
-    # Peers from Maven and their Java clients. Cassandra 5.0 runs with Java 11 or 17 only: under another it is skipped.
-    if [[ "$*" != *--peer* || "$*" =~ questdb|hbase|cassandra ]]; then
+    # These stores and their clients come from Maven. Cassandra 5.0 needs Java 11 or 17 and is skipped otherwise.
+    if [[ "$*" != *--store* || "$*" =~ questdb|hbase|cassandra ]]; then
         packages+=(maven)
         if ! command -v javac >/dev/null; then
             if apt-cache show openjdk-17-jdk-headless >/dev/null 2>&1; then
@@ -139,91 +354,18 @@ run_compare() {
         fi
     fi
     setup "${packages[@]}"
-    say "building with the release profile (the first time many minutes), for a comparison that is fair to ourselves"
-    cargo build --locked --release --workspace --bins
-    say "compare: no other load on this machine, please"
+    build_crates --release node cli compare
+    say "comparing; keep other load off this machine"
     exec "$TARGET/release/tidemark-compare" --packages "$TARGET/compare" "$@"
 }
 
-run_mutants() {
-    local arguments=() argument packages=("${NEMESIS_PACKAGES[@]}")
-    for argument in "$@"; do
-        if [[ $argument == --without-root ]]; then
-            export TIDEMARK_WITHOUT_ROOT=1
-            packages=()
-        else
-            arguments+=("$argument")
-        fi
-    done
-    setup "${packages[@]}"
-    build_tests
-    say "mutants: the tests against planted bugs"
-    exec "$TARGET/debug/tidemark-mutants" "${arguments[@]}"
-}
-
-# A seed is the same run in both builds; the release build needs less CPU for it and many minutes to be made.
-run_simulation() {
-    if [[ "${1:-}" == --release ]]; then
-        shift
-        setup
-        say "building with the release profile (the first time many minutes)"
-        cargo build --locked --release --workspace --bins
-        exec "$TARGET/release/tidemark-simulate" "$@"
-    fi
-    build
-    exec "$TARGET/debug/tidemark-simulate" "$@"
-}
-
-# The test that runs pinned and fresh seeds of the simulation.
-SEEDS=seeds_are_clean
-run_tests() {
-    if [[ ${1:-} == --without-root ]]; then
-        say "without root: what needs it is left out, and says so"
-        export TIDEMARK_WITHOUT_ROOT=1
-        setup
-    else
-        setup "${NEMESIS_PACKAGES[@]}"
-    fi
-    local tool
-    # rustup's minimal profile has neither.
-    for tool in fmt clippy; do
-        cargo "$tool" --version >/dev/null 2>&1 || rustup component add "${tool/fmt/rustfmt}" >&2
-    done
-    say "formatting (seconds)"
-    cargo fmt --all --check || die "the code is not formatted: run ./x fmt"
-    say "tidy (seconds)"
-    cargo test --locked --package tidemark-tidy >&2
-    announce "clippy over the workspace"
-    cargo clippy --locked --workspace --all-targets -- --deny warnings
-    # Tests start the real binaries; `cargo test` alone would build a binary only for its own package's tests.
-    build_tests
-    say "all tests (minutes)"
-    local log beside failed=0
-    log="$(mktemp)"
-    beside="$(mktemp)"
-    # Expanded now: `log` is local and gone when the script exits.
-    # shellcheck disable=SC2064
-    trap "rm -f '$log' '$beside'" EXIT
-    # Fresh seeds need CPU and wait for nothing; half of the other tests mostly wait for clusters. Beside those, behind everybody else,
-    # seeds cost hardly any time. (A shell has its background jobs ignore ^C; this one is to end with it.)
-    env --default-signal=INT nice -n 19 cargo test "${TESTS[@]}" --test seeds "$SEEDS" >"$beside" 2>&1 &
-    # For the same reason four at a time: with two, as many as there are cores here, a core would be idle.
-    RUST_TEST_THREADS="${RUST_TEST_THREADS:-4}" cargo test "${TESTS[@]}" --no-fail-fast -- --skip "$SEEDS" | tee "$log" || failed=1
-    wait $! || failed=1
-    tee -a "$log" <"$beside"
-    say "mutants: the same tests against planted bugs (some two minutes)"
-    "$TARGET/debug/tidemark-mutants" | tee -a "$log" || failed=1
-    totals "$log" "$failed"
-}
-
-# Only our own crates are built again, with coverage (tests/decoders/with-coverage): cargo keeps what a workspace wrapper has
-# built apart from the rest. Everything foreign, RocksDB above all, is there already.
+# The wrapper adds coverage instrumentation to the workspace crates only; dependencies are reused.
 run_fuzz() {
     local target="${1:-all}" seconds=60 targets=()
     [[ $# -eq 0 ]] || shift
     if [[ "$target" == --seconds ]]; then set -- --seconds "$@"; target=all; fi
     if [[ "$target" == all ]]; then
-        # The identity file's decoder is serde_json's and not among the fuzzer's.
+        # The identity file is decoded by serde_json, which has no fuzz target here.
         mapfile -t targets < <(basename -a tests/decoders/corpus/* | grep -vx identity)
     else
         [[ -d "tests/decoders/corpus/$target" ]] ||
@@ -231,55 +373,45 @@ run_fuzz() {
         targets=("$target")
     fi
     if [[ "${1:-}" == --seconds && "${2:-}" =~ ^[0-9]+$ && $# -eq 2 ]]; then seconds="$2"; elif [[ $# -gt 0 ]]; then
-        die "fuzz [TARGET] --seconds N"
+        die "usage: ./x fuzz [TARGET] --seconds N"
     fi
     setup
-    announce "building the fuzzer (our own crates once more)"
+    say "building the fuzzer (recompiles the workspace crates with coverage)"
     RUSTC_WORKSPACE_WRAPPER="$PWD/tests/decoders/with-coverage" \
         cargo build --locked --workspace --bin tidemark-fuzz --features tidemark-decoders/fuzzing
     local broken=()
     for target in "${targets[@]}"; do
         fuzz_one "$target" "$seconds" || broken+=("$target")
     done
-    ((${#broken[@]} == 0)) || die "broken: ${broken[*]}; what breaks them is in $TARGET/fuzz/artifacts"
-    say "${#targets[@]} targets, $seconds s each: nothing broke"
+    ((${#broken[@]} == 0)) || die "failed: ${broken[*]}; the failing inputs are in $TARGET/fuzz/artifacts"
+    say "${#targets[@]} targets, $seconds s each: no failure"
 }
 
 fuzz_one() {
     local target="$1" seconds="$2" corpus="$TARGET/fuzz/corpus/$1" artifacts="$TARGET/fuzz/artifacts/$1"
     mkdir -p "$corpus" "$artifacts"
-    say "$target for $seconds s; what is found stays in $corpus, what breaks it in $artifacts"
+    say "$target for $seconds s; new inputs go to $corpus, failing inputs to $artifacts"
     TIDEMARK_FUZZ_TARGET="$target" "$TARGET/debug/tidemark-fuzz" "$corpus" "tests/decoders/corpus/$target" \
         -max_total_time="$seconds" -max_len=65536 -timeout=20 -rss_limit_mb=2048 -print_final_stats=1 \
         -artifact_prefix="$artifacts/"
 }
 
-# The last line: sums cargo's `test result:` lines and the mutants' last line. A test binary that died without one, or a build that broke, counts
-# as a failure, so that the last line never looks better than the exit code.
-totals() {
-    awk -v broken="$2" '
-        /^[0-9]+ passed, [0-9]+ failed$/ { passed += $1; failed += $3 }
-        /^test result:/ { for (i = 2; i <= NF; i++) { if ($i ~ /^passed/) passed += $(i-1); if ($i ~ /^failed/) failed += $(i-1) } }
-        END {
-            if (broken && !failed) failed = 1
-            printf "%d passed, %d failed\n", passed, failed
-            exit (failed || !passed) ? 1 : 0
-        }' "$1"
-}
-
-verb="${1:-help}"
+command="${1:-help}"
 [[ $# -eq 0 ]] || shift
-case "$verb" in
+case "$command" in
     demo) run_demo "$@" ;;
-    nemesis) run_nemesis "$@" ;;
-    link) run_link "$@" ;;
-    mutants) run_mutants "$@" ;;
-    compare) run_compare "$@" ;;
-    simulate) run_simulation "$@" ;;
+    build) setup; build_crates node cli ;;
+    install) run_install "$@" ;;
+    check) run_check "$@" ;;
     test) run_tests "$@" ;;
+    fmt) find_cargo; install_linters; cargo fmt --all ;;
+    docs) setup; UPDATE=1 cargo test "${TEST_BUILD[@]}" --quiet --tests reference_page_is_current ;;
+    soak) run_soak "$@" ;;
+    simulate) run_simulation "$@" ;;
+    nemesis | mutants) run_test_binary "$command" "$@" ;;
     fuzz) run_fuzz "$@" ;;
-    build) build ;;
-    fmt) setup; cargo fmt --all ;;
+    link) run_link "$@" ;;
+    compare) run_compare "$@" ;;
     help | --help | -h) help ;;
-    *) help >&2; die "there is no verb '$verb'" ;;
+    *) help >&2; die "unknown command '$command'" ;;
 esac
