@@ -1,19 +1,19 @@
-//! What may not stand in code, each ban with its replacement.
+//! Banned code patterns, each with its replacement.
 //!
-//! Comments and strings are free to mention any of it; code that is compiled is not.
+//! Comments and string literals are not checked.
 
 use crate::source::Source;
-use crate::{Breach, File, Repository};
+use crate::{File, Repository, Violation};
 
-/// Where a ban holds.
+/// Where a ban applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scope {
-    /// The server, except its runtime crate and tests. Client and command line run in other people's processes, which
-    /// no seed reproduces, and may not use the server's runtime crate.
+    /// Server code, except the runtime crate and tests. The client and the CLI are exempt: they run outside the
+    /// simulation and may not depend on the runtime crate.
     Server,
-    /// Everything that is shipped: server, client, command line; not tests.
+    /// Non-test code of the server, the client and the CLI.
     Shipped,
-    /// Everything, tests too.
+    /// All code, including tests.
     Everywhere,
 }
 
@@ -24,7 +24,7 @@ struct Ban {
 }
 
 const TIME: &str = "take a tidemark_runtime::SharedClock: one seed must reproduce a run";
-const CHANCE: &str = "take a tidemark_runtime::RngSource: one seed must reproduce a run";
+const RANDOMNESS: &str = "take a tidemark_runtime::RngSource: one seed must reproduce a run";
 const BOUND: &str = "nothing grows without a bound: use a channel with a capacity and let the sender wait";
 
 const BANS: &[Ban] = &[
@@ -46,37 +46,37 @@ const BANS: &[Ban] = &[
     Ban {
         code: "thread_rng",
         scope: Scope::Server,
-        instead: CHANCE,
+        instead: RANDOMNESS,
     },
     Ban {
         code: "rand::rng",
         scope: Scope::Server,
-        instead: CHANCE,
+        instead: RANDOMNESS,
     },
     Ban {
         code: "rand::random",
         scope: Scope::Server,
-        instead: CHANCE,
+        instead: RANDOMNESS,
     },
     Ban {
         code: "from_os_rng",
         scope: Scope::Server,
-        instead: CHANCE,
+        instead: RANDOMNESS,
     },
     Ban {
         code: "OsRng",
         scope: Scope::Server,
-        instead: CHANCE,
+        instead: RANDOMNESS,
     },
     Ban {
         code: "thread::sleep",
         scope: Scope::Shipped,
-        instead: "wait for the event itself, or use tokio::time::sleep at the async rim",
+        instead: "wait for the event itself, or use tokio::time::sleep in async code",
     },
     Ban {
         code: "task::spawn_blocking",
         scope: Scope::Server,
-        instead: "use tidemark_runtime::spawn_blocking: a simulation runs it in its turn",
+        instead: "use tidemark_runtime::spawn_blocking: the simulation runs it deterministically",
     },
     Ban {
         code: "unbounded_channel",
@@ -125,29 +125,29 @@ const BANS: &[Ban] = &[
     },
 ];
 
-/// No banned code where its ban holds.
-pub fn bans(repository: &Repository) -> Vec<Breach> {
-    let mut breaches = Vec::new();
+/// Finds banned patterns.
+pub fn bans(repository: &Repository) -> Vec<Violation> {
+    let mut violations = Vec::new();
     for (file, source) in repository.sources() {
         for ban in BANS {
             for at in source
                 .find(ban.code)
                 .filter(|at| applies(ban.scope, file, &source, *at))
             {
-                let say = format!("`{}` may not be used here: {}", ban.code, ban.instead);
-                breaches.push(Breach::at(&file.path, source.line(at), say));
+                let message = format!("`{}` may not be used here: {}", ban.code, ban.instead);
+                violations.push(Violation::at(&file.path, source.line(at), message));
             }
         }
         for at in std_channels(&source) {
-            let say = format!("`mpsc::channel()` without a capacity: {BOUND} (std has sync_channel)");
-            breaches.push(Breach::at(&file.path, source.line(at), say));
+            let message = format!("`mpsc::channel()` without a capacity: {BOUND} (std has sync_channel)");
+            violations.push(Violation::at(&file.path, source.line(at), message));
         }
         for at in glob_exports(&source) {
-            let say = "no glob re-exports: name what you export, so that a reader can find where it comes from";
-            breaches.push(Breach::at(&file.path, source.line(at), say));
+            let message = "no glob re-exports: name what you export, so that a reader can find where it comes from";
+            violations.push(Violation::at(&file.path, source.line(at), message));
         }
     }
-    breaches
+    violations
 }
 
 fn applies(scope: Scope, file: &File, source: &Source, at: usize) -> bool {
@@ -163,7 +163,7 @@ fn applies(scope: Scope, file: &File, source: &Source, at: usize) -> bool {
     }
 }
 
-/// `mpsc::channel` called with nothing between its parentheses: the unbounded one of the standard library.
+/// Finds calls of `mpsc::channel` without arguments, which is the standard library's unbounded channel.
 fn std_channels(source: &Source) -> Vec<usize> {
     let call = |at: &usize| {
         let mut rest = source.code[at + "mpsc::channel".len()..].trim_start();
@@ -210,9 +210,9 @@ mod tests {
     use super::*;
 
     fn lines(path: &str, text: &str) -> Vec<usize> {
-        bans(&Repository::planted(&[(path, text)]))
+        bans(&Repository::fixture(&[(path, text)]))
             .iter()
-            .map(|breach| breach.line)
+            .map(|violation| violation.line)
             .collect()
     }
 
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn clocks_and_chance_are_free_in_tests_runtime_and_clients_only() {
+    fn clocks_and_randomness_are_allowed_in_tests_runtime_and_clients_only() {
         let code = "let t = Instant::now(); thread_rng();";
         let in_tests = format!("fn f() {{}}\n#[cfg(test)]\nmod tests {{\n fn g() {{ {code} }}\n}}\n");
         assert_eq!(lines("server/x/src/a.rs", &in_tests), [0usize; 0]);
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn comments_strings_and_longer_names_are_free() {
+    fn comments_strings_and_longer_names_are_ignored() {
         let text = "// Instant::now\nlet a = \"thread_rng\"; my_thread_rng(); MyInstant::now();\n";
         assert_eq!(lines("server/x/src/a.rs", text), [0usize; 0]);
     }

@@ -1,14 +1,13 @@
-//! Invariants have numbers (`INV-` and two digits). Searching for a number finds its sentence in docs/INVARIANTS.md, the
-//! assertions in the code, and the checker in the tests; this check keeps all three.
+//! Checks that each numbered invariant (`INV-nn`) appears in the documentation, in the code and in a test.
 
 use crate::source::line_at;
-use crate::{Breach, Repository};
+use crate::{Repository, Violation};
 use std::collections::BTreeMap;
 
-const PAGE: &str = "docs/INVARIANTS.md";
+const PAGE: &str = "docs/internals/invariants.md";
 const MARK: &str = "INV-";
 
-/// Where a number stands.
+/// Where an invariant's number appears.
 #[derive(Default)]
 struct Uses {
     listed: Option<usize>,
@@ -16,11 +15,11 @@ struct Uses {
     tests: Option<(String, usize)>,
 }
 
-/// Every number in code is listed, and every listed one stands in code and in tests.
-pub fn invariants(repository: &Repository) -> Vec<Breach> {
+/// Every cited invariant is documented, and every documented one is cited in both code and tests.
+pub fn invariants(repository: &Repository) -> Vec<Violation> {
     let mut all: BTreeMap<String, Uses> = BTreeMap::new();
     for (at, line) in repository.text(PAGE).unwrap_or("").lines().enumerate() {
-        // A listing begins its line (heading, list item or table row); a mention elsewhere is only a reference.
+        // A definition starts its line (heading, list item or table row); any other mention is a reference.
         let start = line.trim_start_matches(['#', '|', '-', '*', '`', ' ']);
         if start.starts_with(MARK)
             && let Some((_, number)) = numbers(start).next()
@@ -28,7 +27,7 @@ pub fn invariants(repository: &Repository) -> Vec<Breach> {
             all.entry(number).or_default().listed.get_or_insert(at + 1);
         }
     }
-    // This crate's planted examples are not invariants of the product.
+    // This crate's fixtures are not invariants of the product.
     for (file, source) in repository
         .sources()
         .filter(|(file, _)| !file.path.starts_with("tests/tidy/"))
@@ -43,29 +42,29 @@ pub fn invariants(repository: &Repository) -> Vec<Breach> {
             place.get_or_insert_with(|| (file.path.clone(), line_at(&file.text, at)));
         }
     }
-    all.iter().flat_map(|(number, uses)| judge(number, uses)).collect()
+    all.iter().flat_map(|(number, uses)| check(number, uses)).collect()
 }
 
-fn judge(number: &str, uses: &Uses) -> Vec<Breach> {
+fn check(number: &str, uses: &Uses) -> Vec<Violation> {
     let Some(line) = uses.listed else {
         let place = uses.code.as_ref().or(uses.tests.as_ref());
         let (path, line) = place.map_or((PAGE, 0), |(path, line)| (path.as_str(), *line));
-        return vec![Breach::at(
+        return vec![Violation::at(
             path,
             line,
             format!("{number} is not in {PAGE}: add its sentence there"),
         )];
     };
-    let mut breaches = Vec::new();
+    let mut violations = Vec::new();
     if uses.code.is_none() {
-        let say = format!("{number} stands nowhere in the code: cite it where it could break, with an assertion");
-        breaches.push(Breach::at(PAGE, line, say));
+        let message = format!("{number} is not cited in the code: cite it where it could break, with an assertion");
+        violations.push(Violation::at(PAGE, line, message));
     }
     if uses.tests.is_none() {
-        let say = format!("{number} stands in no test: cite it in the test that checks it");
-        breaches.push(Breach::at(PAGE, line, say));
+        let message = format!("{number} is cited in no test: cite it in the test that checks it");
+        violations.push(Violation::at(PAGE, line, message));
     }
-    breaches
+    violations
 }
 
 /// The numbers in a text, with their offsets.
@@ -85,9 +84,9 @@ mod tests {
 
     const CODE: &str = "//! Doc.\nfn f() {} // INV-01\n#[cfg(test)]\nmod tests {\n // INV-01\n}\n";
 
-    fn say(page: &str, code: &str) -> Vec<String> {
-        let planted = Repository::planted(&[(PAGE, page), ("server/x/src/a.rs", code)]);
-        invariants(&planted).iter().map(|b| b.to_string()).collect()
+    fn messages_for(page: &str, code: &str) -> Vec<String> {
+        let fixture = Repository::fixture(&[(PAGE, page), ("server/x/src/a.rs", code)]);
+        invariants(&fixture).iter().map(|b| b.to_string()).collect()
     }
 
     #[test]
@@ -97,25 +96,25 @@ mod tests {
             "| INV-01 | One |\n",
             "- **INV-01** One, see INV-99.\n",
         ] {
-            assert_eq!(say(page, CODE), Vec::<String>::new(), "{page}");
+            assert_eq!(messages_for(page, CODE), Vec::<String>::new(), "{page}");
         }
     }
 
     #[test]
     fn a_number_that_is_missing_somewhere_is_found() {
-        assert!(say("", CODE)[0].starts_with("server/x/src/a.rs:2: INV-01 is not in"));
+        assert!(messages_for("", CODE)[0].starts_with("server/x/src/a.rs:2: INV-01 is not in"));
         assert!(
-            say("see INV-01\n", CODE)[0].contains("is not in"),
-            "a reference is no listing"
+            messages_for("see INV-01\n", CODE)[0].contains("is not in"),
+            "a reference is not a definition"
         );
-        let untested = say("# Page\n## INV-01\n", "//! Doc.\n// INV-01\n");
+        let untested = messages_for("# Page\n## INV-01\n", "//! Doc.\n// INV-01\n");
         assert_eq!(untested.len(), 1);
         assert!(
-            untested[0].starts_with("docs/INVARIANTS.md:2: INV-01 stands in no test"),
+            untested[0].starts_with("docs/internals/invariants.md:2: INV-01 is cited in no test"),
             "{untested:?}"
         );
         assert_eq!(
-            say("## INV-02\n## INV-01\n", CODE).len(),
+            messages_for("## INV-02\n## INV-01\n", CODE).len(),
             2,
             "INV-02 is neither in code nor in tests"
         );

@@ -1,6 +1,6 @@
-//! Which crate may use which, and which crate alone may use a heavy library.
+//! Checks the dependencies between workspace crates, and which crates may use each large library.
 //!
-//! The table of allowed edges is the one that people read: docs/ARCHITECTURE.md, the rows under "## Layers".
+//! The allowed edges come from the table under "## Layers" in docs/internals/architecture.md:
 //!
 //! ```text
 //! | Crate | Path | May use | Tests may also use | May not know |
@@ -8,38 +8,38 @@
 //! | `engine` | `server/engine` | `base`, `runtime` | | Raft, peers, "now" |
 //! ```
 
-use crate::{Breach, Repository};
+use crate::{Repository, Violation};
 use std::collections::BTreeMap;
 
-/// Where the table stands.
-pub const PAGE: &str = "docs/ARCHITECTURE.md";
+/// The page with the table.
+pub const PAGE: &str = "docs/internals/architecture.md";
 
 const HEADING: &str = "## Layers";
 const PREFIX: &str = "tidemark-";
 
-/// A library that only the named crates may depend on, so that replacing it stays a job of days.
-struct Address {
-    /// The library's name, and the prefix of its companions (`tonic-health`).
+/// A library that only the named crates may depend on, which keeps it replaceable.
+struct Confinement {
+    /// The library's name, which is also the prefix of its companion crates (`tonic-health`).
     library: &'static str,
     crates: &'static [&'static str],
 }
 
-const ADDRESSES: &[Address] = &[
-    Address {
+const CONFINEMENTS: &[Confinement] = &[
+    Confinement {
         library: "rocksdb",
-        // `compare` measures it raw: there it is a peer, not ours to replace.
+        // `compare` benchmarks raw RocksDB.
         crates: &["engine", "compare"],
     },
-    Address {
+    Confinement {
         library: "openraft",
         crates: &["consensus"],
     },
-    Address {
+    Confinement {
         library: "tonic",
-        // `compare` speaks to etcd by it.
+        // `compare` uses it to call etcd.
         crates: &["proto", "services", "client", "compare"],
     },
-    Address {
+    Confinement {
         library: "axum",
         crates: &["ops"],
     },
@@ -54,30 +54,30 @@ struct Row {
     tests_use: Vec<String>,
 }
 
-/// Every edge between workspace crates stands in the table, and every crate has its row.
-pub fn edges(repository: &Repository) -> Vec<Breach> {
+/// Every crate has a row in the table, and every dependency between workspace crates is listed in it.
+pub fn edges(repository: &Repository) -> Vec<Violation> {
     let rows = match table(repository) {
         Ok(rows) => rows,
-        Err(breach) => return vec![breach],
+        Err(violation) => return vec![violation],
     };
-    let mut breaches = Vec::new();
+    let mut violations = Vec::new();
     let mut met = Vec::new();
-    for manifest in manifests(repository, &mut breaches) {
+    for manifest in manifests(repository, &mut violations) {
         let short = manifest.short();
         let Some(row) = rows.get(short) else {
-            let say = format!(
+            let message = format!(
                 "`{short}` has no row in the table under \"{HEADING}\" of {PAGE}: add it, with what it may not know"
             );
-            breaches.push(Breach::at(&manifest.path, 0, say));
+            violations.push(Violation::at(&manifest.path, 0, message));
             continue;
         };
         met.push(short.to_owned());
         if format!("{}/Cargo.toml", row.path) != manifest.path {
-            let say = format!(
-                "`{short}` stands in {}, the table says `{}`: correct the table",
+            let message = format!(
+                "`{short}` is in {}, the table says `{}`: correct the table",
                 manifest.path, row.path
             );
-            breaches.push(Breach::at(PAGE, row.line, say));
+            violations.push(Violation::at(PAGE, row.line, message));
         }
         for (dependency, kind) in &manifest.uses {
             let Some(used) = dependency.strip_prefix(PREFIX) else {
@@ -86,47 +86,47 @@ pub fn edges(repository: &Repository) -> Vec<Breach> {
             let allowed =
                 row.uses.iter().any(|u| u == used) || (*kind == Kind::Tests && row.tests_use.iter().any(|u| u == used));
             if !allowed {
-                let say = format!(
+                let message = format!(
                     "`{short}` may not use `{used}`: move the code to the layer that may, pass it in through a trait, \
                      or (with an ADR) change the table in {PAGE}"
                 );
-                breaches.push(Breach::at(&manifest.path, manifest.line_of(dependency), say));
+                violations.push(Violation::at(&manifest.path, manifest.line_of(dependency), message));
             }
         }
     }
     for (short, row) in rows.iter().filter(|(short, _)| !met.contains(short)) {
-        breaches.push(Breach::at(
+        violations.push(Violation::at(
             PAGE,
             row.line,
-            format!("there is no crate `{PREFIX}{short}`: take its row away"),
+            format!("there is no crate `{PREFIX}{short}`: remove its row"),
         ));
     }
-    breaches
+    violations
 }
 
-/// Heavy libraries stand in the manifests of their addresses only, tests included.
-pub fn addresses(repository: &Repository) -> Vec<Breach> {
-    let mut breaches = Vec::new();
-    for manifest in manifests(repository, &mut breaches) {
+/// Only the designated crates depend on a large library, even in tests.
+pub fn libraries(repository: &Repository) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    for manifest in manifests(repository, &mut violations) {
         for (dependency, _) in &manifest.uses {
-            let belongs = |a: &&Address| {
+            let belongs = |a: &&Confinement| {
                 dependency
                     .strip_prefix(a.library)
                     .is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
             };
-            let Some(address) = ADDRESSES.iter().find(belongs) else {
+            let Some(confinement) = CONFINEMENTS.iter().find(belongs) else {
                 continue;
             };
-            if !address.crates.contains(&manifest.short()) {
-                let say = format!(
-                    "`{dependency}` has one address, {:?}: use what that crate offers, or let it offer more",
-                    address.crates
+            if !confinement.crates.contains(&manifest.short()) {
+                let message = format!(
+                    "`{dependency}` is confined to {:?}: use or extend the API of those crates",
+                    confinement.crates
                 );
-                breaches.push(Breach::at(&manifest.path, manifest.line_of(dependency), say));
+                violations.push(Violation::at(&manifest.path, manifest.line_of(dependency), message));
             }
         }
     }
-    breaches
+    violations
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -155,14 +155,14 @@ impl Manifest<'_> {
     }
 }
 
-/// The manifests of all packages; those that cannot be read are breaches.
-fn manifests<'a>(repository: &'a Repository, breaches: &mut Vec<Breach>) -> Vec<Manifest<'a>> {
+/// Parses all package manifests. One that cannot be parsed is a violation.
+fn manifests<'a>(repository: &'a Repository, violations: &mut Vec<Violation>) -> Vec<Manifest<'a>> {
     let mut found = Vec::new();
     for file in repository.files().filter(|file| file.path.ends_with("/Cargo.toml")) {
         let table: toml::Table = match file.text.parse() {
             Ok(table) => table,
             Err(error) => {
-                breaches.push(Breach::at(&file.path, 0, format!("not a manifest: {error}")));
+                violations.push(Violation::at(&file.path, 0, format!("not a manifest: {error}")));
                 continue;
             }
         };
@@ -200,15 +200,15 @@ fn collect(table: &toml::Table, uses: &mut Vec<(String, Kind)>) {
             continue;
         };
         for (key, value) in dependencies {
-            // A renamed dependency is still what it was.
+            // A renamed dependency counts under its package name.
             let name = value.get("package").and_then(|package| package.as_str()).unwrap_or(key);
             uses.push((name.to_owned(), kind));
         }
     }
 }
 
-fn table(repository: &Repository) -> Result<BTreeMap<String, Row>, Breach> {
-    let missing = || Breach::at(PAGE, 0, format!("there must be a table of crates under \"{HEADING}\""));
+fn table(repository: &Repository) -> Result<BTreeMap<String, Row>, Violation> {
+    let missing = || Violation::at(PAGE, 0, format!("there must be a table of crates under \"{HEADING}\""));
     let text = repository.text(PAGE).ok_or_else(missing)?;
     let start = text
         .lines()
@@ -223,7 +223,7 @@ fn table(repository: &Repository) -> Result<BTreeMap<String, Row>, Breach> {
     for (at, line) in section.filter(|(_, line)| line.starts_with("| `")) {
         let columns: Vec<&str> = line.split('|').map(str::trim).collect();
         let [_, name, path, uses, tests_use, ..] = columns[..] else {
-            return Err(Breach::at(
+            return Err(Violation::at(
                 PAGE,
                 at + 1,
                 "a row needs: crate, path, may use, tests may also use, may not know",
@@ -240,7 +240,7 @@ fn table(repository: &Repository) -> Result<BTreeMap<String, Row>, Breach> {
     if rows.is_empty() { Err(missing()) } else { Ok(rows) }
 }
 
-/// What stands between back-quotes.
+/// The text between backticks.
 fn quoted(text: &str) -> Vec<String> {
     text.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }
@@ -249,73 +249,85 @@ fn quoted(text: &str) -> Vec<String> {
 mod tests {
     use super::*;
 
-    const TABLE: &str = "# A\n\n## Layers\n\n| Crate | Path | May use | Tests may also use | May not know |\n|---|---|---|---|---|\n| `base` | `server/base` | | | |\n| `engine` | `server/engine` | `base` | `rig` | |\n| `rig` | `tests/rig` | `base` | | |\n\n## More\n| `no` | `no` | | | |\n";
+    const TABLE: &str = "# A\n\n## Layers\n\n| Crate | Path | May use | Tests may also use | May not know |\n\
+        |---|---|---|---|---|\n| `base` | `server/base` | | | |\n| `engine` | `server/engine` | `base` | `harness` | |\n\
+        | `harness` | `tests/harness` | `base` | | |\n\n## More\n| `no` | `no` | | | |\n";
     const BASE: &str = "[package]\nname = \"tidemark-base\"\n";
-    const RIG: &str = "[package]\nname = \"tidemark-rig\"\n[dependencies]\ntidemark-base = {}\n";
+    const HARNESS: &str = "[package]\nname = \"tidemark-harness\"\n[dependencies]\ntidemark-base = {}\n";
 
-    fn say(engine: &str) -> Vec<String> {
+    fn messages_for(engine: &str) -> Vec<String> {
         let engine = format!("[package]\nname = \"tidemark-engine\"\n{engine}");
-        let planted = Repository::planted(&[
+        let fixture = Repository::fixture(&[
             (PAGE, TABLE),
             ("server/base/Cargo.toml", BASE),
             ("server/engine/Cargo.toml", &engine),
-            ("tests/rig/Cargo.toml", RIG),
+            ("tests/harness/Cargo.toml", HARNESS),
         ]);
-        edges(&planted)
+        edges(&fixture)
             .iter()
-            .chain(&addresses(&planted))
+            .chain(&libraries(&fixture))
             .map(|b| b.to_string())
             .collect()
     }
 
     #[test]
     fn allowed_edges_pass() {
-        let fine =
-            "[dependencies]\ntidemark-base.workspace = true\nrocksdb = \"1\"\n[dev-dependencies]\ntidemark-rig = {}\n";
-        assert_eq!(say(fine), Vec::<String>::new());
+        let fine = "[dependencies]\ntidemark-base.workspace = true\nrocksdb = \"1\"\n[dev-dependencies]\ntidemark-harness = {}\n";
+        assert_eq!(messages_for(fine), Vec::<String>::new());
     }
 
     #[test]
     fn an_edge_that_is_not_in_the_table_is_found_however_it_is_written() {
         for bad in [
-            "[dependencies]\ntidemark-rig.workspace = true\n",
-            "[build-dependencies]\ntidemark-rig = { path = \"../rig\" }\n",
-            "[dependencies]\ninnocent = { package = \"tidemark-rig\", path = \"../rig\" }\n",
-            "[target.'cfg(unix)'.dependencies]\ntidemark-rig = {}\n",
-            "[dependencies.tidemark-rig]\npath = \"../rig\"\n",
+            "[dependencies]\ntidemark-harness.workspace = true\n",
+            "[build-dependencies]\ntidemark-harness = { path = \"../harness\" }\n",
+            "[dependencies]\ninnocent = { package = \"tidemark-harness\", path = \"../harness\" }\n",
+            "[target.'cfg(unix)'.dependencies]\ntidemark-harness = {}\n",
+            "[dependencies.tidemark-harness]\npath = \"../harness\"\n",
         ] {
-            let said = say(bad);
-            assert_eq!(said.len(), 1, "{bad}: {said:?}");
-            assert!(said[0].contains("`engine` may not use `rig`"), "{}", said[0]);
+            let messages = messages_for(bad);
+            assert_eq!(messages.len(), 1, "{bad}: {messages:?}");
+            assert!(
+                messages[0].contains("`engine` may not use `harness`"),
+                "{}",
+                messages[0]
+            );
         }
         let tests_too = "[dev-dependencies]\ntidemark-node = {}\n";
-        assert!(say(tests_too)[0].contains("may not use `node`"));
+        assert!(messages_for(tests_too)[0].contains("may not use `node`"));
     }
 
     #[test]
-    fn a_library_away_from_its_address_is_found() {
+    fn a_library_outside_its_crates_is_found() {
         for bad in [
             "openraft = \"1\"\n",
             "tonic-health = \"1\"\n",
             "db = { package = \"axum\", version = \"1\" }\n",
         ] {
-            let said = say(&format!("[dependencies]\n{bad}"));
-            assert_eq!(said.len(), 1, "{bad}: {said:?}");
-            assert!(said[0].contains("one address"), "{}", said[0]);
+            let messages = messages_for(&format!("[dependencies]\n{bad}"));
+            assert_eq!(messages.len(), 1, "{bad}: {messages:?}");
+            assert!(messages[0].contains("is confined to"), "{}", messages[0]);
         }
-        assert_eq!(say("[dependencies]\nrocksdbish = \"1\"\n"), Vec::<String>::new());
+        assert_eq!(
+            messages_for("[dependencies]\nrocksdbish = \"1\"\n"),
+            Vec::<String>::new()
+        );
     }
 
     #[test]
     fn table_and_crates_must_be_the_same_set() {
-        let planted = Repository::planted(&[(PAGE, TABLE), ("server/base/Cargo.toml", BASE), ("x/Cargo.toml", RIG)]);
-        let said: Vec<String> = edges(&planted).iter().map(|b| b.to_string()).collect();
-        assert_eq!(said.len(), 2, "{said:?}");
-        assert!(said[0].contains("`rig` stands in x/Cargo.toml"), "{}", said[0]);
-        assert!(said[1].contains("no crate `tidemark-engine`"), "{}", said[1]);
-        let rowless = Repository::planted(&[(PAGE, TABLE), ("y/Cargo.toml", "[package]\nname = \"tidemark-y\"\n")]);
-        assert!(edges(&rowless)[0].say.contains("`y` has no row"));
-        assert_eq!(edges(&Repository::planted(&[])).len(), 1);
-        assert_eq!(edges(&Repository::planted(&[(PAGE, "# A\n")])).len(), 1);
+        let fixture = Repository::fixture(&[
+            (PAGE, TABLE),
+            ("server/base/Cargo.toml", BASE),
+            ("x/Cargo.toml", HARNESS),
+        ]);
+        let messages: Vec<String> = edges(&fixture).iter().map(|b| b.to_string()).collect();
+        assert_eq!(messages.len(), 2, "{messages:?}");
+        assert!(messages[0].contains("`harness` is in x/Cargo.toml"), "{}", messages[0]);
+        assert!(messages[1].contains("no crate `tidemark-engine`"), "{}", messages[1]);
+        let rowless = Repository::fixture(&[(PAGE, TABLE), ("y/Cargo.toml", "[package]\nname = \"tidemark-y\"\n")]);
+        assert!(edges(&rowless)[0].message.contains("`y` has no row"));
+        assert_eq!(edges(&Repository::fixture(&[])).len(), 1);
+        assert_eq!(edges(&Repository::fixture(&[(PAGE, "# A\n")])).len(), 1);
     }
 }

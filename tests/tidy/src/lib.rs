@@ -1,33 +1,35 @@
-//! Rules of this repository that neither the compiler nor clippy can keep.
+//! Repository checks that neither the compiler nor clippy can make.
 //!
-//! Each rule is a function from a [`Repository`] (paths and texts) to its [`Breach`]es, so that it can be tried on a
-//! small planted one: every module here proves that its check can fail. `tests/tidy.rs` applies them all to the real
-//! repository. A message says what to do instead.
+//! Each check is a function from a [`Repository`] (paths and contents) to its [`Violation`]s, whose messages say how to
+//! fix them. Unit tests run each check on a small fixture to prove that it can fail. `tests/tidy.rs` runs all of them
+//! on the real repository.
 //!
 //! ```text
-//! repository  the files
-//! source      one Rust file: code without comments and strings, test parts, functions
-//! layers      which crate may use which (docs/ARCHITECTURE.md), one address for each heavy library
-//! manifest    every dependency says why it is here
-//! lengths     files and functions
-//! bans        clocks, randomness, unbounded channels, what may not be left behind
-//! names       drawers and generations that we reject, words that do not belong here
-//! planted     bugs on purpose: each planted, none in builds for use
-//! outside     decoders of bytes from outside: each is run with arbitrary ones
-//! invariants  INV-.. numbers: document, code and tests agree
+//! repository  loads the files
+//! source      scans a Rust file: code without comments and strings, test sections, functions
+//! layers      allowed dependencies between crates, and on large libraries
+//! manifest    every dependency has a stated reason and one version
+//! lengths     file and function lengths
+//! bans        direct use of clocks and randomness, unbounded channels, placeholders
+//! names       vague or versioned names, machine-specific words
+//! prose       line width, Markdown links, cited rule numbers
+//! mutants     every mutant has a site, and release builds exclude them
+//! decoders    every decoder of untrusted bytes is fuzzed
+//! invariants  every INV-nn is documented, asserted and tested
 //! ```
 //!
-//! To add a rule: a function here, a planted breach beside it, a line in `tests/tidy.rs`.
+//! To add a check, write the function, a fixture that violates it, and a test in `tests/tidy.rs`.
 
 pub mod bans;
+pub mod decoders;
 pub mod invariants;
 pub mod layers;
 pub mod lengths;
 pub mod manifest;
+pub mod mutants;
 pub mod names;
-pub mod outside;
-pub mod planted;
+pub mod prose;
 pub mod repository;
 pub mod source;
 
-pub use repository::{Breach, File, Repository};
+pub use repository::{File, Repository, Violation};

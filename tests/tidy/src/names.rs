@@ -1,21 +1,20 @@
-//! Names that say nothing, generations that live side by side, words that do not belong here.
+//! Checks for vague names, versioned names such as `feed_v2`, and words that do not belong in the repository.
 
 use crate::source::{Source, is_word, line_at};
-use crate::{Breach, Repository};
+use crate::{Repository, Violation};
 
-/// Drawers into which anything fits, so that everything ends there.
-const DRAWERS: &[&str] = &[
+/// Names that do not describe a responsibility.
+const VAGUE_NAMES: &[&str] = &[
     "util", "utils", "common", "commons", "helper", "helpers", "misc", "manager", "managers", "stuff",
 ];
 
-/// The same at the end of a type's name.
+/// Type name suffixes that do not describe a responsibility.
 const TYPE_ENDS: &[&str] = &["Manager", "Helper", "Helpers", "Util", "Utils"];
 
-/// Keywords that introduce a name of ours.
+/// Keywords that declare a name.
 const ITEMS: &[&str] = &["struct", "enum", "trait", "type", "mod", "fn", "const", "static"];
 
-/// How the repository came about, and where: neither is the product's business. Written in two halves, so that this
-/// file may stand in the repository.
+/// Tool names and machine paths. Each is split in two so that this file passes its own check.
 const FOREIGN: &[&str] = &[
     concat!("cla", "ude"),
     concat!("chat", "gpt"),
@@ -27,56 +26,56 @@ const FOREIGN: &[&str] = &[
     concat!("/ro", "ot/"),
 ];
 
-/// Files, folders and modules have names that say what is inside, and no numbers that say which generation.
-pub fn paths(repository: &Repository) -> Vec<Breach> {
-    let mut breaches = Vec::new();
+/// File and folder names are neither vague nor versioned.
+pub fn paths(repository: &Repository) -> Vec<Violation> {
+    let mut violations = Vec::new();
     for file in repository.files() {
         for part in file.path.split('/') {
             let stem = part.split('.').next().unwrap_or(part);
-            if let Some(say) = judge(stem) {
-                breaches.push(Breach::at(&file.path, 0, say));
+            if let Some(message) = check(stem) {
+                violations.push(Violation::at(&file.path, 0, message));
             }
         }
     }
-    breaches
+    violations
 }
 
-/// Items have such names too.
-pub fn items(repository: &Repository) -> Vec<Breach> {
-    let mut breaches = Vec::new();
+/// Item names are neither vague nor versioned.
+pub fn items(repository: &Repository) -> Vec<Violation> {
+    let mut violations = Vec::new();
     for (file, source) in repository.sources() {
         for (at, name) in named(&source) {
             let ends = TYPE_ENDS.iter().find(|end| name.ends_with(**end));
-            let say = match ends {
-                Some(end) => Some(format!("`{name}`: a {end} does anything; name what it decides or owns")),
-                None => judge(&name),
+            let message = match ends {
+                Some(end) => Some(format!("`{name}`: {end} is vague; name what it decides or owns")),
+                None => check(&name),
             };
-            breaches.extend(say.map(|say| Breach::at(&file.path, source.line(at), say)));
+            violations.extend(message.map(|message| Violation::at(&file.path, source.line(at), message)));
         }
     }
-    breaches
+    violations
 }
 
-/// No words about how or where the repository was made.
-pub fn words(repository: &Repository) -> Vec<Breach> {
-    let mut breaches = Vec::new();
-    // The lock file is written by cargo and names what the world has named.
+/// No file mentions a word of `FOREIGN`.
+pub fn words(repository: &Repository) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    // The lock file contains third-party names.
     for file in repository.files().filter(|file| file.path != "Cargo.lock") {
         let lower = file.text.to_ascii_lowercase();
         for word in FOREIGN {
             for (at, _) in lower.match_indices(word).filter(|(at, _)| is_whole(&lower, *at, word)) {
-                let say = format!("`{word}` does not belong here: the repository speaks of Tidemark alone");
-                breaches.push(Breach::at(&file.path, line_at(&lower, at), say));
+                let message = format!("`{word}` does not belong here: the repository speaks of Tidemark alone");
+                violations.push(Violation::at(&file.path, line_at(&lower, at), message));
             }
         }
     }
-    breaches
+    violations
 }
 
-fn judge(name: &str) -> Option<String> {
+fn check(name: &str) -> Option<String> {
     let lower = name.to_ascii_lowercase();
-    if let Some(drawer) = lower.split(['_', '-']).find(|part| DRAWERS.contains(part)) {
-        return Some(format!("`{name}`: anything fits into a {drawer}; name what is inside"));
+    if let Some(vague) = lower.split(['_', '-']).find(|part| VAGUE_NAMES.contains(part)) {
+        return Some(format!("`{name}`: {vague} is vague; name the responsibility"));
     }
     let number = lower.rsplit(['_', '-']).next().and_then(|last| last.strip_prefix('v'));
     let generation = lower != number.map_or(String::new(), |n| format!("v{n}"))
@@ -85,8 +84,7 @@ fn judge(name: &str) -> Option<String> {
         .strip_suffix('2')
         .is_some_and(|rest| rest.len() > 4 && rest.bytes().all(|b| b.is_ascii_lowercase()));
     let camel = name.ends_with("V2");
-    (generation || second || camel)
-        .then(|| format!("`{name}`: two generations never live side by side; replace the old one and delete it"))
+    (generation || second || camel).then(|| format!("`{name}`: do not keep two versions; replace the old one"))
 }
 
 fn named(source: &Source) -> Vec<(usize, String)> {
@@ -114,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drawers_and_generations_are_found_in_paths() {
+    fn vague_and_versioned_names_are_found_in_paths() {
         let bad = [
             "server/x/src/utils.rs",
             "tests/common/mod.rs",
@@ -123,16 +121,16 @@ mod tests {
             "a/server2.rs",
         ];
         for path in bad {
-            assert_eq!(paths(&Repository::planted(&[(path, "")])).len(), 1, "{path}");
+            assert_eq!(paths(&Repository::fixture(&[(path, "")])).len(), 1, "{path}");
         }
         let good = ["proto/tidemark/v1/data.proto", "a/crc32.rs", "x", ".ci/run", "a/h2.rs"];
         for path in good {
-            assert_eq!(paths(&Repository::planted(&[(path, "")])), [], "{path}");
+            assert_eq!(paths(&Repository::fixture(&[(path, "")])), [], "{path}");
         }
     }
 
     #[test]
-    fn drawers_and_generations_are_found_in_items() {
+    fn vague_and_versioned_names_are_found_in_items() {
         for bad in [
             "struct TabletManager;",
             "fn apply_v2() {}",
@@ -140,7 +138,7 @@ mod tests {
             "enum FeedV2 {}",
             "fn row_helper() {}",
         ] {
-            assert_eq!(items(&Repository::planted(&[("a.rs", bad)])).len(), 1, "{bad}");
+            assert_eq!(items(&Repository::fixture(&[("a.rs", bad)])).len(), 1, "{bad}");
         }
         for good in [
             "struct Tablet;",
@@ -149,7 +147,7 @@ mod tests {
             "fn xxh3() {}",
             "const V1: u8 = 1;",
         ] {
-            assert_eq!(items(&Repository::planted(&[("a.rs", good)])), [], "{good}");
+            assert_eq!(items(&Repository::fixture(&[("a.rs", good)])), [], "{good}");
         }
     }
 
@@ -157,10 +155,10 @@ mod tests {
     fn foreign_words_are_found_whole_and_in_any_case() {
         for word in FOREIGN {
             let text = format!("one\ntwo {} x\n", word.to_ascii_uppercase());
-            let found = words(&Repository::planted(&[("README.md", &text)]));
+            let found = words(&Repository::fixture(&[("README.md", &text)]));
             assert_eq!(found.iter().map(|b| b.line).collect::<Vec<_>>(), [2], "{word}");
         }
         let inside = format!("x{}x", concat!("l", "lm"));
-        assert_eq!(words(&Repository::planted(&[("README.md", &inside)])), []);
+        assert_eq!(words(&Repository::fixture(&[("README.md", &inside)])), []);
     }
 }

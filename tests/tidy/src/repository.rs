@@ -1,11 +1,11 @@
-//! The files of a repository, real or planted.
+//! Loads the text files of the real repository or of a test fixture.
 
 use crate::source::Source;
 use std::fmt;
 use std::fs;
 use std::path::Path;
 
-/// A file with its path from the root, `/` between parts.
+/// A text file.
 #[derive(Debug)]
 pub struct File {
     /// Path from the root of the repository.
@@ -14,15 +14,15 @@ pub struct File {
     pub text: String,
 }
 
-/// What a check found, and what to do about it.
+/// A problem that a check found.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Breach {
+pub struct Violation {
     /// Path from the root of the repository.
     pub path: String,
-    /// Line, from 1; 0 when the file as a whole is meant.
+    /// One-based line number, or 0 for the whole file.
     pub line: usize,
     /// What is wrong and what to do instead.
-    pub say: String,
+    pub message: String,
 }
 
 /// Text files of a repository, sorted by path.
@@ -31,14 +31,14 @@ pub struct Repository {
     files: Vec<File>,
 }
 
-/// Build products, version control, and what editors leave; never ours.
-const SKIPPED: &[&str] = &["target", ".git", ".idea", ".vscode"];
+/// Build output, version control, editor state and the local cargo configuration that `./x` writes.
+const SKIPPED: &[&str] = &["target", ".git", ".idea", ".vscode", ".cargo"];
 
-/// Larger files are data, not text that somebody wrote.
+/// Larger files are assumed to be data.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 impl Repository {
-    /// The repository that this crate stands in.
+    /// Loads the repository that contains this crate.
     pub fn here() -> Repository {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let mut files = Vec::new();
@@ -51,8 +51,8 @@ impl Repository {
         Repository::new(files)
     }
 
-    /// A planted repository: paths and texts.
-    pub fn planted(files: &[(&str, &str)]) -> Repository {
+    /// Builds a fixture from paths and contents.
+    pub fn fixture(files: &[(&str, &str)]) -> Repository {
         let file = |(path, text): &(&str, &str)| File {
             path: (*path).to_owned(),
             text: (*text).to_owned(),
@@ -87,36 +87,37 @@ impl Repository {
     }
 }
 
-impl Breach {
-    /// A breach in a line of a file.
-    pub fn at(path: &str, line: usize, say: impl Into<String>) -> Breach {
-        Breach {
+impl Violation {
+    /// A violation at a line of a file.
+    pub fn at(path: &str, line: usize, message: impl Into<String>) -> Violation {
+        Violation {
             path: path.to_owned(),
             line,
-            say: say.into(),
+            message: message.into(),
         }
     }
 }
 
-impl fmt::Display for Breach {
+impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}: {}", self.path, self.line, self.say)
+        write!(f, "{}:{}: {}", self.path, self.line, self.message)
     }
 }
 
 fn walk(folder: &Path, prefix: &str, files: &mut Vec<File>) {
-    // Something may vanish while we look (an editor's temporary file): what cannot be read is not ours to judge.
+    // Files can vanish during the walk (an editor's temporary file), so unreadable ones are skipped.
     let Ok(entries) = fs::read_dir(folder) else { return };
     for entry in entries.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let path = format!("{prefix}{name}");
         let Ok(kind) = entry.file_type() else { continue };
         if kind.is_dir() {
-            if !SKIPPED.contains(&name.as_str()) {
+            // `tidemark-dev*` are the data directories of the README's tour.
+            if !SKIPPED.contains(&name.as_str()) && !name.starts_with("tidemark-dev") {
                 walk(&entry.path(), &format!("{path}/"), files);
             }
         } else if kind.is_file()
-            // In a worktree of its own the repository's `.git` is a file that names a place on this machine.
+            // In a git worktree, `.git` is a file that contains a machine path.
             && name != ".git"
             && entry.metadata().is_ok_and(|data| data.len() <= FILE_BYTES_MAX)
             && let Ok(text) = fs::read_to_string(entry.path())

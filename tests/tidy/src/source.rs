@@ -1,8 +1,7 @@
-//! One Rust file as the checks need it: code with comments and literals blanked out, which parts are tests, where each
-//! function begins and ends.
+//! A lightweight scanner for Rust files. It blanks out comments and literals, and locates test code and functions.
 //!
-//! Not a parser: a scanner over code that rustfmt has been over, which is enough to count and to search. It errs
-//! towards finding too little in macros, never towards crying over a word in a comment.
+//! It is not a parser and relies on rustfmt's layout. It can miss code inside macros, but never reports a word in a
+//! comment.
 
 use crate::repository::File;
 use std::ops::Range;
@@ -10,8 +9,7 @@ use std::ops::Range;
 /// A Rust file, scanned.
 #[derive(Debug)]
 pub struct Source {
-    /// The text with comments and the insides of literals replaced by spaces, byte for byte, so that offsets and
-    /// lines are those of the file.
+    /// The text with comments and literal contents replaced by spaces, so that offsets and lines match the file.
     pub code: String,
     tests: Vec<Range<usize>>,
     all_test: bool,
@@ -50,7 +48,7 @@ impl Source {
         line_at(&self.code, offset)
     }
 
-    /// Where `words` stands in the code, not as a part of a longer identifier.
+    /// The offsets of `words` in the code, except where it is part of a longer identifier.
     pub fn find<'a>(&'a self, words: &'a str) -> impl Iterator<Item = usize> + 'a {
         self.code.match_indices(words).map(|(at, _)| at).filter(move |at| {
             let before = self.code[..*at].chars().next_back();
@@ -89,7 +87,7 @@ pub fn line_at(text: &str, offset: usize) -> usize {
     text.as_bytes()[..offset].iter().filter(|byte| **byte == b'\n').count() + 1
 }
 
-/// Whether a character may stand in an identifier.
+/// Whether a character can be part of an identifier.
 pub fn is_word(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
 }
@@ -101,7 +99,7 @@ fn is_test_path(path: &str) -> bool {
         || path.split('/').any(|part| part == "tests" || part == "benches")
 }
 
-/// The extents of items under `#[cfg(test)]` or `#[test]`-like attributes' modules.
+/// The byte ranges of the items under `#[cfg(test)]`.
 fn test_items(code: &str) -> Vec<Range<usize>> {
     code.match_indices("#[cfg(test)]")
         .map(|(at, mark)| at..item_end(code, at + mark.len()))
@@ -265,7 +263,8 @@ mod tests {
 
     #[test]
     fn functions_have_names_and_lengths() {
-        let text = "fn one() {}\ntrait T {\n    fn declared(&self);\n}\npub async fn three<F: Fn([u8; 3])>(\n    f: fn(u8) -> u8,\n) {\n    fn inner() {\n    }\n}\n";
+        let text = "fn one() {}\ntrait T {\n    fn declared(&self);\n}\n\
+            pub async fn three<F: Fn([u8; 3])>(\n    f: fn(u8) -> u8,\n) {\n    fn inner() {\n    }\n}\n";
         let found = source("x.rs", text).functions();
         let short: Vec<(&str, usize, usize)> = found.iter().map(|f| (f.name.as_str(), f.line, f.lines)).collect();
         assert_eq!(short, [("one", 1, 1), ("three", 5, 6), ("inner", 8, 2)]);
@@ -273,9 +272,10 @@ mod tests {
 
     #[test]
     fn test_parts_are_known() {
-        let text = "fn work() {}\n#[cfg(test)]\n#[path = \"far.rs\"]\nmod far;\nfn more() {}\n#[cfg(test)]\nmod tests {\n    fn check() {}\n}\n";
+        let text = "fn work() {}\n#[cfg(test)]\n#[path = \"far.rs\"]\nmod far;\nfn more() {}\n\
+            #[cfg(test)]\nmod tests {\n    fn check() {}\n}\n";
         let source_here = source("server/x/src/a.rs", text);
-        let at = |word: &str| source_here.code.find(word).expect("it stands there");
+        let at = |word: &str| source_here.code.find(word).expect("the word is in the fixture");
         assert!(!source_here.is_test(at("work")) && !source_here.is_test(at("more")));
         assert!(source_here.is_test(at("mod far")) && source_here.is_test(at("check")));
         for path in [

@@ -1,75 +1,92 @@
-//! The rules, applied to this repository. That each of them can fail is proved beside its code.
+//! Runs every check on this repository. Each check's unit tests prove that it can fail.
 
 use std::sync::LazyLock;
-use tidemark_tidy::{Breach, Repository, bans, invariants, layers, lengths, manifest, names, outside, planted};
+use tidemark_tidy::{
+    Repository, Violation, bans, decoders, invariants, layers, lengths, manifest, mutants, names, prose,
+};
 
 static REPOSITORY: LazyLock<Repository> = LazyLock::new(Repository::here);
 
 #[track_caller]
-fn none(breaches: Vec<Breach>) {
-    let lines: Vec<String> = breaches.iter().map(Breach::to_string).collect();
-    assert!(lines.is_empty(), "{} to mend:\n{}\n", lines.len(), lines.join("\n"));
+fn assert_clean(violations: Vec<Violation>) {
+    let lines: Vec<String> = violations.iter().map(Violation::to_string).collect();
+    assert!(lines.is_empty(), "{} to fix:\n{}\n", lines.len(), lines.join("\n"));
 }
 
 #[test]
 fn crates_use_only_the_layers_below_them() {
-    none(layers::edges(&REPOSITORY));
+    assert_clean(layers::edges(&REPOSITORY));
 }
 
 #[test]
-fn heavy_libraries_have_one_address() {
-    none(layers::addresses(&REPOSITORY));
+fn large_libraries_are_confined_to_their_crates() {
+    assert_clean(layers::libraries(&REPOSITORY));
 }
 
 #[test]
 fn dependencies_have_a_reason_and_one_version() {
-    none(manifest::reasons(&REPOSITORY));
-    none(manifest::versions(&REPOSITORY));
+    assert_clean(manifest::reasons(&REPOSITORY));
+    assert_clean(manifest::versions(&REPOSITORY));
 }
 
 #[test]
 fn files_are_short() {
-    none(lengths::files(&REPOSITORY));
+    assert_clean(lengths::files(&REPOSITORY));
 }
 
 #[test]
 fn functions_are_short() {
-    none(lengths::functions(&REPOSITORY, lengths::LONG_FUNCTIONS));
+    assert_clean(lengths::functions(&REPOSITORY));
 }
 
 #[test]
 fn files_begin_with_what_they_are_for() {
-    none(lengths::module_docs(&REPOSITORY));
+    assert_clean(lengths::module_docs(&REPOSITORY));
 }
 
 #[test]
 fn nothing_banned_is_used() {
-    none(bans::bans(&REPOSITORY));
+    assert_clean(bans::bans(&REPOSITORY));
 }
 
 #[test]
 fn names_say_what_is_inside() {
-    none(names::paths(&REPOSITORY));
-    none(names::items(&REPOSITORY));
+    assert_clean(names::paths(&REPOSITORY));
+    assert_clean(names::items(&REPOSITORY));
 }
 
 #[test]
-fn every_planted_bug_is_planted_and_none_can_be_used() {
-    none(planted::everywhere(&REPOSITORY));
-    none(planted::never_in_use(&REPOSITORY));
+fn every_mutant_has_a_site_and_release_builds_have_none() {
+    assert_clean(mutants::sites(&REPOSITORY));
+    assert_clean(mutants::excluded_from_release(&REPOSITORY));
 }
 
 #[test]
 fn the_repository_speaks_of_the_product_alone() {
-    none(names::words(&REPOSITORY));
+    assert_clean(names::words(&REPOSITORY));
 }
 
 #[test]
 fn invariants_are_listed_asserted_and_tested() {
-    none(invariants::invariants(&REPOSITORY));
+    assert_clean(invariants::invariants(&REPOSITORY));
 }
 
 #[test]
-fn every_decoder_of_bytes_from_outside_is_run_with_arbitrary_ones() {
-    none(outside::decoders(&REPOSITORY, outside::UNLISTED));
+fn every_decoder_of_untrusted_bytes_is_fuzzed() {
+    assert_clean(decoders::decoders(&REPOSITORY, decoders::UNLISTED));
+}
+
+#[test]
+fn comments_and_markdown_are_wrapped() {
+    assert_clean(prose::width(&REPOSITORY));
+}
+
+#[test]
+fn markdown_links_resolve() {
+    assert_clean(prose::links(&REPOSITORY));
+}
+
+#[test]
+fn cited_rules_are_documented() {
+    assert_clean(prose::rules(&REPOSITORY));
 }

@@ -1,15 +1,16 @@
-//! Decoders of bytes from outside: each stands in a list, from which tests/decoders takes them to run them over its corpora.
+//! Checks that every decoder of untrusted bytes is registered for fuzzing in tests/decoders.
 //!
-//! A decoder is a function of the product that is called decode, parse, unpack, decompress or checked, or begins so, and takes
-//! bytes. One that takes a `Reader` goes on with what another has begun, and is run by it. The lists are each crate's
-//! `decoders.rs` and tests/decoders itself; there a decoder is named as `Type::function` or `module::function`.
+//! A decoder is a production function that takes bytes and whose name starts with decode, parse, unpack, decompress or
+//! checked. A function that takes a `Reader` is exempt, because the decoder that created the reader exercises it.
+//! Decoders are registered as `Type::function` or `module::function` in their crate's `decoders.rs` or in
+//! tests/decoders.
 
 use crate::source::{Source, is_word};
-use crate::{Breach, File, Repository};
+use crate::{File, Repository, Violation};
 
 const VERBS: &[&str] = &["decode", "parse", "unpack", "decompress", "checked"];
 
-/// Decoders in no list, each with the reason.
+/// Decoders that are not registered, each with the reason.
 pub const UNLISTED: &[(&str, &str)] = &[
     ("Ack::decode", "run by `State::load`, in the tablet's list"),
     ("store::checked", "run by `store::load`, in the catalog's list"),
@@ -51,8 +52,8 @@ pub const UNLISTED: &[(&str, &str)] = &[
     ("testing::decode_content", "the same of the state machine for tests"),
 ];
 
-/// Every decoder stands in a list, or among the exceptions; every exception is one.
-pub fn decoders(repository: &Repository, unlisted: &[(&str, &str)]) -> Vec<Breach> {
+/// Every decoder is registered or exempt, and no exemption is stale.
+pub fn decoders(repository: &Repository, unlisted: &[(&str, &str)]) -> Vec<Violation> {
     let (mut lists, mut found) = (Vec::new(), Vec::new());
     for (file, source) in repository.sources() {
         if file.path.ends_with("/decoders.rs") || file.path.starts_with("tests/decoders/src/") {
@@ -66,27 +67,27 @@ pub fn decoders(repository: &Repository, unlisted: &[(&str, &str)]) -> Vec<Breac
         }
     }
     let is_listed = |name: &str| lists.iter().any(|list: &Source| list.find(name).next().is_some());
-    let mut breaches = Vec::new();
+    let mut violations = Vec::new();
     for (path, line, name) in &found {
         if !is_listed(name) && unlisted.iter().all(|(unlisted, _)| unlisted != name) {
-            let say = format!(
-                "`{name}` reads bytes, and no test gives it any: name it in the crate's decoders.rs, with an example, or say in \
-                 tests/tidy/src/outside.rs what runs it"
+            let message = format!(
+                "`{name}` reads bytes but is not fuzzed: register it in the crate's decoders.rs with an example, or \
+                 exempt it in tests/tidy/src/decoders.rs"
             );
-            breaches.push(Breach::at(path, *line, say));
+            violations.push(Violation::at(path, *line, message));
         }
     }
     for (name, _) in unlisted {
         let is_one = found.iter().any(|(.., found)| found == name);
         if !is_one || is_listed(name) {
-            let say = format!("`{name}` is no exception any more: take its line away");
-            breaches.push(Breach::at("tests/tidy/src/outside.rs", 0, say));
+            let message = format!("`{name}` is a stale exemption: remove it");
+            violations.push(Violation::at("tests/tidy/src/decoders.rs", 0, message));
         }
     }
-    breaches
+    violations
 }
 
-/// Where they are, and their names.
+/// The offsets and names of a file's decoders.
 fn decoders_of<'a>(file: &'a File, source: &'a Source) -> impl Iterator<Item = (usize, String)> + 'a {
     let product = source.find("fn").filter(|at| !source.is_test(*at));
     product.filter_map(|at| {
@@ -96,18 +97,18 @@ fn decoders_of<'a>(file: &'a File, source: &'a Source) -> impl Iterator<Item = (
             let rest = name.strip_prefix(verb);
             rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('_'))
         });
-        let parameters = inside(behind_generics(&rest[name.len()..]), '(', ')');
+        let parameters = inside(skip_generics(&rest[name.len()..]), '(', ')');
         let words: Vec<&str> = parameters.split(|c| !is_word(c)).collect();
         let bytes = words.contains(&"Bytes") || parameters.contains("[u8");
         (decodes && bytes && !words.contains(&"Reader")).then(|| (at, format!("{}::{name}", owner(file, source, at))))
     })
 }
 
-/// The type whose `impl` holds the byte at `at`; else the module.
+/// The type whose `impl` block contains offset `at`, or else the module.
 fn owner(file: &File, source: &Source, at: usize) -> String {
     let code = &source.code;
     let holds = |start: &usize| {
-        // `impl` begins its line; elsewhere it is a type.
+        // An `impl` block starts its line; elsewhere `impl` is part of a type.
         let begins = code[..*start]
             .rsplit('\n')
             .next()
@@ -117,7 +118,7 @@ fn owner(file: &File, source: &Source, at: usize) -> String {
     };
     if let Some(start) = source.find("impl").filter(holds).last() {
         let header = code[start + 4..].split('{').next().unwrap_or_default();
-        let header = behind_generics(header);
+        let header = skip_generics(header);
         let name = header.rsplit(" for ").next().unwrap_or(header).trim_start();
         return name.chars().take_while(|c| is_word(*c)).collect();
     }
@@ -126,14 +127,14 @@ fn owner(file: &File, source: &Source, at: usize) -> String {
     module.unwrap_or_default().to_owned()
 }
 
-/// What follows the `<…>` that the text begins with, if it does.
-fn behind_generics(text: &str) -> &str {
+/// Skips leading generic parameters.
+fn skip_generics(text: &str) -> &str {
     let text = text.trim_start();
     let generics = text.starts_with('<').then(|| inside(text, '<', '>').len() + 2);
     text.get(generics.unwrap_or(0)..).unwrap_or_default()
 }
 
-/// What stands between the first `open` and its `close`.
+/// The text between the first `open` and its matching `close`.
 fn inside(text: &str, open: char, close: char) -> &str {
     let Some(start) = text.find(open).map(|at| at + open.len_utf8()) else {
         return "";
@@ -153,14 +154,14 @@ mod tests {
     const LIST: &str = "//! Doc.\nconst ALL: &[fn()] = &[|b| Marks::decode(b).is_ok(), |b| wire::parse_vote(b)];\n";
     const GOOD: &str = "//! Doc.\nimpl<T: Into<u8>> Marks<T> {\n    pub fn decode(bytes: &[u8]) -> Marks {}\n}\n";
 
-    fn say(path: &str, code: &str, unlisted: &[(&str, &str)]) -> Vec<String> {
+    fn messages_for(path: &str, code: &str, unlisted: &[(&str, &str)]) -> Vec<String> {
         let files = [
             ("server/x/src/decoders.rs", LIST),
             ("server/x/src/marks.rs", GOOD),
             (path, code),
         ];
-        let breaches = decoders(&Repository::planted(&files), unlisted);
-        breaches.iter().map(Breach::to_string).collect()
+        let violations = decoders(&Repository::fixture(&files), unlisted);
+        violations.iter().map(Violation::to_string).collect()
     }
 
     #[test]
@@ -192,15 +193,19 @@ mod tests {
                 "head::parse",
             ),
         ] {
-            let said = say(path, code, &[]);
-            assert_eq!(said.len(), 1, "{code}: {said:?}");
-            assert!(said[0].contains(&format!("`{name}` reads bytes")), "{}", said[0]);
-            assert_eq!(say(path, code, &[(name, "because")]), Vec::<String>::new());
+            let messages = messages_for(path, code, &[]);
+            assert_eq!(messages.len(), 1, "{code}: {messages:?}");
+            assert!(
+                messages[0].contains(&format!("`{name}` reads bytes")),
+                "{}",
+                messages[0]
+            );
+            assert_eq!(messages_for(path, code, &[(name, "because")]), Vec::<String>::new());
         }
     }
 
     #[test]
-    fn what_is_listed_or_no_decoder_passes() {
+    fn registered_decoders_and_other_functions_pass() {
         for (path, code) in [
             ("server/x/src/wire.rs", "fn parse_vote(body: Bytes) {}\n"),
             (
@@ -217,19 +222,19 @@ mod tests {
             ),
             ("tests/x/src/a.rs", "fn decode(bytes: &[u8]) {}\n"),
         ] {
-            assert_eq!(say(path, code, &[]), Vec::<String>::new(), "{code}");
+            assert_eq!(messages_for(path, code, &[]), Vec::<String>::new(), "{code}");
         }
     }
 
     #[test]
-    fn an_exception_that_is_none_is_found() {
+    fn a_stale_exemption_is_found() {
         for name in ["Marks::decode", "Gone::decode"] {
-            let said = say("server/x/src/a.rs", "", &[(name, "because")]);
-            assert_eq!(said.len(), 1, "{said:?}");
+            let messages = messages_for("server/x/src/a.rs", "", &[(name, "because")]);
+            assert_eq!(messages.len(), 1, "{messages:?}");
             assert!(
-                said[0].contains(&format!("`{name}` is no exception any more")),
+                messages[0].contains(&format!("`{name}` is a stale exemption")),
                 "{}",
-                said[0]
+                messages[0]
             );
         }
     }
