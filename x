@@ -199,6 +199,8 @@ build_crates() {
 
 build_tests() {
     say "building all binaries and tests"
+    # Tells the test harness that the binaries are current.
+    export TIDEMARK_PREBUILT=1
     cargo build "${TEST_BUILD[@]}" --bins --tests
 }
 

@@ -1,16 +1,15 @@
-//! Everything that evidence runs, from one build of the whole workspace with the feature `mutants`: the bug is chosen
-//! by the run, so one build serves all of them.
+//! Builds the workspace with the `mutants` feature and locates the test binaries.
 //!
-//! It is the build of which `./x test` runs all tests, so nothing is compiled for the mutants alone. A build of what they need
-//! and no more would link fewer tests, and would compile each of our own crates once more: 400 seconds on two cores.
+//! This is the same build that `./x test` uses. A narrower build would resolve different features and recompile every
+//! workspace crate.
 
-use crate::evidence::{Evidence, Means};
+use crate::evidence::{Evidence, Runner};
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// What `./x test` builds, too: other arguments would be another build.
+/// Must match `TEST_BUILD` in `./x`.
 const BUILD: [&str; 8] = [
     "build",
     "--locked",
@@ -21,9 +20,9 @@ const BUILD: [&str; 8] = [
     "mutants",
     "--message-format=json-render-diagnostics",
 ];
-/// The simulation's program.
+/// The simulation binary.
 const SIMULATION: &str = "tidemark-simulate";
-/// The rig of real servers; it starts the server that it finds in its own directory, which this build has put there.
+/// The nemesis binary, which starts the `tidemarkd` in its own directory.
 const NEMESIS: &str = "tidemark-nemesis";
 
 /// A built program and the directory in which cargo would start it.
@@ -35,7 +34,7 @@ pub struct Program {
     pub dir: PathBuf,
 }
 
-/// The programs, by package and target; a library's tests have the target `None`.
+/// The built programs. Tests are keyed by package and target, with `None` for a library's unit tests.
 #[derive(Clone, Debug, Default)]
 pub struct Binaries {
     tests: BTreeMap<(String, Option<String>), Program>,
@@ -44,31 +43,31 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    /// Builds all of it; cargo's progress goes to standard error.
+    /// Runs the build; cargo's progress goes to standard error.
     pub fn build(root: &Path, all: &[Evidence]) -> Result<Binaries> {
         let mut binaries = Binaries::default();
         binaries.read(&cargo(root)?);
         for evidence in all {
-            if binaries.program(&evidence.means).is_none() {
-                bail!("cargo built nothing for {}", evidence.means.name());
+            if binaries.program(&evidence.runner).is_none() {
+                bail!("cargo built nothing for {}", evidence.runner.name());
             }
         }
         Ok(binaries)
     }
 
     /// The program that runs that evidence.
-    pub fn program(&self, means: &Means) -> Option<&Program> {
-        match means {
-            Means::Test { package, target, .. } => {
+    pub fn program(&self, runner: &Runner) -> Option<&Program> {
+        match runner {
+            Runner::Test { package, target, .. } => {
                 let key = ((*package).to_owned(), target.map(str::to_owned));
                 self.tests.get(&key)
             }
-            Means::Seeds { .. } => self.simulation.as_ref(),
-            Means::Servers { .. } => self.nemesis.as_ref(),
+            Runner::Seeds { .. } => self.simulation.as_ref(),
+            Runner::Servers { .. } => self.nemesis.as_ref(),
         }
     }
 
-    /// Reads cargo's messages, one JSON document a line.
+    /// Parses cargo's JSON messages, one per line.
     fn read(&mut self, messages: &str) {
         for message in messages.lines() {
             let Ok(message) = serde_json::from_str::<Message>(message) else {
@@ -110,12 +109,12 @@ fn cargo(root: &Path) -> Result<String> {
         .output()
         .context("cargo cannot be started")?;
     if !output.status.success() {
-        bail!("the build with planted bugs failed: nothing was tried");
+        bail!("the build with mutants failed");
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The part of cargo's `compiler-artifact` message that is read.
+/// The fields of cargo's `compiler-artifact` message that are used.
 #[derive(Debug, serde::Deserialize)]
 struct Message {
     package_id: String,
@@ -167,7 +166,7 @@ mod tests {
             artifact("nemesis", "bin", "tidemark-nemesis", false).replace("\"/t/nemesis-tidemark-nemesis\"", "null"),
         ];
         binaries.read(&messages.join("\n"));
-        let test = |target| Means::Test {
+        let test = |target| Runner::Test {
             package: "tidemark-engine",
             target,
             name: "x",
@@ -178,8 +177,8 @@ mod tests {
             (Some("/t/engine-conformance"), Some("/r/engine"))
         );
         assert!(binaries.program(&test(None)).is_some() && binaries.program(&test(Some("other"))).is_none());
-        assert!(binaries.program(&Means::Seeds { first: 1, count: 1 }).is_some());
-        let servers = Means::Servers {
+        assert!(binaries.program(&Runner::Seeds { first: 1, count: 1 }).is_some());
+        let servers = Runner::Servers {
             profile: "kill",
             seed: 1,
             count: 2,

@@ -1,26 +1,26 @@
-//! Which evidence must catch which bug.
+//! Lists the tests that must detect each mutant.
 //!
-//! Each bug has at least one row, and the compiler sees to it. The first row is the cheapest; where a higher layer sees the
-//! bug as its users would, that layer has a row of its own. `says` is a part of the failure's own words: a test that fails
-//! for another reason has found something else, or nothing.
+//! Each mutant has at least one entry, cheapest first. Higher layers have their own entry when they can observe the bug
+//! the way a user would. `expected` holds parts of the failure message, because a test that fails for another reason
+//! has not detected the mutant.
 
 use tidemark_runtime::mutants::Mutant;
 
-/// Where evidence stands, from the cheapest to the dearest.
+/// The scope of a detecting test, from cheapest to most expensive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Layer {
-    /// One rule or one store by itself: unit and property tests.
+    /// Unit and property tests of one component.
     Rules,
     /// Several nodes or regions in one process.
     Groups,
-    /// The whole product in one thread, from a seed.
+    /// The deterministic simulation of the whole system.
     Simulation,
     /// Real processes on real file systems.
     Servers,
 }
 
 impl Layer {
-    /// Its name in tables.
+    /// The name used in reports and by `--layer`.
     pub fn name(self) -> &'static str {
         match self {
             Layer::Rules => "rules",
@@ -31,74 +31,74 @@ impl Layer {
     }
 }
 
-/// What is run.
+/// How a piece of evidence is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Means {
-    /// One test of a package: of its library, or of a file in its `tests`.
+pub enum Runner {
+    /// One unit or integration test.
     Test {
         /// The package.
         package: &'static str,
-        /// The test file's name; `None` is the library.
+        /// The integration test target, or `None` for the library.
         target: Option<&'static str>,
-        /// The test's whole name.
+        /// The test's full path.
         name: &'static str,
     },
-    /// Seeds of the simulation, one after the other, until one fails.
+    /// Simulation seeds, run in order until one fails.
     Seeds {
         /// The first seed.
         first: u64,
-        /// How many at most.
+        /// The maximum number of seeds.
         count: u64,
     },
-    /// A run of the nemesis.
+    /// A nemesis run.
     Servers {
         /// Its profile.
         profile: &'static str,
         /// Its seed.
         seed: u64,
-        /// Its steps.
+        /// The number of faults.
         count: u64,
     },
 }
 
-/// What must catch a bug.
+/// A test that must detect a mutant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Evidence {
-    /// Where it stands.
+    /// The test's scope.
     pub layer: Layer,
-    /// What is run.
-    pub means: Means,
-    /// The failure says one of these.
-    pub says: &'static [&'static str],
+    /// How to run it.
+    pub runner: Runner,
+    /// The failure message must contain one of these.
+    pub expected: &'static [&'static str],
 }
 
-impl Means {
-    /// For tables: short, and enough to find it.
+impl Runner {
+    /// A short description for reports.
     pub fn name(&self) -> String {
         match self {
-            Means::Test { package, target, name } => {
+            Runner::Test { package, target, name } => {
                 let package = package.trim_start_matches("tidemark-");
                 match target {
                     Some(target) => format!("{package}/{target} {name}"),
                     None => format!("{package} {name}"),
                 }
             }
-            Means::Seeds { first, count } => format!("seeds {first} to {}", first + count - 1),
-            Means::Servers { profile, seed, count } => format!("{profile}, seed {seed}, {count} steps"),
+            Runner::Seeds { first, count } => format!("seeds {first} to {}", first + count - 1),
+            Runner::Servers { profile, seed, count } => format!("{profile}, seed {seed}, {count} steps"),
         }
     }
 }
 
-const fn rules(package: &'static str, name: &'static str, says: &'static [&'static str]) -> Evidence {
-    let means = Means::Test {
+const fn rules(package: &'static str, name: &'static str, expected: &'static [&'static str]) -> Evidence {
+    let runner = Runner::Test {
         package,
         target: None,
         name,
     };
     Evidence {
         layer: Layer::Rules,
-        means,
-        says,
+        runner,
+        expected,
     }
 }
 
@@ -107,54 +107,58 @@ const fn file(
     package: &'static str,
     target: &'static str,
     name: &'static str,
-    says: &'static [&'static str],
+    expected: &'static [&'static str],
 ) -> Evidence {
-    let means = Means::Test {
+    let runner = Runner::Test {
         package,
         target: Some(target),
         name,
     };
-    Evidence { layer, means, says }
+    Evidence {
+        layer,
+        runner,
+        expected,
+    }
 }
 
-/// Seeds of the simulation, of which the first is known to do. The others are for the day on which a change of anything has
-/// made another run of it.
-const fn seeds(first: u64, says: &'static [&'static str]) -> Evidence {
-    let means = Means::Seeds { first, count: SEEDS };
+/// Simulation seeds starting at `first`, which is known to detect the mutant. The following seeds are tried when a code
+/// change has altered that seed's schedule.
+const fn seeds(first: u64, expected: &'static [&'static str]) -> Evidence {
+    let runner = Runner::Seeds { first, count: SEEDS };
     Evidence {
         layer: Layer::Simulation,
-        means,
-        says,
+        runner,
+        expected,
     }
 }
 
-/// A run of real servers.
-const fn servers(profile: &'static str, seed: u64, count: u64, says: &'static [&'static str]) -> Evidence {
-    let means = Means::Servers { profile, seed, count };
+/// A nemesis run.
+const fn servers(profile: &'static str, seed: u64, count: u64, expected: &'static [&'static str]) -> Evidence {
+    let runner = Runner::Servers { profile, seed, count };
     Evidence {
         layer: Layer::Servers,
-        means,
-        says,
+        runner,
+        expected,
     }
 }
 
-/// Seeds that are tried until one fails.
+/// The number of seeds to try.
 const SEEDS: u64 = 8;
 const CONSENSUS: &str = "tidemark-consensus";
 const ENGINE: &str = "tidemark-engine";
 const TABLET: &str = "tidemark-tablet";
 const CATALOG: &str = "tidemark-catalog";
 const REPLICATION: &str = "tidemark-replication";
-// What invariants of the simulation say first.
+// Prefixes of the simulation's invariant failures.
 const STATE: &str = "equal state at equal position";
 const WATERMARK: &str = "watermark truth";
 const FEED: &str = "stamps rise";
-// What the checkers of histories say.
+// Prefix of the history checker's failure.
 const ACKNOWLEDGED: &str = "O6 acknowledged: ";
 
-/// The evidence against a bug. Exhaustive, so that a bug without evidence does not compile.
-pub fn evidence(bug: Mutant) -> Vec<Evidence> {
-    match bug {
+/// The tests that must detect a mutant. The match is exhaustive, so a mutant without one does not compile.
+pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
+    match mutant {
         Mutant::LogNotSynced
         | Mutant::VoteNotSynced
         | Mutant::FailedSyncTrusted
@@ -162,14 +166,14 @@ pub fn evidence(bug: Mutant) -> Vec<Evidence> {
         | Mutant::ReadNotConfirmed
         | Mutant::OldLeaderConfirmed
         | Mutant::AckBeforeQuorum
-        | Mutant::SnapshotWithoutMembership => of_groups(bug),
+        | Mutant::SnapshotWithoutMembership => consensus_tests(mutant),
         Mutant::TieByArrival
         | Mutant::TombstoneDroppedEarly
         | Mutant::CompactionRestamps
         | Mutant::DeleteOvertakesPut
         | Mutant::RowNotNormalised
         | Mutant::DroppedFamilyReturns
-        | Mutant::IncrementTwice => of_row_entries(bug),
+        | Mutant::IncrementTwice => storage_tests(mutant),
         Mutant::CursorBeforeApply
         | Mutant::HlcNotMerged
         | Mutant::OriginShippedBack
@@ -179,27 +183,27 @@ pub fn evidence(bug: Mutant) -> Vec<Evidence> {
         | Mutant::QueueStuckOnBadRecord
         | Mutant::RetriesFlood
         | Mutant::QuarantineNotPinned
-        | Mutant::FeedTrimmedByFastest => of_streams(bug),
+        | Mutant::FeedTrimmedByFastest => stream_tests(mutant),
         Mutant::StalledAfterSchemaChange
         | Mutant::StuckBehindFilledHole
         | Mutant::LaterDeleteForgotten
         | Mutant::CutAsksOnePeer
         | Mutant::DeleteShippedBack
         | Mutant::BootstrapSkipped
-        | Mutant::FencedWriterAccepted => of_regions(bug),
+        | Mutant::FencedWriterAccepted => multi_region_tests(mutant),
     }
 }
 
-/// Log, votes, reads, members.
-fn of_groups(bug: Mutant) -> Vec<Evidence> {
-    match bug {
+/// Mutants in the Raft log, votes, reads and membership.
+fn consensus_tests(mutant: Mutant) -> Vec<Evidence> {
+    match mutant {
         Mutant::LogNotSynced => vec![
             rules(
                 CONSENSUS,
                 "log::file_tests::an_entry_is_reported_only_behind_a_sync",
                 &["was reported durable without a sync"],
             ),
-            // Most often a log has a hole where a crash took what later frames stand behind.
+            // The usual symptom is a gap in the log, where a crash lost a frame that later frames follow.
             seeds(
                 2,
                 &[
@@ -217,7 +221,7 @@ fn of_groups(bug: Mutant) -> Vec<Evidence> {
                 "log::file_tests::a_vote_is_reported_only_behind_a_sync",
                 &["was reported durable without a sync"],
             ),
-            // What was written behind the lost vote is there: a hole in the log.
+            // Frames written after the lost vote survive, which leaves a gap in the log.
             seeds(14, &["log damaged", "election safety"]),
         ],
         Mutant::FailedSyncTrusted => vec![
@@ -266,11 +270,11 @@ fn of_groups(bug: Mutant) -> Vec<Evidence> {
     }
 }
 
-/// What wins, what is visible, what is forgotten.
-fn of_row_entries(bug: Mutant) -> Vec<Evidence> {
+/// Mutants in conflict resolution, visibility and GC.
+fn storage_tests(mutant: Mutant) -> Vec<Evidence> {
     const NEUTRAL: &str = "neutral::schedules_are_neutral_in_memory";
     const SHOWN: &[&str] = &["Test failed: assertion failed: `(left == right)`"];
-    match bug {
+    match mutant {
         Mutant::TieByArrival => vec![
             file(
                 Layer::Rules,
@@ -323,10 +327,10 @@ fn of_row_entries(bug: Mutant) -> Vec<Evidence> {
     }
 }
 
-/// What crosses between regions, and what is known of it.
-fn of_streams(bug: Mutant) -> Vec<Evidence> {
+/// Mutants in replication streams and watermarks.
+fn stream_tests(mutant: Mutant) -> Vec<Evidence> {
     const KEPT: &str = "tests::remote::row_entries_keep_their_commit_timestamps_and_stay_out_of_the_feed";
-    match bug {
+    match mutant {
         Mutant::CursorBeforeApply => vec![
             rules(
                 TABLET,
@@ -403,10 +407,10 @@ fn of_streams(bug: Mutant) -> Vec<Evidence> {
     }
 }
 
-/// What only shows with a third region, a changed schema, or a peer that was replaced: each is another store's mistake, and one
-/// rule sees it.
-fn of_regions(bug: Mutant) -> Vec<Evidence> {
-    let (name, says): (_, &[&str]) = match bug {
+/// Mutants that need a third region, a schema change or a replaced peer. Each reproduces a bug of another store and is
+/// detected by one unit test.
+fn multi_region_tests(mutant: Mutant) -> Vec<Evidence> {
+    let (name, expected): (_, &[&str]) = match mutant {
         Mutant::StalledAfterSchemaChange => (
             "tests::remote::unknown_families_wait_whole_and_hold_the_complete_watermark",
             &["what waited for it still waits"],
@@ -437,7 +441,7 @@ fn of_regions(bug: Mutant) -> Vec<Evidence> {
         ),
         _ => return Vec::new(),
     };
-    vec![rules(TABLET, name, says)]
+    vec![rules(TABLET, name, expected)]
 }
 
 #[cfg(test)]
@@ -445,16 +449,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_bug_has_evidence_that_says_what_is_wrong() {
-        for bug in Mutant::ALL {
-            let all = evidence(bug);
-            assert!(!all.is_empty(), "{}: nothing would catch it", bug.name());
+    fn every_mutant_has_a_test_with_an_expected_message() {
+        for mutant in Mutant::ALL {
+            let all = evidence(mutant);
+            assert!(!all.is_empty(), "{}: no test detects it", mutant.name());
             assert!(
-                all.iter().all(|e| !e.says.is_empty()),
-                "{}: any failure would do",
-                bug.name()
+                all.iter().all(|e| !e.expected.is_empty()),
+                "{}: no expected message",
+                mutant.name()
             );
-            assert!(all.is_sorted_by_key(|e| e.layer), "{}: the cheapest first", bug.name());
+            assert!(
+                all.is_sorted_by_key(|e| e.layer),
+                "{}: not sorted by layer",
+                mutant.name()
+            );
         }
     }
 }

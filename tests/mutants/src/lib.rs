@@ -1,24 +1,23 @@
-//! # tidemark-mutants: do the tests find what they are for?
+//! Mutation testing: verifies that the test suite detects deliberate bugs.
 //!
-//! A checker that has never caught anything proves nothing. The product holds mistakes on purpose
-//! (`tidemark_runtime::mutants`), one of which a process of a test build may run with. For each of them this crate names
-//! the evidence that must find it, runs that evidence with the bug and without, and believes only a failure that says
-//! what is wrong.
+//! Test builds contain mutants (`tidemark_runtime::mutants`), one of which can be enabled at run time. For each mutant,
+//! this crate runs the tests that must detect it, once with the mutant and once without.
 //!
 //! ```text
-//! evidence   bug ─► what must catch it, and the words of its failure
-//! binaries   cargo, once, with the feature: all that evidence runs
-//! run        one process, bounded in time, its output in a file
-//! judge      output ─► passed, failed with these words, or nothing that counts
-//! table      what was caught by what, in how many seconds
+//! evidence   the tests that must detect each mutant, and their expected failure messages
+//! binaries   builds the test binaries once, with the `mutants` feature
+//! run        runs one process with a timeout
+//! verdict    classifies its output as passed, failed or inconclusive
+//! table      the report
 //! ```
-//! What does not count: a build that fails, a test that was not run, a process that crashed or hung, a failure that says
-//! something else, and evidence that fails without the bug as well.
 //!
-//! **May not know:** how the product works; it starts processes and reads what they print.
+//! A failed build, a test that did not run, a crash, a timeout, an unexpected message and a test that also fails
+//! without the mutant all count as misses.
+//!
+//! **May not know:** the server's internals. It only starts processes and reads their output.
 
 pub mod binaries;
 pub mod evidence;
-pub mod judge;
 pub mod run;
 pub mod table;
+pub mod verdict;

@@ -1,5 +1,4 @@
-//! `tidemark-mutants`: runs the evidence against every planted bug, with the bug and without, and fails unless each is
-//! caught for the right reason.
+//! `tidemark-mutants`: runs each mutant's tests with and without the mutant, and fails unless all detect it.
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Parser;
@@ -8,44 +7,44 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Instant;
 use tidemark_mutants::binaries::Binaries;
-use tidemark_mutants::evidence::{Evidence, Layer, Means, evidence};
-use tidemark_mutants::judge::{Verdict, caught};
+use tidemark_mutants::evidence::{Evidence, Layer, Runner, evidence};
 use tidemark_mutants::run::run;
 use tidemark_mutants::table::{Row, Table};
+use tidemark_mutants::verdict::{Verdict, caught};
 use tidemark_runtime::mutants::Mutant;
 
 const EXAMPLES: &str = "\
 Examples:
-  ./x mutants                             every planted bug
-  ./x mutants --bug tie-by-arrival        one of them
-  ./x mutants --layer rules               only the cheapest evidence
-  ./x mutants --list                      what would be run
+  ./x mutants                             all mutants
+  ./x mutants --mutant tie-by-arrival     one mutant
+  ./x mutants --layer rules               only the cheapest tests
+  ./x mutants --list                      print what would run
 
-The last line is `N passed, N failed`; the exit code is 0 only if every bug was caught by all of its evidence.";
+The last line is `N passed, N failed`. The exit code is 0 only if every selected test detected its mutant.";
 
-/// Proves that the tests find the bugs that are planted in test builds.
+/// Verifies that the tests detect the deliberate bugs in test builds.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "tidemark-mutants", version, after_help = EXAMPLES)]
 struct Options {
-    /// Only this bug; may be given several times.
-    #[arg(long, value_name = "NAME", value_parser = bug)]
-    bug: Vec<Mutant>,
+    /// Run only this mutant; may be repeated.
+    #[arg(long, value_name = "NAME", value_parser = mutant)]
+    mutant: Vec<Mutant>,
 
-    /// Only evidence of this layer: rules, groups, simulation, servers.
+    /// Run only the tests of this layer (rules, groups, simulation, servers); may be repeated.
     #[arg(long, value_name = "LAYER", value_parser = layer)]
-    layer: Option<Layer>,
+    layer: Vec<Layer>,
 
     /// Write the table to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 
-    /// Print the bugs and their evidence, and run nothing.
+    /// Print the mutants and their tests without running them.
     #[arg(long)]
     list: bool,
 }
 
-fn bug(name: &str) -> Result<Mutant, String> {
-    Mutant::parse(name).ok_or_else(|| format!("there is no bug of that name; see --list ({} bugs)", Mutant::ALL.len()))
+fn mutant(name: &str) -> Result<Mutant, String> {
+    Mutant::parse(name).ok_or_else(|| format!("unknown mutant; --list shows all {}", Mutant::ALL.len()))
 }
 
 fn layer(name: &str) -> Result<Layer, String> {
@@ -55,7 +54,7 @@ fn layer(name: &str) -> Result<Layer, String> {
 }
 
 fn main() -> ExitCode {
-    match perform(&Options::parse()) {
+    match execute(&Options::parse()) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -66,36 +65,30 @@ fn main() -> ExitCode {
     }
 }
 
-fn perform(options: &Options) -> Result<bool> {
-    // Set by `./x test --without-root`.
-    let without_root = std::env::var_os("TIDEMARK_WITHOUT_ROOT").is_some();
-    if without_root {
-        eprintln!("without root: evidence of real servers is left out");
-    }
-    let wanted = |bug: &Mutant| options.bug.is_empty() || options.bug.contains(bug);
+fn execute(options: &Options) -> Result<bool> {
     let plan: Vec<(Mutant, Evidence)> = Mutant::ALL
         .into_iter()
-        .filter(wanted)
-        .flat_map(|bug| evidence(bug).into_iter().map(move |one| (bug, one)))
-        .filter(|(_, one)| options.layer.is_none_or(|layer| layer == one.layer))
-        .filter(|(_, one)| one.layer != Layer::Servers || !without_root)
+        .filter(|mutant| options.mutant.is_empty() || options.mutant.contains(mutant))
+        .flat_map(|mutant| evidence(mutant).into_iter().map(move |test| (mutant, test)))
+        .filter(|(_, test)| options.layer.is_empty() || options.layer.contains(&test.layer))
         .collect();
     if options.list {
-        for (bug, one) in &plan {
-            println!("{} | {} | {}", bug.name(), one.layer.name(), one.means.name());
+        for (mutant, test) in &plan {
+            println!("{} | {} | {}", mutant.name(), test.layer.name(), test.runner.name());
         }
         return Ok(true);
     }
+    let plan = drop_tests_that_need_root(plan)?;
     if plan.is_empty() {
-        bail!("no evidence of that layer for that bug: nothing would be proved");
+        bail!("no test matches the selected mutants and layers");
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let all: Vec<Evidence> = plan.iter().map(|(_, one)| *one).collect();
+    let all: Vec<Evidence> = plan.iter().map(|(_, test)| *test).collect();
     let began = Instant::now();
     let binaries = Binaries::build(&root, &all)?;
     let built = began.elapsed().as_secs_f64();
-    eprintln!("==> built in {built:.0} s; {} bugs and evidence to run", plan.len());
-    let table = try_all(&plan, &binaries)?;
+    eprintln!("==> built in {built:.0} s; {} tests to run", plan.len());
+    let table = run_all(&plan, &binaries)?;
     println!("{}", table.text());
     let whole = began.elapsed().as_secs_f64();
     println!("built in {built:.0} s, all in {whole:.0} s");
@@ -107,16 +100,31 @@ fn perform(options: &Options) -> Result<bool> {
     Ok(table.counts().1 == 0)
 }
 
-/// Real servers mostly wait, for elections and for each other: their evidence runs beside the rest.
-fn try_all(plan: &[(Mutant, Evidence)], binaries: &Binaries) -> Result<Table> {
-    let of_servers = |numbered: &(usize, &(Mutant, Evidence))| numbered.1.1.layer == Layer::Servers;
-    let (servers, rest): (Vec<_>, Vec<_>) = plan.iter().enumerate().partition(of_servers);
+/// Removes the nemesis runs for a user without root, and lists them. In CI that is an error.
+fn drop_tests_that_need_root(plan: Vec<(Mutant, Evidence)>) -> Result<Vec<(Mutant, Evidence)>> {
+    let is_root = rustix::process::geteuid().is_root();
+    let (runnable, skipped): (Vec<_>, Vec<_>) = plan
+        .into_iter()
+        .partition(|(_, test)| is_root || test.layer != Layer::Servers);
+    for (mutant, test) in &skipped {
+        eprintln!("SKIPPED: {} ({}): needs root", mutant.name(), test.runner.name());
+    }
+    if !skipped.is_empty() && std::env::var("CI").as_deref() == Ok("true") {
+        bail!("CI may not skip tests; run as root");
+    }
+    Ok(runnable)
+}
+
+/// Nemesis runs mostly wait for elections and timeouts, so they run in parallel with the other tests.
+fn run_all(plan: &[(Mutant, Evidence)], binaries: &Binaries) -> Result<Table> {
+    let from_nemesis = |numbered: &(usize, &(Mutant, Evidence))| numbered.1.1.layer == Layer::Servers;
+    let (servers, rest): (Vec<_>, Vec<_>) = plan.iter().enumerate().partition(from_nemesis);
     let (servers, rest) = std::thread::scope(|scope| {
-        let beside = scope.spawn(|| try_in_turn(&servers, binaries));
-        let rest = try_in_turn(&rest, binaries);
-        (beside.join(), rest)
+        let background = scope.spawn(|| run_sequentially(&servers, binaries));
+        let rest = run_sequentially(&rest, binaries);
+        (background.join(), rest)
     });
-    let servers = servers.map_err(|_| anyhow!("the thread for evidence of real servers panicked"))?;
+    let servers = servers.map_err(|_| anyhow!("the nemesis thread panicked"))?;
     let mut rows = servers?;
     rows.extend(rest?);
     rows.sort_by_key(|(number, _)| *number);
@@ -124,30 +132,32 @@ fn try_all(plan: &[(Mutant, Evidence)], binaries: &Binaries) -> Result<Table> {
     Ok(Table { rows })
 }
 
-fn try_in_turn(plan: &[(usize, &(Mutant, Evidence))], binaries: &Binaries) -> Result<Vec<(usize, Row)>> {
+fn run_sequentially(plan: &[(usize, &(Mutant, Evidence))], binaries: &Binaries) -> Result<Vec<(usize, Row)>> {
     let dir = tempfile::Builder::new().prefix("tidemark-mutants-").tempdir()?;
-    // Evidence that several bugs share is run once without a bug.
-    let mut without: BTreeMap<Means, Verdict> = BTreeMap::new();
+    // Mutants that share a test also share its control run.
+    let mut without: BTreeMap<Runner, Verdict> = BTreeMap::new();
     let mut rows = Vec::new();
-    for (number, (bug, one)) in plan {
+    for (number, (mutant, test)) in plan {
         let began = Instant::now();
-        let program = binaries.program(&one.means).context("built before")?;
-        let with = run(program, &one.means, Some(*bug), one.says, dir.path())?;
-        let control = match without.get(&with.again) {
+        let program = binaries
+            .program(&test.runner)
+            .context("the test binary was not built")?;
+        let with = run(program, &test.runner, Some(*mutant), test.expected, dir.path())?;
+        let control = match without.get(&with.reproducer) {
             Some(known) => known.clone(),
-            None => run(program, &with.again, None, one.says, dir.path())?.verdict,
+            None => run(program, &with.reproducer, None, test.expected, dir.path())?.verdict,
         };
-        without.insert(with.again, control.clone());
-        let outcome = caught(&with.verdict, &control, one.says);
+        without.insert(with.reproducer, control.clone());
+        let outcome = caught(&with.verdict, &control, test.expected);
         let row = Row {
-            bug: bug.name(),
-            layer: one.layer.name(),
-            evidence: with.again.name(),
+            mutant: mutant.name(),
+            layer: test.layer.name(),
+            evidence: with.reproducer.name(),
             missed: outcome.err(),
             seconds: began.elapsed().as_secs_f64(),
         };
         let mark = if row.missed.is_none() { "caught" } else { "MISSED" };
-        eprintln!("{mark} {} by {} in {:.1} s", row.bug, row.evidence, row.seconds);
+        eprintln!("{mark} {} by {} in {:.1} s", row.mutant, row.evidence, row.seconds);
         rows.push((*number, row));
     }
     Ok(rows)

@@ -1,8 +1,8 @@
-//! Running evidence: one process, with a bug or without, bounded in time, its output in a file.
+//! Runs one piece of evidence as a child process, with or without a mutant, under a timeout.
 
 use crate::binaries::Program;
-use crate::evidence::Means;
-use crate::judge::{self, Ended, Verdict};
+use crate::evidence::Runner;
+use crate::verdict::{self, Termination, Verdict};
 use anyhow::{Context, Result};
 use std::fs::File;
 use std::path::Path;
@@ -10,64 +10,70 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tidemark_runtime::mutants::Mutant;
 
-/// Tells a process of a test build which bug it has.
+/// The environment variable that enables a mutant.
 const VARIABLE: &str = "TIDEMARK_MUTANT";
-/// No process of evidence may take longer, also on a machine that is ten times slower than the one it was tried on.
-const TIME_MAX: Duration = Duration::from_secs(180);
-/// The same for a run of real servers, which checks itself that nothing in it waits for ever.
-const SERVERS_TIME_MAX: Duration = Duration::from_secs(600);
-/// Regions that lost what they had acknowledged never become equal, and without a bug they are within a few seconds.
+/// Timeout of a test or a seed; about ten times the longest measured run.
+const TIMEOUT: Duration = Duration::from_secs(180);
+/// Timeout of a nemesis run, which also bounds each of its own waits.
+const NEMESIS_TIMEOUT: Duration = Duration::from_secs(600);
+/// Seconds to wait for convergence. Regions that lost writes never converge; healthy ones do within seconds.
 const EQUAL_WITHIN_S: &str = "25";
-/// Runs of real servers with a bug, as long as they fail in other words than its own. One that passes is never repeated.
+/// Attempts at a nemesis run that fails with an unexpected message. A run that passes is never retried.
 const SERVERS_RUNS_MAX: usize = 3;
 const POLL: Duration = Duration::from_millis(10);
 
-/// What came of running evidence.
+/// The result of running evidence.
 #[derive(Clone, Debug)]
-pub struct Tried {
+pub struct RunResult {
     /// The verdict.
     pub verdict: Verdict,
-    /// What alone gives this verdict again: of many seeds, the one that failed.
-    pub again: Means,
+    /// The smallest run that reproduces the verdict: for a range of seeds, the seed that failed.
+    pub reproducer: Runner,
 }
 
-/// Runs evidence and judges it. `says` are the words by which it knows the bug; `dir` is for its output.
+/// Runs evidence and returns its verdict. `expected` holds the expected failure messages; output goes to `dir`.
 ///
-/// Of seeds with a bug the first counts that says them: one in which the bug breaks something else first, such as a panic of
-/// a neighbour, proves nothing, and another may. So it is with runs of real servers, of which no two are alike.
-pub fn run(program: &Program, means: &Means, bug: Option<Mutant>, says: &[&str], dir: &Path) -> Result<Tried> {
-    match *means {
-        Means::Test { name, .. } => {
+/// A mutant can break something else first, for example by making another node panic. Such a run is inconclusive, so
+/// the next seed, or another nemesis run, is tried.
+pub fn run(
+    program: &Program,
+    runner: &Runner,
+    mutant: Option<Mutant>,
+    expected: &[&str],
+    dir: &Path,
+) -> Result<RunResult> {
+    match *runner {
+        Runner::Test { name, .. } => {
             let arguments = [name, "--exact", "--test-threads=1"].map(str::to_owned);
-            let (ended, output) = process(program, &arguments, bug, dir, TIME_MAX)?;
-            let verdict = judge::of_test(name, &ended, &output);
-            let again = *means;
-            Ok(Tried { verdict, again })
+            let (termination, output) = process(program, &arguments, mutant, dir, TIMEOUT)?;
+            let verdict = verdict::from_test(name, &termination, &output);
+            let reproducer = *runner;
+            Ok(RunResult { verdict, reproducer })
         }
-        Means::Seeds { first, count } => {
-            let mut tried = Tried {
-                verdict: Verdict::Nothing("there is no seed".to_owned()),
-                again: *means,
+        Runner::Seeds { first, count } => {
+            let mut result = RunResult {
+                verdict: Verdict::Inconclusive("there is no seed".to_owned()),
+                reproducer: *runner,
             };
             for seed in first..first + count {
                 let arguments = ["--here".to_owned(), "--seed".to_owned(), seed.to_string()];
-                let (ended, output) = process(program, &arguments, bug, dir, TIME_MAX)?;
-                tried.verdict = judge::of_seed(&ended, &output);
-                if tried.verdict != Verdict::Passed {
-                    tried.again = Means::Seeds { first: seed, count: 1 };
+                let (termination, output) = process(program, &arguments, mutant, dir, TIMEOUT)?;
+                result.verdict = verdict::from_seed(&termination, &output);
+                if result.verdict != Verdict::Passed {
+                    result.reproducer = Runner::Seeds { first: seed, count: 1 };
                 }
-                let over = match &tried.verdict {
+                let over = match &result.verdict {
                     Verdict::Passed => false,
-                    Verdict::Failed(_) => bug.is_none() || !tried.verdict.fails_otherwise(says),
-                    Verdict::Nothing(_) => true,
+                    Verdict::Failed(_) => mutant.is_none() || !result.verdict.failed_unexpectedly(expected),
+                    Verdict::Inconclusive(_) => true,
                 };
                 if over {
                     break;
                 }
             }
-            Ok(tried)
+            Ok(result)
         }
-        Means::Servers { profile, seed, count } => {
+        Runner::Servers { profile, seed, count } => {
             let (seed, count) = (seed.to_string(), count.to_string());
             let arguments = [
                 "--profile",
@@ -80,17 +86,17 @@ pub fn run(program: &Program, means: &Means, bug: Option<Mutant>, says: &[&str],
                 EQUAL_WITHIN_S,
             ];
             let arguments = arguments.map(str::to_owned);
-            let mut verdict = Verdict::Nothing("there is no run".to_owned());
+            let mut verdict = Verdict::Inconclusive("there is no run".to_owned());
             for _ in 0..SERVERS_RUNS_MAX {
-                let (ended, output) = process(program, &arguments, bug, dir, SERVERS_TIME_MAX)?;
-                verdict = judge::of_servers(&ended, &output);
-                if bug.is_none() || !verdict.fails_otherwise(says) {
+                let (termination, output) = process(program, &arguments, mutant, dir, NEMESIS_TIMEOUT)?;
+                verdict = verdict::from_nemesis(&termination, &output);
+                if mutant.is_none() || !verdict.failed_unexpectedly(expected) {
                     break;
                 }
-                eprintln!("{} proves nothing: {verdict:?}", means.name());
+                eprintln!("{} is inconclusive: {verdict:?}", runner.name());
             }
-            let again = *means;
-            Ok(Tried { verdict, again })
+            let reproducer = *runner;
+            Ok(RunResult { verdict, reproducer })
         }
     }
 }
@@ -98,17 +104,17 @@ pub fn run(program: &Program, means: &Means, bug: Option<Mutant>, says: &[&str],
 fn process(
     program: &Program,
     arguments: &[String],
-    bug: Option<Mutant>,
+    mutant: Option<Mutant>,
     dir: &Path,
-    time_max: Duration,
-) -> Result<(Ended, String)> {
+    timeout: Duration,
+) -> Result<(Termination, String)> {
     let path = dir.join("output");
-    let output = File::create(&path).context("no file for the output")?;
+    let output = File::create(&path).context("cannot create the output file")?;
     let mut child = Command::new(&program.path)
         .args(arguments)
         .current_dir(&program.dir)
-        .env(VARIABLE, bug.map_or(String::new(), Mutant::name))
-        // A case that fails on purpose is not for the regressions, and shrinking it tells nobody anything.
+        .env(VARIABLE, mutant.map_or(String::new(), Mutant::name))
+        // Deliberate failures should be neither saved as regressions nor shrunk.
         .env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1")
         .env("PROPTEST_MAX_SHRINK_ITERS", "0")
         .env("RUST_BACKTRACE", "0")
@@ -117,18 +123,18 @@ fn process(
         .stdout(output)
         .spawn()
         .with_context(|| format!("{} cannot be started", program.path.display()))?;
-    let deadline = Instant::now() + time_max;
-    let ended = loop {
+    let deadline = Instant::now() + timeout;
+    let termination = loop {
         match child.try_wait()? {
-            Some(status) => break Ended::Exit(status.code()),
+            Some(status) => break Termination::Exit(status.code()),
             None if Instant::now() < deadline => std::thread::sleep(POLL),
             None => {
                 child.kill()?;
                 child.wait()?;
-                break Ended::TimedOut;
+                break Termination::TimedOut;
             }
         }
     };
-    let output = std::fs::read(&path).context("the output is gone")?;
-    Ok((ended, String::from_utf8_lossy(&output).into_owned()))
+    let output = std::fs::read(&path).context("cannot read the output file")?;
+    Ok((termination, String::from_utf8_lossy(&output).into_owned()))
 }

@@ -1,20 +1,20 @@
-//! The outcome, for people and as JSON.
+//! The report, as a text table or JSON.
 
 use serde::Serialize;
 use std::fmt::Write;
 
-/// One row: one bug and one piece of evidence.
+/// The result of one test against one mutant.
 #[derive(Clone, Debug, Serialize)]
 pub struct Row {
-    /// The bug's name.
-    pub bug: String,
+    /// The mutant's name.
+    pub mutant: String,
     /// The layer of the evidence.
     pub layer: &'static str,
     /// The evidence.
     pub evidence: String,
-    /// Why it does not count as caught; `None` if it is.
+    /// Why the mutant was missed, or `None` if it was detected.
     pub missed: Option<String>,
-    /// With the bug, and without it unless that was known already.
+    /// Run time with the mutant, plus the control run unless its result was cached.
     pub seconds: f64,
 }
 
@@ -26,42 +26,45 @@ pub struct Table {
 }
 
 impl Table {
-    /// Bugs that all their evidence caught, and bugs that some of it did not.
+    /// Returns the number of mutants that all their tests detected, and the number of the others.
     pub fn counts(&self) -> (usize, usize) {
-        let mut bugs: Vec<(&str, bool)> = Vec::new();
+        let mut mutants: Vec<(&str, bool)> = Vec::new();
         for row in &self.rows {
-            match bugs.last_mut().filter(|(bug, _)| *bug == row.bug) {
+            match mutants.last_mut().filter(|(mutant, _)| *mutant == row.mutant) {
                 Some((_, caught)) => *caught &= row.missed.is_none(),
-                None => bugs.push((&row.bug, row.missed.is_none())),
+                None => mutants.push((&row.mutant, row.missed.is_none())),
             }
         }
-        let caught = bugs.iter().filter(|(_, caught)| *caught).count();
-        (caught, bugs.len() - caught)
+        let caught = mutants.iter().filter(|(_, caught)| *caught).count();
+        (caught, mutants.len() - caught)
     }
 
-    /// The last line: in the form that `./x test` adds up.
+    /// The summary line, in the format that `./x test` adds up.
     pub fn last_line(&self) -> String {
         let (caught, missed) = self.counts();
         format!("{caught} passed, {missed} failed")
     }
 
-    /// The rows in columns.
+    /// Formats the rows as a table.
     pub fn text(&self) -> String {
         let width = |of: fn(&Row) -> usize| self.rows.iter().map(of).max().unwrap_or(0);
-        let (bugs, layers) = (width(|row| row.bug.len()), width(|row| row.layer.len()));
+        let (mutants, layers) = (width(|row| row.mutant.len()), width(|row| row.layer.len()));
         let caught_by = width(|row| row.evidence.len());
         let mut out = String::new();
-        let mut line = |bug: &str, layer: &str, by: &str, seconds: &str| {
-            let written = writeln!(out, "{bug:bugs$} | {layer:layers$} | {by:caught_by$} | {seconds:>7}");
+        let mut line = |mutant: &str, layer: &str, by: &str, seconds: &str| {
+            let written = writeln!(
+                out,
+                "{mutant:mutants$} | {layer:layers$} | {by:caught_by$} | {seconds:>7}"
+            );
             written.expect("writing into a string cannot fail");
         };
-        line("bug", "layer", "caught by", "seconds");
+        line("mutant", "layer", "caught by", "seconds");
         for row in &self.rows {
-            line(&row.bug, row.layer, &row.evidence, &format!("{:.1}", row.seconds));
+            line(&row.mutant, row.layer, &row.evidence, &format!("{:.1}", row.seconds));
         }
         for row in &self.rows {
             if let Some(why) = &row.missed {
-                let written = writeln!(out, "MISSED {}: {}: {why}", row.bug, row.evidence);
+                let written = writeln!(out, "MISSED {}: {}: {why}", row.mutant, row.evidence);
                 written.expect("writing into a string cannot fail");
             }
         }
@@ -73,9 +76,9 @@ impl Table {
 mod tests {
     use super::*;
 
-    fn row(bug: &str, missed: Option<&str>) -> Row {
+    fn row(mutant: &str, missed: Option<&str>) -> Row {
         Row {
-            bug: bug.to_owned(),
+            mutant: mutant.to_owned(),
             layer: "rules",
             evidence: "a test".to_owned(),
             missed: missed.map(str::to_owned),
@@ -84,13 +87,17 @@ mod tests {
     }
 
     #[test]
-    fn a_bug_is_caught_if_all_its_evidence_caught_it() {
-        let rows = vec![row("a", None), row("a", Some("it passes with the bug")), row("b", None)];
+    fn a_mutant_is_caught_if_all_its_evidence_caught_it() {
+        let rows = vec![
+            row("a", None),
+            row("a", Some("it passes with the mutant")),
+            row("b", None),
+        ];
         let table = Table { rows };
         assert_eq!(table.counts(), (1, 1));
         assert_eq!(table.last_line(), "1 passed, 1 failed");
         assert!(
-            table.text().contains("MISSED a: a test: it passes with the bug"),
+            table.text().contains("MISSED a: a test: it passes with the mutant"),
             "{}",
             table.text()
         );

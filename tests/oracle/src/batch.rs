@@ -1,15 +1,15 @@
-//! A packed batch as facts: its i-th row has the batch's stamp with `hlc + i`, and all of a row's mutations that one.
+//! Converts a packed batch into row entries. All mutations of row `i` get the batch's commit timestamp with `hlc + i`.
 //!
-//! R5 by applying the mutations in their order: a put replaces what an earlier put of the same row mutation left at its
-//! coordinate, a delete removes what earlier puts of the same row mutation left in its scope.
+//! R5 is implemented by applying a row's mutations in order: a put replaces an earlier put at the same coordinate, and
+//! a delete removes earlier puts in its scope.
 
 use crate::covers;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::{CommitTs, MutationRef, PackedBatch, RowRef, TimestampRange};
 
-/// The facts of a batch whose first row has that stamp. Versions must have been assigned.
+/// The entries of a batch whose first row has commit timestamp `first`. Cell timestamps must already be assigned.
 pub fn row_entries_of(batch: &PackedBatch, first: CommitTs) -> Vec<RowEntry> {
-    let mut row_entries = Vec::new();
+    let mut entries = Vec::new();
     for (at, row) in batch.rows().enumerate() {
         let commit_ts = CommitTs {
             hlc: first.hlc + at as u64,
@@ -19,18 +19,18 @@ pub fn row_entries_of(batch: &PackedBatch, first: CommitTs) -> Vec<RowEntry> {
             RowRef::Mutation { row, mutations } => {
                 let mut of_row = Vec::new();
                 mutations.for_each(|mutation| push(&mut of_row, row, mutation, commit_ts));
-                row_entries.extend(of_row);
+                entries.extend(of_row);
             }
             RowRef::RangeDelete { start, end, timestamps } => {
                 let end = end.map(|end| end.to_vec().into());
-                row_entries.push(tombstone(start, OwnedScope::RowRange { end }, timestamps, commit_ts));
+                entries.push(tombstone(start, OwnedScope::RowRange { end }, timestamps, commit_ts));
             }
         }
     }
-    row_entries
+    entries
 }
 
-fn push(row_entries: &mut Vec<RowEntry>, row: &[u8], mutation: MutationRef<'_>, commit_ts: CommitTs) {
+fn push(entries: &mut Vec<RowEntry>, row: &[u8], mutation: MutationRef<'_>, commit_ts: CommitTs) {
     match mutation {
         MutationRef::Put {
             family,
@@ -38,11 +38,11 @@ fn push(row_entries: &mut Vec<RowEntry>, row: &[u8], mutation: MutationRef<'_>, 
             timestamp,
             value,
         } => {
-            row_entries.retain(|row_entry| {
-                !matches!(row_entry, RowEntry::Cell { family: f, qualifier: q, timestamp: v, .. }
+            entries.retain(|entry| {
+                !matches!(entry, RowEntry::Cell { family: f, qualifier: q, timestamp: v, .. }
                     if (*f, &q[..], *v) == (family, qualifier, timestamp))
             });
-            row_entries.push(RowEntry::Cell {
+            entries.push(RowEntry::Cell {
                 row: row.to_vec().into(),
                 family,
                 qualifier: qualifier.to_vec().into(),
@@ -53,7 +53,7 @@ fn push(row_entries: &mut Vec<RowEntry>, row: &[u8], mutation: MutationRef<'_>, 
         }
         MutationRef::Delete { scope, timestamps } => {
             let scope = scope.to_owned();
-            row_entries.retain(|row_entry| match row_entry {
+            entries.retain(|entry| match entry {
                 RowEntry::Cell {
                     family,
                     qualifier,
@@ -62,7 +62,7 @@ fn push(row_entries: &mut Vec<RowEntry>, row: &[u8], mutation: MutationRef<'_>, 
                 } => !covers(row, &scope, timestamps, (row, *family, qualifier, *timestamp)),
                 RowEntry::Tombstone { .. } => true,
             });
-            row_entries.push(tombstone(row, scope, timestamps, commit_ts));
+            entries.push(tombstone(row, scope, timestamps, commit_ts));
         }
     }
 }

@@ -1,10 +1,11 @@
-//! The digest by which regions are compared (R25): an order-free sum of hashes, so that it must be the same whatever the
-//! tablets and their order.
+//! The digest used to compare regions (R25). It is a sum of hashes, so it does not depend on tablet boundaries or
+//! order.
 //!
 //! ```text
-//! hash(cell) := XXH3-128 over  row | family u32 | qualifier | version i64 | value       (byte strings behind a u32 length)
-//! with stamp := the same bytes | epoch u32 | hlc u64 | region u16, these three big endian; all else little endian
-//! digest     := rows, cells, wrapping sum of hash(cell), wrapping sum of the hashes with stamps
+//! hash(cell)     := XXH3-128 of  row | family u32 | qualifier | timestamp i64 | value
+//!                   (little endian; byte strings have a u32 length prefix)
+//! with commit ts := the same bytes | epoch u32 | hlc u64 | region u16    (these three big endian)
+//! digest         := rows, cells, wrapping sum of hash(cell), wrapping sum of the hashes with commit timestamps
 //! ```
 
 use crate::VisibleCell;
@@ -17,14 +18,14 @@ pub struct Digest {
     pub rows: u64,
     /// Visible cells.
     pub cells: u64,
-    /// Without stamps.
+    /// Hash that excludes commit timestamps.
     pub content_hash: u128,
-    /// With stamps.
+    /// Hash that includes commit timestamps.
     pub commit_ts_hash: u128,
 }
 
 impl Digest {
-    /// Of cells in order.
+    /// Computes the digest of cells sorted by row.
     pub fn of(cells: &[VisibleCell]) -> Digest {
         let mut digest = Digest::default();
         let mut last = None;

@@ -1,6 +1,8 @@
-//! What a read asks for, filter by filter, in the fixed order: rows are chosen by ranges, row regex and sample; of each
-//! row's visible cells families, qualifiers, versions, the latest N of each column, values, cells per row; then values
-//! are stripped, and the row limit counts rows that kept a cell.
+//! Applies read filters in their defined order.
+//!
+//! Rows are selected by range, regex and sample. Each row's cells are then filtered by family, qualifier, timestamp,
+//! latest N per column, value and cells per row. Finally values are stripped, and the row limit counts rows that still
+//! have a cell.
 
 use crate::VisibleCell;
 use bytes::Bytes;
@@ -9,7 +11,7 @@ use std::cmp::Ordering;
 use tidemark_base::read::{CompareOp, QualifierFilter, ReadFilter, ValueFilter};
 use tidemark_base::{ReadSpec, RowRange};
 
-/// Rows in ascending order in, cells out.
+/// Filters rows given in ascending order, and returns the remaining cells.
 pub(crate) fn read(spec: &ReadSpec, mut rows: Vec<(Bytes, Vec<VisibleCell>)>) -> Vec<VisibleCell> {
     rows.retain(|(row, _)| wants_row(spec, row));
     let mut rows: Vec<Vec<VisibleCell>> = rows.into_iter().map(|(_, cells)| of_row(&spec.filter, cells)).collect();
@@ -39,8 +41,8 @@ fn wants_row(spec: &ReadSpec, row: &[u8]) -> bool {
     chosen && sampled && filter.row_regex.as_ref().is_none_or(|source| matches(source, row))
 }
 
-/// The whole of the bytes, any byte for `.`. One that is no regular expression matches nothing here; that engines reject
-/// it is tested elsewhere.
+/// Matches the entire input, with `.` matching any byte. An invalid regex matches nothing; the engines' rejection of it
+/// is tested elsewhere.
 fn matches(source: &str, bytes: &[u8]) -> bool {
     let whole = format!(r"\A(?:{source})\z");
     let regex = RegexBuilder::new(&whole)

@@ -1,20 +1,20 @@
-//! # tidemark-oracle: what a table means
+//! The reference model of a table, which the tests of every layer compare against.
 //!
-//! The naive model that every layer's tests compare with: facts in a plain list, and functions over it that say what the
-//! rules say (R3, R4, R5, R9, R10, R11), slowly and without cleverness. It forgets nothing, indexes nothing, and uses the
-//! product's types but none of its judgements: what covers, who wins, what has expired, which versions count and what a
-//! filter lets through are all written a second time here, on purpose.
+//! It keeps all row entries in a plain list and implements the rules (R3, R4, R5, R9, R10, R11) as directly as
+//! possible, with no index and no GC. It uses the product's types but deliberately reimplements tombstone coverage,
+//! conflict resolution, expiry, version limits and filters.
 //!
 //! ```text
-//! lib        facts and what is visible of them          R3, R4, R5, R9
+//! lib        row entries and visibility                 R3, R4, R5, R9
 //! limits     time to live and version limits            R10, R11
-//! filter     what a read asks for                       the plain meaning of each filter
-//! digest     the hash that regions are compared by      R25
-//! batch      a packed batch as facts                    R2, R5
+//! filter     read filters
+//! digest     the hash used to compare regions           R25
+//! batch      packed batches as row entries              R2, R5
 //! ```
-//! When a rule changes, change it here first, from the rule, not from the engine's code; then see what fails.
 //!
-//! **May not know:** the engine, logs, nodes, time other than what it is told.
+//! When a rule changes, implement it here first, from docs/internals/rules.md rather than from the engine's code.
+//!
+//! **May not know:** the engine, logs, nodes or the system clock.
 
 pub mod batch;
 mod digest;
@@ -38,9 +38,9 @@ pub struct VisibleCell {
     pub family: FamilyId,
     /// Qualifier.
     pub qualifier: Bytes,
-    /// Version in microseconds.
+    /// Timestamp in microseconds.
     pub timestamp: i64,
-    /// Stamp of the winner.
+    /// Commit timestamp of the winning write.
     pub commit_ts: CommitTs,
     /// Value.
     pub value: Bytes,
@@ -60,45 +60,45 @@ impl VisibleCell {
     }
 }
 
-/// A set of facts (R3), as a list. Merging two is adding one's facts to the other's.
+/// A set of row entries (R3), stored as a list. Merging is concatenation.
 #[derive(Clone, Debug, Default)]
 pub struct Oracle {
-    row_entries: Vec<RowEntry>,
+    entries: Vec<RowEntry>,
 }
 
-/// A column's facts: by version, newest first; at each version by stamp, greatest first, with the values.
+/// A column's cells: by timestamp, newest first, and within a timestamp by commit timestamp, greatest first.
 type Column = Vec<(i64, Vec<(CommitTs, Bytes)>)>;
 
-/// The same while it is collected.
+/// A [`Column`] under construction.
 type ByTimestamp = BTreeMap<i64, BTreeMap<CommitTs, Bytes>>;
 
 impl Oracle {
-    /// No facts.
+    /// Creates an empty table.
     pub fn new() -> Oracle {
         Oracle::default()
     }
 
-    /// Adds a fact; the same twice is one.
-    pub fn add(&mut self, row_entry: RowEntry) {
-        self.row_entries.push(row_entry);
+    /// Adds an entry. Duplicates have no effect.
+    pub fn add(&mut self, entry: RowEntry) {
+        self.entries.push(entry);
     }
 
-    /// Adds all facts of the other.
+    /// Adds all entries of `other`.
     pub fn merge(&mut self, other: &Oracle) {
-        self.row_entries.extend(other.row_entries.iter().cloned());
+        self.entries.extend(other.entries.iter().cloned());
     }
 
-    /// The facts in order, each once.
+    /// The entries, sorted and deduplicated.
     pub fn row_entries(&self) -> Vec<RowEntry> {
-        let mut row_entries = self.row_entries.clone();
-        row_entries.sort();
-        row_entries.dedup();
-        row_entries
+        let mut entries = self.entries.clone();
+        entries.sort();
+        entries.dedup();
+        entries
     }
 
-    /// R5: two cells with one coordinate and one stamp but different values. There must be none.
+    /// Finds a violation of R5: two cells with the same coordinate and commit timestamp but different values.
     pub fn corruption(&self) -> Option<(RowEntry, RowEntry)> {
-        let row_entries = self.row_entries();
+        let entries = self.row_entries();
         let same_place = |pair: &&[RowEntry]| match pair {
             [
                 RowEntry::Cell {
@@ -120,15 +120,15 @@ impl Oracle {
             ] => (r, f, q, v, s) == (row, family, qualifier, timestamp, commit_ts),
             _ => false,
         };
-        // Facts are ordered by coordinate, stamp, value: the two stand side by side.
-        let pair = row_entries.windows(2).find(same_place)?;
+        // Entries sort by coordinate, commit timestamp and value, so such cells are adjacent.
+        let pair = entries.windows(2).find(same_place)?;
         Some((pair[0].clone(), pair[1].clone()))
     }
 
-    /// Every visible cell in order: rows, then families by id, qualifiers, newest version first.
+    /// Every visible cell, ordered by row, family ID, qualifier and descending timestamp.
     ///
-    /// At a coordinate only the fact with the greatest stamp can be visible (R3). It is, unless a tombstone kills it (R4),
-    /// it has expired (R10), or greater versions fill the column's limit (R11).
+    /// Only the cell with the greatest commit timestamp at a coordinate can be visible (R3). It is hidden if a
+    /// tombstone covers it (R4), if it has expired (R10), or if newer versions fill the column's limit (R11).
     pub fn visible(&self, schema: &TableSchema, now_micros: i64) -> Vec<VisibleCell> {
         let mut out = Vec::new();
         for ((row, family, qualifier), column) in self.columns() {
@@ -138,8 +138,8 @@ impl Oracle {
             let kept = limits::within(settings, &column, |timestamp, commit_ts, hlc_max| {
                 self.is_killed(&row, family, &qualifier, timestamp, commit_ts, hlc_max)
             });
-            for (timestamp, row_entries) in column {
-                let (commit_ts, value) = row_entries[0].clone();
+            for (timestamp, entries) in column {
+                let (commit_ts, value) = entries[0].clone();
                 let dead = self.is_killed(&row, family, &qualifier, timestamp, commit_ts, u64::MAX);
                 if dead || limits::expired(settings, timestamp, now_micros) || !kept.contains(&(timestamp, commit_ts)) {
                     continue;
@@ -157,7 +157,7 @@ impl Oracle {
         out
     }
 
-    /// What is visible by R3 and R4 alone, in families without limits, whatever the schema is.
+    /// The cells that are visible under R3 and R4 alone, ignoring TTLs and version limits.
     pub fn alive(&self) -> Vec<VisibleCell> {
         let mut schema = TableSchema::new(tidemark_base::RegionId(0));
         for (_, family, _) in self.columns().into_keys() {
@@ -188,7 +188,7 @@ impl Oracle {
 
     fn columns(&self) -> BTreeMap<(Bytes, FamilyId, Bytes), Column> {
         let mut columns: BTreeMap<(Bytes, FamilyId, Bytes), ByTimestamp> = BTreeMap::new();
-        for row_entry in &self.row_entries {
+        for entry in &self.entries {
             if let RowEntry::Cell {
                 row,
                 family,
@@ -196,7 +196,7 @@ impl Oracle {
                 timestamp,
                 commit_ts,
                 value,
-            } = row_entry
+            } = entry
             {
                 let column = columns.entry((row.clone(), *family, qualifier.clone())).or_default();
                 column.entry(*timestamp).or_default().insert(*commit_ts, value.clone());
@@ -205,7 +205,7 @@ impl Oracle {
         let newest_first = |column: ByTimestamp| {
             let timestamps = column.into_iter().rev();
             timestamps
-                .map(|(timestamp, row_entries)| (timestamp, row_entries.into_iter().rev().collect()))
+                .map(|(timestamp, entries)| (timestamp, entries.into_iter().rev().collect()))
                 .collect()
         };
         columns
@@ -214,7 +214,7 @@ impl Oracle {
             .collect()
     }
 
-    /// R4: a tombstone covers the coordinate and has a greater stamp. Only tombstones up to `hlc_max` count.
+    /// R4: whether a tombstone with a greater commit timestamp, and an HLC up to `hlc_max`, covers the coordinate.
     fn is_killed(
         &self,
         row: &[u8],
@@ -224,7 +224,7 @@ impl Oracle {
         commit_ts: CommitTs,
         hlc_max: u64,
     ) -> bool {
-        self.row_entries.iter().any(|row_entry| match row_entry {
+        self.entries.iter().any(|entry| match entry {
             RowEntry::Cell { .. } => false,
             RowEntry::Tombstone {
                 row: at,
@@ -240,7 +240,7 @@ impl Oracle {
     }
 }
 
-/// R9: the scopes of a delete. A single version is a column with a range of one.
+/// R9: whether a delete's scope and timestamp range include the cell.
 fn covers(at: &[u8], scope: &OwnedScope, timestamps: TimestampRange, cell: (&[u8], FamilyId, &[u8], i64)) -> bool {
     let (row, family, qualifier, timestamp) = cell;
     let in_scope = match scope {

@@ -1,17 +1,18 @@
-//! What time and number hide.
+//! Time to live and version limits.
 //!
-//! R10: `expired <=> version + ttl <= now`, or the version is at or below the floor that a raised TTL left behind.
+//! R10: a cell is expired if `timestamp + ttl <= now`, or if its timestamp is at or below the floor left by a raised
+//! TTL.
 //!
-//! R11: the greatest `max_versions` versions of a column count, ranked over everything ever written there, dead versions
-//! included. A limit that was raised must go on hiding what it hid, because some region may have dropped it; so limits cut
-//! a column's facts into eras by stamp, and each limit in its turn keeps the greatest versions of what was left so far:
+//! R11: a column keeps its `max_versions` greatest timestamps, ranked over everything ever written to it, including
+//! deleted cells. Raising a limit must not reveal what it hid, because another region may have purged that data. So
+//! limit changes divide a column's cells into periods by commit timestamp, and the limits apply in order:
 //!
 //! ```text
 //! left = {}
-//! for each era, oldest first:
-//!     left = left + the facts stamped in that era          (without those that its own tombstones, or earlier ones, may
-//!                                                           have made somebody forget, if the era had no limit)
-//!     left = the facts at the `limit` greatest versions of left
+//! for each limit period, oldest first:
+//!     left = left + the cells committed in that period
+//!            (if the period had no limit: except cells deleted by its end, which GC may have purged)
+//!     left = the cells at the `limit` greatest timestamps of left
 //! ```
 
 use crate::Column;
@@ -27,29 +28,32 @@ pub(crate) fn expired(family: &FamilySettings, timestamp: i64, now_micros: i64) 
     by_age || timestamp <= family.expiry_floor
 }
 
-/// R11: the facts, by version and stamp, that no limit hides. `killed(version, stamp, hlc_max)`: a tombstone with an hlc
-/// up to that kills the fact.
+/// R11: the cells, as (timestamp, commit timestamp), that no limit hides. `killed(timestamp, commit_ts, hlc_max)`
+/// reports whether a tombstone with an HLC up to `hlc_max` hides the cell.
 pub(crate) fn within(
     family: &FamilySettings,
     column: &Column,
     killed: impl Fn(i64, CommitTs, u64) -> bool,
 ) -> BTreeSet<(i64, CommitTs)> {
-    let mut eras: Vec<(u64, Option<u32>)> = Vec::new();
-    for past in &family.previous_limits {
-        eras.push((past.until, Some(past.max_versions).filter(|max| *max != NO_LIMIT)));
+    let mut periods: Vec<(u64, Option<u32>)> = Vec::new();
+    for previous in &family.previous_limits {
+        periods.push((
+            previous.until,
+            Some(previous.max_versions).filter(|max| *max != NO_LIMIT),
+        ));
     }
-    let now = eras.len();
-    eras.push((u64::MAX, family.max_versions));
+    let now = periods.len();
+    periods.push((u64::MAX, family.max_versions));
 
     let mut left: BTreeSet<(i64, CommitTs)> = BTreeSet::new();
-    for (era, (until, limit)) in eras.iter().enumerate() {
-        for (timestamp, row_entries) in column {
-            for (commit_ts, _) in row_entries {
-                // An era ends for good where an earlier one does not reach.
-                let of_this_era =
-                    commit_ts.hlc <= *until && eras[..era].iter().all(|(earlier, _)| commit_ts.hlc > *earlier);
-                let forgotten = limit.is_none() && era != now && killed(*timestamp, *commit_ts, *until);
-                if of_this_era && !forgotten {
+    for (period, (until, limit)) in periods.iter().enumerate() {
+        for (timestamp, entries) in column {
+            for (commit_ts, _) in entries {
+                // A cell belongs to the first period that reaches its commit timestamp.
+                let in_period =
+                    commit_ts.hlc <= *until && periods[..period].iter().all(|(earlier, _)| commit_ts.hlc > *earlier);
+                let purged = limit.is_none() && period != now && killed(*timestamp, *commit_ts, *until);
+                if in_period && !purged {
                     left.insert((*timestamp, *commit_ts));
                 }
             }

@@ -1,5 +1,5 @@
-//! Layer 1: the pure rules of the product's lowest layer against the oracle, and what the oracle itself must satisfy.
-//! The engine is held to the oracle in its own tests (server/engine/tests/conformance).
+//! Property tests of the oracle itself, and of the `base` crate's rules against it. The engine is compared with the
+//! oracle in server/engine/tests/conformance.
 
 #![allow(clippy::unwrap_used)] // Everything here is a test.
 
@@ -51,7 +51,7 @@ fn plain_schema() -> TableSchema {
     schema(vec![unlimited(1), unlimited(2)])
 }
 
-/// Short byte strings over an alphabet that has the ends of everything.
+/// Short byte strings over an alphabet that includes the boundary values.
 fn any_key() -> impl Strategy<Value = Bytes> {
     proptest::collection::vec(prop_oneof![Just(0u8), Just(1), Just(b'a'), Just(0xff)], 0..3).prop_map(Bytes::from)
 }
@@ -73,7 +73,7 @@ fn any_scope() -> impl Strategy<Value = OwnedScope> {
     ]
 }
 
-/// A value follows from its coordinate and stamp, as R5 demands.
+/// The value is derived from the commit timestamp, so that R5 holds.
 fn any_cell() -> impl Strategy<Value = RowEntry> {
     let parts = (any_key(), 1u32..3, any_key(), 0i64..6, 0u64..20, 1u16..3);
     parts.prop_map(|(row, f, qualifier, timestamp, hlc, region)| RowEntry::Cell {
@@ -100,13 +100,13 @@ fn any_row_entry() -> impl Strategy<Value = RowEntry> {
     prop_oneof![4 => any_cell(), 1 => any_tombstone()]
 }
 
-fn oracle_of(row_entries: &[RowEntry]) -> Oracle {
+fn oracle_of(entries: &[RowEntry]) -> Oracle {
     let mut oracle = Oracle::new();
-    row_entries.iter().for_each(|row_entry| oracle.add(row_entry.clone()));
+    entries.iter().for_each(|entry| oracle.add(entry.clone()));
     oracle
 }
 
-/// A mutation with its own bytes.
+/// An owned mutation.
 #[derive(Clone, Debug)]
 enum Mutation {
     Put(u32, Bytes, i64, Bytes),
@@ -137,7 +137,7 @@ fn any_rows() -> impl Strategy<Value = Vec<Row>> {
     proptest::collection::vec(prop_oneof![5 => row, 1 => range], 1..5)
 }
 
-/// With server versions as they are, or set to a time.
+/// Builds a batch in which server-assigned timestamps are replaced by `server_timestamp`.
 fn build(rows: &[Row], server_timestamp: i64) -> PackedBatch {
     let mut batch = BatchBuilder::new();
     for row in rows {
@@ -169,9 +169,9 @@ fn build(rows: &[Row], server_timestamp: i64) -> PackedBatch {
 }
 
 fn sorted_row_entries(batch: &PackedBatch) -> Vec<RowEntry> {
-    let mut row_entries = row_entries_of(batch, commit_ts(7, 1));
-    row_entries.sort();
-    row_entries
+    let mut entries = row_entries_of(batch, commit_ts(7, 1));
+    entries.sort();
+    entries
 }
 
 fn texts(batch: &PackedBatch) -> Vec<String> {
@@ -182,7 +182,7 @@ fn texts(batch: &PackedBatch) -> Vec<String> {
     rows.collect()
 }
 
-/// Limits that came, went, rose and fell while stamps rose.
+/// Settings with a history of added, removed, raised and lowered version limits.
 fn any_family_settings() -> impl Strategy<Value = FamilySettings> {
     let limit = || proptest::option::of(1u32..5);
     let changes = proptest::collection::vec((limit(), 0u64..20), 0..6);
@@ -242,7 +242,7 @@ fn any_filter() -> impl Strategy<Value = ReadFilter> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// O1: whatever the order, the grouping and the repeats, a union is a union.
+    /// O1: merging does not depend on order, grouping or duplicates.
     #[test]
     fn merge_is_associative_commutative_and_idempotent(
         a in proptest::collection::vec(any_row_entry(), 0..12),
@@ -264,9 +264,9 @@ proptest! {
         prop_assert_eq!(one.0, left.row_entries());
     }
 
-    /// R4, R9: base's judgement of one cell and one tombstone is the oracle's, for every scope.
+    /// R4, R9: `base` and the oracle agree on whether a tombstone hides a cell, for every scope.
     #[test]
-    fn one_tombstone_kills_what_the_rules_say(cell in any_cell(), tombstone in any_tombstone()) {
+    fn tombstone_coverage_matches_the_oracle(cell in any_cell(), tombstone in any_tombstone()) {
         let visible = !oracle_of(&[cell.clone(), tombstone.clone()]).visible(&plain_schema(), NOW).is_empty();
         let shown = oracle_of(&[cell]).alive();
         if let RowEntry::Tombstone { row, scope, timestamps, commit_ts } = &tombstone {
@@ -275,21 +275,21 @@ proptest! {
         }
     }
 
-    /// R3, R4: at a coordinate the greatest stamp wins, and what is visible is alive by every tombstone there is; what is
-    /// not is beaten or dead.
+    /// R3, R4: a cell is visible exactly if it has the greatest commit timestamp at its coordinate and no tombstone
+    /// hides it.
     #[test]
-    fn what_is_visible_wins_its_coordinate_and_is_alive(row_entries in proptest::collection::vec(any_row_entry(), 0..40)) {
-        let oracle = oracle_of(&row_entries);
+    fn what_is_visible_wins_its_coordinate_and_is_alive(entries in proptest::collection::vec(any_row_entry(), 0..40)) {
+        let oracle = oracle_of(&entries);
         prop_assert_eq!(oracle.corruption(), None);
         let visible = oracle.visible(&plain_schema(), NOW);
         prop_assert_eq!(&visible, &oracle.alive());
-        let tombstones = || row_entries.iter().filter_map(|row_entry| match row_entry {
+        let tombstones = || entries.iter().filter_map(|entry| match entry {
             RowEntry::Tombstone { row, scope, timestamps, commit_ts } => {
                 Some(TombstoneRef { row, scope: scope.borrow(), timestamps: *timestamps, commit_ts: *commit_ts })
             }
             RowEntry::Cell { .. } => None,
         });
-        let cells: Vec<CellRef<'_>> = row_entries.iter().filter_map(|row_entry| match row_entry {
+        let cells: Vec<CellRef<'_>> = entries.iter().filter_map(|entry| match entry {
             RowEntry::Cell { row, family, qualifier, timestamp, commit_ts, value } => {
                 Some(CellRef { row, family: *family, qualifier, timestamp: *timestamp, commit_ts: *commit_ts, value })
             }
@@ -302,27 +302,27 @@ proptest! {
             let shown = visible.iter().any(|shown| shown.borrow() == *cell);
             prop_assert_eq!(shown, !beaten && !dead, "{:?}", cell);
         }
-        prop_assert!(visible.windows(2).all(|pair| at(&pair[0].borrow()) < at(&pair[1].borrow())), "in order, each once");
+prop_assert!(visible.windows(2).all(|pair| at(&pair[0].borrow()) < at(&pair[1].borrow())), "sorted, unique");
     }
 
-    /// R5: normalising a batch leaves exactly the facts that its mutations leave when they are applied in order.
+    /// R5: a normalized batch has exactly the entries that applying its mutations in order leaves.
     #[test]
     fn normal_form_is_the_mutations_in_their_order(rows in any_rows()) {
         let (batch, assigned) = (build(&rows, SERVER_TIMESTAMP), build(&rows, NOW));
         let normal = normalize(&batch, NOW).unwrap();
         prop_assert!(!normal.has_server_timestamps());
-        let row_entries = sorted_row_entries(&normal);
-        prop_assert_eq!(&row_entries, &sorted_row_entries(&assigned));
-        prop_assert_eq!(oracle_of(&row_entries).corruption(), None);
+        let entries = sorted_row_entries(&normal);
+        prop_assert_eq!(&entries, &sorted_row_entries(&assigned));
+        prop_assert_eq!(oracle_of(&entries).corruption(), None);
         prop_assert_eq!(&normalize(&normal, NOW + 1).unwrap(), &normal, "normal form is normal");
-        // Nothing is left that the oracle would have to take away.
+        // Normalization leaves nothing for the oracle to remove.
         let count = |row: RowRef<'_>| if let RowRef::Mutation { mutations, .. } = row { mutations.count() } else { 1 };
-        prop_assert_eq!(normal.rows().map(count).sum::<usize>(), row_entries.len());
+        prop_assert_eq!(normal.rows().map(count).sum::<usize>(), entries.len());
     }
 
-    /// The batch's bytes hold what was put into it, and a subset of its rows keeps theirs.
+    /// A batch round-trips through its bytes, and so does a subset of its rows.
     #[test]
-    fn a_packed_batch_comes_back(rows in any_rows(), keep in any::<u8>()) {
+    fn packed_batches_round_trip(rows in any_rows(), keep in any::<u8>()) {
         let batch = build(&rows, SERVER_TIMESTAMP);
         let parsed = PackedBatch::parse(batch.bytes().clone()).unwrap();
         prop_assert_eq!((parsed.rows_len(), texts(&parsed)), (rows.len(), texts(&batch)));
@@ -336,11 +336,11 @@ proptest! {
         prop_assert_eq!(batch.subset(kept).map_or(Vec::new(), |subset| texts(&subset)), expected);
     }
 
-    /// R10, R11 with limits that were raised and lowered: the rank that engines use is the definition's.
+    /// R10, R11: the engines' version ranking matches the definition when limits were raised and lowered.
     #[test]
     fn version_limits_are_those_of_the_definition(
         settings in any_family_settings(),
-        row_entries in proptest::collection::vec((0i64..8, 0u64..60), 0..14),
+        entries in proptest::collection::vec((0i64..8, 0u64..60), 0..14),
     ) {
         let cell = |(timestamp, hlc): &(i64, u64)| RowEntry::Cell {
             row: Bytes::from_static(b"r"),
@@ -350,14 +350,14 @@ proptest! {
             commit_ts: commit_ts(*hlc, 1),
             value: Bytes::from(hlc.to_string()),
         };
-        let cells: Vec<RowEntry> = row_entries.iter().map(cell).collect();
+        let cells: Vec<RowEntry> = entries.iter().map(cell).collect();
         let visible = oracle_of(&cells).visible(&schema(vec![settings.clone()]), NOW);
         let shown: Vec<i64> = visible.into_iter().map(|cell| cell.timestamp).collect();
         let mut rank = VersionRank::new();
         let mut expected = Vec::new();
         for timestamp in (0..8).rev() {
             let mut eras = Eras::default();
-            let here: Vec<_> = row_entries.iter().filter(|(v, _)| *v == timestamp).collect();
+            let here: Vec<_> = entries.iter().filter(|(v, _)| *v == timestamp).collect();
             here.iter().for_each(|(_, hlc)| eras.insert(settings.era(commit_ts(*hlc, 1))));
             if !here.is_empty() && !rank.count(&settings, eras) && !settings.expired(timestamp, NOW) {
                 expected.push(timestamp);
@@ -366,7 +366,7 @@ proptest! {
         prop_assert_eq!(shown, expected, "{:?} now {:?}", settings.previous_limits, settings.max_versions);
     }
 
-    /// R10 without overflow, at the ends of time too.
+    /// R10 holds without overflow for extreme timestamps.
     #[test]
     fn expiry_is_timestamp_plus_ttl(timestamp in any::<i64>(), ttl in 0i64.., now in any::<i64>(), floor in any::<i64>()) {
         let settings = FamilySettings { ttl_micros: Some(ttl), expiry_floor: floor, ..unlimited(1) };
@@ -382,7 +382,7 @@ proptest! {
         prop_assert_eq!(visible, !settings.expired(timestamp, now));
     }
 
-    /// A normalised read asks for the same rows.
+    /// Normalizing a read's ranges selects the same rows.
     #[test]
     fn joined_ranges_hold_the_same_rows(
         ranges in proptest::collection::vec((any_key(), proptest::option::of(any_key())), 0..6),
@@ -403,9 +403,9 @@ proptest! {
         }
     }
 
-    /// Filters come back as they were, and a comparison means what its sign says.
+    /// Filters round-trip, and each comparison operator matches Rust's.
     #[test]
-    fn filters_come_back(filter in any_filter(), value in any_key(), operand in any_key()) {
+    fn filters_round_trip(filter in any_filter(), value in any_key(), operand in any_key()) {
         let mut bytes = Vec::new();
         filter.encode(&mut bytes);
         let mut reader = Reader::new(&bytes);
@@ -425,7 +425,7 @@ proptest! {
     }
 
     #[test]
-    fn schemas_come_back(
+    fn schemas_round_trip(
         settings in proptest::collection::vec(any_family_settings(), 0..4),
         peers in proptest::collection::vec(any::<u16>(), 0..4),
     ) {
@@ -439,13 +439,14 @@ proptest! {
         prop_assert_eq!(TableSchema::decode(&schema.encode()), Ok(schema));
     }
 
-    /// R7, R8, O4: whatever the wall clock does, values rise strictly, above all that was observed, and never lag it.
+    /// R7, R8, O4: under any wall clock behavior, HLC values strictly increase, exceed every observed value and never
+    /// lag the wall clock.
     #[test]
-    fn a_hybrid_clock_rises(steps in proptest::collection::vec((0u8..5, 0u64..5_000_000, 1u32..70_000), 1..60)) {
+    fn the_hlc_is_monotonic(steps in proptest::collection::vec((0u8..5, 0u64..5_000_000, 1u32..70_000), 1..60)) {
         let start = 1_700_000_000_000_000i64;
         let clock = ManualClock::new(start);
         let mut hlc = HlcClock::new(clock.shared(), 0);
-        // The definition: above the last, and at the wall clock if that is more.
+        // The model: one above the last value, or the wall clock if that is greater.
         let (mut wall, mut last) = (start, 0u64);
         let ms = |wall: i64| wall as u64 / 1_000;
         for (kind, n, count) in steps {
@@ -476,7 +477,7 @@ proptest! {
         }
     }
 
-    /// R2: stamps order by epoch, then time, then region, and so do their bytes.
+    /// R2: commit timestamps and their encodings order by epoch, HLC and region.
     #[test]
     fn commit_timestamps_order_left_to_right(a in any::<(u32, u64, u16)>(), b in any::<(u32, u64, u16)>()) {
         let commit_ts = |(epoch, hlc, region)| CommitTs { epoch, hlc, region: RegionId(region) };
