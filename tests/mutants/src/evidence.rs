@@ -152,7 +152,7 @@ const REPLICATION: &str = "tidemark-replication";
 // Prefixes of the simulation's invariant failures.
 const STATE: &str = "equal state at equal position";
 const WATERMARK: &str = "watermark truth";
-const FEED: &str = "stamps rise";
+const FEED: &str = "commit timestamps increase";
 // Prefix of the history checker's failure.
 const ACKNOWLEDGED: &str = "O6 acknowledged: ";
 

@@ -1,9 +1,9 @@
-//! Before and after: the tables and links that clients need, and what must be there in the end.
+//! Sets up the tables and links before a run, changes the schema during it, and collects the final state after it.
 
 use crate::control::{Control, Stage};
 use crate::site::{NODES, REGIONS, Site, address, pairs};
 use crate::workload::{FAMILY, LATER_FAMILY, SHARED, connect, own_table, rows};
-use crate::{chance, time};
+use crate::{rng, time};
 use rand::Rng;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,11 +15,11 @@ use tidemark_checkers::history::{
 use tidemark_client::{Client, ClientError, Digest, ErrorKind, Family, LinkStatus, Peer, TableChange, TableSpec};
 use tidemark_tablet::{ReplicationState, Tablet};
 
-/// Pause between two tries of what has to succeed some time.
+/// Delay between retries.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Rows at which the shared table is cut: differently in each region, as tables are that were made apart.
+/// Split keys of the shared table. They differ by region, as they do for tables that were created independently.
 const SPLITS: [&[&str]; 3] = [&["r-06"], &["r-04"], &["gone", "r-08"]];
-/// Tries after which links that do not count alike, or regions that differ although they do, are a finding.
+/// Number of polls after which unequal link counts or digests are reported to the checkers.
 const COUNT_TRIES: u64 = 50;
 
 /// The tables, for the history.
@@ -42,7 +42,7 @@ pub fn tables(regions: usize) -> Vec<TableRecord> {
     own.chain([shared]).collect()
 }
 
-/// Makes tables and links, then lets clients begin.
+/// Creates the tables and links, then starts the workload.
 pub async fn setup(regions: usize, control: Control) -> turmoil::Result {
     let clients = connect_all("setup", regions).await;
     for (region, client) in clients.iter().enumerate() {
@@ -89,7 +89,7 @@ async fn connect_all(who: &str, regions: usize) -> Vec<Client> {
     clients
 }
 
-/// Repeats what may fail while leaders are being elected. The driver bounds the whole.
+/// Retries an operation that can fail during elections. The driver enforces the overall timeout.
 async fn until_done<T, F>(what: &str, attempt: impl Fn() -> F) -> turmoil::Result
 where
     F: Future<Output = Result<T, ClientError>>,
@@ -98,18 +98,18 @@ where
         match attempt().await {
             Ok(_) => return Ok(()),
             Err(error) if error.kind() == ErrorKind::InvalidArgument => return Err(format!("{what}: {error}").into()),
-            Err(error) => tracing::debug!(what, %error, "again"),
+            Err(error) => tracing::debug!(what, %error, "retrying"),
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// Gives the shared table a family in one region while faults come and go, writes to it there, and gives it to the other
-/// regions after the heal.
+/// Adds a family to the shared table in one region during the faults and writes to it there. Adds the family to the
+/// other regions after the faults have healed.
 pub async fn change_schema(seed: u64, regions: usize, control: Control) -> turmoil::Result {
     control.reached(Stage::Begin).await;
     control.join();
-    let mut rng = chance::stream(seed, "schema");
+    let mut rng = rng::stream(seed, "schema");
     let first = rng.random_range(0..regions);
     tokio::time::sleep(Duration::from_millis(rng.random_range(200..3_000))).await;
     let clients = connect_all("schema", regions).await;
@@ -125,13 +125,13 @@ pub async fn change_schema(seed: u64, regions: usize, control: Control) -> turmo
         control
             .recorder
             .begin(Operation::begun(id + n, client, region, SHARED, &row, action, call));
-        let answer = table.put(&row, LATER_FAMILY, "q", 1, &value).await;
-        let outcome = match &answer {
+        let response = table.put(&row, LATER_FAMILY, "q", 1, &value).await;
+        let outcome = match &response {
             Ok(_) => Outcome::Ok,
             Err(error) if error.is_unknown_outcome() => Outcome::Unknown,
             Err(_) => Outcome::Fail,
         };
-        let error = answer.err().map(|error| error.to_string());
+        let error = response.err().map(|error| error.to_string());
         control.recorder.end(id + n, time::nanos(), outcome, None, error);
         tokio::time::sleep(Duration::from_millis(rng.random_range(10..200))).await;
     }
@@ -143,7 +143,7 @@ pub async fn change_schema(seed: u64, regions: usize, control: Control) -> turmo
     Ok(())
 }
 
-/// Adds the family where it is missing. An answer may be lost, so what counts is what is there.
+/// Adds the family if it is missing. A response can be lost, so success is checked by reading the schema.
 async fn add_family(client: &Client) -> turmoil::Result {
     let admin = client.admin();
     loop {
@@ -157,13 +157,13 @@ async fn add_family(client: &Client) -> turmoil::Result {
             ..TableChange::default()
         };
         if let Err(error) = admin.alter_table(SHARED, change).await {
-            tracing::debug!(%error, "again");
+            tracing::debug!(%error, "retrying");
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// Waits until the regions are equal, then takes down what each shows.
+/// Waits for the regions to converge, then records each region's final state.
 pub async fn audit(regions: usize, control: Control, sites: Vec<Arc<Site>>) -> turmoil::Result {
     while control.clients() > 0 {
         control.awaits(format!("{} clients have not ended", control.clients()));
@@ -175,10 +175,10 @@ pub async fn audit(regions: usize, control: Control, sites: Vec<Arc<Site>>) -> t
     for ((region, client), digest) in clients.iter().enumerate().zip(digests) {
         let mut tables = Vec::new();
         for name in [own_table(region), SHARED.to_owned()] {
-            control.awaits(format!("{} does not answer a scan of {name}", REGIONS[region]));
+            control.awaits(format!("{} has not completed a scan of {name}", REGIONS[region]));
             let digest = (name == SHARED).then_some(&digest);
             tables.push(TableState {
-                rows: shown(client, &name).await,
+                rows: scan_all(client, &name).await,
                 table: name,
                 content_hash: digest.map(|digest| format!("{:032x}", u128::from_be_bytes(digest.content_hash))),
                 commit_ts_hash: digest.map(|digest| format!("{:032x}", u128::from_be_bytes(digest.commit_ts_hash))),
@@ -198,22 +198,20 @@ pub async fn audit(regions: usize, control: Control, sites: Vec<Arc<Site>>) -> t
     Ok(())
 }
 
-/// Returns each region's digest when they are equal; or when everything that was made has been applied everywhere for a
-/// while, and they still are not: then they never will be, which the checkers say in their own words.
+/// Returns each region's digest once they are equal. Also returns if they still differ some time after every write was
+/// applied everywhere, so that the checkers can report the divergence.
 async fn settle(clients: &[Client], control: &Control, sites: &[Arc<Site>]) -> Vec<Digest> {
     let mut applied = 0;
     loop {
         if let Some(digests) = digests(clients, control).await {
             let equal = digests.windows(2).all(|pair| pair[0] == pair[1]);
-            if (equal && streams_rest(clients, control).await) || applied >= COUNT_TRIES {
+            if (equal && streams_are_idle(clients, control).await) || applied >= COUNT_TRIES {
                 return digests;
             }
             let counted = (0..clients.len()).flat_map(|region| links(region, sites));
             let waiting = counted.filter(|link| link.applied != link.originated).count();
             if !equal {
-                control.awaits(format!(
-                    "digests differ, and {waiting} links have not applied what was made"
-                ));
+                control.awaits(format!("digests differ, and {waiting} links have unapplied writes"));
             }
             applied = if waiting == 0 && !equal { applied + 1 } else { 0 };
         }
@@ -221,20 +219,20 @@ async fn settle(clients: &[Client], control: &Control, sites: &[Arc<Site>]) -> V
     }
 }
 
-/// True if each region knows that its peers have everything: a lag that stays although nothing is under way is a finding (O14).
-async fn streams_rest(clients: &[Client], control: &Control) -> bool {
+/// Whether every region reports zero lag. Lag that remains on an idle link violates O14.
+async fn streams_are_idle(clients: &[Client], control: &Control) -> bool {
     for (region, client) in clients.iter().enumerate() {
         let links = match client.admin().replication_status(None, false).await {
             Ok(links) => links,
             Err(error) => {
-                control.awaits(format!("{} does not say its lag: {error}", REGIONS[region]));
+                control.awaits(format!("{} has not reported its lag: {error}", REGIONS[region]));
                 return false;
             }
         };
         let busy = |link: &LinkStatus| link.lag_ms > 0 || !link.lag_exact || link.rows_quarantined > 0;
         if let Some(link) = links.iter().find(|link| busy(link)) {
             control.awaits(format!(
-                "regions are equal, and {} says of {}: {} {}, lag {} ms (known: {}), {} rows in quarantine",
+                "regions are equal, and {} reports for {}: {} {}, lag {} ms (known: {}), {} rows in quarantine",
                 REGIONS[region], link.peer, link.state, link.cause, link.lag_ms, link.lag_exact, link.rows_quarantined
             ));
             return false;
@@ -243,7 +241,7 @@ async fn streams_rest(clients: &[Client], control: &Control) -> bool {
     true
 }
 
-/// None while a region does not answer.
+/// Returns `None` while a region is unavailable.
 async fn digests(clients: &[Client], control: &Control) -> Option<Vec<Digest>> {
     let now = Some(time::wall_micros());
     let mut digests = Vec::new();
@@ -251,7 +249,7 @@ async fn digests(clients: &[Client], control: &Control) -> Option<Vec<Digest>> {
         match client.table(SHARED).digest(Vec::new(), now).await {
             Ok(digest) => digests.push(digest),
             Err(error) => {
-                control.awaits(format!("{} does not answer a digest: {error}", REGIONS[region]));
+                control.awaits(format!("{} has not returned a digest: {error}", REGIONS[region]));
                 return None;
             }
         }
@@ -259,18 +257,18 @@ async fn digests(clients: &[Client], control: &Control) -> Option<Vec<Digest>> {
     Some(digests)
 }
 
-async fn shown(client: &Client, table: &str) -> Vec<SeenRow> {
+async fn scan_all(client: &Client, table: &str) -> Vec<SeenRow> {
     loop {
         match rows(&client.table(table)).await {
-            Ok(shown) => return shown,
-            Err(error) => tracing::debug!(%error, "again"),
+            Ok(scan_all) => return scan_all,
+            Err(error) => tracing::debug!(%error, "retrying"),
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// Writes down what crossed each link (O13). Equal digests do not say that every node has applied what came last, and what
-/// a client gave up may still arrive: so the counts are given time.
+/// Records the rows that crossed each link (O13). Polls for a while, because equal digests do not prove that every node
+/// has applied the last writes, and an abandoned request can still commit.
 async fn count_links(finals: &mut [FinalState], sites: &[Arc<Site>]) {
     for _ in 0..COUNT_TRIES {
         for (region, state) in finals.iter_mut().enumerate() {
@@ -310,7 +308,7 @@ fn remote(state: &ReplicationState, origin: Option<usize>) -> u64 {
     of_origin.map(|(_, at)| at.rows_applied).sum()
 }
 
-/// The replicated tablets of a region: of each the replica that has applied most.
+/// The state of each replicated tablet of a region, from the replica that has applied the most.
 fn states(region: usize, sites: &[Arc<Site>]) -> Vec<Arc<ReplicationState>> {
     let mut most: BTreeMap<u64, (Option<u64>, Arc<ReplicationState>)> = BTreeMap::new();
     let tablets = sites

@@ -1,4 +1,4 @@
-//! What the driver of a run and its clients share: where the run is, what was asked, what was seen.
+//! State shared between the driver and the clients: the run's stage, operation counts and the final state.
 
 use crate::trace::Trace;
 use parking_lot::Mutex;
@@ -9,14 +9,14 @@ use tidemark_checkers::history::{Phase, PhaseName, Record};
 use tidemark_checkers::{FinalState, Recorder};
 use tokio::sync::watch;
 
-/// Where a run is.
+/// The stage of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
-    /// Tables are made.
+    /// Tables are being created.
     Setup,
-    /// Clients write, faults come and go.
+    /// Clients run while faults are injected.
     Begin,
-    /// All faults are undone; clients go on.
+    /// All faults are healed and clients still run.
     Healed,
     /// Clients stop.
     Quiet,
@@ -43,17 +43,17 @@ struct Counts {
     succeeded: u64,
     /// Clients that have not ended.
     clients: u64,
-    /// When a region first said that it has some of what clients wrote in another.
+    /// When a region's complete watermark first covered client writes from another region.
     promised_at: Option<Duration>,
-    /// By region, what it has served since the last change of stage and since it last failed anybody.
+    /// Each region's successful operations since its last failure or the last change of stage.
     streaks: BTreeMap<usize, Streak>,
 }
 
-/// Operations that a region must serve one after the other to count as well again: about a second of them. One success of each kind
-/// would not do: most reads may fail for ever beside it.
+/// Consecutive successes, about a second's worth, after which a region counts as recovered. One success of each kind is
+/// not enough, because most reads could still be failing.
 const STREAK_MIN: u64 = 60;
 
-/// Successes without a failure between them.
+/// Consecutive successful operations.
 #[derive(Clone, Debug, Default)]
 struct Streak {
     operations: u64,
@@ -61,17 +61,17 @@ struct Streak {
     kinds: BTreeSet<(String, bool)>,
 }
 
-/// An operation on its way.
-pub(crate) struct Asked {
+/// An operation in flight.
+pub(crate) struct Pending {
     pub(crate) id: u64,
     pub(crate) table: String,
     pub(crate) write: bool,
-    /// When it began.
+    /// The stage in which it started.
     pub(crate) stage: Stage,
 }
 
 impl Control {
-    /// At the begin of a run.
+    /// Creates the state of a new run.
     pub fn new(recorder: Recorder, trace: Trace) -> Control {
         Control {
             stage: Arc::new(watch::Sender::new(Stage::Setup)),
@@ -88,14 +88,14 @@ impl Control {
         *self.stage.borrow()
     }
 
-    /// Returns when the run is there.
+    /// Waits until the run has reached `stage`.
     pub async fn reached(&self, stage: Stage) {
         let mut stages = self.stage.subscribe();
         // The driver holds the sender as long as there are hosts.
         let _ = stages.wait_for(|now| *now >= stage).await;
     }
 
-    /// Goes on to the next stage.
+    /// Advances to `stage`.
     pub fn enter(&self, stage: Stage) {
         self.counts.lock().streaks.clear();
         self.trace.event("stage", format!("{stage:?}").as_bytes());
@@ -113,22 +113,22 @@ impl Control {
         }
     }
 
-    /// Hands in what each region shows in the end.
+    /// Stores each region's final state.
     pub fn finish(&self, finals: Vec<FinalState>) {
         *self.finals.lock() = finals;
     }
 
-    /// What each region showed in the end.
+    /// Each region's final state.
     pub fn finals(&self) -> Vec<FinalState> {
         self.finals.lock().clone()
     }
 
-    /// Says what is not as it should be yet, for whoever runs out of patience.
+    /// Records what the audit is waiting for, to be included in a timeout message.
     pub fn awaits(&self, what: String) {
         *self.awaited.lock() = what;
     }
 
-    /// What was said last.
+    /// What the audit was last waiting for.
     pub fn awaited(&self) -> String {
         self.awaited.lock().clone()
     }
@@ -148,23 +148,23 @@ impl Control {
         self.counts.lock().clients
     }
 
-    /// A region has said that it has some of what clients wrote in another.
+    /// Records that a region's complete watermark covers client writes from another region.
     pub fn note_promise(&self) {
         self.counts.lock().promised_at.get_or_insert_with(crate::time::elapsed);
     }
 
-    /// When that was first said, since the start of the run.
+    /// When that first happened, measured from the start of the run.
     pub fn promised_at(&self) -> Option<Duration> {
         self.counts.lock().promised_at
     }
 
-    /// Operations asked for, and those that succeeded.
+    /// The number of attempted and of successful operations.
     pub fn totals(&self) -> (u64, u64) {
         let counts = self.counts.lock();
         (counts.asked, counts.succeeded)
     }
 
-    /// True if the last operations of that region have all succeeded, a write and a read of each of those tables among them.
+    /// Whether the region's recent operations all succeeded and include a write and a read of each table.
     pub fn serves(&self, region: usize, tables: &[&str]) -> bool {
         self.counts.lock().streaks.get(&region).is_some_and(|streak| {
             let has = |table: &str, write| streak.kinds.contains(&(table.to_owned(), write));
@@ -172,8 +172,8 @@ impl Control {
         })
     }
 
-    /// Counts an operation of a client. One that began in an earlier stage says nothing for this one.
-    pub(crate) fn note(&self, region: usize, asked: &Asked, succeeded: bool) {
+    /// Counts a client operation. One that started in an earlier stage does not extend the streak.
+    pub(crate) fn note(&self, region: usize, asked: &Pending, succeeded: bool) {
         let mut counts = self.counts.lock();
         counts.asked += 1;
         counts.succeeded += u64::from(succeeded);
@@ -200,7 +200,7 @@ mod tests {
                 let table = "t".to_owned();
                 control.note(
                     0,
-                    &Asked {
+                    &Pending {
                         id,
                         table,
                         write,

@@ -1,10 +1,10 @@
-//! The files of a node's Raft log in memory, with an explicit unsynced buffer: what was written is readable at once and
-//! durable only after a sync. A crash keeps what was synced, and of the rest a prefix, a torn piece, or nothing.
+//! An in-memory disk for the Raft log that models the page cache. Written data is readable immediately but durable only
+//! after a sync.
 //!
 //! ```text
-//! bytes of a file    durable by the file's sync; before it, a crash leaves whole writes in order, then perhaps a piece of one
-//! names of files     durable by the directory's sync; before it, a crash undoes the last so many changes: a file that was made
-//!                    is gone, one that was removed is back. File systems with a journal keep the order of such changes.
+//! file contents   durable after the file's sync. A crash keeps some unsynced writes and may tear the last.
+//! file names      durable after the directory's sync. A crash undoes a suffix of the unsynced creations and removals,
+//!                 because journaling file systems preserve their order.
 //! ```
 
 use crate::plan::Failing;
@@ -20,12 +20,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_consensus::{LogDisk, LogFile};
 
-/// The unit in which a disk writes at least.
+/// The disk's atomic write unit.
 const SECTOR_BYTES: usize = 512;
-/// A sync takes so long, microseconds: from … to below. Writes take no time of their own: whoever writes waits for the sync.
+/// Range of sync latencies in microseconds. Writes themselves take no time.
 const SYNC_MICROS: Range<u64> = 200..3_000;
 
-/// A disk. Clones are one disk; it outlives the node that uses it.
+/// A simulated disk. Clones share it, and it outlives the node's process.
 #[derive(Clone)]
 pub struct SimulatedDisk {
     inner: Arc<Mutex<Inner>>,
@@ -35,53 +35,53 @@ struct Inner {
     owner: String,
     trace: Trace,
     rng: ChaCha8Rng,
-    /// Which content a name stands for.
+    /// Maps each path to its content ID.
     names: BTreeMap<PathBuf, u64>,
-    /// By number, so that an open file is what it was whatever becomes of its name.
+    /// Keyed by ID, like inodes, so that an open file survives the removal of its name.
     contents: BTreeMap<u64, Content>,
     contents_ever: u64,
-    /// Changes of names that no sync has made durable, in order.
+    /// Unsynced directory changes, in order.
     changes: Vec<Change>,
     capacity_bytes: u64,
     slow: bool,
     failing: Option<Failing>,
-    /// The next read over this place of that content fails.
+    /// The content ID and offset at which the next read fails.
     unreadable: Option<(u64, u64)>,
     counts: Counts,
 }
 
-/// What came of the disk's faults.
+/// Counters of the effects of injected faults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Unsynced writes that a crash dropped whole.
     pub dropped: u64,
-    /// Unsynced writes of which a crash left a piece.
+    /// Unsynced writes that a crash tore.
     pub torn: u64,
     /// Removed files that a crash brought back.
     pub back: u64,
-    /// Operations that failed with EIO on command.
+    /// Operations that failed with an injected EIO.
     pub failed: u64,
-    /// Writes that found no room.
+    /// Writes that failed for lack of space.
     pub rejected: u64,
-    /// Syncs that took long on command.
+    /// Syncs that were slowed down.
     pub slow_syncs: u64,
-    /// Bits that were flipped on command.
+    /// Bits that were flipped.
     pub flipped: u64,
 }
 
 #[derive(Default)]
 struct Content {
-    /// What is read.
+    /// The content as reads see it.
     bytes: Vec<u8>,
-    /// What survives.
+    /// The content that survives a crash.
     durable: Vec<u8>,
     /// Writes since the last sync.
     unsynced: Vec<(u64, Vec<u8>)>,
-    /// Where the last write lies that was synced: whole, and not to be taken for an interrupted one.
+    /// The byte range of the last synced write.
     last_synced: Option<Range<u64>>,
 }
 
-/// Of a directory.
+/// A directory change.
 enum Change {
     Made(PathBuf),
     Removed(PathBuf, u64),
@@ -115,7 +115,7 @@ impl SimulatedDisk {
         }
     }
 
-    /// What its faults have done.
+    /// The effects of the faults so far.
     pub fn counts(&self) -> Counts {
         self.inner.lock().counts
     }
@@ -127,19 +127,19 @@ impl SimulatedDisk {
         (inner.capacity_bytes.saturating_sub(used), used)
     }
 
-    /// That fails next, until a crash. Of a write a piece arrives; what a sync was to make durable is lost.
+    /// Makes the next such operation fail. A failed write is half applied; a failed sync loses the unsynced data.
     pub fn fail(&self, what: Failing) {
         self.inner.lock().failing = Some(what);
     }
 
-    /// Leaves so much room from now on; the whole disk again with `u64::MAX`.
+    /// Limits the free space to `bytes`.
     pub fn leave_free(&self, bytes: u64) {
         let mut inner = self.inner.lock();
         inner.capacity_bytes = inner.used().saturating_add(bytes);
     }
 
-    /// From now on syncs take a hundred times as long, or as long as ever.
-    pub fn be_slow(&self, slow: bool) {
+    /// Makes syncs a hundred times slower, or restores their latency.
+    pub fn set_slow(&self, slow: bool) {
         self.inner.lock().slow = slow;
     }
 
@@ -149,16 +149,16 @@ impl SimulatedDisk {
         inner.contents.values().any(|content| !content.unsynced.is_empty())
     }
 
-    /// True if there is something to damage that nobody can take for an interrupted write.
+    /// Whether some file has data whose corruption cannot be mistaken for a torn write.
     pub fn has_sealed(&self) -> bool {
         self.inner.lock().sealed().next().is_some()
     }
 
-    /// Flips a bit of what is durable, while nobody runs; false if there is nothing yet.
+    /// Flips one durable bit while the node is down. Returns false if there is no suitable data yet.
     pub fn flip_a_bit(&self) -> bool {
         let mut inner = self.inner.lock();
         let inner = &mut *inner;
-        // Before the last write, or it would pass for an interrupted one.
+        // The bit must precede the last write, or recovery would treat it as a torn write.
         let Some((id, last)) = inner.sealed().next() else {
             return false;
         };
@@ -173,8 +173,8 @@ impl SimulatedDisk {
         true
     }
 
-    /// Fails one read with EIO: the first over some place of some file. Whoever opens a log reads all of it. False if there is
-    /// nothing yet.
+    /// Makes the first read of a random offset fail with EIO. Opening a log reads all of it, so the read will happen.
+    /// Returns false if there is no suitable data yet.
     pub fn fail_a_read(&self) -> bool {
         let mut inner = self.inner.lock();
         let inner = &mut *inner;
@@ -188,18 +188,18 @@ impl SimulatedDisk {
         true
     }
 
-    /// The process that used it is gone, and the machine lives: what was not synced can be read, and is as little durable as before.
-    pub fn let_go(&self) {
+    /// Simulates a process exit without power loss: unsynced data stays readable and is still not durable.
+    pub fn exit_process(&self) {
         let mut inner = self.inner.lock();
         (inner.failing, inner.unreadable) = (None, None);
     }
 
-    /// The power goes: what was not synced is dropped, or torn.
+    /// Simulates a power loss: unsynced writes are dropped or torn.
     pub fn crash(&self) {
         let mut inner = self.inner.lock();
         let inner = &mut *inner;
         (inner.failing, inner.unreadable) = (None, None);
-        // Often all of them: a removal is undone only with everything behind it.
+        // Often undo all changes, because an early removal is only undone together with every later change.
         let undone_at_least = if inner.rng.random_bool(0.5) {
             inner.changes.len()
         } else {
@@ -228,7 +228,7 @@ impl SimulatedDisk {
 }
 
 impl Content {
-    /// Whole writes in order, then perhaps a piece of one, then nothing.
+    /// Keeps or drops whole writes in order, until one is torn; the rest are dropped.
     fn crash(&mut self, rng: &mut ChaCha8Rng, counts: &mut Counts) {
         let mut waiting = std::mem::take(&mut self.unsynced).into_iter();
         for (offset, bytes) in waiting.by_ref() {
@@ -253,7 +253,7 @@ impl Content {
     }
 }
 
-/// Some sectors of a write did not arrive and read as zeros; the last one is among them often enough.
+/// Zeroes one random sector of a write.
 fn with_holes(rng: &mut ChaCha8Rng, offset: u64, mut bytes: Vec<u8>) -> Vec<u8> {
     let first = SECTOR_BYTES - (offset as usize % SECTOR_BYTES);
     let mut starts = vec![0];
@@ -286,14 +286,14 @@ impl Inner {
         self.contents.get_mut(&id).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    /// Files with at least two synced writes, and where the last of them lies.
+    /// The files with at least two synced writes, each with the range of its last one.
     fn sealed(&self) -> impl Iterator<Item = (u64, Range<u64>)> + '_ {
         let last_synced = |id: &u64| Some((*id, self.contents.get(id)?.last_synced.clone()?));
         let all = self.names.values().filter_map(last_synced);
         all.filter(|(_, last)| last.start > 0)
     }
 
-    /// True if that is to fail now.
+    /// Whether this operation must fail now.
     fn fails(&mut self, what: Failing) -> bool {
         let fails = self.failing == Some(what);
         self.counts.failed += u64::from(fails);
@@ -304,7 +304,7 @@ impl Inner {
     }
 }
 
-/// What a device that does not do its work is reported as.
+/// The error of a failing device.
 fn broken() -> io::Error {
     io::Error::from_raw_os_error(libc::EIO)
 }
@@ -351,7 +351,7 @@ impl LogDisk for SimulatedDisk {
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut inner = self.inner.lock();
         let removed = |change: &Change| matches!(change, Change::Removed(..));
-        // Not any more at all: the next file that is made would make the removal durable.
+        // Keep failing, because creating the next file would otherwise make the removal durable.
         if inner.failing == Some(Failing::Directory) && inner.changes.iter().any(removed) {
             inner.counts.failed += 1;
             return Err(broken());
@@ -377,13 +377,13 @@ struct SimulatedFile {
 impl LogFile for SimulatedFile {
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut inner = self.disk.inner.lock();
-        let room = inner.capacity_bytes.saturating_sub(inner.used());
-        // What is written over needs none.
+        let free = inner.capacity_bytes.saturating_sub(inner.used());
+        // Overwriting needs no free space.
         let more = (offset + bytes.len() as u64).saturating_sub(inner.content(self.content)?.bytes.len() as u64);
-        if room < more {
+        if free < more {
             inner.counts.rejected += 1;
-            // As much as fits is written, as a file system does.
-            let fits = bytes.len() - (more - room) as usize;
+            // Write as much as fits, as a file system does.
+            let fits = bytes.len() - (more - free) as usize;
             let content = inner.content(self.content)?;
             put(&mut content.bytes, offset, &bytes[..fits]);
             return Err(io::ErrorKind::StorageFull.into());
@@ -420,7 +420,7 @@ impl LogFile for SimulatedFile {
         let content = inner.content(self.content)?;
         let unsynced = std::mem::take(&mut content.unsynced);
         if fails {
-            // The kernel drops the pages: still readable, never durable.
+            // Like Linux, mark the pages clean: they stay readable but never become durable.
             return Err(broken());
         }
         for (offset, bytes) in unsynced {
@@ -452,7 +452,7 @@ mod tests {
     use super::*;
 
     fn disk(seed: u64, capacity_bytes: u64) -> SimulatedDisk {
-        SimulatedDisk::new("n", crate::chance::stream(seed, "disk"), capacity_bytes, Trace::new())
+        SimulatedDisk::new("n", crate::rng::stream(seed, "disk"), capacity_bytes, Trace::new())
     }
 
     #[test]
@@ -500,12 +500,12 @@ mod tests {
             disk.remove(a).unwrap();
             disk.remove(b).unwrap();
             assert!(disk.list(dir).unwrap().is_empty() && disk.open(a).is_err());
-            assert_eq!(open.len().unwrap(), 10, "who has it open goes on");
+            assert_eq!(open.len().unwrap(), 10, "an open file stays readable");
             disk.sync_dir(dir).unwrap_err();
             disk.sync_dir(dir).unwrap_err();
             disk.crash();
             let left = disk.list(dir).unwrap();
-            // In the order in which they were removed: never the first alone.
+            // Removals persist in order, so the first file never reappears alone.
             assert!(!left.contains(&a.to_owned()) || left.contains(&b.to_owned()));
             assert!(left.iter().all(|path| disk.open(path).unwrap().len().unwrap() == 10));
             assert_eq!(disk.counts().back, left.len() as u64);
@@ -527,7 +527,7 @@ mod tests {
         file.write_all_at(&[1; 10], 0).unwrap();
         disk.fail(Failing::Sync);
         assert!(file.sync_data().is_err());
-        assert!(file.sync_data().is_ok(), "only once: who asks again is told a lie");
+        assert!(file.sync_data().is_ok(), "a retried sync falsely succeeds");
         assert_eq!(file.len().unwrap(), 10);
         disk.crash();
         assert_eq!(file.len().unwrap(), 0);
@@ -539,7 +539,7 @@ mod tests {
         assert_eq!(disk.counts().rejected, 1);
     }
 
-    /// INV-01: a log that is opened again counts on nothing that a loss of power would take.
+    /// INV-01: a reopened log relies on nothing that a power loss could still destroy.
     #[test]
     fn what_a_log_finds_when_it_is_opened_is_durable_from_then_on() {
         use std::sync::mpsc;
@@ -566,7 +566,7 @@ mod tests {
                     leader: NodeId(1),
                     index,
                 };
-                // More than a page, so that no later write takes it along.
+                // Larger than a page, so that no later write syncs it as a side effect.
                 let payload = Payload::Command(vec![index as u8; 9_000].into());
                 let (done, outcome) = mpsc::sync_channel(1);
                 let done = Box::new(move |result| drop(done.send(result)));
@@ -581,11 +581,11 @@ mod tests {
             }
             log.close();
             drop(log);
-            disk.let_go();
+            disk.exit_process();
             let log = open();
             let found = log.state(group).last.unwrap().index;
             assert_eq!(found, u64::from(failing.is_some()), "the page cache shows it");
-            // Whoever has it tells its leader so, without any write.
+            // A follower that finds the entry acknowledges it to its leader without writing it again.
             append(&log, found + 1).unwrap();
             log.close();
             drop(log);

@@ -1,17 +1,17 @@
-//! The plan, carried out: what is on at the moment, what it did, and how it is undone.
+//! Executes the fault plan: injects each fault, observes its effect and heals it.
 //!
-//! A fault begins once its time has come, the sites that it is about are up, and nothing else is done to its links; it ends once its
-//! time is over and its effect was seen: a disk that nobody writes to for want of a leader, or a cut across which nobody happens to
-//! send, would otherwise prove nothing. Both waits are bounded; what was not seen by then fails the run.
+//! A fault starts when its time has come, its target nodes are up and no other fault affects its links. It ends when
+//! its time is over and its effect has been observed; otherwise a failing disk on an idle node, or a cut across an idle
+//! link, would test nothing. Both waits are bounded, and a fault without an observed effect fails the run.
 
 mod clock;
 
-use crate::chance;
 use crate::network;
 use crate::plan::{Failing, Kind, Planned};
+use crate::rng;
 use crate::site::{Shape, Site, names};
 use crate::trace::Trace;
-use clock::WrongClock;
+use clock::OffsetObserver;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,49 +21,49 @@ use tidemark_checkers::Recorder;
 use tidemark_checkers::history::{Fault, Record};
 use turmoil::Sim;
 
-/// How long a fault may go on beyond its time until its effect is seen. Streams that were cut off try again every few
-/// seconds, and a region elects in a second.
-pub const PATIENCE: Duration = Duration::from_secs(20);
-/// How long a crash waits for a write that is not synced yet. One that finds nothing to lose shows little, and syncs are quick.
+/// How long a fault may be extended until its effect is observed. Disconnected streams retry every few seconds, and an
+/// election takes about a second.
+pub const EFFECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a crash waits for an unsynced write, since a crash that loses nothing tests little.
 const WRITE_WITHIN: Duration = Duration::from_millis(300);
-/// How long a failing directory waits beyond its time for the log to remove a segment.
+/// How long a directory fault is extended while it waits for the log to remove a segment.
 const REMOVED_WITHIN: Duration = Duration::from_secs(3);
-/// Room that a full disk has left.
+/// Free space on a full disk.
 const FULL_BYTES: u64 = 100;
 
-/// Carries out a plan.
+/// Executes a fault plan.
 pub struct Faults {
     sites: BTreeMap<String, Arc<Site>>,
     shape: Shape,
     plan: Vec<Planned>,
     begun: Option<Duration>,
-    on: BTreeMap<usize, On>,
+    on: BTreeMap<usize, ActiveFault>,
     done: BTreeSet<usize>,
     effects: BTreeMap<String, String>,
-    /// Faults from which nothing had to come: no proof for their kind.
+    /// Faults that could not have had an effect; they do not count as coverage of their kind.
     excused: BTreeSet<String>,
     times: BTreeMap<usize, (Duration, Option<Duration>)>,
-    /// By site, how often its process was up when it was killed.
+    /// How often each node was killed while running.
     killed: BTreeMap<String, u64>,
-    /// Whether it goes.
+    /// Decides whether a kill also loses power.
     power: ChaCha8Rng,
     trace: Trace,
 }
 
-/// A fault that is on.
-struct On {
-    /// What was counted before, to see what it does; as [`Faults::counts`] says it.
+/// An active fault.
+struct ActiveFault {
+    /// The values of [`Faults::counts`] when the fault started.
     before: Vec<u64>,
-    /// When its time is over.
+    /// The planned end.
     until: Duration,
-    /// What becomes of a node whose clock is wrong.
-    clock: Option<WrongClock>,
-    /// The log has no room either.
+    /// Observes the node of a clock fault.
+    clock: Option<OffsetObserver>,
+    /// Whether the Raft log is also out of space.
     log_is_full: bool,
 }
 
 impl Faults {
-    /// Nothing is on.
+    /// Creates the executor with no active fault.
     pub fn new(sites: Vec<Arc<Site>>, shape: &Shape, plan: Vec<Planned>, trace: Trace) -> Faults {
         Faults {
             sites: sites.into_iter().map(|site| (site.name.clone(), site)).collect(),
@@ -76,23 +76,23 @@ impl Faults {
             excused: BTreeSet::new(),
             times: BTreeMap::new(),
             killed: BTreeMap::new(),
-            power: chance::stream(shape.seed, "power"),
+            power: rng::stream(shape.seed, "power"),
             trace,
         }
     }
 
-    /// The plan's times count from here.
+    /// Starts the plan; its times are relative to `now`.
     pub fn begin(&mut self, now: Duration) {
         self.begun = Some(now);
     }
 
-    /// What showed that a fault had an effect.
+    /// The observed effect of a fault.
     pub fn effect(&self, id: &str) -> Option<&String> {
         self.effects.get(id)
     }
 
-    /// True if a node has every reason not to start.
-    pub fn may_reject(&self, site: &str) -> bool {
+    /// Whether an injected fault explains a failed start of this node.
+    pub fn may_fail_to_start(&self, site: &str) -> bool {
         self.plan.iter().enumerate().any(|(n, planned)| match &planned.kind {
             Kind::FlippedBit(damaged) => damaged == site && self.times.contains_key(&n),
             Kind::FailedRead(unread) => unread == site && self.on.contains_key(&n),
@@ -100,7 +100,7 @@ impl Faults {
         })
     }
 
-    /// Turns on and off what is due.
+    /// Starts and ends the faults that are due.
     pub fn step(&mut self, sim: &mut Sim<'_>) {
         let Some(begun) = self.begun else { return };
         let now = sim.elapsed() - begun.min(sim.elapsed());
@@ -110,33 +110,33 @@ impl Faults {
             }
             let Some(mut on) = self.on.remove(&n) else {
                 if self.plan[n].from <= now && self.has_target(n, now) {
-                    self.turn_on(sim, n, now);
+                    self.inject(sim, n, now);
                 }
                 continue;
             };
-            self.go_on(n, &mut on, now);
-            let is_over = on.until + PATIENCE <= now || (on.until <= now && self.effect_of(n, &on).is_some());
+            self.advance(n, &mut on, now);
+            let is_over = on.until + EFFECT_TIMEOUT <= now || (on.until <= now && self.effect_of(n, &on).is_some());
             self.on.insert(n, on);
             if is_over {
-                self.turn_off(sim, n);
+                self.recover(sim, n);
             }
         }
     }
 
-    /// True if every fault of the plan has come and gone.
+    /// Whether every planned fault has ended.
     pub fn all_done(&self) -> bool {
         self.done.len() == self.plan.len()
     }
 
-    /// Undoes everything.
+    /// Ends all active faults.
     pub fn heal(&mut self, sim: &mut Sim<'_>) {
         for n in self.on.keys().copied().collect::<Vec<_>>() {
-            self.turn_off(sim, n);
+            self.recover(sim, n);
         }
         self.begun = None;
     }
 
-    /// Each fault with its effect, for people; also into the history.
+    /// Describes each fault and its effect, and writes them to the history.
     pub fn report(&self, recorder: &Recorder) -> Vec<String> {
         let mut lines = Vec::new();
         for (n, planned) in self.plan.iter().enumerate() {
@@ -147,11 +147,11 @@ impl Faults {
             lines.push(format!(
                 "{}: {}",
                 planned.id,
-                effect.as_deref().unwrap_or("nothing was seen of it")
+                effect.as_deref().unwrap_or("no observed effect")
             ));
             recorder.write(&Record::Fault(Fault {
                 id: planned.id.clone(),
-                kind: planned.kind.word().to_owned(),
+                kind: planned.kind.name().to_owned(),
                 target: planned.kind.target(),
                 began: began.as_nanos() as u64,
                 ended: ended.map(|ended| ended.as_nanos() as u64),
@@ -166,7 +166,7 @@ impl Faults {
         let mut kinds = BTreeMap::new();
         let seen = |planned: &&Planned| self.effects.contains_key(&planned.id) && !self.excused.contains(&planned.id);
         for planned in self.plan.iter().filter(seen) {
-            *kinds.entry(planned.kind.word().to_owned()).or_default() += 1;
+            *kinds.entry(planned.kind.name().to_owned()).or_default() += 1;
         }
         kinds
     }
@@ -175,7 +175,7 @@ impl Faults {
         let kind = &self.plan[n].kind;
         let (needs, pairs) = (kind.needs(), kind.pairs());
         let is_free = || self.on.keys().all(|on| self.plan[*on].kind.pairs().is_disjoint(&pairs));
-        // A start that is to fail must not be hidden by another one that some other fault asks for.
+        // A start that must fail may not be masked by a restart from another fault.
         let fails_a_start = |kind: &Kind| matches!(kind, Kind::FlippedBit(_) | Kind::FailedRead(_));
         let disturbs = |on: &usize| {
             let other = &self.plan[*on].kind;
@@ -189,11 +189,11 @@ impl Faults {
             _ => true,
         };
         let is_alone = || !self.on.keys().any(disturbs);
-        is_ready && needs.iter().all(|site| self.sites[site].inside().is_some()) && is_free() && is_alone()
+        is_ready && needs.iter().all(|site| self.sites[site].running().is_some()) && is_free() && is_alone()
     }
 
-    /// What it has done so far.
-    fn effect_of(&self, n: usize, on: &On) -> Option<String> {
+    /// The fault's effect so far.
+    fn effect_of(&self, n: usize, on: &ActiveFault) -> Option<String> {
         let planned = &self.plan[n];
         match &planned.kind {
             Kind::FlippedBit(site) | Kind::FailedRead(site) => return self.sites[site].rejected(),
@@ -208,11 +208,11 @@ impl Faults {
         Some(grown.collect::<Option<Vec<_>>>()?.join(", "))
     }
 
-    fn turn_on(&mut self, sim: &mut Sim<'_>, n: usize, now: Duration) {
+    fn inject(&mut self, sim: &mut Sim<'_>, n: usize, now: Duration) {
         let planned = self.plan[n].clone();
         self.trace.event("fault on", planned.id.as_bytes());
         tracing::info!(fault = %planned.id, "on");
-        let mut on = On {
+        let mut on = ActiveFault {
             before: self.counts(&planned).into_iter().map(|(count, _)| count).collect(),
             until: now + (planned.until - planned.from),
             clock: None,
@@ -233,33 +233,33 @@ impl Faults {
                 sim.bounce(site.as_str());
             }
             Kind::ClockOffset(site, ms) => {
-                on.clock = Some(WrongClock::new(&self.sites[site], self.sites.values().cloned()));
+                on.clock = Some(OffsetObserver::new(&self.sites[site], self.sites.values().cloned()));
                 self.sites[site].clock.set_offset_micros(ms * 1_000);
             }
-            Kind::SlowDisk(site) => storage(site).disk.be_slow(true),
-            Kind::FullDisk(site) => storage(site).engines.be_full(true),
+            Kind::SlowDisk(site) => storage(site).disk.set_slow(true),
+            Kind::FullDisk(site) => storage(site).engines.set_full(true),
             Kind::FailedSync(site) => match planned.failing {
                 Failing::Tablet => storage(site).engines.fail_a_write(),
                 failing => storage(site).disk.fail(failing),
             },
-            _ => impose(sim, &planned.kind),
+            _ => apply_network_fault(sim, &planned.kind),
         }
         self.on.insert(n, on);
         self.times.insert(n, (sim.elapsed(), None));
     }
 
-    /// What a fault does beyond its first moment.
-    fn go_on(&self, n: usize, on: &mut On, now: Duration) {
+    /// Advances an active fault.
+    fn advance(&self, n: usize, on: &mut ActiveFault, now: Duration) {
         let planned = &self.plan[n];
         match &planned.kind {
             Kind::ClockOffset(site, _) => {
                 if let Some(clock) = on.clock.as_mut().filter(|clock| clock.is_due(now)) {
-                    clock.look(now, self.reaches_all(site));
+                    clock.observe(now, self.reaches_all(site));
                 }
             }
             Kind::FullDisk(site) => {
-                // Tablets write in larger pieces than the log, so they find no room first. The other way round nothing new would
-                // reach them, and they would not be seen to wait.
+                // Fill the disk for the tablets first. If the log filled first, no new entry would reach the tablets
+                // and their wait for space would go untested.
                 let storage = &self.sites[site].storage;
                 if !on.log_is_full && storage.engines.rejected() > on.before[0] {
                     on.log_is_full = true;
@@ -276,7 +276,7 @@ impl Faults {
         }
     }
 
-    fn turn_off(&mut self, sim: &mut Sim<'_>, n: usize) {
+    fn recover(&mut self, sim: &mut Sim<'_>, n: usize) {
         let planned = self.plan[n].clone();
         self.trace.event("fault off", planned.id.as_bytes());
         tracing::info!(fault = %planned.id, "off");
@@ -288,27 +288,26 @@ impl Faults {
         match &planned.kind {
             Kind::Crash(site) => sim.bounce(site.as_str()),
             Kind::CrashRegion(region) => names(*region).for_each(|site| sim.bounce(site)),
-            // It stays away: its log is damaged.
+            // The node stays down because its log is corrupt.
             Kind::FlippedBit(_) => {}
             Kind::ClockOffset(site, _) => self.sites[site].clock.set_offset_micros(0),
             Kind::FullDisk(site) => {
-                self.sites[site].storage.engines.be_full(false);
+                self.sites[site].storage.engines.set_full(false);
                 self.sites[site].storage.disk.leave_free(u64::MAX / 2);
             }
-            // A tablet is opened again without anybody's help.
+            // The node reopens the tablet by itself.
             Kind::FailedSync(_) if planned.failing == Failing::Tablet => {}
-            // A store that saw a write or a sync fail takes nothing until it is opened again, and one that could not be read is not
-            // open.
+            // A log store must be reopened after a failed write, sync or read.
             Kind::FailedSync(site) | Kind::FailedRead(site) => {
                 match planned.failing {
-                    // What comes back then comes back with the power.
+                    // Removed files reappear only after a power loss.
                     Failing::Directory => self.crash(sim, site),
                     _ => self.end(sim, site),
                 }
                 sim.bounce(site.as_str());
             }
-            Kind::SlowDisk(site) => self.sites[site].storage.disk.be_slow(false),
-            _ => self.lift(sim, &planned.kind),
+            Kind::SlowDisk(site) => self.sites[site].storage.disk.set_slow(false),
+            _ => self.restore_links(sim, &planned.kind),
         }
         if let Some((_, ended)) = self.times.get_mut(&n) {
             *ended = Some(sim.elapsed());
@@ -325,13 +324,13 @@ impl Faults {
         }
     }
 
-    /// The numbers that grow when the fault has an effect, each of them.
+    /// The counters that must all grow for the fault to have had an effect.
     fn counts(&self, planned: &Planned) -> Vec<(u64, &'static str)> {
         let storage = |site: &String| &self.sites[site].storage;
         let disk = |site: &String| storage(site).disk.counts();
-        let ways = |count: fn(&str, &str) -> u64| -> u64 {
-            let ways = planned.kind.ways();
-            ways.iter().map(|(from, to)| count(from, to)).sum()
+        let routes = |count: fn(&str, &str) -> u64| -> u64 {
+            let routes = planned.kind.routes();
+            routes.iter().map(|(from, to)| count(from, to)).sum()
         };
         vec![match &planned.kind {
             Kind::Crash(_) | Kind::CrashRegion(_) => {
@@ -342,25 +341,28 @@ impl Faults {
             Kind::SlowDisk(site) => (disk(site).slow_syncs, "slow syncs"),
             Kind::FullDisk(site) => {
                 return vec![
-                    (storage(site).engines.rejected(), "writes of tablets without room"),
-                    (disk(site).rejected, "writes of the log without room"),
+                    (
+                        storage(site).engines.rejected(),
+                        "tablet writes rejected for lack of space",
+                    ),
+                    (disk(site).rejected, "log writes rejected for lack of space"),
                 ];
             }
             Kind::FailedSync(site) => match planned.failing {
                 Failing::Sync | Failing::Directory => (disk(site).failed, "syncs failed"),
                 Failing::Write => (disk(site).failed, "writes failed"),
                 Failing::Tablet => (
-                    storage(site).engines.mended(),
+                    storage(site).engines.reopened(),
                     "tablets opened again after a failed write",
                 ),
             },
-            Kind::Hold(..) | Kind::HoldWan(..) => (ways(network::sent), "messages held"),
-            Kind::SlowWan(..) => (ways(network::late), "messages late"),
-            Kind::LostAnswers(_) => (ways(network::sent), "messages to clients lost"),
+            Kind::Hold(..) | Kind::HoldWan(..) => (routes(network::sent), "messages held"),
+            Kind::SlowWan(..) => (routes(network::late), "messages late"),
+            Kind::LostResponses(_) => (routes(network::sent), "messages to clients lost"),
             Kind::Cut(..) | Kind::CutOneWay(..) | Kind::Isolate(_) | Kind::CutWan(..) | Kind::CutWanOneWay(..) => {
-                (ways(network::sent), "messages sent into the cut")
+                (routes(network::sent), "messages sent into the cut")
             }
-            // They are seen otherwise.
+            // These effects are observed in `effect_of`.
             Kind::ClockOffset(..) | Kind::FailedRead(_) | Kind::FlippedBit(_) => return Vec::new(),
         }]
     }
@@ -372,20 +374,20 @@ impl Faults {
         }
     }
 
-    /// True if no fault is on the links of a node with its neighbours.
+    /// Whether no active fault affects the node's links within its region.
     fn reaches_all(&self, site: &str) -> bool {
         let is_here = |host: &String| self.sites.get(host).is_some_and(|other| other.name[..1] == site[..1]);
         let touches = |(a, b): &(String, String)| (a == site || b == site) && is_here(a) && is_here(b);
         !self.on.keys().any(|on| self.plan[*on].kind.pairs().iter().any(touches))
     }
 
-    /// The process ends, and half of the time the power goes with it.
+    /// Kills the process, with a power loss half of the time.
     fn end(&mut self, sim: &mut Sim<'_>, site: &str) {
         match self.power.random_bool(0.5) {
             true => self.crash(sim, site),
             false => {
                 self.kill(sim, site);
-                self.sites[site].storage.disk.let_go();
+                self.sites[site].storage.disk.exit_process();
             }
         }
     }
@@ -397,13 +399,13 @@ impl Faults {
 
     fn kill(&mut self, sim: &mut Sim<'_>, site: &str) {
         let own = self.sites[site].clone();
-        *self.killed.entry(own.name.clone()).or_default() += u64::from(own.inside().is_some());
-        own.forget();
+        *self.killed.entry(own.name.clone()).or_default() += u64::from(own.running().is_some());
+        own.detach();
         sim.crash(site);
     }
 
-    /// Makes its links as they were.
-    fn lift(&self, sim: &Sim<'_>, kind: &Kind) {
+    /// Restores the fault's links.
+    fn restore_links(&self, sim: &Sim<'_>, kind: &Kind) {
         for (a, b) in kind.pairs() {
             match kind {
                 Kind::SlowWan(one, other, _) => sim.set_link_latency(a, b, self.shape.wan_latency(*one, *other)),
@@ -413,8 +415,8 @@ impl Faults {
     }
 }
 
-/// Does to links what the fault says. No other does anything to them meanwhile.
-fn impose(sim: &Sim<'_>, kind: &Kind) {
+/// Applies a network fault. No other fault affects these links at the same time.
+fn apply_network_fault(sim: &Sim<'_>, kind: &Kind) {
     match kind {
         Kind::Hold(..) | Kind::HoldWan(..) => {
             kind.pairs().into_iter().for_each(|(a, b)| sim.hold(a, b));
@@ -427,8 +429,8 @@ fn impose(sim: &Sim<'_>, kind: &Kind) {
             }
         }
         _ => {
-            let ways = kind.ways().into_iter();
-            ways.for_each(|(from, to)| sim.partition_oneway(from, to));
+            let routes = kind.routes().into_iter();
+            routes.for_each(|(from, to)| sim.partition_oneway(from, to));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What each region says of the lag of its links, while it happens (O7, O14).
+//! Polls each region's replication status during the run and records its lag and watermarks (O7, O14).
 
 use crate::control::{Control, Stage};
 use crate::site::REGIONS;
@@ -7,14 +7,14 @@ use crate::workload::{SHARED, clients, connect};
 use std::time::Duration;
 use tidemark_checkers::history::{Record, Watermark};
 
-/// Between two questions.
+/// Polling interval.
 const EVERY: Duration = Duration::from_millis(400);
-/// A region that needs longer says nothing.
-const ANSWER_MAX: Duration = Duration::from_millis(1_500);
-/// So long after their begin clients have written something, whatever the skew of clocks.
+/// Timeout of one status request.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// By this time after the workload starts, clients have written something, whatever the clock skew.
 const WRITTEN_AFTER_MICROS: i64 = 500_000;
 
-/// Asks one region until the run ends.
+/// Polls one region until the run ends.
 pub async fn listen(region: usize, control: Control) -> turmoil::Result {
     control.reached(Stage::Begin).await;
     let written_micros = time::wall_micros() + WRITTEN_AFTER_MICROS;
@@ -27,14 +27,14 @@ pub async fn listen(region: usize, control: Control) -> turmoil::Result {
             continue;
         };
         let call = time::nanos();
-        let answer = tokio::time::timeout(ANSWER_MAX, asked.admin().replication_status(None, false)).await;
-        let Ok(Ok(links)) = answer else { continue };
+        let response = tokio::time::timeout(STATUS_TIMEOUT, asked.admin().replication_status(None, false)).await;
+        let Ok(Ok(links)) = response else { continue };
         let returned = time::nanos();
         for link in links.into_iter().filter(|link| link.table == SHARED) {
             if link.complete_micros >= written_micros {
                 control.note_promise();
             }
-            // Of a blocked stream the number is a lower bound and no promise.
+            // A blocked stream reports only a lower bound of its lag.
             let lag_ms = (link.state != "BLOCKED").then_some(link.lag_ms);
             let outgoing = Watermark {
                 table: link.table,
@@ -46,7 +46,7 @@ pub async fn listen(region: usize, control: Control) -> turmoil::Result {
                 complete_hlc: None,
             };
             if let Ok(complete_ms @ 1..) = u64::try_from(link.complete_micros / 1_000) {
-                // The other way round: what this region says that it has of its peer. The count within the millisecond is not said.
+                // The incoming direction: this region's complete watermark for its peer, truncated to milliseconds.
                 control.recorder.write(&Record::Watermark(Watermark {
                     origin: outgoing.peer.clone(),
                     peer: outgoing.origin.clone(),

@@ -1,7 +1,7 @@
-//! What the nodes log, kept in memory by node, so that the checkers can read it (no panic, no secret, no unlisted ERROR).
+//! Captures each node's log in memory, so that the checkers can search it for panics, user data and unexpected errors.
 //!
-//! All nodes are in one process and write to one subscriber. Which of them speaks is known from its runtime: each has one of its own.
-//! turmoil has a span with its name for that, but makes it anew for each host in each step: that was a twentieth of all work.
+//! All nodes share one subscriber, so a line is attributed by its tokio runtime. turmoil's per-host span would do the
+//! same, but recreating it at every step cost 5% of the run time.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -10,39 +10,39 @@ use tidemark_checkers::NodeLog;
 use tokio::runtime::{Handle, Id};
 use tracing_subscriber::fmt::MakeWriter;
 
-/// What is kept: everything of ours that a server would log by default, and what anybody warns of.
+/// Captures what a server logs by default, and warnings from libraries.
 pub const FILTER: &str = "warn,tidemark=info";
-/// Lines of a node that are kept; a run that logs more fails, by a line that says so.
+/// Maximum number of captured lines. Exceeding it logs an ERROR, which fails the run.
 const LINES_MAX: usize = 100_000;
 
-/// With who said it.
+/// The captured lines, each with its node.
 static LINES: Mutex<Vec<(String, String)>> = Mutex::new(Vec::new());
-/// Whose a runtime is; a process that comes back has another one.
+/// Maps runtimes to nodes. A restarted node has a new runtime.
 static NODES: Mutex<Vec<(Id, String)>> = Mutex::new(Vec::new());
 
-/// From now on what is said in this runtime is said by that node.
-pub(crate) fn speaks_here(node: &str) {
+/// Attributes the current runtime's log lines to `node`.
+pub(crate) fn attribute_to(node: &str) {
     NODES.lock().push((Handle::current().id(), node.to_owned()));
 }
 
-fn speaker() -> String {
+fn current_node() -> String {
     let here = Handle::try_current().map(|handle| handle.id());
     let nodes = NODES.lock();
     let found = nodes
         .iter()
         .rev()
         .find(|(id, _)| here.as_ref().is_ok_and(|here| here == id));
-    found.map_or_else(|| "rig".to_owned(), |(_, node)| node.clone())
+    found.map_or_else(|| "driver".to_owned(), |(_, node)| node.clone())
 }
 
-/// Where the subscriber writes.
+/// The writer that captures log lines.
 #[derive(Clone, Copy, Debug)]
-pub struct Kept;
+pub struct Capture;
 
-impl Write for Kept {
-    /// The formatter writes each event at once.
+impl Write for Capture {
+    /// The formatter writes each event in one call.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let node = speaker();
+        let node = current_node();
         let mut lines = LINES.lock();
         let text = String::from_utf8_lossy(bytes).into_owned();
         match lines.len().cmp(&LINES_MAX) {
@@ -58,16 +58,16 @@ impl Write for Kept {
     }
 }
 
-impl<'a> MakeWriter<'a> for Kept {
-    type Writer = Kept;
+impl<'a> MakeWriter<'a> for Capture {
+    type Writer = Capture;
 
-    fn make_writer(&'a self) -> Kept {
-        Kept
+    fn make_writer(&'a self) -> Capture {
+        Capture
     }
 }
 
 /// What was logged so far, by node.
-pub fn taken() -> Vec<NodeLog> {
+pub fn captured() -> Vec<NodeLog> {
     let mut logs: BTreeMap<String, String> = BTreeMap::new();
     for (node, line) in LINES.lock().iter() {
         logs.entry(node.clone()).or_default().push_str(line);

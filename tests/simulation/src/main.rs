@@ -1,4 +1,4 @@
-//! `tidemark-simulate`: runs seeds, one process each, and says which ones fail and how to run them again.
+//! `tidemark-simulate`: runs each seed in its own process, and prints how to replay the ones that fail.
 
 mod os;
 
@@ -9,50 +9,50 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tidemark_simulation::patience::Patience;
 use tidemark_simulation::run::{Options, Outcome, marks, run};
-use tidemark_simulation::{chance, logs, panics, plan};
+use tidemark_simulation::watchdog::Watchdog;
+use tidemark_simulation::{logs, panics, plan, rng};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, fmt};
 
-/// A batch of at least so many seeds must have met every mark, and every kind of fault.
+/// A batch of at least this many seeds must hit every coverage mark and every kind of fault.
 const ALL_FROM_SEEDS: u64 = 40;
 
-/// As the kernel has it: the same for all seeds of a batch, also when a build has put another one in its place meanwhile.
+/// Refers to the running binary even if a build replaces the file during the batch.
 const THIS_PROGRAM: &str = "/proc/self/exe";
 
-/// Two or three regions of three nodes in one thread, from a seed.
+/// Simulates two or three regions of three nodes under faults, deterministically from a seed.
 #[derive(Clone, Debug, Parser)]
 struct Args {
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// How many seeds, one after the other.
+    /// The number of consecutive seeds.
     #[arg(long, default_value_t = 1)]
     seeds: u64,
-    /// Goes on with further seeds until so many minutes have passed.
+    /// Keep running further seeds for this many minutes.
     #[arg(long)]
     minutes: Option<u64>,
-    /// Seeds at the same time.
+    /// The number of seeds to run in parallel.
     #[arg(long, default_value_t = 2)]
     jobs: u64,
-    /// Simulated seconds during which faults come and go.
+    /// Simulated seconds during which faults are injected.
     #[arg(long, default_value_t = 8)]
     fault_seconds: u64,
-    /// Longest pause of a client between two operations. Longer ones make another run of each seed: less CPU, groups that rest.
+    /// A client's longest pause between operations. Longer pauses use less CPU and let Raft groups quiesce.
     #[arg(long, default_value_t = 80)]
     pause_ms_max: u64,
-    /// No faults.
+    /// Inject no faults.
     #[arg(long)]
     calm: bool,
-    /// Writes the history of a single seed there.
+    /// Write the history of a single seed to this file.
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
-    /// Logs of the nodes to standard error: a level or filter; with `turmoil=info` each line names its node.
+    /// Print the nodes' logs at this level or filter; `turmoil=info` adds the node's name to each line.
     #[arg(long, value_name = "FILTER")]
     log: Option<String>,
-    /// Only this seed, in this process; prints its outcome as JSON.
+    /// Run this seed in this process and print its outcome as JSON.
     #[arg(long, hide = true)]
     here: bool,
 }
@@ -68,11 +68,14 @@ fn main() -> ExitCode {
 
 /// One seed in this process.
 fn here(args: &Args) -> ExitCode {
-    let (kept, shown) = (fmt::layer().with_ansi(false), fmt::layer().with_ansi(false));
+    let (kept, scan_all) = (fmt::layer().with_ansi(false), fmt::layer().with_ansi(false));
     let filter = EnvFilter::new(args.log.as_deref().unwrap_or("off"));
     tracing_subscriber::registry()
-        .with(kept.with_writer(logs::Kept).with_filter(EnvFilter::new(logs::FILTER)))
-        .with(shown.with_writer(std::io::stderr).with_filter(filter))
+        .with(
+            kept.with_writer(logs::Capture)
+                .with_filter(EnvFilter::new(logs::FILTER)),
+        )
+        .with(scan_all.with_writer(std::io::stderr).with_filter(filter))
         .init();
     panics::watch();
     tidemark_runtime::blocking::stay_on_one_thread();
@@ -83,16 +86,16 @@ fn here(args: &Args) -> ExitCode {
         calm: args.calm,
         history: args.history.clone(),
     };
-    // A thread that has made no hash map yet, so that the keys of all of them come from the seed.
+    // Use a new thread, so that the hash keys of all its maps come from the seed.
     let thread = std::thread::Builder::new().stack_size(64 << 20).spawn(move || {
-        os::simulate(chance::stream(options.seed, "operating system"));
+        os::simulate(rng::stream(options.seed, "operating system"));
         let mut outcome = run(&options);
         outcome.cpu_ms = os::cpu_ms();
         println!(
             "{}",
             serde_json::to_string(&outcome).expect("an outcome is text and numbers")
         );
-        // Taking the world down proves nothing and takes time.
+        // Skip the teardown, which is slow and tests nothing.
         std::process::exit(i32::from(!outcome.failure.is_empty()));
     });
     match thread.map(std::thread::JoinHandle::join) {
@@ -106,12 +109,12 @@ struct Runner {
     began: Instant,
     next: AtomicU64,
     failed: AtomicBool,
-    sum: Mutex<Sum>,
+    totals: Mutex<Totals>,
 }
 
-/// Over all seeds.
+/// Totals over all seeds.
 #[derive(Default)]
-struct Sum {
+struct Totals {
     seeds: u64,
     of_three_regions: u64,
     failures: Vec<String>,
@@ -131,7 +134,7 @@ impl Runner {
             began: Instant::now(),
             next: AtomicU64::new(0),
             failed: AtomicBool::new(false),
-            sum: Mutex::default(),
+            totals: Mutex::default(),
         }
     }
 
@@ -161,18 +164,18 @@ impl Runner {
     fn one(&self, seed: u64) {
         let began = Instant::now();
         let ended = self.child(seed);
-        let mut sum = self.sum.lock().expect("nobody panics with it");
-        sum.seeds += 1;
+        let mut totals = self.totals.lock().expect("no thread panics while holding the lock");
+        totals.seeds += 1;
         let failure = match &ended {
             Ok(outcome) => {
-                sum.of_three_regions += u64::from(outcome.regions > 2);
-                sum.asked += outcome.asked;
-                sum.succeeded += outcome.succeeded;
-                sum.simulated_ms += outcome.simulated_ms;
-                sum.cpu_ms += outcome.cpu_ms;
-                sum.faults += outcome.faults.len() as u64;
-                add(&mut sum.marks, &outcome.marks);
-                add(&mut sum.kinds, &outcome.kinds);
+                totals.of_three_regions += u64::from(outcome.regions > 2);
+                totals.asked += outcome.asked;
+                totals.succeeded += outcome.succeeded;
+                totals.simulated_ms += outcome.simulated_ms;
+                totals.cpu_ms += outcome.cpu_ms;
+                totals.faults += outcome.faults.len() as u64;
+                add(&mut totals.marks, &outcome.marks);
+                add(&mut totals.kinds, &outcome.kinds);
                 println!(
                     "seed {seed}: {} trace {} operations {}/{} faults {} simulated {:.1} s cpu {:.1} s wall {:.1} s",
                     if outcome.failure.is_empty() { "ok" } else { "FAILED" },
@@ -193,13 +196,13 @@ impl Runner {
         };
         if !failure.is_empty() {
             self.failed.store(true, Ordering::Relaxed);
-            println!("seed {seed} FAILED: {failure}\n  again: {}", self.again(seed));
-            sum.failures.push(format!("{seed}: {failure}"));
+            println!("seed {seed} FAILED: {failure}\n  again: {}", self.replay_command(seed));
+            totals.failures.push(format!("{seed}: {failure}"));
         }
     }
 
-    /// The one command that repeats a seed.
-    fn again(&self, seed: u64) -> String {
+    /// The command that replays a seed.
+    fn replay_command(&self, seed: u64) -> String {
         let calm = if self.args.calm { " --calm" } else { "" };
         format!(
             "./x simulate --seed {seed} --fault-seconds {} --pause-ms-max {}{calm}",
@@ -223,13 +226,13 @@ impl Runner {
         }
         let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
         let mut child = child.map_err(|e| e.to_string())?;
-        let mut patience = Patience::new(child.id());
-        // The outcome is one line and fits into the pipe, so that waiting first cannot block the child.
+        let mut watchdog = Watchdog::new(child.id());
+        // The outcome is one line that fits in the pipe buffer, so waiting before reading cannot block the child.
         let status = loop {
             if let Some(status) = child.try_wait().map_err(|e| e.to_string())? {
                 break status;
             }
-            if let Some(why) = patience.exhausted() {
+            if let Some(why) = watchdog.expired() {
                 let _ = child.kill();
                 let _ = child.wait();
                 return Err(why);
@@ -239,30 +242,31 @@ impl Runner {
         let output = child.wait_with_output().map_err(|e| e.to_string())?;
         let text = String::from_utf8_lossy(&output.stdout);
         let last = text.lines().last().unwrap_or_default();
-        serde_json::from_str(last).map_err(|_| format!("it ended with {status} and said {last:?}"))
+        serde_json::from_str(last).map_err(|_| format!("the process exited with {status}; last line: {last:?}"))
     }
 
     fn report(&self) -> ExitCode {
-        let sum = self.sum.lock().expect("nobody panics with it");
+        let totals = self.totals.lock().expect("no thread panics while holding the lock");
         println!(
-            "{} seeds ({} of three regions), {} failed; {} of {} operations succeeded, {} faults; {:.2} simulated hours; {:.1} s of CPU, {:.2} a seed; {:.1} s",
-            sum.seeds,
-            sum.of_three_regions,
-            sum.failures.len(),
-            sum.succeeded,
-            sum.asked,
-            sum.faults,
-            sum.simulated_ms as f64 / 3.6e6,
-            sum.cpu_ms as f64 / 1e3,
-            sum.cpu_ms as f64 / 1e3 / sum.seeds.max(1) as f64,
+            "{} seeds ({} of three regions), {} failed; {} of {} operations succeeded, {} faults; \
+             {:.2} simulated hours; {:.1} s of CPU, {:.2} a seed; {:.1} s",
+            totals.seeds,
+            totals.of_three_regions,
+            totals.failures.len(),
+            totals.succeeded,
+            totals.asked,
+            totals.faults,
+            totals.simulated_ms as f64 / 3.6e6,
+            totals.cpu_ms as f64 / 1e3,
+            totals.cpu_ms as f64 / 1e3 / totals.seeds.max(1) as f64,
             self.began.elapsed().as_secs_f64(),
         );
-        for failure in &sum.failures {
+        for failure in &totals.failures {
             println!("FAILED {failure}");
         }
-        let kinds = missing("fault", plan::WORDS, &sum.kinds);
-        let marks = missing("mark", marks(), &sum.marks);
-        if sum.seeds >= ALL_FROM_SEEDS && !self.args.calm && !(kinds.is_empty() && marks.is_empty()) {
+        let kinds = missing("fault", plan::KIND_NAMES, &totals.kinds);
+        let marks = missing("mark", marks(), &totals.marks);
+        if totals.seeds >= ALL_FROM_SEEDS && !self.args.calm && !(kinds.is_empty() && marks.is_empty()) {
             println!("FAILED: marks that never fired: {marks:?}; faults that had no effect anywhere: {kinds:?}");
             return ExitCode::FAILURE;
         }
@@ -273,13 +277,13 @@ impl Runner {
     }
 }
 
-fn add(sum: &mut BTreeMap<String, u64>, more: &BTreeMap<String, u64>) {
+fn add(totals: &mut BTreeMap<String, u64>, more: &BTreeMap<String, u64>) {
     for (what, count) in more {
-        *sum.entry(what.clone()).or_default() += count;
+        *totals.entry(what.clone()).or_default() += count;
     }
 }
 
-/// Prints how often each was met, and returns those that never were.
+/// Prints each count, and returns the names whose count is zero.
 fn missing(
     what: &str,
     all: impl IntoIterator<Item = &'static str>,

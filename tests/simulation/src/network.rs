@@ -1,5 +1,5 @@
-//! The product's network seams over turmoil's connections, which count what is sent from whom to whom, and how much of it came
-//! late.
+//! Implements the node's network interface on turmoil, and counts the sent and late messages between each pair of
+//! hosts.
 
 use crate::time;
 use async_trait::async_trait;
@@ -21,46 +21,50 @@ use turmoil::net::{TcpListener, TcpStream};
 
 /// The port on which every node listens; each is a host of its own.
 pub const PORT: u16 = 7311;
-/// What takes so long from one region to another is late: longer than the way ever takes when nothing is wrong.
+/// A message between regions that takes this long is late; a healthy link is always faster.
 pub const LATE: Duration = Duration::from_millis(120);
 
-/// Messages from one host to another.
+/// Message counters for one direction between two hosts.
 #[derive(Default)]
-struct Way {
-    /// Sent, arrived or not.
+struct RouteCounters {
+    /// Messages sent, whether or not they arrived.
     sent: AtomicU64,
-    /// Arrived, and late. Counted between regions only.
+    /// Messages that arrived late. Counted only between regions.
     late: AtomicU64,
 }
 
-/// By sender and receiver. One simulation a process, so one map.
-static WAYS: Mutex<BTreeMap<(String, String), Arc<Way>>> = Mutex::new(BTreeMap::new());
+/// Keyed by sender and receiver. A static is enough because a process runs one simulation.
+static ROUTES: Mutex<BTreeMap<(String, String), Arc<RouteCounters>>> = Mutex::new(BTreeMap::new());
 
-/// What is on its way in one direction of a connection: the bytes sent by then, and when.
+/// The unread messages in one direction of a connection, each as its end offset and send time.
 #[derive(Default)]
-struct Underway {
+struct InFlight {
     sent_bytes: u64,
     messages: VecDeque<(u64, Duration)>,
     read_bytes: u64,
 }
 
-/// By the sender's and the receiver's address: the two ends of a connection know each other by nothing else.
-type Directions = BTreeMap<(SocketAddr, SocketAddr), Arc<Mutex<Underway>>>;
+/// Keyed by the sender's and the receiver's address, which is all that the two ends share.
+type Directions = BTreeMap<(SocketAddr, SocketAddr), Arc<Mutex<InFlight>>>;
 
-static UNDERWAY: Mutex<Directions> = Mutex::new(BTreeMap::new());
+static IN_FLIGHT: Mutex<Directions> = Mutex::new(BTreeMap::new());
 
-fn way(from: &str, to: &str) -> Arc<Way> {
-    WAYS.lock().entry((from.to_owned(), to.to_owned())).or_default().clone()
+fn route(from: &str, to: &str) -> Arc<RouteCounters> {
+    ROUTES
+        .lock()
+        .entry((from.to_owned(), to.to_owned()))
+        .or_default()
+        .clone()
 }
 
 /// How many messages one host has sent to the other, arrived or not.
 pub fn sent(from: &str, to: &str) -> u64 {
-    way(from, to).sent.load(Ordering::Relaxed)
+    route(from, to).sent.load(Ordering::Relaxed)
 }
 
 /// How many of them arrived [`LATE`].
 pub fn late(from: &str, to: &str) -> u64 {
-    way(from, to).late.load(Ordering::Relaxed)
+    route(from, to).late.load(Ordering::Relaxed)
 }
 
 /// Connects to simulated hosts, by `name:port`.
@@ -73,19 +77,19 @@ impl Dial for SimulatedDial {
         let to = address.split(':').next().unwrap_or_default().to_owned();
         let own = self.from.clone();
         Box::pin(async move {
-            way(&own, &to).sent.fetch_add(1, Ordering::Relaxed);
+            route(&own, &to).sent.fetch_add(1, Ordering::Relaxed);
             let stream = TcpStream::connect(address.as_str()).await?;
             Ok(Box::new(Counted::new(stream, &own, &to)?) as Box<dyn ByteStream>)
         })
     }
 }
 
-/// The way of one host to the others.
+/// The dialer of one host.
 pub fn dialer(from: &str) -> Dialer {
     Dialer::through(Arc::new(SimulatedDial { from: from.to_owned() }))
 }
 
-/// What a node is given.
+/// The network of a simulated node.
 #[derive(Clone, Debug)]
 pub struct SimulatedNetwork {
     name: String,
@@ -117,7 +121,7 @@ impl Network for SimulatedNetwork {
         Ok(Listener::Connections(accepted.boxed()))
     }
 
-    /// Nobody in a simulation reads pages.
+    /// Simulated nodes serve no HTTP.
     async fn listen_for_pages(&self, _address: SocketAddr) -> io::Result<Option<tokio::net::TcpListener>> {
         Ok(None)
     }
@@ -126,38 +130,38 @@ impl Network for SimulatedNetwork {
 /// A connection that counts its messages.
 struct Counted {
     stream: TcpStream,
-    out: Arc<Way>,
-    /// Only between regions: within one nobody asks how long messages take.
-    far: Option<Far>,
+    out: Arc<RouteCounters>,
+    /// Latency is tracked only between regions.
+    wan: Option<WanTracker>,
 }
 
 /// The two directions of a connection between regions.
-struct Far {
-    out: Arc<Mutex<Underway>>,
-    back: Arc<Mutex<Underway>>,
-    way_back: Arc<Way>,
+struct WanTracker {
+    out: Arc<Mutex<InFlight>>,
+    back: Arc<Mutex<InFlight>>,
+    route_back: Arc<RouteCounters>,
 }
 
 impl Counted {
     fn new(stream: TcpStream, own: &str, other: &str) -> io::Result<Counted> {
         let (here, there) = (stream.local_addr()?, stream.peer_addr()?);
-        let underway = |from, to| UNDERWAY.lock().entry((from, to)).or_default().clone();
-        let far = are_in_two_regions(own, other).then(|| Far {
-            out: underway(here, there),
-            back: underway(there, here),
-            way_back: way(other, own),
+        let in_flight = |from, to| IN_FLIGHT.lock().entry((from, to)).or_default().clone();
+        let wan = are_in_two_regions(own, other).then(|| WanTracker {
+            out: in_flight(here, there),
+            back: in_flight(there, here),
+            route_back: route(other, own),
         });
-        let out = way(own, other);
-        Ok(Counted { stream, out, far })
+        let out = route(own, other);
+        Ok(Counted { stream, out, wan })
     }
 }
 
-/// Nodes are called by the first letter of their region and a number; clients have longer names, and ask their own region.
+/// A node's name is its region's initial and a digit. Clients have longer names and stay within their region.
 fn are_in_two_regions(a: &str, b: &str) -> bool {
     a.len() == 2 && b.len() == 2 && a[..1] != b[..1]
 }
 
-impl Far {
+impl WanTracker {
     fn wrote(&self, bytes: usize, now: Duration) {
         let mut out = self.out.lock();
         out.sent_bytes += bytes as u64;
@@ -165,7 +169,7 @@ impl Far {
         out.messages.push_back(message);
     }
 
-    /// A message is there when its last byte is.
+    /// A message has arrived when its last byte is read.
     fn read(&self, bytes: usize, now: Duration) {
         let mut back = self.back.lock();
         back.read_bytes += bytes as u64;
@@ -174,7 +178,7 @@ impl Far {
         {
             back.messages.pop_front();
             let late = now.saturating_sub(sent) >= LATE;
-            self.way_back.late.fetch_add(u64::from(late), Ordering::Relaxed);
+            self.route_back.late.fetch_add(u64::from(late), Ordering::Relaxed);
         }
     }
 }
@@ -183,10 +187,10 @@ impl AsyncRead for Counted {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
-        if let Some(far) = &self.far
+        if let Some(wan) = &self.wan
             && buf.filled().len() > before
         {
-            far.read(buf.filled().len() - before, time::elapsed());
+            wan.read(buf.filled().len() - before, time::elapsed());
         }
         read
     }
@@ -197,8 +201,8 @@ impl AsyncWrite for Counted {
         let written = Pin::new(&mut self.stream).poll_write(cx, buf);
         if let Poll::Ready(Ok(bytes)) = &written {
             self.out.sent.fetch_add(1, Ordering::Relaxed);
-            if let Some(far) = &self.far {
-                far.wrote(*bytes, time::elapsed());
+            if let Some(wan) = &self.wan {
+                wan.wrote(*bytes, time::elapsed());
             }
         }
         written
@@ -219,24 +223,24 @@ mod tests {
 
     #[test]
     fn a_message_is_late_by_its_last_byte() {
-        let underway = Arc::new(Mutex::new(Underway::default()));
-        let far = Far {
-            out: underway.clone(),
-            back: underway.clone(),
-            way_back: Arc::default(),
+        let in_flight = Arc::new(Mutex::new(InFlight::default()));
+        let wan = WanTracker {
+            out: in_flight.clone(),
+            back: in_flight.clone(),
+            route_back: Arc::default(),
         };
-        let late = || far.way_back.late.load(Ordering::Relaxed);
-        far.wrote(10, Duration::ZERO);
-        far.wrote(5, LATE);
-        far.read(9, LATE / 2);
-        far.read(1, LATE);
-        assert_eq!((late(), underway.lock().messages.len()), (1, 1));
-        far.read(5, LATE + LATE / 2);
-        assert_eq!((late(), underway.lock().messages.len()), (1, 0));
+        let late = || wan.route_back.late.load(Ordering::Relaxed);
+        wan.wrote(10, Duration::ZERO);
+        wan.wrote(5, LATE);
+        wan.read(9, LATE / 2);
+        wan.read(1, LATE);
+        assert_eq!((late(), in_flight.lock().messages.len()), (1, 1));
+        wan.read(5, LATE + LATE / 2);
+        assert_eq!((late(), in_flight.lock().messages.len()), (1, 0));
     }
 
     #[test]
-    fn regions_are_told_by_the_names_of_their_nodes() {
+    fn node_names_identify_regions() {
         assert!(are_in_two_regions("e1", "w1"));
         assert!(!are_in_two_regions("e1", "e2") && !are_in_two_regions("e1", "clients-west"));
     }

@@ -1,10 +1,10 @@
-//! Panics anywhere in the process fail the run, also those that some library swallows.
+//! Records panics anywhere in the process, so that one that a library catches still fails the run.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 static ANY: AtomicBool = AtomicBool::new(false);
 
-/// Notes panics from now on, and prints them as before.
+/// Installs a hook that records panics and then prints them as usual.
 pub fn watch() {
     let before = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
@@ -13,7 +13,7 @@ pub fn watch() {
     }));
 }
 
-/// True if there was one.
+/// Whether any thread has panicked.
 pub fn any() -> bool {
     ANY.load(Ordering::Relaxed)
 }

@@ -1,10 +1,9 @@
-//! Which faults a run has: derived from the seed, overlapping, each with something that would show that it happened.
+//! Derives a run's overlapping faults from its seed.
 //!
-//! A plan says from when on and how long at least. What it hits may be down or idle at that moment for reasons that no plan
-//! foresees (no leader, a peer that nobody dials for seconds), so `faults` begins when the target is there and ends when the
-//! effect was seen.
+//! A plan gives each fault's earliest start and minimum duration. The target may be down or idle at that time, so
+//! `faults` delays the start until it is up and the end until an effect has been observed.
 
-use crate::chance;
+use crate::rng;
 use crate::site::{self, NODES, REGIONS, name, names, region_of};
 use crate::workload::clients;
 use rand::Rng;
@@ -12,57 +11,56 @@ use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// What is done.
+/// The kind of a fault, with its target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// The process is killed, half of the time with the power; it comes back at the end.
+    /// Kills the process, with a power loss half of the time, and restarts it at the end.
     Crash(String),
-    /// All of a region at once.
+    /// Cuts the power of all nodes of a region.
     CrashRegion(usize),
-    /// What the two send to each other is dropped.
+    /// Drops the messages between two nodes.
     Cut(String, String),
-    /// What the first sends to the second is dropped; not the other way.
+    /// Drops the messages from the first node to the second.
     CutOneWay(String, String),
-    /// What the two send to each other waits until the end.
+    /// Delays the messages between two nodes until the fault ends.
     Hold(String, String),
-    /// What the node says to clients is lost; it hears them, and does what they ask.
-    LostAnswers(String),
-    /// The node cannot reach the others of its region, nor they it; clients can.
+    /// Drops the node's responses to clients; it still executes their requests.
+    LostResponses(String),
+    /// Partitions the node from the rest of its region, but not from clients.
     Isolate(String),
-    /// The two regions cannot reach each other.
+    /// Partitions two regions.
     CutWan(usize, usize),
-    /// What the first region sends to the second is dropped, not the other way: data arrives and its acknowledgements are lost,
-    /// or requests are lost on a way that looks healthy from the other end.
+    /// Drops the messages from the first region to the second, so either data or acknowledgements are lost.
     CutWanOneWay(usize, usize),
-    /// What the two regions send to each other waits until the end.
+    /// Delays the messages between two regions until the fault ends.
     HoldWan(usize, usize),
-    /// What the two regions send to each other takes at least so many milliseconds, and up to half as long again.
+    /// Sets the latency between two regions to 1 to 1.5 times this many milliseconds.
     SlowWan(usize, usize, u64),
-    /// A wall clock is wrong by so many milliseconds.
+    /// Offsets a wall clock by this many milliseconds.
     ClockOffset(String, i64),
     /// Syncs take a hundred times as long.
     SlowDisk(String),
-    /// The disk is full: first for the tablets, which write in large pieces, then for the log.
+    /// Fills the disk, first for the tablets and then for the log.
     FullDisk(String),
     /// The disk fails a write or a sync with EIO, of the log or of a tablet: see [`Failing`].
     FailedSync(String),
-    /// The process is killed, and when it comes back the disk fails one read of its log: it must reject to start, and lose
-    /// nothing. The next start finds everything.
+    /// Restarts the node and fails one read of its log. That start must fail without losing data, and the next must
+    /// succeed.
     FailedRead(String),
-    /// The process is killed and a bit of its log flips: it must reject to start, for ever.
+    /// Kills the node and flips a bit in its log. The node must never start again.
     FlippedBit(String),
 }
 
-/// What [`Kind::FailedSync`] means. Not a part of the kind, because everybody else is told the same by all of them: the node has
-/// every reason to complain.
+/// The operation that [`Kind::FailedSync`] fails. It is separate from the kind because all variants allow the same
+/// error logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failing {
-    /// The next sync of the log. The node takes no more writes; it is restarted at the end.
+    /// The next sync of the log. The node accepts no more writes until it is restarted at the end of the fault.
     Sync,
-    /// The next write of the log. The same.
+    /// The next write of the log, with the same consequence.
     Write,
-    /// The sync of the log's directory when a segment has been removed, and all further ones until the end, when the node is
-    /// restarted: the segment may be back. Where none is removed in time, a sync of the log.
+    /// Every sync of the log directory after a segment removal, so the segment may reappear after the restart. Falls
+    /// back to a log sync if no segment is removed in time.
     Directory,
     /// A write of a tablet's engine. The node opens the tablet again by itself.
     Tablet,
@@ -73,24 +71,24 @@ pub enum Failing {
 pub struct Planned {
     /// `f3 crash e2`.
     pub id: String,
-    /// What.
+    /// The fault and its target.
     pub kind: Kind,
     /// What fails, if it is a failed sync.
     pub failing: Failing,
-    /// After the begin of the faults, at the earliest.
+    /// The earliest start, relative to the start of the plan.
     pub from: Duration,
-    /// When it is undone, at the earliest.
+    /// The earliest end.
     pub until: Duration,
 }
 
-/// All words for kinds. Enough seeds have met each of them.
-pub const WORDS: [&str; 17] = [
+/// The names of all kinds. A large batch of seeds must cover each.
+pub const KIND_NAMES: [&str; 17] = [
     "crash",
     "crash-region",
     "cut",
     "cut-one-way",
     "hold",
-    "lost-answers",
+    "lost-responses",
     "isolate",
     "cut-wan",
     "cut-wan-one-way",
@@ -105,15 +103,15 @@ pub const WORDS: [&str; 17] = [
 ];
 
 impl Kind {
-    /// One word for it.
-    pub fn word(&self) -> &'static str {
+    /// The kind's name.
+    pub fn name(&self) -> &'static str {
         match self {
             Kind::Crash(_) => "crash",
             Kind::CrashRegion(_) => "crash-region",
             Kind::Cut(..) => "cut",
             Kind::CutOneWay(..) => "cut-one-way",
             Kind::Hold(..) => "hold",
-            Kind::LostAnswers(_) => "lost-answers",
+            Kind::LostResponses(_) => "lost-responses",
             Kind::Isolate(_) => "isolate",
             Kind::CutWan(..) => "cut-wan",
             Kind::CutWanOneWay(..) => "cut-wan-one-way",
@@ -128,11 +126,11 @@ impl Kind {
         }
     }
 
-    /// On whom.
+    /// The target's name.
     pub fn target(&self) -> String {
         match self {
             Kind::Crash(site)
-            | Kind::LostAnswers(site)
+            | Kind::LostResponses(site)
             | Kind::Isolate(site)
             | Kind::ClockOffset(site, _)
             | Kind::SlowDisk(site)
@@ -150,8 +148,8 @@ impl Kind {
         }
     }
 
-    /// The sites that it is about: they must be up, so that its effect can be seen. Between regions there is always somebody who
-    /// wants to send.
+    /// The nodes that must be up for the effect to be observable. Faults between regions need none, because some node
+    /// always sends.
     pub fn needs(&self) -> Vec<String> {
         match self {
             Kind::Cut(a, b) | Kind::Hold(a, b) | Kind::CutOneWay(a, b) => vec![a.clone(), b.clone()],
@@ -161,11 +159,11 @@ impl Kind {
         }
     }
 
-    /// The ways, each from one host to another, on which something else happens to messages than usual.
-    pub fn ways(&self) -> Vec<(String, String)> {
-        let both = |ways: Vec<(String, String)>| {
-            let back: Vec<_> = ways.iter().map(|(from, to)| (to.clone(), from.clone())).collect();
-            [ways, back].concat()
+    /// The affected directions, as (sender, receiver).
+    pub fn routes(&self) -> Vec<(String, String)> {
+        let both = |routes: Vec<(String, String)>| {
+            let back: Vec<_> = routes.iter().map(|(from, to)| (to.clone(), from.clone())).collect();
+            [routes, back].concat()
         };
         let between = |a: usize, b: usize| -> Vec<(String, String)> {
             names(a)
@@ -179,20 +177,20 @@ impl Kind {
                 let others = names(region_of(site)).filter(|other| other != site);
                 both(others.map(|other| (site.clone(), other)).collect())
             }
-            Kind::LostAnswers(site) => vec![(site.clone(), clients(region_of(site)))],
+            Kind::LostResponses(site) => vec![(site.clone(), clients(region_of(site)))],
             Kind::CutWan(a, b) | Kind::HoldWan(a, b) | Kind::SlowWan(a, b, _) => both(between(*a, *b)),
             Kind::CutWanOneWay(a, b) => between(*a, *b),
             _ => Vec::new(),
         }
     }
 
-    /// The same as pairs of hosts, in either direction: what one fault does to a pair would hide what another does.
+    /// The affected pairs of hosts. Two faults on one pair would mask each other.
     pub fn pairs(&self) -> BTreeSet<(String, String)> {
         let ordered = |(a, b): (String, String)| if a < b { (a, b) } else { (b, a) };
-        self.ways().into_iter().map(ordered).collect()
+        self.routes().into_iter().map(ordered).collect()
     }
 
-    /// From when on its sites are as before.
+    /// When the target nodes have recovered.
     fn is_over(&self, until: Duration) -> Duration {
         match self {
             // Its node never comes back.
@@ -201,7 +199,7 @@ impl Kind {
         }
     }
 
-    /// True if the sites are down, or not themselves, meanwhile.
+    /// Whether the target nodes are down or degraded during the fault.
     fn is_exclusive(&self) -> bool {
         matches!(
             self,
@@ -214,7 +212,7 @@ impl Kind {
         )
     }
 
-    /// How long it lasts at least, milliseconds.
+    /// The range of the planned duration, in milliseconds.
     fn lasts(&self) -> std::ops::Range<u64> {
         match self {
             Kind::Crash(_) | Kind::CrashRegion(_) | Kind::FlippedBit(_) => 200..5_000,
@@ -224,22 +222,22 @@ impl Kind {
                 700..7_000
             }
             Kind::Hold(..) | Kind::HoldWan(..) => 700..4_000,
-            Kind::LostAnswers(_) => 700..3_000,
+            Kind::LostResponses(_) => 700..3_000,
             Kind::ClockOffset(..) | Kind::SlowWan(..) => 1_000..8_000,
             Kind::SlowDisk(_) | Kind::FullDisk(_) => 1_000..4_000,
         }
     }
 }
 
-/// What a node needs to be itself again after something that took it down.
+/// The time a node needs to recover after a fault.
 const MARGIN: Duration = Duration::from_millis(1_500);
 
-/// A plan for so long.
+/// Derives a plan of the given length.
 pub fn plan(seed: u64, lasting: Duration) -> Vec<Planned> {
-    let mut rng = chance::stream(seed, "plan");
+    let mut rng = rng::stream(seed, "plan");
     let wanted = rng.random_range(4..=10);
     let mut plan: Vec<Planned> = Vec::new();
-    // Bounded: what does not fit between the others is not tried for ever.
+    // Limits the attempts to fit another fault between the existing ones.
     for _ in 0..wanted * 4 {
         if plan.len() >= wanted {
             break;
@@ -251,7 +249,7 @@ pub fn plan(seed: u64, lasting: Duration) -> Vec<Planned> {
         if until < from + Duration::from_millis(200) || !fits(&plan, &kind, from, until) {
             continue;
         }
-        let id = format!("f{} {} {}", plan.len() + 1, kind.word(), kind.target());
+        let id = format!("f{} {} {}", plan.len() + 1, kind.name(), kind.target());
         plan.push(Planned {
             id,
             kind,
@@ -264,7 +262,7 @@ pub fn plan(seed: u64, lasting: Duration) -> Vec<Planned> {
     plan
 }
 
-/// By how much the plan's clocks are wrong at most.
+/// The largest clock offset in the plan.
 pub fn greatest_offset(plan: &[Planned]) -> Duration {
     let offsets = plan.iter().filter_map(|planned| match planned.kind {
         Kind::ClockOffset(_, ms) => Some(ms.unsigned_abs()),
@@ -273,7 +271,7 @@ pub fn greatest_offset(plan: &[Planned]) -> Duration {
     Duration::from_millis(offsets.max().unwrap_or(0))
 }
 
-/// By how much they are ahead at most.
+/// The largest forward clock offset in the plan.
 pub fn greatest_lead(plan: &[Planned]) -> Duration {
     let leads = plan.iter().filter_map(|planned| match planned.kind {
         Kind::ClockOffset(_, ms) => u64::try_from(ms).ok(),
@@ -282,29 +280,30 @@ pub fn greatest_lead(plan: &[Planned]) -> Duration {
     Duration::from_millis(leads.max().unwrap_or(0))
 }
 
-/// A fault whose target is down anyway would have no effect of its own, nor one of two on the same link; and with a node less for
-/// good nobody can tell whose clock is wrong.
+/// Whether the fault can be added. It must not be masked by another fault on the same node or link, and a clock fault
+/// needs all three nodes to identify the wrong clock.
 fn fits(plan: &[Planned], kind: &Kind, from: Duration, until: Duration) -> bool {
     let (needs, pairs) = (kind.needs(), kind.pairs());
     plan.iter().all(|other| {
         let apart = other.kind.is_over(other.until) < from || kind.is_over(until) < other.from;
         let together = other.kind.needs().iter().any(|site| needs.contains(site));
-        let one_by_one = other.kind.is_exclusive() || kind.is_exclusive() || other.kind.word() == kind.word();
+        let one_by_one = other.kind.is_exclusive() || kind.is_exclusive() || other.kind.name() == kind.name();
         let same_link = !pairs.is_disjoint(&other.kind.pairs());
-        !is_untold(&other.kind, kind)
-            && !is_untold(kind, &other.kind)
+        !hides_wrong_clock(&other.kind, kind)
+            && !hides_wrong_clock(kind, &other.kind)
             && (apart || !(together && one_by_one || same_link))
     })
 }
 
-fn is_untold(clock: &Kind, damage: &Kind) -> bool {
+fn hides_wrong_clock(clock: &Kind, damage: &Kind) -> bool {
     match (clock, damage) {
         (Kind::ClockOffset(site, _), Kind::FlippedBit(damaged)) => region_of(site) == region_of(damaged),
         _ => false,
     }
 }
 
-/// What a failed sync may be. Syncs of the log more often than the others: who trusts a second try loses writes, and not each time.
+/// The variants of a failed sync. Log syncs are more frequent, because trusting a retried sync only sometimes loses
+/// writes.
 const FAILING: [Failing; 5] = [
     Failing::Sync,
     Failing::Sync,
@@ -313,8 +312,8 @@ const FAILING: [Failing; 5] = [
     Failing::Tablet,
 ];
 
-/// By how much clocks are wrong, milliseconds. The smaller ones a region allows (R8): the node goes on. The others are beyond that
-/// also where clocks are skewed anyway: it must give no stamps.
+/// Clock offsets in milliseconds. The small ones are within the maximum offset (R8); the others exceed it even with
+/// background skew.
 const OFFSETS_MS: [i64; 7] = [-3_600_000, -2_000, -100, 100, 600, 5_000, 60_000];
 
 fn kind(rng: &mut ChaCha8Rng, regions: usize, plan: &[Planned]) -> Kind {
@@ -342,10 +341,10 @@ fn kind(rng: &mut ChaCha8Rng, regions: usize, plan: &[Planned]) -> Kind {
         99..104 => Kind::FullDisk(here),
         104..113 => Kind::FailedSync(here),
         113..118 => Kind::FailedRead(here),
-        // One node of the run at most: a region needs its quorum back.
+        // At most one node per run, so that every region regains its quorum.
         118..124 if flipped => Kind::Crash(here),
         118..124 => Kind::FlippedBit(here),
-        _ => Kind::LostAnswers(here),
+        _ => Kind::LostResponses(here),
     }
 }
 
@@ -362,10 +361,10 @@ mod tests {
         for seed in 0..200 {
             let plan = plan(seed, LASTING);
             assert!(plan.len() >= 3, "seed {seed}: {plan:?}");
-            words.extend(plan.iter().map(|planned| planned.kind.word()));
+            words.extend(plan.iter().map(|planned| planned.kind.name()));
             assert!(plan.iter().all(|planned| planned.until <= LASTING));
         }
-        assert_eq!(words, BTreeSet::from(WORDS));
+        assert_eq!(words, BTreeSet::from(KIND_NAMES));
     }
 
     #[test]
@@ -389,14 +388,14 @@ mod tests {
     }
 
     #[test]
-    fn a_way_has_a_direction_and_a_pair_has_none() {
+    fn routes_are_directed_and_pairs_are_not() {
         let (there, back) = (Kind::CutWanOneWay(0, 1), Kind::CutWanOneWay(1, 0));
-        assert_eq!(there.ways().len(), 9);
-        assert!(there.ways().contains(&("e1".into(), "w3".into())));
-        assert!(!there.ways().contains(&("w3".into(), "e1".into())));
+        assert_eq!(there.routes().len(), 9);
+        assert!(there.routes().contains(&("e1".into(), "w3".into())));
+        assert!(!there.routes().contains(&("w3".into(), "e1".into())));
         assert_eq!(there.pairs(), back.pairs());
-        assert_eq!(Kind::CutWan(0, 1).ways().len(), 18);
+        assert_eq!(Kind::CutWan(0, 1).routes().len(), 18);
         assert_eq!(Kind::Isolate("e2".into()).pairs().len(), 2);
-        assert!(Kind::Crash("e2".into()).ways().is_empty());
+        assert!(Kind::Crash("e2".into()).routes().is_empty());
     }
 }

@@ -1,12 +1,12 @@
-//! One run: setup, faults, heal, liveness, audit. The driver steps the world, applies the plan and looks at the invariants.
+//! Drives one run through setup, faults, heal, liveness check and audit, checking the invariants between steps.
 
 use crate::control::{Control, Stage};
-use crate::faults::{Faults, PATIENCE};
+use crate::faults::{EFFECT_TIMEOUT, Faults};
 use crate::invariants::Invariants;
 use crate::plan::{self, Planned};
 use crate::site::{self, NODES, REGIONS, Shape, Site};
 use crate::trace::Trace;
-use crate::{audit, chance, judge, lag, rivals, workload};
+use crate::{audit, conflicts, lag, rng, verify, workload};
 use anyhow::{Context, Result, anyhow, ensure};
 use parking_lot::Mutex;
 use rand::Rng;
@@ -23,43 +23,43 @@ use tidemark_checkers::plan::CONFLICT_SEEN;
 use tidemark_runtime::CoverageMark;
 use turmoil::Sim;
 
-/// Simulated time that hosts run in one go; messages arrive at its multiples.
+/// Simulated time per step. Messages arrive at multiples of it.
 pub(crate) const TICK: Duration = Duration::from_millis(2);
-/// Steps between two looks at the invariants.
-const LOOK_EVERY: u64 = 10;
-/// How long the world may take to begin.
+/// Steps between invariant checks.
+const CHECK_INTERVAL: u64 = 10;
+/// Timeout of the setup.
 const SETUP_LIMIT: Duration = Duration::from_secs(60);
-/// After the heal each region serves within this. Broken connections are noticed within five seconds, then leaders are
-/// elected, then clients find them.
+/// Each region must serve requests within this time after the heal. It covers detecting broken connections (five
+/// seconds), elections and leader discovery.
 pub(crate) const SERVE_LIMIT: Duration = Duration::from_secs(30);
-/// How long clients go on after the heal, and after the first promise of a region, at least.
+/// The minimum time that clients keep running after the heal and after the first watermark that covers their writes.
 const CALM: Duration = Duration::from_secs(2);
-/// Regions are equal and everything acknowledged is shown within this after the clients have stopped.
+/// The regions must converge within this time after the clients stop.
 pub(crate) const AUDIT_LIMIT: Duration = Duration::from_secs(90);
 
-/// What is asked for.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The seed.
     pub seed: u64,
-    /// How long faults come and go.
+    /// How long faults are injected.
     pub faults: Duration,
-    /// How long clients pause between two operations at most, milliseconds.
+    /// A client's longest pause between operations, in milliseconds.
     pub pause_ms_max: u64,
-    /// Without faults, for measuring and for the first look at a problem.
+    /// Disables faults, for measurements and debugging.
     pub calm: bool,
     /// Where the history goes.
     pub history: Option<PathBuf>,
 }
 
-/// What a run says of itself.
+/// The result of a run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Outcome {
     /// The seed.
     pub seed: u64,
     /// How many regions it has.
     pub regions: usize,
-    /// What is wrong; empty = nothing.
+    /// The failure message, or empty if the run passed.
     pub failure: String,
     /// The trace's hash.
     pub trace: String,
@@ -69,16 +69,16 @@ pub struct Outcome {
     pub asked: u64,
     /// Those that succeeded.
     pub succeeded: u64,
-    /// Faults, with what showed their effect.
+    /// The faults and their observed effects.
     pub faults: Vec<String>,
-    /// How often each kind of fault had one.
+    /// The number of faults of each kind that had an effect.
     pub kinds: BTreeMap<String, u64>,
-    /// Marks that fired, with how often: those of the product, and that of conflicts, which the history has.
+    /// The count of each coverage mark that was hit, including conflicts found in the history.
     pub marks: BTreeMap<String, u64>,
-    /// Looks at the invariants, by invariant, with what was compared.
-    pub looked_at: BTreeMap<String, u64>,
-    /// What the checkers looked at.
-    pub judged: BTreeMap<String, u64>,
+    /// The number of comparisons of each invariant.
+    pub invariant_counts: BTreeMap<String, u64>,
+    /// The checkers' counters.
+    pub checker_counts: BTreeMap<String, u64>,
     /// Simulated milliseconds.
     pub simulated_ms: u64,
     /// From the heal until each region served again, simulated milliseconds.
@@ -89,12 +89,12 @@ pub struct Outcome {
     pub cpu_ms: u64,
 }
 
-/// Names of all marks that a large enough batch of seeds must have.
+/// The coverage marks that a large batch of seeds must hit.
 pub fn marks() -> impl Iterator<Item = &'static str> {
     CoverageMark::ALL.iter().map(|mark| mark.name()).chain([CONFLICT_SEEN])
 }
 
-/// The history while it is made.
+/// The in-memory buffer of the history.
 #[derive(Clone, Default)]
 struct Buffer(Arc<Mutex<Vec<u8>>>);
 
@@ -138,9 +138,9 @@ pub fn run(options: &Options) -> Outcome {
         }
     }
     if driven.is_ok() {
-        let closed = judge::close(&control);
+        let closed = verify::close(&control);
         let history = buffer.0.lock().clone();
-        driven = closed.and_then(|()| judge::judge(&shape, &plan, &history, &control, &mut outcome));
+        driven = closed.and_then(|()| verify::verify(&shape, &plan, &history, &control, &mut outcome));
     }
     let (hash, events) = trace.sum();
     (outcome.trace, outcome.events) = (format!("{hash:016x}"), events);
@@ -155,9 +155,9 @@ pub fn run(options: &Options) -> Outcome {
     outcome
 }
 
-/// A world of hosts that are not running yet, and their links.
-fn world<'a>(shape: &Shape, sites: &[Arc<Site>]) -> Sim<'a> {
-    let mut rng = chance::stream(shape.seed, "world");
+/// Creates the turmoil simulation with its node hosts and links.
+fn build_simulation<'a>(shape: &Shape, sites: &[Arc<Site>]) -> Sim<'a> {
+    let mut rng = rng::stream(shape.seed, "world");
     let mut sim = turmoil::Builder::new()
         .rng_seed(rng.random())
         .epoch(std::time::UNIX_EPOCH + Duration::from_secs(crate::time::EPOCH_SECONDS))
@@ -181,30 +181,30 @@ fn world<'a>(shape: &Shape, sites: &[Arc<Site>]) -> Sim<'a> {
     sim
 }
 
-/// A part of what a host does.
-type Part = Pin<Box<dyn Future<Output = turmoil::Result>>>;
+/// A task of a host.
+type Task = Pin<Box<dyn Future<Output = turmoil::Result>>>;
 
-/// Several parts in one host, each a task of its own: the world walks all hosts and all links between them in every step, so
-/// that hosts cost more than what they do. The first error ends the host, and with it the run.
-async fn together(parts: Vec<Part>) -> turmoil::Result {
-    let tasks = parts.into_iter().map(tokio::task::spawn_local);
+/// Runs several tasks on one host, because turmoil's cost per step grows with the number of hosts and links. The first
+/// error fails the run.
+async fn join_tasks(tasks: Vec<Task>) -> turmoil::Result {
+    let tasks = tasks.into_iter().map(tokio::task::spawn_local);
     futures::future::try_join_all(tasks.map(async |task| task.await?)).await?;
     Ok(())
 }
 
-/// Everybody who asks a region.
-fn clients(options: &Options, region: usize, regions: usize, control: &Control) -> Vec<Part> {
+/// The client tasks of a region.
+fn clients(options: &Options, region: usize, regions: usize, control: &Control) -> Vec<Task> {
     let (seed, pause_ms_max) = (options.seed, options.pause_ms_max);
     let workers =
         (0..workload::CLIENTS).map(|number| workload::run(seed, region, number, pause_ms_max, control.clone()));
-    let mut parts: Vec<Part> = workers.map(|worker| Box::pin(worker) as Part).collect();
-    parts.push(Box::pin(rivals::run(seed, region, regions, control.clone())));
-    parts.push(Box::pin(lag::listen(region, control.clone())));
-    parts
+    let mut tasks: Vec<Task> = workers.map(|worker| Box::pin(worker) as Task).collect();
+    tasks.push(Box::pin(conflicts::run(seed, region, regions, control.clone())));
+    tasks.push(Box::pin(lag::listen(region, control.clone())));
+    tasks
 }
 
-/// What is done once: the tables, a change of them, and the audit.
-async fn once(seed: u64, regions: usize, control: Control, sites: Vec<Arc<Site>>) -> turmoil::Result {
+/// The administrative tasks: setup, the schema change and the audit.
+async fn admin_tasks(seed: u64, regions: usize, control: Control, sites: Vec<Arc<Site>>) -> turmoil::Result {
     audit::setup(regions, control.clone()).await?;
     let end = control.clone();
     let audit = async move {
@@ -212,14 +212,13 @@ async fn once(seed: u64, regions: usize, control: Control, sites: Vec<Arc<Site>>
         audit::audit(regions, end, sites).await
     };
     let schema = audit::change_schema(seed, regions, control);
-    together(vec![Box::pin(schema), Box::pin(audit)]).await
+    join_tasks(vec![Box::pin(schema), Box::pin(audit)]).await
 }
 
 fn drive(options: &Options, shape: &Shape, plan: &[Planned], control: &Control, outcome: &mut Outcome) -> Result<()> {
     let (seed, regions) = (options.seed, shape.regions);
-    // The rest of the name comes from the run's own chance, the same in each process. If the name were taken, another would be drawn,
-    // and what comes after it would be another run: so the process is part of it. And it must stand in no path that a node sees: from
-    // here on paths are relative.
+    // The random part of the directory name is the same in every process. The PID prevents collisions, which would draw
+    // another name and change the run. Nodes use relative paths so that they never see the PID.
     let root = tempfile::Builder::new()
         .prefix(&format!("tidemark-simulation-{}-", std::process::id()))
         .tempdir_in(files())?;
@@ -236,11 +235,11 @@ fn drive(options: &Options, shape: &Shape, plan: &[Planned], control: &Control, 
         tables: audit::tables(regions),
         command: format!("./x simulate --seed {seed}"),
     }));
-    let mut sim = world(shape, &sites);
-    sim.client("once", once(seed, regions, control.clone(), sites.clone()));
+    let mut sim = build_simulation(shape, &sites);
+    sim.client("once", admin_tasks(seed, regions, control.clone(), sites.clone()));
     for region in 0..regions {
-        let parts = clients(options, region, regions, control);
-        sim.client(workload::clients(region), together(parts));
+        let tasks = clients(options, region, regions, control);
+        sim.client(workload::clients(region), join_tasks(tasks));
     }
     let mut driver = Driver {
         sim,
@@ -252,15 +251,15 @@ fn drive(options: &Options, shape: &Shape, plan: &[Planned], control: &Control, 
         steps: 0,
     };
     let driven = driver.all(options, outcome);
-    outcome.looked_at = driver.invariants.counts();
+    outcome.invariant_counts = driver.invariants.counts();
     outcome.faults = driver.faults.report(&control.recorder);
     outcome.kinds = driver.faults.kinds();
     driven?;
     check_effects(plan, &driver.faults)
 }
 
-/// Where the few real files go (the catalog's, the identity's): into memory where the machine offers that. They lose nothing
-/// in a crash, and what their syncs cost a disk proves nothing.
+/// The directory for the few real files (catalog and identity). It is in memory if possible, because crashes do not
+/// affect these files and real syncs would only cost time.
 fn files() -> PathBuf {
     let memory = Path::new("/dev/shm");
     match memory.is_dir() {
@@ -297,23 +296,23 @@ impl Driver<'_> {
         let control = self.control;
         self.until(SETUP_LIMIT, "the regions to begin", |_| control.stage() >= Stage::Begin)?;
         self.faults.begin(self.sim.elapsed());
-        self.go_on(options.faults, |_| false)?;
-        // What has not been seen yet is waited for; what is not seen by then fails the run in the end.
-        self.go_on(2 * PATIENCE, |driver| driver.faults.all_done())?;
+        self.run_for(options.faults, |_| false)?;
+        // Wait for faults whose effect has not been observed yet; `check_effects` fails the run if it never is.
+        self.run_for(2 * EFFECT_TIMEOUT, |driver| driver.faults.all_done())?;
         self.faults.heal(&mut self.sim);
         control.enter(Stage::Healed);
         let healed = self.sim.elapsed();
         self.until(
             SERVE_LIMIT,
-            "each region to read and write each table after the heal, and to fail nobody",
+            "each region to serve reads and writes of each table without errors after the heal",
             |driver| {
                 (0..driver.regions)
                     .all(|region| control.serves(region, &[workload::SHARED, &workload::own_table(region)]))
             },
         )?;
         outcome.served_again_ms = (self.sim.elapsed() - healed).as_millis() as u64;
-        // Where regions were apart from the first moment, clients that stopped now would have put no promise to the test (O7).
-        self.go_on(SERVE_LIMIT, |driver| {
+        // If the regions were partitioned from the start, no watermark has covered a client write yet (O7).
+        self.run_for(SERVE_LIMIT, |driver| {
             let since = control.promised_at().map(|promised| promised.max(healed));
             since.is_some_and(|since| driver.sim.elapsed() >= since + CALM)
         })?;
@@ -321,10 +320,10 @@ impl Driver<'_> {
         let quiet = self.sim.elapsed();
         self.until(AUDIT_LIMIT, "the audit", |_| control.stage() == Stage::End)?;
         outcome.audited_ms = (self.sim.elapsed() - quiet).as_millis() as u64;
-        self.invariants.look_at_the_end()
+        self.invariants.final_check()
     }
 
-    fn go_on(&mut self, at_most: Duration, enough: impl Fn(&Self) -> bool) -> Result<()> {
+    fn run_for(&mut self, at_most: Duration, enough: impl Fn(&Self) -> bool) -> Result<()> {
         let until = self.sim.elapsed() + at_most;
         while self.sim.elapsed() < until && !enough(self) {
             self.step()?;
@@ -345,23 +344,23 @@ impl Driver<'_> {
     fn step(&mut self) -> Result<()> {
         self.steps += 1;
         let now = self.sim.elapsed();
-        let world = std::cell::RefCell::new(&mut self.sim);
-        crate::time::step(|| world.borrow_mut().step(), || world.borrow().elapsed())
+        let sim = std::cell::RefCell::new(&mut self.sim);
+        crate::time::step(|| sim.borrow_mut().step(), || sim.borrow().elapsed())
             .map_err(|error| anyhow!("{error}"))
             .with_context(|| format!("at {now:?}"))?;
         self.faults.step(&mut self.sim);
-        if self.steps.is_multiple_of(LOOK_EVERY) {
+        if self.steps.is_multiple_of(CHECK_INTERVAL) {
             for site in &self.sites {
                 if let Some(why) = site.rejected() {
                     ensure!(
-                        self.faults.may_reject(&site.name),
+                        self.faults.may_fail_to_start(&site.name),
                         "{} does not start: {why}",
                         site.name
                     );
                 }
             }
             self.invariants
-                .look(self.steps / LOOK_EVERY)
+                .check(self.steps / CHECK_INTERVAL)
                 .with_context(|| format!("at {now:?}"))?;
         }
         ensure!(

@@ -1,9 +1,9 @@
-//! A node of the simulation: what outlives its process, and a look into the process while it lives.
+//! A simulated node: its persistent state, its process lifecycle, and access to the running process for the invariants.
 
-use crate::chance;
 use crate::disk::SimulatedDisk;
 use crate::logs;
 use crate::network::{PORT, SimulatedNetwork};
+use crate::rng;
 use crate::storage::{SimulatedEngines, SimulatedStorage};
 use crate::time::SiteClock;
 use crate::trace::Trace;
@@ -24,91 +24,90 @@ use tidemark_node::tablets::registry::TabletRegistry;
 use tidemark_services::TabletDirectory;
 use tidemark_tablet::Tablet;
 
-/// Names of the regions, of which a run has the first two or all; a site's name is the first letter and its number.
+/// Region names; a run uses the first two or all three. A node's name is its region's initial and its ID.
 pub const REGIONS: [&str; 3] = ["east", "west", "north"];
 /// Nodes of each region.
 pub const NODES: u64 = 3;
-/// Size of each node's disk. Small, so that what is kept without need shows.
+/// The size of each node's disk. It is small so that leaked space shows.
 const DISK_BYTES: u64 = 64 << 20;
 
-/// Of so many seeds one has three regions: half as much again to simulate, and what only a third region shows needs a
-/// cut between two of them.
+/// One seed in this many has three regions, which costs 50% more to simulate.
 const THREE_REGIONS_EVERY: u32 = 4;
-/// A quarantine bound that a run's rows of an unknown family exceed, so that batches are rejected; an entry counts 1 KiB.
+/// A quarantine limit that the workload exceeds, so that batches are rejected. An entry counts as 1 KiB.
 const SMALL_QUARANTINE_BYTES: u64 = 3 << 10;
-/// The smallest run of feed records, so that a backlog needs several.
-const SMALL_RUN_BYTES: usize = 4 << 10;
+/// The smallest shipping batch size, so that a backlog needs several batches.
+const SMALL_BATCH_BYTES: usize = 4 << 10;
 
-/// What the seed decides of all nodes.
+/// The settings that the seed chooses for all nodes.
 #[derive(Clone, Debug)]
 pub struct Shape {
     /// The run's seed.
     pub seed: u64,
     /// How many regions there are.
     pub regions: usize,
-    /// Bytes of unflushed facts after which a tablet flushes.
+    /// Unflushed bytes after which a tablet flushes.
     pub flush_bytes: u64,
     /// Entries that the logs keep for followers that lag.
     pub lag_entries: u64,
-    /// Bytes after which the log begins a new segment. Small: a run must seal, empty and remove many.
+    /// The log segment size. It is small so that a run seals and removes many segments.
     pub segment_bytes: u64,
-    /// Between garbage collections, milliseconds.
-    pub garbage_ms: u64,
-    /// Runs of feed records are small, and some values are large.
-    pub small_runs: bool,
-    /// The quarantine holds a few rows only: then batches are rejected.
+    /// The GC interval in milliseconds.
+    pub gc_interval_ms: u64,
+    /// Shipping batches are small and some values are large.
+    pub small_batches: bool,
+    /// The quarantine holds only a few rows before it rejects batches.
     pub small_quarantine: bool,
-    /// Groups go to rest in every pause between two commands, not after seconds.
-    pub rests_quickly: bool,
-    /// By how much each node's clock is wrong at most, always: less than what a region allows among its nodes (R8).
+    /// Raft groups quiesce in every pause between commands.
+    pub quiesces_quickly: bool,
+    /// The maximum constant skew of each node's clock, within the allowed offset (R8).
     pub skew: Duration,
 }
 
-/// Greatest skew of a seed that has any. Two clocks differ by twice as much, which must stay below what is allowed.
+/// The maximum skew. Two clocks can differ by twice this, which must stay below the allowed offset.
 const SKEW_MAX_MS: u64 = MAX_SKEW_MS * 2 / 5;
 
-/// Greatest time that a message takes from one region to another when nothing is wrong.
+/// The maximum one-way latency of a healthy link between regions.
 pub const WAN_MS_MAX: u64 = 80;
 
 impl Shape {
-    /// That of a seed.
+    /// Derives the settings from a seed.
     pub fn of(seed: u64) -> Shape {
-        let mut rng = chance::stream(seed, "shape");
-        // Often few: then logs are purged all the time, and followers that were away get snapshots.
+        let mut rng = rng::stream(seed, "shape");
+        // Often keep few entries, so that logs are purged constantly and lagging followers need snapshots.
         let lag_entries_below = if rng.random_bool(0.5) { 40 } else { 200 };
         Shape {
             seed,
             regions: regions(seed),
             flush_bytes: rng.random_range(2..40) << 10,
             lag_entries: rng.random_range(8..lag_entries_below),
-            segment_bytes: chance::stream(seed, "segments").random_range(2..20) << 10,
-            garbage_ms: if rng.random_bool(0.5) {
+            segment_bytes: rng::stream(seed, "segments").random_range(2..20) << 10,
+            gc_interval_ms: if rng.random_bool(0.5) {
                 3_600_000
             } else {
                 rng.random_range(2_000..10_000)
             },
-            small_runs: rng.random_bool(0.5),
+            small_batches: rng.random_bool(0.5),
             small_quarantine: rng.random_bool(0.25),
-            rests_quickly: chance::stream(seed, "rest").random_bool(0.5),
+            quiesces_quickly: rng::stream(seed, "rest").random_bool(0.5),
             skew: Duration::from_millis(if rng.random_bool(0.4) { SKEW_MAX_MS } else { 0 }),
         }
     }
 
-    /// How long a message takes from one of two regions to the other when nothing is wrong.
+    /// The one-way latency of the healthy link between two regions.
     pub fn wan_latency(&self, a: usize, b: usize) -> Duration {
-        let mut rng = chance::stream(self.seed, &format!("wan {a} {b}"));
+        let mut rng = rng::stream(self.seed, &format!("wan {a} {b}"));
         Duration::from_millis(rng.random_range(5..WAN_MS_MAX))
     }
 
     fn skew_micros(&self, site: &str) -> i64 {
         let most = self.skew.as_micros() as i64;
-        chance::stream(self.seed, &format!("clock {site}")).random_range(-most..=most)
+        rng::stream(self.seed, &format!("clock {site}")).random_range(-most..=most)
     }
 }
 
 /// How many regions a seed has.
 pub fn regions(seed: u64) -> usize {
-    match chance::stream(seed, "regions").random_ratio(1, THREE_REGIONS_EVERY) {
+    match rng::stream(seed, "regions").random_ratio(1, THREE_REGIONS_EVERY) {
         true => REGIONS.len(),
         false => REGIONS.len() - 1,
     }
@@ -128,14 +127,14 @@ pub struct Site {
     pub storage: SimulatedStorage,
     shape: Shape,
     data_dir: PathBuf,
-    lives: AtomicU64,
-    inside: Mutex<Option<Inside>>,
+    incarnations: AtomicU64,
+    running: Mutex<Option<Running>>,
     rejected: Mutex<Option<String>>,
 }
 
-/// What is looked at in a running node.
+/// The parts of a running node that the invariants inspect.
 #[derive(Clone)]
-pub struct Inside {
+pub struct Running {
     /// Its tablets.
     pub tablets: Arc<TabletRegistry>,
     /// Its catalog.
@@ -160,7 +159,7 @@ pub fn names(region: usize) -> impl Iterator<Item = String> {
     (1..=NODES).map(move |node| name(region, node))
 }
 
-/// Pairs of regions that are linked: each with each.
+/// All pairs of regions; the links form a full mesh.
 pub fn pairs(regions: usize) -> impl Iterator<Item = (usize, usize)> {
     (0..regions).flat_map(move |a| (a + 1..regions).map(move |b| (a, b)))
 }
@@ -174,7 +173,7 @@ impl Site {
     /// A node that has never run.
     pub fn new(shape: &Shape, region: usize, node: u64, root: &std::path::Path, trace: &Trace) -> Arc<Site> {
         let name = name(region, node);
-        let rng = chance::stream(shape.seed, &format!("disk {name}"));
+        let rng = rng::stream(shape.seed, &format!("disk {name}"));
         Arc::new(Site {
             region,
             node: NodeId(node),
@@ -186,28 +185,28 @@ impl Site {
             },
             shape: shape.clone(),
             data_dir: root.join(&name),
-            lives: AtomicU64::new(0),
-            inside: Mutex::new(None),
+            incarnations: AtomicU64::new(0),
+            running: Mutex::new(None),
             rejected: Mutex::new(None),
             name,
         })
     }
 
-    /// One life of its process, to be run as a host.
+    /// Runs one incarnation of the node's process as a turmoil host.
     pub async fn live(self: Arc<Site>) -> turmoil::Result {
-        logs::speaks_here(&self.name);
-        let life = self.lives.fetch_add(1, Ordering::Relaxed);
+        logs::attribute_to(&self.name);
+        let incarnation = self.incarnations.fetch_add(1, Ordering::Relaxed);
         let settings = self.settings().map_err(|e| e.to_string())?;
-        let env = self.env(&settings, life);
+        let env = self.env(&settings, incarnation);
         let node = match Node::start_in(settings, env).await {
             Ok(node) => node,
             Err(error) => {
-                // A process that exits with an error, and a supervisor that gives up.
+                // Models a process that exits with an error and is not restarted.
                 *self.rejected.lock() = Some(format!("{error:#}"));
                 return std::future::pending().await;
             }
         };
-        *self.inside.lock() = Some(Inside {
+        *self.running.lock() = Some(Running {
             tablets: node.tablets().clone(),
             catalog: node.catalog().clone(),
             log: node.host().log().clone(),
@@ -216,73 +215,73 @@ impl Site {
         Err(format!("{} ended by itself: {why}", self.name).into())
     }
 
-    /// The process is about to be killed: nothing may keep a hand in it.
-    pub fn forget(&self) {
-        *self.inside.lock() = None;
+    /// Drops all references into the process before it is killed.
+    pub fn detach(&self) {
+        *self.running.lock() = None;
         *self.rejected.lock() = None;
     }
 
     /// The running process, if it is up.
-    pub fn inside(&self) -> Option<Inside> {
-        self.inside.lock().clone()
+    pub fn running(&self) -> Option<Running> {
+        self.running.lock().clone()
     }
 
-    /// Why it did not start, if it did not.
+    /// The error of the last start, if it failed.
     pub fn rejected(&self) -> Option<String> {
         self.rejected.lock().clone()
     }
 
     /// How often it was started.
-    pub fn lives(&self) -> u64 {
-        self.lives.load(Ordering::Relaxed)
+    pub fn incarnations(&self) -> u64 {
+        self.incarnations.load(Ordering::Relaxed)
     }
 
     /// Its tablets, while it runs.
     pub fn tablets(&self) -> Vec<Tablet> {
-        self.inside().map_or_else(Vec::new, |inside| inside.tablets.all())
+        self.running().map_or_else(Vec::new, |running| running.tablets.all())
     }
 
     fn settings(&self) -> anyhow::Result<Settings> {
-        let mut typed = RawSettings::default();
-        typed.node.id = self.node.0;
-        typed.node.zone = format!("zone-{}", self.node.0);
-        typed.node.data_dir.clone_from(&self.data_dir);
-        typed.region.name = REGIONS[self.region].to_owned();
-        typed.region.number = self.region as u16 + 1;
-        typed.listen.grpc = format!("0.0.0.0:{PORT}");
-        typed.listen.admin = format!("0.0.0.0:{}", PORT + 1);
-        typed.listen.advertise = address(self.region, self.node.0);
-        typed.listen.insecure = true;
-        typed.seeds = (1..=NODES)
+        let mut raw = RawSettings::default();
+        raw.node.id = self.node.0;
+        raw.node.zone = format!("zone-{}", self.node.0);
+        raw.node.data_dir.clone_from(&self.data_dir);
+        raw.region.name = REGIONS[self.region].to_owned();
+        raw.region.number = self.region as u16 + 1;
+        raw.listen.grpc = format!("0.0.0.0:{PORT}");
+        raw.listen.admin = format!("0.0.0.0:{}", PORT + 1);
+        raw.listen.advertise = address(self.region, self.node.0);
+        raw.listen.insecure = true;
+        raw.seeds = (1..=NODES)
             .map(|id| SeedSection {
                 id,
                 address: address(self.region, id),
             })
             .collect();
-        typed.storage.disk_reserve = ByteSize::kib(256);
-        typed.storage.gc_interval = format!("{}ms", self.shape.garbage_ms);
-        settings::check(typed, Default::default())
+        raw.storage.disk_reserve = ByteSize::kib(256);
+        raw.storage.gc_interval = format!("{}ms", self.shape.gc_interval_ms);
+        settings::check(raw, Default::default())
     }
 
-    fn env(&self, settings: &Settings, life: u64) -> Env {
+    fn env(&self, settings: &Settings, incarnation: u64) -> Env {
         let mut bounds = Bounds::of(settings);
         bounds.tablet.flush_bytes = self.shape.flush_bytes;
         bounds.consensus.snapshot_lag_entries = self.shape.lag_entries;
         bounds.consensus.snapshot_lag_bytes = self.shape.lag_entries * 512;
         bounds.consensus.log_bytes_before_flush = self.shape.flush_bytes;
-        if self.shape.rests_quickly {
+        if self.shape.quiesces_quickly {
             bounds.consensus.housekeeping_ms = 40;
             bounds.consensus.quiesce_after_ms = 40;
         }
-        if self.shape.small_runs {
-            bounds.replication.ship_bytes_max = SMALL_RUN_BYTES;
+        if self.shape.small_batches {
+            bounds.replication.ship_bytes_max = SMALL_BATCH_BYTES;
         }
         if self.shape.small_quarantine {
             bounds.tablet.quarantine_bytes_max = SMALL_QUARANTINE_BYTES;
         }
         Env {
             clock: Arc::new(self.clock.clone()),
-            rng_source: chance::rng_source(self.shape.seed, &format!("{} life {life}", self.name)),
+            rng_source: rng::rng_source(self.shape.seed, &format!("{} life {incarnation}", self.name)),
             network: Arc::new(SimulatedNetwork::of(&self.name)),
             storage: Arc::new(self.storage.clone()),
             bounds,

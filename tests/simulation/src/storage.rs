@@ -1,4 +1,4 @@
-//! What outlives a node's process: its disk and its engines.
+//! A simulated node's persistent storage: the Raft log's disk and the tablets' engines.
 
 use crate::disk::SimulatedDisk;
 use anyhow::Result;
@@ -15,14 +15,14 @@ use tidemark_node::settings::Settings;
 use tidemark_runtime::SharedClock;
 use tidemark_tablet::{EngineFactory, MemoryFactory};
 
-/// A node's storage. Clones are one storage.
+/// A node's storage. Clones share it.
 #[derive(Clone)]
 pub struct SimulatedStorage {
     /// The files of the Raft log.
     pub disk: SimulatedDisk,
-    /// The tablets; one that is opened again comes back at its last flush.
+    /// The tablets' engines. A reopened engine returns to its last flush.
     pub engines: SimulatedEngines,
-    /// Size of the log's segments: far below what a server may have, so that they are sealed, moved and removed all the time.
+    /// The log segment size, far below a real server's so that segments are constantly sealed, rewritten and removed.
     pub segment_bytes: u64,
 }
 
@@ -35,7 +35,7 @@ impl Storage for SimulatedStorage {
         FileLogOptions {
             segment_bytes: self.segment_bytes,
             rewrite_above_bytes: self.segment_bytes * 2,
-            // What lags behind is read from the disk.
+            // A small cache makes lagging followers read from the disk.
             cache_bytes: self.segment_bytes as usize,
             disk: self.log_disk(),
             writer: LogWriter::Task,
@@ -53,7 +53,7 @@ impl Storage for SimulatedStorage {
     }
 }
 
-/// The engines of a node's tablets in memory, as if on a disk that can be full or fail. Clones are the same node's.
+/// In-memory engines whose disk can fill up or fail. Clones share them.
 #[derive(Clone, Default)]
 pub struct SimulatedEngines {
     memory: MemoryFactory,
@@ -64,18 +64,18 @@ pub struct SimulatedEngines {
 struct Engines {
     open: BTreeSet<TabletId>,
     full: bool,
-    /// Commits that found no room, of engines that reject no more.
+    /// Commits rejected for lack of space by engines that are no longer full.
     rejected: u64,
     /// Tablets that were opened again after a failed write.
-    mended: u64,
+    reopened: u64,
 }
 
-/// As many commits as an engine can reject, which it counts down.
+/// The rejection budget of a full engine, which counts it down.
 const ALL: u64 = u64::MAX;
 
 impl SimulatedEngines {
-    /// From now on there is no room, or there is again.
-    pub fn be_full(&self, full: bool) {
+    /// Fills the disk, or frees it.
+    pub fn set_full(&self, full: bool) {
         let mut inner = self.inner.lock();
         inner.full = full;
         let open = inner.open.clone();
@@ -85,14 +85,14 @@ impl SimulatedEngines {
         }
     }
 
-    /// Commits that found no room.
+    /// The number of commits rejected for lack of space.
     pub fn rejected(&self) -> u64 {
         let inner = self.inner.lock();
         let open = inner.open.iter().filter_map(|tablet| self.memory.engine(*tablet));
         inner.rejected + open.map(|engine| rejections(&engine)).sum::<u64>()
     }
 
-    /// A write fails in one of the tablets, and nobody knows what became of it: its engine takes no more.
+    /// Fails a write of one tablet with an unknown outcome, which poisons its engine.
     pub fn fail_a_write(&self) {
         let first = self.inner.lock().open.first().copied();
         if let Some(engine) = first.and_then(|tablet| self.memory.engine(tablet)) {
@@ -101,12 +101,12 @@ impl SimulatedEngines {
     }
 
     /// Tablets that were opened again after a failed write.
-    pub fn mended(&self) -> u64 {
-        self.inner.lock().mended
+    pub fn reopened(&self) -> u64 {
+        self.inner.lock().reopened
     }
 }
 
-/// How often an engine has rejected since it was told to.
+/// The number of commits that an engine has rejected since its disk filled up.
 fn rejections(engine: &MemoryEngine) -> u64 {
     match engine.rejections_left() {
         0 => 0,
@@ -118,7 +118,7 @@ impl EngineFactory for SimulatedEngines {
     fn open(&self, tablet: TabletId) -> Result<Arc<dyn Engine>, EngineError> {
         let mut inner = self.inner.lock();
         let before = self.memory.engine(tablet);
-        inner.mended += u64::from(before.is_some_and(|engine| engine.poisoned().is_some()));
+        inner.reopened += u64::from(before.is_some_and(|engine| engine.poisoned().is_some()));
         let opened = self.memory.open(tablet)?;
         if inner.open.insert(tablet)
             && inner.full
@@ -159,10 +159,10 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_rejects_every_tablet_and_then_takes_it() {
+    fn a_full_disk_rejects_commits_until_space_is_freed() {
         let engines = SimulatedEngines::default();
         let old = engines.open(TabletId(1)).unwrap();
-        engines.be_full(true);
+        engines.set_full(true);
         let new = engines.open(TabletId(2)).unwrap();
         assert!(!engines.has_room(TabletId(1)));
         for engine in [&old, &new] {
@@ -171,7 +171,7 @@ mod tests {
         let installed = engines.install(TabletId(1), Path::new("nowhere"));
         assert!(matches!(installed, Err(EngineError::NoSpace(_))));
         assert_eq!(engines.rejected(), 2);
-        engines.be_full(false);
+        engines.set_full(false);
         for engine in [&old, &new] {
             commit(&**engine).unwrap();
         }
@@ -184,8 +184,8 @@ mod tests {
         let engine = engines.open(TabletId(1)).unwrap();
         engines.fail_a_write();
         commit(&*engine).unwrap_err();
-        assert_eq!(engines.mended(), 0);
+        assert_eq!(engines.reopened(), 0);
         commit(&*engines.open(TabletId(1)).unwrap()).unwrap();
-        assert_eq!(engines.mended(), 1);
+        assert_eq!(engines.reopened(), 1);
     }
 }

@@ -1,4 +1,4 @@
-//! Simulated time: how long the run has lasted for whoever asks, and what a node's clock makes of it.
+//! Simulated time, and node clocks with skew and offsets.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 use tidemark_runtime::Clock;
 
-/// Wall time at the start of every run, seconds since 1970. A date that is no round number of anything.
+/// Wall time at the start of every run, in Unix seconds. It is deliberately not a round number.
 pub const EPOCH_SECONDS: u64 = 1_751_357_733;
 
-/// What was answered last, nanoseconds: outside of hosts there is no other time.
+/// The last simulated time read, in nanoseconds; used outside of hosts.
 static LAST_NANOS: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
@@ -18,7 +18,7 @@ thread_local! {
     static STEPPING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// From now on this thread's operating system tells simulated time.
+/// Makes the system clock return simulated time on this thread.
 pub fn simulate_this_thread() {
     SIMULATED.with(|simulated| simulated.set(true));
 }
@@ -30,8 +30,8 @@ pub fn is_simulated() -> bool {
 
 /// Time since the start of the run, as the running host sees it.
 pub fn elapsed() -> Duration {
-    // Hosts have clocks only while the world steps: one that is being taken down or started measures from another start.
-    // And asking for the simulated time may itself ask the operating system for the time.
+    // turmoil's clock is valid only during a step; a host that is stopping or starting has another origin. Reading it
+    // can also call the system clock, so guard against recursion.
     if !STEPPING.get() || ASKING.replace(true) {
         return Duration::from_nanos(LAST_NANOS.load(Ordering::Relaxed));
     }
@@ -46,7 +46,7 @@ pub fn elapsed() -> Duration {
     }
 }
 
-/// Steps the world; `elapsed` then says how far it has come, which is the time outside of steps.
+/// Runs one simulation step. `elapsed` then supplies the time that applies until the next step.
 pub fn step<T>(step: impl FnOnce() -> T, elapsed: impl FnOnce() -> Duration) -> T {
     STEPPING.set(true);
     let stepped = step();
@@ -55,26 +55,26 @@ pub fn step<T>(step: impl FnOnce() -> T, elapsed: impl FnOnce() -> Duration) -> 
     stepped
 }
 
-/// The same in nanoseconds.
+/// [`elapsed`] in nanoseconds.
 pub fn nanos() -> u64 {
     elapsed().as_nanos() as u64
 }
 
-/// True wall time in microseconds: what a clock without an offset says.
+/// True wall time in microseconds, without any skew or offset.
 pub fn wall_micros() -> i64 {
     EPOCH_SECONDS as i64 * 1_000_000 + elapsed().as_micros() as i64
 }
 
-/// A node's clock. Clones are one clock.
+/// A node's clock. Clones share the offset.
 #[derive(Clone, Debug, Default)]
 pub struct SiteClock {
-    /// Always, and no fault: what NTP leaves.
+    /// The constant residual skew that NTP leaves.
     skew_micros: i64,
     offset_micros: Arc<AtomicI64>,
 }
 
 impl SiteClock {
-    /// One that is always so much ahead (or behind, if negative).
+    /// Creates a clock with a constant skew; negative is behind.
     pub fn skewed(skew_micros: i64) -> SiteClock {
         SiteClock {
             skew_micros,
@@ -82,7 +82,7 @@ impl SiteClock {
         }
     }
 
-    /// Sets by how much the wall clock is wrong.
+    /// Sets the offset of a clock fault.
     pub fn set_offset_micros(&self, offset: i64) {
         self.offset_micros.store(offset, Ordering::Relaxed);
     }

@@ -1,11 +1,11 @@
-//! A hash over what happened, in order and with its time. Equal hashes: the same run.
+//! A hash of a run's events with their order and times. Equal hashes mean that the run was replayed exactly.
 
 use crate::time;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use xxhash_rust::xxh3::Xxh3;
 
-/// Collects the run. Clones collect into one.
+/// Hashes the events of a run. Clones share the state.
 #[derive(Clone)]
 pub struct Trace {
     inner: Arc<Mutex<Inner>>,
@@ -17,7 +17,7 @@ struct Inner {
 }
 
 impl Trace {
-    /// Nothing has happened.
+    /// Creates an empty trace.
     pub fn new() -> Trace {
         Trace {
             inner: Arc::new(Mutex::new(Inner {
@@ -27,7 +27,7 @@ impl Trace {
         }
     }
 
-    /// Something happened now: who, and bytes that tell what.
+    /// Adds an event at the current time.
     pub fn event(&self, who: &str, what: &[u8]) {
         let now = time::nanos();
         let mut inner = self.inner.lock();
@@ -42,7 +42,7 @@ impl Trace {
         }
     }
 
-    /// The hash so far, and of how many events.
+    /// The hash and the number of events so far.
     pub fn sum(&self) -> (u64, u64) {
         let inner = self.inner.lock();
         (inner.hash.digest(), inner.events)

@@ -1,8 +1,8 @@
-//! What clients ask: a few rows, so that they meet; every kind of operation; each recorded with simulated times.
+//! The random client workload. It runs every kind of operation on a few contended rows and records each in the history.
 
-use crate::chance;
-use crate::control::{Asked, Control, Stage};
+use crate::control::{Control, Pending, Stage};
 use crate::network;
+use crate::rng;
 use crate::site::{NODES, REGIONS, Shape, address};
 use crate::time;
 use rand::Rng;
@@ -20,7 +20,7 @@ use tidemark_client::{
 pub const SHARED: &str = "shared";
 /// The family of every table.
 pub const FAMILY: &str = "m";
-/// A family that one region has first; what is written to it waits in quarantine at the other.
+/// A family that one region creates first, so that its rows are quarantined in the others.
 pub const LATER_FAMILY: &str = "later";
 /// Rows of each table.
 const ROWS: u32 = 12;
@@ -28,7 +28,7 @@ const ROWS: u32 = 12;
 const QUALIFIERS: u32 = 3;
 /// Part of every value that a client puts.
 pub const PRIVATE: &str = "private";
-/// Where runs are small, one put of so many carries a large value.
+/// With small shipping batches, one put in this many has a large value.
 const LARGE_EVERY: u32 = 3;
 /// Greatest length of a large value.
 const LARGE_BYTES: usize = 900;
@@ -37,7 +37,7 @@ const PAUSE_MS_MIN: u64 = 5;
 /// Clients of each region.
 pub const CLIENTS: u64 = 3;
 
-/// The host of everybody who asks a region: one for all, because the world walks its hosts and their links in every step.
+/// The host of a region's clients. They share one host because turmoil's cost grows with hosts and links.
 pub fn clients(region: usize) -> String {
     format!("clients-{}", REGIONS[region])
 }
@@ -47,19 +47,19 @@ pub fn own_table(region: usize) -> String {
     format!("own-{}", REGIONS[region])
 }
 
-/// A client of one region that repeats what may be repeated.
-pub async fn connect(who: &str, region: usize, patience: Duration) -> Result<Client, ClientError> {
+/// Connects a client that retries idempotent operations.
+pub async fn connect(who: &str, region: usize, connect_timeout: Duration) -> Result<Client, ClientError> {
     let retry = RetryPolicy {
         deadline: Duration::from_secs(5),
         ..RetryPolicy::default()
     };
-    connect_with(who, region, patience, retry).await
+    connect_with(who, region, connect_timeout, retry).await
 }
 
-/// A client that tries once. A put that is repeated is a second write with a greater stamp: it may come after what somebody
-/// wrote who had seen the first, and no order of the operations explains that (O8).
-async fn connect_once(who: &str, region: usize, patience: Duration) -> Result<Client, ClientError> {
-    // The pause before a repeat is longer than the time for all attempts together.
+/// Connects a client that never retries. A retried put is a second write with a greater commit timestamp. It can
+/// overwrite a write that had observed the first attempt, which no serial order explains (O8).
+async fn connect_once(who: &str, region: usize, connect_timeout: Duration) -> Result<Client, ClientError> {
+    // A backoff longer than the deadline disables retries.
     let never = Duration::from_secs(60);
     let retry = RetryPolicy {
         initial: never,
@@ -67,21 +67,26 @@ async fn connect_once(who: &str, region: usize, patience: Duration) -> Result<Cl
         multiplier: 1.0,
         deadline: Duration::from_secs(2),
     };
-    connect_with(who, region, patience, retry).await
+    connect_with(who, region, connect_timeout, retry).await
 }
 
-async fn connect_with(who: &str, region: usize, patience: Duration, retry: RetryPolicy) -> Result<Client, ClientError> {
+async fn connect_with(
+    who: &str,
+    region: usize,
+    connect_timeout: Duration,
+    retry: RetryPolicy,
+) -> Result<Client, ClientError> {
     let options = ClientOptions::builder()
         .region(REGIONS[region], (1..=NODES).map(|node| address(region, node)))
         .request_timeout(Duration::from_secs(2))
-        .first_answer_within(patience)
+        .first_answer_within(connect_timeout)
         .retry(retry)
         .dialer(network::dialer(who))
         .build()?;
     Client::connect(options).await
 }
 
-/// One client, from the begin to the end of the workload, with a pause of so many milliseconds at most between two operations.
+/// Runs one client for the duration of the workload, pausing up to `pause_ms_max` between operations.
 pub async fn run(seed: u64, region: usize, number: u64, pause_ms_max: u64, control: Control) -> turmoil::Result {
     control.reached(Stage::Begin).await;
     control.join();
@@ -101,7 +106,7 @@ pub async fn run(seed: u64, region: usize, number: u64, pause_ms_max: u64, contr
     Ok(())
 }
 
-/// A client at work: one operation at a time.
+/// A client that runs one operation at a time.
 pub(crate) struct Worker {
     rng: ChaCha8Rng,
     region: usize,
@@ -110,8 +115,8 @@ pub(crate) struct Worker {
     /// The replicated table, once there is a connection.
     pub(crate) shared: Option<Table>,
     own: Option<Table>,
-    /// The same for what is repeated under its token: each must count once (O11).
-    own_repeated: Option<Table>,
+    /// The regional table with retries, for operations with an idempotency token; each must apply once (O11).
+    own_retrying: Option<Table>,
     recorder: Recorder,
     control: Control,
 }
@@ -120,46 +125,46 @@ impl Worker {
     /// Not connected yet.
     pub(crate) fn new(seed: u64, region: usize, client: u64, control: Control) -> Worker {
         Worker {
-            rng: chance::stream(seed, &format!("client {client}")),
+            rng: rng::stream(seed, &format!("client {client}")),
             region,
             client,
-            large_values: Shape::of(seed).small_runs,
+            large_values: Shape::of(seed).small_batches,
             shared: None,
             own: None,
-            own_repeated: None,
+            own_retrying: None,
             recorder: control.recorder.clone(),
             control,
         }
     }
 
-    /// Connects where it has not yet; false if that did not succeed: the region may be down, and the next try is as good.
+    /// Connects if necessary. Returns false if the region is unreachable.
     pub(crate) async fn is_connected(&mut self) -> bool {
         if self.shared.is_some() {
             return true;
         }
         let who = &clients(self.region);
-        let patience = Duration::from_secs(2);
-        let once = connect_once(who, self.region, patience).await;
-        let (Ok(once), Ok(steady)) = (once, connect(who, self.region, patience).await) else {
+        let connect_timeout = Duration::from_secs(2);
+        let once = connect_once(who, self.region, connect_timeout).await;
+        let (Ok(once), Ok(retrying_client)) = (once, connect(who, self.region, connect_timeout).await) else {
             tokio::time::sleep(Duration::from_millis(200)).await;
             return false;
         };
         self.shared = Some(once.table(SHARED));
         self.own = Some(once.table(&own_table(self.region)));
-        self.own_repeated = Some(steady.table(&own_table(self.region)));
+        self.own_retrying = Some(retrying_client.table(&own_table(self.region)));
         true
     }
 
     async fn step(&mut self) {
         let is_shared = self.rng.random_bool(0.7);
         let table = if is_shared { &self.shared } else { &self.own };
-        let (Some(table), Some(repeated)) = (table.clone(), self.own_repeated.clone()) else {
+        let (Some(table), Some(retrying)) = (table.clone(), self.own_retrying.clone()) else {
             return;
         };
         let row = format!("r-{:02}", self.rng.random_range(0..ROWS));
         match self.rng.random_range(0..100) {
-            0..20 if !is_shared => self.increment(&repeated, &row).await,
-            20..30 if !is_shared => self.compare(&repeated, &row).await,
+            0..20 if !is_shared => self.increment(&retrying, &row).await,
+            20..30 if !is_shared => self.compare(&retrying, &row).await,
             0..65 => self.put(&table, &row).await,
             65..71 => self.delete_column(&table, &row).await,
             71..74 => self.delete_row(&table, &row).await,
@@ -168,11 +173,11 @@ impl Worker {
         }
     }
 
-    fn begin(&self, table: &Table, row: &str, id: u64, write: bool, action: Action) -> Asked {
+    fn begin(&self, table: &Table, row: &str, id: u64, write: bool, action: Action) -> Pending {
         let region = REGIONS[self.region];
         let operation = Operation::begun(id, self.client, region, table.name(), row, action, time::nanos());
         self.recorder.begin(operation);
-        Asked {
+        Pending {
             id,
             table: table.name().to_owned(),
             write,
@@ -180,11 +185,11 @@ impl Worker {
         }
     }
 
-    fn end<T>(&self, asked: Asked, answer: &Result<T, ClientError>, seen: impl FnOnce(&T) -> Option<Seen>) {
-        let (outcome, seen, error) = match answer {
-            Ok(answer) => (Outcome::Ok, seen(answer), None),
-            Err(error) if error.is_unknown_outcome() => (Outcome::Unknown, None, Some(told(error))),
-            Err(error) => (Outcome::Fail, None, Some(told(error))),
+    fn end<T>(&self, asked: Pending, response: &Result<T, ClientError>, seen: impl FnOnce(&T) -> Option<Seen>) {
+        let (outcome, seen, error) = match response {
+            Ok(response) => (Outcome::Ok, seen(response), None),
+            Err(error) if error.is_unknown_outcome() => (Outcome::Unknown, None, Some(describe(error))),
+            Err(error) => (Outcome::Fail, None, Some(describe(error))),
         };
         self.control.note(self.region, &asked, outcome == Outcome::Ok);
         let text = format!("{} {outcome:?} {seen:?} {error:?}", asked.id);
@@ -208,14 +213,14 @@ impl Worker {
         value
     }
 
-    /// Puts one cell, always at the same place of a row.
+    /// Writes one cell at a fixed coordinate of the row.
     pub(crate) async fn put_one(&mut self, table: &Table, row: &str) {
         let id = self.recorder.next_id();
         let value = self.value(id, 0);
         let mutations = vec![Mutation::put(FAMILY, "q0", 1, &value)];
         let asked = self.begin(table, row, id, true, Action::Write { mutations });
-        let answer = table.put(row, FAMILY, "q0", 1, &value).await;
-        self.end(asked, &answer, |_| None);
+        let response = table.put(row, FAMILY, "q0", 1, &value).await;
+        self.end(asked, &response, |_| None);
     }
 
     async fn put(&mut self, table: &Table, row: &str) {
@@ -227,12 +232,19 @@ impl Worker {
             let value = self.value(id, n);
             mutation = mutation.put(FAMILY, &qualifier, timestamp, &value);
             // The later put of one coordinate replaces the earlier one.
-            mutations.retain(|m| !matches!(m, Mutation::Put { qualifier: q, timestamp: v, .. } if *q == Octets::from(&qualifier) && *v == timestamp));
+            mutations.retain(|m| match m {
+                Mutation::Put {
+                    qualifier: q,
+                    timestamp: t,
+                    ..
+                } => *q != Octets::from(&qualifier) || *t != timestamp,
+                _ => true,
+            });
             mutations.push(Mutation::put(FAMILY, &qualifier, timestamp, &value));
         }
         let asked = self.begin(table, row, id, true, Action::Write { mutations });
-        let answer = table.mutate_row(mutation).await;
-        self.end(asked, &answer, |_| None);
+        let response = table.mutate_row(mutation).await;
+        self.end(asked, &response, |_| None);
     }
 
     async fn delete_column(&mut self, table: &Table, row: &str) {
@@ -244,10 +256,10 @@ impl Worker {
             timestamps: Timestamps::ALL,
         }];
         let asked = self.begin(table, row, id, true, Action::Write { mutations });
-        let answer = table
+        let response = table
             .mutate_row(RowMutation::new(row).delete_column(FAMILY, &qualifier))
             .await;
-        self.end(asked, &answer, |_| None);
+        self.end(asked, &response, |_| None);
     }
 
     pub(crate) async fn delete_row(&mut self, table: &Table, row: &str) {
@@ -256,10 +268,10 @@ impl Worker {
             timestamps: Timestamps::ALL,
         }];
         let asked = self.begin(table, row, id, true, Action::Write { mutations });
-        let answer = table
+        let response = table
             .mutate_row(RowMutation::new(row).delete_row(TimestampRange::ALL))
             .await;
-        self.end(asked, &answer, |_| None);
+        self.end(asked, &response, |_| None);
     }
 
     async fn read(&mut self, table: &Table, row: &str) {
@@ -269,8 +281,8 @@ impl Worker {
             column: None,
         };
         let asked = self.begin(table, row, id, false, action);
-        let answer = table.get(row).await;
-        self.end(asked, &answer, |row| {
+        let response = table.get(row).await;
+        self.end(asked, &response, |row| {
             Some(Seen::Cells(row.as_ref().map_or_else(Vec::new, cells)))
         });
     }
@@ -278,8 +290,8 @@ impl Worker {
     async fn scan(&mut self, table: &Table) {
         let id = self.recorder.next_id();
         let asked = self.begin(table, "", id, false, Action::Scan { end: None });
-        let answer = rows(table).await;
-        self.end(asked, &answer, |rows| Some(Seen::Rows(rows.clone())));
+        let response = rows(table).await;
+        self.end(asked, &response, |rows| Some(Seen::Rows(rows.clone())));
     }
 
     async fn increment(&mut self, table: &Table, row: &str) {
@@ -295,11 +307,11 @@ impl Worker {
             qualifier: "count".into(),
             by,
         };
-        let answer = table.read_modify_write(row, vec![rule]).await;
-        self.end(asked, &answer, |row| Some(Seen::Cells(cells(row))));
+        let response = table.read_modify_write(row, vec![rule]).await;
+        self.end(asked, &response, |row| Some(Seen::Cells(cells(row))));
     }
 
-    /// Puts if the row is not empty, else puts something else.
+    /// Runs a check-and-mutate whose value depends on whether the row exists.
     async fn compare(&mut self, table: &Table, row: &str) {
         let id = self.recorder.next_id();
         let (qualifier, timestamp) = (self.qualifier(), self.rng.random_range(1..=4));
@@ -315,12 +327,12 @@ impl Worker {
             on_mismatch,
         };
         let asked = self.begin(table, row, id, true, action);
-        let answer = table.check_and_mutate(row, None::<Filter>, yes, no).await;
-        self.end(asked, &answer, |matched| Some(Seen::Matched(*matched)));
+        let response = table.check_and_mutate(row, None::<Filter>, yes, no).await;
+        self.end(asked, &response, |matched| Some(Seen::Matched(*matched)));
     }
 }
 
-fn told(error: &ClientError) -> String {
+fn describe(error: &ClientError) -> String {
     format!("{:?} {} {}", error.kind(), error.reason(), error)
 }
 
@@ -335,7 +347,7 @@ fn cells(row: &Row) -> Vec<Cell> {
     row.cells.iter().map(cell).collect()
 }
 
-/// Everything that a table shows.
+/// Scans the whole table.
 pub async fn rows(table: &Table) -> Result<Vec<SeenRow>, ClientError> {
     use futures::TryStreamExt;
     let mut scan = table.scan(ScanRequest::all());

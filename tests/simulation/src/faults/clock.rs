@@ -1,10 +1,11 @@
-//! What a wrong clock must lead to (R8).
+//! Observes how a node reacts to a clock offset (R8).
 //!
 //! ```text
-//! beyond what a region allows    the node says that it gives no stamps, as soon as it could compare itself with both neighbours
-//! within it                      the node leads and goes on to give stamps, now with this clock
+//! above the maximum offset    the node stops assigning commit timestamps once it has compared with both other nodes
+//! within the maximum offset   the node keeps leading and assigns commit timestamps from the offset clock
 //! ```
-//! That somebody asked the clock proves nothing: everybody does, all the time.
+//!
+//! That the clock was read is not evidence of an effect, because it is read all the time.
 
 use crate::site::Site;
 use crate::workload::SHARED;
@@ -17,85 +18,84 @@ use tidemark_base::{CommitTs, TabletId};
 use tidemark_runtime::Clock;
 
 /// What a node logs when it does not trust its clock.
-const NOTICED: &str = "not stamping writes";
-/// What measuring a neighbour's clock over the network may add.
+const CLOCK_WARNING: &str = "not stamping writes";
+/// The error that network latency can add to an offset measurement.
 const MEASURED_WITHIN_MS: u64 = MAX_SKEW_MS / 2;
-/// Nodes compare their clocks twice a second; one that was out of reach is found again within seconds.
+/// Nodes compare clocks twice a second, and reconnect to an unreachable node within seconds.
 const COMPARED_WITHIN: Duration = Duration::from_secs(5);
-/// Rows of the shared table: each tablet that has any has one of these.
+/// Rows of the shared table. Every tablet that the workload writes contains one of them.
 const WRITTEN: [&str; 2] = ["r-00", "r-11"];
-/// Between two looks.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Interval between observations.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Follows a node whose clock is wrong.
-pub(super) struct WrongClock {
+/// Observes a node whose clock is offset.
+pub(super) struct OffsetObserver {
     site: Arc<Site>,
-    /// All of its region.
+    /// All nodes of its region.
     region: Vec<Arc<Site>>,
-    looked: Duration,
-    /// How often it had said so before.
-    said_before: usize,
-    said: usize,
-    /// The last stamp of each tablet that it was seen to lead, and since when.
+    last_poll: Duration,
+    /// The number of clock warnings in its log before the fault.
+    warnings_before: usize,
+    warnings: usize,
+    /// For each tablet it leads: the last commit timestamp and the time when it was first seen leading.
     led: BTreeMap<TabletId, (CommitTs, Duration)>,
-    stamped: u64,
-    /// Since when it could know that it is wrong.
+    assigned: u64,
+    /// Since when it has been able to compare its clock with the other nodes.
     comparable_since: Option<Duration>,
     had_time: bool,
 }
 
-impl WrongClock {
-    /// Its clock is about to be set wrong.
-    pub(super) fn new(site: &Arc<Site>, all: impl Iterator<Item = Arc<Site>>) -> WrongClock {
-        WrongClock {
+impl OffsetObserver {
+    /// Starts observing, just before the offset is applied.
+    pub(super) fn new(site: &Arc<Site>, all: impl Iterator<Item = Arc<Site>>) -> OffsetObserver {
+        OffsetObserver {
             site: site.clone(),
             region: all.filter(|other| other.region == site.region).collect(),
-            looked: Duration::ZERO,
-            said_before: said(&site.name),
-            said: 0,
+            last_poll: Duration::ZERO,
+            warnings_before: warnings(&site.name),
+            warnings: 0,
             led: BTreeMap::new(),
-            stamped: 0,
+            assigned: 0,
             comparable_since: None,
             had_time: false,
         }
     }
 
-    /// What it has led to so far.
+    /// The effect observed so far.
     pub(super) fn effect(&self) -> Option<String> {
-        if self.said > 0 {
-            return Some("it gives no stamps".to_owned());
+        if self.warnings > 0 {
+            return Some("stopped assigning commit timestamps".to_owned());
         }
-        (self.stamped > 0).then(|| format!("{} times it went on to give stamps", self.stamped))
+        (self.assigned > 0).then(|| format!("kept assigning commit timestamps ({} observations)", self.assigned))
     }
 
-    /// Why nothing had to come of it, if so.
+    /// Why the fault could not have had an effect, if that is the case.
     pub(super) fn excuse(&self) -> Option<String> {
-        (!self.had_time)
-            .then(|| "it led nothing that is written, or its neighbours could not be asked for long enough".to_owned())
+        (!self.had_time).then(|| "led no written tablet, or could not reach the other nodes for long enough".to_owned())
     }
 
-    /// True if it is time for another look.
+    /// Whether another observation is due.
     pub(super) fn is_due(&self, now: Duration) -> bool {
-        now >= self.looked + LOOK_EVERY && self.effect().is_none()
+        now >= self.last_poll + CHECK_INTERVAL && self.effect().is_none()
     }
 
-    /// Looks at the node; `reaches_all` says that no fault is between it and its neighbours.
-    pub(super) fn look(&mut self, now: Duration, reaches_all: bool) {
-        self.looked = now;
+    /// Observes the node. `reaches_all` is true if no fault affects its links within the region.
+    pub(super) fn observe(&mut self, now: Duration, reaches_all: bool) {
+        self.last_poll = now;
         if self.off_by_ms() <= MAX_SKEW_MS + MEASURED_WITHIN_MS {
-            self.look_at_commit_timestamps();
+            self.observe_commit_timestamps();
             return;
         }
-        self.said = said(&self.site.name).saturating_sub(self.said_before);
-        let comparable = reaches_all && self.region.iter().all(|site| site.inside().is_some());
+        self.warnings = warnings(&self.site.name).saturating_sub(self.warnings_before);
+        let comparable = reaches_all && self.region.iter().all(|site| site.running().is_some());
         let since = comparable.then(|| self.comparable_since.unwrap_or(now));
         self.comparable_since = since;
         self.had_time |= since.is_some_and(|since| now - since > COMPARED_WITHIN);
     }
 
-    fn look_at_commit_timestamps(&mut self) {
-        // Where neighbours are skewed the other way it may still be too much.
-        self.said = said(&self.site.name).saturating_sub(self.said_before);
+    fn observe_commit_timestamps(&mut self) {
+        // If the other nodes are skewed the opposite way, the offset may still be too large.
+        self.warnings = warnings(&self.site.name).saturating_sub(self.warnings_before);
         for tablet in self.site.tablets() {
             let descriptor = tablet.descriptor();
             let id = descriptor.tablet;
@@ -104,16 +104,16 @@ impl WrongClock {
                 continue;
             }
             let commit_ts = tablet.replication_state().last_commit_ts;
-            let (before, since) = *self.led.entry(id).or_insert((commit_ts, self.looked));
-            self.stamped += u64::from(before < commit_ts);
-            // Where nobody has reason to elect anew, a node may lead nothing that anybody writes, to the end.
+            let (before, since) = *self.led.entry(id).or_insert((commit_ts, self.last_poll));
+            self.assigned += u64::from(before < commit_ts);
+            // Without an election, a node may never lead a tablet that the workload writes.
             let is_written = WRITTEN.iter().any(|row| descriptor.range.contains(row.as_bytes()));
-            let long = self.looked - since > COMPARED_WITHIN;
+            let long = self.last_poll - since > COMPARED_WITHIN;
             self.had_time |= long && descriptor.table_name == SHARED && is_written;
         }
     }
 
-    /// Its distance from the median of its region.
+    /// The distance of its clock from the region's median.
     fn off_by_ms(&self) -> u64 {
         let off = |site: &Arc<Site>| site.clock.now_micros() - time::wall_micros();
         let mut all: Vec<i64> = self.region.iter().map(off).collect();
@@ -123,8 +123,8 @@ impl WrongClock {
     }
 }
 
-fn said(node: &str) -> usize {
-    let logs = logs::taken();
+fn warnings(node: &str) -> usize {
+    let logs = logs::captured();
     let own = logs.iter().find(|log| log.node == node);
-    own.map_or(0, |log| log.text.matches(NOTICED).count())
+    own.map_or(0, |log| log.text.matches(CLOCK_WARNING).count())
 }

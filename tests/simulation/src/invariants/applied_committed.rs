@@ -1,5 +1,6 @@
-//! Nothing is applied that is not committed. What a tablet's engine says that it has applied is looked for in the logs: a
-//! quorum holds it, or it was never committed. The group's own word for both proves little, because openraft orders it.
+//! Only committed entries are applied: a quorum of logs holds every entry that a tablet's engine has applied.
+//!
+//! Comparing the group's own applied and committed indexes would prove little, because openraft maintains both.
 
 use super::committed_quorum::OnQuorum;
 use super::{Invariant, Replica};
@@ -18,7 +19,7 @@ impl Invariant for AppliedCommitted {
         "applied <= committed"
     }
 
-    fn look(&mut self, replicas: &[Replica]) -> Result<u64> {
+    fn check(&mut self, replicas: &[Replica]) -> Result<u64> {
         for replica in replicas {
             let status = &replica.status;
             ensure!(
@@ -37,7 +38,7 @@ impl Invariant for AppliedCommitted {
 
 #[cfg(test)]
 mod tests {
-    use super::super::made_up::{at, replicas};
+    use super::super::fake::{at, replicas};
     use super::*;
 
     /// The first replica has applied entry 1, which so many logs hold.
@@ -50,13 +51,13 @@ mod tests {
 
     #[test]
     fn what_a_quorum_holds_may_be_applied() {
-        assert_eq!(AppliedCommitted::default().look(&replicas()).unwrap(), 0);
-        assert_eq!(AppliedCommitted::default().look(&applied(2)).unwrap(), 3);
+        assert_eq!(AppliedCommitted::default().check(&replicas()).unwrap(), 0);
+        assert_eq!(AppliedCommitted::default().check(&applied(2)).unwrap(), 3);
     }
 
     #[test]
     fn what_one_log_holds_may_not() {
-        let error = AppliedCommitted::default().look(&applied(1)).unwrap_err().to_string();
+        let error = AppliedCommitted::default().check(&applied(1)).unwrap_err().to_string();
         assert!(error.contains("is applied, and [\"e2\", \"e3\"] lack it"), "{error}");
     }
 
@@ -64,16 +65,16 @@ mod tests {
     fn two_replicas_apply_the_same_entry_at_one_place() {
         let mut replicas = applied(3);
         replicas[1].applied = Some(at(2, 2, 1));
-        let error = AppliedCommitted::default().look(&replicas).unwrap_err().to_string();
+        let error = AppliedCommitted::default().check(&replicas).unwrap_err().to_string();
         assert!(error.contains("is applied, and so was"), "{error}");
     }
 
     #[test]
-    fn a_group_does_not_say_itself_that_it_is_ahead() {
+    fn the_applied_index_may_not_exceed_the_commit_index() {
         let mut replicas = replicas();
         replicas[2].status.applied_index = Some(2);
         replicas[2].status.committed_index = Some(1);
-        let error = AppliedCommitted::default().look(&replicas).unwrap_err().to_string();
+        let error = AppliedCommitted::default().check(&replicas).unwrap_err().to_string();
         assert!(error.contains("applied Some(2), committed Some(1)"), "{error}");
     }
 }

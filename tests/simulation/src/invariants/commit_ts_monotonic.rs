@@ -1,9 +1,9 @@
-//! INV-20: the stamps that a tablet gives rise along its log, over all of its leaders. Seen in the feed, which has every
-//! local write in that order; a record that two replicas both hold is the same on both.
+//! INV-20: a tablet's commit timestamps increase along its log, across leader changes. This is checked in the feed,
+//! which holds every local write in log order; replicas must also agree on each feed record.
 //!
-//! Each record goes into the history as well ([`Decided`]), so that the checkers know every fact that was ever made.
+//! Each record is also written to the history as [`Decided`], so that the checkers know every committed row entry.
 
-use super::{Invariant, Place, Replica};
+use super::{GroupKey, Invariant, Replica};
 use crate::site::REGIONS;
 use crate::workload::{FAMILY, LATER_FAMILY};
 use anyhow::{Context, Result, anyhow, ensure};
@@ -15,14 +15,14 @@ use tidemark_tablet::FeedEntry;
 
 pub(super) struct CommitTsMonotonic {
     recorder: Recorder,
-    /// The last stamp of each record that was seen.
-    seen: BTreeMap<Place, BTreeMap<u64, CommitTs>>,
-    /// Where each replica is read on.
-    next: BTreeMap<(String, Place, u64), u64>,
+    /// The last commit timestamp of each record seen.
+    seen: BTreeMap<GroupKey, BTreeMap<u64, CommitTs>>,
+    /// The next sequence number to read from each replica.
+    next: BTreeMap<(String, GroupKey, u64), u64>,
 }
 
-/// Bytes of feed read at one look.
-const LOOK_BYTES: usize = 256 << 10;
+/// Bytes of feed read per check.
+const CHECK_BYTES: usize = 256 << 10;
 
 impl CommitTsMonotonic {
     pub(super) fn new(recorder: Recorder) -> CommitTsMonotonic {
@@ -34,20 +34,20 @@ impl CommitTsMonotonic {
     }
 }
 
-/// Looks each time: a record is trimmed when the peers have it, and until then a message went there and back.
+/// Runs at every check, because a record is trimmed one round trip after it is written.
 impl Invariant for CommitTsMonotonic {
     fn name(&self) -> &'static str {
-        "stamps rise"
+        "commit timestamps increase"
     }
 
-    fn look(&mut self, replicas: &[Replica]) -> Result<u64> {
+    fn check(&mut self, replicas: &[Replica]) -> Result<u64> {
         let mut compared = 0;
         for replica in replicas {
             let Some(tablet) = &replica.tablet else { continue };
-            let place = replica.place();
-            let key = (replica.site.name.clone(), place, replica.site.lives());
+            let group_key = replica.group_key();
+            let key = (replica.site.name.clone(), group_key, replica.site.incarnations());
             let from = self.next.get(&key).copied().unwrap_or(1);
-            let records = tablet.engine().feed(from, LOOK_BYTES).map_err(|e| anyhow!("{e}"))?;
+            let records = tablet.engine().feed(from, CHECK_BYTES).map_err(|e| anyhow!("{e}"))?;
             for record in records {
                 let entry = FeedEntry::decode(&record.bytes).map_err(|e| anyhow!("record {}: {e}", record.seq))?;
                 let last = entry.last_commit_ts();
@@ -55,36 +55,36 @@ impl Invariant for CommitTsMonotonic {
                     FeedEntry::Write { first, .. } => *first,
                     FeedEntry::Close { commit_ts } => *commit_ts,
                 };
-                let seen = self.seen.entry(place).or_default();
+                let seen = self.seen.entry(group_key).or_default();
                 let before = seen.range(..record.seq).next_back();
                 let after = seen.range(record.seq + 1..).next();
                 let who = &replica.site.name;
                 ensure!(
                     before.is_none_or(|(_, commit_ts)| *commit_ts < first)
                         && after.is_none_or(|(_, commit_ts)| last < *commit_ts),
-                    "{who} {}: record {} has stamps {first:?}..{last:?} between {before:?} and {after:?}",
-                    place.1,
+                    "{who} {}: record {} spans {first:?}..{last:?} between {before:?} and {after:?}",
+                    group_key.1,
                     record.seq
                 );
                 match seen.get(&record.seq) {
                     Some(known) => {
                         ensure!(
                             *known == last,
-                            "{who} {}: record {} has two stamps",
-                            place.1,
+                            "{who} {}: record {} has two commit timestamps",
+                            group_key.1,
                             record.seq
                         );
                     }
                     None => {
                         ensure!(
                             record.seq == 1 || seen.contains_key(&(record.seq - 1)),
-                            "{who} {}: record {} was trimmed before the rig saw it",
-                            place.1,
+                            "{who} {}: record {} was trimmed before the simulation saw it",
+                            group_key.1,
                             record.seq - 1
                         );
                         seen.insert(record.seq, last);
                         let table = &tablet.descriptor().table_name;
-                        for decided in decided(REGIONS[place.0], table, &entry)? {
+                        for decided in decided(REGIONS[group_key.0], table, &entry)? {
                             self.recorder.write(&Record::Decided(decided));
                         }
                     }
@@ -97,7 +97,7 @@ impl Invariant for CommitTsMonotonic {
     }
 }
 
-/// The row mutations of a feed record, each with its own stamp.
+/// The row mutations of a feed record, each with its commit timestamp.
 fn decided(region: &str, table: &str, entry: &FeedEntry) -> Result<Vec<Decided>> {
     let FeedEntry::Write { first, offsets, batch } = entry else {
         return Ok(Vec::new());

@@ -1,7 +1,7 @@
-//! What was committed once stays on a quorum, and stays the same: replicas that are up and lack it, or hold another entry
-//! in its place, are a minority. Also after crashes, for which the logs are read back from what was durable.
+//! A committed entry stays on a quorum, unchanged: the running replicas that lack it or hold a different entry at its
+//! index are a minority. This also holds after crashes, when logs are recovered from durable data.
 
-use super::{Invariant, Place, Replica};
+use super::{GroupKey, Invariant, Replica};
 use crate::site::NODES;
 use anyhow::{Result, ensure};
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ impl Invariant for CommittedQuorum {
         "committed on a quorum"
     }
 
-    fn look(&mut self, replicas: &[Replica]) -> Result<u64> {
+    fn check(&mut self, replicas: &[Replica]) -> Result<u64> {
         for replica in replicas {
             let status = &replica.status;
             let committed = status.committed_index;
@@ -31,12 +31,12 @@ impl Invariant for CommittedQuorum {
     }
 }
 
-/// Entries that a quorum must hold for ever, because somebody acted on it.
+/// Tracks entries that must stay on a quorum forever.
 pub(super) struct OnQuorum {
-    /// What they are, as a participle.
+    /// "committed" or "applied", for messages.
     what: &'static str,
-    /// The greatest of each group; all before it are as safe.
-    greatest: BTreeMap<Place, LogPosition>,
+    /// Each group's greatest such entry; it implies all earlier ones.
+    greatest: BTreeMap<GroupKey, LogPosition>,
 }
 
 impl OnQuorum {
@@ -47,10 +47,10 @@ impl OnQuorum {
         }
     }
 
-    /// What a replica takes for safe now, if anything.
+    /// Records the position that a replica currently treats as committed.
     pub(super) fn note(&mut self, replica: &Replica, position: Option<LogPosition>) -> Result<()> {
         let Some(position) = position else { return Ok(()) };
-        let known = self.greatest.entry(replica.place()).or_insert(position);
+        let known = self.greatest.entry(replica.group_key()).or_insert(position);
         ensure!(
             position.index != known.index || position == *known,
             "{} {}: {position:?} is {what}, and so was {known:?}",
@@ -64,23 +64,23 @@ impl OnQuorum {
         Ok(())
     }
 
-    /// Looks for them in the replicas that are up; returns in how many.
+    /// Checks the running replicas, and returns how many were checked.
     pub(super) fn compare(&self, replicas: &[Replica]) -> Result<u64> {
         let mut compared = 0;
-        for (place, position) in &self.greatest {
-            let here = replicas.iter().filter(|replica| replica.place() == *place);
-            let mut lacking = Vec::new();
+        for (group_key, position) in &self.greatest {
+            let here = replicas.iter().filter(|replica| replica.group_key() == *group_key);
+            let mut missing = Vec::new();
             for replica in here {
                 if !replica.holds(position) {
-                    lacking.push(&replica.site.name);
+                    missing.push(&replica.site.name);
                 }
                 compared += 1;
             }
             ensure!(
-                lacking.len() as u64 <= NODES / 2,
-                "{} of region {}: entry {position:?} is {}, and {lacking:?} lack it",
-                place.1,
-                place.0,
+                missing.len() as u64 <= NODES / 2,
+                "{} of region {}: entry {position:?} is {}, and {missing:?} lack it",
+                group_key.1,
+                group_key.0,
                 self.what
             );
         }
@@ -90,7 +90,7 @@ impl OnQuorum {
 
 #[cfg(test)]
 mod tests {
-    use super::super::made_up::{at, replicas};
+    use super::super::fake::{at, replicas};
     use super::*;
 
     /// Entry 1 is in all logs, entry 2 in two, and the first replica knows that.
@@ -105,25 +105,25 @@ mod tests {
     #[test]
     fn a_quorum_holds_it() {
         let mut invariant = CommittedQuorum::default();
-        assert_eq!(invariant.look(&replicas()).unwrap(), 0, "nothing is committed yet");
+        assert_eq!(invariant.check(&replicas()).unwrap(), 0, "nothing is committed yet");
         let mut replicas = committed();
-        assert_eq!(invariant.look(&replicas).unwrap(), 3);
-        // Purged is not lost.
+        assert_eq!(invariant.check(&replicas).unwrap(), 3);
+        // A purged entry is not lost.
         let log = &replicas[1].log;
         log.purge(replicas[1].status.group, at(1, 1, 2)).unwrap();
-        assert_eq!(invariant.look(&replicas).unwrap(), 3);
-        // One that is down says nothing.
+        assert_eq!(invariant.check(&replicas).unwrap(), 3);
+        // A replica that is down is not counted.
         replicas.remove(0);
-        assert_eq!(invariant.look(&replicas).unwrap(), 2);
+        assert_eq!(invariant.check(&replicas).unwrap(), 2);
     }
 
     #[test]
     fn a_crash_must_not_take_it_from_a_quorum() {
         let mut invariant = CommittedQuorum::default();
         let mut replicas = committed();
-        invariant.look(&replicas).unwrap();
+        invariant.check(&replicas).unwrap();
         replicas[1].restart_empty();
-        let error = invariant.look(&replicas).unwrap_err().to_string();
+        let error = invariant.check(&replicas).unwrap_err().to_string();
         assert!(error.contains("is committed, and [\"e2\", \"e3\"] lack it"), "{error}");
     }
 
@@ -131,14 +131,14 @@ mod tests {
     fn another_entry_in_its_place_is_not_it() {
         let mut invariant = CommittedQuorum::default();
         let mut replicas = committed();
-        invariant.look(&replicas).unwrap();
+        invariant.check(&replicas).unwrap();
         replicas[1].restart_empty();
         replicas[1].append(at(1, 1, 1));
         replicas[1].append(at(2, 2, 2));
-        let error = invariant.look(&replicas).unwrap_err().to_string();
+        let error = invariant.check(&replicas).unwrap_err().to_string();
         assert!(error.contains("[\"e2\", \"e3\"] lack it"), "{error}");
         replicas[1].status.committed_index = Some(2);
-        let error = invariant.look(&replicas).unwrap_err().to_string();
+        let error = invariant.check(&replicas).unwrap_err().to_string();
         assert!(error.contains("is committed, and so was"), "{error}");
     }
 }

@@ -1,33 +1,33 @@
-//! Elections are safe. Leaders are ordered by (term, node), and a term may see more than one of them: whoever has voted may
-//! still turn to a greater node of that term. What must hold, over all lives of a process:
+//! Raft election safety. openraft orders leaders by (term, node), so a term can have several leaders: a voter may
+//! switch to a greater node in the same term. Across all restarts of a process:
 //!
 //! ```text
-//! its vote       never goes back: one that was forgotten could be given twice (INV-01)
-//! a leadership   is one: a node that led a term does not lead it again in another life, with other entries at the same places
-//! a leader       holds whatever was committed under earlier ones
-//! whom it heard  as leader last, in one life: never an earlier one. That need not be on disk yet when it crashes
+//! vote              never decreases; a lost vote could be granted twice (INV-01)
+//! leadership        a node does not lead the same term again after a restart, with other entries at the same indexes
+//! leader's log      holds every entry committed under earlier leaders
+//! followed leader   never decreases within one process lifetime; it need not be durable at a crash
 //! ```
 
-use super::{Invariant, Place, Replica, Seat};
+use super::{GroupKey, Invariant, Replica, ReplicaKey};
 use anyhow::{Result, ensure};
 use std::collections::BTreeMap;
 use tidemark_base::NodeId;
 use tidemark_consensus::LogPosition;
 use tidemark_tablet::Role;
 
-/// Who leads: ordered.
+/// A leader's term and node, ordered.
 type LeaderId = (u64, NodeId);
 
 #[derive(Default)]
 pub(super) struct ElectionSafety {
-    /// The last vote of each replica that was on disk, and if a quorum had granted it.
-    voted: BTreeMap<Seat, Option<(LeaderId, bool)>>,
-    /// In which life each leadership was seen.
-    led: BTreeMap<(Place, LeaderId), u64>,
-    /// Whom each replica followed last, in each life of its process.
-    followed: BTreeMap<(Seat, u64), LeaderId>,
-    /// The greatest committed position of each group, and the leader of whoever said so.
-    committed: BTreeMap<Place, (LogPosition, LeaderId)>,
+    /// Each replica's last durable vote, and whether a quorum had granted it.
+    voted: BTreeMap<ReplicaKey, Option<(LeaderId, bool)>>,
+    /// The process incarnation in which each leadership was seen.
+    led: BTreeMap<(GroupKey, LeaderId), u64>,
+    /// The leader that each replica last followed, per process incarnation.
+    followed: BTreeMap<(ReplicaKey, u64), LeaderId>,
+    /// Each group's greatest committed position, and the leader under which it was reported.
+    committed: BTreeMap<GroupKey, (LogPosition, LeaderId)>,
 }
 
 impl Invariant for ElectionSafety {
@@ -35,7 +35,7 @@ impl Invariant for ElectionSafety {
         "election safety"
     }
 
-    fn look(&mut self, replicas: &[Replica]) -> Result<u64> {
+    fn check(&mut self, replicas: &[Replica]) -> Result<u64> {
         for replica in replicas {
             self.check_vote(replica)?;
             let Some(leader) = replica.status.leader else { continue };
@@ -55,7 +55,7 @@ impl ElectionSafety {
     fn check_vote(&mut self, replica: &Replica) -> Result<()> {
         let vote = replica.log.state(replica.status.group).vote;
         let vote = vote.map(|vote| ((vote.term, vote.node), vote.committed));
-        let before = self.voted.insert(replica.seat(), vote).flatten();
+        let before = self.voted.insert(replica.replica_key(), vote).flatten();
         ensure!(
             before <= vote,
             "{} {}: its vote on disk is {vote:?} after {before:?}",
@@ -66,7 +66,7 @@ impl ElectionSafety {
     }
 
     fn check_followed(&mut self, replica: &Replica, id: LeaderId) -> Result<()> {
-        let before = self.followed.insert((replica.seat(), replica.life), id);
+        let before = self.followed.insert((replica.replica_key(), replica.incarnation), id);
         ensure!(
             before.is_none_or(|before| before <= id),
             "{} {}: follows {id:?} after {before:?}",
@@ -82,28 +82,28 @@ impl ElectionSafety {
         let Some(position) = committed.and_then(|index| replica.log.position(status.group, index)) else {
             return;
         };
-        let known = self.committed.entry(replica.place()).or_insert((position, id));
+        let known = self.committed.entry(replica.group_key()).or_insert((position, id));
         if position.index > known.0.index {
             *known = (position, id);
         }
     }
 
-    /// Returns 1 if there was something that it must hold.
+    /// Returns 1 if there was a committed entry to check.
     fn check_leader(&mut self, replica: &Replica) -> Result<u64> {
         let (status, who) = (&replica.status, &replica.site.name);
         let id = (status.term, status.node);
-        let life = *self.led.entry((replica.place(), id)).or_insert(replica.life);
+        let incarnation = *self.led.entry((replica.group_key(), id)).or_insert(replica.incarnation);
         ensure!(
-            life == replica.life,
-            "{who} leads {} in term {} in its life {}, and did in its life {life}",
+            incarnation == replica.incarnation,
+            "{who} leads {} in term {} in incarnation {}, and did in incarnation {incarnation}",
             status.group,
             status.term,
-            replica.life
+            replica.incarnation
         );
-        let Some((position, under)) = self.committed.get(&replica.place()) else {
+        let Some((position, under)) = self.committed.get(&replica.group_key()) else {
             return Ok(0);
         };
-        // One that was deposed and has not heard of it is of no harm: nobody follows.
+        // A deposed leader that does not know it yet is harmless, because it has no followers.
         if id < *under {
             return Ok(0);
         }
@@ -120,10 +120,10 @@ impl ElectionSafety {
 
 #[cfg(test)]
 mod tests {
-    use super::super::made_up::{at, replicas};
+    use super::super::fake::{at, replicas};
     use super::*;
 
-    /// All follow that leader.
+    /// Makes all replicas vote for and follow that leader.
     fn elect(replicas: &mut [Replica], term: u64, leader: u64) {
         for replica in replicas {
             replica.vote(term, leader);
@@ -139,12 +139,12 @@ mod tests {
             replica.append(at(1, 1, 1));
             replica.status.committed_index = Some(1);
         }
-        assert_eq!(invariant.look(&replicas).unwrap(), 1);
+        assert_eq!(invariant.check(&replicas).unwrap(), 1);
         replicas
     }
 
-    fn complaint(invariant: &mut ElectionSafety, replicas: &[Replica]) -> String {
-        invariant.look(replicas).unwrap_err().to_string()
+    fn violation(invariant: &mut ElectionSafety, replicas: &[Replica]) -> String {
+        invariant.check(replicas).unwrap_err().to_string()
     }
 
     #[test]
@@ -153,49 +153,49 @@ mod tests {
         let mut replicas = begun(&mut invariant);
         for (term, leader) in [(2, 2), (2, 3), (3, 1)] {
             elect(&mut replicas, term, leader);
-            assert_eq!(invariant.look(&replicas).unwrap(), 1);
+            assert_eq!(invariant.check(&replicas).unwrap(), 1);
         }
-        // Who was away comes back with his vote and has heard of nobody yet.
-        replicas[1].life += 1;
+        // A restarted node keeps its vote and knows no leader yet.
+        replicas[1].incarnation += 1;
         replicas[1].status.leader = None;
-        assert_eq!(invariant.look(&replicas).unwrap(), 1);
+        assert_eq!(invariant.check(&replicas).unwrap(), 1);
     }
 
     #[test]
-    fn a_vote_is_not_forgotten_over_a_restart() {
+    fn a_vote_survives_a_restart() {
         let mut invariant = ElectionSafety::default();
         let mut replicas = begun(&mut invariant);
         replicas[2].vote(2, 2);
-        invariant.look(&replicas).unwrap();
+        invariant.check(&replicas).unwrap();
         replicas[2].restart_empty();
         replicas[2].vote(2, 1);
-        let error = complaint(&mut invariant, &replicas);
+        let error = violation(&mut invariant, &replicas);
         assert!(error.contains("e3 g7: its vote on disk is"), "{error}");
         replicas[2].restart_empty();
-        let error = complaint(&mut invariant, &replicas);
+        let error = violation(&mut invariant, &replicas);
         assert!(error.contains("its vote on disk is None after"), "{error}");
     }
 
     #[test]
-    fn nobody_leads_a_term_in_two_lives() {
+    fn a_term_is_not_led_in_two_incarnations() {
         let mut invariant = ElectionSafety::default();
         let mut replicas = begun(&mut invariant);
-        replicas[0].life += 1;
-        let error = complaint(&mut invariant, &replicas);
+        replicas[0].incarnation += 1;
+        let error = violation(&mut invariant, &replicas);
         assert!(
-            error.contains("in term 1 in its life 2, and did in its life 1"),
+            error.contains("in term 1 in incarnation 2, and did in incarnation 1"),
             "{error}"
         );
     }
 
     #[test]
-    fn nobody_goes_back_to_an_earlier_leader() {
+    fn a_follower_never_returns_to_an_earlier_leader() {
         let mut invariant = ElectionSafety::default();
         let mut replicas = begun(&mut invariant);
         replicas[2].follow(2, 2);
-        invariant.look(&replicas).unwrap();
+        invariant.check(&replicas).unwrap();
         replicas[2].follow(1, 1);
-        let error = complaint(&mut invariant, &replicas);
+        let error = violation(&mut invariant, &replicas);
         assert!(error.contains("e3 g7: follows (1, n1) after"), "{error}");
     }
 
@@ -205,7 +205,7 @@ mod tests {
         let mut replicas = begun(&mut invariant);
         replicas[1].restart_empty();
         elect(&mut replicas, 2, 2);
-        let error = complaint(&mut invariant, &replicas);
+        let error = violation(&mut invariant, &replicas);
         assert!(
             error.contains("e2 leads g7 of region 0 in term 2 without entry"),
             "{error}"

@@ -1,14 +1,14 @@
-//! What must hold at every moment, looked at from outside while the run goes on; one file each.
+//! Safety invariants that are checked during the run, one per file.
 //!
-//! The looks happen between two steps of the world, when nobody runs. A node that is down is not seen; what it promised is
-//! remembered.
+//! Checks run between simulation steps, while no host executes. A node that is down is not inspected, but what was
+//! observed of it earlier is remembered.
 
 mod applied_committed;
 mod commit_ts_monotonic;
 mod committed_quorum;
 mod election_safety;
 #[cfg(test)]
-mod made_up;
+mod fake;
 mod state_hash;
 mod watermark_truth;
 
@@ -24,47 +24,47 @@ use tidemark_services::TabletDirectory;
 use tidemark_tablet::{GroupStatus, Tablet};
 
 /// A group of a region.
-type Place = (usize, GroupId);
+type GroupKey = (usize, GroupId);
 
-/// A replica over all lives of its process.
-type Seat = (Place, NodeId);
+/// Identifies a replica across restarts.
+type ReplicaKey = (GroupKey, NodeId);
 
 /// The key of the applied position among a tablet's state records.
 const APPLIED: &[u8] = b"a";
 
-/// One replica, as it is now.
+/// The current state of one replica.
 pub(crate) struct Replica {
     pub(crate) site: Arc<Site>,
-    /// Which life of its process this is.
-    pub(crate) life: u64,
-    /// What openraft says of it, which may be a little late.
+    /// The incarnation of its process.
+    pub(crate) incarnation: u64,
+    /// The status from openraft, which can be slightly stale.
     pub(crate) status: GroupStatus,
     /// None for the catalog.
     pub(crate) tablet: Option<Tablet>,
     /// None for a tablet.
     pub(crate) catalog: Option<Arc<CatalogView>>,
-    /// The last entry whose effect is there: of a tablet by its engine's own record, not by the status.
+    /// The last applied entry. For a tablet it comes from the engine's own record, not from the status.
     pub(crate) applied: Option<LogPosition>,
     pub(crate) log: Arc<dyn LogStore>,
 }
 
 impl Replica {
-    fn place(&self) -> Place {
+    fn group_key(&self) -> GroupKey {
         (self.site.region, self.status.group)
     }
 
-    fn seat(&self) -> Seat {
-        (self.place(), self.status.node)
+    fn replica_key(&self) -> ReplicaKey {
+        (self.group_key(), self.status.node)
     }
 
-    /// True if the entry is in the log here, or in what the log has been purged of, or applied. Purging is asked of the log
-    /// itself: a replica that has just started has no status yet.
+    /// Whether the entry is in this log, purged from it, or applied. The purge position comes from the log because a
+    /// replica that has just started has no status yet.
     fn holds(&self, position: &LogPosition) -> bool {
         let group = self.status.group;
         let reaches = |at: LogPosition| at.index > position.index || at == *position;
         let applied = match self.applied {
             Some(applied) => reaches(applied),
-            // The catalog's position is not known while its log does not begin behind an installed snapshot yet.
+            // The catalog's position is unknown between installing a snapshot and purging the log up to it.
             None => self.status.applied_index >= Some(position.index),
         };
         applied
@@ -73,20 +73,20 @@ impl Replica {
     }
 }
 
-/// Something that must hold.
+/// A property that must always hold.
 trait Invariant {
     fn name(&self) -> &'static str;
 
-    /// How often to look: every so many looks.
+    /// The invariant runs at every n-th check.
     fn every(&self) -> u64 {
         1
     }
 
-    /// Looks at all replicas; returns how much was compared, so that a run can be told from one that saw nothing.
-    fn look(&mut self, replicas: &[Replica]) -> Result<u64>;
+    /// Checks all replicas. Returns the number of comparisons, so that a vacuous run can be detected.
+    fn check(&mut self, replicas: &[Replica]) -> Result<u64>;
 }
 
-/// All of them.
+/// The set of all invariants.
 pub struct Invariants {
     sites: Vec<Arc<Site>>,
     all: Vec<Box<dyn Invariant>>,
@@ -94,7 +94,7 @@ pub struct Invariants {
 }
 
 impl Invariants {
-    /// Nothing has been seen. What regions have decided goes into the history.
+    /// Creates the invariants. Committed writes are recorded in the history.
     pub fn new(sites: Vec<Arc<Site>>, recorder: Recorder) -> Invariants {
         Invariants {
             sites,
@@ -110,39 +110,42 @@ impl Invariants {
         }
     }
 
-    /// The n-th look.
-    pub fn look(&mut self, n: u64) -> Result<()> {
-        self.look_at(|every| n.is_multiple_of(every))
+    /// Runs the n-th check.
+    pub fn check(&mut self, n: u64) -> Result<()> {
+        self.check_due(|every| n.is_multiple_of(every))
     }
 
-    /// The last look, at everything. Whoever had nothing to compare before it was blind while it mattered: by now the regions
-    /// are quiet and equal, so that this look alone would excuse anybody.
-    pub fn look_at_the_end(&mut self) -> Result<()> {
-        self.have_seen()?;
-        self.look_at(|_| true)
+    /// Runs every invariant a final time. An invariant that compared nothing before this point fails the run: the
+    /// regions have converged by now, so this check alone proves little.
+    pub fn final_check(&mut self) -> Result<()> {
+        self.ensure_not_vacuous()?;
+        self.check_due(|_| true)
     }
 
-    /// Fails if one of them has had nothing to compare so far.
-    fn have_seen(&self) -> Result<()> {
+    /// Fails if an invariant has compared nothing so far.
+    fn ensure_not_vacuous(&self) -> Result<()> {
         let names = self.all.iter().map(|invariant| invariant.name());
-        let blind: Vec<&str> = names
+        let vacuous: Vec<&str> = names
             .filter(|name| self.counts.get(*name).is_none_or(|n| *n == 0))
             .collect();
-        ensure!(blind.is_empty(), "invariants that had nothing to compare: {blind:?}");
+        ensure!(
+            vacuous.is_empty(),
+            "invariants that had nothing to compare: {vacuous:?}"
+        );
         Ok(())
     }
 
-    /// How much each has compared.
+    /// The number of comparisons of each invariant.
     pub fn counts(&self) -> BTreeMap<String, u64> {
         self.counts.clone()
     }
 
-    fn look_at(&mut self, due: impl Fn(u64) -> bool) -> Result<()> {
+    fn check_due(&mut self, due: impl Fn(u64) -> bool) -> Result<()> {
         let replicas = replicas(&self.sites)?;
         for invariant in &mut self.all {
             if due(invariant.every()) {
                 let name = invariant.name();
-                let compared = invariant.look(&replicas).with_context(|| name.to_owned())?;
+                let compared = invariant.check(&replicas).with_context(|| name.to_owned())?;
                 *self.counts.entry(name.to_owned()).or_default() += compared;
             }
         }
@@ -153,29 +156,29 @@ impl Invariants {
 fn replicas(sites: &[Arc<Site>]) -> Result<Vec<Replica>> {
     let mut replicas = Vec::new();
     for site in sites {
-        let Some(inside) = site.inside() else { continue };
-        let status = inside.catalog.group().status();
+        let Some(running) = site.running() else { continue };
+        let status = running.catalog.group().status();
         replicas.push(Replica {
             site: site.clone(),
-            life: site.lives(),
-            // Its state machine shows no position of its own, so the log must say which entry that was.
+            incarnation: site.incarnations(),
+            // The catalog's state machine does not expose its position, so look it up in the log.
             applied: status
                 .applied_index
-                .and_then(|index| inside.log.position(status.group, index)),
+                .and_then(|index| running.log.position(status.group, index)),
             status,
             tablet: None,
-            catalog: Some(inside.catalog.view()),
-            log: inside.log.clone(),
+            catalog: Some(running.catalog.view()),
+            log: running.log.clone(),
         });
-        for tablet in inside.tablets.all() {
+        for tablet in running.tablets.all() {
             replicas.push(Replica {
                 site: site.clone(),
-                life: site.lives(),
+                incarnation: site.incarnations(),
                 applied: applied(&tablet)?,
                 status: tablet.group().status(),
                 tablet: Some(tablet),
                 catalog: None,
-                log: inside.log.clone(),
+                log: running.log.clone(),
             });
         }
     }
@@ -193,42 +196,42 @@ fn applied(tablet: &Tablet) -> Result<Option<LogPosition>> {
 mod tests {
     use super::*;
 
-    /// Has something to compare from its n-th look on.
+    /// Has something to compare from its n-th check on.
     struct SeesFrom(u64);
 
     impl Invariant for SeesFrom {
         fn name(&self) -> &'static str {
-            "made up"
+            "fake"
         }
 
-        fn look(&mut self, _replicas: &[Replica]) -> Result<u64> {
+        fn check(&mut self, _replicas: &[Replica]) -> Result<u64> {
             self.0 = self.0.saturating_sub(1);
             Ok(u64::from(self.0 == 0))
         }
     }
 
-    fn two_looks(invariant: SeesFrom) -> Result<()> {
+    fn two_checks(invariant: SeesFrom) -> Result<()> {
         let mut invariants = Invariants {
             sites: Vec::new(),
             all: vec![Box::new(invariant)],
             counts: BTreeMap::new(),
         };
-        invariants.look(1)?;
-        invariants.look_at_the_end()
+        invariants.check(1)?;
+        invariants.final_check()
     }
 
     #[test]
-    fn who_sees_something_only_in_the_end_was_blind() {
-        two_looks(SeesFrom(1)).unwrap();
-        let error = two_looks(SeesFrom(2)).unwrap_err().to_string();
-        assert_eq!(error, "invariants that had nothing to compare: [\"made up\"]");
+    fn comparing_only_in_the_final_check_is_vacuous() {
+        two_checks(SeesFrom(1)).unwrap();
+        let error = two_checks(SeesFrom(2)).unwrap_err().to_string();
+        assert_eq!(error, "invariants that had nothing to compare: [\"fake\"]");
     }
 
     #[test]
     fn a_run_without_replicas_proves_none_of_them() {
         let mut invariants = Invariants::new(Vec::new(), Recorder::new(std::io::sink()));
-        invariants.look(50).unwrap();
-        let error = invariants.look_at_the_end().unwrap_err().to_string();
+        invariants.check(50).unwrap();
+        let error = invariants.final_check().unwrap_err().to_string();
         for invariant in &invariants.all {
             assert!(error.contains(invariant.name()), "{error}");
         }

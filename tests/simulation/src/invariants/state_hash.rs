@@ -1,8 +1,9 @@
-//! INV-21: replicas that have applied the same entries are the same. Of a tablet: facts as readers see them, with their
-//! stamps, and the state beside them, by the index of the last entry. Of the catalog: all that its view holds, by the view's
-//! revision, which each change raises; the answers that it remembers for repeated requests are not in the view.
+//! INV-21: replicas that have applied the same entries have the same state.
+//!
+//! Tablets are compared by applied index: visible cells with their commit timestamps, and state records. Catalogs are
+//! compared by revision: the whole view, which excludes the responses cached for retried requests.
 
-use super::{Invariant, Place, Replica};
+use super::{GroupKey, Invariant, Replica};
 use anyhow::{Result, anyhow, ensure};
 use std::collections::BTreeMap;
 use tidemark_base::RowRange;
@@ -11,11 +12,11 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 #[derive(Default)]
 pub(super) struct StateHash {
-    /// By group and index or revision, the hash and who had it first.
-    seen: BTreeMap<(Place, u64), (u64, String)>,
+    /// For each group and index or revision, the hash and the first node that reported it.
+    seen: BTreeMap<(GroupKey, u64), (u64, String)>,
 }
 
-/// Records that hashing takes at most; a tablet of the simulation has a few dozen.
+/// Maximum number of state records hashed; a simulated tablet has a few dozen.
 const RECORDS_MAX: usize = 100_000;
 
 impl Invariant for StateHash {
@@ -27,7 +28,7 @@ impl Invariant for StateHash {
         50
     }
 
-    fn look(&mut self, replicas: &[Replica]) -> Result<u64> {
+    fn check(&mut self, replicas: &[Replica]) -> Result<u64> {
         let mut compared = 0;
         for replica in replicas {
             let (at, hash) = match (&replica.tablet, replica.applied, &replica.catalog) {
@@ -35,22 +36,22 @@ impl Invariant for StateHash {
                 (_, _, Some(view)) => (view.revision, xxh3_64(format!("{view:?}").as_bytes())),
                 _ => continue,
             };
-            compared += self.compare(replica.place(), at, hash, &replica.site.name)?;
+            compared += self.compare(replica.group_key(), at, hash, &replica.site.name)?;
         }
         Ok(compared)
     }
 }
 
 impl StateHash {
-    /// Returns 1 if another replica has been there.
-    fn compare(&mut self, place: Place, at: u64, hash: u64, who: &str) -> Result<u64> {
+    /// Returns 1 if another replica has reported this position.
+    fn compare(&mut self, group_key: GroupKey, at: u64, hash: u64, who: &str) -> Result<u64> {
         let first = || (hash, who.to_owned());
-        let (known, by) = self.seen.entry((place, at)).or_insert_with(first);
+        let (known, by) = self.seen.entry((group_key, at)).or_insert_with(first);
         ensure!(
             *known == hash,
             "{} of region {}: {who} and {by} have applied the same entries, up to {at}, and differ",
-            place.1,
-            place.0
+            group_key.1,
+            group_key.0
         );
         Ok(u64::from(by.as_str() != who))
     }
@@ -58,7 +59,7 @@ impl StateHash {
 
 fn hash(tablet: &Tablet) -> Result<u64> {
     let engine = tablet.engine();
-    // Nothing expires in a simulation's tables, so that any moment will do.
+    // Simulated tables have no TTL, so the read time does not matter.
     let digest = engine
         .digest(&RowRange::all(), 0, &|| true)
         .map_err(|e| anyhow!("{e}"))?;
@@ -77,7 +78,7 @@ fn hash(tablet: &Tablet) -> Result<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::made_up::replicas;
+    use super::super::fake::replicas;
     use super::*;
     use std::sync::Arc;
     use tidemark_base::{GroupId, RegionId};
@@ -87,21 +88,21 @@ mod tests {
     fn replicas_are_compared_where_they_have_applied_the_same() {
         let mut invariant = StateHash::default();
         let (here, there) = ((0, GroupId(2)), (1, GroupId(2)));
-        for (place, at, hash, who, compared) in [
+        for (group_key, at, hash, who, compared) in [
             (here, 5, 11, "e1", 0),
             (here, 5, 11, "e1", 0),
             (here, 5, 11, "e2", 1),
             (here, 6, 12, "e2", 0),
             (there, 5, 13, "w1", 0),
         ] {
-            assert_eq!(invariant.compare(place, at, hash, who).unwrap(), compared);
+            assert_eq!(invariant.compare(group_key, at, hash, who).unwrap(), compared);
         }
         let error = invariant.compare(here, 5, 12, "e3").unwrap_err().to_string();
         assert!(
             error.contains("e3 and e1 have applied the same entries, up to 5, and differ"),
             "{error}"
         );
-        // Nor may a replica that comes back and applies again end elsewhere.
+        // A replica that restarts and replays its log must reach the same state too.
         assert!(invariant.compare(here, 6, 11, "e2").is_err());
     }
 
@@ -111,14 +112,14 @@ mod tests {
         for replica in &mut replicas {
             replica.catalog = Some(Arc::new(CatalogView::empty("east", RegionId(1))));
         }
-        assert_eq!(StateHash::default().look(&replicas).unwrap(), 2);
+        assert_eq!(StateHash::default().check(&replicas).unwrap(), 2);
         let mut other = CatalogView::empty("east", RegionId(1));
         other.cluster_id = Some("another".to_owned());
         replicas[2].catalog = Some(Arc::new(other.clone()));
-        let error = StateHash::default().look(&replicas).unwrap_err().to_string();
+        let error = StateHash::default().check(&replicas).unwrap_err().to_string();
         assert!(error.contains("e3 and e1 have applied the same entries"), "{error}");
         other.revision += 1;
         replicas[2].catalog = Some(Arc::new(other));
-        assert_eq!(StateHash::default().look(&replicas).unwrap(), 1);
+        assert_eq!(StateHash::default().check(&replicas).unwrap(), 1);
     }
 }

@@ -1,14 +1,14 @@
-//! INV-40: what a peer calls complete is there. For every stream that a replica at the peer knows, each fact that the
-//! origin's tablet holds of its own making, in the stream's range and at or below `complete`, is held at the peer too, or
-//! was collected there as garbage.
+//! INV-40: the complete watermark is truthful. For each stream that a peer's replica knows, every local row entry of
+//! the origin tablet in the stream's range, at or below the watermark, is present at the peer or was garbage there.
 //!
 //! ```text
-//! three regions   east deletes what north has put; west has both, nothing older can come, and forgets both
-//!                 north, cut off from east, still shows its put: what makes it garbage is held at east alone
+//! three regions   east deletes a row that north wrote; west receives both and its GC purges both
+//!                 north, cut off from east, still has its put; only east has the tombstone that makes it garbage
 //! ```
-//! So what hides a fact is looked for in all regions, now and at the look before, and nothing is said while a tablet is not
-//! seen, or only by a replica that lags: where the others are down it shows what they have forgotten with good reason. Not among all
-//! that was ever held: a tombstone that went too early would excuse what it did.
+//!
+//! So the entry that hides a missing one is searched in all regions, in this check and the previous one. Older checks
+//! do not count, because a tombstone that was purged too early would then excuse its own effect. The check is skipped
+//! while a tablet is down or visible only through a lagging replica, which may still hold purged entries.
 
 use super::{Invariant, Replica};
 use anyhow::{Result, anyhow, ensure};
@@ -20,16 +20,16 @@ use tidemark_tablet::{ReplicationState, StreamId};
 
 #[derive(Default)]
 pub(super) struct WatermarkTruth {
-    /// What the tablets held at the look before: a replica that lags may be all that is seen of one now.
+    /// The tablets' entries at the previous check.
     before: Vec<RowEntry>,
-    /// Tablets that were seen, and up to which entry one of their replicas had applied.
+    /// The greatest applied index seen for each tablet.
     furthest: BTreeMap<StreamId, Option<u64>>,
 }
 
-/// A tablet's replica, as much as this needs of it.
+/// The parts of a replica that this invariant needs.
 struct Seen {
     who: String,
-    /// As peers name its tablet.
+    /// The tablet's ID as its peers know it.
     tablet: StreamId,
     range: RowRange,
     applied: Option<u64>,
@@ -46,7 +46,7 @@ impl Invariant for WatermarkTruth {
         50
     }
 
-    fn look(&mut self, replicas: &[Replica]) -> Result<u64> {
+    fn check(&mut self, replicas: &[Replica]) -> Result<u64> {
         let mut all = Vec::new();
         for replica in replicas {
             let Some(tablet) = &replica.tablet else { continue };
@@ -62,13 +62,13 @@ impl Invariant for WatermarkTruth {
                 row_entries: tablet.engine().row_entries().map_err(|e| anyhow!("{e}"))?,
             });
         }
-        self.judge(all)
+        self.check_all(all)
     }
 }
 
 impl WatermarkTruth {
-    /// The rule itself; returns how many facts were looked for.
-    fn judge(&mut self, all: Vec<Seen>) -> Result<u64> {
+    /// Applies the rule, and returns the number of entries checked.
+    fn check_all(&mut self, all: Vec<Seen>) -> Result<u64> {
         let origins = origins(&all);
         for (tablet, n) in &origins {
             let furthest = self.furthest.entry(*tablet).or_default();
@@ -107,7 +107,7 @@ impl WatermarkTruth {
                     compared += 1;
                     ensure!(
                         known.contains(row_entry)
-                            || may_be_forgotten(row_entry, everywhere.iter().copied().chain(&seen.row_entries)),
+                            || may_be_purged(row_entry, everywhere.iter().copied().chain(&seen.row_entries)),
                         "{} {}: the stream of tablet {} of region {} is complete to {}, and {row_entry:?} is not there",
                         seen.who,
                         seen.tablet,
@@ -122,8 +122,8 @@ impl WatermarkTruth {
     }
 }
 
-/// Who shows what each tablet holds at the origin: of its replicas the one that has applied most. Not the one with most
-/// facts: a replica that lags still holds what the others and the peer have collected as garbage since.
+/// Picks each tablet's replica with the greatest applied index. The one with the most entries could be a lagging
+/// replica that still holds garbage.
 fn origins(all: &[Seen]) -> BTreeMap<StreamId, usize> {
     let mut origins = BTreeMap::new();
     for (n, seen) in all.iter().enumerate() {
@@ -135,8 +135,8 @@ fn origins(all: &[Seen]) -> BTreeMap<StreamId, usize> {
     origins
 }
 
-/// Garbage: a tombstone behind the stable cut, or a cell that some fact hides.
-fn may_be_forgotten<'a>(row_entry: &RowEntry, mut all: impl Iterator<Item = &'a RowEntry>) -> bool {
+/// Whether GC may have purged the entry: it is a tombstone, or a cell that another entry hides.
+fn may_be_purged<'a>(row_entry: &RowEntry, mut all: impl Iterator<Item = &'a RowEntry>) -> bool {
     let RowEntry::Cell {
         row,
         family,
@@ -248,7 +248,7 @@ mod tests {
         seen("e1", ORIGIN, 9, row_entries)
     }
 
-    /// A peer that has everything of the origin through hlc 5, as it says.
+    /// A peer whose complete watermark for the origin is HLC 5.
     fn peer(row_entries: Vec<RowEntry>) -> Seen {
         let (region, tablet) = (RegionId(2), 3);
         let stream = StreamState {
@@ -274,18 +274,18 @@ mod tests {
     fn what_is_complete_is_there_and_what_comes_later_may_be() {
         let row_entries = vec![cell("a", at(4, 1)), cell("b", at(5, 1)), cell("c", at(6, 1))];
         let there = row_entries[..2].to_vec();
-        let judged = WatermarkTruth::default().judge(vec![origin(row_entries), peer(there)]);
-        assert_eq!(judged.unwrap(), 2);
+        let result = WatermarkTruth::default().check_all(vec![origin(row_entries), peer(there)]);
+        assert_eq!(result.unwrap(), 2);
     }
 
     #[test]
     fn a_row_entry_that_is_missing_is_found() {
         let row_entries = vec![cell("a", at(4, 1)), cell("b", at(5, 1))];
         let there = row_entries[..1].to_vec();
-        // A replica of the origin that lags does not hide it.
+        // A lagging replica of the origin does not mask the missing entry.
         let late = seen("e2", ORIGIN, 3, Vec::new());
-        let judged = WatermarkTruth::default().judge(vec![late, origin(row_entries), peer(there)]);
-        let error = judged.unwrap_err().to_string();
+        let result = WatermarkTruth::default().check_all(vec![late, origin(row_entries), peer(there)]);
+        let error = result.unwrap_err().to_string();
         assert!(error.contains("w1 r2/tablet-3: the stream of tablet 2"), "{error}");
         assert!(
             error.contains("is complete to 5, and") && error.contains("is not there"),
@@ -297,18 +297,18 @@ mod tests {
     fn garbage_may_be_missing() {
         let row_entries = || vec![cell("a", at(4, 1)), delete("a", at(3, 1))];
         for newer in [cell("a", at(7, 2)), delete("a", at(7, 2))] {
-            let judged = WatermarkTruth::default().judge(vec![origin(row_entries()), peer(vec![newer])]);
-            assert_eq!(judged.unwrap(), 2);
+            let result = WatermarkTruth::default().check_all(vec![origin(row_entries()), peer(vec![newer])]);
+            assert_eq!(result.unwrap(), 2);
         }
-        // What hides another row, or is older, makes no garbage.
+        // A tombstone for another row, or an older one, does not make it garbage.
         for other in [delete("b", at(7, 2)), delete("a", at(2, 2))] {
-            let judged = WatermarkTruth::default().judge(vec![origin(row_entries()), peer(vec![other])]);
-            assert!(judged.is_err());
+            let result = WatermarkTruth::default().check_all(vec![origin(row_entries()), peer(vec![other])]);
+            assert!(result.is_err());
         }
     }
 
     #[test]
-    fn nothing_is_said_while_a_tablet_is_not_seen() {
+    fn the_check_is_skipped_while_a_tablet_is_down() {
         let mut invariant = WatermarkTruth::default();
         let third = StreamId {
             region: RegionId(3),
@@ -317,23 +317,27 @@ mod tests {
         let row_entries = || vec![cell("a", at(4, 1))];
         let with_third = |held| vec![origin(row_entries()), peer(Vec::new()), seen("n1", third, 1, held)];
         let newer = vec![cell("a", at(7, 3))];
-        assert_eq!(invariant.judge(with_third(newer)).unwrap(), 1);
-        // What it held at the look before counts as well; longer ago it does not.
-        assert_eq!(invariant.judge(with_third(Vec::new())).unwrap(), 1);
+        assert_eq!(invariant.check_all(with_third(newer)).unwrap(), 1);
+        // Entries from the previous check count, but older ones do not.
+        assert_eq!(invariant.check_all(with_third(Vec::new())).unwrap(), 1);
         let without = vec![origin(row_entries()), peer(Vec::new())];
-        assert_eq!(invariant.judge(without).unwrap(), 0);
-        assert!(invariant.judge(with_third(Vec::new())).is_err());
+        assert_eq!(invariant.check_all(without).unwrap(), 0);
+        assert!(invariant.check_all(with_third(Vec::new())).is_err());
     }
 
-    /// Seed 20000354: of the origin only one node was up again, and showed what its neighbours had deleted.
+    /// Regression: only a lagging replica of the origin was up, and it still held deleted entries.
     #[test]
-    fn nothing_is_said_by_a_replica_that_lags() {
+    fn the_check_is_skipped_for_a_lagging_replica() {
         let mut invariant = WatermarkTruth::default();
         let late = || seen("e2", ORIGIN, 3, vec![cell("a", at(4, 1))]);
-        assert!(WatermarkTruth::default().judge(vec![late(), peer(Vec::new())]).is_err());
-        invariant.judge(vec![origin(Vec::new()), peer(Vec::new())]).unwrap();
+        assert!(
+            WatermarkTruth::default()
+                .check_all(vec![late(), peer(Vec::new())])
+                .is_err()
+        );
+        invariant.check_all(vec![origin(Vec::new()), peer(Vec::new())]).unwrap();
         for _ in 0..2 {
-            assert_eq!(invariant.judge(vec![late(), peer(Vec::new())]).unwrap(), 0);
+            assert_eq!(invariant.check_all(vec![late(), peer(Vec::new())]).unwrap(), 0);
         }
     }
 }

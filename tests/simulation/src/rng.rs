@@ -1,16 +1,16 @@
-//! The run's chance: streams that are given by the seed and a name, so that one part's draws do not move another's.
+//! Random number streams derived from the seed and a name, so that one component's draws do not shift another's.
 
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tidemark_runtime::SeededRng;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The stream of that part of the run.
+/// The stream of the named component.
 pub fn stream(seed: u64, part: &str) -> ChaCha8Rng {
     ChaCha8Rng::seed_from_u64(seed ^ xxh3_64(part.as_bytes()))
 }
 
-/// The same as nodes take it.
+/// The same stream as the RNG type that nodes use.
 pub fn rng_source(seed: u64, part: &str) -> SeededRng {
     SeededRng::from_seed(stream(seed, part).next_u64())
 }

@@ -1,4 +1,4 @@
-//! Replicas that nobody runs, for the tests of what must hold: a log in memory, and a status that says what the test wants.
+//! Fake replicas for the invariants' unit tests: an in-memory log and a status that the test sets.
 
 use super::Replica;
 use crate::site::{NODES, Shape, Site};
@@ -8,10 +8,10 @@ use std::path::Path;
 use tidemark_base::{GroupId, NodeId};
 use tidemark_consensus::{Entry, GroupStatus, LogPosition, MemoryLog, Payload, Role, Vote};
 
-/// The group of all of them.
+/// The group of all fake replicas.
 const GROUP: GroupId = GroupId(7);
 
-/// An entry's place.
+/// A log position.
 pub(super) fn at(term: u64, leader: u64, index: u64) -> LogPosition {
     LogPosition {
         term,
@@ -20,7 +20,7 @@ pub(super) fn at(term: u64, leader: u64, index: u64) -> LogPosition {
     }
 }
 
-/// The replicas of a group in the first region, which hold nothing and have heard of nobody.
+/// Empty replicas of one group in the first region, with no known leader.
 pub(super) fn replicas() -> Vec<Replica> {
     (1..=NODES).map(replica).collect()
 }
@@ -47,7 +47,7 @@ fn replica(node: u64) -> Replica {
     };
     Replica {
         site,
-        life: 1,
+        incarnation: 1,
         status,
         tablet: None,
         catalog: None,
@@ -57,7 +57,7 @@ fn replica(node: u64) -> Replica {
 }
 
 impl Replica {
-    /// Its log gets an entry.
+    /// Appends an entry to the log.
     pub(super) fn append(&self, position: LogPosition) {
         let payload = Payload::Blank;
         let appended = self
@@ -66,7 +66,7 @@ impl Replica {
         appended.expect("it follows the last one");
     }
 
-    /// Its log gets a vote.
+    /// Saves a vote in the log.
     pub(super) fn vote(&self, term: u64, node: u64) {
         let vote = Vote {
             term,
@@ -74,16 +74,16 @@ impl Replica {
             committed: false,
         };
         let saved = self.log.save_vote(GROUP, vote, Box::new(|_| {}));
-        saved.expect("memory takes every vote");
+        saved.expect("an in-memory log cannot fail");
     }
 
-    /// Its process begins anew, with nothing of what its log held.
+    /// Restarts the process with an empty log.
     pub(super) fn restart_empty(&mut self) {
-        self.life += 1;
+        self.incarnation += 1;
         self.log = MemoryLog::new();
     }
 
-    /// It follows, or leads if the leader is its own node.
+    /// Sets the leader. The replica becomes the leader if that is its own node.
     pub(super) fn follow(&mut self, term: u64, leader: u64) {
         self.status.term = term;
         self.status.leader = Some(NodeId(leader));

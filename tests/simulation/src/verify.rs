@@ -1,4 +1,4 @@
-//! What a run had to do, and the checkers' verdict over what it did.
+//! Runs the history checkers on a finished run, with the minimum coverage that every run must reach.
 
 use crate::control::Control;
 use crate::plan::{self, Kind, Planned};
@@ -11,7 +11,7 @@ use tidemark_checkers::history::PhaseName;
 use tidemark_checkers::plan::CONFLICT_SEEN;
 use tidemark_checkers::{AllowedError, History, Plan};
 
-/// What the checkers must have had to look at in each run, whatever its faults.
+/// The minimum of each checker counter, regardless of the faults.
 const NEEDED: [(&str, u64); 8] = [
     ("acknowledged writes looked for in the logs", 50),
     ("rows compared with the oracle", 8),
@@ -23,12 +23,12 @@ const NEEDED: [(&str, u64); 8] = [
     ("mutations of several cells seen by a read", 1),
 ];
 
-/// Reads that a client may fail after the heal for a family that it does not know: one to learn of it, and a few more where the node that
-/// it then asks has not caught up yet.
-const PUZZLED_MAX: u64 = 6;
+/// How many reads a client may fail after the heal because of an unknown family: one to discover it, and a few more if
+/// the node that it then asks is lagging.
+const UNKNOWN_FAMILY_READS_MAX: u64 = 6;
 
-/// Judges the history and what each region shows.
-pub(crate) fn judge(
+/// Checks the history and the regions' final states.
+pub(crate) fn verify(
     shape: &Shape,
     faults: &[Planned],
     history: &[u8],
@@ -49,14 +49,14 @@ pub(crate) fn judge(
         serve_within: SERVE_LIMIT.as_nanos() as u64,
         converge_within: AUDIT_LIMIT.as_nanos() as u64,
         errors_allowed: errors_allowed(faults),
-        // What clients store is theirs: it stands in no log.
+        // User data must never appear in a log.
         secrets: vec![workload::PRIVATE.to_owned()],
         logs_needed: true,
         counted_min: NEEDED.map(|(what, min)| (what.to_owned(), min)).into(),
         ..Plan::default()
     };
-    let report = tidemark_checkers::check(&history, &control.finals(), &logs::taken(), &plan);
-    outcome.judged = report.counts.iter().map(|(what, n)| ((*what).to_owned(), *n)).collect();
+    let report = tidemark_checkers::check(&history, &control.finals(), &logs::captured(), &plan);
+    outcome.checker_counts = report.counts.iter().map(|(what, n)| ((*what).to_owned(), *n)).collect();
     let conflicts = report.counted(tidemark_checkers::checks::conflicts::COUNTED);
     if conflicts > 0 {
         outcome.marks.insert(CONFLICT_SEEN.to_owned(), conflicts);
@@ -65,26 +65,26 @@ pub(crate) fn judge(
     clients_learn(&history)
 }
 
-/// O14: a client learns of a new family. One that does not fails only the rows that have it, and the region seems to serve.
+/// O14: clients learn of a new family. A client that does not would fail only some rows, while the region looks
+/// healthy.
 fn clients_learn(history: &History) -> Result<()> {
     let healed = history.phase(PhaseName::Healed).unwrap_or(0);
-    let mut puzzled: BTreeMap<u64, u64> = BTreeMap::new();
+    let mut failed_reads: BTreeMap<u64, u64> = BTreeMap::new();
     for operation in history.operations.iter().filter(|operation| operation.call >= healed) {
         let (client, error) = (operation.client, operation.error.as_deref().unwrap_or_default());
-        let reads = puzzled.entry(client).or_default();
+        let reads = failed_reads.entry(client).or_default();
         *reads += u64::from(error.contains("FAMILY_ID_NOT_FOUND"));
         ensure!(
-            *reads <= PUZZLED_MAX,
+            *reads <= UNKNOWN_FAMILY_READS_MAX,
             "O14 liveness: client {client} has failed {reads} times since the heal with {error}"
         );
     }
     Ok(())
 }
 
-/// ERROR lines that belong to what a plan does: each says that a person must look, and here nobody has to. Only the node that was
-/// hit may say them.
+/// The ERROR lines that the planned faults explain. Only the affected node may log them.
 fn errors_allowed(faults: &[Planned]) -> Vec<AllowedError> {
-    // openraft says so where whoever asked has given up waiting: a heartbeat whose sender timed out.
+    // openraft logs this when the caller has stopped waiting, for example after a heartbeat timeout.
     let mut allowed = vec![AllowedError::anywhere("to-Raft tx send error")];
     for planned in faults {
         let (node, lines) = match &planned.kind {
@@ -114,8 +114,8 @@ fn errors_allowed(faults: &[Planned]) -> Vec<AllowedError> {
     allowed
 }
 
-/// The history is whole from here on.
+/// Closes the history, and fails if any record was lost.
 pub(crate) fn close(control: &Control) -> Result<()> {
     let closed = control.recorder.close();
-    closed.map_err(|error| anyhow!("the history is not whole: {error}"))
+    closed.map_err(|error| anyhow!("the history is incomplete: {error}"))
 }

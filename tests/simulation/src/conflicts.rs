@@ -1,12 +1,13 @@
-//! Writes that meet: what the other clients hardly ever do by chance.
+//! Generates conflicting writes, which the random workload rarely produces.
 //!
 //! ```text
-//! slot n      every region puts one coordinate of row tie-n at the same moment: often with stamps of one time, which
-//!             differ in their region alone (R2)
-//!             the region whose turn it is deletes row gone-(n-1), which another region has put a slot ago, and puts gone-n:
-//!             at a third region, and behind a cut, the delete overtakes the put (R4)
+//! slot n    every region writes the same cell of row tie-n at the same moment, often with commit timestamps that
+//!           differ only in the region (R2)
+//!           one region deletes row gone-(n-1), which another region wrote a slot earlier, and writes gone-n;
+//!           at a third region or after a partition, the delete can overtake the put (R4)
 //! ```
-//! Each row is written in its slot and never again, so that what came of it is still there in the end.
+//!
+//! Each row is written only in its slot, so the outcome is still visible at the end of the run.
 
 use crate::control::{Control, Stage};
 use crate::time;
@@ -15,10 +16,10 @@ use std::time::Duration;
 
 /// Time between two slots.
 const SLOT: Duration = Duration::from_millis(250);
-/// Clients of other kinds have smaller numbers.
+/// The first client ID; the random workload uses smaller ones.
 const CLIENT: u64 = 100;
 
-/// One region's part, from the begin to the end of the workload.
+/// Runs one region's writer for the duration of the workload.
 pub async fn run(seed: u64, region: usize, regions: usize, control: Control) -> turmoil::Result {
     control.reached(Stage::Begin).await;
     control.join();
