@@ -1,99 +1,13 @@
-//! The primitive pieces of every binary format in this crate: a writer over `Vec<u8>` and a checked reader over `Bytes`.
+//! Encoding primitives shared by this crate's log, wire and snapshot formats.
 //!
-//! All integers are little endian. The reader never panics, never allocates from a length that it has not compared with
-//! what is left, and hands out payloads as slices of the buffer that it was given (no copy).
+//! All integers are little endian and fixed width. Decoding uses the bounds-checked [`Reader`] of the base crate. A
+//! decoder that keeps a payload takes it with `Bytes::slice_ref`, which does not copy.
 
-use crate::types::LogPosition;
-use bytes::{Buf, Bytes};
+use crate::log::Vote;
+use crate::types::{LogPosition, Payload};
+use bytes::Bytes;
 use tidemark_base::NodeId;
-
-/// Bytes that are not what the format allows; the text names the field.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("malformed {0}")]
-pub struct Malformed(pub &'static str);
-
-/// Reads fields front to back; each read says which field it is for, so that an error names it.
-#[derive(Debug)]
-pub(crate) struct Reader {
-    rest: Bytes,
-}
-
-impl Reader {
-    pub(crate) fn new(bytes: Bytes) -> Reader {
-        Reader { rest: bytes }
-    }
-
-    fn need(&self, len: usize, field: &'static str) -> Result<(), Malformed> {
-        if self.rest.len() < len {
-            Err(Malformed(field))
-        } else {
-            Ok(())
-        }
-    }
-
-    pub(crate) fn remaining(&self) -> usize {
-        self.rest.len()
-    }
-
-    pub(crate) fn u8(&mut self, field: &'static str) -> Result<u8, Malformed> {
-        self.need(1, field)?;
-        Ok(self.rest.get_u8())
-    }
-
-    pub(crate) fn flag(&mut self, field: &'static str) -> Result<bool, Malformed> {
-        match self.u8(field)? {
-            0 => Ok(false),
-            1 => Ok(true),
-            _ => Err(Malformed(field)),
-        }
-    }
-
-    pub(crate) fn u32(&mut self, field: &'static str) -> Result<u32, Malformed> {
-        self.need(4, field)?;
-        Ok(self.rest.get_u32_le())
-    }
-
-    pub(crate) fn u64(&mut self, field: &'static str) -> Result<u64, Malformed> {
-        self.need(8, field)?;
-        Ok(self.rest.get_u64_le())
-    }
-
-    /// A `u32` length and that many bytes, as a slice of the input.
-    pub(crate) fn bytes(&mut self, field: &'static str) -> Result<Bytes, Malformed> {
-        let len = self.u32(field)? as usize;
-        self.need(len, field)?;
-        Ok(self.rest.split_to(len))
-    }
-
-    /// Everything that is left.
-    pub(crate) fn tail(self) -> Bytes {
-        self.rest
-    }
-
-    pub(crate) fn position(&mut self, field: &'static str) -> Result<LogPosition, Malformed> {
-        let term = self.u64(field)?;
-        let leader = NodeId(self.u64(field)?);
-        let index = self.u64(field)?;
-        Ok(LogPosition { term, leader, index })
-    }
-
-    pub(crate) fn position_opt(&mut self, field: &'static str) -> Result<Option<LogPosition>, Malformed> {
-        if self.flag(field)? {
-            Ok(Some(self.position(field)?))
-        } else {
-            Ok(None)
-        }
-    }
-
-    /// Rejects trailing bytes: a message that says more than we read was not written by this format.
-    pub(crate) fn finish(self, field: &'static str) -> Result<(), Malformed> {
-        if self.rest.is_empty() {
-            Ok(())
-        } else {
-            Err(Malformed(field))
-        }
-    }
-}
+use tidemark_base::codec::{Malformed, Reader};
 
 pub(crate) fn put_u32(out: &mut Vec<u8>, value: u32) {
     out.extend_from_slice(&value.to_le_bytes());
@@ -122,5 +36,73 @@ pub(crate) fn put_position_opt(out: &mut Vec<u8>, position: Option<&LogPosition>
             put_position(out, position);
         }
         None => out.push(0),
+    }
+}
+
+pub(crate) fn read_flag(reader: &mut Reader) -> Result<bool, Malformed> {
+    match reader.u8()? {
+        0 => Ok(false),
+        1 => Ok(true),
+        _ => Err(Malformed("flag")),
+    }
+}
+
+/// Reads a `u32` length and that many bytes.
+pub(crate) fn read_bytes<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Malformed> {
+    let len = reader.u32()? as usize;
+    reader.take(len)
+}
+
+pub(crate) fn read_position(reader: &mut Reader) -> Result<LogPosition, Malformed> {
+    Ok(LogPosition {
+        term: reader.u64()?,
+        leader: NodeId(reader.u64()?),
+        index: reader.u64()?,
+    })
+}
+
+/// Reads a position if a preceding flag marked it as `present`.
+pub(crate) fn read_position_if(reader: &mut Reader, present: bool) -> Result<Option<LogPosition>, Malformed> {
+    present.then(|| read_position(reader)).transpose()
+}
+
+/// Rejects trailing bytes, which no encoder writes.
+pub(crate) fn finish(reader: Reader) -> Result<(), Malformed> {
+    match reader.is_empty() {
+        true => Ok(()),
+        false => Err(Malformed("trailing bytes")),
+    }
+}
+
+pub(crate) fn put_vote(out: &mut Vec<u8>, vote: &Vote) {
+    put_u64(out, vote.term);
+    put_u64(out, vote.node.0);
+    out.push(u8::from(vote.committed));
+}
+
+pub(crate) fn read_vote(reader: &mut Reader) -> Result<Vote, Malformed> {
+    Ok(Vote {
+        term: reader.u64()?,
+        node: NodeId(reader.u64()?),
+        committed: read_flag(reader)?,
+    })
+}
+
+/// The code of a payload kind in messages and in the log. Codes never change meaning.
+pub(crate) fn payload_code(payload: &Payload) -> u8 {
+    match payload {
+        Payload::Blank => 0,
+        Payload::Command(_) => 1,
+        Payload::Membership(_) => 2,
+    }
+}
+
+/// Builds a payload from its code and bytes. A blank payload must be empty.
+pub(crate) fn payload_from(code: u8, bytes: Bytes) -> Result<Payload, Malformed> {
+    match code {
+        0 if bytes.is_empty() => Ok(Payload::Blank),
+        1 => Ok(Payload::Command(bytes)),
+        2 => Ok(Payload::Membership(bytes)),
+        _ => Err(Malformed("payload kind")),
     }
 }

@@ -1,13 +1,13 @@
-//! An example for each decoder, written by what sends or stores it, held in the corpus of tests/decoders.
+//! Checks that the corpus of tests/decoders holds an example for each decoder, produced by the real encoder.
 
 use super::*;
 use crate::ConsensusSettings;
 use crate::adapter::network::{Connection, Network};
-use crate::adapter::state_machine::{SnapshotDir, SnapshotFiles};
 use crate::adapter::types::{Membership, Types};
-use crate::group::quiesce::Beats;
+use crate::group::liveness::NodeLiveness;
 use crate::log::Vote;
-use crate::read::vote_check::{Confirmer, Question, Voters};
+use crate::read::vote_check::{LeaderClaim, Quorum, VoteChecker};
+use crate::snapshot::{SnapshotDir, SnapshotFiles};
 use crate::transport::{MessageKind, RaftMessage, Transport, TransportError};
 use crate::types::{Entry, Payload};
 use futures::future::{BoxFuture, FutureExt, ready};
@@ -48,7 +48,7 @@ fn applied() -> AppliedState {
     }
 }
 
-/// An append of each kind of entry; or a heartbeat.
+/// An append with one entry of each kind, or a heartbeat.
 fn append(entries: bool) -> AppendEntriesRequest<Types> {
     let payloads = [
         Payload::Blank,
@@ -67,23 +67,23 @@ fn append(entries: bool) -> AppendEntriesRequest<Types> {
     }
 }
 
-/// Keeps what it is to send, and answers as a follower that is content.
+/// Records the messages sent and responds like a healthy follower.
 #[derive(Default)]
 struct Recorder(Mutex<Vec<(MessageKind, Bytes)>>);
 
 impl Transport for Recorder {
     fn send(&self, _: NodeId, message: RaftMessage, _: Duration) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let answer = match message.kind {
+        let response = match message.kind {
             MessageKind::SnapshotEnd => {
                 let mut vote = Vec::new();
-                wire::put_vote(&mut vote, &VOTE);
+                codec::put_vote(&mut vote, &VOTE);
                 vote.into()
             }
-            MessageKind::Confirm => Bytes::from_static(&[1]),
+            MessageKind::VoteCheck => Bytes::from_static(&[1]),
             _ => Bytes::new(),
         };
         self.0.lock().push((message.kind, message.body));
-        ready(Ok(answer)).boxed()
+        ready(Ok(response)).boxed()
     }
 }
 
@@ -104,7 +104,7 @@ fn example(target: &'static str, name: &'static str, bytes: impl AsRef<[u8]>) ->
 }
 
 #[tokio::test]
-async fn snapshots_as_they_are_sent() {
+async fn snapshot_messages() {
     let home = tempfile::tempdir().unwrap();
     let files = home.path().join("checkpoint");
     std::fs::create_dir_all(files.join("sub")).unwrap();
@@ -117,7 +117,7 @@ async fn snapshots_as_they_are_sent() {
     let sent = Arc::new(Recorder::default());
     let connection = connection(sent.clone()).await;
     let vote = crate::adapter::types::raft_vote(&VOTE);
-    snapshot::send(&connection, &ConsensusSettings::default(), 9, vote, files)
+    snapshot::send::send(&connection, &ConsensusSettings::default(), 9, vote, files)
         .await
         .unwrap();
     let sent = sent.0.lock().clone();
@@ -125,35 +125,35 @@ async fn snapshots_as_they_are_sent() {
         MessageKind::SnapshotBegin => example("raft-snapshot", "begin", body),
         MessageKind::SnapshotChunk => example("raft-snapshot", "chunk-of-a-file", body),
         MessageKind::SnapshotEnd => example("raft-snapshot", "end", body),
-        other => panic!("{other:?} belongs to no snapshot"),
+        other => panic!("{other:?} is not a snapshot message"),
     };
     let mut examples: Vec<_> = sent.iter().map(named).collect();
     assert_eq!(examples.len(), 3);
-    let mut answer = Vec::new();
-    wire::put_vote(&mut answer, &VOTE);
-    examples.push(example("raft-snapshot", "answer-to-end", answer));
+    let mut response = Vec::new();
+    codec::put_vote(&mut response, &VOTE);
+    examples.push(example("raft-snapshot", "answer-to-end", response));
     corpus::holds(&examples);
 }
 
 #[tokio::test]
-async fn questions_as_they_are_asked() {
-    let asked = Arc::new(Recorder::default());
-    let confirmer = Arc::new(Confirmer::new(asked.clone(), Duration::from_secs(10)));
-    let question = Question {
+async fn vote_check_request() {
+    let recorder = Arc::new(Recorder::default());
+    let vote_checker = Arc::new(VoteChecker::new(recorder.clone(), Duration::from_secs(10)));
+    let claim = LeaderClaim {
         group: GroupId(7),
         term: 3,
         leader: NodeId(1),
     };
-    let voters = Voters {
+    let voters = Quorum {
         others: vec![NodeId(2)],
         needed: 1,
     };
-    assert!(confirmer.stands(question, &voters).await);
-    let (_, body) = asked.0.lock()[0].clone();
+    assert!(vote_checker.check(claim, &voters).await);
+    let (_, body) = recorder.0.lock()[0].clone();
     corpus::holds(&[message(8, "confirm", body)]);
 }
 
-/// With the byte in front by which `sent` knows it.
+/// Prefixes the byte by which `is_kind` selects the decoder.
 fn message(kind: u8, name: &'static str, body: Bytes) -> corpus::Example {
     example("raft-wire", name, [&[kind][..], &body].concat())
 }
@@ -162,12 +162,12 @@ fn message(kind: u8, name: &'static str, body: Bytes) -> corpus::Example {
 fn messages_between_replicas() {
     let vote = crate::adapter::types::raft_vote(&VOTE);
     let last = Some(crate::adapter::types::log_id(&AT));
-    let ask = VoteRequest {
+    let request = VoteRequest {
         vote,
         last_log_id: last,
         leadership_transfer: true,
     };
-    let given = VoteResponse {
+    let granted = VoteResponse {
         vote,
         vote_granted: true,
         last_log_id: last,
@@ -176,28 +176,28 @@ fn messages_between_replicas() {
         expected: last,
         actual: None,
     });
-    let (_, beat) = Beats::new(NodeId(3), 9).look(&[], || 0.0);
-    // As `rest` puts it together: who beats, and his last heartbeat.
-    let rest = [&beat[..], &wire::encode_append(&append(false))].concat();
+    let (_, heartbeat) = NodeLiveness::new(NodeId(3), 9).tick(&[], || 0.0);
+    // As `quiesce_followers` builds it: the node and its epoch, then the leader's last heartbeat.
+    let quiesce = [&heartbeat[..], &wire::encode_append(&append(false))].concat();
     let matched = AppendEntriesResponse::PartialSuccess(last);
     corpus::holds(&[
         message(0, "append", wire::encode_append(&append(true))),
         message(1, "append-ack", wire::encode_append_ack(&matched)),
-        message(2, "vote-request", wire::encode_vote_request(&ask)),
-        message(3, "vote-granted", wire::encode_vote_response(&given)),
+        message(2, "vote-request", wire::encode_vote_request(&request)),
+        message(3, "vote-granted", wire::encode_vote_response(&granted)),
         message(
             4,
             "transfer",
             wire::encode_transfer(&TransferLeaderRequest::new(vote, 1, last)),
         ),
         message(5, "transfer-ack", wire::encode_transfer_ack(&not_flushed)),
-        message(6, "beat-of-n3", beat),
-        message(7, "rest-of-n3", rest.into()),
+        message(6, "beat-of-n3", heartbeat),
+        message(7, "rest-of-n3", quiesce.into()),
     ]);
 }
 
 #[test]
-fn what_a_replica_stores() {
+fn stored_state() {
     corpus::holds(&[
         example("raft-state", "applied-joint", applied().encode()),
         example("raft-state", "position", AT.encode()),
@@ -206,7 +206,7 @@ fn what_a_replica_stores() {
 }
 
 #[test]
-fn records_of_the_log() {
+fn log_records() {
     let group = GroupId(5);
     let mut blank = Vec::new();
     record::put_entry(&mut blank, group, &AT, 0, b"", false);
@@ -231,11 +231,11 @@ fn records_of_the_log() {
     frame.extend_from_slice(&blank);
     record::finish_frame(&mut frame, start, 9);
     corpus::holds(&[
-        example("raft-log", "segment-head", record::encode_head(0x0102)),
+        example("raft-log", "segment-head", record::encode_segment_header(0x0102)),
         example("raft-log", "frame", frame),
         example("raft-log", "record", &blank),
-        example("raft-log", "body", &blank[record::RECORD_HEAD_BYTES..]),
+        example("raft-log", "body", &blank[record::RECORD_HEADER_BYTES..]),
         example("raft-log", "frame-of-all-kinds", &all),
-        example("raft-log", "records-of-all-kinds", &all[record::FRAME_HEAD_BYTES..]),
+        example("raft-log", "records-of-all-kinds", &all[record::FRAME_HEADER_BYTES..]),
     ]);
 }

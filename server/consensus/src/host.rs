@@ -1,4 +1,4 @@
-//! All groups of a node: one log, one transport, one round of housekeeping.
+//! [`Host`] runs all Raft groups of a node on one log store and one transport, and drives their periodic tasks.
 
 use crate::adapter::log_storage::{MembersChanged, RaftLog};
 use crate::adapter::network::Network;
@@ -6,14 +6,16 @@ use crate::adapter::state_machine::{Machine, MachineShared};
 use crate::adapter::types;
 use crate::error::{ConsensusError, HandleError};
 use crate::group::admission::Admission;
-use crate::group::quiesce::{self, Beats, Rest};
-use crate::group::{self, Group, GroupInner};
+use crate::group::liveness::{self, NodeLiveness};
+use crate::group::quiesce::Quiescence;
+use crate::group::status::{StatusSource, build_status, publish_metrics};
+use crate::group::{Group, GroupInner};
 use crate::log::{LogError, LogStore};
-use crate::read::read_index::Barrier;
-use crate::read::vote_check::{self, Confirmer};
+use crate::read::read_index::ReadIndexQueue;
+use crate::read::vote_check::{self, VoteChecker};
 use crate::settings::ConsensusSettings;
-use crate::snapshot::reservation::Turns;
-use crate::snapshot::{self, Receiver};
+use crate::snapshot::receive::{self, Receiver};
+use crate::snapshot::reservation::Reservations;
 use crate::state_machine::StateMachine;
 use crate::transport::{MessageKind, RaftMessage, Transport};
 use bytes::Bytes;
@@ -30,26 +32,26 @@ use tidemark_base::{GroupId, NodeId};
 use tidemark_runtime::RngSource;
 use tokio::sync::{Semaphore, oneshot, watch};
 
-/// Groups that are looked after at the same time.
+/// Number of groups whose housekeeping runs concurrently.
 const HOUSEKEEPING_CONCURRENCY: usize = 16;
 
-/// What a host is made from.
+/// Arguments of [`Host::open`].
 pub struct HostOptions {
-    /// This node.
+    /// This node's ID.
     pub node: NodeId,
-    /// The node's only log store. Whoever opened it holds the lock on its directory.
+    /// The node's only log store. The caller holds the lock on its directory.
     pub log: Arc<dyn LogStore>,
-    /// For checkpoints and received snapshots: a directory of its own on the file system of the state machines.
+    /// A dedicated directory for checkpoints and received snapshots, on the same file system as the state machines.
     pub snapshot_dir: PathBuf,
-    /// The way to the other nodes.
+    /// Sends messages to other nodes.
     pub transport: Arc<dyn Transport>,
-    /// Timing and bounds.
+    /// Timeouts and limits.
     pub settings: ConsensusSettings,
-    /// For what must differ between two starts of a node, and for times that must not be alike on all nodes.
+    /// Randomness for the liveness epoch and for election jitter.
     pub rng_source: RngSource,
 }
 
-/// The groups of this node. Cheap to clone.
+/// The Raft groups of this node. Cheap to clone.
 #[derive(Clone)]
 pub struct Host {
     inner: Arc<HostInner>,
@@ -62,62 +64,66 @@ struct HostInner {
     transport: Arc<dyn Transport>,
     settings: Arc<ConsensusSettings>,
     raft_config: Arc<openraft::Config>,
-    /// One permit for each KiB in flight.
+    /// The node's proposal budget: one permit per KiB in flight.
     proposal_kib: Arc<Semaphore>,
-    /// Numbers snapshot transfers.
+    /// Source of session IDs for snapshot transfers.
     sessions: Arc<AtomicU64>,
-    /// Snapshots that arrive.
-    turns: Arc<Turns>,
+    /// Limits concurrent incoming snapshots.
+    reservations: Arc<Reservations>,
     groups: Mutex<Groups>,
-    beats: Arc<Beats>,
-    confirmer: Arc<Confirmer>,
+    liveness: Arc<NodeLiveness>,
+    vote_checker: Arc<VoteChecker>,
     rng_source: RngSource,
 }
 
 #[derive(Default)]
 struct Groups {
     running: BTreeMap<GroupId, Group>,
-    /// Between the call of `start_group` and its end, so that two calls cannot open one state machine twice.
+    /// Groups with a `start_group` call in progress, so that two calls cannot open the same state machine.
     starting: BTreeSet<GroupId>,
     closed: bool,
 }
 
 impl Host {
-    /// Prepares the snapshot directory (removing what an earlier process left) and starts housekeeping. No group runs yet.
+    /// Prepares the snapshot directory, removing leftovers of an earlier process, and starts the periodic tasks. No
+    /// group is running yet.
     pub fn open(options: HostOptions) -> BoxFuture<'static, Result<Host, ConsensusError>> {
         Box::pin(async move {
             options.settings.validate()?;
             let raft_config = Arc::new(types::config(&options.settings)?);
             let root = options.snapshot_dir.clone();
-            tidemark_runtime::spawn_blocking(move || snapshot::prepare_root(&root))
+            tidemark_runtime::spawn_blocking(move || receive::prepare_root(&root))
                 .await
                 .map_err(|error| ConsensusError::Io(error.to_string()))?
                 .map_err(ConsensusError::Io)?;
-            let patience = Duration::from_millis(2 * options.settings.heartbeat_ms);
+            let timeout = Duration::from_millis(2 * options.settings.heartbeat_ms);
             let proposal_kib = options.settings.proposal_bytes_in_flight_max.div_ceil(1024);
             let inner = Arc::new(HostInner {
                 node: options.node,
                 log: options.log,
                 snapshot_dir: options.snapshot_dir,
-                confirmer: Arc::new(Confirmer::new(options.transport.clone(), patience)),
+                vote_checker: Arc::new(VoteChecker::new(options.transport.clone(), timeout)),
                 transport: options.transport,
                 settings: Arc::new(options.settings),
                 raft_config,
                 proposal_kib: Arc::new(Semaphore::new(proposal_kib)),
                 sessions: Arc::new(AtomicU64::new(1)),
-                turns: Arc::default(),
+                reservations: Arc::default(),
                 groups: Mutex::new(Groups::default()),
-                beats: Arc::new(Beats::new(options.node, options.rng_source.next_u64())),
+                liveness: Arc::new(NodeLiveness::new(options.node, options.rng_source.next_u64())),
                 rng_source: options.rng_source,
             });
             tokio::spawn(housekeeping(Arc::downgrade(&inner)));
-            tokio::spawn(looking_out(Arc::downgrade(&inner), quiesce::period(&inner.settings)));
+            tokio::spawn(tick_loop(
+                Arc::downgrade(&inner),
+                liveness::tick_interval(&inner.settings),
+            ));
             Ok(Host { inner })
         })
     }
 
-    /// Starts this node's replica of a group: replays what the log knows to be committed, then joins its peers. A replica of
-    /// a group that does not exist yet waits until it is initialised or a leader finds it.
+    /// Starts this node's replica of a group: replays the committed log, then joins the other replicas. A replica of a
+    /// new group waits until it is initialised or a leader contacts it.
     pub fn start_group(
         &self,
         id: GroupId,
@@ -144,20 +150,21 @@ impl Host {
 
     async fn start(&self, id: GroupId, machine: Box<dyn StateMachine>) -> Result<Group, ConsensusError> {
         let inner = &self.inner;
-        // INV-04: what a failed sync was to keep is still in the log's memory. A replica that began anew would find it there,
-        // write nothing, and report it as held; only a restart forgets it.
+        // INV-04: entries whose sync failed are still in the log's memory. A restarted replica would find them, write
+        // nothing, and acknowledge them. Only a process restart discards them.
         if let Some(reason) = inner.log.poisoned() {
             return Err(LogError::Poisoned(reason).into());
         }
-        self.settle(id).await?;
+        self.wait_durable(id).await?;
         let snapshot_root = inner.snapshot_dir.clone();
         let opening = tidemark_runtime::spawn_blocking(move || MachineShared::open(id, machine, snapshot_root));
         let shared = opening
             .await
             .map_err(|error| ConsensusError::Stopped(error.to_string()))?
             .map_err(|fault| ConsensusError::Stopped(fault.to_string()))?;
-        // openraft applies what the log has taken, before it is on disk. So after a crash the machine may be ahead, and the log may hold
-        // what was being replaced: without the applied entry, all of it is applied or void.
+        // openraft applies entries that are appended but not yet on disk. After a crash the state machine may therefore
+        // be ahead of the log, which may still hold entries that were being replaced. If the log lacks the applied
+        // entry, each of its entries is either applied or obsolete.
         if let Some(applied) = shared.applied_position() {
             let purged = inner.log.state(id).purged;
             let is_purged = purged.is_some_and(|purged| purged.index >= applied.index);
@@ -189,14 +196,15 @@ impl Host {
             .await
             .map_err(|fatal| shared.start_error(fatal.to_string()))?;
         shared.set_running();
-        let view = group::view(id, inner.node, shared.clone());
+        let source = StatusSource {
+            group: id,
+            node: inner.node,
+            machine: shared.clone(),
+        };
         let metrics = raft.metrics();
-        let status = Arc::new(watch::Sender::new(group::build_status(
-            &view,
-            &metrics.borrow_watched(),
-        )));
+        let status = Arc::new(watch::Sender::new(build_status(&source, &metrics.borrow_watched())));
         let stopped = Arc::new(AtomicBool::new(false));
-        tokio::spawn(group::follow_metrics(view, metrics, status.clone(), stopped.clone()));
+        tokio::spawn(publish_metrics(source, metrics, status.clone(), stopped.clone()));
         Ok(Group::new(GroupInner {
             id,
             node: inner.node,
@@ -205,35 +213,35 @@ impl Host {
             log: inner.log.clone(),
             settings: inner.settings.clone(),
             snapshot_root: inner.snapshot_dir.clone(),
-            receiver: Mutex::new(Receiver::new(inner.turns.clone())),
-            barrier: Barrier::new(inner.settings.barrier_waiters_max),
+            receiver: Mutex::new(Receiver::new(inner.reservations.clone())),
+            read_queue: ReadIndexQueue::new(inner.settings.read_waiters_max),
             admission: Admission::new(inner.settings.proposals_in_flight_max, inner.proposal_kib.clone()),
             status,
             stopped,
             transport: inner.transport.clone(),
-            rest: Rest::new(),
-            beats: inner.beats.clone(),
-            confirmer: inner.confirmer.clone(),
+            quiescence: Quiescence::new(),
+            liveness: inner.liveness.clone(),
+            vote_checker: inner.vote_checker.clone(),
             members_changed,
         }))
     }
 
-    /// INV-01: what an earlier incarnation of the replica has appended is in the log before it is durable, and openraft takes
-    /// what it finds there at its start for durable: it would write nothing when the leader sends it again, and say that it
-    /// holds it.
-    async fn settle(&self, id: GroupId) -> Result<(), ConsensusError> {
+    /// INV-01: entries appended by a previous incarnation of the replica are visible before they are durable. openraft
+    /// treats everything it finds at start as durable, and would acknowledge the leader's retry without writing
+    /// anything.
+    async fn wait_durable(&self, id: GroupId) -> Result<(), ConsensusError> {
         let (sender, receiver) = oneshot::channel();
         let done = Box::new(move |result| {
             let _ = sender.send(result);
         });
-        self.inner.log.settle(id, done)?;
+        self.inner.log.wait_durable(id, done)?;
         receiver
             .await
             .unwrap_or(Err(LogError::Closed))
             .map_err(ConsensusError::from)
     }
 
-    /// The node that this host belongs to.
+    /// This node's ID.
     pub fn node(&self) -> NodeId {
         self.inner.node
     }
@@ -243,23 +251,23 @@ impl Host {
         &self.inner.log
     }
 
-    /// A running group.
+    /// The group with this ID, if it is running.
     pub fn group(&self, id: GroupId) -> Option<Group> {
         self.inner.groups.lock().running.get(&id).cloned()
     }
 
-    /// The running groups, ascending.
+    /// IDs of the running groups, ascending.
     pub fn groups(&self) -> Vec<GroupId> {
         self.inner.groups.lock().running.keys().copied().collect()
     }
 
-    /// How many of them are at rest; see [`ConsensusSettings::quiesce_after_ms`].
-    pub fn groups_at_rest(&self) -> usize {
+    /// The number of quiescent groups. See [`ConsensusSettings::quiesce_after_ms`].
+    pub fn quiescent_groups(&self) -> usize {
         let groups = self.inner.groups.lock();
         groups.running.values().filter(|group| group.is_quiescent()).count()
     }
 
-    /// Stops a group and closes its state machine; its log and vote stay for the next start.
+    /// Stops a group and closes its state machine. Its log and vote are kept for the next start.
     pub fn stop_group(&self, id: GroupId) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let group = self.inner.groups.lock().running.remove(&id);
@@ -269,8 +277,8 @@ impl Host {
         })
     }
 
-    /// Stops a group and forgets its log and vote, durably. Only for a group that is gone for ever (a dropped table): a
-    /// replica that comes back without its vote could vote twice.
+    /// Stops a group and durably deletes its log and vote. Use it only for a group that is gone permanently (a dropped
+    /// table): a replica that returns without its vote could vote twice.
     pub fn destroy_group(&self, id: GroupId) -> BoxFuture<'_, Result<(), ConsensusError>> {
         Box::pin(async move {
             self.stop_group(id).await;
@@ -288,18 +296,18 @@ impl Host {
         })
     }
 
-    /// Answers a message of another node.
+    /// Handles a message from another node and returns the response body.
     pub fn handle(&self, message: RaftMessage) -> BoxFuture<'_, Result<Bytes, HandleError>> {
         Box::pin(async move {
-            if message.kind == MessageKind::Beat {
-                let heard = self.inner.beats.hear(message.body);
-                return heard
+            if message.kind == MessageKind::CoalescedHeartbeat {
+                let received = self.inner.liveness.receive(message.body);
+                return received
                     .map(|()| Bytes::new())
                     .map_err(|error| HandleError::Malformed(error.to_string()));
             }
-            if message.kind == MessageKind::Confirm {
-                let answered = vote_check::answer(&*self.inner.log, message.body);
-                return answered.map_err(|error| HandleError::Malformed(error.to_string()));
+            if message.kind == MessageKind::VoteCheck {
+                let response = vote_check::handle(&*self.inner.log, message.body);
+                return response.map_err(|error| HandleError::Malformed(error.to_string()));
             }
             match self.group(message.group) {
                 Some(group) => group.handle(message).await,
@@ -308,21 +316,21 @@ impl Host {
         })
     }
 
-    /// Hands leaderships over to the most caught-up voters, then stops all groups. Takes at most `deadline`: half of it for
-    /// the handing over, so that a group without a healthy peer does not cost the clean stop.
+    /// Transfers each leadership to the most caught-up voter, then stops all groups. Takes at most `deadline`.
+    /// Transfers get half of it, so that a group without a healthy follower cannot prevent a clean stop.
     pub fn shutdown(&self, deadline: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.inner.groups.lock().closed = true;
             let groups: Vec<Group> = self.inner.groups.lock().running.values().cloned().collect();
-            let handing_over = join_all(groups.iter().map(|group| async move {
+            let transfers = join_all(groups.iter().map(|group| async move {
                 if let Some(successor) = group.successor()
-                    && let Err(error) = group.transfer_leadership(successor).await
+                    && let Err(error) = group.transfer_leader(successor).await
                 {
-                    tracing::info!(group = %group.id(), %successor, %error, "leadership not handed over");
+                    tracing::info!(group = %group.id(), %successor, %error, "leader transfer failed during shutdown");
                 }
             }));
-            if tokio::time::timeout(deadline / 2, handing_over).await.is_err() {
-                tracing::warn!("some leaderships were not handed over in time");
+            if tokio::time::timeout(deadline / 2, transfers).await.is_err() {
+                tracing::warn!("some leader transfers timed out during shutdown");
             }
             let stopping = join_all(groups.iter().map(|group| group.stop()));
             if tokio::time::timeout(deadline / 2, stopping).await.is_err() {
@@ -333,7 +341,7 @@ impl Host {
     }
 }
 
-/// Goes round all groups until the host is gone.
+/// Runs housekeeping rounds over all groups until the host is shut down or dropped.
 async fn housekeeping(host: Weak<HostInner>) {
     loop {
         let interval = match host.upgrade() {
@@ -343,12 +351,12 @@ async fn housekeeping(host: Weak<HostInner>) {
         tokio::time::sleep(interval).await;
         let groups: Vec<Group> = match host.upgrade() {
             Some(inner) => {
-                inner.turns.pass_round();
+                inner.reservations.count_round();
                 inner.groups.lock().running.values().cloned().collect()
             }
             None => return,
         };
-        // Several at a time: one state machine that is busy with a checkpoint must not hold the others' logs.
+        // Concurrently, so that a state machine that is busy with a checkpoint does not delay purging the other logs.
         let rounds = futures::stream::iter(groups);
         rounds
             .for_each_concurrent(HOUSEKEEPING_CONCURRENCY, |group| async move { group.housekeep().await })
@@ -356,10 +364,11 @@ async fn housekeeping(host: Weak<HostInner>) {
     }
 }
 
-/// Beats for the groups at rest, and looks after those that follow, until the host is gone.
-async fn looking_out(host: Weak<HostInner>, period: Duration) {
+/// Ticks quiescent groups, sends coalesced heartbeats, and fails leaders if the log is poisoned. Runs until the host is
+/// shut down or dropped.
+async fn tick_loop(host: Weak<HostInner>, interval: Duration) {
     loop {
-        tokio::time::sleep(period).await;
+        tokio::time::sleep(interval).await;
         let Some(inner) = host.upgrade() else { return };
         let groups: Vec<Group> = {
             let groups = inner.groups.lock();
@@ -369,15 +378,17 @@ async fn looking_out(host: Weak<HostInner>, period: Duration) {
             groups.running.values().cloned().collect()
         };
         if let Some(reason) = inner.log.poisoned() {
-            let leading = groups.iter().filter(|group| group.leadership().is_own());
-            leading.for_each(|group| group.give_up(&reason));
+            let leading = groups.iter().filter(|group| group.leadership().is_leader());
+            leading.for_each(|group| group.fail(&reason));
         }
-        let chance = || inner.rng_source.range(0..1_000) as f64 / 1_000.0;
-        let (nodes, body) = inner.beats.look(&groups, chance);
+        let jitter = || inner.rng_source.range(0..1_000) as f64 / 1_000.0;
+        let (nodes, body) = inner.liveness.tick(&groups, jitter);
         let timeout = Duration::from_millis(2 * inner.settings.heartbeat_ms);
         for node in nodes {
-            let sending = inner.transport.send(node, quiesce::beat(body.clone()), timeout);
-            // Who does not hear it wakes; there is nothing to do about it here.
+            let sending = inner
+                .transport
+                .send(node, liveness::heartbeat_message(body.clone()), timeout);
+            // Best effort: followers that miss heartbeats wake by themselves.
             tokio::spawn(async move { drop(tokio::time::timeout(timeout, sending).await) });
         }
     }

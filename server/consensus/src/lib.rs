@@ -1,60 +1,61 @@
-//! Consensus: many Raft groups of opaque entries on one node, with one log store for all of them.
+//! Multi-Raft: runs many Raft groups of opaque entries on one node, with one shared log store.
 //!
-//! **Architecture invariant.** This layer may not know keys, tables, gRPC or RocksDB. It uses base and runtime. openraft is
-//! used here and nowhere else, and none of its types leaves this crate.
+//! **Architecture invariant.** This layer must not know about keys, tables, gRPC or RocksDB. It depends on base and
+//! runtime. openraft is used only here, and none of its types leaves this crate.
 //!
-//! What flows through: a command enters at [`Group::propose`], becomes an entry in the [`LogStore`] of a quorum (durable
-//! before anyone says so), is sent to the others through the [`Transport`], and reaches each replica's [`StateMachine`] in
-//! the same order. The state machine is the truth about what is applied; the log is its write-ahead log.
+//! A command enters at [`Group::propose`], is replicated through the [`Transport`], becomes durable in the [`LogStore`]
+//! of a quorum, and is applied to each replica's [`StateMachine`] in the same order. The state machine is the source of
+//! truth for what is applied; the Raft log is its write-ahead log.
 //!
-//! | module | what |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `host` | all groups of a node: start, stop, messages, housekeeping, shutdown |
-//! | `group` | one replica: propose, read barrier, members, status |
-//! | `hand_over` | giving a leadership to another voter, within a bound |
-//! | `admission` | what may be in flight, of a group and of all |
-//! | `barrier` | readers that share confirmation rounds |
-//! | `confirm` | whether leaderships still stand, asked for all groups of a pair of nodes at once |
-//! | `machine`, `state_machine` | the contract with the layer above, and its openraft side |
-//! | `log` | the store: segment files, the writer thread, recovery; the memory twin; one conformance suite |
-//! | `raft_log` | the openraft side of the log |
-//! | `transport`, `network`, `wire` | messages between nodes, their openraft side, their bytes |
-//! | `snapshot` | moving a replica's files to another node |
-//! | `turns` | whose snapshot a node takes in next |
-//! | `hold` | for whom a leader keeps more of its log meanwhile |
-//! | `rest` | groups with nothing to do, which send nothing |
-//! | `raft` | openraft's types and their translation |
-//! | `testing` | a network in memory with links to cut, and a state machine in memory |
+//! | `host` | all groups of a node: start, stop, message routing, periodic tasks, shutdown |
+//! | `group` | one replica: proposals, reads, membership, leader transfer, quiescence, log purging, status |
+//! | `read` | leadership confirmation for linearizable reads: ReadIndex batching and vote checks |
+//! | `snapshot` | sending and receiving checkpoints, reservations, log retention |
+//! | `log` | the shared log store: segment files, group commit, recovery, an in-memory implementation |
+//! | `transport` | the interface for messages between nodes, and their wire format |
+//! | `state_machine` | the interface that the layer above implements |
+//! | `adapter` | implementations of openraft's traits |
+//! | `types`, `settings`, `error`, `codec` | shared types and encoding primitives |
+//! | `testing`, `decoders` | test doubles and fuzzing entry points (feature `testing`) |
+//! | `mutants` | faulty logic for mutation tests |
 //!
-//! The invariants are numbered INV-01 to INV-06 in [`LogStore`]'s module, INV-07 in `rest`, INV-08 in `confirm`. When you change a message, also touch `wire`'s
-//! drawing and golden test; when you change a record, `log::record`'s; a setting, [`ConsensusSettings`]' documentation.
+//! Log compaction: the state machine reports what survives without the log ([`StateMachine::durable_index`]).
+//! Housekeeping purges up to there, keeps a tail for slightly lagging followers, and requests a flush when a log grows
+//! long. A follower that needs purged entries receives a checkpoint, and the log after it is retained, up to a limit,
+//! until the follower has caught up.
 //!
-//! What leads into openraft returns a boxed future instead of being an `async fn`: the body of an `async fn` is compiled by the crate
-//! that awaits it, and so all of openraft once more in each crate above this one, in each of their tests, and with their optimisation.
+//! INV-01 to INV-06 are stated in `log`, INV-07 in `group::quiesce` and INV-08 in `read::vote_check`; see also
+//! docs/internals/invariants.md. When you change a message or a log record, update the grammar and the golden test in
+//! `transport::wire` or `log::record`. When you change a setting, update the documentation of [`ConsensusSettings`].
 //!
-//! How the log is kept short: the state machine says what survives without the log ([`StateMachine::durable_index`]); the
-//! housekeeping round purges behind it, leaves a tail for followers that lag a little, and asks for a flush where a log
-//! has grown long. A follower that needs purged entries is sent a checkpoint, behind which the log is kept until the follower
-//! has caught up, within a bound.
+//! Public functions that call into openraft return a boxed future instead of being `async fn`. The body of an `async
+//! fn` is compiled by the crate that awaits it, so every dependent crate and test would compile openraft again, at its
+//! own optimisation level.
 
 mod adapter;
 mod codec;
+#[cfg(any(test, feature = "testing"))]
 pub mod decoders;
 mod error;
 mod group;
 mod host;
 mod log;
+mod mutants;
 mod read;
 mod settings;
 mod snapshot;
 mod state_machine;
+#[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod transport;
 mod types;
 
-pub use codec::Malformed;
 pub use error::{ConsensusError, HandleError, ProposeError, ReadError};
-pub use group::{Group, Leadership, Pending};
+pub use group::Group;
+pub use group::propose::Pending;
+pub use group::status::Leadership;
 pub use host::{Host, HostOptions};
 pub use log::{
     Completion, FileLog, FileLogOptions, LogDisk, LogError, LogFile, LogState, LogStore, LogWriter, MemoryLog,

@@ -1,60 +1,62 @@
-//! The settings of consensus: few, each with unit, default and bound.
+//! [`ConsensusSettings`]: Raft timeouts and limits, with their defaults and validation.
 
 use crate::error::ConsensusError;
 use std::time::Duration;
 
-/// Timing and bounds of all groups of a node. [`ConsensusSettings::default`] suits zones with a round trip below 5 ms.
+/// Timeouts and limits of all groups of a node. [`ConsensusSettings::default`] suits zones with a round trip below 5
+/// ms.
 ///
-/// Kill-to-leader arithmetic: openraft lets a follower campaign after its lease on the old leader (half of the longest
-/// silence) plus a random time. The two add up to `election_timeout_min_ms..election_timeout_max_ms` since the last
-/// heartbeat. That heartbeat was up to one interval before the death, so a new leader appears 430 to 750 ms after it, plus
-/// one round of votes, with the defaults. Other nodes reject to vote while their own lease runs: that is what keeps a
-/// returned node from disturbing a healthy leader.
+/// Failover time: openraft lets a follower campaign after its lease on the old leader (half of the maximum election
+/// timeout) plus a random delay. The two add up to `election_timeout_min_ms..election_timeout_max_ms` after the last
+/// heartbeat, which was sent up to one interval before the failure. With the defaults, a new leader therefore appears
+/// 430 to 750 ms after the failure, plus one round of votes. Followers reject vote requests while their lease holds,
+/// which keeps a rejoining node from disrupting a healthy leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsensusSettings {
     /// Milliseconds between a leader's heartbeats, 10..=10,000. Idle cost grows as it shrinks.
     pub heartbeat_ms: u64,
-    /// Shortest silence, in milliseconds, after which a follower campaigns. Raised, if need be, to half of the longest one
-    /// plus four thirds of a heartbeat, below which votes would have no time to travel.
+    /// Minimum time without a heartbeat, in milliseconds, before a follower campaigns. If necessary it is raised to
+    /// half of the maximum plus 4/3 of a heartbeat interval, to leave time for the votes.
     pub election_timeout_min_ms: u64,
-    /// Longest such silence. Greater than the shortest, and more than three heartbeats.
+    /// Maximum such time. It must exceed the minimum and three heartbeat intervals.
     pub election_timeout_max_ms: u64,
-    /// Most entries in one append message, 1..=100,000.
+    /// Maximum number of entries in one append message, 1..=100,000.
     pub append_entries_max: u64,
-    /// Bytes of entries after which an append message is closed. One larger entry travels alone.
+    /// Maximum bytes of entries in one append message. A larger entry is sent alone.
     pub append_bytes_max: usize,
-    /// Milliseconds that a follower has for making one append message durable, at least the heartbeat. Longer than a bad
-    /// moment of a disk; heartbeats without entries are answered from memory and do not wait for it.
+    /// Milliseconds that a follower has to make an append durable, at least the heartbeat interval. It should exceed a
+    /// disk's latency spikes. Heartbeats are acknowledged from memory and do not use it.
     pub append_timeout_ms: u64,
     /// Bytes of one snapshot chunk, 4 KiB..=16 MiB.
     pub snapshot_chunk_bytes: usize,
-    /// Entries kept in the log behind the durable index, so that a follower that lags a little needs no snapshot.
+    /// Entries kept in the log below the durable index, so that a slightly lagging follower needs no snapshot.
     pub snapshot_lag_entries: u64,
-    /// Bytes kept in the log behind the durable index for the same purpose; whichever is reached first ends the keeping. For a
-    /// follower that is brought up by a snapshot a leader keeps up to 64 times as much of either.
+    /// Bytes kept for the same purpose; the smaller limit applies. For a follower that is catching up from a snapshot,
+    /// the leader retains up to 64 times either limit.
     pub snapshot_lag_bytes: u64,
-    /// Bytes of a group's log above the durable index after which the state machine is asked to flush.
+    /// Bytes of a group's log above the durable index that trigger a state machine flush.
     pub log_bytes_before_flush: u64,
-    /// Entries above the durable index after which it is asked as well: a node that starts applies them again, some 40 µs each,
-    /// however small they are.
+    /// Entries above the durable index that trigger a flush. A restart replays them at about 40 µs each, however small
+    /// they are.
     pub log_entries_before_flush: u64,
-    /// Milliseconds that [`crate::Group::propose`] waits for commit and apply before it says "unknown".
+    /// Milliseconds that [`crate::Group::propose`] waits for commit and apply before it reports an unknown outcome.
     pub propose_timeout_ms: u64,
-    /// Milliseconds that a read barrier waits for a quorum and for apply.
+    /// Milliseconds that [`crate::Group::read_index`] waits for a quorum and for apply.
     pub read_timeout_ms: u64,
-    /// Proposals in flight per group.
+    /// Maximum proposals in flight per group.
     pub proposals_in_flight_max: usize,
-    /// Bytes of proposals in flight on this node, all groups together; a group has at most half of them, and less where others wait too.
+    /// Maximum bytes of proposals in flight on this node. One group holds at most half, and less if others hold some
+    /// too.
     pub proposal_bytes_in_flight_max: usize,
-    /// Readers waiting for a barrier per group.
-    pub barrier_waiters_max: usize,
-    /// Milliseconds of one snapshot message's round trip (a chunk).
+    /// Maximum reads waiting for leader confirmation per group.
+    pub read_waiters_max: usize,
+    /// Timeout in milliseconds for one snapshot chunk.
     pub snapshot_chunk_timeout_ms: u64,
-    /// Milliseconds that installing a received snapshot may take.
+    /// Timeout in milliseconds for installing a received snapshot.
     pub snapshot_install_timeout_ms: u64,
-    /// Milliseconds between two rounds of purging, flush requests and expiry of abandoned snapshots.
+    /// Milliseconds between housekeeping rounds, which purge logs, request flushes and expire abandoned snapshots.
     pub housekeeping_ms: u64,
-    /// Milliseconds without anything to do after which a group goes to rest, in whole rounds of housekeeping; 0 for never.
+    /// Idle milliseconds after which a group quiesces, rounded up to whole housekeeping rounds; 0 means never.
     pub quiesce_after_ms: u64,
 }
 
@@ -76,7 +78,7 @@ impl Default for ConsensusSettings {
             read_timeout_ms: 2_000,
             proposals_in_flight_max: 4096,
             proposal_bytes_in_flight_max: 256 << 20,
-            barrier_waiters_max: 65_536,
+            read_waiters_max: 65_536,
             snapshot_chunk_timeout_ms: 5_000,
             snapshot_install_timeout_ms: 120_000,
             housekeeping_ms: 500,
@@ -86,8 +88,8 @@ impl Default for ConsensusSettings {
 }
 
 impl ConsensusSettings {
-    /// openraft's election timeouts (shortest, longest, in milliseconds): it adds one of them to a lease that is as long as
-    /// the longest.
+    /// openraft's minimum and maximum election timeouts in milliseconds. It adds a random timeout in that range to a
+    /// lease as long as the maximum.
     pub(crate) fn election_timeouts_ms(&self) -> (u64, u64) {
         let lease = self.election_timeout_max_ms / 2;
         let shortest = self
@@ -97,13 +99,13 @@ impl ConsensusSettings {
         (shortest.min(lease - 1), lease)
     }
 
-    /// How long a follower that heard its leader rejects others its vote.
+    /// How long a follower rejects vote requests after hearing from its leader.
     pub(crate) fn lease(&self) -> Duration {
         Duration::from_millis(self.election_timeouts_ms().1)
     }
 
-    /// The shortest and the longest silence after which a follower campaigns.
-    pub(crate) fn silence_range(&self) -> (Duration, Duration) {
+    /// The effective minimum and maximum time without a heartbeat before a follower campaigns.
+    pub(crate) fn election_timeout_range(&self) -> (Duration, Duration) {
         let (shortest, longest) = self.election_timeouts_ms();
         (
             self.lease() + Duration::from_millis(shortest),
@@ -111,7 +113,7 @@ impl ConsensusSettings {
         )
     }
 
-    /// Rejects combinations that cannot work, naming the field.
+    /// Rejects invalid values and combinations, naming the field.
     pub fn validate(&self) -> Result<(), ConsensusError> {
         let reject = |text: &str| Err(ConsensusError::Settings(text.to_string()));
         if !(10..=10_000).contains(&self.heartbeat_ms) {
@@ -132,8 +134,7 @@ impl ConsensusSettings {
         if !(4 << 10..=16 << 20).contains(&self.snapshot_chunk_bytes) {
             return reject("snapshot_chunk_bytes must be 4 KiB..=16 MiB");
         }
-        if self.proposals_in_flight_max == 0 || self.proposal_bytes_in_flight_max == 0 || self.barrier_waiters_max == 0
-        {
+        if self.proposals_in_flight_max == 0 || self.proposal_bytes_in_flight_max == 0 || self.read_waiters_max == 0 {
             return reject("in-flight bounds must be positive");
         }
         if self.housekeeping_ms == 0 || self.propose_timeout_ms == 0 || self.read_timeout_ms == 0 {
@@ -148,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_parts_add_up_to_the_silence() {
+    fn lease_and_random_delay_add_up_to_the_election_timeout() {
         let settings = ConsensusSettings::default();
         settings.validate().unwrap();
         let (shortest, longest) = settings.election_timeouts_ms();

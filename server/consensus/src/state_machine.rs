@@ -1,10 +1,11 @@
-//! What a group replicates: the contract between a group and the state machine that the layer above gives it.
+//! [`StateMachine`], the interface between a Raft group and the replicated state that the layer above provides.
 
 use crate::types::{AppliedState, Entry};
 use bytes::Bytes;
 use std::path::Path;
 
-/// A storage fault of a state machine. The replica is poisoned: its group stops on this node and its status says why.
+/// A storage fault of a state machine. It poisons the replica: the group stops on this node, and its status reports the
+/// fault.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("state machine fault: {0}")]
 pub struct StateMachineFault(pub String);
@@ -12,64 +13,64 @@ pub struct StateMachineFault(pub String);
 /// Why [`StateMachine::apply`] did not apply every entry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
-    /// The disk is full. The first entries are applied, with these responses; nothing of the others is in the state. They
-    /// are given again, a little later, until there is room or the group is stopped.
-    #[error("no space left: {why}")]
+    /// The disk is full. A prefix of the entries was applied, and the others had no effect. They are retried until
+    /// space is available or the group stops.
+    #[error("no space left: {reason}")]
     NoSpace {
-        /// One for each entry that was applied.
+        /// One response per applied entry.
         responses: Vec<Bytes>,
-        /// What the storage said.
-        why: String,
+        /// The storage's error message.
+        reason: String,
     },
     /// The replica is poisoned.
     #[error(transparent)]
     Fault(#[from] StateMachineFault),
 }
 
-/// Why a checkpoint was not made, or not installed.
+/// Why a checkpoint could not be created or installed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CheckpointError {
-    /// The state and its files are as before, and so is the checkpoint to be installed: the same may be tried again.
+    /// The state, its files and the checkpoint to be installed are unchanged, so the call can be retried.
     #[error("{0}")]
-    Kept(String),
+    Retryable(String),
     /// The replica is poisoned.
     #[error(transparent)]
     Fault(#[from] StateMachineFault),
 }
 
-/// A replicated state machine with state of its own on disk (or in memory, in tests).
+/// A replicated state machine that stores its own state, on disk or (in tests) in memory.
 ///
-/// One owner calls it, one call at a time. The log is its write-ahead log: it need not sync on apply, but it must say
-/// truthfully what survives without the log ([`StateMachine::durable_index`]).
+/// Calls are never concurrent. The Raft log is its write-ahead log, so it need not sync on apply, but it must report
+/// accurately what survives without the log ([`StateMachine::durable_index`]).
 pub trait StateMachine: Send + 'static {
-    /// The state at open is the flushed cut; entries after it are replayed. Later calls return what is applied by then.
+    /// The current applied state. Right after open this is the flushed state, and the entries after it are replayed.
     fn applied(&mut self) -> Result<AppliedState, StateMachineFault>;
 
     /// Applies committed entries in order and returns one response for each (empty for blank and membership entries).
-    /// Short and synchronous. Must not fail for bad input, only for storage faults. A full disk is not a fault: what could
-    /// not be written waits ([`ApplyError::NoSpace`]).
+    /// It should be fast. It must fail only on storage faults, never on bad input. A full disk is not a fault: the
+    /// remaining entries are retried ([`ApplyError::NoSpace`]).
     fn apply(&mut self, entries: Vec<Entry>) -> Result<Vec<Bytes>, ApplyError>;
 
-    /// True if applying these may wait, because the storage makes writers wait right now or a disk has to be read: `apply` may then
-    /// take long, and is called on a thread that can be spared. Must be cheap. A machine that never waits leaves it as it is.
+    /// True if applying these entries may block, because of a write stall or a disk read. `apply` then runs on a
+    /// blocking thread. Must be cheap.
     fn may_wait(&self, _entries: &[Entry]) -> bool {
         false
     }
 
-    /// Every entry up to this index survives a power loss of this replica without the log; 0 means none. The log is
-    /// purged only at or below it. Must be cheap.
+    /// The index up to which entries survive a power loss without the log; 0 means none. The log is never purged beyond
+    /// it. Must be cheap.
     fn durable_index(&self) -> u64;
 
-    /// Asks for a flush so that the durable index advances (called when this group's log is long). May be asynchronous.
+    /// Requests a flush so that the durable index advances. Called when the group's log is long. May be asynchronous.
     fn request_flush(&mut self);
 
-    /// Writes a self-contained, fsynced copy of the state into `dir`, which does not exist yet and lies on the file system
-    /// of the snapshot directory (hard links are allowed). Returns what the copy contains.
-    /// When it fails with [`CheckpointError::Kept`], the transfer fails and is tried again; `dir` is removed by the caller.
+    /// Writes a self-contained, fsynced copy of the state into `dir` and returns the copy's applied state. `dir` does
+    /// not exist yet and is on the file system of the snapshot directory, so hard links are allowed. After
+    /// [`CheckpointError::Retryable`] the caller removes `dir` and retries the transfer.
     fn checkpoint(&mut self, dir: &Path) -> Result<AppliedState, CheckpointError>;
 
-    /// Replaces the state by the content of `dir` (made by `checkpoint` on another replica), which it may move. Crash-safe:
-    /// afterwards either the old or the new state opens. The new state is durable when it returns.
-    /// With [`CheckpointError::Kept`] the old state is there, `dir` is whole, and the same call comes again a little later.
+    /// Replaces the state with the checkpoint in `dir`, which another replica created and this call may move. It must
+    /// be crash-safe: either the old or the new state opens afterwards. The new state is durable on return. After
+    /// [`CheckpointError::Retryable`] the old state and `dir` are intact, and the call is retried.
     fn install(&mut self, dir: &Path) -> Result<AppliedState, CheckpointError>;
 }

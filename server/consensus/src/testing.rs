@@ -1,7 +1,7 @@
-//! For tests of this and of higher layers: a network in memory whose links can be cut, a state machine that remembers what
-//! it was given and what would survive a crash, and a disk for the log that fails on command.
+//! Test doubles for this crate and the layers above: an in-memory network with partitions, an in-memory state machine
+//! that models crashes, and a log disk with fault injection.
 
-use crate::codec::{self, Reader};
+use crate::codec;
 use crate::error::HandleError;
 use crate::host::Host;
 use crate::log::{LogDisk, LogFile, SystemDisk};
@@ -18,8 +18,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tidemark_base::NodeId;
+use tidemark_base::codec::{Malformed, Reader};
 
-/// All nodes of a test. A message goes straight to the target's [`Host::handle`].
+/// An in-memory network that delivers each message directly to the target's [`Host::handle`].
 #[derive(Default)]
 pub struct MemoryNetwork {
     hosts: Mutex<BTreeMap<NodeId, Host>>,
@@ -28,7 +29,7 @@ pub struct MemoryNetwork {
 }
 
 impl MemoryNetwork {
-    /// A network without nodes.
+    /// Creates a network without nodes.
     pub fn new() -> Arc<MemoryNetwork> {
         Arc::default()
     }
@@ -41,22 +42,22 @@ impl MemoryNetwork {
         })
     }
 
-    /// Lets a node be reached; replaces an earlier host of the same node.
+    /// Makes a node reachable, replacing any earlier host of that node.
     pub fn attach(&self, node: NodeId, host: Host) {
         self.hosts.lock().insert(node, host);
     }
 
-    /// A dead process: connections are rejected at once.
+    /// Simulates a dead process: messages to the node fail immediately.
     pub fn detach(&self, node: NodeId) {
         self.hosts.lock().remove(&node);
     }
 
-    /// Cuts one direction: messages vanish and their senders time out.
+    /// Partitions one direction: messages are dropped and their senders time out.
     pub fn cut(&self, from: NodeId, to: NodeId) {
         self.cut.lock().insert((from, to));
     }
 
-    /// Cuts a node off from all others, both ways.
+    /// Partitions a node from all others, in both directions.
     pub fn isolate(&self, node: NodeId, others: impl IntoIterator<Item = NodeId>) {
         for other in others.into_iter().filter(|other| *other != node) {
             self.cut(node, other);
@@ -64,12 +65,12 @@ impl MemoryNetwork {
         }
     }
 
-    /// Heals every cut.
+    /// Heals all partitions.
     pub fn heal(&self) {
         self.cut.lock().clear();
     }
 
-    /// Messages that arrived so far.
+    /// Number of messages delivered so far.
     pub fn delivered(&self) -> u64 {
         self.delivered.load(Ordering::Relaxed)
     }
@@ -100,11 +101,11 @@ impl Transport for MemoryTransport {
                 let host = network.hosts.lock().get(&target).cloned();
                 let host = host.ok_or_else(|| TransportError::Unreachable(format!("{target} is down")))?;
                 network.delivered.fetch_add(1, Ordering::Relaxed);
-                let answer = host.handle(message).await;
+                let response = host.handle(message).await;
                 if network.is_cut(target, node) {
                     std::future::pending::<()>().await;
                 }
-                answer.map_err(|error: HandleError| TransportError::Rejected(error.to_string()))
+                response.map_err(|error: HandleError| TransportError::Rejected(error.to_string()))
             };
             tokio::time::timeout(timeout, exchange)
                 .await
@@ -113,7 +114,7 @@ impl Transport for MemoryTransport {
     }
 }
 
-/// What a [`MemoryMachine`] holds: every command with its position, in order.
+/// The state of a [`MemoryMachine`]: every applied command with its position, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MachineContent {
     /// Applied position and membership.
@@ -133,61 +134,61 @@ struct MachineState {
     rejections: u64,
 }
 
-/// The "disk" of a state machine in memory. Keep it across restarts of a replica; [`MachineDisk::machine`] opens it, which
-/// forgets what was not flushed.
+/// The simulated disk of a [`MemoryMachine`]. Keep it across restarts of a replica. Opening it with
+/// [`MachineDisk::machine`] discards unflushed state.
 #[derive(Clone, Default)]
 pub struct MachineDisk {
     state: Arc<Mutex<MachineState>>,
 }
 
 impl MachineDisk {
-    /// An empty one that flushes only when it is asked to.
+    /// Creates an empty disk that flushes only on request.
     pub fn new() -> MachineDisk {
         MachineDisk::default()
     }
 
-    /// Flushes by itself whenever that many entries were applied since the last flush; 0 for never.
+    /// Flushes automatically after every `entries` applied entries; 0 means never.
     pub fn flush_every(&self, entries: u64) {
         self.state.lock().flush_every = entries;
     }
 
-    /// Makes the next applies fail.
+    /// Makes subsequent applies fail with this fault.
     pub fn fail_apply(&self, fault: Option<&str>) {
         self.state.lock().fail_apply = fault.map(str::to_string);
     }
 
-    /// While set, it has no room for commands, checkpoints and snapshots, and says so.
+    /// While set, commands, checkpoints and installs fail with a disk-full error.
     pub fn set_full(&self, full: bool) {
         self.state.lock().full = full;
     }
 
-    /// How often something was rejected because it was full.
+    /// Number of operations rejected because the disk was full.
     pub fn rejections(&self) -> u64 {
         self.state.lock().rejections
     }
 
-    fn check_room(&self) -> Result<(), CheckpointError> {
+    fn check_space(&self) -> Result<(), CheckpointError> {
         let mut state = self.state.lock();
         if !state.full {
             return Ok(());
         }
         state.rejections += 1;
-        Err(CheckpointError::Kept("full on command".to_string()))
+        Err(CheckpointError::Retryable("injected disk-full error".to_string()))
     }
 
-    /// Accepts entries that do not follow each other, as openraft's storage suite applies them.
+    /// Accepts entries with gaps between their indexes, which openraft's storage suite applies.
     pub fn allow_gaps(&self) {
         self.state.lock().allow_gaps = true;
     }
 
-    /// Opens it as after a crash: what was not flushed is gone.
+    /// Opens the state machine as after a crash, discarding unflushed state.
     pub fn machine(&self) -> Box<MemoryMachine> {
         let mut state = self.state.lock();
         state.live = state.flushed.clone();
         Box::new(MemoryMachine { disk: self.clone() })
     }
 
-    /// What is applied now.
+    /// The currently applied state.
     pub fn content(&self) -> MachineContent {
         self.state.lock().live.clone()
     }
@@ -204,7 +205,7 @@ impl MachineDisk {
     }
 }
 
-/// See [`MachineDisk`]. Its response to a command is the command itself.
+/// An in-memory state machine backed by a [`MachineDisk`]. It responds to a command with the command itself.
 pub struct MemoryMachine {
     disk: MachineDisk,
 }
@@ -222,15 +223,18 @@ fn encode_content(content: &MachineContent) -> Vec<u8> {
     out
 }
 
-fn decode_content(bytes: Bytes) -> Result<MachineContent, codec::Malformed> {
-    let mut reader = Reader::new(bytes);
-    let applied = AppliedState::decode(&reader.bytes("applied state")?)?;
-    let count = reader.u64("count")?;
+fn decode_content(bytes: Bytes) -> Result<MachineContent, Malformed> {
+    let mut reader = Reader::new(&bytes);
+    let applied = AppliedState::decode(codec::read_bytes(&mut reader)?)?;
+    let count = reader.u64()?;
     let mut commands = Vec::new();
     for _ in 0..count {
-        commands.push((reader.position("position")?, reader.bytes("command")?));
+        commands.push((
+            codec::read_position(&mut reader)?,
+            bytes.slice_ref(codec::read_bytes(&mut reader)?),
+        ));
     }
-    reader.finish("content")?;
+    codec::finish(reader)?;
     Ok(MachineContent { applied, commands })
 }
 
@@ -252,13 +256,13 @@ impl StateMachine for MemoryMachine {
         for entry in entries {
             if state.full && matches!(entry.payload, Payload::Command(_)) {
                 state.rejections += 1;
-                let why = "full on command".to_string();
-                return Err(ApplyError::NoSpace { responses, why });
+                let reason = "injected disk-full error".to_string();
+                return Err(ApplyError::NoSpace { responses, reason });
             }
             let follows = state.live.applied.position.map_or(0, |before| before.index + 1);
             assert!(
                 state.allow_gaps || entry.position.index == follows,
-                "entries are applied without holes"
+                "entries are applied without gaps"
             );
             state.live.applied.position = Some(entry.position);
             match entry.payload {
@@ -291,7 +295,7 @@ impl StateMachine for MemoryMachine {
     }
 
     fn checkpoint(&mut self, dir: &Path) -> Result<AppliedState, CheckpointError> {
-        self.disk.check_room()?;
+        self.disk.check_space()?;
         let content = self.disk.state.lock().live.clone();
         std::fs::create_dir(dir).map_err(fault)?;
         std::fs::write(dir.join(CONTENT_FILE), encode_content(&content)).map_err(fault)?;
@@ -299,7 +303,7 @@ impl StateMachine for MemoryMachine {
     }
 
     fn install(&mut self, dir: &Path) -> Result<AppliedState, CheckpointError> {
-        self.disk.check_room()?;
+        self.disk.check_space()?;
         let bytes = std::fs::read(dir.join(CONTENT_FILE)).map_err(fault)?;
         let content = decode_content(bytes.into()).map_err(fault)?;
         let mut state = self.disk.state.lock();
@@ -309,52 +313,53 @@ impl StateMachine for MemoryMachine {
     }
 }
 
-/// What a [`FaultyDisk`] does wrong at the moment; shared by its clones.
+/// The active faults of a [`FaultyDisk`], shared by its clones.
 #[derive(Default)]
 struct Faults {
-    /// Writes above `room_bytes` fail.
+    /// Writes larger than `free_bytes` fail.
     no_space: AtomicBool,
-    room_bytes: AtomicU64,
+    free_bytes: AtomicU64,
     fail_sync: AtomicBool,
     fail_write: AtomicBool,
     syncs: AtomicU64,
 }
 
-/// The system's files, with faults on command.
+/// The real file system, with fault injection.
 #[derive(Clone, Default)]
 pub struct FaultyDisk {
     faults: Arc<Faults>,
 }
 
 impl FaultyDisk {
-    /// Without faults for now.
+    /// Creates a disk without active faults.
     pub fn new() -> FaultyDisk {
         FaultyDisk::default()
     }
 
-    /// While set, every write puts half of its bytes down and then fails with "no space", and no file can be created.
+    /// While set, a write that grows a file stores half of its bytes and fails with "no space", and no file can be
+    /// created.
     pub fn set_no_space(&self, full: bool) {
-        self.faults.room_bytes.store(0, Ordering::SeqCst);
+        self.faults.free_bytes.store(0, Ordering::SeqCst);
         self.faults.no_space.store(full, Ordering::SeqCst);
     }
 
-    /// As [`FaultyDisk::set_no_space`] with `true`, but a write of at most `bytes` still fits.
-    pub fn set_room_bytes(&self, bytes: u64) {
-        self.faults.room_bytes.store(bytes, Ordering::SeqCst);
+    /// Like [`FaultyDisk::set_no_space`] with `true`, but a write of at most `bytes` still succeeds.
+    pub fn set_free_bytes(&self, bytes: u64) {
+        self.faults.free_bytes.store(bytes, Ordering::SeqCst);
         self.faults.no_space.store(true, Ordering::SeqCst);
     }
 
-    /// The next sync fails; later ones would succeed.
+    /// Fails the next sync only.
     pub fn fail_next_sync(&self) {
         self.faults.fail_sync.store(true, Ordering::SeqCst);
     }
 
-    /// The next write fails with an input/output error.
+    /// Fails the next write with an I/O error.
     pub fn fail_next_write(&self) {
         self.faults.fail_write.store(true, Ordering::SeqCst);
     }
 
-    /// Syncs of files so far.
+    /// Number of file syncs so far.
     pub fn syncs(&self) -> u64 {
         self.faults.syncs.load(Ordering::SeqCst)
     }
@@ -406,15 +411,15 @@ struct FaultyFile {
 
 impl LogFile for FaultyFile {
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let room_bytes = self.faults.room_bytes.load(Ordering::SeqCst);
-        // What is written over needs no room.
+        let free_bytes = self.faults.free_bytes.load(Ordering::SeqCst);
+        // Overwriting needs no free space.
         let grows = offset + bytes.len() as u64 > self.file.len()?;
-        if self.faults.no_space.load(Ordering::SeqCst) && grows && bytes.len() as u64 > room_bytes {
+        if self.faults.no_space.load(Ordering::SeqCst) && grows && bytes.len() as u64 > free_bytes {
             self.file.write_all_at(&bytes[..bytes.len() / 2], offset)?;
             return Err(no_space());
         }
         if self.faults.fail_write.swap(false, Ordering::SeqCst) {
-            return Err(io::Error::other("the disk failed a write"));
+            return Err(io::Error::other("injected write failure"));
         }
         self.file.write_all_at(bytes, offset)
     }
@@ -426,7 +431,7 @@ impl LogFile for FaultyFile {
     fn sync_data(&self) -> io::Result<()> {
         self.faults.syncs.fetch_add(1, Ordering::SeqCst);
         if self.faults.fail_sync.swap(false, Ordering::SeqCst) {
-            return Err(io::Error::other("the disk failed a sync"));
+            return Err(io::Error::other("injected sync failure"));
         }
         self.file.sync_data()
     }

@@ -1,7 +1,7 @@
-//! The words of this crate: positions, entries, what a state machine holds, roles and status.
+//! Public data types: log positions, entries, applied state, roles and group status.
 //!
-//! Nothing here names openraft. Positions and applied states have a small binary form, because state machines store them
-//! verbatim next to their own data:
+//! None of them depends on openraft. Positions and applied states have a compact binary encoding, which state machines
+//! store verbatim next to their own data:
 //!
 //! ```text
 //! position      := term u64 | leader u64 | index u64                          24 bytes, little endian
@@ -9,42 +9,43 @@
 //!                  flags bit 0: something was applied; bit 1: a membership is known
 //! ```
 
-use crate::codec::{self, Malformed, Reader};
+use crate::codec;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::fmt;
+use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{GroupId, NodeId};
 
-/// Where an entry stands in its group's log.
+/// The position of an entry in its group's log.
 ///
-/// The derived order (term, leader, index) is the one by which Raft compares logs: the leader is part of it because two
-/// nodes may both have led in one term number when elections collide, and only one of their entries can be committed.
+/// The derived order (term, leader, index) is the one by which Raft compares logs. It includes the leader because two
+/// nodes may lead in the same term number when elections collide, and the entries of only one can be committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogPosition {
     /// Term in which the entry was proposed.
     pub term: u64,
     /// Node that proposed it.
     pub leader: NodeId,
-    /// Place in the log, from 0 (the group's first membership) without holes.
+    /// Index in the log, consecutive from 0 (the group's first membership).
     pub index: u64,
 }
 
 impl LogPosition {
-    /// Bytes of the encoded form.
+    /// Length of the encoding in bytes.
     pub const ENCODED_LEN: usize = 24;
 
-    /// The 24-byte form drawn at the top of this module.
+    /// Encodes the position as `term u64 | leader u64 | index u64`, little endian.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(Self::ENCODED_LEN);
         codec::put_position(&mut out, self);
         out
     }
 
-    /// Reads exactly one encoded position.
+    /// Decodes exactly one position.
     pub fn decode(bytes: &[u8]) -> Result<LogPosition, Malformed> {
-        let mut reader = Reader::new(Bytes::copy_from_slice(bytes));
-        let position = reader.position("log position")?;
-        reader.finish("log position")?;
+        let mut reader = Reader::new(bytes);
+        let position = codec::read_position(&mut reader)?;
+        codec::finish(reader)?;
         Ok(position)
     }
 }
@@ -55,19 +56,19 @@ impl fmt::Display for LogPosition {
     }
 }
 
-/// What an entry carries.
+/// The content of an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// Proposed by a new leader to commit what earlier terms left behind.
+    /// Proposed by a new leader to commit the entries of earlier terms.
     Blank,
     /// Opaque bytes of the layer above.
     Command(Bytes),
-    /// Who belongs to the group, encoded by this crate; the state machine stores the last one verbatim.
+    /// The group's members, encoded by this crate. The state machine stores the last one verbatim.
     Membership(Bytes),
 }
 
 impl Payload {
-    /// Bytes that the payload occupies, without headers.
+    /// Length of the payload in bytes, without headers.
     pub fn len(&self) -> usize {
         match self {
             Payload::Blank => 0,
@@ -84,16 +85,16 @@ impl Payload {
 /// One entry of a group's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its place.
+    /// Its position in the log.
     pub position: LogPosition,
     /// Its content.
     pub payload: Payload,
 }
 
-/// What a state machine says that it holds: the last applied entry and the last membership with its position.
+/// A state machine's last applied entry and last applied membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AppliedState {
-    /// The last entry whose effect is part of the state; none in a fresh replica.
+    /// The last entry whose effect is part of the state; `None` in a new replica.
     pub position: Option<LogPosition>,
     /// The last membership applied, verbatim, with the position of its entry.
     pub membership: Option<(LogPosition, Bytes)>,
@@ -102,7 +103,7 @@ pub struct AppliedState {
 const APPLIED_STATE_VERSION: u8 = 1;
 
 impl AppliedState {
-    /// The form drawn at the top of this module.
+    /// Encodes the state as a version byte, a flags byte, and the fields that are present.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![APPLIED_STATE_VERSION];
         out.push(u8::from(self.position.is_some()) | u8::from(self.membership.is_some()) << 1);
@@ -116,32 +117,22 @@ impl AppliedState {
         out
     }
 
-    /// Reads exactly one encoded applied state.
+    /// Decodes exactly one applied state.
     pub fn decode(bytes: &[u8]) -> Result<AppliedState, Malformed> {
-        let mut reader = Reader::new(Bytes::copy_from_slice(bytes));
-        let state = Self::read(&mut reader)?;
-        reader.finish("applied state")?;
-        Ok(state)
-    }
-
-    pub(crate) fn read(reader: &mut Reader) -> Result<AppliedState, Malformed> {
-        if reader.u8("applied state version")? != APPLIED_STATE_VERSION {
+        let mut reader = Reader::new(bytes);
+        if reader.u8()? != APPLIED_STATE_VERSION {
             return Err(Malformed("applied state version"));
         }
-        let flags = reader.u8("applied state flags")?;
+        let flags = reader.u8()?;
         if flags > 3 {
             return Err(Malformed("applied state flags"));
         }
-        let position = if flags & 1 != 0 {
-            Some(reader.position("applied position")?)
-        } else {
-            None
+        let position = codec::read_position_if(&mut reader, flags & 1 != 0)?;
+        let membership = match codec::read_position_if(&mut reader, flags & 2 != 0)? {
+            Some(position) => Some((position, Bytes::copy_from_slice(codec::read_bytes(&mut reader)?))),
+            None => None,
         };
-        let membership = if flags & 2 != 0 {
-            Some((reader.position("membership position")?, reader.bytes("membership")?))
-        } else {
-            None
-        };
+        codec::finish(reader)?;
         Ok(AppliedState { position, membership })
     }
 }
@@ -151,36 +142,37 @@ impl AppliedState {
 pub struct Proposed {
     /// Where it was committed.
     pub position: LogPosition,
-    /// What the state machine answered.
+    /// The state machine's response.
     pub response: Bytes,
 }
 
-/// What a replica is at the moment.
+/// A replica's current Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Proposes and replicates.
     Leader,
     /// Votes and follows.
     Follower,
-    /// Asks for votes.
+    /// Requests votes.
     Candidate,
-    /// Follows without a vote; also a replica that belongs to no membership yet.
+    /// Replicates without voting. Also a replica that is not a member yet.
     Learner,
 }
 
-/// A replica's state in one view, for routing, placement, health and inspection. Indexes are `None` while there is nothing.
+/// A point-in-time view of a replica, for routing, placement, health checks and inspection. An index is `None` if there
+/// is no such entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupStatus {
     /// The group.
     pub group: GroupId,
     /// This node.
     pub node: NodeId,
-    /// What this replica is.
+    /// This replica's role.
     pub role: Role,
-    /// The leader as far as this replica knows.
+    /// The leader as known to this replica.
     pub leader: Option<NodeId>,
-    /// This node leads AND has applied every entry of earlier terms (its own term's blank entry is applied). Only then may
-    /// a leader stamp writes: before that it has not seen everything that it must stamp above.
+    /// This node is the leader and has applied every entry of earlier terms (its own blank entry is applied). Only then
+    /// may it assign commit timestamps, which must exceed those of all earlier writes.
     pub leader_ready: bool,
     /// The current term.
     pub term: u64,
@@ -192,18 +184,18 @@ pub struct GroupStatus {
     pub applied_index: Option<u64>,
     /// Last entry that survives without the log.
     pub durable_index: Option<u64>,
-    /// Up to where the log could be replaced by a snapshot.
+    /// Last entry that a snapshot could replace.
     pub snapshot_index: Option<u64>,
     /// Last entry removed from the log.
     pub purged_index: Option<u64>,
-    /// Members with a vote, ascending; during a change the union of the old and the new.
+    /// The voting members, ascending. During a membership change, the union of the old and new voters.
     pub voters: Vec<NodeId>,
-    /// Members without a vote, ascending.
+    /// The non-voting members, ascending.
     pub learners: Vec<NodeId>,
-    /// Why this replica stopped without being asked to, if it did. A person must look. It leads nothing then, and its role
-    /// is [`Role::Learner`]; the group can be stopped and started again in the same process.
+    /// The reason why this replica stopped unexpectedly, which needs an operator's attention. Its role is then
+    /// [`Role::Learner`]. The group can be stopped and restarted in the same process.
     pub fault: Option<String>,
-    /// On the leader: up to where each other member's log is known to match. Empty elsewhere.
+    /// On the leader, the match index of each other member. Empty on other replicas.
     pub matched: BTreeMap<NodeId, u64>,
 }
 

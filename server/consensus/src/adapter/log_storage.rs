@@ -1,7 +1,7 @@
-//! Shows one group's part of the node's log store to openraft.
+//! Implements openraft's `RaftLogStorage` for one group on top of the node's shared log store.
 
 use crate::adapter::types::{self, LogId, RaftEntry, RaftVote, Types};
-use crate::log::{Completion, LogError, LogStore};
+use crate::log::{ADMISSION_KIB_MAX, Completion, LogError, LogStore};
 use crate::types::{Entry, Payload};
 use futures::stream::{self, Stream, StreamExt};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
@@ -15,24 +15,24 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tidemark_base::GroupId;
 use tokio::sync::oneshot;
 
-/// Entries read at once for apply.
+/// Maximum number of entries in one read for apply.
 const STREAM_ENTRIES_MAX: u64 = 1024;
 
-/// The last index that survives without the log, as the state machine last said; `0` is none. INV-05 is checked against it.
+/// The state machine's last reported durable index; `0` means none. Purges are checked against it (INV-05).
 pub(crate) type DurableFloor = Arc<AtomicU64>;
 
-/// The index of the last change of members that was appended here since the start, `0` for none: known before anybody else can act
-/// on it, which openraft's metrics are not.
+/// Index of the last membership entry appended since this replica started; `0` means none. Unlike openraft's metrics,
+/// it is updated before another node can act on the entry.
 pub(crate) type MembersChanged = Arc<AtomicU64>;
 
-/// The log of one group; clones read the same log.
+/// The log of one group. Clones read the same log.
 #[derive(Clone)]
 pub(crate) struct RaftLog {
     pub(crate) store: Arc<dyn LogStore>,
     pub(crate) group: GroupId,
-    /// Bytes after which one read for replication, or one batch for apply, stops.
+    /// Byte limit of one read for replication or apply.
     pub(crate) read_bytes_max: usize,
-    /// None only in openraft's storage suite, which purges without a state machine.
+    /// `None` only in openraft's storage suite, which purges without a state machine.
     pub(crate) durable: Option<DurableFloor>,
     pub(crate) members_changed: MembersChanged,
 }
@@ -42,7 +42,7 @@ fn io_error(error: LogError) -> io::Error {
 }
 
 impl RaftLog {
-    /// Reads what is present of `from..to`; what is not in memory is read by a blocking thread.
+    /// Reads the entries of `from..to` that are present. Cache misses are read on a blocking thread.
     async fn read(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         if self.store.is_cached(self.group, from, to) {
             return self.store.read(self.group, from, to, bytes_max).map_err(io_error);
@@ -98,12 +98,12 @@ impl RaftLogReader<Types> for RaftLog {
         Ok(self.store.state(self.group).vote.as_ref().map(types::raft_vote))
     }
 
-    /// Bounds an append message in bytes, not only in entries.
+    /// Limits an append message by bytes as well as by entries.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
         self.read_raft(start, end, self.read_bytes_max).await
     }
 
-    /// Reads piece by piece: a replica that replays a long log must not hold all of it in memory.
+    /// Reads in batches, so that replaying a long log does not load all of it into memory.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<RaftEntry, io::Error>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -112,8 +112,8 @@ impl RaftLogReader<Types> for RaftLog {
         let state = (self.clone(), from, to, VecDeque::new());
         stream::unfold(state, |(log, from, to, mut ready)| async move {
             if ready.is_empty() && from < to {
-                let piece = to.min(from.saturating_add(STREAM_ENTRIES_MAX));
-                match log.read_raft(from, piece, log.read_bytes_max).await {
+                let chunk = to.min(from.saturating_add(STREAM_ENTRIES_MAX));
+                match log.read_raft(from, chunk, log.read_bytes_max).await {
                     Ok(entries) => ready.extend(entries),
                     Err(error) => return Some((Err(error), (log, to, to, VecDeque::new()))),
                 }
@@ -131,7 +131,7 @@ impl RaftLogStorage<Types> for RaftLog {
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
         let state = self.store.state(self.group);
-        // INV-04: asked once, at a group's start; see there.
+        // INV-04: openraft calls this once, when the group starts. See `Host::start`.
         if let Some(reason) = self.store.poisoned() {
             return Err(io_error(LogError::Poisoned(reason)));
         }
@@ -150,7 +150,7 @@ impl RaftLogStorage<Types> for RaftLog {
         self.store
             .save_vote(self.group, types::vote(vote), done)
             .map_err(io_error)?;
-        // INV-01: a vote that could be forgotten could be given twice.
+        // INV-01: a replica that lost its vote in a crash could vote twice.
         durable.await.map_err(|_| io_error(LogError::Closed))?.map_err(io_error)
     }
 
@@ -182,7 +182,7 @@ impl RaftLogStorage<Types> for RaftLog {
         }
         let bytes: usize = entries.iter().map(|entry| entry.payload.len() + 64).sum();
         let admission = self.store.admission().clone();
-        // One append larger than the whole queue takes all of it rather than waiting for ever.
+        // An append larger than the whole queue takes all permits instead of waiting forever.
         let permits = u32::try_from(bytes.div_ceil(1024))
             .unwrap_or(u32::MAX)
             .min(ADMISSION_KIB_MAX);
@@ -199,7 +199,7 @@ impl RaftLogStorage<Types> for RaftLog {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let from = last_log_id.map_or(0, |id| id.index + 1);
-        // Only who follows cuts entries off; his metrics say all of it before they can say that he leads.
+        // Only a follower truncates, and its metrics reflect the truncation before they can report it as leader.
         if self.members_changed.load(Ordering::SeqCst) >= from {
             self.members_changed.store(0, Ordering::SeqCst);
         }
@@ -207,7 +207,7 @@ impl RaftLogStorage<Types> for RaftLog {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        // INV-05: what the log alone holds must not leave it.
+        // INV-05: never purge entries that the state machine has not made durable.
         if let Some(durable) = &self.durable {
             let durable = durable.load(Ordering::Acquire);
             if log_id.index > durable {
@@ -219,13 +219,10 @@ impl RaftLogStorage<Types> for RaftLog {
                 return Err(io::Error::other(text));
             }
         }
-        // What is purged was applied, and the metrics said so before: no change is later than what they know.
+        // A purged entry was applied, so the metrics already reflect that membership change.
         if self.members_changed.load(Ordering::SeqCst) <= log_id.index {
             self.members_changed.store(0, Ordering::SeqCst);
         }
         self.store.purge(self.group, types::position(&log_id)).map_err(io_error)
     }
 }
-
-/// The smallest queue that a store may have; an append never asks for more permits.
-pub(crate) const ADMISSION_KIB_MAX: u32 = 32 << 10;

@@ -1,4 +1,4 @@
-//! FOLDER-DOC.
+//! Adapters that implement openraft's type, log storage, state machine and network traits for this crate's interfaces.
 
 pub(crate) mod log_storage;
 pub(crate) mod network;

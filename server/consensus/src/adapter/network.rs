@@ -1,10 +1,10 @@
-//! openraft's connection to one other replica, on top of the node's transport.
+//! Implements openraft's network traits on top of the node's [`Transport`].
 
-use crate::adapter::state_machine::SnapshotFiles;
 use crate::adapter::types::{RaftVote, Types};
-use crate::group::log_reversion::Acknowledged;
+use crate::group::log_reversion::AckedIndexes;
 use crate::settings::ConsensusSettings;
-use crate::snapshot;
+use crate::snapshot::SnapshotFiles;
+use crate::snapshot::send;
 use crate::transport::wire;
 use crate::transport::{MessageKind, RaftMessage, Transport, TransportError};
 use bytes::Bytes;
@@ -21,23 +21,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
 
-/// Makes connections; a clone per group.
+/// A group's connection factory.
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) group: GroupId,
     pub(crate) node: NodeId,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) settings: Arc<ConsensusSettings>,
-    /// Numbers this node's snapshot transfers.
+    /// Source of session IDs for this node's snapshot transfers.
     pub(crate) sessions: Arc<AtomicU64>,
-    pub(crate) acknowledged: Arc<Acknowledged>,
+    pub(crate) acknowledged: Arc<AckedIndexes>,
 }
 
-/// One other replica.
+/// A connection to one other replica.
 pub(crate) struct Connection {
     network: Network,
     target: NodeId,
-    /// Why the last snapshot did not arrive.
+    /// The last snapshot transfer error that was logged.
     failure: String,
 }
 
@@ -54,7 +54,7 @@ impl RaftNetworkFactory<Types> for Network {
 }
 
 impl Connection {
-    /// This node.
+    /// This node's ID.
     pub(crate) fn sender(&self) -> NodeId {
         self.network.node
     }
@@ -70,9 +70,9 @@ impl Connection {
             kind,
             body,
         };
-        let answer = self.network.transport.send(self.target, message, timeout);
-        // The transport gives up by itself; this is the belt to its braces.
-        tokio::time::timeout(timeout * 2, answer)
+        let reply = self.network.transport.send(self.target, message, timeout);
+        // The transport enforces the timeout itself; this is a backstop.
+        tokio::time::timeout(timeout * 2, reply)
             .await
             .unwrap_or(Err(TransportError::Timeout))
     }
@@ -97,7 +97,7 @@ impl Connection {
                 target: self.target.0,
                 timeout,
             }),
-            // A node that rejects (unknown group, failed replica) is left in peace for a while, like one that is away.
+            // Back off from a node that rejects the message (unknown group, failed replica) as from an unreachable one.
             TransportError::Unreachable(_) | TransportError::Rejected(_) => {
                 RPCError::Unreachable(Unreachable::new(&error))
             }
@@ -118,27 +118,27 @@ impl RaftNetworkV2<Types> for Connection {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
         let body = wire::encode_append(&rpc);
-        // openraft allows a heartbeat interval for either kind. That suits heartbeats; entries wait for the follower's disk,
-        // and giving up on a slow sync would only send the same entries again and make it slower.
+        // openraft allows one heartbeat interval for any append. That suits heartbeats, but entries wait for the
+        // follower's disk. Timing out on a slow sync would resend the same entries and slow the disk further.
         let timeout = match rpc.entries.is_empty() {
             true => option.soft_ttl(),
             false => Duration::from_millis(self.network.settings.append_timeout_ms),
         };
         let acknowledged = &self.network.acknowledged;
-        let is_owed = acknowledged.covers(self.target, &rpc);
-        let answer = self
+        let was_acked = acknowledged.has_acked(self.target, &rpc);
+        let reply = self
             .rpc(MessageKind::Append, RPCTypes::AppendEntries, body, timeout)
             .await?;
-        let response = wire::decode_append_ack(answer).map_err(malformed)?;
-        acknowledged.note(self.target, &rpc, &response);
-        if is_owed
+        let response = wire::decode_append_ack(reply).map_err(malformed)?;
+        acknowledged.record(self.target, &rpc, &response);
+        if was_acked
             && response == AppendEntriesResponse::Conflict
-            && let Some(index) = acknowledged.withdraw(self.target)
+            && let Some(index) = acknowledged.reset(self.target)
         {
             tracing::error!(
                 group = %self.network.group, follower = %self.target, acknowledged = index,
-                "a follower has lost entries that it had acknowledged, and is sent them again; \
-                 check whether its disk keeps what is synced, or was rolled back"
+                "a follower has lost entries that it had acknowledged; resending them; \
+                 check whether its disk loses synced writes or was rolled back"
             );
         }
         Ok(response)
@@ -149,7 +149,7 @@ impl RaftNetworkV2<Types> for Connection {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let answer = self
+        let reply = self
             .rpc(
                 MessageKind::Vote,
                 RPCTypes::Vote,
@@ -157,7 +157,7 @@ impl RaftNetworkV2<Types> for Connection {
                 option.soft_ttl(),
             )
             .await?;
-        wire::decode_vote_response(answer).map_err(malformed)
+        wire::decode_vote_response(reply).map_err(malformed)
     }
 
     async fn pre_vote(
@@ -165,7 +165,7 @@ impl RaftNetworkV2<Types> for Connection {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let answer = self
+        let reply = self
             .rpc(
                 MessageKind::PreVote,
                 RPCTypes::Vote,
@@ -173,7 +173,7 @@ impl RaftNetworkV2<Types> for Connection {
                 option.soft_ttl(),
             )
             .await?;
-        wire::decode_vote_response(answer).map_err(malformed)
+        wire::decode_vote_response(reply).map_err(malformed)
     }
 
     async fn full_snapshot(
@@ -185,19 +185,24 @@ impl RaftNetworkV2<Types> for Connection {
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let session = self.network.sessions.fetch_add(1, Ordering::Relaxed);
         let settings = self.network.settings.clone();
-        let sending = snapshot::send(self, &settings, session, vote, snapshot.snapshot);
+        let sending = send::send(self, &settings, session, vote, snapshot.snapshot);
         let sent = tokio::select! {
             closed = cancel => return Err(StreamingError::Closed(closed)),
             sent = sending => sent,
         };
         sent.map_err(|error| {
-            // Said once: it goes on for as long as the follower is away or takes others in, and for every group that it lacks.
+            // Log each distinct error once: it recurs for every group while the follower is down or has no free
+            // reservation.
             let failure = error.to_string();
             if failure != self.failure {
-                tracing::warn!(group = %self.network.group, target = %self.target, %error, "snapshot transfer failed; it is tried again");
+                tracing::warn!(
+                    group = %self.network.group, target = %self.target, %error,
+                    "snapshot transfer failed; will retry"
+                );
                 self.failure = failure;
             }
-            // Always "unreachable": openraft then backs off instead of making one checkpoint after another.
+            // Always report "unreachable", so that openraft backs off instead of requesting one checkpoint after
+            // another.
             StreamingError::Unreachable(Unreachable::new(&error))
         })
     }
@@ -208,7 +213,7 @@ impl RaftNetworkV2<Types> for Connection {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         let body = wire::encode_transfer(&req);
-        let answer = self
+        let reply = self
             .rpc(
                 MessageKind::TransferLeader,
                 RPCTypes::TransferLeader,
@@ -216,6 +221,6 @@ impl RaftNetworkV2<Types> for Connection {
                 option.soft_ttl(),
             )
             .await?;
-        wire::decode_transfer_ack(answer).map_err(malformed)
+        wire::decode_transfer_ack(reply).map_err(malformed)
     }
 }

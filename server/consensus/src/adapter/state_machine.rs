@@ -1,14 +1,14 @@
-//! Shows the layer above's state machine to openraft, and keeps what both need to know about it: the applied state, the
-//! durable index, a fault.
+//! Implements openraft's `RaftStateMachine` for a [`StateMachine`], and tracks its applied state, durable index and
+//! fault.
 //!
-//! A "snapshot" in openraft's sense is here only a statement: the state machine has its own files, so the position up to
-//! which the log *could* be replaced is simply what is applied. Files are made (a checkpoint) only when a follower needs
-//! them. What may be purged is decided elsewhere, from the durable index (INV-05).
+//! Snapshots that openraft builds are metadata only. The state machine has its own files, so the position up to which
+//! the log *could* be replaced is the applied position. A checkpoint (the files) is created only when a follower needs
+//! one. Housekeeping decides what to purge, based on the durable index (INV-05).
 
 use crate::adapter::log_storage::DurableFloor;
 use crate::adapter::types::{self, LogId, OpaqueBytes, SnapshotMeta, StoredMembership, Types};
 use crate::error::ConsensusError;
-use crate::snapshot::retention::Hold;
+use crate::snapshot::{SnapshotDir, SnapshotFiles};
 use crate::state_machine::{ApplyError, CheckpointError, StateMachine, StateMachineFault};
 use crate::types::{AppliedState, Entry, LogPosition, Payload};
 use bytes::Bytes;
@@ -24,79 +24,34 @@ use std::time::Duration;
 use tidemark_base::GroupId;
 use tidemark_runtime::{CoverageMark, mark};
 
-/// Entries applied in one call of the state machine, at most.
+/// Maximum number of entries in one apply batch.
 const APPLY_ENTRIES_MAX: usize = 512;
-/// Bytes after which a call is closed.
+/// Size at which an apply batch is closed.
 const APPLY_BYTES_MAX: usize = 4 << 20;
-/// Pause before what a full disk rejected is tried again. The machine is free meanwhile: it can be read and closed.
-const ROOM_PAUSE: Duration = Duration::from_millis(200);
+/// Delay before retrying after a disk-full error. The state machine is unlocked meanwhile, so it can be read or closed.
+const NO_SPACE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// A directory with a checkpoint or a received snapshot; removed when nobody needs it any more.
-#[derive(Debug)]
-pub(crate) struct SnapshotDir {
-    path: PathBuf,
-    hold: Hold,
-}
-
-impl SnapshotDir {
-    pub(crate) fn new(path: PathBuf) -> SnapshotDir {
-        SnapshotDir {
-            path,
-            hold: Hold::default(),
-        }
-    }
-
-    /// What the log is kept for from this checkpoint on.
-    pub(crate) fn hold(&self) -> &Hold {
-        &self.hold
-    }
-
-    pub(crate) fn path(&self) -> &Path {
-        &self.path
-    }
-}
-
-impl Drop for SnapshotDir {
-    fn drop(&mut self) {
-        match std::fs::remove_dir_all(&self.path) {
-            Ok(()) => {}
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => {
-                tracing::warn!(path = %self.path.display(), %error, "old snapshot stays until the next start")
-            }
-        }
-    }
-}
-
-/// What openraft hands around as a snapshot.
-#[derive(Debug, Clone)]
-pub(crate) struct SnapshotFiles {
-    /// None for the mere statement made while a replica starts.
-    pub(crate) dir: Option<Arc<SnapshotDir>>,
-    pub(crate) state: AppliedState,
-}
-
-struct Slot {
-    /// None after the group was stopped: the machine is closed then, whoever still holds this.
+struct MachineSlot {
+    /// `None` after the group has stopped, so that the state machine closes even while other handles exist.
     machine: Option<Box<dyn StateMachine>>,
 }
 
-/// The state machine of one group, shared by openraft's worker, housekeeping and status.
+/// The state machine of one group, shared by openraft's worker, housekeeping and status reporting.
 pub(crate) struct MachineShared {
     group: GroupId,
-    slot: Mutex<Slot>,
+    slot: Mutex<MachineSlot>,
     applied: Mutex<AppliedState>,
     fault: Mutex<Option<String>>,
     durable: DurableFloor,
     snapshot_root: PathBuf,
     snapshot_sequence: AtomicU64,
-    /// Kept for retries, until housekeeping lets it go.
+    /// The last checkpoint and its idle rounds. It is cached for retries until housekeeping expires it.
     checkpoint: Mutex<Option<(SnapshotFiles, u32)>>,
-    /// False while openraft reads the initial state, when a statement is enough.
+    /// False while openraft reads the initial state, for which a metadata-only snapshot is enough.
     running: AtomicBool,
-    /// It could not start because of a full disk.
-    lacked_room: AtomicBool,
-    /// Whoever stops the group waits for no answer.
+    /// The start failed because the disk is full.
+    start_lacked_space: AtomicBool,
+    /// The group is stopping, so apply errors are expected and no caller needs a response.
     closing: AtomicBool,
 }
 
@@ -107,11 +62,11 @@ impl MachineShared {
         snapshot_root: PathBuf,
     ) -> Result<Arc<MachineShared>, StateMachineFault> {
         let applied = machine.applied()?;
-        // What is there at open is the flushed cut, so it is durable whatever `durable_index` says yet.
+        // The state found at open was flushed, so it is durable even if `durable_index` does not report it yet.
         let durable = applied.position.map_or(0, |p| p.index).max(machine.durable_index());
         Ok(Arc::new(MachineShared {
             group,
-            slot: Mutex::new(Slot { machine: Some(machine) }),
+            slot: Mutex::new(MachineSlot { machine: Some(machine) }),
             applied: Mutex::new(applied),
             fault: Mutex::new(None),
             durable: Arc::new(AtomicU64::new(durable)),
@@ -119,12 +74,12 @@ impl MachineShared {
             snapshot_sequence: AtomicU64::new(0),
             checkpoint: Mutex::new(None),
             running: AtomicBool::new(false),
-            lacked_room: AtomicBool::new(false),
+            start_lacked_space: AtomicBool::new(false),
             closing: AtomicBool::new(false),
         }))
     }
 
-    /// The last entry that the machine has.
+    /// Position of the last applied entry.
     pub(crate) fn applied_position(&self) -> Option<LogPosition> {
         self.applied.lock().position
     }
@@ -141,16 +96,15 @@ impl MachineShared {
         self.fault.lock().clone()
     }
 
-    /// Ends this replica's service for a reason outside the machine. The first reason stays; the machine is not called
-    /// again.
+    /// Poisons the replica: the state machine is not called again. Only the first reason is kept.
     pub(crate) fn fail(&self, reason: String) {
         tracing::error!(group = %self.group, %reason, "replica poisoned: its group stops on this node");
         self.fault.lock().get_or_insert(reason);
     }
 
-    /// Why it could not start.
+    /// Classifies a failure to start.
     pub(crate) fn start_error(&self, error: String) -> ConsensusError {
-        match (self.fault(), self.lacked_room.load(Ordering::Acquire)) {
+        match (self.fault(), self.start_lacked_space.load(Ordering::Acquire)) {
             (Some(fault), _) => ConsensusError::Stopped(fault),
             (None, true) => ConsensusError::NoSpace(error),
             (None, false) => ConsensusError::Stopped(error),
@@ -161,7 +115,7 @@ impl MachineShared {
         self.running.store(true, Ordering::Release);
     }
 
-    /// Closes the state machine. Blocking: it may take as long as closing its files takes.
+    /// Closes the state machine. Blocks while its files close.
     pub(crate) fn close(&self) {
         self.closing.store(true, Ordering::Release);
         self.checkpoint.lock().take();
@@ -169,7 +123,7 @@ impl MachineShared {
         drop(machine);
     }
 
-    /// Runs one call on the machine. After a fault, or a panic inside the machine, it is never called again (poisoned).
+    /// Runs one call on the state machine. A fault or a panic poisons the replica.
     fn call<T>(
         &self,
         f: impl FnOnce(&mut dyn StateMachine) -> Result<T, StateMachineFault>,
@@ -185,32 +139,32 @@ impl MachineShared {
             .unwrap_or_else(|_| Err(StateMachineFault("panicked".to_string())));
         match &result {
             Ok(_) => self.raise_durable(machine.durable_index()),
-            // Its storage may have been closed under it: that is no fault.
+            // Its storage may already have been closed, which is not a fault.
             Err(_) if self.closing.load(Ordering::Acquire) => {}
             Err(fault) => self.fail(fault.0.clone()),
         }
         result
     }
 
-    /// Runs a call about a checkpoint; the inner error says that nothing was changed, and does not poison.
+    /// Runs a checkpoint or install call. The inner error means that nothing changed, and does not poison the replica.
     fn call_checkpoint<T>(
         &self,
         f: impl FnOnce(&mut dyn StateMachine) -> Result<T, CheckpointError>,
     ) -> Result<Result<T, String>, StateMachineFault> {
         self.call(|machine| match f(machine) {
             Ok(done) => Ok(Ok(done)),
-            Err(CheckpointError::Kept(why)) => Ok(Err(why)),
+            Err(CheckpointError::Retryable(reason)) => Ok(Err(reason)),
             Err(CheckpointError::Fault(fault)) => Err(fault),
         })
     }
 
     fn raise_durable(&self, index: u64) {
-        // The durable index never says more than what was applied here.
+        // The durable index never exceeds the applied index.
         let applied = self.applied.lock().position.map_or(0, |p| p.index);
         self.durable.fetch_max(index.min(applied), Ordering::AcqRel);
     }
 
-    /// Reads the durable index if the machine is not busy; a later round will see it otherwise.
+    /// Refreshes the durable index, unless the state machine is busy; a later round retries.
     pub(crate) fn refresh_durable(&self) {
         let index = match self.slot.try_lock() {
             Some(slot) => slot.machine.as_ref().map(|machine| machine.durable_index()),
@@ -221,7 +175,7 @@ impl MachineShared {
         }
     }
 
-    /// Asks for a flush. Blocking while the machine is busy.
+    /// Requests a flush. Blocks while the state machine is busy.
     pub(crate) fn request_flush(&self) {
         let _ = self.call(|machine| {
             machine.request_flush();
@@ -229,35 +183,35 @@ impl MachineShared {
         });
     }
 
-    /// Lets go of a checkpoint that no transfer used for `rounds` rounds of housekeeping, and that holds no log.
+    /// Drops the cached checkpoint once it has been unused for `rounds` housekeeping rounds and retains no log.
     pub(crate) fn expire_checkpoint(&self, rounds: u32) {
         let mut checkpoint = self.checkpoint.lock();
         let Some((files, age)) = checkpoint.as_mut() else {
             return;
         };
         let in_use = files.dir.as_ref().is_some_and(|dir| Arc::strong_count(dir) > 1);
-        let holds = files.dir.as_ref().is_some_and(|dir| {
-            dir.hold.pass_round();
-            dir.hold.holds()
+        let retains = files.dir.as_ref().is_some_and(|dir| {
+            dir.retention().count_round();
+            dir.retention().is_active()
         });
         *age = if in_use { 0 } else { *age + 1 };
-        if *age > rounds && !holds {
+        if *age > rounds && !retains {
             *checkpoint = None;
         }
     }
 
-    /// The position from which on the log is kept for followers that take the checkpoint in or catch up from it, if that
-    /// forbids a purge up to `upto`. `matched` is where the followers stand.
-    pub(crate) fn held_from(&self, upto: u64, matched: impl Iterator<Item = u64>) -> Option<u64> {
+    /// The checkpoint's index, if followers that receive it or catch up from it forbid a purge up to `upto`. `matched`
+    /// yields the followers' match indexes.
+    pub(crate) fn retained_from(&self, upto: u64, matched: impl Iterator<Item = u64>) -> Option<u64> {
         let checkpoint = self.checkpoint.lock();
         let (files, _) = checkpoint.as_ref()?;
-        let (at, hold) = (files.state.position?.index, files.dir.as_ref()?.hold());
-        hold.follow(matched.filter(|index| (at..upto).contains(index)).sum());
-        (at < upto && hold.holds()).then_some(at)
+        let (at, retention) = (files.state.position?.index, files.dir.as_ref()?.retention());
+        retention.observe_progress(matched.filter(|index| (at..upto).contains(index)).sum());
+        (at < upto && retention.is_active()).then_some(at)
     }
 
-    /// Applies entries, all of them or, if the disk is full, the first few: one response for each that was applied, and
-    /// what the storage said about the rest.
+    /// Applies all entries, or a prefix if the disk is full. Returns one response per applied entry, and the disk-full
+    /// message if entries remain.
     fn apply(&self, entries: &[Entry]) -> Result<(Vec<Bytes>, Option<String>), StateMachineFault> {
         if entries.is_empty() {
             return Ok((Vec::new(), None));
@@ -265,8 +219,8 @@ impl MachineShared {
         self.call(|machine| {
             let (responses, full) = match machine.apply(entries.to_vec()) {
                 Ok(responses) if responses.len() == entries.len() => (responses, None),
-                Err(ApplyError::NoSpace { responses, why }) if responses.len() < entries.len() => {
-                    (responses, Some(why))
+                Err(ApplyError::NoSpace { responses, reason }) if responses.len() < entries.len() => {
+                    (responses, Some(reason))
                 }
                 Ok(responses) | Err(ApplyError::NoSpace { responses, .. }) => {
                     return Err(StateMachineFault(format!(
@@ -293,8 +247,8 @@ impl MachineShared {
         })
     }
 
-    /// True if [`MachineShared::apply`] may not be short: it may wait, or somebody else has the machine.
-    fn may_be_slow(&self, entries: &[Entry]) -> bool {
+    /// True if [`MachineShared::apply`] may block, on its storage or on the state machine's lock.
+    fn may_block(&self, entries: &[Entry]) -> bool {
         match self.slot.try_lock() {
             Some(slot) => slot.machine.as_ref().is_some_and(|machine| machine.may_wait(entries)),
             None => true,
@@ -305,7 +259,7 @@ impl MachineShared {
         self.call_checkpoint(|machine| machine.checkpoint(dir))
     }
 
-    /// Installs a received snapshot; the inner error says that the old state is still there, and the snapshot whole.
+    /// Installs a received snapshot. The inner error means that the old state and the snapshot are both intact.
     fn install(&self, files: &SnapshotFiles) -> Result<Result<(), String>, StateMachineFault> {
         let dir = files
             .dir
@@ -315,13 +269,13 @@ impl MachineShared {
             let installed = machine.install(dir.path())?;
             if installed != files.state {
                 let fault = StateMachineFault(format!(
-                    "the installed snapshot holds {:?}, its sender promised {:?}",
+                    "the installed snapshot is at {:?}, but its sender declared {:?}",
                     installed.position, files.state.position
                 ));
                 return Err(fault.into());
             }
             *self.applied.lock() = installed.clone();
-            // `install` promises that the new state is durable.
+            // `install` guarantees that the new state is durable.
             self.durable
                 .fetch_max(installed.position.map_or(0, |p| p.index), Ordering::AcqRel);
             Ok(())
@@ -336,7 +290,7 @@ impl MachineShared {
         })
     }
 
-    fn statement(&self) -> io::Result<Snapshot<types::LeaderId, u64, openraft::EmptyNode, SnapshotFiles>> {
+    fn metadata_snapshot(&self) -> io::Result<Snapshot<types::LeaderId, u64, openraft::EmptyNode, SnapshotFiles>> {
         let state = self.applied.lock().clone();
         Ok(Snapshot {
             meta: self.meta(&state)?,
@@ -345,14 +299,14 @@ impl MachineShared {
     }
 }
 
-/// openraft's handle on the machine.
+/// openraft's handle to the state machine.
 pub(crate) struct Machine {
     pub(crate) shared: Arc<MachineShared>,
-    /// The last purged index of this group's log: a checkpoint below it cannot be continued from the log.
+    /// Provides the last purged index: a follower cannot catch up from a checkpoint below it.
     pub(crate) log: crate::adapter::log_storage::RaftLog,
 }
 
-/// Blocking calls of a machine run on a blocking thread; a lost thread is a fault like any other.
+/// Runs a state machine call on a blocking thread. A failure of that thread counts as a fault.
 async fn blocking<T: Send + 'static>(
     f: impl FnOnce() -> Result<T, StateMachineFault> + Send + 'static,
 ) -> io::Result<T> {
@@ -368,10 +322,10 @@ impl Machine {
         entries: &mut Vec<Entry>,
         responders: &mut Vec<Option<ApplyResponder<Types>>>,
     ) -> io::Result<()> {
-        let mut waits = false;
+        let mut paused = false;
         loop {
-            let applied = self.apply_aside_if_slow(entries).await;
-            // openraft would say at level ERROR that it cannot apply, at each stop that meets a full disk.
+            let applied = self.apply_inline_or_blocking(entries).await;
+            // Otherwise openraft would log an apply failure at ERROR level whenever a group stops on a full disk.
             if applied.is_err() && self.shared.closing.load(Ordering::Acquire) {
                 entries.clear();
                 responders.clear();
@@ -384,37 +338,40 @@ impl Machine {
                     responder.send(OpaqueBytes(response));
                 }
             }
-            let Some(why) = full else {
-                if waits {
-                    tracing::info!(group = %self.shared.group, "there is room again: committed entries are applied");
+            let Some(reason) = full else {
+                if paused {
+                    tracing::info!(group = %self.shared.group, "disk space is available; apply resumed");
                 }
                 return Ok(());
             };
-            // A start that waited would keep the node from looking after its other groups, one of which may make the room. It is
-            // tried again.
+            // Waiting during a start would keep the node from managing its other groups, one of which may free the
+            // space. The caller retries the start.
             if !self.shared.running.load(Ordering::Acquire) {
-                self.shared.lacked_room.store(true, Ordering::Release);
-                return Err(io::Error::new(io::ErrorKind::StorageFull, why));
+                self.shared.start_lacked_space.store(true, Ordering::Release);
+                return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
             }
-            if !std::mem::replace(&mut waits, true) {
-                tracing::warn!(group = %self.shared.group, %why, "the disk is full: committed entries wait to be applied");
+            if !std::mem::replace(&mut paused, true) {
+                tracing::warn!(
+                    group = %self.shared.group, %reason,
+                    "disk full; apply of committed entries is paused"
+                );
             }
-            tokio::time::sleep(ROOM_PAUSE).await;
+            tokio::time::sleep(NO_SPACE_RETRY_DELAY).await;
         }
     }
 
-    /// Applies on this thread, which costs the least, unless that may hold it up: a few groups that wait for their storage would stop
-    /// the heartbeats of all others.
-    async fn apply_aside_if_slow(&self, entries: &[Entry]) -> io::Result<(Vec<Bytes>, Option<String>)> {
-        if entries.is_empty() || !self.shared.may_be_slow(entries) {
+    /// Applies inline, which is cheapest, unless the call may block. A few groups blocked on storage would otherwise
+    /// stall the heartbeats of all others.
+    async fn apply_inline_or_blocking(&self, entries: &[Entry]) -> io::Result<(Vec<Bytes>, Option<String>)> {
+        if entries.is_empty() || !self.shared.may_block(entries) {
             return self.shared.apply(entries).map_err(io::Error::other);
         }
         let (shared, entries) = (self.shared.clone(), entries.to_vec());
         blocking(move || shared.apply(&entries)).await
     }
 
-    /// The kept checkpoint if the log still continues it, or a new one. If none can be made now (a full disk), a mere
-    /// statement: its transfer fails, and openraft asks again after a while.
+    /// Returns the cached checkpoint if the log still continues from it, or else creates one. If that fails (full
+    /// disk), returns a metadata-only snapshot: its transfer fails and openraft retries later.
     async fn checkpoint(&self) -> io::Result<SnapshotFiles> {
         let purged = self.log.store.state(self.log.group).purged.map_or(0, |p| p.index);
         if let Some((files, age)) = self.shared.checkpoint.lock().as_mut()
@@ -432,8 +389,8 @@ impl Machine {
         let (shared, target) = (self.shared.clone(), dir.clone());
         let state = match blocking(move || shared.checkpoint(target.path())).await? {
             Ok(state) => state,
-            Err(why) => {
-                tracing::warn!(group = %self.shared.group, %why, "no checkpoint can be made now; it is tried again");
+            Err(reason) => {
+                tracing::warn!(group = %self.shared.group, %reason, "failed to create a checkpoint; will retry");
                 let state = self.shared.applied.lock().clone();
                 return Ok(SnapshotFiles { dir: None, state });
             }
@@ -446,7 +403,7 @@ impl Machine {
 
 impl RaftStateMachine<Types> for Machine {
     type SnapshotData = SnapshotFiles;
-    type SnapshotBuilder = StatementBuilder;
+    type SnapshotBuilder = MetadataSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let state = self.shared.applied.lock().clone();
@@ -475,8 +432,8 @@ impl RaftStateMachine<Types> for Machine {
         self.apply_batch(&mut batch, &mut responders).await
     }
 
-    async fn get_snapshot_builder(&mut self) -> StatementBuilder {
-        StatementBuilder {
+    async fn get_snapshot_builder(&mut self) -> MetadataSnapshotBuilder {
+        MetadataSnapshotBuilder {
             shared: self.shared.clone(),
         }
     }
@@ -484,7 +441,7 @@ impl RaftStateMachine<Types> for Machine {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFiles) -> Result<(), io::Error> {
         debug_assert_eq!(meta.last_log_id, snapshot.state.position.as_ref().map(types::log_id));
         self.shared.checkpoint.lock().take();
-        // openraft has decided that this state comes next: until it is there, nothing can be applied. So it waits here.
+        // openraft has committed to this snapshot and nothing can be applied before it, so retry until it is installed.
         loop {
             let (shared, files) = (self.shared.clone(), snapshot.clone());
             match blocking(move || shared.install(&files)).await? {
@@ -492,9 +449,9 @@ impl RaftStateMachine<Types> for Machine {
                     mark(CoverageMark::SnapshotInstalled);
                     return Ok(());
                 }
-                Err(why) => {
-                    tracing::warn!(group = %self.shared.group, %why, "a snapshot cannot be installed now; it is tried again");
-                    tokio::time::sleep(ROOM_PAUSE).await;
+                Err(reason) => {
+                    tracing::warn!(group = %self.shared.group, %reason, "failed to install a snapshot; will retry");
+                    tokio::time::sleep(NO_SPACE_RETRY_DELAY).await;
                 }
             }
         }
@@ -507,7 +464,7 @@ impl RaftStateMachine<Types> for Machine {
             return Ok(None);
         }
         if !self.shared.running.load(Ordering::Acquire) {
-            return self.shared.statement().map(Some);
+            return self.shared.metadata_snapshot().map(Some);
         }
         let files = self.checkpoint().await?;
         Ok(Some(Snapshot {
@@ -517,17 +474,17 @@ impl RaftStateMachine<Types> for Machine {
     }
 }
 
-/// "Builds" a snapshot by stating what is applied.
-pub(crate) struct StatementBuilder {
+/// Builds metadata-only snapshots from the applied state.
+pub(crate) struct MetadataSnapshotBuilder {
     shared: Arc<MachineShared>,
 }
 
-impl RaftSnapshotBuilder<Types> for StatementBuilder {
+impl RaftSnapshotBuilder<Types> for MetadataSnapshotBuilder {
     type SnapshotData = SnapshotFiles;
 
     async fn build_snapshot(
         &mut self,
     ) -> Result<Snapshot<types::LeaderId, u64, openraft::EmptyNode, SnapshotFiles>, io::Error> {
-        self.shared.statement()
+        self.shared.metadata_snapshot()
     }
 }

@@ -1,4 +1,4 @@
-//! openraft's own storage suite against both log stores and the state machine's glue.
+//! Runs openraft's storage test suite against both log stores and the state machine adapter.
 
 use crate::adapter::log_storage::RaftLog;
 use crate::adapter::state_machine::{Machine, MachineShared};

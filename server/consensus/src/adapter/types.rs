@@ -1,7 +1,7 @@
-//! openraft's types as this crate uses them, and the translation from and to our own words.
+//! openraft's type configuration, and conversions between its types and this crate's.
 //!
-//! Node ids are plain `u64` inside, nodes have no metadata (addresses belong to the layer above), commands and responses
-//! are opaque bytes. The leader id contains the node, so that two leaders in one term number cannot be confused.
+//! Node IDs are plain `u64`s, nodes have no metadata (addresses belong to the layer above), and commands and responses
+//! are opaque bytes. The leader ID includes the node, so two leaders with the same term number are distinguishable.
 //!
 //! A membership is stored and sent as:
 //!
@@ -9,9 +9,9 @@
 //! membership := version u8 = 1 | configs u8 | (voters u32 | node u64 ...) per config | members u32 | node u64 ...
 //! ```
 //!
-//! with ids ascending; two configs while a change is under way; members are the voters and the learners.
+//! IDs are ascending. A joint configuration has two configs. Members are the voters and the learners.
 
-use crate::codec::{self, Malformed, Reader};
+use crate::codec;
 use crate::error::ConsensusError;
 use crate::group::admission::Admitted;
 use crate::log::Vote;
@@ -23,6 +23,7 @@ use openraft::{EmptyNode, EntryPayload, OptionalSend, RaftTypeConfig};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use tidemark_base::NodeId;
+use tidemark_base::codec::{Malformed, Reader};
 use tokio::sync::oneshot;
 
 /// The type configuration of every group.
@@ -61,7 +62,7 @@ impl RaftTypeConfig for Types {
     type ErrorSource = BoxedErrorSource;
 }
 
-/// A command or a response: bytes that only the layer above understands.
+/// A command or a response, opaque to this crate.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub(crate) struct OpaqueBytes(pub(crate) Bytes);
 
@@ -77,8 +78,8 @@ impl fmt::Display for OpaqueBytes {
     }
 }
 
-/// Carries a proposal's answer back, and its admission: place and bytes are given back only when openraft has let go of the
-/// proposal, not when the caller has lost patience. So a leader without a quorum cannot collect proposals without a bound.
+/// Delivers a proposal's result and owns its admission permit. The permit is released when openraft drops the proposal,
+/// not when the caller times out, so a leader without a quorum cannot accumulate unbounded proposals.
 pub(crate) struct Reply<T> {
     sender: oneshot::Sender<T>,
     _admitted: Option<Admitted>,
@@ -99,7 +100,7 @@ impl<T> Reply<T> {
 
 impl<T: OptionalSend + 'static> openraft::raft::responder::Responder<Types, T> for Reply<T> {
     fn on_complete(self, result: T) {
-        // The caller may have stopped waiting; then nobody needs the answer.
+        // The caller may have stopped waiting.
         let _ = self.sender.send(result);
     }
 }
@@ -164,7 +165,7 @@ pub(crate) fn stored_membership(state: &Option<(LogPosition, Bytes)>) -> Result<
 }
 
 const MEMBERSHIP_VERSION: u8 = 1;
-/// More members than any group will ever have; a decoder's sanity bound.
+/// Sanity limit for the decoder, far above any real group size.
 const MEMBERS_MAX: u32 = 1000;
 
 pub(crate) fn encode_membership(membership: &Membership) -> Bytes {
@@ -189,11 +190,11 @@ fn put_ids(out: &mut Vec<u8>, ids: impl Iterator<Item = u64>) {
 }
 
 pub(crate) fn decode_membership(bytes: Bytes) -> Result<Membership, Malformed> {
-    let mut reader = Reader::new(bytes);
-    if reader.u8("membership version")? != MEMBERSHIP_VERSION {
+    let mut reader = Reader::new(&bytes);
+    if reader.u8()? != MEMBERSHIP_VERSION {
         return Err(Malformed("membership version"));
     }
-    let configs = reader.u8("membership configs")?;
+    let configs = reader.u8()?;
     if configs > 2 {
         return Err(Malformed("membership configs"));
     }
@@ -205,23 +206,23 @@ pub(crate) fn decode_membership(bytes: Bytes) -> Result<Membership, Malformed> {
         .into_iter()
         .map(|id| (id, EmptyNode::default()))
         .collect();
-    reader.finish("membership")?;
+    codec::finish(reader)?;
     Membership::new(joint, members).map_err(|_| Malformed("membership without its voters"))
 }
 
 fn read_ids(reader: &mut Reader) -> Result<BTreeSet<u64>, Malformed> {
-    let count = reader.u32("membership ids")?;
+    let count = reader.u32()?;
     if count > MEMBERS_MAX {
         return Err(Malformed("membership ids"));
     }
     let mut ids = BTreeSet::new();
     for _ in 0..count {
-        ids.insert(reader.u64("membership id")?);
+        ids.insert(reader.u64()?);
     }
     Ok(ids)
 }
 
-/// openraft's configuration for our settings.
+/// Derives openraft's configuration from the settings.
 pub(crate) fn config(settings: &crate::ConsensusSettings) -> Result<openraft::Config, ConsensusError> {
     let (election_timeout_min, election_timeout_max) = settings.election_timeouts_ms();
     let config = openraft::Config {
@@ -231,19 +232,20 @@ pub(crate) fn config(settings: &crate::ConsensusSettings) -> Result<openraft::Co
         election_timeout_max,
         max_payload_entries: settings.append_entries_max,
         install_snapshot_timeout: settings.snapshot_install_timeout_ms,
-        // A snapshot here is only a statement about what was applied; files are made when a follower needs them.
-        // Purging is decided by housekeeping from the durable index (INV-05), never by this policy.
+        // Snapshots are metadata only; checkpoints are created when a follower needs one. Housekeeping decides what to
+        // purge from the durable index (INV-05), never this policy.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        // The state machine is behind the log after a restart, so a former leader must win an election again.
+        // After a restart the state machine is behind the log, so a former leader must win a new election.
         enable_leader_restore: Some(false),
-        // See `acknowledged`. Without it a follower's bad disk ends the task of its leader where assertions are compiled in, and
-        // elsewhere the leader goes on counting what the follower has lost.
+        // See `group::log_reversion`. Without this, a follower's faulty disk panics the leader's task in builds with
+        // assertions. In other builds the leader keeps counting entries that the follower has lost.
         allow_log_reversion: Some(true),
         backoff: "50ms, 100ms, 200ms, ...400ms".to_string(),
-        // A follower whose apply waits for room on a full disk gets a command for each commit meanwhile. If that many found no place,
-        // openraft's task would wait as well: it would answer nobody, and could not be stopped. Places cost nothing before they are taken.
+        // While a follower's apply is paused on a full disk, each commit queues a command. If the channel filled up,
+        // openraft's task would block: it would stop responding and could not be shut down. Unused capacity costs
+        // nothing.
         state_machine_channel_size: Some(1 << 24),
         ..Default::default()
     };
@@ -273,7 +275,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn the_membership_decoder_never_panics(bytes in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..100)) {
+        fn the_decoder_never_panics(bytes in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..100)) {
             let _ = decode_membership(bytes.into());
         }
     }

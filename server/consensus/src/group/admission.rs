@@ -1,27 +1,28 @@
-//! What may be in flight: so many proposals of a group, and so many bytes of all groups of the node.
+//! Admission control for proposals: limits their number per group and their bytes per node.
 //!
-//! A proposal keeps its place until its fate is known, and in a group that cannot commit that may be never. So no group takes more
-//! bytes than it leaves free to the others: one that is stuck ends with half of them, the next one with a quarter. A switch with many queues in one memory keeps them apart like this (Choudhury and Hahne, "Dynamic queue length
-//! thresholds for shared-memory packet switches", 1998, there with a factor; it is one here). A fixed share for each group would have to
-//! know how many there are, and would hold back the one that is busy on a node that is not.
+//! A proposal holds its permit until its outcome is known, which may be never in a group that cannot commit. So no
+//! group may hold more bytes than it leaves free: one stuck group ends up with half of the budget, the next with a
+//! quarter. Shared-memory switches isolate their queues the same way (Choudhury and Hahne, "Dynamic queue length
+//! thresholds for shared-memory packet switches", 1998; their factor is 1 here). A fixed share per group would depend
+//! on the number of groups, and would throttle a busy group on an otherwise idle node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The bounds of one group.
+/// The admission state of one group.
 pub(crate) struct Admission {
-    places: Arc<Semaphore>,
-    places_max: usize,
-    /// Of the node: one permit for each KiB.
+    slots: Arc<Semaphore>,
+    slots_max: usize,
+    /// The node's budget: one permit per KiB.
     node_kib: Arc<Semaphore>,
-    /// What this group has of them.
+    /// The part of that budget that this group holds.
     held_kib: Arc<AtomicUsize>,
 }
 
-/// A proposal's place and bytes. They are free again when it is dropped.
+/// A proposal's slot and bytes, released on drop.
 pub(crate) struct Admitted {
-    _place: OwnedSemaphorePermit,
+    _slot: OwnedSemaphorePermit,
     kib: OwnedSemaphorePermit,
     held_kib: Arc<AtomicUsize>,
 }
@@ -34,24 +35,24 @@ impl Drop for Admitted {
 
 impl Admission {
     /// `node_kib` is shared with the node's other groups.
-    pub(crate) fn new(places_max: usize, node_kib: Arc<Semaphore>) -> Admission {
+    pub(crate) fn new(slots_max: usize, node_kib: Arc<Semaphore>) -> Admission {
         Admission {
-            places: Arc::new(Semaphore::new(places_max)),
-            places_max,
+            slots: Arc::new(Semaphore::new(slots_max)),
+            slots_max,
             node_kib,
             held_kib: Arc::default(),
         }
     }
 
-    /// A place for a proposal of that many bytes, or None if it would be one too many.
+    /// Admits a proposal of `bytes` bytes, or returns `None` if it would exceed a limit.
     pub(crate) fn admit(&self, bytes: usize) -> Option<Admitted> {
         let kib = bytes / 1024 + 1;
         let held = self.held_kib.load(Ordering::Relaxed);
-        // Several at a time may each see the room that only one of them finds: then there is a little less for the others.
+        // Concurrent callers may all pass this check, which leaves slightly less for other groups.
         if held > 0 && held + kib > self.node_kib.available_permits() {
             return None;
         }
-        let place = self.places.clone().try_acquire_owned().ok()?;
+        let slot = self.slots.clone().try_acquire_owned().ok()?;
         let kib = self
             .node_kib
             .clone()
@@ -59,15 +60,15 @@ impl Admission {
             .ok()?;
         self.held_kib.fetch_add(kib.num_permits(), Ordering::Relaxed);
         Some(Admitted {
-            _place: place,
+            _slot: slot,
             kib,
             held_kib: self.held_kib.clone(),
         })
     }
 
-    /// True if nothing is in flight.
+    /// True if no proposal is in flight.
     pub(crate) fn is_idle(&self) -> bool {
-        self.places.available_permits() == self.places_max
+        self.slots.available_permits() == self.slots_max
     }
 }
 
@@ -75,13 +76,13 @@ impl Admission {
 mod tests {
     use super::*;
 
-    /// As much as a group gets of what is free, in proposals of 1 KiB.
+    /// Admits 1 KiB proposals until the group is rejected.
     fn fill(group: &Admission) -> Vec<Admitted> {
         std::iter::from_fn(|| group.admit(1)).collect()
     }
 
     #[test]
-    fn groups_that_are_stuck_leave_room_for_others() {
+    fn stuck_groups_leave_budget_for_others() {
         let node_kib = Arc::new(Semaphore::new(1_000));
         let groups: Vec<Admission> = (0..3).map(|_| Admission::new(10_000, node_kib.clone())).collect();
         let stuck: Vec<Vec<Admitted>> = groups.iter().map(fill).collect();
@@ -93,13 +94,16 @@ mod tests {
     }
 
     #[test]
-    fn each_bound_is_kept_and_a_large_proposal_passes_alone() {
+    fn each_limit_holds_and_a_large_proposal_is_admitted_alone() {
         let node_kib = Arc::new(Semaphore::new(100));
         let group = Admission::new(2, node_kib.clone());
         let large = group.admit(90 << 10);
-        assert!(large.is_some() && group.admit(1).is_none(), "it left nothing free");
+        assert!(
+            large.is_some() && group.admit(1).is_none(),
+            "the group holds more than it left free"
+        );
         drop(large);
-        assert!(group.admit(100 << 10).is_none(), "more than there is");
+        assert!(group.admit(100 << 10).is_none(), "exceeds the node's budget");
         let both = [group.admit(1), group.admit(1)];
         assert!(both.iter().all(Option::is_some) && group.admit(1).is_none() && !group.is_idle());
         drop(both);

@@ -1,10 +1,11 @@
-//! What followers have acknowledged to this replica as their leader, in order to notice one that breaks INV-01.
+//! Detects log reversion: a follower that has lost entries it acknowledged, in violation of INV-01.
 //!
-//! A disk that lies about its syncs, or a volume that was rolled back, brings a follower back without the end of its log. Its leader
-//! sends that again, as any later leader would: the sooner, the shorter the time in which a committed entry has a copy too few.
-//! openraft does so without naming group or node, and the operator has a disk to replace; so it is noticed here.
+//! A disk that ignores syncs, or a volume that was rolled back, restarts a follower without the tail of its log. The
+//! leader resends the entries immediately, which shortens the time during which a committed entry is under-replicated.
+//! openraft does that without naming the group or the node. The operator has a disk to replace, so the leader tracks
+//! acknowledgements here in order to log both.
 //!
-//! Only the leadership that got the acknowledgement can tell. To a later one such a follower is one that lags.
+//! Only the leader that received the acknowledgement can detect the loss. To a later leader the follower merely lags.
 
 use crate::adapter::types::{RaftVote, Types};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
@@ -12,22 +13,23 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use tidemark_base::NodeId;
 
-/// For each node that has followed this replica, the newest leadership that it answered and the last index that it held of its log.
-/// One for a replica: heartbeats and entries go over connections of their own, and either may be the first to be rejected.
+/// For each follower, the newest leader vote under which it responded and the last index that it acknowledged. It is
+/// shared by a replica's connections: heartbeats and entries use separate ones, and either may see the conflict first.
 #[derive(Default)]
-pub(crate) struct Acknowledged(Mutex<BTreeMap<NodeId, (RaftVote, u64)>>);
+pub(crate) struct AckedIndexes(Mutex<BTreeMap<NodeId, (RaftVote, u64)>>);
 
-impl Acknowledged {
-    /// True if the follower has acknowledged the entry that the request builds on. To be asked before the request leaves: a rejection
-    /// may be overtaken by the acknowledgement of what it lacked.
-    pub(crate) fn covers(&self, follower: NodeId, request: &AppendEntriesRequest<Types>) -> bool {
-        let held = self.0.lock().get(&follower).copied();
-        held.zip(request.prev_log_id)
+impl AckedIndexes {
+    /// True if the follower has acknowledged the request's previous entry. Call it before sending: the acknowledgement
+    /// of a missing entry may overtake the conflict response.
+    pub(crate) fn has_acked(&self, follower: NodeId, request: &AppendEntriesRequest<Types>) -> bool {
+        let highest = self.0.lock().get(&follower).copied();
+        highest
+            .zip(request.prev_log_id)
             .is_some_and(|((vote, index), previous)| vote == request.vote && previous.index <= index)
     }
 
-    /// Notes what an answer acknowledges, if anything.
-    pub(crate) fn note(
+    /// Records the index that a response acknowledges, if any.
+    pub(crate) fn record(
         &self,
         follower: NodeId,
         request: &AppendEntriesRequest<Types>,
@@ -35,17 +37,17 @@ impl Acknowledged {
     ) {
         let last = request.entries.last().map(|entry| entry.log_id);
         if let (AppendEntriesResponse::Success, Some(last)) = (response, last.or(request.prev_log_id)) {
-            let answered = (request.vote, last.index);
+            let acked = (request.vote, last.index);
             let mut followers = self.0.lock();
-            let held = followers.entry(follower).or_insert(answered);
-            if *held < answered {
-                *held = answered;
+            let highest = followers.entry(follower).or_insert(acked);
+            if *highest < acked {
+                *highest = acked;
             }
         }
     }
 
-    /// Takes the follower's word back, and returns the index that it was given for: once, however many requests were rejected.
-    pub(crate) fn withdraw(&self, follower: NodeId) -> Option<u64> {
+    /// Removes and returns the follower's acknowledged index, so that a loss is reported only once.
+    pub(crate) fn reset(&self, follower: NodeId) -> Option<u64> {
         self.0.lock().remove(&follower).map(|(_, index)| index)
     }
 }
@@ -68,21 +70,24 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_owes_only_what_it_acknowledged_to_this_leadership() {
-        let acknowledged = Acknowledged::default();
-        let note = |term, index, response| acknowledged.note(FOLLOWER, &heartbeat(term, index), &response);
-        let owes = |term, index| acknowledged.covers(FOLLOWER, &heartbeat(term, index));
-        note(1, 9, AppendEntriesResponse::Conflict);
-        assert!(!owes(1, 0));
-        note(1, 7, AppendEntriesResponse::Success);
-        note(1, 5, AppendEntriesResponse::Success);
-        assert!(owes(1, 7) && !owes(1, 8), "a late answer takes nothing back");
-        assert!(!acknowledged.covers(NodeId(3), &heartbeat(1, 7)));
-        assert!(!owes(3, 7), "a leader in between may have replaced it");
-        note(3, 4, AppendEntriesResponse::Success);
-        note(1, 8, AppendEntriesResponse::Success);
-        assert!(owes(3, 4) && !owes(3, 5));
-        assert_eq!(acknowledged.withdraw(FOLLOWER), Some(4));
-        assert_eq!(acknowledged.withdraw(FOLLOWER), None);
+    fn only_acknowledgements_to_this_leader_count() {
+        let acknowledged = AckedIndexes::default();
+        let record = |term, index, response| acknowledged.record(FOLLOWER, &heartbeat(term, index), &response);
+        let has_acked = |term, index| acknowledged.has_acked(FOLLOWER, &heartbeat(term, index));
+        record(1, 9, AppendEntriesResponse::Conflict);
+        assert!(!has_acked(1, 0));
+        record(1, 7, AppendEntriesResponse::Success);
+        record(1, 5, AppendEntriesResponse::Success);
+        assert!(
+            has_acked(1, 7) && !has_acked(1, 8),
+            "a late response must not lower the index"
+        );
+        assert!(!acknowledged.has_acked(NodeId(3), &heartbeat(1, 7)));
+        assert!(!has_acked(3, 7), "an intervening leader may have replaced the entry");
+        record(3, 4, AppendEntriesResponse::Success);
+        record(1, 8, AppendEntriesResponse::Success);
+        assert!(has_acked(3, 4) && !has_acked(3, 5));
+        assert_eq!(acknowledged.reset(FOLLOWER), Some(4));
+        assert_eq!(acknowledged.reset(FOLLOWER), None);
     }
 }

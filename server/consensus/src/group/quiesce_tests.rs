@@ -1,11 +1,13 @@
-//! The bytes of beats and requests, and when a group counts as quiet.
+//! Tests of the heartbeat and quiesce request encodings, idle detection and tick counting.
 
 use super::*;
 use crate::adapter::types::raft_vote;
+use crate::group::liveness::{is_heartbeat, tick_interval};
 use crate::log::Vote;
+use crate::settings::ConsensusSettings;
 
-fn sign(life: u64) -> Sign {
-    Sign { node: NodeId(3), life }
+fn sender(epoch: u64) -> NodeEpoch {
+    NodeEpoch { node: NodeId(3), epoch }
 }
 
 fn heartbeat() -> AppendEntriesRequest<Types> {
@@ -22,40 +24,44 @@ fn heartbeat() -> AppendEntriesRequest<Types> {
 }
 
 #[test]
-fn a_beat_has_the_documented_bytes() {
+fn a_coalesced_heartbeat_has_the_documented_bytes() {
     let mut body = Vec::new();
-    sign(9).put(&mut body);
+    sender(9).put(&mut body);
     #[rustfmt::skip]
     assert_eq!(body, [3, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0]);
-    let beats = Beats::new(NodeId(1), 5);
-    beats.hear(body.clone().into()).unwrap();
-    assert_eq!(beats.heard(NodeId(3)).unwrap().life, 9);
-    assert_eq!(beats.heard(NodeId(1)), None, "it does not hear itself");
+    let liveness = NodeLiveness::new(NodeId(1), 5);
+    liveness.receive(body.clone().into()).unwrap();
+    assert_eq!(liveness.last_heard(NodeId(3)).unwrap().epoch, 9);
+    assert_eq!(
+        liveness.last_heard(NodeId(1)),
+        None,
+        "a node records no heartbeat of its own"
+    );
     for wrong in [&body[..15], &[&body[..], &[0]].concat()[..], &[]] {
-        assert!(beats.hear(Bytes::copy_from_slice(wrong)).is_err());
+        assert!(liveness.receive(Bytes::copy_from_slice(wrong)).is_err());
     }
     assert_eq!(
-        beats.sign(),
-        Sign {
+        liveness.node_epoch(),
+        NodeEpoch {
             node: NodeId(1),
-            life: 5
+            epoch: 5
         }
     );
-    beats.begin_new_life();
-    assert_ne!(beats.sign().life, 5);
+    liveness.increment_epoch();
+    assert_ne!(liveness.node_epoch().epoch, 5);
 }
 
 #[test]
-fn a_request_is_a_sign_and_a_heartbeat() {
+fn a_quiesce_request_is_a_node_epoch_and_a_heartbeat() {
     let request = |heartbeat: &AppendEntriesRequest<Types>| {
         let mut body = Vec::new();
-        sign(9).put(&mut body);
+        sender(9).put(&mut body);
         body.extend_from_slice(&wire::encode_append(heartbeat));
         Bytes::from(body)
     };
     let body = request(&heartbeat());
     let (from, back) = read_request(body.clone()).unwrap();
-    assert_eq!((from, back.vote, back.prev_log_id), (sign(9), heartbeat().vote, None));
+    assert_eq!((from, back.vote, back.prev_log_id), (sender(9), heartbeat().vote, None));
     for len in 0..body.len() {
         assert!(read_request(body.slice(..len)).is_err(), "cut at {len}");
     }
@@ -64,42 +70,48 @@ fn a_request_is_a_sign_and_a_heartbeat() {
 proptest::proptest! {
     #[test]
     fn decoders_never_panic(bytes in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..80)) {
-        let _ = is_beat(bytes.clone().into());
+        let _ = is_heartbeat(bytes.clone().into());
         let _ = is_request(bytes.into());
     }
 }
 
 #[test]
-fn quiet_is_so_many_rounds_without_a_touch() {
-    let rest = Rest::new();
-    assert_eq!([rest.quiet_for(2), rest.quiet_for(2)], [None, Some(0)]);
-    assert_eq!(rest.quiet_for(2), None, "who was rejected waits as long again");
-    rest.touched.fetch_add(1, Ordering::SeqCst);
+fn a_group_is_idle_after_enough_rounds_without_activity() {
+    let quiescence = Quiescence::new();
+    assert_eq!([quiescence.idle_for(2), quiescence.idle_for(2)], [None, Some(0)]);
     assert_eq!(
-        [rest.quiet_for(2), rest.quiet_for(2), rest.quiet_for(2)],
+        quiescence.idle_for(2),
+        None,
+        "a failed attempt restarts the idle period"
+    );
+    quiescence.activity.fetch_add(1, Ordering::SeqCst);
+    assert_eq!(
+        [quiescence.idle_for(2), quiescence.idle_for(2), quiescence.idle_for(2)],
         [None, None, Some(1)]
     );
-    assert!(!rest.passes_round(), "who is awake takes part in every round");
-    rest.resting.store(true, Ordering::SeqCst);
-    let passed = (0..2 * ROUNDS_AT_REST).filter(|_| rest.passes_round()).count();
-    assert_eq!(passed, 2 * (ROUNDS_AT_REST as usize - 1));
+    assert!(!quiescence.skips_round(), "an awake group takes part in every round");
+    quiescence.quiescent.store(true, Ordering::SeqCst);
+    let skipped = (0..2 * QUIESCENT_ROUND_INTERVAL)
+        .filter(|_| quiescence.skips_round())
+        .count();
+    assert_eq!(skipped, 2 * (QUIESCENT_ROUND_INTERVAL as usize - 1));
 }
 
-/// Time is counted in looks, and a process that was stopped has not looked.
+/// Timeouts count ticks, so a paused process does not expire them.
 #[test]
-fn silence_is_counted_in_looks() {
+fn timeouts_are_counted_in_ticks() {
     let settings = ConsensusSettings::default();
-    assert_eq!(period(&settings), Duration::from_millis(50));
-    let (shortest, _) = settings.silence_range();
+    assert_eq!(tick_interval(&settings), Duration::from_millis(50));
+    let (shortest, _) = settings.election_timeout_range();
     assert_eq!(
-        (looks(shortest, &settings), looks(settings.lease(), &settings)),
+        (to_ticks(shortest, &settings), to_ticks(settings.lease(), &settings)),
         (12, 8)
     );
-    let beats = Beats::new(NodeId(1), 1);
-    beats.look(&[], || 0.0);
-    beats.note(sign(9));
+    let liveness = NodeLiveness::new(NodeId(1), 1);
+    liveness.tick(&[], || 0.0);
+    liveness.record(sender(9));
     for _ in 0..5 {
-        assert!(beats.look(&[], || 0.0).0.is_empty(), "nobody rests");
+        assert!(liveness.tick(&[], || 0.0).0.is_empty(), "no group is quiescent");
     }
-    assert_eq!(beats.now() - beats.heard(NodeId(3)).unwrap().at, 5);
+    assert_eq!(liveness.now() - liveness.last_heard(NodeId(3)).unwrap().at, 5);
 }

@@ -1,7 +1,7 @@
-//! What only the inside of a group can bring about: a panic in openraft's own task, what a replica that began anew takes for
-//! durable, and what was flushed under which vote.
+//! Tests that need a group's internals: a panic in openraft's task, what a restarted replica treats as durable, and
+//! what a flush point proves.
 
-use super::holds_on_disk;
+use super::messages::holds_on_disk;
 use crate::adapter::types::{LeaderId, LogId, OpaqueBytes, RaftEntry, RaftPayload, RaftVote, Types};
 use crate::error::{HandleError, ProposeError, ReadError};
 use crate::host::{Host, HostOptions};
@@ -21,10 +21,10 @@ use tidemark_base::{GroupId, NodeId};
 
 const G: GroupId = GroupId(7);
 const NODE: NodeId = NodeId(1);
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A node whose neighbours do not exist.
-async fn alone(dir: &Path, log: Arc<dyn LogStore>) -> Host {
+/// A host that can reach no other node.
+async fn isolated_host(dir: &Path, log: Arc<dyn LogStore>) -> Host {
     let options = HostOptions {
         node: NODE,
         log,
@@ -36,40 +36,40 @@ async fn alone(dir: &Path, log: Arc<dyn LogStore>) -> Host {
     Host::open(options).await.unwrap()
 }
 
-/// The end of the task says nothing through openraft's own state: its metrics stay as they were.
+/// openraft's metrics do not change when its task panics, so the fault must be detected separately.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_panic_in_the_raft_task_is_a_fault_and_the_group_starts_again() {
+async fn a_panic_in_the_raft_task_is_a_fault_and_the_group_can_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let host = alone(dir.path(), MemoryLog::new()).await;
+    let host = isolated_host(dir.path(), MemoryLog::new()).await;
     let disk = MachineDisk::new();
     let group = host.start_group(G, disk.machine()).await.unwrap();
     group.initialize([NODE].into()).await.unwrap();
-    group.wait_leader_ready(PATIENCE).await.unwrap();
+    group.wait_leader_ready(TIMEOUT).await.unwrap();
     group.propose(Bytes::from("one")).await.unwrap();
 
     group.panic_raft_task().await;
     let ended = |status: &crate::GroupStatus| status.fault.is_some();
-    let status = group.wait(PATIENCE, "to show the end", ended).await.unwrap();
+    let status = group.wait(TIMEOUT, "to show the end", ended).await.unwrap();
     assert_eq!(status.fault.as_deref(), Some("the Raft task ended"));
     assert_eq!(
         (status.role, status.leader, status.leader_ready),
         (Role::Learner, None, false)
     );
-    let mut shown = group.watch();
-    let showing = shown.wait_for(|shown| shown.fault == status.fault);
-    assert!(tokio::time::timeout(PATIENCE, showing).await.unwrap().is_ok());
+    let mut watched = group.watch();
+    let watching = watched.wait_for(|watched| watched.fault == status.fault);
+    assert!(tokio::time::timeout(TIMEOUT, watching).await.unwrap().is_ok());
     let rejected = ProposeError::Stopped("the Raft task ended".to_string());
     assert_eq!(group.propose(Bytes::from("two")).await.unwrap_err(), rejected);
-    assert!(matches!(group.read_barrier().await, Err(ReadError::Stopped(_))));
+    assert!(matches!(group.read_index().await, Err(ReadError::Stopped(_))));
 
     host.stop_group(G).await;
     let again = host.start_group(G, disk.machine()).await.unwrap();
-    again.wait_leader_ready(PATIENCE).await.unwrap();
+    again.wait_leader_ready(TIMEOUT).await.unwrap();
     again.propose(Bytes::from("three")).await.unwrap();
-    again.read_barrier().await.unwrap();
+    again.read_index().await.unwrap();
     assert!(again.status().fault.is_none());
     assert_eq!(disk.commands(), [Bytes::from("one"), Bytes::from("three")]);
-    // An end that was asked for is none.
+    // A requested stop is not a fault.
     host.stop_group(G).await;
     assert!(again.status().fault.is_none());
     assert_eq!(
@@ -78,35 +78,35 @@ async fn a_panic_in_the_raft_task_is_a_fault_and_the_group_starts_again() {
     );
 }
 
-/// A node that stops in order still has its groups for a moment, and its neighbours do not know.
+/// During a graceful stop the host still holds its groups briefly, and other nodes keep sending.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_replica_rejects_messages_itself() {
     let dir = tempfile::tempdir().unwrap();
-    let host = alone(dir.path(), MemoryLog::new()).await;
+    let host = isolated_host(dir.path(), MemoryLog::new()).await;
     let group = host.start_group(G, MachineDisk::new().machine()).await.unwrap();
     group.stop().await;
     let rejected = host.handle(append(0)).await;
     assert!(
-        matches!(&rejected, Err(HandleError::Failed(why)) if why == "stopped"),
+        matches!(&rejected, Err(HandleError::Failed(reason)) if reason == "stopped"),
         "{rejected:?}"
     );
 }
 
-/// INV-04. The entry whose sync failed is still readable in memory: a replica that began anew with it would find it there,
-/// write nothing, and tell the leader that it holds it.
+/// INV-04. An entry whose sync failed is still readable in memory. A restarted replica would find it, write nothing,
+/// and acknowledge it to the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_group_starts_on_a_log_whose_sync_failed() {
+async fn no_group_starts_on_a_poisoned_log() {
     let dir = tempfile::tempdir().unwrap();
     let disk = FaultyDisk::new();
     let options = FileLogOptions {
         disk: Arc::new(disk.clone()),
         ..FileLogOptions::default()
     };
-    let host = alone(dir.path(), FileLog::open(&dir.path().join("log"), options).unwrap()).await;
+    let host = isolated_host(dir.path(), FileLog::open(&dir.path().join("log"), options).unwrap()).await;
     let machine = MachineDisk::new();
     let group = host.start_group(G, machine.machine()).await.unwrap();
     group.initialize([NODE].into()).await.unwrap();
-    group.wait_leader_ready(PATIENCE).await.unwrap();
+    group.wait_leader_ready(TIMEOUT).await.unwrap();
     disk.fail_next_sync();
     assert!(group.propose(Bytes::from("one")).await.is_err());
     host.stop_group(G).await;
@@ -115,16 +115,16 @@ async fn no_group_starts_on_a_log_whose_sync_failed() {
     assert!(error.contains("poisoned"), "{error}");
 }
 
-/// INV-01 across incarnations: an entry that the one before has appended and that still waits for its sync is readable
-/// (INV-02). A replica that began with it would write nothing when the leader sends it again, and say that it holds it.
+/// INV-01 across replica restarts. An entry that the previous incarnation appended is readable before its sync
+/// (INV-02). A replica that started with it would acknowledge the leader's retry without writing anything.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_that_starts_again_claims_no_entry_that_still_waits_for_its_sync() {
+async fn a_restarted_group_acknowledges_no_unsynced_entry() {
     let dir = tempfile::tempdir().unwrap();
     let log = MemoryLog::new();
-    let host = alone(dir.path(), log.clone()).await;
+    let host = isolated_host(dir.path(), log.clone()).await;
     let machine = MachineDisk::new();
     let group = host.start_group(G, machine.machine()).await.unwrap();
-    let accepted = |answer: Bytes| wire::decode_append_ack(answer).unwrap() == AppendEntriesResponse::Success;
+    let accepted = |response: Bytes| wire::decode_append_ack(response).unwrap() == AppendEntriesResponse::Success;
     assert!(accepted(host.handle(append(0)).await.unwrap()));
 
     log.set_manual_sync(true);
@@ -134,7 +134,7 @@ async fn a_group_that_starts_again_claims_no_entry_that_still_waits_for_its_sync
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     group.panic_raft_task().await;
-    assert!(first.await.unwrap().is_err(), "nobody was told");
+    assert!(first.await.unwrap().is_err(), "the entry was not acknowledged");
     host.stop_group(G).await;
 
     let waiting = log.unsynced();
@@ -149,10 +149,10 @@ async fn a_group_that_starts_again_claims_no_entry_that_still_waits_for_its_sync
     starting.await.unwrap().unwrap();
     assert!(accepted(host.handle(append(1)).await.unwrap()));
     log.crash();
-    assert!(log.position(G, 1).is_some(), "it was held when that was said");
+    assert!(log.position(G, 1).is_some(), "an acknowledged entry survives the crash");
 }
 
-/// From node 2, which leads in term 1: the entry at that index, behind the one before it.
+/// An append of the entry at `index` from node 2, the leader of term 1.
 fn append(index: u64) -> RaftMessage {
     let before = index.checked_sub(1).map(|before| log_id(1, 2, before));
     send(vote(1, 2), before, &[log_id(1, 2, index)], None)
@@ -166,13 +166,13 @@ fn log_id(term: u64, node: u64, index: u64) -> LogId {
     LogId::new(LeaderId::new(term, node), index)
 }
 
-/// The machine kept a new leader's entries; the log lost them, and still holds those that they replaced.
+/// The state machine kept a new leader's entries, while the log lost them and still holds the ones they replaced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_log_behind_its_machine_keeps_no_replaced_entries() {
     for old in [1, 3] {
         let dir = tempfile::tempdir().unwrap();
         let log = MemoryLog::new();
-        let host = alone(dir.path(), log.clone()).await;
+        let host = isolated_host(dir.path(), log.clone()).await;
         let machine = MachineDisk::new();
         machine.flush_every(1);
         host.start_group(G, machine.machine()).await.unwrap();
@@ -183,7 +183,7 @@ async fn a_log_behind_its_machine_keeps_no_replaced_entries() {
         host.handle(send(vote(old, 2), Some(first), &replaced, None))
             .await
             .unwrap();
-        // The vote is on disk before the entries come.
+        // Make the vote durable before the entries arrive.
         host.handle(send(vote(4, 3), None, &[], None)).await.unwrap();
         log.set_manual_sync(true);
         let message = send(vote(4, 3), Some(first), &kept, Some(log_id(4, 3, 3)));
@@ -194,7 +194,7 @@ async fn a_log_behind_its_machine_keeps_no_replaced_entries() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, applied).await.unwrap();
+        tokio::time::timeout(TIMEOUT, applied).await.unwrap();
         host.stop_group(G).await;
         log.crash();
         log.set_manual_sync(false);
@@ -227,17 +227,17 @@ fn send(vote: RaftVote, prev_log_id: Option<LogId>, ids: &[LogId], leader_commit
 }
 
 #[test]
-fn only_an_entry_of_the_leader_itself_proves_what_lies_before_it() {
+fn only_the_leaders_own_flushed_entry_proves_its_prefix() {
     let leader = vote(3, 3);
     let holds = |previous, last| holds_on_disk(&leader, previous, &FlushPoint::<Types>::new(leader, last));
     let old = Some(log_id(1, 1, 7));
-    // An entry that another leader left behind sorts above the named one and stands in its place.
+    // An entry left by another leader sorts above the previous entry but occupies its index.
     assert!(!holds(old, Some(log_id(2, 2, 3))));
-    assert!(!holds(old, None), "only the vote");
+    assert!(!holds(old, None), "only the vote is flushed");
     assert!(holds(old, Some(log_id(3, 3, 9))));
     assert!(holds(Some(log_id(3, 3, 9)), Some(log_id(3, 3, 9))));
-    assert!(!holds(Some(log_id(3, 3, 10)), Some(log_id(3, 3, 9))), "not there yet");
-    assert!(holds(None, None), "nothing is named");
+    assert!(!holds(Some(log_id(3, 3, 10)), Some(log_id(3, 3, 9))), "not flushed yet");
+    assert!(holds(None, None), "no previous entry");
     let earlier = FlushPoint::<Types>::new(vote(2, 2), Some(log_id(2, 2, 9)));
     assert!(!holds_on_disk(&leader, None, &earlier), "the vote is not on disk");
 }

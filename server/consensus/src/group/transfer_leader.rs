@@ -1,14 +1,14 @@
-//! Handing a leadership to another voter, within a bound.
+//! Leader transfer, with a timeout after which the leader steps down.
 //!
-//! From the moment that it hands over, openraft's leader neither beats nor takes proposals, and only a greater vote ends that. Mostly
-//! one comes: from the chosen one, or from whoever misses the beats. But where those that are up lack entries of which the leader
-//! believes that they have them, it rejects them its vote and sends them nothing, for ever. Raft calls a hand-over off that takes too
-//! long (Ongaro's dissertation, section 3.10). openraft has no call for that, nor does it let a leader campaign; so the leader resigns,
-//! and stands for election like the others.
+//! Once a transfer starts, openraft's leader sends no heartbeats and accepts no proposals until it sees a higher vote.
+//! Usually one arrives, from the target or from a follower that times out. But if the live followers lack entries that
+//! the leader believes they have, it rejects their vote requests and sends them nothing, forever. Raft aborts a
+//! transfer that takes too long (Ongaro's dissertation, section 3.10). openraft has no call for that and does not let a
+//! leader campaign, so the leader steps down and then campaigns like any other replica.
 
 use crate::adapter::types::{LeaderId, LogId, RaftVote};
 use crate::error::ConsensusError;
-use crate::group::{Group, not_changed};
+use crate::group::{Group, to_consensus_error};
 use crate::types::{GroupStatus, Role};
 use futures::future::BoxFuture;
 use openraft::raft::VoteRequest;
@@ -17,16 +17,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::NodeId;
 
-/// No node has this id, and votes of one term are ordered by it.
-const NOBODY: u64 = 0;
+/// A node ID that is never assigned. Votes of one term are ordered by node ID, so this one sorts first.
+const NO_NODE: u64 = 0;
 
 impl Group {
-    /// Hands leadership to a voter and waits until this node does not lead any more. That does not say who does, if anybody: in doubt
-    /// ask the next leader again.
+    /// Transfers leadership to a voter and waits until this node no longer leads. Success does not guarantee that `to`,
+    /// or any node, is the leader; repeat the call on the next leader if necessary.
     ///
-    /// Fails with [`ConsensusError::Timeout`] if nobody has taken over within two election time-outs. The leadership ends all the same,
-    /// whether or not the caller waits, and this replica may be elected again.
-    pub fn transfer_leadership(&self, to: NodeId) -> BoxFuture<'_, Result<(), ConsensusError>> {
+    /// Fails with [`ConsensusError::Timeout`] if no node takes over within two election timeouts. The leader then steps
+    /// down, whether or not the caller is still waiting, and may be elected again.
+    pub fn transfer_leader(&self, to: NodeId) -> BoxFuture<'_, Result<(), ConsensusError>> {
         Box::pin(async move {
             let status = self.status();
             if status.role != Role::Leader {
@@ -41,22 +41,24 @@ impl Group {
                     self.inner.id
                 )));
             }
-            self.rouse().await.map_err(not_changed)?;
-            self.end_rest();
+            self.wake_for_proposal().await.map_err(to_consensus_error)?;
+            self.end_quiescence();
             self.inner
                 .raft
                 .trigger()
                 .transfer_leader(to.0)
                 .await
-                .map_err(|fatal| self.stopped(&fatal))?;
-            let patience = Duration::from_millis(2 * self.inner.settings.election_timeout_max_ms);
-            self.resign_after(patience);
-            let left = |status: &GroupStatus| status.role != Role::Leader && status.leader != Some(status.node);
-            self.wait(patience, "to leave the leadership", left).await.map(|_| ())
+                .map_err(|fatal| self.stopped_error(&fatal))?;
+            let timeout = Duration::from_millis(2 * self.inner.settings.election_timeout_max_ms);
+            self.step_down_after(timeout);
+            let transferred = |status: &GroupStatus| status.role != Role::Leader && status.leader != Some(status.node);
+            self.wait(timeout, "to transfer its leadership", transferred)
+                .await
+                .map(|_| ())
         })
     }
 
-    /// The voter that would have the least to catch up, if this node leads.
+    /// The most caught-up other voter, if this node is the leader.
     pub(crate) fn successor(&self) -> Option<NodeId> {
         let status = self.status();
         if status.role != Role::Leader {
@@ -66,31 +68,32 @@ impl Group {
         others.max_by_key(|node| status.matched.get(node)).copied()
     }
 
-    /// Ends the present leadership if it outlasts `patience`.
-    fn resign_after(&self, patience: Duration) {
+    /// Steps down if the current leadership outlasts `timeout`.
+    fn step_down_after(&self, timeout: Duration) {
         let (group, term) = (Arc::downgrade(&self.inner), self.leadership().term);
-        // A beat later, or whoever waits would take the resignation for success.
-        let delay = patience + Duration::from_millis(self.inner.settings.heartbeat_ms);
+        // One heartbeat interval later, or the waiting caller would mistake the step-down for a successful transfer.
+        let delay = timeout + Duration::from_millis(self.inner.settings.heartbeat_ms);
         tokio::spawn(async move {
             tokio::time::sleep(delay).await;
             if let Some(inner) = group.upgrade() {
-                Group { inner }.resign(term).await;
+                Group { inner }.step_down(term).await;
             }
         });
     }
 
-    /// Votes for nobody in the term after `term`. That vote is greater than the leadership's and less than any real one of a later term:
-    /// it elects no one, hinders no candidate, and is rejected if a successor has come meanwhile.
-    async fn resign(&self, term: u64) {
+    /// Steps down by voting for [`NO_NODE`] in the term after `term`. That vote is higher than the current one and
+    /// lower than any real vote of a later term. It elects no node, blocks no candidate, and is rejected if a successor
+    /// already exists.
+    async fn step_down(&self, term: u64) {
         let leadership = self.leadership();
-        if !leadership.is_own() || leadership.term != term || self.stop_reason().is_some() {
+        if !leadership.is_leader() || leadership.term != term || self.stop_reason().is_some() {
             return;
         }
         let request = VoteRequest {
-            vote: RaftVote::new(term + 1, NOBODY),
-            // Only compared: no entry of this leadership is greater.
+            vote: RaftVote::new(term + 1, NO_NODE),
+            // Used only for comparison: no entry of this leader is greater.
             last_log_id: Some(LogId::new(LeaderId::new(term, self.inner.node.0), u64::MAX)),
-            // Else its own lease may reject it.
+            // Otherwise the leader's own lease may reject the request.
             leadership_transfer: true,
         };
         if self
@@ -98,9 +101,9 @@ impl Group {
             .raft
             .vote(request)
             .await
-            .is_ok_and(|answer| answer.vote_granted)
+            .is_ok_and(|response| response.vote_granted)
         {
-            tracing::warn!(group = %self.inner.id, term, "nobody took the leadership over in time; the group elects anew");
+            tracing::warn!(group = %self.inner.id, term, "leader transfer timed out; stepped down");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What every log store must do, run against both. A subject can be reopened as after a crash.
+//! Conformance suite for [`LogStore`], run against both implementations. A subject can be reopened as after a crash.
 
 use super::{Completion, FileLog, FileLogOptions, LogError, LogState, LogStore, MemoryLog, Vote};
 use crate::types::{Entry, LogPosition, Payload};
@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use tidemark_base::{GroupId, NodeId};
 
 const G: GroupId = GroupId(5);
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 enum Subject {
     Memory(Arc<MemoryLog>),
@@ -49,8 +49,8 @@ fn file_subject(options: FileLogOptions) -> Subject {
     Subject::File { dir, options, log }
 }
 
-/// Small segments, no cache and early rewriting: everything that takes long in life happens often.
-fn cramped() -> FileLogOptions {
+/// Small segments, no cache and early rewriting, so that rare events happen often.
+fn tiny_limits() -> FileLogOptions {
     FileLogOptions {
         segment_bytes: 300,
         cache_bytes: 0,
@@ -63,7 +63,7 @@ fn subjects() -> Vec<Subject> {
     vec![
         Subject::Memory(MemoryLog::new()),
         file_subject(FileLogOptions::default()),
-        file_subject(cramped()),
+        file_subject(tiny_limits()),
     ]
 }
 
@@ -83,7 +83,7 @@ pub(super) fn entries(term: u64, indexes: std::ops::Range<u64>) -> Vec<Entry> {
     indexes.map(entry).collect()
 }
 
-/// A completion and the place where its result arrives.
+/// A completion and the receiver of its result.
 pub(super) fn waiter() -> (Completion, mpsc::Receiver<Result<(), LogError>>) {
     let (sender, receiver) = mpsc::sync_channel(1);
     let done: Completion = Box::new(move |result| {
@@ -95,13 +95,13 @@ pub(super) fn waiter() -> (Completion, mpsc::Receiver<Result<(), LogError>>) {
 pub(super) fn append(store: &dyn LogStore, group: GroupId, entries: Vec<Entry>) {
     let (done, result) = waiter();
     store.append(group, entries, done).unwrap();
-    result.recv_timeout(PATIENCE).unwrap().unwrap();
+    result.recv_timeout(TIMEOUT).unwrap().unwrap();
 }
 
 pub(super) fn save_vote(store: &dyn LogStore, group: GroupId, vote: Vote) {
     let (done, result) = waiter();
     store.save_vote(group, vote, done).unwrap();
-    result.recv_timeout(PATIENCE).unwrap().unwrap();
+    result.recv_timeout(TIMEOUT).unwrap().unwrap();
 }
 
 fn all(store: &dyn LogStore, group: GroupId) -> Vec<Entry> {
@@ -120,9 +120,9 @@ fn entries_are_read_back_before_and_after_a_restart() {
         let store = subject.store();
         let (done, result) = waiter();
         store.append(G, entries(1, 0..5), done).unwrap();
-        // INV-02: readable at once.
+        // INV-02: readable immediately.
         assert_eq!(all(&*store, G), entries(1, 0..5));
-        result.recv_timeout(PATIENCE).unwrap().unwrap();
+        result.recv_timeout(TIMEOUT).unwrap().unwrap();
         append(&*store, G, entries(2, 5..7));
         assert_eq!(store.position(G, 6), Some(at(2, 6)));
         assert_eq!(store.read(G, 2, 4, usize::MAX).unwrap(), entries(1, 2..4));
@@ -149,14 +149,14 @@ fn a_read_stops_at_its_byte_bound_but_not_before_one_entry() {
 }
 
 #[test]
-fn a_hole_is_rejected_and_changes_nothing() {
+fn a_gap_is_rejected_and_changes_nothing() {
     for subject in subjects() {
         let store = subject.store();
         append(&*store, G, entries(1, 0..3));
         let (done, _) = waiter();
         assert!(matches!(
             store.append(G, entries(1, 4..5), done),
-            Err(LogError::Hole {
+            Err(LogError::Gap {
                 index: 4,
                 last: Some(2),
                 ..
@@ -222,7 +222,7 @@ fn a_purge_may_reach_beyond_the_last_entry() {
 }
 
 #[test]
-fn a_destroyed_group_is_forgotten_and_others_are_not() {
+fn destroy_removes_only_its_group() {
     for mut subject in subjects() {
         let store = subject.store();
         for group in [G, GroupId(6)] {
@@ -231,7 +231,7 @@ fn a_destroyed_group_is_forgotten_and_others_are_not() {
         }
         let (done, result) = waiter();
         store.destroy(G, done).unwrap();
-        result.recv_timeout(PATIENCE).unwrap().unwrap();
+        result.recv_timeout(TIMEOUT).unwrap().unwrap();
         assert_eq!(store.groups(), [GroupId(6)]);
         drop(store);
         subject.reopen();
@@ -261,29 +261,29 @@ fn completions_come_in_order() {
             });
             store.append(G, entries(1, i..i + 1), done).unwrap();
         }
-        result.recv_timeout(PATIENCE).unwrap().unwrap();
+        result.recv_timeout(TIMEOUT).unwrap().unwrap();
         assert_eq!(*order.lock(), (0..200).collect::<Vec<u64>>());
     }
 }
 
-/// Checks INV-01: settled means durable, and what waits for nothing is settled at once.
+/// Checks INV-01: `wait_durable` completes after all earlier appends, and immediately if none is pending.
 #[test]
-fn settled_is_behind_everything_appended() {
+fn wait_durable_completes_after_all_earlier_appends() {
     for mut subject in subjects() {
         let store = subject.store();
-        let settle = || {
+        let wait_durable = || {
             let (done, result) = waiter();
-            store.settle(G, done).unwrap();
+            store.wait_durable(G, done).unwrap();
             result
         };
-        settle().try_recv().unwrap().unwrap();
+        wait_durable().try_recv().unwrap().unwrap();
         for i in 0..20 {
             let (done, result) = waiter();
             store.append(G, entries(1, i..i + 1), done).unwrap();
-            settle().recv_timeout(PATIENCE).unwrap().unwrap();
+            wait_durable().recv_timeout(TIMEOUT).unwrap().unwrap();
             result.try_recv().unwrap().unwrap();
         }
-        settle().try_recv().unwrap().unwrap();
+        wait_durable().try_recv().unwrap().unwrap();
         drop(store);
         subject.reopen();
         assert_eq!(all(&*subject.store(), G), entries(1, 0..20));
@@ -306,9 +306,9 @@ fn a_committed_position_is_a_hint_that_never_points_beyond_the_log() {
     }
 }
 
-/// Checks INV-01 on the twin: durable means that it survives a crash.
+/// Checks INV-01 on the in-memory log: only synced operations survive a crash.
 #[test]
-fn the_memory_log_forgets_what_was_not_synced() {
+fn the_memory_log_loses_unsynced_operations_in_a_crash() {
     let log = MemoryLog::new();
     append(&*log, G, entries(1, 0..2));
     log.set_manual_sync(true);
@@ -324,7 +324,7 @@ fn the_memory_log_forgets_what_was_not_synced() {
     assert_eq!(log.state(G).vote, None);
 }
 
-// ------------------------------------------------------------------------------------------- against a model
+// Model-based test.
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -416,7 +416,7 @@ fn run(step: &Step, subject: &mut Subject, models: &mut BTreeMap<u64, Model>) {
             models.insert(group, Model::default());
             let (done, result) = waiter();
             store.destroy(GroupId(group), done).unwrap();
-            result.recv_timeout(PATIENCE).unwrap().unwrap();
+            result.recv_timeout(TIMEOUT).unwrap().unwrap();
         }
         Step::Reopen => {
             drop(store);
@@ -436,13 +436,13 @@ fn check(subject: &Subject, models: &BTreeMap<u64, Model>) {
     }
 }
 
-/// What housekeeping asks for is found by searching; here it is added up.
+/// The store computes these sizes from prefix sums; the model adds them up entry by entry.
 fn check_sizes(store: &dyn LogStore, group: GroupId, model: &Model) {
     let bytes = |entry: &Entry| entry.payload.len() as u64;
     assert_eq!(store.state(group).bytes, model.entries.values().map(bytes).sum::<u64>());
     for index in 0..model.next() + 2 {
-        let behind = model.entries.range(index + 1..).map(|(_, entry)| bytes(entry));
-        assert_eq!(store.bytes_after(group, index), behind.sum::<u64>(), "behind {index}");
+        let after = model.entries.range(index + 1..).map(|(_, entry)| bytes(entry));
+        assert_eq!(store.bytes_after(group, index), after.sum::<u64>(), "after {index}");
         for (entries_max, bytes_max) in [(0, 500), (3, u64::MAX), (u64::MAX, 0), (u64::MAX, 150), (4, 150)] {
             let end = (index + 1).min(model.next());
             let mut kept = 0;
@@ -466,7 +466,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
     #[test]
     fn stores_agree_with_a_model(steps in proptest::collection::vec(step(), 1..80)) {
-        for mut subject in [Subject::Memory(MemoryLog::new()), file_subject(cramped())] {
+        for mut subject in [Subject::Memory(MemoryLog::new()), file_subject(tiny_limits())] {
             let mut models = BTreeMap::new();
             for step in &steps {
                 run(step, &mut subject, &mut models);

@@ -1,4 +1,4 @@
-//! The few file operations that the log needs, as a trait, so that tests can make each of them fail.
+//! The file system interface of the log, a trait so that tests can inject a failure into each operation.
 
 use std::fs::{self, File};
 use std::io;
@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A directory's worth of file operations. Two implementations: [`SystemDisk`], and the tests' disk that fails on command.
+/// Directory operations. Implemented by [`SystemDisk`] and by fault-injecting disks in tests.
 pub trait LogDisk: Send + Sync + 'static {
-    /// Creates the directory (mode 0700) if it is not there.
+    /// Creates the directory (mode 0700) if it does not exist.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
-    /// The files of the directory.
+    /// Lists the files in the directory.
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
     /// Creates a file that must not exist (mode 0600), for reading and writing.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn LogFile>>;
@@ -21,32 +21,32 @@ pub trait LogDisk: Send + Sync + 'static {
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Makes creations and removals in the directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Time that passes between a write and its sync, for a writer that is a task. The system's disk takes its time in
-    /// the sync itself.
-    fn sync_takes(&self) -> Duration {
+    /// Simulated delay between a write and its sync, used by [`LogWriter::Task`](super::LogWriter::Task). A real disk
+    /// spends that time in the sync itself.
+    fn sync_latency(&self) -> Duration {
         Duration::ZERO
     }
 }
 
 /// An open file.
 pub trait LogFile: Send + Sync + 'static {
-    /// Writes all bytes at the offset. On error nothing is known about what was written.
+    /// Writes all bytes at the offset. After an error, any part of them may have been written.
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
-    /// Reads exactly that many bytes.
+    /// Fills `bytes` from the offset.
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
     /// Makes content and length durable.
     fn sync_data(&self) -> io::Result<()>;
-    /// Cuts the file.
+    /// Truncates the file.
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// Its length in bytes.
+    /// The file's length in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// True without content.
+    /// True if the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
 }
 
-/// The operating system's files.
+/// The operating system's file system.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SystemDisk;
 

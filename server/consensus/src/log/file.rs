@@ -1,24 +1,22 @@
-//! The log store on disk.
+//! [`FileLog`], the on-disk log store: segment files shared by all groups and written with group commit.
 //!
 //! ```text
 //! append ──> the group's index (readable now) ──> queue ──┐
-//! save_vote ─────────────────────────────────────> queue ──┤      one writer (a thread):
-//! purge, truncate ──> the group's index ─────────> queue ──┴──>   take all that waits -> one frame -> one write ->
-//!                                                                  one sync -> places into the indexes -> completions
+//! save_vote ────────────────────────────────────> queue ──┤     one writer:
+//! purge, truncate ──> the group's index ────────> queue ──┴──>  drain the queue -> one frame -> one write ->
+//!                                                               one sync -> locations into the indexes -> completions
 //! ```
 //!
-//! So the cost of a sync is shared by everything that waits, whichever group it belongs to, and the queue's length is bounded
-//! by the appenders' permits ([`LogStore::admission`]). The drawing of the bytes is in `record`, what a crash may leave
-//! behind in `recovery`.
+//! All queued operations share one sync, whichever Raft group they belong to. The appenders' permits bound the queue
+//! ([`LogStore::admission`]). See `record` for the format and `recovery` for what a crash may leave behind.
 
 use super::disk::{LogDisk, SystemDisk};
 use super::index::{GroupIndex, Released};
 use super::recovery;
 use super::segment::Segment;
 use super::writer::{self, Writer};
-use super::{Completion, LogError, LogState, LogStore, Vote};
-use crate::adapter::log_storage::ADMISSION_KIB_MAX;
-use crate::transport::wire;
+use super::{ADMISSION_KIB_MAX, Completion, LogError, LogState, LogStore, Vote};
+use crate::codec;
 use crate::types::{Entry, LogPosition};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, RwLock};
@@ -33,31 +31,32 @@ use tokio::sync::{Notify, Semaphore};
 /// Offsets are 32 bits, and a segment may exceed its size by one frame.
 const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
-/// Sizes of a [`FileLog`].
+/// Options of a [`FileLog`].
 #[derive(Clone)]
 pub struct FileLogOptions {
-    /// Bytes after which a new segment file is begun, at most 1 GiB. Removal works in whole segments.
+    /// Size in bytes at which a new segment file is started, at most 1 GiB. Space is reclaimed in whole segments.
     pub segment_bytes: u64,
-    /// Bytes of recent entries kept in memory for replication and apply, all groups together.
+    /// Bytes of recent entries cached for replication and apply, over all groups.
     pub cache_bytes: usize,
-    /// Bytes of entries that may wait for the writer, at least 32 MiB; appenders wait beyond.
+    /// Bytes of entries that may be queued for the writer, at least 32 MiB. Appenders wait when the queue is full.
     pub queue_bytes: usize,
-    /// Bytes of sealed segments from which on an old segment with few needed entries is rewritten.
+    /// Total bytes of sealed segments above which the oldest is rewritten, if at most half of those bytes are live.
     pub rewrite_above_bytes: u64,
-    /// Milliseconds between two attempts while the disk is full.
+    /// Milliseconds between retries while the disk is full.
     pub no_space_retry_ms: u64,
-    /// The files; replaced in tests.
+    /// The file system; replaced in tests.
     pub disk: Arc<dyn LogDisk>,
-    /// What writes them.
+    /// How the writer runs.
     pub writer: LogWriter,
 }
 
-/// What the log's writer runs as.
+/// How the log's writer runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogWriter {
-    /// A thread: a sync blocks.
+    /// On a dedicated thread, because syncs block.
     Thread,
-    /// A task of the runtime that opens the log: the same seed gives the same order of writes. For disks that do not block.
+    /// As a task of the runtime that opens the log, which makes the write order deterministic. For disks that do not
+    /// block.
     Task,
 }
 
@@ -75,16 +74,16 @@ impl Default for FileLogOptions {
     }
 }
 
-/// One group: its index, and its id for those who only hold the group.
+/// One group's ID and in-memory index.
 #[derive(Debug)]
 pub(crate) struct GroupLog {
     pub(crate) id: GroupId,
     pub(crate) index: Mutex<GroupIndex>,
 }
 
-/// An operation on its way to the disk.
+/// An operation queued for the writer.
 pub(crate) enum Operation {
-    /// The entries are in the group's index, under these sequences.
+    /// Entries that are already in the group's index, with their sequence numbers.
     Append {
         entries: Vec<(Entry, u64)>,
     },
@@ -110,21 +109,21 @@ pub(crate) struct Queued {
 
 #[derive(Default)]
 pub(crate) struct Queue {
-    pub(crate) waiting: VecDeque<Queued>,
+    pub(crate) pending: VecDeque<Queued>,
     pub(crate) closed: bool,
-    /// The writer sleeps; whoever adds something wakes it.
+    /// The writer is asleep and must be woken after an enqueue.
     pub(crate) idle: bool,
 }
 
-/// What the callers and the writer share.
+/// State shared by the callers and the writer.
 pub(crate) struct Shared {
     pub(crate) dir: PathBuf,
     pub(crate) options: FileLogOptions,
     pub(crate) groups: RwLock<BTreeMap<GroupId, Arc<GroupLog>>>,
     pub(crate) queue: Mutex<Queue>,
-    /// Wakes a writer that is a thread …
+    /// Wakes a writer thread.
     pub(crate) wake: Condvar,
-    /// … and one that is a task.
+    /// Wakes a writer task.
     pub(crate) wake_task: Notify,
     pub(crate) admission: Arc<Semaphore>,
     pub(crate) sequence: AtomicU64,
@@ -137,7 +136,7 @@ pub(crate) struct Shared {
 
 impl Shared {
     pub(crate) fn poison(&self, reason: String) -> LogError {
-        tracing::error!(dir = %self.dir.display(), %reason, "log store poisoned: nothing is written any more until a restart");
+        tracing::error!(dir = %self.dir.display(), %reason, "log store poisoned: writes are rejected until a restart");
         LogError::Poisoned(self.poisoned.lock().get_or_insert(reason).clone())
     }
 
@@ -149,15 +148,17 @@ impl Shared {
     }
 }
 
-/// See the module. Dropping the last handle writes what waits, and ends the writer.
+/// The on-disk [`LogStore`]: checksummed segment files shared by all groups, written with group commit.
+///
+/// Dropping the last handle writes the queued operations and stops the writer.
 pub struct FileLog {
     shared: Arc<Shared>,
     writer: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl FileLog {
-    /// Opens or creates the log in `dir`. Reads every segment; cuts a torn last frame off; rejects anything else that is
-    /// damaged ([`LogError::Damaged`] names file and offset). The caller holds a lock on the directory.
+    /// Opens or creates the log in `dir`, which the caller must have locked. Reads every segment and truncates a torn
+    /// last frame. Any other corruption is a [`LogError::Corrupt`] that names the file and the offset.
     pub fn open(dir: &Path, options: FileLogOptions) -> Result<Arc<FileLog>, LogError> {
         if options.segment_bytes > SEGMENT_BYTES_MAX {
             return Err(LogError::Io(format!(
@@ -208,33 +209,33 @@ impl FileLog {
         }))
     }
 
-    /// True while writes wait for space on the disk; reads go on.
+    /// True while writes are stalled on a full disk. Reads continue.
     pub fn stalled_no_space(&self) -> bool {
         self.shared.stalled.load(Ordering::Acquire)
     }
 
-    /// Why the store takes no more writes, if so.
+    /// The reason why the store is poisoned, if it is.
     pub fn poisoned(&self) -> Option<String> {
         self.shared.poisoned.lock().clone()
     }
 
-    /// Bytes of all segment files.
+    /// Total size of the segment files in bytes.
     pub fn bytes_on_disk(&self) -> u64 {
         self.shared.bytes_on_disk.load(Ordering::Relaxed)
     }
 
-    /// Segment files.
+    /// Number of segment files.
     pub fn segments(&self) -> u64 {
         self.shared.segments.load(Ordering::Relaxed)
     }
 
-    /// Syncs so far; with the entries so far it tells how well they share them.
+    /// Number of syncs so far. Compared with the number of entries, it shows how well group commit batches.
     pub fn syncs(&self) -> u64 {
         self.shared.syncs.load(Ordering::Relaxed)
     }
 
-    /// Writes what waits and ends the writer; later operations fail with [`LogError::Closed`]. Blocking, if the writer is a
-    /// thread; a task ends a little later.
+    /// Writes the queued operations and stops the writer. Later operations fail with [`LogError::Closed`]. Blocks until
+    /// a writer thread has ended; a writer task ends asynchronously.
     pub fn close(&self) {
         {
             let mut queue = self.shared.queue.lock();
@@ -269,7 +270,7 @@ impl FileLog {
             .clone()
     }
 
-    /// Changes the index and queues the operation in one step, so that both see the same order (INV-03).
+    /// Updates the index and enqueues the operation atomically, so that both see the same order (INV-03).
     fn submit(
         &self,
         id: GroupId,
@@ -284,7 +285,7 @@ impl FileLog {
             return Err(LogError::Closed);
         }
         let operation = change(&mut index)?;
-        queue.waiting.push_back(Queued {
+        queue.pending.push_back(Queued {
             group: group.clone(),
             operation,
             done,
@@ -306,7 +307,7 @@ impl Drop for FileLog {
     }
 }
 
-/// Where to find one entry, taken from the index under its lock and used without it.
+/// Where to read an entry from. Copied from the index under its lock, and used after releasing it.
 enum Source {
     Memory(Entry),
     Disk {
@@ -335,18 +336,19 @@ impl FileLog {
                 leader: slot.leader,
                 index: at,
             };
-            let source = match (&slot.cached, &slot.place) {
+            let source = match (&slot.cached, &slot.location) {
                 (Some(payload), _) => Source::Memory(Entry {
                     position,
-                    payload: wire::payload_from(slot.kind, payload.clone()).expect("it came from a payload"),
+                    payload: codec::payload_from(slot.kind, payload.clone())
+                        .expect("the slot was built from a valid payload"),
                 }),
-                (None, Some(place)) => Source::Disk {
-                    segment: place.segment.clone(),
-                    offset: place.offset,
-                    len: place.len,
+                (None, Some(location)) => Source::Disk {
+                    segment: location.segment.clone(),
+                    offset: location.offset,
+                    len: location.len,
                     position,
                 },
-                (None, None) => unreachable!("an entry is in memory until it has a place on disk"),
+                (None, None) => unreachable!("an entry stays cached until it has a location on disk"),
             };
             sources.push(source);
         }
@@ -382,7 +384,7 @@ impl LogStore for FileLog {
                 .find(|pair| pair[1].position.index != pair[0].position.index + 1)
             {
                 let (last, next) = (pair[0].position.index, pair[1].position.index);
-                return Err(LogError::Hole {
+                return Err(LogError::Gap {
                     group,
                     index: next,
                     last: Some(last),
@@ -467,16 +469,16 @@ impl LogStore for FileLog {
             .map_or(0, |group| group.index.lock().tail_start(upto, entries_max, bytes_max))
     }
 
-    fn settle(&self, group: GroupId, done: Completion) -> Result<(), LogError> {
+    fn wait_durable(&self, group: GroupId, done: Completion) -> Result<(), LogError> {
         self.shared.check()?;
-        let settled = self
+        let is_durable = self
             .group(group)
             .is_none_or(|group| group.index.lock().last_is_written());
-        if settled {
+        if is_durable {
             done(Ok(()));
             return Ok(());
         }
-        // Nothing, behind what waits: completed in order (INV-03).
+        // An empty append completes after the pending ones (INV-03).
         self.append(group, Vec::new(), done)
     }
 

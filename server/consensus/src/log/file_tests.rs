@@ -1,4 +1,4 @@
-//! What only a disk can do to the file log: torn writes, damage, failed syncs, no space, and old segments.
+//! Tests specific to the on-disk log: torn writes, corruption, failed syncs, a full disk, and segment reclamation.
 
 use super::conformance_tests::{append, at, entries, save_vote, waiter};
 use super::{FileLog, FileLogOptions, LogDisk, LogError, LogFile, LogStore, SystemDisk, Vote};
@@ -20,7 +20,7 @@ const VOTE: Vote = Vote {
     node: NodeId(2),
     committed: true,
 };
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn open(dir: &Path) -> Result<Arc<FileLog>, LogError> {
     FileLog::open(dir, FileLogOptions::default())
@@ -33,14 +33,14 @@ fn segments(dir: &Path) -> Vec<PathBuf> {
 }
 
 fn eventually(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "waited in vain for {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(2));
     }
 }
 
-/// Three acknowledged frames: entries 0..3, a vote, entries 3..6.
+/// Writes three acknowledged frames: entries 0..3, a vote, entries 3..6.
 fn three_frames(dir: &Path) -> PathBuf {
     let log = open(dir).unwrap();
     append(&*log, G, entries(1, 0..3));
@@ -65,7 +65,7 @@ fn files_and_directories_are_private() {
 }
 
 #[test]
-fn a_write_interrupted_anywhere_is_cut_off() {
+fn a_write_torn_anywhere_is_truncated() {
     let dir = tempfile::tempdir().unwrap();
     let segment = three_frames(dir.path());
     let whole = fs::read(&segment).unwrap();
@@ -78,16 +78,12 @@ fn a_write_interrupted_anywhere_is_cut_off() {
         append(&*log, G, entries(2, 3..4));
         drop(log);
         let last = open(dir.path()).unwrap().state(G).last;
-        assert_eq!(
-            last,
-            Some(at(2, 3)),
-            "written behind an interrupted write, cut at {end}"
-        );
+        assert_eq!(last, Some(at(2, 3)), "append after a torn write, cut at {end}");
     }
 }
 
 #[test]
-fn a_sector_that_was_never_written_is_an_interrupted_write() {
+fn an_unwritten_sector_is_a_torn_write() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path()).unwrap();
     append(&*log, G, entries(1, 0..3));
@@ -104,11 +100,11 @@ fn a_sector_that_was_never_written_is_an_interrupted_write() {
     assert_eq!(open(dir.path()).unwrap().state(G).last, Some(at(1, 2)));
 }
 
-/// Found by the simulation: the last bytes of a frame lay in a sector of their own, which had not been written.
+/// Found by the simulation: the last bytes of a frame were alone in a sector that had not been written.
 #[test]
-fn a_frame_whose_last_few_bytes_were_never_written_is_an_interrupted_write() {
+fn a_few_unwritten_bytes_at_the_frame_end_are_a_torn_write() {
     for in_last_sector in [1, 5, 15, 16] {
-        for damaged_before in [false, true] {
+        for corrupt_before in [false, true] {
             let dir = tempfile::tempdir().unwrap();
             let log = open(dir.path()).unwrap();
             let pad = |index, bytes: usize| Entry {
@@ -120,7 +116,7 @@ fn a_frame_whose_last_few_bytes_were_never_written_is_an_interrupted_write() {
             let len = || fs::metadata(&segment).unwrap().len() as usize;
             let start = len();
             append(&*log, G, vec![pad(1, 40), pad(2, 40)]);
-            // The same two again, of which the second ends so many bytes behind the end of a sector.
+            // Two more entries, padded so that the frame ends `in_last_sector` bytes past a sector boundary.
             let (frame, next) = (len() - start, len());
             let end = (next + frame).next_multiple_of(512) + in_last_sector;
             append(&*log, G, vec![pad(3, 40), pad(4, 40 + end - next - frame)]);
@@ -128,23 +124,23 @@ fn a_frame_whose_last_few_bytes_were_never_written_is_an_interrupted_write() {
             drop(log);
             let mut bytes = fs::read(&segment).unwrap();
             bytes[end - in_last_sector..].fill(0);
-            if damaged_before {
+            if corrupt_before {
                 bytes[next + 50] ^= 1;
             }
             fs::write(&segment, &bytes).unwrap();
             let opened = FileLog::open(dir.path(), FileLogOptions::default());
-            // Sixteen zeros and more are taken for an unwritten sector whatever else is wrong.
-            match damaged_before && in_last_sector < 16 {
-                true => assert!(matches!(opened, Err(LogError::Damaged { .. })), "{in_last_sector}"),
+            // Sixteen or more zeros count as an unwritten sector, even if something else is corrupt.
+            match corrupt_before && in_last_sector < 16 {
+                true => assert!(matches!(opened, Err(LogError::Corrupt { .. })), "{in_last_sector}"),
                 false => assert_eq!(opened.unwrap().state(G).last, Some(at(1, 2)), "{in_last_sector}"),
             }
         }
     }
 }
 
-/// Found by the simulation: of a frame that began in the last bytes of a sector, that sector had not been written.
+/// Found by the simulation: a frame began in the last bytes of a sector that had not been written.
 #[test]
-fn a_head_across_two_sectors_of_which_one_was_never_written_is_an_interrupted_write() {
+fn a_header_across_a_written_and_an_unwritten_sector_is_a_torn_write() {
     for in_first_sector in [1, 2, 5, 15, 19] {
         for hole_in_first in [true, false] {
             let dir = tempfile::tempdir().unwrap();
@@ -159,7 +155,7 @@ fn a_head_across_two_sectors_of_which_one_was_never_written_is_an_interrupted_wr
             let frame = fs::metadata(segment()).unwrap().len() as usize;
             append(&*log, G, vec![pad(2, 100)]);
             let next = fs::metadata(segment()).unwrap().len() as usize;
-            // The next frame with a payload longer by so much ends where the last one is to begin.
+            // Pad the next frame so that it ends where the last one must begin.
             let end = (next + next - frame + in_first_sector).next_multiple_of(512) - in_first_sector;
             append(&*log, G, vec![pad(3, 100 + end - (next + next - frame))]);
             let start = fs::metadata(segment()).unwrap().len() as usize;
@@ -187,24 +183,28 @@ fn a_flipped_bit_is_rejected_naming_the_file() {
     let dir = tempfile::tempdir().unwrap();
     let segment = three_frames(dir.path());
     let whole = fs::read(&segment).unwrap();
-    // Everywhere: in the head, in acknowledged frames, and in the last one, which is complete and so was acknowledged too.
+    // Every byte: the header, the earlier frames, and the last frame, which is complete and was acknowledged too.
     for at in 0..whole.len() {
-        let mut damaged = whole.clone();
-        damaged[at] ^= 0x10;
-        fs::write(&segment, &damaged).unwrap();
+        let mut corrupt = whole.clone();
+        corrupt[at] ^= 0x10;
+        fs::write(&segment, &corrupt).unwrap();
         match open(dir.path()) {
-            Err(LogError::Damaged { path, .. }) => assert_eq!(path, segment.display().to_string()),
-            // A longer length in the last frame's own head cannot be told from a short file, but its checksum can.
+            Err(LogError::Corrupt { path, .. }) => assert_eq!(path, segment.display().to_string()),
+            // A corrupt length in the last frame's header looks like a short file, but the header checksum detects it.
             other => panic!("byte {at}: {:?}", other.map(|log| log.state(G))),
         }
-        assert_eq!(fs::read(&segment).unwrap(), damaged, "nothing is changed");
+        assert_eq!(
+            fs::read(&segment).unwrap(),
+            corrupt,
+            "a failed open must not modify the file"
+        );
     }
     fs::write(&segment, &whole).unwrap();
     assert_eq!(open(dir.path()).unwrap().state(G).last, Some(at(1, 5)));
 }
 
 #[test]
-fn damage_in_an_older_segment_and_a_missing_one_are_rejected() {
+fn a_corrupt_or_missing_older_segment_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let options = FileLogOptions {
         segment_bytes: 200,
@@ -217,7 +217,7 @@ fn damage_in_an_older_segment_and_a_missing_one_are_rejected() {
     drop(log);
     let paths = segments(dir.path());
     assert!(paths.len() > 4);
-    // Torn or not: an older segment was complete when the next one began.
+    // A short older segment is corrupt, not torn: it was complete when the next one was started.
     let whole = fs::read(&paths[1]).unwrap();
     fs::write(&paths[1], &whole[..whole.len() - 1]).unwrap();
     let error = open(dir.path()).err().unwrap();
@@ -229,7 +229,7 @@ fn damage_in_an_older_segment_and_a_missing_one_are_rejected() {
 }
 
 #[test]
-fn an_interrupted_segment_creation_leaves_the_votes_alone() {
+fn an_interrupted_segment_creation_keeps_the_votes() {
     let dir = tempfile::tempdir().unwrap();
     let options = FileLogOptions {
         segment_bytes: 100,
@@ -253,7 +253,7 @@ fn an_interrupted_segment_creation_leaves_the_votes_alone() {
         let log = FileLog::open(dir.path(), options.clone()).unwrap();
         assert_eq!((log.state(G).vote, log.state(G).purged), (Some(VOTE), Some(at(1, 3))));
         drop(log);
-        // Back to the beginning for the next length.
+        // Recreate the initial state for the next length.
         for path in segments(dir.path()) {
             fs::remove_file(path).unwrap();
         }
@@ -274,9 +274,9 @@ fn on_faulty(dir: &Path) -> (FaultyDisk, Arc<FileLog>) {
     (disk, FileLog::open(dir, options).unwrap())
 }
 
-/// Checks INV-04, and INV-01: what was not synced is not reported as done.
+/// Checks INV-04 and INV-01: an unsynced write is not reported as durable.
 #[test]
-fn a_failed_sync_poisons_the_store_for_ever() {
+fn a_failed_sync_poisons_the_store_permanently() {
     let dir = tempfile::tempdir().unwrap();
     let (disk, log) = on_faulty(dir.path());
     append(&*log, G, entries(1, 0..3));
@@ -284,10 +284,10 @@ fn a_failed_sync_poisons_the_store_for_ever() {
     let (done, result) = waiter();
     log.append(G, entries(1, 3..4), done).unwrap();
     assert!(matches!(
-        result.recv_timeout(PATIENCE).unwrap(),
+        result.recv_timeout(TIMEOUT).unwrap(),
         Err(LogError::Poisoned(_))
     ));
-    // The disk would work again; the store must not believe it.
+    // The next sync would succeed, but the store must not trust it.
     let syncs = disk.syncs();
     let (done, _) = waiter();
     assert!(matches!(
@@ -298,12 +298,16 @@ fn a_failed_sync_poisons_the_store_for_ever() {
     assert!(matches!(log.save_vote(G, VOTE, done), Err(LogError::Poisoned(_))));
     assert!(log.poisoned().unwrap().contains("sync"));
     assert_eq!(disk.syncs(), syncs);
-    assert_eq!(log.read(G, 0, 3, usize::MAX).unwrap(), entries(1, 0..3), "reads go on");
+    assert_eq!(
+        log.read(G, 0, 3, usize::MAX).unwrap(),
+        entries(1, 0..3),
+        "reads continue"
+    );
 }
 
 /// Checks INV-01.
 #[test]
-fn an_entry_is_reported_only_behind_a_sync() {
+fn an_entry_completes_only_after_a_sync() {
     let dir = tempfile::tempdir().unwrap();
     let (disk, log) = on_faulty(dir.path());
     for index in 0..3 {
@@ -318,7 +322,7 @@ fn an_entry_is_reported_only_behind_a_sync() {
 
 /// Checks INV-01.
 #[test]
-fn a_vote_is_reported_only_behind_a_sync() {
+fn a_vote_completes_only_after_a_sync() {
     let dir = tempfile::tempdir().unwrap();
     let (disk, log) = on_faulty(dir.path());
     for term in 3..6 {
@@ -340,14 +344,14 @@ fn a_failed_write_poisons_the_store() {
     let (done, result) = waiter();
     log.append(G, entries(1, 3..4), done).unwrap();
     assert!(matches!(
-        result.recv_timeout(PATIENCE).unwrap(),
+        result.recv_timeout(TIMEOUT).unwrap(),
         Err(LogError::Poisoned(_))
     ));
     assert!(log.poisoned().unwrap().contains("writing"));
 }
 
 #[test]
-fn without_space_writes_wait_and_reads_go_on() {
+fn a_full_disk_stalls_writes_but_not_reads() {
     let dir = tempfile::tempdir().unwrap();
     let (disk, log) = on_faulty(dir.path());
     append(&*log, G, entries(1, 0..3));
@@ -360,8 +364,8 @@ fn without_space_writes_wait_and_reads_go_on() {
     assert!(result.try_recv().is_err(), "nothing is acknowledged");
     assert_eq!(log.read(G, 0, 4, usize::MAX).unwrap().len(), 4);
     disk.set_no_space(false);
-    result.recv_timeout(PATIENCE).unwrap().unwrap();
-    vote_result.recv_timeout(PATIENCE).unwrap().unwrap();
+    result.recv_timeout(TIMEOUT).unwrap().unwrap();
+    vote_result.recv_timeout(TIMEOUT).unwrap().unwrap();
     assert!(!log.stalled_no_space());
     assert!(log.poisoned().is_none());
     drop(log);
@@ -379,29 +383,29 @@ fn a_log_without_space_can_be_closed() {
     log.append(G, entries(1, 3..4), done).unwrap();
     eventually("the stall to show", || log.stalled_no_space());
     log.close();
-    assert_eq!(result.recv_timeout(PATIENCE).unwrap(), Err(LogError::Closed));
+    assert_eq!(result.recv_timeout(TIMEOUT).unwrap(), Err(LogError::Closed));
     drop(log);
     assert_eq!(open(dir.path()).unwrap().state(G).last, Some(at(1, 2)));
 }
 
-/// Checks INV-04. A frame that fits where the one before it did not must not be written: it would leave a hole behind it.
+/// Checks INV-04. A small frame must not be written after a larger one did not fit: that would leave a gap.
 #[test]
-fn a_log_closed_without_space_holds_no_hole() {
+fn a_log_closed_on_a_full_disk_has_no_gap() {
     let dir = tempfile::tempdir().unwrap();
     let (disk, log) = on_faulty(dir.path());
     append(&*log, G, entries(1, 0..3));
-    disk.set_room_bytes(512);
+    disk.set_free_bytes(512);
     let (big_done, big) = waiter();
     log.append(G, vec![kilobyte(1, 3)], big_done).unwrap();
     eventually("the stall to show", || log.stalled_no_space());
-    // The writer holds the big one; this one waits behind it.
+    // The writer is retrying the big entry, and this one is queued behind it.
     let (small_done, small) = waiter();
     log.append(G, entries(1, 4..5), small_done).unwrap();
     let (vote_done, vote) = waiter();
     log.save_vote(G, VOTE, vote_done).unwrap();
     log.close();
     for result in [big, small, vote] {
-        assert_eq!(result.recv_timeout(PATIENCE).unwrap(), Err(LogError::Closed));
+        assert_eq!(result.recv_timeout(TIMEOUT).unwrap(), Err(LogError::Closed));
     }
     drop(log);
     disk.set_no_space(false);
@@ -421,7 +425,7 @@ fn kilobyte(term: u64, index: u64) -> Entry {
 }
 
 #[test]
-fn purged_segments_go_and_votes_stay() {
+fn purged_segments_are_removed_and_votes_survive() {
     let dir = tempfile::tempdir().unwrap();
     let options = FileLogOptions {
         segment_bytes: 16 << 10,
@@ -434,7 +438,7 @@ fn purged_segments_go_and_votes_stay() {
         append(&*log, G, vec![kilobyte(1, i)]);
     }
     assert!(log.segments() > 10);
-    // Beyond the cache the entries come from the disk.
+    // Entries evicted from the cache are read from disk.
     assert!(!log.is_cached(G, 0, 10));
     assert_eq!(
         log.read(G, 0, 10, usize::MAX).unwrap(),
@@ -442,7 +446,7 @@ fn purged_segments_go_and_votes_stay() {
     );
     assert!(log.is_cached(G, 198, 200));
     log.purge(G, at(1, 190)).unwrap();
-    eventually("old segments to go", || {
+    eventually("old segments to be removed", || {
         log.segments() <= 3 && segments(dir.path()).len() as u64 == log.segments()
     });
     drop(log);
@@ -454,7 +458,7 @@ fn purged_segments_go_and_votes_stay() {
 }
 
 #[test]
-fn a_resting_group_does_not_hold_old_segments() {
+fn an_idle_group_does_not_pin_old_segments() {
     let dir = tempfile::tempdir().unwrap();
     let options = FileLogOptions {
         segment_bytes: 16 << 10,
@@ -463,8 +467,8 @@ fn a_resting_group_does_not_hold_old_segments() {
         ..FileLogOptions::default()
     };
     let log = FileLog::open(dir.path(), options.clone()).unwrap();
-    let resting = GroupId(2);
-    append(&*log, resting, (0..3).map(|i| kilobyte(1, i)).collect());
+    let idle = GroupId(2);
+    append(&*log, idle, (0..3).map(|i| kilobyte(1, i)).collect());
     for i in 0..400 {
         append(&*log, G, vec![kilobyte(1, i)]);
         if i % 10 == 9 {
@@ -473,18 +477,20 @@ fn a_resting_group_does_not_hold_old_segments() {
     }
     eventually("the old segment to be rewritten", || log.bytes_on_disk() < 160 << 10);
     let expected: Vec<Entry> = (0..3).map(|i| kilobyte(1, i)).collect();
-    assert_eq!(log.read(resting, 0, 9, usize::MAX).unwrap(), expected);
+    assert_eq!(log.read(idle, 0, 9, usize::MAX).unwrap(), expected);
     drop(log);
     let log = FileLog::open(dir.path(), options).unwrap();
-    assert_eq!(log.read(resting, 0, 9, usize::MAX).unwrap(), expected);
-    append(&*log, resting, vec![kilobyte(1, 3)]);
-    assert_eq!(log.state(resting).last, Some(at(1, 3)));
+    assert_eq!(log.read(idle, 0, 9, usize::MAX).unwrap(), expected);
+    append(&*log, idle, vec![kilobyte(1, 3)]);
+    assert_eq!(log.state(idle).last, Some(at(1, 3)));
 }
 
 #[test]
-fn appends_of_many_groups_share_syncs() {
+fn group_commit_shares_one_sync_among_many_groups() {
     let dir = tempfile::tempdir().unwrap();
-    let log = open(dir.path()).unwrap();
+    let (disk, log) = on_faulty(dir.path());
+    // Stall the writer on its first batch, so that all other appends are queued behind it.
+    disk.set_no_space(true);
     let done = Arc::new(AtomicU64::new(0));
     for i in 0..50 {
         for group in 0..64 {
@@ -505,11 +511,12 @@ fn appends_of_many_groups_share_syncs() {
             log.append(GroupId(group), vec![entry], count).unwrap();
         }
     }
+    disk.set_no_space(false);
     eventually("all appends", || done.load(Ordering::SeqCst) == 50 * 64);
-    assert!(log.syncs() < 50 * 64 / 4, "{} syncs", log.syncs());
+    assert!(log.syncs() <= 2, "{} syncs", log.syncs());
 }
 
-/// A disk that fails one read of what lies behind a segment's head, the n-th; everything else is the system's.
+/// A disk that fails the n-th read past a segment's header.
 struct Unreadable(SystemDisk, u64);
 
 struct UnreadableFile {
@@ -549,7 +556,7 @@ impl LogFile for UnreadableFile {
     }
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         match offset > 0 && self.reads.fetch_add(1, Ordering::Relaxed) == self.fails {
-            true => Err(io::Error::other("the disk failed a read")),
+            true => Err(io::Error::other("injected read failure")),
             false => self.file.read_exact_at(bytes, offset),
         }
     }
@@ -564,10 +571,10 @@ impl LogFile for UnreadableFile {
     }
 }
 
-/// Checks INV-06: what cannot be read is no interrupted write, however empty it looks. A frame that does not lie in the part of the
-/// file that was read for its head is read by itself.
+/// Checks INV-06: a read error is not a torn write, even if the frame contains zeros. A frame that extends beyond the
+/// read-ahead window takes a second read.
 #[test]
-fn a_failed_read_cuts_nothing_off() {
+fn a_failed_read_truncates_nothing() {
     for (read, bytes) in [(0, 4_000), (1, 2 << 20)] {
         let dir = tempfile::tempdir().unwrap();
         let log = open(dir.path()).unwrap();

@@ -1,57 +1,57 @@
-//! What is known about one group's log without touching the disk: positions, places and the bytes that are still cached.
+//! The in-memory index of one group's log: entry positions, their locations on disk, and cached payloads.
 //!
-//! Shared by both stores. It has one owner at a time (a lock held by the caller), does no input or output, and changes in
-//! the order of the calls, ahead of the disk; what the disk holds is the writer's business.
+//! Both log stores use it, under a lock held by the caller. It does no I/O and changes in call order, ahead of the
+//! disk.
 
 use super::segment::Segment;
 use super::{LogError, LogState, Vote};
-use crate::transport::wire;
+use crate::codec;
 use crate::types::{Entry, LogPosition};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tidemark_base::{GroupId, NodeId};
 
-/// Where an entry's record lies.
+/// The location of an entry's record on disk.
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct EntryLocation {
     pub(crate) segment: Arc<Segment>,
     /// Offset of the record in the file.
     pub(crate) offset: u32,
-    /// Bytes of the whole record.
+    /// Length of the whole record.
     pub(crate) len: u32,
 }
 
-/// One entry. Its index is its place in the deque.
+/// One entry. Its log index follows from its offset in the deque.
 #[derive(Clone, Debug)]
 pub(crate) struct Slot {
     pub(crate) term: u64,
     pub(crate) leader: NodeId,
-    /// Unique per append, so that the writer recognises an entry that was replaced while it was being written.
+    /// Unique per appended entry, so that the writer can detect an entry that was replaced while being written.
     pub(crate) sequence: u64,
     pub(crate) kind: u8,
     pub(crate) payload_len: u32,
-    /// Bytes of payload from some entry on up to and with this one. Only the difference of two means anything; the index sets it.
+    /// Prefix sum of payload bytes up to and including this entry, set by the index. Only differences are meaningful.
     pub(crate) bytes_through: u64,
-    /// None until written.
-    pub(crate) place: Option<Place>,
-    /// None when only the disk has it. At least one of the two is there.
+    /// `None` until the entry is durable.
+    pub(crate) location: Option<EntryLocation>,
+    /// `None` if the payload is only on disk. At least one of `location` and `cached` is set.
     pub(crate) cached: Option<Bytes>,
 }
 
-/// Room for so many entries is never given back.
-const ROOM_SLOTS_MIN: usize = 64;
+/// The deque never shrinks below this capacity.
+const CAPACITY_SLOTS_MIN: usize = 64;
 
-/// An entry that left the index, with its place if it had one: the writer frees the space when the removal is durable.
-pub(crate) type Released = Vec<Place>;
+/// Locations of entries removed from the index. The writer releases their space once the removal is durable.
+pub(crate) type Released = Vec<EntryLocation>;
 
-/// Everything known about one group.
+/// The vote, purge position, committed position and entries of one group.
 #[derive(Debug, Default)]
 pub(crate) struct GroupIndex {
     pub(crate) vote: Option<Vote>,
     pub(crate) purged: Option<LogPosition>,
     pub(crate) committed: Option<LogPosition>,
-    /// The committed position changed since it was last written.
+    /// The committed position has changed since it was last written.
     pub(crate) committed_dirty: bool,
     /// Index of the first slot.
     first: u64,
@@ -70,7 +70,7 @@ impl GroupIndex {
         }
     }
 
-    /// The last entry present, or the purged one.
+    /// The last entry, or the last purged one if the log is empty.
     pub(crate) fn last(&self) -> Option<LogPosition> {
         if self.slots.is_empty() {
             self.purged
@@ -92,9 +92,9 @@ impl GroupIndex {
             .get_mut(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }
 
-    /// The last entry is durable, and so are those before it: they are written in order.
+    /// True if the last entry is durable. Entries are written in order, so all earlier ones are durable too.
     pub(crate) fn last_is_written(&self) -> bool {
-        self.slots.back().is_none_or(|slot| slot.place.is_some())
+        self.slots.back().is_none_or(|slot| slot.location.is_some())
     }
 
     pub(crate) fn position(&self, index: u64) -> Option<LogPosition> {
@@ -110,7 +110,7 @@ impl GroupIndex {
         (self.first..).zip(self.slots.iter())
     }
 
-    /// Rejects entries that would leave a hole; an empty log without a purge mark may start anywhere.
+    /// Rejects an entry that would leave a gap. An empty log that was never purged may start at any index.
     pub(crate) fn check_follows(&self, group: GroupId, index: u64) -> Result<(), LogError> {
         let last = self.last();
         let follows = match last {
@@ -120,7 +120,7 @@ impl GroupIndex {
         if follows {
             Ok(())
         } else {
-            Err(LogError::Hole {
+            Err(LogError::Gap {
                 group,
                 index,
                 last: last.map(|l| l.index),
@@ -128,7 +128,7 @@ impl GroupIndex {
         }
     }
 
-    /// Adds an entry; the caller checked that it follows.
+    /// Appends an entry. The caller has called `check_follows`.
     pub(crate) fn push(&mut self, entry: &Entry, sequence: u64) {
         let bytes = match &entry.payload {
             crate::Payload::Blank => Bytes::new(),
@@ -138,10 +138,10 @@ impl GroupIndex {
             term: entry.position.term,
             leader: entry.position.leader,
             sequence,
-            kind: wire::payload_code(&entry.payload),
+            kind: codec::payload_code(&entry.payload),
             payload_len: u32::try_from(bytes.len()).expect("limits keep every payload far below 4 GiB"),
             bytes_through: 0,
-            place: None,
+            location: None,
             cached: Some(bytes),
         };
         self.push_slot(entry.position.index, slot);
@@ -151,7 +151,7 @@ impl GroupIndex {
         if self.slots.is_empty() {
             self.first = index;
         }
-        debug_assert_eq!(index, self.next(), "INV-02: a log has no holes");
+        debug_assert_eq!(index, self.next(), "INV-02: a log has no gaps");
         let before = self.slots.back().map_or(0, |last| last.bytes_through);
         slot.bytes_through = before + u64::from(slot.payload_len);
         self.bytes += u64::from(slot.payload_len);
@@ -178,14 +178,14 @@ impl GroupIndex {
             self.first = upto.index.saturating_add(1).max(self.first);
         }
         self.purged = Some(upto);
-        self.give_room_back();
+        self.shrink_capacity();
         self.release(removed)
     }
 
-    /// A log that was long once (before a flush, or for a follower) would keep the room for it, with hundreds of groups a gigabyte.
-    /// A quarter stays free: the next entry must not double it again.
-    fn give_room_back(&mut self) {
-        let len = self.slots.len().max(ROOM_SLOTS_MIN);
+    /// Frees the capacity of a log that was once long (before a flush, or retained for a follower), which would add up
+    /// to a gigabyte over hundreds of groups. A quarter stays spare, so that the next entry does not double it again.
+    fn shrink_capacity(&mut self) {
+        let len = self.slots.len().max(CAPACITY_SLOTS_MIN);
         if self.slots.capacity() > 2 * len {
             self.slots.shrink_to(len + len / 4);
         }
@@ -193,10 +193,10 @@ impl GroupIndex {
 
     fn release(&mut self, removed: Vec<Slot>) -> Released {
         self.bytes -= removed.iter().map(|slot| u64::from(slot.payload_len)).sum::<u64>();
-        removed.into_iter().filter_map(|slot| slot.place).collect()
+        removed.into_iter().filter_map(|slot| slot.location).collect()
     }
 
-    /// Everything, when the group is destroyed.
+    /// Removes everything, when the group is destroyed.
     pub(crate) fn clear(&mut self) -> Released {
         let removed: Vec<Slot> = self.slots.drain(..).collect();
         let released = self.release(removed);
@@ -204,8 +204,8 @@ impl GroupIndex {
         released
     }
 
-    /// The first index of the longest tail that ends with `upto` and keeps both bounds. Asked of every group twice a second, under
-    /// the lock that appends need: it searches and does not add up.
+    /// The first index of the longest tail that ends at `upto` and is within both limits. It uses binary search,
+    /// because housekeeping calls it for every group twice a second under the lock that appends need.
     pub(crate) fn tail_start(&self, upto: u64, entries_max: u64, bytes_max: u64) -> u64 {
         let end = upto.saturating_add(1).min(self.next());
         let Some(last) = end.checked_sub(1).and_then(|last| self.slot(last)) else {
@@ -219,7 +219,7 @@ impl GroupIndex {
         start.max(end.saturating_sub(entries_max))
     }
 
-    /// Bytes of payload behind an entry. As quick as [`GroupIndex::tail_start`], for the same reason.
+    /// Payload bytes after entry `index`. Uses the prefix sums for the same reason as [`GroupIndex::tail_start`].
     pub(crate) fn bytes_after(&self, index: u64) -> u64 {
         match (self.slot(index), self.slots.back()) {
             (Some(slot), Some(last)) => last.bytes_through - slot.bytes_through,
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_purged_log_gives_its_room_back() {
+    fn a_purge_shrinks_the_index() {
         let mut index = filled(0..10_000);
         let upto = |index| LogPosition {
             term: 1,
@@ -293,13 +293,16 @@ mod tests {
             index,
         };
         index.purge(upto(7_999));
-        let room = index.slots.capacity();
-        assert!((2_000..4_000).contains(&room), "{room} places for 2000 entries");
+        let capacity = index.slots.capacity();
+        assert!(
+            (2_000..4_000).contains(&capacity),
+            "capacity {capacity} for 2000 entries"
+        );
         assert_eq!(
             (index.bytes_after(9_000), index.tail_start(9_999, 10_000, 95)),
             (9_990, 9_991)
         );
         index.purge(upto(9_999));
-        assert!(index.slots.capacity() <= 2 * ROOM_SLOTS_MIN);
+        assert!(index.slots.capacity() <= 2 * CAPACITY_SLOTS_MIN);
     }
 }

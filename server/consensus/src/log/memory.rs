@@ -1,9 +1,8 @@
-//! A log store in memory, for tests of everything above it. It is explicit about what a disk leaves implicit: operations
-//! wait in an unsynced buffer until [`MemoryLog::sync`] (or at once, by default), and [`MemoryLog::crash`] forgets them.
+//! [`MemoryLog`], an in-memory log store with explicit sync and crash, for tests.
 
 use super::index::GroupIndex;
 use super::{Completion, LogError, LogState, LogStore, Vote};
-use crate::transport::wire;
+use crate::codec;
 use crate::types::{Entry, LogPosition};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -11,7 +10,7 @@ use std::sync::Arc;
 use tidemark_base::GroupId;
 use tokio::sync::Semaphore;
 
-/// Bound on entries waiting for a sync, in KiB.
+/// Limit on entries waiting for a sync, in KiB.
 const QUEUE_KIB: usize = 256 << 10;
 
 #[derive(Clone)]
@@ -26,22 +25,23 @@ enum Operation {
 
 #[derive(Default)]
 struct Inner {
-    /// What readers see.
+    /// The state visible to readers.
     visible: BTreeMap<GroupId, GroupIndex>,
-    /// Everything that was synced since the beginning, in order: replaying it gives what survives a crash.
+    /// All synced operations in order. Replaying them gives the state that survives a crash.
     durable: Vec<Operation>,
     unsynced: Vec<(Operation, Option<Completion>)>,
     manual_sync: bool,
 }
 
-/// See the module.
+/// An in-memory [`LogStore`] for tests. Operations are synced immediately by default, or else buffered until
+/// [`MemoryLog::sync`]. [`MemoryLog::crash`] discards the buffered ones.
 pub struct MemoryLog {
     inner: Mutex<Inner>,
     admission: Arc<Semaphore>,
 }
 
 impl MemoryLog {
-    /// A store that syncs every operation at once.
+    /// Creates a store that syncs every operation immediately.
     pub fn new() -> Arc<MemoryLog> {
         Arc::new(MemoryLog {
             inner: Mutex::new(Inner::default()),
@@ -57,7 +57,7 @@ impl MemoryLog {
         }
     }
 
-    /// Makes everything that waits durable and completes it, in order.
+    /// Makes all buffered operations durable and completes them in order.
     pub fn sync(&self) {
         let completions: Vec<Completion> = {
             let mut inner = self.inner.lock();
@@ -77,12 +77,12 @@ impl MemoryLog {
         }
     }
 
-    /// Operations that wait for a sync.
+    /// Number of operations waiting for a sync.
     pub fn unsynced(&self) -> usize {
         self.inner.lock().unsynced.len()
     }
 
-    /// A power loss: what was not synced is gone, and its completions are never called with success.
+    /// Simulates a power loss: unsynced operations are discarded and their completions fail.
     pub fn crash(&self) {
         let lost = {
             let mut inner = self.inner.lock();
@@ -202,7 +202,7 @@ impl LogStore for MemoryLog {
                         leader: slot.leader,
                         index,
                     },
-                    payload: wire::payload_from(slot.kind, payload).expect("it came from a payload"),
+                    payload: codec::payload_from(slot.kind, payload).expect("the slot was built from a valid payload"),
                 });
             }
             entries
@@ -219,9 +219,9 @@ impl LogStore for MemoryLog {
             .unwrap_or(0)
     }
 
-    fn settle(&self, group: GroupId, done: Completion) -> Result<(), LogError> {
-        let waits = |(operation, _): &(Operation, Option<Completion>)| matches!(operation, Operation::Append(id, _) if *id == group);
-        if !self.inner.lock().unsynced.iter().any(waits) {
+    fn wait_durable(&self, group: GroupId, done: Completion) -> Result<(), LogError> {
+        let is_append = |operation: &Operation| matches!(operation, Operation::Append(id, _) if *id == group);
+        if !self.inner.lock().unsynced.iter().any(|(queued, _)| is_append(queued)) {
             done(Ok(()));
             return Ok(());
         }

@@ -1,21 +1,23 @@
-//! One log store per node for all groups: entries, votes and purge marks, durable before they are acknowledged.
+//! The Raft log store that all groups of a node share: entries, votes and purge positions.
 //!
-//! Two implementations pass one conformance suite: [`FileLog`] (segment files, one writer thread, one sync for everything
-//! that waits) and [`MemoryLog`] (for tests; it forgets on command what was not synced).
+//! Two implementations pass one conformance suite: [`FileLog`] (segment files, one writer, group commit) and
+//! [`MemoryLog`] (for tests).
 //!
-//! What every implementation promises:
-//! - **INV-01** an entry or a vote is durable before its completion reports success;
-//! - **INV-02** an appended entry is readable when `append` returns, before it is durable;
-//! - **INV-03** completions of one group are called in the order of the calls;
-//! - **INV-04** after a write whose outcome is unknown (a failed sync, a failed write other than "no space") the store is
-//!   poisoned for ever: it never retries a sync and trusts the result;
-//! - **INV-05** (kept by the callers) a group's log is purged only at or below what its state machine says is durable;
-//! - **INV-06** damage other than a torn last record is an error that names the file and the offset, and open rejects.
+//! Every implementation guarantees:
+//! - **INV-01** An entry or a vote is durable before its completion reports success.
+//! - **INV-02** An appended entry is readable when `append` returns, before it is durable.
+//! - **INV-03** The completions of one group are called in the order of the operations.
+//! - **INV-04** A write with an unknown outcome (a failed sync, or a failed write other than "no space") poisons the
+//!   store permanently. The store never retries a sync and trusts the result.
+//! - **INV-05** (upheld by the callers) A group's log is purged only up to its state machine's durable index.
+//! - **INV-06** Any corruption other than a torn last frame fails the open, with an error that names the file and the
+//!   offset.
 
 mod disk;
 mod file;
 mod index;
 mod memory;
+mod reclaim;
 pub(crate) mod record;
 mod recovery;
 mod segment;
@@ -35,52 +37,48 @@ use std::sync::Arc;
 use tidemark_base::{GroupId, NodeId};
 use tokio::sync::Semaphore;
 
-/// What a replica promised about leaders: its term and whom it voted for or follows.
+/// The minimum queue size of a store, in KiB. An append never requests more permits than this.
+pub(crate) const ADMISSION_KIB_MAX: u32 = 32 << 10;
+
+/// A replica's persistent Raft vote: its term and the node that it voted for or follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Vote {
     /// The term.
     pub term: u64,
     /// The candidate voted for, or the leader.
     pub node: NodeId,
-    /// A quorum granted it: the node leads.
+    /// A quorum granted the vote, so `node` is the leader.
     pub committed: bool,
 }
 
-/// Why the log store did not do what it was asked for.
+/// An error of the log store.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
-    /// A write had an unknown outcome; the store accepts nothing until the process restarts and reads the disk again.
+    /// A write had an unknown outcome. The store rejects all writes until the process restarts and rereads the disk.
     #[error("log store is poisoned: {0}")]
     Poisoned(String),
-    /// Checksums or structure are wrong. Nothing was changed. A person must look; the replica can be rebuilt from its peers.
-    #[error("log damaged: {path} at offset {offset}: {detail}")]
-    Damaged {
-        /// The file.
+    /// A checksum or the structure is invalid. Nothing was modified. An operator must intervene; the node's replicas
+    /// can be rebuilt from other nodes.
+    #[error("log corrupt: {path} at offset {offset}: {detail}")]
+    Corrupt {
+        /// The corrupt file.
         path: String,
-        /// Where in it.
+        /// The byte offset in the file.
         offset: u64,
         /// What is wrong.
         detail: String,
     },
-    /// Entries do not follow the last one.
+    /// The appended entries do not directly follow the last one.
     #[error("{group}: entry {index} does not follow entry {last:?}")]
-    Hole {
+    Gap {
         /// The group.
         group: GroupId,
-        /// The first entry given.
+        /// Index of the rejected entry.
         index: u64,
-        /// The last entry present.
+        /// Index of the last entry present.
         last: Option<u64>,
     },
-    /// An entry that should exist is not there.
-    #[error("{group}: entry {index} is not in the log")]
-    Missing {
-        /// The group.
-        group: GroupId,
-        /// The entry.
-        index: u64,
-    },
-    /// The disk failed in a way that left nothing uncertain.
+    /// An I/O error that left the log in a known state.
     #[error("log i/o: {0}")]
     Io(String),
     /// The store was closed.
@@ -88,77 +86,77 @@ pub enum LogError {
     Closed,
 }
 
-/// Called once, when the operation is durable or has failed. Short: it runs on the store's writer.
+/// Called once, when the operation is durable or has failed. It runs on the store's writer and must not block.
 pub type Completion = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 
-/// What the store holds of one group.
+/// A summary of one group's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogState {
     /// The last durable vote.
     pub vote: Option<Vote>,
     /// The last purged entry.
     pub purged: Option<LogPosition>,
-    /// The last entry present; the purged one if none is.
+    /// The last entry, or the last purged one if the log is empty.
     pub last: Option<LogPosition>,
-    /// A position known to be committed; a hint that may be older than the truth.
+    /// A position known to be committed. It is a hint and may be stale.
     pub committed: Option<LogPosition>,
-    /// Bytes of payload present.
+    /// Total payload bytes of the entries present.
     pub bytes: u64,
 }
 
-/// The log of every group of a node. Calls for one group come from one place at a time; groups are independent.
+/// The logs of all groups of a node. Calls for one group are not concurrent, and groups are independent.
 pub trait LogStore: Send + Sync + 'static {
-    /// Groups with anything in the log, ascending.
+    /// The groups that have any state in the store, ascending.
     fn groups(&self) -> Vec<GroupId>;
 
-    /// What the log holds of a group; the default for an unknown one.
+    /// A summary of the group's log; the default for an unknown group.
     fn state(&self, group: GroupId) -> LogState;
 
-    /// The position of an entry that is present.
+    /// The position of the entry at `index`, if it is present.
     fn position(&self, group: GroupId, index: u64) -> Option<LogPosition>;
 
-    /// Adds entries after the last one. Readable on return (INV-02), durable at completion (INV-01).
+    /// Appends entries after the last one. They are readable on return (INV-02) and durable at completion (INV-01).
     fn append(&self, group: GroupId, entries: Vec<Entry>, done: Completion) -> Result<(), LogError>;
 
-    /// Replaces the vote; durable, and only then visible in [`LogStore::state`], at completion.
+    /// Replaces the vote. At completion it is durable, and only then visible in [`LogStore::state`].
     fn save_vote(&self, group: GroupId, vote: Vote, done: Completion) -> Result<(), LogError>;
 
-    /// Remembers a committed position; made durable at leisure together with other writes.
+    /// Records a committed position, which is persisted lazily with other writes.
     fn save_committed(&self, group: GroupId, committed: LogPosition) -> Result<(), LogError>;
 
     /// Removes the entries from index `from` on.
     fn truncate_from(&self, group: GroupId, from: u64) -> Result<(), LogError>;
 
-    /// Removes the entries up to `upto`, which may lie beyond the last one (after a snapshot).
+    /// Removes the entries up to `upto`, which may be beyond the last entry (after a snapshot).
     fn purge(&self, group: GroupId, upto: LogPosition) -> Result<(), LogError>;
 
-    /// Forgets the group with its vote; the group's id is never used again.
+    /// Deletes the group, including its vote. The group's ID is never reused.
     fn destroy(&self, group: GroupId, done: Completion) -> Result<(), LogError>;
 
-    /// Entries of `from..to` that are present, in order, stopping after `bytes_max` payload bytes but returning at least
-    /// one if the first is present. May read the disk.
+    /// Reads the entries of `from..to` that are present, in order. Stops at `bytes_max` payload bytes, but returns at
+    /// least one entry if any is present. May read the disk.
     fn read(&self, group: GroupId, from: u64, to: u64, bytes_max: usize) -> Result<Vec<Entry>, LogError>;
 
-    /// True if that read would not touch the disk.
+    /// True if reading `from..to` would not touch the disk.
     fn is_cached(&self, group: GroupId, from: u64, to: u64) -> bool;
 
-    /// Where a tail of the log begins that ends with entry `upto` and has at most so many entries and bytes of payload.
+    /// The first index of the longest tail that ends at `upto` and is within the entry and payload byte limits.
     fn tail_start(&self, group: GroupId, upto: u64, entries_max: u64, bytes_max: u64) -> u64;
 
-    /// Calls `done` when every entry that the group's log shows is durable; before it returns if none waits. Never waits for
-    /// another group's entries unless it has some of its own to wait for: a full disk must not keep a group from starting.
-    fn settle(&self, group: GroupId, done: Completion) -> Result<(), LogError>;
+    /// Calls `done` once all of the group's visible entries are durable, or before returning if they already are. A
+    /// group without pending entries never waits for other groups: a full disk must not keep it from starting.
+    fn wait_durable(&self, group: GroupId, done: Completion) -> Result<(), LogError>;
 
     /// Payload bytes of the entries after `index`.
     fn bytes_after(&self, group: GroupId, index: u64) -> u64;
 
-    /// Permits, one per KiB of entries that wait to be written. Appenders take theirs before they append and give them
-    /// back at completion: this bounds the store's queue.
+    /// The semaphore that bounds the write queue, with one permit per KiB of entries. Appenders acquire permits before
+    /// appending and release them at completion.
     fn admission(&self) -> &Arc<Semaphore>;
 
-    /// True while writes wait for space on the disk.
+    /// True while writes are stalled on a full disk.
     fn stalled_no_space(&self) -> bool;
 
-    /// Why the store takes no more writes, if so.
+    /// The reason why the store is poisoned, if it is.
     fn poisoned(&self) -> Option<String>;
 }

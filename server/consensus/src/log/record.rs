@@ -1,4 +1,29 @@
-//! The bytes of the log on disk. Codes never change meaning.
+//! The on-disk format of the Raft log: segments, frames and records. Codes never change meaning.
+//!
+//! ```text
+//! segment := header frame*                                      log-<number, 16 hex digits>.seg
+//! header  := "TIDELOG1" | number u64 | format u32 = 1 | crc32c u32 of the preceding 20 bytes     24 bytes
+//! frame   := "TMFR" | bytes u32 | sequence u64 | crc32c u32 of the preceding 16 bytes | record*
+//! record  := bytes u32 | crc32c u32 of the body | body          `bytes` is the body's length
+//! body    := kind u8 | group u64 | fields
+//!   1 entry     position | payload kind u8 | payload            appended after the group's last entry
+//!   2 moved     the same fields                                 rewritten so that its old segment can be removed
+//!   3 vote      term u64 | node u64 | committed u8
+//!   4 truncate  from u64                                        removes the entries from this index on
+//!   5 purge     position                                        removes the entries up to this one
+//!   6 destroyed                                                 removes the group
+//!   7 committed position                                        a hint
+//!   8 state     flags u8 | [vote] | [purged position] | [committed position]      flags: 1, 2, 4
+//! ```
+//!
+//! A frame is one group commit: one write and one sync. The next frame is written only after that sync, and `sequence`
+//! numbers the frames across all segments without gaps. So an invalid frame that is followed by a valid one is corrupt,
+//! not torn (see `recovery`).
+//!
+//! The first frame of every segment starts with a state record for each group, so that votes and purge positions
+//! survive the removal of older segments. Segments are removed oldest first.
+//!
+//! Example: the record of a blank entry at term 2, leader 3, index 4 of group 5:
 //!
 //! ```text
 //! segment := head frame*                                        log-<number, 16 hex digits>.seg
@@ -15,34 +40,22 @@
 //!   7 committed position                                        a hint
 //!   8 state     flags u8 | [vote] | [purged position] | [committed position]      flags: 1, 2, 4
 //! ```
-//!
-//! A frame is what one write and one sync made durable; the next frame was written only after that. `sequence` counts
-//! frames over all segments without a gap. So a frame that follows proves that the one before was synced, and damage in it
-//! is damage, not a torn write (see `recovery`).
-//!
-//! The first frame of every segment begins with a state record for each group, so that votes and purge marks survive the
-//! removal of the segments in which they were first written. Segments are removed from the oldest on.
-//!
-//! Example: the record of an empty blank entry at term 2, leader 3, index 4 of group 5:
-//!
-//! ```text
-//! 22 00 00 00  |  crc32c  |  01  05 00 00 00 00 00 00 00  02 00 00 00 00 00 00 00  03 00 … 00  04 00 … 00  00
-//! ```
 
 use super::Vote;
-use crate::codec::{self, Malformed, Reader};
-use crate::transport::wire;
+use crate::codec;
+use crate::mutants::trust_short_body;
 use crate::types::{Entry, LogPosition, Payload};
 use bytes::Bytes;
 use tidemark_base::GroupId;
-use tidemark_runtime::mutants::{Mutant, is_active};
+use tidemark_base::codec::{Malformed, Reader};
+use tidemark_runtime::mutant;
 
-pub(crate) const HEAD_BYTES: usize = 24;
-pub(crate) const FRAME_HEAD_BYTES: usize = 20;
-/// Length and checksum in front of a body.
-pub(crate) const RECORD_HEAD_BYTES: usize = 8;
+pub(crate) const SEGMENT_HEADER_BYTES: usize = 24;
+pub(crate) const FRAME_HEADER_BYTES: usize = 20;
+/// Size of the length and checksum that precede a body.
+pub(crate) const RECORD_HEADER_BYTES: usize = 8;
 
-const HEAD_MAGIC: &[u8; 8] = b"TIDELOG1";
+const SEGMENT_MAGIC: &[u8; 8] = b"TIDELOG1";
 const FRAME_MAGIC: &[u8; 4] = b"TMFR";
 const FORMAT: u32 = 1;
 
@@ -55,7 +68,7 @@ const DESTROYED: u8 = 6;
 const COMMITTED: u8 = 7;
 const STATE: u8 = 8;
 
-/// What a group's state record says.
+/// The content of a group's state record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StateRecord {
     pub(crate) vote: Option<Vote>,
@@ -74,30 +87,30 @@ pub(crate) enum Record {
     State { group: GroupId, state: StateRecord },
 }
 
-/// The head of segment `number`.
-pub(crate) fn encode_head(number: u64) -> [u8; HEAD_BYTES] {
-    let mut head = [0; HEAD_BYTES];
-    head[..8].copy_from_slice(HEAD_MAGIC);
-    head[8..16].copy_from_slice(&number.to_le_bytes());
-    head[16..20].copy_from_slice(&FORMAT.to_le_bytes());
-    let crc = crc32c::crc32c(&head[..20]);
-    head[20..].copy_from_slice(&crc.to_le_bytes());
-    head
+/// Encodes the header of segment `number`.
+pub(crate) fn encode_segment_header(number: u64) -> [u8; SEGMENT_HEADER_BYTES] {
+    let mut header = [0; SEGMENT_HEADER_BYTES];
+    header[..8].copy_from_slice(SEGMENT_MAGIC);
+    header[8..16].copy_from_slice(&number.to_le_bytes());
+    header[16..20].copy_from_slice(&FORMAT.to_le_bytes());
+    let crc = crc32c::crc32c(&header[..20]);
+    header[20..].copy_from_slice(&crc.to_le_bytes());
+    header
 }
 
-/// The number that a head states.
-pub(crate) fn decode_head(head: &[u8; HEAD_BYTES]) -> Result<u64, Malformed> {
-    if &head[..8] != HEAD_MAGIC {
+/// Validates a segment header and returns the segment number.
+pub(crate) fn decode_segment_header(header: &[u8; SEGMENT_HEADER_BYTES]) -> Result<u64, Malformed> {
+    if &header[..8] != SEGMENT_MAGIC {
         return Err(Malformed("segment magic"));
     }
-    let (crc, format) = (u32_at(head, 20), u32_at(head, 16));
-    if crc32c::crc32c(&head[..20]) != crc {
-        return Err(Malformed("segment head checksum"));
+    let (crc, format) = (u32_at(header, 20), u32_at(header, 16));
+    if crc32c::crc32c(&header[..20]) != crc {
+        return Err(Malformed("segment header checksum"));
     }
     if format != FORMAT {
         return Err(Malformed("segment format"));
     }
-    Ok(u64_at(head, 8))
+    Ok(u64_at(header, 8))
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
@@ -108,36 +121,36 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
-/// Room for a frame's head; [`finish_frame`] fills it when the records are there.
+/// Reserves space for a frame header, which [`finish_frame`] fills in after the records are added.
 pub(crate) fn begin_frame(out: &mut Vec<u8>) -> usize {
     let start = out.len();
-    out.resize(start + FRAME_HEAD_BYTES, 0);
+    out.resize(start + FRAME_HEADER_BYTES, 0);
     start
 }
 
-/// Fills the head of the frame that begins at `start` and ends at the end of `out`.
+/// Fills in the header of the frame that spans `out[start..]`.
 pub(crate) fn finish_frame(out: &mut [u8], start: usize, sequence: u64) {
-    let bytes = u32::try_from(out.len() - start - FRAME_HEAD_BYTES).expect("a frame is far below 4 GiB");
-    let head = &mut out[start..start + FRAME_HEAD_BYTES];
-    head[..4].copy_from_slice(FRAME_MAGIC);
-    head[4..8].copy_from_slice(&bytes.to_le_bytes());
-    head[8..16].copy_from_slice(&sequence.to_le_bytes());
-    let crc = crc32c::crc32c(&head[..16]);
-    head[16..].copy_from_slice(&crc.to_le_bytes());
+    let bytes = u32::try_from(out.len() - start - FRAME_HEADER_BYTES).expect("a frame is far below 4 GiB");
+    let header = &mut out[start..start + FRAME_HEADER_BYTES];
+    header[..4].copy_from_slice(FRAME_MAGIC);
+    header[4..8].copy_from_slice(&bytes.to_le_bytes());
+    header[8..16].copy_from_slice(&sequence.to_le_bytes());
+    let crc = crc32c::crc32c(&header[..16]);
+    header[16..].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Bytes of records and sequence of a frame head, if it is one.
-pub(crate) fn decode_frame_head(head: &[u8]) -> Result<(u32, u64), Malformed> {
-    if head.len() < FRAME_HEAD_BYTES || &head[..4] != FRAME_MAGIC {
+/// Validates a frame header and returns the length of its records and its sequence number.
+pub(crate) fn decode_frame_header(header: &[u8]) -> Result<(u32, u64), Malformed> {
+    if header.len() < FRAME_HEADER_BYTES || &header[..4] != FRAME_MAGIC {
         return Err(Malformed("frame magic"));
     }
-    if crc32c::crc32c(&head[..16]) != u32_at(head, 16) {
-        return Err(Malformed("frame head checksum"));
+    if crc32c::crc32c(&header[..16]) != u32_at(header, 16) {
+        return Err(Malformed("frame header checksum"));
     }
-    Ok((u32_at(head, 4), u64_at(head, 8)))
+    Ok((u32_at(header, 4), u64_at(header, 8)))
 }
 
-/// Where a frame magic lies in `bytes`, at or after `from`.
+/// Offset of the first frame magic at or after `from`.
 pub(crate) fn find_frame_magic(bytes: &[u8], from: usize) -> Option<usize> {
     bytes
         .get(from..)?
@@ -148,11 +161,11 @@ pub(crate) fn find_frame_magic(bytes: &[u8], from: usize) -> Option<usize> {
 
 fn record(out: &mut Vec<u8>, kind: u8, group: GroupId, fields: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
-    out.extend_from_slice(&[0; RECORD_HEAD_BYTES]);
+    out.extend_from_slice(&[0; RECORD_HEADER_BYTES]);
     out.push(kind);
     codec::put_u64(out, group.0);
     fields(out);
-    let body = start + RECORD_HEAD_BYTES;
+    let body = start + RECORD_HEADER_BYTES;
     let bytes = u32::try_from(out.len() - body).expect("limits keep every record far below 4 GiB");
     let crc = crc32c::crc32c(&out[body..]);
     out[start..start + 4].copy_from_slice(&bytes.to_le_bytes());
@@ -178,7 +191,7 @@ pub(crate) fn put_entry(
 }
 
 pub(crate) fn put_vote(out: &mut Vec<u8>, group: GroupId, vote: &Vote) {
-    record(out, VOTE, group, |out| wire::put_vote(out, vote));
+    record(out, VOTE, group, |out| codec::put_vote(out, vote));
 }
 
 pub(crate) fn put_truncate(out: &mut Vec<u8>, group: GroupId, from: u64) {
@@ -203,7 +216,7 @@ pub(crate) fn put_state(out: &mut Vec<u8>, group: GroupId, state: &StateRecord) 
         let flags = flag(state.vote.is_some(), 1) | flag(state.purged.is_some(), 2);
         out.push(flags | flag(state.committed.is_some(), 4));
         if let Some(vote) = &state.vote {
-            wire::put_vote(out, vote);
+            codec::put_vote(out, vote);
         }
         for position in [&state.purged, &state.committed].into_iter().flatten() {
             codec::put_position(out, position);
@@ -211,44 +224,41 @@ pub(crate) fn put_state(out: &mut Vec<u8>, group: GroupId, state: &StateRecord) 
     });
 }
 
-/// Takes one record off the front of `rest`.
+/// Decodes one record and removes it from the front of `rest`.
 pub(crate) fn decode(rest: &mut Bytes) -> Result<Record, Malformed> {
-    if rest.len() < RECORD_HEAD_BYTES {
-        return Err(Malformed("record head"));
+    if rest.len() < RECORD_HEADER_BYTES {
+        return Err(Malformed("record header"));
     }
-    let (mut bytes, mut crc) = (u32_at(rest, 0) as usize, u32_at(rest, 4));
-    // Planted: a record that ends early is whole, and what its checksum says does not count.
-    if is_active(Mutant::TornTailTrusted) && rest.len() - RECORD_HEAD_BYTES < bytes {
-        bytes = rest.len() - RECORD_HEAD_BYTES;
-        crc = crc32c::crc32c(&rest[RECORD_HEAD_BYTES..]);
-    }
-    if rest.len() - RECORD_HEAD_BYTES < bytes {
+    let (bytes, crc) = (u32_at(rest, 0) as usize, u32_at(rest, 4));
+    let after_header = &rest[RECORD_HEADER_BYTES..];
+    let (bytes, crc) = mutant!(TornTailTrusted => trust_short_body(after_header, bytes, crc), else (bytes, crc));
+    if after_header.len() < bytes {
         return Err(Malformed("record length"));
     }
-    let body = rest.slice(RECORD_HEAD_BYTES..RECORD_HEAD_BYTES + bytes);
+    let body = rest.slice(RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + bytes);
     if crc32c::crc32c(&body) != crc {
         return Err(Malformed("record checksum"));
     }
     let record = decode_body(body)?;
-    *rest = rest.slice(RECORD_HEAD_BYTES + bytes..);
+    *rest = rest.slice(RECORD_HEADER_BYTES + bytes..);
     Ok(record)
 }
 
-/// How many bytes the first record takes with its head, by its own word.
-pub(crate) fn reaches(rest: &[u8]) -> Option<usize> {
-    let head = rest.get(..RECORD_HEAD_BYTES)?;
-    Some(RECORD_HEAD_BYTES + u32_at(head, 0) as usize)
+/// The length of the first record, including its header, according to that header.
+pub(crate) fn declared_len(rest: &[u8]) -> Option<usize> {
+    let header = rest.get(..RECORD_HEADER_BYTES)?;
+    Some(RECORD_HEADER_BYTES + u32_at(header, 0) as usize)
 }
 
 pub(crate) fn decode_body(body: Bytes) -> Result<Record, Malformed> {
-    let mut reader = Reader::new(body);
-    let kind = reader.u8("record kind")?;
-    let group = GroupId(reader.u64("record group")?);
+    let mut reader = Reader::new(&body);
+    let kind = reader.u8()?;
+    let group = GroupId(reader.u64()?);
     let record = match kind {
         ENTRY | MOVED => {
-            let position = reader.position("entry position")?;
-            let code = reader.u8("payload kind")?;
-            let payload: Payload = wire::payload_from(code, reader.tail())?;
+            let position = codec::read_position(&mut reader)?;
+            let code = reader.u8()?;
+            let payload: Payload = codec::payload_from(code, body.slice(reader.position()..))?;
             return Ok(Record::Entry {
                 group,
                 entry: Entry { position, payload },
@@ -257,20 +267,20 @@ pub(crate) fn decode_body(body: Bytes) -> Result<Record, Malformed> {
         }
         VOTE => Record::Vote {
             group,
-            vote: wire::read_vote(&mut reader)?,
+            vote: codec::read_vote(&mut reader)?,
         },
         TRUNCATE => Record::Truncate {
             group,
-            from: reader.u64("truncate from")?,
+            from: reader.u64()?,
         },
         PURGE => Record::Purge {
             group,
-            upto: reader.position("purge position")?,
+            upto: codec::read_position(&mut reader)?,
         },
         DESTROYED => Record::Destroyed { group },
         COMMITTED => Record::Committed {
             group,
-            position: reader.position("committed position")?,
+            position: codec::read_position(&mut reader)?,
         },
         STATE => Record::State {
             group,
@@ -278,30 +288,18 @@ pub(crate) fn decode_body(body: Bytes) -> Result<Record, Malformed> {
         },
         _ => return Err(Malformed("record kind")),
     };
-    reader.finish("record")?;
+    codec::finish(reader)?;
     Ok(record)
 }
 
 fn decode_state(reader: &mut Reader) -> Result<StateRecord, Malformed> {
-    let flags = reader.u8("state flags")?;
+    let flags = reader.u8()?;
     if flags > 7 {
         return Err(Malformed("state flags"));
     }
-    let vote = if flags & 1 != 0 {
-        Some(wire::read_vote(reader)?)
-    } else {
-        None
-    };
-    let purged = if flags & 2 != 0 {
-        Some(reader.position("purged position")?)
-    } else {
-        None
-    };
-    let committed = if flags & 4 != 0 {
-        Some(reader.position("committed position")?)
-    } else {
-        None
-    };
+    let vote = (flags & 1 != 0).then(|| codec::read_vote(reader)).transpose()?;
+    let purged = codec::read_position_if(reader, flags & 2 != 0)?;
+    let committed = codec::read_position_if(reader, flags & 4 != 0)?;
     Ok(StateRecord {
         vote,
         purged,
@@ -333,24 +331,24 @@ mod tests {
         assert_eq!(&out[..4], [0x22, 0, 0, 0]);
         assert_eq!(&out[4..8], crc32c::crc32c(&body).to_le_bytes());
         assert_eq!(&out[8..], body);
-        assert_eq!(out.len(), RECORD_HEAD_BYTES + 1 + 8 + 24 + 1);
+        assert_eq!(out.len(), RECORD_HEADER_BYTES + 1 + 8 + 24 + 1);
     }
 
     #[test]
-    fn heads_have_the_documented_bytes() {
-        let head = encode_head(0x0102);
-        assert_eq!(&head[..20], b"TIDELOG1\x02\x01\0\0\0\0\0\0\x01\0\0\0");
-        assert_eq!(decode_head(&head).unwrap(), 0x0102);
+    fn headers_have_the_documented_bytes() {
+        let header = encode_segment_header(0x0102);
+        assert_eq!(&header[..20], b"TIDELOG1\x02\x01\0\0\0\0\0\0\x01\0\0\0");
+        assert_eq!(decode_segment_header(&header).unwrap(), 0x0102);
         let mut frame = Vec::new();
         let start = begin_frame(&mut frame);
         frame.extend_from_slice(b"xyz");
         finish_frame(&mut frame, start, 9);
         assert_eq!(&frame[..16], b"TMFR\x03\0\0\0\x09\0\0\0\0\0\0\0");
-        assert_eq!(decode_frame_head(&frame).unwrap(), (3, 9));
+        assert_eq!(decode_frame_header(&frame).unwrap(), (3, 9));
     }
 
     #[test]
-    fn every_record_comes_back() {
+    fn every_record_round_trips() {
         let vote = Vote {
             term: 7,
             node: NodeId(1),
@@ -398,10 +396,10 @@ mod tests {
     proptest! {
         #[test]
         fn decoders_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _ = decode_frame_head(&bytes);
+            let _ = decode_frame_header(&bytes);
             let mut rest = Bytes::from(bytes.clone());
             let _ = decode(&mut rest);
-            // Past the checksum as well.
+            // Also fuzz the body, bypassing the checksum.
             let _ = decode_body(bytes.into());
         }
     }

@@ -1,22 +1,22 @@
-//! Reading the log at open: what every group holds, and what a crash may have left at the very end.
+//! Crash recovery: replays the segments at open, rebuilds each group's index, and truncates a torn tail.
 //!
-//! A frame is followed by another one only after it was synced. So the only frame that a crash can leave incomplete is the
-//! last frame of the last segment, and it was never acknowledged: it is cut off if it looks like an interrupted write (the
-//! file ends within it, or a disk sector of it was never written and reads as zeros). Everything else that does not check
-//! is damage to data that was acknowledged: open rejects and names the file and the offset (INV-06), because silently
-//! dropping it could make this replica forget a promise to its group.
+//! A frame is written only after the previous one was synced. So a crash can leave only the last frame of the last
+//! segment incomplete, and that frame was never acknowledged. It is truncated if it looks like a torn write: the file
+//! ends inside it, or one of its sectors was never written and reads as zeros. Any other invalid frame is corruption of
+//! acknowledged data. The open then fails with the file and the offset (INV-06), because dropping the frame silently
+//! could lose an acknowledged entry or a vote.
 //!
-//! For the same reason only the last frame can be whole and yet not durable: the process died between its write and its sync, or
-//! the sync failed. The page cache shows it, and a later sync passes over pages that the kernel has given up (how PostgreSQL lost
-//! data until 2018). So it is written again, before anybody counts on it.
+//! For the same reason, only the last frame can be complete but not durable: the process died between its write and its
+//! sync, or the sync failed. The page cache still serves it, and a later sync skips pages whose writeback failed (which
+//! is how PostgreSQL lost data until 2018). So recovery rewrites and syncs that frame before it is used.
 
 use super::disk::LogFile;
 use super::file::FileLogOptions;
-use super::index::{GroupIndex, Place, Slot};
-use super::record::{self, FRAME_HEAD_BYTES, HEAD_BYTES, Record};
+use super::index::{EntryLocation, GroupIndex, Slot};
+use super::record::{self, FRAME_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES};
 use super::segment::{Segment, segment_number};
 use super::{LogError, Vote};
-use crate::transport::wire;
+use crate::codec;
 use crate::types::{Entry, LogPosition, Payload};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
@@ -24,20 +24,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tidemark_base::GroupId;
-use tidemark_runtime::mutants::{Mutant, is_active};
+use tidemark_runtime::mutant;
 use tidemark_runtime::{CoverageMark, mark};
 
-/// The unit in which a disk writes at least.
+/// The smallest unit that a disk writes.
 const SECTOR_BYTES: u64 = 512;
 
-/// What the files say.
+/// The result of recovery.
 pub(super) struct Recovered {
     pub(super) groups: BTreeMap<GroupId, GroupIndex>,
     pub(super) segments: VecDeque<Arc<Segment>>,
     pub(super) next_frame: u64,
 }
 
-/// One group while records are replayed. Entries may have holes until the end: rewritten ones come later than their place.
+/// One group's state during replay. Entries may have gaps until the end, because moved entries appear out of order.
 #[derive(Default)]
 struct Replay {
     vote: Option<Vote>,
@@ -50,7 +50,7 @@ fn io_error(path: &Path, error: std::io::Error) -> LogError {
     LogError::Io(format!("{}: {error}", path.display()))
 }
 
-/// Reads the whole log.
+/// Replays the whole log.
 pub(super) fn recover(dir: &Path, options: &FileLogOptions) -> Result<Recovered, LogError> {
     options.disk.create_dir(dir).map_err(|error| io_error(dir, error))?;
     let mut paths: Vec<(u64, PathBuf)> = options
@@ -63,8 +63,8 @@ pub(super) fn recover(dir: &Path, options: &FileLogOptions) -> Result<Recovered,
     paths.sort();
     if let Some(pair) = paths.windows(2).find(|pair| pair[1].0 != pair[0].0 + 1) {
         let path = pair[1].1.display().to_string();
-        let detail = format!("segment {} is missing before it", pair[0].0 + 1);
-        return Err(LogError::Damaged {
+        let detail = format!("the preceding segment {} is missing", pair[0].0 + 1);
+        return Err(LogError::Corrupt {
             path,
             offset: 0,
             detail,
@@ -81,7 +81,8 @@ pub(super) fn recover(dir: &Path, options: &FileLogOptions) -> Result<Recovered,
         let segment = Arc::new(Segment::new(number, path, file, size));
         let (frames, last_write) = read_segment(&segment, last, &mut next_frame, &mut groups)?;
         if frames == 0 && last {
-            // Its creation was interrupted. It goes, so that the next one begins with every group's state again.
+            // The segment's creation was interrupted. Remove it, so that the next segment starts with every group's
+            // state.
             options
                 .disk
                 .remove(&segment.path)
@@ -89,7 +90,7 @@ pub(super) fn recover(dir: &Path, options: &FileLogOptions) -> Result<Recovered,
             options.disk.sync_dir(dir).map_err(|error| io_error(dir, error))?;
         } else {
             if last {
-                write_again(&segment, last_write)?;
+                rewrite_tail(&segment, last_write)?;
                 options.disk.sync_dir(dir).map_err(|error| io_error(dir, error))?;
             }
             segments.push_back(segment);
@@ -106,7 +107,7 @@ pub(super) fn recover(dir: &Path, options: &FileLogOptions) -> Result<Recovered,
     })
 }
 
-/// Replays one segment and returns the number of its frames, and where its last write began; cuts a torn last frame off.
+/// Replays one segment and truncates a torn last frame. Returns the number of frames and the offset of the last write.
 fn read_segment(
     segment: &Arc<Segment>,
     last: bool,
@@ -114,12 +115,12 @@ fn read_segment(
     groups: &mut BTreeMap<GroupId, Replay>,
 ) -> Result<(u64, u64), LogError> {
     let size = segment.size();
-    match read_head(segment, size)? {
-        Head::Good => {}
-        Head::Torn if last => return Ok((0, 0)),
-        Head::Torn => return Err(segment.damaged(0, "segment head")),
+    match read_header(segment, size)? {
+        Header::Good => {}
+        Header::Torn if last => return Ok((0, 0)),
+        Header::Torn => return Err(segment.corrupt(0, "incomplete segment header")),
     }
-    let mut at = HEAD_BYTES as u64;
+    let mut at = SEGMENT_HEADER_BYTES as u64;
     let mut frames = 0;
     let mut last_write = 0;
     let mut window = Window::new(segment, size);
@@ -131,20 +132,20 @@ fn read_segment(
                     replay(segment, offset, len, record, groups);
                 }
                 *next_frame = Some(sequence + 1);
-                // The first frame was written with the head before it.
+                // The first frame was written together with the segment header.
                 last_write = if frames > 0 { at } else { 0 };
                 frames += 1;
                 at = end;
             }
-            // What cannot be read is not thereby damaged, nor torn.
+            // A read error implies neither corruption nor a torn write.
             Err(Unreadable::Io(error)) => return Err(error),
-            Err(Unreadable::Damaged(detail)) => {
+            Err(Unreadable::Corrupt(detail)) => {
                 if !last || !is_torn(segment, at, size)? {
-                    return Err(segment.damaged(at, detail));
+                    return Err(segment.corrupt(at, detail));
                 }
-                tracing::warn!(path = %segment.path.display(), offset = at, "an interrupted write is cut off");
+                tracing::warn!(path = %segment.path.display(), offset = at, "truncating a torn write at the log's end");
                 mark(CoverageMark::TailTorn);
-                cut(segment, at)?;
+                truncate(segment, at)?;
                 break;
             }
         }
@@ -152,9 +153,9 @@ fn read_segment(
     Ok((frames, last_write))
 }
 
-/// Makes durable what lies there from `from` on; see the module. The bytes stay the same, so that it does no harm if this write is
-/// interrupted.
-fn write_again(segment: &Segment, from: u64) -> Result<(), LogError> {
+/// Rewrites and syncs the segment from offset `from`, in case the page cache holds unsynced data. The bytes are
+/// unchanged, so an interruption is harmless.
+fn rewrite_tail(segment: &Segment, from: u64) -> Result<(), LogError> {
     let mut bytes = vec![0; usize::try_from(segment.size() - from).expect("segments are far below 4 GiB")];
     read_at(segment, &mut bytes, from)?;
     let file: &dyn LogFile = &*segment.file;
@@ -163,24 +164,24 @@ fn write_again(segment: &Segment, from: u64) -> Result<(), LogError> {
         .map_err(|error| io_error(&segment.path, error))
 }
 
-enum Head {
+enum Header {
     Good,
     Torn,
 }
 
-fn read_head(segment: &Segment, size: u64) -> Result<Head, LogError> {
-    if size < HEAD_BYTES as u64 {
-        return Ok(Head::Torn);
+fn read_header(segment: &Segment, size: u64) -> Result<Header, LogError> {
+    if size < SEGMENT_HEADER_BYTES as u64 {
+        return Ok(Header::Torn);
     }
-    let mut head = [0; HEAD_BYTES];
-    read_at(segment, &mut head, 0)?;
-    if head.iter().all(|byte| *byte == 0) {
-        return Ok(Head::Torn);
+    let mut header = [0; SEGMENT_HEADER_BYTES];
+    read_at(segment, &mut header, 0)?;
+    if header.iter().all(|byte| *byte == 0) {
+        return Ok(Header::Torn);
     }
-    match record::decode_head(&head) {
-        Ok(number) if number == segment.number => Ok(Head::Good),
-        Ok(number) => Err(segment.damaged(0, format!("the head says segment {number}"))),
-        Err(error) => Err(segment.damaged(0, error.to_string())),
+    match record::decode_segment_header(&header) {
+        Ok(number) if number == segment.number => Ok(Header::Good),
+        Ok(number) => Err(segment.corrupt(0, format!("the header names segment {number}"))),
+        Err(error) => Err(segment.corrupt(0, error.to_string())),
     }
 }
 
@@ -191,7 +192,7 @@ fn read_at(segment: &Segment, bytes: &mut [u8], at: u64) -> Result<(), LogError>
         .map_err(|error| io_error(&segment.path, error))
 }
 
-fn cut(segment: &Segment, at: u64) -> Result<(), LogError> {
+fn truncate(segment: &Segment, at: u64) -> Result<(), LogError> {
     let file: &dyn LogFile = &*segment.file;
     file.set_len(at)
         .and_then(|()| file.sync_data())
@@ -200,10 +201,10 @@ fn cut(segment: &Segment, at: u64) -> Result<(), LogError> {
     Ok(())
 }
 
-/// A frame's sequence, its records with their offsets and lengths, and where it ends.
+/// A frame's sequence number, its records with their offsets and lengths, and its end offset.
 type Frame = (u64, Vec<(u64, u32, Record)>, u64);
 
-/// A part of a segment in memory: small frames are many, and a read of the file for each costs more than all else.
+/// A read-ahead buffer over a segment. Most frames are small, and one read per frame would dominate recovery time.
 struct Window<'a> {
     segment: &'a Segment,
     size: u64,
@@ -211,7 +212,7 @@ struct Window<'a> {
     bytes: Bytes,
 }
 
-/// What is read at once, unless a frame is larger.
+/// Size of one read, unless a frame is larger.
 const WINDOW_BYTES: u64 = 1 << 20;
 
 impl<'a> Window<'a> {
@@ -224,7 +225,7 @@ impl<'a> Window<'a> {
         }
     }
 
-    /// The bytes of the file from `at` on, which the caller knows to be there.
+    /// Returns `len` bytes at offset `at`. The caller has checked that they are within the file.
     fn get(&mut self, at: u64, len: u64) -> Result<Bytes, LogError> {
         let held = self.start..self.start + self.bytes.len() as u64;
         if at < held.start || at + len > held.end {
@@ -238,17 +239,17 @@ impl<'a> Window<'a> {
     }
 }
 
-/// Why a frame was not read.
+/// Why a frame could not be read.
 enum Unreadable {
-    /// The disk did not give it.
+    /// The read failed.
     Io(LogError),
-    /// What is wrong with its bytes.
-    Damaged(String),
+    /// The bytes are invalid.
+    Corrupt(String),
 }
 
 impl From<String> for Unreadable {
     fn from(detail: String) -> Unreadable {
-        Unreadable::Damaged(detail)
+        Unreadable::Corrupt(detail)
     }
 }
 
@@ -258,24 +259,20 @@ impl From<LogError> for Unreadable {
     }
 }
 
-/// Reads the frame at `at` completely before anything of it is replayed.
+/// Reads and validates the whole frame at `at`, before any of it is replayed.
 fn read_frame(window: &mut Window<'_>, at: u64, expected: Option<u64>) -> Result<Frame, Unreadable> {
     let size = window.size;
-    if size - at < FRAME_HEAD_BYTES as u64 {
-        return Err("the file ends within a frame head".to_string().into());
+    if size - at < FRAME_HEADER_BYTES as u64 {
+        return Err("the file ends within a frame header".to_string().into());
     }
-    let head = window.get(at, FRAME_HEAD_BYTES as u64)?;
-    let (bytes, sequence) = record::decode_frame_head(&head).map_err(|error| error.to_string())?;
+    let header = window.get(at, FRAME_HEADER_BYTES as u64)?;
+    let (bytes, sequence) = record::decode_frame_header(&header).map_err(|error| error.to_string())?;
     if expected.is_some_and(|expected| expected != sequence) {
-        return Err(format!("frame {sequence} where frame {} should be", expected.unwrap_or(0)).into());
+        return Err(format!("found frame {sequence}, expected frame {}", expected.unwrap_or(0)).into());
     }
-    let start = at + FRAME_HEAD_BYTES as u64;
-    // Planted: what is there of the frame is taken for all of it.
-    let bytes = match is_active(Mutant::TornTailTrusted) {
-        true => u64::from(bytes).min(size - start) as u32,
-        false => bytes,
-    };
-    // Checked before anything is allocated.
+    let start = at + FRAME_HEADER_BYTES as u64;
+    let bytes = mutant!(TornTailTrusted => u64::from(bytes).min(size - start) as u32, else bytes);
+    // Check the length before allocating.
     if u64::from(bytes) > size - start {
         return Err("the file ends within a frame".to_string().into());
     }
@@ -291,83 +288,86 @@ fn read_frame(window: &mut Window<'_>, at: u64, expected: Option<u64>) -> Result
     Ok((sequence, records, end))
 }
 
-/// Decides whether the frame at `at`, which does not check, is an interrupted last write. See the module.
+/// True if the invalid frame at `at` is a torn last write: no valid frame follows it, and it is either cut short by the
+/// end of the file or has an unwritten sector.
 fn is_torn(segment: &Segment, at: u64, size: u64) -> Result<bool, LogError> {
-    // Segments end soon after `segment_bytes`, so this is bounded.
+    // Bounded, because a segment ends soon after `segment_bytes`.
     let mut tail = vec![0; usize::try_from(size - at).expect("segments are far below 4 GiB")];
     read_at(segment, &mut tail, at)?;
-    let head = record::decode_frame_head(&tail).ok();
-    let (search_from, frame) = match head {
+    let header = record::decode_frame_header(&tail).ok();
+    let (search_from, frame) = match header {
         Some((bytes, _)) => {
-            let end = FRAME_HEAD_BYTES as u64 + u64::from(bytes);
+            let end = FRAME_HEADER_BYTES as u64 + u64::from(bytes);
             if end > tail.len() as u64 {
                 return Ok(true);
             }
             (end as usize, &tail[..end as usize])
         }
-        None => (1, &tail[..head_sectors_end(at).min(tail.len())]),
+        None => (1, &tail[..header_sectors_end(at).min(tail.len())]),
     };
-    // A frame behind this one was written after this one was synced.
+    // A later frame proves that this one was synced.
     let mut from = search_from;
     while let Some(found) = record::find_frame_magic(&tail, from) {
-        if record::decode_frame_head(&tail[found..]).is_ok() {
+        if record::decode_frame_header(&tail[found..]).is_ok() {
             return Ok(false);
         }
         from = found + 1;
     }
-    Ok(frame.len() < FRAME_HEAD_BYTES
+    Ok(frame.len() < FRAME_HEADER_BYTES
         || begins_unwritten(frame, at)
         || has_unwritten_sector(frame, at)
-        || (head.is_some() && ends_unwritten(frame, at)))
+        || (header.is_some() && ends_unwritten(frame, at)))
 }
 
-/// Where the sectors end, counted from `at`, that hold the head of a frame which begins there.
-fn head_sectors_end(at: u64) -> usize {
-    let end = (at + FRAME_HEAD_BYTES as u64).next_multiple_of(SECTOR_BYTES);
+/// Distance from `at` to the end of the sectors that hold the header of a frame starting there.
+fn header_sectors_end(at: u64) -> usize {
+    let end = (at + FRAME_HEADER_BYTES as u64).next_multiple_of(SECTOR_BYTES);
     (end - at) as usize
 }
 
-/// True if the sector in which the frame begins has its old content: zeros where the frame should begin, however few they
-/// are, because a frame begins with letters.
+/// True if the frame's part of its first sector is all zeros. Any number of zeros suffices, because a frame starts with
+/// a nonzero magic.
 fn begins_unwritten(frame: &[u8], at: u64) -> bool {
     let first = (SECTOR_BYTES - at % SECTOR_BYTES).min(frame.len() as u64) as usize;
     frame[..first].iter().all(|byte| *byte == 0)
 }
 
-/// True if the frame's last bytes, too few to be told from a value that ends with zeros, lie in a sector of their own that has its old
-/// content: they are zeros, and nothing before the last record is wrong.
+/// True if the frame ends with a few zeros that are alone in their sector, and all records before the last are valid.
+/// The zeros alone are too few to be told apart from a value that ends in zeros.
 fn ends_unwritten(frame: &[u8], at: u64) -> bool {
     let last = ((at + frame.len() as u64) % SECTOR_BYTES) as usize;
-    if last == 0 || last >= frame.len() - FRAME_HEAD_BYTES || frame[frame.len() - last..].iter().any(|byte| *byte != 0)
+    if last == 0
+        || last >= frame.len() - FRAME_HEADER_BYTES
+        || frame[frame.len() - last..].iter().any(|byte| *byte != 0)
     {
         return false;
     }
-    let mut rest = Bytes::copy_from_slice(&frame[FRAME_HEAD_BYTES..]);
+    let mut rest = Bytes::copy_from_slice(&frame[FRAME_HEADER_BYTES..]);
     while !rest.is_empty() && record::decode(&mut rest).is_ok() {}
     if rest.is_empty() {
         return false;
     }
-    // The last record reaches to the frame's end, unless even its length was to stand in that sector.
-    record::reaches(&rest) == Some(rest.len()) || rest.len() < last + record::RECORD_HEAD_BYTES
+    // The last record must extend to the end of the frame, unless its header was in that sector too.
+    record::declared_len(&rest) == Some(rest.len()) || rest.len() < last + record::RECORD_HEADER_BYTES
 }
 
-/// True if the part of `bytes` (which lie at `at` in the file) in some sector is all zeros.
+/// True if `bytes`, located at file offset `at`, cover at least 16 bytes of some sector and are all zeros there.
 fn has_unwritten_sector(bytes: &[u8], at: u64) -> bool {
     let first = (SECTOR_BYTES - at % SECTOR_BYTES).min(bytes.len() as u64) as usize;
-    let (head, rest) = bytes.split_at(first);
-    let zeros = |piece: &[u8]| piece.len() >= 16 && piece.iter().all(|byte| *byte == 0);
-    zeros(head) || rest.chunks(SECTOR_BYTES as usize).any(zeros)
+    let (header, rest) = bytes.split_at(first);
+    let zeros = |chunk: &[u8]| chunk.len() >= 16 && chunk.iter().all(|byte| *byte == 0);
+    zeros(header) || rest.chunks(SECTOR_BYTES as usize).any(zeros)
 }
 
 fn replay(segment: &Arc<Segment>, offset: u64, len: u32, record: Record, groups: &mut BTreeMap<GroupId, Replay>) {
     match record {
         Record::Entry { group, entry, moved } => {
-            let place = Place {
+            let location = EntryLocation {
                 segment: segment.clone(),
                 offset: offset as u32,
                 len,
             };
-            replay_entry(groups.entry(group).or_default(), &entry, moved, place);
+            replay_entry(groups.entry(group).or_default(), &entry, moved, location);
         }
         Record::Vote { group, vote } => groups.entry(group).or_default().vote = Some(vote),
         Record::Truncate { group, from } => drop(groups.entry(group).or_default().entries.split_off(&from)),
@@ -394,13 +394,14 @@ impl Replay {
     }
 }
 
-fn replay_entry(replay: &mut Replay, entry: &Entry, moved: bool, place: Place) {
+fn replay_entry(replay: &mut Replay, entry: &Entry, moved: bool, location: EntryLocation) {
     let index = entry.position.index;
     if replay.purged.is_some_and(|purged| index <= purged.index) {
         return;
     }
     if !moved {
-        // What stood here or behind was replaced. Nearly always that is nothing, and splitting a map costs more than a look.
+        // An append replaces the entries from its index on. Usually there are none, and checking is cheaper than
+        // splitting the map.
         if replay.entries.last_key_value().is_some_and(|(last, _)| *last >= index) {
             drop(replay.entries.split_off(&index));
         }
@@ -416,17 +417,17 @@ fn replay_entry(replay: &mut Replay, entry: &Entry, moved: bool, place: Place) {
         term: entry.position.term,
         leader: entry.position.leader,
         sequence: 0,
-        kind: wire::payload_code(&entry.payload),
+        kind: codec::payload_code(&entry.payload),
         payload_len: payload_len as u32,
         bytes_through: 0,
-        place: Some(place),
-        // Nothing is cached at open: most of it will never be read again.
+        location: Some(location),
+        // Nothing is cached at open: most entries are never read again.
         cached: matches!(entry.payload, Payload::Blank).then(Bytes::new),
     };
     replay.entries.insert(index, slot);
 }
 
-/// Checks that nothing is missing and makes the index.
+/// Checks that the replayed entries have no gaps and builds the index.
 fn finish(id: GroupId, replay: Replay, dir: &Path) -> Result<GroupIndex, LogError> {
     let mut index = GroupIndex::default();
     index.vote = replay.vote;
@@ -437,18 +438,18 @@ fn finish(id: GroupId, replay: Replay, dir: &Path) -> Result<GroupIndex, LogErro
     for (at, slot) in replay.entries {
         if expected.is_some_and(|expected| expected != at) {
             let detail = format!("{id}: entries {} to {} are missing", expected.unwrap_or(0), at - 1);
-            return Err(LogError::Damaged {
+            return Err(LogError::Corrupt {
                 path: dir.display().to_string(),
                 offset: 0,
                 detail,
             });
         }
         expected = Some(at + 1);
-        let place = slot.place.as_ref().expect("a replayed entry has a place");
-        place.segment.add_live(u64::from(place.len));
+        let location = slot.location.as_ref().expect("a replayed entry has a location");
+        location.segment.add_live(u64::from(location.len));
         index.push_slot(at, slot);
     }
-    // Only a hint; one that the entries do not confirm is worth nothing.
+    // The committed position is only a hint. Discard it unless the entries confirm it.
     index.committed = replay.committed.filter(|position| {
         index.position(position.index) == Some(*position) || index.purged.is_some_and(|p| p.index >= position.index)
     });

@@ -1,4 +1,4 @@
-//! One segment file of the log: its number, its open file, and how much of it is still needed.
+//! One segment file of the log, with its size and live byte count.
 
 use super::LogError;
 use super::disk::LogFile;
@@ -11,14 +11,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tidemark_base::GroupId;
 
-/// Shared by the entries that lie in it; readers keep the file open even after it was removed.
+/// Shared by the entries stored in it. Readers keep the file open even after it is removed.
 pub(crate) struct Segment {
     pub(crate) number: u64,
     pub(crate) path: PathBuf,
     pub(crate) file: Arc<dyn LogFile>,
     /// Bytes written, header included.
     pub(crate) size: AtomicU64,
-    /// Bytes of records of entries that are still in some group's log, as far as that is durable.
+    /// Bytes of entry records that have not been durably removed from their group's log.
     pub(crate) live: AtomicU64,
 }
 
@@ -33,7 +33,7 @@ pub(crate) fn segment_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("log-{number:016x}.seg"))
 }
 
-/// The number in a segment's file name, if it is one.
+/// Parses the number from a segment's file name.
 pub(crate) fn segment_number(path: &Path) -> Option<u64> {
     let hex = path.file_name()?.to_str()?.strip_prefix("log-")?.strip_suffix(".seg")?;
     if hex.len() != 16 {
@@ -70,15 +70,15 @@ impl Segment {
         self.size.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn damaged(&self, offset: u64, detail: impl Into<String>) -> LogError {
-        LogError::Damaged {
+    pub(crate) fn corrupt(&self, offset: u64, detail: impl Into<String>) -> LogError {
+        LogError::Corrupt {
             path: self.path.display().to_string(),
             offset,
             detail: detail.into(),
         }
     }
 
-    /// Reads the record of an entry and checks that it is the one that was asked for.
+    /// Reads an entry's record and verifies its group and position.
     pub(crate) fn read_entry(
         &self,
         offset: u32,
@@ -96,8 +96,8 @@ impl Segment {
             Ok(record::Record::Entry {
                 group: found, entry, ..
             }) if found == group && entry.position == position => Ok(entry),
-            Ok(other) => Err(self.damaged(at, format!("found {other:?} in place of {group} {position}"))),
-            Err(error) => Err(self.damaged(at, error.to_string())),
+            Ok(other) => Err(self.corrupt(at, format!("found {other:?} in place of {group} {position}"))),
+            Err(error) => Err(self.corrupt(at, error.to_string())),
         }
     }
 }

@@ -1,31 +1,32 @@
-//! The one writer, a thread or a task: everything that waits becomes one frame, one write, one sync. Then places are noted, votes
-//! become visible, completions are called in order, and segments that nobody needs are removed.
+//! The log's single writer, which does group commit: all queued operations become one frame, one write and one sync.
 //!
-//! A failed sync, or a failed write that is not "no space", poisons the store (INV-04). "No space" is determinate: the file is
-//! cut back to the end of the last frame and the same frame is tried again until there is room; completions just wait.
-//! Should the store be closed meanwhile, that frame and everything queued behind it fail together.
+//! After the sync it records entry locations, makes votes visible, calls completions in order, and reclaims old
+//! segments. It runs as a thread or as a task.
+//!
+//! A failed sync, or a failed write other than "no space", poisons the store (INV-04). "No space" has a known outcome:
+//! the writer truncates the file to the end of the last frame and retries the same frame until it fits, while
+//! completions wait. If the store is closed meanwhile, that frame and everything queued behind it fail.
 
 use super::file::{GroupLog, Operation, Queue, Queued, Shared, payload_bytes};
-use super::index::{GroupIndex, Place, Released};
+use super::index::{EntryLocation, GroupIndex, Released};
+use super::reclaim::Moving;
 use super::record::{self, StateRecord};
 use super::segment::{Segment, segment_path};
 use super::{LogError, LogState};
-use crate::transport::wire;
-use crate::types::{Entry, LogPosition};
+use crate::codec;
+use crate::types::LogPosition;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::GroupId;
-use tidemark_runtime::mutants::{Mutant, is_active};
+use tidemark_runtime::mutant;
 
-/// Bytes of payload after which a frame is closed; what waits beyond goes into the next one.
+/// Payload bytes at which a frame is closed. Remaining operations go into the next frame.
 const FRAME_BYTES_MAX: usize = 4 << 20;
-/// Bytes of old entries that one frame carries along while an old segment is emptied.
-const MOVE_BYTES_MAX: usize = 256 << 10;
 
-/// An entry whose payload is kept in memory.
+/// An entry whose payload is cached.
 struct Cached {
     group: Arc<GroupLog>,
     index: u64,
@@ -33,43 +34,36 @@ struct Cached {
     bytes: usize,
 }
 
-/// An entry of the oldest segment that must be rewritten before the segment can go.
-struct Moving {
-    group: Arc<GroupLog>,
-    index: u64,
-    sequence: u64,
+/// The location of an entry's record in the frame buffer.
+pub(super) struct Written {
+    pub(super) group: Arc<GroupLog>,
+    pub(super) index: u64,
+    pub(super) sequence: u64,
+    pub(super) at: usize,
+    pub(super) len: u32,
+    pub(super) moved: bool,
 }
 
-/// Where an entry's record was put within the buffer.
-struct Written {
-    group: Arc<GroupLog>,
-    index: u64,
-    sequence: u64,
-    at: usize,
-    len: u32,
-    moved: bool,
-}
-
-/// Owned by the thread or the task.
+/// The writer's state, owned by its thread or task.
 pub(super) struct Writer {
-    shared: Arc<Shared>,
-    /// Oldest first; the last one is written.
-    segments: VecDeque<Arc<Segment>>,
+    pub(super) shared: Arc<Shared>,
+    /// Oldest first. The last one is the active segment.
+    pub(super) segments: VecDeque<Arc<Segment>>,
     next_frame: u64,
     cache: VecDeque<Cached>,
     cache_bytes: usize,
-    moving: VecDeque<Moving>,
-    /// Moving failed once: the segment stays, and a person was told.
-    moving_disabled: bool,
-    buffer: Vec<u8>,
-    written: Vec<Written>,
+    pub(super) moving: VecDeque<Moving>,
+    /// A move has failed and was logged. No further moves are attempted.
+    pub(super) moving_disabled: bool,
+    pub(super) buffer: Vec<u8>,
+    pub(super) written: Vec<Written>,
 }
 
-/// The thread's main loop; ends when the log is closed and nothing waits.
+/// The writer thread's main loop. It ends when the log is closed and the queue is empty.
 ///
-/// What was queued after an operation that was not written relies on it: an entry on the one before it, a truncation on
-/// the entries that it removes. So the first error, of whatever kind, is the answer to everything after it, and nothing is
-/// written any more; a store that closes on a full disk must not put the second half of its queue behind a hole.
+/// Each operation depends on those queued before it: an entry on its predecessor, a truncation on the entries that it
+/// removes. So the first error of any kind fails all later operations, and nothing more is written. Otherwise a store
+/// that closes on a full disk could write the rest of its queue after a gap.
 pub(super) fn run(mut writer: Writer) {
     let mut healthy = Ok(());
     while let Some(batch) = writer.take() {
@@ -80,20 +74,20 @@ pub(super) fn run(mut writer: Writer) {
     }
 }
 
-/// The same as a task, for processes that must repeat themselves: time passes between a write and its sync as the disk
-/// says ([`super::LogDisk::sync_takes`]), and a crash may come between the two.
+/// The same loop as a task, for deterministic simulation. The disk sets the delay between a write and its sync
+/// ([`super::LogDisk::sync_latency`]), and a crash may occur between the two.
 pub(super) async fn run_as_task(mut writer: Writer) {
     let mut healthy = Ok(());
     loop {
-        let taken = {
+        let polled = {
             let shared = writer.shared.clone();
             let mut queue = shared.queue.lock();
-            writer.take_from(&mut queue)
+            writer.poll(&mut queue)
         };
-        let batch = match taken {
-            Taken::Batch(batch) => batch,
-            Taken::Closed => return,
-            Taken::Nothing => {
+        let batch = match polled {
+            Polled::Batch(batch) => batch,
+            Polled::Closed => return,
+            Polled::Nothing => {
                 writer.shared.wake_task.notified().await;
                 continue;
             }
@@ -110,24 +104,24 @@ pub(super) async fn run_as_task(mut writer: Writer) {
     }
 }
 
-/// What there is to do.
-enum Taken {
-    /// Operations; none means: only old entries are to be moved.
+/// The result of polling the queue.
+enum Polled {
+    /// Operations to write. An empty batch only moves old entries.
     Batch(Vec<Queued>),
     Nothing,
     Closed,
 }
 
-/// The bytes in the buffer on their way to the disk.
+/// Describes the frame in the buffer.
 struct Frame {
-    /// They begin a new segment.
+    /// The frame starts a new segment.
     roll: bool,
     number: u64,
-    /// Where they go, once that is open.
+    /// The target segment, once it is open.
     segment: Option<Arc<Segment>>,
 }
 
-/// What came of trying to put a frame.
+/// The result of an attempt to write a frame.
 enum Put {
     Written(Arc<Segment>),
     NoSpace,
@@ -154,42 +148,42 @@ impl Writer {
         }
     }
 
-    /// Waits for work; none when the log is closed and nothing waits.
+    /// Waits for the next batch. Returns `None` when the log is closed and the queue is empty.
     fn take(&mut self) -> Option<Vec<Queued>> {
         let shared = self.shared.clone();
         let mut queue = shared.queue.lock();
         loop {
-            match self.take_from(&mut queue) {
-                Taken::Batch(batch) => return Some(batch),
-                Taken::Closed => return None,
-                Taken::Nothing => shared.wake.wait(&mut queue),
+            match self.poll(&mut queue) {
+                Polled::Batch(batch) => return Some(batch),
+                Polled::Closed => return None,
+                Polled::Nothing => shared.wake.wait(&mut queue),
             }
         }
     }
 
-    fn take_from(&mut self, queue: &mut Queue) -> Taken {
-        if queue.waiting.is_empty() {
+    fn poll(&mut self, queue: &mut Queue) -> Polled {
+        if queue.pending.is_empty() {
             if queue.closed {
-                return Taken::Closed;
+                return Polled::Closed;
             }
             if !self.moving.is_empty() && self.shared.poisoned.lock().is_none() {
-                return Taken::Batch(Vec::new());
+                return Polled::Batch(Vec::new());
             }
             queue.idle = true;
-            return Taken::Nothing;
+            return Polled::Nothing;
         }
         queue.idle = false;
         let mut batch = Vec::new();
         let mut bytes = 0;
         while bytes < FRAME_BYTES_MAX
-            && let Some(queued) = queue.waiting.pop_front()
+            && let Some(queued) = queue.pending.pop_front()
         {
             if let Operation::Append { entries } = &queued.operation {
                 bytes += entries.iter().map(|(entry, _)| entry.payload.len()).sum::<usize>();
             }
             batch.push(queued);
         }
-        Taken::Batch(batch)
+        Polled::Batch(batch)
     }
 
     fn write(&mut self, batch: &[Queued]) -> Result<(), LogError> {
@@ -200,7 +194,7 @@ impl Writer {
                 Put::NoSpace => self.wait_for_space()?,
             }
         };
-        self.settle(&frame, &segment)
+        self.commit_frame(&frame, &segment)
     }
 
     async fn write_as_task(&mut self, mut frame: Frame) -> Result<(), LogError> {
@@ -210,11 +204,11 @@ impl Writer {
                 Put::NoSpace => self.sleep_for_space().await?,
             }
         };
-        tokio::time::sleep(self.shared.options.disk.sync_takes()).await;
-        self.settle(&frame, &segment)
+        tokio::time::sleep(self.shared.options.disk.sync_latency()).await;
+        self.commit_frame(&frame, &segment)
     }
 
-    /// The batch is durable, or it and what follows never will be.
+    /// Completes the batch if it is durable, and fails it otherwise.
     fn end(&mut self, batch: Vec<Queued>, healthy: &Result<(), LogError>) {
         match healthy {
             Ok(()) => self.finish(batch),
@@ -222,7 +216,7 @@ impl Writer {
         }
     }
 
-    // ---------------------------------------------------------------------------------------------- encoding
+    // Frame encoding.
 
     fn encode(&mut self, batch: &[Queued]) -> Frame {
         self.buffer.clear();
@@ -236,7 +230,7 @@ impl Writer {
             .back()
             .map_or(1, |current| current.number + u64::from(roll));
         if roll {
-            self.buffer.extend_from_slice(&record::encode_head(number));
+            self.buffer.extend_from_slice(&record::encode_segment_header(number));
         }
         let start = record::begin_frame(&mut self.buffer);
         if roll {
@@ -256,8 +250,8 @@ impl Writer {
         }
     }
 
-    /// The frame is written: makes it durable and notes where its entries lie.
-    fn settle(&mut self, frame: &Frame, segment: &Arc<Segment>) -> Result<(), LogError> {
+    /// Syncs the written frame and records the locations of its entries.
+    fn commit_frame(&mut self, frame: &Frame, segment: &Arc<Segment>) -> Result<(), LogError> {
         self.sync(segment, frame.roll)?;
         self.next_frame += 1;
         let offset = segment.size();
@@ -268,11 +262,11 @@ impl Writer {
             self.segments.push_back(segment.clone());
             self.shared.segments.fetch_add(1, Ordering::Relaxed);
         }
-        self.note_places(segment, offset);
+        self.record_locations(segment, offset);
         Ok(())
     }
 
-    /// Every group's vote and marks, so that older segments are not needed for them.
+    /// Writes every group's state record, so that its vote and positions do not depend on older segments.
     fn put_states(&mut self) {
         let groups: Vec<Arc<GroupLog>> = self.shared.groups.read().values().cloned().collect();
         for group in groups {
@@ -296,7 +290,7 @@ impl Writer {
             Operation::Append { entries } => {
                 for (entry, sequence) in entries {
                     let at = out.len();
-                    let kind = wire::payload_code(&entry.payload);
+                    let kind = codec::payload_code(&entry.payload);
                     let payload = payload_bytes(entry);
                     let len = record::put_entry(out, group, &entry.position, kind, payload, false);
                     self.written.push(Written {
@@ -316,7 +310,7 @@ impl Writer {
         }
     }
 
-    /// Committed positions ride along with the writes of their groups; they never cause a write.
+    /// Committed positions are piggybacked on their group's writes. They never cause a write themselves.
     fn put_committed(&mut self, batch: &[Queued]) {
         let mut last_sequence: BTreeMap<GroupId, (&Arc<GroupLog>, u64)> = BTreeMap::new();
         for queued in batch {
@@ -330,8 +324,8 @@ impl Writer {
             if !index.committed_dirty {
                 continue;
             }
-            // The index runs ahead of the disk. A committed position whose entry is not on disk before it could, after a
-            // crash, point at an entry that the pending writes were about to replace.
+            // The index runs ahead of the disk. If a committed position were written before its entry, it could point,
+            // after a crash, at an entry that the pending writes were about to replace.
             if let Some(position) = index.committed
                 && is_written(&index, &position, sequence)
             {
@@ -341,41 +335,9 @@ impl Writer {
         }
     }
 
-    fn put_moved(&mut self) {
-        let mut bytes = 0;
-        while bytes < MOVE_BYTES_MAX
-            && let Some(moving) = self.moving.pop_front()
-        {
-            let entry = match read_for_move(&moving) {
-                Ok(Some(entry)) => entry,
-                Ok(None) => continue,
-                Err(error) => {
-                    tracing::error!(%error, "an old log segment cannot be rewritten; it stays");
-                    self.moving.clear();
-                    self.moving_disabled = true;
-                    return;
-                }
-            };
-            let at = self.buffer.len();
-            let kind = wire::payload_code(&entry.payload);
-            let payload = payload_bytes(&entry);
-            let len = record::put_entry(&mut self.buffer, moving.group.id, &entry.position, kind, payload, true);
-            bytes += len as usize;
-            let Moving { group, index, sequence } = moving;
-            self.written.push(Written {
-                group,
-                index,
-                sequence,
-                at,
-                len,
-                moved: true,
-            });
-        }
-    }
+    // Disk I/O.
 
-    // --------------------------------------------------------------------------------------------------- disk
-
-    /// Writes the buffer at the end of its segment, which is made first if it is a new one.
+    /// Appends the buffer to the frame's segment, creating the file first if necessary.
     fn put(&self, frame: &mut Frame) -> Result<Put, LogError> {
         let segment = match &frame.segment {
             Some(segment) => segment.clone(),
@@ -396,9 +358,9 @@ impl Writer {
         match segment.file.write_all_at(&self.buffer, offset) {
             Ok(()) => {}
             Err(error) if is_no_space(&error) => {
-                // What was written of the frame is known to be no part of the log: cut it off, then wait.
+                // The partial frame is not part of the log: truncate it, then wait for space.
                 if let Err(error) = segment.file.set_len(offset) {
-                    let text = format!("cutting {} back to {offset}: {error}", segment.path.display());
+                    let text = format!("truncating {} to {offset}: {error}", segment.path.display());
                     return Err(self.shared.poison(text));
                 }
                 return Ok(Put::NoSpace);
@@ -409,20 +371,23 @@ impl Writer {
             }
         }
         if self.shared.stalled.swap(false, Ordering::AcqRel) {
-            tracing::warn!(dir = %self.shared.dir.display(), "the log has space again; writes go on");
+            tracing::warn!(dir = %self.shared.dir.display(), "disk space is available; log writes resumed");
         }
         Ok(Put::Written(segment))
     }
 
-    fn note_stall(&self) -> Duration {
+    fn mark_stalled(&self) -> Duration {
         if !self.shared.stalled.swap(true, Ordering::AcqRel) {
-            tracing::error!(dir = %self.shared.dir.display(), "no space for the log: writes wait until there is some");
+            tracing::error!(
+                dir = %self.shared.dir.display(),
+                "no space for the log: writes are stalled until disk space is available"
+            );
         }
         Duration::from_millis(self.shared.options.no_space_retry_ms)
     }
 
     fn wait_for_space(&self) -> Result<(), LogError> {
-        let pause = self.note_stall();
+        let pause = self.mark_stalled();
         let mut queue = self.shared.queue.lock();
         if queue.closed {
             return Err(LogError::Closed);
@@ -432,7 +397,7 @@ impl Writer {
     }
 
     async fn sleep_for_space(&self) -> Result<(), LogError> {
-        let pause = self.note_stall();
+        let pause = self.mark_stalled();
         if self.shared.queue.lock().closed {
             return Err(LogError::Closed);
         }
@@ -440,24 +405,14 @@ impl Writer {
         Ok(())
     }
 
-    /// INV-01, INV-04: durable, or poisoned for ever. The kernel may drop dirty pages on a failed sync and report the next
-    /// one as a success, so a second try proves nothing.
+    /// INV-01, INV-04: the frame becomes durable, or the store is poisoned. After a failed sync the kernel may drop the
+    /// dirty pages and report success for the next one, so a retry proves nothing.
     fn sync(&self, segment: &Segment, new: bool) -> Result<(), LogError> {
-        // Planted: what was written counts as durable.
-        let entries = self.written.iter().any(|written| !written.moved);
-        if is_active(if entries {
-            Mutant::LogNotSynced
-        } else {
-            Mutant::VoteNotSynced
-        }) {
-            return Ok(());
-        }
+        mutant!(LogNotSynced => if self.written.iter().any(|entry| !entry.moved) { return Ok(()) });
+        mutant!(VoteNotSynced => if self.written.iter().all(|entry| entry.moved) { return Ok(()) });
         self.shared.syncs.fetch_add(1, Ordering::Relaxed);
-        let mut synced = segment.file.sync_data();
-        // Planted: the second try is believed.
-        if synced.is_err() && is_active(Mutant::FailedSyncTrusted) {
-            synced = segment.file.sync_data();
-        }
+        let synced = segment.file.sync_data();
+        let synced = mutant!(FailedSyncTrusted => synced.or_else(|_| segment.file.sync_data()), else synced);
         synced.map_err(|error| {
             self.shared
                 .poison(format!("syncing {}: {error}", segment.path.display()))
@@ -471,12 +426,12 @@ impl Writer {
         Ok(())
     }
 
-    // -------------------------------------------------------------------------------------------------- after
+    // Bookkeeping after the sync.
 
-    fn note_places(&mut self, segment: &Arc<Segment>, offset: u64) {
+    fn record_locations(&mut self, segment: &Arc<Segment>, offset: u64) {
         for written in self.written.drain(..) {
             let at = u32::try_from(offset + written.at as u64).expect("segments are far below 4 GiB");
-            let place = Place {
+            let location = EntryLocation {
                 segment: segment.clone(),
                 offset: at,
                 len: written.len,
@@ -486,10 +441,10 @@ impl Writer {
                 .slot_mut(written.index)
                 .filter(|slot| slot.sequence == written.sequence)
             else {
-                // Purged or replaced meanwhile: its bytes are dead from the start.
+                // The entry was purged or replaced meanwhile, so its record is already garbage.
                 continue;
             };
-            let old = slot.place.replace(place);
+            let old = slot.location.replace(location);
             segment.add_live(u64::from(written.len));
             if let Some(old) = old {
                 old.segment.release(u64::from(old.len));
@@ -511,7 +466,7 @@ impl Writer {
         }
     }
 
-    /// The batch is durable: tell everyone, in order.
+    /// Calls the completions of a durable batch in order, then evicts from the cache and reclaims segments.
     fn finish(&mut self, batch: Vec<Queued>) {
         for queued in batch {
             match queued.operation {
@@ -520,7 +475,7 @@ impl Writer {
                 Operation::Truncate { released, .. } | Operation::Purge { released, .. } => release(released),
                 Operation::Destroy { released } => {
                     release(released);
-                    self.forget(&queued.group);
+                    self.remove_group(&queued.group);
                 }
             }
             if let Some(done) = queued.done {
@@ -532,7 +487,7 @@ impl Writer {
         self.plan_move();
     }
 
-    fn forget(&self, group: &Arc<GroupLog>) {
+    fn remove_group(&self, group: &Arc<GroupLog>) {
         let mut groups = self.shared.groups.write();
         if group.index.lock().state() == LogState::default() {
             groups.remove(&group.id);
@@ -552,99 +507,20 @@ impl Writer {
             }
         }
     }
-
-    /// Removes segments from the oldest on: a later one never depends on them, because its first frame has every group's
-    /// state and the entries that are still needed lie elsewhere.
-    fn remove_dead(&mut self) {
-        let mut removed = false;
-        while self.segments.len() > 1 && self.segments[0].live() == 0 {
-            let oldest = &self.segments[0];
-            if let Err(error) = self.shared.options.disk.remove(&oldest.path) {
-                tracing::warn!(path = %oldest.path.display(), %error, "old log segment not removed; tried again later");
-                break;
-            }
-            self.shared.bytes_on_disk.fetch_sub(oldest.size(), Ordering::Relaxed);
-            self.shared.segments.fetch_sub(1, Ordering::Relaxed);
-            self.segments.pop_front();
-            removed = true;
-        }
-        // If the removal is forgotten in a crash, the segment is read once more and removed again.
-        if removed && let Err(error) = self.shared.options.disk.sync_dir(&self.shared.dir) {
-            tracing::warn!(%error, "removal of log segments not synced");
-        }
-    }
-
-    /// Decides to empty the oldest segment when a few needed entries (of a group that lags or rests) keep many dead bytes.
-    fn plan_move(&mut self) {
-        if !self.moving.is_empty() || self.moving_disabled || self.segments.len() < 3 {
-            return;
-        }
-        let sealed = self.segments.iter().take(self.segments.len() - 1);
-        let (size, live) = sealed.fold((0, 0), |(size, live), segment| {
-            (size + segment.size(), live + segment.live())
-        });
-        if size <= self.shared.options.rewrite_above_bytes || live > size / 2 {
-            return;
-        }
-        let oldest = self.segments[0].clone();
-        for group in self.shared.groups.read().values() {
-            let index = group.index.lock();
-            for (at, slot) in index.slots() {
-                if slot
-                    .place
-                    .as_ref()
-                    .is_some_and(|place| Arc::ptr_eq(&place.segment, &oldest))
-                {
-                    self.moving.push_back(Moving {
-                        group: group.clone(),
-                        index: at,
-                        sequence: slot.sequence,
-                    });
-                }
-            }
-        }
-    }
 }
 
 fn release(released: Released) {
-    for place in released {
-        place.segment.release(u64::from(place.len));
+    for location in released {
+        location.segment.release(u64::from(location.len));
     }
 }
 
-/// True if the entry at that position is on disk, or in the frame being written (up to `sequence`).
+/// True if the entry at `position` is on disk, or in the frame being written (up to `sequence`).
 fn is_written(index: &GroupIndex, position: &LogPosition, sequence: u64) -> bool {
     index.position(position.index) == Some(*position)
         && index
             .slot(position.index)
-            .is_some_and(|slot| slot.place.is_some() || slot.sequence <= sequence)
-}
-
-/// The entry to move, or none if it is not needed any more.
-fn read_for_move(moving: &Moving) -> Result<Option<Entry>, LogError> {
-    let (place, position, cached) = {
-        let index = moving.group.index.lock();
-        let Some(slot) = index.slot(moving.index).filter(|slot| slot.sequence == moving.sequence) else {
-            return Ok(None);
-        };
-        let position = LogPosition {
-            term: slot.term,
-            leader: slot.leader,
-            index: moving.index,
-        };
-        let Some(place) = slot.place.clone() else {
-            return Ok(None);
-        };
-        (place, position, slot.cached.clone().map(|bytes| (slot.kind, bytes)))
-    };
-    if let Some((kind, bytes)) = cached {
-        let payload = wire::payload_from(kind, bytes).expect("it came from a payload");
-        return Ok(Some(Entry { position, payload }));
-    }
-    place
-        .segment
-        .read_entry(place.offset, place.len, moving.group.id, position)
-        .map(Some)
+            .is_some_and(|slot| slot.location.is_some() || slot.sequence <= sequence)
 }
 
 fn is_no_space(error: &io::Error) -> bool {

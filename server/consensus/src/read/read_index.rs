@@ -1,8 +1,8 @@
-//! Read barriers that share confirmation rounds.
+//! ReadIndex batching: concurrent linearizable reads share one leadership confirmation round.
 //!
-//! A linearizable read needs a proof, made after the read arrived, that this node still leads, and everything that was
-//! answered before must be applied here. One such round serves all readers that arrived before it began; those who arrive during
-//! a round wait for the next one. So there is at most one round in flight per group, however many readers there are.
+//! A linearizable read needs proof, obtained after the read arrived, that this node is still the leader and has applied
+//! every acknowledged write. One round serves all readers that arrived before it began. Readers that arrive during a
+//! round wait for the next one, so each group has at most one round in flight.
 
 use crate::error::ReadError;
 use futures::future::BoxFuture;
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// Makes one confirmation round.
+/// Runs one confirmation round.
 pub(crate) type Round = Arc<dyn Fn() -> BoxFuture<'static, Result<(), ReadError>> + Send + Sync>;
 
 #[derive(Default)]
@@ -19,15 +19,15 @@ struct Waiting {
     readers: Vec<oneshot::Sender<Result<(), ReadError>>>,
 }
 
-/// The readers of one group.
-pub(crate) struct Barrier {
+/// The readers of one group that are waiting for a round.
+pub(crate) struct ReadIndexQueue {
     waiting: Arc<Mutex<Waiting>>,
     readers_max: usize,
 }
 
-impl Barrier {
-    pub(crate) fn new(readers_max: usize) -> Barrier {
-        Barrier {
+impl ReadIndexQueue {
+    pub(crate) fn new(readers_max: usize) -> ReadIndexQueue {
+        ReadIndexQueue {
             waiting: Arc::default(),
             readers_max,
         }
@@ -40,19 +40,21 @@ impl Barrier {
             let mut waiting = self.waiting.lock();
             if waiting.readers.len() >= self.readers_max {
                 return Err(ReadError::Unavailable(
-                    "too many readers wait for a barrier".to_string(),
+                    "too many reads are waiting for leader confirmation".to_string(),
                 ));
             }
             waiting.readers.push(sender);
             !std::mem::replace(&mut waiting.running, true)
         };
         if start {
-            // In a task of its own: a reader that gives up must not take the others' round with it.
+            // A separate task, so that a cancelled reader does not cancel the round for the others.
             tokio::spawn(run(self.waiting.clone(), round));
         }
-        receiver
-            .await
-            .unwrap_or_else(|_| Err(ReadError::Unavailable("the round was abandoned".to_string())))
+        receiver.await.unwrap_or_else(|_| {
+            Err(ReadError::Unavailable(
+                "the confirmation round was cancelled".to_string(),
+            ))
+        })
     }
 }
 
@@ -94,17 +96,17 @@ mod tests {
                 })
             })
         };
-        let barrier = Arc::new(Barrier::new(1000));
-        let wait = |barrier: &Arc<Barrier>| {
-            let (barrier, round) = (barrier.clone(), round.clone());
-            tokio::spawn(async move { barrier.wait(round).await })
+        let queue = Arc::new(ReadIndexQueue::new(1000));
+        let wait = |queue: &Arc<ReadIndexQueue>| {
+            let (queue, round) = (queue.clone(), round.clone());
+            tokio::spawn(async move { queue.wait(round).await })
         };
-        let first = wait(&barrier);
+        let first = wait(&queue);
         while rounds.load(Ordering::SeqCst) == 0 {
             tokio::task::yield_now().await;
         }
-        let later: Vec<_> = (0..100).map(|_| wait(&barrier)).collect();
-        while barrier.waiting.lock().readers.len() < 100 {
+        let later: Vec<_> = (0..100).map(|_| wait(&queue)).collect();
+        while queue.waiting.lock().readers.len() < 100 {
             tokio::task::yield_now().await;
         }
         gate.add_permits(1);
@@ -118,8 +120,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_full_queue_rejects() {
-        let barrier = Barrier::new(0);
+        let queue = ReadIndexQueue::new(0);
         let round: Round = Arc::new(|| Box::pin(async { Ok(()) }));
-        assert!(matches!(barrier.wait(round).await, Err(ReadError::Unavailable(_))));
+        assert!(matches!(queue.wait(round).await, Err(ReadError::Unavailable(_))));
     }
 }

@@ -1,26 +1,28 @@
-//! Whether leaderships still stand, asked for all groups of a pair of nodes at once.
+//! Confirms leadership by checking a quorum's stored votes, batched across all groups of a pair of nodes.
 //!
-//! A linearizable read must know that nobody else led when it arrived. Raft's usual proof is a round of heartbeats, and each
-//! of them goes through the group's own task on both sides. But a quorum's votes prove the same, and a node has all of them in its log
-//! store: so one small message asks a neighbour about every group with readers, and is answered without waking any group.
+//! A linearizable read needs proof that no other leader existed when it arrived. Raft's usual proof is a round of
+//! heartbeats, each of which passes through the group's task on both sides. A quorum's votes prove the same, and a node
+//! has the votes of all its groups in its log store. So one small message checks every group that has readers, and the
+//! receiver responds without waking any group.
 //!
 //! ```text
-//! group 7 ─┐                                  ┌─ look up each vote in the log store
-//! group 9 ─┼─ Confirm(7 n1 t3, 9 n1 t8) ────► │
-//! group 12 ┘◄───── yes yes no ────────────────┘
-//!   while it is on its way, further questions gather for the next one
+//! group 7 ─┐                                   ┌─ look up each vote in the log store
+//! group 9 ─┼─ VoteCheck(7 n1 t3, 9 n1 t8) ───► │
+//! group 12 ┘◄───── yes yes no ─────────────────┘
+//!   while a request is in flight, new claims are queued for the next one
 //! ```
-//! At first as many neighbours are asked as must say yes, those that were prompt last time; when that does not do, the others too.
 //!
-//! **INV-08** A replica says yes only while its last vote, on disk, is that very leadership's. To lead in a later one a node needs
-//! the votes of a quorum, each on disk before it is given. So if a quorum says yes to a question asked after a read arrived,
-//! nobody else had led, and acknowledged anything, by then. No clock and no lease comes into it.
+//! The leader first contacts only as many voters as it needs, preferring those that responded quickly last time. If
+//! that is not enough, it contacts the others.
 //!
-//! Anything else than enough yeses (a node of a release that does not know the question, one that has not met the leader yet, one
-//! that is away, a change of members under way) proves nothing: then the caller asks the long way, by heartbeats, which also
-//! teaches those who do not know.
+//! **INV-08** A replica confirms a claim only while its last durable vote is for that leader and term. A later leader
+//! needs the votes of a quorum, each durable before it is granted. So if a quorum confirms a claim sent after a read
+//! arrived, no other leader had acknowledged anything by then. This relies on no clock and no lease.
+//!
+//! Too few confirmations prove nothing: a voter may not have heard from the leader yet or may be down, or a membership
+//! change may be in progress. The caller then falls back to heartbeats, which also update the voters.
 
-use crate::codec::{self, Malformed, Reader};
+use crate::codec;
 use crate::log::LogStore;
 use crate::transport::{MessageKind, RaftMessage, Transport};
 use bytes::Bytes;
@@ -28,246 +30,244 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{GroupId, NodeId};
-use tidemark_runtime::mutants::{Mutant, is_active};
+use tidemark_runtime::mutant;
 use tokio::sync::oneshot;
 
-/// `group u64 | term u64 | leader u64`
-const QUESTION_BYTES: usize = 24;
+/// Size of an encoded claim: `group u64 | term u64 | leader u64`.
+const CLAIM_BYTES: usize = 24;
 const YES: u8 = 1;
 const NO: u8 = 0;
 
-/// Does that node still lead that group in that term?
+/// The claim that `leader` still leads `group` in `term`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Question {
+pub(crate) struct LeaderClaim {
     pub(crate) group: GroupId,
     pub(crate) term: u64,
     pub(crate) leader: NodeId,
 }
 
-/// Who must say so.
+/// The voters that must confirm a claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Voters {
-    /// All but the one that asks.
+pub(crate) struct Quorum {
+    /// All voters except the leader itself.
     pub(crate) others: Vec<NodeId>,
-    /// How many of them must say yes.
+    /// How many of them must confirm.
     pub(crate) needed: usize,
 }
 
-/// Asks for all groups of a node.
-pub(crate) struct Confirmer {
+/// Sends the vote checks of all groups of a node.
+pub(crate) struct VoteChecker {
     pub(crate) transport: Arc<dyn Transport>,
-    /// A neighbour that has not answered by then is asked the long way.
+    /// Timeout of one request. The shorter waits are fractions of it.
     pub(crate) timeout: Duration,
-    lines: Mutex<BTreeMap<NodeId, Line>>,
+    queues: Mutex<BTreeMap<NodeId, NodeQueue>>,
 }
 
-/// Questions to one neighbour.
+/// The claims queued for one node.
 #[derive(Default)]
-struct Line {
-    /// A message is on its way; what comes now goes with the next.
+struct NodeQueue {
+    /// A request is in flight. New claims go into the next one.
     busy: bool,
-    /// It has not answered lately: until it is tried again, whoever asks learns at once that it does not.
-    away: bool,
-    /// Its last answer was late, or none: it is asked only when others do not do.
-    doubtful: bool,
-    /// One a group: a newer question takes the place of one that nobody waits for any more.
+    /// The last request failed. During the backoff, claims fail immediately.
+    backing_off: bool,
+    /// The last response was late or missing, so other voters are tried first.
+    is_slow: bool,
+    /// One claim per group. A newer claim replaces one whose caller has stopped waiting.
     waiting: Waiting,
 }
 
-type Waiting = BTreeMap<GroupId, (Question, Arc<Count>)>;
+type Waiting = BTreeMap<GroupId, (LeaderClaim, Arc<Tally>)>;
 
-/// The answers to one question.
-struct Count(Mutex<Counting>);
+/// Counts the responses to one claim.
+struct Tally(Mutex<TallyState>);
 
-struct Counting {
+struct TallyState {
     needed: usize,
     outstanding: usize,
-    /// Told when it is decided.
+    /// Receives the result once it is decided.
     done: Option<oneshot::Sender<bool>>,
-    /// Told when somebody has not said yes: others must be asked.
-    doubt: Option<oneshot::Sender<()>>,
+    /// Signalled at the first rejection or failure, so that the other voters are contacted.
+    escalate: Option<oneshot::Sender<()>>,
 }
 
-impl Count {
-    fn take(&self, yes: bool) {
-        let mut counting = self.0.lock();
-        counting.outstanding -= 1;
-        counting.needed -= usize::from(yes && counting.needed > 0);
-        let stands = counting.needed == 0;
-        if (stands || counting.needed > counting.outstanding)
-            && let Some(done) = counting.done.take()
+impl Tally {
+    fn record(&self, confirmed: bool) {
+        let mut state = self.0.lock();
+        state.outstanding -= 1;
+        state.needed -= usize::from(confirmed && state.needed > 0);
+        let has_quorum = state.needed == 0;
+        if (has_quorum || state.needed > state.outstanding)
+            && let Some(done) = state.done.take()
         {
-            // Who asked may have given up.
-            let _ = done.send(stands);
+            // The caller may have timed out.
+            let _ = done.send(has_quorum);
         }
-        if !yes && let Some(doubt) = counting.doubt.take() {
-            let _ = doubt.send(());
+        if !confirmed && let Some(escalate) = state.escalate.take() {
+            let _ = escalate.send(());
         }
     }
 }
 
-impl Confirmer {
-    pub(crate) fn new(transport: Arc<dyn Transport>, timeout: Duration) -> Confirmer {
-        Confirmer {
+impl VoteChecker {
+    pub(crate) fn new(transport: Arc<dyn Transport>, timeout: Duration) -> VoteChecker {
+        VoteChecker {
             transport,
             timeout,
-            lines: Mutex::default(),
+            queues: Mutex::default(),
         }
     }
 
-    /// True if enough voters say, after this call, that the leadership stands. False proves nothing.
-    pub(crate) async fn stands(self: &Arc<Self>, question: Question, voters: &Voters) -> bool {
-        if voters.needed == 0 {
+    /// True if enough voters confirm the claim after this call began. False proves nothing.
+    pub(crate) async fn check(self: &Arc<Self>, claim: LeaderClaim, quorum: &Quorum) -> bool {
+        if quorum.needed == 0 {
             return true;
         }
-        let (done, mut answer) = oneshot::channel();
-        let (doubt, doubted) = oneshot::channel();
-        let count = Arc::new(Count(Mutex::new(Counting {
-            needed: voters.needed,
-            outstanding: voters.others.len(),
+        let (done, mut result) = oneshot::channel();
+        let (escalate, escalated) = oneshot::channel();
+        let tally = Arc::new(Tally(Mutex::new(TallyState {
+            needed: quorum.needed,
+            outstanding: quorum.others.len(),
             done: Some(done),
-            doubt: Some(doubt),
+            escalate: Some(escalate),
         })));
-        let nodes = self.likeliest_first(&voters.others);
-        let (first, others) = nodes.split_at(voters.needed.min(nodes.len()));
-        first.iter().for_each(|node| self.ask(*node, question, &count));
+        let nodes = self.fastest_first(&quorum.others);
+        let (first, others) = nodes.split_at(quorum.needed.min(nodes.len()));
+        first.iter().for_each(|node| self.enqueue(*node, claim, &tally));
         tokio::select! {
-            stands = &mut answer => return stands.unwrap_or(false),
-            _ = doubted => {}
-            () = tokio::time::sleep(self.prompt()) => {}
+            confirmed = &mut result => return confirmed.unwrap_or(false),
+            _ = escalated => {}
+            () = tokio::time::sleep(self.slow_threshold()) => {}
         }
-        // A late yes of the first still counts.
-        others.iter().for_each(|node| self.ask(*node, question, &count));
-        let decided = tokio::time::timeout(self.timeout / 5, answer).await;
+        // A late confirmation from the first voters still counts.
+        others.iter().for_each(|node| self.enqueue(*node, claim, &tally));
+        let decided = tokio::time::timeout(self.timeout / 5, result).await;
         matches!(decided, Ok(Ok(true)))
     }
 
-    /// A neighbour that needs longer is not asked first.
-    fn prompt(&self) -> Duration {
+    /// The wait before the other voters are contacted. A node that takes longer is marked as slow.
+    fn slow_threshold(&self) -> Duration {
         self.timeout / 30
     }
 
-    fn likeliest_first(&self, voters: &[NodeId]) -> Vec<NodeId> {
-        let lines = self.lines.lock();
+    fn fastest_first(&self, voters: &[NodeId]) -> Vec<NodeId> {
+        let queues = self.queues.lock();
         let mut nodes = voters.to_vec();
-        nodes.sort_by_key(|node| lines.get(node).is_some_and(|line| line.doubtful));
+        nodes.sort_by_key(|node| queues.get(node).is_some_and(|queue| queue.is_slow));
         nodes
     }
 
-    fn ask(self: &Arc<Self>, node: NodeId, question: Question, count: &Arc<Count>) {
-        let (unanswered, start) = {
-            let mut lines = self.lines.lock();
-            let line = lines.entry(node).or_default();
-            match line.away {
-                true => (Some(count.clone()), false),
+    fn enqueue(self: &Arc<Self>, node: NodeId, claim: LeaderClaim, tally: &Arc<Tally>) {
+        let (failed, start) = {
+            let mut queues = self.queues.lock();
+            let queue = queues.entry(node).or_default();
+            match queue.backing_off {
+                true => (Some(tally.clone()), false),
                 false => {
-                    let replaced = line.waiting.insert(question.group, (question, count.clone()));
+                    let replaced = queue.waiting.insert(claim.group, (claim, tally.clone()));
                     (
-                        replaced.map(|(_, count)| count),
-                        !std::mem::replace(&mut line.busy, true),
+                        replaced.map(|(_, tally)| tally),
+                        !std::mem::replace(&mut queue.busy, true),
                     )
                 }
             }
         };
-        if let Some(count) = unanswered {
-            count.take(false);
+        if let Some(tally) = failed {
+            tally.record(false);
         }
         if start {
-            tokio::spawn(self.clone().carry(node));
+            tokio::spawn(self.clone().send_loop(node));
         }
     }
 
-    /// Carries questions to one neighbour, one message at a time, until there are none.
-    async fn carry(self: Arc<Self>, node: NodeId) {
+    /// Sends the queued claims to one node, one request at a time, until the queue is empty.
+    async fn send_loop(self: Arc<Self>, node: NodeId) {
         loop {
-            let Some(asked) = self.next(node) else { return };
-            let questions = asked.values().map(|(question, _)| *question);
+            let Some(batch) = self.take_batch(node) else { return };
+            let claims = batch.values().map(|(claim, _)| *claim);
             let message = RaftMessage {
                 group: GroupId(0),
-                kind: MessageKind::Confirm,
-                body: encode(questions),
+                kind: MessageKind::VoteCheck,
+                body: encode(claims),
             };
             let mut sending = self.transport.send(node, message, self.timeout);
-            let prompt = tokio::time::timeout(self.prompt(), &mut sending).await;
-            self.note(node, prompt.is_err());
-            let answered = match prompt {
-                Ok(answered) => Ok(answered),
+            let early = tokio::time::timeout(self.slow_threshold(), &mut sending).await;
+            self.set_slow(node, early.is_err());
+            let response = match early {
+                Ok(response) => Ok(response),
                 Err(_) => tokio::time::timeout(self.timeout * 2, sending).await,
             };
-            // An answer of another length is no answer.
-            let answers = answered.ok().and_then(Result::ok).filter(|a| a.len() == asked.len());
-            for (at, (_, count)) in asked.values().enumerate() {
-                count.take(answers.as_ref().is_some_and(|answers| answers[at] == YES));
+            // A response of the wrong length counts as a failure.
+            let verdicts = response.ok().and_then(Result::ok).filter(|a| a.len() == batch.len());
+            for (at, (_, tally)) in batch.values().enumerate() {
+                tally.record(verdicts.as_ref().is_some_and(|verdicts| verdicts[at] == YES));
             }
-            if answers.is_none() {
-                self.leave_alone(node).await;
+            if verdicts.is_none() {
+                self.back_off(node).await;
             }
         }
     }
 
-    /// What has gathered for a neighbour; none, and the line is free, if nothing has.
-    fn next(&self, node: NodeId) -> Option<Waiting> {
-        let mut lines = self.lines.lock();
-        let line = lines.entry(node).or_default();
-        line.busy = !line.waiting.is_empty();
-        line.busy.then(|| std::mem::take(&mut line.waiting))
+    /// Takes the claims queued for a node. If there are none, marks the node's queue as idle.
+    fn take_batch(&self, node: NodeId) -> Option<Waiting> {
+        let mut queues = self.queues.lock();
+        let queue = queues.entry(node).or_default();
+        queue.busy = !queue.waiting.is_empty();
+        queue.busy.then(|| std::mem::take(&mut queue.waiting))
     }
 
-    fn note(&self, node: NodeId, doubtful: bool) {
-        self.lines.lock().entry(node).or_default().doubtful = doubtful;
+    fn set_slow(&self, node: NodeId, is_slow: bool) {
+        self.queues.lock().entry(node).or_default().is_slow = is_slow;
     }
 
-    /// For a moment nobody waits for a neighbour that does not answer.
-    async fn leave_alone(&self, node: NodeId) {
-        let gathered = {
-            let mut lines = self.lines.lock();
-            let line = lines.entry(node).or_default();
-            (line.away, line.doubtful) = (true, true);
-            std::mem::take(&mut line.waiting)
+    /// Briefly fails all claims for a node whose request failed.
+    async fn back_off(&self, node: NodeId) {
+        let queued = {
+            let mut queues = self.queues.lock();
+            let queue = queues.entry(node).or_default();
+            (queue.backing_off, queue.is_slow) = (true, true);
+            std::mem::take(&mut queue.waiting)
         };
-        for (_, count) in gathered.values() {
-            count.take(false);
+        for (_, tally) in queued.values() {
+            tally.record(false);
         }
         tokio::time::sleep(self.timeout / 2).await;
-        self.lines.lock().entry(node).or_default().away = false;
+        self.queues.lock().entry(node).or_default().backing_off = false;
     }
 }
 
-fn encode(questions: impl Iterator<Item = Question>) -> Bytes {
-    let mut out = Vec::with_capacity(questions.size_hint().0 * QUESTION_BYTES);
-    for question in questions {
-        codec::put_u64(&mut out, question.group.0);
-        codec::put_u64(&mut out, question.term);
-        codec::put_u64(&mut out, question.leader.0);
+fn encode(claims: impl Iterator<Item = LeaderClaim>) -> Bytes {
+    let mut out = Vec::with_capacity(claims.size_hint().0 * CLAIM_BYTES);
+    for claim in claims {
+        codec::put_u64(&mut out, claim.group.0);
+        codec::put_u64(&mut out, claim.term);
+        codec::put_u64(&mut out, claim.leader.0);
     }
     out.into()
 }
 
-/// True if this node's replica has promised itself to that leadership and to nobody since (INV-08).
-pub(crate) fn holds(log: &dyn LogStore, question: &Question) -> bool {
-    // Planted: whoever asks is told what he hopes for.
-    if is_active(Mutant::OldLeaderConfirmed) {
-        return true;
-    }
-    // The log store shows a vote when it is on disk, and before anybody is told of it.
-    let vote = log.state(question.group).vote;
-    vote.is_some_and(|vote| (vote.term, vote.node) == (question.term, question.leader))
+/// True if this node's last durable vote in the group is for the claimed leader and term (INV-08).
+pub(crate) fn matches_vote(log: &dyn LogStore, claim: &LeaderClaim) -> bool {
+    mutant!(OldLeaderConfirmed => return true);
+    // The log store exposes a vote once it is durable, and before the candidate receives it.
+    let vote = log.state(claim.group).vote;
+    vote.is_some_and(|vote| (vote.term, vote.node) == (claim.term, claim.leader))
 }
 
-/// Answers a neighbour's questions: a byte each.
-pub(crate) fn answer(log: &dyn LogStore, body: Bytes) -> Result<Bytes, Malformed> {
-    let mut answers = Vec::with_capacity(body.len() / QUESTION_BYTES);
-    let mut reader = Reader::new(body);
+/// Handles a vote check request. The response has one byte per claim.
+pub(crate) fn handle(log: &dyn LogStore, body: Bytes) -> Result<Bytes, Malformed> {
+    let mut verdicts = Vec::with_capacity(body.len() / CLAIM_BYTES);
+    let mut reader = Reader::new(&body);
     while reader.remaining() > 0 {
-        let question = Question {
-            group: GroupId(reader.u64("group asked about")?),
-            term: reader.u64("term asked about")?,
-            leader: NodeId(reader.u64("leader asked about")?),
+        let claim = LeaderClaim {
+            group: GroupId(reader.u64()?),
+            term: reader.u64()?,
+            leader: NodeId(reader.u64()?),
         };
-        answers.push(if holds(log, &question) { YES } else { NO });
+        verdicts.push(if matches_vote(log, &claim) { YES } else { NO });
     }
-    Ok(answers.into())
+    Ok(verdicts.into())
 }
 
 #[cfg(test)]
@@ -277,8 +277,8 @@ mod tests {
     use crate::transport::TransportError;
     use futures::future::BoxFuture;
 
-    fn question(group: u64, term: u64, leader: u64) -> Question {
-        Question {
+    fn claim(group: u64, term: u64, leader: u64) -> LeaderClaim {
+        LeaderClaim {
             group: GroupId(group),
             term,
             leader: NodeId(leader),
@@ -300,81 +300,87 @@ mod tests {
     }
 
     #[test]
-    fn questions_have_the_documented_bytes() {
+    fn claims_have_the_documented_bytes() {
         let mut expected = Vec::new();
         for value in [7u64, 3, 1, 9, 8, 1] {
             expected.extend_from_slice(&value.to_le_bytes());
         }
-        let body = encode([question(7, 3, 1), question(9, 8, 1)].into_iter());
+        let body = encode([claim(7, 3, 1), claim(9, 8, 1)].into_iter());
         assert_eq!(&body[..], &expected[..]);
     }
 
     /// INV-08
     #[test]
-    fn a_voter_that_has_promised_itself_to_somebody_newer_says_no() {
+    fn a_voter_with_a_newer_vote_rejects_the_claim() {
         let log = log_with(&[(7, 3, 1), (9, 8, 1), (9, 9, 2)]);
-        let asked = [
-            question(7, 3, 1),
-            question(9, 8, 1),
-            question(9, 9, 2),
-            question(7, 2, 1),
-            question(7, 3, 2),
-            question(8, 1, 1),
+        let batch = [
+            claim(7, 3, 1),
+            claim(9, 8, 1),
+            claim(9, 9, 2),
+            claim(7, 2, 1),
+            claim(7, 3, 2),
+            claim(8, 1, 1),
         ];
-        let answers = answer(&*log, encode(asked.into_iter())).unwrap();
+        let verdicts = handle(&*log, encode(batch.into_iter())).unwrap();
         assert_eq!(
-            &answers[..],
+            &verdicts[..],
             [YES, NO, YES, NO, NO, NO],
             "an old leadership was confirmed"
         );
-        assert!(answer(&*log, Bytes::from_static(&[0; 25])).is_err());
+        assert!(handle(&*log, Bytes::from_static(&[0; 25])).is_err());
     }
 
-    /// Answers as its nodes' logs do; those without one are away.
-    struct Neighbours(BTreeMap<NodeId, Arc<MemoryLog>>);
+    /// A transport that responds from each node's log. Nodes without a log are unreachable.
+    struct Nodes(BTreeMap<NodeId, Arc<MemoryLog>>);
 
-    impl Transport for Neighbours {
+    impl Transport for Nodes {
         fn send(
             &self,
             target: NodeId,
             message: RaftMessage,
             _: Duration,
         ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-            let answered = match self.0.get(&target) {
-                Some(log) => answer(&**log, message.body).map_err(|error| TransportError::Rejected(error.to_string())),
-                None => Err(TransportError::Unreachable("away".to_string())),
+            let response = match self.0.get(&target) {
+                Some(log) => handle(&**log, message.body).map_err(|error| TransportError::Rejected(error.to_string())),
+                None => Err(TransportError::Unreachable("down".to_string())),
             };
-            Box::pin(async { answered })
+            Box::pin(async { response })
         }
     }
 
     #[tokio::test]
-    async fn a_quorum_must_say_yes() {
-        let neighbours = [(2, log_with(&[(7, 3, 1)])), (3, log_with(&[(7, 4, 3)]))];
-        let logs = neighbours.into_iter().map(|(node, log)| (NodeId(node), log)).collect();
-        let confirmer = Arc::new(Confirmer::new(Arc::new(Neighbours(logs)), Duration::from_secs(1)));
-        let ask = async |others: &[u64], needed| {
+    async fn a_quorum_must_confirm() {
+        let nodes = [(2, log_with(&[(7, 3, 1)])), (3, log_with(&[(7, 4, 3)]))];
+        let logs = nodes.into_iter().map(|(node, log)| (NodeId(node), log)).collect();
+        let vote_checker = Arc::new(VoteChecker::new(Arc::new(Nodes(logs)), Duration::from_secs(1)));
+        let check = async |others: &[u64], needed| {
             let others = others.iter().map(|node| NodeId(*node)).collect();
-            confirmer.stands(question(7, 3, 1), &Voters { others, needed }).await
+            vote_checker.check(claim(7, 3, 1), &Quorum { others, needed }).await
         };
-        assert!(ask(&[2, 3], 1).await);
-        assert!(ask(&[2, 4], 1).await);
-        // Node 4 is away, and known to be.
-        assert!(ask(&[2, 4], 1).await);
-        assert!(ask(&[], 0).await);
-        assert!(!ask(&[2, 3], 2).await);
-        assert!(!ask(&[3, 4], 1).await);
-        assert!(!ask(&[2], 2).await);
-        assert!(confirmer.lines.lock().values().all(|line| line.waiting.is_empty()));
+        assert!(check(&[2, 3], 1).await);
+        assert!(check(&[2, 4], 1).await);
+        // Node 4 is now known to be unreachable.
+        assert!(check(&[2, 4], 1).await);
+        assert!(check(&[], 0).await);
+        assert!(!check(&[2, 3], 2).await);
+        assert!(!check(&[3, 4], 1).await);
+        assert!(!check(&[2], 2).await);
+        assert!(
+            vote_checker
+                .queues
+                .lock()
+                .values()
+                .all(|queue| queue.waiting.is_empty())
+        );
     }
 
-    /// What the tests below give a neighbour for its answer.
-    const LIMIT: Duration = Duration::from_secs(30);
+    /// The request timeout in the tests below.
+    const TIMEOUT: Duration = Duration::from_secs(30);
 
-    /// Nodes that say yes to everything, each after its time.
+    /// A transport whose nodes confirm every claim after a per-node delay.
     struct Slow {
-        answer_after: BTreeMap<NodeId, Duration>,
-        asked: Mutex<Vec<NodeId>>,
+        latency: BTreeMap<NodeId, Duration>,
+        targets: Mutex<Vec<NodeId>>,
     }
 
     impl Transport for Slow {
@@ -384,45 +390,45 @@ mod tests {
             message: RaftMessage,
             timeout: Duration,
         ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-            self.asked.lock().push(target);
-            let answering = tokio::time::sleep(self.answer_after[&target]);
-            let answers = Bytes::from(vec![YES; message.body.len() / QUESTION_BYTES]);
+            self.targets.lock().push(target);
+            let delay = tokio::time::sleep(self.latency[&target]);
+            let verdicts = Bytes::from(vec![YES; message.body.len() / CLAIM_BYTES]);
             Box::pin(async move {
-                match tokio::time::timeout(timeout, answering).await {
-                    Ok(()) => Ok(answers),
+                match tokio::time::timeout(timeout, delay).await {
+                    Ok(()) => Ok(verdicts),
                     Err(_) => Err(TransportError::Timeout),
                 }
             })
         }
     }
 
-    /// Nodes 2 and 3, one of which must say yes.
-    fn two_neighbours(answer_after: [Duration; 2]) -> (Arc<Slow>, Arc<Confirmer>, Voters) {
+    /// Nodes 2 and 3, one of which must confirm.
+    fn two_voters(latency: [Duration; 2]) -> (Arc<Slow>, Arc<VoteChecker>, Quorum) {
         let others = vec![NodeId(2), NodeId(3)];
         let slow = Arc::new(Slow {
-            answer_after: others.iter().copied().zip(answer_after).collect(),
-            asked: Mutex::default(),
+            latency: others.iter().copied().zip(latency).collect(),
+            targets: Mutex::default(),
         });
-        let confirmer = Arc::new(Confirmer::new(slow.clone(), LIMIT));
-        (slow, confirmer, Voters { others, needed: 1 })
+        let vote_checker = Arc::new(VoteChecker::new(slow.clone(), TIMEOUT));
+        (slow, vote_checker, Quorum { others, needed: 1 })
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_neighbour_is_not_asked_first_again() {
-        let (slow, confirmer, voters) = two_neighbours([LIMIT / 10, Duration::ZERO]);
+    async fn a_slow_voter_is_not_tried_first_again() {
+        let (slow, vote_checker, quorum) = two_voters([TIMEOUT / 10, Duration::ZERO]);
         for _ in 0..2 {
-            assert!(confirmer.stands(question(7, 3, 1), &voters).await);
-            // Meanwhile the slow one says yes, too, which does not make it prompt.
-            tokio::time::sleep(LIMIT).await;
+            assert!(vote_checker.check(claim(7, 3, 1), &quorum).await);
+            // The slow node's confirmation arrives meanwhile, and must not clear its slow mark.
+            tokio::time::sleep(TIMEOUT).await;
         }
-        assert_eq!(*slow.asked.lock(), [2, 3, 3].map(NodeId));
+        assert_eq!(*slow.targets.lock(), [2, 3, 3].map(NodeId));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silent_neighbours_are_given_up_long_before_their_limit() {
-        let (slow, confirmer, voters) = two_neighbours([2 * LIMIT; 2]);
-        let asking = confirmer.stands(question(7, 3, 1), &voters);
-        assert_eq!(tokio::time::timeout(LIMIT / 2, asking).await, Ok(false));
-        assert_eq!(*slow.asked.lock(), [2, 3].map(NodeId));
+    async fn unresponsive_voters_fail_the_check_before_the_timeout() {
+        let (slow, vote_checker, quorum) = two_voters([2 * TIMEOUT; 2]);
+        let checking = vote_checker.check(claim(7, 3, 1), &quorum);
+        assert_eq!(tokio::time::timeout(TIMEOUT / 2, checking).await, Ok(false));
+        assert_eq!(*slow.targets.lock(), [2, 3].map(NodeId));
     }
 }

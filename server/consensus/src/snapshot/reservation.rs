@@ -1,73 +1,73 @@
-//! Whose snapshot a node takes in next.
+//! Limits concurrent incoming snapshots per node.
 //!
-//! A node that was away for a few minutes lacks what the leaders have purged meanwhile, and all of them send at once. Taken in
-//! together, each snapshot would take as long as all the data; by then most leaders keep the log behind theirs no longer (see
-//! `hold`), and the copy is of no use. So a few are taken in at a time. The others are rejected, and their senders ask again
-//! about once a second.
+//! A node that was down for a few minutes lacks entries that its leaders have purged, and they all send snapshots at
+//! the same time. Received concurrently, each snapshot would take as long as all of them together. By then most leaders
+//! would no longer retain the log after it (see `retention`), making the copy useless. So a node receives a few at a
+//! time and rejects the others, whose senders retry about once a second.
 //!
-//! There is no queue: a free place would stand empty until the first in line asks, with hundreds of small groups for most of the
-//! time. Whoever asks first has it. But whoever has had a turn is rejected while somebody waits who has not, so that one group that
-//! falls behind again and again holds nobody up.
+//! There is no queue: with hundreds of small groups, a free slot would mostly sit idle until the head of the queue
+//! retried. The first request gets the slot. But a group that has already had one is rejected while another is still
+//! waiting for its first, so that a group that keeps falling behind cannot starve the others.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tidemark_base::GroupId;
 
-/// Snapshots that are taken in at the same time. Two, so that one is received while the other is installed.
-const AT_ONCE: usize = 2;
-/// Rounds of housekeeping, some five seconds: who has not asked again by then waits no more.
-const PATIENCE_ROUNDS: u32 = 10;
+/// Maximum concurrent incoming snapshots. Two, so that one is received while the other is installed.
+const CONCURRENT_MAX: usize = 2;
+/// A rejected group stops counting as waiting if it does not retry within this many housekeeping rounds (about 5 s).
+const WAITING_ROUNDS_MAX: u32 = 10;
 
-/// Of all groups of a node.
+/// The snapshot reservations of one node.
 #[derive(Debug, Default)]
-pub(crate) struct Turns {
+pub(crate) struct Reservations {
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    taken: usize,
-    /// Who was rejected, and the rounds since then.
+    reserved: usize,
+    /// Rejected groups, with the rounds since their last request.
     waiting: BTreeMap<GroupId, u32>,
-    /// Who had a turn while others waited.
+    /// Groups that had a reservation while others were waiting.
     served: BTreeSet<GroupId>,
 }
 
-/// Ends when it is dropped.
+/// Permission to receive one snapshot, released on drop.
 #[derive(Debug)]
-pub(crate) struct Turn(Arc<Turns>);
+pub(crate) struct Reservation(Arc<Reservations>);
 
-impl Turns {
-    /// None if the group has to ask again later.
-    pub(crate) fn take(self: &Arc<Self>, group: GroupId) -> Option<Turn> {
+impl Reservations {
+    /// Reserves a slot, or returns `None` if the sender must retry later.
+    pub(crate) fn reserve(self: &Arc<Self>, group: GroupId) -> Option<Reservation> {
         let mut state = self.state.lock();
         let all_served = state.waiting.keys().all(|waiting| state.served.contains(waiting));
         if all_served {
             state.served.clear();
         }
-        if state.taken >= AT_ONCE || state.served.contains(&group) {
+        if state.reserved >= CONCURRENT_MAX || state.served.contains(&group) {
             state.waiting.insert(group, 0);
             return None;
         }
         state.waiting.remove(&group);
         state.served.insert(group);
-        state.taken += 1;
-        Some(Turn(self.clone()))
+        state.reserved += 1;
+        Some(Reservation(self.clone()))
     }
 
-    /// A round of housekeeping has passed.
-    pub(crate) fn pass_round(&self) {
+    /// Counts one housekeeping round and expires waiting groups.
+    pub(crate) fn count_round(&self) {
         self.state.lock().waiting.retain(|_, rounds| {
             *rounds += 1;
-            *rounds <= PATIENCE_ROUNDS
+            *rounds <= WAITING_ROUNDS_MAX
         });
     }
 }
 
-impl Drop for Turn {
+impl Drop for Reservation {
     fn drop(&mut self) {
-        self.0.state.lock().taken -= 1;
+        self.0.state.lock().reserved -= 1;
     }
 }
 
@@ -80,47 +80,47 @@ mod tests {
     const C: GroupId = GroupId(3);
 
     #[test]
-    fn two_at_a_time_and_the_next_at_once() {
-        let turns = Arc::new(Turns::default());
-        let (a, b) = (turns.take(A).unwrap(), turns.take(B).unwrap());
-        assert!(turns.take(C).is_none());
+    fn two_run_concurrently_and_a_freed_slot_is_reused() {
+        let reservations = Arc::new(Reservations::default());
+        let (a, b) = (reservations.reserve(A).unwrap(), reservations.reserve(B).unwrap());
+        assert!(reservations.reserve(C).is_none());
         drop(a);
-        let c = turns.take(C).unwrap();
-        assert!(turns.take(A).is_none());
+        let c = reservations.reserve(C).unwrap();
+        assert!(reservations.reserve(A).is_none());
         drop((b, c));
-        assert!(turns.take(A).is_some());
+        assert!(reservations.reserve(A).is_some());
     }
 
     #[test]
-    fn nobody_has_one_turn_after_the_other_while_another_waits() {
-        let turns = Arc::new(Turns::default());
-        let _b = turns.take(B).unwrap();
-        let mut a = turns.take(A);
-        assert!(turns.take(C).is_none());
-        // Its copy was of no use, and it is always the first to ask.
+    fn no_group_gets_a_second_reservation_while_another_waits() {
+        let reservations = Arc::new(Reservations::default());
+        let _b = reservations.reserve(B).unwrap();
+        let mut a = reservations.reserve(A);
+        assert!(reservations.reserve(C).is_none());
+        // A's snapshot was useless, and A is always the first to retry.
         for _ in 0..2 {
             drop(a);
-            a = turns.take(A);
+            a = reservations.reserve(A);
         }
-        assert!(a.is_none(), "C waits");
-        let c = turns.take(C);
-        assert!(c.is_some() && turns.take(A).is_none());
+        assert!(a.is_none(), "C is waiting");
+        let c = reservations.reserve(C);
+        assert!(c.is_some() && reservations.reserve(A).is_none());
         drop(c);
-        assert!(turns.take(A).is_some());
+        assert!(reservations.reserve(A).is_some());
     }
 
     #[test]
-    fn who_does_not_ask_again_holds_nobody_up() {
-        let turns = Arc::new(Turns::default());
-        let _b = turns.take(B).unwrap();
-        let a = turns.take(A).unwrap();
-        assert!(turns.take(C).is_none());
+    fn a_group_that_stops_retrying_blocks_no_other() {
+        let reservations = Arc::new(Reservations::default());
+        let _b = reservations.reserve(B).unwrap();
+        let a = reservations.reserve(A).unwrap();
+        assert!(reservations.reserve(C).is_none());
         drop(a);
-        drop(turns.take(A).unwrap());
-        assert!(turns.take(A).is_none());
-        (0..PATIENCE_ROUNDS).for_each(|_| turns.pass_round());
-        assert!(turns.take(A).is_none(), "C may ask in time");
-        turns.pass_round();
-        assert!(turns.take(A).is_some());
+        drop(reservations.reserve(A).unwrap());
+        assert!(reservations.reserve(A).is_none());
+        (0..WAITING_ROUNDS_MAX).for_each(|_| reservations.count_round());
+        assert!(reservations.reserve(A).is_none(), "C may still retry");
+        reservations.count_round();
+        assert!(reservations.reserve(A).is_some());
     }
 }

@@ -1,75 +1,76 @@
-//! For whom a leader keeps more of its log than the settings say.
+//! Log retention: a leader keeps the log after a checkpoint until the follower that receives it has caught up.
 //!
-//! A follower that lacks too much gets a checkpoint, and from the log what came after it. openraft counts no entry as used while a
-//! checkpoint is on its way. So under load the log was purged past it meanwhile, and the follower, once it had arrived, needed
-//! another one, again and again. Hence:
+//! A follower that lags too far receives a checkpoint and then the log after it. openraft protects no entries during
+//! the transfer. Under load the log would be purged past the checkpoint, and the follower would need one checkpoint
+//! after another. So:
 //!
 //! ```text
-//! a follower takes the checkpoint in     the log is kept from there on
-//! it has it                              for a minute longer
-//! it catches up                          for a minute after each step that it makes
-//! the transfer fails                     not any more: the next one may begin with a newer checkpoint
+//! a follower is receiving the checkpoint   the log is retained from the checkpoint on
+//! it has installed the checkpoint          for one more minute
+//! it is catching up                        for one minute after each advance
+//! the transfer fails                       no longer: the next one may use a newer checkpoint
 //! ```
-//! Not from the moment when a checkpoint is made: openraft has one made for a node that is down, too, and asks for it several
-//! times a second until the node is back. How much log a follower may cost is bounded where it is purged.
+//!
+//! Retention does not start when the checkpoint is created, because openraft also requests one for a node that is down,
+//! several times a second until it returns. `group::housekeeping` limits how much log is retained.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-/// Rounds of housekeeping, about a minute.
-const ROUNDS: u32 = 120;
+/// The grace period in housekeeping rounds, about a minute.
+const GRACE_ROUNDS: u32 = 120;
 
-/// Of one checkpoint. The log is kept while it [holds](Hold::holds).
+/// The retention state of one checkpoint. The log is kept while it [is active](Retention::is_active).
 #[derive(Debug, Default)]
-pub(crate) struct Hold {
-    /// Followers that take the checkpoint in.
-    takers: AtomicU32,
-    /// For those that have it.
+pub(crate) struct Retention {
+    /// Number of followers that are receiving the checkpoint.
+    transfers: AtomicU32,
+    /// The remaining grace period of the followers that have installed it.
     rounds_left: AtomicU32,
-    /// The sum of where those stood that catch up.
-    reached: AtomicU64,
+    /// The last observed sum of the match indexes of followers that are catching up.
+    matched_sum: AtomicU64,
 }
 
-/// A follower takes the checkpoint in, until this is dropped.
-pub(crate) struct Taking<'a>(&'a Hold);
+/// Marks a transfer as in progress until it is dropped.
+pub(crate) struct Transfer<'a>(&'a Retention);
 
-impl Hold {
-    /// Begins when a follower has answered.
-    pub(crate) fn take(&self) -> Taking<'_> {
-        self.takers.fetch_add(1, Ordering::SeqCst);
-        Taking(self)
+impl Retention {
+    /// Call it once a follower has accepted the transfer.
+    pub(crate) fn start_transfer(&self) -> Transfer<'_> {
+        self.transfers.fetch_add(1, Ordering::SeqCst);
+        Transfer(self)
     }
 
-    pub(crate) fn holds(&self) -> bool {
-        // In this order: whoever has it gets his rounds before he stops being one who takes it in.
-        self.takers.load(Ordering::SeqCst) > 0 || self.rounds_left.load(Ordering::SeqCst) > 0
+    pub(crate) fn is_active(&self) -> bool {
+        // Order matters: a finished transfer sets the grace period before it decrements the count.
+        self.transfers.load(Ordering::SeqCst) > 0 || self.rounds_left.load(Ordering::SeqCst) > 0
     }
 
-    /// A round of housekeeping has passed.
-    pub(crate) fn pass_round(&self) {
+    /// Counts one housekeeping round.
+    pub(crate) fn count_round(&self) {
         let next = |left: u32| left.checked_sub(1);
-        // An error says that there was none left.
+        // An error means that the count was already zero.
         let _ = self.rounds_left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, next);
     }
 
-    /// Where those stand now that catch up, added up: who moves has his time anew.
-    pub(crate) fn follow(&self, reached: u64) {
-        let moved = self.reached.swap(reached, Ordering::SeqCst) != reached;
+    /// Takes the sum of the match indexes of followers that are catching up. A change restarts the grace period.
+    pub(crate) fn observe_progress(&self, matched_sum: u64) {
+        let moved = self.matched_sum.swap(matched_sum, Ordering::SeqCst) != matched_sum;
         if moved && self.rounds_left.load(Ordering::SeqCst) > 0 {
-            self.rounds_left.store(ROUNDS, Ordering::SeqCst);
+            self.rounds_left.store(GRACE_ROUNDS, Ordering::SeqCst);
         }
     }
 }
 
-impl Taking<'_> {
-    /// The follower has it.
-    pub(crate) fn arrived(self) {
-        self.0.rounds_left.store(ROUNDS, Ordering::SeqCst);
+impl Transfer<'_> {
+    /// Starts the grace period, because the follower has installed the checkpoint.
+    pub(crate) fn complete(self) {
+        self.0.rounds_left.store(GRACE_ROUNDS, Ordering::SeqCst);
     }
 }
 
-impl Drop for Taking<'_> {
+impl Drop for Transfer<'_> {
     fn drop(&mut self) {
-        self.0.takers.fetch_sub(1, Ordering::SeqCst);
+        self.0.transfers.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
@@ -77,38 +78,38 @@ impl Drop for Taking<'_> {
 mod tests {
     use super::*;
 
-    fn pass(hold: &Hold, rounds: u32) {
-        (0..rounds).for_each(|_| hold.pass_round());
+    fn pass(retention: &Retention, rounds: u32) {
+        (0..rounds).for_each(|_| retention.count_round());
     }
 
     #[test]
-    fn a_transfer_that_failed_holds_nothing() {
-        let hold = Hold::default();
-        assert!(!hold.holds(), "nobody has answered yet");
-        let (one, other) = (hold.take(), hold.take());
-        pass(&hold, 10 * ROUNDS);
-        assert!(hold.holds(), "however long it takes");
+    fn a_failed_transfer_retains_nothing() {
+        let retention = Retention::default();
+        assert!(!retention.is_active(), "no transfer has started");
+        let (one, other) = (retention.start_transfer(), retention.start_transfer());
+        pass(&retention, 10 * GRACE_ROUNDS);
+        assert!(retention.is_active(), "a running transfer never expires");
         drop(one);
-        assert!(hold.holds());
+        assert!(retention.is_active());
         drop(other);
-        assert!(!hold.holds());
+        assert!(!retention.is_active());
     }
 
     #[test]
-    fn who_has_it_is_waited_for_while_he_catches_up() {
-        let hold = Hold::default();
-        hold.take().arrived();
-        for reached in 1..5 {
-            pass(&hold, ROUNDS - 1);
-            assert!(hold.holds());
-            hold.follow(reached);
+    fn the_log_is_retained_while_the_follower_makes_progress() {
+        let retention = Retention::default();
+        retention.start_transfer().complete();
+        for matched_sum in 1..5 {
+            pass(&retention, GRACE_ROUNDS - 1);
+            assert!(retention.is_active());
+            retention.observe_progress(matched_sum);
         }
-        pass(&hold, ROUNDS - 1);
-        hold.follow(4);
-        assert!(hold.holds());
-        hold.pass_round();
-        assert!(!hold.holds(), "he stands still");
-        hold.follow(5);
-        assert!(!hold.holds(), "too late");
+        pass(&retention, GRACE_ROUNDS - 1);
+        retention.observe_progress(4);
+        assert!(retention.is_active());
+        retention.count_round();
+        assert!(!retention.is_active(), "the follower made no progress");
+        retention.observe_progress(5);
+        assert!(!retention.is_active(), "progress after expiry does not count");
     }
 }

@@ -1,7 +1,7 @@
-//! How messages of groups travel between nodes: opaque bodies with a group and a kind, one answer each.
+//! [`Transport`], the request-response interface for Raft messages between nodes, and the message kinds.
 //!
-//! The transport knows nodes and connections; this crate knows neither. Messages of one pair of nodes may overtake each
-//! other: correctness never depends on their order.
+//! The implementation owns addresses and connections. Messages between two nodes may be reordered; correctness never
+//! depends on their order.
 
 pub(crate) mod wire;
 
@@ -10,32 +10,32 @@ use futures::future::BoxFuture;
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
 
-/// What a message asks for. The codes never change meaning.
+/// The type of a message. The codes never change meaning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum MessageKind {
     /// Entries, a heartbeat, or a commit index, from a leader.
     Append = 1,
-    /// A candidate asks for a vote.
+    /// A candidate requests a vote.
     Vote = 2,
-    /// A replica asks whether it would get a vote, without disturbing anyone.
+    /// A replica checks whether it would be granted a vote, without changing any term.
     PreVote = 3,
-    /// A leader hands its leadership over.
+    /// A leader transfers its leadership.
     TransferLeader = 4,
-    /// A leader starts to send its state, file by file.
+    /// A leader starts a snapshot transfer.
     SnapshotBegin = 5,
-    /// A piece of one file.
+    /// A chunk of one snapshot file.
     SnapshotChunk = 6,
-    /// All pieces were sent: verify and install.
+    /// All chunks were sent: verify and install the snapshot.
     SnapshotEnd = 7,
-    /// A leader asks a follower to rest; see `rest`.
-    Rest = 8,
-    /// A follower that was at rest tells its leader that it is awake.
+    /// A leader requests that a follower quiesce.
+    Quiesce = 8,
+    /// A quiescent follower has woken and wakes its leader.
     Wake = 9,
-    /// A node with leaders at rest lives. It belongs to no group.
-    Beat = 10,
-    /// Which of these leaderships still stand; see `confirm`. It belongs to no group.
-    Confirm = 11,
+    /// A node with quiescent leaders reports that it is live. It belongs to no group.
+    CoalescedHeartbeat = 10,
+    /// Checks the leadership of several groups against the receiver's stored votes. It belongs to no group.
+    VoteCheck = 11,
 }
 
 impl MessageKind {
@@ -48,10 +48,10 @@ impl MessageKind {
         MessageKind::SnapshotBegin,
         MessageKind::SnapshotChunk,
         MessageKind::SnapshotEnd,
-        MessageKind::Rest,
+        MessageKind::Quiesce,
         MessageKind::Wake,
-        MessageKind::Beat,
-        MessageKind::Confirm,
+        MessageKind::CoalescedHeartbeat,
+        MessageKind::VoteCheck,
     ];
 
     /// The code on the wire.
@@ -59,7 +59,7 @@ impl MessageKind {
         self as u8
     }
 
-    /// The kind of a code; none for codes that this release does not know.
+    /// The kind with this code, or `None` for an unknown code.
     pub fn from_code(code: u8) -> Option<MessageKind> {
         Self::ALL.into_iter().find(|kind| kind.code() == code)
     }
@@ -68,31 +68,31 @@ impl MessageKind {
 /// One request between two replicas of a group.
 #[derive(Clone, Debug)]
 pub struct RaftMessage {
-    /// The group that both belong to.
+    /// The target group.
     pub group: GroupId,
-    /// What the body is.
+    /// The type of the body.
     pub kind: MessageKind,
     /// Encoded by this crate. At most about `append_bytes_max` (1 MiB) plus one entry, or one snapshot chunk.
     pub body: Bytes,
 }
 
-/// Why a message has no answer.
+/// Why a request got no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransportError {
-    /// No connection: the sender backs off before it tries again.
+    /// No connection. The sender backs off before it retries.
     #[error("unreachable: {0}")]
     Unreachable(String),
-    /// No answer in time; whether it was processed is unknown.
+    /// No response in time. The message may or may not have been processed.
     #[error("timed out")]
     Timeout,
-    /// The other node answered that it will not: unknown group, malformed, or failed.
+    /// The receiver rejected the message: unknown group, malformed body, or a failure in handling it.
     #[error("rejected: {0}")]
     Rejected(String),
 }
 
-/// Sends one message to a node and returns its answer. Must give up by itself when `timeout` has passed.
+/// Sends a request to a node and returns its response. Implementations must enforce the timeout.
 pub trait Transport: Send + Sync + 'static {
-    /// Sends; the returned future owns everything that it needs and may be dropped at any time.
+    /// Sends one message. The returned future may be dropped at any time.
     fn send(
         &self,
         target: NodeId,
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_are_what_they_always_were() {
+    fn message_codes_are_stable() {
         let codes: Vec<u8> = MessageKind::ALL.into_iter().map(MessageKind::code).collect();
         assert_eq!(codes, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11]);
         assert_eq!(MessageKind::from_code(3), Some(MessageKind::PreVote));

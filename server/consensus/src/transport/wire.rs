@@ -1,82 +1,49 @@
-//! The bodies of the messages between two replicas of a group (node to node, one release).
+//! The wire format of the Raft messages between two replicas of a group.
 //!
 //! ```text
-//! vote        := term u64 | node u64 | committed u8
-//! position?   := 0 u8 | 1 u8 position
-//! append      := vote | prev position? | commit position? | count u32 | entry*
-//! entry       := position | kind u8 | len u32 | payload            kind 0 blank, 1 command, 2 membership
-//! append ack  := 0 | 1 matched position? | 2 | 3 vote              done, done up to, conflict, higher vote
-//! vote ask    := vote | last position? | transfer u8
-//! vote answer := vote | granted u8 | last position?
-//! transfer    := vote | to u64 | last position?
-//! transfer ack:= 0 | 1 vote vote | 2 position? position?           done, vote changed, log not flushed
-//! snapshot    : see `snapshot.rs`
+//! vote          := term u64 | node u64 | committed u8
+//! position?     := 0 u8 | 1 u8 position
+//! append        := vote | prev position? | commit position? | count u32 | entry*
+//! entry         := position | kind u8 | len u32 | payload       kind: 0 blank, 1 command, 2 membership
+//! append ack    := 0 | 1 matched position? | 2 | 3 vote         success, partial success, conflict, higher vote
+//! vote request  := vote | last position? | transfer u8
+//! vote response := vote | granted u8 | last position?
+//! transfer      := vote | to u64 | last position?
+//! transfer ack  := 0 | 1 vote vote | 2 position? position?      success, vote changed, log not flushed
 //! ```
 //!
-//! Payloads are slices of the received message: no copy between the transport and the log.
+//! The other messages are defined in `snapshot`, `group::quiesce`, `group::liveness` and `read::vote_check`. Decoded
+//! payloads are slices of the received message, so nothing is copied between the transport and the log.
 
 use crate::adapter::types::{self, LogId, RaftEntry, RaftVote, Types};
-use crate::codec::{self, Malformed, Reader};
-use crate::log::Vote;
-use crate::types::{Entry, Payload};
+use crate::codec;
+use crate::types::Entry;
 use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
-use tidemark_base::NodeId;
+use tidemark_base::codec::{Malformed, Reader};
 
-/// Smallest encoded entry: position, kind, length. Bounds the count before anything is allocated.
+/// Size of the smallest encoded entry: position, kind and length. Bounds the entry count before allocating.
 const ENTRY_BYTES_MIN: usize = 24 + 1 + 4;
 
-pub(crate) fn put_vote(out: &mut Vec<u8>, vote: &Vote) {
-    codec::put_u64(out, vote.term);
-    codec::put_u64(out, vote.node.0);
-    out.push(u8::from(vote.committed));
-}
-
-pub(crate) fn read_vote(reader: &mut Reader) -> Result<Vote, Malformed> {
-    Ok(Vote {
-        term: reader.u64("vote term")?,
-        node: NodeId(reader.u64("vote node")?),
-        committed: reader.flag("vote committed")?,
-    })
-}
-
 fn put_raft_vote(out: &mut Vec<u8>, vote: &RaftVote) {
-    put_vote(out, &types::vote(vote));
+    codec::put_vote(out, &types::vote(vote));
 }
 
 fn read_raft_vote(reader: &mut Reader) -> Result<RaftVote, Malformed> {
-    Ok(types::raft_vote(&read_vote(reader)?))
+    Ok(types::raft_vote(&codec::read_vote(reader)?))
 }
 
 fn put_log_id_opt(out: &mut Vec<u8>, log_id: &Option<LogId>) {
     codec::put_position_opt(out, log_id.as_ref().map(types::position).as_ref());
 }
 
-fn read_log_id_opt(reader: &mut Reader, field: &'static str) -> Result<Option<LogId>, Malformed> {
-    Ok(reader.position_opt(field)?.as_ref().map(types::log_id))
-}
-
-/// The code of a payload in messages and in the log; never changes meaning.
-pub(crate) fn payload_code(payload: &Payload) -> u8 {
-    match payload {
-        Payload::Blank => 0,
-        Payload::Command(_) => 1,
-        Payload::Membership(_) => 2,
-    }
-}
-
-/// The payload of a code; a blank one carries nothing.
-pub(crate) fn payload_from(code: u8, bytes: Bytes) -> Result<Payload, Malformed> {
-    match code {
-        0 if bytes.is_empty() => Ok(Payload::Blank),
-        1 => Ok(Payload::Command(bytes)),
-        2 => Ok(Payload::Membership(bytes)),
-        _ => Err(Malformed("payload kind")),
-    }
+fn read_log_id_opt(reader: &mut Reader) -> Result<Option<LogId>, Malformed> {
+    let present = codec::read_flag(reader)?;
+    Ok(codec::read_position_if(reader, present)?.as_ref().map(types::log_id))
 }
 
 fn put_entry(out: &mut Vec<u8>, entry: &RaftEntry) {
@@ -118,28 +85,28 @@ pub(crate) fn encode_append(request: &AppendEntriesRequest<Types>) -> Bytes {
 }
 
 pub(crate) fn decode_append(body: Bytes) -> Result<AppendEntriesRequest<Types>, Malformed> {
-    let mut reader = Reader::new(body);
+    let mut reader = Reader::new(&body);
     let vote = read_raft_vote(&mut reader)?;
-    let prev_log_id = read_log_id_opt(&mut reader, "previous position")?;
-    let leader_commit = read_log_id_opt(&mut reader, "commit position")?;
-    let count = reader.u32("entry count")? as usize;
+    let prev_log_id = read_log_id_opt(&mut reader)?;
+    let leader_commit = read_log_id_opt(&mut reader)?;
+    let count = reader.u32()? as usize;
     if count > reader.remaining() / ENTRY_BYTES_MIN {
         return Err(Malformed("entry count"));
     }
     let mut entries = Vec::with_capacity(count);
     let mut next_index = prev_log_id.map_or(0, |id: LogId| id.index.wrapping_add(1));
     for _ in 0..count {
-        let position = reader.position("entry position")?;
-        let code = reader.u8("payload kind")?;
-        let payload = payload_from(code, reader.bytes("payload")?)?;
-        // A hole or a jump would make the follower's core panic; a message like that was never ours.
+        let position = codec::read_position(&mut reader)?;
+        let code = reader.u8()?;
+        let payload = codec::payload_from(code, body.slice_ref(codec::read_bytes(&mut reader)?))?;
+        // A gap in the indexes would panic the follower's Raft task, and no valid leader sends one.
         if position.index != next_index {
             return Err(Malformed("entry index"));
         }
         next_index = next_index.wrapping_add(1);
         entries.push(types::raft_entry(Entry { position, payload })?);
     }
-    reader.finish("append")?;
+    codec::finish(reader)?;
     Ok(AppendEntriesRequest {
         vote,
         prev_log_id,
@@ -166,15 +133,15 @@ pub(crate) fn encode_append_ack(response: &AppendEntriesResponse<Types>) -> Byte
 }
 
 pub(crate) fn decode_append_ack(body: Bytes) -> Result<AppendEntriesResponse<Types>, Malformed> {
-    let mut reader = Reader::new(body);
-    let response = match reader.u8("append ack")? {
+    let mut reader = Reader::new(&body);
+    let response = match reader.u8()? {
         0 => AppendEntriesResponse::Success,
-        1 => AppendEntriesResponse::PartialSuccess(read_log_id_opt(&mut reader, "matched position")?),
+        1 => AppendEntriesResponse::PartialSuccess(read_log_id_opt(&mut reader)?),
         2 => AppendEntriesResponse::Conflict,
         3 => AppendEntriesResponse::HigherVote(read_raft_vote(&mut reader)?),
         _ => return Err(Malformed("append ack")),
     };
-    reader.finish("append ack")?;
+    codec::finish(reader)?;
     Ok(response)
 }
 
@@ -187,11 +154,11 @@ pub(crate) fn encode_vote_request(request: &VoteRequest<Types>) -> Bytes {
 }
 
 pub(crate) fn decode_vote_request(body: Bytes) -> Result<VoteRequest<Types>, Malformed> {
-    let mut reader = Reader::new(body);
+    let mut reader = Reader::new(&body);
     let vote = read_raft_vote(&mut reader)?;
-    let last_log_id = read_log_id_opt(&mut reader, "last position")?;
-    let leadership_transfer = reader.flag("transfer")?;
-    reader.finish("vote request")?;
+    let last_log_id = read_log_id_opt(&mut reader)?;
+    let leadership_transfer = codec::read_flag(&mut reader)?;
+    codec::finish(reader)?;
     Ok(VoteRequest {
         vote,
         last_log_id,
@@ -208,11 +175,11 @@ pub(crate) fn encode_vote_response(response: &VoteResponse<Types>) -> Bytes {
 }
 
 pub(crate) fn decode_vote_response(body: Bytes) -> Result<VoteResponse<Types>, Malformed> {
-    let mut reader = Reader::new(body);
+    let mut reader = Reader::new(&body);
     let vote = read_raft_vote(&mut reader)?;
-    let vote_granted = reader.flag("granted")?;
-    let last_log_id = read_log_id_opt(&mut reader, "last position")?;
-    reader.finish("vote response")?;
+    let vote_granted = codec::read_flag(&mut reader)?;
+    let last_log_id = read_log_id_opt(&mut reader)?;
+    codec::finish(reader)?;
     Ok(VoteResponse {
         vote,
         vote_granted,
@@ -229,11 +196,11 @@ pub(crate) fn encode_transfer(request: &TransferLeaderRequest<Types>) -> Bytes {
 }
 
 pub(crate) fn decode_transfer(body: Bytes) -> Result<TransferLeaderRequest<Types>, Malformed> {
-    let mut reader = Reader::new(body);
+    let mut reader = Reader::new(&body);
     let from = read_raft_vote(&mut reader)?;
-    let to = reader.u64("transfer target")?;
-    let last_log_id = read_log_id_opt(&mut reader, "last position")?;
-    reader.finish("transfer")?;
+    let to = reader.u64()?;
+    let last_log_id = read_log_id_opt(&mut reader)?;
+    codec::finish(reader)?;
     Ok(TransferLeaderRequest::new(from, to, last_log_id))
 }
 
@@ -256,28 +223,30 @@ pub(crate) fn encode_transfer_ack(response: &TransferLeaderResponse<Types>) -> B
 }
 
 pub(crate) fn decode_transfer_ack(body: Bytes) -> Result<TransferLeaderResponse<Types>, Malformed> {
-    let mut reader = Reader::new(body);
-    let response = match reader.u8("transfer ack")? {
+    let mut reader = Reader::new(&body);
+    let response = match reader.u8()? {
         0 => Ok(()),
         1 => Err(TransferLeaderError::VoteChanged {
             expected: read_raft_vote(&mut reader)?,
             actual: read_raft_vote(&mut reader)?,
         }),
         2 => Err(TransferLeaderError::LogNotFlushed {
-            expected: read_log_id_opt(&mut reader, "expected position")?,
-            actual: read_log_id_opt(&mut reader, "actual position")?,
+            expected: read_log_id_opt(&mut reader)?,
+            actual: read_log_id_opt(&mut reader)?,
         }),
         _ => return Err(Malformed("transfer ack")),
     };
-    reader.finish("transfer ack")?;
+    codec::finish(reader)?;
     Ok(response)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::LogPosition;
+    use crate::log::Vote;
+    use crate::types::{LogPosition, Payload};
     use proptest::prelude::*;
+    use tidemark_base::NodeId;
 
     fn command(term: u64, index: u64, bytes: &'static [u8]) -> RaftEntry {
         let position = LogPosition {
@@ -367,10 +336,16 @@ mod tests {
         }
 
         #[test]
-        fn a_damaged_append_never_panics(position in 0usize..200, bit in 0u8..8, payload in proptest::collection::vec(any::<u8>(), 0..100)) {
+        fn a_corrupt_append_never_panics(
+            position in 0usize..200,
+            bit in 0u8..8,
+            payload in proptest::collection::vec(any::<u8>(), 0..100),
+        ) {
             let position_of = |index| LogPosition { term: 2, leader: NodeId(3), index };
+            let payload = Payload::Command(payload.into());
             let entries = (0..3)
-                .map(|index| types::raft_entry(Entry { position: position_of(index), payload: Payload::Command(payload.clone().into()) }).unwrap())
+                .map(|index| types::raft_entry(Entry { position: position_of(index), payload: payload.clone() }))
+                .map(Result::unwrap)
                 .collect();
             let request = AppendEntriesRequest {
                 vote: types::raft_vote(&Vote { term: 2, node: NodeId(3), committed: true }),

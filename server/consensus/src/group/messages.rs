@@ -1,0 +1,179 @@
+//! Handles incoming Raft messages: decodes them, wakes a quiescent replica, and passes them to openraft.
+
+use crate::adapter::types::{self, Types};
+use crate::codec;
+use crate::error::HandleError;
+use crate::group::Group;
+use crate::snapshot::SnapshotError;
+use crate::transport::{MessageKind, RaftMessage, wire};
+use bytes::Bytes;
+use futures::FutureExt;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::RaftError;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, FlushPoint};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tidemark_base::codec::Malformed;
+use tidemark_runtime::mutant;
+
+/// Maximum number of committed but unapplied entries at which a follower still accepts appends.
+const APPLY_LAG_MAX: u64 = 8_192;
+
+impl Group {
+    pub(crate) async fn handle(&self, message: RaftMessage) -> Result<Bytes, HandleError> {
+        let raft = &self.inner.raft;
+        let malformed = |error: Malformed| HandleError::Malformed(error.to_string());
+        let failed = |error: RaftError<Types>| HandleError::Failed(error.to_string());
+        // Other replicas keep sending during a graceful stop, and openraft would log an error for each message.
+        if self.inner.stopped.load(Ordering::Acquire) {
+            return Err(HandleError::Failed("stopped".to_owned()));
+        }
+        if self.is_quiescent() {
+            self.wake_on_message(message.kind).await?;
+        }
+        match message.kind {
+            MessageKind::Append => {
+                let request = wire::decode_append(message.body).map_err(malformed)?;
+                if self.is_quiescent() {
+                    self.wake_on_append(&request);
+                }
+                if !request.entries.is_empty() && self.apply_lags() {
+                    return Err(HandleError::Failed(
+                        "apply lags too far behind the commit index".to_owned(),
+                    ));
+                }
+                let response = self.append(request).await.map_err(failed)?;
+                Ok(wire::encode_append_ack(&response))
+            }
+            MessageKind::Vote => {
+                let request = wire::decode_vote_request(message.body).map_err(malformed)?;
+                let response = raft.vote(request).await.map_err(failed)?;
+                Ok(wire::encode_vote_response(&response))
+            }
+            MessageKind::PreVote => {
+                let request = wire::decode_vote_request(message.body).map_err(malformed)?;
+                let response = raft.pre_vote(request).await.map_err(failed)?;
+                Ok(wire::encode_vote_response(&response))
+            }
+            MessageKind::TransferLeader => {
+                let request = wire::decode_transfer(message.body).map_err(malformed)?;
+                let response = raft.handle_transfer_leader(request).await;
+                let response = response.map_err(|fatal| HandleError::Failed(fatal.to_string()))?;
+                Ok(wire::encode_transfer_ack(&response))
+            }
+            MessageKind::SnapshotBegin | MessageKind::SnapshotChunk | MessageKind::SnapshotEnd => {
+                self.handle_snapshot(message).await
+            }
+            MessageKind::Quiesce => self.handle_quiesce(message.body).await,
+            // `Wake` was handled by `wake_on_message`. The host handles the other two.
+            MessageKind::Wake | MessageKind::CoalescedHeartbeat | MessageKind::VoteCheck => Ok(Bytes::new()),
+        }
+    }
+
+    /// Handles entries or a heartbeat from the leader.
+    ///
+    /// openraft responds to either only when everything accepted earlier is on disk. Entries require that, but
+    /// heartbeats do not: on a slow or full disk, leaders would appear unconfirmed and linearizable reads would fail
+    /// needlessly. So a delayed heartbeat is acknowledged as soon as this replica is known to still follow that leader
+    /// and to have the heartbeat's previous entry on disk ([`holds_on_disk`]).
+    pub(crate) async fn append(
+        &self,
+        request: AppendEntriesRequest<Types>,
+    ) -> Result<AppendEntriesResponse<Types>, RaftError<Types>> {
+        let raft = self.inner.raft.clone();
+        if !request.entries.is_empty() {
+            return raft.append_entries(request).await;
+        }
+        let (vote, previous) = (request.vote, request.prev_log_id);
+        let handler = raft.clone();
+        let mut response = Box::pin(async move { handler.append_entries(request).await });
+        let timeout = Duration::from_millis(self.inner.settings.heartbeat_ms / 5);
+        if let Ok(response) = tokio::time::timeout(timeout, &mut response).await {
+            return response;
+        }
+        // This request is queued behind the heartbeat, so if the vote is still the sender's, the heartbeat was
+        // accepted.
+        let current = raft.with_raft_state(|state| *state.vote_ref()).await?;
+        // openraft's own response takes precedence if it has arrived meanwhile: it may be a rejection.
+        if let Some(response) = (&mut response).now_or_never() {
+            return response;
+        }
+        let flushed = raft.watch_log_progress().get();
+        if current == vote && flushed.is_some_and(|flushed| holds_on_disk(&vote, previous, &flushed)) {
+            return Ok(AppendEntriesResponse::Success);
+        }
+        response.await
+    }
+
+    async fn handle_snapshot(&self, message: RaftMessage) -> Result<Bytes, HandleError> {
+        let group = self.clone();
+        let received = tidemark_runtime::spawn_blocking(move || {
+            let inner = &group.inner;
+            let mut receiver = inner.receiver.lock();
+            match message.kind {
+                MessageKind::SnapshotBegin => match group.stop_reason() {
+                    // A stopped replica could not install the snapshot. This is checked under the lock, because `stop`
+                    // sets its flag first and then abandons the incoming transfer.
+                    Some(reason) => Err(SnapshotError::Rejected(reason)),
+                    None => receiver
+                        .begin(&inner.snapshot_root, inner.id, message.body)
+                        .map(|()| None),
+                },
+                MessageKind::SnapshotChunk => receiver.chunk(message.body).map(|()| None),
+                _ => receiver.end(message.body).map(Some),
+            }
+        })
+        .await
+        .map_err(|error| HandleError::Failed(error.to_string()))?
+        .map_err(|error| HandleError::Failed(error.to_string()))?;
+        let Some(received) = received else {
+            return Ok(Bytes::new());
+        };
+        let membership = types::stored_membership(&received.files.state.membership)
+            .map_err(|error| HandleError::Malformed(error.to_string()))?;
+        let membership = mutant!(SnapshotWithoutMembership => types::StoredMembership::default(), else membership);
+        let meta = types::SnapshotMeta {
+            last_log_id: received.files.state.position.as_ref().map(types::log_id),
+            last_membership: membership,
+        };
+        let snapshot = openraft::Snapshot {
+            meta,
+            snapshot: received.files,
+        };
+        let response = self
+            .inner
+            .raft
+            .install_full_snapshot(received.vote, snapshot)
+            .await
+            .map_err(|fatal| HandleError::Failed(fatal.to_string()))?;
+        let mut out = Vec::with_capacity(17);
+        codec::put_vote(&mut out, &types::vote(&response.vote));
+        Ok(out.into())
+    }
+
+    /// True if apply lags so far that this replica must reject further entries. Otherwise it would appear caught up,
+    /// could be made leader, and would serve nothing until apply finished. Heartbeats and votes are not affected.
+    fn apply_lags(&self) -> bool {
+        let metrics = self.inner.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let committed = metrics.local_committed.map_or(0, |id| id.index);
+        let applied = metrics.last_applied.map_or(0, |id| id.index);
+        committed.saturating_sub(applied) > APPLY_LAG_MAX
+    }
+}
+
+/// True if the flush point proves that entry `previous` of the leader with `vote` is on this replica's disk.
+///
+/// Comparing log IDs is not enough: an uncommitted entry of a later term may occupy the index of `previous`. But an
+/// entry created by this leader was appended only after everything before it in the leader's log, and is never
+/// truncated under the same vote. Once such an entry is flushed, the leader's whole log up to it is on disk here. Until
+/// then, only a message without a previous entry passes.
+pub(crate) fn holds_on_disk(
+    vote: &types::RaftVote,
+    previous: Option<types::LogId>,
+    flushed: &FlushPoint<Types>,
+) -> bool {
+    let follows = vote.committed && flushed.vote == *vote;
+    let made_by_leader = flushed.last_log_id.is_some_and(|last| last.leader_id == vote.leader_id);
+    follows && (previous.is_none() || (made_by_leader && flushed.last_log_id >= previous))
+}

@@ -1,0 +1,255 @@
+//! Derives a replica's [`GroupStatus`] and [`Leadership`] from openraft's metrics, and publishes status changes.
+
+use crate::adapter::state_machine::MachineShared;
+use crate::adapter::types::{self, Types};
+use crate::error::ConsensusError;
+use crate::group::{Group, GroupInner};
+use crate::types::{GroupStatus, Role};
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::Fatal;
+use openraft::vote::RaftLeaderId;
+use openraft::{Instant as _, RaftMetrics, ServerState};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tidemark_base::{GroupId, NodeId};
+use tidemark_runtime::mutant;
+use tokio::sync::watch;
+
+/// A replica's view of its group's leadership.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Leadership {
+    state: ServerState,
+    /// The leader as known to this replica. Also `None` if this replica is the leader but no quorum has acknowledged it
+    /// for an election timeout (its disk hangs, or it is partitioned). The others may have elected a new leader by
+    /// then, so requests should be redirected.
+    pub leader: Option<NodeId>,
+    /// The replica's term.
+    pub term: u64,
+    /// See [`GroupStatus::leader_ready`].
+    pub ready: bool,
+    /// On a leader: zero while its lease holds, that is, while a quorum has acknowledged it recently enough to reject
+    /// other candidates. Otherwise the time since that acknowledgement, during which another leader may have
+    /// acknowledged writes unknown to this node.
+    ///
+    /// Known gap: the target of a leader transfer may be elected within the old leader's lease. An old leader that is
+    /// partitioned at that moment counts as confirmed for the rest of the lease.
+    pub unconfirmed: Duration,
+}
+
+/// The inputs of a status other than openraft's metrics.
+#[derive(Clone)]
+pub(crate) struct StatusSource {
+    pub(crate) group: GroupId,
+    pub(crate) node: NodeId,
+    pub(crate) machine: Arc<MachineShared>,
+}
+
+impl Group {
+    /// The replica's current status.
+    pub fn status(&self) -> GroupStatus {
+        let metrics = self.inner.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        build_status(&self.inner.status_source(), &metrics)
+    }
+
+    /// The leader as known to this replica; see [`Leadership::leader`].
+    pub fn leader(&self) -> Option<NodeId> {
+        self.leadership().leader
+    }
+
+    /// The current leader and term, for hot paths. Unlike [`Group::status`] it allocates no lists, and it stops naming
+    /// this replica as leader when no quorum has acknowledged it for an election timeout.
+    pub fn leadership(&self) -> Leadership {
+        let metrics = self.inner.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let faulty = self.inner.machine.fault().is_some() || running_fault(&metrics).is_some();
+        let mut leadership = Leadership::of(self.inner.node, &metrics, faulty, self.inner.settings.lease());
+        mutant!(ReadNotConfirmed => return leadership);
+        // A quiescent leader sends no heartbeats, and has no acknowledgements right after it wakes. A newly elected
+        // leader has none either, and reports `Duration::MAX`.
+        let (_, election_timeout) = self.inner.settings.election_timeout_range();
+        if leadership.is_leader()
+            && (election_timeout..Duration::MAX).contains(&leadership.unconfirmed)
+            && self.inner.was_awake_for(election_timeout)
+        {
+            leadership.leader = None;
+        }
+        leadership
+    }
+
+    /// Subscribes to status changes. Intermediate states may be skipped.
+    pub fn watch(&self) -> watch::Receiver<GroupStatus> {
+        self.inner.status.subscribe()
+    }
+
+    /// Waits until this node is the leader and has applied every entry of earlier terms. Returns its term.
+    pub async fn wait_leader_ready(&self, timeout: Duration) -> Result<u64, ConsensusError> {
+        // Fast path for every read: building a full status would allocate its lists.
+        let leadership = self.leadership();
+        if leadership.ready {
+            return Ok(leadership.term);
+        }
+        let status = self.wait(timeout, "to lead", |status| status.leader_ready).await?;
+        Ok(status.term)
+    }
+
+    /// Waits until the status satisfies `predicate`. `what` completes the timeout message "waiting for g7 …".
+    pub async fn wait(
+        &self,
+        timeout: Duration,
+        what: &str,
+        mut predicate: impl FnMut(&GroupStatus) -> bool,
+    ) -> Result<GroupStatus, ConsensusError> {
+        let mut receiver = self.watch();
+        let waiting = async {
+            loop {
+                let status = self.status();
+                if predicate(&status) {
+                    return Ok(status);
+                }
+                if receiver.changed().await.is_err() {
+                    return Err(ConsensusError::Stopped("the group was stopped".to_string()));
+                }
+            }
+        };
+        match tokio::time::timeout(timeout, waiting).await {
+            Ok(result) => result,
+            Err(_) => Err(ConsensusError::Timeout(format!("waiting for {} {what}", self.inner.id))),
+        }
+    }
+}
+
+impl GroupInner {
+    pub(crate) fn status_source(&self) -> StatusSource {
+        StatusSource {
+            group: self.id,
+            node: self.node,
+            machine: self.machine.clone(),
+        }
+    }
+
+    pub(super) fn publish(&self) {
+        let metrics = self.raft.metrics();
+        publish_if_changed(
+            &self.status,
+            build_status(&self.status_source(), &metrics.borrow_watched()),
+        );
+    }
+}
+
+impl Leadership {
+    /// True if this replica is the leader.
+    pub fn is_leader(&self) -> bool {
+        self.state == ServerState::Leader
+    }
+
+    /// A faulty replica is never the leader, regardless of its last metrics.
+    pub(super) fn of(node: NodeId, metrics: &RaftMetrics<Types>, faulty: bool, lease: Duration) -> Leadership {
+        let state = match faulty {
+            true => ServerState::Shutdown,
+            false => metrics.state,
+        };
+        let own = types::LeaderId::new(metrics.current_term, node.0);
+        let leader = metrics.current_leader.map(NodeId);
+        Leadership {
+            state,
+            leader: leader.filter(|leader| !faulty || *leader != node),
+            term: metrics.current_term,
+            // A leader's first entry is its blank one. Once an entry of its term is applied, so are all earlier
+            // entries.
+            ready: state == ServerState::Leader && metrics.last_applied.is_some_and(|applied| applied.leader_id == own),
+            unconfirmed: unconfirmed(metrics, lease),
+        }
+    }
+}
+
+fn unconfirmed(metrics: &RaftMetrics<Types>, lease: Duration) -> Duration {
+    // A sole voter is its own quorum.
+    if metrics.membership_config.membership().voter_ids().count() == 1 {
+        return Duration::ZERO;
+    }
+    // Measured from when the acknowledged message was sent, which is no later than the start of the followers' leases.
+    let since_ack = metrics.last_quorum_acked.map(|at| at.elapsed());
+    match since_ack {
+        Some(ago) if ago <= lease => Duration::ZERO,
+        Some(ago) => ago,
+        None => Duration::MAX,
+    }
+}
+
+pub(crate) fn build_status(source: &StatusSource, metrics: &RaftMetrics<Types>) -> GroupStatus {
+    let fault = source.machine.fault().or_else(|| running_fault(metrics));
+    let leadership = Leadership::of(source.node, metrics, fault.is_some(), Duration::ZERO);
+    let members = metrics.membership_config.membership();
+    let leads = leadership.state == ServerState::Leader;
+    let matched = metrics.replication.iter().flatten().filter(|_| leads);
+    GroupStatus {
+        group: source.group,
+        node: source.node,
+        role: match leadership.state {
+            ServerState::Leader => Role::Leader,
+            ServerState::Follower => Role::Follower,
+            ServerState::Candidate => Role::Candidate,
+            _ => Role::Learner,
+        },
+        leader: leadership.leader,
+        leader_ready: leadership.ready,
+        term: leadership.term,
+        last_index: metrics.last_log_index,
+        committed_index: metrics.local_committed.map(|id| id.index),
+        applied_index: metrics.last_applied.map(|id| id.index),
+        durable_index: source.machine.durable_index(),
+        snapshot_index: metrics.snapshot.map(|id| id.index),
+        purged_index: metrics.purged.map(|id| id.index),
+        voters: members.voter_ids().map(NodeId).collect(),
+        learners: members.learner_ids().map(NodeId).collect(),
+        fault,
+        matched: matched
+            .filter(|(node, _)| **node != source.node.0)
+            .filter_map(|(node, id)| id.map(|id| (NodeId(*node), id.index)))
+            .collect(),
+    }
+}
+
+/// Publishes openraft's metrics as statuses until the replica ends. An unrequested end, including a panic of openraft's
+/// task, is recorded as the replica's fault, so that the last status shows it and callers are rejected immediately.
+pub(crate) async fn publish_metrics(
+    source: StatusSource,
+    mut metrics: openraft::alias::WatchReceiverOf<Types, RaftMetrics<Types>>,
+    status: Arc<watch::Sender<GroupStatus>>,
+    stopped: Arc<AtomicBool>,
+) {
+    loop {
+        let current = build_status(&source, &metrics.borrow_and_update());
+        publish_if_changed(&status, current);
+        if metrics.changed().await.is_err() {
+            break;
+        }
+    }
+    if !stopped.load(Ordering::Acquire) {
+        // A panic leaves the last metrics unchanged.
+        let reason = running_fault(&metrics.borrow_watched()).unwrap_or_else(|| "the Raft task ended".to_string());
+        source.machine.fail(reason);
+    }
+    status.send_replace(build_status(&source, &metrics.borrow_watched()));
+}
+
+/// Publishes a status to subscribers if it has changed. Every heartbeat response updates openraft's metrics, and waking
+/// the subscribers each time was a tenth of an idle group's cost.
+fn publish_if_changed(sender: &watch::Sender<GroupStatus>, status: GroupStatus) {
+    sender.send_if_modified(|current| {
+        let changed = *current != status;
+        if changed {
+            *current = status;
+        }
+        changed
+    });
+}
+
+fn running_fault(metrics: &RaftMetrics<Types>) -> Option<String> {
+    match &metrics.running_state {
+        Err(fatal) if !matches!(fatal, Fatal::Stopped) => Some(fatal.to_string()),
+        _ => None,
+    }
+}

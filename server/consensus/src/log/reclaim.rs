@@ -1,0 +1,136 @@
+//! Reclaims log space: removes segments without live entries, and rewrites the few that pin the oldest segment.
+//!
+//! Both run on the writer. Rewritten ("moved") entries are added to ordinary frames, a limited number of bytes at a
+//! time.
+
+use super::LogError;
+use super::file::{GroupLog, payload_bytes};
+use super::record;
+use super::writer::{Writer, Written};
+use crate::codec;
+use crate::types::{Entry, LogPosition};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Maximum bytes of moved entries per frame while an old segment is being rewritten.
+const MOVE_BYTES_MAX: usize = 256 << 10;
+
+/// A live entry of the oldest segment, to be rewritten so that the segment can be removed.
+pub(super) struct Moving {
+    group: Arc<GroupLog>,
+    index: u64,
+    sequence: u64,
+}
+
+impl Writer {
+    /// Removes segments without live entries, oldest first. Later segments never depend on them, because each starts
+    /// with every group's state.
+    pub(super) fn remove_dead(&mut self) {
+        let mut removed = false;
+        while self.segments.len() > 1 && self.segments[0].live() == 0 {
+            let oldest = &self.segments[0];
+            if let Err(error) = self.shared.options.disk.remove(&oldest.path) {
+                tracing::warn!(path = %oldest.path.display(), %error, "failed to remove a log segment; will retry");
+                break;
+            }
+            self.shared.bytes_on_disk.fetch_sub(oldest.size(), Ordering::Relaxed);
+            self.shared.segments.fetch_sub(1, Ordering::Relaxed);
+            self.segments.pop_front();
+            removed = true;
+        }
+        // If a crash undoes the removal, recovery replays the segment and it is removed again.
+        if removed && let Err(error) = self.shared.options.disk.sync_dir(&self.shared.dir) {
+            tracing::warn!(%error, "failed to sync the removal of log segments");
+        }
+    }
+
+    /// Schedules a rewrite of the oldest segment when a few live entries (of a lagging or idle group) pin much garbage.
+    pub(super) fn plan_move(&mut self) {
+        if !self.moving.is_empty() || self.moving_disabled || self.segments.len() < 3 {
+            return;
+        }
+        let sealed = self.segments.iter().take(self.segments.len() - 1);
+        let (size, live) = sealed.fold((0, 0), |(size, live), segment| {
+            (size + segment.size(), live + segment.live())
+        });
+        if size <= self.shared.options.rewrite_above_bytes || live > size / 2 {
+            return;
+        }
+        let oldest = self.segments[0].clone();
+        for group in self.shared.groups.read().values() {
+            let index = group.index.lock();
+            for (at, slot) in index.slots() {
+                if slot
+                    .location
+                    .as_ref()
+                    .is_some_and(|location| Arc::ptr_eq(&location.segment, &oldest))
+                {
+                    self.moving.push_back(Moving {
+                        group: group.clone(),
+                        index: at,
+                        sequence: slot.sequence,
+                    });
+                }
+            }
+        }
+    }
+
+    pub(super) fn put_moved(&mut self) {
+        let mut bytes = 0;
+        while bytes < MOVE_BYTES_MAX
+            && let Some(moving) = self.moving.pop_front()
+        {
+            let entry = match read_for_move(&moving) {
+                Ok(Some(entry)) => entry,
+                Ok(None) => continue,
+                Err(error) => {
+                    tracing::error!(%error, "failed to rewrite an old log segment; its space is not reclaimed");
+                    self.moving.clear();
+                    self.moving_disabled = true;
+                    return;
+                }
+            };
+            let at = self.buffer.len();
+            let kind = codec::payload_code(&entry.payload);
+            let payload = payload_bytes(&entry);
+            let len = record::put_entry(&mut self.buffer, moving.group.id, &entry.position, kind, payload, true);
+            bytes += len as usize;
+            let Moving { group, index, sequence } = moving;
+            self.written.push(Written {
+                group,
+                index,
+                sequence,
+                at,
+                len,
+                moved: true,
+            });
+        }
+    }
+}
+
+/// Reads the entry to move. Returns `None` if it is no longer live.
+fn read_for_move(moving: &Moving) -> Result<Option<Entry>, LogError> {
+    let (location, position, cached) = {
+        let index = moving.group.index.lock();
+        let Some(slot) = index.slot(moving.index).filter(|slot| slot.sequence == moving.sequence) else {
+            return Ok(None);
+        };
+        let position = LogPosition {
+            term: slot.term,
+            leader: slot.leader,
+            index: moving.index,
+        };
+        let Some(location) = slot.location.clone() else {
+            return Ok(None);
+        };
+        (location, position, slot.cached.clone().map(|bytes| (slot.kind, bytes)))
+    };
+    if let Some((kind, bytes)) = cached {
+        let payload = codec::payload_from(kind, bytes).expect("the slot was built from a valid payload");
+        return Ok(Some(Entry { position, payload }));
+    }
+    location
+        .segment
+        .read_entry(location.offset, location.len, moving.group.id, position)
+        .map(Some)
+}
