@@ -1,6 +1,6 @@
-//! Measures the log store alone and three replicas in one process. Not a test: run it on a quiet machine.
+//! Benchmarks the log store alone, three replicas in one process, and leader failover. Run it on an idle machine.
 //!
-//! `cargo bench -p tidemark-consensus -- [DIR [cluster]]`; DIR lies on the disk to be measured.
+//! `cargo bench -p tidemark-consensus -- [DIR [cluster]]`, with DIR on the disk to be measured.
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -15,8 +15,8 @@ use tidemark_consensus::{
 };
 use tokio::sync::oneshot;
 
-/// CPU time of this process so far: the scheduler's own nanoseconds of every thread that still lives. (The usual counters
-/// are sampled with the clock tick and miss most of what short wake-ups cost.)
+/// CPU time of this process, summed from the scheduler statistics of its live threads. The usual counters are sampled
+/// at the clock tick and miss most of the cost of short wake-ups.
 fn cpu() -> Duration {
     let tasks = std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
     let nanoseconds = |path: std::path::PathBuf| -> u64 {
@@ -41,12 +41,12 @@ fn report(what: &str, count: u64, elapsed: Duration, cpu: Duration, mut latencie
     );
 }
 
-/// Every group appends, waits until it is durable, and appends again.
+/// Each group appends, waits until the append is durable, and repeats.
 async fn log_store(dir: &Path, groups: u64, entries_per_append: u64, seconds: u64) {
     let log = FileLog::open(dir, FileLogOptions::default()).expect("the log opens");
     let stop = Instant::now() + Duration::from_secs(seconds);
     let count = Arc::new(AtomicU64::new(0));
-    let (begun, cpu_before) = (Instant::now(), cpu());
+    let (started, cpu_before) = (Instant::now(), cpu());
     let tasks: Vec<_> = (1..=groups)
         .map(|group| {
             let (log, count) = (log.clone(), count.clone());
@@ -67,13 +67,13 @@ async fn log_store(dir: &Path, groups: u64, entries_per_append: u64, seconds: u6
                         .collect();
                     index += entries_per_append;
                     let (sender, receiver) = oneshot::channel();
-                    let begun = Instant::now();
+                    let started = Instant::now();
                     let done = Box::new(move |result| {
                         let _ = sender.send(result);
                     });
                     log.append(GroupId(group), entries, done).expect("the log accepts");
-                    receiver.await.expect("an answer").expect("durable");
-                    latencies.push(begun.elapsed());
+                    receiver.await.expect("the completion is called").expect("durable");
+                    latencies.push(started.elapsed());
                     count.fetch_add(entries_per_append, Ordering::Relaxed);
                     if index % 4096 < entries_per_append {
                         log.purge(GroupId(group), position(index - 1)).expect("the log accepts");
@@ -88,13 +88,13 @@ async fn log_store(dir: &Path, groups: u64, entries_per_append: u64, seconds: u6
         latencies.extend(task.await.expect("the task ends"));
     }
     let what = format!(
-        "log, {groups} groups, {entries_per_append} x 1 KiB an append, {} syncs",
+        "log, {groups} groups, {entries_per_append} x 1 KiB per append, {} syncs",
         log.syncs()
     );
     report(
         &what,
         count.load(Ordering::Relaxed),
-        begun.elapsed(),
+        started.elapsed(),
         cpu().saturating_sub(cpu_before),
         latencies,
     );
@@ -127,7 +127,7 @@ async fn cluster(dir: &Path, groups: u64, writers: u64, bytes: usize, seconds: u
             host.start_group(group, disk.machine()).await.expect("the group starts");
         }
         let first = &hosts[&NodeId(group.0 % 3 + 1)];
-        let leader = first.group(group).expect("it runs");
+        let leader = first.group(group).expect("the group is running");
         leader
             .initialize(hosts.keys().copied().collect())
             .await
@@ -135,11 +135,11 @@ async fn cluster(dir: &Path, groups: u64, writers: u64, bytes: usize, seconds: u
         leader
             .wait_leader_ready(Duration::from_secs(10))
             .await
-            .expect("it leads");
+            .expect("the replica becomes leader");
         leaders.push(leader);
     }
     let stop = Instant::now() + Duration::from_secs(seconds);
-    let (begun, cpu_before) = (Instant::now(), cpu());
+    let (started, cpu_before) = (Instant::now(), cpu());
     let command = Bytes::from(vec![7u8; bytes]);
     let tasks: Vec<_> = leaders
         .iter()
@@ -149,9 +149,9 @@ async fn cluster(dir: &Path, groups: u64, writers: u64, bytes: usize, seconds: u
             tokio::spawn(async move {
                 let mut latencies = Vec::new();
                 while Instant::now() < stop {
-                    let begun = Instant::now();
+                    let started = Instant::now();
                     leader.propose(command.clone()).await.expect("committed");
-                    latencies.push(begun.elapsed());
+                    latencies.push(started.elapsed());
                 }
                 latencies
             })
@@ -166,13 +166,13 @@ async fn cluster(dir: &Path, groups: u64, writers: u64, bytes: usize, seconds: u
     report(
         &what,
         latencies.len() as u64,
-        begun.elapsed(),
+        started.elapsed(),
         cpu().saturating_sub(cpu_before),
         latencies,
     );
-    let (begun, cpu_before) = (Instant::now(), cpu());
+    let (started, cpu_before) = (Instant::now(), cpu());
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let idle = cpu().saturating_sub(cpu_before).as_secs_f64() / begun.elapsed().as_secs_f64();
+    let idle = cpu().saturating_sub(cpu_before).as_secs_f64() / started.elapsed().as_secs_f64();
     println!(
         "  idle afterwards: {:.1} % of a core for {groups} groups x 3 replicas",
         idle * 100.0
@@ -182,7 +182,7 @@ async fn cluster(dir: &Path, groups: u64, writers: u64, bytes: usize, seconds: u
     }
 }
 
-/// Kills the leader of one group again and again and measures until another one is ready.
+/// Repeatedly kills the leader of one group and measures the time until a new leader is ready.
 async fn leader_gap(dir: &Path, kills: u64) {
     let network = MemoryNetwork::new();
     let mut hosts = BTreeMap::new();
@@ -210,7 +210,7 @@ async fn leader_gap(dir: &Path, kills: u64) {
     let voters = hosts.keys().copied().collect();
     hosts[&NodeId(1)]
         .group(id)
-        .expect("it runs")
+        .expect("the group is running")
         .initialize(voters)
         .await
         .expect("initialised");
@@ -225,8 +225,8 @@ async fn leader_gap(dir: &Path, kills: u64) {
         };
         tokio::time::sleep(Duration::from_millis(700)).await;
         network.detach(leader);
-        let begun = Instant::now();
-        let dead = hosts.remove(&leader).expect("it ran");
+        let started = Instant::now();
+        let dead = hosts.remove(&leader).expect("the leader has a host");
         let stopping = tokio::spawn(async move { dead.stop_group(id).await });
         while !hosts
             .values()
@@ -234,7 +234,7 @@ async fn leader_gap(dir: &Path, kills: u64) {
         {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        gaps.push(begun.elapsed());
+        gaps.push(started.elapsed());
         stopping.await.expect("the task ends");
         let host = Host::open(open(leader)).await.expect("the host opens");
         network.attach(leader, host.clone());
@@ -245,7 +245,7 @@ async fn leader_gap(dir: &Path, kills: u64) {
     }
     gaps.sort();
     println!(
-        "leader gap over {kills} kills: p50 {:?}, greatest {:?}",
+        "leader gap over {kills} kills: p50 {:?}, max {:?}",
         gaps[gaps.len() / 2],
         gaps[gaps.len() - 1]
     );

@@ -1,5 +1,5 @@
-//! Writers go on while nodes are killed, cut off and brought back. Afterwards every acknowledged command is there exactly
-//! once, in the order in which its writer sent them, on every replica.
+//! Chaos test: writers continue while nodes are killed, partitioned and restarted. Afterwards every replica holds each
+//! acknowledged command exactly once, in the order in which its writer sent them.
 
 use crate::support::Cluster;
 use bytes::Bytes;
@@ -14,27 +14,27 @@ use tokio::sync::Mutex;
 const GROUPS: [GroupId; 3] = [GroupId(2), GroupId(3), GroupId(4)];
 const WRITERS: u64 = 4;
 
-/// A small generator, so that a run is told by its seed.
-struct Dice(u64);
+/// A small generator, so that the seed determines the fault schedule.
+struct Rng(u64);
 
-impl Dice {
-    fn roll(&mut self, sides: u64) -> u64 {
+impl Rng {
+    fn below(&mut self, bound: u64) -> u64 {
         self.0 = self
             .0
             .wrapping_mul(6364136223846793005)
             .wrapping_add(1442695040888963407);
-        (self.0 >> 33) % sides
+        (self.0 >> 33) % bound
     }
 }
 
-/// What a writer knows of its commands: acknowledged, or of unknown fate.
+/// A writer's commands, by outcome.
 #[derive(Default)]
 struct Written {
     acknowledged: Vec<Bytes>,
     unknown: Vec<Bytes>,
 }
 
-/// Writes one command after the other on whichever node leads, until told to stop.
+/// Proposes commands sequentially on the current leader until `stop` is set.
 async fn write(cluster: Arc<Mutex<Cluster>>, group: GroupId, writer: u64, stop: Arc<AtomicBool>) -> Written {
     let mut written = Written::default();
     let mut number = 0;
@@ -48,7 +48,7 @@ async fn write(cluster: Arc<Mutex<Cluster>>, group: GroupId, writer: u64, stop: 
         match leader.propose(command.clone()).await {
             Ok(_) => written.acknowledged.push(command),
             Err(ProposeError::Unknown(_)) => written.unknown.push(command),
-            // Nothing was proposed: the same number may be used again.
+            // Nothing was proposed, so the number can be reused.
             Err(_) => {
                 tokio::time::sleep(Duration::from_millis(2)).await;
                 continue;
@@ -59,12 +59,12 @@ async fn write(cluster: Arc<Mutex<Cluster>>, group: GroupId, writer: u64, stop: 
     written
 }
 
-async fn disturb(cluster: &Mutex<Cluster>, dice: &mut Dice) {
-    let node = NodeId(1 + dice.roll(3));
-    match dice.roll(4) {
+async fn inject_fault(cluster: &Mutex<Cluster>, rng: &mut Rng) {
+    let node = NodeId(1 + rng.below(3));
+    match rng.below(4) {
         0 | 1 => {
             cluster.lock().await.kill(node).await;
-            tokio::time::sleep(Duration::from_millis(dice.roll(800))).await;
+            tokio::time::sleep(Duration::from_millis(rng.below(800))).await;
             let mut cluster = cluster.lock().await;
             cluster.restart(node).await;
             for group in GROUPS {
@@ -74,17 +74,17 @@ async fn disturb(cluster: &Mutex<Cluster>, dice: &mut Dice) {
         2 => {
             let network = cluster.lock().await.network.clone();
             network.isolate(node, (1..=3).map(NodeId));
-            tokio::time::sleep(Duration::from_millis(300 + dice.roll(1200))).await;
+            tokio::time::sleep(Duration::from_millis(300 + rng.below(1200))).await;
             network.heal();
         }
         _ => {
-            let replicas = cluster.lock().await.running(GROUPS[dice.roll(3) as usize]);
+            let replicas = cluster.lock().await.running(GROUPS[rng.below(3) as usize]);
             for replica in replicas {
-                let _ = replica.transfer_leadership(node).await;
+                let _ = replica.transfer_leader(node).await;
             }
         }
     }
-    tokio::time::sleep(Duration::from_millis(dice.roll(400))).await;
+    tokio::time::sleep(Duration::from_millis(rng.below(400))).await;
 }
 
 fn check(group: GroupId, commands: &[Bytes], written: &[Written]) {
@@ -116,7 +116,7 @@ fn check(group: GroupId, commands: &[Bytes], written: &[Written]) {
         .iter()
         .map(|writer| writer.acknowledged.len() + writer.unknown.len())
         .sum();
-    assert!(commands.len() <= total, "{group}: nothing appears from nowhere");
+    assert!(commands.len() <= total, "{group}: only proposed commands are applied");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -126,7 +126,7 @@ async fn nothing_acknowledged_is_lost_and_nothing_happens_twice() {
         .and_then(|seed| seed.parse().ok())
         .unwrap_or(7);
     println!("CHAOS_SEED={seed}");
-    let mut dice = Dice(seed);
+    let mut rng = Rng(seed);
     let settings = ConsensusSettings {
         housekeeping_ms: 50,
         snapshot_lag_entries: 50,
@@ -148,9 +148,9 @@ async fn nothing_acknowledged_is_lost_and_nothing_happens_twice() {
         writers.insert(group, tasks);
     }
     for _ in 0..10 {
-        disturb(&cluster, &mut dice).await;
+        inject_fault(&cluster, &mut rng).await;
     }
-    // The healthy end: everybody is back, and the last write of each group is seen by all.
+    // All nodes are healthy again. Wait until every replica has applied a final write.
     stop.store(true, Ordering::Relaxed);
     let mut written = BTreeMap::new();
     for (group, tasks) in writers {

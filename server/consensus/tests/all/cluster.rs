@@ -1,6 +1,6 @@
-//! Three replicas in one process: elections, commits, restarts, snapshots, partitions.
+//! Tests of three replicas in one process: elections, commits, restarts, snapshots and partitions.
 
-use crate::support::{Cluster, PATIENCE, eventually, numbered};
+use crate::support::{Cluster, TIMEOUT, eventually, numbered};
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
@@ -8,8 +8,8 @@ use tidemark_consensus::{ConsensusError, ConsensusSettings, FileLogOptions, Grou
 
 const G: GroupId = GroupId(7);
 
-/// For tests that lose a leader: an election comes soon, yet not because the machine is busy with another test.
-fn quick() -> ConsensusSettings {
+/// For tests that need an election. Run them with paused time, so that a busy machine cannot cause a spurious one.
+fn short_elections() -> ConsensusSettings {
     ConsensusSettings {
         housekeeping_ms: 50,
         election_timeout_min_ms: 1_500,
@@ -18,20 +18,20 @@ fn quick() -> ConsensusSettings {
     }
 }
 
-/// For tests that hold on to one leader: nobody campaigns unless asked, however long a busy machine starves the leader.
-fn calm() -> ConsensusSettings {
+/// For tests that keep one leader: the election timeout is too long for a busy machine to trigger it.
+fn no_elections() -> ConsensusSettings {
     ConsensusSettings {
         election_timeout_min_ms: 60_000,
         election_timeout_max_ms: 80_000,
         append_timeout_ms: 10_000,
         read_timeout_ms: 10_000,
-        ..quick()
+        ..short_elections()
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_elect_a_leader_and_commit() {
-    let cluster = Cluster::start(3, calm()).await;
+    let cluster = Cluster::start(3, no_elections()).await;
     cluster.start_group(G).await;
     let leader = cluster.leader(G).await;
     for i in 0..100 {
@@ -39,18 +39,18 @@ async fn three_nodes_elect_a_leader_and_commit() {
         assert_eq!(done.response, numbered(i));
     }
     cluster.wait_all_equal(G, 100).await;
-    leader.read_barrier().await.unwrap();
+    leader.read_index().await.unwrap();
     let status = leader.status();
-    assert_eq!(leader.leader(), status.leader, "asked without a status");
+    assert_eq!(leader.leader(), status.leader, "`leader` agrees with the status");
     assert!(status.leader_ready);
     assert_eq!(status.voters, [NodeId(1), NodeId(2), NodeId(3)]);
     assert_eq!(status.matched.len(), 2);
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost() {
-    let mut cluster = Cluster::start(3, quick()).await;
+    let mut cluster = Cluster::start(3, short_elections()).await;
     cluster.start_group(G).await;
     let leader = cluster.leader(G).await;
     for i in 0..20 {
@@ -58,10 +58,8 @@ async fn a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost() {
     }
     let old = leader.status().node;
     let term = leader.status().term;
-    let killed = std::time::Instant::now();
     cluster.kill(old).await;
     let next = cluster.leader(G).await;
-    println!("leader gap: {:?}", killed.elapsed());
     assert_ne!(next.status().node, old);
     assert!(next.status().term > term);
     for i in 20..40 {
@@ -73,9 +71,9 @@ async fn a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn all_nodes_stopped_keep_every_acknowledged_entry() {
-    let mut cluster = Cluster::start(3, quick()).await;
+    let mut cluster = Cluster::start(3, short_elections()).await;
     cluster.start_group(G).await;
     let leader = cluster.leader(G).await;
     for i in 0..50 {
@@ -90,25 +88,26 @@ async fn all_nodes_stopped_keep_every_acknowledged_entry() {
         cluster.start_group_on(NodeId(node), G).await;
     }
     let leader = cluster.leader(G).await;
-    leader.read_barrier().await.unwrap();
+    leader.read_index().await.unwrap();
     let expected: Vec<Bytes> = (0..50).map(numbered).collect();
     assert_eq!(cluster.disk(leader.status().node, G).commands(), expected);
     cluster.wait_all_equal(G, 50).await;
     cluster.stop().await;
 }
 
-/// What a leader knows is what there is for as long as nobody else can lead; then it says for how long it has not been sure.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_cut_off_is_not_confirmed() {
-    let cluster = Cluster::start(3, calm()).await;
+/// A leader counts as confirmed while its lease holds. After that it reports the time since the last quorum
+/// acknowledgement.
+#[tokio::test(start_paused = true)]
+async fn a_partitioned_leader_is_not_confirmed() {
+    let cluster = Cluster::start(3, no_elections()).await;
     cluster.start_group(G).await;
     let leader = cluster.leader(G).await;
     leader.propose(numbered(0)).await.unwrap();
     assert_eq!(leader.leadership().unconfirmed, Duration::ZERO);
-    let cut_at = std::time::Instant::now();
+    let cut_at = tokio::time::Instant::now();
     cluster.network.isolate(leader.status().node, cluster.nodes());
     while leader.leadership().unconfirmed.is_zero() {
-        assert!(leader.leadership().is_own() && cut_at.elapsed() < PATIENCE);
+        assert!(leader.leadership().is_leader() && cut_at.elapsed() < TIMEOUT);
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let others = cluster.nodes().into_iter().filter(|node| *node != leader.status().node);
@@ -117,19 +116,19 @@ async fn a_leader_that_is_cut_off_is_not_confirmed() {
         assert_ne!(
             status.role,
             Role::Leader,
-            "another leads while this one counts as confirmed"
+            "another replica leads while this one counts as confirmed"
         );
     }
     cluster.network.heal();
     cluster.stop().await;
 }
 
-/// However small its entries are, a node that starts has few of them to apply again.
+/// The number of entries that a restart replays is bounded, however small they are.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_small_entries_are_flushed() {
     let settings = ConsensusSettings {
         log_entries_before_flush: 20,
-        ..calm()
+        ..no_elections()
     };
     let cluster = Cluster::start(1, settings).await;
     cluster.start_group(G).await;
@@ -137,82 +136,82 @@ async fn many_small_entries_are_flushed() {
     for i in 0..15 {
         leader.propose(numbered(i)).await.unwrap();
     }
-    // Some rounds of housekeeping see fewer.
+    // Let several housekeeping rounds run below the threshold.
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert!(leader.status().durable_index.unwrap_or(0) < 15);
     for i in 15..40 {
         leader.propose(numbered(i)).await.unwrap();
     }
     let flushed = |status: &tidemark_consensus::GroupStatus| status.durable_index.is_some_and(|index| index > 20);
-    leader.wait(PATIENCE, "to flush", flushed).await.unwrap();
+    leader.wait(TIMEOUT, "to flush", flushed).await.unwrap();
     cluster.stop().await;
 }
 
-/// Checks INV-05: purging went up to what is durable, and what was purged is in the snapshot.
+/// Checks INV-05: the log is purged only up to the durable index, and the snapshot contains the purged entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_behind_a_purged_log_gets_a_snapshot_with_its_membership() {
     let settings = ConsensusSettings {
         snapshot_lag_entries: 5,
         snapshot_chunk_bytes: 4096,
-        ..calm()
+        ..no_elections()
     };
     let mut cluster = Cluster::start(3, settings).await;
     cluster.start_group(G).await;
     let leader = cluster.leader(G).await;
-    let away = cluster.other_than(leader.status().node);
-    cluster.kill(away).await;
+    let absent = cluster.other_than(leader.status().node);
+    cluster.kill(absent).await;
     for i in 0..300 {
         leader.propose(Bytes::from(format!("{i:0>100}"))).await.unwrap();
     }
     eventually("the log to be purged", async || purged_past(&leader, Some(200)).await).await;
-    cluster.restart(away).await;
-    let group = cluster.start_group_on(away, G).await;
+    cluster.restart(absent).await;
+    let group = cluster.start_group_on(absent, G).await;
     cluster.wait_all_equal(G, 300).await;
     let installed = |status: &tidemark_consensus::GroupStatus| status.snapshot_index.is_some_and(|index| index > 200);
-    let status = group.wait(PATIENCE, "to show its snapshot", installed).await.unwrap();
+    let status = group.wait(TIMEOUT, "to show its snapshot", installed).await.unwrap();
     assert_eq!(status.voters, [NodeId(1), NodeId(2), NodeId(3)]);
-    // The temporary directories go when nobody needs them: the receiver's at once.
-    cluster.wait_no_incoming(away).await;
-    // And again from its own disk.
-    cluster.kill(away).await;
-    cluster.restart(away).await;
-    let group = cluster.start_group_on(away, G).await;
+    // The receiver removes its temporary directory right after the install.
+    cluster.wait_no_incoming(absent).await;
+    // Restart it from its own disk.
+    cluster.kill(absent).await;
+    cluster.restart(absent).await;
+    let group = cluster.start_group_on(absent, G).await;
     leader.propose(numbered(300)).await.unwrap();
     cluster.wait_all_equal(G, 301).await;
     assert_eq!(group.status().voters.len(), 3);
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_partitioned_old_leader_answers_no_linearizable_read() {
-    let cluster = Cluster::start(3, quick()).await;
+#[tokio::test(start_paused = true)]
+async fn a_partitioned_old_leader_serves_no_linearizable_read() {
+    let cluster = Cluster::start(3, short_elections()).await;
     cluster.start_group(G).await;
     let old = cluster.leader(G).await;
     old.propose(numbered(0)).await.unwrap();
-    old.read_barrier().await.unwrap();
+    old.read_index().await.unwrap();
     let node = old.status().node;
     cluster.network.isolate(node, cluster.nodes());
-    let error = old.read_barrier().await.unwrap_err();
+    let error = old.read_index().await.unwrap_err();
     assert!(
         matches!(error, ReadError::Unavailable(_) | ReadError::NotLeader { .. }),
         "{error:?}"
     );
     let new = cluster.leader_except(G, node).await;
     new.propose(numbered(1)).await.unwrap();
-    new.read_barrier().await.unwrap();
+    new.read_index().await.unwrap();
     cluster.network.heal();
     cluster.wait_all_equal(G, 2).await;
     cluster.stop().await;
 }
 
 /// INV-08
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replaced_leader_that_reaches_one_voter_answers_no_read() {
-    let cluster = Cluster::start(3, quick()).await;
+#[tokio::test(start_paused = true)]
+async fn a_replaced_leader_that_reaches_one_voter_serves_no_read() {
+    let cluster = Cluster::start(3, short_elections()).await;
     cluster.start_group(G).await;
     let old = cluster.leader(G).await;
     old.propose(numbered(0)).await.unwrap();
-    old.read_barrier().await.unwrap();
+    old.read_index().await.unwrap();
     let node = old.status().node;
     cluster.network.isolate(node, cluster.nodes());
     let new = cluster.leader_except(G, node).await;
@@ -222,31 +221,31 @@ async fn a_replaced_leader_that_reaches_one_voter_answers_no_read() {
     cluster.network.cut(node, successor);
     cluster.network.cut(successor, node);
     for _ in 0..20 {
-        assert!(old.read_barrier().await.is_err(), "a replaced leader answered a read");
+        assert!(old.read_index().await.is_err(), "a replaced leader served a read");
     }
     cluster.network.heal();
     cluster.wait_all_equal(G, 2).await;
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_returning_partitioned_follower_does_not_disturb_the_leader() {
-    let cluster = Cluster::start(3, quick()).await;
+    let cluster = Cluster::start(3, short_elections()).await;
     cluster.start_group(G).await;
     let leader = cluster.leader(G).await;
     let term = leader.status().term;
-    let away = cluster.other_than(leader.status().node);
-    cluster.network.isolate(away, cluster.nodes());
-    // Long enough for several of its election time-outs, measured in proposals.
-    let until = std::time::Instant::now() + Duration::from_millis(2500);
+    let absent = cluster.other_than(leader.status().node);
+    cluster.network.isolate(absent, cluster.nodes());
+    // Keep proposing for longer than the follower's election timeout.
+    let until = tokio::time::Instant::now() + Duration::from_millis(2500);
     let mut proposed = 0;
-    while std::time::Instant::now() < until {
+    while tokio::time::Instant::now() < until {
         leader.propose(numbered(proposed)).await.unwrap();
         proposed += 1;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(
-        cluster.group(away, G).status().term,
+        cluster.group(absent, G).status().term,
         term,
         "pre-vote keeps the isolated node's term"
     );
@@ -257,41 +256,37 @@ async fn a_returning_partitioned_follower_does_not_disturb_the_leader() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leadership_moves_on_request_and_on_shutdown() {
-    let mut cluster = Cluster::start(3, quick()).await;
+    let mut cluster = Cluster::start(3, short_elections()).await;
     cluster.start_group(G).await;
     let leader = cluster.leader(G).await;
     leader.propose(numbered(0)).await.unwrap();
     let to = cluster.other_than(leader.status().node);
-    let begun = std::time::Instant::now();
-    // Where the chosen one gets no vote in time, the third may lead first.
+    // If the target does not win its votes in time, the third node may lead first.
     let next = cluster.group(to, G);
     eventually("the leadership to move", async || {
-        let _ = cluster.leader(G).await.transfer_leadership(to).await;
+        let _ = cluster.leader(G).await.transfer_leader(to).await;
         next.status().leader_ready
     })
     .await;
-    println!("transfer took {:?}", begun.elapsed());
     let from = leader.status().node;
     let error = leader.propose(numbered(1)).await.unwrap_err();
     assert!(matches!(error, ProposeError::NotLeader { .. }), "{error:?}");
     next.propose(numbered(1)).await.unwrap();
 
-    // A node that shuts down hands over first: the next leader is there without an election time-out.
-    let begun = std::time::Instant::now();
+    // A graceful shutdown transfers leadership first, so the next leader does not wait for an election timeout.
     cluster.shutdown(to).await;
     let last = cluster.leader_except(G, to).await;
-    println!("handed over at shutdown within {:?}", begun.elapsed());
     last.propose(numbered(2)).await.unwrap();
     assert!([from, NodeId(6 - from.0 - to.0)].contains(&last.status().node));
     cluster.stop().await;
 }
 
-/// The chosen one comes back without the end of its log, and the third is away: only the one that wanted to leave can be elected.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hand_over_that_nobody_can_take_up_is_called_off() {
-    let mut cluster = Cluster::start(3, quick()).await;
+/// The target restarts without the tail of its log and the third node is down, so only the old leader can be elected.
+#[tokio::test(start_paused = true)]
+async fn a_leader_transfer_that_cannot_succeed_is_aborted() {
+    let mut cluster = Cluster::start(3, short_elections()).await;
     cluster.start_group(G).await;
     cluster.propose_anywhere(G, numbered(0)).await;
     cluster.wait_all_equal(G, 1).await;
@@ -306,33 +301,33 @@ async fn a_hand_over_that_nobody_can_take_up_is_called_off() {
     cluster.start_group_on(to, G).await;
     cluster.propose_anywhere(G, numbered(1)).await;
     cluster.wait_all_equal(G, 2).await;
-    // Whatever the leader still had to send would show it what the follower lacks.
+    // Let the leader finish sending: any further append would reveal what the follower lacks.
     tokio::time::sleep(Duration::from_millis(300)).await;
     cluster.kill(NodeId(6 - from.0 - to.0)).await;
     cluster.kill(to).await;
     std::fs::remove_dir_all(&log).unwrap();
     std::fs::rename(&old, &log).unwrap();
 
-    // Also if whoever asked for it does not wait.
-    let asking = tokio::time::timeout(Duration::from_millis(300), leader.transfer_leadership(to));
-    assert!(asking.await.is_err());
+    // The transfer is aborted even if its caller stops waiting.
+    let transfer = tokio::time::timeout(Duration::from_millis(300), leader.transfer_leader(to));
+    assert!(transfer.await.is_err());
     cluster.restart(to).await;
     cluster.start_group_on(to, G).await;
     cluster.propose_anywhere(G, numbered(2)).await;
     cluster.wait_all_equal(G, 3).await;
 
-    // All alone, where no vote of another can end it.
+    // With the leader alone, no other node's vote can end the transfer.
     let leader = cluster.leader(G).await;
     let other = NodeId(from.0 + to.0 - leader.status().node.0);
     cluster.kill(other).await;
-    leader.transfer_leadership(other).await.ok();
-    eventually("the leader to resign", async || !leader.leadership().is_own()).await;
+    leader.transfer_leader(other).await.ok();
+    eventually("the leader to step down", async || !leader.leadership().is_leader()).await;
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_destroyed_group_leaves_nothing() {
-    let cluster = Cluster::start(1, calm()).await;
+    let cluster = Cluster::start(1, no_elections()).await;
     cluster.start_group(G).await;
     let leader = cluster.leader(G).await;
     leader.propose(numbered(0)).await.unwrap();
@@ -349,7 +344,7 @@ async fn a_destroyed_group_leaves_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sixty_four_groups_share_one_log() {
-    let cluster = Cluster::start(3, calm()).await;
+    let cluster = Cluster::start(3, no_elections()).await;
     let groups: Vec<GroupId> = (2..66).map(GroupId).collect();
     for group in &groups {
         cluster.start_group(*group).await;
@@ -369,15 +364,15 @@ async fn sixty_four_groups_share_one_log() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_faulty_state_machine_stops_its_replica_only() {
-    let cluster = Cluster::start(3, calm()).await;
+    let cluster = Cluster::start(3, no_elections()).await;
     cluster.start_group(G).await;
     let leader = cluster.leader(G).await;
-    let sick = cluster.other_than(leader.status().node);
-    cluster.disk(sick, G).fail_apply(Some("disk on fire"));
+    let faulty = cluster.other_than(leader.status().node);
+    cluster.disk(faulty, G).fail_apply(Some("disk on fire"));
     leader.propose(numbered(0)).await.unwrap();
-    let group = cluster.group(sick, G);
+    let group = cluster.group(faulty, G);
     let status = group
-        .wait(PATIENCE, "to fail", |status| status.fault.is_some())
+        .wait(TIMEOUT, "to fail", |status| status.fault.is_some())
         .await
         .unwrap();
     assert_eq!(status.fault.as_deref(), Some("disk on fire"));
@@ -385,7 +380,7 @@ async fn a_faulty_state_machine_stops_its_replica_only() {
         group.propose(numbered(1)).await,
         Err(ProposeError::Stopped(_))
     ));
-    assert!(matches!(group.read_barrier().await, Err(ReadError::Stopped(_))));
+    assert!(matches!(group.read_index().await, Err(ReadError::Stopped(_))));
     leader.propose(numbered(1)).await.unwrap();
     cluster.stop().await;
 }
@@ -395,13 +390,13 @@ async fn proposals_in_flight_are_bounded_while_there_is_no_quorum() {
     let settings = ConsensusSettings {
         proposals_in_flight_max: 4,
         propose_timeout_ms: 200,
-        ..calm()
+        ..no_elections()
     };
     let cluster = Cluster::start(3, settings).await;
     cluster.start_group(G).await;
     let leader = cluster.leader(G).await;
     cluster.network.isolate(leader.status().node, cluster.nodes());
-    // All five are asked at once: four take their places, which they keep until their fate is known.
+    // Five concurrent proposals: four are admitted and hold their slots until their outcome is known.
     let outcomes = futures::future::join_all((0..5).map(|i| leader.propose(numbered(i)))).await;
     let unknown = |outcome: &Result<_, ProposeError>| matches!(outcome, Err(ProposeError::Unknown(_)));
     assert!(outcomes[..4].iter().all(unknown), "{outcomes:?}");
@@ -416,8 +411,8 @@ async fn proposals_in_flight_are_bounded_while_there_is_no_quorum() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_proposal_stamped_in_another_term_is_not_committed() {
-    let cluster = Cluster::start(1, calm()).await;
+async fn a_proposal_for_another_term_is_not_committed() {
+    let cluster = Cluster::start(1, no_elections()).await;
     cluster.start_group(G).await;
     let leader = cluster.leader(G).await;
     let term = leader.status().term;
@@ -428,9 +423,9 @@ async fn a_proposal_stamped_in_another_term_is_not_committed() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn members_change() {
-    let cluster = Cluster::start(3, quick()).await;
+    let cluster = Cluster::start(3, short_elections()).await;
     // A group of one grows to three and shrinks to the other two.
     for node in 2..=3 {
         cluster.start_group_on(NodeId(node), G).await;
@@ -438,7 +433,7 @@ async fn members_change() {
     let first = cluster.start_group_on(NodeId(1), G).await;
     first.initialize([NodeId(1)].into()).await.unwrap();
     first.initialize([NodeId(1)].into()).await.unwrap();
-    first.wait_leader_ready(PATIENCE).await.unwrap();
+    first.wait_leader_ready(TIMEOUT).await.unwrap();
     first.propose(numbered(0)).await.unwrap();
     first.add_learner(NodeId(2)).await.unwrap();
     assert_eq!(first.status().learners, [NodeId(2)]);
@@ -455,12 +450,12 @@ async fn members_change() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_full_disk_everywhere_stops_writes_and_nothing_else() {
     let settings = ConsensusSettings {
-        // A proposal that is given up and repeated would count twice.
+        // Time is paused, so only the stalled proposal times out. A retried one would be applied twice.
         propose_timeout_ms: 2_000,
-        ..calm()
+        ..no_elections()
     };
     let cluster = Cluster::start(3, settings).await;
     cluster.start_group(G).await;
@@ -469,17 +464,17 @@ async fn a_full_disk_everywhere_stops_writes_and_nothing_else() {
     for node in cluster.nodes() {
         cluster.log_disk(node).set_no_space(true);
     }
-    // The first one finds out.
+    // The first proposal runs into the full disk.
     let error = leader.propose(numbered(1)).await.unwrap_err();
     assert!(matches!(error, ProposeError::Unknown(_)), "{error:?}");
     assert_eq!(leader.propose(numbered(2)).await.unwrap_err(), ProposeError::Busy);
-    leader.read_barrier().await.unwrap();
+    leader.read_index().await.unwrap();
     for node in cluster.nodes() {
         cluster.log_disk(node).set_no_space(false);
     }
-    eventually("writes to go on", async || leader.propose(numbered(3)).await.is_ok()).await;
+    eventually("writes to resume", async || leader.propose(numbered(3)).await.is_ok()).await;
     assert!(leader.status().fault.is_none());
-    // The one with the unknown outcome took effect after all; the rejected one did not.
+    // The proposal with the unknown outcome took effect; the rejected one did not.
     cluster.wait_all_equal(G, 3).await;
     assert_eq!(
         cluster.disk(leader.status().node, G).commands(),
@@ -488,10 +483,10 @@ async fn a_full_disk_everywhere_stops_writes_and_nothing_else() {
     cluster.stop().await;
 }
 
-/// INV-04. Who has nothing to write does not notice, and would beat on.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_idle_leader_leaves_a_log_that_takes_no_more() {
-    let cluster = Cluster::start(3, quick()).await;
+/// INV-04. An idle leader does not notice the poisoned log by itself, and would keep sending heartbeats.
+#[tokio::test(start_paused = true)]
+async fn an_idle_leader_with_a_poisoned_log_is_replaced() {
+    let cluster = Cluster::start(3, short_elections()).await;
     let busy = GroupId(8);
     cluster.start_group(G).await;
     cluster.start_group(busy).await;
@@ -503,22 +498,22 @@ async fn an_idle_leader_leaves_a_log_that_takes_no_more() {
     cluster.propose_anywhere(busy, numbered(0)).await;
     let next = cluster.leader_except(G, node).await;
     next.propose(numbered(1)).await.unwrap();
-    next.read_barrier().await.unwrap();
+    next.read_index().await.unwrap();
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_log_fails_a_sync_stops_and_the_others_go_on() {
-    let mut cluster = Cluster::start(3, quick()).await;
+#[tokio::test(start_paused = true)]
+async fn a_leader_whose_log_fails_a_sync_stops_and_the_others_continue() {
+    let mut cluster = Cluster::start(3, short_elections()).await;
     cluster.start_group(G).await;
     let leader = cluster.leader(G).await;
     leader.propose(numbered(0)).await.unwrap();
     let node = leader.status().node;
     cluster.log_disk(node).fail_next_sync();
-    // A quorum of the others may commit it, or it may get lost with the leader: either way nobody lies.
+    // The other two may commit it, or it may be lost with the leader. If it is acknowledged, it must survive.
     let outcome = leader.propose(numbered(1)).await;
     leader
-        .wait(PATIENCE, "to stop", |status| status.fault.is_some())
+        .wait(TIMEOUT, "to stop", |status| status.fault.is_some())
         .await
         .unwrap();
     assert!(matches!(
@@ -532,7 +527,7 @@ async fn a_leader_whose_log_fails_a_sync_stops_and_the_others_go_on() {
         outcome.is_err() || commands.contains(&numbered(1)),
         "{outcome:?} {commands:?}"
     );
-    // A restart reads the disk again and is well.
+    // A restart rereads the disk and recovers.
     cluster.kill(node).await;
     cluster.restart(node).await;
     cluster.start_group_on(node, G).await;
@@ -540,10 +535,10 @@ async fn a_leader_whose_log_fails_a_sync_stops_and_the_others_go_on() {
     cluster.stop().await;
 }
 
-/// A full disk under the state machines (not under the logs): what is committed waits and is then applied in order.
+/// The state machine's disk is full, but not the log's. Committed entries wait and are then applied in order.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_state_machine_without_room_waits_and_goes_on_by_itself() {
-    let cluster = Cluster::start(3, calm()).await;
+async fn apply_pauses_on_a_full_disk_and_resumes_by_itself() {
+    let cluster = Cluster::start(3, no_elections()).await;
     cluster.start_group(G).await;
     let leader = cluster.leader(G).await;
     leader.propose(numbered(0)).await.unwrap();
@@ -556,13 +551,13 @@ async fn a_state_machine_without_room_waits_and_goes_on_by_itself() {
     });
     eventually("a rejection", async || disk.rejections() > 1).await;
     assert_eq!(leader.status().fault, None);
-    // Reads stay up: what waits has been promised to nobody.
-    leader.read_barrier().await.unwrap();
+    // Reads stay available, because the waiting entry has not been acknowledged.
+    leader.read_index().await.unwrap();
     assert!(!waiting.is_finished());
     disk.set_full(false);
     assert_eq!(waiting.await.unwrap().unwrap().response, numbered(1));
     cluster.wait_all_equal(G, 2).await;
-    // A group that waits can be stopped.
+    // A group with a paused apply can be stopped.
     disk.set_full(true);
     let rejections = disk.rejections();
     let waiting = tokio::spawn(async move { leader.propose(numbered(2)).await });
@@ -573,55 +568,55 @@ async fn a_state_machine_without_room_waits_and_goes_on_by_itself() {
     cluster.stop().await;
 }
 
-/// The table that filled the disk is the one that is dropped: its end must not wait for the room that it makes.
+/// Dropping the table that filled the disk must not wait for the space that the drop will free.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_has_waited_long_for_room_can_be_stopped() {
-    let cluster = Cluster::start(3, calm()).await;
+async fn a_follower_with_a_long_apply_backlog_can_be_stopped() {
+    let cluster = Cluster::start(3, no_elections()).await;
     cluster.start_group(G).await;
     let leader = cluster.leader(G).await;
-    let away = cluster.other_than(leader.status().node);
-    cluster.disk(away, G).set_full(true);
-    // One commit each: more than openraft keeps ahead of a state machine by default.
+    let absent = cluster.other_than(leader.status().node);
+    cluster.disk(absent, G).set_full(true);
+    // One commit each, which queues more commands than openraft's default state machine channel holds.
     for n in 0..2_500 {
         leader.propose(numbered(n)).await.unwrap();
     }
-    let host = cluster.host(away);
-    let stopped = tokio::time::timeout(Duration::from_secs(20), host.stop_group(G)).await;
-    assert!(stopped.is_ok(), "it waits for room");
-    cluster.disk(away, G).set_full(false);
+    let host = cluster.host(absent);
+    let stopped = tokio::time::timeout(TIMEOUT, host.stop_group(G)).await;
+    assert!(stopped.is_ok(), "the stop waited for disk space");
+    cluster.disk(absent, G).set_full(false);
     cluster.stop().await;
 }
 
-/// With every entry in its log it would be the first choice for a successor, and serve nothing until it has applied them all.
+/// With a complete log it would be the preferred transfer target, and would serve nothing until it had applied it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_cannot_apply_stops_taking_entries() {
+async fn a_follower_that_cannot_apply_stops_accepting_entries() {
     const COMMANDS: u64 = 16_000;
-    const AT_ONCE: u64 = 500;
-    let cluster = Cluster::start(3, calm()).await;
+    const BATCH: u64 = 500;
+    let cluster = Cluster::start(3, no_elections()).await;
     cluster.start_group(G).await;
     let leader = cluster.leader(G).await;
     let full = cluster.other_than(leader.status().node);
     cluster.disk(full, G).set_full(true);
-    for first in (0..COMMANDS).step_by(AT_ONCE as usize) {
-        let proposals = (first..first + AT_ONCE).map(|n| leader.propose(numbered(n)));
+    for first in (0..COMMANDS).step_by(BATCH as usize) {
+        let proposals = (first..first + BATCH).map(|n| leader.propose(numbered(n)));
         futures::future::try_join_all(proposals).await.unwrap();
     }
-    let taken = leader.status().matched.get(&full).copied().unwrap_or(0);
-    assert!(taken < COMMANDS * 3 / 4, "it has taken {taken} entries");
+    let accepted = leader.status().matched.get(&full).copied().unwrap_or(0);
+    assert!(accepted < COMMANDS * 3 / 4, "the follower accepted {accepted} entries");
     cluster.disk(full, G).set_full(false);
     cluster.wait_all_equal(G, COMMANDS as usize).await;
     cluster.stop().await;
 }
 
-/// A start that waited would hold up all other groups of its node.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_does_not_start_without_room_for_what_its_log_holds() {
+/// A start that waited for space would block all other groups of the node.
+#[tokio::test(start_paused = true)]
+async fn a_group_does_not_start_without_space_to_replay_its_log() {
     const COMMANDS: u64 = 20;
-    let mut cluster = Cluster::start(1, quick()).await;
+    let mut cluster = Cluster::start(1, short_elections()).await;
     cluster.start_group(G).await;
     let node = NodeId(1);
     let leader = cluster.leader(G).await;
-    // The log learns with the next one that the one before is committed.
+    // An entry's committed position is persisted with the next append.
     for n in 0..COMMANDS {
         leader.propose(numbered(n)).await.unwrap();
     }
@@ -630,8 +625,8 @@ async fn a_group_does_not_start_without_room_for_what_its_log_holds() {
     let disk = cluster.disk(node, G);
     disk.set_full(true);
     let host = cluster.host(node);
-    let rejected = tokio::time::timeout(PATIENCE, host.start_group(G, disk.machine())).await;
-    let rejected = rejected.expect("it does not wait").map(drop);
+    let rejected = tokio::time::timeout(TIMEOUT, host.start_group(G, disk.machine())).await;
+    let rejected = rejected.expect("the start does not wait for space").map(drop);
     assert!(matches!(rejected, Err(ConsensusError::NoSpace(_))), "{rejected:?}");
     disk.set_full(false);
     cluster.start_group_on(node, G).await;
@@ -639,76 +634,76 @@ async fn a_group_does_not_start_without_room_for_what_its_log_holds() {
     cluster.stop().await;
 }
 
-/// Neither a leader that cannot make a checkpoint nor a follower that cannot install one is lost.
+/// A full disk fails neither the leader that creates a checkpoint nor the follower that installs it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_without_room_on_either_side_waits_and_arrives() {
+async fn a_snapshot_survives_a_full_disk_on_either_side() {
     let settings = ConsensusSettings {
         snapshot_lag_entries: 5,
-        ..calm()
+        ..no_elections()
     };
     let mut cluster = Cluster::start(3, settings).await;
     cluster.start_group(G).await;
     let leader = cluster.leader(G).await;
     let node = leader.status().node;
-    let away = cluster.other_than(node);
-    cluster.kill(away).await;
+    let absent = cluster.other_than(node);
+    cluster.kill(absent).await;
     for i in 0..100 {
         leader.propose(numbered(i)).await.unwrap();
     }
-    // Full before anything is purged: as soon as the one that is away needs a snapshot a checkpoint is made, and kept.
-    let (sender, receiver) = (cluster.disk(node, G), cluster.disk(away, G));
+    // Fill the disks before the purge: a checkpoint is created and cached as soon as the stopped follower needs one.
+    let (sender, receiver) = (cluster.disk(node, G), cluster.disk(absent, G));
     sender.set_full(true);
     receiver.set_full(true);
     eventually("the log to be purged", async || purged_past(&leader, Some(50)).await).await;
-    cluster.restart(away).await;
-    let group = cluster.start_group_on(away, G).await;
-    eventually("no checkpoint", async || sender.rejections() > 1).await;
+    cluster.restart(absent).await;
+    let group = cluster.start_group_on(absent, G).await;
+    eventually("the checkpoint to fail", async || sender.rejections() > 1).await;
     assert_eq!(leader.status().fault, None);
     sender.set_full(false);
-    eventually("no installation", async || receiver.rejections() > 1).await;
+    eventually("the install to fail", async || receiver.rejections() > 1).await;
     assert_eq!(group.status().fault, None);
     receiver.set_full(false);
     cluster.wait_all_equal(G, 100).await;
     cluster.stop().await;
 }
 
-/// A group of which one follower takes a checkpoint in and has no room to install it: it does so until there is.
-async fn with_a_checkpoint_on_its_way() -> (Cluster, Group, NodeId) {
+/// A group in which one follower has received a checkpoint and keeps retrying the install on a full disk.
+async fn with_a_checkpoint_in_transit() -> (Cluster, Group, NodeId) {
     let settings = ConsensusSettings {
         snapshot_lag_entries: 5,
-        ..calm()
+        ..no_elections()
     };
     let mut cluster = Cluster::start(3, settings).await;
     cluster.start_group(G).await;
     let leader = cluster.leader(G).await;
-    let away = cluster.other_than(leader.status().node);
-    cluster.kill(away).await;
+    let absent = cluster.other_than(leader.status().node);
+    cluster.kill(absent).await;
     propose_all(&leader, 0..100).await;
     eventually("the log to be purged", async || purged_past(&leader, Some(50)).await).await;
-    let disk = cluster.disk(away, G);
+    let disk = cluster.disk(absent, G);
     disk.set_full(true);
-    cluster.restart(away).await;
-    cluster.start_group_on(away, G).await;
+    cluster.restart(absent).await;
+    cluster.start_group_on(absent, G).await;
     eventually("an installation", async || disk.rejections() > 0).await;
-    (cluster, leader, away)
+    (cluster, leader, absent)
 }
 
-/// All at once, each would take as long as all of them.
+/// Received concurrently, each snapshot would take as long as all of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_was_away_takes_two_snapshots_in_at_a_time() {
+async fn a_restarted_node_receives_two_snapshots_at_a_time() {
     let settings = ConsensusSettings {
         snapshot_lag_entries: 5,
-        ..calm()
+        ..no_elections()
     };
     let mut cluster = Cluster::start(3, settings).await;
-    // They are led by those that begin them, which is never the last node.
-    let (groups, away) = ([GroupId(6), GroupId(7), GroupId(9)], NodeId(3));
+    // Each group is led by the node that initialises it, which is never node 3 for these IDs.
+    let (groups, absent) = ([GroupId(6), GroupId(7), GroupId(9)], NodeId(3));
     let ballast = Bytes::from(vec![0; 1 << 20]);
     for group in groups {
         cluster.start_group(group).await;
-        assert_ne!(cluster.leader(group).await.status().node, away);
+        assert_ne!(cluster.leader(group).await.status().node, absent);
     }
-    cluster.kill(away).await;
+    cluster.kill(absent).await;
     for group in groups {
         let leader = cluster.leader(group).await;
         for _ in 0..5 {
@@ -717,16 +712,16 @@ async fn a_node_that_was_away_takes_two_snapshots_in_at_a_time() {
         propose_all(&leader, 0..20).await;
         eventually("the log to be purged", async || purged_past(&leader, Some(10)).await).await;
     }
-    let disks = groups.map(|group| cluster.disk(away, group));
+    let disks = groups.map(|group| cluster.disk(absent, group));
     disks.iter().for_each(|disk| disk.set_full(true));
-    cluster.restart(away).await;
+    cluster.restart(absent).await;
     for group in groups {
-        cluster.start_group_on(away, group).await;
+        cluster.start_group_on(absent, group).await;
     }
-    // Without room, an installation is tried five times a second.
+    // On a full disk an install is retried five times a second.
     let rejected = |times: u64| disks.iter().filter(|disk| disk.rejections() >= times).count();
     eventually("two installations", async || rejected(5) >= 2).await;
-    assert_eq!(rejected(1), 2, "the third came as well");
+    assert_eq!(rejected(1), 2, "the third snapshot was received too");
     disks.iter().for_each(|disk| disk.set_full(false));
     for group in groups {
         cluster.wait_all_equal(group, 25).await;
@@ -740,27 +735,27 @@ async fn propose_all(leader: &Group, numbers: std::ops::Range<u64>) {
     assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
 }
 
-/// Purges as far as it may; true once that is behind `index`.
+/// Purges as far as possible. Returns true once the purged index exceeds `index`.
 async fn purged_past(leader: &Group, index: Option<u64>) -> bool {
-    // What did not happen in time is tried again.
+    // The caller retries after a timeout.
     let _ = leader.trigger_snapshot().await;
     leader.status().purged_index > index
 }
 
-/// Purged past a checkpoint that is on its way, the log would leave the follower with nothing but another checkpoint, and under
-/// load with another one after that.
+/// If the log were purged past a checkpoint in transit, the follower would need another one, and under load yet
+/// another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_is_kept_for_a_follower_that_takes_a_checkpoint_in() {
-    let (cluster, leader, away) = with_a_checkpoint_on_its_way().await;
+async fn the_log_is_retained_for_a_follower_that_receives_a_checkpoint() {
+    let (cluster, leader, absent) = with_a_checkpoint_in_transit().await;
     let node = leader.status().node;
     let sent = cluster.checkpoints(node);
     assert_eq!(sent.len(), 1, "{sent:?}");
     // Much more than the tail that is always kept.
     propose_all(&leader, 100..200).await;
     eventually("a purge", async || leader.trigger_snapshot().await.is_ok()).await;
-    // In the same queue behind it.
+    // This proposal is queued behind the purge.
     leader.propose(numbered(200)).await.unwrap();
-    cluster.disk(away, G).set_full(false);
+    cluster.disk(absent, G).set_full(false);
     cluster.wait_all_equal(G, 201).await;
     let made = cluster.checkpoints(node);
     assert!(
@@ -771,23 +766,23 @@ async fn the_log_is_kept_for_a_follower_that_takes_a_checkpoint_in() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_does_not_arrive_keeps_no_log_without_a_bound() {
-    let (cluster, leader, away) = with_a_checkpoint_on_its_way().await;
+async fn log_retention_for_a_stuck_follower_is_bounded() {
+    let (cluster, leader, absent) = with_a_checkpoint_in_transit().await;
     let sent = leader.status().last_index;
     propose_all(&leader, 100..500).await;
     eventually("a purge past the checkpoint", async || purged_past(&leader, sent).await).await;
-    cluster.disk(away, G).set_full(false);
+    cluster.disk(absent, G).set_full(false);
     cluster.wait_all_equal(G, 500).await;
     cluster.stop().await;
 }
 
-/// openraft's task waits where the log's queue is full. Then it does not beat, others elect a leader, and its last metrics go on
-/// saying that it leads.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_log_hangs_passes_its_callers_on() {
+/// openraft's task blocks while the log's queue is full. It sends no heartbeats and the others elect a leader, but its
+/// last metrics still report it as leader.
+#[tokio::test(start_paused = true)]
+async fn a_leader_whose_log_hangs_redirects_its_callers() {
     let settings = ConsensusSettings {
         read_timeout_ms: 200,
-        ..quick()
+        ..short_elections()
     };
     let cluster = Cluster::start(3, settings).await;
     cluster.start_group(G).await;
@@ -802,10 +797,10 @@ async fn a_leader_whose_log_hangs_passes_its_callers_on() {
 
     let next = cluster.leader_except(G, node).await;
     next.propose(numbered(2)).await.unwrap();
-    assert_eq!(old.status().role, Role::Leader, "as far as it knows");
-    let rejected = tokio::time::timeout(PATIENCE, old.read_barrier()).await.unwrap();
+    assert_eq!(old.status().role, Role::Leader, "its metrics are stale");
+    let rejected = tokio::time::timeout(TIMEOUT, old.read_index()).await.unwrap();
     assert_eq!(rejected, Err(ReadError::NotLeader { leader: None }));
-    eventually("callers to be sent elsewhere at once", async || old.leader().is_none()).await;
+    eventually("the old leader to redirect callers", async || old.leader().is_none()).await;
 
     drop(full);
     assert!(stuck.await.unwrap().is_err());

@@ -1,10 +1,11 @@
-//! Groups of several replicas in one process. One binary: openraft is generic, and compiling it is most of what these tests cost.
+//! Integration tests with several replicas in one process. They share one binary, because compiling openraft's generics
+//! is most of their cost.
 
-// In a test a panic is the answer.
+// A panic is how a test fails.
 #![allow(clippy::unwrap_used)]
 
 mod chaos;
 mod cluster;
-mod rest;
+mod quiesce;
 mod stalls;
 mod support;

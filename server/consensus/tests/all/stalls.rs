@@ -1,6 +1,6 @@
-//! A storage that makes writers wait: only its own group does.
+//! Tests that a write stall in one state machine blocks only its own group.
 
-use crate::support::{Cluster, PATIENCE, eventually, numbered};
+use crate::support::{Cluster, TIMEOUT, eventually, numbered};
 use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
@@ -14,11 +14,11 @@ use tidemark_consensus::{
 
 const G: GroupId = GroupId(7);
 
-/// Applies a command only when it is told to, and blocks its thread until then.
+/// A state machine that blocks its thread on each command until it is signalled.
 struct Stalled {
     machine: Box<MemoryMachine>,
     began: Arc<AtomicBool>,
-    go_on: Receiver<()>,
+    resume: Receiver<()>,
 }
 
 impl StateMachine for Stalled {
@@ -29,8 +29,8 @@ impl StateMachine for Stalled {
     fn apply(&mut self, entries: Vec<Entry>) -> Result<Vec<Bytes>, ApplyError> {
         if entries.iter().any(|entry| matches!(entry.payload, Payload::Command(_))) {
             self.began.store(true, Ordering::SeqCst);
-            let told = self.go_on.recv_timeout(PATIENCE);
-            told.map_err(|_| StateMachineFault("it held up whoever should have told it to go on".to_owned()))?;
+            let resumed = self.resume.recv_timeout(TIMEOUT);
+            resumed.map_err(|_| StateMachineFault("apply blocked the task that should have resumed it".to_owned()))?;
         }
         self.machine.apply(entries)
     }
@@ -56,16 +56,16 @@ impl StateMachine for Stalled {
     }
 }
 
-/// On one thread, so that nobody else can do what it should be doing.
+/// Single-threaded, so that a blocked runtime thread would block everything.
 #[tokio::test]
-async fn an_apply_that_waits_for_its_storage_holds_up_nobody() {
+async fn a_stalled_apply_blocks_no_other_task() {
     let cluster = Cluster::start(1, ConsensusSettings::default()).await;
-    let (tell, go_on) = sync_channel(1);
+    let (resume_sender, resume) = sync_channel(1);
     let began = Arc::new(AtomicBool::new(false));
     let machine = Stalled {
         machine: cluster.disk(NodeId(1), G).machine(),
         began: began.clone(),
-        go_on,
+        resume,
     };
     let host = cluster.host(NodeId(1));
     let group = host.start_group(G, Box::new(machine)).await.unwrap();
@@ -73,7 +73,7 @@ async fn an_apply_that_waits_for_its_storage_holds_up_nobody() {
     let leader = cluster.leader(G).await;
     let others = async {
         eventually("the apply to begin", async || began.load(Ordering::SeqCst)).await;
-        tell.send(()).unwrap();
+        resume_sender.send(()).unwrap();
     };
     let (proposed, ()) = tokio::join!(leader.propose(numbered(1)), others);
     assert_eq!(proposed.unwrap().response, numbered(1));

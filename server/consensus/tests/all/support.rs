@@ -1,6 +1,7 @@
-//! A cluster of hosts in one process, each with a log on disk, on a network in memory.
+//! Test harness: a cluster of hosts in one process, each with an on-disk log, on an in-memory network.
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,10 +9,11 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tidemark_base::{GroupId, NodeId};
 use tidemark_consensus::testing::{FaultyDisk, MachineDisk, MemoryNetwork};
-use tidemark_consensus::{ConsensusSettings, FileLog, FileLogOptions, Group, Host, HostOptions};
+use tidemark_consensus::{ConsensusSettings, FileLog, FileLogOptions, Group, Host, HostOptions, LogWriter};
+use tokio::runtime::{Handle, RuntimeFlavor};
 
-/// How long a test waits for something that should happen soon.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// A generous deadline that only guards against a hanging test.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits for a condition, with a deadline.
 pub async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
@@ -20,12 +22,12 @@ pub async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, waiting)
+    tokio::time::timeout(TIMEOUT, waiting)
         .await
-        .unwrap_or_else(|_| panic!("waited in vain for {what}"));
+        .unwrap_or_else(|_| panic!("timed out waiting for {what}"));
 }
 
-/// A command with a number.
+/// A numbered command.
 pub fn numbered(i: u64) -> Bytes {
     Bytes::from(format!("command {i}"))
 }
@@ -37,27 +39,15 @@ struct Node {
     log_disk: FaultyDisk,
 }
 
-/// See the module.
+/// A cluster whose nodes can be killed, restarted and partitioned.
+///
+/// On a single-threaded runtime the log writers run as tasks. A test with paused time then advances the clock only when
+/// all nodes are idle, so its timeouts do not depend on the machine's speed.
 pub struct Cluster {
     pub network: Arc<MemoryNetwork>,
     dir: TempDir,
     settings: ConsensusSettings,
-    nodes: parking_lot_free::Lock<BTreeMap<NodeId, Node>>,
-}
-
-/// The std mutex without its poison, to keep the tests short.
-mod parking_lot_free {
-    pub struct Lock<T>(std::sync::Mutex<T>);
-
-    impl<T> Lock<T> {
-        pub fn new(value: T) -> Lock<T> {
-            Lock(std::sync::Mutex::new(value))
-        }
-
-        pub fn lock(&self) -> std::sync::MutexGuard<'_, T> {
-            self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
-        }
-    }
+    nodes: Mutex<BTreeMap<NodeId, Node>>,
 }
 
 impl Cluster {
@@ -66,7 +56,7 @@ impl Cluster {
             network: MemoryNetwork::new(),
             dir: tempfile::tempdir().unwrap(),
             settings,
-            nodes: parking_lot_free::Lock::new(BTreeMap::new()),
+            nodes: Mutex::new(BTreeMap::new()),
         };
         for node in 1..=nodes {
             let empty = Node {
@@ -96,6 +86,10 @@ impl Cluster {
         let log_options = FileLogOptions {
             disk,
             no_space_retry_ms: 10,
+            writer: match Handle::current().runtime_flavor() {
+                RuntimeFlavor::CurrentThread => LogWriter::Task,
+                _ => LogWriter::Thread,
+            },
             ..FileLogOptions::default()
         };
         let log = FileLog::open(&dir.join("log"), log_options).unwrap();
@@ -115,7 +109,7 @@ impl Cluster {
         state.log = Some(log);
     }
 
-    /// Ends a node as a crash would: nobody is told, and what its state machines did not flush is lost.
+    /// Simulates a crash: other nodes are not notified, and unflushed state machine data is lost.
     pub async fn kill(&mut self, node: NodeId) {
         self.network.detach(node);
         let (host, log) = {
@@ -130,10 +124,12 @@ impl Cluster {
         }
         if let Some(log) = log {
             tokio::task::spawn_blocking(move || log.close()).await.unwrap();
+            // A writer task ends asynchronously. With paused time this sleep returns only once it has.
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// Ends a node in order.
+    /// Shuts a node down gracefully.
     pub async fn shutdown(&mut self, node: NodeId) {
         let host = self.host(node);
         host.shutdown(Duration::from_secs(5)).await;
@@ -144,7 +140,7 @@ impl Cluster {
         self.nodes.lock()[&node].host.clone().expect("the node runs")
     }
 
-    /// The disk under a node's log, to make it fail.
+    /// The disk under a node's log, for injecting faults.
     pub fn log_disk(&self, node: NodeId) -> FaultyDisk {
         self.nodes.lock()[&node].log_disk.clone()
     }
@@ -164,7 +160,7 @@ impl Cluster {
         self.host(node).start_group(group, machine).await.unwrap()
     }
 
-    /// Starts a group on all nodes and initialises it on one, which differs from group to group.
+    /// Starts a group on all nodes and initialises it on one, chosen by the group's ID.
     pub async fn start_group(&self, group: GroupId) {
         let nodes = self.nodes();
         for node in &nodes {
@@ -177,7 +173,7 @@ impl Cluster {
             .unwrap();
     }
 
-    /// The replicas that run now.
+    /// The running replicas of a group.
     pub fn running(&self, group: GroupId) -> Vec<Group> {
         let nodes = self.nodes.lock();
         nodes
@@ -186,7 +182,7 @@ impl Cluster {
             .collect()
     }
 
-    /// The leader that is ready, on any node.
+    /// Waits for a ready leader on any node.
     pub async fn leader(&self, group: GroupId) -> Group {
         self.leader_except(group, NodeId(0)).await
     }
@@ -229,7 +225,7 @@ impl Cluster {
         .await;
     }
 
-    /// Waits until all replicas hold the same commands, the last one proposed included.
+    /// Waits until all replicas hold the same commands, ending with the command "last".
     pub async fn wait_equal(&self, group: GroupId) {
         eventually("all replicas to be equal", async || {
             let contents: Vec<_> = self
@@ -245,7 +241,7 @@ impl Cluster {
         .await;
     }
 
-    /// The checkpoints that a node keeps for its followers, by name; each that is made has another one.
+    /// The directory names of a node's outgoing checkpoints. Each checkpoint has a unique name.
     pub fn checkpoints(&self, node: NodeId) -> Vec<String> {
         let entries = std::fs::read_dir(self.node_dir(node).join("snapshots")).unwrap();
         let names = entries.map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned());
