@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! segment := header frame*                                      log-<number, 16 hex digits>.seg
-//! header  := "TIDELOG1" | number u64 | format u32 = 1 | crc32c u32 of the preceding 20 bytes     24 bytes
-//! frame   := "TMFR" | bytes u32 | sequence u64 | crc32c u32 of the preceding 16 bytes | record*
+//! header  := "TIDELOG1" | number u64 | format u32 = 1 | crc32c u32 of the 20 bytes before     24 bytes
+//! frame   := "TMFR" | bytes u32 | sequence u64 | crc32c u32 of the 16 bytes before | record*  20 bytes + records
 //! record  := bytes u32 | crc32c u32 of the body | body          `bytes` is the body's length
 //! body    := kind u8 | group u64 | fields
 //!   1 entry     position | payload kind u8 | payload            appended after the group's last entry
@@ -26,19 +26,7 @@
 //! Example: the record of a blank entry at term 2, leader 3, index 4 of group 5:
 //!
 //! ```text
-//! segment := head frame*                                        log-<number, 16 hex digits>.seg
-//! head    := "TIDELOG1" | number u64 | format u32 = 1 | crc32c u32 of the 20 bytes before            24 bytes
-//! frame   := "TMFR" | bytes u32 | sequence u64 | crc32c u32 of the 16 bytes before | record*         20 bytes + records
-//! record  := bytes u32 | crc32c u32 of the body | body          `bytes` counts the body
-//! body    := kind u8 | group u64 | fields
-//!   1 entry     position | payload kind u8 | payload            appended: follows the group's last entry
-//!   2 moved     the same fields                                 an entry rewritten so that its old segment can go
-//!   3 vote      term u64 | node u64 | committed u8
-//!   4 truncate  from u64                                        entries from this index on are gone
-//!   5 purge     position                                        entries up to this one are gone
-//!   6 destroyed                                                 the group is gone
-//!   7 committed position                                        a hint
-//!   8 state     flags u8 | [vote] | [purged position] | [committed position]      flags: 1, 2, 4
+//! 22 00 00 00  |  crc32c  |  01  05 00 00 00 00 00 00 00  02 00 00 00 00 00 00 00  03 00 … 00  04 00 … 00  00
 //! ```
 
 use super::Vote;
