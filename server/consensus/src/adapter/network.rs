@@ -149,6 +149,10 @@ impl RaftNetworkV2<Types> for Connection {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        // Only openraft's `initialize` campaigns in term 1, and that election must fail; see `Group::initialize`.
+        if rpc.vote.leader_id.term == 1 {
+            return Ok(VoteResponse::new(rpc.vote, None, false));
+        }
         let reply = self
             .rpc(
                 MessageKind::Vote,

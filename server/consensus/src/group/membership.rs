@@ -12,10 +12,20 @@ use tidemark_base::NodeId;
 impl Group {
     /// Bootstraps a new group with these voters. Every voter may make the same call; it succeeds if the group already
     /// exists.
+    ///
+    /// openraft starts an election in term 1 without a pre-vote, and votes within a term are ordered by node ID. A
+    /// replica that initializes late would therefore depose a term 1 leader with a lower ID. Its own log is too short
+    /// to win, so the group would have no leader for an election timeout. To prevent that, the network adapter drops
+    /// the vote requests of term 1, and the first real election starts here with a pre-vote, which an established
+    /// leader and its followers reject.
     pub fn initialize(&self, voters: BTreeSet<NodeId>) -> BoxFuture<'_, Result<(), ConsensusError>> {
         Box::pin(async move {
             let nodes: BTreeMap<u64, EmptyNode> = voters.iter().map(|node| (node.0, EmptyNode::default())).collect();
             match self.inner.raft.initialize(nodes).await {
+                Ok(()) if voters.len() > 1 => {
+                    let pre_vote = self.inner.raft.trigger().elect(true).await;
+                    pre_vote.map_err(|fatal| self.stopped_error(&fatal))
+                }
                 Ok(()) => Ok(()),
                 Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
                 Err(RaftError::APIError(error)) => Err(ConsensusError::Rejected(error.to_string())),

@@ -256,6 +256,37 @@ async fn a_returning_partitioned_follower_does_not_disturb_the_leader() {
     cluster.stop().await;
 }
 
+/// Every replica of a new tablet calls `initialize`. The last one has the highest node id, which wins within a term.
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_initializes_late_does_not_depose_the_leader() {
+    let settings = ConsensusSettings {
+        append_timeout_ms: 1_000,
+        ..no_elections()
+    };
+    let cluster = Cluster::start(3, settings).await;
+    let voters = || cluster.nodes().into_iter().collect();
+    cluster.start_group_on(NodeId(2), G).await;
+    let leader = cluster.start_group_on(NodeId(1), G).await;
+    leader.initialize(voters()).await.unwrap();
+    let term = leader.wait_leader_ready(TIMEOUT).await.unwrap();
+    leader.propose(numbered(0)).await.unwrap();
+
+    // The late replica initializes before the leader's first message reaches it.
+    cluster.network.cut(NodeId(1), NodeId(3));
+    let late = cluster.start_group_on(NodeId(3), G).await;
+    late.initialize(voters()).await.unwrap();
+    cluster.network.heal();
+    eventually("the late replica to follow or depose the leader", async || {
+        late.leader() == Some(NodeId(1)) || !leader.leadership().is_leader()
+    })
+    .await;
+    let status = leader.status();
+    assert_eq!((status.role, status.term), (Role::Leader, term));
+    leader.propose(numbered(1)).await.unwrap();
+    cluster.wait_all_equal(G, 2).await;
+    cluster.stop().await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn leadership_moves_on_request_and_on_shutdown() {
     let mut cluster = Cluster::start(3, short_elections()).await;
