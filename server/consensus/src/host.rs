@@ -223,6 +223,7 @@ impl Host {
             liveness: inner.liveness.clone(),
             vote_checker: inner.vote_checker.clone(),
             members_changed,
+            last_transfer: Mutex::default(),
         }))
     }
 

@@ -57,8 +57,13 @@ impl Group {
             }
             MessageKind::TransferLeader => {
                 let request = wire::decode_transfer(message.body).map_err(malformed)?;
+                let is_target = *request.to_node_id() == self.inner.node.0;
+                let from_term = request.from_leader().leader_id.term;
                 let response = raft.handle_transfer_leader(request).await;
                 let response = response.map_err(|fatal| HandleError::Failed(fatal.to_string()))?;
+                if is_target && response.is_ok() {
+                    tracing::info!(group = %self.inner.id, from_term, "leader transfer accepted");
+                }
                 Ok(wire::encode_transfer_ack(&response))
             }
             MessageKind::SnapshotBegin | MessageKind::SnapshotChunk | MessageKind::SnapshotEnd => {

@@ -66,6 +66,8 @@ pub(crate) struct GroupInner {
     pub(crate) liveness: Arc<NodeLiveness>,
     pub(crate) vote_checker: Arc<VoteChecker>,
     pub(crate) members_changed: MembersChanged,
+    /// Term and target of the last leader transfer that this replica started.
+    pub(crate) last_transfer: parking_lot::Mutex<Option<(u64, NodeId)>>,
 }
 
 impl Group {

@@ -26,6 +26,8 @@ impl Group {
     ///
     /// Fails with [`ConsensusError::Timeout`] if no node takes over within two election timeouts. The leader then steps
     /// down, whether or not the caller is still waiting, and may be elected again.
+    ///
+    /// If a transfer is already pending in this term, the request is resent to its target and `to` is ignored.
     pub fn transfer_leader(&self, to: NodeId) -> BoxFuture<'_, Result<(), ConsensusError>> {
         Box::pin(async move {
             let status = self.status();
@@ -43,6 +45,7 @@ impl Group {
             }
             self.wake_for_proposal().await.map_err(to_consensus_error)?;
             self.end_quiescence();
+            let to = self.transfer_target(to);
             self.inner
                 .raft
                 .trigger()
@@ -56,6 +59,17 @@ impl Group {
                 .await
                 .map(|_| ())
         })
+    }
+
+    /// The first target chosen in the current term. Two targets would both campaign without a pre-vote: the one with
+    /// the higher ID can depose the winner and still lose, which leaves the group leaderless for an election timeout.
+    fn transfer_target(&self, requested: NodeId) -> NodeId {
+        let term = self.leadership().term;
+        let mut last = self.inner.last_transfer.lock();
+        match *last {
+            Some((last_term, target)) if last_term >= term => target,
+            _ => last.insert((term, requested)).1,
+        }
     }
 
     /// The most caught-up other voter, if this node is the leader.

@@ -287,6 +287,34 @@ async fn a_replica_that_initializes_late_does_not_depose_the_leader() {
     cluster.stop().await;
 }
 
+/// A shutdown can overlap with the return of a leadership to the preferred replica. Two targets would both campaign.
+#[tokio::test(start_paused = true)]
+async fn a_second_leader_transfer_in_a_term_keeps_the_first_target() {
+    let settings = ConsensusSettings {
+        append_timeout_ms: 1_000,
+        ..no_elections()
+    };
+    let cluster = Cluster::start(3, settings).await;
+    cluster.start_group(G).await;
+    let leader = cluster.leader(G).await;
+    let from = leader.status().node;
+    let first = cluster.other_than(from);
+    let second = NodeId(6 - from.0 - first.0);
+
+    // The first request is lost, so that transfer is still pending when the second one starts.
+    cluster.network.cut(from, first);
+    let transferring = leader.clone();
+    tokio::spawn(async move { transferring.transfer_leader(first).await });
+    eventually("the first transfer to start", async || {
+        leader.propose(numbered(0)).await.is_err()
+    })
+    .await;
+    cluster.network.heal();
+    leader.transfer_leader(second).await.ok();
+    assert_eq!(cluster.leader_except(G, from).await.status().node, first);
+    cluster.stop().await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn leadership_moves_on_request_and_on_shutdown() {
     let mut cluster = Cluster::start(3, short_elections()).await;
