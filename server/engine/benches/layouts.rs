@@ -1,5 +1,7 @@
-//! What the two layouts cost, piece by piece: codecs, merging, applying, reading. `cargo bench -p tidemark-engine --bench layouts`
-//! on a quiet machine; sizes on disk and whole servers are `--bench series` and `./x compare`.
+//! Criterion benchmarks of the cell and series layouts: codecs, merging, applying and reading.
+//!
+//! Run `cargo bench -p tidemark-engine --bench layouts` on an idle machine. `--bench series` measures encoded sizes,
+//! and `./x compare` whole servers.
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use std::hint::black_box;
@@ -9,7 +11,7 @@ use tidemark_base::aggregate::{AggregateSpec, Aggregates};
 use tidemark_base::read::ReadFilter;
 use tidemark_base::schema::Layout;
 use tidemark_base::{CellRef, CommitTs, FamilyId, FamilySettings, ReadSpec, RegionId, TableSchema, TimestampRange};
-use tidemark_engine::series::{ByteOrder, DecodeScratch, Merger, TickBuilder, for_each_segment};
+use tidemark_engine::series::{ByteOrder, DecodeScratch, Merger, PointBuilder, for_each_segment};
 use tidemark_engine::{Engine, RocksEngine, RocksSettings, RocksShared};
 use tidemark_runtime::ManualClock;
 
@@ -18,7 +20,7 @@ const PERIOD_MICROS: i64 = 10_000_000;
 const METRICS: usize = 10;
 const DEVICES: usize = 200;
 /// Two hours.
-const TICKS: i64 = 720;
+const POINTS: i64 = 720;
 const BEGAN: i64 = 1_760_000_400_000_000 / HOUR_MICROS * HOUR_MICROS;
 
 fn family() -> FamilyId {
@@ -37,42 +39,44 @@ fn names() -> Vec<Vec<u8>> {
     (0..METRICS).map(|m| format!("metric_{m:02}").into_bytes()).collect()
 }
 
-/// A walk with one decimal, the same in every run.
-fn value(device: usize, tick: i64, metric: usize) -> [u8; 8] {
-    let noise = (device as i64 * 31 + tick * 17 + metric as i64 * 7).wrapping_mul(0x9e37_79b9) >> 7 & 63;
-    ((200 + tick / 5 % 90 + noise) as f64 / 10.0).to_be_bytes()
+/// A deterministic random walk with one decimal place.
+fn value(device: usize, point: i64, metric: usize) -> [u8; 8] {
+    let noise = (device as i64 * 31 + point * 17 + metric as i64 * 7).wrapping_mul(0x9e37_79b9) >> 7 & 63;
+    ((200 + point / 5 % 90 + noise) as f64 / 10.0).to_be_bytes()
 }
 
-fn at(device: usize, tick: i64) -> i64 {
-    BEGAN + tick * PERIOD_MICROS + device as i64 * 1_000
+fn at(device: usize, point: i64) -> i64 {
+    BEGAN + point * PERIOD_MICROS + device as i64 * 1_000
 }
 
-fn ticks_of_an_hour() -> Vec<Vec<u8>> {
+fn points_of_an_hour() -> Vec<Vec<u8>> {
     let names = names();
-    let tick = |n: i64| {
-        let mut tick = TickBuilder::new(Vec::new(), at(0, n), commit_ts(at(0, n) / 1_000));
+    let point = |n: i64| {
+        let mut point = PointBuilder::new(Vec::new(), at(0, n), commit_ts(at(0, n) / 1_000));
         for (metric, name) in names.iter().enumerate() {
-            tick.push(name, &value(0, n, metric));
+            point.push(name, &value(0, n, metric));
         }
-        tick.finish()
+        point.finish()
     };
-    (0..HOUR_MICROS / PERIOD_MICROS).map(tick).collect()
+    (0..HOUR_MICROS / PERIOD_MICROS).map(point).collect()
 }
 
 fn codecs(c: &mut Criterion) {
-    let ticks = ticks_of_an_hour();
-    let cells = (ticks.len() * METRICS) as u64;
+    let points = points_of_an_hour();
+    let cells = (points.len() * METRICS) as u64;
     let mut merger = Merger::new();
-    let block = merger.merge(ticks.iter().map(Vec::as_slice)).expect("good ticks");
-    let (early, late) = ticks.split_at(ticks.len() / 2);
-    let halves = [early, late].map(|half| merger.merge(half.iter().map(Vec::as_slice)).expect("good ticks"));
+    let block = merger.merge(points.iter().map(Vec::as_slice)).expect("valid points");
+    let (early, late) = points.split_at(points.len() / 2);
+    let halves = [early, late].map(|half| merger.merge(half.iter().map(Vec::as_slice)).expect("valid points"));
     let mut group = c.benchmark_group("codec, an hour of 10 metrics");
     group.throughput(Throughput::Elements(cells));
-    group.bench_function("ticks written", |b| b.iter(ticks_of_an_hour));
-    group.bench_function("ticks to a block", |b| {
-        b.iter(|| merger.merge(black_box(&ticks).iter().map(Vec::as_slice)))
+    group.bench_function("points written", |b| b.iter(points_of_an_hour));
+    group.bench_function("points to a block", |b| {
+        b.iter(|| merger.merge(black_box(&points).iter().map(Vec::as_slice)))
     });
-    group.bench_function("block to facts", |b| b.iter(|| merger.union([black_box(&block[..])])));
+    group.bench_function("block to column set", |b| {
+        b.iter(|| merger.union([black_box(&block[..])]))
+    });
     group.bench_function("two half blocks merged", |b| {
         b.iter(|| merger.merge(black_box(&halves).iter().map(Vec::as_slice)))
     });
@@ -110,7 +114,7 @@ fn open(layout: Layout) -> Opened {
     Opened { engine, _dir: dir }
 }
 
-fn put(engine: &RocksEngine, devices: std::ops::Range<usize>, tick: i64) {
+fn put(engine: &RocksEngine, devices: std::ops::Range<usize>, point: i64) {
     let names = names();
     let mut batch = engine.write_batch();
     for device in devices {
@@ -120,13 +124,13 @@ fn put(engine: &RocksEngine, devices: std::ops::Range<usize>, tick: i64) {
                 row: row.as_bytes(),
                 family: family(),
                 qualifier: name,
-                timestamp: at(device, tick),
-                commit_ts: commit_ts(at(device, tick) / 1_000 + device as i64),
-                value: &value(device, tick, metric),
+                timestamp: at(device, point),
+                commit_ts: commit_ts(at(device, point) / 1_000 + device as i64),
+                value: &value(device, point, metric),
             });
         }
     }
-    batch.commit().expect("room on the disk");
+    batch.commit().expect("free disk space");
 }
 
 const LAYOUTS: [(&str, Layout); 2] = [
@@ -140,19 +144,19 @@ const LAYOUTS: [(&str, Layout); 2] = [
 ];
 
 fn applying(c: &mut Criterion) {
-    let mut group = c.benchmark_group("apply, 1,000 ticks of 10 metrics");
+    let mut group = c.benchmark_group("apply, 1,000 points of 10 metrics");
     group.throughput(Throughput::Elements(1_000 * METRICS as u64));
     group.sample_size(20);
     for (name, layout) in LAYOUTS {
         let opened = open(layout);
-        let mut tick = 0;
+        let mut point = 0;
         group.bench_function(BenchmarkId::from_parameter(name), |b| {
             b.iter_batched(
                 || {
-                    tick += 1;
-                    tick
+                    point += 1;
+                    point
                 },
-                |tick| put(&opened.engine, 0..1_000, tick),
+                |point| put(&opened.engine, 0..1_000, point),
                 BatchSize::PerIteration,
             );
         });
@@ -161,9 +165,9 @@ fn applying(c: &mut Criterion) {
 }
 
 fn count(engine: &RocksEngine, spec: &ReadSpec) -> u64 {
-    let mut cursor = engine.read(spec, BEGAN).expect("a good spec");
+    let mut cursor = engine.read(spec, BEGAN).expect("a valid spec");
     let mut cells = 0;
-    while cursor.advance().expect("good files") {
+    while cursor.advance().expect("intact files") {
         cells += 1;
     }
     cells
@@ -172,13 +176,13 @@ fn count(engine: &RocksEngine, spec: &ReadSpec) -> u64 {
 fn reading(c: &mut Criterion) {
     for (name, layout) in LAYOUTS {
         let opened = open(layout);
-        for tick in 0..TICKS {
-            put(&opened.engine, 0..DEVICES, tick);
+        for point in 0..POINTS {
+            put(&opened.engine, 0..DEVICES, point);
         }
-        opened.engine.flush().expect("room on the disk");
+        opened.engine.flush().expect("free disk space");
         opened.engine.compact();
         let engine = &opened.engine;
-        let all = (DEVICES * METRICS) as u64 * TICKS as u64;
+        let all = (DEVICES * METRICS) as u64 * POINTS as u64;
         let row = |device: usize| format!("device-{device:07}");
         let hour = TimestampRange {
             from: BEGAN + HOUR_MICROS,
@@ -203,7 +207,7 @@ fn reading(c: &mut Criterion) {
                 let spec = ReadSpec::default();
                 engine
                     .aggregate(&spec, BEGAN, &mut groups, &|| true)
-                    .expect("good files");
+                    .expect("intact files");
                 assert_eq!(groups.groups().map(|(_, _, stats)| stats.count).sum::<u64>(), all);
             });
         });
@@ -225,7 +229,7 @@ fn reading(c: &mut Criterion) {
             });
         });
         group.throughput(Throughput::Elements(METRICS as u64));
-        group.bench_function("the newest of a device", |b| {
+        group.bench_function("latest cells of a device", |b| {
             b.iter(|| {
                 let filter = ReadFilter {
                     latest: Some(1),

@@ -1,17 +1,17 @@
-//! Measures the blocks of series families: bytes and nanoseconds of CPU a sample. Not a test: run it on a quiet machine.
+//! Measures series blocks: bytes and CPU nanoseconds per sample. Run it on an idle machine.
 //!
-//! `cargo bench -p tidemark-engine --bench series -- [DIR]`; DIR holds CSV files of `time,value` to be packed as well.
+//! `cargo bench -p tidemark-engine --bench series -- [DIR]` also packs the `time,value` CSV files in DIR.
 
 use std::path::Path;
 use tidemark_base::{CommitTs, RegionId};
 use tidemark_engine::series::{
-    ByteOrder, DecodeScratch, Encoder, Merger, RowEntries, Tick, TickBuilder, for_each_segment,
+    ByteOrder, ColumnSet, DecodeScratch, Encoder, Merger, Point, PointBuilder, for_each_segment,
 };
 
 const HOUR: i64 = 3_600_000_000;
 const INTERVAL: i64 = 10_000_000;
 
-/// Repeatable noise.
+/// A deterministic xorshift generator.
 struct Noise(u64);
 
 impl Noise {
@@ -22,7 +22,7 @@ impl Noise {
         self.0 % n
     }
 
-    /// About normal, of deviation 1.
+    /// Approximately standard normal.
     fn normal(&mut self) -> f64 {
         (0..12)
             .map(|_| self.below(1 << 30) as f64 / (1u64 << 30) as f64)
@@ -31,22 +31,22 @@ impl Noise {
     }
 }
 
-/// What a load looks like.
+/// The parameters of a workload.
 #[derive(Clone, Copy)]
 struct Load {
     name: &'static str,
     devices: i64,
-    ticks: i64,
+    points: i64,
     metrics: usize,
     jitter_micros: u64,
-    /// Written as it is made; else in batches of 1,000 ticks of one device.
+    /// Each point is written as it is measured. Otherwise each device writes batches of 1,000 points.
     live: bool,
     text: bool,
     block_micros: i64,
 }
 
 impl Load {
-    /// For each device and time block its ticks as they are stored: random walks around a level, with 1 to 3 decimals.
+    /// Generates the encoded points of each device and time block: mean-reverting random walks with 1 to 3 decimals.
     fn make(&self) -> Vec<Vec<Vec<u8>>> {
         let names: Vec<String> = (0..self.metrics).map(|m| format!("metric_{m:02}")).collect();
         let mut noise = Noise(88_172_645_463_325_252);
@@ -54,21 +54,21 @@ impl Load {
         for device in 0..self.devices {
             let mut levels = vec![50.0f64; self.metrics];
             let mut last = None;
-            for t in 0..self.ticks {
+            for t in 0..self.points {
                 let jitter = noise.below(self.jitter_micros.max(1)) as i64;
                 let timestamp = 1_760_000_000_000_000 + device * 7_919 + t * INTERVAL + jitter;
                 let hlc = match self.live {
                     true => ((timestamp as u64 / 1_000 + 5 + noise.below(20)) << 16) + device as u64 % 1_000,
                     false => ((1_770_000_000_000 + t as u64 / 1_000 * 37) << 16) + t as u64 % 1_000,
                 };
-                let mut tick = TickBuilder::new(Vec::new(), timestamp, commit_ts(hlc));
+                let mut point = PointBuilder::new(Vec::new(), timestamp, commit_ts(hlc));
                 for (m, name) in names.iter().enumerate() {
                     let scale = [10.0, 100.0, 1_000.0][m % 3];
                     levels[m] += noise.normal() * [1.0, 2.0, 4.0, 8.0][m % 4] / scale + (50.0 - levels[m]) * 0.001;
                     let value = (levels[m] * scale).round() / scale;
                     match self.text {
-                        true => tick.push(name.as_bytes(), value.to_string().as_bytes()),
-                        false => tick.push(name.as_bytes(), &value.to_be_bytes()),
+                        true => point.push(name.as_bytes(), value.to_string().as_bytes()),
+                        false => point.push(name.as_bytes(), &value.to_be_bytes()),
                     }
                 }
                 let block = timestamp.div_euclid(self.block_micros);
@@ -76,22 +76,22 @@ impl Load {
                     blocks.push(Vec::new());
                     last = Some(block);
                 }
-                blocks.last_mut().expect("just pushed").push(tick.finish());
+                blocks.last_mut().expect("just pushed").push(point.finish());
             }
         }
         blocks
     }
 
     fn run(&self) {
-        let slots = self.make();
-        let samples = slots.iter().map(Vec::len).sum::<usize>() * self.metrics;
+        let inline_values = self.make();
+        let samples = inline_values.iter().map(Vec::len).sum::<usize>() * self.metrics;
         let mut merger = Merger::new();
-        let mut merge = |ticks: &[Vec<u8>]| {
-            let merged = merger.merge(ticks.iter().map(|v| &v[..]));
-            merged.expect("what was just written is whole")
+        let mut merge = |points: &[Vec<u8>]| {
+            let merged = merger.merge(points.iter().map(|v| &v[..]));
+            merged.expect("freshly encoded data is valid")
         };
-        let blocks: Vec<Vec<u8>> = slots.iter().map(|s| merge(s)).collect();
-        let halves: Vec<[Vec<u8>; 2]> = slots
+        let blocks: Vec<Vec<u8>> = inline_values.iter().map(|s| merge(s)).collect();
+        let halves: Vec<[Vec<u8>; 2]> = inline_values
             .iter()
             .map(|s| {
                 let (a, b) = s.split_at(s.len() / 2);
@@ -99,18 +99,19 @@ impl Load {
             })
             .collect();
         let bytes: usize = blocks.iter().map(Vec::len).sum();
-        let pack = least(samples, || slots.iter().map(|s| merge(s).len()).sum());
+        let pack = least(samples, || inline_values.iter().map(|s| merge(s).len()).sum());
         let join = least(samples, || halves.iter().map(|h| merge(h).len()).sum());
         let mut merger = Merger::new();
         let unpack = least(samples, || {
-            let row_entries = blocks
+            let column_set = blocks
                 .iter()
                 .map(|b| merger.union([&b[..]]).map(|f| f.len()).unwrap_or(0));
-            row_entries.sum()
+            column_set.sum()
         });
         let sum = least(samples, || aggregate(&blocks));
         println!(
-            "{:32} {:6.3} bytes   ticks to block {pack:6.1}   block to set {unpack:5.1}   two halves {join:6.1}   aggregate {sum:5.1} ns a sample",
+            "{:32} {:6.3} bytes   points to block {pack:6.1}   block to set {unpack:5.1}   two halves {join:6.1}   \
+             aggregate {sum:5.1} ns per sample",
             self.name,
             bytes as f64 / samples as f64,
         );
@@ -125,7 +126,7 @@ fn commit_ts(hlc: u64) -> CommitTs {
     }
 }
 
-/// Count of all cells; their versions, sum, least and greatest are looked at.
+/// Computes sum, minimum and maximum over all cells, decoding their timestamps too. Returns the cell count.
 fn aggregate(blocks: &[Vec<u8>]) -> usize {
     let mut scratch = DecodeScratch::default();
     let (mut floats, mut timestamps) = (Vec::new(), Vec::new());
@@ -147,13 +148,13 @@ fn aggregate(blocks: &[Vec<u8>]) -> usize {
             }
             Ok(())
         });
-        read.expect("what was just written is whole");
+        read.expect("freshly encoded data is valid");
     }
     std::hint::black_box((sum, least, greatest));
     cells
 }
 
-/// Nanoseconds of this thread's CPU for each of `n`, the least of five runs.
+/// This thread's CPU nanoseconds per item, as the best of five runs over `n` items.
 fn least(n: usize, mut run: impl FnMut() -> usize) -> f64 {
     let cpu = || -> f64 {
         let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
@@ -168,7 +169,7 @@ fn least(n: usize, mut run: impl FnMut() -> usize) -> f64 {
     runs.fold(f64::MAX, f64::min)
 }
 
-/// Microseconds of `2014-02-14 14:30:00`.
+/// Parses a time such as `2014-02-14 14:30:00` to microseconds since the epoch.
 fn micros(time: &str) -> Option<i64> {
     let mut fields = time.split(['-', ' ', ':']).map(|field| field.parse::<f64>().ok());
     let mut next = || Some(fields.next()?? as i64);
@@ -186,23 +187,23 @@ fn files(dir: &Path, text: bool) {
     let (mut samples, mut bytes) = (0, 0);
     for file in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let content = std::fs::read_to_string(file.path()).unwrap_or_default();
-        let mut row_entries = RowEntries::new();
+        let mut column_set = ColumnSet::new();
         for (at, (time, value)) in content.lines().filter_map(|line| line.split_once(',')).enumerate() {
             let (Some(timestamp), Ok(number)) = (micros(time), value.parse::<f64>()) else {
                 continue;
             };
-            let tick = Tick {
+            let point = Point {
                 timestamp,
                 commit_ts: commit_ts((1_770_000_000_000 << 16) + at as u64 % 1_000),
             };
             match text {
-                true => row_entries.push(b"value", tick, value.as_bytes()),
-                false => row_entries.push(b"value", tick, &number.to_be_bytes()),
+                true => column_set.push(b"value", point, value.as_bytes()),
+                false => column_set.push(b"value", point, &number.to_be_bytes()),
             }
         }
-        row_entries.settle();
-        samples += row_entries.len();
-        bytes += Encoder::new().encode(&row_entries).len();
+        column_set.normalize();
+        samples += column_set.len();
+        bytes += Encoder::new().encode(&column_set).len();
     }
     println!(
         "files, text {text}: {samples} samples, {:.3} bytes each",
@@ -214,7 +215,7 @@ fn main() {
     let deep = Load {
         name: "deep, live, 1 ms jitter",
         devices: 100,
-        ticks: 5_000,
+        points: 5_000,
         metrics: 10,
         jitter_micros: 1_000,
         live: true,
@@ -224,7 +225,7 @@ fn main() {
     let wide = Load {
         name: "wide, 20 points of 10 metrics",
         devices: 5_000,
-        ticks: 20,
+        points: 20,
         ..deep
     };
     let of = |name, change: fn(&mut Load)| {

@@ -1,15 +1,18 @@
-//! What an engine can do, in facts, families, rows and cells, never in keys and values: a second physical layout of a
-//! family must fit behind it.
+//! The [`Engine`] trait: the storage interface of one tablet.
 //!
-//! Two implementations pass one conformance suite: RocksDB (the product) and a memory twin (simulation, oracles).
+//! The interface uses rows, families, cells and tombstones instead of physical keys and values, so that a family can
+//! have more than one on-disk layout. The RocksDB engine and the in-memory engine (for simulation and tests) pass the
+//! same conformance suite.
 //!
 //! ```text
-//!   apply:  write_batch() -> put_cell, put_tombstone, put_feed, put_state … -> commit     ONE atomic write
+//!   apply:  write_batch() -> put_cell, put_tombstone, put_feed, put_state … -> commit     one atomic write
 //!   read:   read(spec, now) -> cursor of visible cells, computed as if garbage collection had already run (O15)
-//!   later:  flush() -> what is durable;  checkpoint(dir);  collect_garbage(cut)
+//!   later:  flush() makes commits durable;  checkpoint(dir);  collect_garbage(safe_point)
 //! ```
-//! State records survive with the facts from one cut: applied position, membership, schema, cursors, tokens, quarantine.
+//! State records (applied index, membership, schema, replication cursors, idempotency tokens, quarantine) become
+//! durable atomically with the row entries.
 
+use crate::row_cache::read::{read_latest, read_latest_cached};
 use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
@@ -19,31 +22,30 @@ use tidemark_base::{CellRef, CommitTs, FamilyId, ReadSpec, RowRange, TableSchema
 /// Why an engine call failed.
 #[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
 pub enum EngineError {
-    /// The request can never succeed (a filter's regex does not compile, a limit).
+    /// The request can never succeed, for example because a regex does not compile or a limit is exceeded.
     #[error("{0}")]
     Invalid(String),
-    /// Bytes on disk are not what was written: names the tablet's directory and, where known, the file.
+    /// Stored data is corrupt. The message names the tablet's directory and, if known, the file.
     #[error("corruption: {0}")]
     Corruption(String),
     /// The disk is full; nothing was written.
     #[error("no space left: {0}")]
     NoSpace(String),
-    /// A write's outcome is uncertain, or the engine was poisoned by an earlier one: it must be closed and reopened.
+    /// The outcome of this or an earlier write is unknown. The engine must be closed and reopened.
     #[error("poisoned: {0}")]
     Poisoned(String),
-    /// Any other I/O failure of a read or of opening.
+    /// Any other I/O failure while reading or opening.
     #[error("I/O: {0}")]
     Io(String),
-    /// [`Engine::read_in_memory`] came to something that only the disk has. Nothing is wrong: read again by
-    /// [`Engine::read`].
+    /// [`Engine::read_in_memory`] would have to block or do too much work. Not a fault: retry with [`Engine::read`].
     #[error("not in memory: {0}")]
     NotInMemory(String),
-    /// A long pass was told to end early: see [`CancelCheck`].
-    #[error("ended early, because nobody waits for it")]
-    Abandoned,
+    /// The operation was cancelled by its [`CancelCheck`] or by [`Engine::cancel_background_work`].
+    #[error("operation cancelled")]
+    Cancelled,
 }
 
-/// One feed record (R13): `seq` is numbered by the state machine, from 1, without holes.
+/// One feed record (R13). The state machine numbers records from 1, without gaps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FeedRecord {
     /// Position in this tablet's feed.
@@ -52,54 +54,55 @@ pub struct FeedRecord {
     pub bytes: Bytes,
 }
 
-/// How much a batch or an engine holds.
+/// The size of a write batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteSize {
-    /// Facts.
-    pub row_entries: usize,
+    /// Number of cells and tombstones.
+    pub entries: usize,
     /// Bytes, as encoded for storage.
     pub bytes: usize,
 }
 
-/// Up to where garbage may be forgotten.
+/// The GC safe point: the bounds up to which garbage collection may remove data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GcSafePoint {
-    /// Tombstones with a stamp at or below it may go (R12): no covered, older fact can still arrive. `CommitTs::MIN` keeps
-    /// all of them.
-    pub stable: CommitTs,
-    /// Expired cells go when `timestamp + ttl + max_offset <= now`; microseconds.
+    /// Tombstones committed at or below this may be dropped (R12), because no older entry that they cover can still
+    /// arrive. `CommitTs::MIN` keeps all tombstones.
+    pub safe_commit_ts: CommitTs,
+    /// The current time. Expired cells are dropped once `timestamp + ttl + max_offset <= now`.
     pub now_micros: i64,
 }
 
-/// What a garbage collection did.
+/// The result of a garbage collection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GcReport {
     /// Cells dropped.
     pub cells_dropped: u64,
     /// Tombstones dropped.
     pub tombstones_dropped: u64,
-    /// Nothing was looked at, because too little can have become garbage since the last collection.
+    /// GC did not run, because too little can have become garbage since the last run.
     pub skipped: bool,
 }
 
-/// An order-free digest of the visible cells of a range (R25): the sum of two ranges' digests is the digest of both.
+/// An order-independent digest of the visible cells in a range (R25). Digests of disjoint ranges add up to the digest
+/// of their union.
 ///
-/// Computed over (row, family id, qualifier, version, value); stamps are left out on purpose, so that an oracle that
-/// knows only values can compare, and kept in `commit_ts_hash`.
+/// `content_hash` covers (row, family ID, qualifier, timestamp, value). It omits the commit timestamp so that an oracle
+/// that knows only values can compute it; `commit_ts_hash` includes it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RangeDigest {
     /// Rows with at least one visible cell.
     pub rows: u64,
     /// Visible cells.
     pub cells: u64,
-    /// Wrapping sum of XXH3-128 over each visible cell without its stamp.
+    /// Wrapping sum of XXH3-128 over each visible cell without its commit timestamp.
     pub content_hash: u128,
-    /// Wrapping sum of XXH3-128 over each visible cell with its stamp.
+    /// Wrapping sum of XXH3-128 over each visible cell with its commit timestamp.
     pub commit_ts_hash: u128,
 }
 
 impl RangeDigest {
-    /// The digest of two disjoint ranges.
+    /// Adds the digest of a disjoint range.
     pub fn add(&mut self, other: RangeDigest) {
         self.rows += other.rows;
         self.cells += other.cells;
@@ -110,158 +113,184 @@ impl RangeDigest {
 
 /// One atomic write. Dropping it without [`WriteBatch::commit`] writes nothing.
 pub trait WriteBatch: Send {
-    /// Adds a cell fact. No read is made; the same fact twice is one fact.
+    /// Adds a cell. This is a blind write, and idempotent.
     fn put_cell(&mut self, cell: CellRef<'_>);
-    /// Adds a tombstone fact.
+    /// Adds a tombstone.
     fn put_tombstone(&mut self, tombstone: TombstoneRef<'_>);
-    /// Appends a feed record; the caller numbers without holes.
+    /// Appends a feed record. The caller assigns sequence numbers without gaps.
     fn put_feed(&mut self, seq: u64, bytes: &[u8]);
-    /// Forgets feed records below `seq`.
+    /// Deletes the feed records below `below_seq`.
     fn trim_feed(&mut self, below_seq: u64);
     /// Writes a state record.
     fn put_state(&mut self, key: &[u8], value: &[u8]);
     /// Removes a state record.
     fn delete_state(&mut self, key: &[u8]);
-    /// How much the batch holds.
+    /// The size of the batch so far.
     fn size(&self) -> WriteSize;
-    /// Makes the batch visible, all or nothing. Durable only after a later flush: the Raft log is the WAL.
+    /// Makes the batch visible atomically. It is durable only after a later flush: the Raft log is the WAL.
     fn commit(self: Box<Self>) -> Result<(), EngineError>;
 }
 
-/// Visible cells in order. Lending: what [`CellCursor::cell`] returns is valid until the next advance.
+/// A lending iterator over visible cells: the result of [`CellCursor::cell`] is valid until the next advance.
 pub trait CellCursor: Send {
-    /// Moves to the next visible cell that passes the filter; false at the end (also at the rows limit).
+    /// Moves to the next visible cell that passes the filter. Returns false at the end or at the row limit.
     fn advance(&mut self) -> Result<bool, EngineError>;
-    /// The current cell. Only after `advance` returned true.
+    /// The current cell. Call this only after `advance` returned true.
     fn cell(&self) -> CellRef<'_>;
-    /// True if the current cell is the first returned of its row.
+    /// True if the current cell is the first one returned for its row.
     fn is_row_start(&self) -> bool;
-    /// Approximate bytes of storage visited so far, for budgets of scans that match little.
+    /// Approximate bytes of storage visited so far. Callers use it to bound scans that match few cells.
     fn visited_bytes(&self) -> u64;
 }
 
-/// What is asked of one row.
+/// A request for the latest cells of one row.
 #[derive(Clone, Copy, Debug)]
-pub struct RowParts<'a> {
-    /// Its key.
+pub struct RowRequest<'a> {
+    /// The row key.
     pub row: &'a [u8],
-    /// Families, sorted, each once; none = all.
+    /// The families to read, sorted and deduplicated; `None` for all.
     pub families: Option<&'a [FamilyId]>,
-    /// Decides expiry.
+    /// The time at which TTLs are evaluated.
     pub now_micros: i64,
 }
 
-/// A state record with a key of at most so many bytes can be asked for in the durable cut: [`Engine::durable_state`].
+/// The longest state record key that [`Engine::durable_state`] supports.
 ///
-/// The engine remembers what such a record was until the next flush. So short keys are for the few small records in which the
-/// caller notes how far it is; what comes in numbers, or is large, has a longer key and costs no memory when it is deleted.
+/// The engine keeps the old value of such a record in memory until the next flush. Use short keys for the few small
+/// records that track progress. Numerous or large records need longer keys, so that overwriting or deleting them costs
+/// no memory.
 pub const DURABLE_KEY_BYTES_MAX: usize = 8;
 
 pub(crate) fn is_durable_key(key: &[u8]) -> bool {
     key.len() <= DURABLE_KEY_BYTES_MAX
 }
 
-/// Is given cells with the bytes that were visited so far, and says whether it wants more.
-pub type EachCell<'a> = &'a mut dyn FnMut(&CellRef<'_>, u64) -> bool;
+/// Receives each cell and the bytes visited so far. Returns false to stop the read.
+pub type CellVisitor<'a> = &'a mut dyn FnMut(&CellRef<'_>, u64) -> bool;
 
-/// Is asked at every step of a long pass whether anybody still waits for it; once it says false, the pass ends with
-/// [`EngineError::Abandoned`]. A step costs a hundred times as much as the question should.
+/// Polled at every step of a long scan; returns true to continue. Once it returns false, the scan fails with
+/// [`EngineError::Cancelled`]. It should cost about a hundredth of a step.
 pub type CancelCheck<'a> = &'a (dyn Fn() -> bool + Sync);
 
-/// One tablet's storage. Calls are synchronous; reads may run beside one writer.
+/// One tablet's storage. Calls are synchronous. Reads may run concurrently with a single writer.
 pub trait Engine: Send + Sync {
     /// Starts an atomic write.
     fn write_batch(&self) -> Box<dyn WriteBatch + '_>;
-    /// True if the store would make a commit wait that came now: it may block for many seconds, so it does not belong on a thread
-    /// that others need. Asking takes about a microsecond. False holds for the next commit, unless somebody else writes in
-    /// between. An engine in memory never makes anybody wait.
-    fn writers_wait(&self) -> bool {
+    /// True if a commit would hit a write stall now. Such a commit may block for many seconds and must not run on an
+    /// async worker thread. The check takes about a microsecond. A false result holds for the next commit unless
+    /// another write comes first. The in-memory engine never stalls.
+    fn is_write_stalled(&self) -> bool {
         false
     }
 
-    /// Sets the schema that reads and garbage collection use. The caller persists it as a state record and sets it again
-    /// at open. It is to be set when all that came before it is committed, and before anything that comes after is.
+    /// Sets the schema that reads and garbage collection use. The caller persists it as a state record and sets it
+    /// again after opening. Call this after all earlier writes are committed and before any later write is.
     ///
-    /// Facts of families that it does not name are invisible, and kept; facts of families that it names as dropped are
-    /// invisible, and garbage.
+    /// Entries of families that the schema does not list are invisible but retained. Entries of families that it lists
+    /// as dropped are invisible and garbage.
     fn set_schema(&self, schema: Arc<TableSchema>);
 
-    /// A state record.
+    /// Reads a state record.
     fn state(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
-    /// State records with that prefix, from `from` on (a full key, or empty), at most `limit`, in key order.
+    /// Returns up to `limit` state records with `prefix` in key order, starting at `from` (a full key, or empty).
     fn state_scan(&self, prefix: &[u8], from: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, EngineError>;
 
-    /// Feed records from `from_seq` on, until `bytes_max` is reached (at least one if there is one).
+    /// Returns feed records from `from_seq` on, up to `bytes_max` but at least one if any exists.
     fn feed(&self, from_seq: u64, bytes_max: usize) -> Result<Vec<FeedRecord>, EngineError>;
-    /// The first and last sequence in the feed; `None` when it is empty.
+    /// The first and last sequence number in the feed; `None` if it is empty.
     fn feed_bounds(&self) -> Result<Option<(u64, u64)>, EngineError>;
-    /// Bytes held by the feed, approximately.
+    /// The approximate size of the feed in bytes.
     fn feed_bytes(&self) -> u64;
 
-    /// Visible cells. The spec must be normalised. `now_micros` decides expiry. The view is from one moment.
+    /// Opens a cursor over a consistent snapshot. `spec` must be normalised. TTLs are evaluated at `now_micros`.
     fn read(&self, spec: &ReadSpec, now_micros: i64) -> Result<Box<dyn CellCursor + '_>, EngineError>;
-    /// The same for somebody who may leave before the end: where little matches, an advance may walk through the whole tablet.
-    fn read_while<'a>(
+    /// A cancellable [`Engine::read`]. With a selective filter, a single advance may scan the whole tablet.
+    fn read_cancellable<'a>(
         &'a self,
         spec: &ReadSpec,
         now_micros: i64,
-        go_on: CancelCheck<'a>,
+        should_continue: CancelCheck<'a>,
     ) -> Result<Box<dyn CellCursor + 'a>, EngineError>;
-    /// The same for a thread that must not wait for a disk: it, or its advances, end with [`EngineError::NotInMemory`] where
-    /// the answer is not in memtables and caches alone. What was seen before that is true, and incomplete.
+    /// [`Engine::read`] for threads that must not block on disk I/O. The call or a later advance fails with
+    /// [`EngineError::NotInMemory`] if memtables and caches do not suffice. The cells returned until then are a correct
+    /// prefix of the result.
     fn read_in_memory(&self, spec: &ReadSpec, now_micros: i64) -> Result<Box<dyn CellCursor + '_>, EngineError>;
-    /// The newest visible cell of each column of a row that is kept ready, in order, until `each` returns false. False, and
-    /// nothing given, where not all of it is kept: read it by [`Engine::read_newest`].
-    fn newest(&self, row: &RowParts<'_>, each: EachCell<'_>) -> bool;
-    /// The same for any row, from the store; and keeps it ready, if it is one that can be. With `in_memory` as
-    /// [`Engine::read_in_memory`].
-    fn read_newest(&self, row: &RowParts<'_>, in_memory: bool, each: EachCell<'_>) -> Result<(), EngineError>;
-    /// Gives up rows that are kept ready, if memory for them is short. To be called every second or so.
-    fn shed_kept(&self);
-    /// Adds the numbers among the cells that a read would return; see [`tidemark_base::aggregate`]. Order and limits of rows
-    /// count as they do for a read. [`EngineError::Invalid`] where there would be too many groups.
+    /// Runs a [cacheable read](crate::row_cache::is_cacheable_read) through the row cache, filling it on a miss where
+    /// possible. Each row is read from its own snapshot, taken during this call. `in_memory` restricts misses as in
+    /// [`Engine::read_in_memory`]. Returns false if `each` stopped the read.
+    fn read_latest(
+        &self,
+        spec: &ReadSpec,
+        now_micros: i64,
+        in_memory: bool,
+        each: CellVisitor<'_>,
+    ) -> Result<bool, EngineError> {
+        read_latest(self, spec, now_micros, in_memory, each)
+    }
+    /// Like [`Engine::read_latest`], but from the row cache alone. Returns false on the first miss or if `each` stopped
+    /// the read. The cells visited until then are a correct prefix of the result.
+    fn read_latest_cached(&self, spec: &ReadSpec, now_micros: i64, each: CellVisitor<'_>) -> bool {
+        read_latest_cached(self, spec, now_micros, each)
+    }
+    /// Visits the latest visible cell of each column of a cached row, in order, until `each` returns false. On a row
+    /// cache miss in any requested family, visits nothing and returns false.
+    fn read_cached_row(&self, row: &RowRequest<'_>, each: CellVisitor<'_>) -> bool;
+    /// Like [`Engine::read_cached_row`], but reads from storage and caches the row if it is cacheable. `in_memory`
+    /// restricts the read as in [`Engine::read_in_memory`].
+    fn read_latest_row(&self, row: &RowRequest<'_>, in_memory: bool, each: CellVisitor<'_>) -> Result<(), EngineError>;
+    /// Evicts part of the row cache if its budget is exhausted. Call this about once a second.
+    fn evict_row_cache(&self);
+    /// Aggregates the numeric cells that [`Engine::read`] would return; see [`tidemark_base::aggregate`]. Row order and
+    /// limits apply as in a read. Fails with [`EngineError::Invalid`] if there would be too many groups.
     fn aggregate(
         &self,
         spec: &ReadSpec,
         now_micros: i64,
         out: &mut Aggregates,
-        go_on: CancelCheck<'_>,
+        should_continue: CancelCheck<'_>,
     ) -> Result<(), EngineError>;
     /// The digest of the visible cells in a range.
-    fn digest(&self, range: &RowRange, now_micros: i64, go_on: CancelCheck<'_>) -> Result<RangeDigest, EngineError>;
-    /// True if there is no fact at all, tombstones included.
+    fn digest(
+        &self,
+        range: &RowRange,
+        now_micros: i64,
+        should_continue: CancelCheck<'_>,
+    ) -> Result<RangeDigest, EngineError>;
+    /// True if the tablet holds neither cells nor tombstones.
     fn is_empty(&self) -> Result<bool, EngineError>;
     /// Number of row-range tombstones held.
     fn range_tombstones(&self) -> usize;
-    /// Every fact, in no promised order: for oracles, tools and tests; streams nothing, so small tablets only.
-    fn row_entries(&self) -> Result<Vec<tidemark_base::row_entry::RowEntry>, EngineError>;
+    /// Returns all row entries in unspecified order, for oracles, tools and tests. Use it on small tablets only.
+    fn entries(&self) -> Result<Vec<tidemark_base::row_entry::RowEntry>, EngineError>;
 
-    /// Makes everything committed so far durable, from one cut over facts, feed and state. Blocks.
+    /// Makes all commits so far durable, atomically across row entries, feed and state. Blocks.
     fn flush(&self) -> Result<(), EngineError>;
-    /// Value of that state record in the durable cut: what a crash right now would leave. Cheap. Only of records with short
-    /// keys ([`DURABLE_KEY_BYTES_MAX`]): of any other it is always `None`.
+    /// The value that a state record would have after a crash now. Cheap. Always `None` for keys longer than
+    /// [`DURABLE_KEY_BYTES_MAX`].
     ///
-    /// The caller keeps its applied position in one record and purges the log by this.
+    /// The caller stores its applied index in such a record and purges the Raft log up to the durable value.
     fn durable_state(&self, key: &[u8]) -> Option<Bytes>;
     /// Bytes committed but not yet flushed.
     fn unflushed_bytes(&self) -> u64;
 
     /// Writes a self-contained, fsynced copy into `dir`, which must not exist; hard links where possible.
     fn checkpoint(&self, dir: &Path) -> Result<(), EngineError>;
-    /// Flushes, then compacts everything and forgets what nobody can see and no arrival can revive. Blocks; reads and
-    /// writes go on. Neutral to every read and every later merge (R6). Where too little can have become garbage since the last
-    /// call (nothing, or of a large tablet less than a sixteenth), it does nothing and says so.
-    fn collect_garbage(&self, cut: GcSafePoint) -> Result<GcReport, EngineError>;
+    /// Flushes, compacts the whole tablet and drops data that is invisible and that no later write can make visible.
+    /// Blocks the caller; reads and writes continue. Does not change the result of any read or later merge (R6).
+    ///
+    /// Reports `skipped` if too little can have become garbage since the last run: nothing at all, or less than 1/16 of
+    /// a large tablet.
+    fn collect_garbage(&self, safe_point: GcSafePoint) -> Result<GcReport, EngineError>;
     /// Bytes on disk.
     fn disk_bytes(&self) -> u64;
-    /// Why the engine no longer takes writes, if so.
+    /// The reason why the engine rejects all writes, if it is poisoned.
     fn poisoned(&self) -> Option<String>;
-    /// To be called when another one has taken its place, or none: flushes and collections under way end soon, with
-    /// [`EngineError::Abandoned`], because whoever opens the store again waits for them. Open cursors go on. An engine in memory is
-    /// never waited for.
-    fn retire(&self) {}
-    /// Approximate middle row of the stored rows, for splitting; `None` when too few.
+    /// Makes running flushes and GC fail soon with [`EngineError::Cancelled`]. Call this when the engine is replaced or
+    /// closed, because reopening the directory waits for them. Open cursors keep working. The in-memory engine has no
+    /// background work.
+    fn cancel_background_work(&self) {}
+    /// The approximate median row key, for splitting; `None` if there are too few rows.
     fn middle_row(&self) -> Result<Option<Bytes>, EngineError>;
-    /// Facts of that family, for tests and dropped families.
-    fn has_family_row_entries(&self, family: FamilyId) -> Result<bool, EngineError>;
+    /// True if any entry of the family is stored. Used to check that dropped families are purged.
+    fn has_family_entries(&self, family: FamilyId) -> Result<bool, EngineError>;
 }

@@ -1,29 +1,30 @@
-//! Physical keys: how facts are ordered on disk. Blind puts only; no two facts share a key.
+//! Physical key encoding for cells and tombstones. All writes are blind puts, and distinct entries have distinct keys.
 //!
 //! ```text
-//! facts space, in byte order (tombstones stand before the cells that they cover, so a row is read in one pass):
+//! entry keys in byte order (tombstones sort before the cells that they cover, so a row is read in one pass):
 //!
-//!   esc(row) | 0x00000000                                    | tombstone     of the row
-//!   esc(row) | family be32 | 0x00                            | tombstone     of the family in the row
-//!   esc(row) | family be32 | 0x01 | esc(qualifier) | 0x00    | tombstone     of the column
-//!   esc(row) | family be32 | 0x01 | esc(qualifier) | 0x01    | !version(8) | !stamp(14) | digest(2)         cell
+//!   esc(row) | 0x00000000                                 | tombstone                         row tombstone
+//!   esc(row) | family be32 | 0x00                         | tombstone                         family tombstone
+//!   esc(row) | family be32 | 0x01 | esc(qualifier) | 0x00 | tombstone                         column tombstone
+//!   esc(row) | family be32 | 0x01 | esc(qualifier) | 0x01 | !timestamp(8) | !commit_ts(14) | digest(2)    cell
 //!
-//!   tombstone := !stamp(14) | from(8) | to(8)               newest first
-//!   esc(b)    := each 0x00 of b becomes 0x00 0xff, then 0x00 0x01: orders as b does, and nothing is another's prefix
-//!   version   := i64 big endian with the sign bit flipped; `!` complements every byte, so the newest comes first
+//!   tombstone := !commit_ts(14) | from(8) | to(8)         newest first
+//!   esc(b)    := b with each 0x00 replaced by 0x00 0xff, then 0x00 0x01; order-preserving and prefix-free
+//!   timestamp := i64 big endian with the sign bit flipped; `!` complements every byte, so the newest sorts first
 //!   digest    := the lower 16 bits of XXH3-64 of the value, big endian
 //!
-//!   value     := 0x00 | the cell's value        a cell
-//!              | 0x01                           a dead marker: a cell that nothing can revive, kept because it counts
-//!              | 0x02                           a tombstone
+//!   value     := 0x00 | the cell's value    a cell
+//!              | 0x01                       a dead marker: a deleted cell that still counts towards max_versions
+//!              | 0x02                       a tombstone
 //!
-//! row ranges, in the state space behind the byte 0x02:   esc(start) | bounded(1) | [esc(end)] | tombstone  ->  0x02
+//! range tombstones, in the state keyspace after the byte 0x02:  esc(start) | bounded(1) | [esc(end)] | tombstone
 //! ```
-//! The stamp is part of a cell's key: an overwrite is another key, the winner is the first key of its coordinate, and
-//! compaction drops the rest. The digest makes two different values with one coordinate and one stamp (R5: corruption)
-//! two adjacent keys, which every pass over them sees.
+//! The commit timestamp is part of a cell's key. An overwrite therefore adds a key, the first key of a coordinate (row,
+//! family, qualifier, timestamp) wins, and compaction drops the rest. Two different values with the same coordinate and
+//! commit timestamp are corruption (R5). The digest gives them adjacent keys, so every scan detects it.
 //!
-//! Worked example (the golden test): row `r 00`, family 0x80000001, qualifier `q`, version 5, stamp 1/2.3@4, value `v`
+//! Example (the golden test): row `r 00`, family 0x80000001, qualifier `q`, timestamp 5, commit timestamp 1/2.3@4,
+//! value `v`
 //! ```text
 //! 72 00 ff 00 01 | 80 00 00 01 | 01 | 71 00 01 | 01 | 7f ff ff ff ff ff ff fa
 //! | ff ff ff fe ff ff ff ff ff fd ff fc ff fb | 07 14
@@ -32,7 +33,7 @@
 use bytes::Bytes;
 use tidemark_base::codec::Malformed;
 use tidemark_base::commit_ts::COMMIT_TS_BYTES;
-use tidemark_base::{CommitTs, FamilyId, Scope, TimestampRange, TombstoneRef};
+use tidemark_base::{CommitTs, FamilyId, RowRange, Scope, TimestampRange, TombstoneRef};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// First byte of a live cell's stored value.
@@ -44,10 +45,10 @@ pub const VALUE_TOMBSTONE: u8 = 2;
 
 const ESCAPED: u8 = 0xff;
 const END: u8 = 0x01;
-/// Greater than [`END`], less than [`ESCAPED`]: put in END's place it makes a key behind everything with that prefix.
-const BEHIND: u8 = 0x02;
+/// Sorts between [`END`] and [`ESCAPED`]. Replacing `END` with it gives a key after all keys with that prefix.
+const AFTER_END: u8 = 0x02;
 const KIND_TOMBSTONE: u8 = 0x00;
-const KIND_DEEPER: u8 = 0x01;
+const KIND_NESTED: u8 = 0x01;
 const SIGN: u64 = 1 << 63;
 const TOMBSTONE_BYTES: usize = COMMIT_TS_BYTES + 16;
 const CELL_BYTES: usize = 8 + COMMIT_TS_BYTES + DIGEST_BYTES;
@@ -65,7 +66,7 @@ pub fn push_escaped(out: &mut Vec<u8>, mut bytes: &[u8]) {
     out.extend_from_slice(&[0, END]);
 }
 
-/// Length of the escaped string at the head of `key`, its end mark included.
+/// Length of the escaped string at the start of `key`, including its terminator.
 pub fn escaped_len(key: &[u8]) -> Result<usize, Malformed> {
     let mut at = 0;
     while let Some(zero) = key[at..].iter().position(|b| *b == 0) {
@@ -75,10 +76,10 @@ pub fn escaped_len(key: &[u8]) -> Result<usize, Malformed> {
             _ => break,
         }
     }
-    Err(Malformed("a key's escaped part has no end"))
+    Err(Malformed("unterminated escaped string in key"))
 }
 
-/// Replaces `out` by the bytes whose escaped form, end mark included, is `escaped`.
+/// Replaces `out` with the unescaped form of `escaped`, which includes the terminator.
 pub fn unescape(escaped: &[u8], out: &mut Vec<u8>) {
     out.clear();
     let mut rest = &escaped[..escaped.len().saturating_sub(2)];
@@ -89,48 +90,48 @@ pub fn unescape(escaped: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(rest);
 }
 
-/// The first key that a fact of `row`, or of any row behind it, can have.
+/// The common prefix of all keys of `row`, and a lower bound for the keys of all later rows.
 pub fn row_prefix(row: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(row.len() + 2);
     push_escaped(&mut out, row);
     out
 }
 
-/// Replaces `out` by the first key behind everything that begins with `prefix`, which ends with an escaped string.
-pub fn behind(prefix: &[u8], out: &mut Vec<u8>) {
+/// Replaces `out` with a seek key just after all keys that start with `prefix`, which ends in an escaped string.
+pub fn after_prefix(prefix: &[u8], out: &mut Vec<u8>) {
     out.clear();
     out.extend_from_slice(prefix);
     if let Some(last) = out.last_mut() {
-        *last = BEHIND;
+        *last = AFTER_END;
     }
 }
 
-/// Replaces `out` by the first key that a column at or behind `qualifier` can have.
+/// Replaces `out` with the seek key for the first column at or after `qualifier`.
 pub fn column_start(out: &mut Vec<u8>, row_prefix: &[u8], family: FamilyId, qualifier: &[u8]) {
     family_start(out, row_prefix, family);
-    out.push(KIND_DEEPER);
+    out.push(KIND_NESTED);
     push_escaped(out, qualifier);
 }
 
-/// Replaces `out` by the first key that a family at or behind `family` can have in the row.
+/// Replaces `out` with the seek key for the row's first family at or after `family`.
 pub fn family_start(out: &mut Vec<u8>, row_prefix: &[u8], family: FamilyId) {
     out.clear();
     out.extend_from_slice(row_prefix);
     out.extend_from_slice(&family.0.to_be_bytes());
 }
 
-/// Appends to a column's prefix what makes it the first key that a cell at or below `timestamp` can have.
+/// Extends a column prefix to the seek key for the first cell at or below `timestamp`.
 pub fn push_timestamp(column_prefix: &mut Vec<u8>, timestamp: i64) {
-    column_prefix.push(KIND_DEEPER);
+    column_prefix.push(KIND_NESTED);
     column_prefix.extend_from_slice(&(!ordered(timestamp)).to_be_bytes());
 }
 
-/// What all keys of a cell's column begin with, out of the cell's key.
+/// The prefix of a cell key that all keys of its column share.
 pub fn column_of(cell_key: &[u8]) -> &[u8] {
     &cell_key[..cell_key.len().saturating_sub(CELL_BYTES + 1)]
 }
 
-/// A cell's key.
+/// Encodes a cell's key.
 pub fn cell_key(
     row: &[u8],
     family: FamilyId,
@@ -142,7 +143,7 @@ pub fn cell_key(
     let mut out = Vec::with_capacity(row.len() + qualifier.len() + 4 + 4 + 2 + CELL_BYTES);
     push_escaped(&mut out, row);
     out.extend_from_slice(&family.0.to_be_bytes());
-    out.push(KIND_DEEPER);
+    out.push(KIND_NESTED);
     push_escaped(&mut out, qualifier);
     push_timestamp(&mut out, timestamp);
     out.extend_from_slice(&commit_ts.encode().map(|b| !b));
@@ -150,17 +151,7 @@ pub fn cell_key(
     out
 }
 
-/// What a planted bug takes for the same fact: the keys (from, below) of one coordinate and one time, of other regions.
-pub(crate) fn ties(cell_key: &[u8]) -> [(Vec<u8>, Vec<u8>); 2] {
-    const REGION_BYTES: usize = 2;
-    let at = cell_key.len() - DIGEST_BYTES - REGION_BYTES;
-    let (time, own) = (&cell_key[..at], &cell_key[..at + REGION_BYTES]);
-    let behind_own = [own, &[0xff; DIGEST_BYTES + 1]].concat();
-    let behind = [time, &[0xff; REGION_BYTES + DIGEST_BYTES + 1]].concat();
-    [(time.to_vec(), own.to_vec()), (behind_own, behind)]
-}
-
-/// A tombstone's key in the facts space; `None` for a row range, which lives in the state space.
+/// Encodes a tombstone's key. Returns `None` for a range tombstone, which is stored in the state keyspace.
 pub fn tombstone_key(tombstone: TombstoneRef<'_>) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(tombstone.row.len() + 8 + TOMBSTONE_BYTES);
     push_escaped(&mut out, tombstone.row);
@@ -172,7 +163,7 @@ pub fn tombstone_key(tombstone: TombstoneRef<'_>) -> Option<Vec<u8>> {
         }
         Scope::Column { family, qualifier } => {
             out.extend_from_slice(&family.0.to_be_bytes());
-            out.push(KIND_DEEPER);
+            out.push(KIND_NESTED);
             push_escaped(&mut out, qualifier);
             out.push(KIND_TOMBSTONE);
         }
@@ -182,16 +173,43 @@ pub fn tombstone_key(tombstone: TombstoneRef<'_>) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// A tombstone over a range of rows. Few (bounded), so all of them are held in memory.
+/// Returns an error message for family ID 0, which keys reserve for row tombstones.
+pub(crate) fn check_family(family: FamilyId) -> Option<String> {
+    (family.0 == 0).then(|| "family ID 0 is reserved".to_owned())
+}
+
+/// The family that a tombstone is limited to; `None` if it covers all families.
+pub(crate) fn scoped_family(tombstone: TombstoneRef<'_>) -> Option<FamilyId> {
+    match tombstone.scope {
+        Scope::Column { family, .. } | Scope::Family { family } => Some(family),
+        Scope::Row | Scope::RowRange { .. } => None,
+    }
+}
+
+/// Converts to an owned range tombstone. Any other scope becomes a range of one row.
+pub(crate) fn range_tombstone(tombstone: TombstoneRef<'_>) -> RangeTombstone {
+    let row = RowRange::row(tombstone.row);
+    RangeTombstone {
+        start: row.start,
+        end: match tombstone.scope {
+            Scope::RowRange { end } => end.map(Bytes::copy_from_slice),
+            _ => row.end,
+        },
+        timestamps: tombstone.timestamps,
+        commit_ts: tombstone.commit_ts,
+    }
+}
+
+/// A tombstone over a range of rows. Their number is bounded, so all of them are held in memory.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RangeTombstone {
     /// First row covered.
     pub start: Bytes,
     /// First row not covered; `None` = to the end.
     pub end: Option<Bytes>,
-    /// Which versions.
+    /// The cell timestamps covered.
     pub timestamps: TimestampRange,
-    /// When it was written.
+    /// The commit timestamp of the delete.
     pub commit_ts: CommitTs,
 }
 
@@ -201,7 +219,7 @@ impl RangeTombstone {
         row >= &self.start[..] && self.end.as_ref().is_none_or(|end| row < &end[..])
     }
 
-    /// Its key, without the byte of its space.
+    /// Encodes the key, without the keyspace byte.
     pub fn key(&self) -> Vec<u8> {
         let mut out = row_prefix(&self.start);
         out.push(u8::from(self.end.is_some()));
@@ -215,14 +233,14 @@ impl RangeTombstone {
     /// The inverse of [`RangeTombstone::key`].
     pub fn decode(key: &[u8]) -> Result<RangeTombstone, Malformed> {
         let (start, rest) = key.split_at(escaped_len(key)?);
-        let (bounded, rest) = rest.split_first().ok_or(Malformed("a row range ends early"))?;
+        let (bounded, rest) = rest.split_first().ok_or(Malformed("truncated range tombstone key"))?;
         let (end, rest) = match bounded {
             0 => (None, rest),
             1 => {
                 let (end, rest) = rest.split_at(escaped_len(rest)?);
                 (Some(unescaped(end)), rest)
             }
-            _ => return Err(Malformed("a row range is neither bounded nor unbounded")),
+            _ => return Err(Malformed("invalid bounded flag in range tombstone key")),
         };
         let (commit_ts, timestamps) = read_tombstone(rest)?;
         Ok(RangeTombstone {
@@ -234,23 +252,23 @@ impl RangeTombstone {
     }
 }
 
-/// What a fact's key says behind its row.
+/// The parsed part of an entry key that follows the row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tail {
     /// Row, family or column.
     pub level: Level,
     /// The family; meaningless at row level.
     pub family: FamilyId,
-    /// Where the escaped qualifier ends in the tail; it begins at [`QUALIFIER_AT`]. 0 above column level.
+    /// The end offset of the escaped qualifier, which starts at [`QUALIFIER_AT`]; 0 at row and family level.
     pub qualifier_end: usize,
     /// Tombstone or cell.
-    pub what: What,
+    pub kind: EntryKind,
 }
 
-/// Where an escaped qualifier begins in the part of a key behind its row.
+/// The offset of the escaped qualifier in the part of a key that follows the row.
 pub const QUALIFIER_AT: usize = 5;
 
-/// How deep in a row a fact stands.
+/// The level of the row hierarchy that an entry belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum Level {
@@ -259,10 +277,10 @@ pub enum Level {
     Column,
 }
 
-/// What a fact is.
+/// Whether an entry is a tombstone or a cell, with its timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub enum What {
+pub enum EntryKind {
     Tombstone {
         timestamps: TimestampRange,
         commit_ts: CommitTs,
@@ -273,10 +291,10 @@ pub enum What {
     },
 }
 
-/// Reads the part of a fact's key behind `esc(row)`. Never panics.
+/// Parses the part of an entry key after `esc(row)`. Never panics.
 pub fn parse_tail(tail: &[u8]) -> Result<Tail, Malformed> {
-    let short = Malformed("a fact's key ends early");
-    let (family, rest) = tail.split_first_chunk::<4>().ok_or(short)?;
+    let truncated = Malformed("truncated entry key");
+    let (family, rest) = tail.split_first_chunk::<4>().ok_or(truncated)?;
     let family = FamilyId(u32::from_be_bytes(*family));
     let tombstone = |level, qualifier_end, rest| {
         let (commit_ts, timestamps) = read_tombstone(rest)?;
@@ -284,34 +302,34 @@ pub fn parse_tail(tail: &[u8]) -> Result<Tail, Malformed> {
             level,
             family,
             qualifier_end,
-            what: What::Tombstone { timestamps, commit_ts },
+            kind: EntryKind::Tombstone { timestamps, commit_ts },
         })
     };
     if family.0 == 0 {
         return tombstone(Level::Row, 0, rest);
     }
-    let rest = match rest.split_first().ok_or(short)? {
+    let rest = match rest.split_first().ok_or(truncated)? {
         (&KIND_TOMBSTONE, rest) => return tombstone(Level::Family, 0, rest),
-        (&KIND_DEEPER, rest) => rest,
-        _ => return Err(Malformed("a fact's key has an unknown kind")),
+        (&KIND_NESTED, rest) => rest,
+        _ => return Err(Malformed("unknown kind in entry key")),
     };
     let length = escaped_len(rest)?;
     let qualifier_end = QUALIFIER_AT + length;
-    let rest = match rest[length..].split_first().ok_or(short)? {
+    let rest = match rest[length..].split_first().ok_or(truncated)? {
         (&KIND_TOMBSTONE, rest) => return tombstone(Level::Column, qualifier_end, rest),
-        (&KIND_DEEPER, rest) => rest,
-        _ => return Err(Malformed("a column's key has an unknown kind")),
+        (&KIND_NESTED, rest) => rest,
+        _ => return Err(Malformed("unknown kind in column key")),
     };
-    let (timestamp, rest) = rest.split_first_chunk::<8>().ok_or(short)?;
-    let (commit_ts, rest) = rest.split_first_chunk::<COMMIT_TS_BYTES>().ok_or(short)?;
+    let (timestamp, rest) = rest.split_first_chunk::<8>().ok_or(truncated)?;
+    let (commit_ts, rest) = rest.split_first_chunk::<COMMIT_TS_BYTES>().ok_or(truncated)?;
     if rest.len() != DIGEST_BYTES {
-        return Err(Malformed("a cell's key has another length"));
+        return Err(Malformed("cell key has the wrong length"));
     }
     Ok(Tail {
         level: Level::Column,
         family,
         qualifier_end,
-        what: What::Cell {
+        kind: EntryKind::Cell {
             timestamp: unordered(!u64::from_be_bytes(*timestamp)),
             commit_ts: CommitTs::decode(&commit_ts.map(|b| !b)),
         },
@@ -325,10 +343,10 @@ fn push_tombstone(out: &mut Vec<u8>, commit_ts: CommitTs, timestamps: TimestampR
 }
 
 fn read_tombstone(bytes: &[u8]) -> Result<(CommitTs, TimestampRange), Malformed> {
-    let wrong = Malformed("a tombstone's key has another length");
-    let (commit_ts, rest) = bytes.split_first_chunk::<COMMIT_TS_BYTES>().ok_or(wrong)?;
-    let (from, rest) = rest.split_first_chunk::<8>().ok_or(wrong)?;
-    let to: &[u8; 8] = rest.try_into().map_err(|_| wrong)?;
+    let wrong_length = Malformed("tombstone key has the wrong length");
+    let (commit_ts, rest) = bytes.split_first_chunk::<COMMIT_TS_BYTES>().ok_or(wrong_length)?;
+    let (from, rest) = rest.split_first_chunk::<8>().ok_or(wrong_length)?;
+    let to: &[u8; 8] = rest.try_into().map_err(|_| wrong_length)?;
     let timestamps = TimestampRange {
         from: unordered(u64::from_be_bytes(*from)),
         to: unordered(u64::from_be_bytes(*to)),
@@ -398,7 +416,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn escaping_keeps_the_order_and_is_free_of_prefixes(a in bytes(), b in bytes()) {
+        fn escaping_preserves_order_and_is_prefix_free(a in bytes(), b in bytes()) {
             let (ea, eb) = (row_prefix(&a), row_prefix(&b));
             prop_assert_eq!(ea.cmp(&eb), a.cmp(&b));
             prop_assert_eq!(ea.starts_with(&eb), a == b);
@@ -406,7 +424,7 @@ mod tests {
             let mut out = vec![9];
             unescape(&ea, &mut out);
             prop_assert_eq!(&out, &a);
-            behind(&ea, &mut out);
+            after_prefix(&ea, &mut out);
             prop_assert!(ea < out);
             prop_assert_eq!(eb > out, b > a);
         }
@@ -421,7 +439,7 @@ mod tests {
             let k = key(&a);
             let row = escaped_len(&k).unwrap();
             let tail = parse_tail(&k[row..]).unwrap();
-            prop_assert_eq!(tail.what, What::Cell { timestamp: a.3, commit_ts: commit_ts(a.4) });
+            prop_assert_eq!(tail.kind, EntryKind::Cell { timestamp: a.3, commit_ts: commit_ts(a.4) });
             prop_assert_eq!((tail.level, tail.family), (Level::Column, FamilyId(a.1)));
             let mut qualifier = Vec::new();
             unescape(&k[row + QUALIFIER_AT..row + tail.qualifier_end], &mut qualifier);
@@ -429,7 +447,7 @@ mod tests {
         }
 
         #[test]
-        fn tombstones_stand_before_what_they_cover(c in coordinate(), from in any::<i64>(), to in any::<i64>()) {
+        fn tombstones_sort_before_the_cells_they_cover(c in coordinate(), from in any::<i64>(), to in any::<i64>()) {
             let timestamps = TimestampRange { from, to };
             let cell = cell_key(&c.0, FamilyId(c.1), &c.2, c.3, commit_ts(c.4), b"");
             let scopes = [
@@ -438,13 +456,15 @@ mod tests {
                 (Scope::Column { family: FamilyId(c.1), qualifier: &c.2 }, Level::Column),
             ];
             for (scope, level) in scopes {
-                let key = tombstone_key(TombstoneRef { row: &c.0, scope, timestamps, commit_ts: commit_ts(c.4) }).unwrap();
+                let tombstone = TombstoneRef { row: &c.0, scope, timestamps, commit_ts: commit_ts(c.4) };
+                let key = tombstone_key(tombstone).unwrap();
                 prop_assert!(key < cell);
                 let tail = parse_tail(&key[escaped_len(&key).unwrap()..]).unwrap();
                 prop_assert_eq!(tail.level, level);
-                prop_assert_eq!(tail.what, What::Tombstone { timestamps, commit_ts: commit_ts(c.4) });
+                prop_assert_eq!(tail.kind, EntryKind::Tombstone { timestamps, commit_ts: commit_ts(c.4) });
             }
-            let range = RangeTombstone { start: c.0.into(), end: Some(c.2.into()), timestamps, commit_ts: commit_ts(c.4) };
+            let (start, end) = (c.0.into(), Some(c.2.into()));
+            let range = RangeTombstone { start, end, timestamps, commit_ts: commit_ts(c.4) };
             prop_assert_eq!(RangeTombstone::decode(&range.key()), Ok(range.clone()));
             let open = RangeTombstone { end: None, ..range };
             prop_assert_eq!(RangeTombstone::decode(&open.key()), Ok(open));

@@ -1,196 +1,203 @@
-//! What the read path and garbage collection ask of an ordered store of facts. Two implementations: an iterator of
-//! RocksDB and a walk over a map in memory.
+//! [`EntryIterator`]: the seekable iterator over stored entries that the scanner and GC consume.
+//!
+//! It is implemented over RocksDB, over an in-memory map and over series records.
 
 use crate::api::{CancelCheck, EngineError};
 use tidemark_base::{CommitTs, FamilyId};
 
-/// Entries of the facts space in key order, from one moment.
+/// Iterates over a snapshot of the row entries in key order.
 pub(crate) trait EntryIterator: Send {
-    /// Moves to the first entry at or behind `key`.
+    /// Moves to the first entry at or after `key`.
     fn seek(&mut self, key: &[u8]);
-    /// Moves to the last entry before `key`, which is a row's prefix (never an entry's whole key).
+    /// Moves to the last entry before `key`, which is a row prefix and never a complete key.
     fn seek_before(&mut self, key: &[u8]);
     /// Moves to the last entry.
     fn seek_last(&mut self);
-    /// Moves to the following entry.
+    /// Moves to the next entry.
     fn next(&mut self);
-    /// Key and stored value here; `None` at the end or after an error.
+    /// The current key and stored value; `None` at the end or after an error.
     fn entry(&self) -> Option<(&[u8], &[u8])>;
-    /// Why there is no entry, if not because of the end.
+    /// The error that ended the iteration, if any.
     fn status(&self) -> Result<(), EngineError>;
-    /// An error that names this store.
-    fn corruption(&self, what: String) -> EngineError;
-    /// In which form the fact here is kept.
-    fn place(&self) -> Place {
-        Place::CELL
+    /// Builds a corruption error that names the underlying storage.
+    fn corruption(&self, message: String) -> EngineError;
+    /// The layouts in which the current entry is stored.
+    fn placement(&self) -> Placement {
+        Placement::CELL
     }
-    /// How many entries from here on are a *run*: cells of one column, newest first, each the only fact of its coordinate, none
-    /// dead, and nothing else among them. 0: not known, so look at the entry. The source stays at the run's first entry until it
-    /// is told to pass.
+    /// The length of the *run* that starts at the current entry, or 0 if unknown. A run is a sequence of consecutive
+    /// live cells of one column, newest first, each the only entry at its coordinate. The scanner reads a run without
+    /// decoding keys. The iterator stays at the start of the run until [`Self::skip_run`].
     fn run(&mut self) -> usize {
         0
     }
-    /// The `n`th cell of the run, from 0: version and stamp; its value is appended to `value`. `None` behind the run.
+    /// Returns the timestamp and commit timestamp of the run's `n`th cell (from 0) and appends its value to `value`.
+    /// Returns `None` past the end of the run.
     fn run_cell(&self, _n: usize, _value: &mut Vec<u8>) -> Option<(i64, CommitTs)> {
         None
     }
-    /// Moves over the first `n` entries of the run.
-    fn pass_run(&mut self, n: usize) {
+    /// Skips the first `n` entries of the run.
+    fn skip_run(&mut self, n: usize) {
         (0..n).for_each(|_| self.next());
     }
-    /// Moves behind the last entry of the run's column, which may go on behind the run.
-    fn pass_column(&mut self) {}
-    /// True if the entry, a fact of that family, should be kept in another place of this store by now.
+    /// Skips the rest of the run's column, which may extend beyond the run.
+    fn skip_column(&mut self) {}
+    /// True if the current entry, which belongs to `family`, should be moved to another column family.
     fn misplaced(&self, _family: FamilyId) -> bool {
         false
     }
 }
 
-/// In which form a fact is kept. It may be kept in both: keys and meaning are equal then.
+/// The layouts in which an entry is stored. It may be in both, with the same key and meaning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
-    /// As a record of its own.
+pub(crate) struct Placement {
+    /// Stored as its own key-value pair.
     pub(crate) cell: bool,
-    /// In a series record.
+    /// Stored inside a series record.
     pub(crate) series: bool,
 }
 
-impl Place {
-    /// As a record of its own, alone.
-    pub(crate) const CELL: Place = Place {
+impl Placement {
+    /// Only as its own key-value pair.
+    pub(crate) const CELL: Placement = Placement {
         cell: true,
         series: false,
     };
-    /// In a series record, alone.
-    pub(crate) const SERIES: Place = Place {
+    /// Only inside a series record.
+    pub(crate) const SERIES: Placement = Placement {
         cell: false,
         series: true,
     };
 }
 
-/// A source that ends with [`EngineError::Abandoned`] once nobody wants it to go on. It is asked here, and not for each cell that
-/// comes out, because a filter that lets nothing through walks just as long.
-pub(crate) struct Watched<'a, S> {
-    source: S,
-    go_on: CancelCheck<'a>,
-    ended: bool,
+/// Wraps an iterator so that it fails with [`EngineError::Cancelled`] once the [`CancelCheck`] returns false. The check
+/// runs per entry instead of per returned cell, because a filter that matches nothing scans just as long.
+pub(crate) struct Cancellable<'a, S> {
+    iter: S,
+    should_continue: CancelCheck<'a>,
+    cancelled: bool,
 }
 
-impl<'a, S> Watched<'a, S> {
-    pub(crate) fn new(source: S, go_on: CancelCheck<'a>) -> Watched<'a, S> {
-        Watched {
-            source,
-            go_on,
-            ended: false,
+impl<'a, S> Cancellable<'a, S> {
+    pub(crate) fn new(iter: S, should_continue: CancelCheck<'a>) -> Cancellable<'a, S> {
+        Cancellable {
+            iter,
+            should_continue,
+            cancelled: false,
         }
     }
 
-    /// The source, if it may move.
-    fn moving(&mut self) -> Option<&mut S> {
-        self.ended = self.ended || !(self.go_on)();
-        (!self.ended).then_some(&mut self.source)
+    /// The inner iterator, unless the scan has been cancelled.
+    fn unless_cancelled(&mut self) -> Option<&mut S> {
+        self.cancelled = self.cancelled || !(self.should_continue)();
+        (!self.cancelled).then_some(&mut self.iter)
     }
 }
 
-impl<S: EntryIterator> EntryIterator for Watched<'_, S> {
+impl<S: EntryIterator> EntryIterator for Cancellable<'_, S> {
     fn seek(&mut self, key: &[u8]) {
-        if let Some(source) = self.moving() {
-            source.seek(key);
+        if let Some(iter) = self.unless_cancelled() {
+            iter.seek(key);
         }
     }
 
     fn seek_before(&mut self, key: &[u8]) {
-        if let Some(source) = self.moving() {
-            source.seek_before(key);
+        if let Some(iter) = self.unless_cancelled() {
+            iter.seek_before(key);
         }
     }
 
     fn seek_last(&mut self) {
-        if let Some(source) = self.moving() {
-            source.seek_last();
+        if let Some(iter) = self.unless_cancelled() {
+            iter.seek_last();
         }
     }
 
     fn next(&mut self) {
-        if let Some(source) = self.moving() {
-            source.next();
+        if let Some(iter) = self.unless_cancelled() {
+            iter.next();
         }
     }
 
     fn entry(&self) -> Option<(&[u8], &[u8])> {
-        if self.ended { None } else { self.source.entry() }
+        if self.cancelled { None } else { self.iter.entry() }
     }
 
     fn status(&self) -> Result<(), EngineError> {
-        match self.ended {
-            true => Err(EngineError::Abandoned),
-            false => self.source.status(),
+        match self.cancelled {
+            true => Err(EngineError::Cancelled),
+            false => self.iter.status(),
         }
     }
 
-    fn corruption(&self, what: String) -> EngineError {
-        self.source.corruption(what)
+    fn corruption(&self, message: String) -> EngineError {
+        self.iter.corruption(message)
     }
 
-    fn place(&self) -> Place {
-        self.source.place()
+    fn placement(&self) -> Placement {
+        self.iter.placement()
     }
 
     fn run(&mut self) -> usize {
-        self.source.run()
+        self.iter.run()
     }
 
     fn run_cell(&self, n: usize, value: &mut Vec<u8>) -> Option<(i64, CommitTs)> {
-        self.source.run_cell(n, value)
+        self.iter.run_cell(n, value)
     }
 
-    fn pass_run(&mut self, n: usize) {
-        if let Some(source) = self.moving() {
-            source.pass_run(n);
+    fn skip_run(&mut self, n: usize) {
+        if let Some(iter) = self.unless_cancelled() {
+            iter.skip_run(n);
         }
     }
 
-    fn pass_column(&mut self) {
-        if let Some(source) = self.moving() {
-            source.pass_column();
+    fn skip_column(&mut self) {
+        if let Some(iter) = self.unless_cancelled() {
+            iter.skip_column();
         }
     }
 
     fn misplaced(&self, family: FamilyId) -> bool {
-        self.source.misplaced(family)
+        self.iter.misplaced(family)
     }
 }
 
-/// How many entries are stepped over before a seek is cheaper: a step costs about 0.3 µs, a seek some 5 to 10.
+/// How many entries to step over before a seek is cheaper: a step costs about 0.3 µs, a seek 5 to 10 µs.
 const STEPS_MAX: usize = 12;
 
-/// How far skips of one reader had to go lately, and so how far the next one steps before it seeks. One that reads the newest
-/// of many versions would step in vain in every column.
+/// Adapts how many steps [`skip_to`] tries before it seeks, based on recent skips. Otherwise a read of the latest of
+/// many versions would waste steps in every column.
 #[derive(Debug)]
-pub(crate) struct Patience {
+pub(crate) struct SeekHeuristic {
     steps: usize,
 }
 
-impl Default for Patience {
-    fn default() -> Patience {
-        Patience { steps: STEPS_MAX }
+impl Default for SeekHeuristic {
+    fn default() -> SeekHeuristic {
+        SeekHeuristic { steps: STEPS_MAX }
     }
 }
 
-/// Moves forward to the first entry at or behind `target`, by steps where it is near.
-pub(crate) fn skip_to<S: EntryIterator>(source: &mut S, target: &[u8], visited: &mut u64, patience: &mut Patience) {
-    for _ in 0..patience.steps {
-        match source.entry() {
+/// Moves forward to the first entry at or after `target`: by stepping if it is near, otherwise by seeking.
+pub(crate) fn skip_to<S: EntryIterator>(
+    iter: &mut S,
+    target: &[u8],
+    visited: &mut u64,
+    seek_heuristic: &mut SeekHeuristic,
+) {
+    for _ in 0..seek_heuristic.steps {
+        match iter.entry() {
             Some((key, value)) if key < target => *visited += (key.len() + value.len()) as u64,
             _ => {
-                patience.steps = STEPS_MAX.min(patience.steps * 2);
+                seek_heuristic.steps = STEPS_MAX.min(seek_heuristic.steps * 2);
                 return;
             }
         }
-        source.next();
+        iter.next();
     }
-    if source.entry().is_some_and(|(key, _)| key < target) {
-        source.seek(target);
-        patience.steps = (patience.steps / 2).max(1);
+    if iter.entry().is_some_and(|(key, _)| key < target) {
+        iter.seek(target);
+        seek_heuristic.steps = (seek_heuristic.steps / 2).max(1);
     }
 }

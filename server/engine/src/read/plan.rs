@@ -1,4 +1,4 @@
-//! A read filter made ready: families resolved and sorted, regular expressions compiled, hints for seeking.
+//! Compiles a read filter into a plan: sorted families, compiled regular expressions and seek hints.
 
 use crate::api::EngineError;
 use bytes::Bytes;
@@ -22,12 +22,12 @@ pub(crate) struct Plan {
     pub(crate) strip_values: bool,
 }
 
-/// Which qualifiers are wanted.
+/// The qualifier filter.
 pub(crate) enum Qualifiers {
     Any,
-    /// Sorted, each once.
+    /// Sorted and deduplicated.
     Exact(Vec<Bytes>),
-    /// `[start, end)`; a prefix is one too.
+    /// `[start, end)`. Prefix filters compile to this too.
     Range {
         start: Bytes,
         end: Option<Bytes>,
@@ -35,20 +35,20 @@ pub(crate) enum Qualifiers {
     Regex(Box<Regex>),
 }
 
-/// What to do with a column.
+/// What the scanner does with a column.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Column<'a> {
     /// Read it.
-    Wanted,
-    /// Not wanted, nor is any before this qualifier, which is greater.
+    Selected,
+    /// Skip to this greater qualifier.
     SkipTo(&'a [u8]),
-    /// Not wanted; look at the next.
+    /// Skip this column.
     Next,
-    /// Not wanted, nor is any behind it.
+    /// Skip the rest of the family.
     Done,
 }
 
-/// Which values are wanted.
+/// The value filter.
 pub(crate) enum Values {
     Any,
     Compare(tidemark_base::read::CompareOp, Bytes),
@@ -58,9 +58,9 @@ pub(crate) enum Values {
 impl Plan {
     /// Compiles a filter. Fails with [`EngineError::Invalid`] if a regular expression is malformed or too large.
     pub(crate) fn new(filter: &ReadFilter, schema: Option<&TableSchema>) -> Result<Plan, EngineError> {
-        let wanted = |id: FamilyId| filter.families.as_ref().is_none_or(|list| list.contains(&id));
+        let selected = |id: FamilyId| filter.families.as_ref().is_none_or(|list| list.contains(&id));
         let mut families: Vec<FamilySettings> = schema
-            .map(|schema| schema.families.iter().filter(|f| wanted(f.id)).cloned().collect())
+            .map(|schema| schema.families.iter().filter(|f| selected(f.id)).cloned().collect())
             .unwrap_or_default();
         families.sort_by_key(|f| f.id);
         Ok(Plan {
@@ -80,14 +80,14 @@ impl Plan {
         })
     }
 
-    /// True if cells of that row may be returned.
-    pub(crate) fn wants_row(&self, row: &[u8]) -> bool {
+    /// True if the row passes the row filters.
+    pub(crate) fn matches_row(&self, row: &[u8]) -> bool {
         self.row_sample_per_million.is_none_or(|n| in_sample(row, n))
             && self.row_regex.as_ref().is_none_or(|regex| regex.is_match(row))
     }
 
-    /// True if no cell at all can be returned.
-    pub(crate) fn wants_nothing(&self) -> bool {
+    /// True if no cell can match.
+    pub(crate) fn matches_nothing(&self) -> bool {
         self.families.is_empty() || self.latest == Some(0) || self.cells_per_row == Some(0)
     }
 }
@@ -114,12 +114,12 @@ impl Qualifiers {
         })
     }
 
-    /// What to do with the column of that qualifier.
-    pub(crate) fn judge(&self, qualifier: &[u8]) -> Column<'_> {
+    /// Decides what to do with the column of `qualifier`.
+    pub(crate) fn check(&self, qualifier: &[u8]) -> Column<'_> {
         match self {
-            Qualifiers::Any => Column::Wanted,
+            Qualifiers::Any => Column::Selected,
             Qualifiers::Exact(list) => match list.binary_search_by(|q| q[..].cmp(qualifier)) {
-                Ok(_) => Column::Wanted,
+                Ok(_) => Column::Selected,
                 Err(at) => list.get(at).map_or(Column::Done, |next| Column::SkipTo(next)),
             },
             Qualifiers::Range { start, end } => {
@@ -128,18 +128,18 @@ impl Qualifiers {
                 } else if end.as_ref().is_some_and(|end| qualifier >= &end[..]) {
                     Column::Done
                 } else {
-                    Column::Wanted
+                    Column::Selected
                 }
             }
-            Qualifiers::Regex(regex) if regex.is_match(qualifier) => Column::Wanted,
+            Qualifiers::Regex(regex) if regex.is_match(qualifier) => Column::Selected,
             Qualifiers::Regex(_) => Column::Next,
         }
     }
 }
 
 impl Values {
-    /// True if a cell of that value may be returned.
-    pub(crate) fn wants(&self, value: &[u8]) -> bool {
+    /// True if the value passes the filter.
+    pub(crate) fn matches(&self, value: &[u8]) -> bool {
         match self {
             Values::Any => true,
             Values::Compare(op, operand) => op.holds(value, operand),
@@ -148,7 +148,7 @@ impl Values {
     }
 }
 
-/// True if the row is in a sample of that many rows of a million: a function of the row alone.
+/// True if the row belongs to a sample of `per_million` rows in a million. Depends only on the row key.
 pub fn in_sample(row: &[u8], per_million: u32) -> bool {
     xxh3_64(row) % 1_000_000 < u64::from(per_million)
 }
@@ -160,7 +160,7 @@ pub fn in_sample(row: &[u8], per_million: u32) -> bool {
 pub fn whole_regex(source: &str) -> Result<Regex, EngineError> {
     if source.len() > limits::REGEX_BYTES_MAX {
         return Err(EngineError::Invalid(format!(
-            "a regular expression of {} bytes; at most {} are allowed",
+            "the regular expression has {} bytes; at most {} are allowed",
             source.len(),
             limits::REGEX_BYTES_MAX
         )));
@@ -173,7 +173,7 @@ pub fn whole_regex(source: &str) -> Result<Regex, EngineError> {
             .dfa_size_limit(limits::REGEX_COMPILED_BYTES_MAX)
             .build()
     };
-    // By itself first: `a)|(b` must not become legal by the parentheses around it.
+    // Compile it alone first: the added parentheses must not make `a)|(b` valid.
     compile(source)
         .and_then(|_| compile(&format!(r"\A(?:{source})\z")))
         // In verbose mode a comment at the end would swallow the closing parenthesis.
@@ -207,15 +207,15 @@ mod tests {
     }
 
     #[test]
-    fn exact_and_range_qualifiers_say_where_to_go_on() {
+    fn exact_and_range_qualifiers_give_seek_hints() {
         let exact = Qualifiers::new(&QualifierFilter::Exact(vec!["m".into(), "b".into()])).unwrap();
-        assert_eq!(exact.judge(b"a"), Column::SkipTo(b"b"));
-        assert_eq!(exact.judge(b"b"), Column::Wanted);
-        assert_eq!(exact.judge(b"c"), Column::SkipTo(b"m"));
-        assert_eq!(exact.judge(b"n"), Column::Done);
+        assert_eq!(exact.check(b"a"), Column::SkipTo(b"b"));
+        assert_eq!(exact.check(b"b"), Column::Selected);
+        assert_eq!(exact.check(b"c"), Column::SkipTo(b"m"));
+        assert_eq!(exact.check(b"n"), Column::Done);
         let prefix = Qualifiers::new(&QualifierFilter::Prefix("ab".into())).unwrap();
-        assert_eq!(prefix.judge(b"aa"), Column::SkipTo(b"ab"));
-        assert_eq!(prefix.judge(b"abz"), Column::Wanted);
-        assert_eq!(prefix.judge(b"ac"), Column::Done);
+        assert_eq!(prefix.check(b"aa"), Column::SkipTo(b"ab"));
+        assert_eq!(prefix.check(b"abz"), Column::Selected);
+        assert_eq!(prefix.check(b"ac"), Column::Done);
     }
 }

@@ -1,20 +1,20 @@
-//! Which versions a set of tombstones of one scope hides, and from which stamps.
+//! The set of tombstones at one level of a row, with a fast check whether they cover a cell.
 //!
-//! A column with thousands of deleted single versions must not cost a look at each of them for each cell: those are
-//! found by their version; only tombstones over a real range of versions are looked through.
+//! Single-timestamp tombstones are indexed by timestamp, so a column with thousands of them does not need a linear
+//! search for each cell. Only tombstones over a range of timestamps are searched linearly.
 
-use std::collections::HashMap;
+use hashbrown::HashMap;
 use tidemark_base::{CommitTs, TimestampRange};
 
-/// The tombstones of one scope (a row, a family in it, a column in it).
+/// The tombstones of one row, family or column.
 #[derive(Debug, Default)]
-pub(crate) struct Cover {
+pub(crate) struct TombstoneSet {
     singles: HashMap<i64, Vec<CommitTs>>,
     wide: Vec<(TimestampRange, CommitTs)>,
 }
 
-impl Cover {
-    /// Forgets all of them.
+impl TombstoneSet {
+    /// Removes all tombstones.
     pub(crate) fn clear(&mut self) {
         self.wide.clear();
         if !self.singles.is_empty() {
@@ -31,8 +31,8 @@ impl Cover {
         }
     }
 
-    /// True if one of them, with `commit_ts.hlc <= hlc_max`, kills a cell of that version and stamp (R4).
-    pub(crate) fn kills(&self, timestamp: i64, commit_ts: CommitTs, hlc_max: u64) -> bool {
+    /// True if a tombstone with `commit_ts.hlc <= hlc_max` covers a cell with these timestamps (R4).
+    pub(crate) fn covers(&self, timestamp: i64, commit_ts: CommitTs, hlc_max: u64) -> bool {
         let newer = |tombstone: &CommitTs| *tombstone > commit_ts && tombstone.hlc <= hlc_max;
         let wide = self
             .wide
@@ -58,14 +58,16 @@ mod tests {
             hlc,
             region: RegionId(1),
         };
-        let mut cover = Cover::default();
-        cover.add(TimestampRange::one(5), at(10));
-        cover.add(TimestampRange { from: 7, to: 8 }, at(20));
+        let mut tombstones = TombstoneSet::default();
+        tombstones.add(TimestampRange::one(5), at(10));
+        tombstones.add(TimestampRange { from: 7, to: 8 }, at(20));
         assert!(
-            cover.kills(5, at(9), u64::MAX) && !cover.kills(5, at(10), u64::MAX) && !cover.kills(6, at(9), u64::MAX)
+            tombstones.covers(5, at(9), u64::MAX)
+                && !tombstones.covers(5, at(10), u64::MAX)
+                && !tombstones.covers(6, at(9), u64::MAX)
         );
-        assert!(cover.kills(8, at(19), 20) && !cover.kills(8, at(19), 19));
-        cover.clear();
-        assert!(!cover.kills(5, at(1), u64::MAX) && !cover.kills(7, at(1), u64::MAX));
+        assert!(tombstones.covers(8, at(19), 20) && !tombstones.covers(8, at(19), 19));
+        tombstones.clear();
+        assert!(!tombstones.covers(5, at(1), u64::MAX) && !tombstones.covers(7, at(1), u64::MAX));
     }
 }

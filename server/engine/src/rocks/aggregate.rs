@@ -1,61 +1,62 @@
-//! Aggregates straight from the columns of series records.
+//! Aggregation pushdown: computes aggregates directly from the columns of series records.
 //!
 //! ```text
-//! row by row    a series family without version limits, whose row has no tombstone and no cell record in it:
-//!                   time block by time block, columns decoded as numbers, no entry made for a cell
-//!               anything else: the one read path (`view`), cell by cell
+//! for each row and family:
+//!   fast path   a series family without version limits, tombstones or cell records in this row:
+//!               decode each time block's columns as numbers, without building an entry per cell
+//!   otherwise   read cell by cell through the scanner
 //! ```
-//! Both come to the same, which the conformance suite compares. Every family of a row is read at one moment of its own:
-//! a row that needs both ways is read twice.
+//! The conformance suite checks that both paths agree. Each family of a row is read from one snapshot, but a row that
+//! needs both paths is read twice, from two snapshots.
 //!
-//! In a plain family a version is visible unless it is expired, and of several facts at one coordinate the greatest stamp
-//! wins; so a block whose versions rise strictly needs no look at its stamps. The same holds for fresh ticks, and for a time block that
-//! is partly packed, as long as no part of it reaches into another.
+//! On the fast path a version is visible unless it has expired, and the greatest commit timestamp wins at each
+//! coordinate. A block whose timestamps strictly increase can therefore be aggregated without decoding its commit
+//! timestamps. The same holds for unpacked points, and for a partly packed time block whose parts do not overlap.
 
-use super::engine::RocksEngine;
+use super::db::RocksEngine;
+use super::iterator::CellIterator;
 use super::series::SeriesRecords;
-use super::source::RocksSource;
 use crate::api::{CancelCheck, EngineError};
 use crate::key::{self, Level};
-use crate::ops;
-use crate::read::iterator::{EntryIterator, Watched};
+use crate::read::digest::{aggregate_cursor, invalid_request};
+use crate::read::iterator::{Cancellable, EntryIterator};
 use crate::read::plan::{Column, Plan};
-use crate::read::scanner::{RangeTombstones, tied};
-use crate::series::source::{group_prefix, record_start, records_from};
-use crate::series::unite::{for_each_value, is_tick};
-use crate::series::{ByteOrder, DecodeScratch, FreshColumns, Merger, RowEntries, Segment, single_segment};
+use crate::read::scanner::{RangeTombstones, conflict_message};
+use crate::series::merge_operator::{for_each_value, is_point};
+use crate::series::record_key::{group_prefix, record_start, records_from};
+use crate::series::{ByteOrder, ColumnSet, DecodeScratch, Merger, Segment, UnpackedColumns, single_segment};
 use rocksdb::ReadOptions;
 use tidemark_base::aggregate::{Aggregates, NumberForm};
 use tidemark_base::codec::Malformed;
 use tidemark_base::read::{ReadSpec, ValueFilter};
 use tidemark_base::{FamilyId, FamilySettings, RowRange, TimestampRange};
 
-/// True if a filter chooses by rows, families, qualifiers and versions alone.
-fn takes_columns(spec: &ReadSpec) -> bool {
+/// True if the read filters only by row, family, qualifier and timestamp.
+fn supports_pushdown(spec: &ReadSpec) -> bool {
     let filter = &spec.filter;
     let counts = filter.latest.is_some() || filter.cells_per_row.is_some() || spec.rows_limit.is_some();
     !counts && !filter.strip_values && filter.value == ValueFilter::Any
 }
 
-/// One pass over the rows of a read.
-struct Pass<'a> {
+/// The state of one aggregation.
+struct Aggregation<'a> {
     engine: &'a RocksEngine,
     spec: &'a ReadSpec,
     now_micros: i64,
     plan: Plan,
-    go_on: CancelCheck<'a>,
-    cells: Watched<'a, RocksSource<'a>>,
-    records: Watched<'a, SeriesRecords<'a>>,
+    should_continue: CancelCheck<'a>,
+    cells: Cancellable<'a, CellIterator<'a>>,
+    records: Cancellable<'a, SeriesRecords<'a>>,
     ranges: RangeTombstones,
     out: &'a mut Aggregates,
     row: Vec<u8>,
     /// `esc(row)`.
     prefix: Vec<u8>,
-    /// Records of one time block.
+    /// The records of the current time block.
     values: Vec<Vec<u8>>,
     merger: Merger,
     scratch: DecodeScratch,
-    fresh: FreshColumns,
+    unpacked: UnpackedColumns,
     timestamps: Vec<i64>,
     chosen: Vec<i64>,
     positions: Vec<u32>,
@@ -64,13 +65,13 @@ struct Pass<'a> {
 }
 
 impl RocksEngine {
-    /// See the module.
+    /// Implements `Engine::aggregate`, using the columnar fast path where possible.
     pub(super) fn aggregate_read(
         &self,
         spec: &ReadSpec,
         now_micros: i64,
         out: &mut Aggregates,
-        go_on: CancelCheck<'_>,
+        should_continue: CancelCheck<'_>,
     ) -> Result<(), EngineError> {
         let schema = self.schema.load_full();
         let plan = Plan::new(&spec.filter, schema.as_deref())?;
@@ -78,23 +79,23 @@ impl RocksEngine {
             .families
             .iter()
             .any(|family| family.layout.block_micros().is_some());
-        if !series || !takes_columns(spec) {
-            return ops::aggregate_of(&mut self.pass(spec, now_micros, go_on)?, out);
+        if !series || !supports_pushdown(spec) {
+            return aggregate_cursor(&mut self.bulk_scanner(spec, now_micros, should_continue)?, out);
         }
         let options = || {
             let mut options = ReadOptions::default();
             options.fill_cache(false);
             options
         };
-        let (cells, records, ranges) = self.both_sources(options);
-        let mut pass = Pass {
+        let (cells, records, ranges) = self.cell_and_series_iterators(options);
+        let mut aggregation = Aggregation {
             engine: self,
             spec,
             now_micros,
             plan,
-            go_on,
-            cells: Watched::new(cells, go_on),
-            records: Watched::new(records, go_on),
+            should_continue,
+            cells: Cancellable::new(cells, should_continue),
+            records: Cancellable::new(records, should_continue),
             ranges,
             out,
             row: Vec::new(),
@@ -102,7 +103,7 @@ impl RocksEngine {
             values: Vec::new(),
             merger: Merger::new(),
             scratch: DecodeScratch::default(),
-            fresh: FreshColumns::default(),
+            unpacked: UnpackedColumns::default(),
             timestamps: Vec::new(),
             chosen: Vec::new(),
             positions: Vec::new(),
@@ -110,34 +111,34 @@ impl RocksEngine {
             integers: Vec::new(),
         };
         match spec.ranges.is_empty() {
-            true => pass.range(&RowRange::all()),
-            false => spec.ranges.iter().try_for_each(|range| pass.range(range)),
+            true => aggregation.range(&RowRange::all()),
+            false => spec.ranges.iter().try_for_each(|range| aggregation.range(range)),
         }
     }
 }
 
-impl Pass<'_> {
+impl Aggregation<'_> {
     fn range(&mut self, range: &RowRange) -> Result<(), EngineError> {
         let start = key::row_prefix(&range.start);
         self.cells.seek(&start);
         self.records.seek(&start);
         let end = range.end.as_deref().map(key::row_prefix);
         while self.enter_row(end.as_deref())? {
-            if self.plan.wants_row(&self.row) {
+            if self.plan.matches_row(&self.row) {
                 self.row()?;
             }
-            let mut behind = Vec::new();
-            key::behind(&self.prefix, &mut behind);
-            for source in [&mut self.cells as &mut dyn EntryIterator, &mut self.records] {
-                if source.entry().is_some_and(|(key, _)| key < &behind[..]) {
-                    source.seek(&behind);
+            let mut after_row = Vec::new();
+            key::after_prefix(&self.prefix, &mut after_row);
+            for iter in [&mut self.cells as &mut dyn EntryIterator, &mut self.records] {
+                if iter.entry().is_some_and(|(key, _)| key < &after_row[..]) {
+                    iter.seek(&after_row);
                 }
             }
         }
         Ok(())
     }
 
-    /// Goes to the next row of either source; false at the end.
+    /// Moves to the next row of either iterator. Returns false at the end.
     fn enter_row(&mut self, end: Option<&[u8]>) -> Result<bool, EngineError> {
         self.cells.status()?;
         self.records.status()?;
@@ -160,8 +161,8 @@ impl Pass<'_> {
         let mut rest = Vec::new();
         for at in 0..self.plan.families.len() {
             let family = self.plan.families[at].clone();
-            let plain = !covered && family.layout.block_micros().is_some() && !family.limits_versions();
-            if plain && !(has_cells && self.has_cells_of(family.id)?) {
+            let fast_path = !covered && family.layout.block_micros().is_some() && !family.limits_versions();
+            if fast_path && !(has_cells && self.has_cells_of(family.id)?) {
                 self.group(&family)?;
             } else {
                 rest.push(family.id);
@@ -173,10 +174,13 @@ impl Pass<'_> {
         let mut spec = ReadSpec::row(&self.row);
         spec.filter = self.spec.filter.clone();
         spec.filter.families = Some(rest);
-        ops::aggregate_of(&mut self.engine.pass(&spec, self.now_micros, self.go_on)?, self.out)
+        aggregate_cursor(
+            &mut self.engine.bulk_scanner(&spec, self.now_micros, self.should_continue)?,
+            self.out,
+        )
     }
 
-    /// True if the row has a tombstone of its own; the cells stand at its first entry.
+    /// True if the row has a row tombstone. `cells` must be at the row's first entry.
     fn begins_with_tombstone(&self) -> Result<bool, EngineError> {
         let Some((key, _)) = self.cells.entry() else {
             return Ok(false);
@@ -186,37 +190,39 @@ impl Pass<'_> {
         Ok(tail.level == Level::Row)
     }
 
-    /// True if there are tombstones or cell records of that family in the row.
+    /// True if the row has tombstones or cell records in `family`.
     fn has_cells_of(&mut self, family: FamilyId) -> Result<bool, EngineError> {
         let mut start = Vec::new();
         key::family_start(&mut start, &self.prefix, family);
         self.cells.seek(&start);
         match self.cells.entry() {
             Some((key, _)) => Ok(key.starts_with(&start)),
-            // At the end, or at a block that cannot be read: the next seek would forget that.
+            // Either the end or an unreadable block. Check now, because the next seek would clear the error.
             None => self.cells.status().map(|()| false),
         }
     }
 
-    /// The versions of a plain family that can be seen.
-    fn wanted_timestamps(&self, family: &FamilySettings) -> TimestampRange {
-        let mut wanted = self.plan.timestamps;
-        wanted.from = wanted.from.max(family.expiry_floor.saturating_add(1));
+    /// The requested timestamps that have not expired.
+    fn visible_timestamps(&self, family: &FamilySettings) -> TimestampRange {
+        let mut time_range = self.plan.timestamps;
+        time_range.from = time_range.from.max(family.expiry_floor.saturating_add(1));
         if let Some(ttl) = family.ttl_micros {
-            wanted.from = wanted.from.max(self.now_micros.saturating_sub(ttl).saturating_add(1));
+            time_range.from = time_range
+                .from
+                .max(self.now_micros.saturating_sub(ttl).saturating_add(1));
         }
-        wanted
+        time_range
     }
 
-    /// What the row has in one plain family, from the newest time block down.
+    /// Aggregates one family of the current row on the fast path, newest time block first.
     fn group(&mut self, family: &FamilySettings) -> Result<(), EngineError> {
         let length = family.layout.block_micros().unwrap_or(i64::MAX);
-        let wanted = self.wanted_timestamps(family);
-        if wanted.from > wanted.to {
+        let time_range = self.visible_timestamps(family);
+        if time_range.from > time_range.to {
             return Ok(());
         }
         let group = group_prefix(&self.prefix, family.id);
-        let from = records_from(&group, wanted.to, length);
+        let from = records_from(&group, time_range.to, length);
         if self.records.entry().is_some_and(|(key, _)| key < &from[..]) {
             self.records.seek(&from);
         }
@@ -227,8 +233,8 @@ impl Pass<'_> {
                 let Some(tail) = key.strip_prefix(&group[..]) else {
                     break;
                 };
-                let here = record_start(tail).map_err(|e| self.engine.corruption(format!("{e}: {key:02x?}")))?;
-                if *start.get_or_insert(here) != here || here.saturating_add(length - 1) < wanted.from {
+                let current = record_start(tail).map_err(|e| self.engine.corruption(format!("{e}: {key:02x?}")))?;
+                if *start.get_or_insert(current) != current || current.saturating_add(length - 1) < time_range.from {
                     break;
                 }
                 self.values.push(value.to_vec());
@@ -238,68 +244,68 @@ impl Pass<'_> {
             if self.values.is_empty() {
                 return Ok(());
             }
-            self.time_block(family.id, wanted)?;
+            self.time_block(family.id, time_range)?;
         }
     }
 
-    fn time_block(&mut self, family: FamilyId, wanted: TimestampRange) -> Result<(), EngineError> {
+    fn time_block(&mut self, family: FamilyId, time_range: TimestampRange) -> Result<(), EngineError> {
         let values = std::mem::take(&mut self.values);
-        let result = match self.parts(family, &values, wanted) {
-            Ok(false) => self.united(family, &values, wanted),
+        let result = match self.parts(family, &values, time_range) {
+            Ok(false) => self.merged_block(family, &values, time_range),
             other => other.map(|_| ()),
         };
         self.values = values;
         result
     }
 
-    /// Adds each block and the fresh ticks by themselves; false, and nothing added, where a version may stand in two of them.
-    fn parts(&mut self, family: FamilyId, values: &[Vec<u8>], wanted: TimestampRange) -> Result<bool, EngineError> {
+    /// Aggregates each block and the unpacked points separately. Adds nothing and returns false if they may overlap.
+    fn parts(&mut self, family: FamilyId, values: &[Vec<u8>], time_range: TimestampRange) -> Result<bool, EngineError> {
         let mut blocks = Vec::new();
-        self.fresh.clear();
+        self.unpacked.clear();
         for value in values {
-            let fresh = &mut self.fresh;
-            let sorted = for_each_value(value, |value| match is_tick(value) {
-                true => fresh.add(value),
+            let unpacked = &mut self.unpacked;
+            let sorted = for_each_value(value, |value| match is_point(value) {
+                true => unpacked.add(value),
                 false => {
                     blocks.push(value);
                     Ok(())
                 }
             });
-            sorted.map_err(|e| self.damaged(family, e))?;
+            sorted.map_err(|e| self.corrupt(family, e))?;
         }
         let mut segments = Vec::with_capacity(blocks.len());
         for block in blocks {
-            match single_segment(block).map_err(|e| self.damaged(family, e))? {
+            match single_segment(block).map_err(|e| self.corrupt(family, e))? {
                 Some(segment) => segments.push((block, segment)),
                 None => return Ok(false),
             }
         }
-        if !self.are_apart(family, &segments)? {
+        if !self.are_disjoint(family, &segments)? {
             return Ok(false);
         }
         for (block, segment) in &segments {
-            if !self.segment(family, block, segment, wanted)? {
+            if !self.segment(family, block, segment, time_range)? {
                 return Ok(false);
             }
         }
-        self.fresh(family, wanted)?;
+        self.unpacked(family, time_range)?;
         Ok(true)
     }
 
-    /// True if the fresh ticks are columns, and no part reaches into another. Of the versions of a block that is the only part,
-    /// [`Pass::segment`] is the judge.
-    fn are_apart(&mut self, family: FamilyId, segments: &[(&[u8], Segment<'_>)]) -> Result<bool, EngineError> {
-        let Some((fresh, _)) = self.fresh.get() else {
+    /// True if the unpacked points are regular and no two parts overlap in time. If a block is the only part,
+    /// [`Aggregation::segment`] checks its timestamps.
+    fn are_disjoint(&mut self, family: FamilyId, segments: &[(&[u8], Segment<'_>)]) -> Result<bool, EngineError> {
+        let Some((unpacked, _)) = self.unpacked.get() else {
             return Ok(false);
         };
         let span = |timestamps: &[i64]| Some((*timestamps.first()?, *timestamps.last()?));
-        let mut spans = Vec::from_iter(span(fresh));
+        let mut spans = Vec::from_iter(span(unpacked));
         if segments.len() + spans.len() < 2 {
             return Ok(true);
         }
         for (_, segment) in segments {
             let read = segment.timestamps(&mut self.timestamps);
-            read.map_err(|e| self.damaged(family, e))?;
+            read.map_err(|e| self.corrupt(family, e))?;
             if !self.timestamps.is_sorted_by(|a, b| a < b) {
                 return Ok(false);
             }
@@ -309,15 +315,15 @@ impl Pass<'_> {
         Ok(spans.is_sorted_by(|a, b| a.1 < b.0))
     }
 
-    fn fresh(&mut self, family: FamilyId, wanted: TimestampRange) -> Result<(), EngineError> {
-        let Some((timestamps, columns)) = self.fresh.get() else {
+    fn unpacked(&mut self, family: FamilyId, time_range: TimestampRange) -> Result<(), EngineError> {
+        let Some((timestamps, columns)) = self.unpacked.get() else {
             return Ok(());
         };
-        let from = timestamps.partition_point(|timestamp| *timestamp < wanted.from);
-        let to = timestamps.partition_point(|timestamp| *timestamp <= wanted.to);
+        let from = timestamps.partition_point(|timestamp| *timestamp < time_range.from);
+        let to = timestamps.partition_point(|timestamp| *timestamp <= time_range.to);
         let form = self.out.spec().form;
         for column in columns {
-            if self.plan.qualifiers.judge(&column.qualifier) != Column::Wanted {
+            if self.plan.qualifiers.check(&column.qualifier) != Column::Selected {
                 continue;
             }
             let number = |word: &u64| form.number(&word.to_be_bytes()).unwrap_or(f64::NAN);
@@ -331,54 +337,54 @@ impl Pass<'_> {
                     &timestamps[from..to],
                     &self.numbers,
                 )
-                .map_err(ops::rejected)?;
+                .map_err(invalid_request)?;
         }
         Ok(())
     }
 
-    fn damaged(&self, family: FamilyId, malformed: Malformed) -> EngineError {
+    fn corrupt(&self, family: FamilyId, malformed: Malformed) -> EngineError {
         let row = bytes::Bytes::copy_from_slice(&self.row);
         self.engine
             .corruption(format!("{malformed}: series record of row {row:?}, family {family}"))
     }
 
-    /// Adds a block's only segment column by column; false, and nothing added, where its versions come more than once.
+    /// Aggregates a single-segment block by column. Adds nothing and returns false if a timestamp repeats.
     fn segment(
         &mut self,
         family: FamilyId,
         value: &[u8],
         segment: &Segment<'_>,
-        wanted: TimestampRange,
+        time_range: TimestampRange,
     ) -> Result<bool, EngineError> {
         let mut timestamps = std::mem::take(&mut self.timestamps);
         let read = segment.timestamps(&mut timestamps);
-        read.map_err(|e| self.damaged(family, e))?;
+        read.map_err(|e| self.corrupt(family, e))?;
         if !timestamps.is_sorted_by(|a, b| a < b) {
             self.timestamps = timestamps;
             return Ok(false);
         }
         for column in segment.columns() {
-            if self.plan.qualifiers.judge(column.qualifier()) != Column::Wanted {
+            if self.plan.qualifiers.check(column.qualifier()) != Column::Selected {
                 continue;
             }
             let numbers = self.numbers(column);
-            if !numbers.map_err(|e| self.damaged(family, e))? {
-                // Values of another kind, or dead ones: cell by cell.
-                self.united_column(family, &[value], column.qualifier(), wanted)?;
+            if !numbers.map_err(|e| self.corrupt(family, e))? {
+                // The column has dead markers or another value type: fall back to decoding each cell.
+                self.decoded_column(family, &[value], column.qualifier(), time_range)?;
                 continue;
             }
             let chosen = if column.is_full() {
                 &timestamps
             } else {
                 let read = column.positions(&mut self.positions, &mut self.scratch);
-                read.map_err(|e| self.damaged(family, e))?;
+                read.map_err(|e| self.corrupt(family, e))?;
                 self.chosen.clear();
                 self.chosen
                     .extend(self.positions.iter().map(|at| timestamps[*at as usize]));
                 &self.chosen
             };
-            let from = chosen.partition_point(|timestamp| *timestamp < wanted.from);
-            let to = chosen.partition_point(|timestamp| *timestamp <= wanted.to);
+            let from = chosen.partition_point(|timestamp| *timestamp < time_range.from);
+            let to = chosen.partition_point(|timestamp| *timestamp <= time_range.to);
             self.out
                 .add_column(
                     &self.row,
@@ -387,13 +393,13 @@ impl Pass<'_> {
                     &chosen[from..to],
                     &self.numbers[from..to],
                 )
-                .map_err(ops::rejected)?;
+                .map_err(invalid_request)?;
         }
         self.timestamps = timestamps;
         Ok(true)
     }
 
-    /// A column's values as numbers; false where they are not all of the kind that is asked for.
+    /// Decodes a column into `self.numbers`. Returns false unless all values have the requested number form.
     fn numbers(&mut self, column: &crate::series::ColumnRef<'_>) -> Result<bool, Malformed> {
         match self.out.spec().form {
             NumberForm::Float => column.floats(ByteOrder::Big, &mut self.numbers, &mut self.scratch),
@@ -407,72 +413,83 @@ impl Pass<'_> {
         }
     }
 
-    /// Adds what several records of a time block come to together.
-    fn united(&mut self, family: FamilyId, values: &[Vec<u8>], wanted: TimestampRange) -> Result<(), EngineError> {
-        let row_entries = self.merger.union(values.iter().map(Vec::as_slice));
-        let row_entries = row_entries.map_err(|e| self.damaged(family, e))?;
-        for column in 0..row_entries.columns().len() {
-            if self.plan.qualifiers.judge(&row_entries.columns()[column].qualifier) == Column::Wanted {
-                self.winners(family, &row_entries, column, wanted)?;
+    /// Merges the records of a time block and aggregates the result.
+    fn merged_block(
+        &mut self,
+        family: FamilyId,
+        values: &[Vec<u8>],
+        time_range: TimestampRange,
+    ) -> Result<(), EngineError> {
+        let column_set = self.merger.union(values.iter().map(Vec::as_slice));
+        let column_set = column_set.map_err(|e| self.corrupt(family, e))?;
+        for column in 0..column_set.columns().len() {
+            if self.plan.qualifiers.check(&column_set.columns()[column].qualifier) == Column::Selected {
+                self.winners(family, &column_set, column, time_range)?;
             }
         }
         Ok(())
     }
 
-    fn united_column(
+    fn decoded_column(
         &mut self,
         family: FamilyId,
         values: &[&[u8]],
         qualifier: &[u8],
-        wanted: TimestampRange,
+        time_range: TimestampRange,
     ) -> Result<(), EngineError> {
-        let mut row_entries = RowEntries::new();
+        let mut column_set = ColumnSet::new();
         for value in values {
-            let added = row_entries.add_column(value, Some(qualifier), &mut self.scratch);
-            added.map_err(|e| self.damaged(family, e))?;
+            let added = column_set.add_column(value, Some(qualifier), &mut self.scratch);
+            added.map_err(|e| self.corrupt(family, e))?;
         }
-        row_entries.settle();
-        match row_entries.find(qualifier) {
-            Some(column) => self.winners(family, &row_entries, column, wanted),
+        column_set.normalize();
+        match column_set.find(qualifier) {
+            Some(column) => self.winners(family, &column_set, column, time_range),
             None => Ok(()),
         }
     }
 
-    /// Adds the winner of each version of a column.
+    /// Aggregates the winning entry at each timestamp of a column.
     fn winners(
         &mut self,
         family: FamilyId,
-        row_entries: &RowEntries,
+        column_set: &ColumnSet,
         column: usize,
-        wanted: TimestampRange,
+        time_range: TimestampRange,
     ) -> Result<(), EngineError> {
-        let column = &row_entries.columns()[column];
-        let tick = |at: usize| row_entries.ticks()[column.ticks[at] as usize];
+        let column = &column_set.columns()[column];
+        let point = |at: usize| column_set.points()[column.points[at] as usize];
         let form = self.out.spec().form;
         self.chosen.clear();
         self.numbers.clear();
-        for at in 0..column.ticks.len() {
-            let here = tick(at);
-            let next = (at + 1 < column.ticks.len()).then(|| tick(at + 1));
-            if !wanted.contains(here.timestamp)
-                || next.is_some_and(|next| next.timestamp == here.timestamp && next != here)
+        for at in 0..column.points.len() {
+            let current = point(at);
+            let next = (at + 1 < column.points.len()).then(|| point(at + 1));
+            if !time_range.contains(current.timestamp)
+                || next.is_some_and(|next| next.timestamp == current.timestamp && next != current)
             {
                 continue;
             }
-            if next == Some(here) {
-                let what = tied(&self.row, family, &column.qualifier, here.timestamp, here.commit_ts);
-                return Err(self.engine.corruption(what));
+            if next == Some(current) {
+                let message = conflict_message(
+                    &self.row,
+                    family,
+                    &column.qualifier,
+                    current.timestamp,
+                    current.commit_ts,
+                );
+                return Err(self.engine.corruption(message));
             }
-            let slot = column.values[at];
-            if slot.dead_digest().is_some() {
+            let inline = column.values[at];
+            if inline.dead_digest().is_some() {
                 continue;
             }
-            let number = slot.with_bytes(row_entries.arena(), |bytes| form.number(bytes));
-            self.chosen.push(here.timestamp);
+            let number = inline.with_bytes(column_set.arena(), |bytes| form.number(bytes));
+            self.chosen.push(current.timestamp);
             self.numbers.push(number.unwrap_or(f64::NAN));
         }
         self.out
             .add_column(&self.row, family, &column.qualifier, &self.chosen, &self.numbers)
-            .map_err(ops::rejected)
+            .map_err(invalid_request)
     }
 }

@@ -1,47 +1,45 @@
-//! One atomic write: everything goes into one write batch of RocksDB, beside notes of what must be known to commit it.
+//! Atomic writes: builds one RocksDB write batch and updates the engine's in-memory state when it commits.
 
-use super::RocksEngine;
-use super::engine::{META_STATE, RANGE_STATE};
-use super::shared::SERIES_LAYER;
+use super::db::{RANGE_PREFIX, RocksEngine, STATE_PREFIX};
+use super::feed::FeedChange;
+use super::shared::SERIES_CF_INDEX;
 use crate::api::{Engine, EngineError, WriteBatch, WriteSize, is_durable_key};
-use crate::key::{self, RangeTombstone};
-use crate::memory::{family_zero, range_tombstone, scoped_family};
-use crate::row_cache::KeptBatch;
-use crate::series::gathered::Gathered;
-use crate::series::pending::Pending;
+use crate::gc::trigger;
+use crate::key::{self, RangeTombstone, check_family, range_tombstone, scoped_family};
+use crate::mutants;
+use crate::row_cache::RowCacheBatch;
+use crate::series::builder::RecordBuilder;
+use crate::series::operands::OperandBuffer;
+use bytes::Bytes;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tidemark_base::{CellRef, FamilyId, TombstoneRef};
-use tidemark_runtime::mutants::{Mutant, is_active};
+use tidemark_runtime::mutant;
 
-/// A batch before its commit.
+/// An uncommitted batch.
 pub(super) struct RocksBatch<'a> {
-    pub(super) engine: &'a RocksEngine,
-    pub(super) batch: rocksdb::WriteBatch,
-    pub(super) ranges: Vec<RangeTombstone>,
-    /// Bit `n`: facts were put into layer `n`.
-    pub(super) layers: u8,
-    /// The family that was asked for last.
-    home: Home,
-    /// Cells on their way into series records.
-    pending: Pending,
-    /// Length of the time blocks of the family that they are of.
-    pending_micros: i64,
-    /// Series records, until the commit.
-    gathered: Gathered,
-    /// Keys, in their space, of the state records that are written and whose durable value may be asked for.
-    pub(super) state_keys: Vec<Vec<u8>>,
-    pub(super) feed: Vec<FeedChange>,
-    pub(super) size: WriteSize,
-    /// Of its facts.
-    pub(super) tombstones: u64,
-    pub(super) kept: KeptBatch<'a>,
+    engine: &'a RocksEngine,
+    batch: rocksdb::WriteBatch,
+    ranges: Vec<RangeTombstone>,
+    /// Bit `n` is set if the batch writes to data column family `n`.
+    cf_mask: u8,
+    /// Caches the route of the most recently used family.
+    route: Route,
+    /// Buffers the series cells of the current row mutation.
+    builder: RecordBuilder,
+    /// The time block length of the buffered cells' family.
+    block_micros: i64,
+    /// Buffers series records until the commit.
+    operands: OperandBuffer,
+    /// The prefixed keys of written state records that `durable_state` supports.
+    state_keys: Vec<Vec<u8>>,
+    feed: Vec<FeedChange>,
+    size: WriteSize,
+    /// How many of the entries are tombstones.
+    tombstones: u64,
+    row_cache: RowCacheBatch<'a>,
     invalid: Option<String>,
     value: Vec<u8>,
-}
-
-/// What a batch does to the feed.
-pub(super) enum FeedChange {
-    Put { seq: u64, bytes: u64 },
-    Trim { below: u64 },
 }
 
 impl<'a> RocksBatch<'a> {
@@ -50,120 +48,122 @@ impl<'a> RocksBatch<'a> {
             engine,
             batch: rocksdb::WriteBatch::default(),
             ranges: Vec::new(),
-            layers: 0,
-            home: Home::default(),
-            pending: Pending::default(),
-            pending_micros: 1,
-            gathered: Gathered::default(),
+            cf_mask: 0,
+            route: Route::default(),
+            builder: RecordBuilder::default(),
+            block_micros: 1,
+            operands: OperandBuffer::default(),
             state_keys: Vec::new(),
             feed: Vec::new(),
             size: WriteSize::default(),
             tombstones: 0,
-            kept: KeptBatch::begin(&engine.kept),
+            row_cache: RowCacheBatch::begin(&engine.row_cache),
             invalid: None,
             value: Vec::new(),
         }
     }
 
-    /// Puts a fact where facts of that family belong.
-    fn put_row_entry(&mut self, family: FamilyId, key: &[u8], value: &[u8]) {
-        let layer = self.home_of(family).layer;
-        self.layers |= 1 << layer;
-        self.batch.put_cf(self.engine.row_entries_cf(layer), key, value);
+    /// Writes an entry to the column family that `family` is stored in.
+    fn put_entry(&mut self, family: FamilyId, key: &[u8], value: &[u8]) {
+        let cf_index = self.route_of(family).cf_index;
+        self.cf_mask |= 1 << cf_index;
+        let cf = self.engine.entries_cf(cf_index);
+        mutant!(TieByArrival => mutants::ties(key, value, |from, to| self.batch.delete_range_cf(cf, from, to)));
+        self.batch.put_cf(cf, key, value);
     }
 
-    fn home_of(&mut self, family: FamilyId) -> Home {
-        if self.home.family != family {
-            self.home = Home {
+    fn route_of(&mut self, family: FamilyId) -> Route {
+        if self.route.family != family {
+            self.route = Route {
                 family,
-                layer: self.engine.layer_of(family),
+                cf_index: self.engine.cf_index_of(family),
                 block_micros: self.engine.block_micros_of(family),
             };
         }
-        self.home
+        self.route
     }
 
-    /// Adds a cell of a series family to those of its row mutation.
+    /// Buffers a cell of a series family with the others of its row mutation.
     fn put_series(&mut self, cell: &CellRef<'_>, block_micros: i64) {
-        if !self.pending.takes(cell) {
+        if !self.builder.accepts(cell) {
             self.emit_series();
         }
-        self.pending_micros = block_micros;
-        self.pending.push(cell);
-        self.size.row_entries += 1;
+        self.block_micros = block_micros;
+        self.builder.push(cell);
+        self.size.entries += 1;
         self.size.bytes += cell.qualifier.len() + cell.value.len() + SERIES_CELL_BYTES;
     }
 
-    /// Makes records of the cells that wait.
+    /// Encodes the buffered cells as series records.
     fn emit_series(&mut self) {
-        let (gathered, size) = (&mut self.gathered, &mut self.size);
-        self.pending.emit(self.pending_micros, |key, value| {
-            size.bytes += key.len() + SERIES_TICK_BYTES;
-            gathered.push(key, value);
+        let (operands, size) = (&mut self.operands, &mut self.size);
+        self.builder.emit(self.block_micros, |key, value| {
+            size.bytes += key.len() + SERIES_POINT_BYTES;
+            operands.push(key, value);
         });
     }
 
-    /// Writes all series records, as merge operands.
+    /// Adds all series records to the batch as merge operands.
     fn merge_series(&mut self) {
         self.emit_series();
         let series = self.engine.series_cf();
-        let (batch, layers) = (&mut self.batch, &mut self.layers);
-        self.gathered.emit(|key, operand| {
-            *layers |= 1 << SERIES_LAYER;
+        let (batch, cf_mask) = (&mut self.batch, &mut self.cf_mask);
+        self.operands.emit(|key, operand| {
+            *cf_mask |= 1 << SERIES_CF_INDEX;
             batch.merge_cf(series, key, operand);
         });
     }
 
-    fn note_state(&mut self, key: Vec<u8>) {
+    fn track_state(&mut self, key: Vec<u8>) {
         if is_durable_key(&key[1..]) {
             self.state_keys.push(key);
         }
     }
 
-    fn count(&mut self, row_entries: usize, bytes: usize) {
-        self.size.row_entries += row_entries;
+    fn count(&mut self, entries: usize, bytes: usize) {
+        self.size.entries += entries;
         self.size.bytes += bytes;
     }
 }
 
-/// Where facts of a family go.
+/// Where and how a family's entries are stored.
 #[derive(Clone, Copy, Default)]
-struct Home {
+struct Route {
     family: FamilyId,
-    layer: usize,
-    /// Of a series family.
+    cf_index: usize,
+    /// Set for series families.
     block_micros: Option<i64>,
 }
 
-/// What a cell takes in a tick beside its qualifier and value.
+/// Overhead of a cell in a point, beyond its qualifier and value.
 const SERIES_CELL_BYTES: usize = 2;
-/// What a tick takes beside its key and cells.
-const SERIES_TICK_BYTES: usize = 27;
+/// Overhead of a point, beyond its key and cells.
+const SERIES_POINT_BYTES: usize = 27;
 
-/// A state record's key in the state space.
+/// A state record's key in the state keyspace.
 pub(super) fn state_key(key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(key.len() + 1);
-    out.push(META_STATE);
+    out.push(STATE_PREFIX);
     out.extend_from_slice(key);
     out
 }
 
-/// A row range's key in the state space.
+/// A range tombstone's key in the state keyspace.
 pub(super) fn range_key(range: &RangeTombstone) -> Vec<u8> {
-    let mut out = vec![RANGE_STATE];
+    let mut out = vec![RANGE_PREFIX];
     out.extend_from_slice(&range.key());
     out
 }
 
-/// More records than this are trimmed as a range.
-const TRIMMED_SINGLY_MAX: u64 = 10_000;
+/// Trims of more feed records than this use a range deletion.
+const POINT_DELETES_MAX: u64 = 10_000;
 
 impl WriteBatch for RocksBatch<'_> {
     fn put_cell(&mut self, cell: CellRef<'_>) {
-        self.invalid = self.invalid.take().or_else(|| family_zero(cell.family));
-        self.kept.put(&cell);
-        if let Some(block_micros) = self.home_of(cell.family).block_micros
-            && Pending::suits(&cell)
+        self.invalid = self.invalid.take().or_else(|| check_family(cell.family));
+        self.row_cache.put(&cell);
+        if let Some(block_micros) = self.route_of(cell.family).block_micros
+            && RecordBuilder::fits(&cell)
         {
             return self.put_series(&cell, block_micros);
         }
@@ -175,18 +175,11 @@ impl WriteBatch for RocksBatch<'_> {
             cell.commit_ts,
             cell.value,
         );
-        // Planted: of two values of one time, the one that comes last stays.
-        if is_active(Mutant::TieByArrival) {
-            let row_entries = self.engine.row_entries_cf(self.engine.layer_of(cell.family));
-            for (from, below) in key::ties(&key) {
-                self.batch.delete_range_cf(row_entries, from, below);
-            }
-        }
         let mut value = std::mem::take(&mut self.value);
         value.clear();
         value.push(key::VALUE_LIVE);
         value.extend_from_slice(cell.value);
-        self.put_row_entry(cell.family, &key, &value);
+        self.put_entry(cell.family, &key, &value);
         self.value = value;
         self.count(1, key.len() + cell.value.len() + 1);
     }
@@ -196,12 +189,12 @@ impl WriteBatch for RocksBatch<'_> {
         match key::tombstone_key(tombstone) {
             Some(key) => {
                 let family = scoped_family(tombstone);
-                self.kept.delete(tombstone.row, family);
-                self.put_row_entry(family.unwrap_or(FamilyId(0)), &key, &[key::VALUE_TOMBSTONE]);
+                self.row_cache.delete(tombstone.row, family);
+                self.put_entry(family.unwrap_or(FamilyId(0)), &key, &[key::VALUE_TOMBSTONE]);
                 self.count(1, key.len() + 1);
             }
             None => {
-                self.kept.delete_range();
+                self.row_cache.delete_range();
                 let range = range_tombstone(tombstone);
                 let key = range_key(&range);
                 self.batch.put_cf(self.engine.state_cf(), &key, [key::VALUE_TOMBSTONE]);
@@ -221,15 +214,15 @@ impl WriteBatch for RocksBatch<'_> {
     }
 
     fn trim_feed(&mut self, below_seq: u64) {
-        // One by one: every read behind a range deletion sorts all range deletions of the memtable anew, and a feed is
-        // trimmed with every acknowledgement. Only what a long silence left behind goes as a range.
-        let held = self.engine.feed_bounds().ok().flatten().map(|(first, _)| first);
+        // Prefer point deletes. The feed is trimmed on every acknowledgement, and each read after a range deletion
+        // re-sorts all range deletions in the memtable. Only a large backlog uses a range deletion.
+        let stored = self.engine.feed_bounds().ok().flatten().map(|(first, _)| first);
         let put = self.feed.iter().filter_map(|change| match change {
             FeedChange::Put { seq, .. } => Some(*seq),
             FeedChange::Trim { .. } => None,
         });
-        let first = put.chain(held).min().unwrap_or(below_seq);
-        if below_seq.saturating_sub(first) <= TRIMMED_SINGLY_MAX {
+        let first = put.chain(stored).min().unwrap_or(below_seq);
+        if below_seq.saturating_sub(first) <= POINT_DELETES_MAX {
             for seq in first..below_seq {
                 self.batch.delete_cf(self.engine.feed_cf(), seq.to_be_bytes());
             }
@@ -244,14 +237,14 @@ impl WriteBatch for RocksBatch<'_> {
         let key = state_key(key);
         self.batch.put_cf(self.engine.state_cf(), &key, value);
         self.count(0, key.len() + value.len());
-        self.note_state(key);
+        self.track_state(key);
     }
 
     fn delete_state(&mut self, key: &[u8]) {
         let key = state_key(key);
         self.batch.delete_cf(self.engine.state_cf(), &key);
         self.count(0, key.len());
-        self.note_state(key);
+        self.track_state(key);
     }
 
     fn size(&self) -> WriteSize {
@@ -264,5 +257,40 @@ impl WriteBatch for RocksBatch<'_> {
             Some(invalid) => Err(EngineError::Invalid(invalid)),
             None => self.engine.commit(*self),
         }
+    }
+}
+
+impl RocksEngine {
+    /// Commits a batch, first saving the old values that `durable_state` needs.
+    fn commit(&self, batch: RocksBatch<'_>) -> Result<(), EngineError> {
+        self.check()?;
+        let mut writer = self.lock_writer()?;
+        for key in &batch.state_keys {
+            if !writer.overwritten.contains_key(key) {
+                let old = self.db.get_cf(self.state_cf(), key).map_err(|e| self.error(&e))?;
+                writer.overwritten.insert(key.clone(), old.map(Bytes::from));
+            }
+        }
+        if batch.ranges.is_empty() && self.is_single_cf(batch.cf_mask) {
+            self.write_raw(batch.batch)?;
+        } else {
+            let mut ranges = self.ranges.write();
+            self.cf_mask.fetch_or(batch.cf_mask, Ordering::Release);
+            self.write_raw(batch.batch)?;
+            if !batch.ranges.is_empty() {
+                Arc::make_mut(&mut ranges).extend(batch.ranges);
+                self.range_count.store(ranges.len(), Ordering::Relaxed);
+            }
+        }
+        batch
+            .feed
+            .iter()
+            .for_each(|change: &FeedChange| writer.feed.apply(change));
+        self.unflushed_bytes
+            .fetch_add(batch.size.bytes as u64, Ordering::Relaxed);
+        let written = trigger::weight(batch.size.entries, batch.tombstones);
+        self.entries_written.fetch_add(written, Ordering::Release);
+        batch.row_cache.finish();
+        Ok(())
     }
 }

@@ -1,14 +1,15 @@
-//! What only the inside shows: what is remembered of state records, and what is held while the store makes writers wait.
+//! White-box tests of the RocksDB engine: undo values, write stalls, feed trims and cancellation.
 
 use super::*;
-use crate::rocks::RocksSettings;
-use rocksdb::MergeOperands;
+use crate::rocks::{RocksSettings, RocksShared};
+use parking_lot::Mutex;
+use rocksdb::{DB, MergeOperands};
 use std::sync::atomic::AtomicBool;
 use tidemark_base::schema::Compression;
-use tidemark_base::{CellRef, CommitTs, RegionId};
+use tidemark_base::{CellRef, CommitTs, FamilySettings, RegionId};
 use tidemark_runtime::ManualClock;
 
-/// A tablet with a family that does not stand in the first layer: its writes take the lock of readers.
+/// Opens a tablet whose family is not in the first column family, so its writes take the snapshot lock.
 fn open(dir: &Path) -> RocksEngine {
     open_with(&RocksShared::new(RocksSettings::default()).unwrap(), dir)
 }
@@ -40,7 +41,7 @@ fn put(engine: &RocksEngine, timestamp: i64) -> Result<(), EngineError> {
 }
 
 #[test]
-fn of_records_with_long_keys_nothing_is_remembered() {
+fn undo_values_are_not_saved_for_long_keys() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir.path().join("t"));
     let long = |n: u32| format!("quarantine {n}");
@@ -53,13 +54,13 @@ fn of_records_with_long_keys_nothing_is_remembered() {
     batch.put_state(b"m", b"2");
     (0..100).for_each(|n| batch.delete_state(long(n).as_bytes()));
     batch.commit().unwrap();
-    let remembered: Vec<Vec<u8>> = engine.writer.lock().overwritten.keys().cloned().collect();
-    assert_eq!(remembered, [state_key(b"m")]);
+    let saved: Vec<Vec<u8>> = engine.writer.lock().overwritten.keys().cloned().collect();
+    assert_eq!(saved, [state_key(b"m")]);
     assert_eq!(engine.durable_state(b"m"), Some("1".into()));
 }
 
 #[test]
-fn who_must_not_wait_does_not_wait_for_a_write() {
+fn in_memory_reads_do_not_wait_for_a_write() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir.path().join("t"));
     put(&engine, 1).unwrap();
@@ -77,23 +78,23 @@ fn who_must_not_wait_does_not_wait_for_a_write() {
     );
 }
 
-/// The store stops writers where a column family has that many files that no compaction has taken yet.
-fn stop_writers_at(engine: &RocksEngine, files: &str) {
+/// Makes RocksDB stall writes at this number of level-0 files.
+fn stall_writes_at(engine: &RocksEngine, files: &str) {
     let options = [("level0_stop_writes_trigger", files)];
-    engine.db.set_options_cf(engine.row_entries_cf(1), &options).unwrap();
+    engine.db.set_options_cf(engine.entries_cf(1), &options).unwrap();
 }
 
 #[test]
-fn a_writer_that_the_store_makes_wait_holds_no_lock() {
-    /// While the writer waits; it would take the locks within microseconds.
-    const LOOKS: usize = 10_000;
+fn a_stalled_writer_holds_no_lock() {
+    /// Lock probes during the stall. A faulty writer would take the locks within microseconds.
+    const PROBES: usize = 10_000;
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir.path().join("t"));
     put(&engine, 1).unwrap();
     engine.flush().unwrap();
-    assert!(!engine.writers_wait());
-    stop_writers_at(&engine, "1");
-    let stopped = engine.writers_wait();
+    assert!(!engine.is_write_stalled());
+    stall_writes_at(&engine, "1");
+    let stopped = engine.is_write_stalled();
     let begun = AtomicBool::new(false);
     let (free, waited, written) = std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
@@ -103,27 +104,27 @@ fn a_writer_that_the_store_makes_wait_holds_no_lock() {
         while !begun.load(Ordering::Acquire) {
             std::thread::yield_now();
         }
-        let free = (0..LOOKS).all(|_| {
+        let free = (0..PROBES).all(|_| {
             std::thread::yield_now();
             engine.ranges.try_read().is_some() && engine.writer.try_lock().is_some()
         });
         let waited = !writer.is_finished();
-        // Before anything is asserted: a panic would wait for the writer.
-        stop_writers_at(&engine, "36");
+        // End the stall before asserting, because a panic would wait for the writer thread.
+        stall_writes_at(&engine, "36");
         (free, waited, writer.join().unwrap())
     });
     assert_eq!((stopped, free, waited, written), (true, true, true, Ok(())));
-    assert!(!engine.writers_wait());
+    assert!(!engine.is_write_stalled());
 }
 
 #[test]
-fn a_tablet_that_was_hardly_written_takes_little_of_the_memory_of_all() {
+fn a_nearly_idle_tablet_uses_little_of_the_memtable_budget() {
     let dir = tempfile::tempdir().unwrap();
     let shared = RocksShared::new(RocksSettings::default()).unwrap();
     let written = |n: usize| {
         let engine = open_with(&shared, &dir.path().join(n.to_string()));
         let mut batch = engine.write_batch();
-        // More than fits into what every memtable has from the start.
+        // Larger than a memtable's initial inline block.
         batch.put_state(b"m", &[7; 4_000]);
         batch.put_feed(1, &[7; 4_000]);
         batch.commit().unwrap();
@@ -134,15 +135,15 @@ fn a_tablet_that_was_hardly_written_takes_little_of_the_memory_of_all() {
     assert!((8_000..200_000).contains(&each), "{each} bytes for 8,000");
 }
 
-/// A store beside the tablets whose flush waits for the gate, and with it those of all tablets: one thread flushes for all.
-fn store_behind(gate: &Arc<Mutex<()>>, shared: &RocksShared, dir: &Path) -> DB {
+/// Opens a separate database whose flush blocks on `gate`. That blocks all flushes, which share one thread.
+fn gated_db(gate: &Arc<Mutex<()>>, shared: &RocksShared, dir: &Path) -> DB {
     let gate = gate.clone();
     let mut options = shared.database().clone();
-    let unite = move |_: &[u8], _: Option<&[u8]>, _: &MergeOperands| {
+    let merge = move |_: &[u8], _: Option<&[u8]>, _: &MergeOperands| {
         drop(gate.lock());
         Some(b"vw".to_vec())
     };
-    options.set_merge_operator_associative("gate", unite);
+    options.set_merge_operator_associative("gate", merge);
     let store = DB::open(&options, dir).unwrap();
     store.put(b"k", b"v").unwrap();
     store.merge(b"k", b"w").unwrap();
@@ -150,7 +151,7 @@ fn store_behind(gate: &Arc<Mutex<()>>, shared: &RocksShared, dir: &Path) -> DB {
 }
 
 #[test]
-fn a_wait_for_memtables_that_the_next_write_would_begin_is_told_before() {
+fn a_memtable_stall_is_reported_before_the_next_write() {
     let dir = tempfile::tempdir().unwrap();
     let settings = RocksSettings {
         memtable_bytes: 64 << 10,
@@ -159,40 +160,67 @@ fn a_wait_for_memtables_that_the_next_write_would_begin_is_told_before() {
     let shared = RocksShared::new(settings).unwrap();
     let engine = open_with(&shared, &dir.path().join("t"));
     let gate = Arc::new(Mutex::new(()));
-    let store = store_behind(&gate, &shared, &dir.path().join("gate"));
-    // Dropped before the stores, which wait for their flushes when they are closed.
+    let store = gated_db(&gate, &shared, &dir.path().join("gate"));
+    // Declared after the databases so that it is dropped first: closing them waits for their flushes.
     let closed = gate.lock();
-    let mut at_once = FlushOptions::default();
-    at_once.set_wait(false);
-    store.flush_opt(&at_once).unwrap();
-    let mut waits = vec![engine.writers_wait()];
+    let mut no_wait = FlushOptions::default();
+    no_wait.set_wait(false);
+    store.flush_opt(&no_wait).unwrap();
+    let mut waits = vec![engine.is_write_stalled()];
     for seq in 1..=3 {
-        // Fills a memtable, which the write that comes next puts aside. The third one aside is one too many.
+        // Fills a memtable, which the next write makes immutable. The third immutable memtable causes a stall.
         let mut batch = engine.write_batch();
         batch.put_feed(seq, &[7; 128 << 10]);
         batch.commit().unwrap();
-        waits.push(engine.writers_wait());
+        waits.push(engine.is_write_stalled());
     }
     drop(closed);
     put(&engine, 1).unwrap();
     assert_eq!(waits, [false, false, false, true]);
-    assert!(!engine.writers_wait());
+    assert!(!engine.is_write_stalled());
 }
 
-/// Whoever opens it anew would have to wait.
+/// Reopening the directory would have to wait for that work.
 #[test]
-fn nothing_goes_on_in_a_store_that_is_poisoned_or_that_nobody_needs() {
+fn sweeps_and_flushes_stop_when_cancelled_or_poisoned() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir.path().join("t"));
     put(&engine, 1).unwrap();
-    let cut = GcSafePoint {
+    let safe_point = GcSafePoint {
         now_micros: 0,
-        stable: CommitTs::MIN,
+        safe_commit_ts: CommitTs::MIN,
     };
-    engine.retire();
-    assert!(matches!(engine.sweep(cut), Err(EngineError::Abandoned)));
-    assert_eq!(engine.flush(), Err(EngineError::Abandoned));
-    assert_eq!(engine.poisoned(), None, "that is no fault");
-    engine.poison("a test says so".to_owned());
-    assert!(matches!(engine.sweep(cut), Err(EngineError::Poisoned(_))));
+    engine.cancel_background_work();
+    assert!(matches!(engine.sweep(safe_point), Err(EngineError::Cancelled)));
+    assert_eq!(engine.flush(), Err(EngineError::Cancelled));
+    assert_eq!(engine.poisoned(), None, "cancellation does not poison");
+    engine.poison("injected by a test".to_owned());
+    assert!(matches!(engine.sweep(safe_point), Err(EngineError::Poisoned(_))));
+}
+
+/// Each read after a range deletion re-sorts all range deletions in the memtable. With one per trim, 4,000 commits took
+/// 115 s instead of 20 ms.
+#[test]
+fn only_large_feed_trims_write_range_deletions() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(&dir.path().join("t"));
+    let append_and_trim = |sequences: std::ops::RangeInclusive<u64>| {
+        let mut batch = engine.write_batch();
+        sequences.clone().for_each(|seq| batch.put_feed(seq, b"record"));
+        batch.trim_feed(*sequences.end());
+        batch.commit().unwrap();
+    };
+    let assert_range_deletions = |count: u64| {
+        engine.flush().unwrap();
+        let name = rocksdb::properties::AGGREGATED_TABLE_PROPERTIES;
+        let properties = engine.db.property_value_cf(engine.feed_cf(), name).unwrap().unwrap();
+        assert!(
+            properties.contains(&format!("# range deletions={count};")),
+            "{properties}"
+        );
+    };
+    (1..=100).for_each(|seq| append_and_trim(seq..=seq));
+    assert_range_deletions(0);
+    append_and_trim(101..=30_000);
+    assert_range_deletions(1);
 }

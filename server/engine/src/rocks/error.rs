@@ -1,4 +1,4 @@
-//! RocksDB's errors in the engine's words. They come as text; the text names the file.
+//! Maps RocksDB and I/O errors to [`EngineError`]. RocksDB reports errors as text that names the file.
 
 use crate::api::EngineError;
 use rocksdb::ErrorKind;
@@ -12,16 +12,16 @@ pub(super) fn map(dir: &Path, error: &rocksdb::Error) -> EngineError {
     }
     match error.kind() {
         ErrorKind::Corruption => EngineError::Corruption(message),
-        // RocksDB says so where a read was told to leave the disk alone.
+        // A read restricted to the block cache missed.
         ErrorKind::Incomplete => EngineError::NotInMemory(message),
-        // After `retire`.
-        ErrorKind::ShutdownInProgress => EngineError::Abandoned,
+        // After `cancel_background_work`.
+        ErrorKind::ShutdownInProgress => EngineError::Cancelled,
         ErrorKind::InvalidArgument | ErrorKind::NotSupported => EngineError::Invalid(message),
         _ => EngineError::Io(message),
     }
 }
 
-/// `ENOSPC` and `EDQUOT`, as strerror says them, and RocksDB's own sub-code.
+/// Matches the `strerror` texts of `ENOSPC` and `EDQUOT`, and RocksDB's own subcode.
 fn is_no_space(message: &str) -> bool {
     ["No space left on device", "NoSpace", "Disk quota exceeded"]
         .iter()

@@ -1,9 +1,9 @@
-//! Background compaction asks the judge (`reap`) for each fact that it rewrites.
+//! The compaction filter: applies the GC policy to each entry that background compaction rewrites.
 //!
-//! A compaction sees some files only, so no tombstone goes here (`Rules::stable` is `None`); what was seen is enough to
-//! drop what it kills or supersedes, because a fact that existed once stays true.
+//! A compaction sees only some files, so it has no safe point and keeps the tombstones of live families. It can still
+//! drop a cell that an entry in its input covers or supersedes, because that entry's effect is permanent.
 
-use crate::gc::policy::{Reaper, Rules, Verdict};
+use crate::gc::policy::{GcContext, GcDecision, GcPolicy};
 use crate::read::scanner::RangeTombstones;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use parking_lot::Mutex;
@@ -18,31 +18,31 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tidemark_base::{FamilySettings, TableSchema};
 use tidemark_runtime::SharedClock;
 
-/// What compactions go by. The engine writes it, filters read it when they begin.
+/// The schema, range tombstones and clock for compaction filters. The engine updates it; each filter reads it once.
 ///
-/// All of it is as of the last flush. A compaction changes files at once, while a crash takes away what was applied since
-/// the flush: had it gone by a newer row range or schema, the tablet would be short of cells that the entries to be
-/// replayed could still see.
+/// It reflects the last flush. Compaction changes files immediately, whereas a crash loses everything applied since the
+/// flush. A filter that used a newer range tombstone or schema could drop cells that replayed log entries still need to
+/// see.
 ///
-/// Files can hold newer facts all the same: RocksDB flushes by itself, and a flush that is asked for begins compactions
-/// before it returns. Of a family that was altered meanwhile, the flushed settings must not judge those: a limit that was
-/// raised since would drop versions that count. So that family is left out until its new settings are flushed, and the
-/// judge keeps what it does not know.
+/// SSTs can nevertheless hold newer entries: RocksDB flushes on its own, and a requested flush starts compactions
+/// before it returns. If a family was altered since the flush, its old settings must not be applied to those entries.
+/// For example, the old version limit would drop versions that a raised limit keeps. Such a family is omitted until its
+/// new settings are flushed, and the policy keeps all entries of unknown families.
 pub(super) struct FilterState {
     dir: PathBuf,
-    /// See [`FilterState::go_by`].
+    /// Set by [`FilterState::set_schemas`].
     schema: ArcSwapOption<TableSchema>,
     pub(super) range_tombstones: ArcSwap<BTreeSet<crate::key::RangeTombstone>>,
     clock: SharedClock,
     pub(super) cells_dropped: AtomicU64,
-    /// Filters made: one for each compaction.
+    /// Number of filters created, one per compaction.
     pub(super) compactions: AtomicU64,
-    /// Keys of series records that grew above their bound; see `RocksEngine::cut_large_blocks`.
+    /// Keys of oversized series blocks; see `RocksEngine::split_large_blocks`.
     pub(super) large: Mutex<BTreeSet<Vec<u8>>>,
 }
 
 impl FilterState {
-    /// Nothing is forgotten before there is a schema. The clock is for expiry.
+    /// Creates a state without a schema, under which nothing is dropped. The clock is used for expiry.
     pub(super) fn new(dir: PathBuf, clock: SharedClock) -> FilterState {
         FilterState {
             dir,
@@ -55,50 +55,50 @@ impl FilterState {
         }
     }
 
-    /// From now on compactions go by what both schemas say. To be called before anything is committed under a new one, and
-    /// when a flush has ended; by one at a time.
-    pub(super) fn go_by(&self, flushed: Option<Arc<TableSchema>>, applied: Option<&TableSchema>) {
+    /// Makes compactions use the families on which both schemas agree. Call this before the first commit under a new
+    /// schema and after each flush. Calls must be serialised.
+    pub(super) fn set_schemas(&self, flushed: Option<Arc<TableSchema>>, applied: Option<&TableSchema>) {
         let both = flushed.zip(applied);
         self.schema
-            .store(both.map(|(flushed, applied)| agreed(&flushed, applied)));
+            .store(both.map(|(flushed, applied)| unchanged_families(&flushed, applied)));
     }
 
-    /// What [`FilterState::go_by`] was told last.
+    /// The schema that compactions currently use.
     pub(super) fn schema(&self) -> Option<Arc<TableSchema>> {
         self.schema.load_full()
     }
 
-    /// The time and the schema to judge by. The time first: if a flush ends in between, an old time with a new schema keeps
-    /// more, while a new time with an old schema could call expired what a raised TTL shows.
-    pub(super) fn terms(&self) -> (i64, Option<Arc<TableSchema>>) {
+    /// Reads the time, then the schema. The order matters if a flush finishes in between: an old time with a new schema
+    /// only keeps more, whereas a new time with an old schema could drop cells that a raised TTL keeps.
+    pub(super) fn now_and_schema(&self) -> (i64, Option<Arc<TableSchema>>) {
         let now_micros = self.clock.now_micros();
         (now_micros, self.schema())
     }
 
-    fn rules(&self) -> Rules {
-        let (now_micros, schema) = self.terms();
-        Rules {
+    fn context(&self) -> GcContext {
+        let (now_micros, schema) = self.now_and_schema();
+        GcContext {
             schema,
             now_micros,
             range_tombstones: RangeTombstones::clone(&self.range_tombstones.load()),
-            stable: None,
+            safe_commit_ts: None,
         }
     }
 }
 
-/// The flushed schema without the families that the applied one has not just so. Whatever differs counts, compression too:
-/// a family that is not judged for a while costs space until the next flush.
-fn agreed(flushed: &Arc<TableSchema>, applied: &TableSchema) -> Arc<TableSchema> {
+/// The flushed schema without the families that differ in the applied one. Any difference counts, even compression:
+/// omitting a family only costs space until the next flush.
+fn unchanged_families(flushed: &Arc<TableSchema>, applied: &TableSchema) -> Arc<TableSchema> {
     let is_same = |family: &FamilySettings| applied.family(family.id) == Some(family);
     if flushed.families.iter().all(is_same) {
         return flushed.clone();
     }
-    let mut agreed = TableSchema::clone(flushed);
-    agreed.families.retain(is_same);
-    Arc::new(agreed)
+    let mut unchanged_families = TableSchema::clone(flushed);
+    unchanged_families.families.retain(is_same);
+    Arc::new(unchanged_families)
 }
 
-/// Makes a filter for each compaction of a tablet's facts.
+/// Creates a filter for each compaction of an entry column family.
 pub(super) struct FilterFactory(pub(super) Arc<FilterState>);
 
 impl CompactionFilterFactory for FilterFactory {
@@ -107,30 +107,30 @@ impl CompactionFilterFactory for FilterFactory {
     fn create(&mut self, _context: CompactionFilterContext) -> Filter {
         self.0.compactions.fetch_add(1, Ordering::Relaxed);
         Filter {
-            reaper: Reaper::new(self.0.rules()),
+            policy: GcPolicy::new(self.0.context()),
             state: self.0.clone(),
             cells_dropped: 0,
         }
     }
 
     fn name(&self) -> &CStr {
-        c"tidemark.facts"
+        c"tidemark.entries"
     }
 }
 
-/// One compaction's judge.
+/// The filter of one compaction.
 pub(super) struct Filter {
-    reaper: Reaper,
+    policy: GcPolicy,
     state: Arc<FilterState>,
     cells_dropped: u64,
 }
 
 impl CompactionFilter for Filter {
     fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> CompactionDecision {
-        match self.reaper.judge(key, value) {
-            Verdict::Keep => CompactionDecision::Keep,
-            Verdict::Strip => CompactionDecision::Change(&[crate::key::VALUE_DEAD]),
-            Verdict::Drop | Verdict::Forget => {
+        match self.policy.decide(key, value) {
+            GcDecision::Keep => CompactionDecision::Keep,
+            GcDecision::Strip => CompactionDecision::Change(&[crate::key::VALUE_DEAD]),
+            GcDecision::Drop | GcDecision::Purge => {
                 self.cells_dropped += 1;
                 CompactionDecision::Remove
             }
@@ -138,7 +138,7 @@ impl CompactionFilter for Filter {
     }
 
     fn name(&self) -> &CStr {
-        c"tidemark.facts"
+        c"tidemark.entries"
     }
 }
 
@@ -147,9 +147,9 @@ impl Drop for Filter {
         self.state
             .cells_dropped
             .fetch_add(self.cells_dropped, Ordering::Relaxed);
-        for alarm in self.reaper.take_alarms() {
-            // Both facts were kept, so every read of the coordinate raises the error as well.
-            tracing::error!(dir = %self.state.dir.display(), "corruption: {alarm}");
+        for violation in self.policy.take_violations() {
+            // Both entries were kept, so every read of the coordinate reports the error as well.
+            tracing::error!(dir = %self.state.dir.display(), "corruption: {violation}");
         }
     }
 }
@@ -160,7 +160,7 @@ mod tests {
     use tidemark_base::{FamilyId, RegionId};
 
     #[test]
-    fn a_family_that_was_altered_since_the_flush_is_not_judged() {
+    fn a_family_altered_since_the_flush_is_not_filtered() {
         let mut flushed = TableSchema::new(RegionId(1));
         flushed.families = ["same", "limit", "ttl", "gone"]
             .map(|name| FamilySettings::new(name, 0))
@@ -170,15 +170,15 @@ mod tests {
         let mut applied = TableSchema::clone(&flushed);
         applied.revision += 1;
         assert!(
-            Arc::ptr_eq(&agreed(&flushed, &applied), &flushed),
-            "nothing that it judges by"
+            Arc::ptr_eq(&unchanged_families(&flushed, &applied), &flushed),
+            "the revision alone is irrelevant"
         );
         applied.families[1].set_max_versions(Some(2), 60);
         applied.families[2].set_ttl(Some(60), 0);
         applied.families.pop();
         applied.families.push(FamilySettings::new("new", 0));
-        let judged = agreed(&flushed, &applied);
-        assert_eq!(judged.families, flushed.families[..1]);
-        assert_eq!(judged.dropped, flushed.dropped);
+        let effective = unchanged_families(&flushed, &applied);
+        assert_eq!(effective.families, flushed.families[..1]);
+        assert_eq!(effective.dropped, flushed.dropped);
     }
 }

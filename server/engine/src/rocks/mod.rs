@@ -1,27 +1,36 @@
-//! The product's engine: one RocksDB a tablet, without a write-ahead log, flushed atomically over its column families.
-//! The only address of RocksDB in the server.
+//! The production engine: one RocksDB instance per tablet, without a WAL, flushed atomically across column families.
+//!
+//! No other module of the server uses RocksDB.
 //!
 //! ```text
-//! shared     node-wide resources and all options
-//! engine     open, commit, flush and the durable cut, the Engine trait
-//! batch      one atomic write
-//! source     facts in order, out of their column families
-//! feed       what the feed holds, without asking the disk
-//! aggregate  numbers straight from the columns of series records
-//! filter     background compaction -> reap
-//! series     the column family of series records: merge operator, filter, source, rewriting
-//! error      RocksDB's messages -> EngineError
+//! shared     node-wide resources and all RocksDB options
+//! db         the RocksEngine struct: column families, write primitives, poisoning
+//! open       opening a tablet and loading its in-memory state
+//! engine     the Engine implementation, flushes and durable state
+//! batch      atomic writes
+//! read       iterator snapshots and scanners
+//! iterator   merges the entry column families in key order
+//! aggregate  aggregation directly on series columns
+//! gc         full GC and manual compaction
+//! filter     the compaction filter
+//! series     the series column family: merge operator, compaction filter, iterator, rewrites
+//! feed       in-memory feed bounds and size
+//! error      maps RocksDB errors to EngineError
 //! ```
 
 mod aggregate;
 mod batch;
+mod db;
 mod engine;
 mod error;
 mod feed;
 mod filter;
+mod gc;
+mod iterator;
+mod open;
+mod read;
 mod series;
 mod shared;
-mod source;
 
-pub use engine::RocksEngine;
+pub use db::RocksEngine;
 pub use shared::{RocksSettings, RocksShared};

@@ -1,24 +1,24 @@
-//! What all tablets of a node share: block cache, memtable budget, background threads, rate limiter; and the options
-//! that are made of them.
+//! RocksDB options and the resources that all tablets of a node share: block cache, memtable budget, row cache budget,
+//! background threads and rate limiter.
 //!
 //! ```text
-//! column family   holds                                        tuned for
-//! default         state records, row ranges                    small point reads (bloom filter)
-//! facts           facts of rows, and of families with lz4       scans; compaction filter
-//! facts.zstd      facts of families with zstd                   the same
-//! facts.none      facts of families without compression         the same
-//! series          series families: ticks and blocks            merge operator; compaction filter; zstd
-//! feed            feed records by sequence                     append and trim at the front
+//! column family   contents                                  tuned for
+//! default         state records, range tombstones           small point reads (bloom filter)
+//! entries         row tombstones, families with LZ4         scans; compaction filter
+//! entries.zstd    families with zstd                        the same
+//! entries.none    families without compression              the same
+//! series          points and blocks of series families      merge operator; compaction filter; zstd
+//! feed            feed records by sequence number           appends, and trims at the front
 //! ```
-//! RocksDB insists on a column family called `default`, so the state lives there. It compresses by column family, so facts
-//! have one for each kind of compression; one that holds nothing costs a line in the manifest and is never opened by a read.
-//! What lives outside of families (state, feed, a row's tombstones) is compressed with LZ4.
+//! RocksDB requires a column family named `default`, so it holds the state. Compression is configured per column
+//! family, so entries have one per codec. An empty one costs only a manifest record, and reads never open it. Data
+//! outside any family (state, feed, row tombstones) uses LZ4.
 
 use super::error;
 use super::filter::{FilterFactory, FilterState};
 use super::series;
 use crate::api::EngineError;
-use crate::row_cache::KeptBudget;
+use crate::row_cache::RowCacheBudget;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ChecksumType, ColumnFamilyDescriptor, DBCompressionType, Env,
     LogLevel, Options, WriteBufferManager,
@@ -27,20 +27,20 @@ use std::path::Path;
 use std::sync::Arc;
 use tidemark_base::schema::Compression;
 
-/// The column families of cells and tombstones. Names on disk: they never change meaning.
-pub(super) const ROW_ENTRIES: [(&str, Compression); LAYERS] = [
-    ("facts", Compression::Lz4),
-    ("facts.zstd", Compression::Zstd),
-    ("facts.none", Compression::None),
+/// The column families for cells and tombstones. The names are persisted and must not change meaning.
+pub(super) const ENTRY_CFS: [(&str, Compression); ENTRY_CF_COUNT] = [
+    ("entries", Compression::Lz4),
+    ("entries.zstd", Compression::Zstd),
+    ("entries.none", Compression::None),
 ];
-/// How many there are.
-pub(super) const LAYERS: usize = 3;
-/// The column family of series records, and its number among the layers: behind those of [`ROW_ENTRIES`].
+/// The length of [`ENTRY_CFS`].
+pub(super) const ENTRY_CF_COUNT: usize = 3;
+/// The column family for series records. Its index follows those of [`ENTRY_CFS`].
 pub(super) const SERIES: &str = "series";
-pub(super) const SERIES_LAYER: usize = LAYERS;
-/// Memtables grow by blocks of this size, and a block counts against the budget of all tablets as soon as one record is in it.
-/// RocksDB would take 1 MiB: some hundred tablets that were hardly written would use the budget up, and from then on every
-/// commit would flush its tablet into files of a few kilobytes.
+pub(super) const SERIES_CF_INDEX: usize = ENTRY_CF_COUNT;
+/// The memtable arena block size. A block counts against the node's budget as soon as it holds one record. With
+/// RocksDB's default of 1 MiB, a few hundred nearly idle tablets would exhaust the budget, and every commit would then
+/// flush a file of a few kilobytes.
 const MEMTABLE_BLOCK_BYTES_MAX: usize = 64 << 10;
 /// Higher levels cost several times the time for a few per cent.
 const ZSTD_LEVEL: i32 = 1;
@@ -49,26 +49,26 @@ pub(super) const FEED: &str = "feed";
 /// The column family of state records.
 pub(super) const STATE: &str = rocksdb::DEFAULT_COLUMN_FAMILY_NAME;
 
-/// Bounds of what a node's storage takes.
+/// Resource limits for a node's storage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RocksSettings {
     /// Cache of uncompressed blocks, indexes and filters, for all tablets together.
     pub block_cache_bytes: usize,
-    /// Memtables of all tablets together; beyond it the tablet that is written to is flushed.
+    /// Total memtable budget of all tablets. Above it, a write flushes its tablet.
     pub memtables_bytes: usize,
-    /// One memtable of facts. A tablet is flushed at the latest when its memtable is full.
+    /// The size of one data memtable. A tablet is flushed at the latest when a memtable is full.
     pub memtable_bytes: usize,
-    /// Threads for compaction; flushes have half as many of their own, at least one.
+    /// Compaction threads. Flushes get half as many additional threads, at least one.
     pub background_threads: i32,
-    /// Bytes a second that flushes and compactions of all tablets may write; 0 = no limit.
+    /// Bytes per second that flushes and compactions of all tablets may write; 0 for no limit.
     pub write_rate_bytes: i64,
-    /// Files that one tablet keeps open.
+    /// The most files that one tablet keeps open.
     pub files_open_max: i32,
-    /// Uncompressed bytes of a block on disk. Keys are long and repetitive, so a bigger block compresses better; scans
-    /// are what matters.
+    /// The uncompressed SST block size. Keys are long and repetitive, so large blocks compress better, and scans matter
+    /// more than point reads.
     pub block_bytes: usize,
-    /// Rows whose newest cells are kept ready, of all tablets together; 0 = none.
-    pub kept_rows_bytes: u64,
+    /// Total row cache budget of all tablets; 0 disables the cache.
+    pub row_cache_bytes: u64,
 }
 
 impl Default for RocksSettings {
@@ -81,7 +81,7 @@ impl Default for RocksSettings {
             write_rate_bytes: 0,
             files_open_max: 512,
             block_bytes: 16 << 10,
-            kept_rows_bytes: 64 << 20,
+            row_cache_bytes: 64 << 20,
         }
     }
 }
@@ -91,12 +91,12 @@ pub struct RocksShared {
     template: Options,
     cache: Cache,
     write_buffers: WriteBufferManager,
-    row_cache: Arc<KeptBudget>,
+    row_cache: Arc<RowCacheBudget>,
     settings: RocksSettings,
 }
 
 impl RocksShared {
-    /// Creates them. Fails only if RocksDB rejects an option.
+    /// Creates the resources. Fails only if RocksDB rejects an option.
     pub fn new(settings: RocksSettings) -> Result<Arc<RocksShared>, EngineError> {
         let rejected = |e: rocksdb::Error| error::map(Path::new("options"), &e);
         let mut env = Env::new().map_err(rejected)?;
@@ -104,11 +104,11 @@ impl RocksShared {
         env.set_high_priority_background_threads((settings.background_threads / 2).max(1));
         let cache = Cache::new_lru_cache(settings.block_cache_bytes);
         let write_buffers = WriteBufferManager::new_write_buffer_manager(settings.memtables_bytes, false);
-        // Closing must not write: what was not flushed is in the Raft log, and a poisoned store must not make its doubt
-        // durable. The C interface has no setter for it.
-        // Neither has it one for the hint: where the last fact went in, the search for the next one's place begins there and
-        // not at the top of the memtable. What one command writes is sorted or nearly so, and the search was the largest
-        // part of apply. One hint a first byte of the key.
+        // The C API has no setters for these two options.
+        // - Closing must not flush: unflushed data is in the Raft log, and a poisoned engine must not persist a write
+        //   whose outcome is unknown.
+        // - The insert hint starts each memtable search at the previous insert position, with one hint per first key
+        //   byte. A command's keys are nearly sorted, and this search was the largest part of apply.
         let mut options = Options::default()
             .get_options_from_string(
                 "avoid_flush_during_shutdown=true;memtable_insert_with_hint_prefix_extractor=capped:1",
@@ -116,7 +116,7 @@ impl RocksShared {
             .map_err(rejected)?;
         options.create_if_missing(true);
         options.create_missing_column_families(true);
-        // INV-11: one cut over all column families.
+        // INV-11: all column families are flushed at the same batch boundary.
         options.set_atomic_flush(true);
         options.set_env(&env);
         options.set_write_buffer_manager(&write_buffers);
@@ -124,7 +124,7 @@ impl RocksShared {
             options.set_ratelimiter(settings.write_rate_bytes, 100_000, 10);
         }
         options.set_max_background_jobs((settings.background_threads + settings.background_threads / 2).max(2));
-        // The judge of compactions needs a row in one piece and in order.
+        // The compaction filter must see each row whole and in order.
         options.set_max_subcompactions(1);
         options.set_max_open_files(settings.files_open_max);
         options.set_paranoid_checks(true);
@@ -141,7 +141,7 @@ impl RocksShared {
             template: options,
             cache,
             write_buffers,
-            row_cache: KeptBudget::new(settings.kept_rows_bytes),
+            row_cache: RowCacheBudget::new(settings.row_cache_bytes),
             settings,
         }))
     }
@@ -151,17 +151,17 @@ impl RocksShared {
         self.write_buffers.get_usage() as u64
     }
 
-    /// What they may hold; beyond it the tablet that is written to is flushed.
+    /// The memtable budget. Above it, a write flushes its tablet.
     pub fn memtables_bytes_max(&self) -> u64 {
         self.settings.memtables_bytes as u64
     }
 
-    /// Bytes held by rows that are kept ready.
-    pub fn kept_rows_bytes(&self) -> u64 {
+    /// Bytes held by the row caches of all tablets.
+    pub fn row_cache_bytes(&self) -> u64 {
         self.row_cache.used_bytes()
     }
 
-    pub(super) fn row_cache(&self) -> &Arc<KeptBudget> {
+    pub(super) fn row_cache(&self) -> &Arc<RowCacheBudget> {
         &self.row_cache
     }
 
@@ -183,19 +183,19 @@ impl RocksShared {
             ColumnFamilyDescriptor::new(STATE, self.column_family(4 << 20, state_blocks, lz4)),
             ColumnFamilyDescriptor::new(FEED, feed),
         ];
-        all.extend(ROW_ENTRIES.map(|(name, compression)| {
-            let mut row_entries = self.column_family(self.settings.memtable_bytes, self.blocks(), compression);
-            row_entries.set_compaction_filter_factory(FilterFactory(filter.clone()));
-            ColumnFamilyDescriptor::new(name, row_entries)
+        all.extend(ENTRY_CFS.map(|(name, compression)| {
+            let mut entries = self.column_family(self.settings.memtable_bytes, self.blocks(), compression);
+            entries.set_compaction_filter_factory(FilterFactory(filter.clone()));
+            ColumnFamilyDescriptor::new(name, entries)
         }));
-        // Blocks are packed; what they have in common with their neighbours, names above all, only Zstandard finds.
+        // Series blocks are already encoded compactly. Only zstd finds the redundancy between them, mostly names.
         let mut series = self.column_family(self.settings.memtable_bytes, self.blocks(), Compression::Zstd);
         series::configure(&mut series, filter);
         all.push(ColumnFamilyDescriptor::new(SERIES, series));
         all
     }
 
-    /// Indexes are partitioned and live in the cache, so that many tablets do not pin memory by merely being open.
+    /// Indexes are partitioned and stored in the block cache, so that open tablets do not pin memory.
     fn blocks(&self) -> BlockBasedOptions {
         let mut blocks = BlockBasedOptions::default();
         blocks.set_block_cache(&self.cache);
@@ -220,7 +220,7 @@ impl RocksShared {
             Compression::Zstd => DBCompressionType::Zstd,
         });
         if compression == Compression::Zstd {
-            // Window and strategy as RocksDB has them by default; no dictionary.
+            // RocksDB's default window and strategy; no dictionary.
             options.set_compression_options(-14, ZSTD_LEVEL, 0, 0);
         }
         options

@@ -1,23 +1,23 @@
-//! A block: all that is known of one row, family and time block, in segments that are bounded.
+//! Series blocks: the packed entries of one row, family and time block, as a checksummed list of bounded segments.
 //!
 //! ```text
 //! block := 0x02 | (length varint | segment)+ | crc32c u32 over all bytes before it
 //! ```
-//! Ticks fill segments in order; a segment is closed before the tick that would bring it over a limit, and a single tick
-//! with more cells than a segment holds is spread over several. So the bytes are a function of the facts.
+//! Points fill segments in order. A segment is closed before the point that would exceed a limit, and a point with more
+//! cells than one segment holds is spread over several. The bytes are therefore a function of the entries.
 
-use super::columns::RowEntries;
-use super::limits::{ROW_ENTRIES_MAX, SEGMENT_VALUES_BYTES, TICKS_MAX};
+use super::columns::ColumnSet;
+use super::encoding::values::DecodeScratch;
+use super::limits::{CELLS_MAX, POINTS_MAX, SEGMENT_VALUES_BYTES};
+use super::point::{append_checksum, verify_checksum};
 use super::segment::{self, Scratch, Segment};
-use super::tick::{open, seal};
-use super::values::DecodeScratch;
 use std::ops::Range;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
 
 /// First byte of a block.
 pub(super) const BLOCK: u8 = 2;
 
-/// Encodes blocks; holds buffers, so keep it.
+/// Encodes blocks. Reuse it to avoid reallocating its buffers.
 #[derive(Default)]
 pub struct Encoder {
     scratch: Scratch,
@@ -25,145 +25,145 @@ pub struct Encoder {
 }
 
 impl Encoder {
-    /// An encoder.
+    /// Creates an encoder.
     pub fn new() -> Encoder {
         Encoder::default()
     }
 
-    /// The block of a settled set of facts.
-    pub fn encode(&mut self, row_entries: &RowEntries) -> Vec<u8> {
+    /// Encodes a normalised set as a block.
+    pub fn encode(&mut self, column_set: &ColumnSet) -> Vec<u8> {
         let mut out = vec![BLOCK];
-        for part in parts(row_entries) {
+        for part in parts(column_set) {
             self.segment.clear();
-            let ticks = &row_entries.ticks()[part.ticks.start as usize..part.ticks.end as usize];
-            let columns = row_entries.columns()[part.columns].iter();
+            let points = &column_set.points()[part.points.start as usize..part.points.end as usize];
+            let columns = column_set.columns()[part.columns].iter();
             segment::encode(
                 &mut self.segment,
-                ticks,
-                part.ticks,
+                points,
+                part.points,
                 columns,
-                row_entries.arena(),
+                column_set.arena(),
                 &mut self.scratch,
             );
             put_slice(&mut out, &self.segment);
         }
-        seal(&mut out, 0);
+        append_checksum(&mut out, 0);
         out
     }
 }
 
-/// What goes into one segment.
+/// The points and columns of one segment.
 struct Part {
-    ticks: Range<u32>,
+    points: Range<u32>,
     columns: Range<usize>,
 }
 
-fn parts(row_entries: &RowEntries) -> Vec<Part> {
-    let n = row_entries.ticks().len() as u32;
-    let all = 0..row_entries.columns().len();
-    let (cells, bytes) = weigh(row_entries);
+fn parts(column_set: &ColumnSet) -> Vec<Part> {
+    let n = column_set.points().len() as u32;
+    let all = 0..column_set.columns().len();
+    let (cells, bytes) = point_sizes(column_set);
     let mut parts = Vec::new();
     let (mut from, mut cells_sum, mut bytes_sum) = (0u32, 0usize, 0usize);
-    for tick in 0..n {
-        let (c, b) = (cells[tick as usize] as usize, bytes[tick as usize]);
+    for point in 0..n {
+        let (c, b) = (cells[point as usize] as usize, bytes[point as usize]);
         let full =
-            (tick - from) as usize == TICKS_MAX || cells_sum + c > ROW_ENTRIES_MAX || bytes_sum >= SEGMENT_VALUES_BYTES;
-        if full && tick > from {
+            (point - from) as usize == POINTS_MAX || cells_sum + c > CELLS_MAX || bytes_sum >= SEGMENT_VALUES_BYTES;
+        if full && point > from {
             parts.push(Part {
-                ticks: from..tick,
+                points: from..point,
                 columns: all.clone(),
             });
-            (from, cells_sum, bytes_sum) = (tick, 0, 0);
+            (from, cells_sum, bytes_sum) = (point, 0, 0);
         }
         (cells_sum, bytes_sum) = (cells_sum + c, bytes_sum + b);
-        if c > ROW_ENTRIES_MAX {
-            // Only this tick stands since `from`.
-            parts.extend(all.clone().step_by(ROW_ENTRIES_MAX).map(|start| Part {
-                ticks: tick..tick + 1,
-                columns: start..all.end.min(start + ROW_ENTRIES_MAX),
+        if c > CELLS_MAX {
+            // This point is the only one since `from`.
+            parts.extend(all.clone().step_by(CELLS_MAX).map(|start| Part {
+                points: point..point + 1,
+                columns: start..all.end.min(start + CELLS_MAX),
             }));
-            (from, cells_sum, bytes_sum) = (tick + 1, 0, 0);
+            (from, cells_sum, bytes_sum) = (point + 1, 0, 0);
         }
     }
     if from < n {
         parts.push(Part {
-            ticks: from..n,
+            points: from..n,
             columns: all,
         });
     }
     parts
 }
 
-/// For each tick its cells and the bytes of their values.
-fn weigh(row_entries: &RowEntries) -> (Vec<u32>, Vec<usize>) {
-    let mut cells = vec![0; row_entries.ticks().len()];
-    let mut bytes = vec![0; row_entries.ticks().len()];
-    for column in row_entries.columns() {
-        for (tick, value) in column.ticks.iter().zip(&column.values) {
-            cells[*tick as usize] += 1;
-            bytes[*tick as usize] += value.len();
+/// Returns the cell count and the value bytes of each point.
+fn point_sizes(column_set: &ColumnSet) -> (Vec<u32>, Vec<usize>) {
+    let mut cells = vec![0; column_set.points().len()];
+    let mut bytes = vec![0; column_set.points().len()];
+    for column in column_set.columns() {
+        for (point, value) in column.points.iter().zip(&column.values) {
+            cells[*point as usize] += 1;
+            bytes[*point as usize] += value.len();
         }
     }
     (cells, bytes)
 }
 
-/// True for a stored value that is one block; false for a tick, or several values.
+/// True if a stored value is a single block, as opposed to a point or concatenated values.
 pub(super) fn is_block(value: &[u8]) -> bool {
     value.first() == Some(&BLOCK)
 }
 
-/// Calls `each` for every segment of a block; checks the checksum first.
+/// Verifies a block's checksum, then calls `each` for every segment.
 pub fn for_each_segment<'a>(
     block: &'a [u8],
     mut each: impl FnMut(Segment<'a>) -> Result<(), Malformed>,
 ) -> Result<(), Malformed> {
-    let mut r = Reader::new(open(block)?);
+    let mut r = Reader::new(verify_checksum(block)?);
     if r.u8()? != BLOCK {
         return Err(Malformed("not a block of format 1"));
     }
     while !r.is_empty() {
-        each(Segment::parse(r.slice(block.len(), "a segment is too long")?)?)?;
+        each(Segment::parse(r.slice(block.len(), "segment too long")?)?)?;
     }
     Ok(())
 }
 
-/// Each segment of a block as a block of its own, oldest first: together they are the same facts.
+/// Splits a block into one block per segment, oldest first.
 pub(crate) fn segments_as_blocks(block: &[u8]) -> Result<Vec<Vec<u8>>, Malformed> {
-    let mut r = Reader::new(open(block)?);
+    let mut r = Reader::new(verify_checksum(block)?);
     if r.u8()? != BLOCK {
         return Err(Malformed("not a block of format 1"));
     }
     let mut blocks = Vec::new();
     while !r.is_empty() {
         let mut part = vec![BLOCK];
-        put_slice(&mut part, r.slice(block.len(), "a segment is too long")?);
-        seal(&mut part, 0);
+        put_slice(&mut part, r.slice(block.len(), "segment too long")?);
+        append_checksum(&mut part, 0);
         blocks.push(part);
     }
     Ok(blocks)
 }
 
-/// The only segment of a stored value that is one block; `None` for everything else.
+/// The segment of a block that has exactly one; `None` for any other stored value.
 pub fn single_segment(value: &[u8]) -> Result<Option<Segment<'_>>, Malformed> {
     if value.first() != Some(&BLOCK) {
         return Ok(None);
     }
-    let mut r = Reader::new(open(value)?);
+    let mut r = Reader::new(verify_checksum(value)?);
     r.u8()?;
-    let bytes = r.slice(value.len(), "a segment is too long")?;
+    let bytes = r.slice(value.len(), "segment too long")?;
     match r.is_empty() {
         true => Segment::parse(bytes).map(Some),
         false => Ok(None),
     }
 }
 
-/// Merges ticks and blocks of one row, family and time block into one block: the union of their facts. Associative,
-/// commutative and idempotent, to the byte, whatever is merged first.
+/// Merges points and blocks of one row, family and time block into a block with the union of their entries. Merging is
+/// associative, commutative and idempotent, byte for byte.
 pub struct Merger {
     encoder: Encoder,
     scratch: DecodeScratch,
-    /// Of the last merge.
-    row_entries: RowEntries,
+    /// Reused between merges.
+    column_set: ColumnSet,
 }
 
 impl Default for Merger {
@@ -173,37 +173,37 @@ impl Default for Merger {
 }
 
 impl Merger {
-    /// A merger; it holds buffers, so keep it.
+    /// Creates a merger. Reuse it to avoid reallocating its buffers.
     pub fn new() -> Merger {
         Merger {
             encoder: Encoder::new(),
             scratch: DecodeScratch::default(),
-            row_entries: RowEntries::new(),
+            column_set: ColumnSet::new(),
         }
     }
 
-    /// The union of stored values. Fails if one of them is damaged.
+    /// Merges stored values into one block. Fails if any of them is corrupt.
     pub fn merge<'a>(&mut self, values: impl IntoIterator<Item = &'a [u8]>) -> Result<Vec<u8>, Malformed> {
-        self.row_entries.clear();
+        self.column_set.clear();
         for value in values {
-            self.row_entries.add(value, &mut self.scratch)?;
+            self.column_set.add(value, &mut self.scratch)?;
         }
-        self.row_entries.settle();
-        Ok(self.encoder.encode(&self.row_entries))
+        self.column_set.normalize();
+        Ok(self.encoder.encode(&self.column_set))
     }
 
-    /// The union as a settled set.
-    pub fn union<'a>(&mut self, values: impl IntoIterator<Item = &'a [u8]>) -> Result<RowEntries, Malformed> {
-        let mut row_entries = RowEntries::new();
+    /// Decodes the union of stored values into a normalised set.
+    pub fn union<'a>(&mut self, values: impl IntoIterator<Item = &'a [u8]>) -> Result<ColumnSet, Malformed> {
+        let mut column_set = ColumnSet::new();
         for value in values {
-            row_entries.add(value, &mut self.scratch)?;
+            column_set.add(value, &mut self.scratch)?;
         }
-        row_entries.settle();
-        Ok(row_entries)
+        column_set.normalize();
+        Ok(column_set)
     }
 
-    /// The block of a settled set.
-    pub fn encode(&mut self, row_entries: &RowEntries) -> Vec<u8> {
-        self.encoder.encode(row_entries)
+    /// Encodes a normalised set as a block.
+    pub fn encode(&mut self, column_set: &ColumnSet) -> Vec<u8> {
+        self.encoder.encode(column_set)
     }
 }

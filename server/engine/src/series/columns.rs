@@ -1,74 +1,75 @@
-//! A set of cell facts of one row and family, in columns over a table of ticks. What blocks are merged in, and what a
-//! reader gets where it needs more than one column's numbers.
+//! [`ColumnSet`]: the decoded cells of one row and family, as columns over a shared table of points. Merges and
+//! cell-level reads of series records work on this form.
 //!
 //! ```text
-//! add      ticks and columns of each source, appended as they come
-//! settle   ticks sorted, each once (version, then stamp); columns sorted by qualifier, cells by tick; the same fact once
+//! add         appends the points and columns of each input
+//! normalize   sorts points by (timestamp, commit timestamp), columns by qualifier and cells by point;
+//!             removes duplicates
 //! ```
-//! Two facts are the same if coordinate, stamp and value are. A dead marker is the same as the value whose digest it
-//! carries, and stands for it. Two different values with one coordinate and one stamp (R5) are both kept: their tick comes
-//! twice in the table, and every reader sees it.
+//! Two entries are duplicates if their coordinate, commit timestamp and value are equal. A dead marker replaces the
+//! value whose digest it carries. Two different values with the same coordinate and commit timestamp (R5) are both
+//! kept: their point appears twice in the table, so every reader detects it.
 //!
-//! A settled set is a function of its facts alone, so that merging in any order and grouping gives the same bytes.
+//! A normalised set depends only on its entries, so merging in any order or grouping gives the same bytes.
 
 use super::block::{self, BLOCK};
+use super::encoding::values::DecodeScratch;
+use super::inline_value::{Arena, InlineValue};
+use super::merge_operator::{for_each_value, values_estimate};
+use super::point::{POINT, PointRef};
 use super::segment::{ColumnRef, Segment};
-use super::slot::{Arena, Slot};
-use super::tick::{TICK, TickRef};
-use super::unite::{for_each_value, values_estimate};
-use super::values::DecodeScratch;
+use hashbrown::HashMap;
 use std::cmp::Ordering;
-use std::collections::HashMap;
 use tidemark_base::CommitTs;
 use tidemark_base::codec::{Malformed, same_name};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// One row of the table that columns refer to.
+/// One row of the point table that columns index into.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Tick {
-    /// Version in microseconds.
+pub struct Point {
+    /// The cell timestamp in microseconds.
     pub timestamp: i64,
-    /// Stamp.
+    /// The commit timestamp.
     pub commit_ts: CommitTs,
 }
 
-/// The facts of one column.
+/// The entries of one column.
 #[derive(Clone, Debug, Default)]
 pub struct Column {
     /// Qualifier.
     pub qualifier: Vec<u8>,
-    /// For each fact the index of its tick; ascending once settled.
-    pub ticks: Vec<u32>,
-    /// For each fact its value.
-    pub values: Vec<Slot>,
+    /// The point index of each entry; ascending once normalised.
+    pub points: Vec<u32>,
+    /// The value of each entry.
+    pub values: Vec<InlineValue>,
 }
 
-/// See the module's outline.
+/// A set of cell entries in columnar form. Add entries, then call [`ColumnSet::normalize`] before reading.
 #[derive(Debug, Default)]
-pub struct RowEntries {
-    ticks: Vec<Tick>,
+pub struct ColumnSet {
+    points: Vec<Point>,
     columns: Vec<Column>,
     index: HashMap<Vec<u8>, u32>,
     arena: Arena,
-    /// About so many more facts each column will have.
+    /// The estimated number of entries that the current input adds to each column.
     expected: usize,
-    /// Columns of an earlier use, empty, with the memory that they had.
+    /// Emptied columns, kept to reuse their allocations.
     spare: Vec<Column>,
-    /// Some fact is a dead marker.
+    /// The set contains a dead marker.
     dead: bool,
-    /// See [`RowEntries::is_plain`].
+    /// Cached result of [`ColumnSet::is_plain`].
     plain: bool,
 }
 
-/// A set of more facts than this, or of more bytes of long values, gives its memory back when it is cleared.
-const ROW_ENTRIES_KEPT_MAX: usize = 32 << 10;
-const ARENA_KEPT_BYTES_MAX: usize = 1 << 20;
-/// Room that is made for joined values before they are looked at.
+/// Clearing a set with more entries or arena bytes than this frees its memory.
+const REUSED_ENTRIES_MAX: usize = 32 << 10;
+const REUSED_ARENA_BYTES_MAX: usize = 1 << 20;
+/// The most entries to reserve for concatenated values before decoding them.
 const EXPECTED_MAX: usize = 512;
-/// So many columns keep theirs.
+/// The most column allocations to reuse.
 const SPARE_MAX: usize = 64;
 
-/// The qualifiers of some stored values, each once.
+/// Collects the distinct qualifiers of stored values.
 #[derive(Debug, Default)]
 pub(crate) struct Qualifiers {
     list: Vec<Vec<u8>>,
@@ -76,35 +77,35 @@ pub(crate) struct Qualifiers {
 }
 
 impl Qualifiers {
-    /// Adds those that a stored value holds.
+    /// Adds the qualifiers of a stored value.
     pub(crate) fn add(&mut self, value: &[u8]) -> Result<(), Malformed> {
         for_each_value(value, |value| match value.first() {
-            Some(&TICK) => {
+            Some(&POINT) => {
                 let mut next = 0;
-                TickRef::parse(value)?.for_each(|qualifier, _| next = self.note(qualifier, next))
+                PointRef::parse(value)?.for_each(|qualifier, _| next = self.insert(qualifier, next))
             }
             Some(&BLOCK) => block::for_each_segment(value, |segment| {
                 let mut next = 0;
                 for column in segment.columns() {
-                    next = self.note(column.qualifier(), next);
+                    next = self.insert(column.qualifier(), next);
                 }
                 Ok(())
             }),
-            _ => Err(Malformed("neither a tick nor a block")),
+            _ => Err(Malformed("value is neither a point nor a block")),
         })
     }
 
-    /// Adds those of a set.
-    pub(crate) fn add_columns(&mut self, row_entries: &RowEntries) {
+    /// Adds the qualifiers of a decoded set.
+    pub(crate) fn add_columns(&mut self, column_set: &ColumnSet) {
         let mut next = 0;
-        for column in &row_entries.columns {
-            next = self.note(&column.qualifier, next);
+        for column in &column_set.columns {
+            next = self.insert(&column.qualifier, next);
         }
     }
 
-    /// Ticks and blocks name the same columns in the same order, nearly always: so it is looked for at `hint` first. Returns
-    /// the place behind it.
-    fn note(&mut self, qualifier: &[u8], hint: usize) -> usize {
+    /// Adds a qualifier and returns the hint for the next one. Points and blocks nearly always list the same columns in
+    /// the same order, so index `hint` is tried first.
+    fn insert(&mut self, qualifier: &[u8], hint: usize) -> usize {
         if self.list.get(hint).is_some_and(|known| same_name(known, qualifier)) {
             return hint + 1;
         }
@@ -116,58 +117,58 @@ impl Qualifiers {
         self.list.len()
     }
 
-    /// All of them, sorted.
+    /// Returns the qualifiers, sorted.
     pub(crate) fn finish(mut self) -> Vec<Vec<u8>> {
         self.list.sort_unstable();
         self.list
     }
 }
 
-/// What becomes of a fact; see [`RowEntries::judge`].
+/// What [`ColumnSet::filter`] does with an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
-    /// It stays.
+pub enum EntryAction {
+    /// Keep it.
     Keep,
-    /// It becomes a dead marker.
+    /// Replace it with a dead marker.
     Strip,
-    /// It is forgotten.
+    /// Remove it.
     Drop,
 }
 
-/// The digest that a dead marker keeps of its value: that of a cell's key.
+/// The value digest that a dead marker stores. It equals the digest in a cell key.
 pub fn digest(value: &[u8]) -> u16 {
     xxh3_64(value) as u16
 }
 
-impl RowEntries {
+impl ColumnSet {
     /// An empty set.
-    pub fn new() -> RowEntries {
-        RowEntries::default()
+    pub fn new() -> ColumnSet {
+        ColumnSet::default()
     }
 
-    /// Empties the set. It keeps the memory of a set of usual size, for the next one: blocks are merged one after the other,
-    /// and growing each column anew was a seventh of a flush.
+    /// Empties the set, keeping its allocations unless they are unusually large. Regrowing every column for each merged
+    /// block took a seventh of the flush time.
     pub(super) fn clear(&mut self) {
-        if self.len() > ROW_ENTRIES_KEPT_MAX || self.arena.capacity() > ARENA_KEPT_BYTES_MAX {
-            *self = RowEntries::default();
+        if self.len() > REUSED_ENTRIES_MAX || self.arena.capacity() > REUSED_ARENA_BYTES_MAX {
+            *self = ColumnSet::default();
             return;
         }
-        self.ticks.clear();
+        self.points.clear();
         self.index.clear();
         self.arena.clear();
         (self.dead, self.plain) = (false, false);
-        let room = SPARE_MAX.saturating_sub(self.spare.len());
-        for mut column in self.columns.drain(..).take(room) {
+        let spare_count = SPARE_MAX.saturating_sub(self.spare.len());
+        for mut column in self.columns.drain(..).take(spare_count) {
             column.qualifier.clear();
-            column.ticks.clear();
+            column.points.clear();
             column.values.clear();
             self.spare.push(column);
         }
     }
 
-    /// The ticks; see [`RowEntries::settle`].
-    pub fn ticks(&self) -> &[Tick] {
-        &self.ticks
+    /// The point table; sorted once normalised.
+    pub fn points(&self) -> &[Point] {
+        &self.points
     }
 
     /// The columns.
@@ -175,43 +176,43 @@ impl RowEntries {
         &self.columns
     }
 
-    /// Where the columns' long values lie.
+    /// The arena that holds long values.
     pub fn arena(&self) -> &Arena {
         &self.arena
     }
 
-    /// True for a settled set in which each coordinate has one fact, and none of them is dead. False if that is not known.
+    /// True if the set is known to be normalised, with one entry per coordinate and no dead markers.
     pub fn is_plain(&self) -> bool {
         self.plain
     }
 
-    /// Number of facts.
+    /// Number of entries.
     pub fn len(&self) -> usize {
-        self.columns.iter().map(|c| c.ticks.len()).sum()
+        self.columns.iter().map(|c| c.points.len()).sum()
     }
 
-    /// True without a fact.
+    /// True if there are no entries.
     pub fn is_empty(&self) -> bool {
-        self.columns.iter().all(|c| c.ticks.is_empty())
+        self.columns.iter().all(|c| c.points.is_empty())
     }
 
-    /// Adds one fact; facts of one tick that follow each other share its row in the table.
-    pub fn push(&mut self, qualifier: &[u8], tick: Tick, value: &[u8]) {
-        let slot = self.arena.slot(value);
-        let at = self.tick(tick);
+    /// Adds one entry. Consecutive entries of the same point share a row of the point table.
+    pub fn push(&mut self, qualifier: &[u8], point: Point, value: &[u8]) {
+        let inline = self.arena.store(value);
+        let at = self.point(point);
         let column = self.column(qualifier, 0);
-        self.columns[column].ticks.push(at);
-        self.columns[column].values.push(slot);
+        self.columns[column].points.push(at);
+        self.columns[column].values.push(inline);
     }
 
-    fn tick(&mut self, tick: Tick) -> u32 {
-        if self.ticks.last() != Some(&tick) {
-            self.ticks.push(tick);
+    fn point(&mut self, point: Point) -> u32 {
+        if self.points.last() != Some(&point) {
+            self.points.push(point);
         }
-        self.ticks.len() as u32 - 1
+        self.points.len() as u32 - 1
     }
 
-    /// The column of that qualifier, looked for at `hint` first.
+    /// Finds or creates the column for `qualifier`, trying index `hint` first.
     fn column(&mut self, qualifier: &[u8], hint: usize) -> usize {
         if self
             .columns
@@ -226,21 +227,21 @@ impl RowEntries {
         let at = self.columns.len();
         self.index.insert(qualifier.to_vec(), at as u32);
         let mut column = self.spare.pop().unwrap_or_default();
-        // With many columns each has few cells.
-        let room = if at < SPARE_MAX { self.expected } else { 0 };
-        column.ticks.reserve(room);
-        column.values.reserve(room);
+        // Do not reserve in wide rows, where each column tends to have few cells.
+        let capacity = if at < SPARE_MAX { self.expected } else { 0 };
+        column.points.reserve(capacity);
+        column.values.reserve(capacity);
         column.qualifier.extend_from_slice(qualifier);
         self.columns.push(column);
         at
     }
 
-    /// Adds what a stored value holds: a tick or a block. After an error the set is of no use.
+    /// Adds the entries of a stored value. After an error the set's contents are unspecified.
     pub fn add(&mut self, value: &[u8], scratch: &mut DecodeScratch) -> Result<(), Malformed> {
         self.add_column(value, None, scratch)
     }
 
-    /// As [`RowEntries::add`], of one column alone if one is named.
+    /// Like [`ColumnSet::add`], but restricted to the qualifier `only` if it is given.
     pub fn add_column(
         &mut self,
         value: &[u8],
@@ -248,38 +249,38 @@ impl RowEntries {
         scratch: &mut DecodeScratch,
     ) -> Result<(), Malformed> {
         self.expected = values_estimate(value).min(EXPECTED_MAX);
-        self.ticks.reserve(self.expected);
+        self.points.reserve(self.expected);
         for_each_value(value, |value| match value.first() {
-            Some(&TICK) => self.add_tick(TickRef::parse(value)?, only),
+            Some(&POINT) => self.add_point(PointRef::parse(value)?, only),
             Some(&BLOCK) => block::for_each_segment(value, |segment| self.add_segment(&segment, only, scratch)),
-            _ => Err(Malformed("neither a tick nor a block")),
+            _ => Err(Malformed("value is neither a point nor a block")),
         })
     }
 
-    /// The index of a settled set's column.
+    /// Finds a column in a normalised set.
     pub fn find(&self, qualifier: &[u8]) -> Option<usize> {
         self.columns
             .binary_search_by(|column| column.qualifier[..].cmp(qualifier))
             .ok()
     }
 
-    fn add_tick(&mut self, tick: TickRef<'_>, only: Option<&[u8]>) -> Result<(), Malformed> {
-        // Not shared with an equal tick before it: that may be another source's, with the same facts.
-        self.ticks.push(Tick {
-            timestamp: tick.timestamp,
-            commit_ts: tick.commit_ts,
+    fn add_point(&mut self, point: PointRef<'_>, only: Option<&[u8]>) -> Result<(), Malformed> {
+        // Never share the row of an equal previous point: it may come from another input with the same entries.
+        self.points.push(Point {
+            timestamp: point.timestamp,
+            commit_ts: point.commit_ts,
         });
-        let at = self.ticks.len() as u32 - 1;
+        let at = self.points.len() as u32 - 1;
         let mut next = 0;
-        tick.for_each(|qualifier, value| {
+        point.for_each(|qualifier, value| {
             if only.is_some_and(|only| only != qualifier) {
                 return;
             }
-            let slot = self.arena.slot(value);
+            let inline = self.arena.store(value);
             let column = self.column(qualifier, next);
             next = column + 1;
-            self.columns[column].ticks.push(at);
-            self.columns[column].values.push(slot);
+            self.columns[column].points.push(at);
+            self.columns[column].values.push(inline);
         })
     }
 
@@ -289,180 +290,181 @@ impl RowEntries {
         only: Option<&[u8]>,
         scratch: &mut DecodeScratch,
     ) -> Result<(), Malformed> {
-        let wanted = |column: &&ColumnRef<'_>| only.is_none_or(|only| only == column.qualifier());
-        if !segment.columns().iter().any(|column| wanted(&column)) {
+        let selected = |column: &&ColumnRef<'_>| only.is_none_or(|only| only == column.qualifier());
+        if !segment.columns().iter().any(|column| selected(&column)) {
             return Ok(());
         }
-        let base = self.ticks.len() as u32;
-        segment.ticks(&mut self.ticks, scratch)?;
+        let base = self.points.len() as u32;
+        segment.points(&mut self.points, scratch)?;
         let mut next = 0;
-        for column in segment.columns().iter().filter(wanted) {
+        for column in segment.columns().iter().filter(selected) {
             let at = self.column(column.qualifier(), next);
             next = at + 1;
             self.dead |= column.has_dead();
-            let Column { ticks, values, .. } = &mut self.columns[at];
-            column.decode(base, ticks, values, &mut self.arena, scratch)?;
+            let Column { points, values, .. } = &mut self.columns[at];
+            column.decode(base, points, values, &mut self.arena, scratch)?;
         }
         Ok(())
     }
 
-    /// Brings the set into its one form; see the module's outline.
-    pub fn settle(&mut self) {
-        let map = self.settle_ticks();
+    /// Sorts and deduplicates points, columns and entries into the canonical form.
+    pub fn normalize(&mut self) {
+        let map = self.normalize_points();
         let arena = &self.arena;
-        let mut tied = false;
+        let mut has_conflicts = false;
         for column in &mut self.columns {
             if let Some(map) = &map {
-                column.ticks.iter_mut().for_each(|tick| *tick = map[*tick as usize]);
+                column.points.iter_mut().for_each(|point| *point = map[*point as usize]);
             }
-            if !column.ticks.is_sorted_by(|a, b| a < b) {
-                tied |= settle_column(column, arena);
+            if !column.points.is_sorted_by(|a, b| a < b) {
+                has_conflicts |= normalize_column(column, arena);
             }
         }
-        self.columns.retain(|column| !column.ticks.is_empty());
+        self.columns.retain(|column| !column.points.is_empty());
         if !self.columns.is_sorted_by(|a, b| a.qualifier < b.qualifier) {
             self.columns.sort_by(|a, b| a.qualifier.cmp(&b.qualifier));
             self.index.clear();
         }
-        if tied {
-            self.spread_ties();
+        if has_conflicts {
+            self.expand_conflicts();
         }
-        // A tied version stands twice in the table.
-        self.plain = !self.dead && self.ticks.is_sorted_by(|a, b| a.timestamp < b.timestamp);
+        // A timestamp with conflicting values appears twice in the table, so this check covers it.
+        self.plain = !self.dead && self.points.is_sorted_by(|a, b| a.timestamp < b.timestamp);
     }
 
-    /// Sorts the ticks and makes them unique; where that moves some, returns where each went.
-    fn settle_ticks(&mut self) -> Option<Vec<u32>> {
-        if self.ticks.is_sorted_by(|a, b| a < b) {
+    /// Sorts and deduplicates the points. Returns the mapping from old to new indexes if any changed.
+    fn normalize_points(&mut self) -> Option<Vec<u32>> {
+        if self.points.is_sorted_by(|a, b| a < b) {
             return None;
         }
-        let mut order: Vec<u32> = (0..self.ticks.len() as u32).collect();
-        order.sort_by_key(|at| self.ticks[*at as usize]);
+        let mut order: Vec<u32> = (0..self.points.len() as u32).collect();
+        order.sort_by_key(|at| self.points[*at as usize]);
         let mut map = vec![0; order.len()];
-        let mut settled: Vec<Tick> = Vec::with_capacity(order.len());
+        let mut normalized: Vec<Point> = Vec::with_capacity(order.len());
         for at in order {
-            let tick = self.ticks[at as usize];
-            if settled.last() != Some(&tick) {
-                settled.push(tick);
+            let point = self.points[at as usize];
+            if normalized.last() != Some(&point) {
+                normalized.push(point);
             }
-            map[at as usize] = settled.len() as u32 - 1;
+            map[at as usize] = normalized.len() as u32 - 1;
         }
-        self.ticks = settled;
+        self.points = normalized;
         Some(map)
     }
 
-    /// Gives a tick at which some column has several values one row of the table for each.
-    fn spread_ties(&mut self) {
-        let mut rows = vec![1u32; self.ticks.len()];
+    /// Duplicates each point at which a column has conflicting values, so that each value has its own row.
+    fn expand_conflicts(&mut self) {
+        let mut rows = vec![1u32; self.points.len()];
         for column in &self.columns {
-            for run in column.ticks.chunk_by(|a, b| a == b) {
+            for run in column.points.chunk_by(|a, b| a == b) {
                 let rows = &mut rows[run[0] as usize];
                 *rows = (*rows).max(run.len() as u32);
             }
         }
         let mut starts = Vec::with_capacity(rows.len());
-        let mut ticks = Vec::with_capacity(rows.len());
-        for (tick, rows) in self.ticks.iter().zip(&rows) {
-            starts.push(ticks.len() as u32);
-            ticks.extend(std::iter::repeat_n(*tick, *rows as usize));
+        let mut points = Vec::with_capacity(rows.len());
+        for (point, rows) in self.points.iter().zip(&rows) {
+            starts.push(points.len() as u32);
+            points.extend(std::iter::repeat_n(*point, *rows as usize));
         }
-        self.ticks = ticks;
+        self.points = points;
         for column in &mut self.columns {
             let (mut last, mut run) = (None, 0);
-            for tick in &mut column.ticks {
-                run = if last == Some(*tick) { run + 1 } else { 0 };
-                last = Some(*tick);
-                *tick = starts[*tick as usize] + run;
+            for point in &mut column.points {
+                run = if last == Some(*point) { run + 1 } else { 0 };
+                last = Some(*point);
+                *point = starts[*point as usize] + run;
             }
         }
     }
 
-    /// Asks for every fact of the settled set what becomes of it: columns in order, of each the newest version first, of
-    /// a version the greatest stamp first. Returns whether something changed.
-    pub fn judge(&mut self, mut fate: impl FnMut(&[u8], Tick, Slot, &Arena) -> Fate) -> bool {
+    /// Applies `decide` to every entry of a normalised set: by column, then by descending timestamp and commit
+    /// timestamp. Returns true if anything changed.
+    pub fn filter(&mut self, mut decide: impl FnMut(&[u8], Point, InlineValue, &Arena) -> EntryAction) -> bool {
         let mut changed = false;
         for column in &mut self.columns {
             let mut kept = 0;
             let Column {
                 qualifier,
-                ticks,
+                points,
                 values,
             } = column;
-            // From the back, so that the judge sees the newest first; what stays gathers at the end.
-            let n = ticks.len();
+            // Iterate backwards so that the newest entry comes first. Retained entries collect at the end.
+            let n = points.len();
             for at in (0..n).rev() {
-                let (tick, slot) = (ticks[at], values[at]);
-                let slot = match fate(qualifier, self.ticks[tick as usize], slot, &self.arena) {
-                    Fate::Keep => slot,
-                    Fate::Drop => {
+                let (point, inline) = (points[at], values[at]);
+                let inline = match decide(qualifier, self.points[point as usize], inline, &self.arena) {
+                    EntryAction::Keep => inline,
+                    EntryAction::Drop => {
                         changed = true;
                         continue;
                     }
-                    Fate::Strip => {
-                        changed |= slot.dead_digest().is_none();
+                    EntryAction::Strip => {
+                        changed |= inline.dead_digest().is_none();
                         self.dead = true;
-                        let digest = slot
+                        let digest = inline
                             .dead_digest()
-                            .unwrap_or_else(|| slot.with_bytes(&self.arena, digest));
-                        Slot::dead(digest)
+                            .unwrap_or_else(|| inline.with_bytes(&self.arena, digest));
+                        InlineValue::dead(digest)
                     }
                 };
                 kept += 1;
-                ticks[n - kept] = tick;
-                values[n - kept] = slot;
+                points[n - kept] = point;
+                values[n - kept] = inline;
             }
-            ticks.drain(..n - kept);
+            points.drain(..n - kept);
             values.drain(..n - kept);
         }
         if changed {
-            self.forget_empty_ticks();
-            self.settle();
+            self.remove_unused_points();
+            self.normalize();
         }
         changed
     }
 
-    fn forget_empty_ticks(&mut self) {
-        let mut used = vec![false; self.ticks.len()];
+    fn remove_unused_points(&mut self) {
+        let mut used = vec![false; self.points.len()];
         for column in &self.columns {
-            column.ticks.iter().for_each(|tick| used[*tick as usize] = true);
+            column.points.iter().for_each(|point| used[*point as usize] = true);
         }
         if used.iter().all(|used| *used) {
             return;
         }
         let mut map = vec![0; used.len()];
         let mut left = Vec::new();
-        for (at, tick) in self.ticks.iter().enumerate() {
+        for (at, point) in self.points.iter().enumerate() {
             map[at] = left.len() as u32;
             if used[at] {
-                left.push(*tick);
+                left.push(*point);
             }
         }
-        self.ticks = left;
+        self.points = left;
         for column in &mut self.columns {
-            column.ticks.iter_mut().for_each(|tick| *tick = map[*tick as usize]);
+            column.points.iter_mut().for_each(|point| *point = map[*point as usize]);
         }
     }
 }
 
-/// Sorts a column and makes its facts unique; true if it has several values at one tick.
-fn settle_column(column: &mut Column, arena: &Arena) -> bool {
-    let mut row_entries: Vec<(u32, Slot)> = column.ticks.drain(..).zip(column.values.drain(..)).collect();
-    row_entries.sort_by(|a, b| a.0.cmp(&b.0).then_with(|| a.1.compare(b.1, arena)));
-    row_entries.dedup_by(|b, a| a.0 == b.0 && a.1.compare(b.1, arena) == Ordering::Equal);
-    let mut tied = false;
-    for run in row_entries.chunk_by(|a, b| a.0 == b.0) {
-        // Dead markers come first, so all of them are seen before the values that they stand for.
-        let dead = run.iter().filter_map(|(_, slot)| slot.dead_digest());
-        let stands_for =
-            |slot: Slot| slot.dead_digest().is_none() && dead.clone().any(|d| slot.with_bytes(arena, digest) == d);
-        let before = column.ticks.len();
-        for (tick, slot) in run {
-            if run.len() == 1 || !stands_for(*slot) {
-                column.ticks.push(*tick);
-                column.values.push(*slot);
+/// Sorts and deduplicates a column. Returns true if it has conflicting values at one point.
+fn normalize_column(column: &mut Column, arena: &Arena) -> bool {
+    let mut entries: Vec<(u32, InlineValue)> = column.points.drain(..).zip(column.values.drain(..)).collect();
+    entries.sort_by(|a, b| a.0.cmp(&b.0).then_with(|| a.1.compare(b.1, arena)));
+    entries.dedup_by(|b, a| a.0 == b.0 && a.1.compare(b.1, arena) == Ordering::Equal);
+    let mut has_conflicts = false;
+    for run in entries.chunk_by(|a, b| a.0 == b.0) {
+        // Dead markers sort first, so they are all known before the values that they replace.
+        let dead = run.iter().filter_map(|(_, inline)| inline.dead_digest());
+        let is_replaced = |inline: InlineValue| {
+            inline.dead_digest().is_none() && dead.clone().any(|d| inline.with_bytes(arena, digest) == d)
+        };
+        let before = column.points.len();
+        for (point, inline) in run {
+            if run.len() == 1 || !is_replaced(*inline) {
+                column.points.push(*point);
+                column.values.push(*inline);
             }
         }
-        tied |= column.ticks.len() > before + 1;
+        has_conflicts |= column.points.len() > before + 1;
     }
-    tied
+    has_conflicts
 }

@@ -1,15 +1,15 @@
-//! Bounds of a segment, the unit in which blocks are encoded and decoded. What a decoder allocates is bounded by them and
-//! by the bytes that are there, never by a number that was read.
+//! Size limits of a segment, the unit of encoding and decoding. Decoders bound their allocations by these limits and by
+//! the input length, never by an unchecked count from the input.
 
-/// Ticks of one segment: 24 bytes each when decoded, so 384 KiB.
-pub const TICKS_MAX: usize = 16 << 10;
-/// Cells of one segment: 20 bytes each when decoded, so 5 MiB. A row mutation (at most 100,000 puts) always fits.
-pub const ROW_ENTRIES_MAX: usize = 256 << 10;
-/// A segment is closed when its values reach this.
+/// Points per segment. Each takes 24 bytes when decoded, 384 KiB in total.
+pub const POINTS_MAX: usize = 16 << 10;
+/// Cells per segment. Each takes 20 bytes when decoded, 5 MiB in total. A row mutation (at most 100,000 puts) fits.
+pub const CELLS_MAX: usize = 256 << 10;
+/// A segment is closed once its values reach this size.
 pub const SEGMENT_VALUES_BYTES: usize = 1 << 20;
-/// One value.
+/// The maximum length of a value.
 pub const VALUE_BYTES_MAX: usize = tidemark_base::limits::VALUE_BYTES_MAX;
-/// One qualifier.
+/// The maximum length of a qualifier.
 pub const QUALIFIER_BYTES_MAX: usize = tidemark_base::limits::QUALIFIER_BYTES_MAX;
-/// A block above this is worth cutting into several records; see docs/formats/series-block.md.
+/// Larger blocks are split into several records; see docs/internals/formats/series-block.md.
 pub const BLOCK_BYTES_TARGET: usize = 1 << 20;

@@ -1,72 +1,75 @@
-//! The stored form of `series` families: cells of one row, family and time block, in columns. Pure functions from bytes to
-//! bytes; what is stored where is said in ADR 11 and docs/formats/series-block.md.
+//! The columnar layout of `series` families: one record holds the cells of a row, family and time block.
+//!
+//! This module does no I/O. ADR 11 and docs/internals/formats/series-block.md describe the design and the format.
 //!
 //! ```text
-//! a row mutation's cells at one version -> TickBuilder -> tick  --+
-//!                                                    another tick --+-> Merger::merge -> block -> …
-//!                                                           block --+        the union of their facts (R3)
+//! a row mutation's cells at one timestamp -> PointBuilder -> point --+
+//!                                                    another point --+-> Merger::merge -> block -> …
+//!                                                            block --+   the union of their entries (R3)
 //!
-//! block -> for_each_segment -> Segment -> versions, ColumnRef::floats …     numbers in columns: scans, aggregates
-//!       -> Merger::union -> Facts -> columns over a table of ticks          every cell with its stamp: reads, merging
-//!                        -> Facts::judge                                    what garbage collection leaves of it
+//! block -> for_each_segment -> Segment -> timestamps, ColumnRef::floats …    numeric columns, for aggregates
+//!       -> Merger::union -> ColumnSet                                        all entries, for reads and merges
+//!                        -> ColumnSet::filter                                garbage collection
 //!
-//! limits    bounds of a segment
-//! bits      bit fields, zigzag
-//! ints      sequences of integers: prediction, unit, chunks of their own width
-//! fixed     8-byte values: decimals, XOR                     text     decimal numbers as text
-//! values    a column's values: the smallest form that fits   slot     a value in sixteen bytes
-//! pending   from a row mutation's cells to records           gathered a write batch's records, one operand a key
-//! tick      what one row mutation writes                     segment  columns and their table of ticks
-//! facts     the set that is merged, and its one order        block    segments, checksum; Merger
-//! unite     the store's merge operator                        collect  what is forgotten inside of records
-//! source    records shown as the entries that cells would be merged   two stores of facts as one
-//! fresh     ticks as columns of numbers
+//! format    point             the cells that one row mutation writes
+//!           block, segment    packed columns with a checksum; Merger
+//!           encoding/         codecs for integers, floats and text
+//!           record_key        record keys and time blocks
+//!           limits            segment size limits
+//! decoded   columns           ColumnSet, the canonical set of entries
+//!           inline_value      a value in 16 bytes
+//!           unpacked          regular points as numeric columns
+//! write     builder           turns a row mutation's cells into records
+//!           operands          one merge operand per key and batch
+//!           merge_operator    RocksDB's merge operator
+//!           gc                rewrites records for the GC sweep
+//! read      iterator          presents records as ordinary cell entries
+//!           group             the iterator's buffers
+//!           merging_iterator  combines cell records and series records
 //! ```
-//! A set of facts has one block, whatever it was merged from and in what order: [`Merger::merge`] is associative,
-//! commutative and idempotent to the byte. That is what lets the store merge any two neighbours at any time.
+//! A set of entries has exactly one encoding: [`Merger::merge`] is associative, commutative and idempotent, byte for
+//! byte. RocksDB may therefore merge any adjacent operands at any time.
 //!
-//! Worked example (the test `golden`): row mutations at 1, 2 and 3 s write `s` = `on`, `on`, `standby` and `t` = 20.5, 20.6,
-//! 20.4 as big-endian floats, with stamps 0/5000.0@1 to 0/5000.2@1
+//! Example (the test `golden`): row mutations at 1, 2 and 3 s write `s` = `on`, `on`, `standby` and `t` = 20.5, 20.6,
+//! 20.4 as big-endian floats, with commit timestamps 0/5000.0@1 to 0/5000.2@1
 //! ```text
 //! 02 3a                             block; a segment of 58 bytes
-//! 03 02 17                          3 ticks, 2 columns, a table of 23 bytes:
-//!   08 c0843d 80897a 02 02 21         versions: level with unit and base 1,000,000, middle 1; 2 bits each: -1 0 1
+//! 03 02 17                          3 points, 2 columns, a point table of 23 bytes:
+//!   08 c0843d 80897a 02 02 21         timestamps: level with unit and base 1,000,000, median 1; 2 bits each: -1 0 1
 //!   …
 //! ```
-//! and on, byte by byte, in docs/formats/series-block.md.
+//! docs/internals/formats/series-block.md explains the remaining bytes.
 //!
-//! Decoders never panic, and allocate by the bounds in `limits` and the bytes that are there, never by a number that was read.
+//! Decoders never panic, and bound their allocations by [`limits`] and the input length.
 //!
-//! When you change an encoding, take a new number for it: old blocks are read for ever. Choosing among the encodings may
-//! change between releases; blocks of the same facts then differ in bytes, and merging stays right.
+//! A changed encoding needs a new number, because old blocks must stay readable. The choice among encodings may change
+//! between releases: blocks of the same entries then differ in bytes, but merging remains correct.
 
-mod bits;
 mod block;
-pub(crate) mod collect;
+pub(crate) mod builder;
 mod columns;
-mod fixed;
-mod fresh;
-pub(crate) mod gathered;
-mod ints;
+mod encoding;
+pub(crate) mod gc;
+pub(crate) mod group;
+mod inline_value;
+pub(crate) mod iterator;
 pub mod limits;
-pub(crate) mod merged;
-pub(crate) mod pending;
+pub(crate) mod merge_operator;
+pub(crate) mod merging_iterator;
+pub(crate) mod operands;
+mod point;
+pub(crate) mod record_key;
 mod segment;
-mod slot;
-pub(crate) mod source;
 #[cfg(test)]
 mod tests;
-mod text;
-mod tick;
-pub(crate) mod unite;
-mod values;
+mod unpacked;
 
 pub(crate) use block::segments_as_blocks;
 pub use block::{Encoder, Merger, for_each_segment, single_segment};
-pub use columns::{Column, Fate, RowEntries, Tick, digest};
-pub use fixed::ByteOrder;
-pub(crate) use fresh::FreshColumns;
+pub use columns::{Column, ColumnSet, EntryAction, Point, digest};
+pub use encoding::fixed::ByteOrder;
+pub use encoding::values::DecodeScratch;
+pub use inline_value::{Arena, InlineValue};
+pub use point::{PointBuilder, PointRef};
 pub use segment::{ColumnRef, Segment};
-pub use slot::{Arena, Slot};
-pub use tick::{TickBuilder, TickRef};
-pub use values::DecodeScratch;
+pub(crate) use unpacked::UnpackedColumns;

@@ -1,4 +1,4 @@
-//! The interface, point by point, on both engines.
+//! Tests each guarantee of the `Engine` trait on every engine.
 
 use crate::world::{
     self, LATEST_NOW, NOW, World, cell, commit_ts, family, read_engine, read_once, tombstone, write_engine,
@@ -25,9 +25,9 @@ fn put_state(engine: &dyn Engine, key: &[u8], value: &[u8]) {
     batch.commit().unwrap();
 }
 
-fn cut(n: u64) -> GcSafePoint {
+fn safe_point(n: u64) -> GcSafePoint {
     GcSafePoint {
-        stable: commit_ts(n),
+        safe_commit_ts: commit_ts(n),
         now_micros: LATEST_NOW,
     }
 }
@@ -41,7 +41,7 @@ fn column(f: usize, qualifier: &str) -> OwnedScope {
 
 #[test]
 fn a_batch_is_written_as_a_whole_or_not_at_all() {
-    for world in World::both() {
+    for world in World::all() {
         let engine = world.engine();
         {
             let mut batch = engine.write_batch();
@@ -60,7 +60,7 @@ fn a_batch_is_written_as_a_whole_or_not_at_all() {
             commit_ts: commit_ts(1),
             value: b"x",
         });
-        assert_eq!(batch.size().row_entries, 1);
+        assert_eq!(batch.size().entries, 1);
         batch.commit().unwrap();
         assert_eq!(values(engine), ["x"]);
         assert_eq!(engine.feed_bounds().unwrap(), Some((1, 1)));
@@ -73,7 +73,7 @@ fn a_batch_is_written_as_a_whole_or_not_at_all() {
 
 #[test]
 fn family_zero_is_rejected() {
-    for world in World::both() {
+    for world in World::all() {
         let mut batch = world.engine().write_batch();
         batch.put_cell(CellRef {
             row: b"r",
@@ -106,8 +106,8 @@ fn the_five_scopes_hide_what_they_cover_and_nothing_else() {
         ),
     ];
     for (scope, timestamps, left) in scopes {
-        for world in World::both() {
-            let row_entries = [
+        for world in World::all() {
+            let entries = [
                 cell("r", 0, "q", 1, 1, "1"),
                 cell("r", 0, "q", 2, 1, "2"),
                 cell("r", 0, "p", 1, 1, "p"),
@@ -115,13 +115,13 @@ fn the_five_scopes_hide_what_they_cover_and_nothing_else() {
                 cell("s", 0, "q", 1, 1, "s"),
                 tombstone("r", scope.clone(), timestamps, 2),
             ];
-            write_engine(world.engine(), &row_entries).unwrap();
+            write_engine(world.engine(), &entries).unwrap();
             let mut found = values(world.engine());
             let mut left: Vec<String> = left.iter().map(|v| (*v).to_owned()).collect();
             found.sort();
             left.sort();
             assert_eq!(found, left, "{scope:?}");
-            // R4: a later write is visible, with whatever version.
+            // R4: a later write is visible regardless of its timestamp.
             write_engine(world.engine(), &[cell("r", 0, "q", 0, 3, "again")]).unwrap();
             assert!(values(world.engine()).contains(&"again".to_owned()), "{scope:?}");
         }
@@ -129,10 +129,10 @@ fn the_five_scopes_hide_what_they_cover_and_nothing_else() {
 }
 
 #[test]
-fn state_records_are_ordered_and_by_themselves() {
-    for world in World::both() {
+fn state_records_are_ordered_and_isolated() {
+    for world in World::all() {
         let engine = world.engine();
-        // A row range is stored nearby and must not show.
+        // Range tombstones share the state keyspace and must not appear in scans.
         let range = OwnedScope::RowRange { end: None };
         write_engine(engine, &[tombstone("", range, TimestampRange::ALL, 1)]).unwrap();
         for key in ["a", "ab", "abc", "b", "\u{7f}"] {
@@ -160,7 +160,7 @@ fn state_records_are_ordered_and_by_themselves() {
 
 #[test]
 fn the_feed_is_appended_and_trimmed() {
-    for mut world in World::both() {
+    for mut world in World::all() {
         let engine = world.engine();
         assert_eq!(engine.feed_bounds().unwrap(), None);
         for seq in 1..=10u64 {
@@ -199,10 +199,10 @@ fn the_feed_is_appended_and_trimmed() {
     }
 }
 
-/// INV-11: facts, feed and state are always from one cut, the last flushed one.
+/// INV-11: after a crash, entries, feed and state all reflect the last flush.
 #[test]
 fn a_crash_returns_to_the_last_flush() {
-    for mut world in World::both() {
+    for mut world in World::all() {
         let step = |engine: &dyn Engine, n: u64| {
             let mut batch = engine.write_batch();
             batch.put_cell(CellRef {
@@ -252,8 +252,8 @@ fn a_crash_returns_to_the_last_flush() {
 }
 
 #[test]
-fn only_records_with_short_keys_are_known_in_the_durable_cut() {
-    for world in World::both() {
+fn durable_state_supports_only_short_keys() {
+    for world in World::all() {
         let engine = world.engine();
         let keys = [DURABLE_KEY_BYTES_MAX, DURABLE_KEY_BYTES_MAX + 1].map(|length| vec![b'k'; length]);
         keys.iter().for_each(|key| put_state(engine, key, b"v"));
@@ -267,38 +267,38 @@ fn only_records_with_short_keys_are_known_in_the_durable_cut() {
 }
 
 #[test]
-fn two_values_with_one_commit_ts_are_an_alarm_before_and_after_compaction() {
-    for world in World::both() {
-        let row_entries = [
+fn conflicting_values_are_corruption_before_and_after_compaction() {
+    for world in World::all() {
+        let entries = [
             cell("r", 0, "q", 7, 1, "one"),
             cell("r", 0, "q", 7, 1, "two"),
             cell("s", 0, "q", 7, 1, "fine"),
         ];
-        write_engine(world.engine(), &row_entries).unwrap();
+        write_engine(world.engine(), &entries).unwrap();
         for _ in 0..3 {
             let error = read_engine(world.engine(), &ReadSpec::default(), NOW).unwrap_err();
             let EngineError::Corruption(message) = &error else {
                 panic!("{error:?}");
             };
-            for part in ["\"r\"", "\"q\"", "version 7"] {
+            for part in ["\"r\"", "\"q\"", "timestamp 7"] {
                 assert!(message.contains(part), "{message}");
             }
             assert!(world.engine().digest(&RowRange::all(), NOW, &|| true).is_err());
             assert_eq!(read_engine(world.engine(), &ReadSpec::row(b"s"), NOW).unwrap().len(), 1);
             world.engine().flush().unwrap();
             world.compact();
-            world.engine().collect_garbage(cut(1)).unwrap();
+            world.engine().collect_garbage(safe_point(1)).unwrap();
         }
     }
 }
 
 #[test]
-fn garbage_goes_and_what_is_needed_stays() {
-    for mut world in World::both() {
+fn gc_drops_garbage_and_keeps_what_is_needed() {
+    for mut world in World::all() {
         let mut schema = world::schema();
         schema.families[1].max_versions = Some(2);
         world.set_schema(schema);
-        let row_entries = [
+        let entries = [
             // Superseded, deleted, deleted with the row.
             cell("a", 0, "q", 1, 1, "old"),
             cell("a", 0, "q", 1, 3, "new"),
@@ -306,7 +306,7 @@ fn garbage_goes_and_what_is_needed_stays() {
             tombstone("a", column(0, "p"), TimestampRange::ALL, 2),
             cell("b", 0, "q", 1, 1, "row"),
             tombstone("b", OwnedScope::Row, TimestampRange::ALL, 2),
-            // A tombstone above the cut stays.
+            // A tombstone above the safe point is kept.
             tombstone("b", OwnedScope::Row, TimestampRange::ALL, 9),
             // Beyond the limit, and within it but dead.
             cell("c", 1, "q", 3, 1, "3"),
@@ -317,59 +317,59 @@ fn garbage_goes_and_what_is_needed_stays() {
             cell("x", 0, "q", 1, 1, "range"),
             tombstone("w", OwnedScope::RowRange { end: None }, TimestampRange::ALL, 2),
         ];
-        write_engine(world.engine(), &row_entries).unwrap();
+        write_engine(world.engine(), &entries).unwrap();
         let before = read_engine(world.engine(), &ReadSpec::default(), NOW).unwrap();
-        let report = world.engine().collect_garbage(cut(5)).unwrap();
+        let report = world.engine().collect_garbage(safe_point(5)).unwrap();
         assert_eq!(report.cells_dropped, 5, "old, deleted, row, 1, range");
         assert_eq!(report.tombstones_dropped, 4);
         assert_eq!(world.engine().range_tombstones(), 0);
         assert_eq!(read_engine(world.engine(), &ReadSpec::default(), NOW).unwrap(), before);
-        let left = world.engine().row_entries().unwrap();
+        let left = world.engine().entries().unwrap();
         let (cells, tombstones): (Vec<&RowEntry>, Vec<&RowEntry>) =
             left.iter().partition(|f| matches!(f, RowEntry::Cell { .. }));
         assert_eq!(cells.len(), 3, "new, the dead marker of 3, and 2: {cells:?}");
         assert_eq!(
             tombstones.len(),
             2,
-            "the one above the cut, and the marker's: {tombstones:?}"
+            "the one above the safe point, and the dead marker's: {tombstones:?}"
         );
         world.crash();
         assert_eq!(read_engine(world.engine(), &ReadSpec::default(), NOW).unwrap(), before);
-        assert_eq!(world.engine().collect_garbage(cut(5)).unwrap().cells_dropped, 0);
+        assert_eq!(world.engine().collect_garbage(safe_point(5)).unwrap().cells_dropped, 0);
     }
 }
 
 #[test]
 fn everything_deleted_leaves_nothing() {
-    for world in World::both() {
-        let mut row_entries: Vec<RowEntry> = (0..50).map(|n| cell(&format!("r{n}"), 0, "q", 1, 1, "v")).collect();
-        row_entries.push(tombstone(
+    for world in World::all() {
+        let mut entries: Vec<RowEntry> = (0..50).map(|n| cell(&format!("r{n}"), 0, "q", 1, 1, "v")).collect();
+        entries.push(tombstone(
             "",
             OwnedScope::RowRange { end: None },
             TimestampRange::ALL,
             2,
         ));
-        write_engine(world.engine(), &row_entries).unwrap();
-        assert!(!world.engine().is_empty().unwrap() && world.engine().has_family_row_entries(family(0)).unwrap());
-        world.engine().collect_garbage(cut(2)).unwrap();
-        assert!(world.engine().is_empty().unwrap() && !world.engine().has_family_row_entries(family(0)).unwrap());
+        write_engine(world.engine(), &entries).unwrap();
+        assert!(!world.engine().is_empty().unwrap() && world.engine().has_family_entries(family(0)).unwrap());
+        world.engine().collect_garbage(safe_point(2)).unwrap();
+        assert!(world.engine().is_empty().unwrap() && !world.engine().has_family_entries(family(0)).unwrap());
     }
 }
 
 #[test]
-fn row_entries_of_unknown_families_are_invisible_and_kept() {
-    for mut world in World::both() {
-        let row_entries = [
+fn entries_of_unknown_families_are_invisible_and_kept() {
+    for mut world in World::all() {
+        let entries = [
             cell("r", 2, "q", 1, 1, "dead"),
             tombstone("r", OwnedScope::Row, TimestampRange::ALL, 2),
             cell("r", 2, "q", 1, 3, "alive"),
             cell("r", 2, "p", 1, 1, "dead too"),
         ];
-        write_engine(world.engine(), &row_entries).unwrap();
-        world.engine().collect_garbage(cut(5)).unwrap();
+        write_engine(world.engine(), &entries).unwrap();
+        world.engine().collect_garbage(safe_point(5)).unwrap();
         assert!(values(world.engine()).is_empty());
-        assert!(world.engine().has_family_row_entries(family(2)).unwrap());
-        assert!(!world.engine().has_family_row_entries(family(0)).unwrap());
+        assert!(world.engine().has_family_entries(family(2)).unwrap());
+        assert!(!world.engine().has_family_entries(family(0)).unwrap());
         let mut schema = world::schema();
         schema
             .families
@@ -379,16 +379,16 @@ fn row_entries_of_unknown_families_are_invisible_and_kept() {
     }
 }
 
-/// A collection that can forget nothing does nothing; one that may, does its work.
+/// GC is skipped when it cannot drop anything, and runs when it may.
 #[test]
-fn collections_are_skipped_where_nothing_can_have_become_garbage() {
-    for mut world in World::both() {
+fn gc_is_skipped_when_there_can_be_no_garbage() {
+    for mut world in World::all() {
         let collect = |world: &World, n: u64, now_micros: i64| {
-            let cut = GcSafePoint {
-                stable: commit_ts(n),
+            let safe_point = GcSafePoint {
+                safe_commit_ts: commit_ts(n),
                 now_micros,
             };
-            world.engine().collect_garbage(cut).unwrap()
+            world.engine().collect_garbage(safe_point).unwrap()
         };
         let compactions = |world: &World| match world {
             World::Memory(..) => 0,
@@ -397,27 +397,27 @@ fn collections_are_skipped_where_nothing_can_have_become_garbage() {
         let mut schema = world::schema();
         schema.families[1].ttl_micros = Some(1_000);
         world.set_schema(schema.clone());
-        let row_entries = [
+        let entries = [
             cell("r", 0, "q", NOW, 1, "stays"),
             cell("r", 1, "q", NOW, 1, "expires"),
             cell("s", 0, "q", NOW, 2, "dies"),
             tombstone("s", OwnedScope::Row, TimestampRange::ALL, 30),
         ];
-        write_engine(world.engine(), &row_entries).unwrap();
+        write_engine(world.engine(), &entries).unwrap();
         let expires_at = NOW + 1_000 + LATEST_NOW - NOW;
-        assert!(!collect(&world, 20, NOW).skipped, "the first looks");
-        // What the first deleted is still in files, so a second compaction is due; from then on nothing is.
+        assert!(!collect(&world, 20, NOW).skipped, "the first GC runs");
+        // The entries that the first GC deleted still occupy files, so a second one is due. After that, none is.
         while !collect(&world, 20, NOW).skipped {}
         let before = compactions(&world);
         for n in [20, 29, 0, 20] {
             assert!(collect(&world, n, expires_at - 1).skipped, "{n}");
         }
-        assert_eq!(compactions(&world), before, "not one file was rewritten");
+        assert_eq!(compactions(&world), before, "no file was rewritten");
         let report = collect(&world, 30, NOW);
         assert_eq!(
             (report.skipped, report.tombstones_dropped),
             (false, 1),
-            "the cut passed the tombstone"
+            "the safe point passed the tombstone"
         );
         while !collect(&world, 30, NOW).skipped {}
         let report = collect(&world, 30, expires_at);
@@ -425,24 +425,24 @@ fn collections_are_skipped_where_nothing_can_have_become_garbage() {
         assert_eq!(values(world.engine()), ["stays"]);
         while !collect(&world, 30, expires_at).skipped {}
         write_engine(world.engine(), &[cell("t", 0, "q", NOW, 40, "new")]).unwrap();
-        assert!(!collect(&world, 30, expires_at).skipped, "a fact came");
+        assert!(!collect(&world, 30, expires_at).skipped, "an entry was written");
         while !collect(&world, 30, expires_at).skipped {}
         schema.revision += 1;
         schema.families[0].max_versions = Some(1);
         world.set_schema(schema);
-        assert!(!collect(&world, 30, expires_at).skipped, "another schema");
+        assert!(!collect(&world, 30, expires_at).skipped, "the schema changed");
         world.engine().flush().unwrap();
         world.crash();
         assert!(
             !collect(&world, 30, expires_at).skipped,
-            "after opening nothing is known"
+            "reopening loses the GC statistics"
         );
     }
 }
 
 #[test]
-fn row_entries_of_dropped_families_go_whoever_comes_first_and_unknown_ones_stay() {
-    let family_row_entries = |f: usize| {
+fn compaction_and_gc_purge_dropped_families_but_not_unknown_ones() {
+    let family_entries = |f: usize| {
         [
             cell("r", f, "q", 1, 1, "old"),
             cell("r", f, "q", 1, 9, "new"),
@@ -451,11 +451,11 @@ fn row_entries_of_dropped_families_go_whoever_comes_first_and_unknown_ones_stay(
             tombstone("s", column(f, "q"), TimestampRange::ALL, 1),
         ]
     };
-    // By background compaction, and by a collection that may drop no tombstone yet: nothing waits for the cut.
+    // Both background compaction and a GC without a safe point purge a dropped family.
     for collect in [false, true] {
-        for mut world in World::both() {
+        for mut world in World::all() {
             for f in 0..3 {
-                write_engine(world.engine(), &family_row_entries(f)).unwrap();
+                write_engine(world.engine(), &family_entries(f)).unwrap();
             }
             let mut schema = world::schema();
             schema.families.remove(1);
@@ -466,7 +466,7 @@ fn row_entries_of_dropped_families_go_whoever_comes_first_and_unknown_ones_stay(
             match collect {
                 true => {
                     let keep_tombstones = GcSafePoint {
-                        stable: CommitTs::MIN,
+                        safe_commit_ts: CommitTs::MIN,
                         now_micros: LATEST_NOW,
                     };
                     let report = world.engine().collect_garbage(keep_tombstones).unwrap();
@@ -474,10 +474,10 @@ fn row_entries_of_dropped_families_go_whoever_comes_first_and_unknown_ones_stay(
                 }
                 false => world.compact(),
             }
-            let held = [0, 1, 2].map(|f| world.engine().has_family_row_entries(family(f)).unwrap());
+            let held = [0, 1, 2].map(|f| world.engine().has_family_entries(family(f)).unwrap());
             assert_eq!(held, [true, false, true], "living, dropped, unknown");
             assert_eq!(values(world.engine()), ["new", "alone"]);
-            // What was unknown may come to life, whole.
+            // An unknown family can still be created with all its data.
             schema
                 .families
                 .push(tidemark_base::FamilySettings::new(world::FAMILIES[2], 0));
@@ -485,17 +485,17 @@ fn row_entries_of_dropped_families_go_whoever_comes_first_and_unknown_ones_stay(
             assert_eq!(values(world.engine()).len(), 4);
             world.engine().flush().unwrap();
             world.crash();
-            assert!(!world.engine().has_family_row_entries(family(1)).unwrap());
+            assert!(!world.engine().has_family_entries(family(1)).unwrap());
         }
     }
 }
 
 #[test]
-fn a_cursor_shows_one_moment() {
-    for world in World::both() {
+fn a_cursor_reads_a_snapshot() {
+    for world in World::all() {
         let engine = world.engine();
-        let row_entries: Vec<RowEntry> = (0..20).map(|n| cell(&format!("r{n:02}"), 0, "q", 1, 1, "v")).collect();
-        write_engine(engine, &row_entries).unwrap();
+        let entries: Vec<RowEntry> = (0..20).map(|n| cell(&format!("r{n:02}"), 0, "q", 1, 1, "v")).collect();
+        write_engine(engine, &entries).unwrap();
         let mut cursor = engine.read(&ReadSpec::default(), NOW).unwrap();
         assert!(cursor.advance().unwrap());
         let range = OwnedScope::RowRange { end: None };
@@ -507,21 +507,21 @@ fn a_cursor_shows_one_moment() {
             ],
         )
         .unwrap();
-        engine.collect_garbage(cut(5)).unwrap();
+        engine.collect_garbage(safe_point(5)).unwrap();
         let mut count = 1;
         while cursor.advance().unwrap() {
             count += 1;
         }
         assert_eq!(count, 20);
-        assert!(!cursor.advance().unwrap(), "the end stays the end");
+        assert!(!cursor.advance().unwrap(), "an exhausted cursor stays exhausted");
         assert_eq!(values(engine).len(), 1);
     }
 }
 
 #[test]
-fn a_scan_resumes_behind_its_last_row_in_both_directions() {
-    for world in World::both() {
-        let row_entries: Vec<RowEntry> = (0..10)
+fn a_scan_resumes_after_its_last_row_in_both_directions() {
+    for world in World::all() {
+        let entries: Vec<RowEntry> = (0..10)
             .flat_map(|n| {
                 [
                     cell(&format!("r{n}"), 0, "q", 1, 1, "v"),
@@ -529,7 +529,7 @@ fn a_scan_resumes_behind_its_last_row_in_both_directions() {
                 ]
             })
             .collect();
-        write_engine(world.engine(), &row_entries).unwrap();
+        write_engine(world.engine(), &entries).unwrap();
         for reverse in [false, true] {
             let mut rows = Vec::new();
             let mut range = RowRange::all();
@@ -562,9 +562,9 @@ fn a_scan_resumes_behind_its_last_row_in_both_directions() {
 
 #[test]
 fn digests_of_parts_add_up() {
-    for world in World::both() {
-        let row_entries: Vec<RowEntry> = (0..30).map(|n| cell(&format!("r{n:02}"), 0, "q", 1, n, "v")).collect();
-        write_engine(world.engine(), &row_entries).unwrap();
+    for world in World::all() {
+        let entries: Vec<RowEntry> = (0..30).map(|n| cell(&format!("r{n:02}"), 0, "q", 1, n, "v")).collect();
+        write_engine(world.engine(), &entries).unwrap();
         let range = |start: &str, end: Option<&str>| RowRange {
             start: start.to_owned().into(),
             end: end.map(|e| e.to_owned().into()),
@@ -579,8 +579,8 @@ fn digests_of_parts_add_up() {
 }
 
 #[test]
-fn the_middle_of_too_little_is_none() {
-    for world in World::both() {
+fn middle_row_needs_two_rows() {
+    for world in World::all() {
         assert_eq!(world.engine().middle_row().unwrap(), None);
         write_engine(
             world.engine(),
@@ -595,7 +595,7 @@ fn the_middle_of_too_little_is_none() {
 
 #[test]
 fn bad_filters_are_rejected_when_the_read_begins() {
-    for world in World::both() {
+    for world in World::all() {
         for source in ["(".to_owned(), "a".repeat(limits::REGEX_BYTES_MAX + 1)] {
             let filter = ReadFilter {
                 qualifier: QualifierFilter::Regex(source),
@@ -613,8 +613,8 @@ fn bad_filters_are_rejected_when_the_read_begins() {
 #[test]
 fn cells_at_their_limits_are_stored_and_read() {
     let big = |n: usize| "x".repeat(n);
-    for world in World::both() {
-        let row_entry = cell(
+    for world in World::all() {
+        let entry = cell(
             &big(limits::ROW_BYTES_MAX),
             0,
             &big(limits::QUALIFIER_BYTES_MAX),
@@ -622,7 +622,7 @@ fn cells_at_their_limits_are_stored_and_read() {
             1,
             &big(limits::VALUE_BYTES_MAX),
         );
-        write_engine(world.engine(), &[row_entry, cell("", 0, "", 0, 1, "")]).unwrap();
+        write_engine(world.engine(), &[entry, cell("", 0, "", 0, 1, "")]).unwrap();
         world.engine().flush().unwrap();
         let cells = read_engine(world.engine(), &ReadSpec::default(), NOW).unwrap();
         assert_eq!(cells.len(), 2);
@@ -630,19 +630,19 @@ fn cells_at_their_limits_are_stored_and_read() {
     }
 }
 
-/// Readers beside a writer and a collector: a batch replaces all rows by a row range and new cells at once, so a reader
-/// sees one generation, whole.
+/// Readers run concurrently with a writer and GC. Each batch replaces all rows with a range tombstone and new cells, so
+/// a reader must see exactly one complete generation.
 #[test]
 fn readers_never_see_half_a_batch() {
     const ROWS: usize = 8;
     const GENERATIONS: u64 = 60;
-    for world in World::both() {
+    for world in World::all() {
         let engine = world.engine();
         let generation = |n: u64| {
             let range = OwnedScope::RowRange { end: None };
-            let mut row_entries = vec![tombstone("", range, TimestampRange::ALL, 2 * n)];
-            row_entries.extend((0..ROWS).map(|r| cell(&format!("r{r}"), 0, "q", n as i64, 2 * n + 1, &n.to_string())));
-            write_engine(engine, &row_entries).unwrap();
+            let mut entries = vec![tombstone("", range, TimestampRange::ALL, 2 * n)];
+            entries.extend((0..ROWS).map(|r| cell(&format!("r{r}"), 0, "q", n as i64, 2 * n + 1, &n.to_string())));
+            write_engine(engine, &entries).unwrap();
         };
         generation(1);
         let done = AtomicBool::new(false);
@@ -651,7 +651,7 @@ fn readers_never_see_half_a_batch() {
                 for n in 2..GENERATIONS {
                     generation(n);
                     if n % 10 == 0 {
-                        engine.collect_garbage(cut(2 * n - 8)).unwrap();
+                        engine.collect_garbage(safe_point(2 * n - 8)).unwrap();
                     }
                 }
                 done.store(true, Ordering::Release);
@@ -676,38 +676,38 @@ fn readers_never_see_half_a_batch() {
 }
 
 #[test]
-fn expired_cells_go_only_after_every_clock_agrees() {
-    for mut world in World::both() {
+fn expired_cells_are_dropped_only_after_the_maximum_clock_offset() {
+    for mut world in World::all() {
         let mut schema = world::schema();
         schema.families[0].ttl_micros = Some(3);
         world.set_schema(schema);
-        let row_entries = [
+        let entries = [
             cell("r", 0, "q", NOW - 3, 1, "gone"),
             cell("r", 0, "q", NOW - 2, 1, "stays"),
         ];
-        write_engine(world.engine(), &row_entries).unwrap();
+        write_engine(world.engine(), &entries).unwrap();
         assert_eq!(values(world.engine()), ["stays"]);
         let early = GcSafePoint {
-            stable: CommitTs::MIN,
+            safe_commit_ts: CommitTs::MIN,
             now_micros: NOW,
         };
         world.engine().flush().unwrap();
         let report = world.engine().collect_garbage(early).unwrap();
-        // RocksDB's own compaction goes by its clock, which says the latest now.
+        // RocksDB's compaction filter uses the engine's own clock, which is at `LATEST_NOW`.
         let compacted = matches!(world, World::Rocks { .. });
         assert_eq!(report.cells_dropped, u64::from(compacted));
-        world.engine().collect_garbage(cut(0)).unwrap();
-        assert_eq!(world.engine().row_entries().unwrap().len(), 1);
+        world.engine().collect_garbage(safe_point(0)).unwrap();
+        assert_eq!(world.engine().entries().unwrap().len(), 1);
         assert_eq!(values(world.engine()), ["stays"]);
     }
 }
 
 #[test]
-fn a_poisoned_twin_takes_no_writes_until_it_is_reopened() {
+fn a_poisoned_memory_engine_rejects_writes_until_reopened() {
     let mut world = World::memory();
     write_engine(world.engine(), &[cell("r", 0, "q", 1, 1, "v")]).unwrap();
     if let World::Memory(engine, _) = &world {
-        engine.poison("a test says so");
+        engine.poison("injected by a test");
     }
     let rejected = write_engine(world.engine(), &[cell("r", 0, "q", 2, 1, "v")]);
     assert!(matches!(rejected, Err(EngineError::Poisoned(_))));

@@ -1,4 +1,4 @@
-//! What only files can show: crashes at any moment, damaged bytes, checkpoints, compression.
+//! Tests that need real files: crash consistency, corruption, checkpoints and compression.
 
 use crate::world::{self, NOW, World, cell, commit_ts, family, open, read_engine, tombstone, write_engine};
 use bytes::Bytes;
@@ -16,8 +16,8 @@ use tidemark_engine::{
 };
 use tidemark_runtime::ManualClock;
 
-/// A tablet whose memtables are so small that RocksDB flushes by itself all the time.
-fn open_restless(dir: &Path) -> RocksEngine {
+/// Opens a tablet with memtables so small that RocksDB flushes constantly.
+fn open_with_tiny_memtables(dir: &Path) -> RocksEngine {
     let settings = RocksSettings {
         block_cache_bytes: 4 << 20,
         memtables_bytes: 1 << 20,
@@ -30,7 +30,7 @@ fn open_restless(dir: &Path) -> RocksEngine {
     engine
 }
 
-/// The `n`-th entry: one cell, one feed record, one row range every now and then, and the position, as one write.
+/// Applies log entry `n` as one write: a cell, a feed record and the applied index.
 fn apply(engine: &dyn Engine, n: u64) {
     let mut batch = engine.write_batch();
     batch.put_cell(CellRef {
@@ -50,8 +50,8 @@ fn applied(value: Option<Bytes>) -> u64 {
     value.map_or(0, |v| u64::from_le_bytes(v[..].try_into().unwrap()))
 }
 
-/// Facts, feed and position are from one cut. Returns the position.
-fn check_cut(engine: &dyn Engine) -> u64 {
+/// Checks that entries, feed and applied index end at the same batch. Returns the applied index.
+fn check_consistency(engine: &dyn Engine) -> u64 {
     let position = applied(engine.state(b"applied").unwrap());
     assert_eq!(engine.feed_bounds().unwrap().map_or(0, |(_, last)| last), position);
     let digest = engine.digest(&RowRange::all(), NOW, &|| true).unwrap();
@@ -61,13 +61,13 @@ fn check_cut(engine: &dyn Engine) -> u64 {
 }
 
 #[test]
-fn whatever_rocksdb_flushes_by_itself_is_one_cut() {
+fn automatic_flushes_are_atomic_across_column_families() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("t");
     let mut position = 0;
     for round in 0..4 {
-        let engine = open_restless(&dir);
-        let found = check_cut(&engine);
+        let engine = open_with_tiny_memtables(&dir);
+        let found = check_consistency(&engine);
         assert!(found >= position, "reported {position} durable, found {found}");
         for n in found + 1..=found + 700 {
             apply(&engine, n);
@@ -79,18 +79,21 @@ fn whatever_rocksdb_flushes_by_itself_is_one_cut() {
         position = applied(engine.durable_state(b"applied"));
         assert!(position < found + 700);
     }
-    assert!(check_cut(&open_restless(&dir)) > 1_000, "flushes happened");
+    assert!(
+        check_consistency(&open_with_tiny_memtables(&dir)) > 1_000,
+        "flushes happened"
+    );
 }
 
 const CHILD_DIR: &str = "TIDEMARK_TEST_CHILD_DIR";
 
-/// The process that the next test kills; does nothing unless it is that process.
+/// The child process that the next test kills. Does nothing when run as an ordinary test.
 #[test]
 fn child_writes_until_it_is_killed() {
     let Ok(dir) = std::env::var(CHILD_DIR) else {
         return;
     };
-    let engine = open_restless(Path::new(&dir));
+    let engine = open_with_tiny_memtables(Path::new(&dir));
     let first = applied(engine.state(b"applied").unwrap()) + 1;
     for n in first.. {
         apply(&engine, n);
@@ -102,7 +105,7 @@ fn child_writes_until_it_is_killed() {
 }
 
 #[test]
-fn kill_nine_leaves_one_cut_at_or_behind_what_was_reported() {
+fn sigkill_preserves_everything_reported_durable() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("t");
     for _ in 0..3 {
@@ -126,7 +129,7 @@ fn kill_nine_leaves_one_cut_at_or_behind_what_was_reported() {
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(reports, 6);
-        let found = check_cut(&open_restless(&dir));
+        let found = check_consistency(&open_with_tiny_memtables(&dir));
         assert!(found >= durable, "reported {durable} durable, found {found}");
     }
 }
@@ -141,9 +144,9 @@ fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// Everything that can be read, or the first error.
+/// Reads everything, or returns the first error.
 fn read_all(dir: &Path) -> Result<(RangeDigest, usize, usize), EngineError> {
-    // With a cache of its own: copies of a file share their name in a cache, and a block there is not read again.
+    // Use a separate block cache: copies of a file have the same cache key, so cached blocks would hide corruption.
     let shared = RocksShared::new(RocksSettings::default()).unwrap();
     let engine = RocksEngine::open(dir, &shared, ManualClock::new(NOW).shared())?;
     engine.set_schema(Arc::new(world::schema()));
@@ -153,12 +156,12 @@ fn read_all(dir: &Path) -> Result<(RangeDigest, usize, usize), EngineError> {
 }
 
 #[test]
-fn a_damaged_file_is_named_and_nothing_is_silently_dropped() {
+fn file_corruption_is_reported_and_nothing_is_silently_dropped() {
     let temp = tempfile::tempdir().unwrap();
     let good = temp.path().join("good");
     {
         let engine = open(&good).unwrap();
-        let row_entries: Vec<RowEntry> = (0..3_000)
+        let entries: Vec<RowEntry> = (0..3_000)
             .map(|n| {
                 cell(
                     &format!("row {n:06}"),
@@ -170,7 +173,7 @@ fn a_damaged_file_is_named_and_nothing_is_silently_dropped() {
                 )
             })
             .collect();
-        write_engine(&engine, &row_entries).unwrap();
+        write_engine(&engine, &entries).unwrap();
         let mut batch = engine.write_batch();
         for n in 1..500u64 {
             batch.put_feed(n, format!("record {}", n * 7_919).as_bytes());
@@ -201,7 +204,7 @@ fn a_damaged_file_is_named_and_nothing_is_silently_dropped() {
             fs::write(&path, bytes).unwrap();
             tried += 1;
             match read_all(&dir) {
-                // The byte lies where nothing is read from.
+                // The flipped byte is never read.
                 Ok(read) => assert_eq!(read, expected),
                 Err(EngineError::Corruption(message)) => {
                     found += 1;
@@ -216,11 +219,11 @@ fn a_damaged_file_is_named_and_nothing_is_silently_dropped() {
 }
 
 #[test]
-fn a_feed_whose_first_block_is_damaged_is_not_taken_for_empty() {
+fn a_feed_with_a_corrupt_first_block_does_not_appear_empty() {
     let temp = tempfile::tempdir().unwrap();
     let engine = open(temp.path()).unwrap();
     let mut batch = engine.write_batch();
-    // Many blocks: the last one stays whole.
+    // Write many blocks, so that the last one stays intact.
     for n in 1..50_000u64 {
         batch.put_feed(n, format!("record {}", n * 7_919).as_bytes());
     }
@@ -268,16 +271,16 @@ fn a_directory_has_one_owner_and_is_private() {
 }
 
 #[test]
-fn a_checkpoint_is_the_tablet_of_that_moment() {
+fn a_checkpoint_is_an_independent_snapshot() {
     let temp = tempfile::tempdir().unwrap();
-    for (index, world) in World::both().into_iter().enumerate() {
+    for (index, world) in World::all().into_iter().enumerate() {
         let range = OwnedScope::RowRange { end: Some("c".into()) };
-        let row_entries = [
+        let entries = [
             cell("a", 0, "q", 1, 1, "hidden"),
             tombstone("a", range, TimestampRange::ALL, 2),
             cell("d", 0, "q", 1, 3, "shown"),
         ];
-        write_engine(world.engine(), &row_entries).unwrap();
+        write_engine(world.engine(), &entries).unwrap();
         let mut batch = world.engine().write_batch();
         batch.put_feed(1, b"one");
         batch.put_state(b"k", b"v");
@@ -302,7 +305,7 @@ fn a_checkpoint_is_the_tablet_of_that_moment() {
 }
 
 #[test]
-fn a_damaged_checkpoint_of_the_twin_is_rejected() {
+fn a_corrupt_memory_checkpoint_is_rejected() {
     let temp = tempfile::tempdir().unwrap();
     let world = World::memory();
     write_engine(world.engine(), &[cell("a", 0, "q", 1, 1, "v")]).unwrap();
@@ -323,8 +326,7 @@ fn a_damaged_checkpoint_of_the_twin_is_rejected() {
     }
 }
 
-/// Bytes of files after a collection of 2 MiB that compress well, in a family with that setting; and again after the
-/// setting was changed to `then`.
+/// Returns the disk usage of 2 MiB of compressible data after GC: with compression `first`, then with `then`.
 fn bytes_of(first: Compression, then: Compression) -> (u64, u64) {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("t");
@@ -335,29 +337,29 @@ fn bytes_of(first: Compression, then: Compression) -> (u64, u64) {
         Arc::new(schema)
     };
     let collect = |engine: &RocksEngine| {
-        let cut = GcSafePoint {
-            stable: commit_ts(50),
+        let safe_point = GcSafePoint {
+            safe_commit_ts: commit_ts(50),
             now_micros: NOW,
         };
-        while !engine.collect_garbage(cut).unwrap().skipped {}
+        while !engine.collect_garbage(safe_point).unwrap().skipped {}
         engine.disk_bytes()
     };
     let engine = open(&dir).unwrap();
     engine.set_schema(with(first, 1));
-    let row_entries: Vec<RowEntry> = (0..2_000)
+    let entries: Vec<RowEntry> = (0..2_000)
         .map(|n| cell(&format!("{n:05}"), 1, "q", 1, n % 40, &format!("{:>1024}", n * 7_919)))
         .collect();
-    write_engine(&engine, &row_entries).unwrap();
-    // Beside a family of another kind, so that there is something to merge.
+    write_engine(&engine, &entries).unwrap();
+    // Add a family with another codec, so that reads must merge column families.
     write_engine(&engine, &[cell("00007", 0, "q", 1, 1, "other")]).unwrap();
     let read = |engine: &RocksEngine| read_engine(engine, &ReadSpec::default(), NOW).unwrap();
     let shown = read(&engine);
     assert_eq!(shown.len(), 2_001);
     let before = collect(&engine);
     engine.set_schema(with(then, 2));
-    assert_eq!(read(&engine), shown, "facts are found wherever they stand");
-    write_engine(&engine, &row_entries[..100]).unwrap();
-    assert_eq!(read(&engine), shown, "and once, where they stand twice");
+    assert_eq!(read(&engine), shown, "entries are found in any column family");
+    write_engine(&engine, &entries[..100]).unwrap();
+    assert_eq!(read(&engine), shown, "duplicates are returned once");
     let after = collect(&engine);
     assert_eq!(read(&engine), shown);
     drop(engine);
@@ -368,7 +370,7 @@ fn bytes_of(first: Compression, then: Compression) -> (u64, u64) {
 }
 
 #[test]
-fn families_are_compressed_as_they_say_and_after_a_change_from_the_next_collection_on() {
+fn compression_follows_the_schema_and_changes_at_the_next_gc() {
     const RAW: u64 = 2_000 * 1_024;
     let (none, lz4_then) = bytes_of(Compression::None, Compression::Lz4);
     let (lz4, zstd_then) = bytes_of(Compression::Lz4, Compression::Zstd);
@@ -378,18 +380,17 @@ fn families_are_compressed_as_they_say_and_after_a_change_from_the_next_collecti
     assert!(none > RAW && none_then > RAW, "{all}");
     assert!(lz4 < RAW / 4 && lz4_then < RAW / 4, "{all}");
     assert!(zstd < lz4 && zstd_then < lz4_then, "{all}");
-    assert!(lz4_then < lz4 * 5 / 4, "nothing is left where it stood: {all}");
+    assert!(lz4_then < lz4 * 5 / 4, "the old copies were removed: {all}");
 }
 
-/// A schema or row range that a crash can still take away must not guide a compaction: what is replayed may need the
-/// cells.
+/// Compaction must not use an unflushed schema or range tombstone, because replay after a crash may need the cells.
 #[test]
-fn compaction_goes_by_the_flushed_schema_and_row_ranges() {
+fn compaction_uses_the_flushed_schema_and_range_tombstones() {
     let temp = tempfile::tempdir().unwrap();
     let engine = open(&temp.path().join("t")).unwrap();
     engine.set_schema(Arc::new(world::schema()));
-    let row_entries: Vec<RowEntry> = (0..5).map(|v| cell("r", 0, "q", v, 1, &v.to_string())).collect();
-    write_engine(&engine, &row_entries).unwrap();
+    let entries: Vec<RowEntry> = (0..5).map(|v| cell("r", 0, "q", v, 1, &v.to_string())).collect();
+    write_engine(&engine, &entries).unwrap();
     write_engine(&engine, &[cell("s", 0, "q", 1, 1, "v")]).unwrap();
     engine.flush().unwrap();
     let range = OwnedScope::RowRange { end: None };
@@ -398,11 +399,8 @@ fn compaction_goes_by_the_flushed_schema_and_row_ranges() {
     narrow.families[0].max_versions = Some(1);
     engine.set_schema(Arc::new(narrow));
     let cells = |engine: &dyn Engine| {
-        let row_entries = engine.row_entries().unwrap();
-        row_entries
-            .iter()
-            .filter(|f| matches!(f, RowEntry::Cell { .. }))
-            .count()
+        let entries = engine.entries().unwrap();
+        entries.iter().filter(|f| matches!(f, RowEntry::Cell { .. })).count()
     };
     engine.compact();
     assert_eq!(cells(&engine), 6);
@@ -413,8 +411,8 @@ fn compaction_goes_by_the_flushed_schema_and_row_ranges() {
     assert_eq!(read_engine(&engine, &ReadSpec::default(), NOW).unwrap().len(), 1);
 }
 
-/// RocksDB flushes by itself, and compacts before anybody has heard of it. The schema of the last flush says nothing about
-/// what was written after a limit was raised, or after the first one was set.
+/// RocksDB flushes and compacts on its own. The last flushed schema must not be applied to cells written after a
+/// version limit was raised or first set.
 #[test]
 fn compaction_keeps_what_was_written_under_a_schema_that_is_not_flushed() {
     let temp = tempfile::tempdir().unwrap();
@@ -430,21 +428,21 @@ fn compaction_keeps_what_was_written_under_a_schema_that_is_not_flushed() {
     schema.families[0].set_max_versions(Some(10), commit_ts(2).hlc);
     schema.families[1].set_max_versions(Some(1), commit_ts(2).hlc);
     engine.set_schema(Arc::new(schema));
-    let mut row_entries: Vec<RowEntry> = (2..12).map(|v| cell("r", 0, "q", v, 3, &v.to_string())).collect();
+    let mut entries: Vec<RowEntry> = (2..12).map(|v| cell("r", 0, "q", v, 3, &v.to_string())).collect();
     // A newest version that is deleted still counts, and hides the older one (R11).
-    row_entries.push(cell("r", 1, "q", 2, 3, "deleted"));
+    entries.push(cell("r", 1, "q", 2, 3, "deleted"));
     let column = OwnedScope::Column {
         family: family(1),
         qualifier: "q".into(),
     };
-    row_entries.push(tombstone("r", column, TimestampRange::one(2), 4));
-    write_engine(&engine, &row_entries).unwrap();
+    entries.push(tombstone("r", column, TimestampRange::one(2), 4));
+    write_engine(&engine, &entries).unwrap();
     let shown = || read_engine(&engine, &ReadSpec::default(), NOW).unwrap();
     let before = shown();
     assert_eq!(before.len(), 10);
     engine.compact();
-    assert_eq!(shown(), before, "by the schema that was flushed before");
+    assert_eq!(shown(), before, "compacted before the new schema is flushed");
     engine.flush().unwrap();
     engine.compact();
-    assert_eq!(shown(), before, "by its own");
+    assert_eq!(shown(), before, "compacted after the new schema is flushed");
 }

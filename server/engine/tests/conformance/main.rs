@@ -1,15 +1,15 @@
-//! One suite for both engines: whatever [`Engine`](tidemark_engine::Engine) promises is tested here on each of them,
-//! against the oracle where meaning is concerned.
+//! The conformance suite: tests every guarantee of [`Engine`](tidemark_engine::Engine) on each implementation, and
+//! compares read semantics with the oracle.
 //!
 //! ```text
-//! world      an engine of either kind that can be compacted, crashed and reopened
-//! contract   the interface, point by point
-//! reads      every filter, order and limit against the oracle, on generated facts
-//! neutral    O1, O2, O15: schedules of writes, flushes, compactions, garbage collections, restarts, schema changes
-//! trims      the cost of trimming a feed
-//! ties       stamps that differ in their region alone
-//! disk       RocksDB only: crash at the flushed cut, damaged files, compression
-//! metamorphic  one list of operations under many options and schedules: the same answers, byte for byte
+//! world        the fixture: an engine of any kind that can be compacted, crashed and reopened
+//! contract     each guarantee of the trait
+//! reads        every filter, order and limit against the oracle, on generated entries
+//! neutral      O1, O2, O15: schedules of writes, flushes, compactions, GCs, restarts and schema changes
+//! trims        frequent and large feed trims
+//! ties         commit timestamps that differ only in their region
+//! disk         crash consistency, corruption, checkpoints, compression
+//! metamorphic  one list of operations gives identical results under many options and schedules
 //! ```
 
 #![allow(clippy::unwrap_used)] // Everything here is a test, helpers included.

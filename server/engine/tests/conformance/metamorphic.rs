@@ -1,14 +1,14 @@
-//! Metamorphic runs: one random list of operations under many options gives the same answers, whatever the engine, its
-//! block and memtable sizes, and wherever it is flushed, compacted, collected, copied through a checkpoint or restarted.
+//! Metamorphic tests: one random list of operations must give the same results for every engine, block size and
+//! memtable size, regardless of flushes, compactions, GCs, checkpoints and restarts.
 //!
 //! ```text
-//! list     := write | cut | schema change | read, digest        what callers do: the same for all
-//! options  := engine, block and memtable bytes, and what is done behind the callers' backs after which step
+//! list     := write | safe point | schema change | read, digest        the same in every run
+//! options  := engine, block and memtable size, and the maintenance to perform after each step
 //! ```
-//! A cut is the callers' promise that nothing at or below it arrives any more; whether garbage is then collected is an
-//! option. The first options are the plainest; every other's answers must equal theirs, and theirs the oracle's.
+//! A safe point guarantees that no entry at or below it arrives later. Whether GC then runs is an option. The results
+//! under all options must equal the oracle's.
 
-use crate::world::{self, LATEST_NOW, NOW, any_row_entry, commit_ts, read_engine, write_engine};
+use crate::world::{self, LATEST_NOW, NOW, any_entry, commit_ts, read_engine, write_engine};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -24,86 +24,86 @@ use tidemark_runtime::ManualClock;
 #[derive(Clone, Debug)]
 enum Operation {
     Write(Vec<RowEntry>),
-    Cut(u64),
+    SafePoint(u64),
     MaxVersions(usize, Option<u32>),
     Ttl(usize, Option<i64>),
     Read(Box<ReadSpec>),
 }
 
-/// What one operation answered: cells, and the digest of everything.
-type Answer = (Vec<VisibleCell>, tidemark_oracle::Digest);
+/// The result of one read: its cells, and the digest of the whole tablet.
+type ReadResult = (Vec<VisibleCell>, tidemark_oracle::Digest);
 
 #[derive(Clone, Copy, Debug)]
-enum Behind {
+enum Maintenance {
     Nothing,
     Flush,
     Compact,
     Restart,
     Copy,
-    /// Garbage collection up to the last cut.
+    /// Garbage collection up to the last safe point.
     Collect,
 }
 
-/// One way to run the list: after the n-th step comes the n-th of `behind`, over and over.
+/// One way to run the list. Step `n` is followed by item `n` of `maintenance`, cyclically.
 #[derive(Clone, Copy, Debug)]
 struct Options {
     name: &'static str,
-    /// Block and memtable bytes; `None` = the memory twin.
+    /// Block and memtable bytes; `None` selects the in-memory engine.
     rocks: Option<(usize, usize)>,
-    /// Families keep series where they may.
+    /// Use the series layout for all families but one.
     series: bool,
-    behind: &'static [Behind],
+    maintenance: &'static [Maintenance],
 }
 
-const PLAIN: &[Behind] = &[Behind::Nothing];
-const BUSY: &[Behind] = &[
-    Behind::Flush,
-    Behind::Nothing,
-    Behind::Compact,
-    Behind::Collect,
-    Behind::Restart,
+const PLAIN: &[Maintenance] = &[Maintenance::Nothing];
+const BUSY: &[Maintenance] = &[
+    Maintenance::Flush,
+    Maintenance::Nothing,
+    Maintenance::Compact,
+    Maintenance::Collect,
+    Maintenance::Restart,
 ];
-const COPIED: &[Behind] = &[
-    Behind::Nothing,
-    Behind::Flush,
-    Behind::Copy,
-    Behind::Nothing,
-    Behind::Collect,
-    Behind::Nothing,
-    Behind::Nothing,
+const COPIED: &[Maintenance] = &[
+    Maintenance::Nothing,
+    Maintenance::Flush,
+    Maintenance::Copy,
+    Maintenance::Nothing,
+    Maintenance::Collect,
+    Maintenance::Nothing,
+    Maintenance::Nothing,
 ];
-const COMPACTED: &[Behind] = &[Behind::Nothing, Behind::Compact];
-const COLLECTED: &[Behind] = &[Behind::Nothing, Behind::Nothing, Behind::Collect];
-const RESTARTED: &[Behind] = &[Behind::Nothing, Behind::Nothing, Behind::Restart];
+const COMPACTED: &[Maintenance] = &[Maintenance::Nothing, Maintenance::Compact];
+const COLLECTED: &[Maintenance] = &[Maintenance::Nothing, Maintenance::Nothing, Maintenance::Collect];
+const RESTARTED: &[Maintenance] = &[Maintenance::Nothing, Maintenance::Nothing, Maintenance::Restart];
 
-const fn memory(name: &'static str, behind: &'static [Behind]) -> Options {
+const fn memory(name: &'static str, maintenance: &'static [Maintenance]) -> Options {
     Options {
         name,
         rocks: None,
         series: false,
-        behind,
+        maintenance,
     }
 }
 
-const fn rocks(name: &'static str, block: usize, memtable: usize, behind: &'static [Behind]) -> Options {
+const fn rocks(name: &'static str, block: usize, memtable: usize, maintenance: &'static [Maintenance]) -> Options {
     Options {
         name,
         rocks: Some((block, memtable)),
         series: false,
-        behind,
+        maintenance,
     }
 }
 
-const fn series(name: &'static str, block: usize, memtable: usize, behind: &'static [Behind]) -> Options {
+const fn series(name: &'static str, block: usize, memtable: usize, maintenance: &'static [Maintenance]) -> Options {
     Options {
         series: true,
-        ..rocks(name, block, memtable, behind)
+        ..rocks(name, block, memtable, maintenance)
     }
 }
 
 const MEMORY: &[Options] = &[
-    memory("memory, left alone", PLAIN),
-    memory("memory, all kinds", BUSY),
+    memory("memory, no maintenance", PLAIN),
+    memory("memory, all maintenance", BUSY),
     memory("memory, copied", COPIED),
     memory("memory, compacted", COMPACTED),
     memory("memory, collected", COLLECTED),
@@ -111,22 +111,22 @@ const MEMORY: &[Options] = &[
 ];
 
 const ROCKS: &[Options] = &[
-    memory("memory, left alone", PLAIN),
-    rocks("usual sizes, left alone", 16 << 10, 4 << 20, PLAIN),
-    rocks("blocks of a cell, all kinds", 64, 64 << 10, BUSY),
-    rocks("great blocks, all kinds", 1 << 20, 4 << 20, BUSY),
+    memory("memory, no maintenance", PLAIN),
+    rocks("usual sizes, no maintenance", 16 << 10, 4 << 20, PLAIN),
+    rocks("tiny blocks, all maintenance", 64, 64 << 10, BUSY),
+    rocks("large blocks, all maintenance", 1 << 20, 4 << 20, BUSY),
     rocks("small blocks, copied", 256, 64 << 10, COPIED),
     rocks("small blocks, compacted", 256, 4 << 20, COMPACTED),
     rocks("usual sizes, collected", 16 << 10, 64 << 10, COLLECTED),
     rocks("usual sizes, restarted", 16 << 10, 4 << 20, RESTARTED),
-    series("series, left alone", 16 << 10, 4 << 20, PLAIN),
-    series("series in blocks of one, all kinds", 64, 64 << 10, BUSY),
-    series("series in great blocks, copied", 1 << 20, 4 << 20, COPIED),
+    series("series, no maintenance", 16 << 10, 4 << 20, PLAIN),
+    series("series in tiny blocks, all maintenance", 64, 64 << 10, BUSY),
+    series("series in large blocks, copied", 1 << 20, 4 << 20, COPIED),
     series("series, compacted", 256, 4 << 20, COMPACTED),
     series("series, collected", 16 << 10, 64 << 10, COLLECTED),
 ];
 
-enum Held {
+enum OpenEngine {
     Memory(MemoryEngine),
     Rocks(Box<RocksEngine>),
     Closed,
@@ -134,20 +134,20 @@ enum Held {
 
 /// A running engine under some options.
 struct Run {
-    engine: Held,
+    engine: OpenEngine,
     shared: Option<Arc<RocksShared>>,
     series: bool,
     dir: TempDir,
-    /// Directories so far: a copy lives in the next one.
-    places: u32,
+    /// The number of the current directory. Each checkpoint goes to the next.
+    dir_number: u32,
     schema: TableSchema,
-    cut: CommitTs,
+    safe_point: CommitTs,
     greatest: CommitTs,
 }
 
-/// Resources per sizes, made once: a cache and its threads for each run would cost more than the runs.
+/// Caches the shared resources per size: creating them for each run would cost more than the run.
 fn shared(block_bytes: usize, memtable_bytes: usize) -> Arc<RocksShared> {
-    static MADE: Mutex<BTreeMap<(usize, usize), Arc<RocksShared>>> = Mutex::new(BTreeMap::new());
+    static CACHE: Mutex<BTreeMap<(usize, usize), Arc<RocksShared>>> = Mutex::new(BTreeMap::new());
     let new = || {
         RocksShared::new(RocksSettings {
             block_cache_bytes: 4 << 20,
@@ -158,20 +158,20 @@ fn shared(block_bytes: usize, memtable_bytes: usize) -> Arc<RocksShared> {
         })
         .unwrap()
     };
-    let mut made = MADE.lock().unwrap();
-    made.entry((block_bytes, memtable_bytes)).or_insert_with(new).clone()
+    let mut cache = CACHE.lock().unwrap();
+    cache.entry((block_bytes, memtable_bytes)).or_insert_with(new).clone()
 }
 
 impl Run {
     fn new(options: &Options) -> Run {
         let mut run = Run {
-            engine: Held::Memory(MemoryEngine::new()),
+            engine: OpenEngine::Memory(MemoryEngine::new()),
             shared: options.rocks.map(|(block, memtable)| shared(block, memtable)),
             series: options.series,
             dir: tempfile::tempdir().unwrap(),
-            places: 0,
+            dir_number: 0,
             schema: world::schema(),
-            cut: CommitTs::MIN,
+            safe_point: CommitTs::MIN,
             greatest: CommitTs::MIN,
         };
         if run.shared.is_some() {
@@ -193,80 +193,80 @@ impl Run {
 
     fn engine(&self) -> &dyn Engine {
         match &self.engine {
-            Held::Memory(engine) => engine,
-            Held::Rocks(engine) => &**engine,
-            Held::Closed => panic!("closed only while it is opened again"),
+            OpenEngine::Memory(engine) => engine,
+            OpenEngine::Rocks(engine) => &**engine,
+            OpenEngine::Closed => panic!("the engine is closed only while reopening"),
         }
     }
 
-    fn place(&self) -> PathBuf {
-        self.dir.path().join(self.places.to_string())
+    fn path(&self) -> PathBuf {
+        self.dir.path().join(self.dir_number.to_string())
     }
 
-    /// Opens what is in the current place.
+    /// Opens the current directory.
     fn open(&mut self) {
-        // The old one first: a directory is open once.
-        self.engine = Held::Closed;
+        // Close the old engine first, because a directory can be open only once.
+        self.engine = OpenEngine::Closed;
         self.engine = match &self.shared {
             Some(shared) => {
                 let clock = ManualClock::new(LATEST_NOW).shared();
-                Held::Rocks(Box::new(RocksEngine::open(&self.place(), shared, clock).unwrap()))
+                OpenEngine::Rocks(Box::new(RocksEngine::open(&self.path(), shared, clock).unwrap()))
             }
-            None => Held::Memory(MemoryEngine::open_checkpoint(&self.place()).unwrap()),
+            None => OpenEngine::Memory(MemoryEngine::open_checkpoint(&self.path()).unwrap()),
         };
         self.set_schema();
     }
 
     fn copy(&mut self) {
-        self.places += 1;
-        self.engine().checkpoint(&self.place()).unwrap();
+        self.dir_number += 1;
+        self.engine().checkpoint(&self.path()).unwrap();
         self.open();
     }
 
-    fn behind(&mut self, what: Behind) {
-        match what {
-            Behind::Nothing => {}
-            Behind::Flush => self.engine().flush().unwrap(),
-            Behind::Compact => {
+    fn maintenance(&mut self, action: Maintenance) {
+        match action {
+            Maintenance::Nothing => {}
+            Maintenance::Flush => self.engine().flush().unwrap(),
+            Maintenance::Compact => {
                 self.engine().flush().unwrap();
                 match &self.engine {
-                    Held::Memory(engine) => engine.compact(LATEST_NOW).unwrap(),
-                    Held::Rocks(engine) => engine.compact(),
-                    Held::Closed => {}
+                    OpenEngine::Memory(engine) => engine.compact(LATEST_NOW).unwrap(),
+                    OpenEngine::Rocks(engine) => engine.compact(),
+                    OpenEngine::Closed => {}
                 }
             }
-            Behind::Restart => {
+            Maintenance::Restart => {
                 self.engine().flush().unwrap();
                 match &self.engine {
-                    Held::Memory(engine) => {
+                    OpenEngine::Memory(engine) => {
                         engine.crash();
                         engine.set_schema(Arc::new(self.schema.clone()));
                     }
                     _ => self.open(),
                 }
             }
-            Behind::Copy => self.copy(),
-            Behind::Collect => {
-                let cut = GcSafePoint {
-                    stable: self.cut,
+            Maintenance::Copy => self.copy(),
+            Maintenance::Collect => {
+                let safe_point = GcSafePoint {
+                    safe_commit_ts: self.safe_point,
                     now_micros: LATEST_NOW,
                 };
-                self.engine().collect_garbage(cut).unwrap();
+                self.engine().collect_garbage(safe_point).unwrap();
             }
         }
     }
 
-    fn step(&mut self, operation: &Operation) -> Option<Answer> {
+    fn step(&mut self, operation: &Operation) -> Option<ReadResult> {
         match operation {
-            Operation::Write(row_entries) => {
-                let row_entries = arriving(row_entries, self.cut);
-                write_engine(self.engine(), &row_entries).unwrap();
-                self.greatest = row_entries
+            Operation::Write(entries) => {
+                let entries = arriving(entries, self.safe_point);
+                write_engine(self.engine(), &entries).unwrap();
+                self.greatest = entries
                     .iter()
                     .map(world::commit_ts_of)
                     .fold(self.greatest, CommitTs::max);
             }
-            Operation::Cut(n) => self.cut = self.cut.max(commit_ts(*n)),
+            Operation::SafePoint(n) => self.safe_point = self.safe_point.max(commit_ts(*n)),
             Operation::MaxVersions(..) | Operation::Ttl(..) => {
                 alter(&mut self.schema, operation, self.greatest);
                 self.set_schema();
@@ -282,10 +282,10 @@ impl Run {
     }
 }
 
-fn arriving(row_entries: &[RowEntry], cut: CommitTs) -> Vec<RowEntry> {
-    row_entries
+fn arriving(entries: &[RowEntry], safe_point: CommitTs) -> Vec<RowEntry> {
+    entries
         .iter()
-        .filter(|row_entry| world::commit_ts_of(row_entry) > cut)
+        .filter(|entry| world::commit_ts_of(entry) > safe_point)
         .cloned()
         .collect()
 }
@@ -298,29 +298,29 @@ fn alter(schema: &mut TableSchema, operation: &Operation, greatest: CommitTs) {
         Operation::Ttl(f, ttl) => (*f, Box::new(|family| family.set_ttl(*ttl, NOW))),
         _ => return,
     };
-    // Folding the oldest limits is the one place where eras are not exact.
+    // Limit periods are exact until the oldest ones are folded, so stop before that.
     let family = &mut schema.families[index];
     if family.previous_limits.len() + 1 < FamilySettings::PAST_LIMITS_MAX {
         change(family);
     }
 }
 
-/// The answers of the oracle, which has no options.
-fn expected(list: &[Operation]) -> Vec<Answer> {
+/// The oracle's results.
+fn expected(list: &[Operation]) -> Vec<ReadResult> {
     let (mut oracle, mut schema) = (Oracle::new(), world::schema());
-    let (mut cut, mut greatest) = (CommitTs::MIN, CommitTs::MIN);
-    let mut answers = Vec::new();
+    let (mut safe_point, mut greatest) = (CommitTs::MIN, CommitTs::MIN);
+    let mut results = Vec::new();
     for operation in list {
         match operation {
-            Operation::Write(row_entries) => {
-                for row_entry in arriving(row_entries, cut) {
-                    greatest = greatest.max(world::commit_ts_of(&row_entry));
-                    oracle.add(row_entry);
+            Operation::Write(entries) => {
+                for entry in arriving(entries, safe_point) {
+                    greatest = greatest.max(world::commit_ts_of(&entry));
+                    oracle.add(entry);
                 }
             }
-            Operation::Cut(n) => cut = cut.max(commit_ts(*n)),
+            Operation::SafePoint(n) => safe_point = safe_point.max(commit_ts(*n)),
             Operation::Read(spec) => {
-                answers.push((
+                results.push((
                     oracle.read(spec, &schema, NOW),
                     oracle.digest(&RowRange::all(), &schema, NOW),
                 ));
@@ -328,23 +328,23 @@ fn expected(list: &[Operation]) -> Vec<Answer> {
             _ => alter(&mut schema, operation, greatest),
         }
     }
-    answers
+    results
 }
 
-fn answers(list: &[Operation], options: &Options) -> Vec<Answer> {
+fn results(list: &[Operation], options: &Options) -> Vec<ReadResult> {
     let mut run = Run::new(options);
-    let mut answers = Vec::new();
+    let mut results = Vec::new();
     for (at, operation) in list.iter().enumerate() {
-        answers.extend(run.step(operation));
-        run.behind(options.behind[at % options.behind.len()]);
+        results.extend(run.step(operation));
+        run.maintenance(options.maintenance[at % options.maintenance.len()]);
     }
-    answers
+    results
 }
 
-fn the_same(list: &[Operation], all: &[Options]) -> Result<(), TestCaseError> {
+fn assert_same_results(list: &[Operation], all: &[Options]) -> Result<(), TestCaseError> {
     let expected = expected(list);
     for options in all {
-        prop_assert_eq!(&answers(list, options), &expected, "{}", options.name);
+        prop_assert_eq!(&results(list, options), &expected, "{}", options.name);
     }
     Ok(())
 }
@@ -383,8 +383,8 @@ fn any_list(length: usize) -> impl Strategy<Value = Vec<Operation>> {
     let limit = prop_oneof![Just(None), (1u32..4).prop_map(Some)];
     let ttl = prop_oneof![Just(None), (1i64..5).prop_map(Some)];
     let one = prop_oneof![
-        8 => proptest::collection::vec(any_row_entry(), 1..10).prop_map(Operation::Write),
-        2 => (0u64..40).prop_map(Operation::Cut),
+        8 => proptest::collection::vec(any_entry(), 1..10).prop_map(Operation::Write),
+        2 => (0u64..40).prop_map(Operation::SafePoint),
         2 => (0usize..2, limit).prop_map(|(f, max)| Operation::MaxVersions(f, max)),
         1 => (0usize..2, ttl).prop_map(|(f, ttl)| Operation::Ttl(f, ttl)),
         8 => any_read(),
@@ -395,10 +395,10 @@ fn any_list(length: usize) -> impl Strategy<Value = Vec<Operation>> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 150, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// O2, O15, INV-10 in the twin.
+    /// O2, O15, INV-10 in memory.
     #[test]
-    fn options_do_not_change_answers_in_memory(list in any_list(40)) {
-        the_same(&list, MEMORY)?;
+    fn options_do_not_change_results_in_memory(list in any_list(40)) {
+        assert_same_results(&list, MEMORY)?;
     }
 }
 
@@ -407,7 +407,7 @@ proptest! {
 
     /// O2, O15, INV-10 on disk.
     #[test]
-    fn options_do_not_change_answers_on_disk(list in any_list(40)) {
-        the_same(&list, ROCKS)?;
+    fn options_do_not_change_results_on_disk(list in any_list(40)) {
+        assert_same_results(&list, ROCKS)?;
     }
 }

@@ -1,21 +1,21 @@
-//! O1, O2 and O15, INV-10: whatever is flushed, compacted, collected, restarted or changed in the schema, and in whatever
-//! order facts arrive, both engines show what the oracle shows, which forgets nothing.
+//! O1, O2, O15 and INV-10: every engine matches the oracle, which never drops anything, under any write order and any
+//! schedule of flushes, compactions, GCs, restarts and schema changes.
 
 use crate::world::{
-    self, LATEST_NOW, NOW, World, any_row_entry, any_row_entry_of_one_column, commit_ts, read_engine, write_engine,
+    self, LATEST_NOW, NOW, World, any_entry, any_entry_of_one_column, commit_ts, read_engine, write_engine,
 };
 use proptest::prelude::*;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::schema::{Compression, NO_LIMIT};
 use tidemark_base::{CellRef, CommitTs, FamilySettings, ReadSpec, RowRange, TableSchema};
-use tidemark_engine::{Engine, GcSafePoint, RowParts};
+use tidemark_engine::{Engine, GcSafePoint, RowRequest};
 use tidemark_oracle::{Oracle, VisibleCell};
 
 #[derive(Clone, Debug)]
 enum Step {
     Write(Vec<RowEntry>),
     Flush,
-    /// Behind a flush that was asked for, or with one that RocksDB makes by itself.
+    /// True: after an explicit flush. False: with RocksDB's implicit flush.
     Compact(bool),
     Collect(u64),
     Restart,
@@ -26,20 +26,20 @@ enum Step {
     Compression(usize, Compression),
 }
 
-/// Half of the schedules stay in one column.
+/// Half of the schedules write to a single column.
 fn any_steps(max: usize) -> impl Strategy<Value = Vec<Step>> {
     prop_oneof![
-        proptest::collection::vec(any_step(any_row_entry().boxed(), 0..3), 1..max),
-        proptest::collection::vec(any_step(any_row_entry_of_one_column().boxed(), 0..1), 1..max),
+        proptest::collection::vec(any_step(any_entry().boxed(), 0..3), 1..max),
+        proptest::collection::vec(any_step(any_entry_of_one_column().boxed(), 0..1), 1..max),
     ]
 }
 
-fn any_step(row_entry: BoxedStrategy<RowEntry>, families: std::ops::Range<usize>) -> impl Strategy<Value = Step> {
+fn any_step(entry: BoxedStrategy<RowEntry>, families: std::ops::Range<usize>) -> impl Strategy<Value = Step> {
     let limit = prop_oneof![Just(None), (0u32..4).prop_map(Some)];
     let ttl = prop_oneof![Just(None), (0i64..5).prop_map(Some)];
     let compression = prop_oneof![Just(Compression::None), Just(Compression::Lz4), Just(Compression::Zstd)];
     prop_oneof![
-        10 => proptest::collection::vec(row_entry, 1..8).prop_map(Step::Write),
+        10 => proptest::collection::vec(entry, 1..8).prop_map(Step::Write),
         2 => Just(Step::Flush),
         4 => any::<bool>().prop_map(Step::Compact),
         2 => (0u64..40).prop_map(Step::Collect),
@@ -52,13 +52,13 @@ fn any_step(row_entry: BoxedStrategy<RowEntry>, families: std::ops::Range<usize>
     ]
 }
 
-/// The world, its schema, and the truth.
+/// The engine under test, its schema and the oracle.
 struct Run {
     world: World,
     schema: TableSchema,
     oracle: Oracle,
-    /// No fact at or below it arrives any more.
-    stable: Option<CommitTs>,
+    /// No entry at or below this arrives any more.
+    safe_commit_ts: Option<CommitTs>,
     greatest: CommitTs,
 }
 
@@ -70,20 +70,20 @@ impl Run {
             world,
             schema,
             oracle: Oracle::new(),
-            stable: None,
+            safe_commit_ts: None,
             greatest: CommitTs::MIN,
         }
     }
 
     fn step(&mut self, step: &Step) {
         match step {
-            Step::Write(row_entries) => {
-                let arriving = |row_entry: &&RowEntry| self.stable.is_none_or(|s| world::commit_ts_of(row_entry) > s);
-                let row_entries: Vec<RowEntry> = row_entries.iter().filter(arriving).cloned().collect();
-                write_engine(self.world.engine(), &row_entries).unwrap();
-                for row_entry in row_entries {
-                    self.greatest = self.greatest.max(world::commit_ts_of(&row_entry));
-                    self.oracle.add(row_entry);
+            Step::Write(entries) => {
+                let arriving = |entry: &&RowEntry| self.safe_commit_ts.is_none_or(|s| world::commit_ts_of(entry) > s);
+                let entries: Vec<RowEntry> = entries.iter().filter(arriving).cloned().collect();
+                write_engine(self.world.engine(), &entries).unwrap();
+                for entry in entries {
+                    self.greatest = self.greatest.max(world::commit_ts_of(&entry));
+                    self.oracle.add(entry);
                 }
             }
             Step::Flush => self.world.engine().flush().unwrap(),
@@ -94,27 +94,27 @@ impl Run {
                 self.world.compact();
             }
             Step::Collect(n) => {
-                let stable = self.stable.unwrap_or(CommitTs::MIN).max(commit_ts(*n));
-                self.stable = Some(stable);
-                let cut = GcSafePoint {
-                    stable,
+                let safe_commit_ts = self.safe_commit_ts.unwrap_or(CommitTs::MIN).max(commit_ts(*n));
+                self.safe_commit_ts = Some(safe_commit_ts);
+                let safe_point = GcSafePoint {
+                    safe_commit_ts,
                     now_micros: LATEST_NOW,
                 };
-                self.world.engine().collect_garbage(cut).unwrap();
+                self.world.engine().collect_garbage(safe_point).unwrap();
             }
             Step::Restart => {
                 self.world.engine().flush().unwrap();
                 self.world.crash();
             }
             Step::MaxVersions(f, max) => {
-                // At or above every stamp that was compacted: the greatest there is.
+                // The period must end at or above every compacted commit timestamp, so use the greatest.
                 let until = self.greatest.hlc;
                 self.alter(*f, |family| family.set_max_versions(*max, until));
             }
             Step::Compression(f, kind) => self.alter(*f, |family| family.compression = *kind),
             Step::Ttl(f, ttl) => self.alter(*f, |family| family.set_ttl(*ttl, NOW)),
             Step::AddFamily => {
-                // An id is not used again (INV-30).
+                // Family IDs are never reused (INV-30).
                 if self.schema.is_unknown(world::family(2)) {
                     self.schema.families.push(world::new_family(2));
                     self.world.set_schema(self.schema.clone());
@@ -134,7 +134,7 @@ impl Run {
 
     fn alter(&mut self, index: usize, change: impl FnOnce(&mut FamilySettings)) {
         if let Some(family) = self.schema.families.get_mut(index) {
-            // Folding the oldest limits is the one place where eras are not exact.
+            // Limit periods are exact until the oldest ones are folded, so stop before that.
             if family.previous_limits.len() + 1 < FamilySettings::PAST_LIMITS_MAX {
                 change(family);
                 self.world.set_schema(self.schema.clone());
@@ -145,52 +145,52 @@ impl Run {
     fn check(&self, after: &Step) -> Result<(), TestCaseError> {
         let shown = read_engine(self.world.engine(), &ReadSpec::default(), NOW).unwrap();
         prop_assert_eq!(&shown, &self.oracle.visible(&self.schema, NOW), "after {:?}", after);
-        self.check_newest(&shown, after)
+        self.check_row_cache(&shown, after)
     }
 
-    /// INV-12: what is kept of a row since an earlier step is what a read gives now; then it is read, and may be kept.
-    fn check_newest(&self, shown: &[VisibleCell], after: &Step) -> Result<(), TestCaseError> {
+    /// INV-12: rows cached in an earlier step match a read now. Then reads each row, which may cache it.
+    fn check_row_cache(&self, shown: &[VisibleCell], after: &Step) -> Result<(), TestCaseError> {
         let engine = self.world.engine();
         for row in ["", "a", "a\0", "b"] {
             let mut newest: Vec<VisibleCell> = shown.iter().filter(|cell| cell.row == row).cloned().collect();
             newest.dedup_by(|older, newer| (older.family, &older.qualifier) == (newer.family, &newer.qualifier));
             let mut seen = Vec::new();
-            let asked = RowParts {
+            let request = RowRequest {
                 row: row.as_bytes(),
                 families: None,
                 now_micros: NOW,
             };
-            let kept = engine.newest(&asked, &mut |cell, _| {
+            let cached = engine.read_cached_row(&request, &mut |cell, _| {
                 seen.push(world::visible(cell));
                 true
             });
             prop_assert!(
-                !kept || seen == newest,
-                "kept of {:?} after {:?}: {:?}",
+                !cached || seen == newest,
+                "cached cells of {:?} after {:?}: {:?}",
                 row,
                 after,
                 seen
             );
             seen.clear();
-            let read = engine.read_newest(&asked, false, &mut |cell, _| {
+            let read = engine.read_latest_row(&request, false, &mut |cell, _| {
                 seen.push(world::visible(cell));
                 true
             });
             prop_assert_eq!((read, &seen), (Ok(()), &newest));
-            // A part of the row is kept by itself.
+            // A single family can be cached on its own.
             let family = world::family(row.len() % 2);
             newest.retain(|cell| cell.family == family);
-            let part = RowParts {
+            let part = RowRequest {
                 families: Some(std::slice::from_ref(&family)),
-                ..asked
+                ..request
             };
             seen.clear();
             let mut each = |cell: &CellRef<'_>, _| {
                 seen.push(world::visible(cell));
                 true
             };
-            if !engine.newest(&part, &mut each) {
-                engine.read_newest(&part, false, &mut each).unwrap();
+            if !engine.read_cached_row(&part, &mut each) {
+                engine.read_latest_row(&part, false, &mut each).unwrap();
             }
             prop_assert_eq!(seen, newest);
         }
@@ -209,18 +209,14 @@ impl Run {
     }
 }
 
-/// What `row_entries` returns means the same as the engine itself, also after garbage collection.
-fn copies_mean_the_same(engine: &dyn Engine, schema: &TableSchema) -> Result<(), TestCaseError> {
+/// A copy made from `entries` is equivalent to the engine, even after garbage collection.
+fn check_copy_is_equivalent(engine: &dyn Engine, schema: &TableSchema) -> Result<(), TestCaseError> {
     let unlimited = |family: &FamilySettings| family.previous_limits.iter().any(|past| past.max_versions == NO_LIMIT);
     if schema.families.iter().any(unlimited) {
         return Ok(());
     }
     let mut copy = Oracle::new();
-    engine
-        .row_entries()
-        .unwrap()
-        .into_iter()
-        .for_each(|row_entry| copy.add(row_entry));
+    engine.entries().unwrap().into_iter().for_each(|entry| copy.add(entry));
     let shown = read_engine(engine, &ReadSpec::default(), NOW).unwrap();
     prop_assert_eq!(shown, copy.visible(schema, NOW));
     Ok(())
@@ -233,7 +229,7 @@ proptest! {
     fn schedules_are_neutral_in_memory(steps in any_steps(30)) {
         let mut run = Run::new(World::memory());
         run.run(&steps)?;
-        copies_mean_the_same(run.world.engine(), &run.schema)?;
+        check_copy_is_equivalent(run.world.engine(), &run.schema)?;
     }
 }
 
@@ -244,58 +240,58 @@ proptest! {
     fn schedules_are_neutral_on_disk(steps in any_steps(24)) {
         let mut run = Run::new(World::rocks());
         run.run(&steps)?;
-        copies_mean_the_same(run.world.engine(), &run.schema)?;
+        check_copy_is_equivalent(run.world.engine(), &run.schema)?;
     }
 
     #[test]
     fn schedules_are_neutral_in_series(steps in any_steps(24)) {
         let mut run = Run::new(World::series());
         run.run(&steps)?;
-        copies_mean_the_same(run.world.engine(), &run.schema)?;
+        check_copy_is_equivalent(run.world.engine(), &run.schema)?;
     }
 
-    /// O1: a set has no order and holds everything once.
+    /// O1: the entries form a set, so order and duplicates are irrelevant.
     #[test]
     fn order_and_duplicates_do_not_matter(
-        row_entries in proptest::collection::vec(any_row_entry(), 1..40),
+        entries in proptest::collection::vec(any_entry(), 1..40),
         order in proptest::collection::vec(any::<prop::sample::Index>(), 0..40),
     ) {
-        let mut shuffled = row_entries.clone();
-        for (at, index) in order.iter().enumerate().take(row_entries.len()) {
-            shuffled.swap(at, index.index(row_entries.len()));
+        let mut shuffled = entries.clone();
+        for (at, index) in order.iter().enumerate().take(entries.len()) {
+            shuffled.swap(at, index.index(entries.len()));
         }
-        shuffled.extend(row_entries.iter().take(5).cloned());
+        shuffled.extend(entries.iter().take(5).cloned());
         let mut oracle = Oracle::new();
-        row_entries.iter().for_each(|row_entry| oracle.add(row_entry.clone()));
-        for world in World::both() {
+        entries.iter().for_each(|entry| oracle.add(entry.clone()));
+        for world in World::all() {
             for chunk in shuffled.chunks(3) {
                 write_engine(world.engine(), chunk).unwrap();
             }
             let shown = read_engine(world.engine(), &ReadSpec::default(), NOW).unwrap();
             prop_assert_eq!(shown, oracle.visible(&world::schema(), NOW));
-            let mut stored = world.engine().row_entries().unwrap();
+            let mut stored = world.engine().entries().unwrap();
             stored.sort();
             prop_assert_eq!(stored, oracle.row_entries());
         }
     }
 }
 
-/// Writes in two rounds with a compaction between them, under a limit that was raised from `limits.0` to `limits.1` when
-/// stamps were at `raised`; the facts of one column are (version, stamp).
+/// Writes two rounds with a compaction after each. The version limit was raised from `limits.0` to `limits.1` at commit
+/// timestamp `raised`. Each entry is (timestamp, commit timestamp) in one column.
 fn raised(limits: (u32, u32), raised: u64, first: &[(i64, u64)], then: &[(i64, u64)]) {
-    for mut world in World::both() {
+    for mut world in World::all() {
         let mut schema = world::schema();
         schema.families[0].max_versions = Some(limits.0);
         schema.families[0].set_max_versions(Some(limits.1), commit_ts(raised).hlc);
         world.set_schema(schema.clone());
         let mut oracle = Oracle::new();
         for round in [first, then] {
-            let row_entries: Vec<RowEntry> = round
+            let entries: Vec<RowEntry> = round
                 .iter()
                 .map(|(timestamp, n)| world::cell("r", 0, "q", *timestamp, *n, &n.to_string()))
                 .collect();
-            write_engine(world.engine(), &row_entries).unwrap();
-            row_entries.into_iter().for_each(|row_entry| oracle.add(row_entry));
+            write_engine(world.engine(), &entries).unwrap();
+            entries.into_iter().for_each(|entry| oracle.add(entry));
             world.engine().flush().unwrap();
             world.compact();
             let shown = read_engine(world.engine(), &ReadSpec::default(), NOW).unwrap();
@@ -305,11 +301,11 @@ fn raised(limits: (u32, u32), raised: u64, first: &[(i64, u64)], then: &[(i64, u
 }
 
 #[test]
-fn a_timestamp_written_again_still_counts_in_the_era_of_its_first_writing() {
+fn an_overwritten_timestamp_still_counts_in_its_first_period() {
     raised((1, 2), 40, &[(10, 40), (10, 50)], &[(9, 30)]);
 }
 
 #[test]
-fn what_an_earlier_era_left_over_may_still_be_pushed_out() {
+fn survivors_of_an_earlier_period_can_still_be_displaced() {
     raised((1, 2), 50, &[(10, 60), (9, 30), (8, 61)], &[(10, 40)]);
 }

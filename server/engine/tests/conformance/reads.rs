@@ -1,6 +1,6 @@
-//! Every read against the oracle, on generated facts and generated specs.
+//! Compares reads and aggregates with the oracle, on generated entries and read specs.
 
-use crate::world::{self, NOW, World, any_row_entry, family, read_engine, walk, write_engine};
+use crate::world::{self, NOW, World, any_entry, family, read_engine, walk, write_engine};
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::sync::Arc;
@@ -116,8 +116,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn reads_are_what_the_oracle_says(
-        row_entries in proptest::collection::vec(any_row_entry(), 0..120),
+    fn reads_match_the_oracle(
+        entries in proptest::collection::vec(any_entry(), 0..120),
         flushed in any::<prop::sample::Index>(),
         specs in proptest::collection::vec(any_spec(), 1..40),
         limits in (proptest::option::of(1u32..4), proptest::option::of(1i64..6)),
@@ -126,10 +126,10 @@ proptest! {
         schema.families[0].max_versions = limits.0;
         schema.families[1].ttl_micros = limits.1;
         let mut oracle = Oracle::new();
-        row_entries.iter().for_each(|row_entry| oracle.add(row_entry.clone()));
-        for mut world in World::both() {
+        entries.iter().for_each(|entry| oracle.add(entry.clone()));
+        for mut world in World::all() {
             world.set_schema(schema.clone());
-            let (before, after) = row_entries.split_at(flushed.index(row_entries.len() + 1));
+            let (before, after) = entries.split_at(flushed.index(entries.len() + 1));
             write_engine(world.engine(), before).unwrap();
             world.engine().flush().unwrap();
             write_engine(world.engine(), after).unwrap();
@@ -141,15 +141,15 @@ proptest! {
     }
 }
 
-/// The same facts with numbers as values, and here and there something else; still a function of coordinate and stamp (R5).
-fn with_numbers(row_entry: &RowEntry) -> RowEntry {
-    let mut row_entry = row_entry.clone();
+/// Replaces a cell's value with a number, or occasionally a non-number, derived from its timestamps (R5).
+fn with_numbers(entry: &RowEntry) -> RowEntry {
+    let mut entry = entry.clone();
     if let RowEntry::Cell {
         timestamp,
         commit_ts,
         value,
         ..
-    } = &mut row_entry
+    } = &mut entry
     {
         let n = (commit_ts.hlc >> 16) as i64 % 40;
         *value = match n % 9 {
@@ -159,7 +159,7 @@ fn with_numbers(row_entry: &RowEntry) -> RowEntry {
             _ => Bytes::copy_from_slice(&((n + *timestamp % 100) as f64 / 2.0).to_be_bytes()),
         };
     }
-    row_entry
+    entry
 }
 
 fn any_aggregate() -> impl Strategy<Value = AggregateSpec> {
@@ -175,10 +175,10 @@ fn any_aggregate() -> impl Strategy<Value = AggregateSpec> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Whether cells are looked at one by one or columns are decoded as numbers.
+    /// Covers both the cell-by-cell path and the columnar fast path.
     #[test]
-    fn aggregates_are_those_of_what_a_read_returns(
-        row_entries in proptest::collection::vec(any_row_entry(), 0..120),
+    fn aggregates_match_the_cells_of_a_read(
+        entries in proptest::collection::vec(any_entry(), 0..120),
         cells_only in any::<bool>(),
         flushed in any::<prop::sample::Index>(),
         specs in proptest::collection::vec((any_spec(), any_aggregate(), any::<bool>()), 1..40),
@@ -187,13 +187,13 @@ proptest! {
         let mut schema = world::schema();
         schema.families[0].max_versions = limits.0;
         schema.families[0].ttl_micros = limits.1;
-        let wanted = |row_entry: &&RowEntry| !cells_only || matches!(row_entry, RowEntry::Cell { .. });
-        let row_entries: Vec<RowEntry> = row_entries.iter().filter(wanted).map(with_numbers).collect();
+        let included = |entry: &&RowEntry| !cells_only || matches!(entry, RowEntry::Cell { .. });
+        let entries: Vec<RowEntry> = entries.iter().filter(included).map(with_numbers).collect();
         let mut oracle = Oracle::new();
-        row_entries.iter().for_each(|row_entry| oracle.add(row_entry.clone()));
-        for mut world in World::both() {
+        entries.iter().for_each(|entry| oracle.add(entry.clone()));
+        for mut world in World::all() {
             world.set_schema(schema.clone());
-            let (before, after) = row_entries.split_at(flushed.index(row_entries.len() + 1));
+            let (before, after) = entries.split_at(flushed.index(entries.len() + 1));
             write_engine(world.engine(), before).unwrap();
             world.engine().flush().unwrap();
             world.compact();
@@ -201,7 +201,7 @@ proptest! {
             for (spec, aggregate, plain) in &specs {
                 let mut spec = spec.clone();
                 if *plain {
-                    // What columns can answer by themselves.
+                    // Restrict the filter to what the fast path supports.
                     spec.rows_limit = None;
                     spec.filter = ReadFilter {
                         families: spec.filter.families,
@@ -220,7 +220,7 @@ proptest! {
                 prop_assert_eq!(found.len(), expected.len(), "{:?} of {:?}", aggregate, spec);
                 for (found, expected) in found.iter().zip(&expected) {
                     let mut stats = *found.2;
-                    // Added in another order, a sum differs in its last bits.
+                    // The order of addition changes the last bits of a sum.
                     if (stats.sum - expected.2.sum).abs() <= expected.2.sum.abs() * 1e-12 {
                         stats.sum = expected.2.sum;
                     }
@@ -231,7 +231,7 @@ proptest! {
     }
 }
 
-/// O15: a number that somebody wrote with blanks around it is one in a fresh tick and in a column of a block.
+/// O15: a number with surrounding whitespace is numeric both in an unpacked point and in a block.
 #[test]
 fn numbers_as_text_are_the_same_before_and_after_a_flush() {
     let world = World::rocks();
@@ -243,8 +243,8 @@ fn numbers_as_text_are_the_same_before_and_after_a_flush() {
         7 => format!(" {n}.5 "),
         _ => format!("{n}.5"),
     };
-    let row_entries: Vec<RowEntry> = (0..40).map(|n| world::cell("r", 0, "q", n, 1, &text(n))).collect();
-    write_engine(engine, &row_entries).unwrap();
+    let entries: Vec<RowEntry> = (0..40).map(|n| world::cell("r", 0, "q", n, 1, &text(n))).collect();
+    write_engine(engine, &entries).unwrap();
     let count = || {
         let mut found = Aggregates::new(AggregateSpec {
             form: NumberForm::Text,
@@ -264,9 +264,9 @@ fn numbers_as_text_are_the_same_before_and_after_a_flush() {
     assert_eq!(count(), [(40, 0, 800.0)], "after the flush");
 }
 
-/// Also where a filter lets nothing through, so that no cell ever comes out.
+/// Cancellation must also work when the filter matches nothing.
 #[test]
-fn a_pass_ends_when_nobody_waits_for_it() {
+fn long_scans_can_be_cancelled() {
     const STEPS: usize = 20;
     let nothing = ReadSpec {
         filter: ReadFilter {
@@ -275,43 +275,43 @@ fn a_pass_ends_when_nobody_waits_for_it() {
         },
         ..ReadSpec::default()
     };
-    for world in World::both() {
+    for world in World::all() {
         let engine = world.engine();
         let rows = (0..200).map(|n| world::cell(&format!("r{n:03}"), 0, "q", 1, 1, "v"));
         write_engine(engine, &rows.collect::<Vec<RowEntry>>()).unwrap();
         engine.flush().unwrap();
         world.compact();
-        let asked = AtomicUsize::new(0);
-        let go_on = || asked.fetch_add(1, Ordering::Relaxed) < STEPS;
+        let calls = AtomicUsize::new(0);
+        let should_continue = || calls.fetch_add(1, Ordering::Relaxed) < STEPS;
         assert_eq!(
-            engine.digest(&RowRange::all(), NOW, &go_on),
-            Err(EngineError::Abandoned)
+            engine.digest(&RowRange::all(), NOW, &should_continue),
+            Err(EngineError::Cancelled)
         );
         for spec in [&ReadSpec::default(), &nothing] {
-            asked.store(0, Ordering::Relaxed);
+            calls.store(0, Ordering::Relaxed);
             let mut found = Aggregates::new(AggregateSpec::default());
-            let ended = engine.aggregate(spec, NOW, &mut found, &go_on);
-            assert_eq!(ended, Err(EngineError::Abandoned));
-            assert!(asked.load(Ordering::Relaxed) < 2 * STEPS, "it has ended at once");
+            let ended = engine.aggregate(spec, NOW, &mut found, &should_continue);
+            assert_eq!(ended, Err(EngineError::Cancelled));
+            assert!(calls.load(Ordering::Relaxed) < 2 * STEPS, "the scan stopped promptly");
         }
-        // Of a read that finds nothing the first step is the whole way.
-        asked.store(0, Ordering::Relaxed);
-        let mut cursor = engine.read_while(&nothing, NOW, &go_on).unwrap();
-        assert_eq!(cursor.advance(), Err(EngineError::Abandoned));
-        assert!(asked.load(Ordering::Relaxed) < 2 * STEPS, "it has ended at once");
+        // A read that matches nothing scans everything in its first advance.
+        calls.store(0, Ordering::Relaxed);
+        let mut cursor = engine.read_cancellable(&nothing, NOW, &should_continue).unwrap();
+        assert_eq!(cursor.advance(), Err(EngineError::Cancelled));
+        assert!(calls.load(Ordering::Relaxed) < 2 * STEPS, "the scan stopped promptly");
     }
 }
 
 #[test]
-fn a_read_that_may_not_go_to_the_disk_says_where_it_would_have_to() {
-    for mut world in World::both() {
+fn an_in_memory_read_fails_when_it_needs_the_disk() {
+    for mut world in World::all() {
         let on_disk = !matches!(world, World::Memory(..));
-        // Many blocks: a flush may leave the first one in the cache.
+        // Write many blocks, because a flush may leave the first one in the cache.
         let value = "v".repeat(3_000);
-        let row_entries: Vec<RowEntry> = (0..60)
+        let entries: Vec<RowEntry> = (0..60)
             .map(|row| world::cell(&format!("{row:02}"), 0, "q", 1, 1, &value))
             .collect();
-        write_engine(world.engine(), &row_entries).unwrap();
+        write_engine(world.engine(), &entries).unwrap();
         let mut seen = Vec::new();
         let everything = ReadSpec::default();
         walk(
@@ -330,21 +330,21 @@ fn a_read_that_may_not_go_to_the_disk_says_where_it_would_have_to() {
         assert_eq!(
             read_engine(world.engine(), &everything, NOW).unwrap(),
             seen,
-            "the disk has it"
+            "a normal read succeeds"
         );
     }
 }
 
-/// It is for threads that others wait for: a row of a long history goes elsewhere, in either direction.
+/// In-memory reads run on async worker threads, so they reject a row with a long history in either direction.
 #[test]
 fn a_read_in_memory_does_not_walk_a_long_history() {
     let mut world = World::series();
     world.set_schema(world::schema());
     let value = "v".repeat(3_000);
-    let row_entries: Vec<RowEntry> = (0..200)
+    let entries: Vec<RowEntry> = (0..200)
         .map(|n| world::cell("r", 0, &format!("q{n:03}"), n, n as u64, &value))
         .collect();
-    write_engine(world.engine(), &row_entries).unwrap();
+    write_engine(world.engine(), &entries).unwrap();
     for reverse in [false, true] {
         let spec = ReadSpec {
             reverse,
@@ -357,15 +357,15 @@ fn a_read_in_memory_does_not_walk_a_long_history() {
     }
 }
 
-/// Nor one of which nothing is left, where no cell comes out that could be counted.
+/// The same holds if the history is deleted and no cell is returned.
 #[test]
 fn a_read_in_memory_does_not_walk_a_dead_history() {
-    let [_, world, _] = World::both();
-    let mut row_entries: Vec<RowEntry> = (0..60_000)
+    let [_, world, _] = World::all();
+    let mut entries: Vec<RowEntry> = (0..60_000)
         .map(|n| world::cell("r", 0, "q", n, n as u64, "v"))
         .collect();
-    row_entries.push(world::tombstone("r", OwnedScope::Row, TimestampRange::ALL, 70_000));
-    write_engine(world.engine(), &row_entries).unwrap();
+    entries.push(world::tombstone("r", OwnedScope::Row, TimestampRange::ALL, 70_000));
+    write_engine(world.engine(), &entries).unwrap();
     let mut newest = ReadSpec::row("r".as_bytes());
     newest.filter.latest = Some(1);
     let mut cursor = world.engine().read_in_memory(&newest, NOW).unwrap();
@@ -377,11 +377,11 @@ fn a_read_in_memory_does_not_walk_a_dead_history() {
 /// Narrow reads of wide rows must seek: the visited bytes stay far below the row's.
 #[test]
 fn narrow_reads_do_not_visit_everything() {
-    for world in World::both() {
-        let mut row_entries = Vec::new();
+    for world in World::all() {
+        let mut entries = Vec::new();
         for column in 0..200 {
             for timestamp in 0..100 {
-                row_entries.push(world::cell(
+                entries.push(world::cell(
                     "r",
                     0,
                     &format!("q{column:03}"),
@@ -391,8 +391,8 @@ fn narrow_reads_do_not_visit_everything() {
                 ));
             }
         }
-        row_entries.push(world::cell("r", 1, "last", 1, 1, "v"));
-        write_engine(world.engine(), &row_entries).unwrap();
+        entries.push(world::cell("r", 1, "last", 1, 1, "v"));
+        write_engine(world.engine(), &entries).unwrap();
         world.engine().flush().unwrap();
         let visited = |filter: ReadFilter, cells: usize| {
             let spec = ReadSpec {

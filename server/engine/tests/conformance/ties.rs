@@ -1,5 +1,5 @@
-//! Two facts of one coordinate whose stamps differ in their region alone. Regions stamp by themselves, so it happens that
-//! two of them give the same time; the winner must be the same wherever and in whatever order the two arrive (R3).
+//! Tests entries at one coordinate whose commit timestamps differ only in their region. Regions assign HLC values
+//! independently, so they can tie. The winner must not depend on the arrival order (R3).
 
 use crate::world::{NOW, World, commit_ts, family};
 use tidemark_base::{CellRef, CommitTs, ReadSpec, RegionId};
@@ -32,7 +32,7 @@ fn value(world: &World) -> String {
 #[test]
 fn the_greater_region_wins_whichever_comes_first() {
     for order in [[1, 2], [2, 1]] {
-        for world in World::both() {
+        for world in World::all() {
             for region in order {
                 put(&world, region, &format!("of region {region}"));
             }

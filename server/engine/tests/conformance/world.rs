@@ -1,4 +1,4 @@
-//! An engine of either kind, and facts to put into it.
+//! The test fixture: an engine of any kind, and generators for row entries.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -14,9 +14,9 @@ use tidemark_engine::{CellCursor, Engine, EngineError, MemoryEngine, RocksEngine
 use tidemark_oracle::VisibleCell;
 use tidemark_runtime::ManualClock;
 
-/// What reads take for now: 5 s after 1970.
+/// The time at which reads run: 5 s after the epoch.
 pub const NOW: i64 = 5_000_000;
-/// Garbage collection may think that it is this much later (R8's greatest offset) without seeing more than reads do.
+/// [`NOW`] plus the maximum clock offset (R8). GC at this time drops nothing that reads can see.
 pub const LATEST_NOW: i64 = NOW + 10_000_000;
 /// Families `a` and `b` are in the schema at first, `c` is not.
 pub const FAMILIES: [&str; 3] = ["a", "b", "c"];
@@ -31,7 +31,7 @@ pub fn schema() -> TableSchema {
     schema
 }
 
-/// The same schema with all families but `b` as series; time blocks are short, so that a few versions fill several.
+/// Gives all families but `b` the series layout, with time blocks so short that a few timestamps span several.
 pub fn with_series(mut schema: TableSchema) -> TableSchema {
     for settings in &mut schema.families {
         if settings.name != FAMILIES[1] {
@@ -41,14 +41,14 @@ pub fn with_series(mut schema: TableSchema) -> TableSchema {
     schema
 }
 
-/// Each is compressed in another way, so that each stands in another place of the product's engine.
+/// Each family uses a different codec, and therefore a different RocksDB column family.
 pub fn new_family(index: usize) -> FamilySettings {
     let mut family = FamilySettings::new(FAMILIES[index], 0);
     family.compression = [Compression::Lz4, Compression::Zstd, Compression::None][index];
     family
 }
 
-/// The `n`-th stamp; 20 s after 1970 and later, so that a replica that has applied one is not behind [`LATEST_NOW`].
+/// The `n`th commit timestamp. They start 20 s after the epoch, so applying one passes [`LATEST_NOW`].
 pub fn commit_ts(n: u64) -> CommitTs {
     CommitTs {
         epoch: 0,
@@ -77,8 +77,8 @@ pub fn tombstone(row: &str, scope: OwnedScope, timestamps: TimestampRange, n: u6
     }
 }
 
-pub fn commit_ts_of(row_entry: &RowEntry) -> CommitTs {
-    match row_entry {
+pub fn commit_ts_of(entry: &RowEntry) -> CommitTs {
+    match entry {
         RowEntry::Cell { commit_ts, .. } | RowEntry::Tombstone { commit_ts, .. } => *commit_ts,
     }
 }
@@ -88,7 +88,7 @@ pub enum World {
     Memory(MemoryEngine, Option<Arc<TableSchema>>),
     Rocks {
         engine: Option<Box<RocksEngine>>,
-        /// Its families keep series where they may.
+        /// Use the series layout for all families but one.
         series: bool,
         dir: TempDir,
         schema: Option<Arc<TableSchema>>,
@@ -121,7 +121,7 @@ impl World {
         World::rocks_with(false)
     }
 
-    /// The product's engine with series families beside one of cells.
+    /// A RocksDB engine with series families and one cell family.
     pub fn series() -> World {
         World::rocks_with(true)
     }
@@ -137,8 +137,8 @@ impl World {
         }
     }
 
-    /// One of each kind, with the usual schema; the product's engine in both layouts.
-    pub fn both() -> [World; 3] {
+    /// The in-memory engine and RocksDB in both layouts, each with the default schema.
+    pub fn all() -> [World; 3] {
         let mut worlds = [World::memory(), World::rocks(), World::series()];
         worlds.iter_mut().for_each(|world| world.set_schema(schema()));
         worlds
@@ -170,7 +170,7 @@ impl World {
         }
     }
 
-    /// Loses what was not flushed, and opens again.
+    /// Discards unflushed data and reopens the engine.
     pub fn crash(&mut self) {
         match self {
             World::Memory(engine, schema) => {
@@ -193,8 +193,8 @@ impl World {
     }
 }
 
-/// Facts over a small space, so that they meet. A cell's value follows from its coordinate and stamp (R5).
-pub fn any_row_entry() -> impl Strategy<Value = RowEntry> {
+/// Generates entries in a small keyspace, so that they collide. Values derive from the other fields (R5).
+pub fn any_entry() -> impl Strategy<Value = RowEntry> {
     let row = prop_oneof![Just(""), Just("a"), Just("a\0"), Just("b")];
     let qualifier = prop_oneof![Just(""), Just("x"), Just("x\0"), Just("y")];
     let timestamp = || NOW - 5..NOW + 2;
@@ -226,8 +226,8 @@ pub fn any_row_entry() -> impl Strategy<Value = RowEntry> {
     prop_oneof![5 => cells, 1 => tombstones]
 }
 
-/// Facts of one column, so that version limits and eras have something to decide.
-pub fn any_row_entry_of_one_column() -> impl Strategy<Value = RowEntry> {
+/// Generates entries in one column, to exercise version limits and their periods.
+pub fn any_entry_of_one_column() -> impl Strategy<Value = RowEntry> {
     let timestamp = || NOW - 5..NOW + 2;
     let cells = (timestamp(), 0u64..40).prop_map(|(v, n)| cell("a", 0, "x", v, n, &format!("{n}/{v}/x")));
     let timestamps = prop_oneof![
@@ -242,15 +242,15 @@ pub fn any_row_entry_of_one_column() -> impl Strategy<Value = RowEntry> {
     prop_oneof![5 => cells, 1 => tombstones]
 }
 
-/// What one read returns, in the oracle's form.
+/// Runs one read and returns its cells in the oracle's form.
 pub fn read_once(engine: &dyn Engine, spec: &ReadSpec, now_micros: i64) -> Result<Vec<VisibleCell>, EngineError> {
     let mut all = Vec::new();
     walk(&mut *engine.read(spec, now_micros)?, &mut all)?;
     Ok(all)
 }
 
-/// What an engine's read returns while nobody writes, in the oracle's form. A read that may not go to the disk must see the same, as far as it
-/// comes.
+/// Like [`read_once`], but also checks that an in-memory read returns the same cells or a prefix of them. There must be
+/// no concurrent writer.
 pub fn read_engine(engine: &dyn Engine, spec: &ReadSpec, now_micros: i64) -> Result<Vec<VisibleCell>, EngineError> {
     let all = read_once(engine, spec, now_micros)?;
     let mut seen = Vec::new();
@@ -258,13 +258,13 @@ pub fn read_engine(engine: &dyn Engine, spec: &ReadSpec, now_micros: i64) -> Res
         .read_in_memory(spec, now_micros)
         .and_then(|mut cursor| walk(&mut *cursor, &mut seen));
     match walked {
-        Err(EngineError::NotInMemory(_)) => assert!(all.starts_with(&seen), "{seen:?} is no beginning of {all:?}"),
+        Err(EngineError::NotInMemory(_)) => assert!(all.starts_with(&seen), "{seen:?} is not a prefix of {all:?}"),
         walked => assert_eq!((walked, &seen), (Ok(()), &all), "in memory, of {spec:?}"),
     }
     Ok(all)
 }
 
-/// Collects a cursor's cells, and checks its marks of row starts.
+/// Collects a cursor's cells and checks its row start flags.
 pub fn walk(cursor: &mut dyn CellCursor, out: &mut Vec<VisibleCell>) -> Result<(), EngineError> {
     while cursor.advance()? {
         let cell = cursor.cell();
@@ -287,14 +287,14 @@ pub fn visible(cell: &CellRef<'_>) -> VisibleCell {
     }
 }
 
-/// Adds facts to an engine, in one atomic write.
+/// Writes entries in one atomic batch.
 pub fn write_engine<'a>(
     engine: &dyn Engine,
-    row_entries: impl IntoIterator<Item = &'a RowEntry>,
+    entries: impl IntoIterator<Item = &'a RowEntry>,
 ) -> Result<(), EngineError> {
     let mut batch = engine.write_batch();
-    for row_entry in row_entries {
-        match row_entry {
+    for entry in entries {
+        match entry {
             RowEntry::Cell {
                 row,
                 family,

@@ -1,21 +1,21 @@
-//! Columns of decimal numbers written as text, the form in which files of readings arrive.
+//! Lossless encoding for decimal numbers stored as text, such as values imported from CSV files.
 //!
 //! ```text
 //! text := digits u8 (0..=18) | trimmed u8 | exceptions varint | mantissas ints of n
 //!         | positions ints of the exceptions | value slice each
 //! ```
-//! A mantissa is the number times 10^digits. Padded columns have that many digits behind the point in every value
-//! (`21.50`), trimmed ones end with a digit other than 0 or have no point (`21.5`, `21`). What is not written just so is an
-//! exception: nothing is ever written back in another form.
+//! A mantissa is the number times 10^digits. In a padded column every value has exactly `digits` decimal places
+//! (`21.50`). In a trimmed column no value has trailing zeros after the decimal point (`21.5`, `21`). A value in any
+//! other form is stored verbatim as an exception, so the text always round-trips.
 
 use super::ints;
-use super::limits::VALUE_BYTES_MAX;
-use super::slot::{Arena, Slot};
+use crate::series::inline_value::{Arena, InlineValue};
+use crate::series::limits::VALUE_BYTES_MAX;
 use tidemark_base::aggregate::NumberForm;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 
 const DIGITS_MAX: usize = 18;
-/// A sign, 18 digits, a zero and a point in front of them.
+/// A sign, a leading zero, a decimal point and 18 digits.
 const TEXT_BYTES_MAX: usize = 21;
 const SAMPLE: usize = 32;
 const POWERS: [i64; DIGITS_MAX + 1] = {
@@ -28,14 +28,14 @@ const POWERS: [i64; DIGITS_MAX + 1] = {
     powers
 };
 
-/// A number as it was written: its digits as an integer, and how many of them stand behind the point.
+/// A parsed number: its digits as an integer, and the number of decimal places.
 #[derive(Clone, Copy)]
-struct Written {
+struct Decimal {
     mantissa: i64,
     digits: usize,
 }
 
-fn read(text: &[u8]) -> Option<Written> {
+fn read(text: &[u8]) -> Option<Decimal> {
     let (negative, text) = match text {
         [b'-', rest @ ..] => (true, rest),
         _ => (false, text),
@@ -57,18 +57,18 @@ fn read(text: &[u8]) -> Option<Written> {
             _ => return None,
         }
     }
-    // There is no integer for a zero with a sign.
+    // Negative zero has no integer mantissa.
     if negative && mantissa == 0 {
         return None;
     }
-    Some(Written {
+    Some(Decimal {
         mantissa: if negative { -mantissa } else { mantissa },
         digits: point.map_or(0, |at| text.len() - at - 1),
     })
 }
 
-impl Written {
-    /// The mantissa with that many digits, if writing it back gives the same text.
+impl Decimal {
+    /// The mantissa scaled to `digits` decimal places, if formatting it reproduces the text.
     fn mantissa(self, digits: usize, trimmed: bool) -> Option<i64> {
         let same = if trimmed {
             self.digits <= digits && (self.digits == 0 || self.mantissa % 10 != 0)
@@ -80,7 +80,7 @@ impl Written {
     }
 }
 
-/// Writes a number back; `buffer` holds it.
+/// Formats a mantissa as text in `buffer`.
 fn write(mantissa: i64, digits: usize, trimmed: bool, buffer: &mut [u8; TEXT_BYTES_MAX]) -> &[u8] {
     let (mut rest, mut left) = (mantissa.unsigned_abs(), digits);
     while trimmed && left > 0 && rest.is_multiple_of(10) {
@@ -112,15 +112,15 @@ fn write(mantissa: i64, digits: usize, trimmed: bool, buffer: &mut [u8; TEXT_BYT
     &buffer[at..]
 }
 
-/// Digits and form that fit most of the values; `None` where too few are numbers.
-fn form(values: &[Slot], arena: &Arena) -> Option<(usize, bool)> {
+/// Chooses the decimal places and trimming that fit most values; `None` if too few are numbers.
+fn form(values: &[InlineValue], arena: &Arena) -> Option<(usize, bool)> {
     let step = values.len().div_ceil(SAMPLE).max(1);
     let mut counts = [0u32; DIGITS_MAX + 1];
     let (mut numbers, mut n) = (0, 0);
     for value in values.iter().step_by(step) {
         n += 1;
-        if let Some(written) = value.with_bytes(arena, read) {
-            counts[written.digits] += 1;
+        if let Some(decimal) = value.with_bytes(arena, read) {
+            counts[decimal.digits] += 1;
             numbers += 1;
         }
     }
@@ -135,8 +135,8 @@ fn form(values: &[Slot], arena: &Arena) -> Option<(usize, bool)> {
     Some((digits, counts[digits] != numbers))
 }
 
-/// Appends the values; false, and nothing appended, where too few are numbers.
-pub(super) fn encode(out: &mut Vec<u8>, values: &[Slot], arena: &Arena) -> bool {
+/// Appends the values. Appends nothing and returns false if too few are numbers.
+pub(super) fn encode(out: &mut Vec<u8>, values: &[InlineValue], arena: &Arena) -> bool {
     let Some((digits, trimmed)) = form(values, arena) else {
         return false;
     };
@@ -160,19 +160,19 @@ pub(super) fn encode(out: &mut Vec<u8>, values: &[Slot], arena: &Arena) -> bool 
     true
 }
 
-/// A decoded column before it becomes text again.
-struct Numbers {
+/// The header of an encoded column.
+struct Header {
     digits: usize,
     trimmed: bool,
     exceptions: usize,
 }
 
-fn decode_head(r: &mut Reader<'_>, n: usize, mantissas: &mut Vec<i64>) -> Result<Numbers, Malformed> {
+fn decode_head(r: &mut Reader<'_>, n: usize, mantissas: &mut Vec<i64>) -> Result<Header, Malformed> {
     let digits = usize::from(r.u8()?);
     let trimmed = match r.u8()? {
         0 => false,
         1 => true,
-        _ => return Err(Malformed("trimmed is 0 or 1")),
+        _ => return Err(Malformed("invalid trimmed flag")),
     };
     if digits > DIGITS_MAX {
         return Err(Malformed("too many digits"));
@@ -180,28 +180,28 @@ fn decode_head(r: &mut Reader<'_>, n: usize, mantissas: &mut Vec<i64>) -> Result
     let exceptions = r.length(n, "more exceptions than values")?;
     ints::decode(r, n, mantissas)?;
     if mantissas.iter().any(|m| m.unsigned_abs() >= POWERS[DIGITS_MAX] as u64) {
-        return Err(Malformed("a mantissa of more than 18 digits"));
+        return Err(Malformed("mantissa exceeds 18 digits"));
     }
-    Ok(Numbers {
+    Ok(Header {
         digits,
         trimmed,
         exceptions,
     })
 }
 
-/// Appends `n` values.
+/// Decodes `n` values and appends them.
 pub(super) fn decode(
     r: &mut Reader<'_>,
     n: usize,
     scratch: &mut Vec<i64>,
     arena: &mut Arena,
-    values: &mut Vec<Slot>,
+    values: &mut Vec<InlineValue>,
 ) -> Result<(), Malformed> {
     let numbers = decode_head(r, n, scratch)?;
     let first = values.len();
     let mut buffer = [0; TEXT_BYTES_MAX];
     for mantissa in scratch.iter() {
-        values.push(arena.slot(write(*mantissa, numbers.digits, numbers.trimmed, &mut buffer)));
+        values.push(arena.store(write(*mantissa, numbers.digits, numbers.trimmed, &mut buffer)));
     }
     ints::decode(r, numbers.exceptions, scratch)?;
     for position in scratch.iter() {
@@ -209,12 +209,12 @@ pub(super) fn decode(
         let slot = usize::try_from(*position)
             .ok()
             .and_then(|at| values[first..].get_mut(at));
-        *slot.ok_or(Malformed("an exception's position"))? = arena.slot(bytes);
+        *slot.ok_or(Malformed("exception position out of range"))? = arena.store(bytes);
     }
     Ok(())
 }
 
-/// Replaces `out` by `n` values as floats; an exception that is no number becomes NaN.
+/// Decodes `n` values into `out` as floats. A non-numeric exception becomes NaN.
 pub(super) fn decode_floats(
     r: &mut Reader<'_>,
     n: usize,
@@ -226,7 +226,7 @@ pub(super) fn decode_floats(
     let mut buffer = [0; TEXT_BYTES_MAX];
     out.clear();
     out.extend(scratch.iter().map(|m| {
-        // Both are exact below 2^53, so the quotient is what a parser makes of the text; beyond, the parser is asked.
+        // Below 2^53 both operands are exact, so the quotient equals the parsed text. Above, use the parser.
         if m.unsigned_abs() < 1 << 53 {
             *m as f64 / power
         } else {
@@ -237,12 +237,12 @@ pub(super) fn decode_floats(
     for position in scratch.iter() {
         let bytes = r.slice(VALUE_BYTES_MAX, "value too long")?;
         let slot = usize::try_from(*position).ok().and_then(|at| out.get_mut(at));
-        *slot.ok_or(Malformed("an exception's position"))? = parse(bytes);
+        *slot.ok_or(Malformed("exception position out of range"))? = parse(bytes);
     }
     Ok(())
 }
 
-/// A value's text as a float, by the same function that reads it cell by cell (O15); NaN where it is none.
+/// Parses text with the same function as the cell-by-cell path (O15). Returns NaN if it is not a number.
 pub(super) fn parse(text: &[u8]) -> f64 {
     NumberForm::Text.number(text).unwrap_or(f64::NAN)
 }
@@ -252,9 +252,9 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn there_and_back(texts: &[&[u8]]) -> Option<usize> {
+    fn round_trip(texts: &[&[u8]]) -> Option<usize> {
         let mut arena = Arena::default();
-        let values: Vec<Slot> = texts.iter().map(|text| arena.slot(text)).collect();
+        let values: Vec<InlineValue> = texts.iter().map(|text| arena.store(text)).collect();
         let mut out = Vec::new();
         if !encode(&mut out, &values, &arena) {
             return None;
@@ -278,28 +278,28 @@ mod tests {
     }
 
     #[test]
-    fn readings_come_back_as_they_were_written() {
-        assert!(there_and_back(&[b"21.5", b"21", b"-3.25", b"0", b"0.001", b"41.361999999999995"]).is_some());
-        assert!(there_and_back(&[b"21.50", b"20.00", b"-0.01"]).is_some());
+    fn readings_round_trip_verbatim() {
+        assert!(round_trip(&[b"21.5", b"21", b"-3.25", b"0", b"0.001", b"41.361999999999995"]).is_some());
+        assert!(round_trip(&[b"21.50", b"20.00", b"-0.01"]).is_some());
         let odd: [&[u8]; 9] = [b"-0", b"00", b"1.", b".5", b"1e3", b"", b"-", b" 9.8", b"9.8\n"];
-        // Behind so many numbers that the form is taken.
+        // Add enough ordinary numbers for the text encoding to be chosen.
         let texts: Vec<&[u8]> = std::iter::repeat_n(&b"12"[..], 40).chain(odd).collect();
-        assert!(there_and_back(&texts).is_some());
-        assert_eq!(there_and_back(&[b"open", b"shut"]), None);
-        assert_eq!(parse(b" 9.8\n"), 9.8, "blanks are no part of a number");
+        assert!(round_trip(&texts).is_some());
+        assert_eq!(round_trip(&[b"open", b"shut"]), None);
+        assert_eq!(parse(b" 9.8\n"), 9.8, "surrounding whitespace is ignored");
     }
 
     proptest! {
         #[test]
         fn any_decimals(texts in proptest::collection::vec("-?[0-9]{1,12}(\\.[0-9]{1,8})?", 1..80)) {
             let texts: Vec<&[u8]> = texts.iter().map(|t| t.as_bytes()).collect();
-            there_and_back(&texts);
+            round_trip(&texts);
         }
 
         #[test]
         fn anything(texts in proptest::collection::vec("[-0-9.]{0,6}", 1..80)) {
             let texts: Vec<&[u8]> = texts.iter().map(|t| t.as_bytes()).collect();
-            there_and_back(&texts);
+            round_trip(&texts);
         }
 
         #[test]

@@ -1,24 +1,24 @@
-//! Bits in little-endian order: the first bit of a stream is the lowest bit of its first byte.
+//! Bit packing and zigzag encoding. Bit order is little endian: a stream starts at the lowest bit of its first byte.
 
 /// Appends bit fields to bytes.
-pub(super) struct BitWriter<'a> {
+pub(crate) struct BitWriter<'a> {
     out: &'a mut Vec<u8>,
     word: u64,
     used: u32,
 }
 
 impl<'a> BitWriter<'a> {
-    pub(super) fn new(out: &'a mut Vec<u8>) -> BitWriter<'a> {
+    pub(crate) fn new(out: &'a mut Vec<u8>) -> BitWriter<'a> {
         BitWriter { out, word: 0, used: 0 }
     }
 
-    /// Appends the lower `bits` (at most 64) of `value`, whose other bits are zero.
+    /// Appends the lower `bits` (at most 64) of `value`. Its other bits must be zero.
     #[inline]
-    pub(super) fn put(&mut self, value: u64, bits: u32) {
+    pub(crate) fn put(&mut self, value: u64, bits: u32) {
         if bits == 0 {
             return;
         }
-        debug_assert!(bits == 64 || value >> bits == 0, "a field is as wide as it says");
+        debug_assert!(bits == 64 || value >> bits == 0, "the value exceeds its bit width");
         self.word |= value << self.used;
         let end = self.used + bits;
         if end >= 64 {
@@ -31,16 +31,16 @@ impl<'a> BitWriter<'a> {
         }
     }
 
-    /// Writes what is left, filled up with zeros to a whole byte.
-    pub(super) fn finish(self) {
+    /// Flushes the remaining bits, zero-padded to a whole byte.
+    pub(crate) fn finish(self) {
         let bytes = self.word.to_le_bytes();
         self.out.extend_from_slice(&bytes[..self.used.div_ceil(8) as usize]);
     }
 }
 
-/// The bits from `bit` on: 57 of them at least; zeros behind the end.
+/// Reads at least 57 bits starting at `bit`. Bits past the end are zero.
 #[inline]
-pub(super) fn window(bytes: &[u8], bit: usize) -> u64 {
+pub(crate) fn window(bytes: &[u8], bit: usize) -> u64 {
     let at = bit >> 3;
     let word = match bytes.get(at..).and_then(|rest| rest.first_chunk::<8>()) {
         Some(chunk) => u64::from_le_bytes(*chunk),
@@ -57,15 +57,15 @@ fn tail(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(word)
 }
 
-/// The lower `bits` bits.
+/// A mask of the lower `bits` bits.
 #[inline]
-pub(super) fn mask(bits: u32) -> u64 {
+pub(crate) fn mask(bits: u32) -> u64 {
     if bits >= 64 { u64::MAX } else { (1 << bits) - 1 }
 }
 
-/// A field of at most 64 bits.
+/// Reads a field of at most 64 bits.
 #[inline]
-pub(super) fn field(bytes: &[u8], bit: usize, bits: u32) -> u64 {
+pub(crate) fn field(bytes: &[u8], bit: usize, bits: u32) -> u64 {
     if bits <= 56 {
         return window(bytes, bit) & mask(bits);
     }
@@ -75,19 +75,19 @@ pub(super) fn field(bytes: &[u8], bit: usize, bits: u32) -> u64 {
 
 /// How many bits a number needs; 0 for 0.
 #[inline]
-pub(super) fn bits_of(value: u64) -> u32 {
+pub(crate) fn bits_of(value: u64) -> u32 {
     64 - value.leading_zeros()
 }
 
-/// Small numbers of either sign become small numbers.
+/// Zigzag encoding: maps integers of small magnitude to small unsigned integers.
 #[inline]
-pub(super) fn zigzag(value: i64) -> u64 {
+pub(crate) fn zigzag(value: i64) -> u64 {
     ((value << 1) ^ (value >> 63)) as u64
 }
 
 /// The inverse of [`zigzag`].
 #[inline]
-pub(super) fn unzigzag(value: u64) -> i64 {
+pub(crate) fn unzigzag(value: u64) -> i64 {
     (value >> 1) as i64 ^ -((value & 1) as i64)
 }
 
@@ -98,7 +98,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn fields_come_back(fields in proptest::collection::vec((any::<u64>(), 0u32..=64), 0..50)) {
+        fn fields_round_trip(fields in proptest::collection::vec((any::<u64>(), 0u32..=64), 0..50)) {
             let mut out = Vec::new();
             let mut writer = BitWriter::new(&mut out);
             for (value, bits) in &fields {
@@ -114,7 +114,7 @@ mod tests {
         }
 
         #[test]
-        fn zigzag_comes_back(v in any::<i64>()) {
+        fn zigzag_round_trips(v in any::<i64>()) {
             prop_assert_eq!(unzigzag(zigzag(v)), v);
         }
     }

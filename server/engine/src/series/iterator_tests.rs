@@ -1,41 +1,45 @@
-//! Series records against the same facts as cell records: every entry, every seek, every read.
+//! Differential tests: series records must yield the same entries, seeks and reads as the equivalent cell records.
 
 use super::*;
 use crate::api::CellCursor;
-use crate::gc::policy::{Reaper, Rules};
-use crate::ops::Edit;
-use crate::read::scanner::{RangeTombstones, View};
-use crate::series::collect::{Edits, Left};
-use crate::series::merged::Merged;
-use crate::series::pending::Pending;
-use crate::series::unite::unite;
-use crate::series::{Merger, TickBuilder};
+use crate::gc::policy::{GcContext, GcPolicy};
+use crate::gc::sweep::Edit;
+use crate::key::EntryKind;
+use crate::read::scanner::{RangeTombstones, Scanner};
+use crate::series::builder::RecordBuilder;
+use crate::series::gc::{Edits, Rewrite};
+use crate::series::merge_operator::merge_values;
+use crate::series::merging_iterator::MergingIterator;
+use crate::series::record_key::{push_record_key, time_block};
+use crate::series::{Merger, PointBuilder};
 use proptest::prelude::*;
 use proptest::sample::Index;
 use std::collections::BTreeMap;
 use tidemark_base::read::{QualifierFilter, ReadFilter, ReadSpec};
-use tidemark_base::{CellRef, CommitTs, FamilySettings, RegionId, Scope, TableSchema, TimestampRange, TombstoneRef};
+use tidemark_base::{
+    CellRef, CommitTs, FamilyId, FamilySettings, RegionId, Scope, TableSchema, TimestampRange, TombstoneRef,
+};
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
 const LENGTH: i64 = 10;
 
-/// Entries of a map.
-struct MapSource {
+/// An iterator over a copy of a map.
+struct MapIterator {
     entries: Vec<(Vec<u8>, Vec<u8>)>,
     at: Option<usize>,
 }
 
-impl MapSource {
-    fn new(map: &Map) -> MapSource {
-        MapSource {
+impl MapIterator {
+    fn new(map: &Map) -> MapIterator {
+        MapIterator {
             entries: map.clone().into_iter().collect(),
             at: None,
         }
     }
 }
 
-impl EntryIterator for MapSource {
+impl EntryIterator for MapIterator {
     fn seek(&mut self, key: &[u8]) {
         self.at = Some(self.entries.partition_point(|(k, _)| k[..] < *key));
     }
@@ -60,12 +64,12 @@ impl EntryIterator for MapSource {
         Ok(())
     }
 
-    fn corruption(&self, what: String) -> EngineError {
-        EngineError::Corruption(what)
+    fn corruption(&self, message: String) -> EngineError {
+        EngineError::Corruption(message)
     }
 }
 
-/// One row mutation at one version, and how its record is kept.
+/// One row mutation at one timestamp, and how its record is stored.
 #[derive(Clone, Debug)]
 struct Write {
     row: Vec<u8>,
@@ -73,8 +77,8 @@ struct Write {
     timestamp: i64,
     commit_ts: CommitTs,
     cells: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// As a tick of its own, merged with what is there, or in a record of its own number.
-    kept: u8,
+    /// 0: as a point; 1: as a block; 2: in its own numbered record. An existing record is merged with it.
+    form: u8,
 }
 
 fn family(n: u8) -> FamilyId {
@@ -97,170 +101,170 @@ fn any_write() -> impl Strategy<Value = Write> {
         cells,
         0u8..3,
     )
-        .prop_map(|(row, family, timestamp, commit_ts, cells, kept)| Write {
+        .prop_map(|(row, family, timestamp, commit_ts, cells, form)| Write {
             row,
             family,
             timestamp,
             commit_ts,
             cells,
-            kept,
+            form,
         })
 }
 
-/// The same facts as cell records and as series records.
+/// Stores the same writes as cell records and as series records.
 fn both(writes: &[Write]) -> (Map, Map) {
     let (mut cells, mut records) = (Map::new(), Map::new());
     let mut merger = Merger::new();
     for (number, write) in writes.iter().enumerate() {
         let family = family(write.family);
-        let mut tick = TickBuilder::new(Vec::new(), write.timestamp, write.commit_ts);
+        let mut point = PointBuilder::new(Vec::new(), write.timestamp, write.commit_ts);
         for (qualifier, value) in &write.cells {
-            tick.push(qualifier, value);
+            point.push(qualifier, value);
             let key = key::cell_key(&write.row, family, qualifier, write.timestamp, write.commit_ts, value);
             cells.insert(key, [&[VALUE_LIVE], &value[..]].concat());
         }
-        let tick = tick.finish();
+        let point = point.finish();
         let mut key = Vec::new();
         push_record_key(&mut key, &write.row, family, time_block(write.timestamp, LENGTH));
-        if write.kept == 2 {
+        if write.form == 2 {
             key.extend_from_slice(&(number as u32).to_be_bytes());
         }
         let there = records.get(&key).cloned();
         let value = match there {
-            Some(there) => merger.merge([&tick[..], &there[..]]).unwrap(),
-            None if write.kept == 1 => merger.merge([&tick[..]]).unwrap(),
-            None => tick,
+            Some(there) => merger.merge([&point[..], &there[..]]).unwrap(),
+            None if write.form == 1 => merger.merge([&point[..]]).unwrap(),
+            None => point,
         };
         records.insert(key, value);
     }
     (cells, records)
 }
 
-/// Everything held, records but no cells, nothing.
-fn any_held() -> impl Strategy<Value = Held> {
-    let held = |bytes_max, cells_max| Held {
+/// Limits that buffer everything, only encoded records, very little, or nothing.
+fn any_limits() -> impl Strategy<Value = BufferLimits> {
+    let limits = |bytes_max, cells_max| BufferLimits {
         bytes_max,
         cells_max,
-        ..Held::READER
+        ..BufferLimits::DEFAULT
     };
     prop_oneof![
-        Just(Held::READER),
-        Just(held(1 << 20, 0)),
-        Just(held(100, 3)),
-        Just(held(0, 0))
+        Just(BufferLimits::DEFAULT),
+        Just(limits(1 << 20, 0)),
+        Just(limits(100, 3)),
+        Just(limits(0, 0))
     ]
 }
 
-fn walk(source: &mut impl EntryIterator) -> Vec<(Vec<u8>, Vec<u8>)> {
+fn walk(iter: &mut impl EntryIterator) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut out = Vec::new();
-    while let Some((key, value)) = source.entry() {
+    while let Some((key, value)) = iter.entry() {
         out.push((key.to_vec(), value.to_vec()));
-        source.next();
+        iter.next();
     }
-    source.status().unwrap();
+    iter.status().unwrap();
     out
 }
 
-fn here(source: &impl EntryIterator) -> Option<(Vec<u8>, Vec<u8>)> {
-    source.entry().map(|(k, v)| (k.to_vec(), v.to_vec()))
+fn current(iter: &impl EntryIterator) -> Option<(Vec<u8>, Vec<u8>)> {
+    iter.entry().map(|(k, v)| (k.to_vec(), v.to_vec()))
 }
 
 #[derive(Clone, Debug)]
 enum Step {
     Next,
-    /// Cut off so many bytes of an entry's key and go there.
+    /// Seek to an entry's key truncated by this many bytes.
     Seek(Index, u8),
-    /// Behind its row or column.
-    Behind(Index, bool),
+    /// Seek past an entry's row or column.
+    SeekPast(Index, bool),
     SeekBefore(Index),
     SeekLast,
-    /// So much of the run here, if there is one.
-    PassRun(Index),
-    /// Behind the column of the run here, if there is one.
-    PassColumn,
+    /// Skip part of the current run, if any.
+    SkipRun(Index),
+    /// Skip the column of the current run, if any.
+    SkipColumn,
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         3 => Just(Step::Next),
         3 => (any::<Index>(), 0u8..40).prop_map(|(at, cut)| Step::Seek(at, cut)),
-        2 => (any::<Index>(), any::<bool>()).prop_map(|(at, row)| Step::Behind(at, row)),
+        2 => (any::<Index>(), any::<bool>()).prop_map(|(at, row)| Step::SeekPast(at, row)),
         1 => any::<Index>().prop_map(Step::SeekBefore),
         1 => Just(Step::SeekLast),
-        2 => any::<Index>().prop_map(Step::PassRun),
-        1 => Just(Step::PassColumn),
+        2 => any::<Index>().prop_map(Step::SkipRun),
+        1 => Just(Step::SkipColumn),
     ]
 }
 
-/// The cells of the run here.
-fn run(source: &mut impl EntryIterator) -> Vec<(i64, CommitTs, Vec<u8>)> {
+/// The cells of the current run.
+fn run(iter: &mut impl EntryIterator) -> Vec<(i64, CommitTs, Vec<u8>)> {
     let cell = |n| {
         let mut value = Vec::new();
-        let (timestamp, commit_ts) = source.run_cell(n, &mut value)?;
+        let (timestamp, commit_ts) = iter.run_cell(n, &mut value)?;
         Some((timestamp, commit_ts, value))
     };
     let cells: Vec<_> = (0..).map_while(cell).collect();
-    let n = source.run();
-    assert!(n == 0 || n == cells.len(), "{n} cells are said, {} shown", cells.len());
+    let n = iter.run();
+    assert!(n == 0 || n == cells.len(), "run length {n}, but {} cells", cells.len());
     if n == 0 { Vec::new() } else { cells }
 }
 
-/// Runs of `series` show what entries of `plain` do; both stand at the same entry before and afterwards.
-fn apply_to_run(step: &Step, plain: &mut MapSource, series: &mut impl EntryIterator) {
+/// Checks that a run of `series` matches the entries of `plain`, and advances both by the same amount.
+fn apply_to_run(step: &Step, plain: &mut MapIterator, series: &mut impl EntryIterator) {
     let shown = run(series);
-    let Some((key, _)) = here(plain).filter(|_| !shown.is_empty()) else {
+    let Some((key, _)) = current(plain).filter(|_| !shown.is_empty()) else {
         return;
     };
     let column = key::column_of(&key).to_vec();
-    let mut from = MapSource {
+    let mut from = MapIterator {
         entries: plain.entries.clone(),
         at: plain.at,
     };
     let entries = std::iter::from_fn(|| {
-        let entry = here(&from);
+        let entry = current(&from);
         from.next();
         entry
     });
     let of_column: Vec<_> = entries.take_while(|(key, _)| key.starts_with(&column)).collect();
     for (at, (timestamp, commit_ts, value)) in shown.iter().enumerate() {
         let (key, stored) = &of_column[at];
-        let tail = key::parse_tail(&key[key::escaped_len(key).unwrap()..]).unwrap().what;
-        assert!(matches!(tail, What::Cell { timestamp: v, commit_ts: s } if v == *timestamp && s == *commit_ts));
+        let tail = key::parse_tail(&key[key::escaped_len(key).unwrap()..]).unwrap().kind;
+        assert!(matches!(tail, EntryKind::Cell { timestamp: v, commit_ts: s } if v == *timestamp && s == *commit_ts));
         assert_eq!(stored[..], [&[VALUE_LIVE], &value[..]].concat());
     }
     let passed = match step {
-        Step::PassRun(n) => {
+        Step::SkipRun(n) => {
             let n = n.index(shown.len() + 1);
-            series.pass_run(n);
+            series.skip_run(n);
             n
         }
         _ => {
-            series.pass_column();
+            series.skip_column();
             of_column.len()
         }
     };
     (0..passed).for_each(|_| plain.next());
 }
 
-fn apply(step: &Step, keys: &[Vec<u8>], source: &mut impl EntryIterator) {
+fn apply(step: &Step, keys: &[Vec<u8>], iter: &mut impl EntryIterator) {
     let row = |key: &Vec<u8>| key[..key::escaped_len(key).unwrap()].to_vec();
     match step {
-        Step::Next => source.next(),
+        Step::Next => iter.next(),
         Step::Seek(at, cut) => {
             let key = &keys[at.index(keys.len())];
-            source.seek(&key[..key.len().saturating_sub(usize::from(*cut))]);
+            iter.seek(&key[..key.len().saturating_sub(usize::from(*cut))]);
         }
-        Step::Behind(at, of_row) => {
+        Step::SeekPast(at, of_row) => {
             let key = &keys[at.index(keys.len())];
             let row = row(key);
             let column = row.len() + key::parse_tail(&key[row.len()..]).unwrap().qualifier_end;
             let mut target = Vec::new();
-            key::behind(if *of_row { &row } else { &key[..column] }, &mut target);
-            source.seek(&target);
+            key::after_prefix(if *of_row { &row } else { &key[..column] }, &mut target);
+            iter.seek(&target);
         }
-        Step::SeekBefore(at) => source.seek_before(&row(&keys[at.index(keys.len())])),
-        Step::SeekLast => source.seek_last(),
-        Step::PassRun(_) | Step::PassColumn => {}
+        Step::SeekBefore(at) => iter.seek_before(&row(&keys[at.index(keys.len())])),
+        Step::SeekLast => iter.seek_last(),
+        Step::SkipRun(_) | Step::SkipColumn => {}
     }
 }
 
@@ -289,11 +293,11 @@ fn any_spec() -> impl Strategy<Value = ReadSpec> {
 
 type Seen = (Vec<u8>, FamilyId, Vec<u8>, i64, CommitTs, Vec<u8>);
 
-fn read(source: impl EntryIterator, spec: &ReadSpec, schema: &TableSchema) -> Result<Vec<Seen>, EngineError> {
-    let mut view = View::new(source, spec, Some(schema), RangeTombstones::default(), 30)?;
+fn read(iter: impl EntryIterator, spec: &ReadSpec, schema: &TableSchema) -> Result<Vec<Seen>, EngineError> {
+    let mut scanner = Scanner::new(iter, spec, Some(schema), RangeTombstones::default(), 30)?;
     let mut out = Vec::new();
-    while view.advance()? {
-        let c = view.cell();
+    while scanner.advance()? {
+        let c = scanner.cell();
         out.push((
             c.row.to_vec(),
             c.family,
@@ -321,37 +325,38 @@ fn schema() -> TableSchema {
 
 proptest! {
     #[test]
-    fn entries_and_seeks_are_those_of_cells(
+    fn entries_and_seeks_match_cell_records(
         writes in proptest::collection::vec(any_write(), 1..25),
         steps in proptest::collection::vec(any_step(), 1..30),
-        held in any_held(),
+        limits in any_limits(),
     ) {
         let (cells, records) = both(&writes);
-        let (mut plain, mut series) = (MapSource::new(&cells), SeriesSource::new(MapSource::new(&records), held));
+        let mut plain = MapIterator::new(&cells);
+        let mut series = SeriesIterator::new(MapIterator::new(&records), limits);
         plain.seek(&[]);
         series.seek(&[]);
         prop_assert_eq!(walk(&mut series), walk(&mut plain));
         let keys: Vec<Vec<u8>> = cells.keys().cloned().collect();
         for step in &steps {
             match step {
-                Step::PassRun(_) | Step::PassColumn => apply_to_run(step, &mut plain, &mut series),
+                Step::SkipRun(_) | Step::SkipColumn => apply_to_run(step, &mut plain, &mut series),
                 _ => {
                     apply(step, &keys, &mut plain);
                     apply(step, &keys, &mut series);
                 }
             }
-            prop_assert_eq!(here(&series), here(&plain), "{:?}", step);
+            prop_assert_eq!(current(&series), current(&plain), "{:?}", step);
         }
     }
 
-    /// Some families as series, tombstones beside them: the read path sees no difference.
+    /// Reads return the same cells when some families are stored as series, including with tombstones.
     #[test]
-    fn reads_are_those_of_cells(
+    fn reads_match_cell_records(
         writes in proptest::collection::vec(any_write(), 1..25),
         deletes in proptest::collection::vec((any_write(), 0u8..3, 0i64..40), 0..4),
         split in 0u8..4,
         spec in any_spec(),
-        held in any_held(),
+        limits in any_limits(),
     ) {
         let (all, _) = both(&writes);
         let of = |series: bool| -> Vec<Write> {
@@ -374,13 +379,14 @@ proptest! {
             all.insert(tombstone.clone(), vec![key::VALUE_TOMBSTONE]);
             cells.insert(tombstone, vec![key::VALUE_TOMBSTONE]);
         }
-        let merged = Merged::new(MapSource::new(&cells), SeriesSource::new(MapSource::new(&records), held));
+        let series = SeriesIterator::new(MapIterator::new(&records), limits);
+        let merged = MergingIterator::new(MapIterator::new(&cells), series);
         let schema = schema();
-        prop_assert_eq!(read(merged, &spec, &schema).ok(), read(MapSource::new(&all), &spec, &schema).ok());
+        prop_assert_eq!(read(merged, &spec, &schema).ok(), read(MapIterator::new(&all), &spec, &schema).ok());
     }
 }
 
-/// What a collection changes in a store of cell records.
+/// Applies a GC edit to a map of cell records.
 fn apply_edit(cells: &mut Map, edit: Edit) {
     match edit {
         Edit::Delete(key) => cells.remove(&key),
@@ -389,36 +395,36 @@ fn apply_edit(cells: &mut Map, edit: Edit) {
     };
 }
 
-fn put_left(records: &mut Map, key: &[u8], left: Left) {
-    match left {
-        Left::All => {}
-        Left::Some(block) => {
+fn apply_rewrite(records: &mut Map, key: &[u8], rewrite: Rewrite) {
+    match rewrite {
+        Rewrite::Unchanged => {}
+        Rewrite::Replace(block) => {
             records.insert(key.to_vec(), block);
         }
-        Left::Nothing => {
+        Rewrite::Delete => {
             records.remove(key);
         }
     }
 }
 
-fn rules(schema: &TableSchema, now_micros: i64, stable: Option<CommitTs>) -> Rules {
-    Rules {
+fn context(schema: &TableSchema, now_micros: i64, safe_commit_ts: Option<CommitTs>) -> GcContext {
+    GcContext {
         schema: Some(std::sync::Arc::new(schema.clone())),
         now_micros,
         range_tombstones: RangeTombstones::default(),
-        stable,
+        safe_commit_ts,
     }
 }
 
-/// Sweeps series records as the engine does: judge, then read, change and write each record.
-fn sweep_series(tombstones: &mut Map, records: &mut Map, held: Held, rules: Rules) {
-    let source = Merged::new(
-        MapSource::new(tombstones),
-        SeriesSource::new(MapSource::new(records), held),
+/// Sweeps series records like the engine: runs the policy, then rewrites each affected record.
+fn sweep_series(tombstones: &mut Map, records: &mut Map, limits: BufferLimits, context: GcContext) {
+    let iter = MergingIterator::new(
+        MapIterator::new(tombstones),
+        SeriesIterator::new(MapIterator::new(records), limits),
     );
-    let mut reaper = Reaper::new(rules);
+    let mut policy = GcPolicy::new(context);
     let (mut edits, mut others) = (Edits::default(), Vec::new());
-    crate::ops::sweep(source, &mut reaper, |edit, _, _| {
+    crate::gc::sweep::sweep(iter, &mut policy, |edit, _, _| {
         let key = match &edit {
             Edit::Delete(key) | Edit::Strip(key) | Edit::Move(key, _) => key,
         };
@@ -431,34 +437,31 @@ fn sweep_series(tombstones: &mut Map, records: &mut Map, held: Held, rules: Rule
     .unwrap();
     others.into_iter().for_each(|edit| apply_edit(tombstones, edit));
     let mut merger = Merger::new();
-    for place in edits.places().map(<[u8]>::to_vec).collect::<Vec<_>>() {
+    for prefix in edits.prefixes().map(<[u8]>::to_vec).collect::<Vec<_>>() {
         let found: Vec<_> = records
-            .range(place.clone()..)
-            .take_while(|(key, _)| key.starts_with(&place))
+            .range(prefix.clone()..)
+            .take_while(|(key, _)| key.starts_with(&prefix))
             .collect();
         let found: Vec<_> = found.into_iter().map(|(k, v)| (k.clone(), v.clone())).collect();
-        assert!(
-            !found.is_empty(),
-            "a fact that was judged stands in a record of its place"
-        );
+        assert!(!found.is_empty(), "every edited entry has a record with its prefix");
         for (key, value) in found {
-            let left = edits.rewrite(&mut merger, &place, &key, &value).unwrap();
-            put_left(records, &key, left);
+            let rewrite = edits.rewrite(&mut merger, &prefix, &key, &value).unwrap();
+            apply_rewrite(records, &key, rewrite);
         }
     }
 }
 
 proptest! {
-    /// Mutations with several versions and families, as the engine's batch gathers them.
+    /// Mutations with several timestamps and families, buffered as in the engine's write batch.
     #[test]
     fn records_hold_the_cells_that_were_put(
         puts in proptest::collection::vec((any_write(), proptest::collection::vec(0i64..40, 1..5)), 1..12),
     ) {
-        let (mut cells, mut records, mut pending) = (Map::new(), Map::new(), Pending::default());
+        let (mut cells, mut records, mut builder) = (Map::new(), Map::new(), RecordBuilder::default());
         let merge = |records: &mut Map, key: &[u8], value: &[u8]| {
             let there = records.get(key).cloned();
             let values = there.iter().map(|v| &v[..]).chain([value]);
-            let value = unite(values.clone()).filter(|_| values.count() > 1).unwrap_or_else(|| value.to_vec());
+            let value = merge_values(values.clone()).filter(|_| values.count() > 1).unwrap_or_else(|| value.to_vec());
             records.insert(key.to_vec(), value);
         };
         for (write, timestamps) in &puts {
@@ -470,27 +473,27 @@ proptest! {
                     };
                     let key = key::cell_key(cell.row, cell.family, qualifier, cell.timestamp, cell.commit_ts, value);
                     cells.insert(key, [&[VALUE_LIVE], &value[..]].concat());
-                    if !pending.takes(&cell) {
-                        pending.emit(LENGTH, |key, value| merge(&mut records, key, value));
+                    if !builder.accepts(&cell) {
+                        builder.emit(LENGTH, |key, value| merge(&mut records, key, value));
                     }
-                    pending.push(&cell);
+                    builder.push(&cell);
                 }
             }
         }
-        pending.emit(LENGTH, |key, value| merge(&mut records, key, value));
-        let mut series = SeriesSource::new(MapSource::new(&records), Held::READER);
-        let mut plain = MapSource::new(&cells);
+        builder.emit(LENGTH, |key, value| merge(&mut records, key, value));
+        let mut series = SeriesIterator::new(MapIterator::new(&records), BufferLimits::DEFAULT);
+        let mut plain = MapIterator::new(&cells);
         plain.seek(&[]);
         series.seek(&[]);
         prop_assert_eq!(walk(&mut series), walk(&mut plain));
     }
 
-    /// A sweep leaves of series records what it leaves of cell records.
+    /// A sweep retains the same entries in series records as in cell records.
     #[test]
-    fn a_sweep_forgets_the_same(
+    fn a_sweep_drops_the_same_entries_in_both_layouts(
         writes in proptest::collection::vec(any_write(), 1..25),
         deletes in proptest::collection::vec((any_write(), 0i64..40), 0..5),
-        stable in 0u64..5, now in 0i64..60, held in any_held(),
+        safe_commit_ts in 0u64..5, now in 0i64..60, limits in any_limits(),
     ) {
         let (mut all, mut records) = both(&writes);
         let mut tombstones = Map::new();
@@ -504,76 +507,77 @@ proptest! {
             tombstones.insert(tombstone, vec![key::VALUE_TOMBSTONE]);
         }
         all.extend(tombstones.clone());
-        let stable = Some(CommitTs { hlc: stable, ..CommitTs::MIN });
-        // Past the offset that a reader's clock may have.
-        let rules = rules(&schema(), now + 10_000_000, stable);
-        sweep_series(&mut tombstones, &mut records, held, rules.clone());
+        let safe_commit_ts = Some(CommitTs { hlc: safe_commit_ts, ..CommitTs::MIN });
+        // Add the maximum clock offset.
+        let context = context(&schema(), now + 10_000_000, safe_commit_ts);
+        sweep_series(&mut tombstones, &mut records, limits, context.clone());
         let mut edits = Vec::new();
-        crate::ops::sweep(MapSource::new(&all), &mut Reaper::new(rules), |edit, _, _| {
+        crate::gc::sweep::sweep(MapIterator::new(&all), &mut GcPolicy::new(context), |edit, _, _| {
             edits.push(edit);
             Ok(())
         }).unwrap();
         edits.into_iter().for_each(|edit| apply_edit(&mut all, edit));
-        let mut merged = Merged::new(MapSource::new(&tombstones), SeriesSource::new(MapSource::new(&records), held));
-        let mut plain = MapSource::new(&all);
+        let series = SeriesIterator::new(MapIterator::new(&records), limits);
+        let mut merged = MergingIterator::new(MapIterator::new(&tombstones), series);
+        let mut plain = MapIterator::new(&all);
         merged.seek(&[]);
         plain.seek(&[]);
         prop_assert_eq!(walk(&mut merged), walk(&mut plain));
     }
 }
 
-/// What a device writes tick by tick is a run for each column and time block, fresh or packed; a cell record, a tie or a dead
-/// marker in the time block makes it entries.
+/// Regular points form one run per column and time block, whether packed or not. A cell record, an overwrite or a dead
+/// marker in the time block forces entry-by-entry iteration.
 #[test]
 fn a_column_of_a_time_block_is_a_run() {
-    let write = |timestamp, hlc, kept| Write {
+    let write = |timestamp, hlc, form| Write {
         row: b"r".to_vec(),
         family: 0,
         timestamp,
         commit_ts: CommitTs { hlc, ..CommitTs::MIN },
         cells: [(b"p".to_vec(), vec![1; 8]), (b"q".to_vec(), vec![2; 9])].into(),
-        kept,
+        form,
     };
     let runs = |writes: &[Write], cells: &Map| {
         let records = both(writes).1;
-        let series = SeriesSource::new(MapSource::new(&records), Held::READER);
-        let mut source = Merged::new(MapSource::new(cells), series);
-        source.seek(&[]);
+        let series = SeriesIterator::new(MapIterator::new(&records), BufferLimits::DEFAULT);
+        let mut iter = MergingIterator::new(MapIterator::new(cells), series);
+        iter.seek(&[]);
         let mut lengths = Vec::new();
-        while source.entry().is_some() {
-            let n = run(&mut source).len();
+        while iter.entry().is_some() {
+            let n = run(&mut iter).len();
             lengths.push(n);
-            if n == 0 { source.next() } else { source.pass_run(n) }
+            if n == 0 { iter.next() } else { iter.skip_run(n) }
         }
         lengths
     };
-    for kept in 0..2 {
-        let mut writes: Vec<Write> = (0..15).map(|timestamp| write(timestamp, 1, kept)).collect();
+    for form in 0..2 {
+        let mut writes: Vec<Write> = (0..15).map(|timestamp| write(timestamp, 1, form)).collect();
         // The newer time block has five, the older one ten.
         assert_eq!(runs(&writes, &Map::new()), [5, 10, 5, 10]);
         // A cell record in the first column.
-        let beside = both(&[write(3, 2, kept)]).0;
+        let beside = both(&[write(3, 2, form)]).0;
         let first: Map = beside.into_iter().take(1).collect();
         assert_eq!(runs(&writes, &first), [[0; 12].as_slice(), &[4, 5, 10]].concat());
-        writes.push(write(12, 2, kept));
+        writes.push(write(12, 2, form));
         let lengths = runs(&writes, &Map::new());
         assert_eq!(lengths, [[0; 6].as_slice(), &[10], &[0; 6], &[10]].concat());
     }
 }
 
 #[test]
-fn damage_is_named() {
+fn corruption_is_reported() {
     let (_, mut records) = both(&[Write {
         row: b"r".to_vec(),
         family: 0,
         timestamp: 5,
         commit_ts: CommitTs::MIN,
         cells: [(b"q".to_vec(), b"v".to_vec())].into(),
-        kept: 1,
+        form: 1,
     }]);
     let value = records.values_mut().next().unwrap();
     value[4] ^= 1;
-    let mut series = SeriesSource::new(MapSource::new(&records), Held::READER);
+    let mut series = SeriesIterator::new(MapIterator::new(&records), BufferLimits::DEFAULT);
     series.seek(&[]);
     assert!(series.entry().is_none());
     assert!(matches!(series.status(), Err(EngineError::Corruption(_))));
@@ -585,14 +589,14 @@ fn time_blocks() {
     assert_eq!(time_block(-1, 10), -10);
 }
 
-/// A store of which one record cannot be read without waiting for a disk.
+/// An iterator with one record that is not in memory.
 struct Cold {
-    inner: MapSource,
+    inner: MapIterator,
     cold: usize,
 }
 
 impl Cold {
-    fn meets_it(&self) -> bool {
+    fn at_cold_record(&self) -> bool {
         self.inner.at == Some(self.cold)
     }
 }
@@ -615,33 +619,37 @@ impl EntryIterator for Cold {
     }
 
     fn entry(&self) -> Option<(&[u8], &[u8])> {
-        if self.meets_it() { None } else { self.inner.entry() }
+        if self.at_cold_record() {
+            None
+        } else {
+            self.inner.entry()
+        }
     }
 
     fn status(&self) -> Result<(), EngineError> {
-        match self.meets_it() {
+        match self.at_cold_record() {
             true => Err(EngineError::NotInMemory("cold".to_owned())),
             false => Ok(()),
         }
     }
 
-    fn corruption(&self, what: String) -> EngineError {
-        self.inner.corruption(what)
+    fn corruption(&self, message: String) -> EngineError {
+        self.inner.corruption(message)
     }
 }
 
-/// A reader that goes on elsewhere must not forget that a group was not loaded to its end.
+/// An error while loading a group must survive later seeks.
 #[test]
-fn a_group_that_was_loaded_in_part_is_no_whole_one() {
+fn a_partly_loaded_group_is_an_error() {
     let write = |timestamp, hlc, qualifier: &[u8]| Write {
         row: b"r".to_vec(),
         family: 0,
         timestamp,
         commit_ts: CommitTs { hlc, ..CommitTs::MIN },
         cells: [(qualifier.to_vec(), b"v".to_vec())].into(),
-        kept: 1,
+        form: 1,
     };
-    // What is asked for stands in the older time block alone; the newer one has more than a reader steps over.
+    // The requested column is only in the older time block. The newer one is large enough to force a seek.
     let mut writes = vec![write(5, 1, b"p")];
     for timestamp in 10..20 {
         writes.extend([write(timestamp, 1, b"q"), write(timestamp, 2, b"q")]);
@@ -656,12 +664,16 @@ fn a_group_that_was_loaded_in_part_is_no_whole_one() {
         ..ReadSpec::default()
     };
     let seen = |cold, reverse| {
-        let inner = MapSource::new(&records);
+        let inner = MapIterator::new(&records);
         let spec = ReadSpec {
             reverse,
             ..spec.clone()
         };
-        read(SeriesSource::new(Cold { inner, cold }, Held::READER), &spec, &schema())
+        read(
+            SeriesIterator::new(Cold { inner, cold }, BufferLimits::DEFAULT),
+            &spec,
+            &schema(),
+        )
     };
     for reverse in [false, true] {
         assert_eq!(seen(usize::MAX, reverse).unwrap().len(), 1, "everything is in memory");

@@ -1,68 +1,68 @@
-//! A value in sixteen bytes: short ones inside, long ones in an arena.
+//! A 16-byte cell value: up to 8 bytes are stored inline, and longer values in an arena.
 
 use std::cmp::Ordering;
 
-/// In [`Slot::len`]: the cell is dead, its value is forgotten, and `word` is the value's digest.
+/// The [`InlineValue::len`] of a dead marker, whose `word` holds the digest of the removed value.
 const DEAD: u32 = u32::MAX;
 
 /// One value of a column, or a dead marker.
 #[derive(Clone, Copy, Debug)]
-pub struct Slot {
-    /// Up to eight bytes, read big endian, filled up with zeros behind; else the offset in the arena.
+pub struct InlineValue {
+    /// Up to eight bytes, zero-padded and read as big endian; for longer values, the offset in the arena.
     word: u64,
     len: u32,
 }
 
-/// Where long values lie.
+/// Backing storage for values longer than 8 bytes.
 #[derive(Clone, Debug, Default)]
 pub struct Arena {
     bytes: Vec<u8>,
 }
 
 impl Arena {
-    /// Keeps a value.
+    /// Stores a value, inline if it fits.
     #[inline]
-    pub fn slot(&mut self, value: &[u8]) -> Slot {
+    pub fn store(&mut self, value: &[u8]) -> InlineValue {
         if let Some(eight) = value.first_chunk::<8>().filter(|_| value.len() == 8) {
-            return Slot::word(u64::from_be_bytes(*eight));
+            return InlineValue::word(u64::from_be_bytes(*eight));
         }
         if value.len() < 8 {
             let mut bytes = [0; 8];
             bytes[..value.len()].copy_from_slice(value);
-            return Slot {
+            return InlineValue {
                 word: u64::from_be_bytes(bytes),
                 len: value.len() as u32,
             };
         }
         let word = self.bytes.len() as u64;
         self.bytes.extend_from_slice(value);
-        Slot {
+        InlineValue {
             word,
             len: value.len() as u32,
         }
     }
 
-    /// Bytes that it has room for.
+    /// The allocated size in bytes.
     pub(super) fn capacity(&self) -> usize {
         self.bytes.capacity()
     }
 
-    /// Forgets all values.
+    /// Removes all values.
     pub fn clear(&mut self) {
         self.bytes.clear();
     }
 }
 
-impl Slot {
+impl InlineValue {
     /// A value of eight bytes.
     #[inline]
-    pub fn word(word: u64) -> Slot {
-        Slot { word, len: 8 }
+    pub fn word(word: u64) -> InlineValue {
+        InlineValue { word, len: 8 }
     }
 
     /// A dead marker.
-    pub fn dead(digest: u16) -> Slot {
-        Slot {
+    pub fn dead(digest: u16) -> InlineValue {
+        InlineValue {
             word: u64::from(digest),
             len: DEAD,
         }
@@ -80,7 +80,7 @@ impl Slot {
         (self.len == 8).then_some(self.word)
     }
 
-    /// Bytes of the value; 0 for a dead marker.
+    /// The length of the value; 0 for a dead marker.
     #[inline]
     pub fn len(self) -> usize {
         if self.len == DEAD { 0 } else { self.len as usize }
@@ -91,23 +91,23 @@ impl Slot {
         self.len() == 0
     }
 
-    /// Gives the value's bytes; empty for a dead marker.
+    /// Calls `visit` with the value's bytes, which are empty for a dead marker.
     #[inline]
-    pub fn with_bytes<T>(self, arena: &Arena, give: impl FnOnce(&[u8]) -> T) -> T {
+    pub fn with_bytes<T>(self, arena: &Arena, visit: impl FnOnce(&[u8]) -> T) -> T {
         match self.len {
-            DEAD => give(&[]),
-            0..=8 => give(&self.word.to_be_bytes()[..self.len as usize]),
-            _ => give(&arena.bytes[self.word as usize..self.word as usize + self.len as usize]),
+            DEAD => visit(&[]),
+            0..=8 => visit(&self.word.to_be_bytes()[..self.len as usize]),
+            _ => visit(&arena.bytes[self.word as usize..self.word as usize + self.len as usize]),
         }
     }
 
-    /// Dead markers first, then values by their bytes.
-    pub fn compare(self, other: Slot, arena: &Arena) -> Ordering {
+    /// Orders dead markers first, then values by their bytes.
+    pub fn compare(self, other: InlineValue, arena: &Arena) -> Ordering {
         match (self.dead_digest(), other.dead_digest()) {
             (Some(a), Some(b)) => a.cmp(&b),
             (Some(_), None) => Ordering::Less,
             (None, Some(_)) => Ordering::Greater,
-            // Filled up with zeros, words order as their bytes do, but for zeros at the end.
+            // Zero-padded words compare like their bytes; the length breaks ties between trailing zeros.
             (None, None) if self.len <= 8 && other.len <= 8 => (self.word, self.len).cmp(&(other.word, other.len)),
             (None, None) => self.with_bytes(arena, |a| other.with_bytes(arena, |b| a.cmp(b))),
         }

@@ -1,50 +1,50 @@
-//! Facts in key order, out of the column families that hold them ("layers").
+//! Iterates over the entry column families of a tablet in key order.
 //!
-//! A tablet whose families are all compressed alike has its facts in one column family, and reading it is one iterator and
-//! nothing around it. Otherwise the iterators are merged: a row's tombstones stand in the first column family, its cells in
-//! those of their families.
+//! If all families use the default compression, one column family holds all entries and this is a thin wrapper around
+//! one RocksDB iterator. Otherwise it merges several: row tombstones are in the first column family, and cells are in
+//! the one for their family's codec.
 //!
 //! ```text
-//! facts       r1/tomb   r1/a/x      r2/a/x          entry() = the least key over all iterators
-//! facts.zstd       r1/b/x   r1/b/y       r2/b/x     next()  = moves every iterator that stands on that key
+//! entries       r1/tomb   r1/a/x      r2/a/x          entry() = the smallest key over all iterators
+//! entries.zstd       r1/b/x   r1/b/y       r2/b/x     next()  = advances every iterator positioned at that key
 //! ```
-//! One fact may stand in two of them for a while: written twice, with another compression set in between. Keys and meaning
-//! are equal then, so one of them is shown, always of the same column family.
+//! An entry that was written again after a compression change is temporarily in two column families. The copies have
+//! the same key and meaning, so only the one in the lowest column family is returned.
 
-use super::engine::RocksEngine;
+use super::db::RocksEngine;
 use crate::api::EngineError;
 use crate::read::iterator::EntryIterator;
 use rocksdb::DBRawIterator;
 
-/// See the module. All iterators are from one moment.
-pub(super) struct RocksSource<'a> {
+/// A merging iterator over one snapshot of the entry column families.
+pub(super) struct CellIterator<'a> {
     engine: &'a RocksEngine,
-    /// At least one; in the order of the layers.
+    /// At least one, in column family order.
     iterators: Vec<DBRawIterator<'a>>,
-    /// The layer of each.
-    layers: Vec<usize>,
-    /// Which iterator holds the entry; none at the end or after an error.
+    /// The column family index of each iterator.
+    cf_indexes: Vec<usize>,
+    /// The iterator positioned at the current entry; `None` at the end or after an error.
     at: Option<usize>,
-    /// Bit `n`: iterator `n` has come to its end, without an error. Asking it for that each time would cost a call.
+    /// Bit `n` is set if iterator `n` is exhausted without error. Caching this saves an FFI call per step.
     ended: u8,
-    /// Only the iterator at the entry stands where it should: the source was moved backwards.
-    alone: bool,
+    /// The last move was backwards, so the other iterators must be repositioned before the next step.
+    needs_reseek: bool,
 }
 
-impl<'a> RocksSource<'a> {
-    /// Of iterators with their layers, ascending.
+impl<'a> CellIterator<'a> {
+    /// Takes (column family index, iterator) pairs in ascending order.
     pub(super) fn new(
         engine: &'a RocksEngine,
         iterators: impl Iterator<Item = (usize, DBRawIterator<'a>)>,
-    ) -> RocksSource<'a> {
-        let (layers, iterators) = iterators.unzip();
-        RocksSource {
+    ) -> CellIterator<'a> {
+        let (cf_indexes, iterators) = iterators.unzip();
+        CellIterator {
             engine,
             iterators,
-            layers,
+            cf_indexes,
             at: None,
             ended: 0,
-            alone: false,
+            needs_reseek: false,
         }
     }
 
@@ -61,7 +61,7 @@ impl<'a> RocksSource<'a> {
                     self.at = Some(index);
                 }
                 Some(_) => {}
-                // What an iterator with an error would have shown is not known, so nothing more is.
+                // A failed iterator may hide a smaller key, so the iteration ends.
                 None if iterator.status().is_err() => {
                     self.at = None;
                     return;
@@ -72,18 +72,18 @@ impl<'a> RocksSource<'a> {
     }
 
     fn select_least(&mut self) {
-        self.alone = false;
+        self.needs_reseek = false;
         self.select(|key, best| key < best);
     }
 
     fn select_greatest(&mut self) {
         self.ended = 0;
-        self.alone = self.iterators.len() > 1;
+        self.needs_reseek = self.iterators.len() > 1;
         self.select(|key, best| key > best);
     }
 }
 
-impl EntryIterator for RocksSource<'_> {
+impl EntryIterator for CellIterator<'_> {
     fn seek(&mut self, key: &[u8]) {
         self.iterators.iter_mut().for_each(|iterator| iterator.seek(key));
         self.ended = 0;
@@ -91,7 +91,7 @@ impl EntryIterator for RocksSource<'_> {
     }
 
     fn seek_before(&mut self, key: &[u8]) {
-        // At or before; no entry's whole key is a row's prefix.
+        // This seeks to at or before `key`, but a row prefix is never a complete key.
         self.iterators
             .iter_mut()
             .for_each(|iterator| iterator.seek_for_prev(key));
@@ -110,7 +110,7 @@ impl EntryIterator for RocksSource<'_> {
             self.at = only.valid().then_some(0);
             return;
         }
-        if self.alone {
+        if self.needs_reseek {
             let key = self.iterators[at].key().map(<[u8]>::to_vec).unwrap_or_default();
             self.ended = 0;
             let others = self.iterators.iter_mut().enumerate().filter(|(index, _)| *index != at);
@@ -134,15 +134,15 @@ impl EntryIterator for RocksSource<'_> {
         failed.map_or(Ok(()), |e| Err(self.engine.error(&e)))
     }
 
-    fn corruption(&self, what: String) -> EngineError {
-        self.engine.corruption(what)
+    fn corruption(&self, message: String) -> EngineError {
+        self.engine.corruption(message)
     }
 
     fn misplaced(&self, family: tidemark_base::FamilyId) -> bool {
         let Some(at) = self.at else { return false };
-        // A second copy in another layer is shadowed, but takes its bytes until it is moved onto the first.
+        // A duplicate in another column family is shadowed, but uses space until GC merges the copies.
         let key = self.iterators[at].key();
         let copies = self.iterators.iter().filter(|iterator| iterator.key() == key).count();
-        copies > 1 || self.layers[at] != self.engine.layer_of(family)
+        copies > 1 || self.cf_indexes[at] != self.engine.cf_index_of(family)
     }
 }

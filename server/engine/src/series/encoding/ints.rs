@@ -1,38 +1,40 @@
-//! Sequences of integers: a prediction, and what is left of it in chunks that choose their own width.
+//! Integer sequence encoding: a predictor, plus its residuals in bit-packed or Rice-coded chunks.
 //!
 //! ```text
-//! ints   := kind u8 | parameters | chunk*           how many there are is known from outside; none: nothing at all
-//! kind   := 0 level    middle zz                    rest = x - middle
-//!         | 1 delta    first zz | step zz           rest = x - (the one before) - step
-//!         | 2 delta²   first zz | step zz           rest = x - (the one before) - (the step before)
-//!         | 3 line     start zz | slope zz          rest = x - start - (i * slope >> 16)
-//!         | + 8        unit varint | base zz | ...  x = base + unit * y, and the rest of the kind is about y
-//! chunk  := form u8 | bits, to a whole byte         128 rests in zigzag form; the last chunk holds what is left
-//! form   := w in 0..=64                             each in w bits
-//!         | 65 + k, k in 0..=32                     Rice: q ones, a zero, k bits, q = rest >> k; 24 ones: 64 bits follow
-//! zz     := varint of the zigzag form
+//! ints   := kind u8 | parameters | chunk*           the caller knows the count; an empty sequence has no bytes
+//! kind   := 0 level    median zz                    residual = x - median
+//!         | 1 delta    first zz | step zz           residual = x - previous - step
+//!         | 2 delta²   first zz | step zz           residual = x - previous - previous step
+//!         | 3 line     start zz | slope zz          residual = x - start - (i * slope >> 16)
+//!         | + 8        unit varint | base zz | ...  x = base + unit * y, and the kind then encodes y
+//! chunk  := form u8 | bits, padded to a byte        128 zigzag residuals; the last chunk may be shorter
+//! form   := w in 0..=64                             each residual in w bits
+//!         | 65 + k, k in 0..=32                     Rice: q ones, a zero, k bits, where q = residual >> k;
+//!                                                   24 ones are an escape, followed by 64 bits
+//! zz     := zigzag varint
 //! ```
-//! Sums wrap at 64 bits in both directions, so that every sequence has a form. The first of a sequence of deltas is a
-//! parameter and has no rest; of delta² neither has the second.
+//! Arithmetic wraps at 64 bits, so every sequence can be encoded. With delta the first value is a parameter and has no
+//! residual; with delta² the second has none either.
 //!
-//! *Unit* is for clocks that tick in milliseconds, seconds or minutes, and counters in pages. *Line* is what a clock with
-//! jitter leaves when deltas would count each jitter twice. Rice comes within a tenth of a bit of the entropy of
-//! bell-shaped rests, where a common width wastes most of a bit; for even noise it is the reverse.
+//! *Unit* suits clocks with millisecond, second or minute resolution and counters of pages. *Line* suits a clock with
+//! jitter, which deltas would count twice. For bell-shaped residuals Rice coding is within 0.1 bit of the entropy,
+//! whereas a fixed width wastes most of a bit. For uniform noise the reverse holds.
 
 use super::bits::{BitWriter, bits_of, field, mask, unzigzag, window, zigzag};
 use tidemark_base::codec::{Malformed, Reader, put_varint};
 
-/// Rests in a chunk.
+/// Residuals per chunk.
 const CHUNK: usize = 128;
-/// In a kind: there is a unit.
+/// The flag in the kind byte that indicates a unit.
 const UNIT: u8 = 8;
 const RICE: u8 = 65;
 const RICE_BITS_MAX: u32 = 32;
-/// So many ones say that the rest follows as it is.
+/// This many ones are the escape for a raw 64-bit residual.
 const RICE_ONES_MAX: u32 = 24;
-/// Another kind must save so much a number: the plainer ones are quicker to read, and a sample says no more.
+/// The bits per value that a more complex predictor must save. Simpler ones decode faster, and the sample is no more
+/// precise than this.
 const GAIN_BITS: f32 = 0.06;
-/// Up to so many numbers all are looked at to choose a kind; of more, three stretches of a third each.
+/// The sample size for choosing a predictor. Longer sequences are sampled in three equal stretches.
 const SAMPLE: usize = 60;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,29 +45,29 @@ enum Kind {
     Line,
 }
 
-/// How a sequence will be written.
+/// The chosen predictor and its parameters.
 #[derive(Clone, Copy, Debug)]
 struct Plan {
     kind: Kind,
-    /// Start of a line, else the first number.
+    /// The intercept for a line, otherwise the first value.
     first: i64,
-    /// Middle, step or slope.
+    /// The median, step or slope.
     parameter: i64,
-    /// Bits that a number takes, estimated, its share of the parameters included.
+    /// Estimated bits per value, including the amortised parameters.
     bits: f32,
 }
 
-/// Chooses the kind from a sample, by the same rule for the same numbers.
+/// Chooses the predictor from a sample, deterministically.
 fn plan(xs: &[i64]) -> Plan {
     let stretches = sample(xs.len());
     let share = |number: i64| (bits_of(zigzag(number)).div_ceil(7).max(1) * 8) as f32 / xs.len() as f32;
     let first = xs.first().copied().unwrap_or(0);
-    let middle = median(&stretches, 0, |i| xs[i]);
+    let center = median(&stretches, 0, |i| xs[i]);
     let mut best = Plan {
         kind: Kind::Level,
         first,
-        parameter: middle,
-        bits: cost(&stretches, 0, |i| xs[i].wrapping_sub(middle)) + share(middle),
+        parameter: center,
+        bits: cost(&stretches, 0, |i| xs[i].wrapping_sub(center)) + share(center),
     };
     if xs.len() < 2 {
         return best;
@@ -97,23 +99,23 @@ fn plan(xs: &[i64]) -> Plan {
     best
 }
 
-/// The rise from number to number times 2^16, between the middles of both ends; `None` where it is too steep.
+/// The slope times 2^16, estimated from the medians of both ends; `None` if it is too steep.
 fn slope(xs: &[i64]) -> Option<i64> {
     let end = (xs.len() / 3).clamp(1, SAMPLE / 3);
-    let middle = |from: usize| median(&[from..from + end, 0..0, 0..0], 0, |i| xs[i]);
-    let behind = xs.len() - end;
-    let span = middle(behind)
-        .checked_sub(middle(0))
+    let center = |from: usize| median(&[from..from + end, 0..0, 0..0], 0, |i| xs[i]);
+    let last_start = xs.len() - end;
+    let span = center(last_start)
+        .checked_sub(center(0))
         .filter(|span| span.unsigned_abs() < 1 << 46)?;
-    Some((span << 16) / behind as i64)
+    Some((span << 16) / last_start as i64)
 }
 
-/// Bits that a number of the sequence will take, estimated.
-pub(super) fn bits_estimate(xs: &[i64]) -> f32 {
+/// Estimates the encoded bits per value.
+pub(crate) fn bits_estimate(xs: &[i64]) -> f32 {
     plan(xs).bits
 }
 
-/// The greatest number that divides every distance from the first one; 1 where there is none, or it is not worth a byte.
+/// The greatest common divisor of the distances from the first value; 1 if there is none or it overflows.
 fn unit(xs: &[i64]) -> i64 {
     let Some((first, rest)) = xs.split_first() else {
         return 1;
@@ -160,27 +162,27 @@ fn median(stretches: &[std::ops::Range<usize>], from: usize, x: impl Fn(usize) -
     }
 }
 
-/// Bits of a rest on average, about as a Rice code takes them.
-fn cost(stretches: &[std::ops::Range<usize>], from: usize, rest: impl Fn(usize) -> i64) -> f32 {
+/// The average bits per residual, approximating a Rice code.
+fn cost(stretches: &[std::ops::Range<usize>], from: usize, residual: impl Fn(usize) -> i64) -> f32 {
     let (mut bits, mut n) = (0, 0);
     for i in stretches.iter().cloned().flatten().filter(|i| *i >= from) {
-        bits += log2(zigzag(rest(i)));
+        bits += log2(zigzag(residual(i)));
         n += 1;
     }
     bits as f32 / (n.max(1) << LOG2_SHIFT) as f32
 }
 
-/// Where the fraction begins in what [`log2`] returns.
+/// The number of fractional bits in the result of [`log2`].
 const LOG2_SHIFT: u32 = 8;
 
-/// The logarithm of `x + 1` in 256ths, straight between powers of two: exponent and mantissa of a float are just that.
+/// Approximates log2(x + 1) in units of 1/256, linearly between powers of two, from a float's exponent and mantissa.
 fn log2(x: u64) -> u32 {
     let float = (x >> 1) as i64 as f32 * 2.0 + (x & 1) as i64 as f32 + 1.0;
     (float.to_bits() - 1f32.to_bits()) >> (23 - LOG2_SHIFT)
 }
 
-/// Appends a sequence.
-pub(super) fn encode(out: &mut Vec<u8>, xs: &[i64]) {
+/// Appends an encoded sequence.
+pub(crate) fn encode(out: &mut Vec<u8>, xs: &[i64]) {
     let Some(&base) = xs.first() else {
         return;
     };
@@ -220,27 +222,27 @@ fn encode_as(out: &mut Vec<u8>, xs: &[i64], flags: u8, head: &[u8]) {
     }
 }
 
-fn chunks(out: &mut Vec<u8>, xs: &[i64], from: usize, rest: impl Fn(usize) -> i64) {
+fn chunks(out: &mut Vec<u8>, xs: &[i64], from: usize, residual: impl Fn(usize) -> i64) {
     let mut chunk = [0u64; CHUNK];
     let mut at = from;
     while at < xs.len() {
         let n = CHUNK.min(xs.len() - at);
         for (offset, slot) in chunk[..n].iter_mut().enumerate() {
-            *slot = zigzag(rest(at + offset));
+            *slot = zigzag(residual(at + offset));
         }
         encode_chunk(out, &chunk[..n]);
         at += n;
     }
 }
 
-fn encode_chunk(out: &mut Vec<u8>, rests: &[u64]) {
-    let all = rests.iter().fold(0, |all, rest| all | rest);
+fn encode_chunk(out: &mut Vec<u8>, residuals: &[u64]) {
+    let all = residuals.iter().fold(0, |all, residual| all | residual);
     let width = bits_of(all);
-    let sum: u32 = rests.iter().map(|rest| bits_of(*rest)).sum();
-    let middle = (sum / rests.len() as u32).min(RICE_BITS_MAX);
-    let (mut best, mut form) = (u64::from(width) * rests.len() as u64, width as u8);
-    for k in middle.saturating_sub(1)..=middle {
-        let bits = rice_bits(rests, k);
+    let sum: u32 = residuals.iter().map(|residual| bits_of(*residual)).sum();
+    let center = (sum / residuals.len() as u32).min(RICE_BITS_MAX);
+    let (mut best, mut form) = (u64::from(width) * residuals.len() as u64, width as u8);
+    for k in center.saturating_sub(1)..=center {
+        let bits = rice_bits(residuals, k);
         if bits < best {
             (best, form) = (bits, RICE + k as u8);
         }
@@ -248,29 +250,29 @@ fn encode_chunk(out: &mut Vec<u8>, rests: &[u64]) {
     out.push(form);
     let mut bits = BitWriter::new(out);
     if form < RICE {
-        rests.iter().for_each(|rest| bits.put(*rest, width));
+        residuals.iter().for_each(|residual| bits.put(*residual, width));
     } else {
         let k = u32::from(form - RICE);
-        for &rest in rests {
-            let ones = rest >> k;
+        for &residual in residuals {
+            let ones = residual >> k;
             if ones >= u64::from(RICE_ONES_MAX) {
                 bits.put(mask(RICE_ONES_MAX), RICE_ONES_MAX);
-                bits.put(rest, 64);
+                bits.put(residual, 64);
             } else {
                 let ones = ones as u32;
-                bits.put(mask(ones) | (rest & mask(k)) << (ones + 1), ones + 1 + k);
+                bits.put(mask(ones) | (residual & mask(k)) << (ones + 1), ones + 1 + k);
             }
         }
     }
     bits.finish();
 }
 
-fn rice_bits(rests: &[u64], k: u32) -> u64 {
+fn rice_bits(residuals: &[u64], k: u32) -> u64 {
     let escape = u64::from(RICE_ONES_MAX);
-    rests
+    residuals
         .iter()
-        .map(|rest| {
-            let ones = rest >> k;
+        .map(|residual| {
+            let ones = residual >> k;
             if ones >= escape {
                 escape + 64
             } else {
@@ -280,8 +282,8 @@ fn rice_bits(rests: &[u64], k: u32) -> u64 {
         .sum()
 }
 
-/// Replaces `out` by the `n` numbers of a sequence. The caller has bounded `n`.
-pub(super) fn decode(r: &mut Reader<'_>, n: usize, out: &mut Vec<i64>) -> Result<(), Malformed> {
+/// Decodes a sequence of `n` values into `out`. The caller must have bounded `n`.
+pub(crate) fn decode(r: &mut Reader<'_>, n: usize, out: &mut Vec<i64>) -> Result<(), Malformed> {
     out.clear();
     if n == 0 {
         return Ok(());
@@ -289,7 +291,7 @@ pub(super) fn decode(r: &mut Reader<'_>, n: usize, out: &mut Vec<i64>) -> Result
     let flags = r.u8()?;
     let kind = flags & !UNIT;
     if kind > Kind::Line as u8 {
-        return Err(Malformed("unknown kind of integers"));
+        return Err(Malformed("unknown integer predictor"));
     }
     let unit = match flags & UNIT {
         0 => None,
@@ -303,12 +305,12 @@ pub(super) fn decode(r: &mut Reader<'_>, n: usize, out: &mut Vec<i64>) -> Result
         _ => {}
     }
     if r.remaining() < (n - out.len()).div_ceil(CHUNK) {
-        return Err(Malformed("fewer chunks than numbers"));
+        return Err(Malformed("truncated integer sequence"));
     }
     out.reserve(n);
     while out.len() < n {
-        let rests = CHUNK.min(n - out.len());
-        decode_chunk(r, rests, out)?;
+        let residuals = CHUNK.min(n - out.len());
+        decode_chunk(r, residuals, out)?;
     }
     restore(kind, first, p, out);
     if let Some((unit, base)) = unit {
@@ -318,7 +320,7 @@ pub(super) fn decode(r: &mut Reader<'_>, n: usize, out: &mut Vec<i64>) -> Result
     Ok(())
 }
 
-/// Rests become numbers.
+/// Converts residuals back to values in place.
 fn restore(kind: u8, first: i64, p: i64, out: &mut [i64]) {
     match kind {
         0 => out.iter_mut().for_each(|x| *x = x.wrapping_add(p)),
@@ -360,7 +362,7 @@ fn decode_chunk(r: &mut Reader<'_>, n: usize, out: &mut Vec<i64>) -> Result<(), 
     }
     let k = u32::from(form - RICE);
     if k > RICE_BITS_MAX {
-        return Err(Malformed("unknown form of a chunk"));
+        return Err(Malformed("unknown chunk form"));
     }
     let mut ahead = *r;
     let bytes = ahead.take(ahead.remaining())?;
@@ -376,7 +378,7 @@ fn decode_chunk(r: &mut Reader<'_>, n: usize, out: &mut Vec<i64>) -> Result<(), 
             unzigzag(field(bytes, at - 64, 64))
         }
     }));
-    // Zeros were read behind the end; here that is noticed.
+    // Reads past the end returned zeros. This detects the truncation.
     r.take(at.div_ceil(8)).map(|_| ())
 }
 
@@ -385,7 +387,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn there_and_back(xs: &[i64]) -> Vec<u8> {
+    fn round_trip(xs: &[i64]) -> Vec<u8> {
         let mut out = Vec::new();
         encode(&mut out, xs);
         let mut r = Reader::new(&out);
@@ -398,14 +400,14 @@ mod tests {
 
     #[test]
     fn each_kind_is_chosen_where_it_is_best() {
-        // Scattered, the same in every run.
+        // Deterministic pseudo-random noise.
         let mut state = 1u32;
         let mut noise = |_: i64| {
             state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
             i64::from(state >> 16) % 50
         };
         let line: Vec<i64> = (0..5_000).map(|i| 7 + i * 1_000 + noise(i)).collect();
-        assert_eq!(there_and_back(&line)[0], Kind::Line as u8);
+        assert_eq!(round_trip(&line)[0], Kind::Line as u8);
         let mut sum = 0;
         let walk: Vec<i64> = (0..500)
             .map(|i| {
@@ -413,21 +415,21 @@ mod tests {
                 sum
             })
             .collect();
-        assert_eq!(there_and_back(&walk)[0], Kind::Delta as u8);
+        assert_eq!(round_trip(&walk)[0], Kind::Delta as u8);
         let square: Vec<i64> = (0..500).map(|i| i * i).collect();
-        assert_eq!(there_and_back(&square)[0], Kind::Delta2 as u8);
+        assert_eq!(round_trip(&square)[0], Kind::Delta2 as u8);
         let minutes: Vec<i64> = line.iter().map(|x| x * 60_000_000).collect();
-        assert_eq!(there_and_back(&minutes)[0], Kind::Line as u8 | UNIT);
-        assert!(there_and_back(&minutes).len() <= there_and_back(&line).len() + 12);
+        assert_eq!(round_trip(&minutes)[0], Kind::Line as u8 | UNIT);
+        assert!(round_trip(&minutes).len() <= round_trip(&line).len() + 12);
         let level: Vec<i64> = (0..500).map(|i| 100 + noise(i)).collect();
-        assert_eq!(there_and_back(&level)[0], Kind::Level as u8);
+        assert_eq!(round_trip(&level)[0], Kind::Level as u8);
     }
 
     #[test]
-    fn what_is_regular_takes_next_to_nothing() {
+    fn regular_sequences_need_only_a_few_bytes() {
         let clock: Vec<i64> = (0..1_000).map(|i| 1_700_000_000_000_000 + i * 10_000_000).collect();
-        assert!(there_and_back(&clock).len() < 24);
-        assert!(there_and_back(&[5; 1_000]).len() < 12);
+        assert!(round_trip(&clock).len() < 24);
+        assert!(round_trip(&[5; 1_000]).len() < 12);
     }
 
     #[test]
@@ -441,18 +443,20 @@ mod tests {
     proptest! {
         #[test]
         fn any_numbers(xs in proptest::collection::vec(any::<i64>(), 0..300)) {
-            there_and_back(&xs);
+            round_trip(&xs);
         }
 
         #[test]
-        fn any_unit(xs in proptest::collection::vec(-9i64..9, 0..300), unit in 1i64..i64::MAX / 20, base in any::<i64>()) {
-            there_and_back(&xs.iter().map(|x| base.wrapping_add(x * unit)).collect::<Vec<_>>());
+        fn any_unit(
+            xs in proptest::collection::vec(-9i64..9, 0..300), unit in 1i64..i64::MAX / 20, base in any::<i64>(),
+        ) {
+            round_trip(&xs.iter().map(|x| base.wrapping_add(x * unit)).collect::<Vec<_>>());
         }
 
         #[test]
         fn small_numbers_with_outliers(xs in proptest::collection::vec(
             prop_oneof![9 => -20i64..20, 1 => any::<i64>()], 0..400)) {
-            there_and_back(&xs);
+            round_trip(&xs);
         }
 
         #[test]

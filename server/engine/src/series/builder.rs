@@ -1,59 +1,59 @@
-//! From cells to records: gathers what one row mutation writes in one family.
+//! Builds series records from the cells that one row mutation writes to one family.
 //!
 //! ```text
-//! push  push  push …      cells of one row, family and stamp, copied behind each other
-//! emit                    one version in a time block   -> a tick, the usual case
-//!                         several                       -> a block at once: somebody loads old data
+//! push  push  push …      copies cells with the same row, family and commit timestamp
+//! emit                    one timestamp in a time block   -> a point (the usual case)
+//!                         several timestamps              -> a block (a backfill)
 //! ```
-//! A mutation's records are merge operands. What does not suit a block is not taken: it becomes a cell record.
+//! The records are written as merge operands. Oversized cells are stored as ordinary cell records instead.
 
 use super::block::Merger;
-use super::columns::{RowEntries, Tick};
-use super::source::{push_record_key, time_block};
-use super::tick::TickBuilder;
+use super::columns::{ColumnSet, Point};
+use super::point::PointBuilder;
+use super::record_key::{push_record_key, time_block};
 use std::ops::Range;
 use tidemark_base::{CellRef, CommitTs, FamilyId};
 
-/// Values beyond it gain nothing from columns, and would make blocks expensive to merge.
+/// Larger values gain nothing from columnar encoding and would make blocks expensive to merge.
 const VALUE_BYTES_MAX: usize = 4 << 10;
-/// The same for qualifiers, of which a block keeps each once.
+/// The corresponding limit for qualifiers, which a block stores once each.
 const QUALIFIER_BYTES_MAX: usize = 256;
 
-/// See the module.
+/// Buffers the cells of one row mutation and encodes them as series records.
 #[derive(Default)]
-pub(crate) struct Pending {
+pub(crate) struct RecordBuilder {
     row: Vec<u8>,
     family: FamilyId,
     commit_ts: CommitTs,
-    cells: Vec<Held>,
+    cells: Vec<BufferedCell>,
     bytes: Vec<u8>,
     key: Vec<u8>,
     value: Vec<u8>,
     merger: Merger,
 }
 
-/// A cell, by where its parts lie.
-struct Held {
+/// A cell's timestamp and its offsets in the buffer.
+struct BufferedCell {
     timestamp: i64,
     qualifier: Range<usize>,
     value: Range<usize>,
 }
 
-impl Pending {
-    /// True if a cell belongs into a block.
-    pub(crate) fn suits(cell: &CellRef<'_>) -> bool {
+impl RecordBuilder {
+    /// True if the cell is small enough for a series record.
+    pub(crate) fn fits(cell: &CellRef<'_>) -> bool {
         cell.value.len() <= VALUE_BYTES_MAX && cell.qualifier.len() <= QUALIFIER_BYTES_MAX
     }
 
-    /// True if a cell comes from the same row mutation as those that wait, or if none do.
-    pub(crate) fn takes(&self, cell: &CellRef<'_>) -> bool {
+    /// True if the buffer is empty or the cell belongs to the same row mutation and family.
+    pub(crate) fn accepts(&self, cell: &CellRef<'_>) -> bool {
         self.cells.is_empty()
             || (self.commit_ts == cell.commit_ts && self.family == cell.family && self.row == cell.row)
     }
 
-    /// Adds a cell that [`Pending::takes`].
+    /// Adds a cell for which [`RecordBuilder::accepts`] is true.
     pub(crate) fn push(&mut self, cell: &CellRef<'_>) {
-        debug_assert!(self.takes(cell) && Pending::suits(cell));
+        debug_assert!(self.accepts(cell) && RecordBuilder::fits(cell));
         if self.cells.is_empty() {
             self.row.clear();
             self.row.extend_from_slice(cell.row);
@@ -62,16 +62,16 @@ impl Pending {
         }
         let qualifier = append(&mut self.bytes, cell.qualifier);
         let value = append(&mut self.bytes, cell.value);
-        self.cells.push(Held {
+        self.cells.push(BufferedCell {
             timestamp: cell.timestamp,
             qualifier,
             value,
         });
     }
 
-    /// Gives key and value of each record to `merge`, for a family with time blocks of that length, and forgets the cells.
+    /// Drains the buffer, calling `merge` with the key and value of one record per time block of `length`.
     pub(crate) fn emit(&mut self, length: i64, mut merge: impl FnMut(&[u8], &[u8])) {
-        let start = |cell: &Held| time_block(cell.timestamp, length);
+        let start = |cell: &BufferedCell| time_block(cell.timestamp, length);
         if !self.cells.is_sorted_by_key(|cell| cell.timestamp) {
             self.cells.sort_by_key(|cell| cell.timestamp);
         }
@@ -80,27 +80,27 @@ impl Pending {
                 continue;
             };
             push_record_key(&mut self.key, &self.row, self.family, start(first));
-            let parts = |cell: &Held| (&self.bytes[cell.qualifier.clone()], &self.bytes[cell.value.clone()]);
+            let parts = |cell: &BufferedCell| (&self.bytes[cell.qualifier.clone()], &self.bytes[cell.value.clone()]);
             if rest.iter().all(|cell| cell.timestamp == first.timestamp) {
-                let mut tick = TickBuilder::new(std::mem::take(&mut self.value), first.timestamp, self.commit_ts);
+                let mut point = PointBuilder::new(std::mem::take(&mut self.value), first.timestamp, self.commit_ts);
                 for cell in cells {
                     let (qualifier, value) = parts(cell);
-                    tick.push(qualifier, value);
+                    point.push(qualifier, value);
                 }
-                self.value = tick.finish();
+                self.value = point.finish();
                 merge(&self.key, &self.value);
             } else {
-                let mut row_entries = RowEntries::new();
+                let mut column_set = ColumnSet::new();
                 for cell in cells {
                     let (qualifier, value) = parts(cell);
-                    let tick = Tick {
+                    let point = Point {
                         timestamp: cell.timestamp,
                         commit_ts: self.commit_ts,
                     };
-                    row_entries.push(qualifier, tick, value);
+                    column_set.push(qualifier, point, value);
                 }
-                row_entries.settle();
-                merge(&self.key, &self.merger.encode(&row_entries));
+                column_set.normalize();
+                merge(&self.key, &self.merger.encode(&column_set));
             }
         }
         self.cells.clear();

@@ -1,9 +1,11 @@
-//! INV-12, where conformance does not reach: who meets whom, what a batch that fails leaves, memory.
+//! Row cache tests for INV-12 beyond the conformance suite: races, failed batches and the memory budget.
 
+use super::batch::Tracking;
 use super::*;
 use crate::{Engine, MemoryEngine, RocksEngine, RocksSettings, RocksShared};
 use std::sync::atomic::AtomicBool;
-use tidemark_base::{FamilySettings, RegionId, Scope, TimestampRange, TombstoneRef};
+use std::time::{Duration, Instant};
+use tidemark_base::{CommitTs, FamilySettings, RegionId, Scope, TimestampRange, TombstoneRef};
 use tidemark_runtime::ManualClock;
 
 fn family(name: &str) -> FamilyId {
@@ -18,7 +20,7 @@ fn schema() -> Arc<TableSchema> {
     Arc::new(schema)
 }
 
-/// And one whose version limit was raised.
+/// Adds a family whose version limit was raised.
 fn raised() -> Arc<TableSchema> {
     let mut schema = (*schema()).clone();
     let mut raised = FamilySettings::new("raised", 0);
@@ -69,22 +71,22 @@ fn text(cells: &mut String, cell: &CellRef<'_>) {
     *cells += &format!("{}={}@{} ", word(cell.qualifier), word(cell.value), cell.timestamp);
 }
 
-fn asked(row: &str, now_micros: i64) -> RowParts<'_> {
-    RowParts {
+fn request(row: &str, now_micros: i64) -> RowRequest<'_> {
+    RowRequest {
         row: row.as_bytes(),
         families: None,
         now_micros,
     }
 }
 
-/// What is kept of a row.
-fn kept(engine: &dyn Engine, row: &str, now_micros: i64) -> Option<String> {
+/// The cached cells of a row, or `None` on a miss.
+fn cached(engine: &dyn Engine, row: &str, now_micros: i64) -> Option<String> {
     let mut cells = String::new();
-    let is_kept = engine.newest(&asked(row, now_micros), &mut |cell, _| {
+    let is_cached = engine.read_cached_row(&request(row, now_micros), &mut |cell, _| {
         text(&mut cells, cell);
         true
     });
-    is_kept.then_some(cells)
+    is_cached.then_some(cells)
 }
 
 fn read(engine: &dyn Engine, row: &str, now_micros: i64) -> String {
@@ -93,29 +95,31 @@ fn read(engine: &dyn Engine, row: &str, now_micros: i64) -> String {
         text(&mut cells, cell);
         true
     };
-    engine.read_newest(&asked(row, now_micros), false, &mut each).unwrap();
+    engine
+        .read_latest_row(&request(row, now_micros), false, &mut each)
+        .unwrap();
     cells
 }
 
 #[test]
-fn a_row_that_was_read_is_kept_and_follows_puts() {
+fn a_read_fills_the_cache_and_puts_update_it() {
     let engine = engine();
     put(&engine, "r", "plain", "a", 5, "five");
     put(&engine, "r", "plain", "c", 5, "c");
-    assert_eq!(kept(&engine, "r", 0), None);
+    assert_eq!(cached(&engine, "r", 0), None);
     assert_eq!(read(&engine, "r", 0), "a=five@5 c=c@5 ");
-    assert_eq!(kept(&engine, "r", 0).unwrap(), "a=five@5 c=c@5 ");
+    assert_eq!(cached(&engine, "r", 0).unwrap(), "a=five@5 c=c@5 ");
     put(&engine, "r", "plain", "a", 4, "older");
     put(&engine, "r", "plain", "c", 7, "a longer value");
     put(&engine, "r", "plain", "b", 1, "new column");
     let now = "a=five@5 b=new column@1 c=a longer value@7 ";
-    assert_eq!(kept(&engine, "r", 0).unwrap(), now);
+    assert_eq!(cached(&engine, "r", 0).unwrap(), now);
     assert_eq!(read(&engine, "r", 0), now);
-    // As of an earlier moment than the reader's, and of another row.
-    assert_eq!((kept(&engine, "r", -1), kept(&engine, "s", 0)), (None, None));
-    // A reader who has enough gets no more.
+    // A read as of an earlier time misses, and so does another row.
+    assert_eq!((cached(&engine, "r", -1), cached(&engine, "s", 0)), (None, None));
+    // The visitor can stop the read.
     let mut seen = 0;
-    assert!(engine.newest(&asked("r", 0), &mut |_, _| {
+    assert!(engine.read_cached_row(&request("r", 0), &mut |_, _| {
         seen += 1;
         false
     }));
@@ -123,7 +127,7 @@ fn a_row_that_was_read_is_kept_and_follows_puts() {
 }
 
 #[test]
-fn deletes_limits_and_schemas_end_it() {
+fn deletes_raised_limits_and_schema_changes_invalidate() {
     let column = Scope::Column {
         family: family("plain"),
         qualifier: b"a",
@@ -142,47 +146,47 @@ fn deletes_limits_and_schemas_end_it() {
         put(&engine, "r", "plain", "a", 2, "y");
         read(&engine, "r", 0);
         delete(&engine, "r", scope);
-        assert_eq!(kept(&engine, "r", 0), None, "{scope:?}");
-        // The tombstone is still there: what comes below it must not be seen.
+        assert_eq!(cached(&engine, "r", 0), None, "{scope:?}");
+        // The tombstone remains and must hide later puts below it, so the row stays uncached.
         assert_eq!(read(&engine, "r", 0), "a=y@2 ");
-        assert_eq!(kept(&engine, "r", 0), None, "{scope:?}");
+        assert_eq!(cached(&engine, "r", 0), None, "{scope:?}");
     }
     let engine = engine();
     engine.set_schema(raised());
     put(&engine, "r", "plain", "a", 1, "x");
     assert_eq!(read(&engine, "r", 0), "a=x@1 ");
-    assert_eq!(kept(&engine, "r", 0), None);
+    assert_eq!(cached(&engine, "r", 0), None);
     put(&engine, "r", "raised", "b", 1, "x");
     assert_eq!(read(&engine, "r", 0), "a=x@1 b=x@1 ");
-    assert_eq!(kept(&engine, "r", 0), None);
-    let plain = [family("plain")];
-    let part = RowParts {
-        families: Some(&plain),
-        ..asked("r", 0)
+    assert_eq!(cached(&engine, "r", 0), None);
+    let cacheable = [family("plain")];
+    let part = RowRequest {
+        families: Some(&cacheable),
+        ..request("r", 0)
     };
-    engine.read_newest(&part, false, &mut |_, _| true).unwrap();
-    assert!(engine.newest(&part, &mut |_, _| true));
+    engine.read_latest_row(&part, false, &mut |_, _| true).unwrap();
+    assert!(engine.read_cached_row(&part, &mut |_, _| true));
     engine.set_schema(schema());
     put(&engine, "s", "plain", "a", 1, "x");
     read(&engine, "s", 0);
-    assert!(kept(&engine, "s", 0).is_some());
+    assert!(cached(&engine, "s", 0).is_some());
     engine.set_schema(schema());
-    assert_eq!(kept(&engine, "s", 0), None);
+    assert_eq!(cached(&engine, "s", 0), None);
 }
 
 #[test]
-fn what_expires_is_left_out() {
+fn expired_cells_are_filtered() {
     let engine = engine();
     put(&engine, "r", "plain", "a", 1, "x");
     put(&engine, "r", "ttl", "b", 1, "x");
     read(&engine, "r", 50);
-    assert_eq!(kept(&engine, "r", 100).unwrap().len(), "a=x@1 b=x@1 ".len());
-    assert_eq!(kept(&engine, "r", 101).unwrap(), "a=x@1 ");
+    assert_eq!(cached(&engine, "r", 100).unwrap().len(), "a=x@1 b=x@1 ".len());
+    assert_eq!(cached(&engine, "r", 101).unwrap(), "a=x@1 ");
     assert_eq!(read(&engine, "r", 101), "a=x@1 ");
 }
 
 #[test]
-fn a_batch_that_fails_ends_it() {
+fn a_failed_batch_invalidates_its_rows() {
     let engine = engine();
     put(&engine, "r", "plain", "a", 1, "x");
     read(&engine, "r", 0);
@@ -196,19 +200,19 @@ fn a_batch_that_fails_ends_it() {
         commit_ts: CommitTs::MIN,
         value: b"never",
     });
-    // While it is on its way the store answers.
-    assert_eq!(kept(&engine, "r", 0), None);
+    // During the commit, reads fall through to storage.
+    assert_eq!(cached(&engine, "r", 0), None);
     assert_eq!(read(&engine, "r", 0), "a=x@1 ");
-    assert_eq!(kept(&engine, "r", 0), None);
+    assert_eq!(cached(&engine, "r", 0), None);
     batch.commit().unwrap_err();
-    assert_eq!(kept(&engine, "r", 0), None);
+    assert_eq!(cached(&engine, "r", 0), None);
     assert_eq!(read(&engine, "r", 0), "a=x@1 ");
-    assert!(kept(&engine, "r", 0).is_some());
+    assert!(cached(&engine, "r", 0).is_some());
 }
 
 #[test]
-fn what_was_read_before_a_write_is_not_kept_behind_it() {
-    let rows = KeptRows::new(KeptBudget::new(1 << 20));
+fn a_write_invalidates_fill_tokens() {
+    let rows = RowCache::new(RowCacheBudget::new(1 << 20));
     rows.set_schema(Some(&schema()));
     let cell = CellRef {
         row: b"r",
@@ -218,41 +222,41 @@ fn what_was_read_before_a_write_is_not_kept_behind_it() {
         commit_ts: CommitTs::MIN,
         value: b"x",
     };
-    let plain = [family("plain")];
-    let part = RowParts {
-        families: Some(&plain),
-        ..asked("r", 0)
+    let cacheable = [family("plain")];
+    let part = RowRequest {
+        families: Some(&cacheable),
+        ..request("r", 0)
     };
-    let is_kept = || rows.give(&part, Some(&schema()), &mut |_, _| true);
-    let keep = |ticket: &Ticket| {
-        let mut row = KeptRow::new(b"r", family("plain"), 0);
+    let is_cached = || rows.get(&part, Some(&schema()), &mut |_, _| true);
+    let fill = |token: &FillToken| {
+        let mut row = CachedRow::new(b"r", family("plain"), 0);
         row.put(&cell, 0);
-        rows.keep(ticket, row);
-        is_kept()
+        rows.fill(token, row);
+        is_cached()
     };
-    // Nobody has asked yet: the batch does not look, so nobody may keep anything until it is gone.
-    let blind = KeptBatch::begin(&rows);
-    assert!(blind.looks == Looks::Blind && rows.ticket(b"r").is_none());
-    blind.finish();
-    let ticket = rows.ticket(b"r").unwrap();
-    let mut batch = KeptBatch::begin(&rows);
+    // The cache is inactive, so this batch does not maintain it and blocks all fills.
+    let untracked = RowCacheBatch::begin(&rows);
+    assert!(untracked.tracking == Tracking::Untracked && rows.fill_token(b"r").is_none());
+    untracked.finish();
+    let token = rows.fill_token(b"r").unwrap();
+    let mut batch = RowCacheBatch::begin(&rows);
     batch.put(&cell);
-    assert!(rows.ticket(b"r").is_none() && !keep(&ticket), "while it is on its way");
+    assert!(rows.fill_token(b"r").is_none() && !fill(&token), "during the commit");
     batch.finish();
-    assert!(!keep(&ticket), "behind it");
-    let ticket = rows.ticket(b"r").unwrap();
-    assert!(keep(&ticket));
-    let ticket = rows.ticket(b"r").unwrap();
-    KeptBatch::begin(&rows).delete_range();
-    assert!(!is_kept() && !keep(&ticket), "behind one that covers many rows");
-    let ticket = rows.ticket(b"r").unwrap();
+    assert!(!fill(&token), "after the commit");
+    let token = rows.fill_token(b"r").unwrap();
+    assert!(fill(&token));
+    let token = rows.fill_token(b"r").unwrap();
+    RowCacheBatch::begin(&rows).delete_range();
+    assert!(!is_cached() && !fill(&token), "after a range delete");
+    let token = rows.fill_token(b"r").unwrap();
     rows.set_schema(Some(&schema()));
-    assert!(!keep(&ticket), "under another schema");
+    assert!(!fill(&token), "after a schema change");
 }
 
-/// A schema command and what comes behind it in one apply share a batch that was begun before the schema was set.
+/// A schema command and the commands after it in one apply share a batch that began under the old schema.
 #[test]
-fn a_batch_that_spans_a_schema_hides_nothing() {
+fn a_batch_that_spans_a_schema_change_leaves_no_stale_rows() {
     let engine = engine();
     let cell = |qualifier: &'static [u8]| CellRef {
         row: b"r",
@@ -270,35 +274,35 @@ fn a_batch_that_spans_a_schema_hides_nothing() {
     engine.set_schema(Arc::new(wider));
     assert_eq!(read(&engine, "r", 0), "a=x@1 ");
     assert_eq!(
-        kept(&engine, "r", 0).unwrap(),
+        cached(&engine, "r", 0).unwrap(),
         "a=x@1 ",
-        "kept with nothing in the new family"
+        "cached with an empty new family"
     );
     batch.put_cell(cell(b"q"));
-    assert_eq!(kept(&engine, "r", 0), None);
+    assert_eq!(cached(&engine, "r", 0), None);
     assert_eq!(read(&engine, "r", 0), "a=x@1 ");
     batch.put_cell(cell(b"s"));
     batch.commit().unwrap();
-    assert_eq!(kept(&engine, "r", 0), None);
-    // Families come in the order of their ids.
+    assert_eq!(cached(&engine, "r", 0), None);
+    // Families are returned in ID order.
     let whole = read(&engine, "r", 0);
     assert!(
         whole.len() == "a=x@1 q=x@1 s=x@1 ".len() && whole.contains("q=x@1 s=x@1 "),
         "{whole}"
     );
-    assert_eq!(kept(&engine, "r", 0).unwrap(), whole);
+    assert_eq!(cached(&engine, "r", 0).unwrap(), whole);
 }
 
-/// Where somebody finds no room, whoever has most of it gives some up.
+/// When one tablet exceeds the budget, the tablet that holds the memory evicts rows.
 #[test]
-fn what_nobody_asks_for_makes_room() {
-    let budget = KeptBudget::new(30_000);
-    let [old, new] = [KeptRows::new(budget.clone()), KeptRows::new(budget.clone())];
-    let fill = |rows: &KeptRows| {
+fn eviction_frees_memory_for_other_tablets() {
+    let budget = RowCacheBudget::new(30_000);
+    let [old, new] = [RowCache::new(budget.clone()), RowCache::new(budget.clone())];
+    let fill = |rows: &RowCache| {
         for n in 0..200 {
             let row = format!("row {n}");
-            let ticket = rows.ticket(row.as_bytes()).unwrap();
-            rows.keep(&ticket, KeptRow::new(row.as_bytes(), family("plain"), 0));
+            let token = rows.fill_token(row.as_bytes()).unwrap();
+            rows.fill(&token, CachedRow::new(row.as_bytes(), family("plain"), 0));
         }
         rows.stripes()
             .iter()
@@ -307,38 +311,45 @@ fn what_nobody_asks_for_makes_room() {
     };
     assert!(fill(&old) > 50);
     assert_eq!(fill(&new), 0);
-    for _ in 0..PARTS {
+    for _ in 0..EVICTION_GROUPS {
         fill(&new);
-        old.shed();
+        old.evict();
     }
     assert!(fill(&new) > 50);
-    let kept = budget.used_bytes();
-    new.shed();
-    new.shed();
-    assert!(budget.used_bytes() <= kept, "once for each time somebody was rejected");
+    let cached = budget.used_bytes();
+    new.evict();
+    new.evict();
+    assert!(budget.used_bytes() <= cached, "eviction never grows the cache");
 }
 
 #[test]
-fn memory_is_bounded_and_given_back() {
-    let budget = KeptBudget::new(20_000);
-    let rows = KeptRows::new(budget.clone());
+fn memory_is_bounded_and_released() {
+    let budget = RowCacheBudget::new(20_000);
+    let rows = RowCache::new(budget.clone());
     for n in 0..1_000 {
         let row = format!("row {n}");
-        let ticket = rows.ticket(row.as_bytes()).unwrap();
-        rows.keep(&ticket, KeptRow::new(row.as_bytes(), family("plain"), 0));
+        let token = rows.fill_token(row.as_bytes()).unwrap();
+        rows.fill(&token, CachedRow::new(row.as_bytes(), family("plain"), 0));
         assert!(budget.used_bytes() <= 20_000);
     }
     assert!(budget.used_bytes() > 10_000);
     drop(rows);
     assert_eq!(budget.used_bytes(), 0);
-    let none = KeptRows::new(KeptBudget::new(0));
-    assert!(none.ticket(b"r").is_none());
+    let none = RowCache::new(RowCacheBudget::new(0));
+    assert!(none.fill_token(b"r").is_none());
 }
 
-/// One writer, four readers, three ways to read: what one has seen, nobody who begins afterwards sees older, and both columns
-/// of a row are of one write.
-fn nobody_sees_a_row_go_back(engine: &dyn Engine) {
-    // Not a multiple of the ways to read: each row is read in each.
+fn wait_for_a_hit(hits: &AtomicU64) {
+    let (before, deadline) = (hits.load(Ordering::Relaxed), Instant::now() + Duration::from_secs(60));
+    while hits.load(Ordering::Relaxed) == before && Instant::now() < deadline {
+        std::thread::yield_now();
+    }
+}
+
+/// One writer and four readers using three read paths. A read never returns older data than an earlier read, and both
+/// columns of a row come from the same write.
+fn check_monotonic_reads(engine: &dyn Engine) {
+    // Coprime with the number of read paths, so every row is read through each.
     const ROWS: usize = 4;
     const WRITES: i64 = 4_000;
     let seen: [AtomicU64; ROWS] = Default::default();
@@ -367,21 +378,25 @@ fn nobody_sees_a_row_go_back(engine: &dyn Engine) {
                     }
                 }
                 batch.commit().unwrap();
-                // Between two writes there is time to keep what was read, now and then.
+                // Pause occasionally so that fills can succeed between writes.
                 if n % 8 == 0 {
-                    std::thread::sleep(std::time::Duration::from_micros(200));
+                    std::thread::sleep(Duration::from_micros(200));
+                }
+                // Regardless of scheduling, some reads must hit the cache.
+                if n % 1_000 == 0 {
+                    wait_for_a_hit(&hits);
                 }
             }
-            done.store(true, Memory::SeqCst);
+            done.store(true, Ordering::SeqCst);
         });
         for reader in 0..4usize {
             let (seen, done, hits) = (&seen, &done, &hits);
             threads.spawn(move || {
                 let mut turn = reader;
-                while !done.load(Memory::SeqCst) {
+                while !done.load(Ordering::SeqCst) {
                     turn += 1;
                     let row = turn % ROWS;
-                    let before = seen[row].load(Memory::SeqCst);
+                    let before = seen[row].load(Ordering::SeqCst);
                     let name = row.to_string();
                     let mut timestamps = Vec::new();
                     let mut each = |cell: &CellRef<'_>, _| {
@@ -389,9 +404,9 @@ fn nobody_sees_a_row_go_back(engine: &dyn Engine) {
                         true
                     };
                     if turn % 3 == 0 {
-                        engine.read_newest(&asked(&name, 0), false, &mut each).unwrap();
-                    } else if engine.newest(&asked(&name, 0), &mut each) {
-                        hits.fetch_add(1, Memory::Relaxed);
+                        engine.read_latest_row(&request(&name, 0), false, &mut each).unwrap();
+                    } else if engine.read_cached_row(&request(&name, 0), &mut each) {
+                        hits.fetch_add(1, Ordering::Relaxed);
                     } else {
                         let mut spec = ReadSpec::row(name.as_bytes());
                         spec.filter.latest = Some(1);
@@ -401,26 +416,26 @@ fn nobody_sees_a_row_go_back(engine: &dyn Engine) {
                         }
                     }
                     assert_eq!(timestamps.len(), 2);
-                    assert_eq!(timestamps[0], timestamps[1], "a row in two pieces");
+                    assert_eq!(timestamps[0], timestamps[1], "torn row");
                     assert!(timestamps[0] >= before, "{} after {before} was seen", timestamps[0]);
-                    seen[row].fetch_max(timestamps[0], Memory::SeqCst);
+                    seen[row].fetch_max(timestamps[0], Ordering::SeqCst);
                 }
             });
         }
     });
-    assert!(hits.load(Memory::Relaxed) > 0, "nothing was kept, nothing was tested");
+    assert!(hits.load(Ordering::Relaxed) > 0, "no read hit the cache");
 }
 
 #[test]
-fn nobody_sees_a_row_go_back_in_memory() {
-    nobody_sees_a_row_go_back(&engine());
+fn reads_are_monotonic_in_memory() {
+    check_monotonic_reads(&engine());
 }
 
 #[test]
-fn nobody_sees_a_row_go_back_on_disk() {
+fn reads_are_monotonic_on_disk() {
     let shared = RocksShared::new(RocksSettings::default()).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let engine = RocksEngine::open(&dir.path().join("t"), &shared, ManualClock::new(1_000).shared()).unwrap();
     engine.set_schema(schema());
-    nobody_sees_a_row_go_back(&engine);
+    check_monotonic_reads(&engine);
 }

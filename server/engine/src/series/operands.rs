@@ -1,31 +1,31 @@
-//! The series records of one write batch, gathered so that each key gets one merge operand.
+//! Buffers the series records of a write batch, so that each key gets a single merge operand.
 //!
 //! ```text
-//! push    device-2/T1  device-1/T1  device-2/T2      as apply comes by them
-//! emit    device-1/T1  device-2/joined(T1 T2)        by key, each once
+//! push    device-2/T1  device-1/T1  device-2/T2      in apply order
+//! emit    device-1/T1  device-2/joined(T1 T2)        in key order, one operand per key
 //! ```
-//! The store pays for an operand, not for its bytes: a search for its place in the memtable, a node there, an entry of
-//! every merge. A command often has several ticks of a row (a device that was offline, clients that write minutes at once, writes
-//! that were coalesced), and the search is short where the last operand is a neighbour. Facts merge in any order (R3), so
-//! that the records may be brought into the order of their keys.
+//! RocksDB's cost is per operand rather than per byte: a memtable search, a skip list node and an input to every merge.
+//! A command often has several points for one row (a device that was offline, clients that batch minutes of data,
+//! coalesced writes). Inserting in key order also keeps the memtable search short. Reordering is safe because entries
+//! merge in any order (R3).
 
-use super::unite::join;
+use super::merge_operator::join;
 use std::ops::Range;
 
-/// See the module.
+/// The series records of one write batch.
 #[derive(Default)]
-pub(crate) struct Gathered {
+pub(crate) struct OperandBuffer {
     records: Vec<Record>,
     bytes: Vec<u8>,
 }
 
-/// A record, by where its parts lie.
+/// The offsets of a record in the buffer.
 struct Record {
     key: Range<usize>,
     value: Range<usize>,
 }
 
-impl Gathered {
+impl OperandBuffer {
     /// Adds a record.
     pub(crate) fn push(&mut self, key: &[u8], value: &[u8]) {
         let from = self.bytes.len();
@@ -38,12 +38,12 @@ impl Gathered {
         });
     }
 
-    /// Gives each key with its operand to `merge`, in the order of keys, and forgets the records.
+    /// Drains the buffer, calling `merge` with each key and its operand in key order.
     pub(crate) fn emit(&mut self, mut merge: impl FnMut(&[u8], &[u8])) {
         let bytes = &self.bytes;
         let key = |record: &Record| &bytes[record.key.clone()];
         if !self.records.is_sorted_by_key(key) {
-            // Stable, so that a batch has one form whatever the sort does with equals.
+            // A stable sort keeps the batch's bytes deterministic.
             self.records.sort_by(|a, b| key(a).cmp(key(b)));
         }
         let mut joined = Vec::new();
@@ -65,17 +65,17 @@ impl Gathered {
 
 #[cfg(test)]
 mod tests {
-    use super::super::unite::for_each_value;
+    use super::super::merge_operator::for_each_value;
     use super::*;
 
     #[test]
     fn each_key_comes_once_in_order_with_all_its_values() {
-        let mut gathered = Gathered::default();
+        let mut operands = OperandBuffer::default();
         for (key, value) in [("b", "1"), ("a", "2"), ("b", "3"), ("ab", "4"), ("b", "5")] {
-            gathered.push(key.as_bytes(), value.as_bytes());
+            operands.push(key.as_bytes(), value.as_bytes());
         }
         let mut seen = Vec::new();
-        gathered.emit(|key, value| {
+        operands.emit(|key, value| {
             let mut values = Vec::new();
             for_each_value(value, |value| {
                 values.push(String::from_utf8(value.to_vec()).unwrap());
@@ -87,6 +87,6 @@ mod tests {
         let expected = [("a", vec!["2"]), ("ab", vec!["4"]), ("b", vec!["1", "3", "5"])];
         let expected = expected.map(|(key, values)| (key.to_owned(), values.into_iter().map(str::to_owned).collect()));
         assert_eq!(seen, expected);
-        gathered.emit(|_, _| panic!("nothing is left"));
+        operands.emit(|_, _| panic!("the buffer was drained"));
     }
 }

@@ -1,20 +1,20 @@
-//! Two stores of facts shown as one: cell records and series records.
+//! A two-way merging iterator that combines cell records and series records in key order.
 
 use crate::api::EngineError;
 use crate::key;
-use crate::read::iterator::{EntryIterator, Place};
+use crate::read::iterator::{EntryIterator, Placement};
 use std::cmp::Ordering;
 use tidemark_base::{CommitTs, FamilyId};
 
-/// Two stores of facts shown as one. What stands in both is shown once, as the first has it.
-pub(crate) struct Merged<A, B> {
+/// Merges two entry iterators. A key present in both is returned once, with the value from `a`.
+pub(crate) struct MergingIterator<A, B> {
     a: A,
     b: B,
-    /// Which of them the entry is in.
+    /// The input that holds the current entry.
     at: At,
-    /// Only the one at the entry stands where it should: the source was moved backwards.
-    alone: bool,
-    /// The one has come to its end, without an error; the other has. Asking for that at each step would cost a call.
+    /// The last move was backwards, so the other input must be repositioned before the next step.
+    needs_reseek: bool,
+    /// Whether each input is exhausted without error. Caching this saves a status call per step.
     ended: [bool; 2],
 }
 
@@ -26,19 +26,19 @@ enum At {
     Both,
 }
 
-impl<A: EntryIterator, B: EntryIterator> Merged<A, B> {
-    /// Of two stores, from one moment.
-    pub(crate) fn new(a: A, b: B) -> Merged<A, B> {
-        Merged {
+impl<A: EntryIterator, B: EntryIterator> MergingIterator<A, B> {
+    /// Merges two iterators over the same snapshot.
+    pub(crate) fn new(a: A, b: B) -> MergingIterator<A, B> {
+        MergingIterator {
             a,
             b,
             at: At::End,
-            alone: false,
+            needs_reseek: false,
             ended: [false; 2],
         }
     }
 
-    /// True if one of them shows nothing because it has failed.
+    /// True if either input has ended with an error.
     fn has_failed(&mut self) -> bool {
         let ends = [self.a.entry().is_none(), self.b.entry().is_none()];
         if ends == self.ended {
@@ -50,8 +50,8 @@ impl<A: EntryIterator, B: EntryIterator> Merged<A, B> {
     }
 
     fn select(&mut self, forward: bool) {
-        self.alone = !forward;
-        // What a store with an error would have shown is not known, so nothing more is.
+        self.needs_reseek = !forward;
+        // A failed input may hide a smaller key, so the iteration ends.
         if self.has_failed() {
             self.at = At::End;
             return;
@@ -70,7 +70,7 @@ impl<A: EntryIterator, B: EntryIterator> Merged<A, B> {
     }
 }
 
-/// True if `other` stands in the column of a cell's entry.
+/// True if `other` is in the same column as `cell`.
 fn shares_column(cell: Option<(&[u8], &[u8])>, other: Option<(&[u8], &[u8])>) -> bool {
     match (cell, other) {
         (Some((cell, _)), Some((other, _))) => other.starts_with(key::column_of(cell)),
@@ -78,7 +78,7 @@ fn shares_column(cell: Option<(&[u8], &[u8])>, other: Option<(&[u8], &[u8])>) ->
     }
 }
 
-impl<A: EntryIterator, B: EntryIterator> EntryIterator for Merged<A, B> {
+impl<A: EntryIterator, B: EntryIterator> EntryIterator for MergingIterator<A, B> {
     fn seek(&mut self, key: &[u8]) {
         self.ended = [false; 2];
         self.a.seek(key);
@@ -101,7 +101,7 @@ impl<A: EntryIterator, B: EntryIterator> EntryIterator for Merged<A, B> {
     }
 
     fn next(&mut self) {
-        if self.alone {
+        if self.needs_reseek {
             let Some(key) = self.entry().map(|(key, _)| key.to_vec()) else {
                 return;
             };
@@ -135,15 +135,15 @@ impl<A: EntryIterator, B: EntryIterator> EntryIterator for Merged<A, B> {
         self.a.status().and_then(|()| self.b.status())
     }
 
-    fn corruption(&self, what: String) -> EngineError {
-        self.a.corruption(what)
+    fn corruption(&self, message: String) -> EngineError {
+        self.a.corruption(message)
     }
 
     fn run(&mut self) -> usize {
-        if self.alone {
+        if self.needs_reseek {
             return 0;
         }
-        // The other's entry is the greater one: outside of the column it is behind all of it.
+        // The other input's key is greater. If it is outside this column, it follows the whole column.
         match self.at {
             At::End | At::Both => 0,
             At::A if shares_column(self.a.entry(), self.b.entry()) => 0,
@@ -161,30 +161,30 @@ impl<A: EntryIterator, B: EntryIterator> EntryIterator for Merged<A, B> {
         }
     }
 
-    fn pass_run(&mut self, n: usize) {
+    fn skip_run(&mut self, n: usize) {
         match self.at {
             At::End | At::Both => return,
-            At::A => self.a.pass_run(n),
-            At::B => self.b.pass_run(n),
+            At::A => self.a.skip_run(n),
+            At::B => self.b.skip_run(n),
         }
         self.select(true);
     }
 
-    fn pass_column(&mut self) {
+    fn skip_column(&mut self) {
         match self.at {
             At::End | At::Both => return,
-            At::A => self.a.pass_column(),
-            At::B => self.b.pass_column(),
+            At::A => self.a.skip_column(),
+            At::B => self.b.skip_column(),
         }
         self.select(true);
     }
 
-    fn place(&self) -> Place {
-        let (a, b) = (self.a.place(), self.b.place());
+    fn placement(&self) -> Placement {
+        let (a, b) = (self.a.placement(), self.b.placement());
         match self.at {
             At::End | At::A => a,
             At::B => b,
-            At::Both => Place {
+            At::Both => Placement {
                 cell: a.cell || b.cell,
                 series: a.series || b.series,
             },

@@ -1,20 +1,20 @@
-//! Columns of 8-byte values: floats as scaled decimals or as XOR with the one before, integers.
+//! Encodings for 8-byte floats: scaled decimals (as in ALP) and XOR with the previous value (as in Gorilla).
 //!
-//! A client's byte order is not known, so both are tried. All forms take and give values as words: the eight bytes read
-//! big endian.
+//! The client's byte order is unknown, so both are tried. Values are passed as *words*: the eight bytes read as big
+//! endian.
 //!
 //! ```text
-//! decimal := digits u8 (0..=14) | nudged u8 | exceptions varint | mantissas ints of n | [nudged 1: nudges ints of n]
-//!            | positions ints of the exceptions | word u64 each
-//!            value = the float that comes nudge floats behind mantissa / 10^digits
-//! xor     := first u64 | bits to a whole byte:   0                                as the one before
-//!                                                10 | window                      differs inside the window before
-//!                                                11 | zeros in front, 6 bits | width - 1, 6 bits | window
+//! decimal := digits u8 (0..=14) | adjusted u8 | exceptions varint | mantissas ints of n
+//!            | [if adjusted: offsets ints of n] | positions ints of the exceptions | word u64 each
+//!            value = mantissa / 10^digits, moved by `offset` ULPs
+//! xor     := first u64 | bits, padded to a byte:   0                  same as the previous value
+//!                                                  10 | window        differs only within the previous window
+//!                                                  11 | leading zeros, 6 bits | width - 1, 6 bits | window
 //! ```
-//! A float is taken as a decimal only if that gives its bits back, so nothing is lost: NaN, -0.0 and what has more digits
-//! than the column are exceptions, whose mantissa repeats the one before. A quotient of two integers that a float holds
-//! exactly is the float nearest to the decimal, which is what a parser made of a sensor's text. Readings that somebody has
-//! averaged or scaled (51.846000000000004) are a few floats beside it: the nudge.
+//! The encoding is lossless: a float is stored as a decimal only if it round-trips bit for bit. NaN, -0.0 and values
+//! with more digits than the column are exceptions, whose mantissa repeats the previous one. Dividing two exactly
+//! representable integers gives the float nearest to the decimal, which is also what parsing a sensor's text gives.
+//! Averaged or scaled readings (51.846000000000004) are a few ULPs away, hence the offset.
 
 use super::bits::{BitWriter, bits_of, field, mask};
 use super::ints;
@@ -23,29 +23,29 @@ use tidemark_base::codec::{Malformed, Reader, put_varint};
 const POWERS: [f64; 15] = [
     1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14,
 ];
-/// Added and taken off again, it rounds a float of at most 51 bits to an integer.
+/// Adding and then subtracting this rounds a float below 2^51 to an integer.
 const ROUND: f64 = 6_755_399_441_055_744.0;
 const MANTISSA_MAX: f64 = (1u64 << 51) as f64;
-/// Values that are looked at to choose digits.
+/// Values sampled to choose the number of digits.
 const SAMPLE: usize = 32;
-/// About what an exception costs beyond its mantissa, in bits.
+/// The approximate cost of an exception beyond its mantissa, in bits.
 const EXCEPTION_BITS: u32 = 72;
-/// How many floats beside the decimal's own a value may be.
-const NUDGE_MAX: u64 = 16;
+/// The largest distance in ULPs between a value and its decimal.
+const ULP_OFFSET_MAX: u64 = 16;
 
-/// Which byte of a value comes first.
+/// The byte order of a numeric value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ByteOrder {
-    /// The most significant one.
+    /// Most significant byte first.
     Big,
-    /// The least significant one.
+    /// Least significant byte first.
     Little,
 }
 
 impl ByteOrder {
-    /// From a word (bytes read big endian) to the number's bits, and back.
+    /// Converts between a word (bytes read as big endian) and the number's bits, in either direction.
     #[inline]
-    pub(super) fn turn(self, word: u64) -> u64 {
+    pub(super) fn convert(self, word: u64) -> u64 {
         match self {
             ByteOrder::Big => word,
             ByteOrder::Little => word.swap_bytes(),
@@ -53,11 +53,11 @@ impl ByteOrder {
     }
 }
 
-/// What 8-byte values look like in one byte order.
-pub(super) struct Looks {
-    /// Share of the sample with an everyday magnitude as a float.
+/// How plausible 8-byte values are as numbers in one byte order.
+pub(super) struct Plausibility {
+    /// The fraction of the sample with an ordinary magnitude as a float.
     pub(super) float: f32,
-    /// Share with an everyday magnitude as an integer.
+    /// The fraction of the sample with an ordinary magnitude as an integer.
     pub(super) integer: f32,
 }
 
@@ -65,73 +65,73 @@ fn sample(words: &[u64]) -> impl Iterator<Item = u64> + '_ {
     words.iter().step_by(words.len().div_ceil(SAMPLE).max(1)).copied()
 }
 
-pub(super) fn looks(words: &[u64], order: ByteOrder) -> Looks {
+pub(super) fn plausibility(words: &[u64], order: ByteOrder) -> Plausibility {
     let (mut floats, mut integers, mut n) = (0, 0, 0);
     for word in sample(words) {
-        let bits = order.turn(word);
+        let bits = order.convert(word);
         let float = f64::from_bits(bits);
         floats += u32::from(float == 0.0 || float.is_nan() || (1e-12..1e18).contains(&float.abs()));
         integers += u32::from((bits as i64).unsigned_abs() < 1 << 50);
         n += 1;
     }
     let share = |count: u32| count as f32 / n.max(1) as f32;
-    Looks {
+    Plausibility {
         float: share(floats),
         integer: share(integers),
     }
 }
 
-/// A float as a decimal: its mantissa and its nudge.
+/// Converts a float to a decimal mantissa and ULP offset, if possible.
 #[inline]
 fn decimal(float: f64, power: f64) -> Option<(i64, i64)> {
     let rounded = (float * power + ROUND) - ROUND;
-    let nudge = float.to_bits().wrapping_sub((rounded / power).to_bits()) as i64;
-    let fits = rounded.abs() < MANTISSA_MAX && nudge.unsigned_abs() <= NUDGE_MAX;
-    fits.then_some((rounded as i64, nudge))
+    let offset = float.to_bits().wrapping_sub((rounded / power).to_bits()) as i64;
+    let fits = rounded.abs() < MANTISSA_MAX && offset.unsigned_abs() <= ULP_OFFSET_MAX;
+    fits.then_some((rounded as i64, offset))
 }
 
-/// How many digits behind the point to keep; `None` where decimals do not help.
+/// Chooses the number of decimal places; `None` if the decimal encoding does not help.
 fn digits(words: &[u64], order: ByteOrder) -> Option<u8> {
     let mut best: Option<(u32, u8)> = None;
     for (digits, power) in POWERS.iter().enumerate() {
-        let (mut cost, mut exceptions, mut nudges, mut last, mut n) = (0, 0u32, 0, None, 0u32);
+        let (mut cost, mut exceptions, mut offsets, mut last, mut n) = (0, 0u32, 0, None, 0u32);
         for word in sample(words) {
             n += 1;
-            match decimal(f64::from_bits(order.turn(word)), *power) {
-                Some((mantissa, nudge)) => {
+            match decimal(f64::from_bits(order.convert(word)), *power) {
+                Some((mantissa, offset)) => {
                     let rest = mantissa.wrapping_sub(last.unwrap_or(mantissa)).unsigned_abs();
                     cost += bits_of(rest) + 1;
-                    nudges += u32::from(nudge != 0);
+                    offsets += u32::from(offset != 0);
                     last = Some(mantissa);
                 }
                 None => exceptions += 1,
             }
         }
-        cost += exceptions * EXCEPTION_BITS + if nudges > 0 { n + 2 * nudges } else { 0 };
+        cost += exceptions * EXCEPTION_BITS + if offsets > 0 { n + 2 * offsets } else { 0 };
         if exceptions * 2 <= n && best.is_none_or(|(least, _)| cost < least) {
             best = Some((cost, digits as u8));
         }
-        if exceptions + nudges == 0 {
+        if exceptions + offsets == 0 {
             break;
         }
     }
     best.map(|(_, digits)| digits)
 }
 
-/// Appends the values as decimals; false, and nothing appended, where they are none.
+/// Appends the values as decimals. Appends nothing and returns false if they are unsuitable.
 pub(super) fn encode_decimals(out: &mut Vec<u8>, words: &[u64], order: ByteOrder) -> bool {
     let Some(digits) = digits(words, order) else {
         return false;
     };
     let power = POWERS[usize::from(digits)];
     let mut mantissas = Vec::with_capacity(words.len());
-    let (mut nudges, mut exceptions) = (Vec::new(), Vec::new());
+    let (mut offsets, mut exceptions) = (Vec::new(), Vec::new());
     let mut last = 0;
     for (position, word) in words.iter().enumerate() {
-        let nudge = match decimal(f64::from_bits(order.turn(*word)), power) {
-            Some((mantissa, nudge)) => {
+        let offset = match decimal(f64::from_bits(order.convert(*word)), power) {
+            Some((mantissa, offset)) => {
                 last = mantissa;
-                nudge
+                offset
             }
             None => {
                 exceptions.push(position as i64);
@@ -139,17 +139,17 @@ pub(super) fn encode_decimals(out: &mut Vec<u8>, words: &[u64], order: ByteOrder
             }
         };
         mantissas.push(last);
-        if nudge != 0 {
-            nudges.resize(position, 0);
-            nudges.push(nudge);
+        if offset != 0 {
+            offsets.resize(position, 0);
+            offsets.push(offset);
         }
     }
-    out.extend([digits, u8::from(!nudges.is_empty())]);
+    out.extend([digits, u8::from(!offsets.is_empty())]);
     put_varint(out, exceptions.len() as u64);
     ints::encode(out, &mantissas);
-    if !nudges.is_empty() {
-        nudges.resize(words.len(), 0);
-        ints::encode(out, &nudges);
+    if !offsets.is_empty() {
+        offsets.resize(words.len(), 0);
+        ints::encode(out, &offsets);
     }
     ints::encode(out, &exceptions);
     for position in exceptions {
@@ -158,7 +158,7 @@ pub(super) fn encode_decimals(out: &mut Vec<u8>, words: &[u64], order: ByteOrder
     true
 }
 
-/// Replaces `out` by `n` decimals: `make` takes the number, `raw` an exception's word.
+/// Decodes `n` decimals into `out`. `make` converts a decoded float and `raw` an exception's word.
 pub(super) fn decode_decimals<T>(
     r: &mut Reader<'_>,
     n: usize,
@@ -169,23 +169,23 @@ pub(super) fn decode_decimals<T>(
 ) -> Result<(), Malformed> {
     let digits = r.u8()?;
     let power = *POWERS.get(usize::from(digits)).ok_or(Malformed("too many digits"))?;
-    let nudged = match r.u8()? {
+    let adjusted = match r.u8()? {
         0 => false,
         1 => true,
-        _ => return Err(Malformed("nudged is 0 or 1")),
+        _ => return Err(Malformed("invalid adjusted flag")),
     };
     let exceptions = r.length(n, "more exceptions than values")?;
     ints::decode(r, n, scratch)?;
     out.clear();
-    if nudged {
-        let mut nudges = Vec::new();
-        ints::decode(r, n, &mut nudges)?;
-        let nudge = |float: f64, by: i64| f64::from_bits(float.to_bits().wrapping_add(by as u64));
+    if adjusted {
+        let mut offsets = Vec::new();
+        ints::decode(r, n, &mut offsets)?;
+        let offset = |float: f64, by: i64| f64::from_bits(float.to_bits().wrapping_add(by as u64));
         out.extend(
             scratch
                 .iter()
-                .zip(nudges)
-                .map(|(m, by)| make(nudge(*m as f64 / power, by))),
+                .zip(offsets)
+                .map(|(m, by)| make(offset(*m as f64 / power, by))),
         );
     } else if digits == 0 {
         out.extend(scratch.iter().map(|m| make(*m as f64)));
@@ -196,22 +196,22 @@ pub(super) fn decode_decimals<T>(
     for position in scratch.iter() {
         let word = r.u64()?;
         let slot = usize::try_from(*position).ok().and_then(|at| out.get_mut(at));
-        *slot.ok_or(Malformed("an exception's position"))? = raw(word);
+        *slot.ok_or(Malformed("exception position out of range"))? = raw(word);
     }
     Ok(())
 }
 
-/// Appends the values as XORs.
+/// Appends the values in XOR encoding.
 pub(super) fn encode_xor(out: &mut Vec<u8>, words: &[u64], order: ByteOrder) {
     let Some(first) = words.first() else {
         return;
     };
-    let mut last = order.turn(*first);
+    let mut last = order.convert(*first);
     out.extend_from_slice(&last.to_le_bytes());
     let mut bits = BitWriter::new(out);
     let (mut front, mut width) = (0, 64);
     for word in &words[1..] {
-        let now = order.turn(*word);
+        let now = order.convert(*word);
         let xor = now ^ last;
         last = now;
         if xor == 0 {
@@ -221,7 +221,7 @@ pub(super) fn encode_xor(out: &mut Vec<u8>, words: &[u64], order: ByteOrder) {
         let back = 64 - front - width;
         let (zeros_front, zeros_back) = (xor.leading_zeros(), xor.trailing_zeros());
         let own = 64 - zeros_front - zeros_back;
-        // A window of its own costs 12 bits.
+        // A new window costs 12 bits.
         if zeros_front >= front && zeros_back >= back && width <= own + 12 {
             bits.put(0b01, 2);
         } else {
@@ -235,7 +235,7 @@ pub(super) fn encode_xor(out: &mut Vec<u8>, words: &[u64], order: ByteOrder) {
     bits.finish();
 }
 
-/// Replaces `words` by `n` values that were written as XORs.
+/// Decodes `n` XOR-encoded values into `words`.
 pub(super) fn decode_xor(
     r: &mut Reader<'_>,
     n: usize,
@@ -253,7 +253,7 @@ pub(super) fn decode_xor(
         return Err(Malformed("fewer bits than values"));
     }
     words.reserve(n);
-    words.push(order.turn(last));
+    words.push(order.convert(last));
     let (mut at, mut front, mut width) = (0usize, 0u32, 64u32);
     for _ in 1..n {
         let control = field(bytes, at, 14);
@@ -267,12 +267,12 @@ pub(super) fn decode_xor(
                 at += 12;
             }
             if front + width > 64 {
-                return Err(Malformed("a window wider than a word"));
+                return Err(Malformed("XOR window exceeds 64 bits"));
             }
             last ^= field(bytes, at, width) << (64 - front - width);
             at += width as usize;
         }
-        words.push(order.turn(last));
+        words.push(order.convert(last));
     }
     r.take(at.div_ceil(8)).map(|_| ())
 }
@@ -292,7 +292,7 @@ mod tests {
             return None;
         }
         let (mut r, mut back) = (Reader::new(&out), Vec::new());
-        let make = |float: f64| order.turn(float.to_bits());
+        let make = |float: f64| order.convert(float.to_bits());
         decode_decimals(&mut r, words.len(), &mut Vec::new(), &mut back, make, |word| word).unwrap();
         assert!(r.is_empty());
         assert_eq!(back, words);

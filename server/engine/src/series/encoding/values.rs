@@ -1,27 +1,27 @@
-//! The values of one column in one segment: the smallest of the forms that fit.
+//! Encodes the values of one column in a segment, choosing the smallest applicable coding.
 //!
 //! ```text
 //! coding 0 plain        lengths ints of n | bytes
 //!        1 dictionary   entries varint (1..=256) | slice each, in order of appearance | indexes ints of n
 //!        2, 3 integers  ints of n                    8-byte integers, big / little endian
-//!        4, 5 decimals  see the module `fixed`       8-byte floats, big / little endian
-//!        6, 7 xor       see the module `fixed`       8-byte floats, big / little endian
-//!        8 text         see the module `text`        decimal numbers as text
-//!        9 narrow       width u8 (1..=7) | order u8 (0 big, 1 little) | ints of n     integers, their sign extended
+//!        4, 5 decimals  format in `fixed`            8-byte floats, big / little endian
+//!        6, 7 xor       format in `fixed`            8-byte floats, big / little endian
+//!        8 text         format in `text`             decimal numbers as text
+//!        9 narrow       width u8 (1..=7) | order u8 (0 big, 1 little) | ints of n     sign-extended integers
 //! ```
-//! There is no general compression here: records of neighbouring rows repeat each other's qualifiers and texts, and the
-//! store's own compression, which sees many records at once, does that better.
+//! There is no general-purpose compression here. Adjacent rows repeat the same qualifiers and strings, and RocksDB's
+//! block compression exploits that better because it sees many records.
 
 use super::fixed::{self, ByteOrder};
-use super::limits::VALUE_BYTES_MAX;
-use super::slot::{Arena, Slot};
 use super::{ints, text};
-use std::collections::HashMap;
+use crate::series::inline_value::{Arena, InlineValue};
+use crate::series::limits::VALUE_BYTES_MAX;
+use hashbrown::HashMap;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 
-/// How a column's values are written; see the module's drawing.
+/// The encoding of a column's values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Coding {
+pub(crate) enum Coding {
     Plain,
     Dictionary,
     Integers(ByteOrder),
@@ -34,7 +34,7 @@ pub(super) enum Coding {
 use ByteOrder::{Big, Little};
 use Coding::{Decimals, Dictionary, Integers, Narrow, Plain, Text, Xor};
 
-/// In the order of their numbers.
+/// Indexed by the coding's stored number.
 const CODINGS: [Coding; 10] = [
     Plain,
     Dictionary,
@@ -48,33 +48,33 @@ const CODINGS: [Coding; 10] = [
     Narrow,
 ];
 const DICTIONARY_MAX: usize = 256;
-/// A numeric form this good is taken without a look at others.
+/// A numeric coding with at most this many bits per value is accepted without trying others.
 const GOOD_BITS: usize = 16;
-/// Share of a sample that has to look like a number for the number's form to be tried.
-const LOOKS_MIN: f32 = 0.75;
+/// The fraction of a sample that must be plausible numbers for a numeric coding to be tried.
+const PLAUSIBILITY_MIN: f32 = 0.75;
 
 impl Coding {
-    pub(super) fn number(self) -> u8 {
+    pub(crate) fn number(self) -> u8 {
         let at = CODINGS.iter().position(|c| *c == self);
         at.expect("every coding is in the list") as u8
     }
 
-    pub(super) fn from_number(number: u8) -> Result<Coding, Malformed> {
+    pub(crate) fn from_number(number: u8) -> Result<Coding, Malformed> {
         let coding = CODINGS.get(usize::from(number));
-        coding.copied().ok_or(Malformed("unknown coding of a column"))
+        coding.copied().ok_or(Malformed("unknown column coding"))
     }
 }
 
-/// Reused buffers of encoding.
+/// Reusable buffers for encoding.
 #[derive(Default)]
-pub(super) struct Scratch {
+pub(crate) struct Scratch {
     best: Vec<u8>,
     candidate: Vec<u8>,
     words: Vec<u64>,
     numbers: Vec<i64>,
 }
 
-/// The smallest form so far.
+/// The smallest encoding found so far.
 struct Best<'a> {
     coding: Option<Coding>,
     best: &'a mut Vec<u8>,
@@ -82,7 +82,7 @@ struct Best<'a> {
 }
 
 impl Best<'_> {
-    /// Takes what `encode` appends if it is smaller than what there is.
+    /// Keeps the output of `encode` if it is the smallest so far.
     fn offer(&mut self, coding: Coding, encode: impl FnOnce(&mut Vec<u8>) -> bool) {
         self.candidate.clear();
         if encode(self.candidate) && (self.coding.is_none() || self.candidate.len() < self.best.len()) {
@@ -96,8 +96,8 @@ impl Best<'_> {
     }
 }
 
-/// Appends live values; returns how. The same values always give the same bytes.
-pub(super) fn encode(out: &mut Vec<u8>, values: &[Slot], arena: &Arena, scratch: &mut Scratch) -> Coding {
+/// Appends live values and returns the chosen coding. The output is deterministic.
+pub(crate) fn encode(out: &mut Vec<u8>, values: &[InlineValue], arena: &Arena, scratch: &mut Scratch) -> Coding {
     let Scratch {
         best,
         candidate,
@@ -123,10 +123,10 @@ pub(super) fn encode(out: &mut Vec<u8>, values: &[Slot], arena: &Arena, scratch:
         words.clear();
         if width == 8 {
             words.extend(values.iter().map(|v| v.as_word().unwrap_or_default()));
-            eight(&mut best, words, numbers);
+            offer_eight_byte(&mut best, words, numbers);
         } else {
             words.extend(values.iter().map(|v| v.with_bytes(arena, left_aligned)));
-            narrow(&mut best, words, width, numbers);
+            offer_narrow(&mut best, words, width, numbers);
         }
     }
     if !best.is_good(n) {
@@ -134,7 +134,7 @@ pub(super) fn encode(out: &mut Vec<u8>, values: &[Slot], arena: &Arena, scratch:
         best.offer(Plain, |out| encode_plain(out, values, arena, numbers));
     }
     out.extend_from_slice(best.best);
-    best.coding.expect("the plain form always fits")
+    best.coding.expect("the plain coding always applies")
 }
 
 fn left_aligned(bytes: &[u8]) -> u64 {
@@ -143,21 +143,21 @@ fn left_aligned(bytes: &[u8]) -> u64 {
     u64::from_be_bytes(word)
 }
 
-fn eight(best: &mut Best<'_>, words: &[u64], numbers: &mut Vec<i64>) {
-    let looks = [Big, Little].map(|order| (order, fixed::looks(words, order)));
-    for (order, looks) in &looks {
-        if looks.float >= LOOKS_MIN {
+fn offer_eight_byte(best: &mut Best<'_>, words: &[u64], numbers: &mut Vec<i64>) {
+    let plausibility = [Big, Little].map(|order| (order, fixed::plausibility(words, order)));
+    for (order, plausibility) in &plausibility {
+        if plausibility.float >= PLAUSIBILITY_MIN {
             best.offer(Decimals(*order), |out| fixed::encode_decimals(out, words, *order));
         }
     }
     if best.is_good(words.len()) {
         return;
     }
-    for (order, looks) in &looks {
-        if looks.integer >= LOOKS_MIN {
+    for (order, plausibility) in &plausibility {
+        if plausibility.integer >= PLAUSIBILITY_MIN {
             best.offer(Integers(*order), |out| {
                 numbers.clear();
-                numbers.extend(words.iter().map(|word| order.turn(*word) as i64));
+                numbers.extend(words.iter().map(|word| order.convert(*word) as i64));
                 ints::encode(out, numbers);
                 true
             });
@@ -166,7 +166,7 @@ fn eight(best: &mut Best<'_>, words: &[u64], numbers: &mut Vec<i64>) {
     if best.is_good(words.len()) {
         return;
     }
-    let float = looks.iter().max_by(|a, b| a.1.float.total_cmp(&b.1.float));
+    let float = plausibility.iter().max_by(|a, b| a.1.float.total_cmp(&b.1.float));
     let order = float.map_or(Big, |(order, _)| *order);
     best.offer(Xor(order), |out| {
         fixed::encode_xor(out, words, order);
@@ -174,7 +174,7 @@ fn eight(best: &mut Best<'_>, words: &[u64], numbers: &mut Vec<i64>) {
     });
 }
 
-fn narrow(best: &mut Best<'_>, words: &[u64], width: usize, numbers: &mut Vec<i64>) {
+fn offer_narrow(best: &mut Best<'_>, words: &[u64], width: usize, numbers: &mut Vec<i64>) {
     for order in [Big, Little] {
         best.offer(Narrow, |out| {
             numbers.clear();
@@ -186,7 +186,7 @@ fn narrow(best: &mut Best<'_>, words: &[u64], width: usize, numbers: &mut Vec<i6
     }
 }
 
-/// The number in the first `width` bytes of a word.
+/// Sign-extends the integer in the first `width` bytes of a word.
 fn extend(word: u64, width: usize, order: ByteOrder) -> i64 {
     let unused = 64 - 8 * width as u32;
     let raised = match order {
@@ -205,7 +205,7 @@ fn shrink(number: i64, width: usize, order: ByteOrder) -> [u8; 8] {
     }
 }
 
-fn encode_plain(out: &mut Vec<u8>, values: &[Slot], arena: &Arena, numbers: &mut Vec<i64>) -> bool {
+fn encode_plain(out: &mut Vec<u8>, values: &[InlineValue], arena: &Arena, numbers: &mut Vec<i64>) -> bool {
     numbers.clear();
     numbers.extend(values.iter().map(|v| v.len() as i64));
     ints::encode(out, numbers);
@@ -215,8 +215,8 @@ fn encode_plain(out: &mut Vec<u8>, values: &[Slot], arena: &Arena, numbers: &mut
     true
 }
 
-fn encode_dictionary(out: &mut Vec<u8>, values: &[Slot], arena: &Arena, numbers: &mut Vec<i64>) -> bool {
-    let mut entries: Vec<Slot> = Vec::new();
+fn encode_dictionary(out: &mut Vec<u8>, values: &[InlineValue], arena: &Arena, numbers: &mut Vec<i64>) -> bool {
+    let mut entries: Vec<InlineValue> = Vec::new();
     let mut known: HashMap<Vec<u8>, i64> = HashMap::new();
     numbers.clear();
     for value in values {
@@ -240,20 +240,20 @@ fn encode_dictionary(out: &mut Vec<u8>, values: &[Slot], arena: &Arena, numbers:
     true
 }
 
-/// Reused buffers of decoding.
+/// Reusable buffers for decoding.
 #[derive(Default)]
 pub struct DecodeScratch {
-    pub(super) numbers: Vec<i64>,
-    pub(super) words: Vec<u64>,
+    pub(crate) numbers: Vec<i64>,
+    pub(crate) words: Vec<u64>,
 }
 
-/// Appends `n` values. The caller has bounded `n`.
-pub(super) fn decode(
+/// Decodes `n` values and appends them. The caller must have bounded `n`.
+pub(crate) fn decode(
     r: &mut Reader<'_>,
     coding: Coding,
     n: usize,
     arena: &mut Arena,
-    values: &mut Vec<Slot>,
+    values: &mut Vec<InlineValue>,
     scratch: &mut DecodeScratch,
 ) -> Result<(), Malformed> {
     match coding {
@@ -263,19 +263,19 @@ pub(super) fn decode(
                 let length = usize::try_from(*length)
                     .ok()
                     .filter(|length| *length <= VALUE_BYTES_MAX);
-                values.push(arena.slot(r.take(length.ok_or(Malformed("value too long"))?)?));
+                values.push(arena.store(r.take(length.ok_or(Malformed("value too long"))?)?));
             }
         }
         Dictionary => {
-            let count = r.length(DICTIONARY_MAX, "too many entries")?;
+            let count = r.length(DICTIONARY_MAX, "dictionary too large")?;
             let mut entries = Vec::with_capacity(count);
             for _ in 0..count {
-                entries.push(arena.slot(r.slice(VALUE_BYTES_MAX, "value too long")?));
+                entries.push(arena.store(r.slice(VALUE_BYTES_MAX, "value too long")?));
             }
             ints::decode(r, n, &mut scratch.numbers)?;
             for index in &scratch.numbers {
                 let entry = usize::try_from(*index).ok().and_then(|at| entries.get(at));
-                values.push(*entry.ok_or(Malformed("no such entry"))?);
+                values.push(*entry.ok_or(Malformed("dictionary index out of range"))?);
             }
         }
         Text => text::decode(r, n, &mut scratch.numbers, arena, values)?,
@@ -284,12 +284,12 @@ pub(super) fn decode(
             ints::decode(r, n, &mut scratch.numbers)?;
             values.extend(scratch.numbers.iter().map(|number| {
                 let bytes = shrink(*number, width, order);
-                arena.slot(&bytes[..width])
+                arena.store(&bytes[..width])
             }));
         }
         Integers(_) | Decimals(_) | Xor(_) => {
             decode_words(r, coding, n, scratch)?;
-            values.extend(scratch.words.iter().map(|word| Slot::word(*word)));
+            values.extend(scratch.words.iter().map(|word| InlineValue::word(*word)));
         }
     }
     Ok(())
@@ -303,32 +303,37 @@ fn narrow_head(r: &mut Reader<'_>) -> Result<(usize, ByteOrder), Malformed> {
         _ => return Err(Malformed("unknown byte order")),
     };
     if !(1..=7).contains(&width) {
-        return Err(Malformed("narrow integers have 1 to 7 bytes"));
+        return Err(Malformed("narrow integer width is not 1 to 7"));
     }
     Ok((width, order))
 }
 
-/// Replaces the scratch words by `n` 8-byte values; only for the codings of such.
+/// Decodes `n` values into `scratch.words`. Fails unless the coding is for 8-byte values.
 fn decode_words(r: &mut Reader<'_>, coding: Coding, n: usize, scratch: &mut DecodeScratch) -> Result<(), Malformed> {
     let DecodeScratch { numbers, words } = scratch;
     match coding {
         Integers(order) => {
             ints::decode(r, n, numbers)?;
             words.clear();
-            words.extend(numbers.iter().map(|number| order.turn(*number as u64)));
+            words.extend(numbers.iter().map(|number| order.convert(*number as u64)));
             Ok(())
         }
-        Decimals(order) => {
-            fixed::decode_decimals(r, n, numbers, words, |float| order.turn(float.to_bits()), |word| word)
-        }
+        Decimals(order) => fixed::decode_decimals(
+            r,
+            n,
+            numbers,
+            words,
+            |float| order.convert(float.to_bits()),
+            |word| word,
+        ),
         Xor(order) => fixed::decode_xor(r, n, order, words),
         Plain | Dictionary | Text | Narrow => Err(Malformed("not a coding of 8-byte values")),
     }
 }
 
-/// Replaces `out` by `n` values of 8 bytes in that order, read as floats. False where values of this coding may be
-/// something else; then the caller looks at each value's bytes.
-pub(super) fn decode_floats(
+/// Decodes `n` values into `out` as 8-byte floats in byte order `order`. Returns false if the coding may hold other
+/// values; the caller must then inspect each value.
+pub(crate) fn decode_floats(
     r: &mut Reader<'_>,
     coding: Coding,
     n: usize,
@@ -339,20 +344,20 @@ pub(super) fn decode_floats(
     match coding {
         Plain | Dictionary | Narrow | Text => return Ok(false),
         Decimals(written) if written == order => {
-            let raw = |word| f64::from_bits(order.turn(word));
+            let raw = |word| f64::from_bits(order.convert(word));
             fixed::decode_decimals(r, n, &mut scratch.numbers, out, |float| float, raw)?;
         }
         Integers(_) | Decimals(_) | Xor(_) => {
             decode_words(r, coding, n, scratch)?;
             out.clear();
-            out.extend(scratch.words.iter().map(|word| f64::from_bits(order.turn(*word))));
+            out.extend(scratch.words.iter().map(|word| f64::from_bits(order.convert(*word))));
         }
     }
     Ok(true)
 }
 
-/// As [`decode_floats`], for values that are numbers written as text; what is no number becomes NaN.
-pub(super) fn decode_texts(
+/// Like [`decode_floats`], for numbers stored as text. Non-numeric text becomes NaN.
+pub(crate) fn decode_texts(
     r: &mut Reader<'_>,
     coding: Coding,
     n: usize,
@@ -365,8 +370,8 @@ pub(super) fn decode_texts(
     Ok(coding == Text)
 }
 
-/// As [`decode_floats`], for 8-byte integers.
-pub(super) fn decode_integers(
+/// Like [`decode_floats`], for 8-byte integers.
+pub(crate) fn decode_integers(
     r: &mut Reader<'_>,
     coding: Coding,
     n: usize,
@@ -380,7 +385,7 @@ pub(super) fn decode_integers(
         Integers(_) | Decimals(_) | Xor(_) => {
             decode_words(r, coding, n, scratch)?;
             out.clear();
-            out.extend(scratch.words.iter().map(|word| order.turn(*word) as i64));
+            out.extend(scratch.words.iter().map(|word| order.convert(*word) as i64));
         }
     }
     Ok(true)
@@ -391,14 +396,14 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn there_and_back(values: &[Vec<u8>]) -> (Coding, usize) {
+    fn round_trip(values: &[Vec<u8>]) -> (Coding, usize) {
         let mut arena = Arena::default();
-        let slots: Vec<Slot> = values.iter().map(|v| arena.slot(v)).collect();
+        let inline_values: Vec<InlineValue> = values.iter().map(|v| arena.store(v)).collect();
         let mut out = Vec::new();
-        let coding = encode(&mut out, &slots, &arena, &mut Scratch::default());
+        let coding = encode(&mut out, &inline_values, &arena, &mut Scratch::default());
         let (mut back, mut scratch) = (Vec::new(), DecodeScratch::default());
         let mut r = Reader::new(&out);
-        decode(&mut r, coding, slots.len(), &mut arena, &mut back, &mut scratch).unwrap();
+        decode(&mut r, coding, inline_values.len(), &mut arena, &mut back, &mut scratch).unwrap();
         assert!(r.is_empty());
         for (value, slot) in values.iter().zip(&back) {
             slot.with_bytes(&arena, |bytes| assert_eq!(bytes, value));
@@ -408,11 +413,11 @@ mod tests {
     }
 
     fn coding(values: impl Iterator<Item = Vec<u8>>) -> Coding {
-        there_and_back(&values.collect::<Vec<_>>()).0
+        round_trip(&values.collect::<Vec<_>>()).0
     }
 
     #[test]
-    fn what_values_are_is_found_out() {
+    fn the_coding_matches_the_value_type() {
         let reading = |i: u32| f64::from(200 + i * 7919 % 40) / 10.0;
         let wild = |i: u32| f64::from(200 + i).sqrt() * 1e-9;
         assert_eq!(coding((0..100).map(|i| reading(i).to_be_bytes().into())), Decimals(Big));
@@ -440,16 +445,18 @@ mod tests {
             any::<f64>().prop_map(|f| f.to_be_bytes().to_vec()),
             "[0-9]{1,3}".prop_map(String::into_bytes),
         ], 0..60)) {
-            there_and_back(&values);
+            round_trip(&values);
         }
 
         #[test]
         fn any_width(width in 1usize..9, bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
-            there_and_back(&bytes.chunks_exact(width).map(<[u8]>::to_vec).collect::<Vec<_>>());
+            round_trip(&bytes.chunks_exact(width).map(<[u8]>::to_vec).collect::<Vec<_>>());
         }
 
         #[test]
-        fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80), n in 0usize..300, c in 0u8..10) {
+        fn arbitrary_bytes_never_panic(
+            bytes in proptest::collection::vec(any::<u8>(), 0..80), n in 0usize..300, c in 0u8..10,
+        ) {
             let coding = Coding::from_number(c).unwrap();
             let mut scratch = DecodeScratch::default();
             let _ = decode(&mut Reader::new(&bytes), coding, n, &mut Arena::default(), &mut Vec::new(), &mut scratch);

@@ -1,0 +1,90 @@
+//! The checkpoint file format of the in-memory engine.
+//!
+//! ```text
+//! memory.tidemark := 'M' 0x01 | entries map | ranges | feed map | state map | crc32c u32 over all preceding bytes
+//! map    := count varint, n x (key slice, value slice)      feed keys are sequence numbers, u64 big endian
+//! ranges := count varint, n x slice                         range tombstone keys, as encoded by `key`
+//! ```
+
+use super::Content;
+use crate::key::RangeTombstone;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
+
+const MAGIC: [u8; 2] = [b'M', 1];
+
+impl Content {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut out = MAGIC.to_vec();
+        put_map(
+            &mut out,
+            self.entries.iter().map(|(k, v)| (&k[..], &v[..])),
+            self.entries.len(),
+        );
+        put_varint(&mut out, self.ranges.len() as u64);
+        self.ranges.iter().for_each(|range| put_slice(&mut out, &range.key()));
+        put_varint(&mut out, self.feed.len() as u64);
+        for (seq, record) in self.feed.iter() {
+            put_slice(&mut out, &seq.to_be_bytes());
+            put_slice(&mut out, record);
+        }
+        put_map(
+            &mut out,
+            self.state.iter().map(|(k, v)| (&k[..], &v[..])),
+            self.state.len(),
+        );
+        let sum = crc32c::crc32c(&out);
+        out.extend_from_slice(&sum.to_le_bytes());
+        out
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Result<Content, Malformed> {
+        let (content, sum) = bytes
+            .split_last_chunk::<4>()
+            .ok_or(Malformed("checkpoint is shorter than its checksum"))?;
+        if crc32c::crc32c(content).to_le_bytes() != *sum {
+            return Err(Malformed("checkpoint checksum mismatch"));
+        }
+        let mut r = Reader::new(content);
+        if r.take(2)? != MAGIC {
+            return Err(Malformed("not a checkpoint of format 1"));
+        }
+        let entries = Arc::new(read_map(&mut r)?);
+        let mut ranges = std::collections::BTreeSet::new();
+        for _ in 0..r.varint()? {
+            ranges.insert(RangeTombstone::decode(r.slice(usize::MAX, "range too long")?)?);
+        }
+        let mut feed = BTreeMap::new();
+        for (seq, record) in read_map(&mut r)? {
+            let seq = seq[..]
+                .try_into()
+                .map_err(|_| Malformed("feed sequence number is not 8 bytes"))?;
+            feed.insert(u64::from_be_bytes(seq), record);
+        }
+        Ok(Content {
+            entries,
+            ranges: Arc::new(ranges),
+            feed: Arc::new(feed),
+            state: Arc::new(read_map(&mut r)?),
+        })
+    }
+}
+
+fn put_map<'a>(out: &mut Vec<u8>, entries: impl Iterator<Item = (&'a [u8], &'a [u8])>, count: usize) {
+    put_varint(out, count as u64);
+    for (key, value) in entries {
+        put_slice(out, key);
+        put_slice(out, value);
+    }
+}
+
+fn read_map(r: &mut Reader<'_>) -> Result<BTreeMap<Bytes, Bytes>, Malformed> {
+    let mut map = BTreeMap::new();
+    for _ in 0..r.varint()? {
+        let key = Bytes::copy_from_slice(r.slice(usize::MAX, "key too long")?);
+        map.insert(key, Bytes::copy_from_slice(r.slice(usize::MAX, "value too long")?));
+    }
+    Ok(map)
+}

@@ -1,0 +1,489 @@
+//! The in-memory engine, backed by ordered maps, for simulation and tests.
+//!
+//! It shares the key encoding, scanner and GC with the RocksDB engine, so only the storage differs. Durability is
+//! simulated: [`MemoryEngine::crash`] reverts to the last flush, like a killed process.
+
+mod batch;
+mod checkpoint;
+
+use crate::api::{
+    CancelCheck, CellCursor, CellVisitor, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, RangeDigest,
+    RowRequest, WriteBatch, is_durable_key,
+};
+use crate::gc::policy::{GcContext, GcPolicy, GcStats};
+use crate::gc::sweep::{Edit, sweep};
+use crate::gc::trigger::{LastGc, TriggerInput};
+use crate::key::{self, RangeTombstone};
+use crate::read::digest::{aggregate_cursor, digest_cursor};
+use crate::read::inspect;
+use crate::read::iterator::{Cancellable, EntryIterator};
+use crate::read::scanner::{RangeTombstones, Scanner};
+use crate::row_cache::{RowCache, RowCacheBudget};
+use batch::MemoryBatch;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::path::Path;
+use std::sync::Arc;
+use tidemark_base::aggregate::Aggregates;
+use tidemark_base::row_entry::RowEntry;
+use tidemark_base::{CommitTs, FamilyId, ReadSpec, RowRange, TableSchema};
+
+type Map = Arc<BTreeMap<Bytes, Bytes>>;
+
+/// An in-memory [`Engine`]. Clones share one tablet.
+#[derive(Clone)]
+pub struct MemoryEngine {
+    inner: Arc<Mutex<Inner>>,
+    row_cache: Arc<RowCache>,
+}
+
+/// The row cache budget.
+const ROW_CACHE_BYTES: u64 = 1 << 20;
+
+impl Default for MemoryEngine {
+    fn default() -> MemoryEngine {
+        MemoryEngine {
+            inner: Arc::default(),
+            row_cache: Arc::new(RowCache::new(RowCacheBudget::new(ROW_CACHE_BYTES))),
+        }
+    }
+}
+
+#[derive(Default)]
+struct Inner {
+    now: Content,
+    durable: Content,
+    schema: Option<Arc<TableSchema>>,
+    unflushed_bytes: u64,
+    poisoned: Option<String>,
+    /// Fault injection: (commits that still succeed, commits that then fail with `NoSpace`).
+    no_space: (u64, u64),
+    /// The total `trigger::weight` of all committed entries.
+    entries_written: u64,
+    last_gc: LastGc,
+}
+
+/// The tablet's data. The maps are copy-on-write, so readers and the durable copy hold snapshots without blocking.
+#[derive(Clone, Default)]
+struct Content {
+    entries: Map,
+    ranges: RangeTombstones,
+    feed: Arc<BTreeMap<u64, Bytes>>,
+    state: Map,
+}
+
+/// The only file in a checkpoint directory.
+const CHECKPOINT_FILE: &str = "memory.tidemark";
+
+impl MemoryEngine {
+    /// Creates an empty tablet.
+    pub fn new() -> MemoryEngine {
+        MemoryEngine::default()
+    }
+
+    /// Loads a directory written by [`Engine::checkpoint`].
+    pub fn open_checkpoint(dir: &Path) -> Result<MemoryEngine, EngineError> {
+        let path = dir.join(CHECKPOINT_FILE);
+        let bytes = std::fs::read(&path).map_err(|e| EngineError::Io(format!("{}: {e}", path.display())))?;
+        let content =
+            Content::decode(&bytes).map_err(|e| EngineError::Corruption(format!("{}: {e}", path.display())))?;
+        let engine = MemoryEngine::new();
+        {
+            let mut inner = engine.inner.lock();
+            inner.durable = content.clone();
+            inner.now = content;
+        }
+        Ok(engine)
+    }
+
+    /// Simulates a crash and restart: discards everything since the last flush, unsets the schema and clears poisoning.
+    pub fn crash(&self) {
+        let mut inner = self.inner.lock();
+        inner.now = inner.durable.clone();
+        inner.schema = None;
+        self.row_cache.set_schema(None);
+        inner.last_gc.mark_failed();
+        inner.unflushed_bytes = 0;
+        inner.poisoned = None;
+    }
+
+    /// Poisons the engine until [`MemoryEngine::crash`], as a write with an unknown outcome would; for tests.
+    pub fn poison(&self, reason: &str) {
+        self.inner.lock().poisoned = Some(reason.to_owned());
+    }
+
+    /// After `after` more commits, `commits` of them fail with [`EngineError::NoSpace`] and write nothing; for tests.
+    pub fn reject_commits(&self, after: u64, commits: u64) {
+        self.inner.lock().no_space = (after, commits);
+    }
+
+    /// How many injected commit failures remain.
+    pub fn rejections_left(&self) -> u64 {
+        self.inner.lock().no_space.1
+    }
+
+    /// Simulates background compaction: applies the GC policy without a safe point.
+    pub fn compact(&self, now_micros: i64) -> Result<(), EngineError> {
+        self.sweep(now_micros, None).map(|_| ())
+    }
+
+    fn sweep(
+        &self,
+        now_micros: i64,
+        safe_commit_ts: Option<CommitTs>,
+    ) -> Result<(GcReport, GcStats, bool), EngineError> {
+        let mut inner = self.inner.lock();
+        let mut policy = GcPolicy::new(GcContext {
+            schema: inner.schema.clone(),
+            now_micros,
+            range_tombstones: inner.now.ranges.clone(),
+            safe_commit_ts,
+        });
+        let mut edits = Vec::new();
+        let count = sweep(MapIterator::new(&inner.now.entries), &mut policy, |edit, _, _| {
+            edits.push(edit);
+            Ok(())
+        })?;
+        for violation in policy.take_violations() {
+            tracing::error!("corruption in memory: {violation}");
+        }
+        let mut stats = policy.stats();
+        let changed = count.tombstones_dropped > 0 || stats.is_significant(edits.len() as u64);
+        let entries = Arc::make_mut(&mut inner.now.entries);
+        for edit in edits {
+            match edit {
+                Edit::Delete(key) => entries.remove(&key[..]),
+                Edit::Strip(key) => entries.insert(key.into(), Bytes::from_static(&[key::VALUE_DEAD])),
+                Edit::Move(key, value) => entries.insert(key.into(), value.into()),
+            };
+        }
+        let mut report = GcReport {
+            cells_dropped: count.cells_dropped,
+            tombstones_dropped: count.tombstones_dropped,
+            skipped: false,
+        };
+        let above = |t: &&RangeTombstone| safe_commit_ts.is_none_or(|safe_commit_ts| t.commit_ts > safe_commit_ts);
+        inner
+            .now
+            .ranges
+            .iter()
+            .filter(above)
+            .for_each(|t| stats.record_tombstone(t.commit_ts));
+        if let Some(safe_commit_ts) = safe_commit_ts.filter(|_| !count.ranges_needed) {
+            let ranges = Arc::make_mut(&mut inner.now.ranges);
+            let before = ranges.len();
+            ranges.retain(|t| t.commit_ts > safe_commit_ts);
+            report.tombstones_dropped += (before - ranges.len()) as u64;
+        }
+        Ok((report, stats, changed))
+    }
+
+    fn scanner(&self, spec: &ReadSpec, now_micros: i64) -> Result<Scanner<MapIterator>, EngineError> {
+        self.scanner_with(spec, now_micros, |iter| iter)
+    }
+
+    /// Opens a cancellable scanner.
+    fn cancellable_scanner<'a>(
+        &self,
+        spec: &ReadSpec,
+        now_micros: i64,
+        should_continue: CancelCheck<'a>,
+    ) -> Result<Scanner<Cancellable<'a, MapIterator>>, EngineError> {
+        self.scanner_with(spec, now_micros, |iter| Cancellable::new(iter, should_continue))
+    }
+
+    fn scanner_with<S: EntryIterator>(
+        &self,
+        spec: &ReadSpec,
+        now_micros: i64,
+        wrap: impl FnOnce(MapIterator) -> S,
+    ) -> Result<Scanner<S>, EngineError> {
+        let inner = self.inner.lock();
+        let iter = MapIterator::new(&inner.now.entries);
+        Scanner::new(
+            wrap(iter),
+            spec,
+            inner.schema.as_deref(),
+            inner.now.ranges.clone(),
+            now_micros,
+        )
+    }
+
+    fn entry_iterator(&self) -> MapIterator {
+        MapIterator::new(&self.inner.lock().now.entries)
+    }
+}
+
+impl Inner {
+    fn check(&self) -> Result<(), EngineError> {
+        match &self.poisoned {
+            Some(reason) => Err(EngineError::Poisoned(reason.clone())),
+            None => Ok(()),
+        }
+    }
+}
+
+struct MapIterator {
+    map: Map,
+    at: Option<(Bytes, Bytes)>,
+}
+
+impl MapIterator {
+    fn new(map: &Map) -> MapIterator {
+        MapIterator {
+            map: map.clone(),
+            at: None,
+        }
+    }
+
+    fn first(&mut self, from: Bound<&[u8]>) {
+        let mut range = self.map.range::<[u8], _>((from, Bound::Unbounded));
+        self.at = range.next().map(|(k, v)| (k.clone(), v.clone()));
+    }
+}
+
+impl EntryIterator for MapIterator {
+    fn seek(&mut self, key: &[u8]) {
+        self.first(Bound::Included(key));
+    }
+
+    fn seek_before(&mut self, key: &[u8]) {
+        let mut range = self.map.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(key)));
+        self.at = range.next_back().map(|(k, v)| (k.clone(), v.clone()));
+    }
+
+    fn seek_last(&mut self) {
+        self.at = self.map.last_key_value().map(|(k, v)| (k.clone(), v.clone()));
+    }
+
+    fn next(&mut self) {
+        if let Some((key, _)) = self.at.take() {
+            self.first(Bound::Excluded(&key));
+        }
+    }
+
+    fn entry(&self) -> Option<(&[u8], &[u8])> {
+        self.at.as_ref().map(|(k, v)| (&k[..], &v[..]))
+    }
+
+    fn status(&self) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    fn corruption(&self, message: String) -> EngineError {
+        EngineError::Corruption(format!("memory: {message}"))
+    }
+}
+
+impl Engine for MemoryEngine {
+    fn write_batch(&self) -> Box<dyn WriteBatch + '_> {
+        Box::new(MemoryBatch::new(self))
+    }
+
+    fn set_schema(&self, schema: Arc<TableSchema>) {
+        self.inner.lock().schema = Some(schema.clone());
+        self.row_cache.set_schema(Some(&schema));
+    }
+
+    fn state(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        Ok(self.inner.lock().now.state.get(key).cloned())
+    }
+
+    fn state_scan(&self, prefix: &[u8], from: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
+        let state = self.inner.lock().now.state.clone();
+        let start = from.max(prefix);
+        let range = state.range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
+        let found = range.take_while(|(key, _)| key.starts_with(prefix)).take(limit);
+        Ok(found.map(|(k, v)| (k.clone(), v.clone())).collect())
+    }
+
+    fn feed(&self, from_seq: u64, bytes_max: usize) -> Result<Vec<FeedRecord>, EngineError> {
+        let feed = self.inner.lock().now.feed.clone();
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        for (seq, record) in feed.range(from_seq..) {
+            bytes += record.len();
+            if !records.is_empty() && bytes > bytes_max {
+                break;
+            }
+            records.push(FeedRecord {
+                seq: *seq,
+                bytes: record.clone(),
+            });
+        }
+        Ok(records)
+    }
+
+    fn feed_bounds(&self) -> Result<Option<(u64, u64)>, EngineError> {
+        let feed = &self.inner.lock().now.feed;
+        Ok(feed
+            .first_key_value()
+            .zip(feed.last_key_value())
+            .map(|(a, b)| (*a.0, *b.0)))
+    }
+
+    fn feed_bytes(&self) -> u64 {
+        self.inner
+            .lock()
+            .now
+            .feed
+            .values()
+            .map(|record| 8 + record.len() as u64)
+            .sum()
+    }
+
+    fn read(&self, spec: &ReadSpec, now_micros: i64) -> Result<Box<dyn CellCursor + '_>, EngineError> {
+        Ok(Box::new(self.scanner(spec, now_micros)?))
+    }
+
+    fn read_cancellable<'a>(
+        &'a self,
+        spec: &ReadSpec,
+        now_micros: i64,
+        should_continue: CancelCheck<'a>,
+    ) -> Result<Box<dyn CellCursor + 'a>, EngineError> {
+        Ok(Box::new(self.cancellable_scanner(spec, now_micros, should_continue)?))
+    }
+
+    fn read_cached_row(&self, row: &RowRequest<'_>, each: CellVisitor<'_>) -> bool {
+        let schema = self.inner.lock().schema.clone();
+        self.row_cache.get(row, schema.as_deref(), each)
+    }
+
+    fn read_latest_row(
+        &self,
+        row: &RowRequest<'_>,
+        _in_memory: bool,
+        each: CellVisitor<'_>,
+    ) -> Result<(), EngineError> {
+        let scanner = |spec: &ReadSpec| self.scanner(spec, row.now_micros);
+        self.row_cache.read_through(row, scanner, each)
+    }
+
+    fn read_in_memory(&self, spec: &ReadSpec, now_micros: i64) -> Result<Box<dyn CellCursor + '_>, EngineError> {
+        self.read(spec, now_micros)
+    }
+
+    fn evict_row_cache(&self) {
+        self.row_cache.evict();
+    }
+
+    fn aggregate(
+        &self,
+        spec: &ReadSpec,
+        now_micros: i64,
+        out: &mut Aggregates,
+        should_continue: CancelCheck<'_>,
+    ) -> Result<(), EngineError> {
+        aggregate_cursor(&mut self.cancellable_scanner(spec, now_micros, should_continue)?, out)
+    }
+
+    fn digest(
+        &self,
+        range: &RowRange,
+        now_micros: i64,
+        should_continue: CancelCheck<'_>,
+    ) -> Result<RangeDigest, EngineError> {
+        let spec = ReadSpec {
+            ranges: vec![range.clone()],
+            ..ReadSpec::default()
+        };
+        digest_cursor(&mut self.cancellable_scanner(&spec, now_micros, should_continue)?)
+    }
+
+    fn is_empty(&self) -> Result<bool, EngineError> {
+        let inner = self.inner.lock();
+        Ok(inner.now.entries.is_empty() && inner.now.ranges.is_empty())
+    }
+
+    fn range_tombstones(&self) -> usize {
+        self.inner.lock().now.ranges.len()
+    }
+
+    fn entries(&self) -> Result<Vec<RowEntry>, EngineError> {
+        let ranges = self.inner.lock().now.ranges.clone();
+        inspect::all_entries(self.entry_iterator(), ranges.iter())
+    }
+
+    fn flush(&self) -> Result<(), EngineError> {
+        let mut inner = self.inner.lock();
+        inner.check()?;
+        inner.durable = inner.now.clone();
+        inner.unflushed_bytes = 0;
+        Ok(())
+    }
+
+    fn durable_state(&self, key: &[u8]) -> Option<Bytes> {
+        if !is_durable_key(key) {
+            return None;
+        }
+        self.inner.lock().durable.state.get(key).cloned()
+    }
+
+    fn unflushed_bytes(&self) -> u64 {
+        self.inner.lock().unflushed_bytes
+    }
+
+    fn checkpoint(&self, dir: &Path) -> Result<(), EngineError> {
+        self.flush()?;
+        let bytes = self.inner.lock().durable.encode();
+        let write = || {
+            std::fs::create_dir(dir)?;
+            let path = dir.join(CHECKPOINT_FILE);
+            std::fs::write(&path, bytes)?;
+            std::fs::File::open(&path)?.sync_all()?;
+            std::fs::File::open(dir)?.sync_all()
+        };
+        write().map_err(|e| EngineError::Io(format!("{}: {e}", dir.display())))
+    }
+
+    fn collect_garbage(&self, safe_point: GcSafePoint) -> Result<GcReport, EngineError> {
+        self.flush()?;
+        let (entries_written, schema) = {
+            let inner = self.inner.lock();
+            let input = TriggerInput {
+                safe_point,
+                schema: inner.schema.as_ref(),
+                entries_written: inner.entries_written,
+                // An in-memory tablet always counts as small.
+                disk_bytes: 0,
+                range_tombstones: inner.now.ranges.len(),
+                persisted: None,
+            };
+            if !inner.last_gc.is_due(input) {
+                return Ok(GcReport {
+                    skipped: true,
+                    ..GcReport::default()
+                });
+            }
+            (inner.entries_written, inner.schema.clone())
+        };
+        let (report, stats, changed) = self.sweep(safe_point.now_micros, Some(safe_point.safe_commit_ts))?;
+        self.flush()?;
+        let last = &mut self.inner.lock().last_gc;
+        last.record(safe_point, schema, entries_written, stats, changed);
+        Ok(report)
+    }
+
+    fn disk_bytes(&self) -> u64 {
+        let inner = self.inner.lock();
+        let maps = [&inner.durable.entries, &inner.durable.state];
+        let bytes = |map: &Map| map.iter().map(|(k, v)| (k.len() + v.len()) as u64).sum::<u64>();
+        let feed: u64 = inner.durable.feed.values().map(|record| 8 + record.len() as u64).sum();
+        maps.into_iter().map(bytes).sum::<u64>() + feed
+    }
+
+    fn poisoned(&self) -> Option<String> {
+        self.inner.lock().poisoned.clone()
+    }
+
+    fn middle_row(&self) -> Result<Option<Bytes>, EngineError> {
+        inspect::middle_row(self.entry_iterator())
+    }
+
+    fn has_family_entries(&self, family: FamilyId) -> Result<bool, EngineError> {
+        inspect::has_family(self.entry_iterator(), family)
+    }
+}

@@ -1,0 +1,199 @@
+//! Decides the visibility of cells within a column: conflict resolution, tombstones, version limits, expiry and filters.
+
+use super::{ColumnState, RowState, Run, Scanner, Step};
+use crate::api::EngineError;
+use crate::key::{self, VALUE_LIVE};
+use crate::read::iterator::{EntryIterator, skip_to};
+use crate::read::plan::Values;
+use tidemark_base::commit_ts::COMMIT_TS_BYTES;
+use tidemark_base::schema::Eras;
+use tidemark_base::{CommitTs, FamilyId, FamilySettings};
+
+impl<S: EntryIterator> Scanner<S> {
+    /// At the winning entry of a coordinate: consumes all its entries and decides whether to return the cell.
+    pub(super) fn coordinate(&mut self, timestamp: i64, commit_ts: CommitTs) -> Result<Step, EngineError> {
+        let family = &self.plan.families[self.row.family.expect("a family was entered before its cells")];
+        let limited = family.limits_versions();
+        if timestamp > self.plan.timestamps.to && !limited {
+            self.skip_to_timestamp();
+            return Ok(Step::Continue);
+        }
+        // Timestamps descend, so the rest of the column is out of range or expired too.
+        if timestamp < self.plan.timestamps.from || family.expired(timestamp, self.now_micros) {
+            self.column.done = true;
+            return Ok(Step::Continue);
+        }
+        let cells = if limited { 0 } else { self.iter.run() };
+        let (key, value) = self.iter.entry().expect("the caller has just read this entry");
+        if cells > 0 {
+            self.run = Run {
+                cells,
+                consumed: 0,
+                key_bytes: key.len(),
+            };
+            return Ok(Step::Continue);
+        }
+        let live = value.first() == Some(&VALUE_LIVE);
+        self.row.cacheable &= live && family.previous_limits.is_empty();
+        let dead = !live || is_deleted(&self.row, &self.column, timestamp, commit_ts, u64::MAX);
+        let copied = !dead && timestamp <= self.plan.timestamps.to && self.needs_value();
+        self.cell.value.clear();
+        if copied {
+            self.cell.value.extend_from_slice(&value[1..]);
+        }
+        self.cell.coordinate.clear();
+        self.cell
+            .coordinate
+            .extend_from_slice(&key[..key.len() - COMMIT_TS_BYTES - key::DIGEST_BYTES]);
+        let periods = self.consume_coordinate(timestamp, commit_ts)?;
+        let family = &self.plan.families[self.row.family.expect("the family is unchanged")];
+        if limited && self.column.rank.count(family, periods) {
+            // With a single limit period, all older versions are hidden as well.
+            self.column.done = family.previous_limits.is_empty();
+            return Ok(Step::Continue);
+        }
+        if dead || timestamp > self.plan.timestamps.to {
+            return Ok(Step::Continue);
+        }
+        self.column.latest += 1;
+        self.column.done = self.plan.latest.is_some_and(|n| self.column.latest >= n);
+        if !self.plan.values.matches(&self.cell.value) {
+            return Ok(Step::Continue);
+        }
+        self.cell.timestamp = timestamp;
+        self.cell.commit_ts = commit_ts;
+        Ok(Step::Cell)
+    }
+
+    /// Returns the next matching cell of the run. At the end of the run or column, moves the iterator past it. Runs are
+    /// used only without version limits, so each cell is decided independently.
+    pub(super) fn next_in_run(&mut self) -> Step {
+        let Some(family) = self.row.family.map(|at| &self.plan.families[at]) else {
+            return Step::RowEnd;
+        };
+        while !self.column.done {
+            self.cell.value.clear();
+            let Some((timestamp, commit_ts)) = self.iter.run_cell(self.run.consumed, &mut self.cell.value) else {
+                self.iter.skip_run(self.run.consumed);
+                self.run = Run::default();
+                return Step::Continue;
+            };
+            if timestamp < self.plan.timestamps.from || family.expired(timestamp, self.now_micros) {
+                self.column.done = true;
+                break;
+            }
+            self.run.consumed += 1;
+            self.visited += (self.run.key_bytes + self.cell.value.len()) as u64;
+            if is_deleted(&self.row, &self.column, timestamp, commit_ts, u64::MAX) {
+                continue;
+            }
+            self.column.latest += 1;
+            self.column.done = self.plan.latest.is_some_and(|n| self.column.latest >= n);
+            if self.plan.values.matches(&self.cell.value) {
+                self.cell.timestamp = timestamp;
+                self.cell.commit_ts = commit_ts;
+                return Step::Cell;
+            }
+        }
+        self.iter.skip_column();
+        self.column.done = false;
+        self.run = Run::default();
+        Step::Continue
+    }
+
+    fn needs_value(&self) -> bool {
+        !self.plan.strip_values || !matches!(self.plan.values, Values::Any)
+    }
+
+    fn skip_to_timestamp(&mut self) {
+        if let Some(family) = self.row.family {
+            let family = self.plan.families[family].id;
+            key::column_start(&mut self.scratch, &self.row.prefix, family, &self.column.qualifier);
+            key::push_timestamp(&mut self.scratch, self.plan.timestamps.to);
+            skip_to(
+                &mut self.iter,
+                &self.scratch,
+                &mut self.visited,
+                &mut self.seek_heuristic,
+            );
+        }
+    }
+
+    /// Moves past all entries of the coordinate. Returns the limit periods in which they count.
+    fn consume_coordinate(&mut self, timestamp: i64, winner: CommitTs) -> Result<Eras, EngineError> {
+        let family = &self.plan.families[self.row.family.expect("a family was entered before its cells")];
+        let mut periods = Eras::default();
+        let mut commit_ts = winner;
+        loop {
+            if let Some(period) = counted_period(family, commit_ts, |hlc_max| {
+                is_deleted(&self.row, &self.column, timestamp, commit_ts, hlc_max)
+            }) {
+                periods.insert(period);
+            }
+            self.iter.next();
+            let Some((key, value)) = self.iter.entry() else {
+                return self.iter.status().map(|()| periods);
+            };
+            if !key.starts_with(&self.cell.coordinate) {
+                return Ok(periods);
+            }
+            self.visited += (key.len() + value.len()) as u64;
+            let next = commit_ts_of(key).ok_or_else(|| self.iter.corruption("truncated cell key".to_owned()))?;
+            if next == commit_ts {
+                return Err(self.iter.corruption(conflict_message(
+                    &self.row.row,
+                    family.id,
+                    &self.column.qualifier,
+                    timestamp,
+                    commit_ts,
+                )));
+            }
+            commit_ts = next;
+        }
+    }
+}
+
+/// True if a tombstone seen so far, with `commit_ts.hlc <= hlc_max`, covers this cell of the current column.
+fn is_deleted(row: &RowState, column: &ColumnState, timestamp: i64, commit_ts: CommitTs, hlc_max: u64) -> bool {
+    [&row.tombstones, &row.family_tombstones, &column.tombstones]
+        .iter()
+        .any(|tombstones| tombstones.covers(timestamp, commit_ts, hlc_max))
+}
+
+/// The period in which an entry counts towards version limits. In a period without a limit, entries deleted before the
+/// period ended do not count, because GC may have dropped them (see `VersionRank`). `deleted_by(hlc_max)` reports
+/// whether such a tombstone exists.
+pub(crate) fn counted_period(
+    family: &FamilySettings,
+    commit_ts: CommitTs,
+    deleted_by: impl Fn(u64) -> bool,
+) -> Option<usize> {
+    if family.previous_limits.is_empty() {
+        return Some(0);
+    }
+    let period = family.era(commit_ts);
+    (family.era_limit(period).is_some() || !deleted_by(family.era_until(period))).then_some(period)
+}
+
+/// Extracts the commit timestamp from a cell key.
+fn commit_ts_of(key: &[u8]) -> Option<CommitTs> {
+    let end = key.len().checked_sub(key::DIGEST_BYTES)?;
+    let bytes: &[u8; COMMIT_TS_BYTES] = key.get(end.checked_sub(COMMIT_TS_BYTES)?..end)?.try_into().ok()?;
+    Some(CommitTs::decode(&bytes.map(|b| !b)))
+}
+
+/// The corruption message for two values with the same coordinate and commit timestamp (R5).
+pub(crate) fn conflict_message(
+    row: &[u8],
+    family: FamilyId,
+    qualifier: &[u8],
+    timestamp: i64,
+    commit_ts: CommitTs,
+) -> String {
+    format!(
+        "two values with the same commit timestamp {commit_ts:?} at row {:?}, family {family}, qualifier {:?}, \
+         timestamp {timestamp}",
+        bytes::Bytes::copy_from_slice(row),
+        bytes::Bytes::copy_from_slice(qualifier)
+    )
+}

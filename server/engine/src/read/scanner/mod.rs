@@ -1,0 +1,457 @@
+//! The scanner: turns stored entries into visible cells, as if garbage collection had already run (O15).
+//!
+//! ```text
+//! next_row           by range, forward or backward; row regex and sample; collects row and range tombstones
+//!   enter_family     only families in both the schema and the filter; collects family tombstones
+//!     enter_column   qualifier filter, seeking where it is selective; collects column tombstones
+//!       coordinate   all entries of one (row, family, qualifier, timestamp). The first wins, and the others only
+//!                    matter for version limits. Two with the same commit timestamp are corruption (R5).
+//!         -> rank (R11) -> deleted (R4) -> expired (R10) -> time range -> latest N -> value -> cells per row
+//!       run          fast path without key decoding, for cells known to be alone at their coordinate
+//! ```
+//! The iterator is always positioned after the last coordinate read, so the current cell is a copy.
+
+mod coordinate;
+
+pub(crate) use coordinate::{conflict_message, counted_period};
+
+use crate::api::{CellCursor, EngineError};
+use crate::key::{self, EntryKind, Level, QUALIFIER_AT, RangeTombstone, Tail};
+use crate::read::iterator::{EntryIterator, SeekHeuristic, skip_to};
+use crate::read::plan::{Column, Plan};
+use crate::read::tombstone_set::TombstoneSet;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tidemark_base::read::ReadSpec;
+use tidemark_base::schema::VersionRank;
+use tidemark_base::{CellRef, CommitTs, FamilyId, RowRange, TableSchema};
+
+/// Row-range tombstones, shared with readers.
+pub(crate) type RangeTombstones = Arc<BTreeSet<RangeTombstone>>;
+
+/// A cursor over visible cells.
+pub(crate) struct Scanner<S> {
+    iter: S,
+    plan: Plan,
+    range_tombstones: RangeTombstones,
+    now_micros: i64,
+    /// In scan order. `range` indexes the current one.
+    ranges: Vec<RowRange>,
+    range: usize,
+    reverse: bool,
+    rows_left: u64,
+    phase: Phase,
+    row: RowState,
+    column: ColumnState,
+    cell: CurrentCell,
+    run: Run,
+    visited: u64,
+    /// Set by [`Scanner::with_visit_limit`].
+    visited_max: u64,
+    seek_heuristic: SeekHeuristic,
+    scratch: Vec<u8>,
+}
+
+/// Progress through a run of cells; see [`EntryIterator::run`].
+#[derive(Default)]
+struct Run {
+    /// Length of the run; 0 outside a run.
+    cells: usize,
+    /// Cells consumed so far.
+    consumed: usize,
+    /// Key length of the first entry, used to account for visited bytes.
+    key_bytes: usize,
+}
+
+enum Phase {
+    /// Position at the start of the range.
+    Start,
+    /// Leave the current row.
+    NextRow,
+    InRow,
+    Done,
+}
+
+#[derive(Default)]
+struct RowState {
+    prefix: Vec<u8>,
+    row: Vec<u8>,
+    tombstones: TombstoneSet,
+    cells_returned: u32,
+    /// See [`Scanner::row_is_cacheable`].
+    cacheable: bool,
+    /// Index of the current family in the plan; `None` before the first.
+    family: Option<usize>,
+    family_tombstones: TombstoneSet,
+}
+
+#[derive(Default)]
+struct ColumnState {
+    /// The escaped qualifier; empty before the first column of a family.
+    escaped: Vec<u8>,
+    qualifier: Vec<u8>,
+    tombstones: TombstoneSet,
+    rank: VersionRank,
+    latest: u32,
+    /// The rest of this column can be skipped.
+    done: bool,
+}
+
+#[derive(Default)]
+struct CurrentCell {
+    timestamp: i64,
+    commit_ts: CommitTs,
+    value: Vec<u8>,
+    row_start: bool,
+    /// The key of the current coordinate, up to and including its timestamp.
+    coordinate: Vec<u8>,
+}
+
+/// The result of one step within a row.
+enum Step {
+    Cell,
+    Continue,
+    RowEnd,
+}
+
+impl<S: EntryIterator> Scanner<S> {
+    /// Creates a cursor positioned before the first cell. `spec` must be normalised.
+    pub(crate) fn new(
+        iter: S,
+        spec: &ReadSpec,
+        schema: Option<&TableSchema>,
+        range_tombstones: RangeTombstones,
+        now_micros: i64,
+    ) -> Result<Scanner<S>, EngineError> {
+        let plan = Plan::new(&spec.filter, schema)?;
+        let mut ranges = spec.ranges.clone();
+        if ranges.is_empty() {
+            ranges.push(RowRange::all());
+        }
+        if spec.reverse {
+            ranges.reverse();
+        }
+        let rows_left = spec.rows_limit.unwrap_or(u64::MAX);
+        let idle = plan.matches_nothing() || rows_left == 0;
+        Ok(Scanner {
+            iter,
+            plan,
+            range_tombstones,
+            now_micros,
+            ranges,
+            range: 0,
+            reverse: spec.reverse,
+            rows_left,
+            phase: if idle { Phase::Done } else { Phase::Start },
+            row: RowState::default(),
+            column: ColumnState::default(),
+            cell: CurrentCell::default(),
+            run: Run::default(),
+            visited: 0,
+            visited_max: u64::MAX,
+            seek_heuristic: SeekHeuristic::default(),
+            scratch: Vec::new(),
+        })
+    }
+
+    /// Makes the scan fail with [`EngineError::NotInMemory`] after `visited_max` bytes. The limit also applies while no
+    /// cell is returned, because a row may hold many deleted cells.
+    pub(crate) fn with_visit_limit(self, visited_max: u64) -> Scanner<S> {
+        Scanner { visited_max, ..self }
+    }
+
+    /// True if the last row contained only live cells of families whose version limit was never raised. The latest
+    /// version of each column then depends only on puts and expiry.
+    pub(crate) fn row_is_cacheable(&self) -> bool {
+        self.row.cacheable
+    }
+
+    /// Moves to the next row that may match. Returns false at the end.
+    fn next_row(&mut self) -> Result<bool, EngineError> {
+        match self.phase {
+            Phase::Start => self.enter_range(),
+            _ => self.leave_row(),
+        }
+        // If the iterator is exhausted in this direction, the remaining ranges are empty too.
+        while self.load_row_key()? {
+            let range = &self.ranges[self.range];
+            let row = &self.row.row[..];
+            let before = row < &range.start[..];
+            let after = range.end.as_ref().is_some_and(|end| row >= &end[..]);
+            let (not_yet, passed) = if self.reverse { (after, before) } else { (before, after) };
+            if passed {
+                self.range += 1;
+                if self.range == self.ranges.len() {
+                    return Ok(false);
+                }
+            } else if not_yet {
+                self.enter_range();
+            } else if self.plan.matches_row(&self.row.row) {
+                self.begin_row();
+                return Ok(true);
+            } else {
+                self.leave_row();
+            }
+        }
+        Ok(false)
+    }
+
+    /// Moves to the start of the current range, never backwards over entries already read.
+    fn enter_range(&mut self) {
+        let range = &self.ranges[self.range];
+        if self.reverse {
+            match &range.end {
+                Some(end) => self.iter.seek_before(&key::row_prefix(end)),
+                None => self.iter.seek_last(),
+            }
+        } else if matches!(self.phase, Phase::Start) {
+            self.iter.seek(&key::row_prefix(&range.start));
+        } else {
+            skip_to(
+                &mut self.iter,
+                &key::row_prefix(&range.start),
+                &mut self.visited,
+                &mut self.seek_heuristic,
+            );
+        }
+        self.phase = Phase::NextRow;
+    }
+
+    fn leave_row(&mut self) {
+        if self.reverse {
+            self.iter.seek_before(&self.row.prefix);
+        } else {
+            key::after_prefix(&self.row.prefix, &mut self.scratch);
+            skip_to(
+                &mut self.iter,
+                &self.scratch,
+                &mut self.visited,
+                &mut self.seek_heuristic,
+            );
+        }
+    }
+
+    /// Loads the row key of the current entry. Returns false at the end.
+    fn load_row_key(&mut self) -> Result<bool, EngineError> {
+        let Some((key, value)) = self.iter.entry() else {
+            return self.iter.status().map(|()| false);
+        };
+        self.visited += (key.len() + value.len()) as u64;
+        let length = key::escaped_len(key).map_err(|e| self.iter.corruption(format!("{e}: {key:02x?}")))?;
+        self.row.prefix.clear();
+        self.row.prefix.extend_from_slice(&key[..length]);
+        key::unescape(&self.row.prefix, &mut self.row.row);
+        Ok(true)
+    }
+
+    fn begin_row(&mut self) {
+        if self.reverse {
+            self.iter.seek(&self.row.prefix);
+        }
+        self.row.tombstones.clear();
+        self.row.cacheable = true;
+        for tombstone in self.range_tombstones.iter().filter(|t| t.covers_row(&self.row.row)) {
+            self.row.cacheable = false;
+            self.row.tombstones.add(tombstone.timestamps, tombstone.commit_ts);
+        }
+        self.row.cells_returned = 0;
+        self.row.family = None;
+        self.phase = Phase::InRow;
+    }
+
+    /// Processes the current entry, which may belong to the next row.
+    fn step(&mut self) -> Result<Step, EngineError> {
+        if self.run.cells > 0 {
+            return Ok(self.next_in_run());
+        }
+        if self.column.done {
+            self.skip_column();
+        }
+        let Some((key, value)) = self.iter.entry() else {
+            return self.iter.status().map(|()| Step::RowEnd);
+        };
+        if !key.starts_with(&self.row.prefix) {
+            return Ok(Step::RowEnd);
+        }
+        self.visited += (key.len() + value.len()) as u64;
+        let tail_at = self.row.prefix.len();
+        let tail = key::parse_tail(&key[tail_at..]).map_err(|e| self.iter.corruption(format!("{e}: {key:02x?}")))?;
+        if tail.level != Level::Row && !self.is_current_family(tail.family) {
+            return Ok(self.enter_family(tail.family));
+        }
+        if tail.level == Level::Column
+            && key[tail_at + QUALIFIER_AT..tail_at + tail.qualifier_end] != self.column.escaped
+        {
+            return Ok(self.enter_column(tail));
+        }
+        match tail.kind {
+            EntryKind::Tombstone { timestamps, commit_ts } => {
+                self.row.cacheable = false;
+                let tombstones = match tail.level {
+                    Level::Row => &mut self.row.tombstones,
+                    Level::Family => &mut self.row.family_tombstones,
+                    Level::Column => &mut self.column.tombstones,
+                };
+                tombstones.add(timestamps, commit_ts);
+                self.iter.next();
+                Ok(Step::Continue)
+            }
+            EntryKind::Cell { timestamp, commit_ts } => self.coordinate(timestamp, commit_ts),
+        }
+    }
+
+    fn is_current_family(&self, family: FamilyId) -> bool {
+        self.row.family.is_some_and(|at| self.plan.families[at].id == family)
+    }
+
+    /// At the first entry of a new family: enters it, or skips to the next selected family.
+    fn enter_family(&mut self, family: FamilyId) -> Step {
+        let families = &self.plan.families;
+        match families.binary_search_by_key(&family, |f| f.id) {
+            Ok(at) => {
+                self.row.family = Some(at);
+                self.row.family_tombstones.clear();
+                self.column.escaped.clear();
+                self.column.done = false;
+                Step::Continue
+            }
+            Err(at) => match families.get(at) {
+                Some(next) => {
+                    key::family_start(&mut self.scratch, &self.row.prefix, next.id);
+                    skip_to(
+                        &mut self.iter,
+                        &self.scratch,
+                        &mut self.visited,
+                        &mut self.seek_heuristic,
+                    );
+                    Step::Continue
+                }
+                None => Step::RowEnd,
+            },
+        }
+    }
+
+    /// At the first entry of a new column: enters it, or skips to the next selected column.
+    fn enter_column(&mut self, tail: Tail) -> Step {
+        let Some((key, _)) = self.iter.entry() else {
+            return Step::RowEnd;
+        };
+        let tail_at = self.row.prefix.len();
+        self.column.escaped.clear();
+        self.column
+            .escaped
+            .extend_from_slice(&key[tail_at + QUALIFIER_AT..tail_at + tail.qualifier_end]);
+        key::unescape(&self.column.escaped, &mut self.column.qualifier);
+        match self.plan.qualifiers.check(&self.column.qualifier) {
+            Column::Selected => {
+                self.column.tombstones.clear();
+                self.column.rank = VersionRank::new();
+                self.column.latest = 0;
+                return Step::Continue;
+            }
+            Column::Next => self.column.done = true,
+            Column::SkipTo(qualifier) => {
+                key::column_start(&mut self.scratch, &self.row.prefix, tail.family, qualifier);
+                skip_to(
+                    &mut self.iter,
+                    &self.scratch,
+                    &mut self.visited,
+                    &mut self.seek_heuristic,
+                );
+            }
+            Column::Done => match self.plan.families.iter().find(|f| f.id > tail.family) {
+                Some(next) => {
+                    key::family_start(&mut self.scratch, &self.row.prefix, next.id);
+                    skip_to(
+                        &mut self.iter,
+                        &self.scratch,
+                        &mut self.visited,
+                        &mut self.seek_heuristic,
+                    );
+                }
+                None => return Step::RowEnd,
+            },
+        }
+        Step::Continue
+    }
+
+    /// Skips the rest of the column.
+    fn skip_column(&mut self) {
+        self.column.done = false;
+        if let Some(family) = self.row.family {
+            let family = self.plan.families[family].id;
+            key::column_start(&mut self.scratch, &self.row.prefix, family, &self.column.qualifier);
+            let column = std::mem::take(&mut self.scratch);
+            key::after_prefix(&column, &mut self.scratch);
+            skip_to(
+                &mut self.iter,
+                &self.scratch,
+                &mut self.visited,
+                &mut self.seek_heuristic,
+            );
+        }
+    }
+}
+
+impl<S: EntryIterator> CellCursor for Scanner<S> {
+    fn advance(&mut self) -> Result<bool, EngineError> {
+        loop {
+            if self.visited > self.visited_max {
+                return Err(EngineError::NotInMemory("the read exceeded its visit limit".to_owned()));
+            }
+            match self.phase {
+                Phase::Done => return Ok(false),
+                Phase::Start | Phase::NextRow => {
+                    if !self.next_row()? {
+                        self.phase = Phase::Done;
+                    }
+                }
+                Phase::InRow => match self.step()? {
+                    Step::Continue => {}
+                    Step::Cell => {
+                        self.cell.row_start = self.row.cells_returned == 0;
+                        self.row.cells_returned += 1;
+                        if self.plan.cells_per_row.is_some_and(|n| self.row.cells_returned >= n) {
+                            self.end_row();
+                        }
+                        return Ok(true);
+                    }
+                    Step::RowEnd => self.end_row(),
+                },
+            }
+        }
+    }
+
+    fn cell(&self) -> CellRef<'_> {
+        CellRef {
+            row: &self.row.row,
+            family: self.row.family.map_or(FamilyId(0), |at| self.plan.families[at].id),
+            qualifier: &self.column.qualifier,
+            timestamp: self.cell.timestamp,
+            commit_ts: self.cell.commit_ts,
+            value: if self.plan.strip_values { &[] } else { &self.cell.value },
+        }
+    }
+
+    fn is_row_start(&self) -> bool {
+        self.cell.row_start
+    }
+
+    fn visited_bytes(&self) -> u64 {
+        self.visited
+    }
+}
+
+impl<S: EntryIterator> Scanner<S> {
+    fn end_row(&mut self) {
+        self.column.done = false;
+        self.run = Run::default();
+        self.phase = Phase::NextRow;
+        if self.row.cells_returned > 0 {
+            self.rows_left -= 1;
+            if self.rows_left == 0 {
+                self.phase = Phase::Done;
+            }
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! The [`RocksEngine`] struct and its primitives: column family handles, writes without a WAL, stalls and poisoning.
+//!
+//! ```text
+//! state keyspace (column family `default`)
+//!   0x00 | "format"            -> u32 little endian, 1
+//!   0x00 | "collected"         -> the last GC; see `trigger::PersistedGc`
+//!   0x01 | key                 -> a state record
+//!   0x02 | range tombstone     -> 0x02; `key` describes the encoding
+//! feed:  sequence number u64 big endian -> the record
+//! ```
+
+use super::error;
+use super::feed::FeedMeter;
+use super::filter::FilterState;
+use super::shared::{ENTRY_CFS, FEED, RocksShared, SERIES_CF_INDEX, STATE};
+use crate::api::EngineError;
+use crate::gc::sweep::Edit;
+use crate::gc::trigger::LastGc;
+use crate::key;
+use crate::read::scanner::RangeTombstones;
+use crate::row_cache::RowCache;
+use arc_swap::ArcSwapOption;
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard, RwLock};
+use rocksdb::{ColumnFamily, DB, WriteOptions};
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
+use tidemark_base::{FamilyId, TableSchema};
+
+/// Key prefix of state records.
+pub(super) const STATE_PREFIX: u8 = 1;
+/// Key prefix of range tombstones.
+pub(super) const RANGE_PREFIX: u8 = 2;
+pub(super) const FORMAT_KEY: &[u8] = b"\0format";
+pub(super) const LAST_GC_KEY: &[u8] = b"\0collected";
+
+/// One tablet stored in its own RocksDB instance.
+pub struct RocksEngine {
+    pub(super) db: DB,
+    pub(super) dir: PathBuf,
+    /// The schema for reads and GC sweeps.
+    pub(super) schema: ArcSwapOption<TableSchema>,
+    /// The state used by background compaction.
+    pub(super) filter: Arc<FilterState>,
+    /// The range tombstones, and the lock that makes snapshots consistent across column families. Readers hold it while
+    /// creating iterators. Writers hold it to commit a range tombstone or a batch that spans data column families. It
+    /// is never write-locked during a write stall; see [`RocksEngine::wait_for_write_stall`].
+    pub(super) ranges: RwLock<RangeTombstones>,
+    /// The length of `ranges`, readable without waiting for a writer.
+    pub(super) range_count: AtomicUsize,
+    /// Bit `n` is set if data column family `n` may be non-empty. Set under the `ranges` write lock; never cleared.
+    pub(super) cf_mask: AtomicU8,
+    pub(super) writer: Mutex<Writer>,
+    /// Serialises flushes, so that `Writer::flushing` belongs to exactly one.
+    pub(super) flushing: Mutex<()>,
+    pub(super) unflushed_bytes: AtomicU64,
+    /// The total `trigger::weight` of the entries committed since opening. It is incremented after the write, so a
+    /// thread that loads it before scanning sees at least the entries that it counts.
+    pub(super) entries_written: AtomicU64,
+    /// Serialises GC runs and holds the outcome of the last.
+    pub(super) last_gc: Mutex<LastGc>,
+    pub(super) poisoned: Mutex<Option<String>>,
+    /// Set by `cancel_background_work`.
+    pub(super) cancelled: AtomicBool,
+    pub(super) row_cache: RowCache,
+    pub(super) _shared: Arc<RocksShared>,
+}
+
+/// The state guarded by the writer lock. `engine` explains the undo values.
+#[derive(Default)]
+pub(super) struct Writer {
+    pub(super) overwritten: UndoValues,
+    pub(super) flushing: UndoValues,
+    pub(super) feed: FeedMeter,
+}
+
+/// The old values of state records, by prefixed key.
+pub(super) type UndoValues = HashMap<Vec<u8>, Option<Bytes>>;
+
+impl RocksEngine {
+    /// The tablet's directory.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// The column family at `cf_index` in [`ENTRY_CFS`].
+    pub(super) fn entries_cf(&self, cf_index: usize) -> &ColumnFamily {
+        let (name, _) = ENTRY_CFS[cf_index];
+        self.db.cf_handle(name).expect("opened with this column family")
+    }
+
+    /// The data column family at `cf_index`: one of [`ENTRY_CFS`] or the series column family.
+    pub(super) fn data_cf(&self, cf_index: usize) -> &ColumnFamily {
+        match cf_index {
+            SERIES_CF_INDEX => self.series_cf(),
+            entries => self.entries_cf(entries),
+        }
+    }
+
+    /// The column family for new entries of `family`. It can change with the schema: reads find an entry in any column
+    /// family, and GC moves misplaced ones.
+    pub(super) fn cf_index_of(&self, family: FamilyId) -> usize {
+        let schema = self.schema.load();
+        let settings = schema.as_ref().and_then(|schema| schema.family(family));
+        let compression = settings.map(|family| family.compression).unwrap_or_default();
+        ENTRY_CFS.iter().position(|(_, kind)| *kind == compression).unwrap_or(0)
+    }
+
+    /// The indexes of the data column families that may be non-empty.
+    pub(super) fn data_cfs_in_use(&self) -> impl Iterator<Item = usize> + use<> {
+        let used = self.cf_mask.load(Ordering::Acquire);
+        (0..=SERIES_CF_INDEX).filter(move |cf_index| used >> cf_index & 1 == 1)
+    }
+
+    pub(super) fn cell_cfs_in_use(&self) -> impl Iterator<Item = usize> + use<> {
+        self.data_cfs_in_use().filter(|cf_index| *cf_index != SERIES_CF_INDEX)
+    }
+
+    pub(super) fn feed_cf(&self) -> &ColumnFamily {
+        self.db.cf_handle(FEED).expect("opened with this column family")
+    }
+
+    pub(super) fn state_cf(&self) -> &ColumnFamily {
+        self.db.cf_handle(STATE).expect("every RocksDB has this column family")
+    }
+
+    pub(super) fn all_cfs(&self) -> Vec<&ColumnFamily> {
+        let entries = (0..=SERIES_CF_INDEX).map(|cf_index| self.data_cf(cf_index));
+        [self.state_cf(), self.feed_cf()].into_iter().chain(entries).collect()
+    }
+
+    pub(super) fn error(&self, error: &rocksdb::Error) -> EngineError {
+        error::map(&self.dir, error)
+    }
+
+    pub(super) fn corruption(&self, message: String) -> EngineError {
+        EngineError::Corruption(format!("{}: {message}", self.dir.display()))
+    }
+
+    /// Poisons the engine after a failed write, whose outcome is unknown, unless the disk was full or the write was
+    /// cancelled.
+    ///
+    /// A full disk is safe. Without a WAL a write only touches memory, and RocksDB rejects it up front while a flush
+    /// cannot finish. RocksDB resumes by itself once space is available.
+    pub(super) fn on_write_error(&self, error: &rocksdb::Error) -> EngineError {
+        match self.error(error) {
+            harmless @ (EngineError::NoSpace(_) | EngineError::Cancelled) => harmless,
+            other => self.poison(other.to_string()),
+        }
+    }
+
+    pub(super) fn poison(&self, reason: String) -> EngineError {
+        tracing::error!(dir = %self.dir.display(), "tablet storage is poisoned and accepts no more writes: {reason}");
+        self.poisoned.lock().get_or_insert(reason.clone());
+        EngineError::Poisoned(reason)
+    }
+
+    pub(super) fn check(&self) -> Result<(), EngineError> {
+        match &*self.poisoned.lock() {
+            Some(reason) => Err(EngineError::Poisoned(reason.clone())),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn write_raw(&self, batch: rocksdb::WriteBatch) -> Result<(), EngineError> {
+        let mut options = WriteOptions::default();
+        options.disable_wal(true);
+        self.db.write_opt(batch, &options).map_err(|e| self.on_write_error(&e))
+    }
+
+    pub(super) fn write(&self, fill: impl FnOnce(&mut rocksdb::WriteBatch)) -> Result<(), EngineError> {
+        let mut batch = rocksdb::WriteBatch::default();
+        fill(&mut batch);
+        self.write_raw(batch)
+    }
+
+    /// Blocks until a write stall ends, which can take many seconds. Call this before taking a lock that readers or
+    /// async worker threads need.
+    ///
+    /// An empty write stalls like any other, and absorbs the delay for the previous write when RocksDB throttles. The
+    /// real write, under the lock, then stalls only if a new stall began in between. (RocksDB's `no_slowdown` could
+    /// fail the write instead, but that consumes the batch.)
+    pub(super) fn wait_for_write_stall(&self) -> Result<(), EngineError> {
+        self.write_raw(rocksdb::WriteBatch::default())
+    }
+
+    /// Waits out any write stall, then takes the writer lock.
+    pub(super) fn lock_writer(&self) -> Result<MutexGuard<'_, Writer>, EngineError> {
+        self.wait_for_write_stall()?;
+        Ok(self.writer.lock())
+    }
+
+    /// True if only the first data column family is in use, counting those in the mask `more`. A single iterator is
+    /// then a consistent snapshot without locking.
+    pub(super) fn is_single_cf(&self, more: u8) -> bool {
+        (self.cf_mask.load(Ordering::Acquire) | more) <= 1
+    }
+
+    /// Writes GC edits so that readers see them atomically, even across column families.
+    pub(super) fn write_edits(&self, batch: rocksdb::WriteBatch) -> Result<(), EngineError> {
+        if self.is_single_cf(0) {
+            return self.write_raw(batch);
+        }
+        self.wait_for_write_stall()?;
+        let _snapshot_guard = self.ranges.write();
+        self.write_raw(batch)
+    }
+
+    /// Adds one GC edit to `batch`. The entry may exist in several column families.
+    pub(super) fn push_edit(&self, batch: &mut rocksdb::WriteBatch, edit: Edit, family: FamilyId) {
+        let route = self.cf_index_of(family);
+        let delete = |batch: &mut rocksdb::WriteBatch, key: &[u8], except: Option<usize>| {
+            for cf_index in self.cell_cfs_in_use().filter(|cf_index| Some(*cf_index) != except) {
+                batch.delete_cf(self.entries_cf(cf_index), key);
+            }
+        };
+        let (key, value) = match edit {
+            Edit::Delete(key) => return delete(batch, &key, None),
+            Edit::Strip(key) => (key, vec![key::VALUE_DEAD]),
+            Edit::Move(key, value) => (key, value),
+        };
+        delete(batch, &key, Some(route));
+        if !self.is_single_cf(1 << route) {
+            let _snapshot_guard = self.ranges.write();
+            self.cf_mask.fetch_or(1 << route, Ordering::Release);
+        }
+        batch.put_cf(self.entries_cf(route), key, value);
+    }
+
+    pub(super) fn property(&self, family: &ColumnFamily, name: &std::ffi::CStr) -> u64 {
+        let value = self.db.property_int_value_cf(family, name);
+        value.ok().flatten().unwrap_or(0)
+    }
+}

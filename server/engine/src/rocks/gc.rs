@@ -1,0 +1,157 @@
+//! Full GC on RocksDB: flushes, compacts, then sweeps to drop what compaction cannot, such as tombstones.
+
+use super::batch::range_key;
+use super::db::{LAST_GC_KEY, RocksEngine};
+use super::series::SeriesEdits;
+use crate::api::{Engine, EngineError, GcReport, GcSafePoint};
+use crate::gc::policy::{GcContext, GcPolicy, GcStats};
+use crate::gc::sweep::sweep;
+use crate::gc::trigger::{PersistedGc, TriggerInput};
+use crate::key::RangeTombstone;
+use crate::read::iterator::Cancellable;
+use rocksdb::{BottommostLevelCompaction, CompactOptions};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tidemark_base::FamilyId;
+
+/// GC writes its edits in batches of this size.
+const SWEEP_BATCH_BYTES: usize = 1 << 20;
+
+/// The result of a sweep.
+pub(super) struct SweepResult {
+    report: GcReport,
+    stats: GcStats,
+    /// The edits justify another GC, because the old entries occupy space until their files are rewritten.
+    changed: bool,
+}
+
+impl RocksEngine {
+    /// Implements [`Engine::collect_garbage`].
+    pub(super) fn run_gc(&self, safe_point: GcSafePoint) -> Result<GcReport, EngineError> {
+        let mut last = self.last_gc.lock();
+        let (entries_written, schema) = (self.entries_written.load(Ordering::Acquire), self.schema.load_full());
+        let input = TriggerInput {
+            safe_point,
+            schema: schema.as_ref(),
+            entries_written,
+            disk_bytes: self.disk_bytes(),
+            range_tombstones: self.range_tombstones(),
+            persisted: self.persisted_gc()?,
+        };
+        if !last.is_due(input) {
+            return Ok(GcReport {
+                skipped: true,
+                ..GcReport::default()
+            });
+        }
+        last.mark_failed();
+        self.flush()?;
+        // Compact first. Compaction drops most garbage while rewriting, which leaves few edits for the sweep.
+        let before = self.filter.cells_dropped.load(Ordering::Relaxed);
+        self.compact();
+        let compacted = self.filter.cells_dropped.load(Ordering::Relaxed) - before;
+        let SweepResult {
+            mut report,
+            stats,
+            changed,
+        } = self.sweep(safe_point)?;
+        report.cells_dropped += compacted;
+        let persisted = PersistedGc {
+            now_micros: safe_point.now_micros,
+            revision: schema.as_ref().map_or(0, |schema| schema.revision),
+        };
+        self.write(|batch| batch.put_cf(self.state_cf(), LAST_GC_KEY, persisted.encode()))?;
+        self.flush()?;
+        last.record(safe_point, schema, entries_written, stats, changed);
+        Ok(report)
+    }
+
+    /// Runs a full manual compaction with the background compaction rules, which keep tombstones. RocksDB flushes
+    /// first, which makes more durable than the engine reports.
+    pub fn compact(&self) {
+        let mut options = CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+        for cf_index in self.data_cfs_in_use() {
+            self.db
+                .compact_range_cf_opt(self.data_cf(cf_index), None::<&[u8]>, None::<&[u8]>, &options);
+        }
+    }
+
+    /// Compactions of data column families since opening, including background ones; for tests and metrics.
+    pub fn compactions(&self) -> u64 {
+        self.filter.compactions.load(Ordering::Relaxed)
+    }
+
+    fn persisted_gc(&self) -> Result<Option<PersistedGc>, EngineError> {
+        let found = self.db.get_cf(self.state_cf(), LAST_GC_KEY);
+        let found = found.map_err(|e| self.error(&e))?;
+        Ok(found.and_then(|bytes| PersistedGc::decode(&bytes)))
+    }
+
+    /// Applies the GC policy to all entries and writes the edits. Then drops range tombstones whose cells are gone.
+    pub(super) fn sweep(&self, safe_point: GcSafePoint) -> Result<SweepResult, EngineError> {
+        let (iter, ranges) = self.full_scan_iterator();
+        // Stop early on shutdown or poisoning, because reopening the directory waits for this scan.
+        let should_continue = || !self.cancelled.load(Ordering::Relaxed) && self.check().is_ok();
+        let iter = Cancellable::new(iter, &should_continue);
+        let mut policy = GcPolicy::new(GcContext {
+            schema: self.schema.load_full(),
+            now_micros: safe_point.now_micros,
+            range_tombstones: ranges.clone(),
+            safe_commit_ts: Some(safe_point.safe_commit_ts),
+        });
+        let mut batch = rocksdb::WriteBatch::default();
+        let mut series = SeriesEdits::default();
+        let count = sweep(iter, &mut policy, |edit, family, placement| {
+            // A tombstone must be deleted after the cells that it covers.
+            let tombstone = family == FamilyId(0);
+            if series.is_full() || tombstone && !series.is_empty() {
+                self.write_series_edits(std::mem::take(&mut series))?;
+            }
+            self.route_edit(&mut batch, &mut series, edit, family, placement)?;
+            if batch.size_in_bytes() >= SWEEP_BATCH_BYTES {
+                self.write_edits(std::mem::take(&mut batch))?;
+            }
+            Ok(())
+        });
+        for violation in policy.take_violations() {
+            tracing::error!(dir = %self.dir.display(), "corruption: {violation}");
+        }
+        self.check()?;
+        let count = count?;
+        self.write_series_edits(series)?;
+        self.write_edits(batch)?;
+        let mut stats = policy.stats();
+        let changed = count.tombstones_dropped > 0 || stats.is_significant(count.edits);
+        let above = ranges.iter().filter(|t| t.commit_ts > safe_point.safe_commit_ts);
+        above.for_each(|t| stats.record_tombstone(t.commit_ts));
+        let obsolete: Vec<&RangeTombstone> = ranges
+            .iter()
+            .filter(|t| !count.ranges_needed && t.commit_ts <= safe_point.safe_commit_ts)
+            .collect();
+        if !obsolete.is_empty() {
+            self.wait_for_write_stall()?;
+            let mut current = self.ranges.write();
+            self.write(|batch| {
+                for range in &obsolete {
+                    batch.delete_cf(self.state_cf(), range_key(range));
+                }
+            })?;
+            let current = Arc::make_mut(&mut current);
+            obsolete.iter().for_each(|range| {
+                current.remove(range);
+            });
+            self.range_count.store(current.len(), Ordering::Relaxed);
+        }
+        Ok(SweepResult {
+            report: GcReport {
+                cells_dropped: count.cells_dropped,
+                tombstones_dropped: count.tombstones_dropped + obsolete.len() as u64,
+                skipped: false,
+            },
+            stats,
+            changed,
+        })
+    }
+}

@@ -1,0 +1,112 @@
+//! Opens a tablet's RocksDB, checks its format version and loads the state that is kept in memory.
+
+use super::db::{FORMAT_KEY, RANGE_PREFIX, RocksEngine};
+use super::error::{self, io};
+use super::feed::{FeedMeter, sequence};
+use super::filter::FilterState;
+use super::shared::{RocksShared, SERIES_CF_INDEX};
+use crate::api::EngineError;
+use crate::key::RangeTombstone;
+use crate::read::scanner::RangeTombstones;
+use crate::row_cache::RowCache;
+use arc_swap::ArcSwapOption;
+use parking_lot::{Mutex, RwLock};
+use rocksdb::DB;
+use std::collections::BTreeSet;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
+use tidemark_runtime::SharedClock;
+
+/// The version of the on-disk format.
+const FORMAT: u32 = 1;
+
+impl RocksEngine {
+    /// Opens the tablet in `dir`, creating the directory (mode 0700) if needed. Its parent must exist.
+    ///
+    /// Only background compaction uses `clock`, for expiry. The clock must not be ahead of what the tablet has applied
+    /// and flushed, because log entries replayed after a crash must still find their cells.
+    ///
+    /// Fails with [`EngineError::Corruption`] if RocksDB detects corruption while opening, and with [`EngineError::Io`]
+    /// if another process holds the directory. Until [`crate::Engine::set_schema`] is called,
+    /// nothing is visible and nothing is garbage collected.
+    pub fn open(dir: &Path, shared: &Arc<RocksShared>, clock: SharedClock) -> Result<RocksEngine, EngineError> {
+        match std::fs::DirBuilder::new().mode(0o700).create(dir) {
+            Err(e) if e.kind() != std::io::ErrorKind::AlreadyExists => return Err(io(dir, &e)),
+            _ => {}
+        }
+        let filter = Arc::new(FilterState::new(dir.to_owned(), clock));
+        let families = shared.column_families(&filter);
+        let db = DB::open_cf_descriptors(shared.database(), dir, families).map_err(|e| error::map(dir, &e))?;
+        let engine = RocksEngine {
+            db,
+            dir: dir.to_owned(),
+            schema: ArcSwapOption::empty(),
+            filter,
+            ranges: RwLock::default(),
+            range_count: AtomicUsize::new(0),
+            cf_mask: AtomicU8::new(1),
+            writer: Mutex::default(),
+            flushing: Mutex::default(),
+            unflushed_bytes: AtomicU64::new(0),
+            entries_written: AtomicU64::new(0),
+            last_gc: Mutex::default(),
+            poisoned: Mutex::default(),
+            cancelled: AtomicBool::new(false),
+            row_cache: RowCache::new(shared.row_cache().clone()),
+            _shared: shared.clone(),
+        };
+        engine.check_format()?;
+        engine.load()?;
+        Ok(engine)
+    }
+
+    fn check_format(&self) -> Result<(), EngineError> {
+        let found = self
+            .db
+            .get_cf(self.state_cf(), FORMAT_KEY)
+            .map_err(|e| self.error(&e))?;
+        match found.as_deref() {
+            None => self.write(|batch| batch.put_cf(self.state_cf(), FORMAT_KEY, FORMAT.to_le_bytes())),
+            Some(bytes) if *bytes == FORMAT.to_le_bytes() => Ok(()),
+            Some(bytes) => Err(EngineError::Invalid(format!(
+                "{}: unsupported storage format {bytes:?}; this release reads format {FORMAT}",
+                self.dir.display()
+            ))),
+        }
+    }
+
+    /// Loads the in-memory state: range tombstones, column families in use and feed bounds.
+    fn load(&self) -> Result<(), EngineError> {
+        let mut ranges = BTreeSet::new();
+        for (key, _) in self.scan_state(&[RANGE_PREFIX], &[], usize::MAX)? {
+            let range = RangeTombstone::decode(&key[1..]);
+            ranges.insert(range.map_err(|e| self.corruption(format!("{e}: {key:02x?}")))?);
+        }
+        let ranges = RangeTombstones::new(ranges);
+        self.filter.range_tombstones.store(ranges.clone());
+        self.range_count.store(ranges.len(), Ordering::Relaxed);
+        *self.ranges.write() = ranges;
+        for cf_index in 1..=SERIES_CF_INDEX {
+            let mut entries = self.db.raw_iterator_cf(self.data_cf(cf_index));
+            entries.seek_to_first();
+            entries.status().map_err(|e| self.error(&e))?;
+            if entries.valid() {
+                self.cf_mask.fetch_or(1 << cf_index, Ordering::Release);
+            }
+        }
+        let mut feed = self.db.raw_iterator_cf(self.feed_cf());
+        feed.seek_to_first();
+        let first = feed.key().and_then(sequence);
+        // Check now, because the next seek would clear the error.
+        feed.status().map_err(|e| self.error(&e))?;
+        feed.seek_to_last();
+        let last = feed.key().and_then(sequence);
+        feed.status().map_err(|e| self.error(&e))?;
+        let whole = rocksdb::Range::new(&[], &[0xff; 9]);
+        let bytes = self.db.get_approximate_sizes_cf(self.feed_cf(), &[whole]);
+        self.writer.lock().feed = FeedMeter::from_disk(first.zip(last), bytes.iter().sum());
+        Ok(())
+    }
+}

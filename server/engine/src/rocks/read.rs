@@ -1,0 +1,229 @@
+//! Creates iterators and scanners over a consistent snapshot of all column families.
+
+use super::db::RocksEngine;
+use super::iterator::CellIterator;
+use super::series::{SeriesRecords, TabletIterator};
+use super::shared::{ENTRY_CFS, SERIES, SERIES_CF_INDEX};
+use crate::api::{CancelCheck, EngineError};
+use crate::key;
+use crate::read::iterator::{Cancellable, EntryIterator};
+use crate::read::scanner::{RangeTombstones, Scanner};
+use crate::series::group::{BufferLimits, TimeWindow};
+use crate::series::iterator::SeriesIterator;
+use crate::series::merging_iterator::MergingIterator;
+use bytes::Bytes;
+use parking_lot::RwLockReadGuard;
+use rocksdb::{DBRawIterator, ReadOptions, ReadTier};
+use tidemark_base::range::prefix_end;
+use tidemark_base::{FamilySettings, ReadSpec, TableSchema, TimestampRange};
+
+/// From this tablet size on, the middle row is estimated from SST boundaries instead of a scan.
+pub(super) const MIDDLE_BY_FILES_BYTES: u64 = 256 << 20;
+
+/// The most bytes that an in-memory read may visit, counting some twice: about 3 ms with short cells.
+const MEMORY_VISIT_MAX: u64 = 1 << 20;
+
+/// Whether a read may use the disk and fill the block cache.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadMode {
+    /// Memtables and caches only.
+    MemoryOnly,
+    /// Reads from disk and fills the block cache.
+    Normal,
+    /// Reads from disk without filling the block cache.
+    Bulk,
+}
+
+impl RocksEngine {
+    pub(super) fn scanner(
+        &self,
+        spec: &ReadSpec,
+        now_micros: i64,
+        mode: ReadMode,
+    ) -> Result<Scanner<TabletIterator<'_>>, EngineError> {
+        self.scanner_with(spec, now_micros, mode, |iter| iter)
+    }
+
+    /// Opens a scanner over the iterator that `wrap` returns.
+    pub(super) fn scanner_with<'a, S: EntryIterator>(
+        &'a self,
+        spec: &ReadSpec,
+        now_micros: i64,
+        mode: ReadMode,
+        wrap: impl FnOnce(TabletIterator<'a>) -> S,
+    ) -> Result<Scanner<S>, EngineError> {
+        let options = || {
+            let mut options = ReadOptions::default();
+            options.fill_cache(mode != ReadMode::Bulk);
+            if mode == ReadMode::MemoryOnly {
+                options.set_read_tier(ReadTier::BlockCache);
+            }
+            if let Some(first) = spec.ranges.first().filter(|range| !range.start.is_empty()) {
+                options.set_iterate_lower_bound(key::row_prefix(&first.start));
+            }
+            if let Some(end) = spec.ranges.last().and_then(|range| range.end.as_ref()) {
+                options.set_iterate_upper_bound(key::row_prefix(end));
+            }
+            options
+        };
+        let schema = self.schema.load_full();
+        let (iter, ranges) = {
+            let ranges = match mode {
+                // Do not wait for the lock: a large batch holds it for milliseconds.
+                ReadMode::MemoryOnly => self.ranges.try_read().ok_or_else(write_in_progress)?,
+                ReadMode::Normal | ReadMode::Bulk => self.ranges.read(),
+            };
+            let windows = windows(schema.as_deref(), spec.filter.timestamps);
+            let limits = match mode {
+                ReadMode::MemoryOnly => BufferLimits::NON_BLOCKING,
+                ReadMode::Normal | ReadMode::Bulk => BufferLimits::DEFAULT,
+            };
+            (self.entry_iterator(options, windows, limits, &ranges), ranges.clone())
+        };
+        let scanner = Scanner::new(wrap(iter), spec, schema.as_deref(), ranges, now_micros)?;
+        Ok(match mode {
+            ReadMode::MemoryOnly => scanner.with_visit_limit(MEMORY_VISIT_MAX),
+            ReadMode::Normal | ReadMode::Bulk => scanner,
+        })
+    }
+
+    /// Opens a cancellable scanner for a long read, bypassing the block cache.
+    pub(super) fn bulk_scanner<'a>(
+        &'a self,
+        spec: &ReadSpec,
+        now_micros: i64,
+        should_continue: CancelCheck<'a>,
+    ) -> Result<Scanner<Cancellable<'a, TabletIterator<'a>>>, EngineError> {
+        self.scanner_with(spec, now_micros, ReadMode::Bulk, |iter| {
+            Cancellable::new(iter, should_continue)
+        })
+    }
+
+    /// Returns an iterator for a full scan that bypasses the block cache, plus the range tombstones of its snapshot.
+    pub(super) fn full_scan_iterator(&self) -> (TabletIterator<'_>, RangeTombstones) {
+        let ranges = self.ranges.read();
+        let options = || {
+            let mut options = ReadOptions::default();
+            options.fill_cache(false);
+            options
+        };
+        (
+            self.entry_iterator(options, Vec::new(), BufferLimits::DEFAULT, &ranges),
+            ranges.clone(),
+        )
+    }
+
+    /// Returns separate iterators over cells and series records, plus the range tombstones, from one snapshot.
+    pub(super) fn cell_and_series_iterators(
+        &self,
+        options: impl Fn() -> ReadOptions,
+    ) -> (CellIterator<'_>, SeriesRecords<'_>, RangeTombstones) {
+        let ranges = self.ranges.read();
+        let records = SeriesRecords::new(self, self.raw_iterator(SERIES_CF_INDEX, &options));
+        (self.cell_iterator(&options), records, ranges.clone())
+    }
+
+    /// Creates an iterator over all entries. `_snapshot_guard` ensures that all column families show the same commits.
+    fn entry_iterator(
+        &self,
+        options: impl Fn() -> ReadOptions,
+        windows: Vec<TimeWindow>,
+        limits: BufferLimits,
+        _snapshot_guard: &RwLockReadGuard<'_, RangeTombstones>,
+    ) -> TabletIterator<'_> {
+        let cells = self.cell_iterator(&options);
+        if self.data_cfs_in_use().all(|cf_index| cf_index != SERIES_CF_INDEX) {
+            return TabletIterator::Cells(cells);
+        }
+        let records = SeriesRecords::new(self, self.raw_iterator(SERIES_CF_INDEX, &options));
+        let series = SeriesIterator::within(records, limits, windows);
+        TabletIterator::Both(Box::new(MergingIterator::new(cells, series)))
+    }
+
+    fn cell_iterator(&self, options: &impl Fn() -> ReadOptions) -> CellIterator<'_> {
+        let iterators = self.cell_cfs_in_use();
+        CellIterator::new(
+            self,
+            iterators.map(|cf_index| (cf_index, self.raw_iterator(cf_index, options))),
+        )
+    }
+
+    fn raw_iterator(&self, cf_index: usize, options: &impl Fn() -> ReadOptions) -> DBRawIterator<'_> {
+        let mut options = options();
+        options.set_verify_checksums(true);
+        self.db.raw_iterator_cf_opt(self.data_cf(cf_index), options)
+    }
+
+    /// Scans the state keyspace by prefix. Keys include the keyspace byte.
+    pub(super) fn scan_state(
+        &self,
+        prefix: &[u8],
+        from: &[u8],
+        limit: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
+        let mut options = ReadOptions::default();
+        if let Some(end) = prefix_end(prefix) {
+            options.set_iterate_upper_bound(end);
+        }
+        let mut iterator = self.db.raw_iterator_cf_opt(self.state_cf(), options);
+        iterator.seek(from.max(prefix));
+        let mut found = Vec::new();
+        while let Some((key, value)) = iterator.item().filter(|_| found.len() < limit) {
+            found.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+            iterator.next();
+        }
+        iterator.status().map_err(|e| self.error(&e))?;
+        Ok(found)
+    }
+
+    /// Estimates the row at half the tablet's size from SST boundaries.
+    pub(super) fn middle_by_files(&self) -> Result<Option<Bytes>, EngineError> {
+        let mut files: Vec<(Vec<u8>, u64)> = self
+            .db
+            .live_files()
+            .map_err(|e| self.error(&e))?
+            .into_iter()
+            .filter(|file| {
+                ENTRY_CFS.iter().any(|(name, _)| file.column_family_name == *name) || file.column_family_name == SERIES
+            })
+            .filter_map(|file| Some((file.start_key?, file.size as u64)))
+            .collect();
+        files.sort();
+        let half = files.iter().map(|(_, size)| size).sum::<u64>() / 2;
+        let mut passed = 0;
+        let middle = files.iter().skip(1).zip(&files).find(|(_, (_, size))| {
+            passed += size;
+            passed >= half
+        });
+        let Some(((key, _), _)) = middle else {
+            return Ok(None);
+        };
+        let length = key::escaped_len(key).map_err(|e| self.corruption(e.to_string()))?;
+        let mut row = Vec::new();
+        key::unescape(&key[..length], &mut row);
+        Ok((!files[0].0.starts_with(&key[..length])).then(|| row.into()))
+    }
+}
+
+/// The timestamps of each series family that a read needs. With a version limit (R11), newer cells count too.
+fn windows(schema: Option<&TableSchema>, timestamps: TimestampRange) -> Vec<TimeWindow> {
+    let families = schema.map_or(&[][..], |schema| &schema.families[..]);
+    let window = |family: &FamilySettings| {
+        let to = if family.limits_versions() {
+            i64::MAX
+        } else {
+            timestamps.to
+        };
+        let length = family.layout.block_micros()?;
+        Some(TimeWindow {
+            family: family.id,
+            timestamps: TimestampRange { to, ..timestamps },
+            length,
+        })
+    };
+    families.iter().filter_map(window).collect()
+}
+
+fn write_in_progress() -> EngineError {
+    EngineError::NotInMemory("a write is in progress".to_owned())
+}
