@@ -1,34 +1,33 @@
-//! Walks over a tablet's cells. Reads that ask for the newest cells of rows are answered from rows that are kept ready, where
-//! they are; reading such a row makes it one. And passes over all of a tablet, which may take minutes.
+//! Runs reads against a tablet's engine: short reads that visit cells inline, and long cancellable scans on a blocking
+//! thread.
 
 use std::sync::Arc;
-use tidemark_base::{CellRef, Error, FamilyId, ReadSpec};
-use tidemark_engine::row_cache::{single_row, wants_all_newest, wants_newest};
-use tidemark_engine::{CancelCheck, EachCell, Engine, EngineError, RowParts};
+use tidemark_base::{Error, ReadSpec};
+use tidemark_engine::{CancelCheck, CellVisitor, Engine, EngineError};
 
-/// How a walk over a tablet's cells ended.
+/// How a read ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadEnd {
-    /// All cells were seen.
+    /// All matching cells were visited.
     All,
-    /// Whoever looked at them had enough.
+    /// The visitor stopped the read.
     Stopped,
-    /// The rest is on disk. What was seen is true; begin anew where waiting is allowed.
+    /// The read needs the disk. The cells visited so far are a correct prefix; restart on a thread that may block.
     NotInMemory,
 }
 
-/// What a walk goes by.
+/// The engine and options for one read.
 pub(crate) struct Reader<'a> {
     pub(crate) engine: &'a dyn Engine,
-    /// Decides expiry.
+    /// The time at which TTLs are evaluated.
     pub(crate) now_micros: i64,
-    /// The thread must not wait for a disk.
+    /// The thread must not block on disk I/O.
     pub(crate) in_memory: bool,
 }
 
 impl Reader<'_> {
-    /// All cells that the spec lets through.
-    pub(crate) fn walk(&self, spec: &ReadSpec, each: EachCell<'_>) -> Result<ReadEnd, EngineError> {
+    /// Visits all cells that match `spec`, bypassing the row cache.
+    pub(crate) fn walk(&self, spec: &ReadSpec, each: CellVisitor<'_>) -> Result<ReadEnd, EngineError> {
         let mut cursor = match self.in_memory {
             true => self.engine.read_in_memory(spec, self.now_micros)?,
             false => self.engine.read(spec, self.now_micros)?,
@@ -41,80 +40,28 @@ impl Reader<'_> {
         Ok(ReadEnd::All)
     }
 
-    /// The same for a spec that asks for newest cells. Each row is of a moment of its own, none before the call.
-    pub(crate) fn newest(&self, spec: &ReadSpec, each: EachCell<'_>) -> Result<ReadEnd, EngineError> {
-        let all = wants_all_newest(&spec.filter);
-        let families = sorted_families(spec);
-        let mut before = 0;
-        for range in &spec.ranges {
-            let Some(row) = single_row(range) else { continue };
-            let asked = RowParts {
-                row,
-                families: families.as_deref(),
-                now_micros: self.now_micros,
-            };
-            let (mut more, mut visited) = (true, 0);
-            let mut give = |cell: &CellRef<'_>, of_row: u64| {
-                visited = of_row;
-                more = !wants_newest(&spec.filter, cell) || each(cell, before + of_row);
-                more
-            };
-            let kept = self.engine.newest(&asked, &mut give);
-            if !kept && all {
-                self.engine.read_newest(&asked, self.in_memory, &mut give)?;
-            } else if !kept {
-                // Not a whole family for a part of it: it may be a wide one.
-                let one = ReadSpec {
-                    ranges: vec![range.clone()],
-                    ..spec.clone()
-                };
-                more = self.walk(&one, &mut give)? == ReadEnd::All;
-            }
-            if !more {
-                return Ok(ReadEnd::Stopped);
-            }
-            before += visited;
-        }
-        Ok(ReadEnd::All)
+    /// Visits the cells of a cacheable read through the row cache; see [`Engine::read_latest`].
+    pub(crate) fn newest(&self, spec: &ReadSpec, each: CellVisitor<'_>) -> Result<ReadEnd, EngineError> {
+        let finished = self.engine.read_latest(spec, self.now_micros, self.in_memory, each)?;
+        Ok(if finished { ReadEnd::All } else { ReadEnd::Stopped })
     }
 
-    /// The same from what is kept alone; false, and what was given is incomplete, where that is not all.
-    pub(crate) fn kept(&self, spec: &ReadSpec, each: EachCell<'_>) -> bool {
-        let families = sorted_families(spec);
-        let mut rows = spec.ranges.iter().filter_map(single_row);
-        rows.all(|row| {
-            let asked = RowParts {
-                row,
-                families: families.as_deref(),
-                now_micros: self.now_micros,
-            };
-            let mut more = true;
-            let kept = self.engine.newest(&asked, &mut |cell, visited| {
-                more = !wants_newest(&spec.filter, cell) || each(cell, visited);
-                more
-            });
-            kept && more
-        })
+    /// Serves a cacheable read from the row cache alone; see [`Engine::read_latest_cached`].
+    pub(crate) fn kept(&self, spec: &ReadSpec, each: CellVisitor<'_>) -> bool {
+        self.engine.read_latest_cached(spec, self.now_micros, each)
     }
 }
 
-fn sorted_families(spec: &ReadSpec) -> Option<Vec<FamilyId>> {
-    let mut families = spec.filter.families.clone()?;
-    families.sort_unstable();
-    families.dedup();
-    Some(families)
-}
-
-/// Runs a pass on a thread that may block, and tells it to end when this future is dropped: nobody would see the answer, while those
-/// who wait for theirs need the core and the disk.
+/// Runs a long scan on a blocking thread and cancels it when this future is dropped, to free CPU and disk for requests
+/// that still have a caller.
 ///
-/// `held` is let go of when the thread is done. That is a moment after the drop, or long after it where the disk does not answer; so
-/// what counts threads belongs in there, and not beside the future.
+/// `held` is dropped when the thread finishes, which can be long after cancellation if the disk hangs. A permit that
+/// limits such threads therefore belongs in `held`, not in the future.
 pub(crate) async fn pass<T: Send + 'static>(
     held: impl Send + 'static,
     work: impl FnOnce(CancelCheck<'_>) -> tidemark_base::Result<T> + Send + 'static,
 ) -> tidemark_base::Result<T> {
-    // Lives as long as this future.
+    // Dropping this future drops `caller`, which cancels the scan.
     let caller = Arc::new(());
     let awaited = Arc::downgrade(&caller);
     let run = move || {
@@ -122,7 +69,7 @@ pub(crate) async fn pass<T: Send + 'static>(
         work(&|| awaited.strong_count() > 0)
     };
     let done = tidemark_runtime::spawn_blocking(run).await;
-    done.map_err(|e| Error::internal(format!("a pass over a tablet panicked: {e}")))?
+    done.map_err(|e| Error::internal(format!("tablet scan panicked: {e}")))?
 }
 
 #[cfg(test)]
@@ -132,13 +79,13 @@ mod tests {
     use tokio::sync::oneshot;
 
     #[tokio::test]
-    async fn a_pass_ends_when_its_caller_leaves() {
+    async fn dropping_the_future_cancels_the_scan() {
         const ROUNDS_MAX: usize = 10_000;
-        let (held, let_go) = oneshot::channel::<()>();
+        let (held, released) = oneshot::channel::<()>();
         let (ended, early) = oneshot::channel();
-        let mut running = Box::pin(pass(held, move |go_on| {
+        let mut running = Box::pin(pass(held, move |should_continue| {
             let mut rounds = 0;
-            while rounds < ROUNDS_MAX && go_on() {
+            while rounds < ROUNDS_MAX && should_continue() {
                 std::thread::sleep(Duration::from_millis(1));
                 rounds += 1;
             }
@@ -148,6 +95,6 @@ mod tests {
         assert!(futures::poll!(running.as_mut()).is_pending());
         drop(running);
         assert!(early.await.unwrap());
-        assert!(let_go.await.is_err(), "dropped, not sent");
+        assert!(released.await.is_err(), "dropped, not sent");
     }
 }
