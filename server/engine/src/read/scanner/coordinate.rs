@@ -1,4 +1,4 @@
-//! Decides the visibility of cells within a column: conflict resolution, tombstones, version limits, expiry and filters.
+//! Decides which cells of a column are visible: conflict resolution, tombstones, version limits, expiry and filters.
 
 use super::{ColumnState, RowState, Run, Scanner, Step};
 use crate::api::EngineError;
