@@ -1,11 +1,11 @@
-//! Aggregates: what is left of the numbers in cells when they are counted, added and compared, by time bucket.
+//! Server-side aggregation: count, sum, minimum and maximum of numeric cells, grouped by column and time bucket.
 //!
 //! ```text
-//! cells (row, family, qualifier, version, value)   ->   groups ([row,] family, qualifier, bucket) -> Stats
-//! bucket of a version = the greatest multiple of its length that is not above it; without a length there is one, 0
+//! cells (row, family, qualifier, timestamp, value)   ->   groups ([row,] family, qualifier, bucket) -> Stats
+//! bucket = the timestamp rounded down to a multiple of the bucket length; 0 if no length is given
 //! ```
-//! Groups of two tablets are united by adding their [`Stats`]; so a region may compute them wherever cells are.
-//! Sums are of floats: another order of the same cells may differ in the last bits.
+//! Partial results merge by adding their [`Stats`], so each tablet aggregates its own cells. Sums are floating point: a
+//! different order of the same cells may change the last bits.
 
 use crate::Reason;
 use crate::error::{Error, Result};
@@ -14,26 +14,26 @@ use crate::limits;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// How a value is read as a number.
+/// How a cell value is decoded as a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum NumberForm {
-    /// Eight bytes, big endian: a float as IEEE 754 has it.
+    /// An IEEE 754 double, eight bytes, big endian.
     #[default]
     Float,
-    /// Eight bytes, big endian: a signed integer, as increments write it. Beyond 2^53 it is rounded.
+    /// A signed integer, eight bytes, big endian, as written by increments. Rounded beyond 2^53.
     Integer,
     /// Text: `-21.5`, `1e3`.
     Text,
 }
 
 impl NumberForm {
-    /// The number that a value is; `None` if it is none, NaN included.
+    /// Decodes `value`. Returns `None` if it is not a number in this form, or is NaN.
     pub fn number(self, value: &[u8]) -> Option<f64> {
         let eight = || <[u8; 8]>::try_from(value).ok();
         let number = match self {
             NumberForm::Float => f64::from_be_bytes(eight()?),
             NumberForm::Integer => i64::from_be_bytes(eight()?) as f64,
-            // `inf` and `1e999` are no readings; one would be the sum of all.
+            // Reject `inf` and `1e999`: a single infinity would swallow the whole sum.
             NumberForm::Text => {
                 let number = std::str::from_utf8(value).ok()?.trim().parse::<f64>().ok()?;
                 Some(number).filter(|number| number.is_finite())?
@@ -43,19 +43,19 @@ impl NumberForm {
     }
 }
 
-/// What an aggregate asks for, beside the read that it is made of.
+/// The parameters of an aggregation, in addition to the read that selects its cells.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct AggregateSpec {
-    /// How values are read.
+    /// How values are decoded.
     pub form: NumberForm,
-    /// Length of a bucket in microseconds, at least 1; `None` = one for all time.
+    /// Bucket length in microseconds, at least 1. `None` puts all timestamps in one bucket.
     pub bucket_micros: Option<i64>,
-    /// A group for each row, instead of one for all.
+    /// Whether to group by row as well as by column.
     pub by_row: bool,
 }
 
 impl AggregateSpec {
-    /// Where the bucket of a version begins.
+    /// The start of the bucket that contains `timestamp`.
     pub fn bucket(&self, timestamp: i64) -> i64 {
         match self.bucket_micros {
             Some(length) => timestamp.saturating_sub(timestamp.rem_euclid(length.max(1))),
@@ -64,18 +64,18 @@ impl AggregateSpec {
     }
 }
 
-/// What is known of one group.
+/// The statistics of one group.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Stats {
-    /// Cells that are numbers.
+    /// Number of numeric cells.
     pub count: u64,
-    /// Their sum. They are added in no promised order, so its last bits may differ from call to call.
+    /// Their sum. The order of addition is unspecified, so the last bits may differ between calls.
     pub sum: f64,
-    /// The least; infinite while there is none.
+    /// The minimum; positive infinity while `count` is 0.
     pub min: f64,
-    /// The greatest; infinite while there is none.
+    /// The maximum; negative infinity while `count` is 0.
     pub max: f64,
-    /// Cells that are no numbers.
+    /// Number of non-numeric cells.
     pub others: u64,
 }
 
@@ -92,7 +92,7 @@ impl Default for Stats {
 }
 
 impl Stats {
-    /// Adds one number, or something else.
+    /// Adds one value; `None` counts as non-numeric.
     #[inline]
     pub fn add(&mut self, number: Option<f64>) {
         match number {
@@ -106,9 +106,9 @@ impl Stats {
         }
     }
 
-    /// Adds numbers; NaN counts as no number.
+    /// Adds a slice of numbers; NaN counts as non-numeric.
     pub fn add_all(&mut self, numbers: &[f64]) {
-        // Four of each, so that additions need not wait for each other.
+        // Four independent accumulators let the CPU pipeline the additions.
         let mut lanes = [Stats::default(); 4];
         let chunks = numbers.chunks_exact(4);
         let rest = chunks.remainder();
@@ -117,7 +117,7 @@ impl Stats {
                 let nan = number.is_nan();
                 lane.others += u64::from(nan);
                 lane.sum += if nan { 0.0 } else { *number };
-                // Both ignore NaN.
+                // `min` and `max` both ignore NaN.
                 lane.min = lane.min.min(*number);
                 lane.max = lane.max.max(*number);
             }
@@ -130,7 +130,7 @@ impl Stats {
             .for_each(|number| self.add((!number.is_nan()).then_some(*number)));
     }
 
-    /// Adds what is known of another part of the group.
+    /// Merges a partial result for the same group.
     pub fn merge(&mut self, other: &Stats) {
         self.count += other.count;
         self.sum += other.sum;
@@ -139,7 +139,7 @@ impl Stats {
         self.others += other.others;
     }
 
-    /// The mean; `None` without numbers.
+    /// The mean, or `None` if there are no numeric cells.
     pub fn mean(&self) -> Option<f64> {
         (self.count > 0).then(|| self.sum / self.count as f64)
     }
@@ -148,7 +148,7 @@ impl Stats {
 /// One column's groups, by bucket.
 type Buckets = BTreeMap<i64, Stats>;
 
-/// Of what a group is.
+/// The row and column of a group.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GroupKey {
     /// Row; empty unless grouped by row.
@@ -159,25 +159,26 @@ pub struct GroupKey {
     pub qualifier: Bytes,
 }
 
-/// Groups while they are gathered, at most [`limits::AGGREGATE_GROUPS_MAX`].
+/// Accumulates the groups of an aggregation, at most [`limits::AGGREGATE_GROUPS_MAX`].
 #[derive(Debug, Default)]
 pub struct Aggregates {
     spec: AggregateSpec,
     columns: BTreeMap<GroupKey, Buckets>,
     groups: usize,
-    open: Option<Open>,
+    open: Option<OpenGroup>,
 }
 
-/// The group that was added to last: what comes next is usually of the same. It stands in `columns`, without these.
+/// The most recently used group, cached because consecutive cells usually share it. The group already has an entry in
+/// `columns`; `stats` is merged into that entry when another group is opened.
 #[derive(Debug)]
-struct Open {
+struct OpenGroup {
     key: GroupKey,
     bucket: i64,
     stats: Stats,
 }
 
 impl Aggregates {
-    /// No group yet.
+    /// Creates an empty accumulator.
     pub fn new(spec: AggregateSpec) -> Aggregates {
         Aggregates {
             spec,
@@ -185,7 +186,7 @@ impl Aggregates {
         }
     }
 
-    /// What is asked for.
+    /// The parameters of the aggregation.
     pub fn spec(&self) -> &AggregateSpec {
         &self.spec
     }
@@ -198,7 +199,8 @@ impl Aggregates {
         Ok(())
     }
 
-    /// Adds numbers of one column, in any order of versions; equally many of both. NaN counts as no number.
+    /// Adds the values of one column. The slices have equal length and may be in any timestamp order. NaN counts as
+    /// non-numeric.
     pub fn add_column(
         &mut self,
         row: &[u8],
@@ -226,7 +228,7 @@ impl Aggregates {
         Ok(())
     }
 
-    /// Adds what is known of a part of one group. Fails when there would be too many groups.
+    /// Merges a partial result into one group. Fails if that would exceed the group limit.
     pub fn add_stats(
         &mut self,
         row: &[u8],
@@ -239,10 +241,10 @@ impl Aggregates {
         Ok(())
     }
 
-    /// Opens a group.
+    /// Makes the given group the open one, creating it if necessary.
     fn group(&mut self, row: &[u8], family: FamilyId, qualifier: &[u8], bucket: i64) -> Result<&mut Stats> {
         let row = if self.spec.by_row { row } else { &[] };
-        let same = |open: &Open| {
+        let same = |open: &OpenGroup| {
             open.bucket == bucket && open.key.family == family && open.key.qualifier == qualifier && open.key.row == row
         };
         if !self.open.as_ref().is_some_and(same) {
@@ -262,16 +264,16 @@ impl Aggregates {
             self.groups += usize::from(!known);
             self.columns.entry(key.clone()).or_default().entry(bucket).or_default();
             let stats = Stats::default();
-            self.open = Some(Open { key, bucket, stats });
+            self.open = Some(OpenGroup { key, bucket, stats });
         }
         match &mut self.open {
             Some(open) => Ok(&mut open.stats),
-            None => Err(Error::internal("a group that was opened is not open")),
+            None => Err(Error::internal("no aggregation group is open")),
         }
     }
 
     fn close(&mut self) {
-        if let Some(Open { key, bucket, stats }) = self.open.take() {
+        if let Some(OpenGroup { key, bucket, stats }) = self.open.take() {
             self.columns
                 .entry(key)
                 .or_default()
@@ -291,12 +293,12 @@ impl Aggregates {
 }
 
 fn too_many_groups() -> Error {
-    let most = limits::AGGREGATE_GROUPS_MAX;
+    let max = limits::AGGREGATE_GROUPS_MAX;
     Error::invalid(
         Reason::GroupsTooMany,
-        format!("the answer would have more than {most} groups"),
+        format!("the result would have more than {max} groups"),
     )
-    .action("take longer buckets, a shorter time range or fewer rows, or leave the grouping by row out")
+    .action("use longer buckets, a shorter time range or fewer rows, or do not group by row")
 }
 
 #[cfg(test)]
@@ -321,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn text_beyond_all_numbers_is_none() {
+    fn infinite_text_values_are_not_numbers() {
         for text in ["inf", "-Infinity", "1e999"] {
             assert_eq!(NumberForm::Text.number(text.as_bytes()), None, "{text}");
         }
@@ -339,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_and_cells_come_to_the_same() {
+    fn adding_columns_equals_adding_cells() {
         let timestamps: Vec<i64> = (-7..30).collect();
         let numbers: Vec<f64> = timestamps
             .iter()
@@ -360,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_are_by_column_and_bucket_and_row_if_asked() {
+    fn groups_are_by_column_bucket_and_optionally_row() {
         for (by_row, expected) in [
             (false, vec![("/a", 0, 2, 3.0), ("/a", 10, 1, 4.0), ("/b", -10, 1, 8.0)]),
             (

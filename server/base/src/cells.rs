@@ -1,13 +1,11 @@
-//! Packed cells: the form in which visible cells are answered to the client and to heavy analysts. A cell repeats
-//! nothing that it shares with the one before it.
+//! Packed cells: the compact encoding of read results. Each cell omits the fields that it shares with the previous one.
 //!
 //! ```text
 //! packed cells := 'C' 0x01 | cell* | crc32c u32 over all bytes before it
-//! cell := flags u8 (1 same row, 2 same family, 4 same qualifier, 8 same version as the cell before)
-//!         | [row slice] | [family u32] | [qualifier slice] | [version i64] | value slice
+//! cell := flags u8 (1 same row, 2 same family, 4 same qualifier, 8 same timestamp as the previous cell)
+//!         | [row slice] | [family u32] | [qualifier slice] | [timestamp i64] | value slice
 //! ```
-//! Versions are little endian. A cell of another row repeats family, qualifier and version flags as it likes: flags refer
-//! to the cell before, in whichever row it stood.
+//! Integers are little endian. The flags always refer to the previous cell, even if it belongs to another row.
 
 use crate::codec::{Malformed, Reader, put_slice, same_name};
 use crate::ids::FamilyId;
@@ -29,7 +27,7 @@ pub struct PackedCell<'a> {
     pub family: FamilyId,
     /// Qualifier.
     pub qualifier: &'a [u8],
-    /// Version in microseconds.
+    /// Timestamp in microseconds.
     pub timestamp: i64,
     /// Value.
     pub value: &'a [u8],
@@ -55,12 +53,12 @@ impl CellsBuilder {
         }
     }
 
-    /// Cells so far.
+    /// Number of cells added.
     pub fn len(&self) -> usize {
         self.cells
     }
 
-    /// True without a cell.
+    /// True if no cell has been added.
     pub fn is_empty(&self) -> bool {
         self.cells == 0
     }
@@ -219,7 +217,8 @@ mod tests {
     proptest! {
         #[test]
         fn round_trip(cells in proptest::collection::vec(
-            (proptest::collection::vec(0u8..3, 0..3), 0u32..3, proptest::collection::vec(0u8..3, 0..2), 0i64..3, proptest::collection::vec(any::<u8>(), 0..4)), 0..20)) {
+            (proptest::collection::vec(0u8..3, 0..3), 0u32..3,
+             proptest::collection::vec(0u8..3, 0..2), 0i64..3, proptest::collection::vec(any::<u8>(), 0..4)), 0..20)) {
             prop_assert_eq!(unpack(&pack(&cells)), Ok(cells));
         }
 

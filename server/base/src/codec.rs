@@ -1,7 +1,7 @@
-//! Bounds-checked reading of bytes from outside. Nothing here panics, and nothing allocates from a length that was read
-//! before that many bytes are known to be there.
+//! Bounds-checked decoding of untrusted bytes, and varint encoding. The reader never panics, and never allocates for a
+//! length prefix before checking that the input holds that many bytes.
 
-/// The bytes are not what the format says. Carries what was expected, for the message.
+/// The input violates its format. Carries a description of the violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed bytes: {0}")]
 pub struct Malformed(pub &'static str);
@@ -9,7 +9,7 @@ pub struct Malformed(pub &'static str);
 /// A cursor over borrowed bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Reader<'a> {
-    /// What is left. A slice that shrinks needs one comparison a read; an index into one needs two and an addition.
+    /// The unread bytes. A shrinking slice costs one comparison per read; an index would cost two and an addition.
     rest: &'a [u8],
     total: usize,
 }
@@ -128,14 +128,14 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// True if both are the same bytes. Names are short and nearly always equal where this is asked; for them two loads a side cost a
-/// fraction of a call into the C library, which `==` is. It was a third of an aggregate over fresh ticks.
+/// Compares two byte strings, optimised for short names that are usually equal. Two loads per side are much cheaper
+/// than the `memcmp` call behind `==`, which took a third of the time of an aggregation over unpacked points.
 #[inline]
 pub fn same_name(a: &[u8], b: &[u8]) -> bool {
     fn ends<const N: usize>(bytes: &[u8]) -> Option<([u8; N], [u8; N])> {
         Some((*bytes.first_chunk()?, *bytes.last_chunk()?))
     }
-    // The two ends overlap, or meet.
+    // The first and last N bytes together cover the whole name.
     match a.len() {
         length if length != b.len() => false,
         0..=3 => a.iter().zip(b).all(|(a, b)| a == b),
@@ -154,7 +154,7 @@ pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8);
 }
 
-/// Bytes that [`put_varint`] appends.
+/// The number of bytes that [`put_varint`] appends for `value`.
 pub fn varint_len(value: u64) -> usize {
     (64 - value.max(1).leading_zeros() as usize).div_ceil(7)
 }

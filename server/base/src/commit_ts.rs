@@ -1,40 +1,39 @@
-//! The stamp: what decides which of two writes wins (R2). Given once, by the tablet's leader when it proposes, and
-//! never changed by anything afterwards.
+//! The commit timestamp, which decides conflicts between writes (R2). The tablet leader assigns it when it proposes a
+//! write, and it never changes afterwards.
 //!
 //! ```text
-//! stamp (16 bytes, big endian, so that bytes order as stamps do)
-//! +-----------+-------------------------------+--------------+---------------+
-//! | epoch u32 | hlc u64 = ms << 16 | logical  | region u16   | reserved u16  |
-//! +-----------+-------------------------------+--------------+---------------+
+//! commit timestamp (14 bytes, big endian, so that byte order equals commit timestamp order)
+//! +-----------+-------------------------------+--------------+
+//! | epoch u32 | hlc u64 = ms << 16 | logical  | region u16   |
+//! +-----------+-------------------------------+--------------+
 //! ```
-//! In storage the two reserved bytes are not written: 14 bytes.
 
 use crate::ids::RegionId;
 use std::fmt;
 
-/// `(epoch, hlc, region)`, compared left to right. The derived `Ord` is the one order that reads, compaction,
-/// replication and repair use.
+/// A commit timestamp: `(epoch, hlc, region)`, compared left to right. Reads, compaction, replication and repair all
+/// resolve conflicts with the derived `Ord`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct CommitTs {
-    /// 0 for active-active tables, the writer's epoch for single-writer tables (R20).
+    /// Reserved for single-writer tables (R20). The catalog never sets an epoch, so this is always 0.
     pub epoch: u32,
     /// Hybrid logical clock: milliseconds since the Unix epoch in the upper 48 bits, a logical count in the lower 16.
     pub hlc: u64,
-    /// The region whose leader gave the stamp.
+    /// The region whose leader assigned the commit timestamp.
     pub region: RegionId,
 }
 
-/// Bytes of an encoded stamp.
+/// Size of an encoded commit timestamp.
 pub const COMMIT_TS_BYTES: usize = 14;
 
 impl CommitTs {
-    /// Below every stamp that is ever given.
+    /// Less than every assigned commit timestamp.
     pub const MIN: CommitTs = CommitTs {
         epoch: 0,
         hlc: 0,
         region: RegionId(0),
     };
-    /// Above every stamp that is ever given.
+    /// Greater than every assigned commit timestamp.
     pub const MAX: CommitTs = CommitTs {
         epoch: u32::MAX,
         hlc: u64::MAX,
@@ -50,7 +49,7 @@ impl CommitTs {
         out
     }
 
-    /// The inverse of [`CommitTs::encode`]; every 14 bytes are a stamp.
+    /// The inverse of [`CommitTs::encode`]. Any 14 bytes are valid.
     pub fn decode(bytes: &[u8; COMMIT_TS_BYTES]) -> CommitTs {
         let [a, b, c, d, h0, h1, h2, h3, h4, h5, h6, h7, r0, r1] = *bytes;
         CommitTs {
@@ -104,7 +103,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn bytes_order_as_commit_timestamps(a in any_commit_ts(), b in any_commit_ts()) {
+        fn encoding_preserves_order(a in any_commit_ts(), b in any_commit_ts()) {
             prop_assert_eq!(a.encode().cmp(&b.encode()), a.cmp(&b));
             prop_assert_eq!(CommitTs::decode(&a.encode()), a);
         }

@@ -1,87 +1,59 @@
-//! The coarse error: its kind says what the caller should do; a stable reason, the object's name and the next action
-//! say the rest. A new kind is added only if a caller would act differently.
+//! The error type that crosses layers and the wire. Its [`ErrorKind`] determines what the caller should do; a stable
+//! [`Reason`], the affected object and a suggested next step give the details. Add a kind only if callers would handle
+//! it differently from every existing one.
 
 use crate::Reason;
 use std::fmt;
 use std::time::Duration;
-
-/// What the caller should do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+use strum::{EnumIter, EnumString, IntoStaticStr};
+/// The class of an error, which determines what the caller should do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EnumIter, EnumString, IntoStaticStr)]
+#[cfg_attr(test, derive(strum::EnumMessage))]
+#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 pub enum ErrorKind {
-    /// Change the request: it can never succeed as it is.
+    /// The request can never succeed as it is. Correct it.
     InvalidArgument,
-    /// Name something that exists.
+    /// The named object does not exist. Check the name, or create the object.
     NotFound,
-    /// Choose another name, or use what is there.
+    /// The name is already in use. Choose another name, or use the existing object.
     AlreadyExists,
-    /// Change the system's state first (the action says how), then repeat.
+    /// The system is not in the required state. Follow the error's suggested action, then retry.
     FailedPrecondition,
-    /// Repeat later: nothing was done.
+    /// The request had no effect. Retry with backoff.
     Unavailable,
-    /// Overload: nothing was done; repeat after the delay given.
+    /// The server is overloaded and the request had no effect. Retry after the delay given in the error.
     Busy,
-    /// Ask the node named in the hint: nothing was done.
+    /// The node is not the leader and the request had no effect. Retry on the node named in the leader hint.
     NotLeader,
-    /// The request may or may not have taken effect. A repeat of a put with its own version is safe; an increment
-    /// needs its idempotency token.
+    /// The request may or may not have taken effect. A put with an explicit timestamp is safe to retry. Retry an
+    /// increment or a conditional write only with its original idempotency token.
     UnknownOutcome,
-    /// The caller's deadline passed before an answer; like [`ErrorKind::UnknownOutcome`] for writes.
+    /// The deadline passed before a response arrived. Retry a read; treat a write as `UNKNOWN_OUTCOME`.
     DeadlineExceeded,
-    /// The disk is full: reads go on, writes wait for an operator to make room.
+    /// A disk is full. Reads continue; retry writes after an operator has freed space.
     StorageFull,
-    /// Stored bytes are not what was written. An operator must look.
+    /// Stored or received data is corrupt. An operator must investigate.
     Corruption,
-    /// This server or the other side does not have that feature.
+    /// The server or its peer does not implement the feature. Upgrade it, or avoid the feature.
     Unsupported,
-    /// A defect of Tidemark. Report it.
+    /// A bug in Tidemark. Report it.
     Internal,
 }
 
 impl ErrorKind {
-    /// True where the same request may be sent again without thought: it had no effect.
+    /// True if the request had no effect and can be retried unchanged.
     pub fn is_retryable(self) -> bool {
         matches!(self, ErrorKind::Unavailable | ErrorKind::Busy | ErrorKind::NotLeader)
     }
 
-    /// The stable upper-case name, as it stands in logs and JSON.
+    /// The stable upper-case name used on the wire, in logs and in JSON.
     pub fn name(self) -> &'static str {
-        match self {
-            ErrorKind::InvalidArgument => "INVALID_ARGUMENT",
-            ErrorKind::NotFound => "NOT_FOUND",
-            ErrorKind::AlreadyExists => "ALREADY_EXISTS",
-            ErrorKind::FailedPrecondition => "FAILED_PRECONDITION",
-            ErrorKind::Unavailable => "UNAVAILABLE",
-            ErrorKind::Busy => "BUSY",
-            ErrorKind::NotLeader => "NOT_LEADER",
-            ErrorKind::UnknownOutcome => "UNKNOWN_OUTCOME",
-            ErrorKind::DeadlineExceeded => "DEADLINE_EXCEEDED",
-            ErrorKind::StorageFull => "STORAGE_FULL",
-            ErrorKind::Corruption => "CORRUPTION",
-            ErrorKind::Unsupported => "UNSUPPORTED",
-            ErrorKind::Internal => "INTERNAL",
-        }
+        self.into()
     }
 
-    /// The kind of that [`ErrorKind::name`].
+    /// Parses an [`ErrorKind::name`].
     pub fn from_name(name: &str) -> Option<ErrorKind> {
-        use ErrorKind::*;
-        [
-            InvalidArgument,
-            NotFound,
-            AlreadyExists,
-            FailedPrecondition,
-            Unavailable,
-            Busy,
-            NotLeader,
-            UnknownOutcome,
-            DeadlineExceeded,
-            StorageFull,
-            Corruption,
-            Unsupported,
-            Internal,
-        ]
-        .into_iter()
-        .find(|kind| kind.name() == name)
+        name.parse().ok()
     }
 }
 
@@ -99,12 +71,11 @@ struct Inner {
     retry_after: Option<Duration>,
 }
 
-/// A result with the coarse error.
+/// A result with an [`Error`].
 pub type Result<T> = std::result::Result<T, Error>;
 
 impl Error {
-    /// An error of that kind. `reason` is a stable word in upper case (`FAMILY_NOT_FOUND`), `message` a sentence that
-    /// says what failed and why.
+    /// Creates an error. `message` describes what failed and why.
     pub fn new(kind: ErrorKind, reason: Reason, message: impl Into<String>) -> Error {
         Error(Box::new(Inner {
             kind,
@@ -126,7 +97,7 @@ impl Error {
         Error::new(ErrorKind::Corruption, reason, message)
     }
 
-    /// Shorthand for [`ErrorKind::Unavailable`] with a delay after which a repeat makes sense.
+    /// Shorthand for [`ErrorKind::Unavailable`] with a suggested retry delay.
     pub fn unavailable(reason: Reason, message: impl Into<String>, retry_after: Duration) -> Error {
         Error::new(ErrorKind::Unavailable, reason, message).retry_after(retry_after)
     }
@@ -136,19 +107,19 @@ impl Error {
         Error::new(ErrorKind::Internal, Reason::Internal, message)
     }
 
-    /// Names the object that the error is about (`table telemetry`).
+    /// Sets the affected object (`table telemetry`).
     pub fn object(mut self, object: impl Into<String>) -> Error {
         self.0.object = object.into();
         self
     }
 
-    /// Says what to do next (`create the family: tidemark table alter …`).
+    /// Sets the suggested next step (`create the family: tidemark table alter …`).
     pub fn action(mut self, action: impl Into<String>) -> Error {
         self.0.action = action.into();
         self
     }
 
-    /// Says after what delay a repeat makes sense.
+    /// Sets the suggested retry delay.
     pub fn retry_after(mut self, delay: Duration) -> Error {
         self.0.retry_after = Some(delay);
         self
@@ -162,7 +133,7 @@ impl Error {
     pub fn reason(&self) -> Reason {
         self.0.reason
     }
-    /// The object's name, or empty.
+    /// The affected object, or an empty string.
     pub fn object_name(&self) -> &str {
         &self.0.object
     }
@@ -170,11 +141,11 @@ impl Error {
     pub fn message(&self) -> &str {
         &self.0.message
     }
-    /// The next step, or empty.
+    /// The suggested next step, or an empty string.
     pub fn next_action(&self) -> &str {
         &self.0.action
     }
-    /// The delay before a repeat, where one helps.
+    /// The suggested retry delay, if any.
     pub fn delay(&self) -> Option<Duration> {
         self.0.retry_after
     }

@@ -1,6 +1,6 @@
-//! Identifiers. Each is its own type, so that a node is never passed where a group is meant.
+//! Identifier newtypes, so that a node ID cannot be passed where a group ID is expected.
 //!
-//! All ids are assigned once and never reused; zero is never assigned and means "none" on a wire that has no options.
+//! IDs are assigned once and never reused. Zero is never assigned; it means "none" in formats without optional fields.
 
 use std::fmt;
 
@@ -30,7 +30,8 @@ id!(
     "n"
 );
 id!(
-    /// A Raft group within one region's cluster. A tablet's group has the tablet's number; see [`GroupId::CATALOG`].
+    /// A Raft group within one region's cluster. A tablet's group ID equals its tablet ID; see also
+    /// [`GroupId::CATALOG`].
     GroupId(u64),
     "g"
 );
@@ -40,25 +41,25 @@ id!(
     "tablet-"
 );
 id!(
-    /// A table within one region's cluster. The same table in a peer region has another id; names pair them.
+    /// A table within one region's cluster. Its counterpart in a peer region has a different ID and is matched by name.
     TableId(u64),
     "table-"
 );
 id!(
-    /// A region: geography, nothing else. It is part of every stamp, so it stays small and is never reused.
+    /// A geographic region. The ID is part of every commit timestamp, so it is small and never reused.
     RegionId(u16),
     "r"
 );
 id!(
-    /// A column family. Derived from the family's name and generation (see [`FamilyId::derive`]), so that two regions
-    /// that create the same family agree on its id without talking to each other, and a dropped and re-created
-    /// family is a new one.
+    /// A column family. The ID is derived from the name and generation ([`FamilyId::derive`]). Two regions that create
+    /// the same family therefore agree on its ID without coordination, and a dropped and recreated family gets a new
+    /// one.
     FamilyId(u32),
     "f"
 );
 
 impl GroupId {
-    /// The group that holds the catalog. Tablets are numbered from 2 on, and a tablet's group has the tablet's number.
+    /// The catalog's Raft group. Tablet IDs, and so tablet group IDs, start at 2.
     pub const CATALOG: GroupId = GroupId(1);
 }
 
@@ -70,11 +71,11 @@ impl TabletId {
 }
 
 impl FamilyId {
-    /// The id of the `generation`-th family of that name in a table (0 for the first, one more after each drop).
+    /// The ID of the `generation`-th family with this name in a table: 0 for the first, plus one after each drop.
     ///
-    /// 32 bits of XXH3 over `name 0x00 generation_le`. The top bit is always set, so that 0, the row level in keys,
-    /// is never a family. Two names of one table that collide are rejected at creation: 64 families collide with a
-    /// probability of about one in a million.
+    /// It is 32 bits of XXH3 over `name 0x00 generation_le`. The top bit is always set, because storage keys use 0 for
+    /// row-level entries. The catalog rejects a name whose ID collides within its table; among 64 families the
+    /// probability is about one in a million.
     pub fn derive(name: &str, generation: u32) -> FamilyId {
         let mut bytes = Vec::with_capacity(name.len() + 5);
         bytes.extend_from_slice(name.as_bytes());
@@ -89,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_recreated_family_is_another_one() {
+    fn a_recreated_family_gets_a_new_id() {
         assert_ne!(FamilyId::derive("m", 0), FamilyId::derive("m", 1));
         assert_eq!(FamilyId::derive("m", 0), FamilyId::derive("m", 0));
     }

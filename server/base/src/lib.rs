@@ -1,28 +1,30 @@
-//! # tidemark-base: the nouns
+//! # tidemark-base: the data model
 //!
-//! Keys, cells, stamps and their one order, ranges, ids, limits, error kinds, and the packed batch in which a mutation
-//! travels from the client's memory to the peer region's disk.
+//! Types shared by the client and every server layer: identifiers, cells and tombstones, commit timestamps, ranges,
+//! schemas, limits and errors. It also defines the packed batch, the encoding that carries a mutation from the client
+//! to the peer region's disk.
 //!
-//! **May not know:** async, I/O, serde, the wire (proto), any storage.
+//! **Must not depend on:** async, I/O, serde, protobuf, or any storage engine.
 //!
-//! | module | what it holds |
+//! | Module | Contents |
 //! |---|---|
-//! | [`ids`] | node, group, tablet, table, region, family |
-//! | [`limits`] | every size bound of the data model, with its arithmetic |
-//! | [`error`] | the coarse error kinds: what should the caller do? |
-//! | [`names`] | which names are legal |
-//! | [`commit_ts`] | what decides the winner (R2) |
-//! | [`range`] | row ranges and version ranges |
-//! | [`row_entry`] | cells and tombstones, visibility (R3, R4) |
-//! | [`schema`] | families and their settings as a tablet needs them |
-//! | [`codec`] | bounds-checked reading, varints |
-//! | [`batch`] | the packed batch: encode once, pass through log, feed and wire |
-//! | [`normalize`] | R5 inside one row mutation |
-//! | [`read`] | what a read asks for, as data |
-//! | [`cells`] | packed cells: the answer form of scans |
-//! | [`aggregate`] | numbers in cells, counted and added by time bucket |
+//! | [`ids`] | node, group, tablet, table, region and family IDs |
+//! | [`limits`] | the size limits of the data model |
+//! | [`error`], [`reason`] | the error type, its kinds and its machine-readable reasons |
+//! | [`names`] | validation of table, family, region and peer names |
+//! | [`commit_ts`] | the commit timestamp, which decides conflicts (R2) |
+//! | [`range`] | row ranges and timestamp ranges |
+//! | [`row_entry`] | cells, tombstones and the visibility rule (R3, R4) |
+//! | [`schema`] | table schemas, family settings, TTLs and version limits |
+//! | [`codec`] | bounds-checked decoding and varints |
+//! | [`batch`] | the packed batch: the encoding of writes |
+//! | [`normalize`] | resolves conflicts within one row mutation (R5) |
+//! | [`read`] | read specifications and filters |
+//! | [`cells`] | packed cells: the encoding of read results |
+//! | [`aggregate`] | count, sum, minimum and maximum by time bucket |
 //!
-//! When you change the packed batch or packed cells: docs/formats, the golden examples, and the client are touched too.
+//! When you change the packed batch or packed cells, also update docs/internals/formats, the golden tests and the
+//! client. When you change an error kind or reason, regenerate docs/reference/errors.md with `./x docs`.
 
 pub mod aggregate;
 pub mod batch;

@@ -1,4 +1,4 @@
-//! Which names of tables, families, regions and peers are legal.
+//! Validation of table, family, region and peer names.
 
 use crate::Reason;
 use crate::error::{Error, Result};
@@ -17,8 +17,8 @@ pub fn check_name(what: &str, name: &str) -> Result<()> {
     }
     let shown: String = name.chars().take(NAME_BYTES_MAX + 8).collect();
     Err(
-        Error::invalid(Reason::NameInvalid, format!("{what} name {shown:?} is not legal"))
-            .action("use a letter or _ first, then at most 63 letters, digits, _, . or -"),
+        Error::invalid(Reason::NameInvalid, format!("{what} name {shown:?} is invalid"))
+            .action("start with a letter or _, followed by at most 63 letters, digits, _, . or -"),
     )
 }
 

@@ -1,8 +1,10 @@
-//! R5 inside one row mutation: a later put on the same coordinate replaces the earlier one, a later delete removes the
-//! puts that it covers. What is left has no two facts that one stamp could not order: a put that survives beside a
-//! delete came after it, and equal stamps leave it visible (R4 asks for a strictly smaller one).
+//! Normalisation of row mutations (R5): resolves conflicts between mutations that will share a commit timestamp.
 //!
-//! The leader also assigns server versions here, before the log.
+//! A later put replaces an earlier put at the same coordinate, and a later delete removes the earlier puts that it
+//! covers. The remaining entries need no order among themselves. A put that survives next to a delete came after it,
+//! and stays visible because a tombstone hides only strictly smaller commit timestamps (R4).
+//!
+//! The leader also fills in server-assigned timestamps here, before it proposes the batch.
 
 use crate::batch::{BatchBuilder, MutationRef, PackedBatch, RowRef, SERVER_TIMESTAMP};
 use crate::error::Result;
@@ -11,8 +13,10 @@ use crate::range::{RowRange, TimestampRange};
 use crate::row_entry::Scope;
 use std::collections::BTreeMap;
 
-/// Returns the batch in normal form with server versions set to `now_micros`. A batch that is already so is returned as
-/// it is, the same bytes: that is the usual case, and it costs nothing where parsing has seen it, else one look at each row.
+/// Returns the batch in normal form, with server-assigned timestamps set to `now_micros`.
+///
+/// A batch that is already normal, the usual case, is returned without copying. The check is free if parsing found only
+/// ascending puts, and takes one pass over the rows otherwise.
 pub fn normalize(batch: &PackedBatch, now_micros: i64) -> Result<PackedBatch> {
     if !batch.has_server_timestamps() && (batch.is_ascending_puts() || batch.rows().all(|row| is_normal(&row))) {
         return Ok(batch.clone());
@@ -40,10 +44,10 @@ pub fn normalize(batch: &PackedBatch, now_micros: i64) -> Result<PackedBatch> {
     Ok(builder.finish().unwrap_or_else(|| batch.clone()))
 }
 
-/// True if the row needs no change: no put before a delete, and no two puts on one coordinate.
+/// True if the row needs no change: no put precedes a delete, and no two puts share a coordinate.
 ///
-/// Puts in strictly ascending order of (family, qualifier, version) are seen to be distinct without a table; that is
-/// how the client's writer builds them.
+/// Puts in strictly ascending (family, qualifier, timestamp) order, as the client's writer builds them, are known to be
+/// distinct without a hash set.
 fn is_normal(row: &RowRef<'_>) -> bool {
     let RowRef::Mutation { mutations, .. } = row else {
         return true;
@@ -80,13 +84,13 @@ fn is_normal(row: &RowRef<'_>) -> bool {
     }
 }
 
-/// Where a put writes within its row: family, qualifier, version.
+/// The position of a put within its row: family, qualifier, timestamp.
 type Coordinate<'a> = (FamilyId, &'a [u8], i64);
 
 fn normal_form<'a>(mutations: impl Iterator<Item = MutationRef<'a>>, now_micros: i64) -> Vec<MutationRef<'a>> {
     let mut out: Vec<Option<MutationRef<'a>>> = Vec::new();
-    // In order, so that a delete meets the puts of its column or family alone: a row whose columns are replaced one by one has a
-    // delete for each put, and may have 50,000 of both.
+    // An ordered map, so that a delete visits only the puts of its column or family. A row whose columns are replaced
+    // one by one has a delete for each put, and may have 50,000 of each.
     let mut puts: BTreeMap<Coordinate<'a>, usize> = BTreeMap::new();
     for mutation in mutations {
         match mutation {
@@ -124,7 +128,7 @@ fn normal_form<'a>(mutations: impl Iterator<Item = MutationRef<'a>>, now_micros:
     out.into_iter().flatten().collect()
 }
 
-/// The puts that a delete in their row covers. Inside a row mutation no scope reaches beyond the row.
+/// The puts that a delete covers. Within a row mutation, no scope extends beyond the row.
 fn covered<'a>(
     puts: &BTreeMap<Coordinate<'a>, usize>,
     scope: Scope<'a>,
@@ -215,9 +219,9 @@ mod tests {
         assert_eq!(list(&normalize(&batch, 9).unwrap()), vec![put(b"a", 9, b"y")]);
     }
 
-    /// A delete looks at the puts of its own column. If it looked at all before it, this would be 1.25 billion comparisons.
+    /// Each delete visits only its own column. Visiting every earlier put would take 1.25 billion comparisons here.
     #[test]
-    fn fifty_thousand_columns_of_a_row_are_replaced_at_once() {
+    fn replacing_fifty_thousand_columns_is_not_quadratic() {
         let columns = limits::ROW_MUTATIONS_MAX as u32 / 2;
         let qualifiers: Vec<[u8; 4]> = (0..columns).map(u32::to_be_bytes).collect();
         let mutations = qualifiers.iter().flat_map(|qualifier| {
@@ -238,8 +242,8 @@ mod tests {
         assert_eq!(list(&normal).len(), limits::ROW_MUTATIONS_MAX);
     }
 
-    /// The rule as it is written: a put goes if its coordinate is put again later, or if a later delete covers it.
-    fn by_the_rule<'a>(mutations: &[MutationRef<'a>]) -> Vec<MutationRef<'a>> {
+    /// Reference implementation: a put is removed if a later put has its coordinate or a later delete covers it.
+    fn reference_normal_form<'a>(mutations: &[MutationRef<'a>]) -> Vec<MutationRef<'a>> {
         let coordinate = |mutation: &MutationRef<'a>| match *mutation {
             MutationRef::Put {
                 family,
@@ -261,11 +265,11 @@ mod tests {
                 tombstone.covers(b"r", put.0, put.1, put.2)
             }
         };
-        let stays = |at: &usize| {
+        let survives = |at: &usize| {
             let mut later = mutations[at + 1..].iter();
             coordinate(&mutations[*at]).is_none_or(|put| !later.any(|later| replaces(later, put)))
         };
-        (0..mutations.len()).filter(stays).map(|at| mutations[at]).collect()
+        (0..mutations.len()).filter(survives).map(|at| mutations[at]).collect()
     }
 
     fn any_mutation() -> impl Strategy<Value = MutationRef<'static>> {
@@ -296,9 +300,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_left_is_what_the_rule_leaves(mutations in proptest::collection::vec(any_mutation(), 1..40)) {
+        fn normalize_matches_the_reference(mutations in proptest::collection::vec(any_mutation(), 1..40)) {
             let normal = normalize(&build(&mutations), 9).unwrap();
-            prop_assert_eq!(list(&normal), by_the_rule(&mutations));
+            prop_assert_eq!(list(&normal), reference_normal_form(&mutations));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Row ranges and version ranges.
+//! Row ranges and timestamp ranges.
 
 use bytes::Bytes;
 
@@ -71,25 +71,25 @@ pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     Some(end)
 }
 
-/// A closed range of versions `[from, to]`, in microseconds since the Unix epoch.
+/// An inclusive range of cell timestamps `[from, to]`, in microseconds since the Unix epoch.
 ///
-/// Closed, because a tombstone of one version is then `from == to` without arithmetic at the ends of `i64`.
+/// It is inclusive so that a single timestamp is `from == to`, with no overflow at the ends of `i64`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TimestampRange {
-    /// Least version in the range.
+    /// First timestamp in the range.
     pub from: i64,
-    /// Greatest version in the range.
+    /// Last timestamp in the range.
     pub to: i64,
 }
 
 impl TimestampRange {
-    /// Every version.
+    /// Every timestamp.
     pub const ALL: TimestampRange = TimestampRange {
         from: i64::MIN,
         to: i64::MAX,
     };
 
-    /// Exactly one version.
+    /// Exactly one timestamp.
     pub fn one(timestamp: i64) -> TimestampRange {
         TimestampRange {
             from: timestamp,

@@ -1,13 +1,16 @@
-//! What a read asks for, as data. Filters are pushed down to the engine and applied in one fixed order:
-//! families -> qualifiers -> visibility (R4, R10, R11) -> version range -> latest N of each column -> value -> cells per
-//! row -> strip values; rows are chosen by ranges, row regex and row sample before, and the row limit counts rows that
-//! kept at least one cell.
+//! Read specifications and filters, which are pushed down to the engine.
 //!
+//! Rows are selected by ranges, row regex and row sample. Their cells are then filtered in a fixed order: families,
+//! qualifiers, visibility (R4, R10, R11), timestamp range, latest N per column, value, cells per row, strip values. The
+//! row limit counts rows that have at least one cell left.
+//!
+//! A filter is encoded as follows (check-and-mutate stores one in the Raft log):
 //! ```text
-//! filter := 'F' 0x01 | families: flag u8, [varint n, n x u32] | qualifier | from i64 | to i64 | latest: flag u8, [u32]
-//!           | value | row_regex: flag u8, [slice] | sample: flag u8, [u32] | cells_per_row: flag u8, [u32] | strip u8
+//! filter    := 'F' 0x01 | families: flag u8, [varint n, n x u32] | qualifier | from i64 | to i64
+//!              | latest: flag u8, [u32] | value | row_regex: flag u8, [slice] | sample: flag u8, [u32]
+//!              | cells_per_row: flag u8, [u32] | strip u8
 //! qualifier := 0 | 1 varint n, n x slice | 2 slice | 3 start slice, flag u8, [end slice] | 4 slice
-//! value := 0 | 1 op u8, slice | 2 slice
+//! value     := 0 | 1 op u8, slice | 2 slice
 //! ```
 
 use crate::Reason;
@@ -18,24 +21,24 @@ use crate::limits;
 use crate::range::{RowRange, TimestampRange};
 use bytes::Bytes;
 
-/// Which qualifiers.
+/// Selects cells by qualifier.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub enum QualifierFilter {
-    /// All.
+    /// Every qualifier.
     #[default]
     Any,
-    /// These, at most [`limits::READ_RANGES_MAX`].
+    /// The listed qualifiers, at most [`limits::READ_RANGES_MAX`].
     Exact(Vec<Bytes>),
-    /// Those that begin so.
+    /// Qualifiers with this prefix.
     Prefix(Bytes),
-    /// Those in `[start, end)`.
+    /// Qualifiers in `[start, end)`.
     Range {
         /// First qualifier.
         start: Bytes,
-        /// First one not included; `None` = all from start.
+        /// Exclusive end; `None` = unbounded.
         end: Option<Bytes>,
     },
-    /// Those that the whole regular expression matches (raw bytes).
+    /// Qualifiers that fully match the regular expression (on raw bytes).
     Regex(String),
 }
 
@@ -52,7 +55,7 @@ pub enum CompareOp {
 }
 
 impl CompareOp {
-    /// Applies the comparison to bytes in memory order.
+    /// Compares `value` with `operand` lexicographically.
     pub fn holds(self, value: &[u8], operand: &[u8]) -> bool {
         let order = value.cmp(operand);
         match self {
@@ -66,38 +69,38 @@ impl CompareOp {
     }
 }
 
-/// Which values.
+/// Selects cells by value.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub enum ValueFilter {
-    /// All.
+    /// Every value.
     #[default]
     Any,
-    /// Those for which `value op operand` holds, bytes compared in memory order.
+    /// Values for which `value op operand` holds, compared lexicographically.
     Compare(CompareOp, Bytes),
-    /// Those that the whole regular expression matches (raw bytes).
+    /// Values that fully match the regular expression (on raw bytes).
     Regex(String),
 }
 
-/// Which cells of the rows that are read.
+/// Selects the cells that a read returns from its rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadFilter {
     /// Families; `None` = all.
     pub families: Option<Vec<FamilyId>>,
     /// Qualifiers.
     pub qualifier: QualifierFilter,
-    /// Versions, closed at both ends.
+    /// Timestamps, inclusive at both ends.
     pub timestamps: TimestampRange,
     /// The newest N versions of each column within `timestamps`.
     pub latest: Option<u32>,
-    /// Values, after `latest`.
+    /// Values; applied after `latest`.
     pub value: ValueFilter,
-    /// Rows that the whole regular expression matches (raw bytes).
+    /// Rows whose key fully matches the regular expression (on raw bytes).
     pub row_regex: Option<String>,
-    /// Rows whose hash falls into that many of a million buckets: the same rows each time.
+    /// A deterministic sample: rows whose key hashes into this many of a million buckets.
     pub row_sample_per_million: Option<u32>,
-    /// At most that many cells of each row.
+    /// Maximum number of cells per row.
     pub cells_per_row: Option<u32>,
-    /// Return empty values (counting, existence).
+    /// Return empty values, for counting and existence checks.
     pub strip_values: bool,
 }
 
@@ -124,14 +127,14 @@ pub struct ReadSpec {
     pub ranges: Vec<RowRange>,
     /// Rows in descending order. Cells inside a row keep their order.
     pub reverse: bool,
-    /// Which cells.
+    /// The cells to return.
     pub filter: ReadFilter,
-    /// At most that many rows.
+    /// Maximum number of rows.
     pub rows_limit: Option<u64>,
 }
 
 impl ReadSpec {
-    /// One row, all of it.
+    /// Reads every cell of one row.
     pub fn row(row: &[u8]) -> ReadSpec {
         ReadSpec {
             ranges: vec![RowRange::row(row)],
@@ -139,15 +142,15 @@ impl ReadSpec {
         }
     }
 
-    /// Sorts the ranges, joins those that overlap and drops empty ones, as [`ReadSpec::ranges`] promises. A spec whose
-    /// ranges are all empty keeps one empty range, because no range at all means every row.
+    /// Sorts the ranges, merges overlapping ones and drops empty ones, as [`ReadSpec::ranges`] requires. If all ranges
+    /// are empty, one empty range is kept, because an empty list means every row.
     pub fn normalize(&mut self) -> Result<()> {
         if self.ranges.len() > limits::READ_RANGES_MAX {
             return Err(Error::invalid(
                 Reason::RangesTooMany,
                 format!("{} row ranges in one read", self.ranges.len()),
             )
-            .action(format!("ask for at most {} at a time", limits::READ_RANGES_MAX)));
+            .action(format!("request at most {} at a time", limits::READ_RANGES_MAX)));
         }
         if self.ranges.is_empty() {
             return Ok(());
@@ -176,7 +179,7 @@ impl ReadSpec {
 }
 
 impl ReadFilter {
-    /// See the module's drawing.
+    /// Appends the filter in the format given in the module documentation.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&[b'F', 1]);
         out.push(u8::from(self.families.is_some()));
@@ -208,7 +211,7 @@ impl ReadFilter {
         out.push(u8::from(self.strip_values));
     }
 
-    /// Reads one filter; what follows it is left to the caller.
+    /// Decodes one filter, leaving any following bytes unread.
     pub fn decode(r: &mut Reader<'_>) -> std::result::Result<ReadFilter, Malformed> {
         if r.take(2)? != [b'F', 1] {
             return Err(Malformed("not a filter of format 1"));

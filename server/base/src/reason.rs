@@ -1,398 +1,478 @@
 //! Machine-readable error reasons. The wire form is the variant's name in upper snake case (`TABLE_NOT_FOUND`).
+//!
+//! The doc comment of each variant gives the cause and the next step for users. docs/reference/errors.md is generated
+//! from these comments by `reason_tests.rs`.
 
 use strum::{Display, EnumIter, EnumString, IntoStaticStr};
 
 /// Identifies the cause of an [`Error`](crate::Error). Retry logic and applications match on it, never on the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display, EnumIter, EnumString, IntoStaticStr)]
+#[cfg_attr(test, derive(strum::EnumMessage))]
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 #[non_exhaustive]
 pub enum Reason {
-    /// REASON-DOC.
-    AckAhead,
-    /// REASON-DOC.
-    AddressesInvalid,
-    /// REASON-DOC.
+    // Invalid requests
+    /// An address is too long or not of the form `HOST:PORT`. Use, for example, `10.0.0.5:7400` or `[::1]:7400`.
     AddressInvalid,
-    /// REASON-DOC.
-    BatchAmbiguous,
-    /// REASON-DOC.
-    BatchChecksum,
-    /// REASON-DOC.
-    BatchEmpty,
-    /// REASON-DOC.
-    BatchMalformed,
-    /// REASON-DOC.
-    BatchNotOneRow,
-    /// REASON-DOC.
-    BatchTooLarge,
-    /// REASON-DOC.
-    BootstrapInvalid,
-    /// REASON-DOC.
+    /// The bucket length of an aggregation is negative. Give microseconds, or 0 for a single bucket.
     BucketInvalid,
-    /// REASON-DOC.
-    CatalogApplyTimeout,
-    /// REASON-DOC.
-    CatalogBusy,
-    /// REASON-DOC.
-    CatalogCommand,
-    /// REASON-DOC.
-    CatalogCorrupt,
-    /// REASON-DOC.
-    CatalogFull,
-    /// REASON-DOC.
-    CatalogIo,
-    /// REASON-DOC.
-    CatalogMismatch,
-    /// REASON-DOC.
-    CatalogNotLeader,
-    /// REASON-DOC.
-    CatalogNotReady,
-    /// REASON-DOC.
-    CatalogNotStarted,
-    /// REASON-DOC.
-    CatalogNoLeader,
-    /// REASON-DOC.
-    CatalogStale,
-    /// REASON-DOC.
-    CatalogStopped,
-    /// REASON-DOC.
-    CatalogTimeout,
-    /// REASON-DOC.
-    CatalogUnavailable,
-    /// REASON-DOC.
-    ClientStalled,
-    /// REASON-DOC.
-    ClockSkew,
-    /// REASON-DOC.
-    CodecUnsupported,
-    /// REASON-DOC.
-    CommandTooLarge,
-    /// REASON-DOC.
-    CompressionUnsupported,
-    /// REASON-DOC.
-    ConnectionLost,
-    /// REASON-DOC.
+    /// The read consistency level is unknown to this server. Use a supported level, or upgrade the server.
     ConsistencyUnsupported,
-    /// REASON-DOC.
-    DeadlineExceeded,
-    /// REASON-DOC.
-    DigestMalformed,
-    /// REASON-DOC.
-    DigestTooSlow,
-    /// REASON-DOC.
-    DiskFull,
-    /// REASON-DOC.
-    EntriesTooMany,
-    /// REASON-DOC.
-    EntryInvalid,
-    /// REASON-DOC.
-    EpochAhead,
-    /// REASON-DOC.
-    EpochFenced,
-    /// REASON-DOC.
-    FailedOver,
-    /// REASON-DOC.
-    FamiliesEverTooMany,
-    /// REASON-DOC.
-    FamiliesTooMany,
-    /// REASON-DOC.
-    FamilyDuplicate,
-    /// REASON-DOC.
-    FamilyExists,
-    /// REASON-DOC.
-    FamilyGenerationInUse,
-    /// REASON-DOC.
-    FamilyHasHistory,
-    /// REASON-DOC.
-    FamilyIdInUse,
-    /// REASON-DOC.
-    FamilyIdNotFound,
-    /// REASON-DOC.
-    FamilyMismatch,
-    /// REASON-DOC.
-    FamilyNotFound,
-    /// REASON-DOC.
-    FamilySettingsMismatch,
-    /// REASON-DOC.
-    FeedFull,
-    /// REASON-DOC.
+    /// A read filter or predicate is invalid, for example a limit of zero or an empty qualifier list. Correct it.
     FilterInvalid,
-    /// REASON-DOC.
-    GroupsTooMany,
-    /// REASON-DOC.
-    GroupFailed,
-    /// REASON-DOC.
-    GroupNotFound,
-    /// REASON-DOC.
-    IncarnationTooLong,
-    /// REASON-DOC.
-    Internal,
-    /// REASON-DOC.
-    LayoutImmutable,
-    /// REASON-DOC.
-    LayoutUnsupported,
-    /// REASON-DOC.
-    LeaderChanged,
-    /// REASON-DOC.
-    LeaderMoved,
-    /// REASON-DOC.
-    LimitTooLarge,
-    /// REASON-DOC.
-    LinkMissing,
-    /// REASON-DOC.
-    LinkNotFound,
-    /// REASON-DOC.
-    LinkNotPrepared,
-    /// REASON-DOC.
-    LinkPreparing,
-    /// REASON-DOC.
-    LinkStale,
-    /// REASON-DOC.
-    LossNotAccepted,
-    /// REASON-DOC.
-    MaxFutureInvalid,
-    /// REASON-DOC.
-    MaxVersionsInvalid,
-    /// REASON-DOC.
-    MessageMalformed,
-    /// REASON-DOC.
-    MessageTooLarge,
-    /// REASON-DOC.
-    MessageUnsupported,
-    /// REASON-DOC.
-    MutationsEmpty,
-    /// REASON-DOC.
+    /// A mutation specifies no operation. Set a put or a delete.
     MutationInvalid,
-    /// REASON-DOC.
+    /// A check-and-mutate has no mutation in either branch. Add one to `on_match` or `on_mismatch`.
+    MutationsEmpty,
+    /// A table, family, region or peer name is invalid. Start with a letter or `_`, followed by at most 63 letters,
+    /// digits, `_`, `.` or `-`.
     NameInvalid,
-    /// REASON-DOC.
-    NodesMissing,
-    /// REASON-DOC.
-    NodesTooMany,
-    /// REASON-DOC.
-    NodeIdInvalid,
-    /// REASON-DOC.
-    NodeIdInUse,
-    /// REASON-DOC.
-    NodeNotFound,
-    /// REASON-DOC.
-    NodeUnreachable,
-    /// REASON-DOC.
-    NothingToChange,
-    /// REASON-DOC.
-    NotACounter,
-    /// REASON-DOC.
-    NotIdempotent,
-    /// REASON-DOC.
-    NotLeader,
-    /// REASON-DOC.
-    NotRegisteredAtPeer,
-    /// REASON-DOC.
-    NotReplicated,
-    /// REASON-DOC.
-    NotSent,
-    /// REASON-DOC.
-    NoAddress,
-    /// REASON-DOC.
-    NoLeader,
-    /// REASON-DOC.
-    NoQuorum,
-    /// REASON-DOC.
-    NoRegion,
-    /// REASON-DOC.
-    NoReplica,
-    /// REASON-DOC.
+    /// The number form of an aggregation is unknown. Use `float`, `integer` or `text`.
     NumberFormUnsupported,
-    /// REASON-DOC.
-    OperationTooLarge,
-    /// REASON-DOC.
-    OptionsInvalid,
-    /// REASON-DOC.
-    PackedCellsMalformed,
-    /// REASON-DOC.
-    PackedCellsUnexpected,
-    /// REASON-DOC.
-    PartiallyApplied,
-    /// REASON-DOC.
-    PeersTooMany,
-    /// REASON-DOC.
-    PeerClockAhead,
-    /// REASON-DOC.
-    PeerInvalid,
-    /// REASON-DOC.
-    PeerInUse,
-    /// REASON-DOC.
-    PeerIsSelf,
-    /// REASON-DOC.
-    PeerMismatch,
-    /// REASON-DOC.
-    PeerMissing,
-    /// REASON-DOC.
-    PeerNotFound,
-    /// REASON-DOC.
-    PeerNotLinked,
-    /// REASON-DOC.
-    PeerUnreachable,
-    /// REASON-DOC.
-    PreviousLimitsTooMany,
-    /// REASON-DOC.
-    QualifiersTooMany,
-    /// REASON-DOC.
-    QualifierTooLarge,
-    /// REASON-DOC.
-    QuarantineFull,
-    /// REASON-DOC.
-    RangesTooMany,
-    /// REASON-DOC.
+    /// A range delete has an empty row range or timestamp range. Correct the bounds.
     RangeEmpty,
-    /// REASON-DOC.
-    RangeTombstonesFull,
-    /// REASON-DOC.
-    ReadsBusy,
-    /// REASON-DOC.
-    ReceiverBusy,
-    /// REASON-DOC.
+    /// A regular expression does not compile. Use the syntax of the Rust `regex` crate, which is applied to raw bytes.
     RegexInvalid,
-    /// REASON-DOC.
-    RegexTooLarge,
-    /// REASON-DOC.
-    RegionInvalid,
-    /// REASON-DOC.
-    RegionInUse,
-    /// REASON-DOC.
-    RegionMismatch,
-    /// REASON-DOC.
-    RegionNotFound,
-    /// REASON-DOC.
-    RemoteBatchMalformed,
-    /// REASON-DOC.
-    ReportMalformed,
-    /// REASON-DOC.
+    /// The storage engine rejected the request as invalid. Correct it as the message describes.
     RequestInvalid,
-    /// REASON-DOC.
-    RequestRejected,
-    /// REASON-DOC.
-    ResponseTooLarge,
-    /// REASON-DOC.
-    RoutingIncomplete,
-    /// REASON-DOC.
-    RowsTooMany,
-    /// REASON-DOC.
+    /// A row key is empty. Use at least one byte.
     RowEmpty,
-    /// REASON-DOC.
+    /// A row mutation has both a row with mutations and a range to delete. Send them as separate row mutations.
     RowInvalid,
-    /// REASON-DOC.
-    RowKeyTooLarge,
-    /// REASON-DOC.
-    RowMismatch,
-    /// REASON-DOC.
-    RowNotInTablet,
-    /// REASON-DOC.
-    RowTooLarge,
-    /// REASON-DOC.
-    RowTooManyMutations,
-    /// REASON-DOC.
+    /// A row mutation contains no put or delete. Add one, or omit the row.
     RowWithoutMutations,
-    /// REASON-DOC.
-    RpcTimeout,
-    /// REASON-DOC.
-    RulesEmpty,
-    /// REASON-DOC.
-    RulesInvalid,
-    /// REASON-DOC.
-    RulesTooMany,
-    /// REASON-DOC.
+    /// A read-modify-write rule is neither an append nor an increment. Set one of them.
     RuleInvalid,
-    /// REASON-DOC.
-    ScansBusy,
-    /// REASON-DOC.
-    ScanInterrupted,
-    /// REASON-DOC.
-    ScanStalled,
-    /// REASON-DOC.
-    SchemaChanging,
-    /// REASON-DOC.
-    SchemaMalformed,
-    /// REASON-DOC.
-    SchemaPending,
-    /// REASON-DOC.
+    /// A read-modify-write has no rules. Add at least one.
+    RulesEmpty,
+    /// A tablet received a read-modify-write with no rules or more than 1,000. Send 1 to 1,000.
+    RulesInvalid,
+    /// A row-range delete was added inside a row mutation. Send it as a separate range delete.
     ScopeInvalid,
-    /// REASON-DOC.
-    SettingsInvalid,
-    /// REASON-DOC.
-    ShipBatchCorrupt,
-    /// REASON-DOC.
-    ShipBatchTooLarge,
-    /// REASON-DOC.
-    ShipTimeout,
-    /// REASON-DOC.
-    SplitInvalid,
-    /// REASON-DOC.
-    StreamAborted,
-    /// REASON-DOC.
-    StreamWindow,
-    /// REASON-DOC.
-    TabletsTooMany,
-    /// REASON-DOC.
-    TabletBusy,
-    /// REASON-DOC.
-    TabletCorrupt,
-    /// REASON-DOC.
-    TabletIo,
-    /// REASON-DOC.
-    TabletNotFound,
-    /// REASON-DOC.
-    TabletNotStarted,
-    /// REASON-DOC.
-    TabletPoisoned,
-    /// REASON-DOC.
-    TabletStopped,
-    /// REASON-DOC.
-    TableExists,
-    /// REASON-DOC.
-    TableMismatch,
-    /// REASON-DOC.
-    TableNotEmpty,
-    /// REASON-DOC.
-    TableNotFound,
-    /// REASON-DOC.
-    TableReplicated,
-    /// REASON-DOC.
+    /// A timestamp is negative, or a timestamp range is empty. Use microseconds since the Unix epoch (-1 for a
+    /// server-assigned timestamp), and `from` at or below `to`.
     TimestampInvalid,
-    /// REASON-DOC.
+    /// A timestamp is further ahead of the server's clock than the table's `max_future` allows. Check that it is in
+    /// microseconds and that the client's clock is correct.
     TimestampTooFarAhead,
-    /// REASON-DOC.
-    TimeBlockInvalid,
-    /// REASON-DOC.
+    /// An idempotency token has the wrong length. Send exactly 16 random bytes, or none to let the server generate one.
     TokenInvalid,
-    /// REASON-DOC.
-    TokenReused,
-    /// REASON-DOC.
-    TtlInvalid,
-    /// REASON-DOC.
-    TtlTooShort,
-    /// REASON-DOC.
-    UnknownOutcome,
-    /// REASON-DOC.
-    Unrecognized,
-    /// REASON-DOC.
-    Unsupported,
-    /// REASON-DOC.
+
+    // Packed batches
+    /// A write request has both structured rows and a packed batch. Send only one of them.
+    BatchAmbiguous,
+    /// A packed batch fails its checksum: it was corrupted in transit or encoded incorrectly. Rebuild it and resend.
+    BatchChecksum,
+    /// A write request has no rows. Add at least one.
+    BatchEmpty,
+    /// A packed batch violates its format. Fix the encoder, or use the client library.
+    BatchMalformed,
+    /// A branch of a check-and-mutate is not a single mutation of the checked row. Mutate only that row.
+    BatchNotOneRow,
+
+    // Size limits
+    /// A batch exceeds 65,536 rows, about 16 MiB encoded, 512 MiB expanded, or the node's memory budget for writes.
+    /// Split it.
+    BatchTooLarge,
+    /// An aggregation would return more than 100,000 groups. Use longer buckets, a shorter time range or fewer rows, or
+    /// do not group by row.
+    GroupsTooMany,
+    /// A gRPC message exceeds the transport's size limit. Send or request less data per call.
+    MessageTooLarge,
+    /// A check-and-mutate or read-modify-write would exceed 20 MiB in the Raft log. Split it into smaller operations.
+    OperationTooLarge,
+    /// A qualifier exceeds 16 KiB. Shorten it.
+    QualifierTooLarge,
+    /// A filter lists too many qualifiers. Use a prefix or a range, or split the read.
+    QualifiersTooMany,
+    /// A read has more than 10,000 row ranges. Split it.
+    RangesTooMany,
+    /// A regular expression exceeds 4 KiB. Shorten it.
+    RegexTooLarge,
+    /// The result of a unary read or an aggregation exceeds the response size limit. Request fewer rows or groups, or
+    /// use a scan, which streams.
+    ResponseTooLarge,
+    /// A row key exceeds 4 KiB. Shorten it.
+    RowKeyTooLarge,
+    /// A row mutation exceeds 16 MiB. Split it into several mutations.
+    RowTooLarge,
+    /// A row mutation has more than 100,000 puts and deletes. Split it.
+    RowTooManyMutations,
+    /// A read lists too many row keys. Split it.
+    RowsTooMany,
+    /// A read-modify-write has more than 1,000 rules. Split it.
+    RulesTooMany,
+    /// A value, or the result of an append, exceeds 8 MiB. Spread the data over several cells.
     ValueTooLarge,
-    /// REASON-DOC.
-    VersionTooLong,
-    /// REASON-DOC.
-    VotersUnsaid,
-    /// REASON-DOC.
-    WriterClosed,
-    /// REASON-DOC.
-    WriterStopped,
-    /// REASON-DOC.
+
+    // Writes
+    /// The write carries a newer writer epoch than the tablet has. Epochs are reserved for single-writer tables; send
+    /// 0.
+    EpochAhead,
+    /// The write carries an older writer epoch than the table. Reserved for single-writer tables; it does not occur
+    /// yet.
+    EpochFenced,
+    /// An increment found a latest value that is not eight bytes long. Delete the column first, or use another one.
+    NotACounter,
+    /// An operation that spans tablets (a range delete or a quarantine discard) succeeded on some and failed on others.
+    /// Check what remains before retrying: a retried range delete also removes rows written since.
+    PartiallyApplied,
+    /// The tablet holds the maximum of 1,024 row-range tombstones. Wait for garbage collection, or delete rows
+    /// individually.
+    RangeTombstonesFull,
+    /// The row is outside the key range of the tablet that received it. Refresh the table's routing and retry.
+    RowNotInTablet,
+    /// The idempotency token was already used for a different kind of operation. Generate a new token for each
+    /// operation.
+    TokenReused,
+    /// The operation may or may not have taken effect, for example because the leader changed before it committed.
+    /// Retry if it is idempotent or has the same token; otherwise check the result first.
+    UnknownOutcome,
+
+    // Overload and timeouts
+    /// The client of a write stream stopped reading responses, or disconnected. Unacknowledged requests may have been
+    /// written. Read responses while sending.
+    ClientStalled,
+    /// The connection to another node failed during a request, which may have taken effect. Retry if it is idempotent.
+    ConnectionLost,
+    /// The request's deadline passed on the server. A write may still take effect. Retry if it is idempotent, with a
+    /// longer deadline if necessary.
+    DeadlineExceeded,
+    /// Too many reads are running, or waiting for a quorum, on this node. Retry after the delay. If it persists, check
+    /// `tidemark cluster status --tablets`.
+    ReadsBusy,
+    /// A scan's stream broke before its end. Resume after the last complete row.
+    ScanInterrupted,
+    /// The client of a scan stopped reading, or disconnected. Resume after the last complete row.
+    ScanStalled,
+    /// The node is running its maximum number of scans. Retry after the delay.
+    ScansBusy,
+    /// The server stopped before the end of a streaming response. Reconnect and resume; unacknowledged writes may have
+    /// taken effect.
+    StreamAborted,
+    /// The tablet's write queue is full. Retry after the delay. If it persists, spread writes over more tablets.
+    TabletBusy,
+    /// The node's memory budget for in-flight writes is exhausted. Retry after the delay.
     WritesBusy,
-    /// REASON-DOC.
+
+    // Tablets and storage
+    /// The node's clock disagrees with the other nodes' or has jumped, so the node does not assign timestamps. Use
+    /// another node, and fix its time synchronisation.
+    ClockSkew,
+    /// A disk is full, so the write was rejected. Reads continue. Free disk space; writes resume automatically.
+    DiskFull,
+    /// The leader changed or did not respond while a request was in flight. Retry if the kind is `UNAVAILABLE`;
+    /// otherwise check first whether the request took effect.
+    LeaderChanged,
+    /// The tablet's leader moved while a node was forwarding a request to it. Retry.
+    LeaderMoved,
+    /// The tablet has no known leader. Retry; one is elected once a majority of replicas is up (`tidemark cluster
+    /// status --tablets`).
+    NoLeader,
+    /// The leader could not confirm its leadership with a majority for a linearizable read. Retry, and check that a
+    /// majority of replicas is up.
+    NoQuorum,
+    /// The node knows of no replica of the tablet. Retry, and check `tidemark cluster status --tablets`.
+    NoReplica,
+    /// The node is not the tablet's leader. Retry on the node named in the leader hint.
+    NotLeader,
+    /// An earlier schema change is still being applied to the tablet. Retry shortly.
+    SchemaChanging,
+    /// A new tablet has not applied its first schema yet. Retry shortly.
+    SchemaPending,
+    /// A tablet setting is out of range. Correct the setting named in the message and restart the node.
+    SettingsInvalid,
+    /// A replica's stored data is corrupt. Remove that replica so that it is restored from the others.
+    TabletCorrupt,
+    /// A replica's storage returned an I/O error. Retry, and check the node's log and disk.
+    TabletIo,
+    /// The table has no tablet with the requested ID. Refresh the table's routing.
+    TabletNotFound,
+    /// The replica's Raft group failed to start on this node. Retry on another node, and check this node's log.
+    TabletNotStarted,
+    /// A replica's engine is closed, or stopped after a failed write. Retry on another node, and check this node's log.
+    TabletPoisoned,
+    /// The replica is stopping or has stopped on this node. Retry.
+    TabletStopped,
+
+    // Tables and families
+    /// The compression is unknown. Use `none`, `lz4` or `zstd`. If a peer region sent it, upgrade this region.
+    CompressionUnsupported,
+    /// The table has had 4,096 families, including dropped ones. Create a new table and move the data.
+    FamiliesEverTooMany,
+    /// A table or a request has more than 64 families. Use qualifiers instead, or drop a family.
+    FamiliesTooMany,
+    /// A request names the same family twice. Name each family once.
+    FamilyDuplicate,
+    /// The table already has a family with this name. Change it with `tidemark table alter`.
+    FamilyExists,
+    /// The new family's ID, a hash of its name, collides with that of another family. Choose another name.
+    FamilyIdInUse,
+    /// The table has no such family. Check the name, or add it with `tidemark table alter TABLE --add-family FAMILY`.
+    FamilyNotFound,
+    /// A family's layout and time block cannot be changed. Add another family with the layout that you need.
+    LayoutImmutable,
+    /// The layout is unknown, or a time block was given for the cells layout. Use `cells` or `series`; only `series`
+    /// has a time block.
+    LayoutUnsupported,
+    /// `max_future` is not between 0 and 100 years. Use, for example, `1d`.
+    MaxFutureInvalid,
+    /// `max_versions` is 0. Use 1 or more, or `none` to keep all versions.
+    MaxVersionsInvalid,
+    /// An alter-table request specifies no change. See `tidemark table alter --help`.
+    NothingToChange,
+    /// A split key is empty, longer than 4 KiB, or not greater than the previous one. Give distinct row keys in
+    /// ascending order.
+    SplitInvalid,
+    /// A table with this name already exists. Use it, or choose another name.
+    TableExists,
+    /// A table with this name already exists with different families or settings. Alter it, or choose another name.
+    TableMismatch,
+    /// The table does not exist, or was dropped during the request. Check the name with `tidemark table list`.
+    TableNotFound,
+    /// A replicated table cannot be dropped. Run `tidemark replication disable` first.
+    TableReplicated,
+    /// The split keys would create more than 1,024 tablets. Give fewer.
+    TabletsTooMany,
+    /// The time block of a series family is not between 1 second and 31 days. Choose one that holds a few hundred
+    /// points per row, such as `1h`.
+    TimeBlockInvalid,
+    /// The TTL is too long to represent. Use a shorter one, or `none` to keep cells indefinitely.
+    TtlInvalid,
+    /// The TTL is below 1 ms. Use a longer one, or `none` to keep cells indefinitely.
+    TtlTooShort,
+
+    // Catalog
+    /// A catalog bootstrap command does not identify its region. Check the node's cluster and region settings.
+    BootstrapInvalid,
+    /// A catalog change committed, but this node timed out waiting to apply it. Retry, and check `tidemark cluster
+    /// status`.
+    CatalogApplyTimeout,
+    /// The catalog has too many commands in flight, or the disk of its Raft log is full. Retry after the delay.
+    CatalogBusy,
+    /// The catalog leader cannot decode a forwarded command. Run the same release on all nodes of the region.
+    CatalogCommand,
+    /// The node's catalog file is corrupt. Keep it for inspection, and rebuild the node under a new `node.id`.
+    CatalogCorrupt,
+    /// The region has reached its maximum number of tables or tablets. Drop tables that you no longer need.
+    CatalogFull,
+    /// The node cannot read or write its catalog file. Check the disk and the data directory's permissions.
+    CatalogIo,
+    /// The node bootstrapped a second catalog in a region that already has one. Restart it with an empty data directory
+    /// while the other nodes are up, under a new `node.id` if its own is rejected.
+    CatalogMismatch,
+    /// The catalog has no leader because a majority of its voters is unreachable. Start the missing nodes (`tidemark
+    /// cluster status`).
+    CatalogNoLeader,
+    /// The node is not the catalog's leader. Retry on the leader.
+    CatalogNotLeader,
+    /// The cluster has not finished bootstrapping. Start all seed nodes and retry.
+    CatalogNotReady,
+    /// The catalog's Raft group failed to start on this node. Check the node's log.
+    CatalogNotStarted,
+    /// The node's copy of the catalog was out of date, and has now been refreshed. Retry.
+    CatalogStale,
+    /// The catalog has stopped on this node. Use another node; check this node's log and restart it.
+    CatalogStopped,
+    /// The catalog leader did not respond in time. Check whether the change took effect, then retry.
+    CatalogTimeout,
+    /// The node cannot reach the catalog to confirm that its copy is current. Retry. If it persists, check `tidemark
+    /// cluster status`.
+    CatalogUnavailable,
+    /// A catalog command exceeds the size limit. Give fewer or shorter split keys.
+    CommandTooLarge,
+
+    // Nodes and internode RPC
+    /// The Raft group addressed by a message has failed on the receiving node. Check that node's log.
+    GroupFailed,
+    /// The receiving node does not run the Raft group addressed by a message. This is transient while tablets are
+    /// created or removed, and the sender retries.
+    GroupNotFound,
+    /// A registering node's incarnation ID is too long. Check that its identity file has not been edited.
+    IncarnationTooLong,
+    /// A Raft message from another node does not decode. Check the network, and that both nodes run the same release.
+    MessageMalformed,
+    /// The kind of a Raft message is unknown to this release. Upgrade the receiving node.
+    MessageUnsupported,
+    /// The node ID is registered to another data directory: the original was lost or replaced. Restore it, or start
+    /// with an empty directory under a new `node.id`.
+    NodeIdInUse,
+    /// The node ID is 0. Set `node.id` to 1 or more.
+    NodeIdInvalid,
+    /// The address of another node is not known here yet. Retry, and check `tidemark cluster status`.
+    NodeNotFound,
+    /// A table cannot be created until every seed node has registered. Start each of them once, then retry.
+    NodesMissing,
+    /// The region has reached its maximum number of nodes. No more can join.
+    NodesTooMany,
+    /// The other side rejected an RPC as invalid without Tidemark error details. Check that the address belongs to a
+    /// Tidemark node of a compatible release.
+    RequestRejected,
+    /// A schema sent by another node does not decode. Run the same release on all nodes of the region.
+    SchemaMalformed,
+    /// The other side does not implement the RPC. Upgrade it.
+    Unsupported,
+    /// A registering node's release version string is too long. Use a build with a shorter version.
+    VersionTooLong,
+    /// The data directory belongs to a different cluster or region than the settings specify. Correct the settings, or
+    /// use an empty data directory.
     WrongCluster,
-    /// REASON-DOC.
+    /// An internode message reached a different node, cluster or data directory than its sender expected. Check the
+    /// seed addresses and `region.id`. A node that lost its data directory needs a new `node.id`.
     WrongNode,
+
+    // Peers and links
+    /// A peer has no address, or too many. Give `HOST:PORT` for a few of its nodes.
+    AddressesInvalid,
+    /// The peer's generation of a family was already used and dropped in this region. Drop and recreate the family in
+    /// the other region until the generations agree.
+    FamilyGenerationInUse,
+    /// Earlier limits of a family hide cells in one region that the other would return. After changing `max_versions`,
+    /// wait 10 seconds and retry. After raising a TTL, drop and re-add the family while the table is empty.
+    FamilyHasHistory,
+    /// A family has a different ID or generation in the two regions. Follow the error's suggested action to recreate it
+    /// on one side.
+    FamilyMismatch,
+    /// A family has different settings in the two regions. Align them with `tidemark table alter TABLE --set-family`.
+    FamilySettingsMismatch,
+    /// The receiving region does not replicate this table with the sender. Run `tidemark replication enable`, or
+    /// disable the link at the sender.
+    LinkMissing,
+    /// The table is not replicated with this peer. Run `tidemark replication enable TABLE --peer PEER`.
+    LinkNotFound,
+    /// A link cannot be activated because it was not prepared. Run `tidemark replication enable` again.
+    LinkNotPrepared,
+    /// The receiving region has not finished enabling replication. The shipper retries. If it persists, run `tidemark
+    /// replication enable` again.
+    LinkPreparing,
+    /// The link refers to a table or link that no longer exists in the other region. Remove it with `tidemark
+    /// replication disable TABLE --peer PEER --local-only`.
+    LinkStale,
+    /// The other region has not registered this one as a peer. Run `tidemark peer add` there.
+    NotRegisteredAtPeer,
+    /// The table is not replicated, or not with this peer. See `tidemark replication status`.
+    NotReplicated,
+    /// A peer cannot be removed, or its region ID changed, while a table is replicated with it. Run `tidemark
+    /// replication disable` first.
+    PeerInUse,
+    /// The request has no peer, or an invalid address list. Give a name, a region ID and at least one address.
+    PeerInvalid,
+    /// The peer's name or region ID is this region's own. Give those of the other region.
+    PeerIsSelf,
+    /// The other region's name or ID differs from its registration as a peer. Correct the registration with `tidemark
+    /// peer add`.
+    PeerMismatch,
+    /// No such peer is registered, or an acknowledgement refers to a link that was removed. Register the peer with
+    /// `tidemark peer add`.
+    PeerNotFound,
+    /// The region has reached its maximum number of peers. Remove one that is unused.
+    PeersTooMany,
+    /// A family definition has more than 8 previous version limits. Run the same release in both regions.
+    PreviousLimitsTooMany,
+    /// The region ID belongs to another peer. See `tidemark peer list`.
+    RegionInUse,
+    /// A region ID is missing or out of range. Use 1 to 65,535.
+    RegionInvalid,
+    /// A peer's address leads to a different region. Correct the addresses with `tidemark peer add`.
+    RegionMismatch,
+    /// Replication can be enabled only on a table that has never been written to. Export the table, recreate it, enable
+    /// replication, then import.
+    TableNotEmpty,
+
+    // Shipping and quarantine
+    /// A peer acknowledged a feed record that the tablet never wrote. Check whether this region lost data or was
+    /// restored from a copy, and recreate the link.
+    AckAhead,
+    /// Shipped records use a compression codec that is unknown to this release. Upgrade the receiving region.
+    CodecUnsupported,
+    /// A discard request names more than 1,000 quarantine entries. Name fewer, or discard all entries of the peer.
+    EntriesTooMany,
+    /// A quarantine entry ID is malformed, or belongs to another table or peer. Use the IDs from `tidemark replication
+    /// quarantine list`.
+    EntryInvalid,
+    /// The tablet's unacknowledged feed exceeds its configured limit, so writes are rejected. Restore the peer, or run
+    /// `tidemark replication disable`.
+    FeedFull,
+    /// A quarantine listing requests too many entries. Lower the limit.
+    LimitTooLarge,
+    /// Discarding quarantined rows loses them permanently in this region. Review them, then pass `--accept-loss`.
+    LossNotAccepted,
+    /// A peer's commit timestamps are more than 10 seconds ahead of the local clock. Fix time synchronisation; the
+    /// stream resumes automatically.
+    PeerClockAhead,
+    /// A discard request does not name a peer. Specify one.
+    PeerMissing,
+    /// The receiving tablet has not applied the link yet, or the link was replaced. The shipper retries. If it
+    /// persists, check `tidemark replication status`.
+    PeerNotLinked,
+    /// No connection could be made to a peer region or to another node. Check that it is running, the network, and the
+    /// registered addresses.
+    PeerUnreachable,
+    /// The receiving tablet's quarantine is full, so the stream is paused. Add the missing families, or discard
+    /// entries.
+    QuarantineFull,
+    /// The receiving node's memory budget for shipped records is exhausted. The shipper retries.
+    ReceiverBusy,
+    /// A tablet's share of a shipped message does not decode. Run the same release on all nodes of the region.
+    RemoteBatchMalformed,
+    /// A node's replication status report does not decode. Run the same release on all nodes of the region.
+    ReportMalformed,
+    /// A batch of shipped feed records is corrupt. The shipper resends it. If it persists, check the network and both
+    /// releases.
+    ShipBatchCorrupt,
+    /// A batch of shipped feed records exceeds the receiver's limit. Lower `ship_bytes_max` in the sending region.
+    ShipBatchTooLarge,
+    /// The peer did not acknowledge a shipped batch in time. The shipper retries. If it persists, check the peer and
+    /// the network.
+    ShipTimeout,
+    /// Too many out-of-order batches are waiting for an earlier one. The shipper retries.
+    StreamWindow,
+
+    // Client library
+    /// A digest in a response has the wrong length. Check that client and server are compatible.
+    DigestMalformed,
+    /// A digest timed out on a key range that cannot be split further. Use a longer timeout.
+    DigestTooSlow,
+    /// The client failed over to another region while the request was in flight. Retry.
+    FailedOver,
+    /// A response refers to a family that the client's cached routing lacks. The client refreshes it; retry if the
+    /// error persists.
+    FamilyIdNotFound,
+    /// The client has no address for a region. Configure at least one.
+    NoAddress,
+    /// No configured region responded before the connect timeout. Check the addresses and that the servers are running.
+    NoRegion,
+    /// The client cannot connect to a node. Check the address and that the server is running.
+    NodeUnreachable,
+    /// `mutate_rows` was given a mutation that is unsafe to retry. Give its puts explicit timestamps, or use
+    /// `mutate_row` or a writer.
+    NotIdempotent,
+    /// A writer's retry deadline passed before the write could be sent. It had no effect; submit it again.
+    NotSent,
+    /// A client option or address is invalid. Correct it as the message describes.
+    OptionsInvalid,
+    /// The packed cells in a response do not decode. Retry, and check that client and server are compatible.
+    PackedCellsMalformed,
+    /// A response has packed cells that the client did not request. Check that client and server are compatible.
+    PackedCellsUnexpected,
+    /// The named region is not one of the client's configured regions. Check the name.
+    RegionNotFound,
+    /// The table's routing has no tablet for a row. The client refreshes it; retry if the error persists.
+    RoutingIncomplete,
+    /// A check-and-mutate has a mutation for a different row than the one that it checks. Mutate only that row.
+    RowMismatch,
+    /// The client received no response within its timeout. A write may still take effect. Retry if it is idempotent.
+    RpcTimeout,
+    /// The writer has been closed. Create a new one.
+    WriterClosed,
+    /// The writer stopped before the write's outcome was known. Retry it if it is idempotent; otherwise read the row.
+    WriterStopped,
+
+    // Other
+    /// A bug in Tidemark. Report it with the message and the node's log.
+    Internal,
+    /// The server sent a reason that this build does not know. Act on the error's kind, and upgrade the client.
+    Unrecognized,
 }
 
 impl Reason {
@@ -406,3 +486,7 @@ impl Reason {
         name.parse().unwrap_or(Reason::Unrecognized)
     }
 }
+
+#[cfg(test)]
+#[path = "reason_tests.rs"]
+mod tests;

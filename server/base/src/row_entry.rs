@@ -1,15 +1,17 @@
-//! Facts (R3): a region's state is a set of cells and tombstones; merging two states is the union of the sets.
+//! Row entries: cells and tombstones. A region's state is a set of row entries, and merging two states is set union
+//! (R3).
 //!
-//! Visibility (R4) has one rule: a cell is dead iff a tombstone covers its coordinate and `cell.stamp < tombstone.stamp`.
-//! Of several cells at one coordinate the one with the greatest stamp counts. Two facts with one coordinate and one
-//! stamp but different bytes are corruption (R5): raise an alarm, never pick one.
+//! There is one visibility rule (R4): a cell is deleted iff a tombstone covers its coordinate and `cell.commit_ts <
+//! tombstone.commit_ts`. Among cells at one coordinate, the greatest commit timestamp wins. Two cells with the same
+//! coordinate and commit timestamp but different values are corruption (R5), which must be reported and never resolved
+//! by picking one.
 
 use crate::commit_ts::CommitTs;
 use crate::ids::FamilyId;
 use crate::range::TimestampRange;
 use bytes::Bytes;
 
-/// A cell: `(row, family, qualifier, version)` is its coordinate.
+/// A borrowed cell. Its coordinate is `(row, family, qualifier, timestamp)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CellRef<'a> {
     /// Row key.
@@ -20,14 +22,14 @@ pub struct CellRef<'a> {
     pub qualifier: &'a [u8],
     /// Microseconds since the Unix epoch, not negative.
     pub timestamp: i64,
-    /// What decides the winner at this coordinate.
+    /// Decides which cell wins at this coordinate.
     pub commit_ts: CommitTs,
     /// The value; may be empty.
     pub value: &'a [u8],
 }
 
-/// What a tombstone covers, besides its version range (R9: five scopes, one kind of fact; a single version is a column
-/// with `from == to`).
+/// The rows and columns that a tombstone covers. R9 lists five scopes; the fifth, a single cell, is a column with a
+/// timestamp range of `from == to`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scope<'a> {
     /// One column of one row.
@@ -51,21 +53,21 @@ pub enum Scope<'a> {
     },
 }
 
-/// A tombstone: hides every covered cell with a smaller stamp, whatever the cell's version is.
+/// A borrowed tombstone. It hides every covered cell with a smaller commit timestamp, whatever that cell's timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TombstoneRef<'a> {
     /// The row, or the first row of a row range.
     pub row: &'a [u8],
     /// What is covered.
     pub scope: Scope<'a>,
-    /// Which versions are covered.
+    /// The cell timestamps that are covered.
     pub timestamps: TimestampRange,
-    /// When it was written.
+    /// The commit timestamp of the delete.
     pub commit_ts: CommitTs,
 }
 
 impl TombstoneRef<'_> {
-    /// True if the tombstone's scope and versions contain that coordinate, stamps aside.
+    /// True if the scope and timestamp range contain the coordinate. Ignores commit timestamps.
     pub fn covers(&self, row: &[u8], family: FamilyId, qualifier: &[u8], timestamp: i64) -> bool {
         let scope = match self.scope {
             Scope::Column {
@@ -79,13 +81,13 @@ impl TombstoneRef<'_> {
         scope && self.timestamps.contains(timestamp)
     }
 
-    /// R4, the only visibility rule.
-    pub fn kills(&self, cell: &CellRef<'_>) -> bool {
+    /// True if this tombstone hides the cell (R4).
+    pub fn shadows(&self, cell: &CellRef<'_>) -> bool {
         cell.commit_ts < self.commit_ts && self.covers(cell.row, cell.family, cell.qualifier, cell.timestamp)
     }
 }
 
-/// An owned fact, for tests, oracles and tools; the hot paths use the borrowed forms.
+/// An owned row entry, for tests, oracles and tools. Hot paths use [`CellRef`] and [`TombstoneRef`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RowEntry {
     /// A cell.
@@ -96,9 +98,9 @@ pub enum RowEntry {
         family: FamilyId,
         /// Qualifier.
         qualifier: Bytes,
-        /// Version in microseconds.
+        /// Timestamp in microseconds.
         timestamp: i64,
-        /// Stamp.
+        /// Commit timestamp.
         commit_ts: CommitTs,
         /// Value.
         value: Bytes,
@@ -109,14 +111,14 @@ pub enum RowEntry {
         row: Bytes,
         /// Scope.
         scope: OwnedScope,
-        /// Versions covered.
+        /// The cell timestamps that are covered.
         timestamps: TimestampRange,
-        /// Stamp.
+        /// Commit timestamp.
         commit_ts: CommitTs,
     },
 }
 
-/// [`Scope`] with its own bytes.
+/// An owned [`Scope`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OwnedScope {
     /// See [`Scope::Column`].
@@ -156,7 +158,7 @@ impl OwnedScope {
 }
 
 impl Scope<'_> {
-    /// A copy with its own bytes.
+    /// The owned form.
     pub fn to_owned(&self) -> OwnedScope {
         match *self {
             Scope::Column { family, qualifier } => OwnedScope::Column {
@@ -203,13 +205,13 @@ mod tests {
             value: b"",
         };
         assert!(
-            delete.kills(&cell(i64::MAX, 9)),
-            "hides an earlier write versioned in the far future"
+            delete.shadows(&cell(i64::MAX, 9)),
+            "hides an earlier write with a timestamp in the far future"
         );
-        assert!(!delete.kills(&cell(0, 11)));
+        assert!(!delete.shadows(&cell(0, 11)));
         assert!(
-            !delete.kills(&cell(0, 10)),
-            "an equal stamp is the same row mutation: the put was normalised to stay"
+            !delete.shadows(&cell(0, 10)),
+            "equal commit timestamps mean one row mutation, in which the put followed the delete"
         );
     }
 

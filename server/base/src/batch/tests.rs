@@ -1,7 +1,7 @@
-//! Tests of the packed batch: the golden example, the limits at n-1, n and n+1, hostile bytes.
+//! Tests of the packed batch: the golden example, each limit at n-1, n and n+1, and malformed input.
 
 use super::*;
-use crate::Reason;
+use crate::{Reason, RowRange};
 use proptest::prelude::*;
 
 const F: FamilyId = FamilyId(0x8000_0001);
@@ -53,9 +53,9 @@ fn golden() {
     assert_eq!(PackedBatch::parse(batch.bytes().clone()).unwrap(), batch);
 }
 
-/// The example of format 1 is read as ever, and a part of it is written anew.
+/// A format 1 batch is readable, and its subsets are written in format 2.
 #[test]
-fn batches_without_a_list_of_columns_are_read() {
+fn format_1_batches_are_readable() {
     #[rustfmt::skip]
     let content = vec![
         b'T', 1, 0, 2, 1, 1, 0, 0, 0x80,
@@ -64,7 +64,7 @@ fn batches_without_a_list_of_columns_are_read() {
         2, 0, 1, b'u', 7, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0,
         1, 1, b'x', 1, 1, b'y', 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0,
     ];
-    let batch = PackedBatch::parse(with_sum(content.clone())).unwrap();
+    let batch = PackedBatch::parse(with_checksum(content.clone())).unwrap();
     let first = |batch: &PackedBatch| match batch.rows().next().unwrap() {
         RowRef::Mutation { row, mutations } => (row.to_vec(), format!("{:?}", mutations.collect::<Vec<_>>())),
         RowRef::RangeDelete { .. } => panic!("the first row is a mutation"),
@@ -76,12 +76,12 @@ fn batches_without_a_list_of_columns_are_read() {
     let mut newer = content;
     newer[1] = 3;
     assert_eq!(
-        PackedBatch::parse(with_sum(newer)).unwrap_err().reason(),
+        PackedBatch::parse(with_checksum(newer)).unwrap_err().reason(),
         Reason::BatchMalformed
     );
 }
 
-/// Row, qualifier, version, value.
+/// Row, qualifier, timestamp, value.
 type Cell = (Vec<u8>, Vec<u8>, i64, Vec<u8>);
 
 fn puts_of(batch: &PackedBatch) -> Vec<Cell> {
@@ -105,16 +105,16 @@ fn puts_of(batch: &PackedBatch) -> Vec<Cell> {
     out
 }
 
-/// Ticks of the same metrics: a cell costs its value, a length and a byte; the tick its version once.
+/// For points with the same metrics, a cell costs its value, a length and an opcode. The timestamp is stored once.
 #[test]
-fn a_tick_names_its_timestamp_and_its_columns_once() {
-    let build = |ticks: u64| {
+fn a_point_stores_its_timestamp_and_columns_once() {
+    let build = |points: u64| {
         let mut b = BatchBuilder::new();
-        for tick in 0..ticks {
-            b.begin_row(&tick.to_be_bytes()).unwrap();
+        for point in 0..points {
+            b.begin_row(&point.to_be_bytes()).unwrap();
             for metric in 0..10u8 {
                 let qualifier = [b"metric-".as_slice(), &[b'0' + metric]].concat();
-                b.put(F, &qualifier, 1_000 + tick as i64, &[metric; 8]).unwrap();
+                b.put(F, &qualifier, 1_000 + point as i64, &[metric; 8]).unwrap();
             }
             b.end_row().unwrap();
         }
@@ -124,15 +124,15 @@ fn a_tick_names_its_timestamp_and_its_columns_once() {
     assert_eq!(build(101) - build(100), row_head + 10 * (1 + 1 + 8) + 1 + 8);
 }
 
-/// Columns that never come again fill the list and are then written as they are.
+/// Columns that never repeat fill the dictionary; further ones are written inline.
 #[test]
-fn more_columns_than_the_list_holds_come_back_whole() {
+fn columns_beyond_the_dictionary_round_trip() {
     let mut b = BatchBuilder::new();
     let mut put = Vec::new();
     for n in 0..2_000u32 {
         let row = [b"r".as_slice(), &n.to_be_bytes()].concat();
         b.begin_row(&row).unwrap();
-        // New ones, one that is always the same, and one that is too long for the list.
+        // A new column, a repeating one, and one that is too long for the dictionary.
         for qualifier in [n.to_be_bytes().to_vec(), b"same".to_vec(), vec![b'l'; 65]] {
             let timestamp = i64::from(n % 3);
             b.put(F, &qualifier, timestamp, b"v").unwrap();
@@ -140,10 +140,10 @@ fn more_columns_than_the_list_holds_come_back_whole() {
         }
         b.end_row().unwrap();
     }
-    assert!(b.bytes_len() >= b.columns.encoded.len() && b.columns.listed.len() == COLUMNS_MAX);
     let bound = b.bytes_len();
     let batch = b.finish().unwrap();
     assert!(batch.bytes().len() <= bound);
+    assert_eq!(batch.dictionary.columns.len(), COLUMNS_MAX);
     let parsed = PackedBatch::parse(batch.bytes().clone()).unwrap();
     assert_eq!(puts_of(&parsed), put);
     let part = parsed.subset(|row| row == 700).unwrap();
@@ -154,37 +154,37 @@ fn more_columns_than_the_list_holds_come_back_whole() {
 }
 
 #[test]
-fn numbers_that_name_nothing_are_rejected() {
+fn invalid_dictionary_indexes_are_rejected() {
     let content = |columns: &[u8], body: &[u8]| {
         let mut out = vec![b'T', 2, 0, 1, 1, 1, 0, 0, 0x80];
         out.extend_from_slice(columns);
         out.extend_from_slice(&[0, 1, b'r', 1, body.len() as u8, 0, 0, 0]);
         out.extend_from_slice(body);
-        with_sum(out)
+        with_checksum(out)
     };
     let put = |op: &[u8]| [op, &[5, 0, 0, 0, 0, 0, 0, 0, 1, b'v']].concat();
     let one = &[1, 0, 1, b'q'];
-    assert!(PackedBatch::parse(content(one, &put(&[OP_PUT_LISTED, 0]))).is_ok());
+    assert!(PackedBatch::parse(content(one, &put(&[OP_PUT_INDEXED, 0]))).is_ok());
     for (columns, body) in [
-        (&one[..], put(&[OP_PUT_LISTED, 1])),
-        (&[0], put(&[OP_PUT_LISTED, 0])),
-        // No put before it has a version.
+        (&one[..], put(&[OP_PUT_INDEXED, 1])),
+        (&[0], put(&[OP_PUT_INDEXED, 0])),
+        // There is no previous put to take the timestamp from.
         (one, vec![OP_PUT_SAME_TIMESTAMP, 1, b'v']),
-        // A family that is not there; more columns than there may be, or than there are.
-        (&[1, 1, 1, b'q'], put(&[OP_PUT_LISTED, 0])),
-        (&[129, 1], put(&[OP_PUT_LISTED, 0])),
-        (&[100, 0, 1, b'q'], put(&[OP_PUT_LISTED, 0])),
-        // A listed qualifier that is longer than any builder's.
-        (&[&[1, 0, 65][..], &[b'q'; 65]].concat(), put(&[OP_PUT_LISTED, 0])),
+        // A family index out of range; a column count over the limit; a column count beyond the input.
+        (&[1, 1, 1, b'q'], put(&[OP_PUT_INDEXED, 0])),
+        (&[129, 1], put(&[OP_PUT_INDEXED, 0])),
+        (&[100, 0, 1, b'q'], put(&[OP_PUT_INDEXED, 0])),
+        // A dictionary qualifier over the length limit.
+        (&[&[1, 0, 65][..], &[b'q'; 65]].concat(), put(&[OP_PUT_INDEXED, 0])),
     ] {
         let error = PackedBatch::parse(content(columns, &body)).unwrap_err();
         assert_eq!(error.reason(), Reason::BatchMalformed, "{columns:?} {body:?}");
     }
 }
 
-/// A put of two bytes stands for a cell with its row and column: what all of them take is bounded, for builder and parser.
+/// A two-byte put expands to a cell with its row key and qualifier. Builder and parser both limit the expanded size.
 #[test]
-fn a_batch_that_would_burst_when_it_is_applied_is_rejected() {
+fn the_expanded_size_is_limited() {
     let row = vec![b'r'; limits::ROW_BYTES_MAX];
     let puts = 1_024;
     let cell = limits::ROW_BYTES_MAX + 2 + 16;
@@ -209,12 +209,12 @@ fn a_batch_that_would_burst_when_it_is_applied_is_rejected() {
         batch.bytes().len()
     );
     assert!(PackedBatch::parse(batch.bytes().clone()).is_ok());
-    // The same, and one row more by hand.
+    // The same batch with one more row, assembled by hand.
     let body = &batch.bytes()[batch.body..batch.bytes().len() - 4];
     let one = &body[..body.len() / fit];
-    let names = &batch.bytes()[batch.names_at..batch.body];
-    let shape = batch.shape;
-    let larger = assemble(names, fit + 1, false, shape, &[body, one].concat());
+    let dictionary = &batch.bytes()[batch.dictionary_at..batch.body];
+    let summary = batch.summary;
+    let larger = assemble(dictionary, fit + 1, false, summary, &[body, one].concat());
     assert_eq!(
         PackedBatch::parse(larger.bytes().clone()).unwrap_err().reason(),
         Reason::BatchTooLarge
@@ -222,7 +222,7 @@ fn a_batch_that_would_burst_when_it_is_applied_is_rejected() {
 }
 
 #[test]
-fn parsing_sees_what_all_rows_share() {
+fn parsing_summarises_the_batch() {
     let parsed = |build: &dyn Fn(&mut BatchBuilder)| {
         let mut b = BatchBuilder::new();
         b.begin_row(b"r").unwrap();
@@ -246,7 +246,7 @@ fn parsing_sees_what_all_rows_share() {
     assert_eq!((falling.is_ascending_puts(), falling.timestamp_max()), (false, 12));
     let deletes = parsed(&|b| b.delete(Scope::Row, TimestampRange::ALL).unwrap());
     assert_eq!((deletes.is_ascending_puts(), deletes.timestamp_max()), (false, 3));
-    // A part of a batch is claimed no better than the whole, and what was only built not at all.
+    // A subset inherits the summary of the whole batch. A batch that was built but not parsed has no summary.
     assert!(rising.subset(|row| row == 1).unwrap().timestamp_max() >= 3);
     let built = one_put(b"r", b"q", 5, b"v").unwrap();
     assert!(!built.is_ascending_puts() && built.timestamp_max() >= 5);
@@ -279,7 +279,8 @@ fn limits_at_their_edges() {
 
 #[test]
 fn a_row_mutation_at_its_bound() {
-    // head: kind 1 + key slice 2 + mutations 1 + length 4 = 8; the puts: op, column, version, value length; op, value length.
+    // Row header: kind 1 + key slice 2 + mutations 1 + length 4 = 8. First put: op, column, timestamp, value length.
+    // Second put: op, value length.
     let with_second_value = |len: usize| {
         let mut b = BatchBuilder::new();
         b.begin_row(b"r").unwrap();
@@ -311,7 +312,7 @@ fn too_many_rows() {
     );
 }
 
-/// A batch that is longer than its bound would be committed, and then no replica could read it any more.
+/// An oversized batch would be committed, and then no replica could parse it.
 #[test]
 fn range_deletes_count_towards_the_size_of_a_batch() {
     let mut b = BatchBuilder::new();
@@ -379,7 +380,7 @@ fn a_flipped_bit_is_found() {
     }
 }
 
-fn with_sum(mut content: Vec<u8>) -> Bytes {
+fn with_checksum(mut content: Vec<u8>) -> Bytes {
     let sum = crc32c::crc32c(&content).to_le_bytes();
     content.extend_from_slice(&sum);
     content.into()
@@ -390,7 +391,7 @@ proptest! {
     fn arbitrary_bytes_with_a_right_checksum_never_panic(tail in proptest::collection::vec(any::<u8>(), 0..200)) {
         let mut content = MAGIC.to_vec();
         content.extend_from_slice(&tail);
-        if let Ok(batch) = PackedBatch::parse(with_sum(content)) {
+        if let Ok(batch) = PackedBatch::parse(with_checksum(content)) {
             for row in batch.rows() {
                 if let RowRef::Mutation { mutations, .. } = row { mutations.for_each(drop) }
             }
@@ -403,6 +404,6 @@ proptest! {
         let mut content = batch.bytes()[..batch.bytes().len() - 4].to_vec();
         let at = at % content.len();
         content[at] = byte;
-        let _ = PackedBatch::parse(with_sum(content));
+        let _ = PackedBatch::parse(with_checksum(content));
     }
 }

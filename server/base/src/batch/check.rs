@@ -1,0 +1,104 @@
+//! Limit checks and errors for packed batches, shared by the parser and the builder.
+
+use super::decode::read_mutation;
+use super::{MutationRef, Mutations, RowRef, SERVER_TIMESTAMP, Summary};
+use crate::Reason;
+use crate::codec::Malformed;
+use crate::error::{Error, Result};
+use crate::ids::FamilyId;
+use crate::limits;
+
+/// Checks the rules that the grammar does not express and updates `summary`. Returns whether a put in the row uses
+/// [`SERVER_TIMESTAMP`].
+pub(super) fn check_row(row: &RowRef<'_>, encoded_bytes: usize, summary: &mut Summary) -> Result<bool> {
+    if encoded_bytes > limits::ROW_MUTATION_BYTES_MAX {
+        return Err(too_large(
+            Reason::RowTooLarge,
+            "row mutation",
+            encoded_bytes,
+            limits::ROW_MUTATION_BYTES_MAX,
+        ));
+    }
+    let RowRef::Mutation { row, mutations } = row else {
+        summary.ascending_puts = false;
+        return Ok(false);
+    };
+    if row.is_empty() {
+        return Err(Error::invalid(Reason::RowEmpty, "a row key must not be empty"));
+    }
+    if mutations.remaining == 0 {
+        return Err(malformed(Malformed("a row mutation must have at least one mutation")));
+    }
+    let mut server_timestamps = false;
+    let Mutations {
+        mut reader,
+        dictionary,
+        remaining,
+        timestamp: mut last_timestamp,
+    } = mutations.clone();
+    let mut last: Option<(FamilyId, &[u8], i64)> = None;
+    for _ in 0..remaining {
+        if let MutationRef::Put {
+            family,
+            qualifier,
+            timestamp,
+            value,
+        } = read_mutation(&mut reader, dictionary, &mut last_timestamp).map_err(malformed)?
+        {
+            if timestamp < SERVER_TIMESTAMP {
+                return Err(
+                    Error::invalid(Reason::TimestampInvalid, format!("timestamp {timestamp} is negative"))
+                        .action("timestamps are microseconds since 1970, or -1 to let the server assign one"),
+                );
+            }
+            server_timestamps |= timestamp == SERVER_TIMESTAMP;
+            let at = (family, qualifier, timestamp);
+            summary.ascending_puts &= last.is_none_or(|last| last < at);
+            summary.timestamp_max = summary.timestamp_max.max(timestamp);
+            summary.expanded_bytes += expanded_bytes(row, qualifier, value);
+            last = Some(at);
+        } else {
+            summary.ascending_puts = false;
+        }
+    }
+    if !reader.is_empty() {
+        return Err(malformed(Malformed("bytes after a row's last mutation")));
+    }
+    check_expanded(summary.expanded_bytes)?;
+    Ok(server_timestamps)
+}
+
+/// The size of a put once expanded. Its encoding may be two bytes even with a long row key and qualifier.
+pub(super) fn expanded_bytes(row: &[u8], qualifier: &[u8], value: &[u8]) -> usize {
+    row.len() + qualifier.len() + value.len() + 16
+}
+
+pub(super) fn check_expanded(bytes: usize) -> Result<()> {
+    let max = limits::BATCH_EXPANDED_BYTES_MAX;
+    check_len(
+        Reason::BatchTooLarge,
+        "batch (cells with their rows and columns)",
+        bytes,
+        max,
+    )
+}
+
+pub(super) fn malformed(error: Malformed) -> Error {
+    Error::invalid(
+        Reason::BatchMalformed,
+        format!("the packed batch is malformed: {}", error.0),
+    )
+}
+
+pub(super) fn too_large(reason: Reason, what: &str, bytes: usize, max: usize) -> Error {
+    Error::invalid(reason, format!("a {what} of {bytes} bytes is over the limit of {max}"))
+        .action("split it into smaller ones")
+}
+
+pub(super) fn check_len(reason: Reason, what: &str, len: usize, max: usize) -> Result<()> {
+    if len > max {
+        Err(too_large(reason, what, len, max))
+    } else {
+        Ok(())
+    }
+}

@@ -1,0 +1,267 @@
+//! Table schemas as tablets store them. A schema reaches a tablet through its own Raft log, so apply is deterministic.
+//!
+//! ```text
+//! schema := 'S' 0x03 | revision u64 | region u16 | epoch u32 | max_future i64
+//!           | peers varint, n x (region u16, link u64)
+//!           | families varint, n x family | dropped varint, n x u32, ascending
+//! family := id u32 | name slice | flags u8 (1 ttl, 2 max_versions, 4 series) | [ttl i64] | [max_versions u32]
+//!           | [time block i64] | expiry_floor i64
+//!           | previous limits varint, n x (until u64, max_versions u32) | compression u8
+//! ```
+//! Only format 3 is written. Formats 1 and 2 have no series families. Format 1 also lacks `dropped` and `link`, which
+//! decode as empty and 0.
+//!
+//! Worked example (the golden test): revision 1 in region 1, no peers, family `m` at generation 1, generation 0
+//! dropped.
+//! ```text
+//! 53 03 | 01 00 00 00 00 00 00 00 | 01 00 | 00 00 00 00 | 00 60 d7 1d 14 00 00 00 | 00
+//! | 01 | 10 67 cb ae | 01 6d | 00 | 00 00 00 00 00 00 00 80 | 00 | 01
+//! | 01 | 59 a6 d0 f9
+//! ```
+
+mod family;
+
+pub use family::{
+    Compression, FamilySettings, Layout, LimitPeriods, LimitsHistory, NO_LIMIT, PreviousLimit, VersionRank,
+};
+
+use crate::codec::{Malformed, Reader, put_slice, put_varint};
+use crate::ids::{FamilyId, RegionId};
+use crate::limits;
+use std::collections::BTreeMap;
+
+/// A table's schema as its tablets hold it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TableSchema {
+    /// Increases with each change. A tablet ignores older revisions.
+    pub revision: u64,
+    /// The local region, recorded in the commit timestamps that the tablet's leader assigns.
+    pub region: RegionId,
+    /// Reserved for single-writer tables (R20). The catalog never sets an epoch, so this is always 0.
+    pub epoch: u32,
+    /// How far a client's timestamp may be ahead of the leader's clock (R8), in microseconds.
+    pub max_future_micros: i64,
+    /// The regions that the table is replicated with. Apply writes the feed iff this is not empty (R13).
+    pub peers: Vec<RegionId>,
+    /// The link ID of each peer: the revision that added the link. A peer that is removed and added again gets a new
+    /// ID, so even a tablet that missed both changes cannot confuse the two links. A missing entry means link 0.
+    pub links: BTreeMap<RegionId, u64>,
+    /// Live families.
+    pub families: Vec<FamilySettings>,
+    /// The IDs of dropped families, ascending. A dropped ID never becomes live again, so incoming row entries for it
+    /// are acknowledged and discarded (R17), and stored ones may be purged. An ID that is neither live nor dropped is
+    /// *unknown*: a later revision may create it, so its row entries wait in quarantine.
+    ///
+    /// The list only grows, up to [`limits::FAMILIES_EVER_MAX`] entries (16 KiB encoded).
+    pub dropped: Vec<FamilyId>,
+}
+
+impl TableSchema {
+    /// A schema without families.
+    pub fn new(region: RegionId) -> TableSchema {
+        TableSchema {
+            revision: 1,
+            region,
+            epoch: 0,
+            max_future_micros: limits::MAX_FUTURE_MICROS_DEFAULT,
+            peers: Vec::new(),
+            links: BTreeMap::new(),
+            families: Vec::new(),
+            dropped: Vec::new(),
+        }
+    }
+
+    /// The ID of the link with `peer`, or `None` if the table is not replicated with it.
+    pub fn link(&self, peer: RegionId) -> Option<u64> {
+        let linked = self.peers.contains(&peer);
+        linked.then(|| self.links.get(&peer).copied().unwrap_or(0))
+    }
+
+    /// True if this schema has a link that `before` lacks: a peer was added, or removed and added again.
+    pub fn has_new_link(&self, before: &TableSchema) -> bool {
+        let mut peers = self.peers.iter();
+        peers.any(|peer| self.link(*peer) != before.link(*peer))
+    }
+
+    /// The family with that id.
+    pub fn family(&self, id: FamilyId) -> Option<&FamilySettings> {
+        self.families.iter().find(|f| f.id == id)
+    }
+
+    /// True if the family was dropped; see [`TableSchema::dropped`].
+    pub fn is_dropped(&self, id: FamilyId) -> bool {
+        self.dropped.binary_search(&id).is_ok()
+    }
+
+    /// True if the family is neither live nor dropped. A later revision may create it.
+    pub fn is_unknown(&self, id: FamilyId) -> bool {
+        self.family(id).is_none() && !self.is_dropped(id)
+    }
+
+    /// The family of that name.
+    pub fn family_named(&self, name: &str) -> Option<&FamilySettings> {
+        self.families.iter().find(|f| f.name == name)
+    }
+
+    /// Encodes the schema in the format given in the module documentation.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = vec![b'S', 3];
+        out.extend_from_slice(&self.revision.to_le_bytes());
+        out.extend_from_slice(&self.region.0.to_le_bytes());
+        out.extend_from_slice(&self.epoch.to_le_bytes());
+        out.extend_from_slice(&self.max_future_micros.to_le_bytes());
+        put_varint(&mut out, self.peers.len() as u64);
+        for peer in &self.peers {
+            out.extend_from_slice(&peer.0.to_le_bytes());
+            out.extend_from_slice(&self.link(*peer).unwrap_or(0).to_le_bytes());
+        }
+        put_varint(&mut out, self.families.len() as u64);
+        for family in &self.families {
+            encode_family(&mut out, family);
+        }
+        debug_assert!(
+            self.dropped.is_sorted(),
+            "dropped families must be sorted for binary search"
+        );
+        put_varint(&mut out, self.dropped.len() as u64);
+        for id in &self.dropped {
+            out.extend_from_slice(&id.0.to_le_bytes());
+        }
+        out
+    }
+
+    /// The inverse of [`TableSchema::encode`].
+    pub fn decode(bytes: &[u8]) -> Result<TableSchema, Malformed> {
+        let mut r = Reader::new(bytes);
+        let format = match r.take(2)? {
+            [b'S', format @ 1..=3] => *format,
+            _ => return Err(Malformed("not a schema of format 1 to 3")),
+        };
+        let mut schema = TableSchema {
+            revision: r.u64()?,
+            region: RegionId(r.u16()?),
+            epoch: r.u32()?,
+            max_future_micros: r.i64()?,
+            peers: Vec::new(),
+            links: BTreeMap::new(),
+            families: Vec::new(),
+            dropped: Vec::new(),
+        };
+        for _ in 0..r.length(usize::from(u16::MAX), "too many peers")? {
+            let peer = RegionId(r.u16()?);
+            schema.peers.push(peer);
+            match if format >= 2 { r.u64()? } else { 0 } {
+                0 => {}
+                link => _ = schema.links.insert(peer, link),
+            }
+        }
+        for _ in 0..r.length(limits::FAMILIES_MAX, "too many families")? {
+            schema.families.push(decode_family(&mut r, format)?);
+        }
+        if format >= 2 {
+            decode_dropped(&mut r, &mut schema)?;
+        }
+        if !r.is_empty() {
+            return Err(Malformed("bytes after the schema"));
+        }
+        Ok(schema)
+    }
+}
+
+fn encode_family(out: &mut Vec<u8>, family: &FamilySettings) {
+    out.extend_from_slice(&family.id.0.to_le_bytes());
+    put_slice(out, family.name.as_bytes());
+    let block = family.layout.block_micros();
+    let present = [
+        family.ttl_micros.is_some(),
+        family.max_versions.is_some(),
+        block.is_some(),
+    ];
+    out.push(
+        present
+            .iter()
+            .rev()
+            .fold(0, |flags, present| flags << 1 | u8::from(*present)),
+    );
+    if let Some(ttl) = family.ttl_micros {
+        out.extend_from_slice(&ttl.to_le_bytes());
+    }
+    if let Some(max) = family.max_versions {
+        out.extend_from_slice(&max.to_le_bytes());
+    }
+    if let Some(block) = block {
+        out.extend_from_slice(&block.to_le_bytes());
+    }
+    out.extend_from_slice(&family.expiry_floor.to_le_bytes());
+    put_varint(out, family.previous_limits.len() as u64);
+    for previous in &family.previous_limits {
+        out.extend_from_slice(&previous.until.to_le_bytes());
+        out.extend_from_slice(&previous.max_versions.to_le_bytes());
+    }
+    out.push(match family.compression {
+        Compression::None => 0,
+        Compression::Lz4 => 1,
+        Compression::Zstd => 2,
+    });
+}
+
+fn decode_dropped(r: &mut Reader<'_>, schema: &mut TableSchema) -> Result<(), Malformed> {
+    for _ in 0..r.length(limits::FAMILIES_EVER_MAX, "too many dropped families")? {
+        let id = FamilyId(r.u32()?);
+        if schema.dropped.last().is_some_and(|last| *last >= id) {
+            return Err(Malformed("dropped families are not in ascending order"));
+        }
+        if schema.family(id).is_some() {
+            return Err(Malformed("a family is both live and dropped"));
+        }
+        schema.dropped.push(id);
+    }
+    Ok(())
+}
+
+fn decode_family(r: &mut Reader<'_>, format: u8) -> Result<FamilySettings, Malformed> {
+    let id = FamilyId(r.u32()?);
+    let name = std::str::from_utf8(r.slice(limits::NAME_BYTES_MAX, "family name too long")?)
+        .map_err(|_| Malformed("family name is not UTF-8"))?
+        .to_owned();
+    let flags = r.u8()?;
+    if flags > if format >= 3 { 7 } else { 3 } {
+        return Err(Malformed("unknown family flags"));
+    }
+    let ttl_micros = if flags & 1 != 0 { Some(r.i64()?) } else { None };
+    let max_versions = if flags & 2 != 0 { Some(r.u32()?) } else { None };
+    let layout = match flags & 4 != 0 {
+        true => Layout::Series { block_micros: r.i64()? },
+        false => Layout::Cells,
+    };
+    if layout.block_micros().is_some_and(|block| block < 1) {
+        return Err(Malformed("the time block length is not positive"));
+    }
+    let expiry_floor = r.i64()?;
+    let mut previous_limits = Vec::new();
+    for _ in 0..r.length(FamilySettings::PREVIOUS_LIMITS_MAX, "too many previous limits")? {
+        previous_limits.push(PreviousLimit {
+            until: r.u64()?,
+            max_versions: r.u32()?,
+        });
+    }
+    let compression = match r.u8()? {
+        0 => Compression::None,
+        1 => Compression::Lz4,
+        2 => Compression::Zstd,
+        _ => return Err(Malformed("unknown compression")),
+    };
+    Ok(FamilySettings {
+        id,
+        name,
+        ttl_micros,
+        max_versions,
+        expiry_floor,
+        previous_limits,
+        compression,
+        layout,
+    })
+}
+
+#[cfg(test)]
+mod tests;

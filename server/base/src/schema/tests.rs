@@ -1,0 +1,229 @@
+//! Tests of the schema encoding, expiry floors and limit periods.
+
+use super::*;
+use crate::CommitTs;
+use proptest::prelude::*;
+
+fn sample() -> TableSchema {
+    let mut m = FamilySettings::new("m", 0);
+    m.ttl_micros = Some(5);
+    m.set_max_versions(Some(2), 0);
+    m.set_max_versions(Some(9), 77);
+    TableSchema {
+        peers: vec![RegionId(2), RegionId(3)],
+        links: BTreeMap::from([(RegionId(2), 7)]),
+        families: vec![m, series()],
+        dropped: sorted(["s", "t", "u"].map(|name| FamilyId::derive(name, 0))),
+        ..TableSchema::new(RegionId(1))
+    }
+}
+
+fn series() -> FamilySettings {
+    FamilySettings {
+        layout: Layout::Series {
+            block_micros: 60_000_000,
+        },
+        ..FamilySettings::new("s", 1)
+    }
+}
+
+fn sorted<const N: usize>(mut ids: [FamilyId; N]) -> Vec<FamilyId> {
+    ids.sort();
+    ids.to_vec()
+}
+
+fn encoded_golden() -> TableSchema {
+    TableSchema {
+        families: vec![FamilySettings::new("m", 1)],
+        dropped: vec![FamilyId::derive("m", 0)],
+        ..TableSchema::new(RegionId(1))
+    }
+}
+
+/// The worked example of the module documentation, in the current format and in formats 1 and 2.
+#[test]
+fn golden() {
+    let head = [
+        0x53, 3, 1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0x00, 0x60, 0xd7, 0x1d, 0x14, 0, 0, 0, 0,
+    ];
+    let family = [1, 0x10, 0x67, 0xcb, 0xae, 1, 0x6d, 0, 0, 0, 0, 0, 0, 0, 0, 0x80, 0, 1];
+    let dropped = [1, 0x59, 0xa6, 0xd0, 0xf9];
+    let bytes = [&head[..], &family, &dropped].concat();
+    assert_eq!(encoded_golden().encode(), bytes, "{:02x?}", encoded_golden().encode());
+    assert_eq!(TableSchema::decode(&bytes), Ok(encoded_golden()));
+    let mut second = bytes.clone();
+    second[1] = 2;
+    assert_eq!(TableSchema::decode(&second), Ok(encoded_golden()));
+    let mut old = [&head[..], &family].concat();
+    old[1] = 1;
+    let read = TableSchema::decode(&old).unwrap();
+    assert_eq!(
+        read,
+        TableSchema {
+            dropped: Vec::new(),
+            ..encoded_golden()
+        }
+    );
+}
+
+#[test]
+fn families_are_live_dropped_or_unknown() {
+    let schema = encoded_golden();
+    let [live, dropped, unknown] = [1, 0, 2].map(|generation| FamilyId::derive("m", generation));
+    assert_eq!(
+        [live, dropped, unknown].map(|id| schema.is_dropped(id)),
+        [false, true, false]
+    );
+    assert_eq!(
+        [live, dropped, unknown].map(|id| schema.is_unknown(id)),
+        [false, false, true]
+    );
+    let twice = TableSchema {
+        dropped: vec![live],
+        ..encoded_golden()
+    };
+    assert!(
+        TableSchema::decode(&twice.encode()).is_err(),
+        "a family cannot be both live and dropped"
+    );
+}
+
+#[test]
+fn dropped_families_are_limited() {
+    let with = |n: usize| TableSchema {
+        dropped: (1..=n as u32).map(FamilyId).collect(),
+        ..TableSchema::new(RegionId(1))
+    };
+    for (n, good) in [
+        (limits::FAMILIES_EVER_MAX - 1, true),
+        (limits::FAMILIES_EVER_MAX, true),
+        (limits::FAMILIES_EVER_MAX + 1, false),
+    ] {
+        assert_eq!(TableSchema::decode(&with(n).encode()).is_ok(), good, "{n}");
+    }
+}
+
+/// Two peers, the second added by revision 7. Format 1 has no link IDs.
+#[test]
+fn links_have_the_documented_bytes() {
+    let schema = TableSchema {
+        peers: vec![RegionId(2), RegionId(3)],
+        links: BTreeMap::from([(RegionId(3), 7)]),
+        ..TableSchema::new(RegionId(1))
+    };
+    let peers = [2, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 3, 0, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    let bytes = schema.encode();
+    assert_eq!(bytes[24..], peers);
+    assert_eq!(
+        [2, 3, 4].map(|peer| schema.link(RegionId(peer))),
+        [Some(0), Some(7), None]
+    );
+    let mut old = bytes[..24].to_vec();
+    old.extend_from_slice(&[2, 2, 0, 3, 0, 0]);
+    old[1] = 1;
+    let read = TableSchema::decode(&old).unwrap();
+    assert_eq!([2, 3].map(|peer| read.link(RegionId(peer))), [Some(0), Some(0)]);
+}
+
+/// The series flag and the time block length, which only format 3 has.
+#[test]
+fn series_families_have_the_documented_bytes() {
+    let mut out = Vec::new();
+    encode_family(&mut out, &series());
+    let expected = [4, 0, 0x87, 0x93, 3, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x80, 0, 1];
+    assert_eq!(out[6..], expected, "{:02x?}", &out[6..]);
+    for (format, good) in [(1, false), (2, false), (3, true)] {
+        assert_eq!(decode_family(&mut Reader::new(&out), format).is_ok(), good, "{format}");
+    }
+    out[6] = 8;
+    assert!(decode_family(&mut Reader::new(&out), 3).is_err(), "unknown flag");
+    out[6] = 4;
+    out[7..15].fill(0);
+    assert!(decode_family(&mut Reader::new(&out), 3).is_err(), "no length");
+}
+
+#[test]
+fn round_trip() {
+    assert_eq!(TableSchema::decode(&sample().encode()), Ok(sample()));
+}
+
+#[test]
+fn raising_a_ttl_leaves_a_floor_and_lowering_does_not() {
+    let mut f = FamilySettings::new("m", 0);
+    f.set_ttl(Some(100), 1_000);
+    assert!(f.expired(900, 1_000) && !f.expired(901, 1_000));
+    f.set_ttl(Some(500), 1_000);
+    assert!(f.expired(900, 1_000), "was expired before the raise and stays so");
+    assert!(!f.expired(901, 1_000));
+    f.set_ttl(Some(10), 1_001);
+    assert_eq!(f.expiry_floor, 900);
+}
+
+#[test]
+fn raising_max_versions_keeps_purgeable_cells_hidden() {
+    let mut f = FamilySettings::new("m", 0);
+    f.set_max_versions(Some(1), 0);
+    f.set_max_versions(Some(3), 50);
+    let mut rank = VersionRank::new();
+    let hidden: Vec<bool> = [60, 40, 30, 70]
+        .into_iter()
+        .map(|hlc| rank.count(&f, periods(&f, &[hlc])))
+        .collect();
+    assert_eq!(
+        hidden,
+        [false, false, true, false],
+        "what the old limit dropped does not count against the new one"
+    );
+    let mut rank = VersionRank::new();
+    assert!(!rank.count(&f, periods(&f, &[60, 40])));
+    assert!(
+        rank.count(&f, periods(&f, &[30])),
+        "a version counts in its original period even if it was overwritten later"
+    );
+}
+
+#[test]
+fn the_first_limit_ends_the_unlimited_period() {
+    let mut f = FamilySettings::new("m", 0);
+    f.set_max_versions(Some(2), 50);
+    assert_eq!(
+        f.previous_limits,
+        vec![PreviousLimit {
+            until: 50,
+            max_versions: NO_LIMIT
+        }]
+    );
+    let mut rank = VersionRank::new();
+    let hidden: Vec<bool> = [40, 30, 60]
+        .into_iter()
+        .map(|hlc| rank.count(&f, periods(&f, &[hlc])))
+        .collect();
+    assert_eq!(hidden, [false, false, true]);
+    for n in 0..20 {
+        f.set_max_versions(None, 100 + n);
+        f.set_max_versions(Some(1), 100 + n);
+    }
+    assert_eq!(f.previous_limits.len(), FamilySettings::PREVIOUS_LIMITS_MAX);
+}
+
+fn periods(family: &FamilySettings, hlcs: &[u64]) -> LimitPeriods {
+    let mut periods = LimitPeriods::default();
+    for hlc in hlcs {
+        periods.insert(family.limit_period(CommitTs {
+            epoch: 0,
+            hlc: *hlc,
+            region: RegionId(1),
+        }));
+    }
+    periods
+}
+
+proptest! {
+    #[test]
+    fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), cut in 0usize..300) {
+        let _ = TableSchema::decode(&bytes);
+        let good = sample().encode();
+        let cut = cut.min(good.len());
+        prop_assert_eq!(TableSchema::decode(&good[..cut]).is_ok(), cut == good.len());
+    }
+}
