@@ -1,26 +1,25 @@
-//! Every decoder of this crate that reads bytes from outside (log, disk, peers), by name, for tests with arbitrary bytes
-//! (tests/decoders). A new decoder gets a line here, and an example in `decoders_tests.rs`: tests/tidy misses the one,
-//! tests/decoders the other.
+//! The registry of this crate's decoders of untrusted bytes (log, disk, peers), which tests/decoders fuzzes. A new
+//! decoder needs a line here (checked by tests/tidy) and an example in `decoders_tests.rs` (checked by tests/decoders).
 
-use crate::apply::idempotency::{self, Remembered};
-use crate::apply::state::{Marks, State, ack_key};
+use crate::apply::idempotency::{self, StoredResponse};
+use crate::apply::state::{ApplyState, TabletState, ack_key};
 use crate::command::Command;
 use crate::command::operation::{
-    acknowledge_feed, check_and_mutate, close, discard, drain, read_modify_write, remote, set_schema, write,
+    acknowledge_feed, check_and_mutate, closed_timestamp, discard, drain, read_modify_write, remote, set_schema, write,
 };
 use crate::command::response;
 use crate::peer::batch::{RemoteBatch, RemoteOutcome};
 use crate::peer::cursor::Cursor;
-use crate::peer::feed::{FeedEntry, FeedHead};
+use crate::peer::feed::FeedEntry;
 use crate::peer::quarantine::{self, Entry};
 use bytes::Bytes;
 use tidemark_base::{RegionId, RowRange};
 use tidemark_engine::{Engine, MemoryEngine};
 
-/// A target of tests/decoders, what is decoded, and a function that decodes it and says whether the bytes were that.
+/// A fuzz target name, a description of the input, and a function that returns whether the bytes decode.
 pub type Decoder = (&'static str, &'static str, fn(&[u8]) -> bool);
 
-/// All of them. Those of one target get the same bytes.
+/// Every decoder. Decoders of the same target receive the same inputs.
 pub const DECODERS: &[Decoder] = &[
     ("tablet-command", "write", |b| command(b, write::KIND)),
     ("tablet-command", "check and mutate", |b| {
@@ -31,28 +30,29 @@ pub const DECODERS: &[Decoder] = &[
     }),
     ("tablet-command", "remote", |b| command(b, remote::KIND)),
     ("tablet-command", "set schema", |b| command(b, set_schema::KIND)),
-    ("tablet-command", "close", |b| command(b, close::KIND)),
+    ("tablet-command", "closed timestamp", |b| {
+        command(b, closed_timestamp::KIND)
+    }),
     ("tablet-command", "acknowledge feed", |b| {
         command(b, acknowledge_feed::KIND)
     }),
     ("tablet-command", "drain", |b| command(b, drain::KIND)),
     ("tablet-command", "discard", |b| command(b, discard::KIND)),
     ("feed-entry", "entry", feed_entry),
-    ("feed-entry", "head", |b| FeedHead::decode(b).is_ok()),
     ("remote-batch", "batch", remote_batch),
     ("remote-batch", "outcome", |b| RemoteOutcome::decode(b).is_ok()),
-    ("tablet-state", "marks", |b| Marks::decode(b).is_ok()),
+    ("tablet-state", "apply state", |b| ApplyState::decode(b).is_ok()),
     ("tablet-state", "acknowledgement", acknowledgement),
     ("tablet-state", "cursor", |b| Cursor::decode(b).is_ok()),
     ("tablet-state", "quarantine entry", |b| Entry::decode(&owned(b)).is_ok()),
     ("tablet-state", "quarantine key", |b| quarantine::parse_key(b).is_ok()),
-    ("tablet-state", "token", |b| Remembered::decode(&owned(b)).is_ok()),
+    ("tablet-state", "token", |b| StoredResponse::decode(&owned(b)).is_ok()),
     ("tablet-state", "token key", |b| idempotency::parse_key(b).is_ok()),
     ("tablet-answer", "failures", |b| {
-        answer(b, |body| response::decode_write(body).is_ok())
+        apply_response(b, |body| response::decode_write(body).is_ok())
     }),
     ("tablet-answer", "cells", |b| {
-        answer(b, |body| response::decode_cells(body).is_ok())
+        apply_response(b, |body| response::decode_cells(body).is_ok())
     }),
 ];
 
@@ -60,12 +60,12 @@ fn owned(bytes: &[u8]) -> Bytes {
     Bytes::copy_from_slice(bytes)
 }
 
-/// A command of that kind.
+/// Decodes a command of the given kind.
 fn command(bytes: &[u8], kind: u8) -> bool {
     bytes.first() == Some(&kind) && Command::decode(&owned(bytes)).is_ok()
 }
 
-/// What is read is written back as the same entry.
+/// Decodes a feed entry and checks that it round-trips.
 fn feed_entry(bytes: &[u8]) -> bool {
     let Ok(entry) = FeedEntry::decode(&owned(bytes)) else {
         return false;
@@ -74,7 +74,7 @@ fn feed_entry(bytes: &[u8]) -> bool {
     true
 }
 
-/// What is read is written back as the same batch.
+/// Decodes a remote batch and checks that it round-trips.
 fn remote_batch(bytes: &[u8]) -> bool {
     let Ok(batch) = RemoteBatch::decode(&owned(bytes)) else {
         return false;
@@ -83,17 +83,17 @@ fn remote_batch(bytes: &[u8]) -> bool {
     true
 }
 
-/// Read as at a start, from a tablet's state: nobody else reads it.
+/// Decodes an acknowledgement through `TabletState::load`, its only reader.
 fn acknowledgement(bytes: &[u8]) -> bool {
     let engine = MemoryEngine::new();
     let mut batch = engine.write_batch();
     batch.put_state(&ack_key(RegionId(2)), bytes);
     let written = batch.commit();
-    written.is_ok() && State::load(&engine, RowRange::all()).is_ok()
+    written.is_ok() && TabletState::load(&engine, RowRange::all()).is_ok()
 }
 
-/// What apply answered; with a token it stays on disk.
-fn answer(bytes: &[u8], is_body: fn(&Bytes) -> bool) -> bool {
+/// Decodes an apply response, as stored with an idempotency token.
+fn apply_response(bytes: &[u8], is_body: fn(&Bytes) -> bool) -> bool {
     response::body(&owned(bytes)).is_ok_and(|body| is_body(&body))
 }
 

@@ -1,13 +1,13 @@
-//! An example for each decoder, written by its encoder, held in the corpus of tests/decoders.
+//! Checks that the corpus of tests/decoders holds a current example for each decoder, produced by its encoder.
 
 use super::*;
-use crate::apply::idempotency::TokenTerms;
+use crate::apply::idempotency::TokenParams;
 use crate::apply::state::Ack;
 use crate::command::operation::read_modify_write::{RmwChange, RmwRule};
 use crate::command::response::OwnedCell;
 use crate::peer::batch::{RemotePart, UnreadableRecord};
-use crate::peer::cursor::{StreamId, Taken};
-use crate::peer::quarantine::Waiting;
+use crate::peer::cursor::{ReceivedRange, StreamId};
+use crate::peer::quarantine::EntryContent;
 use crate::peer::status::PeerQuarantine;
 use tidemark_base::{
     BatchBuilder, CommitTs, Error, FamilyId, FamilySettings, PackedBatch, ReadFilter, Reason, Scope, TableSchema,
@@ -45,7 +45,7 @@ fn push_row(batch: &mut BatchBuilder) {
     batch.end_row().unwrap();
 }
 
-/// The same, and one that is deleted.
+/// A row with a cell, and a deleted row.
 fn batch() -> PackedBatch {
     let mut batch = BatchBuilder::new();
     push_row(&mut batch);
@@ -79,14 +79,14 @@ fn remote() -> RemoteBatch {
 
 #[test]
 fn commands() {
-    let terms = TokenTerms {
+    let token_params = TokenParams {
         token: [0xab; 16],
         expiry_ms: 9,
         tokens_max: 3,
     };
     let check = check_and_mutate::CheckAndMutateCommand {
         commit_ts: FIRST,
-        terms,
+        token_params,
         row: Bytes::from_static(b"device/7"),
         predicate: ReadFilter::default(),
         on_match: Some(row()),
@@ -99,7 +99,7 @@ fn commands() {
     };
     let rmw = read_modify_write::ReadModifyWriteCommand {
         commit_ts: FIRST,
-        terms,
+        token_params,
         now_micros: 5,
         row: Bytes::from_static(b"device/7"),
         rules: vec![
@@ -111,7 +111,7 @@ fn commands() {
         peer: RegionId(2),
         link: 3,
         seq: 258,
-        held: PeerQuarantine {
+        quarantine: PeerQuarantine {
             rows: 4,
             complete_hlc: 5,
         },
@@ -128,7 +128,7 @@ fn commands() {
         command("rmw-of-both-kinds", read_modify_write::encode(&rmw)),
         command("remote-with-unreadable", remote::encode(1_024, &remote().encode())),
         command("schema-of-one-family", set_schema::encode(&schema, true)),
-        command("close", close::encode(FIRST)),
+        command("close", closed_timestamp::encode(FIRST)),
         command("acknowledge", acknowledge_feed::encode(&acknowledged)),
         command("drain", drain::encode(0x0102)),
         command("discard", discard::encode(RegionId(2), &[(STREAM, 258)])),
@@ -136,7 +136,7 @@ fn commands() {
 }
 
 #[test]
-fn what_peers_are_told() {
+fn replication_messages() {
     let offsets = Some(vec![0, 3]);
     let written = FeedEntry::Write {
         first: FIRST,
@@ -155,7 +155,7 @@ fn what_peers_are_told() {
         example(
             "feed-entry",
             "close-of-r1",
-            FeedEntry::Close { commit_ts: FIRST }.encode(),
+            FeedEntry::ClosedTimestamp { commit_ts: FIRST }.encode(),
         ),
         example("remote-batch", "with-unreadable", remote().encode()),
         example("remote-batch", "outcome", outcome.encode()),
@@ -163,27 +163,27 @@ fn what_peers_are_told() {
 }
 
 #[test]
-fn what_a_tablet_remembers() {
-    let marks = Marks {
+fn state_records() {
+    let apply_state = ApplyState {
         hlc_max: 0x0103,
         last_commit_ts: FIRST,
-        closed: 4,
+        closed_hlc: 4,
         feed_first: 5,
         feed_next: 6,
         last_rows_seq: 7,
-        row_entries: 8,
+        rows_applied: 8,
     };
     let ack = Ack {
         seq: 1,
         hlc: 2,
-        held: PeerQuarantine {
+        quarantine: PeerQuarantine {
             rows: 3,
             complete_hlc: 4,
         },
     };
     let mut cursor = Cursor::new(RowRange::row(b"device/7"));
     for (first, last) in [(1, 2), (4, 4)] {
-        cursor.take(Taken {
+        cursor.record(ReceivedRange {
             first,
             last,
             closed_hlc: last * 10,
@@ -192,12 +192,12 @@ fn what_a_tablet_remembers() {
     let unreadable = Entry {
         pin_hlc: 5,
         cause: "sum".to_owned(),
-        waiting: Waiting::Unreadable {
+        content: EntryContent::Unreadable {
             bytes: Bytes::from_static(b"xy"),
         },
     };
     let rows = Entry::rows(FIRST, vec![0, 3], batch(), "no family f".to_owned());
-    let remembered = Remembered {
+    let stored_response = StoredResponse {
         order: 3,
         expiry_ms: 4,
         kind: 2,
@@ -205,19 +205,19 @@ fn what_a_tablet_remembers() {
     };
     let state = |name, bytes: Vec<u8>| example("tablet-state", name, bytes);
     corpus::holds(&[
-        state("marks", marks.encode()),
+        state("marks", apply_state.encode()),
         state("acknowledgement", ack.encode()),
         state("cursor", cursor.encode()),
         state("quarantine", unreadable.encode()),
         state("quarantine-rows", rows.encode()),
         state("quarantine-key", quarantine::key(STREAM, 258)),
-        state("token", remembered.encode()),
+        state("token", stored_response.encode()),
         state("token-key", idempotency::key(&[7; 16])),
     ]);
 }
 
 #[test]
-fn what_apply_answers() {
+fn apply_responses() {
     let failures = vec![
         vec![],
         vec![(
@@ -231,9 +231,9 @@ fn what_apply_answers() {
         timestamp: 5,
         value: Bytes::from_static(b"20.5"),
     }];
-    let answer = |name, body: Vec<u8>| example("tablet-answer", name, response::ok(&body));
+    let apply_response = |name, body: Vec<u8>| example("tablet-answer", name, response::ok(&body));
     corpus::holds(&[
-        answer("failures", response::encode_write(&failures)),
-        answer("cells", response::encode_cells(&cells)),
+        apply_response("failures-not-found", response::encode_write(&failures)),
+        apply_response("cells", response::encode_cells(&cells)),
     ]);
 }

@@ -1,18 +1,18 @@
-//! Which tablet this is.
+//! The tablet descriptor: a tablet's IDs and key range.
 
 use std::fmt;
 use tidemark_base::{RowRange, TableId, TabletId};
 
-/// A tablet's identity: numbers, the table's name for messages, and its rows. Fixed for the tablet's life.
+/// Identifies a tablet. It is immutable for the tablet's lifetime.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TabletDescriptor {
-    /// The tablet; its Raft group has the same number.
+    /// The tablet ID, which is also the ID of its Raft group.
     pub tablet: TabletId,
-    /// Its table.
+    /// The table that it belongs to.
     pub table: TableId,
-    /// The table's name.
+    /// The table's name, for messages and metric labels.
     pub table_name: String,
-    /// Its rows.
+    /// Its key range.
     pub range: RowRange,
 }
 

@@ -1,46 +1,46 @@
-//! Errors of the layers below, as the coarse error says them: what should the caller do?
+//! The errors that a tablet returns, and the conversion of engine and consensus errors into [`Error`].
 
 use crate::descriptor::TabletDescriptor;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Reason};
+use tidemark_base::{Error, ErrorKind, FamilyId, Reason};
 use tidemark_consensus::{ConsensusError, ProposeError, ReadError};
 use tidemark_engine::EngineError;
 
-/// An engine's error, naming the tablet.
+/// Converts an engine error and attaches the tablet's name.
 pub(crate) fn engine(descriptor: &TabletDescriptor, error: EngineError) -> Error {
     engine_error(error).object(descriptor.to_string())
 }
 
-/// What a caller of [`crate::Tablet::engine`] should say of an engine's error.
+/// Converts an engine error, for callers that use [`crate::Tablet::engine`] directly.
 pub fn engine_error(error: EngineError) -> Error {
     match error {
         EngineError::Invalid(text) => Error::invalid(Reason::RequestInvalid, text),
         EngineError::Corruption(text) => Error::corruption(Reason::TabletCorrupt, text)
-            .action("take this node's replica out and let it be restored from the others"),
+            .action("remove this node's replica so that it is restored from the others"),
         EngineError::NoSpace(text) => disk_full(text),
         EngineError::Poisoned(text) => {
             Error::unavailable(Reason::TabletPoisoned, text, Duration::from_secs(1)).action("see the node's log")
         }
         EngineError::Io(text) => Error::unavailable(Reason::TabletIo, text, Duration::from_secs(1)),
         EngineError::NotInMemory(text) => {
-            Error::internal(format!("a read that may go to the disk was told not to: {text}"))
+            Error::internal(format!("a read that may use the disk failed as memory-only: {text}"))
         }
-        EngineError::Abandoned => Error::internal("a pass over the store ended although somebody waits for it"),
+        EngineError::Abandoned => Error::internal("a scan was cancelled while its caller was still waiting"),
     }
 }
 
 fn disk_full(text: impl Into<String>) -> Error {
     Error::new(ErrorKind::StorageFull, Reason::DiskFull, text)
-        .action("make room on the disk; writes resume by themselves")
+        .action("free disk space; writes resume automatically")
         .retry_after(Duration::from_secs(1))
 }
 
-/// Apply waits for room, so nothing more is taken into the log. Nothing was done.
-pub(crate) fn apply_waits(descriptor: &TabletDescriptor) -> Error {
-    disk_full("the tablet's store has no room on its disk; nothing was written").object(descriptor.to_string())
+/// Apply is blocked by a full disk, so new proposals are rejected. The request had no effect.
+pub(crate) fn apply_blocked(descriptor: &TabletDescriptor) -> Error {
+    disk_full("the tablet's disk is full; nothing was written").object(descriptor.to_string())
 }
 
-/// This node does not lead the tablet. Nothing was done.
+/// This node is not the tablet's leader. The request had no effect.
 pub(crate) fn not_leader(descriptor: &TabletDescriptor, leader: Option<tidemark_base::NodeId>) -> Error {
     let text = match leader {
         Some(leader) => format!("this node does not lead the tablet; {leader} does"),
@@ -51,11 +51,11 @@ pub(crate) fn not_leader(descriptor: &TabletDescriptor, leader: Option<tidemark_
         .retry_after(Duration::from_millis(50))
 }
 
-/// A proposal's error. `no_space` says that the log waits for room on its disk.
+/// Converts a proposal error. `no_space` is true if the Raft log is blocked by a full disk.
 pub(crate) fn propose(descriptor: &TabletDescriptor, error: ProposeError, no_space: bool) -> Error {
     let error = match error {
         ProposeError::NotLeader { leader } => return not_leader(descriptor, leader),
-        ProposeError::Busy if no_space => disk_full("the log has no room on its disk; nothing was written"),
+        ProposeError::Busy if no_space => disk_full("the Raft log's disk is full; nothing was written"),
         ProposeError::Busy => Error::new(ErrorKind::Busy, Reason::TabletBusy, "too many writes are in flight")
             .retry_after(Duration::from_millis(50)),
         ProposeError::Unknown(text) => unknown_outcome(text),
@@ -64,7 +64,7 @@ pub(crate) fn propose(descriptor: &TabletDescriptor, error: ProposeError, no_spa
     error.object(descriptor.to_string())
 }
 
-/// A read barrier's error.
+/// Converts a read-index error.
 pub(crate) fn read(descriptor: &TabletDescriptor, error: ReadError) -> Error {
     match error {
         ReadError::NotLeader { leader } => not_leader(descriptor, leader),
@@ -74,7 +74,7 @@ pub(crate) fn read(descriptor: &TabletDescriptor, error: ReadError) -> Error {
     .object(descriptor.to_string())
 }
 
-/// An error of starting a group.
+/// Converts an error from starting the Raft group.
 pub(crate) fn consensus(descriptor: &TabletDescriptor, error: ConsensusError) -> Error {
     let text = error.to_string();
     let error = match error {
@@ -84,7 +84,7 @@ pub(crate) fn consensus(descriptor: &TabletDescriptor, error: ConsensusError) ->
     error.object(descriptor.to_string())
 }
 
-/// The tablet does not run here (any more). Nothing was done.
+/// The tablet is not running on this node. The request had no effect.
 pub(crate) fn stopped(text: impl Into<String>) -> Error {
     Error::unavailable(Reason::TabletStopped, text, Duration::from_millis(200))
 }
@@ -92,16 +92,40 @@ pub(crate) fn stopped(text: impl Into<String>) -> Error {
 /// The write may or may not take effect.
 pub(crate) fn unknown_outcome(text: impl Into<String>) -> Error {
     Error::new(ErrorKind::UnknownOutcome, Reason::UnknownOutcome, text)
-        .action("a put with its own version may be repeated; an increment only with its token")
+        .action("a put with an explicit timestamp is safe to retry; retry an increment only with its token")
 }
 
-/// The queue is full. Nothing was done.
+/// The proposal queue is full. The request had no effect.
 pub(crate) fn queue_full(descriptor: &TabletDescriptor) -> Error {
-    Error::new(
-        ErrorKind::Busy,
-        Reason::TabletBusy,
-        "the tablet's queue of writes is full",
+    Error::new(ErrorKind::Busy, Reason::TabletBusy, "the tablet's write queue is full")
+        .object(descriptor.to_string())
+        .retry_after(Duration::from_millis(50))
+}
+
+/// The tablet has not applied its first schema yet, so it cannot accept writes.
+pub(crate) fn schema_pending() -> Error {
+    Error::unavailable(
+        Reason::SchemaPending,
+        "the tablet has not received its schema yet",
+        Duration::from_millis(100),
     )
-    .object(descriptor.to_string())
-    .retry_after(Duration::from_millis(50))
+}
+
+/// A row refers to a family that the table does not have.
+pub(crate) fn family_not_found(family: FamilyId) -> Error {
+    Error::invalid(
+        Reason::FamilyNotFound,
+        format!("family {family} does not belong to the table"),
+    )
+    .action("create the family: tidemark table alter TABLE --add-family FAMILY")
+}
+
+/// The write's epoch differs from the table's (R20; reserved for single-writer tables).
+pub(crate) fn epoch_fenced(given: u32, now: u32) -> Error {
+    Error::new(
+        ErrorKind::FailedPrecondition,
+        Reason::EpochFenced,
+        format!("the write carries epoch {given}, the table is in epoch {now}"),
+    )
+    .action("refresh the table's routing and retry")
 }

@@ -1,46 +1,45 @@
-//! # tidemark-tablet: one key range
+//! # tidemark-tablet: one replicated key range
 //!
-//! A tablet is a Raft group whose state machine is an engine: commands go into the log, every replica applies them to its
-//! own facts, and all replicas come out the same.
+//! A tablet is a Raft group whose state machine is a storage engine. The leader appends commands to the log, and every
+//! replica applies them deterministically to its own engine.
 //!
-//! **May not know:** other tablets, the catalog, gRPC.
+//! **Must not depend on:** other tablets, the catalog, gRPC.
 //!
 //! ```text
-//!   Tablet::write ──► admit ──► proposer ──► Raft log ──► machine ──► apply (Step) ──► operation/<verb> ──► engine
-//!                     checks    one task     (consensus)  entries      one batch:       same names in each   one atomic
-//!                     R5        stamps R2                              facts, feed,                          write
-//!                                                                      cursors, marks
+//! Tablet::write ──► Validator ──► Proposer ────► Raft log ───► TabletStateMachine ──► operation/* ──► engine
+//!                   checks,       group commit,  (consensus)   ApplyContext           apply           one atomic
+//!                   R5            commit_ts (R2)                                                      write
 //! ```
 //!
-//! | module | what it holds |
+//! | Module | Contents |
 //! |---|---|
-//! | [`tablet`] | the handle: write, conditional writes, remote facts, schema, feed, reads |
-//! | `admit` | what the leader checks before the log |
-//! | `proposer` | the one task that stamps, joins writes and proposes in order |
-//! | `command`, `operation` | the log's payloads: docs/formats/commands.md |
-//! | `machine`, `apply` | entries in, one atomic write out |
-//! | `state` | the replicated state beside the facts |
-//! | [`feed`] | what peers are told: docs/formats/feed.md |
-//! | `reading` | walks over cells; rows that are kept ready; long passes, which end with their caller |
-//! | [`remote`], `stream` | what peers tell: parts, cursors, watermarks |
-//! | [`quarantine`] | remote rows that cannot be applied yet |
-//! | `tokens` | conditional writes take effect once |
-//! | `replication_state` | what is published after each apply; the stable cut (R12) |
-//! | `room` | apply on a full disk |
-//! | `is_active` | mistakes on purpose that take more than a line |
-//! | `maintain`, `time` | flush, drain, garbage collection, and by which clock |
-//! | [`factory`] | where engines come from, and their directories |
+//! | [`tablet`] | the public handle: lifecycle, writes, reads, schema and replication |
+//! | `propose` | the leader's side: validation, timestamp assignment, group commit |
+//! | `command` | the Raft log payloads, one file per operation (docs/internals/formats/commands.md) |
+//! | `apply` | the state machine: apply context, replicated state, idempotency, full disks, the log clock |
+//! | [`peer`] | cross-region state: feed, remote batches, cursors, quarantine, the GC safe point (R12) |
+//! | `read` | the read path and cancellable scans |
+//! | `maintenance` | periodic flushing, draining and garbage collection |
+//! | [`storage`] | engine factories and tablet directories |
+//! | `shared` | the state shared by the handle, the proposer and apply |
+//! | `descriptor`, `settings`, `error` | identity, settings and error conversion |
+//! | `mutants`, `decoders` | support for mutation testing and fuzzing |
 //!
-//! Invariants: INV-20, local stamps rise strictly along the log and lie above every stamp before them: by the proposer's
-//! order, checked at apply (`Step::take_local_commit_timestamps`). INV-21, replicas apply alike: apply reads no clock, no setting and
-//! nothing that garbage collection changes.
+//! Invariants:
+//! - INV-20: local commit timestamps increase strictly along the log and exceed every earlier one. The proposer's order
+//!   guarantees it, and `ApplyContext::record_local_commit_ts` checks it.
+//! - INV-21: apply is deterministic. It reads no clock, no setting and nothing that garbage collection changes.
 //!
-//! When you change a command: its drawing and golden test in `operation/`, docs/formats/commands.md, and think of a group
-//! whose nodes run two versions. A feed record: `feed`'s drawing, docs/formats/feed.md, and the peer may be two releases
-//! away. A state record: `state`'s drawing, and old directories must open.
+//! When you change a format:
+//! - A command: update its grammar, its golden test and docs/internals/formats/commands.md. The nodes of a group may
+//!   run different releases.
+//! - A feed record: update the grammar in `peer/feed.rs` and docs/internals/formats/feed.md. A peer may be two releases
+//!   apart.
+//! - A state record: update the grammar in `apply/state.rs`. Existing data directories must still open.
 
 mod apply;
 mod command;
+#[cfg(any(test, feature = "testing"))]
 pub mod decoders;
 mod descriptor;
 mod error;
@@ -57,7 +56,7 @@ pub mod tablet;
 mod tests;
 
 pub use apply::idempotency::Token;
-pub use apply::log_clock::LogTime;
+pub use apply::log_clock::LogClock;
 pub use command::operation::read_modify_write::{RULES_MAX, RmwChange, RmwRule};
 pub use command::response::OwnedCell;
 pub use descriptor::TabletDescriptor;
@@ -71,6 +70,6 @@ pub use read::ReadEnd;
 pub use settings::TabletSettings;
 pub use storage::factory::{EngineFactory, MemoryFactory, RocksFactory};
 pub use tablet::{CheckAndMutate, ReadModifyWrite, Tablet, TabletOptions, WriteOutcome};
-// What the handle's signatures name of the layers below, for callers that do not depend on those crates.
+// Lower-layer types that appear in the handle's signatures, for callers that do not depend on those crates.
 pub use tidemark_consensus::{Group, GroupStatus, Host, Role};
 pub use tidemark_engine::{CellCursor, Engine, EngineError, FeedRecord, RangeDigest};

@@ -1,31 +1,25 @@
-//! Planted bugs (see `tidemark_runtime::mutants`) that take more than a line: each is what somebody could have written in
-//! good faith. Without the feature every one of them is an empty function.
+//! The faulty logic of mutants that does not fit on the line of their `mutant!` site (see `tidemark_runtime::mutants`).
+//! It never runs without the `mutants` feature.
 
-use crate::apply::context::Step;
+use crate::apply::context::ApplyContext;
 use crate::apply::state::cursor_key;
 use crate::command::operation::write;
 use crate::command::response::{self, Failures};
-use crate::peer::batch::RemoteBatch;
-use crate::peer::cursor::{Cursor, Taken};
+use crate::peer::batch::{RemoteBatch, RemotePart};
+use crate::peer::cursor::{AHEAD_MAX, Cursor, ReceivedRange, StreamId};
 use crate::peer::feed::encode_write;
 use bytes::Bytes;
-use std::future::Future;
 use std::time::Duration;
 use tidemark_base::codec::Reader;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{BatchBuilder, CommitTs, MutationRef, PackedBatch, ReadSpec, Result, RowRef};
-use tidemark_engine::Engine;
-use tidemark_runtime::mutants::{Mutant, is_active};
 
-/// How long a hasty leader waits for a quorum.
-const HASTE: Duration = Duration::from_millis(50);
+/// How long `AckBeforeQuorum` waits for a quorum.
+const EARLY_ACK_DELAY: Duration = Duration::from_millis(50);
 
-/// [`Mutant::AckBeforeQuorum`]: what a write is answered whose quorum is slow. Only writes: the other verbs answer with what
-/// apply found, which nobody knows yet.
-pub(crate) fn hasty_answer(command: &Bytes) -> Option<Bytes> {
-    if !is_active(Mutant::AckBeforeQuorum) {
-        return None;
-    }
+/// `AckBeforeQuorum`: a successful response for a write command. `None` for other commands, whose responses depend on
+/// apply.
+pub(crate) fn early_write_response(command: &Bytes) -> Option<Bytes> {
     let mut reader = Reader::new(command);
     if reader.u8().ok()? != write::KIND {
         return None;
@@ -35,58 +29,91 @@ pub(crate) fn hasty_answer(command: &Bytes) -> Option<Bytes> {
     Some(response::encode_write(&none_failed).into())
 }
 
-/// Gives the outcome if it comes in time, and the answer if not.
-pub(crate) async fn answer_in_haste(outcome: impl Future<Output = Result<Bytes>>, answer: Bytes) -> Result<Bytes> {
-    tokio::time::timeout(HASTE, outcome).await.unwrap_or(Ok(answer))
+/// `AckBeforeQuorum`: returns the `early` response if the real outcome is slow.
+pub(crate) async fn ack_early(outcome: impl Future<Output = Result<Bytes>>, early: Option<Bytes>) -> Result<Bytes> {
+    match early {
+        Some(early) => tokio::time::timeout(EARLY_ACK_DELAY, outcome)
+            .await
+            .unwrap_or(Ok(early)),
+        None => outcome.await,
+    }
 }
 
-/// [`Mutant::CursorBeforeApply`]: the position of a batch is written down although the batch was rejected.
-pub(crate) fn keep_position(step: &mut Step<'_>, batch: &RemoteBatch) {
-    if !is_active(Mutant::CursorBeforeApply) {
-        return;
-    }
-    let known = step.state.cursors.get(&batch.stream).cloned();
+/// `CursorBeforeApply`: advances the stream cursor over a rejected batch.
+pub(crate) fn advance_cursor(ctx: &mut ApplyContext<'_>, batch: &RemoteBatch) {
+    let known = ctx.state.cursors.get(&batch.stream).cloned();
     let mut cursor = known.unwrap_or_else(|| Cursor::new(batch.range.clone()));
-    cursor.take(Taken {
+    cursor.record(ReceivedRange {
         first: batch.first_seq,
         last: batch.last_seq,
         closed_hlc: batch.closed_hlc,
     });
-    if cursor.ahead_len() <= crate::peer::cursor::AHEAD_MAX {
-        step.batch().put_state(&cursor_key(batch.stream), &cursor.encode());
-        step.state.cursors.insert(batch.stream, cursor);
+    if cursor.ahead_len() <= AHEAD_MAX {
+        ctx.batch().put_state(&cursor_key(batch.stream), &cursor.encode());
+        ctx.state.cursors.insert(batch.stream, cursor);
     }
 }
 
-/// [`Mutant::DeleteOvertakesPut`]: true for a row mutation of deletes alone whose row holds nothing.
-///
-/// [`Mutant::LaterDeleteForgotten`]: only if the row holds nothing because it was deleted before.
-pub(crate) fn finds_nothing_to_delete(engine: &dyn Engine, row: &RowRef<'_>) -> bool {
+/// `DeleteOvertakesPut`: true if the mutation only deletes, and its row has no visible cell.
+pub(crate) fn deletes_empty_row(ctx: &mut ApplyContext<'_>, row: &RowRef<'_>) -> bool {
     let RowRef::Mutation { row: key, .. } = row else {
         return false;
     };
+    let engine = ctx.engine;
     let finds_a_cell = || engine.read(&ReadSpec::row(key), 0)?.advance();
-    let deleted = |row_entry: &RowEntry| matches!(row_entry, RowEntry::Tombstone { row, .. } if row == key);
-    let was_deleted = || {
-        engine
-            .row_entries()
-            .is_ok_and(|row_entries| row_entries.iter().any(deleted))
-    };
-    let nothing = deletes_alone(row) && finds_a_cell().is_ok_and(|found| !found);
-    nothing && (is_active(Mutant::DeleteOvertakesPut) || was_deleted())
+    ctx.batch().size().row_entries == 0 && only_deletes(row) && finds_a_cell().is_ok_and(|found| !found)
 }
 
-/// [`Mutant::DeleteShippedBack`]: true for a row that only deletes.
-pub(crate) fn deletes_alone(row: &RowRef<'_>) -> bool {
+/// `LaterDeleteForgotten`: like [`deletes_empty_row`], but only if the row already has a tombstone.
+pub(crate) fn deletes_deleted_row(ctx: &mut ApplyContext<'_>, row: &RowRef<'_>) -> bool {
+    let key = row.key();
+    let is_tombstone = |entry: &RowEntry| matches!(entry, RowEntry::Tombstone { row, .. } if row == key);
+    deletes_empty_row(ctx, row)
+        && ctx
+            .engine
+            .row_entries()
+            .is_ok_and(|entries| entries.iter().any(is_tombstone))
+}
+
+/// `OriginShippedBack`: appends a peer's own rows to the local feed.
+pub(crate) fn feed_remote_part(ctx: &mut ApplyContext<'_>, stream: StreamId, part: &RemotePart) {
+    if part.first.region == stream.region {
+        let offsets = (!part.offsets.is_empty()).then_some(&part.offsets[..]);
+        ctx.feed_rows(part.first, offsets, &part.batch);
+    }
+}
+
+/// `DeleteShippedBack`: like [`feed_remote_part`], but only for a part that consists of deletes.
+pub(crate) fn feed_remote_deletes(ctx: &mut ApplyContext<'_>, stream: StreamId, part: &RemotePart) {
+    if part.batch.rows().all(|row| only_deletes(&row)) {
+        feed_remote_part(ctx, stream, part);
+    }
+}
+
+fn only_deletes(row: &RowRef<'_>) -> bool {
     match row {
         RowRef::Mutation { mutations, .. } => mutations.clone().all(|m| matches!(m, MutationRef::Delete { .. })),
         RowRef::RangeDelete { .. } => true,
     }
 }
 
-/// [`Mutant::RowCutInTheMiddle`]: two feed records of one batch, of which the first ends inside its last row mutation. None
-/// if there is nothing to cut there.
-pub(crate) fn cut_in_the_middle(first: CommitTs, offsets: Option<&[u32]>, batch: &PackedBatch) -> Option<[Vec<u8>; 2]> {
+/// `RowCutInTheMiddle`: appends a batch as two feed records, split inside its last row mutation. Returns false, and
+/// appends nothing, if that row cannot be split.
+pub(crate) fn feed_split_row(
+    ctx: &mut ApplyContext<'_>,
+    first: CommitTs,
+    offsets: Option<&[u32]>,
+    batch: &PackedBatch,
+) -> bool {
+    let Some([head, tail]) = split_last_row(first, offsets, batch) else {
+        return false;
+    };
+    ctx.append_feed(&head);
+    ctx.state.apply_state.last_rows_seq = ctx.append_feed(&tail);
+    true
+}
+
+fn split_last_row(first: CommitTs, offsets: Option<&[u32]>, batch: &PackedBatch) -> Option<[Vec<u8>; 2]> {
     let last = batch.rows_len().checked_sub(1)?;
     let (mut head, mut tail) = (BatchBuilder::new(), BatchBuilder::new());
     for (index, row) in batch.rows().enumerate() {

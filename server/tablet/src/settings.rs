@@ -1,39 +1,40 @@
-//! The settings of a tablet: few, each with unit, default and bound.
+//! Tablet settings, with units, defaults and valid ranges.
 //!
-//! What must come out the same on every replica (token life, quarantine bound) is copied by the leader into the commands
-//! that need it, so two nodes with different settings still apply alike.
+//! The leader copies settings that affect apply (token lifetime, quarantine limit) into the commands that need them, so
+//! nodes with different settings still apply identically.
 
 use tidemark_base::{Error, Reason, Result, limits};
 
-/// Bounds and intervals of one tablet on one node.
+/// The limits and intervals of one tablet replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TabletSettings {
-    /// Bytes of client batches that are joined into one log entry, 4 KiB..=16 MiB. One larger batch travels alone.
+    /// Maximum bytes of client batches coalesced into one log entry, 4 KiB..=16 MiB. A larger batch gets its own entry.
     pub proposal_bytes_max: usize,
-    /// Log entries on their way to commit at one time, 1..=4,096.
+    /// Maximum number of proposals in flight, 1..=4,096.
     pub proposals_in_flight_max: usize,
-    /// Bytes of requests that wait for the proposer or are in flight; more is rejected as busy. At least as large as the
-    /// greatest batch.
+    /// Maximum bytes of queued and in-flight requests; further requests are rejected as busy. Must be at least the
+    /// maximum batch size.
     pub queue_bytes_max: usize,
-    /// Unflushed bytes after which `maintain` flushes the engine.
+    /// Unflushed bytes at which maintenance flushes the engine.
     pub flush_bytes: u64,
-    /// Milliseconds after which `maintain` flushes what it has seen unflushed, however little: a node that starts applies it
-    /// again, for each of its tablets.
+    /// Milliseconds after which maintenance flushes any unflushed data, however little. This bounds the log replay that
+    /// a restarting node does for each tablet.
     pub flush_after_ms: u64,
-    /// Idempotency tokens remembered; beyond that the oldest is forgotten. 1..=1,000,000 (about 100 bytes of memory each).
+    /// Maximum number of idempotency tokens, 1..=1,000,000 (about 100 bytes of memory each). The oldest is evicted
+    /// first.
     pub tokens_max: u32,
-    /// How long a token is remembered, milliseconds, by the clock of the log.
+    /// Lifetime of an idempotency token, in milliseconds of log time.
     pub token_ttl_ms: u64,
-    /// How long a write waits for commit and apply before its outcome is called unknown, milliseconds.
+    /// Milliseconds that a write waits for commit and apply before it fails with an unknown outcome.
     pub write_timeout_ms: u64,
-    /// Of a tablet with peers: silence, in milliseconds, after which its leader commits a closing stamp.
+    /// Milliseconds without a local write after which the leader of a replicated tablet proposes a closed timestamp.
     pub closed_timestamp_interval_ms: u64,
-    /// Bytes of remote row mutations in quarantine; beyond that their stream parks. An entry counts at least 1 KiB, and has some 100
-    /// bytes of memory on each replica: 3 MiB a tablet with the default, because a family that a region lacks may be missing in
-    /// hundreds of tablets at once. The greatest message of a peer (20 MiB) must fit.
+    /// Maximum bytes of quarantined remote rows; beyond it their stream is paused. The largest peer message (20 MiB)
+    /// must fit. Each entry is charged at least 1 KiB and uses about 100 bytes of memory per replica, so the default
+    /// costs up to 3 MiB per tablet. That matters because a missing family can affect hundreds of tablets.
     pub quarantine_bytes_max: u64,
-    /// Bytes of feed beyond which writes are rejected, so that an unreachable peer cannot fill the disk; 0 = no bound but
-    /// the disk's, which is the default: a lost region must not stop the one that is left.
+    /// Feed size in bytes beyond which writes are rejected, so that an unreachable peer cannot fill the disk. The
+    /// default, 0, means no limit: losing a region must not stop the surviving one.
     pub feed_bytes_max: u64,
     /// Milliseconds between two full garbage collections of a tablet.
     pub gc_interval_ms: u64,
@@ -59,7 +60,7 @@ impl Default for TabletSettings {
 }
 
 impl TabletSettings {
-    /// Rejects values that cannot work, naming the field.
+    /// Rejects invalid values, naming the field.
     pub fn validate(&self) -> Result<()> {
         let reject = |text: &str| Err(Error::invalid(Reason::SettingsInvalid, text));
         if !(4 << 10..=16 << 20).contains(&self.proposal_bytes_max) {
@@ -69,7 +70,7 @@ impl TabletSettings {
             return reject("proposals_in_flight_max must be 1..=4096");
         }
         if self.queue_bytes_max < limits::BATCH_BYTES_MAX {
-            return reject("queue_bytes_max must hold the greatest batch (16 MiB and 64 KiB)");
+            return reject("queue_bytes_max must hold the largest batch (16 MiB and 64 KiB)");
         }
         if !(1..=1_000_000).contains(&self.tokens_max) {
             return reject("tokens_max must be 1..=1000000");
@@ -93,7 +94,10 @@ mod tests {
         const TABLETS: u64 = 500;
         let max = TabletSettings::default().quarantine_bytes_max;
         assert!(max / ENTRY_BYTES_MIN * PIN_BYTES * TABLETS < 2 << 30);
-        assert!(max > REMOTE_BYTES_MAX as u64, "else a stream could wait for ever");
+        assert!(
+            max > REMOTE_BYTES_MAX as u64,
+            "otherwise a stream could stall permanently"
+        );
     }
 
     #[test]

@@ -1,53 +1,51 @@
-//! What the parts of one tablet share: who it is, the current engine, and what apply has published.
+//! The state shared by a tablet's handle, proposer and state machine: the current engine, and the schema and
+//! replication state that apply has published.
 
 use crate::apply::log_clock::log_micros;
-use crate::apply::state::{KEY_MARKS, Marks, State};
+use crate::apply::state::{ApplyState, KEY_APPLY_STATE, TabletState};
 use crate::descriptor::TabletDescriptor;
 use crate::peer::status::ReplicationState;
 use crate::settings::TabletSettings;
 use crate::storage::factory::EngineFactory;
 use parking_lot::{Mutex, RwLock};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
+use tidemark_base::TableSchema;
 use tidemark_base::limits::MAX_SKEW_MS;
-use tidemark_base::{RegionId, TableSchema};
 use tidemark_engine::{Engine, EngineError};
 use tidemark_runtime::{ClockVerdict, Counter, Metrics, SharedClock};
 use tokio::sync::{Notify, watch};
 
-/// See the module. Nothing here is held across an await.
+/// The shared state of one tablet replica. None of its locks is held across an await.
 pub(crate) struct Shared {
     pub(crate) descriptor: TabletDescriptor,
     pub(crate) settings: TabletSettings,
     pub(crate) clock: SharedClock,
     pub(crate) factory: Arc<dyn EngineFactory>,
-    engine: RwLock<Arc<dyn Engine>>,
+    /// `None` once the tablet has stopped.
+    engine: RwLock<Option<Arc<dyn Engine>>>,
     schema: RwLock<Option<Arc<TableSchema>>>,
     replication: watch::Sender<Arc<ReplicationState>>,
-    /// Someone wants the engine flushed.
-    pub(crate) flush_wanted: Notify,
-    /// Whether this node may stamp (R8).
+    /// Wakes the flusher task.
+    pub(crate) flush_requested: Notify,
+    /// Whether this node's clock may be used to assign commit timestamps (R8).
     clock_verdict: Arc<ClockVerdict>,
-    /// What broke apply, if something did.
+    /// The fault that stopped apply, if any.
     pub(crate) fault: Mutex<Option<String>>,
-    /// Apply waits for room on the disk.
+    /// True while apply is blocked by a full disk.
     pub(crate) no_space: AtomicBool,
-    /// Per peer: the first feed record with rows behind its acknowledgement, as (number, hlc); it stays the answer until
-    /// the peer has acknowledged it.
-    pub(crate) oldest_unacked: Mutex<BTreeMap<RegionId, (u64, u64)>>,
     /// Monotonic time of the last garbage collection, microseconds; `i64::MIN` = none yet.
     pub(crate) gc_at_micros: AtomicI64,
-    /// Monotonic time since when something was seen unflushed, microseconds; `i64::MIN` = nothing is.
+    /// Monotonic time at which unflushed data was first seen, in microseconds; `i64::MIN` if there is none.
     pub(crate) unflushed_at_micros: AtomicI64,
-    /// How many bytes were, then.
+    /// Unflushed bytes in the previous maintenance round.
     pub(crate) unflushed_seen_bytes: AtomicU64,
-    /// Rounds of maintenance so far.
+    /// Counts maintenance rounds, to pace token expiry.
     pub(crate) rounds: AtomicU64,
     pub(crate) counters: Counters,
 }
 
-/// What a tablet counts, by table.
+/// The tablet's metrics, labelled by table.
 pub(crate) struct Counters {
     pub(crate) rows_written: Counter,
     pub(crate) entries_proposed: Counter,
@@ -62,10 +60,13 @@ impl Counters {
         Counters {
             rows_written: counter("tidemark_tablet_rows_written", "Rows written by clients, by table."),
             entries_proposed: counter("tidemark_tablet_entries_proposed", "Log entries proposed, by table."),
-            remote_rows: counter("tidemark_tablet_remote_rows", "Rows of peers applied, by table."),
+            remote_rows: counter(
+                "tidemark_tablet_remote_rows",
+                "Rows applied from peer regions, by table.",
+            ),
             remote_duplicates: counter(
                 "tidemark_tablet_remote_duplicates",
-                "Messages of peers that had been applied before, by table.",
+                "Duplicate messages received from peer regions, by table.",
             ),
             garbage_collections: counter("tidemark_tablet_garbage_collections", "Garbage collections, by table."),
         }
@@ -73,10 +74,12 @@ impl Counters {
 }
 
 impl Shared {
-    /// Why this node must not stamp now (R8), if so. Neighbours are compared with twice a second; a clock that jumps in
-    /// between is caught by the monotonic one, before it gives a single stamp: one stamp of an hour ahead would hold
-    /// the stream to every peer up for that hour.
-    pub(crate) fn rejected_stamping(&self) -> Option<String> {
+    /// Why this node must not assign commit timestamps now (R8), if it must not.
+    ///
+    /// Nodes compare clocks twice a second. A jump between comparisons is detected against the monotonic clock before
+    /// it affects any commit timestamp: a single one that is an hour ahead would stall the stream to every peer for an
+    /// hour.
+    pub(crate) fn clock_distrust(&self) -> Option<String> {
         self.clock_verdict.doubted(MAX_SKEW_MS)
     }
 
@@ -94,14 +97,13 @@ impl Shared {
             settings,
             clock,
             factory,
-            engine: RwLock::new(engine),
+            engine: RwLock::new(Some(engine)),
             schema: RwLock::new(None),
             replication: watch::Sender::new(Arc::default()),
-            flush_wanted: Notify::new(),
+            flush_requested: Notify::new(),
             clock_verdict,
             fault: Mutex::new(None),
             no_space: AtomicBool::new(false),
-            oldest_unacked: Mutex::default(),
             gc_at_micros: AtomicI64::new(i64::MIN),
             unflushed_at_micros: AtomicI64::new(i64::MIN),
             unflushed_seen_bytes: AtomicU64::new(0),
@@ -109,15 +111,24 @@ impl Shared {
         }
     }
 
-    pub(crate) fn engine(&self) -> Arc<dyn Engine> {
-        self.engine.read().clone()
+    /// The current engine. Fails once the tablet has stopped.
+    pub(crate) fn engine(&self) -> Result<Arc<dyn Engine>, EngineError> {
+        let engine = self.engine.read().clone();
+        engine.ok_or_else(|| EngineError::Poisoned("the tablet was stopped on this node".to_owned()))
     }
 
-    /// A snapshot took the old engine's place. Open cursors keep the old one until they end.
-    pub(crate) fn replace_engine(&self, engine: Arc<dyn Engine>) {
+    /// Replaces the engine after a snapshot install, or releases it (`None`) when the tablet stops. Open cursors keep
+    /// the old engine alive until they finish.
+    pub(crate) fn replace_engine(&self, engine: Option<Arc<dyn Engine>>) {
         let old = std::mem::replace(&mut *self.engine.write(), engine);
-        old.retire();
-        self.oldest_unacked.lock().clear();
+        if let Some(old) = old {
+            old.retire();
+        }
+    }
+
+    /// Number of row-range tombstones in the engine; 0 once the tablet has stopped.
+    pub(crate) fn range_tombstones(&self) -> usize {
+        self.engine().map_or(0, |engine| engine.range_tombstones())
     }
 
     pub(crate) fn schema(&self) -> Option<Arc<TableSchema>> {
@@ -132,41 +143,31 @@ impl Shared {
         self.replication.subscribe()
     }
 
-    /// Shows what apply has reached. Called by the owner of the state after each call.
-    pub(crate) fn publish(&self, state: &State, engine: &dyn Engine) {
-        let mut schema = self.schema.write();
-        let same = match (&*schema, &state.schema) {
-            (Some(a), Some(b)) => Arc::ptr_eq(a, b),
-            (a, b) => a.is_none() && b.is_none(),
-        };
-        if !same {
-            schema.clone_from(&state.schema);
-            // A peer that left and came back begins anew.
-            self.oldest_unacked.lock().clear();
-        }
-        drop(schema);
+    /// Publishes the schema and replication state. The state machine calls it after each apply.
+    pub(crate) fn publish(&self, state: &TabletState, engine: &dyn Engine) {
+        self.schema.write().clone_from(&state.schema);
         let feed_bytes = if state.has_peers() { engine.feed_bytes() } else { 0 };
         self.replication.send_replace(Arc::new(state.publish(feed_bytes)));
     }
 
-    /// Flushes, and tells compaction which time the flushed log has reached. Blocks.
+    /// Flushes the engine and advances the log clock. Blocks.
     pub(crate) fn flush(&self) -> Result<(), EngineError> {
-        let engine = self.engine();
+        let engine = self.engine()?;
         engine.flush()?;
-        self.tell_time(&*engine);
+        self.advance_log_clock(&*engine);
         Ok(())
     }
 
-    /// See `time.rs`.
-    pub(crate) fn tell_time(&self, engine: &dyn Engine) {
+    /// Advances compaction's log clock to the engine's last flush (`apply/log_clock.rs`).
+    pub(crate) fn advance_log_clock(&self, engine: &dyn Engine) {
         if let Some(micros) = durable_log_micros(engine) {
-            self.factory.advance_log_time(self.descriptor.tablet, micros);
+            self.factory.advance_log_clock(self.descriptor.tablet, micros);
         }
     }
 }
 
-/// The time of the log up to the engine's flushed cut.
+/// The log time of the engine's last flush, in microseconds.
 pub(crate) fn durable_log_micros(engine: &dyn Engine) -> Option<i64> {
-    let marks = Marks::decode(&engine.durable_state(KEY_MARKS)?).ok()?;
-    Some(log_micros(marks.hlc_max))
+    let apply_state = ApplyState::decode(&engine.durable_state(KEY_APPLY_STATE)?).ok()?;
+    Some(log_micros(apply_state.hlc_max))
 }

@@ -1,4 +1,4 @@
-//! Tests of apply with a list of entries on the memory engine, without any task: what the log says is what happens.
+//! Synchronous tests of apply: each feeds a list of log entries to a replica on the in-memory engine.
 
 mod dropped;
 mod golden;

@@ -1,5 +1,5 @@
-//! A tablet on three nodes: writes, conditional writes, leader changes, crashes, snapshots, a clock that jumps.
-// In a test a panic is the answer.
+//! A tablet with real consensus: writes, conditional writes, leader changes, crashes, snapshots and clock jumps.
+// Tests fail by panicking.
 #![allow(clippy::unwrap_used)]
 
 mod support;
@@ -36,9 +36,10 @@ fn increment(token: u8) -> ReadModifyWrite {
     }
 }
 
-/// Without its list of columns a batch is many times as large; joined by their first size, some would fit into no message.
+/// Re-encoded without a useful dictionary, a batch is many times larger. Coalescing by the original sizes could exceed
+/// the Raft message limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_that_grow_with_their_timestamps_are_not_joined() {
+async fn writes_that_grow_with_their_timestamps_are_not_coalesced() {
     const WRITES: u64 = 12;
     let settings = TabletSettings {
         proposal_bytes_max: 128 << 10,
@@ -61,7 +62,7 @@ async fn writes_that_grow_with_their_timestamps_are_not_joined() {
         }
         builder.end_row().unwrap();
     }
-    // The row that made the list belongs to another tablet.
+    // The row that filled the dictionary belongs to another tablet.
     let batch = builder.finish().unwrap().subset(|row| row > 0).unwrap();
     assert!(batch.bytes().len() < 32 << 10);
     let before = leader.group().status().last_index.unwrap();
@@ -76,26 +77,28 @@ async fn writes_that_grow_with_their_timestamps_are_not_joined() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn concurrent_writes_are_joined_and_reach_every_replica() {
-    let mut cluster = Cluster::start_calm(3, schema(1, EAST, &[])).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn concurrent_writes_are_coalesced_and_reach_every_replica() {
+    let mut cluster = Cluster::start_stable(3, schema(1, EAST, &[])).await;
     let leader = cluster.leader().await;
     let writes = (0..500).map(|i| {
         let leader = leader.clone();
         async move { leader.write(put(&format!("r{i:03}"), i, "v"), 0).await.unwrap() }
     });
-    let mut commit_timestamps: Vec<CommitTs> = join_all(writes)
+    // The writes share the only worker thread with the proposer, so they are queued before it runs.
+    let mut commit_timestamps: Vec<CommitTs> = tokio::spawn(join_all(writes))
         .await
+        .unwrap()
         .iter()
         .map(|o| o.first_commit_ts.unwrap())
         .collect();
     commit_timestamps.sort();
     commit_timestamps.dedup();
-    assert_eq!(commit_timestamps.len(), 500, "no stamp is given twice");
+    assert_eq!(commit_timestamps.len(), 500, "commit timestamps are unique");
     let entries = leader.group().status().last_index.unwrap();
     assert!(entries < 400, "{entries} entries for 500 writes");
     cluster.wait_all_equal().await;
-    leader.read_barrier().await.unwrap();
+    leader.read_index().await.unwrap();
     assert_eq!(values(&leader).len(), 500);
     let digest = leader.digest(RowRange::all(), NOW, ()).await.unwrap();
     assert_eq!((digest.rows, digest.cells), (500, 500));
@@ -103,7 +106,7 @@ async fn concurrent_writes_are_joined_and_reach_every_replica() {
     let follower = &cluster.nodes[&cluster.follower()].tablet;
     let error = follower.write(put("x", 1, "v"), 0).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NotLeader);
-    assert_eq!(follower.read_barrier().await.unwrap_err().kind(), ErrorKind::NotLeader);
+    assert_eq!(follower.read_index().await.unwrap_err().kind(), ErrorKind::NotLeader);
     cluster.stop().await;
 }
 
@@ -113,7 +116,7 @@ async fn commit_timestamps_rise_over_leader_changes_and_a_clock_that_jumps_back(
     let mut last = CommitTs::MIN;
     for round in 0..4 {
         for i in 0..5 {
-            let outcome = write_somewhere(&cluster, put("same", SERVER_TIMESTAMP, &format!("{round}-{i}"))).await;
+            let outcome = write_with_retry(&cluster, put("same", SERVER_TIMESTAMP, &format!("{round}-{i}"))).await;
             let commit_ts = outcome.first_commit_ts.unwrap();
             assert!(commit_ts > last, "{commit_ts:?} after {last:?}");
             last = commit_ts;
@@ -125,9 +128,9 @@ async fn commit_timestamps_rise_over_leader_changes_and_a_clock_that_jumps_back(
         cluster.start_node(leader).await;
     }
     cluster.wait_all_equal().await;
-    // Versions are of the server's clock, which went back, and rise all the same: what was written last is what is read.
+    // Server-assigned timestamps increase although the clock went back, so reads return the last write.
     let leader = cluster.leader().await;
-    assert_eq!(leader.engine().row_entries().unwrap().len(), 20);
+    assert_eq!(leader.engine().unwrap().row_entries().unwrap().len(), 20);
     assert_eq!(values(&leader).into_values().collect::<Vec<_>>(), ["3-4"]);
     cluster.stop().await;
 }
@@ -136,10 +139,10 @@ async fn commit_timestamps_rise_over_leader_changes_and_a_clock_that_jumps_back(
 async fn nothing_acknowledged_is_lost_when_all_nodes_crash() {
     let mut cluster = Cluster::start(3, schema(1, EAST, &[WEST]), TabletSettings::default()).await;
     for i in 0..30 {
-        write_somewhere(&cluster, put(&format!("r{i:02}"), i, "v")).await;
+        write_with_retry(&cluster, put(&format!("r{i:02}"), i, "v")).await;
         if i == 10 {
             let node = cluster.follower();
-            cluster.nodes[&node].tablet.engine().flush().unwrap();
+            cluster.nodes[&node].tablet.engine().unwrap().flush().unwrap();
         }
     }
     for id in 1..=cluster.size() {
@@ -149,25 +152,25 @@ async fn nothing_acknowledged_is_lost_when_all_nodes_crash() {
         cluster.start_node(tidemark_base::NodeId(id)).await;
     }
     let leader = cluster.leader().await;
-    leader.read_barrier().await.unwrap();
+    leader.read_index().await.unwrap();
     assert_eq!(values(&leader).len(), 30);
     cluster.wait_all_equal().await;
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_behind_a_purged_log_gets_the_engine_of_another() {
+async fn a_follower_behind_a_purged_log_installs_a_snapshot() {
     let mut cluster = Cluster::start(3, schema(1, EAST, &[WEST]), TabletSettings::default()).await;
-    write_somewhere(&cluster, put("early", 1, "v")).await;
+    write_with_retry(&cluster, put("early", 1, "v")).await;
     let away = cluster.follower();
     cluster.kill(away).await;
     for i in 0..60 {
-        write_somewhere(&cluster, put(&format!("r{i:02}"), i, "v")).await;
+        write_with_retry(&cluster, put(&format!("r{i:02}"), i, "v")).await;
     }
     let leader = cluster.leader().await;
-    leader.engine().flush().unwrap();
+    leader.engine().unwrap().flush().unwrap();
     let purged = |status: &tidemark_consensus::GroupStatus| status.purged_index.is_some_and(|index| index > 20);
-    leader.group().wait(PATIENCE, "to purge", purged).await.unwrap();
+    leader.group().wait(TIMEOUT, "to purge", purged).await.unwrap();
     cluster.start_node(away).await;
     cluster.wait_all_equal().await;
     assert_eq!(values(&cluster.nodes[&away].tablet).len(), 61);
@@ -177,7 +180,7 @@ async fn a_follower_behind_a_purged_log_gets_the_engine_of_another() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn conditional_writes_are_decided_once() {
-    let mut cluster = Cluster::start_calm(3, schema(1, EAST, &[])).await;
+    let mut cluster = Cluster::start_stable(3, schema(1, EAST, &[])).await;
     let leader = cluster.leader().await;
     let take = |token: u8, value: &'static str| CheckAndMutate {
         row: Bytes::from_static(b"lock"),
@@ -196,7 +199,7 @@ async fn conditional_writes_are_decided_once() {
 
     let counted = (0..40u8).map(|i| {
         let leader = leader.clone();
-        // Every increment is sent twice, as after a time-out.
+        // Every increment is sent twice, as after a timeout.
         async move { leader.read_modify_write(increment(100 + i / 2)).await.unwrap() }
     });
     join_all(counted).await;
@@ -206,9 +209,9 @@ async fn conditional_writes_are_decided_once() {
     cluster.stop().await;
 }
 
-/// The newest value decides who goes on, so none may be written beneath the one that it takes the place of.
+/// The newest value decides who gets the lock, so a write must never get a lower timestamp than the value it replaces.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_alone_takes_a_lock_although_the_clock_steps_back() {
+async fn a_lock_stays_exclusive_when_the_clock_steps_back() {
     let mut cluster = Cluster::start(1, schema(1, EAST, &[]), TabletSettings::default()).await;
     let leader = cluster.leader().await;
     let take = |token: u8, value: &str| CheckAndMutate {
@@ -232,7 +235,7 @@ async fn one_alone_takes_a_lock_although_the_clock_steps_back() {
         assert!(!also, "two have taken the lock");
     }
 
-    // After an error of days the time of what is written counts for more than its place among what is there.
+    // After a clock error of days, the server follows the clock again instead of staying above earlier timestamps.
     cluster.clock.set_back(Duration::from_secs(2 * 86_400));
     leader.write(put("late", SERVER_TIMESTAMP, "v"), 0).await.unwrap();
     let mut timestamps = Vec::new();
@@ -245,9 +248,9 @@ async fn one_alone_takes_a_lock_although_the_clock_steps_back() {
     cluster.stop().await;
 }
 
-/// A command of which the others cannot be told would stand on the leader for ever, and all writes behind it.
+/// A command too large to replicate would stay uncommitted on the leader and block every later write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_conditional_write_that_no_message_holds_is_rejected() {
+async fn a_conditional_write_too_large_to_replicate_is_rejected() {
     let mut cluster = Cluster::start(1, schema(1, EAST, &[]), TabletSettings::default()).await;
     let leader = cluster.leader().await;
     let value = Bytes::from(vec![b'v'; 7 << 20]);
@@ -286,9 +289,9 @@ async fn a_conditional_write_that_no_message_holds_is_rejected() {
     cluster.stop().await;
 }
 
-/// INV-10: replicas may have dropped by the old limits until here, whatever the catalog says of when they ended.
+/// INV-10: replicas may have purged by the old limits until now, regardless of when the catalog ended them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_notes_in_a_schema_how_long_the_limits_before_it_held() {
+async fn the_leader_records_the_limit_history_in_a_schema() {
     const MINUTE: i64 = 60_000_000;
     let mut earlier = schema(1, EAST, &[]);
     earlier.families[0].max_versions = Some(1);
@@ -322,7 +325,7 @@ async fn a_leader_notes_in_a_schema_how_long_the_limits_before_it_held() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_idle_tablet_with_peers_closes_and_a_peers_row_entries_come_in() {
+async fn an_idle_tablet_closes_timestamps_and_applies_remote_rows() {
     let mut cluster = Cluster::start(1, schema(1, EAST, &[WEST]), TabletSettings::default()).await;
     let leader = cluster.leader().await;
     let written = leader
@@ -331,14 +334,17 @@ async fn an_idle_tablet_with_peers_closes_and_a_peers_row_entries_come_in() {
         .unwrap()
         .first_commit_ts
         .unwrap();
-    assert_eq!(leader.oldest_unacked_hlc(WEST).unwrap(), Some(written.hlc));
+    assert!(leader.replication_state().last_rows_seq > 0);
     cluster.clock.advance(Duration::from_millis(300));
-    until("a closing stamp", || leader.replication_state().closed > written.hlc).await;
+    until("a closed timestamp", || {
+        leader.replication_state().closed_hlc > written.hlc
+    })
+    .await;
     let state = leader.replication_state();
-    let records = leader.engine().feed(1, usize::MAX).unwrap();
+    let records = leader.engine().unwrap().feed(1, usize::MAX).unwrap();
     assert_eq!(records.last().unwrap().seq, state.feed_last_seq);
     let last = FeedEntry::decode(&records.last().unwrap().bytes).unwrap();
-    assert!(matches!(last, FeedEntry::Close { .. }), "{last:?}");
+    assert!(matches!(last, FeedEntry::ClosedTimestamp { .. }), "{last:?}");
 
     let hlc = written.hlc + (5_000 << 16);
     let message = |hlc: u64, seq: u64| RemoteBatch {
@@ -375,7 +381,7 @@ async fn an_idle_tablet_with_peers_closes_and_a_peers_row_entries_come_in() {
         .unwrap()
         .first_commit_ts
         .unwrap();
-    assert!(next.hlc > hlc, "a write after a peer's fact beats it (R7)");
+    assert!(next.hlc > hlc, "a local write supersedes an earlier remote one (R7)");
     let far = leader
         .apply_remote(message(hlc + (60_000 << 16), 2).encode())
         .await
@@ -383,13 +389,17 @@ async fn an_idle_tablet_with_peers_closes_and_a_peers_row_entries_come_in() {
     assert_eq!(far.reason(), Reason::PeerClockAhead);
 
     let state = leader.replication_state();
-    let held = PeerQuarantine::default();
+    let quarantine = PeerQuarantine::default();
     leader
-        .acknowledge_feed(WEST, 0, state.feed_last_seq, held)
+        .acknowledge_feed(WEST, 0, state.feed_last_seq, quarantine)
         .await
         .unwrap();
-    assert_eq!(leader.oldest_unacked_hlc(WEST).unwrap(), None);
-    assert_eq!(leader.stable_cut().hlc, hlc, "complete from the peer is the least");
+    assert!(leader.replication_state().acked[&WEST] >= state.last_rows_seq);
+    assert_eq!(
+        leader.gc_safe_point().hlc,
+        hlc,
+        "the peer's complete watermark is the minimum"
+    );
     cluster.stop().await;
 }
 
@@ -402,10 +412,10 @@ fn range_deletes(count: usize) -> PackedBatch {
     builder.finish().unwrap()
 }
 
-/// R12: while two regions are apart each deletes ranges of rows, together more than one tablet takes from clients. The cut that lets
-/// tombstones go waits for what they then send each other.
+/// R12: during a partition both regions delete row ranges, together more than a tablet accepts from clients. The GC
+/// safe point, which lets tombstones be purged, waits for those deletes to be exchanged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peers_range_deletes_are_taken_however_many_there_are() {
+async fn remote_range_deletes_are_exempt_from_the_limit() {
     let mut cluster = Cluster::start(1, schema(1, EAST, &[WEST]), TabletSettings::default()).await;
     let leader = cluster.leader().await;
     let written = leader.write(range_deletes(600), 0).await.unwrap();
@@ -439,7 +449,7 @@ async fn a_peers_range_deletes_are_taken_however_many_there_are() {
         let outcome = RemoteOutcome::decode(&leader.apply_remote(deletes.clone()).await.unwrap()).unwrap();
         assert_eq!((outcome.contiguous_seq, outcome.duplicate), (1, repeated));
     }
-    assert_eq!(leader.engine().range_tombstones(), 1_200);
+    assert_eq!(leader.engine().unwrap().range_tombstones(), 1_200);
     let rejected = leader.write(range_deletes(1), 0).await.unwrap();
     assert_eq!(
         rejected.failures[0].1.reason(),
@@ -448,13 +458,13 @@ async fn a_peers_range_deletes_are_taken_however_many_there_are() {
     );
 
     cluster.clock.advance(Duration::from_secs(2));
-    until("a closing stamp", || {
-        leader.replication_state().closed > theirs.hlc + 600
+    until("a closed timestamp", || {
+        leader.replication_state().closed_hlc > theirs.hlc + 600
     })
     .await;
     let state = leader.replication_state();
     leader
-        .apply_remote(message(2, state.closed, Vec::new()).encode())
+        .apply_remote(message(2, state.closed_hlc, Vec::new()).encode())
         .await
         .unwrap();
     leader
@@ -462,19 +472,19 @@ async fn a_peers_range_deletes_are_taken_however_many_there_are() {
         .await
         .unwrap();
     leader.collect_garbage().await;
-    assert_eq!(leader.engine().range_tombstones(), 0, "every region has them");
+    assert_eq!(leader.engine().unwrap().range_tombstones(), 0, "every region has them");
     let written = leader.write(range_deletes(1), 0).await.unwrap();
     assert_eq!(written.rows_written, 1);
     cluster.stop().await;
 }
 
-/// O14: facts of a peer that are on their way to commit do not put a close off; only own stamps do.
+/// O14: in-flight remote batches do not postpone a closed timestamp; only local writes do.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_close_does_not_wait_for_a_peers_row_entries() {
+async fn a_closed_timestamp_does_not_wait_for_remote_batches() {
     let mut cluster = Cluster::start(1, schema(1, EAST, &[WEST]), TabletSettings::default()).await;
     let leader = cluster.leader().await;
     let engine = cluster.engine(NodeId(1));
-    // Apply stands still, so the message stays on its way for as long as the test wants.
+    // Block apply, so that the message stays in flight for as long as the test needs.
     engine.reject_commits(0, u64::MAX);
     let message = RemoteBatch {
         stream: StreamId {
@@ -489,27 +499,30 @@ async fn a_close_does_not_wait_for_a_peers_row_entries() {
         parts: Vec::new(),
         unreadable: Vec::new(),
     };
-    let waiting = tokio::spawn({
+    let pending = tokio::spawn({
         let leader = leader.clone();
         async move { leader.apply_remote(message.encode()).await }
     });
-    until("apply to meet the message", || engine.rejections_left() < u64::MAX).await;
+    until("apply reaches the message", || engine.rejections_left() < u64::MAX).await;
     let before = leader.group().status().last_index;
     cluster.clock.advance(Duration::from_millis(300));
-    until("a close in the log", || leader.group().status().last_index > before).await;
-    assert!(!waiting.is_finished());
+    until("a closed timestamp is in the log", || {
+        leader.group().status().last_index > before
+    })
+    .await;
+    assert!(!pending.is_finished());
     engine.reject_commits(0, 0);
-    waiting.await.unwrap().unwrap();
-    until("the close to be applied", || {
+    pending.await.unwrap().unwrap();
+    until("the closed timestamp is applied", || {
         leader.replication_state().feed_last_seq > 0
     })
     .await;
     cluster.stop().await;
 }
 
-/// O14: a tablet that only receives, without a pause, tells its own peers all the same that it wrote nothing.
+/// O14: a tablet that receives continuously but writes nothing still sends closed timestamps to its peers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tablet_that_only_receives_closes_too() {
+async fn a_tablet_that_only_receives_still_closes_timestamps() {
     let mut cluster = Cluster::start(1, schema(1, EAST, &[WEST]), TabletSettings::default()).await;
     let leader = cluster.leader().await;
     let written = leader
@@ -519,7 +532,7 @@ async fn a_tablet_that_only_receives_closes_too() {
         .first_commit_ts
         .unwrap();
     let done = Arc::new(AtomicBool::new(false));
-    // So many at a time that something is always in the queue, and something always on its way.
+    // Enough concurrent streams to keep the queue non-empty and proposals in flight.
     let streams = (0..48u64).map(|tablet| {
         let (leader, done) = (leader.clone(), done.clone());
         tokio::spawn(async move {
@@ -538,25 +551,30 @@ async fn a_tablet_that_only_receives_closes_too() {
                 };
                 leader.apply_remote(message.encode()).await.unwrap();
             }
-            seq
         })
     });
     let streams: Vec<_> = streams.collect();
+    let received = || -> u64 {
+        let state = leader.replication_state();
+        state.streams.values().map(|stream| stream.contiguous_seq).sum()
+    };
+    until("the streams are running", || received() > 100).await;
     for round in 1..=5 {
-        let before = leader.replication_state().closed;
+        let before = leader.replication_state().closed_hlc;
         cluster.clock.advance(Duration::from_millis(300));
-        until("a closing stamp", || leader.replication_state().closed > before).await;
-        let closed_ms = leader.replication_state().closed >> 16;
+        until("a closed timestamp", || leader.replication_state().closed_hlc > before).await;
+        let closed_ms = leader.replication_state().closed_hlc >> 16;
         assert!(closed_ms >= (written.hlc >> 16) + 300 * round, "by the clock's time");
     }
     done.store(true, Ordering::Relaxed);
-    let received: u64 = join_all(streams).await.into_iter().map(|seq| seq.unwrap()).sum();
-    assert!(received > 100, "{received} messages prove nothing");
+    for stream in join_all(streams).await {
+        stream.unwrap();
+    }
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_must_not_commit_ts_writes_nothing() {
+async fn a_node_with_an_untrusted_clock_rejects_writes() {
     let mut cluster = Cluster::start(1, schema(1, EAST, &[]), TabletSettings::default()).await;
     let leader = cluster.leader().await;
     cluster.clock_verdict.doubt("400 ms from the median");
@@ -574,9 +592,9 @@ async fn a_node_that_must_not_commit_ts_writes_nothing() {
     assert!(stopped.kind().is_retryable(), "{stopped}");
 }
 
-/// R8: one stamp of an hour ahead would hold the stream to every peer up for that hour.
+/// R8: one commit timestamp an hour ahead would stall the stream to every peer for that hour.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_clock_that_jumps_between_two_comparisons_gives_no_commit_ts() {
+async fn a_clock_jump_between_comparisons_blocks_writes() {
     let mut cluster = Cluster::start(1, schema(1, EAST, &[]), TabletSettings::default()).await;
     let leader = cluster.leader().await;
     cluster.clock_verdict.believe();
@@ -599,26 +617,26 @@ async fn a_clock_that_jumps_between_two_comparisons_gives_no_commit_ts() {
     cluster.stop().await;
 }
 
-/// INV-01 seen from above: what one node alone has in its log is not done.
+/// INV-01 at the tablet level: an entry in only one node's log is not acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_without_a_quorum_acknowledges_no_write() {
     let mut cluster = Cluster::start(3, schema(1, EAST, &[]), TabletSettings::default()).await;
+    write_with_retry(&cluster, put("before", 1, "v")).await;
     let leader = cluster.leader().await;
-    leader.write(put("before", 1, "v"), 0).await.unwrap();
     let node = leader.group().status().node;
     cluster.network.isolate(node, (1..=3).map(NodeId));
-    // However long one waits for it.
+    // The write may time out or fail, but must not succeed.
     let alone = tokio::time::timeout(Duration::from_secs(2), leader.write(put("alone", 1, "v"), 0)).await;
     let acknowledged = matches!(alone, Ok(Ok(_)));
     assert!(!acknowledged, "a write that no quorum has was acknowledged: {alone:?}");
     cluster.network.heal();
-    write_somewhere(&cluster, put("after", 1, "v")).await;
+    write_with_retry(&cluster, put("after", 1, "v")).await;
     cluster.wait_all_equal().await;
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn garbage_goes_while_reads_stay_the_same() {
+async fn garbage_collection_does_not_change_reads() {
     let settings = TabletSettings {
         gc_interval_ms: 1_000,
         ..TabletSettings::default()
@@ -628,11 +646,11 @@ async fn garbage_goes_while_reads_stay_the_same() {
     for i in 0..20 {
         leader.write(put("row", 1, &format!("v{i}")), 0).await.unwrap();
     }
-    assert_eq!(leader.engine().row_entries().unwrap().len(), 20);
+    assert_eq!(leader.engine().unwrap().row_entries().unwrap().len(), 20);
     leader.maintain().await;
     cluster.clock.advance(Duration::from_secs(2));
     leader.maintain().await;
-    assert_eq!(leader.engine().row_entries().unwrap().len(), 1);
+    assert_eq!(leader.engine().unwrap().row_entries().unwrap().len(), 1);
     assert_eq!(values(&leader).values().next().unwrap(), "v19");
     until("collecting has flushed", || {
         leader.group().status().durable_index > Some(20)
@@ -642,7 +660,7 @@ async fn garbage_goes_while_reads_stay_the_same() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_not_flushed_for_long_is_however_little_it_is() {
+async fn old_unflushed_data_is_flushed_however_small() {
     let settings = TabletSettings {
         flush_after_ms: 60_000,
         ..TabletSettings::default()
@@ -654,22 +672,22 @@ async fn what_was_not_flushed_for_long_is_however_little_it_is() {
     cluster.clock.advance(Duration::from_secs(59));
     leader.maintain().await;
     tokio::time::sleep(Duration::from_millis(200)).await;
-    assert!(leader.engine().unflushed_bytes() > 0);
+    assert!(leader.engine().unwrap().unflushed_bytes() > 0);
     cluster.clock.advance(Duration::from_secs(2));
     leader.maintain().await;
-    until("it is flushed", || leader.engine().unflushed_bytes() == 0).await;
-    // Nothing new, nothing to do; and what comes then has its own time.
+    until("it is flushed", || leader.engine().unwrap().unflushed_bytes() == 0).await;
+    // The flush timer restarts with the next write.
     leader.maintain().await;
     leader.write(put("row", 2, "v"), 0).await.unwrap();
     leader.maintain().await;
     tokio::time::sleep(Duration::from_millis(200)).await;
-    assert!(leader.engine().unflushed_bytes() > 0);
+    assert!(leader.engine().unwrap().unflushed_bytes() > 0);
     cluster.stop().await;
 }
 
-/// Else the later one would not know the limits of the earlier one, by which replicas may have dropped.
+/// Otherwise the later schema would omit the earlier one's limits, by which replicas may have purged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_schema_is_on_its_way_also_when_nobody_waits_for_it_any_more() {
+async fn a_schema_stays_pending_after_its_proposal_times_out() {
     let first = schema(1, EAST, &[]);
     let consensus = ConsensusSettings {
         propose_timeout_ms: 500,
@@ -695,25 +713,25 @@ async fn a_schema_is_on_its_way_also_when_nobody_waits_for_it_any_more() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, again)
+    tokio::time::timeout(TIMEOUT, again)
         .await
         .expect("the next one may come");
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_that_meets_a_full_disk_in_apply_waits_and_is_done_when_there_is_room() {
+async fn a_write_blocked_by_a_full_disk_completes_once_space_is_free() {
     let mut cluster = Cluster::start(1, schema(1, EAST, &[]), TabletSettings::default()).await;
     let tablet = cluster.leader().await;
     tablet.write(put("before", 1, "v"), 0).await.unwrap();
     let engine = cluster.engine(NodeId(1));
     engine.reject_commits(0, u64::MAX);
-    let waiting = tokio::spawn({
+    let pending = tokio::spawn({
         let tablet = tablet.clone();
         async move { tablet.write(put("during", 1, "v"), 0).await }
     });
     until("two rejections", || engine.rejections_left() < u64::MAX - 1).await;
-    // Nothing more is taken in, nothing is broken, and what was applied is there.
+    // New writes are rejected, the replica stays healthy, and applied data is readable.
     let rejected = tablet.write(put("rejected", 1, "v"), 0).await.unwrap_err();
     assert_eq!(
         (rejected.kind(), rejected.reason()),
@@ -721,9 +739,9 @@ async fn a_write_that_meets_a_full_disk_in_apply_waits_and_is_done_when_there_is
     );
     assert_eq!(tablet.error(), None);
     assert_eq!(values(&tablet).len(), 1);
-    assert!(!waiting.is_finished());
+    assert!(!pending.is_finished());
     engine.reject_commits(0, 0);
-    assert_eq!(waiting.await.unwrap().unwrap().rows_written, 1);
+    assert_eq!(pending.await.unwrap().unwrap().rows_written, 1);
     tablet.write(put("after", 1, "v"), 0).await.unwrap();
     let rows: Vec<_> = values(&tablet).into_keys().collect();
     assert_eq!(rows, ["after", "before", "during"]);

@@ -1,5 +1,5 @@
-//! Tablets on RocksDB: what the factory promises about directories, replacement and replay.
-// In a test a panic is the answer.
+//! Tablets on RocksDB: the factory's directory handling, snapshot install, and log replay after a restart.
+// Tests fail by panicking.
 #![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use tidemark_runtime::{ClockVerdict, Metrics, SystemClock, Tasks};
 use tidemark_tablet::{EngineFactory, RocksFactory, Tablet, TabletDescriptor, TabletOptions, TabletSettings};
 
 const TABLET: TabletId = TabletId(7);
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn factory(root: &Path) -> RocksFactory {
     let shared = RocksShared::new(RocksSettings::default()).unwrap();
@@ -37,7 +37,7 @@ fn state(engine: &Arc<dyn Engine>) -> Option<Bytes> {
 }
 
 #[test]
-fn a_checkpoint_takes_the_place_of_a_tablet_while_the_old_one_is_read() {
+fn a_checkpoint_replaces_an_engine_that_is_still_being_read() {
     let root = tempfile::tempdir().unwrap();
     let factory = factory(&root.path().join("tablets"));
     let old = factory.open(TABLET).unwrap();
@@ -49,16 +49,15 @@ fn a_checkpoint_takes_the_place_of_a_tablet_while_the_old_one_is_read() {
 
     let new = factory.install(TABLET, &checkpoint).unwrap();
     assert_eq!(state(&new).unwrap(), &b"new"[..]);
-    assert_eq!(
-        state(&old).unwrap(),
-        &b"old"[..],
-        "who still reads the old one may go on"
-    );
+    assert_eq!(state(&old).unwrap(), &b"old"[..], "the old engine stays readable");
     let dir = root.path().join("tablets/tablet-7");
     assert!(dir.join("data-1").exists() && dir.join("data-2").exists());
     drop(old);
-    factory.advance_log_time(TABLET, 1);
-    assert!(!dir.join("data-1").exists(), "nobody reads it any more");
+    factory.advance_log_clock(TABLET, 1);
+    assert!(
+        !dir.join("data-1").exists(),
+        "the old generation is deleted after its last reader"
+    );
     drop(new);
     let again = factory.open(TABLET).unwrap();
     assert_eq!(state(&again).unwrap(), &b"new"[..]);
@@ -90,8 +89,8 @@ async fn start(host: &Host, factory: Arc<dyn EngineFactory>) -> Tablet {
     .await
     .unwrap();
     tablet.group().initialize(BTreeSet::from([NodeId(1)])).await.unwrap();
-    tablet.group().wait_leader_ready(PATIENCE).await.unwrap();
-    let deadline = std::time::Instant::now() + PATIENCE;
+    tablet.group().wait_leader_ready(TIMEOUT).await.unwrap();
+    let deadline = std::time::Instant::now() + TIMEOUT;
     while tablet.schema().is_none() {
         assert!(std::time::Instant::now() < deadline, "no schema");
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -100,7 +99,7 @@ async fn start(host: &Host, factory: Arc<dyn EngineFactory>) -> Tablet {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tablet_stops_and_starts_on_its_files_and_its_log() {
+async fn a_tablet_restarts_from_its_files_and_log() {
     let root = tempfile::tempdir().unwrap();
     let factory: Arc<dyn EngineFactory> = Arc::new(factory(&root.path().join("tablets")));
     let network = MemoryNetwork::new();
@@ -126,7 +125,7 @@ async fn a_tablet_stops_and_starts_on_its_files_and_its_log() {
         let batch = builder.finish().unwrap();
         let outcome = loop {
             match tablet.write(batch.clone(), 0).await {
-                // Who writes here hears of it a moment after the group does.
+                // The proposer learns of leadership slightly after the group does.
                 Err(early) if early.kind() == ErrorKind::NotLeader => {
                     tokio::time::sleep(Duration::from_millis(5)).await
                 }
@@ -134,8 +133,8 @@ async fn a_tablet_stops_and_starts_on_its_files_and_its_log() {
             }
         };
         assert_eq!(outcome.rows_written, 100);
-        tablet.read_barrier().await.unwrap();
-        let engine = tablet.engine();
+        tablet.read_index().await.unwrap();
+        let engine = tablet.engine().unwrap();
         let mut cursor = engine.read(&ReadSpec::default(), tablet.now_micros()).unwrap();
         let mut cells = 0;
         while cursor.advance().unwrap() {
@@ -148,8 +147,8 @@ async fn a_tablet_stops_and_starts_on_its_files_and_its_log() {
         assert_eq!(tablet.error(), None);
         assert_eq!(tablet.group().id(), GroupId(7));
         tablet.stop().await;
-        assert!(tablet.engine().is_empty().is_err());
-        // A handle that somebody still holds does not keep the files.
+        assert!(tablet.engine().is_err());
+        // A remaining handle must not keep the engine open.
         handles.push(tablet);
     }
     host.shutdown(Duration::from_secs(1)).await;

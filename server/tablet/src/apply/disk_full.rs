@@ -1,40 +1,42 @@
-//! A full disk under apply: committed entries wait, new ones are rejected at the door, and what was applied can be read.
+//! Decides how long apply keeps retrying while the engine reports a full disk.
 //!
-//! The consensus layer gives what was rejected again every fraction of a second ([`tidemark_consensus::ApplyError`]). Usually
-//! the engine goes on by itself when there is room. If it still rejects although a file of some size could be written for a
-//! while, waiting is pointless: the fault ends the replica, and reopening mends it.
+//! Meanwhile committed entries wait, new proposals are rejected, and applied data stays readable. The consensus layer
+//! retries the waiting entries several times a second ([`tidemark_consensus::ApplyError`]), and the engine normally
+//! resumes by itself once space is free. If it keeps failing although probe writes have succeeded for a while, apply
+//! stops the replica, and reopening the engine recovers it.
 
 use std::time::Duration;
 
-/// Time between two looks at the disk.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// Room for so long without the engine taking anything is a fault.
-const ROOM_UNUSED_MAX: Duration = Duration::from_secs(30);
+/// Interval between free-space probes.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// Apply fails if the disk has had free space for this long and the engine still rejects writes.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A wait for room. One for each time that the disk is full.
+/// Tracks one disk-full episode.
 #[derive(Debug)]
-pub(crate) struct RoomWait {
-    looked: Duration,
-    room_since: Option<Duration>,
+pub(crate) struct DiskFullWait {
+    probed_at: Duration,
+    free_since: Option<Duration>,
 }
 
-impl RoomWait {
-    /// Begins at that monotonic time.
-    pub(crate) fn new(now: Duration) -> RoomWait {
-        RoomWait {
-            looked: now,
-            room_since: None,
+impl DiskFullWait {
+    /// Starts an episode at monotonic time `now`.
+    pub(crate) fn new(now: Duration) -> DiskFullWait {
+        DiskFullWait {
+            probed_at: now,
+            free_since: None,
         }
     }
 
-    /// The engine rejected again; true if it makes no sense to wait on. `has_room` is asked now and then.
-    pub(crate) fn is_pointless(&mut self, now: Duration, has_room: impl FnOnce() -> bool) -> bool {
-        if now.saturating_sub(self.looked) >= LOOK_EVERY {
-            self.looked = now;
-            self.room_since = has_room().then(|| self.room_since.unwrap_or(now));
+    /// Called after each failed retry. Returns true if apply should stop waiting. Calls `has_free_space` at most once
+    /// per [`PROBE_INTERVAL`].
+    pub(crate) fn has_timed_out(&mut self, now: Duration, has_free_space: impl FnOnce() -> bool) -> bool {
+        if now.saturating_sub(self.probed_at) >= PROBE_INTERVAL {
+            self.probed_at = now;
+            self.free_since = has_free_space().then(|| self.free_since.unwrap_or(now));
         }
-        self.room_since
-            .is_some_and(|since| now.saturating_sub(since) >= ROOM_UNUSED_MAX)
+        self.free_since
+            .is_some_and(|since| now.saturating_sub(since) >= RECOVERY_TIMEOUT)
     }
 }
 
@@ -43,17 +45,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_for_ever_on_a_full_disk_and_only_so_long_on_one_with_room() {
+    fn times_out_only_while_the_disk_has_free_space() {
         let seconds = Duration::from_secs;
-        let mut wait = RoomWait::new(seconds(100));
+        let mut wait = DiskFullWait::new(seconds(100));
         for second in 100..1_000 {
-            assert!(!wait.is_pointless(seconds(second), || false));
+            assert!(!wait.has_timed_out(seconds(second), || false));
         }
         for second in 1_000..1_030 {
-            // Room comes and goes: counted from the last time that there was none.
-            assert!(!wait.is_pointless(seconds(second), || second != 1_010));
+            // The grace period restarts whenever a probe finds the disk full.
+            assert!(!wait.has_timed_out(seconds(second), || second != 1_010));
         }
-        let end = (1_030..1_100).find(|second| wait.is_pointless(seconds(*second), || true));
+        let end = (1_030..1_100).find(|second| wait.has_timed_out(seconds(*second), || true));
         assert!(end.is_some_and(|end| (1_040..=1_050).contains(&end)), "{end:?}");
     }
 }

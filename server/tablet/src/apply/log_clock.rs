@@ -1,44 +1,43 @@
-//! The time by which a replica may physically forget expired cells.
+//! The log clock: the time that compaction uses to purge expired cells.
 //!
-//! Conditional writes are evaluated by every replica at the time in their stamp, and a replica that restarts evaluates
-//! those behind its flushed cut again. If compaction had meanwhile dropped a cell that was not yet expired at that time, the
-//! replica would decide otherwise than its peers did. So compaction does not look at the wall clock but at the **time of
-//! the log up to the flushed cut**: nothing that is replayed can carry an earlier one. A wall clock that is behind counts
-//! instead, so that a leader's clock that once ran ahead hides nothing from reads that follow the wall.
+//! Every replica evaluates a conditional write at the time in its commit timestamp, and a restarted replica
+//! re-evaluates those after its last flush. If compaction had meanwhile purged a cell that was still live at that time,
+//! the replica would diverge. Compaction therefore uses the **log time of the last flushed entry**: no replayed entry
+//! can be earlier. If the wall clock is behind the log time it is used instead, so that a leader whose clock once ran
+//! ahead cannot cause cells to be purged that reads still consider live.
 //!
 //! ```text
-//! log:   … 12:00:01  12:00:02 | 12:00:03  12:00:07        wall 12:00:08
-//!                       flushed cut                        compaction's now = 12:00:02
+//! log:   … 12:00:01  12:00:02 | 12:00:03  12:00:07        wall clock 12:00:08
+//!                        last flush                       compaction's now = 12:00:02
 //! ```
 
-use crate::apply::context::evaluation_micros;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 use tidemark_base::CommitTs;
 use tidemark_runtime::{Clock, SharedClock};
 
-/// The clock that an engine's background compaction is given. Stands at the beginning of time until it is told.
-pub struct LogTime {
+/// The clock given to an engine's background compaction. It reads `i64::MIN` until it is first advanced.
+pub struct LogClock {
     wall: SharedClock,
     micros: AtomicI64,
 }
 
-impl LogTime {
-    /// A log time that never overtakes `wall`.
-    pub fn new(wall: SharedClock) -> LogTime {
-        LogTime {
+impl LogClock {
+    /// Creates a log clock that never runs ahead of `wall`.
+    pub fn new(wall: SharedClock) -> LogClock {
+        LogClock {
             wall,
             micros: AtomicI64::new(i64::MIN),
         }
     }
 
-    /// The log has reached that time up to the flushed cut; microseconds since 1970. It never goes back.
+    /// Advances the clock to the log time of the last flush, in microseconds since the Unix epoch. Never moves it back.
     pub fn advance(&self, micros: i64) {
         self.micros.fetch_max(micros, Ordering::AcqRel);
     }
 }
 
-impl Clock for LogTime {
+impl Clock for LogClock {
     fn now_micros(&self) -> i64 {
         self.micros.load(Ordering::Acquire).min(self.wall.now_micros())
     }
@@ -48,7 +47,15 @@ impl Clock for LogTime {
     }
 }
 
-/// The time of a log whose greatest stamp has that hlc, in microseconds.
+/// The time at which a command is evaluated, in microseconds. It comes from the commit timestamp rather than a clock,
+/// so it is the same on every replica and increases along the log.
+pub(crate) fn evaluation_micros(commit_ts: CommitTs) -> i64 {
+    i64::try_from(commit_ts.ms())
+        .unwrap_or(i64::MAX / 1_000)
+        .saturating_mul(1_000)
+}
+
+/// The log time, in microseconds, of a log whose greatest commit timestamp has this hlc.
 pub(crate) fn log_micros(hlc_max: u64) -> i64 {
     evaluation_micros(CommitTs {
         hlc: hlc_max,
@@ -62,9 +69,9 @@ mod tests {
     use tidemark_runtime::{ManualClock, hlc_from_ms};
 
     #[test]
-    fn it_follows_the_log_but_never_the_future() {
+    fn follows_the_log_but_never_passes_the_wall_clock() {
         let wall = ManualClock::new(5_000_000);
-        let time = LogTime::new(wall.shared());
+        let time = LogClock::new(wall.shared());
         assert_eq!(time.now_micros(), i64::MIN);
         time.advance(log_micros(hlc_from_ms(3_000)));
         assert_eq!(time.now_micros(), 3_000_000);

@@ -1,11 +1,12 @@
-//! The tablet as a state machine of its Raft group: entries in, facts and responses out.
+//! The tablet's Raft state machine: applies committed entries to the engine and returns their responses.
 //!
-//! One owner, no clock, no await. A fault (failed commit, damaged log, broken invariant) stops the replica: what it holds
-//! after an uncertain write is not known, and a reopened engine stands at a cut that is.
+//! It is synchronous and has a single owner. A fault (failed commit, corrupt log, violated invariant) stops the
+//! replica, because its contents are unknown after an indeterminate write. Reopening the engine restores the last
+//! flushed state.
 
-use crate::apply::context::Step;
-use crate::apply::disk_full::RoomWait;
-use crate::apply::state::{KEY_APPLIED, State, fault};
+use crate::apply::context::ApplyContext;
+use crate::apply::disk_full::DiskFullWait;
+use crate::apply::state::{KEY_APPLIED, TabletState, fault};
 use crate::command::{self, Command};
 use crate::shared::Shared;
 use bytes::Bytes;
@@ -15,42 +16,42 @@ use std::sync::atomic::Ordering;
 use tidemark_consensus::{AppliedState, ApplyError, CheckpointError, Entry, Payload, StateMachine, StateMachineFault};
 use tidemark_engine::{Engine, EngineError};
 
-/// See the module.
-pub(crate) struct Machine {
+/// Implements [`StateMachine`] for one tablet replica.
+pub(crate) struct TabletStateMachine {
     shared: Arc<Shared>,
     engine: Arc<dyn Engine>,
-    state: State,
+    state: TabletState,
     /// Set while the disk is full.
-    room_wait: Option<RoomWait>,
+    disk_full_wait: Option<DiskFullWait>,
 }
 
-impl Machine {
-    /// Opens the state that the engine holds: its flushed cut. Blocks.
-    pub(crate) fn open(shared: Arc<Shared>) -> Result<Machine, StateMachineFault> {
-        let engine = shared.engine();
-        let state = State::load(&*engine, shared.descriptor.range.clone())?;
-        shared.tell_time(&*engine);
+impl TabletStateMachine {
+    /// Loads the state from the engine as of its last flush. Blocks.
+    pub(crate) fn open(shared: Arc<Shared>) -> Result<TabletStateMachine, StateMachineFault> {
+        let engine = shared.engine().map_err(fault)?;
+        let state = TabletState::load(&*engine, shared.descriptor.range.clone())?;
+        shared.advance_log_clock(&*engine);
         shared.publish(&state, &*engine);
-        Ok(Machine {
+        Ok(TabletStateMachine {
             shared,
             engine,
             state,
-            room_wait: None,
+            disk_full_wait: None,
         })
     }
 
-    fn keep_fault(&self, fault: &StateMachineFault) {
+    fn record_fault(&self, fault: &StateMachineFault) {
         self.shared.fault.lock().get_or_insert_with(|| fault.0.clone());
     }
 
-    /// See `room.rs`.
-    fn wait_for_room(&mut self, responses: Vec<Bytes>, why: String) -> Result<Vec<Bytes>, ApplyError> {
+    /// Requests a retry of the unapplied entries, or fails if [`DiskFullWait`] has timed out.
+    fn wait_for_free_space(&mut self, responses: Vec<Bytes>, why: String) -> Result<Vec<Bytes>, ApplyError> {
         let now = self.shared.clock.monotonic();
-        let wait = self.room_wait.get_or_insert_with(|| RoomWait::new(now));
+        let wait = self.disk_full_wait.get_or_insert_with(|| DiskFullWait::new(now));
         let (factory, tablet) = (&self.shared.factory, self.shared.descriptor.tablet);
-        if wait.is_pointless(now, || factory.has_room(tablet)) {
+        if wait.has_timed_out(now, || factory.has_free_space(tablet)) {
             return Err(fault(format!(
-                "there is room on the disk, but the store does not take it: {why}"
+                "the disk has free space, but the engine still rejects writes: {why}"
             ))
             .into());
         }
@@ -63,32 +64,32 @@ impl Machine {
             EngineError::NoSpace(why) => CheckpointError::Kept(why),
             other => CheckpointError::Fault(fault(other)),
         })?;
-        self.state = State::load(&*engine, self.shared.descriptor.range.clone())?;
+        self.state = TabletState::load(&*engine, self.shared.descriptor.range.clone())?;
         self.engine = engine;
         Ok(())
     }
 }
 
-/// Applies entries to a state and its engine; the heart of [`Machine`], without anything around it.
+/// Applies entries to `state` and `engine`. This is the deterministic core of [`TabletStateMachine`].
 ///
-/// When the disk is full, the state is taken back to what the engine holds: what was committed before counts, the rest can
-/// be given again and is applied as if for the first time.
+/// If the disk is full, `state` is reloaded from the engine. Entries committed so far stay applied; the rest can be
+/// retried and are then applied as if for the first time.
 pub(crate) fn apply_entries(
-    state: &mut State,
+    state: &mut TabletState,
     engine: &dyn Engine,
     entries: Vec<Entry>,
 ) -> Result<Vec<Bytes>, ApplyError> {
     let first = entries.first().map_or(0, |entry| entry.position.index);
     let mut responses = Vec::with_capacity(entries.len());
-    let mut step = Step::new(state, engine);
-    let Err(fault) = run_entries(&mut step, entries, &mut responses) else {
+    let mut ctx = ApplyContext::new(state, engine);
+    let Err(fault) = run_entries(&mut ctx, entries, &mut responses) else {
         return Ok(responses);
     };
-    if !step.no_space() {
+    if !ctx.no_space() {
         return Err(fault.into());
     }
-    drop(step);
-    *state = State::load(engine, state.range.clone())?;
+    drop(ctx);
+    *state = TabletState::load(engine, state.range.clone())?;
     let applied = state.applied.position.map_or(0, |p| p.index);
     responses.truncate((applied + 1).saturating_sub(first) as usize);
     Err(ApplyError::NoSpace {
@@ -97,48 +98,54 @@ pub(crate) fn apply_entries(
     })
 }
 
-fn run_entries(step: &mut Step<'_>, entries: Vec<Entry>, responses: &mut Vec<Bytes>) -> Result<(), StateMachineFault> {
+fn run_entries(
+    ctx: &mut ApplyContext<'_>,
+    entries: Vec<Entry>,
+    responses: &mut Vec<Bytes>,
+) -> Result<(), StateMachineFault> {
     for entry in entries {
         let response = match &entry.payload {
             Payload::Blank => Bytes::new(),
             Payload::Membership(bytes) => {
-                step.state.applied.membership = Some((entry.position, bytes.clone()));
+                ctx.state.applied.membership = Some((entry.position, bytes.clone()));
                 Bytes::new()
             }
-            Payload::Command(bytes) => Command::run(bytes, step)?,
+            Payload::Command(bytes) => Command::run(bytes, ctx)?,
         };
-        step.state.applied.position = Some(entry.position);
+        ctx.state.applied.position = Some(entry.position);
         responses.push(response);
-        step.entry_done()?;
+        ctx.entry_done()?;
     }
-    step.commit()
+    ctx.commit()
 }
 
-/// The last entry in the engine's flushed cut; 0 = none.
+/// The index of the last flushed entry, or 0 if there is none.
 pub(crate) fn durable_index(engine: &dyn Engine) -> u64 {
     let applied = engine.durable_state(KEY_APPLIED);
     let applied = applied.and_then(|bytes| AppliedState::decode(&bytes).ok());
     applied.and_then(|a| a.position).map_or(0, |p| p.index)
 }
 
-impl StateMachine for Machine {
+impl StateMachine for TabletStateMachine {
     fn applied(&mut self) -> Result<AppliedState, StateMachineFault> {
         Ok(self.state.applied.clone())
     }
 
     fn apply(&mut self, entries: Vec<Entry>) -> Result<Vec<Bytes>, ApplyError> {
         let result = match apply_entries(&mut self.state, &*self.engine, entries) {
-            Err(ApplyError::NoSpace { responses, why }) => self.wait_for_room(responses, why),
+            Err(ApplyError::NoSpace { responses, why }) => self.wait_for_free_space(responses, why),
             other => {
-                self.room_wait = None;
+                self.disk_full_wait = None;
                 other
             }
         };
         if let Err(ApplyError::Fault(fault)) = &result {
-            self.keep_fault(fault);
+            self.record_fault(fault);
             return result;
         }
-        self.shared.no_space.store(self.room_wait.is_some(), Ordering::Relaxed);
+        self.shared
+            .no_space
+            .store(self.disk_full_wait.is_some(), Ordering::Relaxed);
         self.shared.publish(&self.state, &*self.engine);
         result
     }
@@ -153,11 +160,11 @@ impl StateMachine for Machine {
     }
 
     fn request_flush(&mut self) {
-        self.shared.flush_wanted.notify_one();
+        self.shared.flush_requested.notify_one();
     }
 
     fn checkpoint(&mut self, dir: &Path) -> Result<AppliedState, CheckpointError> {
-        // A copy that failed says nothing about the original; if the engine stopped over it, its next write does.
+        // A failed checkpoint does not imply that the engine is broken. If it is, its next write fails.
         let copied = self.engine.checkpoint(dir);
         copied.map_err(|error| CheckpointError::Kept(error.to_string()))?;
         Ok(self.state.applied.clone())
@@ -166,13 +173,13 @@ impl StateMachine for Machine {
     fn install(&mut self, dir: &Path) -> Result<AppliedState, CheckpointError> {
         let installed = self.install_checkpoint(dir);
         if let Err(CheckpointError::Fault(fault)) = &installed {
-            self.keep_fault(fault);
+            self.record_fault(fault);
         }
         installed?;
-        self.room_wait = None;
+        self.disk_full_wait = None;
         self.shared.no_space.store(false, Ordering::Relaxed);
-        self.shared.replace_engine(self.engine.clone());
-        self.shared.tell_time(&*self.engine);
+        self.shared.replace_engine(Some(self.engine.clone()));
+        self.shared.advance_log_clock(&*self.engine);
         self.shared.publish(&self.state, &*self.engine);
         Ok(self.state.applied.clone())
     }

@@ -1,4 +1,4 @@
-//! FOLDER-DOC.
+//! The apply path: the deterministic state machine that every replica runs on committed Raft entries.
 
 pub(crate) mod context;
 pub(crate) mod disk_full;

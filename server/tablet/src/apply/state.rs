@@ -1,20 +1,22 @@
-//! The replicated state beside the facts: what apply decides by. All of it lives in state records of the engine, from the
-//! same cut as the facts; this is their image in memory, owned by apply alone.
+//! The replicated tablet state other than row entries: schema, feed positions, stream cursors, quarantine and tokens.
+//!
+//! It is stored in the engine's state records, atomically with the row entries. [`TabletState`] is the in-memory copy,
+//! owned by apply.
 //!
 //! ```text
-//! 'a'                      applied position and membership, as the consensus layer encodes them
-//! 'd'                      where draining the quarantine goes on: a key of the quarantine
-//! 'k' | region u16 be      ack := 0x01 | seq u64 | hlc u64 | rows held u64 | complete_hlc u64
-//! 'm'                      marks := 0x01 | hlc_max u64 | last_commit_ts(14) | closed u64 | feed_first u64 | feed_next u64
-//!                                   | last_rows_seq u64 | facts u64
-//! 'q' …                    quarantine (quarantine.rs)
-//! 's'                      schema, as tidemark_base::schema draws it
-//! 't' …                    tokens (tokens.rs)
-//! 'c' | stream id(10)      cursor (stream.rs)
+//! 'a'                  applied position and membership, as encoded by the consensus layer
+//! 'c' | stream id(10)  stream cursor (peer/cursor.rs)
+//! 'd'                  the quarantine key at which draining resumes
+//! 'k' | region u16 be  ack := 0x01 | seq u64 | hlc u64 | quarantined rows u64 | complete_hlc u64
+//! 'm'                  apply state := 0x01 | hlc_max u64 | last_commit_ts(14) | closed_hlc u64 | feed_first u64
+//!                                     | feed_next u64 | last_rows_seq u64 | rows_applied u64
+//! 'q' …                quarantine entries (peer/quarantine.rs)
+//! 's'                  schema (tidemark_base::schema)
+//! 't' …                idempotency tokens (idempotency.rs)
 //! ```
 
-use crate::apply::idempotency::{self, Remembered, Tokens};
-use crate::command::codec::{done, get_commit_ts, put_commit_ts};
+use crate::apply::idempotency::{self, StoredResponse, TokenIndex};
+use crate::command::codec::{expect_end, get_commit_ts, put_commit_ts};
 use crate::peer::cursor::{Cursor, StreamId, StreamState};
 use crate::peer::quarantine::{self, Pins};
 use crate::peer::status::{PeerQuarantine, ReplicationState};
@@ -25,54 +27,54 @@ use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{CommitTs, RegionId, RowRange, TableSchema};
 use tidemark_consensus::{AppliedState, StateMachineFault};
 use tidemark_engine::Engine;
-use tidemark_runtime::mutants::{Mutant, is_active};
+use tidemark_runtime::mutant;
 
 pub(crate) const KEY_APPLIED: &[u8] = b"a";
 pub(crate) const KEY_DRAIN: &[u8] = b"d";
-pub(crate) const KEY_MARKS: &[u8] = b"m";
+pub(crate) const KEY_APPLY_STATE: &[u8] = b"m";
 pub(crate) const KEY_SCHEMA: &[u8] = b"s";
 const PREFIX_ACK: &[u8] = b"k";
 const PREFIX_CURSOR: &[u8] = b"c";
-/// Small records read at a time while loading.
+/// Page size for loading small records.
 const PAGE: usize = 1_024;
-/// The same where a record may hold rows.
+/// Page size for loading records that may contain rows.
 const PAGE_OF_ROWS: usize = 8;
 
-/// What stands in the way of applying: a storage fault, or bytes that this code did not write.
+/// Wraps a storage error or a decoding error as a fault, which stops the replica.
 pub(crate) fn fault(what: impl std::fmt::Display) -> StateMachineFault {
     StateMachineFault(what.to_string())
 }
 
-/// Counters and stamps that move with nearly every entry, in one record.
+/// The counters and commit timestamps that change with nearly every entry, stored as one record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Marks {
-    /// The greatest hlc of any stamp applied, local or remote (R7).
+pub(crate) struct ApplyState {
+    /// The greatest hlc of any applied commit timestamp, local or remote (R7).
     pub(crate) hlc_max: u64,
-    /// The greatest stamp of a local row.
+    /// The greatest commit timestamp of a local row.
     pub(crate) last_commit_ts: CommitTs,
-    /// No local stamp at or below this hlc will be committed any more.
-    pub(crate) closed: u64,
-    /// First record that is kept in the feed, if there is one.
+    /// The closed timestamp: no further local write will commit at or below this hlc.
+    pub(crate) closed_hlc: u64,
+    /// Sequence number of the first retained feed record, if there is one.
     pub(crate) feed_first: u64,
-    /// The number of the next feed record.
+    /// Sequence number of the next feed record.
     pub(crate) feed_next: u64,
-    /// The last feed record that carries rows; 0 = none ever.
+    /// Sequence number of the last feed record with rows; 0 if there has been none.
     pub(crate) last_rows_seq: u64,
-    /// Rows ever applied, local and remote. Emptiness is decided by it: what garbage collection has left on a replica is
-    /// not the same everywhere, this is.
-    pub(crate) row_entries: u64,
+    /// Rows ever applied, local and remote. This decides whether the tablet is empty, because stored data differs
+    /// between replicas after garbage collection.
+    pub(crate) rows_applied: u64,
 }
 
-impl Marks {
-    fn new() -> Marks {
-        Marks {
+impl ApplyState {
+    fn new() -> ApplyState {
+        ApplyState {
             hlc_max: 0,
             last_commit_ts: CommitTs::MIN,
-            closed: 0,
+            closed_hlc: 0,
             feed_first: 1,
             feed_next: 1,
             last_rows_seq: 0,
-            row_entries: 0,
+            rows_applied: 0,
         }
     }
 
@@ -81,51 +83,51 @@ impl Marks {
         out.extend_from_slice(&self.hlc_max.to_le_bytes());
         put_commit_ts(&mut out, self.last_commit_ts);
         for value in [
-            self.closed,
+            self.closed_hlc,
             self.feed_first,
             self.feed_next,
             self.last_rows_seq,
-            self.row_entries,
+            self.rows_applied,
         ] {
             out.extend_from_slice(&value.to_le_bytes());
         }
         out
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Marks, Malformed> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<ApplyState, Malformed> {
         let mut r = Reader::new(bytes);
         if r.u8()? != 1 {
-            return Err(Malformed("not marks of format 1"));
+            return Err(Malformed("not an apply state of format 1"));
         }
-        let marks = Marks {
+        let apply_state = ApplyState {
             hlc_max: r.u64()?,
             last_commit_ts: get_commit_ts(&mut r)?,
-            closed: r.u64()?,
+            closed_hlc: r.u64()?,
             feed_first: r.u64()?,
             feed_next: r.u64()?,
             last_rows_seq: r.u64()?,
-            row_entries: r.u64()?,
+            rows_applied: r.u64()?,
         };
-        done(&r)?;
-        Ok(marks)
+        expect_end(&r)?;
+        Ok(apply_state)
     }
 }
 
-/// How far a peer has taken this tablet's feed.
+/// A peer's acknowledged position in this tablet's feed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Ack {
-    /// It has every record up to here.
+    /// The peer has every record up to this sequence number.
     pub(crate) seq: u64,
-    /// And so every local stamp up to this hlc.
+    /// The peer therefore has every local write up to this hlc.
     pub(crate) hlc: u64,
-    /// What of that waits in its quarantine.
-    pub(crate) held: PeerQuarantine,
+    /// How much of the acknowledged data is in the peer's quarantine.
+    pub(crate) quarantine: PeerQuarantine,
 }
 
 impl Ack {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = vec![1];
-        for value in [self.seq, self.hlc, self.held.rows, self.held.complete_hlc] {
+        for value in [self.seq, self.hlc, self.quarantine.rows, self.quarantine.complete_hlc] {
             out.extend_from_slice(&value.to_le_bytes());
         }
         out
@@ -139,12 +141,12 @@ impl Ack {
         let ack = Ack {
             seq: r.u64()?,
             hlc: r.u64()?,
-            held: PeerQuarantine {
+            quarantine: PeerQuarantine {
                 rows: r.u64()?,
                 complete_hlc: r.u64()?,
             },
         };
-        done(&r)?;
+        expect_end(&r)?;
         Ok(ack)
     }
 }
@@ -157,42 +159,42 @@ pub(crate) fn cursor_key(stream: StreamId) -> Vec<u8> {
     [PREFIX_CURSOR, &stream.encode()].concat()
 }
 
-/// See the module's drawing.
+/// The in-memory copy of the tablet's state records.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct State {
+pub(crate) struct TabletState {
     pub(crate) range: RowRange,
     pub(crate) applied: AppliedState,
     pub(crate) schema: Option<Arc<TableSchema>>,
-    pub(crate) marks: Marks,
+    pub(crate) apply_state: ApplyState,
     pub(crate) acks: BTreeMap<RegionId, Ack>,
     pub(crate) cursors: BTreeMap<StreamId, Cursor>,
     pub(crate) pins: Pins,
-    pub(crate) tokens: Tokens,
+    pub(crate) tokens: TokenIndex,
     pub(crate) drain_from: Option<Bytes>,
 }
 
-impl State {
-    /// Reads the state of an engine, new or existing, and gives the engine its schema.
-    pub(crate) fn load(engine: &dyn Engine, range: RowRange) -> Result<State, StateMachineFault> {
-        let mut state = State {
+impl TabletState {
+    /// Loads the state from a new or existing engine, and installs the stored schema in the engine.
+    pub(crate) fn load(engine: &dyn Engine, range: RowRange) -> Result<TabletState, StateMachineFault> {
+        let mut state = TabletState {
             range,
             applied: AppliedState::default(),
             schema: None,
-            marks: Marks::new(),
+            apply_state: ApplyState::new(),
             acks: BTreeMap::new(),
             cursors: BTreeMap::new(),
             pins: Pins::default(),
-            tokens: Tokens::default(),
+            tokens: TokenIndex::default(),
             drain_from: engine.state(KEY_DRAIN).map_err(fault)?,
         };
         if let Some(bytes) = engine.state(KEY_APPLIED).map_err(fault)? {
             state.applied = AppliedState::decode(&bytes).map_err(|e| fault(format!("applied position: {e}")))?;
         }
-        if let Some(bytes) = engine.state(KEY_MARKS).map_err(fault)? {
-            state.marks = Marks::decode(&bytes).map_err(damaged)?;
+        if let Some(bytes) = engine.state(KEY_APPLY_STATE).map_err(fault)? {
+            state.apply_state = ApplyState::decode(&bytes).map_err(corrupt)?;
         }
         if let Some(bytes) = engine.state(KEY_SCHEMA).map_err(fault)? {
-            let schema = Arc::new(TableSchema::decode(&bytes).map_err(damaged)?);
+            let schema = Arc::new(TableSchema::decode(&bytes).map_err(corrupt)?);
             engine.set_schema(schema.clone());
             state.schema = Some(schema);
         }
@@ -218,9 +220,12 @@ impl State {
             Ok(())
         })?;
         for_each(engine, idempotency::PREFIX, PAGE_OF_ROWS, |key, value| {
-            let remembered = Remembered::decode(value)?;
-            self.tokens
-                .insert(idempotency::parse_key(key)?, remembered.order, remembered.expiry_ms);
+            let stored_response = StoredResponse::decode(value)?;
+            self.tokens.insert(
+                idempotency::parse_key(key)?,
+                stored_response.order,
+                stored_response.expiry_ms,
+            );
             Ok(())
         })
     }
@@ -230,21 +235,18 @@ impl State {
         self.schema.as_ref().is_some_and(|s| !s.peers.is_empty())
     }
 
-    /// The origin's hlc through which nothing of the stream is missing here.
+    /// The origin hlc through which every row of the stream has been applied here.
     pub(crate) fn complete_hlc(&self, stream: StreamId) -> u64 {
         let applied = self.cursors.get(&stream).map_or(0, |c| c.applied_hlc);
-        // Planted: what waits counts as done.
-        if is_active(Mutant::QuarantineNotCounted) {
-            return applied;
-        }
+        mutant!(QuarantineNotCounted => return applied);
         let below = self.pins.oldest_hlc(stream).map(|hlc| hlc.saturating_sub(1));
         below.map_or(applied, |below| applied.min(below))
     }
 
-    /// What is shown of the state.
+    /// Builds the snapshot of this state that is published to readers.
     pub(crate) fn publish(&self, feed_bytes: u64) -> ReplicationState {
         let streams = self.cursors.iter().map(|(id, cursor)| {
-            let shown = StreamState {
+            let stream = StreamState {
                 range: cursor.range.clone(),
                 contiguous_seq: cursor.contiguous_seq,
                 applied_hlc: cursor.applied_hlc,
@@ -253,30 +255,34 @@ impl State {
                 quarantined_rows: self.pins.rows(*id),
                 rows_applied: cursor.rows_applied,
             };
-            (*id, shown)
+            (*id, stream)
         });
         ReplicationState {
-            feed_first_seq: self.marks.feed_first,
-            feed_last_seq: self.marks.feed_next - 1,
+            feed_first_seq: self.apply_state.feed_first,
+            feed_last_seq: self.apply_state.feed_next - 1,
             feed_bytes,
-            last_rows_seq: self.marks.last_rows_seq,
-            last_commit_ts: self.marks.last_commit_ts,
-            closed: self.marks.closed,
+            last_rows_seq: self.apply_state.last_rows_seq,
+            last_commit_ts: self.apply_state.last_commit_ts,
+            closed_hlc: self.apply_state.closed_hlc,
             acked: self.acks.iter().map(|(region, ack)| (*region, ack.seq)).collect(),
             acked_hlc: self.acks.iter().map(|(region, ack)| (*region, ack.hlc)).collect(),
-            acked_held: self.acks.iter().map(|(region, ack)| (*region, ack.held)).collect(),
+            acked_quarantine: self
+                .acks
+                .iter()
+                .map(|(region, ack)| (*region, ack.quarantine))
+                .collect(),
             streams: streams.collect(),
-            hlc_max: self.marks.hlc_max,
+            hlc_max: self.apply_state.hlc_max,
             quarantine_bytes: self.pins.charged(),
-            row_entries: self.marks.row_entries,
+            rows_applied: self.apply_state.rows_applied,
             tokens: self.tokens.len() as u64,
             drain_pending: self.drain_from.is_some(),
         }
     }
 }
 
-fn damaged(error: Malformed) -> StateMachineFault {
-    fault(format!("a state record is not what was written: {}", error.0))
+fn corrupt(error: Malformed) -> StateMachineFault {
+    fault(format!("corrupt state record: {}", error.0))
 }
 
 /// Calls `each` for every state record with that prefix, a page at a time.
@@ -290,7 +296,7 @@ pub(crate) fn for_each(
     loop {
         let page = engine.state_scan(prefix, &from, page_len).map_err(fault)?;
         for (key, value) in &page {
-            each(key, value).map_err(damaged)?;
+            each(key, value).map_err(corrupt)?;
         }
         match page.last() {
             Some((key, _)) if page.len() == page_len => from = [&key[..], &[0]].concat(),
@@ -304,27 +310,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_have_the_documented_bytes() {
-        let marks = Marks {
+    fn apply_state_has_the_documented_bytes() {
+        let apply_state = ApplyState {
             hlc_max: 1,
             last_commit_ts: CommitTs {
                 epoch: 0,
                 hlc: 2,
                 region: RegionId(3),
             },
-            closed: 4,
+            closed_hlc: 4,
             feed_first: 5,
             feed_next: 6,
             last_rows_seq: 7,
-            row_entries: 8,
+            rows_applied: 8,
         };
         let mut golden = vec![1, 1, 0, 0, 0, 0, 0, 0, 0];
         golden.extend_from_slice(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 3]);
         for value in [4u64, 5, 6, 7, 8] {
             golden.extend_from_slice(&value.to_le_bytes());
         }
-        assert_eq!(marks.encode(), golden);
-        assert_eq!(Marks::decode(&golden).unwrap(), marks);
+        assert_eq!(apply_state.encode(), golden);
+        assert_eq!(ApplyState::decode(&golden).unwrap(), apply_state);
     }
 
     #[test]
@@ -332,7 +338,7 @@ mod tests {
         let ack = Ack {
             seq: 1,
             hlc: 2,
-            held: PeerQuarantine {
+            quarantine: PeerQuarantine {
                 rows: 3,
                 complete_hlc: 4,
             },

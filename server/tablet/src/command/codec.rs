@@ -1,13 +1,14 @@
-//! Small pieces that several of this crate's formats share: stamps, ranges, options, errors.
+//! Encodings shared by this crate's formats: commit timestamps, row ranges, packed batches and errors.
 //!
 //! ```text
-//! stamp  := 14 bytes, as tidemark_base::commit_ts draws it
-//! slice  := length varint | bytes
-//! range  := start slice | bounded u8 (0, 1) | [end slice]
-//! error  := kind name slice | reason slice | object slice | message slice | action slice | delay u8 (0, 1) | [ms u64]
+//! commit_ts := 14 bytes (tidemark_base::commit_ts)
+//! slice     := length varint | bytes
+//! range     := start slice | bounded u8 (0, 1) | [end slice]
+//! error     := kind name slice | reason slice | object slice | message slice | action slice
+//!              | delay u8 (0, 1) | [ms u64]
 //! ```
-//! Integers are little endian except inside a stamp. Error kinds travel by name: tokens keep responses on disk, and a
-//! number that changed its meaning would change an answer already given.
+//! Integers are little endian, except within a commit timestamp. Error kinds are encoded by name: responses are stored
+//! on disk with idempotency tokens, and renumbering the kinds would change them.
 
 use bytes::Bytes;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use tidemark_base::codec::{Malformed, Reader, put_slice};
 use tidemark_base::commit_ts::COMMIT_TS_BYTES;
 use tidemark_base::{CommitTs, Error, ErrorKind, PackedBatch, Reason, RowRange, limits};
 
-/// Longest text of an error that is kept.
+/// Maximum length of a text field. Longer texts are truncated.
 const TEXT_BYTES_MAX: usize = 64 << 10;
 
 pub(crate) fn put_commit_ts(out: &mut Vec<u8>, commit_ts: CommitTs) {
@@ -43,17 +44,17 @@ pub(crate) fn get_range(r: &mut Reader<'_>) -> Result<RowRange, Malformed> {
     let end = match r.u8()? {
         0 => None,
         1 => Some(row(r)?),
-        _ => return Err(Malformed("bounded is 0 or 1")),
+        _ => return Err(Malformed("the bounded flag must be 0 or 1")),
     };
     Ok(RowRange { start, end })
 }
 
-/// A slice of `whole` that shares its memory. `part` must be what a reader over `whole` returned.
+/// A slice of `whole` that shares its memory. `part` must come from a reader over `whole`.
 pub(crate) fn share(whole: &Bytes, part: &[u8]) -> Bytes {
     whole.slice_ref(part)
 }
 
-/// Reads a slice that holds a packed batch and checks it. Zero copy.
+/// Reads and validates a length-prefixed packed batch without copying it.
 pub(crate) fn get_batch(whole: &Bytes, r: &mut Reader<'_>) -> Result<PackedBatch, Malformed> {
     let bytes = r.slice(limits::BATCH_BYTES_MAX, "packed batch too long")?;
     PackedBatch::parse(share(whole, bytes)).map_err(|_| Malformed("packed batch does not parse"))
@@ -68,7 +69,7 @@ pub(crate) fn put_error(out: &mut Vec<u8>, error: &Error) {
         error.next_action(),
     ];
     for text in texts {
-        put_slice(out, cut(text).as_bytes());
+        put_slice(out, truncate(text).as_bytes());
     }
     let delay_ms = error.delay().map(|d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX));
     out.push(u8::from(delay_ms.is_some()));
@@ -95,8 +96,8 @@ pub(crate) fn get_text<'a>(r: &mut Reader<'a>) -> Result<&'a str, Malformed> {
     std::str::from_utf8(bytes).map_err(|_| Malformed("text is not UTF-8"))
 }
 
-/// The longest prefix of a text that fits.
-pub(crate) fn cut(text: &str) -> &str {
+/// Truncates `text` to [`TEXT_BYTES_MAX`] at a character boundary.
+pub(crate) fn truncate(text: &str) -> &str {
     let mut end = text.len().min(TEXT_BYTES_MAX);
     while !text.is_char_boundary(end) {
         end -= 1;
@@ -104,11 +105,11 @@ pub(crate) fn cut(text: &str) -> &str {
     &text[..end]
 }
 
-pub(crate) fn done(r: &Reader<'_>) -> Result<(), Malformed> {
+pub(crate) fn expect_end(r: &Reader<'_>) -> Result<(), Malformed> {
     if r.is_empty() {
         Ok(())
     } else {
-        Err(Malformed("bytes after the end"))
+        Err(Malformed("trailing bytes"))
     }
 }
 
@@ -117,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_come_back_as_they_went() {
+    fn errors_round_trip() {
         let error = Error::unavailable(Reason::StreamWindow, "too far ahead", Duration::from_millis(50))
             .object("stream r2/tablet-7")
             .action("wait");
@@ -125,7 +126,7 @@ mod tests {
         put_error(&mut out, &error);
         let mut r = Reader::new(&out);
         assert_eq!(get_error(&mut r).unwrap(), error);
-        done(&r).unwrap();
+        expect_end(&r).unwrap();
     }
 
     #[test]
@@ -138,13 +139,13 @@ mod tests {
     }
 
     #[test]
-    fn ranges_come_back_as_they_went() {
+    fn ranges_round_trip() {
         for range in [RowRange::all(), RowRange::row(b"a"), RowRange::prefix(b"x")] {
             let mut out = Vec::new();
             put_range(&mut out, &range);
             let mut r = Reader::new(&out);
             assert_eq!(get_range(&mut r).unwrap(), range);
-            done(&r).unwrap();
+            expect_end(&r).unwrap();
         }
     }
 }

@@ -1,21 +1,22 @@
-//! Commands: the payloads of a tablet's log. Drawn in docs/formats/commands.md; each operation draws its own body.
+//! Commands: the payloads of a tablet's Raft log. See docs/internals/formats/commands.md; each module in [`operation`]
+//! documents the body of its command.
 //!
 //! ```text
 //! command := kind u8 | body
-//!            1 write · 2 check and mutate · 3 read, modify, write · 4 remote · 5 set schema · 6 close
+//!            1 write · 2 check and mutate · 3 read-modify-write · 4 remote · 5 set schema · 6 closed timestamp
 //!            7 acknowledge feed · 8 drain · 9 discard
 //! ```
-//! Kinds never change their meaning. A command that does not decode is corruption of the log and stops the replica; it is
-//! never skipped, because a replica that skips what another applies has lost the race to be the same.
+//! Kind numbers never change meaning. A command that does not decode means that the log is corrupt, and stops the
+//! replica. It is never skipped, because the replica would then diverge from the others.
 
 pub(crate) mod codec;
 pub(crate) mod operation;
 pub(crate) mod response;
 
-use crate::apply::context::Step;
+use crate::apply::context::ApplyContext;
 use crate::apply::state::fault;
 use crate::command::operation::{
-    acknowledge_feed, check_and_mutate, close, discard, drain, read_modify_write, remote, set_schema, write,
+    acknowledge_feed, check_and_mutate, closed_timestamp, discard, drain, read_modify_write, remote, set_schema, write,
 };
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader};
@@ -29,14 +30,14 @@ pub(crate) enum Command {
     ReadModifyWrite(read_modify_write::ReadModifyWriteCommand),
     Remote(remote::Remote),
     SetSchema(set_schema::SetSchema),
-    Close(close::Close),
+    ClosedTimestamp(closed_timestamp::ClosedTimestamp),
     AcknowledgeFeed(acknowledge_feed::AcknowledgeFeed),
     Drain(drain::Drain),
     Discard(discard::Discard),
 }
 
 impl Command {
-    /// Reads a whole command. Packed batches in it are checked and share its memory.
+    /// Decodes a complete command. Its packed batches are validated and share the memory of `bytes`.
     pub(crate) fn decode(bytes: &Bytes) -> Result<Command, Malformed> {
         let mut r = Reader::new(bytes);
         let kind = r.u8()?;
@@ -46,41 +47,44 @@ impl Command {
             read_modify_write::KIND => Command::ReadModifyWrite(read_modify_write::decode(bytes, &mut r)?),
             remote::KIND => Command::Remote(remote::decode(bytes, &mut r)?),
             set_schema::KIND => Command::SetSchema(set_schema::decode(&mut r)?),
-            close::KIND => Command::Close(close::decode(&mut r)?),
+            closed_timestamp::KIND => Command::ClosedTimestamp(closed_timestamp::decode(&mut r)?),
             acknowledge_feed::KIND => Command::AcknowledgeFeed(acknowledge_feed::decode(&mut r)?),
             drain::KIND => Command::Drain(drain::decode(&mut r)?),
             discard::KIND => Command::Discard(discard::decode(&mut r)?),
             _ => return Err(Malformed("unknown kind of command")),
         };
-        crate::command::codec::done(&r)?;
+        crate::command::codec::expect_end(&r)?;
         Ok(command)
     }
 
     /// Decodes and applies one command; returns the response.
-    pub(crate) fn run(bytes: &Bytes, step: &mut Step<'_>) -> Result<Bytes, StateMachineFault> {
+    pub(crate) fn run(bytes: &Bytes, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
         let command = Command::decode(bytes).map_err(|e| {
             fault(format!(
-                "a command in the log does not decode ({}): the log is damaged",
+                "a command in the log does not decode ({}): the log is corrupt",
                 e.0
             ))
         })?;
         match command {
-            Command::Write(command) => write::apply(command, step),
-            Command::CheckAndMutate(command) => check_and_mutate::apply(*command, step),
-            Command::ReadModifyWrite(command) => read_modify_write::apply(command, step),
-            Command::Remote(command) => remote::apply(command, step),
-            Command::SetSchema(command) => set_schema::apply(command, step),
-            Command::Close(command) => close::apply(command, step),
-            Command::AcknowledgeFeed(command) => acknowledge_feed::apply(command, step),
-            Command::Drain(command) => drain::apply(command, step),
-            Command::Discard(command) => discard::apply(command, step),
+            Command::Write(command) => write::apply(command, ctx),
+            Command::CheckAndMutate(command) => check_and_mutate::apply(*command, ctx),
+            Command::ReadModifyWrite(command) => read_modify_write::apply(command, ctx),
+            Command::Remote(command) => remote::apply(command, ctx),
+            Command::SetSchema(command) => set_schema::apply(command, ctx),
+            Command::ClosedTimestamp(command) => closed_timestamp::apply(command, ctx),
+            Command::AcknowledgeFeed(command) => acknowledge_feed::apply(command, ctx),
+            Command::Drain(command) => drain::apply(command, ctx),
+            Command::Discard(command) => discard::apply(command, ctx),
         }
     }
 }
 
-/// True for a command that may have to read the disk when it is applied; the others only write.
+/// True if applying the command may read from disk. The other commands only write.
 pub(crate) fn reads(command: &[u8]) -> bool {
-    !matches!(command.first(), Some(&(write::KIND | remote::KIND | close::KIND)))
+    !matches!(
+        command.first(),
+        Some(&(write::KIND | remote::KIND | closed_timestamp::KIND))
+    )
 }
 
 #[cfg(test)]

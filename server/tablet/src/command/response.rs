@@ -1,33 +1,33 @@
-//! What apply answers to the proposer, as bytes, because answers travel through the consensus layer and, for operations
-//! with a token, stay in the state.
+//! The encoding of apply responses. They are bytes because they pass through the consensus layer and, for operations
+//! with an idempotency token, are stored in the state.
 //!
 //! ```text
 //! response := 0x00 | body | 0x01 | error
 //! write    := batches varint, n x (failures varint, n x (row varint, error))
 //! matched  := u8
-//! cells    := varint n, n x (family u32, qualifier slice, version i64, value slice)
+//! cells    := varint n, n x (family u32, qualifier slice, timestamp i64, value slice)
 //! ```
-//! Other operations have an empty body, or one that their module draws.
+//! Other operations have an empty body, or document theirs in their own module.
 
-use crate::command::codec::{done, get_error, put_error};
+use crate::command::codec::{expect_end, get_error, put_error};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{Error, FamilyId, Result, limits};
 
-/// A cell as read-modify-write returns it: what the column holds now.
+/// A cell returned by read-modify-write: the column's new value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OwnedCell {
     /// Family.
     pub family: FamilyId,
     /// Qualifier.
     pub qualifier: Bytes,
-    /// Version in microseconds.
+    /// Timestamp in microseconds.
     pub timestamp: i64,
     /// Value.
     pub value: Bytes,
 }
 
-/// Failures of one batch: the row's index and why.
+/// The rejected rows of one batch: row index and error.
 pub(crate) type Failures = Vec<(u32, Error)>;
 
 pub(crate) fn ok(body: &[u8]) -> Bytes {
@@ -43,19 +43,19 @@ pub(crate) fn failed(error: &Error) -> Bytes {
     out.into()
 }
 
-/// The body, or the error that the operation ended with.
+/// Returns the body of a successful response, or the error of a failed one.
 pub(crate) fn body(response: &Bytes) -> Result<Bytes> {
     let mut r = Reader::new(response);
     match r.u8() {
         Ok(0) => Ok(response.slice(1..)),
-        Ok(1) => Err(get_error(&mut r).unwrap_or_else(defect)),
-        _ => Err(defect(Malformed("unknown kind of response"))),
+        Ok(1) => Err(get_error(&mut r).unwrap_or_else(decode_error)),
+        _ => Err(decode_error(Malformed("unknown kind of response"))),
     }
 }
 
-/// An answer of our own apply that does not decode.
-pub(crate) fn defect(error: Malformed) -> Error {
-    Error::internal(format!("the answer of apply does not decode: {}", error.0))
+/// The internal error for an apply response that does not decode.
+pub(crate) fn decode_error(error: Malformed) -> Error {
+    Error::internal(format!("cannot decode the apply response: {}", error.0))
 }
 
 pub(crate) fn encode_write(batches: &[Failures]) -> Vec<u8> {
@@ -82,7 +82,7 @@ pub(crate) fn decode_write(body: &[u8]) -> std::result::Result<Vec<Failures>, Ma
         }
         batches.push(failures);
     }
-    done(&r)?;
+    expect_end(&r)?;
     Ok(batches)
 }
 
@@ -109,7 +109,7 @@ pub(crate) fn decode_cells(body: &Bytes) -> std::result::Result<Vec<OwnedCell>, 
             value: body.slice_ref(r.slice(limits::VALUE_BYTES_MAX, "value too long")?),
         });
     }
-    done(&r)?;
+    expect_end(&r)?;
     Ok(cells)
 }
 
@@ -120,7 +120,7 @@ mod tests {
     use tidemark_base::Reason;
 
     #[test]
-    fn answers_come_back_as_they_went() {
+    fn responses_round_trip() {
         let failures = vec![
             vec![],
             vec![(3, Error::invalid(Reason::FamilyNotFound, "no such family"))],

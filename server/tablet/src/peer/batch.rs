@@ -1,21 +1,22 @@
-//! What a receiver hands to one tablet: the tablet's part of a peer's message, and the answer.
+//! Remote batches: one tablet's share of a message from a peer region, and the outcome of applying it.
 //!
 //! ```text
 //! remote batch := 0x01 | stream id | link u64 | range | first_seq u64 | last_seq u64 | closed_hlc u64
 //!                 | parts varint, n x part | unreadable varint, n x unreadable
-//! part         := seq u64 | first stamp(14) | offsets varint n (0 = identity), n varints | batch slice
-//! unreadable   := seq u64 | cause slice | kept u8 (0, 1) | [bytes slice]                kept = 0: another tablet has them
-//! outcome      := 0x01 | contiguous_seq u64 | complete_hlc u64 | rows_applied u64 | rows_quarantined u64 | duplicate u8
+//! part         := seq u64 | first commit_ts(14) | offsets varint n (0 = identity), n varints | batch slice
+//! unreadable   := seq u64 | cause slice | stored u8 (0, 1) | [bytes slice]      0: another tablet stores the bytes
+//! outcome      := 0x01 | contiguous_seq u64 | complete_hlc u64 | rows_applied u64 | rows_quarantined u64
+//!                 | duplicate u8
 //! ```
-//! `first_seq..=last_seq` is the range that the message covers, whether or not a record of it has rows for this tablet,
-//! so that the cursors of all tablets under one stream move. A first message covers from 1 (or from the record after the
-//! last acknowledged one) even if the origin's feed begins later: what it does not hold is not meant for this peer.
+//! `first_seq..=last_seq` is the range of feed records that the message covers, even if none has rows for this tablet,
+//! so that the cursors of all tablets under a stream advance. The first message starts at 1 (or after the last
+//! acknowledged record) even if the origin's feed starts later: the missing records were not meant for this peer.
 //!
-//! `link` is the link that the receiver let the message in by, as this region's schema numbers it. Between that and apply
-//! the link may have ended and another one begun: apply rejects what belongs to another link than its own (INV-42).
+//! `link` is the local schema's ID of the link under which the receiver accepted the message. The link may be replaced
+//! before the batch is applied, so apply checks it again (INV-42).
 
 use crate::command::codec::{
-    cut, done, get_batch, get_commit_ts, get_range, get_text, put_commit_ts, put_range, share,
+    expect_end, get_batch, get_commit_ts, get_range, get_text, put_commit_ts, put_range, share, truncate,
 };
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::{at_offset, get_offset_list};
@@ -23,23 +24,23 @@ use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, PackedBatch, RowRange, limits};
 
-/// Bytes of an encoded remote batch: one record of the greatest size, or a message of several small ones.
+/// Maximum size of an encoded remote batch: one maximum-size record, or a message of several small ones.
 pub const REMOTE_BYTES_MAX: usize = limits::BATCH_BYTES_MAX + (4 << 20);
 
 /// This tablet's part of one message of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoteBatch {
-    /// Which stream.
+    /// The stream that the message belongs to.
     pub stream: StreamId,
-    /// By which link it came; see [`tidemark_base::TableSchema::link`].
+    /// The link that it arrived over; see [`tidemark_base::TableSchema::link`].
     pub link: u64,
-    /// The rows of the source tablet.
+    /// The key range of the source tablet.
     pub range: RowRange,
     /// First record covered, from 1.
     pub first_seq: u64,
     /// Last record covered.
     pub last_seq: u64,
-    /// The origin's hlc through which it is complete at `last_seq`.
+    /// The origin's closed timestamp as of `last_seq`.
     pub closed_hlc: u64,
     /// Rows of this tablet, by record.
     pub parts: Vec<RemotePart>,
@@ -50,51 +51,51 @@ pub struct RemoteBatch {
 /// Rows of one record that belong to this tablet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemotePart {
-    /// First stamp of the origin's batch.
+    /// The first commit timestamp of the origin's batch.
     pub first: CommitTs,
     /// Offset of each row's hlc from `first`, one per row; empty = 0, 1, 2, ….
     pub offsets: Vec<u32>,
     /// The rows, as they were written.
     pub batch: PackedBatch,
-    /// The record.
+    /// The sequence number of the feed record.
     pub seq: u64,
 }
 
-/// A record that does not decode. It may hold rows of every tablet under its stream, so each of them holds its `complete` for
-/// it (R17); the bytes are evidence, which one of them keeps.
+/// A feed record that does not decode. It may contain rows for any tablet under its stream, so each of them holds back
+/// its complete watermark (R17). One tablet stores the bytes for diagnosis.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnreadableRecord {
-    /// The record.
+    /// The sequence number of the feed record.
     pub seq: u64,
-    /// Why.
+    /// The decoding error.
     pub cause: String,
-    /// What was received; `None` where another tablet keeps it.
+    /// The received bytes; `None` if another tablet stores them.
     pub bytes: Option<Bytes>,
 }
 
-/// What became of a [`RemoteBatch`].
+/// The result of applying a [`RemoteBatch`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RemoteOutcome {
-    /// Every record up to here was taken by this tablet.
+    /// This tablet has accepted every record up to this sequence number.
     pub contiguous_seq: u64,
-    /// The origin's hlc through which nothing is missing here.
+    /// The origin hlc through which every row has been applied here.
     pub complete_hlc: u64,
     /// Rows applied by this call.
     pub rows_applied: u64,
     /// Rows of this stream that are in quarantine after this call.
     pub rows_quarantined_now: u64,
-    /// True if everything covered had been taken before.
+    /// True if every covered record had already been accepted.
     pub duplicate: bool,
 }
 
 impl RemotePart {
-    /// The stamp of the `index`-th row.
+    /// The commit timestamp of row `index`.
     pub fn commit_ts(&self, index: usize) -> CommitTs {
         let offset = self.offsets.get(index).map_or(index as u64, |o| u64::from(*o));
         at_offset(self.first, offset)
     }
 
-    /// The greatest stamp of the part.
+    /// The greatest commit timestamp in the part.
     pub fn last_commit_ts(&self) -> CommitTs {
         let identity = (self.batch.rows_len() as u64).saturating_sub(1);
         let greatest = self.offsets.iter().copied().max().map_or(identity, u64::from);
@@ -103,21 +104,12 @@ impl RemotePart {
 }
 
 impl RemoteBatch {
-    /// The greatest stamp that the batch carries; [`CommitTs::MIN`] without rows.
-    pub fn greatest_commit_ts(&self) -> CommitTs {
-        self.parts
-            .iter()
-            .map(RemotePart::last_commit_ts)
-            .max()
-            .unwrap_or(CommitTs::MIN)
-    }
-
-    /// The greatest hlc that the batch carries: what the local clock must be moved past before it stamps again (R7).
+    /// The greatest hlc in the batch. The local clock must pass it before assigning another commit timestamp (R7).
     pub fn greatest_hlc(&self) -> u64 {
         self.parts.iter().map(|p| p.last_commit_ts().hlc).max().unwrap_or(0)
     }
 
-    /// See the module's drawing.
+    /// Encodes the batch in the format given in the module documentation.
     pub fn encode(&self) -> Bytes {
         let payload: usize = self.parts.iter().map(|p| p.batch.bytes().len() + 64).sum();
         let mut out = Vec::with_capacity(128 + payload);
@@ -139,7 +131,7 @@ impl RemoteBatch {
         put_varint(&mut out, self.unreadable.len() as u64);
         for record in &self.unreadable {
             out.extend_from_slice(&record.seq.to_le_bytes());
-            put_slice(&mut out, cut(&record.cause).as_bytes());
+            put_slice(&mut out, truncate(&record.cause).as_bytes());
             out.push(u8::from(record.bytes.is_some()));
             if let Some(bytes) = &record.bytes {
                 put_slice(&mut out, bytes);
@@ -148,7 +140,7 @@ impl RemoteBatch {
         out.into()
     }
 
-    /// Decodes and checks, packed batches included. Zero copy of the rows.
+    /// Decodes and validates a batch, including its packed batches, without copying the rows.
     pub fn decode(bytes: &Bytes) -> Result<RemoteBatch, Malformed> {
         if bytes.len() > REMOTE_BYTES_MAX {
             return Err(Malformed("remote batch too long"));
@@ -168,7 +160,7 @@ impl RemoteBatch {
             unreadable: Vec::new(),
         };
         if batch.first_seq == 0 || batch.last_seq < batch.first_seq {
-            return Err(Malformed("not a range of records"));
+            return Err(Malformed("invalid sequence number range"));
         }
         // Each record takes more than one byte, so the lists cannot outgrow the input.
         for _ in 0..r.length(bytes.len(), "too many parts")? {
@@ -183,16 +175,16 @@ impl RemoteBatch {
                 bytes: match r.u8()? {
                     0 => None,
                     1 => Some(share(bytes, r.slice(REMOTE_BYTES_MAX, "record too long")?)),
-                    _ => return Err(Malformed("kept is neither 0 nor 1")),
+                    _ => return Err(Malformed("the stored flag must be 0 or 1")),
                 },
             };
             batch.check_seq(record.seq, batch.unreadable.last().map(|p| p.seq))?;
             if batch.parts.binary_search_by_key(&record.seq, |p| p.seq).is_ok() {
-                return Err(Malformed("a record is both readable and not"));
+                return Err(Malformed("a record is listed as both readable and unreadable"));
             }
             batch.unreadable.push(record);
         }
-        done(&r)?;
+        expect_end(&r)?;
         Ok(batch)
     }
 
@@ -216,7 +208,7 @@ fn get_part(whole: &Bytes, r: &mut Reader<'_>) -> Result<RemotePart, Malformed> 
         return Err(Malformed("not one offset per row"));
     }
     if batch.has_server_timestamps() {
-        return Err(Malformed("a remote row without its version"));
+        return Err(Malformed("a remote row has an unassigned timestamp"));
     }
     Ok(RemotePart {
         first,
@@ -227,7 +219,7 @@ fn get_part(whole: &Bytes, r: &mut Reader<'_>) -> Result<RemotePart, Malformed> 
 }
 
 impl RemoteOutcome {
-    /// See the module's drawing.
+    /// Encodes the outcome in the format given in the module documentation.
     pub fn encode(&self) -> Bytes {
         let mut out = vec![1];
         let values = [
@@ -256,7 +248,7 @@ impl RemoteOutcome {
             rows_quarantined_now: r.u64()?,
             duplicate: r.u8()? != 0,
         };
-        done(&r)?;
+        expect_end(&r)?;
         Ok(outcome)
     }
 }
@@ -317,7 +309,7 @@ mod tests {
         golden.extend_from_slice(b"\x08checksum\x01\x02??");
         assert_eq!(batch.encode(), golden);
         assert_eq!(RemoteBatch::decode(&golden.into()).unwrap(), batch);
-        assert_eq!(batch.greatest_commit_ts().hlc, 0x44);
+        assert_eq!(batch.greatest_hlc(), 0x44);
         let mut elsewhere = batch;
         elsewhere.unreadable[0].bytes = None;
         let encoded = elsewhere.encode();
@@ -326,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outcome_comes_back_as_it_went() {
+    fn outcomes_round_trip() {
         let outcome = RemoteOutcome {
             contiguous_seq: 7,
             complete_hlc: 8,
@@ -352,11 +344,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_decoders_never_panic(at in 0usize..300, xor in 1u8.., cut in 0usize..300) {
+        fn the_decoders_never_panic(at in 0usize..300, xor in 1u8.., truncate in 0usize..300) {
             let mut bytes = example().encode().to_vec();
             let at = at % bytes.len();
             bytes[at] ^= xor;
-            bytes.truncate(cut.max(1));
+            bytes.truncate(truncate.max(1));
             let _ = RemoteBatch::decode(&bytes.clone().into());
             let _ = RemoteOutcome::decode(&bytes);
         }

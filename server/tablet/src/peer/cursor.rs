@@ -1,4 +1,5 @@
-//! Where one peer tablet's stream stands in this tablet (R15, R16): an order-free window and a watermark that waits.
+//! Stream cursors: which feed records of a peer's tablet this tablet has received (R15, R16). Records are accepted in
+//! any order, but the watermark advances only over a contiguous prefix.
 //!
 //! ```text
 //! seq:   1 2 3 4 5 6 7 8 9 …                contiguous_seq = 4: everything up to 4 is applied
@@ -7,28 +8,28 @@
 //!           | ahead: n u8, n x (first u64, last u64, closed_hlc u64)
 //! stream id := region u16 big endian | tablet u64 big endian            (in keys, so that bytes order as ids do)
 //! ```
-//! A message covers a range of sequence numbers and says through which hlc its origin is complete at the end of that
-//! range. The watermark takes that hlc over when the range becomes part of the prefix without a hole.
+//! A message covers a range of sequence numbers and carries the origin's closed timestamp as of the end of that range.
+//! The watermark advances to that hlc when the range joins the contiguous prefix.
 
-use crate::command::codec::{done, get_range, put_range};
+use crate::command::codec::{expect_end, get_range, put_range};
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{RegionId, RowRange};
-use tidemark_runtime::mutants::{Mutant, is_active};
+use tidemark_runtime::mutant;
 
-/// Ranges ahead of the prefix that are remembered per stream. The shipper has fewer messages in flight.
+/// Maximum number of out-of-order ranges tracked per stream. The shipper has fewer messages in flight than this.
 pub const AHEAD_MAX: usize = 64;
 
-/// Which stream: one tablet of one peer region.
+/// Identifies a stream by its source: one tablet of one peer region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId {
     /// The origin's region.
     pub region: RegionId,
-    /// The tablet's number in the origin's region.
+    /// The tablet ID in the origin's region.
     pub tablet: u64,
 }
 
 impl StreamId {
-    /// Bytes of the encoded form.
+    /// Size of the encoded form.
     pub(crate) const LEN: usize = 10;
 
     pub(crate) fn encode(self) -> [u8; StreamId::LEN] {
@@ -52,28 +53,28 @@ impl std::fmt::Display for StreamId {
     }
 }
 
-/// What is published of a stream.
+/// The published progress of one incoming stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamState {
-    /// The rows of the source tablet.
+    /// The key range of the source tablet.
     pub range: RowRange,
-    /// Every record up to here was taken (applied or in quarantine).
+    /// Every record up to this sequence number has been applied or quarantined.
     pub contiguous_seq: u64,
-    /// The origin's hlc through which everything was taken, holes in quarantine allowed (R17).
+    /// The applied watermark: the origin hlc through which every row has been applied or quarantined (R17).
     pub applied_hlc: u64,
-    /// The same without any hole: stays below the oldest row in quarantine.
+    /// The complete watermark: like `applied_hlc`, but below the oldest quarantined row.
     pub complete_hlc: u64,
-    /// Ranges beyond `contiguous_seq` that were taken already, ascending, both ends included.
+    /// Ranges received beyond `contiguous_seq`, ascending and inclusive.
     pub ahead: Vec<(u64, u64)>,
     /// Row mutations of this stream in quarantine now; an unreadable record counts as one.
     pub quarantined_rows: u64,
-    /// Row mutations applied since the stream began, those that left quarantine included.
+    /// Row mutations applied since the stream began, including those drained from quarantine.
     pub rows_applied: u64,
 }
 
-/// A taken range of sequence numbers.
+/// An inclusive range of received sequence numbers, with the closed timestamp at its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Taken {
+pub(crate) struct ReceivedRange {
     pub(crate) first: u64,
     pub(crate) last: u64,
     pub(crate) closed_hlc: u64,
@@ -86,8 +87,8 @@ pub(crate) struct Cursor {
     pub(crate) contiguous_seq: u64,
     pub(crate) applied_hlc: u64,
     pub(crate) rows_applied: u64,
-    /// Ascending, with at least one missing number between neighbours and before the first.
-    ahead: Vec<Taken>,
+    /// Ascending, with a gap before each range.
+    ahead: Vec<ReceivedRange>,
 }
 
 impl Cursor {
@@ -101,12 +102,12 @@ impl Cursor {
         }
     }
 
-    /// True if that record was taken before.
+    /// True if the record has been received.
     pub(crate) fn has(&self, seq: u64) -> bool {
         seq <= self.contiguous_seq || self.ahead.iter().any(|t| t.first <= seq && seq <= t.last)
     }
 
-    /// True if every record of that range was taken before.
+    /// True if every record in `first..=last` has been received.
     pub(crate) fn has_all(&self, first: u64, last: u64) -> bool {
         let from = first.max(self.contiguous_seq.saturating_add(1));
         last <= self.contiguous_seq || self.ahead.iter().any(|t| t.first <= from && last <= t.last)
@@ -120,31 +121,30 @@ impl Cursor {
         self.ahead.iter().map(|t| (t.first, t.last)).collect()
     }
 
-    /// Marks a range as taken and moves the watermark as far as there is no hole.
-    pub(crate) fn take(&mut self, taken: Taken) {
-        self.ahead.push(taken);
+    /// Marks a range as received, and advances the watermark over the contiguous prefix.
+    pub(crate) fn record(&mut self, new: ReceivedRange) {
+        self.ahead.push(new);
         self.ahead.sort_by_key(|t| (t.first, t.last));
-        let mut joined: Vec<Taken> = Vec::with_capacity(self.ahead.len());
+        let mut merged: Vec<ReceivedRange> = Vec::with_capacity(self.ahead.len());
         for next in self.ahead.drain(..) {
-            let expected = self.contiguous_seq.saturating_add(1);
-            // Planted: of what has waited, the record right behind the hole is held for one beyond it.
-            let held = is_active(Mutant::StuckBehindFilledHole) && next != taken && next.first == expected;
-            if next.first <= expected && !held {
+            let gap = self.contiguous_seq.saturating_add(1);
+            mutant!(StuckBehindFilledHole => if next != new && next.first == gap { merged.push(next); continue; });
+            if next.first <= gap {
                 if next.last >= self.contiguous_seq {
                     self.contiguous_seq = next.last;
                     self.applied_hlc = self.applied_hlc.max(next.closed_hlc);
                 }
                 continue;
             }
-            match joined.last_mut() {
+            match merged.last_mut() {
                 Some(before) if next.first <= before.last.saturating_add(1) => {
                     before.last = before.last.max(next.last);
                     before.closed_hlc = before.closed_hlc.max(next.closed_hlc);
                 }
-                _ => joined.push(next),
+                _ => merged.push(next),
             }
         }
-        self.ahead = joined;
+        self.ahead = merged;
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -154,8 +154,8 @@ impl Cursor {
             out.extend_from_slice(&value.to_le_bytes());
         }
         out.push(u8::try_from(self.ahead.len()).expect("bounded by AHEAD_MAX"));
-        for taken in &self.ahead {
-            for value in [taken.first, taken.last, taken.closed_hlc] {
+        for received in &self.ahead {
+            for value in [received.first, received.last, received.closed_hlc] {
                 out.extend_from_slice(&value.to_le_bytes());
             }
         }
@@ -172,13 +172,13 @@ impl Cursor {
         cursor.applied_hlc = r.u64()?;
         cursor.rows_applied = r.u64()?;
         for _ in 0..r.u8()? {
-            cursor.ahead.push(Taken {
+            cursor.ahead.push(ReceivedRange {
                 first: r.u64()?,
                 last: r.u64()?,
                 closed_hlc: r.u64()?,
             });
         }
-        done(&r)?;
+        expect_end(&r)?;
         Ok(cursor)
     }
 }
@@ -188,8 +188,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn take(cursor: &mut Cursor, first: u64, last: u64) {
-        cursor.take(Taken {
+    fn receive(cursor: &mut Cursor, first: u64, last: u64) {
+        cursor.record(ReceivedRange {
             first,
             last,
             closed_hlc: last * 10,
@@ -199,19 +199,19 @@ mod tests {
     #[test]
     fn the_watermark_waits_for_the_hole() {
         let mut cursor = Cursor::new(RowRange::all());
-        take(&mut cursor, 1, 2);
-        take(&mut cursor, 5, 6);
-        take(&mut cursor, 9, 9);
+        receive(&mut cursor, 1, 2);
+        receive(&mut cursor, 5, 6);
+        receive(&mut cursor, 9, 9);
         assert_eq!((cursor.contiguous_seq, cursor.applied_hlc), (2, 20));
         assert_eq!(cursor.ahead(), [(5, 6), (9, 9)]);
         assert!(cursor.has(6) && !cursor.has(7) && cursor.has_all(1, 2) && !cursor.has_all(2, 5));
-        take(&mut cursor, 3, 4);
+        receive(&mut cursor, 3, 4);
         assert_eq!(
             (cursor.contiguous_seq, cursor.applied_hlc),
             (6, 60),
-            "the hole is filled: what waited behind it counts"
+            "filling the gap advances the watermark over the ranges after it"
         );
-        take(&mut cursor, 7, 8);
+        receive(&mut cursor, 7, 8);
         assert_eq!((cursor.contiguous_seq, cursor.applied_hlc), (9, 90));
         assert!(cursor.ahead().is_empty());
     }
@@ -219,8 +219,8 @@ mod tests {
     #[test]
     fn a_cursor_has_the_documented_bytes() {
         let mut cursor = Cursor::new(RowRange::row(b"a"));
-        take(&mut cursor, 1, 2);
-        take(&mut cursor, 4, 4);
+        receive(&mut cursor, 1, 2);
+        receive(&mut cursor, 4, 4);
         let mut golden = vec![1, 1, b'a', 1, 2, b'a', 0];
         for value in [2u64, 20, 0] {
             golden.extend_from_slice(&value.to_le_bytes());
@@ -235,21 +235,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_order_with_repeats_ends_at_the_same_place(
+        fn any_order_with_duplicates_converges(
             mut order in Just((0u64..12).collect::<Vec<_>>()).prop_shuffle(),
-            repeats in proptest::collection::vec(0u64..12, 0..10),
+            duplicates in proptest::collection::vec(0u64..12, 0..10),
         ) {
-            order.extend(repeats);
+            order.extend(duplicates);
             let mut cursor = Cursor::new(RowRange::all());
             let mut seen = std::collections::BTreeSet::new();
-            for piece in order {
-                take(&mut cursor, piece * 3 + 1, piece * 3 + 3);
-                seen.insert(piece);
+            for chunk in order {
+                receive(&mut cursor, chunk * 3 + 1, chunk * 3 + 3);
+                seen.insert(chunk);
                 let prefix = (0..12).take_while(|p| seen.contains(p)).count() as u64;
                 prop_assert_eq!(cursor.contiguous_seq, prefix * 3);
                 prop_assert_eq!(cursor.applied_hlc, prefix * 30);
-                for piece in 0..12 {
-                    prop_assert_eq!(cursor.has_all(piece * 3 + 1, piece * 3 + 3), seen.contains(&piece));
+                for chunk in 0..12 {
+                    prop_assert_eq!(cursor.has_all(chunk * 3 + 1, chunk * 3 + 3), seen.contains(&chunk));
                 }
             }
             prop_assert_eq!(Cursor::decode(&cursor.encode()).unwrap(), cursor);

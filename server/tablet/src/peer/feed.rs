@@ -1,21 +1,21 @@
-//! Feed records (R13): what a tablet tells its peers, in the order of its log.
+//! Feed records (R13): the change log that a tablet ships to peer regions, in Raft log order.
 //!
 //! ```text
-//! feed record := 0x01 | first stamp(14) | flags u8 (bit 0: offsets) | [offsets] | batch slice      rows, written here
-//!              | 0x02 | stamp(14)                                                                  close
-//! offsets     := varint n = rows of the batch, then n varints: row i has the stamp first with hlc + offset
+//! feed record := 0x01 | first commit_ts(14) | flags u8 (bit 0: offsets) | [offsets] | batch slice    local rows
+//!              | 0x02 | commit_ts(14)                                                          closed timestamp
+//! offsets     := varint n = rows of the batch, then n varints: row i has the commit_ts first with hlc + offset
 //! ```
-//! Without offsets the i-th row has the offset i. The batch is the client's packed batch, byte for byte. A close says that
-//! no stamp at or below it will be committed here any more; after a rows record the same holds for its last stamp. The
-//! worked example is the golden test below, drawn in docs/formats/feed.md.
+//! Without offsets, row `i` has offset `i`. The batch is the client's packed batch, byte for byte. A closed timestamp
+//! promises that no further write will commit here at or below it. A record with rows makes the same promise for its
+//! last commit timestamp. The worked example is the golden test below, explained in docs/internals/formats/feed.md.
 
-use crate::command::codec::{done, get_batch, get_commit_ts, put_commit_ts};
+use crate::command::codec::{expect_end, get_batch, get_commit_ts, put_commit_ts};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, PackedBatch, limits};
 
 const KIND_WRITE: u8 = 1;
-const KIND_CLOSE: u8 = 2;
+const KIND_CLOSED_TIMESTAMP: u8 = 2;
 const FLAG_OFFSETS: u8 = 1;
 
 /// A feed record, decoded.
@@ -23,30 +23,30 @@ const FLAG_OFFSETS: u8 = 1;
 pub enum FeedEntry {
     /// Row mutations that originated here.
     Write {
-        /// Stamp of the first row of the client's batch.
+        /// The commit timestamp of the first row of the client's batch.
         first: CommitTs,
         /// Offset of each row's hlc from `first`; `None` = 0, 1, 2, ….
         offsets: Option<Vec<u32>>,
         /// The rows.
         batch: PackedBatch,
     },
-    /// Nothing at or below this stamp will follow.
-    Close {
-        /// The closing stamp.
+    /// No later record has a commit timestamp at or below this one.
+    ClosedTimestamp {
+        /// The closed timestamp.
         commit_ts: CommitTs,
     },
 }
 
 impl FeedEntry {
-    /// See the module's drawing.
+    /// Encodes the record in the format given in the module documentation.
     pub fn encode(&self) -> Bytes {
         match self {
             FeedEntry::Write { first, offsets, batch } => encode_write(*first, offsets.as_deref(), batch).into(),
-            FeedEntry::Close { commit_ts } => encode_close(*commit_ts).into(),
+            FeedEntry::ClosedTimestamp { commit_ts } => encode_closed_timestamp(*commit_ts).into(),
         }
     }
 
-    /// Decodes and checks a record, the batch's checksum included. Zero copy.
+    /// Decodes and validates a record, including the batch's checksum, without copying.
     pub fn decode(bytes: &Bytes) -> Result<FeedEntry, Malformed> {
         let mut r = Reader::new(bytes);
         let entry = match r.u8()? {
@@ -59,19 +59,19 @@ impl FeedEntry {
                 }
                 FeedEntry::Write { first, offsets, batch }
             }
-            KIND_CLOSE => FeedEntry::Close {
+            KIND_CLOSED_TIMESTAMP => FeedEntry::ClosedTimestamp {
                 commit_ts: get_commit_ts(&mut r)?,
             },
             _ => return Err(Malformed("unknown kind of feed record")),
         };
-        done(&r)?;
+        expect_end(&r)?;
         Ok(entry)
     }
 
-    /// The greatest stamp in the record: the origin is complete through it once the record is applied.
+    /// The greatest commit timestamp in the record. A peer that has applied the record is complete through it.
     pub fn last_commit_ts(&self) -> CommitTs {
         match self {
-            FeedEntry::Close { commit_ts } => *commit_ts,
+            FeedEntry::ClosedTimestamp { commit_ts } => *commit_ts,
             FeedEntry::Write { first, offsets, batch } => {
                 let identity = batch.rows_len() as u64 - 1;
                 let last = offsets
@@ -80,28 +80,6 @@ impl FeedEntry {
                 at_offset(*first, last)
             }
         }
-    }
-}
-
-/// What can be read of a record without looking at its batch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FeedHead {
-    /// True for rows, false for a close.
-    pub(crate) rows: bool,
-    /// The record's first stamp.
-    pub(crate) first: CommitTs,
-}
-
-impl FeedHead {
-    pub(crate) fn decode(bytes: &[u8]) -> Result<FeedHead, Malformed> {
-        let mut r = Reader::new(bytes);
-        let rows = match r.u8()? {
-            KIND_WRITE => true,
-            KIND_CLOSE => false,
-            _ => return Err(Malformed("unknown kind of feed record")),
-        };
-        let first = get_commit_ts(&mut r)?;
-        Ok(FeedHead { rows, first })
     }
 }
 
@@ -118,13 +96,13 @@ pub(crate) fn encode_write(first: CommitTs, offsets: Option<&[u32]>, batch: &Pac
     out
 }
 
-pub(crate) fn encode_close(commit_ts: CommitTs) -> Vec<u8> {
-    let mut out = vec![KIND_CLOSE];
+pub(crate) fn encode_closed_timestamp(commit_ts: CommitTs) -> Vec<u8> {
+    let mut out = vec![KIND_CLOSED_TIMESTAMP];
     put_commit_ts(&mut out, commit_ts);
     out
 }
 
-/// The stamp of a row whose hlc lies `offset` above the first.
+/// The commit timestamp `offset` hlc units after `first`.
 pub(crate) fn at_offset(first: CommitTs, offset: u64) -> CommitTs {
     CommitTs {
         hlc: first.hlc.saturating_add(offset),
@@ -143,7 +121,7 @@ fn get_offsets(r: &mut Reader<'_>) -> Result<Option<Vec<u32>>, Malformed> {
     }
 }
 
-/// Reads `count` offsets; each takes at least one byte, so what is allocated is bounded by what is there.
+/// Reads `count` offsets. Each takes at least one byte, so the input length bounds the allocation.
 pub(crate) fn get_offset_list(r: &mut Reader<'_>, count: usize) -> Result<Vec<u32>, Malformed> {
     if count > r.remaining() {
         return Err(Malformed("input ends early"));
@@ -184,8 +162,8 @@ mod tests {
     }
 
     #[test]
-    fn a_close_has_the_documented_bytes() {
-        let entry = FeedEntry::Close {
+    fn a_closed_timestamp_has_the_documented_bytes() {
+        let entry = FeedEntry::ClosedTimestamp {
             commit_ts: commit_ts(0x0102),
         };
         let golden = [2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0, 7];
@@ -217,8 +195,6 @@ mod tests {
             batch: batch(3),
         };
         assert_eq!(entry.last_commit_ts(), commit_ts(12));
-        let head = FeedHead::decode(&entry.encode()).unwrap();
-        assert_eq!((head.rows, head.first), (true, commit_ts(10)));
     }
 
     #[test]
@@ -231,7 +207,6 @@ mod tests {
         #[test]
         fn the_decoder_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = FeedEntry::decode(&bytes.clone().into());
-            let _ = FeedHead::decode(&bytes);
         }
 
         #[test]
@@ -241,7 +216,7 @@ mod tests {
             let at = at % bytes.len();
             bytes[at] ^= xor;
             if let Ok(FeedEntry::Write { batch: decoded, .. }) = FeedEntry::decode(&bytes.into()) {
-                prop_assert_eq!(decoded, batch(4), "only the stamp may have changed");
+                prop_assert_eq!(decoded, batch(4), "only the commit timestamp may have changed");
             }
         }
     }

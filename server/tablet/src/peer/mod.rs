@@ -1,4 +1,4 @@
-//! FOLDER-DOC.
+//! A tablet's side of cross-region replication: the outgoing feed, incoming batches, stream cursors and the quarantine.
 
 pub mod batch;
 pub(crate) mod cursor;

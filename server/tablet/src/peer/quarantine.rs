@@ -1,21 +1,21 @@
-//! Remote row mutations that cannot be applied yet, with their cause (R17). They keep their stamps, hold the stream's
-//! `complete` watermark below the oldest of them, and leave by themselves when the cause is gone.
+//! The quarantine: remote row mutations that cannot be applied yet (R17). They keep their commit timestamps, hold the
+//! stream's complete watermark below the oldest of them, and drain automatically once the cause is resolved.
 //!
 //! ```text
 //! state key   := 'q' | stream id(10) | seq u64 big endian
 //! state value := 0x01 | pin_hlc u64 | cause slice
-//!                | 0x01 | first stamp(14) | offsets varint n, n varints | batch slice        rows of an unknown family
-//!                | 0x02 | bytes slice                                                        a record that does not decode
-//!                | 0x03                                                                      the same; another tablet keeps it
+//!                | 0x01 | first commit_ts(14) | offsets varint n, n varints | batch slice   rows of an unknown family
+//!                | 0x02 | bytes slice                                             a record that does not decode
+//!                | 0x03                                                           the same, stored by another tablet
 //! ```
-//! A row waits iff it names an *unknown* family: one that neither lives here nor was dropped here. Mutations of a dropped
-//! family are dead on arrival: they are left out, and what else the row holds is applied at once (O12).
+//! A row is quarantined iff it refers to an *unknown* family: one that is neither live nor dropped here. Mutations of a
+//! dropped family are discarded, and the rest of their row is applied immediately (O12).
 //!
-//! `pin_hlc` is the least hlc in the entry; for a record that does not decode it is the least that it can have: one above
-//! the stream's watermark at that moment. In memory stand only the pins, about 100 bytes an entry; an entry counts at
-//! least [`ENTRY_BYTES_MIN`] against the bound, so that tiny entries cannot fill the memory.
+//! `pin_hlc` is the smallest hlc in the entry. For a record that does not decode, it is the smallest possible one: the
+//! stream's watermark on arrival, plus one. Memory holds only these pins, about 100 bytes per entry. Each entry is
+//! charged at least [`ENTRY_BYTES_MIN`] against the size limit, so that tiny entries cannot exhaust memory.
 
-use crate::command::codec::{cut, done, get_batch, get_commit_ts, get_text, put_commit_ts, share};
+use crate::command::codec::{expect_end, get_batch, get_commit_ts, get_text, put_commit_ts, share, truncate};
 use crate::peer::batch::REMOTE_BYTES_MAX;
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::{at_offset, get_offset_list};
@@ -25,45 +25,45 @@ use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, FamilyId, MutationRef, PackedBatch, RegionId, RowRef, Scope, TableSchema, limits};
 use tidemark_engine::{Engine, EngineError};
 
-/// What an entry counts at least against the bound.
+/// The minimum size charged for an entry against the quarantine limit.
 pub const ENTRY_BYTES_MIN: u64 = 1 << 10;
 pub(crate) const PREFIX: &[u8] = b"q";
-/// Row keys shown of an entry.
+/// Maximum number of row keys listed per entry.
 pub const SAMPLE_ROWS_MAX: usize = 3;
-/// Bytes of entries that one page is made from: they are read whole to be shown.
+/// Maximum bytes read to build one page. Each listed entry is read in full.
 const PAGE_BYTES_MAX: usize = 32 << 20;
 
-/// An entry as an operator sees it.
+/// A summary of one quarantine entry, for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuarantineEntry {
-    /// The stream that it came with.
+    /// The stream that delivered it.
     pub stream: StreamId,
-    /// Its record in the origin's feed.
+    /// Its sequence number in the origin's feed.
     pub seq: u64,
     /// Row mutations in it; 1 for a record that does not decode.
     pub rows: u64,
-    /// The origin's hlc of the oldest row; of a record that does not decode, the least that it can have.
+    /// The origin hlc of its oldest row; a lower bound for a record that does not decode.
     pub oldest_hlc: u64,
-    /// True for a record that does not decode: no schema change makes it leave.
+    /// True for a record that does not decode. No schema change can drain it.
     pub unreadable: bool,
-    /// Why it waits.
+    /// Why it was quarantined.
     pub cause: String,
-    /// Bytes of the rows as a packed batch, or of what was received.
+    /// Size of the rows as a packed batch, or of the undecodable record.
     pub bytes: u64,
-    /// The first row keys, at most [`SAMPLE_ROWS_MAX`]; none of a record that does not decode.
+    /// The first row keys, at most [`SAMPLE_ROWS_MAX`]. Empty for a record that does not decode.
     pub sample_rows: Vec<Bytes>,
 }
 
-/// A part of the quarantine, as [`crate::Tablet::quarantine`] shows it.
+/// One page of the listing returned by [`crate::Tablet::quarantine`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QuarantinePage {
-    /// By stream and record.
+    /// The entries, ordered by stream and sequence number.
     pub entries: Vec<QuarantineEntry>,
-    /// There are more entries than are shown.
+    /// True if further entries exist.
     pub more: bool,
 }
 
-/// What an operator gave up; see [`crate::Tablet::discard_quarantine`].
+/// The totals removed by [`crate::Tablet::discard_quarantine`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Discarded {
     /// Entries.
@@ -74,9 +74,9 @@ pub struct Discarded {
     pub bytes: u64,
 }
 
-/// What waits.
+/// The contents of a quarantine entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Waiting {
+pub(crate) enum EntryContent {
     Rows {
         first: CommitTs,
         offsets: Vec<u32>,
@@ -85,7 +85,7 @@ pub(crate) enum Waiting {
     Unreadable {
         bytes: Bytes,
     },
-    /// A record that does not decode and may hold rows of this tablet too: only its pin stands here.
+    /// A record that does not decode and may contain rows for this tablet. Another tablet stores its bytes.
     Elsewhere,
 }
 
@@ -94,45 +94,45 @@ pub(crate) enum Waiting {
 pub(crate) struct Entry {
     pub(crate) pin_hlc: u64,
     pub(crate) cause: String,
-    pub(crate) waiting: Waiting,
+    pub(crate) content: EntryContent,
 }
 
 impl Entry {
-    /// The rows of a part that name an unknown family, and why they wait. `offsets` has one entry per row of `batch`.
+    /// An entry for rows that refer to an unknown family. `offsets` has one element per row of `batch`.
     pub(crate) fn rows(first: CommitTs, offsets: Vec<u32>, batch: PackedBatch, cause: String) -> Entry {
         let least = offsets.iter().copied().min().unwrap_or(0);
         Entry {
             pin_hlc: at_offset(first, u64::from(least)).hlc,
             cause,
-            waiting: Waiting::Rows { first, offsets, batch },
+            content: EntryContent::Rows { first, offsets, batch },
         }
     }
 
     pub(crate) fn rows_len(&self) -> u64 {
-        match &self.waiting {
-            Waiting::Rows { batch, .. } => batch.rows_len() as u64,
-            Waiting::Unreadable { .. } => 1,
-            Waiting::Elsewhere => 0,
+        match &self.content {
+            EntryContent::Rows { batch, .. } => batch.rows_len() as u64,
+            EntryContent::Unreadable { .. } => 1,
+            EntryContent::Elsewhere => 0,
         }
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = vec![1];
         out.extend_from_slice(&self.pin_hlc.to_le_bytes());
-        put_slice(&mut out, cut(&self.cause).as_bytes());
-        match &self.waiting {
-            Waiting::Rows { first, offsets, batch } => {
+        put_slice(&mut out, truncate(&self.cause).as_bytes());
+        match &self.content {
+            EntryContent::Rows { first, offsets, batch } => {
                 out.push(1);
                 put_commit_ts(&mut out, *first);
                 put_varint(&mut out, offsets.len() as u64);
                 offsets.iter().for_each(|o| put_varint(&mut out, u64::from(*o)));
                 put_slice(&mut out, batch.bytes());
             }
-            Waiting::Unreadable { bytes } => {
+            EntryContent::Unreadable { bytes } => {
                 out.push(2);
                 put_slice(&mut out, bytes);
             }
-            Waiting::Elsewhere => out.push(3),
+            EntryContent::Elsewhere => out.push(3),
         }
         out
     }
@@ -144,7 +144,7 @@ impl Entry {
         }
         let pin_hlc = r.u64()?;
         let cause = get_text(&mut r)?.to_owned();
-        let waiting = match r.u8()? {
+        let content = match r.u8()? {
             1 => {
                 let first = get_commit_ts(&mut r)?;
                 let count = r.length(limits::BATCH_ROWS_MAX, "too many offsets")?;
@@ -153,29 +153,29 @@ impl Entry {
                 if offsets.len() != batch.rows_len() {
                     return Err(Malformed("not one offset per row"));
                 }
-                Waiting::Rows { first, offsets, batch }
+                EntryContent::Rows { first, offsets, batch }
             }
-            2 => Waiting::Unreadable {
+            2 => EntryContent::Unreadable {
                 bytes: share(value, r.slice(REMOTE_BYTES_MAX, "record too long")?),
             },
-            3 => Waiting::Elsewhere,
+            3 => EntryContent::Elsewhere,
             _ => return Err(Malformed("unknown kind of quarantine entry")),
         };
-        done(&r)?;
+        expect_end(&r)?;
         Ok(Entry {
             pin_hlc,
             cause,
-            waiting,
+            content,
         })
     }
 
-    /// The form for operators.
-    pub(crate) fn show(self, stream: StreamId, seq: u64) -> QuarantineEntry {
+    /// Summarises the entry for operators.
+    pub(crate) fn summarize(self, stream: StreamId, seq: u64) -> QuarantineEntry {
         let rows = self.rows_len();
-        let (unreadable, bytes, sample_rows) = match self.waiting {
-            Waiting::Rows { batch, .. } => (false, batch.bytes().len(), first_rows(&batch)),
-            Waiting::Unreadable { bytes } => (true, bytes.len(), Vec::new()),
-            Waiting::Elsewhere => (true, 0, Vec::new()),
+        let (unreadable, bytes, sample_rows) = match self.content {
+            EntryContent::Rows { batch, .. } => (false, batch.bytes().len(), first_rows(&batch)),
+            EntryContent::Unreadable { bytes } => (true, bytes.len(), Vec::new()),
+            EntryContent::Elsewhere => (true, 0, Vec::new()),
         };
         QuarantineEntry {
             stream,
@@ -200,36 +200,35 @@ pub(crate) fn key(stream: StreamId, seq: u64) -> Vec<u8> {
 pub(crate) fn parse_key(key: &[u8]) -> Result<(StreamId, u64), Malformed> {
     let mut r = Reader::new(key);
     if r.take(PREFIX.len())? != PREFIX {
-        return Err(Malformed("not a key of the quarantine"));
+        return Err(Malformed("not a quarantine key"));
     }
     let stream = StreamId::read(&mut r)?;
     let seq = u64::from_be_bytes(r.array()?);
-    done(&r)?;
+    expect_end(&r)?;
     Ok((stream, seq))
 }
 
-/// A page of the quarantine: of all streams, or of one region's.
+/// Lists up to `limit` quarantine entries, optionally restricted to one peer region.
 pub(crate) fn page(engine: &dyn Engine, region: Option<RegionId>, limit: usize) -> Result<QuarantinePage, EngineError> {
     let prefix = match region {
         Some(region) => [PREFIX, &region.0.to_be_bytes()].concat(),
         None => PREFIX.to_vec(),
     };
-    let (mut shown, mut from, mut bytes) = (QuarantinePage::default(), Vec::new(), 0);
+    let (mut listing, mut from, mut bytes) = (QuarantinePage::default(), Vec::new(), 0);
     loop {
         let records = engine.state_scan(&prefix, &from, 1)?;
         let Some((key, value)) = records.first() else {
-            return Ok(shown);
+            return Ok(listing);
         };
-        if shown.entries.len() >= limit || bytes > PAGE_BYTES_MAX {
-            shown.more = true;
-            return Ok(shown);
+        if listing.entries.len() >= limit || bytes > PAGE_BYTES_MAX {
+            listing.more = true;
+            return Ok(listing);
         }
         bytes += value.len();
-        let damaged =
-            |e: Malformed| EngineError::Corruption(format!("a quarantine entry is not what was written: {}", e.0));
-        let (stream, seq) = parse_key(key).map_err(damaged)?;
-        let entry = Entry::decode(value).map_err(damaged)?;
-        shown.entries.push(entry.show(stream, seq));
+        let corrupt = |e: Malformed| EngineError::Corruption(format!("corrupt quarantine entry: {}", e.0));
+        let (stream, seq) = parse_key(key).map_err(corrupt)?;
+        let entry = Entry::decode(value).map_err(corrupt)?;
+        listing.entries.push(entry.summarize(stream, seq));
         from = [&key[..], &[0]].concat();
     }
 }
@@ -242,12 +241,12 @@ fn first_rows(batch: &PackedBatch) -> Vec<Bytes> {
     batch.rows().take(SAMPLE_ROWS_MAX).map(row).collect()
 }
 
-/// A family of a row that does not live, if there is one: nothing may be written to it here.
-pub(crate) fn family_not_living(schema: &TableSchema, row: &RowRef<'_>) -> Option<FamilyId> {
+/// The first family in `row` that is not live, if any. A local write to it must be rejected.
+pub(crate) fn family_not_live(schema: &TableSchema, row: &RowRef<'_>) -> Option<FamilyId> {
     family_where(row, |family| schema.family(family).is_none())
 }
 
-/// A family of a peer's row that is unknown here, if there is one: the row must wait.
+/// The first family in a peer's `row` that is unknown here, if any. The row must then be quarantined.
 pub(crate) fn unknown_family(schema: &TableSchema, row: &RowRef<'_>) -> Option<FamilyId> {
     family_where(row, |family| schema.is_unknown(family))
 }
@@ -259,7 +258,7 @@ fn family_where(row: &RowRef<'_>, picks: impl Fn(FamilyId) -> bool) -> Option<Fa
     mutations.clone().filter_map(family_of).find(|family| picks(*family))
 }
 
-/// The family that a mutation names; a row's deletion names none.
+/// The family that a mutation refers to; `None` for a row delete.
 pub(crate) fn family_of(mutation: MutationRef<'_>) -> Option<FamilyId> {
     match mutation {
         MutationRef::Put { family, .. } => Some(family),
@@ -284,7 +283,7 @@ struct StreamPins {
     rows: u64,
 }
 
-/// The pins of all entries: what watermarks and bounds need, without the rows.
+/// The in-memory index of the quarantine: what watermarks and the size limit need, without the rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Pins {
     streams: BTreeMap<StreamId, StreamPins>,
@@ -292,7 +291,7 @@ pub(crate) struct Pins {
 }
 
 impl Pins {
-    /// Adds an entry, or replaces the one at its place. `value_len` is the length of its state record.
+    /// Adds or replaces an entry. `value_len` is the length of its state record.
     pub(crate) fn put(&mut self, stream: StreamId, seq: u64, entry: &Entry, value_len: usize) {
         self.remove(stream, seq);
         let pin = Pin {
@@ -307,7 +306,7 @@ impl Pins {
         self.charged += pin.charged;
     }
 
-    /// Takes out an entry; returns its rows and the bytes that it counted, if it was there.
+    /// Removes an entry. Returns its row count and charged bytes if it existed.
     pub(crate) fn remove(&mut self, stream: StreamId, seq: u64) -> Option<(u64, u64)> {
         let pins = self.streams.get_mut(&stream)?;
         let pin = pins.by_seq.remove(&seq)?;
@@ -320,20 +319,20 @@ impl Pins {
         Some((pin.rows, pin.charged))
     }
 
-    /// Places of all entries of a region's streams.
+    /// The IDs of all entries from one region.
     pub(crate) fn of_region(&self, region: RegionId) -> Vec<(StreamId, u64)> {
-        let places = self.streams.iter().filter(|(stream, _)| stream.region == region);
-        places
+        let entry_ids = self.streams.iter().filter(|(stream, _)| stream.region == region);
+        entry_ids
             .flat_map(|(stream, pins)| pins.by_seq.keys().map(move |seq| (*stream, *seq)))
             .collect()
     }
 
-    /// Bytes counted against the bound.
+    /// Total bytes charged against the quarantine limit.
     pub(crate) fn charged(&self) -> u64 {
         self.charged
     }
 
-    /// True if that entry waits.
+    /// True if the entry exists.
     pub(crate) fn has(&self, stream: StreamId, seq: u64) -> bool {
         self.streams
             .get(&stream)
@@ -344,19 +343,19 @@ impl Pins {
         self.streams.is_empty()
     }
 
-    /// Rows of that stream.
+    /// Number of quarantined rows of a stream.
     pub(crate) fn rows(&self, stream: StreamId) -> u64 {
         self.streams.get(&stream).map_or(0, |p| p.rows)
     }
 
-    /// The least hlc that waits in that stream.
+    /// The smallest quarantined hlc of a stream.
     pub(crate) fn oldest_hlc(&self, stream: StreamId) -> Option<u64> {
         let pins = self.streams.get(&stream)?;
         pins.by_hlc.first().map(|(hlc, _)| *hlc)
     }
 }
 
-/// What an entry with a record of that length counts.
+/// The bytes charged for an entry whose state record has this length.
 pub(crate) fn charge(value_len: usize) -> u64 {
     (value_len as u64).max(ENTRY_BYTES_MIN)
 }
@@ -377,7 +376,7 @@ mod tests {
         Entry {
             pin_hlc,
             cause: "sum".to_owned(),
-            waiting: Waiting::Unreadable {
+            content: EntryContent::Unreadable {
                 bytes: Bytes::from_static(b"xy"),
             },
         }
@@ -396,7 +395,7 @@ mod tests {
     #[test]
     fn a_pin_alone_has_the_documented_bytes_and_holds_like_any_other() {
         let pin = Entry {
-            waiting: Waiting::Elsewhere,
+            content: EntryContent::Elsewhere,
             ..unreadable(5)
         };
         let golden = [1, 5, 0, 0, 0, 0, 0, 0, 0, 3, b's', b'u', b'm', 3];

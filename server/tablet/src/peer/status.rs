@@ -1,22 +1,23 @@
-//! What a tablet shows of its replication after each apply: for the shipper, the receiver's watermarks, lag, garbage
-//! collection and status. A snapshot in time, shared and never changed.
+//! The replication state that a tablet publishes after each apply, and the GC safe point derived from it. The shipper,
+//! the receiver, lag reporting and garbage collection read it.
 
 use crate::peer::cursor::{StreamId, StreamState};
 use std::collections::BTreeMap;
 use tidemark_base::{CommitTs, RegionId, RowRange, TableSchema};
-use tidemark_runtime::mutants::{Mutant, is_active};
+use tidemark_runtime::mutant;
 
-/// What of a feed's acknowledged part waits in a peer's quarantine, as the peer last said: it may have drained since. It cannot
-/// have grown, because only what is being taken is put there.
+/// How much of the acknowledged feed is in a peer's quarantine, as the peer last reported. It may have drained since,
+/// but cannot have grown, because rows enter quarantine only on arrival.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerQuarantine {
-    /// Row mutations.
+    /// Number of quarantined row mutations.
     pub rows: u64,
-    /// The hlc through which the peer lacks nothing; 0 = it could not say.
+    /// The peer's complete watermark; 0 if unknown.
     pub complete_hlc: u64,
 }
 
-/// See the module. Hybrid logical clock values are milliseconds since 1970 in the upper 48 bits.
+/// An immutable snapshot of a tablet's replication progress. Hlc values hold milliseconds since the Unix epoch in their
+/// upper 48 bits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicationState {
     /// First record in the feed, or the number of the next one while it is empty.
@@ -25,58 +26,52 @@ pub struct ReplicationState {
     pub feed_last_seq: u64,
     /// Bytes that the feed holds, approximately.
     pub feed_bytes: u64,
-    /// The last feed record that carries rows, 0 = none: a peer that acknowledged it lacks no write.
+    /// The last feed record with rows, or 0 if there is none. A peer that has acknowledged it has every write.
     pub last_rows_seq: u64,
-    /// The greatest stamp of a row written here.
+    /// The greatest commit timestamp of a local row.
     pub last_commit_ts: CommitTs,
-    /// No stamp of this region at or below this hlc will be committed in this tablet any more.
-    pub closed: u64,
-    /// Up to which record each peer has everything. A peer that never acknowledged is not in it.
+    /// The closed timestamp: no further local write will commit in this tablet at or below this hlc.
+    pub closed_hlc: u64,
+    /// The last record that each peer has acknowledged. A peer without an acknowledgement has no entry.
     pub acked: BTreeMap<RegionId, u64>,
     /// The hlc through which each peer has every write made here.
     pub acked_hlc: BTreeMap<RegionId, u64>,
-    /// What of that waits in the peer's quarantine: so a new leader knows it too (R23).
-    pub acked_held: BTreeMap<RegionId, PeerQuarantine>,
-    /// What came from peers.
+    /// How much of the acknowledged data is in each peer's quarantine. It is replicated, so a new leader has it (R23).
+    pub acked_quarantine: BTreeMap<RegionId, PeerQuarantine>,
+    /// The progress of each incoming stream.
     pub streams: BTreeMap<StreamId, StreamState>,
-    /// The greatest hlc of any stamp applied.
+    /// The greatest hlc of any applied commit timestamp.
     pub hlc_max: u64,
-    /// Bytes in quarantine, each entry counted with at least 1 KiB.
+    /// Bytes in quarantine, with each entry charged at least 1 KiB.
     pub quarantine_bytes: u64,
     /// Rows ever applied, local and remote.
-    pub row_entries: u64,
-    /// Idempotency tokens remembered.
+    pub rows_applied: u64,
+    /// Number of stored idempotency tokens.
     pub tokens: u64,
-    /// Rows in quarantine can be applied, and wait for the next step of draining.
+    /// True if draining the quarantine has begun and needs another step.
     pub drain_pending: bool,
 }
 
 impl ReplicationState {
-    /// R12 in its simple form: stamps at or below it cannot arrive here any more.
+    /// The GC safe point (R12): no row entry with a commit timestamp at or below it can still arrive.
     ///
-    /// Without peers that is everything applied. With peers it is the least, over the peers, of what is complete from it
-    /// here and what it has of ours; nothing while the peer's known streams do not cover `range`, or while anything waits in
-    /// quarantine.
-    pub fn stable_cut(&self, schema: &TableSchema, range: &RowRange) -> CommitTs {
-        // Planted: only what was applied late counts as late.
-        let unpinned = is_active(Mutant::QuarantineNotPinned);
-        if !unpinned && self.streams.values().any(|s| s.quarantined_rows > 0) {
+    /// Without peers, it is the greatest applied hlc. With peers, it is the minimum over all peers of their complete
+    /// watermark here and the hlc that they have acknowledged. It is [`CommitTs::MIN`] while a peer's known streams do
+    /// not cover `range`, or while any row is in quarantine.
+    pub fn gc_safe_point(&self, schema: &TableSchema, range: &RowRange) -> CommitTs {
+        let quarantined = self.streams.values().any(|s| s.quarantined_rows > 0);
+        if mutant!(QuarantineNotPinned => false, else quarantined) {
             return CommitTs::MIN;
         }
-        // Planted: where there are two regions, there is one to ask.
-        let asked = if is_active(Mutant::CutAsksOnePeer) {
-            1
-        } else {
-            schema.peers.len()
-        };
+        let peers = mutant!(CutAsksOnePeer => &schema.peers[..schema.peers.len().min(1)], else &schema.peers[..]);
         let mut hlc = self.hlc_max;
-        for peer in schema.peers.iter().take(asked) {
+        for peer in peers {
             let streams = self.streams.iter().filter(|(id, _)| id.region == *peer);
             let relevant: Vec<&StreamState> = streams.map(|(_, s)| s).filter(|s| s.range.overlaps(range)).collect();
             if !covers(range, relevant.iter().map(|s| &s.range)) {
                 return CommitTs::MIN;
             }
-            let through = |s: &&StreamState| if unpinned { s.applied_hlc } else { s.complete_hlc };
+            let through = |s: &&StreamState| mutant!(QuarantineNotPinned => s.applied_hlc, else s.complete_hlc);
             let complete = relevant.iter().map(through).min().unwrap_or(0);
             let acked = self.acked_hlc.get(peer).copied().unwrap_or(0);
             hlc = hlc.min(complete).min(acked);
@@ -152,29 +147,29 @@ mod tests {
     }
 
     #[test]
-    fn the_cut_is_the_least_of_all_that_may_still_arrive() {
+    fn the_safe_point_is_below_everything_that_may_still_arrive() {
         let mut schema = TableSchema::new(RegionId(1));
         let mut state = ReplicationState {
             hlc_max: 100,
             ..ReplicationState::default()
         };
-        assert_eq!(state.stable_cut(&schema, &RowRange::all()).hlc, 100);
+        assert_eq!(state.gc_safe_point(&schema, &RowRange::all()).hlc, 100);
         schema.peers.push(RegionId(2));
-        assert_eq!(state.stable_cut(&schema, &RowRange::all()), CommitTs::MIN);
+        assert_eq!(state.gc_safe_point(&schema, &RowRange::all()), CommitTs::MIN);
         state.streams.insert(id(2, 5), stream(range(b"", Some(b"m")), 80));
         state.acked_hlc.insert(RegionId(2), 70);
-        assert_eq!(state.stable_cut(&schema, &RowRange::all()), CommitTs::MIN);
-        assert_eq!(state.stable_cut(&schema, &range(b"a", Some(b"b"))).hlc, 70);
+        assert_eq!(state.gc_safe_point(&schema, &RowRange::all()), CommitTs::MIN);
+        assert_eq!(state.gc_safe_point(&schema, &range(b"a", Some(b"b"))).hlc, 70);
         state.streams.insert(id(2, 6), stream(range(b"m", None), 60));
-        assert_eq!(state.stable_cut(&schema, &RowRange::all()).hlc, 60);
+        assert_eq!(state.gc_safe_point(&schema, &RowRange::all()).hlc, 60);
         state.streams.get_mut(&id(2, 6)).unwrap().quarantined_rows = 1;
-        let pinned = state.stable_cut(&schema, &RowRange::all());
-        assert_eq!(pinned, CommitTs::MIN, "what waits holds the cut");
+        let pinned = state.gc_safe_point(&schema, &RowRange::all());
+        assert_eq!(pinned, CommitTs::MIN, "quarantined rows hold back the safe point");
     }
 
-    /// Two regions may have agreed on a delete long ago: the third may still send what it covers.
+    /// Two regions may both have a delete, while the third can still send a put that it covers.
     #[test]
-    fn the_cut_waits_for_the_slowest_of_two_peers() {
+    fn the_safe_point_waits_for_the_slowest_of_two_peers() {
         for slow in [2, 3] {
             let mut schema = TableSchema::new(RegionId(1));
             schema.peers = vec![RegionId(2), RegionId(3)];
@@ -187,8 +182,8 @@ mod tests {
                 state.streams.insert(id(region, 5), stream(RowRange::all(), complete));
                 state.acked_hlc.insert(RegionId(region), 95);
             }
-            let cut = state.stable_cut(&schema, &RowRange::all());
-            assert_eq!(cut.hlc, 40, "region {slow} may still send what is newer than that");
+            let safe_point = state.gc_safe_point(&schema, &RowRange::all());
+            assert_eq!(safe_point.hlc, 40, "region {slow} may still send newer rows");
         }
     }
 }

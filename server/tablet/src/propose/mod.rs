@@ -1,4 +1,6 @@
-//! FOLDER-DOC.
+//! The leader's side of the write path: validates requests, assigns timestamps and proposes commands to Raft.
 
+pub(crate) mod proposal;
 pub(crate) mod proposer;
+mod timestamps;
 pub(crate) mod validate;

@@ -1,33 +1,34 @@
-//! What the leader checks and settles before the log: families, versions, range, epoch, normal form (R5).
+//! Request validation on the leader, before proposing: families, timestamps, key range, epoch and normal form (R5).
 //!
-//! These checks spare the log what can never succeed and give each row its own error. Apply repeats those that a schema
-//! change may overtake; the log decides.
+//! It keeps requests that cannot succeed out of the log and gives each invalid row its own error. A schema change can
+//! overtake a validated request, so apply repeats the schema-dependent checks and its result is final.
 
-use crate::apply::context::{epoch_fenced, family_unknown};
-use crate::command::operation::read_modify_write::{RULES_MAX, RmwRule};
+use crate::command::operation::read_modify_write::{RULES_MAX, RmwChange, RmwRule};
 use crate::command::response::Failures;
 use crate::descriptor::TabletDescriptor;
-use crate::peer::quarantine::family_not_living;
+use crate::error::{epoch_fenced, family_not_found};
+use crate::peer::quarantine::family_not_live;
+use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::normalize::normalize;
 use tidemark_base::{
     Error, ErrorKind, MutationRef, PackedBatch, Reason, Result, RowRange, RowRef, TableSchema, limits,
 };
-use tidemark_runtime::mutants::{Mutant, is_active};
+use tidemark_runtime::mutant;
 
-/// What is known when a request is admitted.
-pub(crate) struct Gate<'a> {
+/// Validates one request against a snapshot of the tablet's schema and clock.
+pub(crate) struct Validator<'a> {
     pub(crate) descriptor: &'a TabletDescriptor,
-    pub(crate) schema: &'a TableSchema,
+    pub(crate) schema: Arc<TableSchema>,
     pub(crate) now_micros: i64,
     /// Row-range tombstones that the tablet holds.
     pub(crate) range_tombstones: usize,
 }
 
-/// A batch that may be proposed, and the rows that were taken out of it.
+/// The valid rows of a batch, ready to propose, and the errors of the others.
 #[derive(Debug)]
-pub(crate) struct Admitted {
-    /// In normal form, unless it lacks versions; `None` if no row is left.
+pub(crate) struct Validated {
+    /// The valid rows, or `None` if there are none. Normalised unless they need server-assigned timestamps.
     pub(crate) batch: Option<PackedBatch>,
     /// Index of each remaining row in the client's batch; `None` = all of them.
     pub(crate) kept: Option<Vec<u32>>,
@@ -35,14 +36,14 @@ pub(crate) struct Admitted {
     pub(crate) failures: Failures,
 }
 
-impl Gate<'_> {
-    /// Rejects writers of another epoch (R20).
+impl Validator<'_> {
+    /// Rejects a write from another epoch (R20; reserved for single-writer tables).
     pub(crate) fn check_epoch(&self, epoch: u32) -> Result<()> {
         let now = self.schema.epoch;
         if epoch > now {
             return Err(Error::unavailable(
                 Reason::EpochAhead,
-                format!("the write carries epoch {epoch}, the tablet knows {now} yet"),
+                format!("the write carries epoch {epoch}, but the tablet is still in epoch {now}"),
                 Duration::from_millis(200),
             ));
         }
@@ -52,11 +53,11 @@ impl Gate<'_> {
         Ok(())
     }
 
-    /// Checks a batch row by row and brings what may be written into normal form.
-    pub(crate) fn admit(&self, batch: &PackedBatch) -> Result<Admitted> {
+    /// Validates each row of a batch and normalises the valid ones.
+    pub(crate) fn validate(&self, batch: &PackedBatch) -> Result<Validated> {
         let mut ranges = self.range_tombstones;
         let mut failures = Failures::new();
-        // What holds for the whole batch is not asked of each mutation again.
+        // If the batch summary passes, individual mutations need not be checked.
         let latest = self.now_micros.saturating_add(self.schema.max_future_micros);
         let mutations_pass = batch.timestamp_max() <= latest
             && batch
@@ -69,65 +70,69 @@ impl Gate<'_> {
             }
         }
         if failures.is_empty() {
-            return Ok(Admitted {
-                batch: Some(self.normal(batch)?),
+            return Ok(Validated {
+                batch: Some(self.normalized(batch)?),
                 kept: None,
                 failures,
             });
         }
-        let stays = |index: usize| failures.binary_search_by_key(&(index as u32), |(row, _)| *row).is_err();
-        let kept = (0..batch.rows_len()).filter(|i| stays(*i)).map(|i| i as u32).collect();
-        let rest = batch.subset(stays);
-        Ok(Admitted {
-            batch: rest.map(|rest| self.normal(&rest)).transpose()?,
+        let is_valid = |index: usize| failures.binary_search_by_key(&(index as u32), |(row, _)| *row).is_err();
+        let kept = (0..batch.rows_len())
+            .filter(|i| is_valid(*i))
+            .map(|i| i as u32)
+            .collect();
+        let rest = batch.subset(is_valid);
+        Ok(Validated {
+            batch: rest.map(|rest| self.normalized(&rest)).transpose()?,
             kept: Some(kept),
             failures,
         })
     }
 
-    /// R5, except for a batch that lacks versions: they are given in the order of the log, by the proposer, and the form depends on them.
-    fn normal(&self, batch: &PackedBatch) -> Result<PackedBatch> {
-        // Planted: what names all its versions is taken as it is.
-        if is_active(Mutant::RowNotNormalised) || batch.has_server_timestamps() {
+    /// Normalises a batch (R5). If it needs server-assigned timestamps, the result depends on them, so the proposer
+    /// normalises it after assigning them in log order.
+    fn normalized(&self, batch: &PackedBatch) -> Result<PackedBatch> {
+        mutant!(RowNotNormalised => return Ok(batch.clone()));
+        if batch.has_server_timestamps() {
             return Ok(batch.clone());
         }
         normalize(batch, self.now_micros)
     }
 
-    /// Checks the mutation of a conditional write: one row mutation of exactly that row.
-    pub(crate) fn admit_row(&self, row: &[u8], batch: &PackedBatch) -> Result<PackedBatch> {
+    /// Validates a branch of a check-and-mutate: it must be a single mutation of exactly `row`.
+    pub(crate) fn validate_row(&self, row: &[u8], batch: &PackedBatch) -> Result<PackedBatch> {
         let mut rows = batch.rows();
         let one = matches!((rows.next(), rows.next()), (Some(RowRef::Mutation { row: key, .. }), None) if key == row);
         if !one {
             return Err(Error::invalid(
                 Reason::BatchNotOneRow,
-                "a conditional write mutates exactly the row that it checks",
+                "a conditional write must mutate exactly the row that it checks",
             ));
         }
-        let admitted = self.admit(batch)?;
-        match (admitted.batch, admitted.failures.into_iter().next()) {
+        let validated = self.validate(batch)?;
+        match (validated.batch, validated.failures.into_iter().next()) {
             (Some(batch), None) => Ok(batch),
             (_, Some((_, error))) => Err(error),
-            (None, None) => Err(Error::internal("a row was lost while it was admitted")),
+            (None, None) => Err(Error::internal("validation neither accepted nor rejected the row")),
         }
     }
 
     /// Checks the rules of a read-modify-write.
-    pub(crate) fn admit_rules(&self, rules: &[RmwRule]) -> Result<()> {
+    pub(crate) fn validate_rules(&self, rules: &[RmwRule]) -> Result<()> {
         if rules.is_empty() || rules.len() > RULES_MAX {
-            let text = format!("{} rules; an operation has 1 to {RULES_MAX}", rules.len());
+            let text = format!("{} rules; an operation must have 1 to {RULES_MAX}", rules.len());
             return Err(Error::invalid(Reason::RulesInvalid, text));
         }
         for rule in rules {
             if self.schema.family(rule.family).is_none() {
-                return Err(family_unknown(rule.family));
+                return Err(family_not_found(rule.family));
             }
             if rule.qualifier.len() > limits::QUALIFIER_BYTES_MAX {
                 let text = format!("a qualifier of {} bytes", rule.qualifier.len());
                 return Err(Error::invalid(Reason::QualifierTooLarge, text)
                     .action(format!("use at most {} bytes", limits::QUALIFIER_BYTES_MAX)));
             }
-            if let crate::RmwChange::Append(bytes) = &rule.change
+            if let RmwChange::Append(bytes) = &rule.change
                 && bytes.len() > limits::VALUE_BYTES_MAX
             {
                 let text = format!("an appended value of {} bytes", bytes.len());
@@ -138,10 +143,10 @@ impl Gate<'_> {
         Ok(())
     }
 
-    /// Rejects a row outside this tablet's range.
+    /// Rejects a row key that is empty, too long or outside this tablet's range.
     pub(crate) fn check_key(&self, row: &[u8]) -> Result<()> {
         if row.is_empty() {
-            return Err(Error::invalid(Reason::RowEmpty, "a row key has at least one byte"));
+            return Err(Error::invalid(Reason::RowEmpty, "a row key must not be empty"));
         }
         if row.len() > limits::ROW_BYTES_MAX {
             return Err(
@@ -152,10 +157,10 @@ impl Gate<'_> {
         if self.descriptor.range.contains(row) {
             return Ok(());
         }
-        Err(self.elsewhere())
+        Err(self.row_not_in_tablet())
     }
 
-    /// With `mutations_pass` every family and version of the batch is known to be admitted.
+    /// Validates one row. `mutations_pass` means that all families and timestamps of the batch are known to be valid.
     fn check_row(&self, row: &RowRef<'_>, ranges: &mut usize, mutations_pass: bool) -> Result<()> {
         match row {
             RowRef::Mutation { row, mutations } => {
@@ -181,7 +186,7 @@ impl Gate<'_> {
                     return Err(Error::invalid(Reason::RangeEmpty, "an empty range deletes nothing"));
                 }
                 if range.intersect(&self.descriptor.range) != range {
-                    return Err(self.elsewhere());
+                    return Err(self.row_not_in_tablet());
                 }
                 *ranges += 1;
                 if *ranges > limits::RANGE_TOMBSTONES_MAX {
@@ -189,31 +194,31 @@ impl Gate<'_> {
                 }
             }
         }
-        match family_not_living(self.schema, row) {
-            Some(family) => Err(family_unknown(family).object(format!("table {}", self.descriptor.table_name))),
+        match family_not_live(&self.schema, row) {
+            Some(family) => Err(family_not_found(family).object(format!("table {}", self.descriptor.table_name))),
             None => Ok(()),
         }
     }
 
-    fn elsewhere(&self) -> Error {
+    fn row_not_in_tablet(&self) -> Error {
         Error::new(
             ErrorKind::FailedPrecondition,
             Reason::RowNotInTablet,
             "the row belongs to another tablet",
         )
         .object(self.descriptor.to_string())
-        .action("read the table's routing again")
+        .action("refresh the table's routing")
     }
 }
 
-/// The error while the tablet holds as many row-range tombstones as it may. The leader decides it, before the log: how many
-/// garbage collection has left is not the same on every replica.
+/// The tablet is at its row-range tombstone limit. The leader checks this before proposing, because the count differs
+/// between replicas after garbage collection.
 fn range_tombstones_full() -> Error {
     Error::new(
         ErrorKind::FailedPrecondition,
         Reason::RangeTombstonesFull,
         format!(
-            "the tablet holds {} row-range deletes, the most it may",
+            "the tablet holds {} row-range deletes, which is the limit",
             limits::RANGE_TOMBSTONES_MAX
         ),
     )
@@ -221,16 +226,16 @@ fn range_tombstones_full() -> Error {
     .retry_after(Duration::from_secs(30))
 }
 
-fn timestamp_ahead(timestamp: i64, gate: &Gate<'_>) -> Error {
-    let ahead_ms = timestamp.saturating_sub(gate.now_micros) / 1_000;
+fn timestamp_ahead(timestamp: i64, validator: &Validator<'_>) -> Error {
+    let ahead_ms = timestamp.saturating_sub(validator.now_micros) / 1_000;
     Error::invalid(
         Reason::TimestampTooFarAhead,
-        format!("version {timestamp} is {ahead_ms} ms ahead of the server's clock"),
+        format!("timestamp {timestamp} is {ahead_ms} ms ahead of the server's clock"),
     )
-    .object(format!("table {}", gate.descriptor.table_name))
+    .object(format!("table {}", validator.descriptor.table_name))
     .action(format!(
-        "versions are microseconds since 1970; at most {} ms ahead is accepted here",
-        gate.schema.max_future_micros / 1_000
+        "timestamps are microseconds since 1970; at most {} ms ahead is accepted here",
+        validator.schema.max_future_micros / 1_000
     ))
 }
 
@@ -266,11 +271,11 @@ mod tests {
     }
 
     #[test]
-    fn each_row_gets_its_own_error_and_the_rest_goes_on() {
+    fn invalid_rows_fail_individually() {
         let (descriptor, schema) = (descriptor(), schema());
-        let gate = Gate {
+        let validator = Validator {
             descriptor: &descriptor,
-            schema: &schema,
+            schema: Arc::new(schema.clone()),
             now_micros: NOW,
             range_tombstones: limits::RANGE_TOMBSTONES_MAX,
         };
@@ -284,8 +289,8 @@ mod tests {
             .push_range_delete(&RowRange::row(b"f"), TimestampRange::ALL)
             .unwrap();
         put(&mut builder, b"g", family, tidemark_base::batch::SERVER_TIMESTAMP);
-        let admitted = gate.admit(&builder.finish().unwrap()).unwrap();
-        let reasons: Vec<(u32, Reason)> = admitted.failures.iter().map(|(i, e)| (*i, e.reason())).collect();
+        let validated = validator.validate(&builder.finish().unwrap()).unwrap();
+        let reasons: Vec<(u32, Reason)> = validated.failures.iter().map(|(i, e)| (*i, e.reason())).collect();
         assert_eq!(
             reasons,
             [
@@ -295,18 +300,18 @@ mod tests {
                 (4, Reason::RangeTombstonesFull)
             ]
         );
-        assert_eq!(admitted.kept, Some(vec![0, 5]));
-        let batch = admitted.batch.unwrap();
+        assert_eq!(validated.kept, Some(vec![0, 5]));
+        let batch = validated.batch.unwrap();
         assert_eq!(batch.rows_len(), 2);
-        assert!(batch.has_server_timestamps(), "given in the order of the log");
+        assert!(batch.has_server_timestamps(), "the proposer assigns them in log order");
     }
 
     #[test]
-    fn what_parsing_has_seen_of_a_batch_changes_no_verdict() {
+    fn the_batch_summary_does_not_change_the_result() {
         let (descriptor, schema) = (descriptor(), schema());
-        let gate = Gate {
+        let validator = Validator {
             descriptor: &descriptor,
-            schema: &schema,
+            schema: Arc::new(schema.clone()),
             now_micros: NOW,
             range_tombstones: 0,
         };
@@ -333,8 +338,8 @@ mod tests {
             let parsed = PackedBatch::parse(built.bytes().clone()).unwrap();
             assert!(parsed.is_ascending_puts() && !built.is_ascending_puts());
             for batch in [built, parsed] {
-                let admitted = gate.admit(&batch).unwrap();
-                let reasons: Vec<(u32, Reason)> = admitted.failures.iter().map(|(i, e)| (*i, e.reason())).collect();
+                let validated = validator.validate(&batch).unwrap();
+                let reasons: Vec<(u32, Reason)> = validated.failures.iter().map(|(i, e)| (*i, e.reason())).collect();
                 assert_eq!(reasons, rejected);
             }
         }
@@ -343,9 +348,9 @@ mod tests {
     #[test]
     fn two_values_at_one_coordinate_of_a_row_mutation_become_the_later_one() {
         let (descriptor, schema) = (descriptor(), schema());
-        let gate = Gate {
+        let validator = Validator {
             descriptor: &descriptor,
-            schema: &schema,
+            schema: Arc::new(schema.clone()),
             now_micros: NOW,
             range_tombstones: 0,
         };
@@ -355,8 +360,8 @@ mod tests {
             builder.put(schema.families[0].id, b"q", 5, value).unwrap();
         }
         builder.end_row().unwrap();
-        let admitted = gate.admit(&builder.finish().unwrap()).unwrap().batch.unwrap();
-        let Some(RowRef::Mutation { mutations, .. }) = admitted.rows().next() else {
+        let validated = validator.validate(&builder.finish().unwrap()).unwrap().batch.unwrap();
+        let Some(RowRef::Mutation { mutations, .. }) = validated.rows().next() else {
             panic!("one row went in");
         };
         let values: Vec<&[u8]> = mutations
@@ -365,28 +370,31 @@ mod tests {
                 MutationRef::Delete { .. } => None,
             })
             .collect();
-        assert_eq!(values, [b"later"], "one stamp cannot order two values (R5)");
+        assert_eq!(values, [b"later"], "one commit timestamp cannot order two values (R5)");
     }
 
     #[test]
     fn a_conditional_write_touches_only_its_row() {
         let (descriptor, schema) = (descriptor(), schema());
-        let gate = Gate {
+        let validator = Validator {
             descriptor: &descriptor,
-            schema: &schema,
+            schema: Arc::new(schema.clone()),
             now_micros: NOW,
             range_tombstones: 0,
         };
         let mut builder = BatchBuilder::new();
         put(&mut builder, b"c", schema.families[0].id, 1);
         let batch = builder.finish().unwrap();
-        assert!(gate.admit_row(b"c", &batch).is_ok());
+        assert!(validator.validate_row(b"c", &batch).is_ok());
         assert_eq!(
-            gate.admit_row(b"d", &batch).unwrap_err().reason(),
+            validator.validate_row(b"d", &batch).unwrap_err().reason(),
             Reason::BatchNotOneRow
         );
-        assert!(gate.check_epoch(0).is_ok());
-        assert_eq!(gate.check_epoch(1).unwrap_err().reason(), Reason::EpochAhead);
-        assert_eq!(gate.admit_rules(&[]).unwrap_err().reason(), Reason::RulesInvalid);
+        assert!(validator.check_epoch(0).is_ok());
+        assert_eq!(validator.check_epoch(1).unwrap_err().reason(), Reason::EpochAhead);
+        assert_eq!(
+            validator.validate_rules(&[]).unwrap_err().reason(),
+            Reason::RulesInvalid
+        );
     }
 }

@@ -1,4 +1,3 @@
-//! FOLDER-DOC.
+//! Engine lifecycle: opening, replacing and destroying a tablet's engine and its directory.
 
 pub mod factory;
-pub(crate) mod stopped;

@@ -1,11 +1,11 @@
-//! The worked examples of docs/formats/commands.md, byte for byte.
+//! The worked examples of docs/internals/formats/commands.md, byte for byte.
 
 use super::support::*;
-use crate::apply::idempotency::TokenTerms;
+use crate::apply::idempotency::TokenParams;
 use crate::command::Command;
 use crate::command::operation::check_and_mutate::{self, CheckAndMutateCommand};
 use crate::command::operation::read_modify_write::{self, ReadModifyWriteCommand};
-use crate::command::operation::{acknowledge_feed, close, discard, drain, remote, set_schema, write};
+use crate::command::operation::{acknowledge_feed, closed_timestamp, discard, drain, remote, set_schema, write};
 use crate::peer::batch::RemoteBatch;
 use crate::peer::cursor::StreamId;
 use crate::{PeerQuarantine, RmwChange, RmwRule};
@@ -15,7 +15,7 @@ use tidemark_base::{CommitTs, FamilyId, PackedBatch, ReadFilter, RowRange};
 const FIRST: CommitTs = CommitTs {
     epoch: 0,
     hlc: 0x0102,
-    region: HERE,
+    region: LOCAL,
 };
 const FIRST_BYTES: [u8; 14] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0, 1];
 
@@ -23,7 +23,7 @@ fn batch() -> PackedBatch {
     puts(&[("a", "f", "v")])
 }
 
-/// The length as one byte, and the bytes.
+/// A one-byte length prefix followed by the bytes.
 fn slice(bytes: &[u8]) -> Vec<u8> {
     let mut out = vec![u8::try_from(bytes.len()).unwrap()];
     assert!(bytes.len() < 128, "one byte of length");
@@ -36,15 +36,15 @@ fn check(command: Bytes, golden: &[u8]) -> Command {
     Command::decode(&command).unwrap()
 }
 
-fn terms() -> TokenTerms {
-    TokenTerms {
+fn token_params() -> TokenParams {
+    TokenParams {
         token: [0xAB; 16],
         expiry_ms: 9,
         tokens_max: 3,
     }
 }
 
-fn terms_bytes() -> Vec<u8> {
+fn token_params_bytes() -> Vec<u8> {
     let mut out = vec![0xAB; 16];
     out.extend_from_slice(&[9, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0]);
     out
@@ -54,7 +54,7 @@ fn terms_bytes() -> Vec<u8> {
 fn write_has_the_documented_bytes() {
     let golden = [&[1, 1][..], &FIRST_BYTES, &slice(batch().bytes())].concat();
     let Command::Write(decoded) = check(write::encode(&[(FIRST, batch())]), &golden) else {
-        panic!("another verb");
+        panic!("wrong command kind");
     };
     assert_eq!(decoded.batches, [(FIRST, batch())]);
 }
@@ -63,7 +63,7 @@ fn write_has_the_documented_bytes() {
 fn check_and_mutate_has_the_documented_bytes() {
     let command = CheckAndMutateCommand {
         commit_ts: FIRST,
-        terms: terms(),
+        token_params: token_params(),
         row: Bytes::from_static(b"a"),
         predicate: ReadFilter::default(),
         on_match: None,
@@ -74,7 +74,7 @@ fn check_and_mutate_has_the_documented_bytes() {
     let golden = [
         &[2][..],
         &FIRST_BYTES,
-        &terms_bytes(),
+        &token_params_bytes(),
         &[1, b'a'],
         &filter,
         &[2],
@@ -96,7 +96,7 @@ fn read_modify_write_has_the_documented_bytes() {
     };
     let command = ReadModifyWriteCommand {
         commit_ts: FIRST,
-        terms: terms(),
+        token_params: token_params(),
         now_micros: 5,
         row: Bytes::from_static(b"a"),
         rules: vec![
@@ -107,7 +107,7 @@ fn read_modify_write_has_the_documented_bytes() {
     let golden = [
         &[3][..],
         &FIRST_BYTES,
-        &terms_bytes(),
+        &token_params_bytes(),
         &[5, 0, 0, 0, 0, 0, 0, 0, 1, b'a', 2],
         &[1, 0, 0, 0x80, 1, b't', 1, 2, b'x', b'y'],
         &[1, 0, 0, 0x80, 1, b'n', 2, 255, 255, 255, 255, 255, 255, 255, 255],
@@ -123,7 +123,7 @@ fn read_modify_write_has_the_documented_bytes() {
 fn remote_has_the_documented_bytes() {
     let batch = RemoteBatch {
         stream: StreamId {
-            region: THERE,
+            region: REMOTE,
             tablet: 9,
         },
         link: 0,
@@ -136,22 +136,22 @@ fn remote_has_the_documented_bytes() {
     };
     let golden = [&[4, 0, 4, 0, 0, 0, 0, 0, 0][..], &batch.encode()].concat();
     let Command::Remote(decoded) = check(remote::encode(1_024, &batch.encode()), &golden) else {
-        panic!("another verb");
+        panic!("wrong command kind");
     };
     assert_eq!((decoded.quarantine_bytes_max, decoded.batch), (1_024, batch));
 }
 
 #[test]
-fn the_small_verbs_have_the_documented_bytes() {
+fn small_commands_have_the_documented_bytes() {
     let schema = schema(3, &[], &[]);
     let golden = [&[5, 1][..], &slice(&schema.encode())].concat();
     check(set_schema::encode(&schema, true), &golden);
-    check(close::encode(FIRST), &[&[6][..], &FIRST_BYTES].concat());
+    check(closed_timestamp::encode(FIRST), &[&[6][..], &FIRST_BYTES].concat());
     let acknowledged = acknowledge_feed::AcknowledgeFeed {
-        peer: THERE,
+        peer: REMOTE,
         link: 3,
         seq: 258,
-        held: PeerQuarantine {
+        quarantine: PeerQuarantine {
             rows: 4,
             complete_hlc: 5,
         },
@@ -159,18 +159,18 @@ fn the_small_verbs_have_the_documented_bytes() {
     let numbers: Vec<u8> = [3u64, 258, 4, 5].iter().flat_map(|n| n.to_le_bytes()).collect();
     let golden = [&[7, 2, 0][..], &numbers].concat();
     let Command::AcknowledgeFeed(decoded) = check(acknowledge_feed::encode(&acknowledged), &golden) else {
-        panic!("another verb");
+        panic!("wrong command kind");
     };
     assert_eq!(decoded, acknowledged);
     check(drain::encode(258), &[8, 2, 1, 0, 0, 0, 0, 0, 0]);
-    check(discard::encode(THERE, &[]), &[9, 2, 0, 0]);
+    check(discard::encode(REMOTE, &[]), &[9, 2, 0, 0]);
     let stream = StreamId {
-        region: THERE,
+        region: REMOTE,
         tablet: 9,
     };
     let place = [9, 2, 0, 1, 0, 2, 0, 0, 0, 0, 0, 0, 0, 9, 2, 1, 0, 0, 0, 0, 0, 0];
-    let Command::Discard(decoded) = check(discard::encode(THERE, &[(stream, 258)]), &place) else {
-        panic!("another verb");
+    let Command::Discard(decoded) = check(discard::encode(REMOTE, &[(stream, 258)]), &place) else {
+        panic!("wrong command kind");
     };
-    assert_eq!((decoded.region, decoded.places), (THERE, vec![(stream, 258)]));
+    assert_eq!((decoded.region, decoded.entry_ids), (REMOTE, vec![(stream, 258)]));
 }

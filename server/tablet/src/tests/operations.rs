@@ -1,8 +1,8 @@
-//! Each verb, one by one.
+//! Tests of the individual operations.
 
 use super::support::*;
 use crate::command::operation::check_and_mutate::{self, CheckAndMutateCommand};
-use crate::command::operation::{acknowledge_feed, close, drain, set_schema, write};
+use crate::command::operation::{acknowledge_feed, closed_timestamp, drain, set_schema, write};
 use crate::peer::feed::FeedEntry;
 use crate::{PeerQuarantine, RmwChange, RmwRule};
 use bytes::Bytes;
@@ -28,18 +28,18 @@ fn feed_of(replica: &Replica) -> Vec<FeedEntry> {
 
 #[test]
 fn a_write_gives_each_row_its_commit_ts_and_feeds_the_clients_bytes() {
-    let mut replica = Replica::with(&[THERE], &["f"]);
+    let mut replica = Replica::with(&[REMOTE], &["f"]);
     let batch = puts(&[("a", "f", "1"), ("b", "f", "2")]);
     let other = puts(&[("c", "f", "3")]);
     let entry = write::encode(&[(commit_ts(1), batch.clone()), (commit_ts(2), other.clone())]);
     replica.apply(entry).unwrap();
     assert_eq!(replica.value("b", "f").as_deref(), Some("2"));
-    let marks = replica.state.marks;
+    let apply_state = replica.state.apply_state;
     assert_eq!(
-        (marks.hlc_max, marks.closed, marks.row_entries),
+        (apply_state.hlc_max, apply_state.closed_hlc, apply_state.rows_applied),
         (commit_ts(2).hlc, commit_ts(2).hlc, 3)
     );
-    assert_eq!((marks.feed_next, marks.last_rows_seq), (3, 2));
+    assert_eq!((apply_state.feed_next, apply_state.last_rows_seq), (3, 2));
     let expected = [(commit_ts(1), batch), (commit_ts(2), other)].map(|(first, batch)| FeedEntry::Write {
         first,
         offsets: None,
@@ -48,10 +48,10 @@ fn a_write_gives_each_row_its_commit_ts_and_feeds_the_clients_bytes() {
     assert_eq!(feed_of(&replica), expected);
 }
 
-/// O12: a record is the least that is shipped, so no row mutation may be spread over two.
+/// O12: a feed record is the unit of shipping, so a row mutation must never span two.
 #[test]
-fn a_row_mutation_stands_whole_in_one_feed_record() {
-    let mut replica = Replica::with(&[THERE], &["f"]);
+fn a_row_mutation_never_spans_feed_records() {
+    let mut replica = Replica::with(&[REMOTE], &["f"]);
     for step in 1..=3 {
         let mut builder = BatchBuilder::new();
         for row in [b"a", b"b"] {
@@ -83,12 +83,12 @@ fn a_table_without_peers_has_no_feed() {
     replica.write(1, puts(&[("a", "f", "1")]));
     replica.close(2);
     assert_eq!(replica.engine.feed_bounds().unwrap(), None);
-    assert_eq!(replica.state.marks.closed, commit_ts(2).hlc);
+    assert_eq!(replica.state.apply_state.closed_hlc, commit_ts(2).hlc);
 }
 
 #[test]
 fn rows_of_an_unknown_family_fail_alone_and_keep_the_others_commit_timestamps() {
-    let mut replica = Replica::with(&[THERE], &["f"]);
+    let mut replica = Replica::with(&[REMOTE], &["f"]);
     let failures = replica.write(1, puts(&[("a", "f", "1"), ("b", "gone", "2"), ("c", "f", "3")]));
     assert_eq!(failures.len(), 1);
     assert_eq!((failures[0].0, failures[0].1.reason()), (1, Reason::FamilyNotFound));
@@ -101,7 +101,7 @@ fn rows_of_an_unknown_family_fail_alone_and_keep_the_others_commit_timestamps() 
     );
     let all = replica.write(2, puts(&[("a", "gone", "1")]));
     assert_eq!(all.len(), 1);
-    assert!(matches!(feed_of(&replica)[1], FeedEntry::Close { .. }));
+    assert!(matches!(feed_of(&replica)[1], FeedEntry::ClosedTimestamp { .. }));
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn inv_20_a_local_commit_ts_that_does_not_rise_stops_the_replica() {
     assert!(fault.to_string().contains("INV-20"), "{fault}");
     let mut replica = Replica::with(&[], &["f"]);
     replica.close(5);
-    assert!(replica.try_apply(vec![close::encode(commit_ts(5))]).is_err());
+    assert!(replica.try_apply(vec![closed_timestamp::encode(commit_ts(5))]).is_err());
 }
 
 #[test]
@@ -137,15 +137,15 @@ fn a_command_that_does_not_decode_stops_the_replica() {
         assert!(replica.try_apply(vec![Bytes::copy_from_slice(bytes)]).is_err());
     }
     let mut replica = Replica::with(&[], &["f"]);
-    let mut damaged = write::encode(&[(commit_ts(1), puts(&[("a", "f", "1")]))]).to_vec();
-    let last = damaged.len() - 6;
-    damaged[last] ^= 1;
-    assert!(replica.try_apply(vec![damaged.into()]).is_err());
+    let mut corrupt = write::encode(&[(commit_ts(1), puts(&[("a", "f", "1")]))]).to_vec();
+    let last = corrupt.len() - 6;
+    corrupt[last] ^= 1;
+    assert!(replica.try_apply(vec![corrupt.into()]).is_err());
 }
 
 #[test]
 fn check_and_mutate_sees_the_entries_before_it_in_the_same_call() {
-    let mut replica = Replica::with(&[THERE], &["f"]);
+    let mut replica = Replica::with(&[REMOTE], &["f"]);
     let commands = vec![
         check(
             1,
@@ -158,8 +158,8 @@ fn check_and_mutate_sees_the_entries_before_it_in_the_same_call() {
         check(3, 2, "b", Some(puts(&[("b", "f", "hit")])), None),
         check(4, 3, "c", Some(puts(&[("c", "f", "hit")])), None),
     ];
-    let answers = replica.try_apply(commands).unwrap();
-    let matched: Vec<u8> = [0, 2, 3].iter().map(|i| answers[*i][1]).collect();
+    let responses = replica.try_apply(commands).unwrap();
+    let matched: Vec<u8> = [0, 2, 3].iter().map(|i| responses[*i][1]).collect();
     assert_eq!(matched, [0, 1, 0]);
     assert_eq!(replica.value("a", "f").as_deref(), Some("miss"));
     assert_eq!(replica.value("b", "f").as_deref(), Some("hit"));
@@ -168,32 +168,32 @@ fn check_and_mutate_sees_the_entries_before_it_in_the_same_call() {
 }
 
 #[test]
-fn a_token_takes_effect_once_and_answers_again() {
+fn a_retried_token_returns_the_stored_response() {
     let mut replica = Replica::with(&[], &["f"]);
     let command = |step| check(step, 9, "a", None, Some(puts(&[("a", "f", "first")])));
     assert_eq!(replica.apply(command(1)).unwrap()[..], [0]);
     assert_eq!(
         replica.apply(command(2)).unwrap()[..],
         [0],
-        "the stored answer, though the row is there now"
+        "the stored response, although the row exists now"
     );
     replica.crash();
     assert_eq!(replica.apply(command(3)).unwrap()[..], [0]);
-    assert_eq!(replica.state.marks.row_entries, 1);
+    assert_eq!(replica.state.apply_state.rows_applied, 1);
     let other = modify(4, 9, "a", vec![rule("f", "n", RmwChange::Increment(1))]);
     assert_eq!(replica.apply(other).unwrap_err().reason(), Reason::TokenReused);
 }
 
 #[test]
-fn tokens_go_by_the_clock_of_the_log_and_by_number() {
+fn tokens_are_evicted_by_log_time_and_count() {
     let mut replica = Replica::with(&[], &["f"]);
     let command = |step: u64, n: u8, tokens_max| {
-        let mut terms = terms(n);
-        terms.expiry_ms = commit_ts(step).ms() + 10;
-        terms.tokens_max = tokens_max;
+        let mut token_params = token_params(n);
+        token_params.expiry_ms = commit_ts(step).ms() + 10;
+        token_params.tokens_max = tokens_max;
         check_and_mutate::encode(&CheckAndMutateCommand {
             commit_ts: commit_ts(step),
-            terms,
+            token_params,
             row: Bytes::from_static(b"a"),
             predicate: ReadFilter::default(),
             on_match: None,
@@ -214,7 +214,7 @@ fn tokens_go_by_the_clock_of_the_log_and_by_number() {
     assert_eq!(
         replica.state.tokens.len(),
         2,
-        "a leader's clock that runs ahead of the log forgets nothing"
+        "a leader's clock that runs ahead of the log evicts nothing"
     );
     replica.close(100);
     replica.apply(drain::encode(commit_ts(15).ms())).unwrap();
@@ -225,11 +225,11 @@ fn tokens_go_by_the_clock_of_the_log_and_by_number() {
 }
 
 #[test]
-fn a_bad_filter_or_family_writes_nothing_and_is_not_remembered() {
+fn a_bad_filter_or_family_stores_neither_rows_nor_token() {
     let mut replica = Replica::with(&[], &["f"]);
     let bad = check_and_mutate::encode(&CheckAndMutateCommand {
         commit_ts: commit_ts(1),
-        terms: terms(1),
+        token_params: token_params(1),
         row: Bytes::from_static(b"a"),
         predicate: ReadFilter {
             row_regex: Some("(".to_owned()),
@@ -241,12 +241,15 @@ fn a_bad_filter_or_family_writes_nothing_and_is_not_remembered() {
     assert_eq!(replica.apply(bad).unwrap_err().reason(), Reason::FilterInvalid);
     let unknown = check(2, 1, "a", None, Some(puts(&[("a", "gone", "x")])));
     assert_eq!(replica.apply(unknown).unwrap_err().reason(), Reason::FamilyNotFound);
-    assert_eq!((replica.state.tokens.len(), replica.state.marks.row_entries), (0, 0));
+    assert_eq!(
+        (replica.state.tokens.len(), replica.state.apply_state.rows_applied),
+        (0, 0)
+    );
 }
 
 #[test]
 fn appends_and_increments_build_on_each_other() {
-    let mut replica = Replica::with(&[THERE], &["f"]);
+    let mut replica = Replica::with(&[REMOTE], &["f"]);
     let rules = vec![
         rule("f", "text", append("ab")),
         rule("f", "n", RmwChange::Increment(5)),
@@ -280,7 +283,7 @@ fn one_rule_that_fails_writes_nothing() {
     );
 }
 
-/// What is there may be a thousand times as large as the request: it is not read further than the row may grow.
+/// Existing values can be a thousand times larger than the request, so reading stops at the row size limit.
 #[test]
 fn a_row_that_grows_too_large_is_rejected_before_the_rest_is_read() {
     let mut replica = Replica::with(&[], &["f"]);
@@ -298,13 +301,13 @@ fn a_row_that_grows_too_large_is_rejected_before_the_rest_is_read() {
     // The last rule would fail for another reason.
     let no_counter = rule("f", "a", RmwChange::Increment(1));
     let all = vec![append("b"), append("c"), append("a"), no_counter];
-    let row_entries = replica.state.marks.row_entries;
+    let row_entries = replica.state.apply_state.rows_applied;
     assert_eq!(
         replica.apply(modify(5, 2, "r", all)).unwrap_err().reason(),
         Reason::RowTooLarge
     );
     assert_eq!(
-        (replica.state.marks.row_entries, replica.state.tokens.len()),
+        (replica.state.apply_state.rows_applied, replica.state.tokens.len()),
         (row_entries, 1)
     );
 }
@@ -331,7 +334,7 @@ fn a_timestamp_in_the_future_is_overwritten_in_place() {
 #[test]
 fn the_feed_is_trimmed_by_the_slowest_peer() {
     let third = RegionId(3);
-    let mut replica = Replica::with(&[THERE, third], &["f"]);
+    let mut replica = Replica::with(&[REMOTE, third], &["f"]);
     for step in 1..=5 {
         replica.write(step, puts(&[("a", "f", "x")]));
     }
@@ -340,10 +343,10 @@ fn the_feed_is_trimmed_by_the_slowest_peer() {
             peer,
             link: 0,
             seq,
-            held: PeerQuarantine::default(),
+            quarantine: PeerQuarantine::default(),
         })
     };
-    replica.apply(ack(THERE, 4)).unwrap();
+    replica.apply(ack(REMOTE, 4)).unwrap();
     assert_eq!(
         replica.engine.feed_bounds().unwrap(),
         Some((1, 5)),
@@ -362,33 +365,39 @@ fn the_feed_is_trimmed_by_the_slowest_peer() {
 
     replica.set_schema(schema(2, &[third], &["f"]));
     assert!(
-        !replica.state.acks.contains_key(&THERE),
-        "a peer that left is forgotten"
+        !replica.state.acks.contains_key(&REMOTE),
+        "a removed peer's acknowledgement is deleted"
     );
     replica.set_schema(schema(3, &[], &["f"]));
     assert_eq!(replica.engine.feed_bounds().unwrap(), None);
     replica.write(6, puts(&[("a", "f", "x")]));
-    replica.set_schema(schema(4, &[THERE], &["f"]));
+    replica.set_schema(schema(4, &[REMOTE], &["f"]));
     replica.write(7, puts(&[("a", "f", "x")]));
     assert_eq!(
         replica.engine.feed_bounds().unwrap(),
         Some((6, 6)),
-        "numbers are never used twice"
+        "sequence numbers are never reused"
     );
-    replica.apply(ack(THERE, 6)).unwrap();
+    replica.apply(ack(REMOTE, 6)).unwrap();
     replica.crash();
-    assert_eq!((replica.state.marks.feed_first, replica.state.marks.feed_next), (7, 7));
+    assert_eq!(
+        (
+            replica.state.apply_state.feed_first,
+            replica.state.apply_state.feed_next
+        ),
+        (7, 7)
+    );
 }
 
 #[test]
 fn a_peer_is_added_only_before_the_first_row() {
     let mut replica = Replica::with(&[], &["f"]);
     replica.close(1);
-    let with_peer = |revision| set_schema::encode(&schema(revision, &[THERE], &["f"]), true);
+    let with_peer = |revision| set_schema::encode(&schema(revision, &[REMOTE], &["f"]), true);
     replica.apply(with_peer(2)).unwrap();
     replica.write(2, puts(&[("a", "f", "x")]));
     replica.apply(with_peer(3)).unwrap();
-    let two = set_schema::encode(&schema(4, &[THERE, RegionId(3)], &["f"]), true);
+    let two = set_schema::encode(&schema(4, &[REMOTE, RegionId(3)], &["f"]), true);
     assert_eq!(replica.apply(two).unwrap_err().reason(), Reason::TableNotEmpty);
     assert_eq!(shared_schema(&replica).revision, 3);
     replica.set_schema(schema(2, &[], &["g"]));
@@ -416,5 +425,5 @@ fn nothing_is_written_before_the_schema() {
     let mut replica = Replica::new();
     let failures = replica.write(1, puts(&[("a", "f", "x")]));
     assert_eq!(failures[0].1.reason(), Reason::SchemaPending);
-    assert_eq!(replica.state.marks.last_commit_ts, CommitTs::MIN);
+    assert_eq!(replica.state.apply_state.last_commit_ts, CommitTs::MIN);
 }

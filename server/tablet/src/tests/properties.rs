@@ -1,8 +1,9 @@
-//! Replicas apply alike (INV-21), whatever the batching, crashes and garbage; deliveries converge, whatever their order.
+//! Property tests: apply is deterministic (INV-21) under any batching, crashes and garbage collection, and remote
+//! batches converge in any delivery order.
 
 use super::support::*;
-use crate::apply::state::State;
-use crate::command::operation::{acknowledge_feed, close, drain, remote, set_schema, write};
+use crate::apply::state::TabletState;
+use crate::command::operation::{acknowledge_feed, closed_timestamp, drain, remote, set_schema, write};
 use crate::command::response;
 use crate::peer::batch::{RemoteBatch, RemotePart};
 use crate::peer::cursor::StreamId;
@@ -15,20 +16,20 @@ use tidemark_engine::{Engine, GcSafePoint};
 
 const FAMILIES: [&str; 3] = ["f", "g", "late"];
 const STREAM: StreamId = StreamId {
-    region: THERE,
+    region: REMOTE,
     tablet: 40,
 };
 
-/// One step of a random history; made into a command with rising stamps.
+/// One operation of a random history. [`log`] turns it into a command with increasing commit timestamps.
 #[derive(Clone, Debug)]
-enum Verb {
+enum Operation {
     Write(Vec<(u8, u8, u8)>),
     Delete(u8),
     Check(u8, u8),
     Modify(u8, u8),
     Remote(u8, Vec<(u8, u8, u8)>),
     Schema(bool),
-    Close,
+    ClosedTimestamp,
     Acknowledge(u8),
     Drain,
 }
@@ -37,17 +38,17 @@ fn rows() -> impl Strategy<Value = Vec<(u8, u8, u8)>> {
     proptest::collection::vec((0u8..6, 0u8..3, any::<u8>()), 1..4)
 }
 
-fn verb() -> impl Strategy<Value = Verb> {
+fn operation() -> impl Strategy<Value = Operation> {
     prop_oneof![
-        4 => rows().prop_map(Verb::Write),
-        1 => (0u8..6).prop_map(Verb::Delete),
-        2 => (0u8..6, 0u8..8).prop_map(|(row, token)| Verb::Check(row, token)),
-        2 => (0u8..6, 0u8..8).prop_map(|(row, token)| Verb::Modify(row, token)),
-        4 => (0u8..30, rows()).prop_map(|(seq, rows)| Verb::Remote(seq, rows)),
-        1 => any::<bool>().prop_map(Verb::Schema),
-        1 => Just(Verb::Close),
-        1 => (0u8..20).prop_map(Verb::Acknowledge),
-        1 => Just(Verb::Drain),
+        4 => rows().prop_map(Operation::Write),
+        1 => (0u8..6).prop_map(Operation::Delete),
+        2 => (0u8..6, 0u8..8).prop_map(|(row, token)| Operation::Check(row, token)),
+        2 => (0u8..6, 0u8..8).prop_map(|(row, token)| Operation::Modify(row, token)),
+        4 => (0u8..30, rows()).prop_map(|(seq, rows)| Operation::Remote(seq, rows)),
+        1 => any::<bool>().prop_map(Operation::Schema),
+        1 => Just(Operation::ClosedTimestamp),
+        1 => (0u8..20).prop_map(Operation::Acknowledge),
+        1 => Just(Operation::Drain),
     ]
 }
 
@@ -68,25 +69,25 @@ fn batch(rows: &[(u8, u8, u8)]) -> PackedBatch {
     builder.finish().unwrap()
 }
 
-/// The log of a history. Remote stamps lie just above the local ones of their step.
-fn log(verbs: &[Verb]) -> Vec<Bytes> {
-    let mut log = vec![set_schema::encode(&schema(1, &[THERE], &["f", "g"]), false)];
+/// Builds the log of a history. Remote commit timestamps lie just above the local ones of their step.
+fn log(operations: &[Operation]) -> Vec<Bytes> {
+    let mut log = vec![set_schema::encode(&schema(1, &[REMOTE], &["f", "g"]), false)];
     let mut revision = 1;
-    for (index, verb) in verbs.iter().enumerate() {
-        // A remote stamp of an earlier step may exceed this one's first millisecond; steps are far enough apart.
+    for (index, operation) in operations.iter().enumerate() {
+        // Space the steps out, so that no remote commit timestamp reaches the next step.
         let step = index as u64 * 10 + 10;
-        log.push(match verb {
-            Verb::Write(rows) => {
+        log.push(match operation {
+            Operation::Write(rows) => {
                 write::encode(&[(commit_ts(step), batch(rows)), (commit_ts(step + 1), batch(&rows[..1]))])
             }
-            Verb::Delete(row) => {
+            Operation::Delete(row) => {
                 let mut builder = BatchBuilder::new();
                 builder.begin_row(&[b'a' + row]).unwrap();
                 builder.delete(Scope::Row, TimestampRange::ALL).unwrap();
                 builder.end_row().unwrap();
                 write::encode(&[(commit_ts(step), builder.finish().unwrap())])
             }
-            Verb::Check(row, token) => {
+            Operation::Check(row, token) => {
                 let name = char::from(b'a' + row).to_string();
                 check(
                     step,
@@ -96,7 +97,7 @@ fn log(verbs: &[Verb]) -> Vec<Bytes> {
                     Some(batch(&[(*row, 1, 2)])),
                 )
             }
-            Verb::Modify(row, token) => {
+            Operation::Modify(row, token) => {
                 let rule = RmwRule {
                     family: family("f"),
                     qualifier: Bytes::from_static(b"n"),
@@ -104,18 +105,18 @@ fn log(verbs: &[Verb]) -> Vec<Bytes> {
                 };
                 modify(step, token + 100, &char::from(b'a' + row).to_string(), vec![rule])
             }
-            Verb::Remote(seq, rows) => {
+            Operation::Remote(seq, rows) => {
                 let seq = u64::from(*seq) + 1;
                 remote::encode(1 << 20, &delivery(seq, seq, batch(rows), step + 2).encode())
             }
-            Verb::Schema(late) => {
+            Operation::Schema(late) => {
                 revision += 1;
                 let families: &[&str] = if *late { &FAMILIES } else { &FAMILIES[..2] };
-                set_schema::encode(&schema(revision, &[THERE], families), false)
+                set_schema::encode(&schema(revision, &[REMOTE], families), false)
             }
-            Verb::Close => close::encode(commit_ts(step)),
-            Verb::Acknowledge(seq) => acknowledge_feed::encode(&acknowledgement(u64::from(*seq))),
-            Verb::Drain => drain::encode(commit_ts(step).ms()),
+            Operation::ClosedTimestamp => closed_timestamp::encode(commit_ts(step)),
+            Operation::Acknowledge(seq) => acknowledge_feed::encode(&acknowledgement(u64::from(*seq))),
+            Operation::Drain => drain::encode(commit_ts(step).ms()),
         });
     }
     log
@@ -123,10 +124,10 @@ fn log(verbs: &[Verb]) -> Vec<Bytes> {
 
 fn acknowledgement(seq: u64) -> acknowledge_feed::AcknowledgeFeed {
     acknowledge_feed::AcknowledgeFeed {
-        peer: THERE,
+        peer: REMOTE,
         link: 0,
         seq,
-        held: PeerQuarantine::default(),
+        quarantine: PeerQuarantine::default(),
     }
 }
 
@@ -140,7 +141,7 @@ fn delivery(first_seq: u64, last_seq: u64, batch: PackedBatch, step: u64) -> Rem
         closed_hlc: commit_ts(step).hlc + 50,
         parts: vec![RemotePart {
             first: CommitTs {
-                region: THERE,
+                region: REMOTE,
                 ..commit_ts(step)
             },
             offsets: Vec::new(),
@@ -151,21 +152,21 @@ fn delivery(first_seq: u64, last_seq: u64, batch: PackedBatch, step: u64) -> Rem
     }
 }
 
-/// Plays a log in calls of the given lengths, over and over.
+/// Applies a log in calls whose sizes cycle through `lengths`.
 fn play(log: &[Bytes], lengths: &[usize], mut between: impl FnMut(&mut Replica, usize)) -> (Replica, Vec<Bytes>) {
     let mut replica = Replica::new();
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     let mut at = 0;
     for length in lengths.iter().cycle() {
         if at == log.len() {
             break;
         }
         let to = (at + length).min(log.len());
-        answers.extend(replica.try_apply(log[at..to].to_vec()).unwrap());
+        responses.extend(replica.try_apply(log[at..to].to_vec()).unwrap());
         at = to;
         between(&mut replica, at);
     }
-    (replica, answers)
+    (replica, responses)
 }
 
 proptest! {
@@ -173,25 +174,25 @@ proptest! {
 
     #[test]
     fn inv_21_batching_changes_nothing(
-        verbs in proptest::collection::vec(verb(), 1..40),
+        operations in proptest::collection::vec(operation(), 1..40),
         lengths in proptest::collection::vec(1usize..9, 1..6),
     ) {
-        let log = log(&verbs);
-        let (one, answers) = play(&log, &[1], |_, _| {});
+        let log = log(&operations);
+        let (one, responses) = play(&log, &[1], |_, _| {});
         let (other, others) = play(&log, &lengths, |_, _| {});
-        prop_assert_eq!(answers, others);
+        prop_assert_eq!(responses, others);
         prop_assert_eq!(one.content(), other.content());
         prop_assert_eq!(one.state, other.state);
     }
 
     #[test]
     fn inv_21_a_crash_and_replay_change_nothing(
-        verbs in proptest::collection::vec(verb(), 1..40),
+        operations in proptest::collection::vec(operation(), 1..40),
         lengths in proptest::collection::vec(1usize..9, 1..6),
         flush_every in 1usize..12,
         crash_every in 1usize..12,
     ) {
-        let log = log(&verbs);
+        let log = log(&operations);
         let (one, _) = play(&log, &[5], |_, _| {});
         let (mut other, _) = play(&log, &lengths, |replica, at| {
             if at % flush_every == 0 {
@@ -206,15 +207,15 @@ proptest! {
         prop_assert_eq!(one.state, other.state);
     }
 
-    /// What a full disk rejected is given again, as consensus does; in between the state is what the engine holds.
+    /// Entries rejected by a full disk are retried, as consensus does. In between, the state matches the engine.
     #[test]
     fn inv_21_a_full_disk_changes_nothing(
-        verbs in proptest::collection::vec(verb(), 1..40),
+        operations in proptest::collection::vec(operation(), 1..40),
         lengths in proptest::collection::vec(1usize..9, 1..6),
         rejected_after in proptest::collection::vec(0u64..4, 1..6),
     ) {
-        let log = log(&verbs);
-        let (one, answers) = play(&log, &[5], |_, _| {});
+        let log = log(&operations);
+        let (one, responses) = play(&log, &[5], |_, _| {});
         let mut other = Replica::new();
         other.log.extend(log.clone());
         let (mut others, mut at) = (Vec::new(), 0);
@@ -228,7 +229,7 @@ proptest! {
                 Ok(applied) => applied,
                 Err(ApplyError::NoSpace { responses, .. }) => {
                     prop_assert!(responses.len() < to - at);
-                    let held = State::load(&other.engine, other.state.range.clone()).unwrap();
+                    let held = TabletState::load(&other.engine, other.state.range.clone()).unwrap();
                     prop_assert_eq!(&held, &other.state);
                     at += responses.len();
                     others.extend(responses);
@@ -241,51 +242,51 @@ proptest! {
             others.extend(applied);
         }
         other.engine.reject_commits(0, 0);
-        prop_assert_eq!(answers, others);
+        prop_assert_eq!(responses, others);
         prop_assert_eq!(one.content(), other.content());
         prop_assert_eq!(one.state, other.state);
     }
 
     #[test]
-    fn inv_21_garbage_collected_here_and_not_there_changes_no_answer(
-        verbs in proptest::collection::vec(verb(), 1..40),
+    fn inv_21_garbage_collection_changes_no_response(
+        operations in proptest::collection::vec(operation(), 1..40),
         lengths in proptest::collection::vec(1usize..9, 1..6),
     ) {
-        let log = log(&verbs);
-        let (one, answers) = play(&log, &[3], |_, _| {});
+        let log = log(&operations);
+        let (one, responses) = play(&log, &[3], |_, _| {});
         let (other, others) = play(&log, &lengths, |replica, _| {
             if let Some(schema) = &replica.state.schema {
-                // Deliveries of this test come late and unordered, so nothing is stable but expiry and superseded cells.
+                // Deliveries arrive late and out of order, so only expired and superseded cells can be purged.
                 let _ = schema;
-                let cut = GcSafePoint { stable: CommitTs::MIN, now_micros: NOW };
-                replica.engine.collect_garbage(cut).unwrap();
+                let safe_point = GcSafePoint { stable: CommitTs::MIN, now_micros: NOW };
+                replica.engine.collect_garbage(safe_point).unwrap();
             }
         });
-        prop_assert_eq!(answers, others);
+        prop_assert_eq!(responses, others);
         prop_assert_eq!(one.view(), other.view());
         prop_assert_eq!(one.content().states, other.content().states);
         prop_assert_eq!(one.content().feed, other.content().feed);
     }
 
     #[test]
-    fn deliveries_in_any_order_with_repeats_converge(
+    fn deliveries_in_any_order_with_duplicates_converge(
         batches in proptest::collection::vec(rows(), 1..12),
         order in proptest::collection::vec(any::<prop::sample::Index>(), 0..30),
         late_at in 0usize..12,
     ) {
         let deliver = |replica: &mut Replica, index: usize| {
             let seq = index as u64 + 1;
-            // Stamps do not depend on the order of delivery: the origin gave them.
+            // Commit timestamps come from the origin and do not depend on delivery order.
             let message = delivery(seq, seq, batch(&batches[index]), seq * 10);
             replica.apply(remote::encode(1 << 20, &message.encode())).unwrap();
         };
-        let late = || schema(2, &[THERE], &FAMILIES);
-        let mut one = Replica::with(&[THERE], &["f", "g"]);
+        let late = || schema(2, &[REMOTE], &FAMILIES);
+        let mut one = Replica::with(&[REMOTE], &["f", "g"]);
         for index in 0..batches.len() {
             deliver(&mut one, index);
         }
         one.set_schema(late());
-        let mut other = Replica::with(&[THERE], &["f", "g"]);
+        let mut other = Replica::with(&[REMOTE], &["f", "g"]);
         for (n, index) in order.iter().enumerate() {
             if n == late_at {
                 other.set_schema(late());
@@ -308,10 +309,10 @@ proptest! {
     }
 
     #[test]
-    fn the_complete_watermark_never_goes_back_nor_passes_what_waits(
-        verbs in proptest::collection::vec(verb(), 1..60),
+    fn the_complete_watermark_is_monotonic_and_stays_below_the_quarantine(
+        operations in proptest::collection::vec(operation(), 1..60),
     ) {
-        let log = log(&verbs);
+        let log = log(&operations);
         let mut before = 0;
         play(&log, &[1], |replica, _| {
             let complete = replica.state.complete_hlc(STREAM);
@@ -332,8 +333,8 @@ proptest! {
                 qualifier: Bytes::from_static(b"n"),
                 change: RmwChange::Increment(1),
             };
-            let answer = replica.apply(modify(n as u64 + 1, *token, "a", vec![rule])).unwrap();
-            prop_assert_eq!(response::decode_cells(&answer).unwrap().len(), 1);
+            let body = replica.apply(modify(n as u64 + 1, *token, "a", vec![rule])).unwrap();
+            prop_assert_eq!(response::decode_cells(&body).unwrap().len(), 1);
             if n % crash_every == 0 {
                 replica.crash();
             }

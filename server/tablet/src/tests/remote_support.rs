@@ -1,4 +1,4 @@
-//! One stream of a peer, message by message.
+//! Builds and delivers the messages of one peer stream.
 
 use super::support::*;
 use crate::command::operation::remote;
@@ -7,18 +7,18 @@ use crate::peer::cursor::StreamId;
 use tidemark_base::{CommitTs, PackedBatch, Result, RowRange};
 
 pub const STREAM: StreamId = StreamId {
-    region: THERE,
+    region: REMOTE,
     tablet: 40,
 };
 
-pub fn theirs(step: u64) -> CommitTs {
+pub fn remote_ts(step: u64) -> CommitTs {
     CommitTs {
-        region: THERE,
+        region: REMOTE,
         ..commit_ts(step)
     }
 }
 
-/// A message with one record, `seq`, whose first stamp is that of step `seq`.
+/// A message with the single record `seq`, whose first commit timestamp is that of step `seq`.
 pub fn message(seq: u64, batch: PackedBatch) -> RemoteBatch {
     RemoteBatch {
         stream: STREAM,
@@ -26,9 +26,9 @@ pub fn message(seq: u64, batch: PackedBatch) -> RemoteBatch {
         range: RowRange::all(),
         first_seq: seq,
         last_seq: seq,
-        closed_hlc: theirs(seq).hlc + 100,
+        closed_hlc: remote_ts(seq).hlc + 100,
         parts: vec![RemotePart {
-            first: theirs(seq),
+            first: remote_ts(seq),
             offsets: Vec::new(),
             batch,
             seq,
@@ -37,11 +37,11 @@ pub fn message(seq: u64, batch: PackedBatch) -> RemoteBatch {
     }
 }
 
-pub fn take(replica: &mut Replica, batch: &RemoteBatch) -> Result<RemoteOutcome> {
-    take_bounded(replica, batch, 1 << 20)
+pub fn deliver_batch(replica: &mut Replica, batch: &RemoteBatch) -> Result<RemoteOutcome> {
+    deliver_bounded(replica, batch, 1 << 20)
 }
 
-pub fn take_bounded(replica: &mut Replica, batch: &RemoteBatch, quarantine_bytes_max: u64) -> Result<RemoteOutcome> {
+pub fn deliver_bounded(replica: &mut Replica, batch: &RemoteBatch, quarantine_bytes_max: u64) -> Result<RemoteOutcome> {
     let body = replica.apply(remote::encode(quarantine_bytes_max, &batch.encode()))?;
     Ok(RemoteOutcome::decode(&body).unwrap())
 }

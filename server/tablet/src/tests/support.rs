@@ -1,11 +1,11 @@
-//! A replica without its surroundings: a state, an engine, and a log to replay.
+//! A test replica without Raft or tasks: a tablet state, an in-memory engine and a log to replay.
 
-use crate::apply::idempotency::{Token, TokenTerms};
+use crate::apply::idempotency::{Token, TokenParams};
 use crate::apply::machine::{apply_entries, durable_index};
-use crate::apply::state::State;
+use crate::apply::state::TabletState;
 use crate::command::operation::check_and_mutate::{self, CheckAndMutateCommand};
 use crate::command::operation::read_modify_write::{self, ReadModifyWriteCommand, RmwRule};
-use crate::command::operation::{close, set_schema, write};
+use crate::command::operation::{closed_timestamp, set_schema, write};
 use crate::command::response::{self, Failures, OwnedCell};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use tidemark_base::{
 use tidemark_consensus::{ApplyError, Entry, LogPosition, Payload};
 use tidemark_engine::{Engine, MemoryEngine};
 
-pub const HERE: RegionId = RegionId(1);
-pub const THERE: RegionId = RegionId(2);
+pub const LOCAL: RegionId = RegionId(1);
+pub const REMOTE: RegionId = RegionId(2);
 /// 2023-11-14, in microseconds.
 pub const NOW: i64 = 1_700_000_000_000_000;
 
@@ -27,23 +27,23 @@ pub fn family(name: &str) -> FamilyId {
 }
 
 pub fn schema(revision: u64, peers: &[RegionId], families: &[&str]) -> TableSchema {
-    let mut schema = TableSchema::new(HERE);
+    let mut schema = TableSchema::new(LOCAL);
     schema.revision = revision;
     schema.peers = peers.to_vec();
     schema.families = families.iter().map(|name| FamilySettings::new(name, 0)).collect();
     schema
 }
 
-/// The stamp of the `step`-th millisecond of the test, by this region.
+/// This region's commit timestamp for millisecond `step` of the test.
 pub fn commit_ts(step: u64) -> CommitTs {
     CommitTs {
         epoch: 0,
         hlc: ((NOW as u64 / 1_000) + step) << 16,
-        region: HERE,
+        region: LOCAL,
     }
 }
 
-/// A batch with one put per row: (row, family, value), version = [`NOW`].
+/// A batch with one put per (row, family, value), at timestamp [`NOW`].
 pub fn puts(rows: &[(&str, &str, &str)]) -> PackedBatch {
     let mut builder = BatchBuilder::new();
     for (row, name, value) in rows {
@@ -58,8 +58,8 @@ pub fn token(n: u8) -> Token {
     [n; 16]
 }
 
-pub fn terms(n: u8) -> TokenTerms {
-    TokenTerms {
+pub fn token_params(n: u8) -> TokenParams {
+    TokenParams {
         token: token(n),
         expiry_ms: u64::MAX,
         tokens_max: 1_000,
@@ -69,7 +69,7 @@ pub fn terms(n: u8) -> TokenTerms {
 pub fn check(step: u64, n: u8, row: &str, on_match: Option<PackedBatch>, on_mismatch: Option<PackedBatch>) -> Bytes {
     check_and_mutate::encode(&CheckAndMutateCommand {
         commit_ts: commit_ts(step),
-        terms: terms(n),
+        token_params: token_params(n),
         row: Bytes::copy_from_slice(row.as_bytes()),
         predicate: ReadFilter::default(),
         on_match,
@@ -80,15 +80,15 @@ pub fn check(step: u64, n: u8, row: &str, on_match: Option<PackedBatch>, on_mism
 pub fn modify(step: u64, n: u8, row: &str, rules: Vec<RmwRule>) -> Bytes {
     read_modify_write::encode(&ReadModifyWriteCommand {
         commit_ts: commit_ts(step),
-        terms: terms(n),
+        token_params: token_params(n),
         now_micros: NOW + step as i64 * 1_000,
         row: Bytes::copy_from_slice(row.as_bytes()),
         rules,
     })
 }
 
-/// A visible cell: (row, family, qualifier, version, value).
-pub type Seen = (Vec<u8>, FamilyId, Vec<u8>, i64, Vec<u8>);
+/// A visible cell: (row, family, qualifier, timestamp, value).
+pub type VisibleCell = (Vec<u8>, FamilyId, Vec<u8>, i64, Vec<u8>);
 
 /// Everything a replica holds, for comparison.
 #[derive(Clone, Debug, PartialEq)]
@@ -98,10 +98,10 @@ pub struct Content {
     pub feed: Vec<(u64, Bytes)>,
 }
 
-/// See the module.
+/// A replica that applies commands directly.
 pub struct Replica {
     pub engine: MemoryEngine,
-    pub state: State,
+    pub state: TabletState,
     pub log: Vec<Bytes>,
 }
 
@@ -112,7 +112,7 @@ impl Replica {
 
     pub fn of(range: RowRange) -> Replica {
         let engine = MemoryEngine::new();
-        let state = State::load(&engine, range).unwrap();
+        let state = TabletState::load(&engine, range).unwrap();
         Replica {
             engine,
             state,
@@ -152,10 +152,10 @@ impl Replica {
         apply_entries(&mut self.state, &self.engine, entries.collect())
     }
 
-    /// Dies, comes back at the flushed cut, and replays the rest of the log.
+    /// Simulates a crash: reverts to the last flush and replays the rest of the log.
     pub fn crash(&mut self) {
         self.engine.crash();
-        self.state = State::load(&self.engine, self.state.range.clone()).unwrap();
+        self.state = TabletState::load(&self.engine, self.state.range.clone()).unwrap();
         let applied = durable_index(&self.engine) as usize;
         assert_eq!(self.state.applied.position.map_or(0, |p| p.index), applied as u64);
         self.play(applied, self.log.len()).unwrap();
@@ -171,7 +171,7 @@ impl Replica {
     }
 
     pub fn close(&mut self, step: u64) {
-        self.apply(close::encode(commit_ts(step))).unwrap();
+        self.apply(closed_timestamp::encode(commit_ts(step))).unwrap();
     }
 
     pub fn cells(body: &Bytes) -> Vec<OwnedCell> {
@@ -191,7 +191,7 @@ impl Replica {
     }
 
     /// What a reader sees.
-    pub fn view(&self) -> Vec<Seen> {
+    pub fn view(&self) -> Vec<VisibleCell> {
         let spec = ReadSpec::default();
         let mut cursor = self.engine.read(&spec, NOW).unwrap();
         let mut out = Vec::new();

@@ -1,4 +1,4 @@
-//! Nodes in one process: real consensus over an in-memory network, memory engines, one clock that a test owns.
+//! An in-process test cluster: real consensus over an in-memory network, in-memory engines and a manual clock.
 // Not every test file uses all of it.
 #![allow(dead_code)]
 
@@ -21,7 +21,7 @@ pub const EAST: RegionId = RegionId(1);
 pub const WEST: RegionId = RegionId(2);
 pub const NOW: i64 = 1_700_000_000_000_000;
 /// How long a condition may take to come true on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub fn family() -> FamilyId {
     FamilyId::derive("f", 0)
@@ -43,7 +43,7 @@ pub fn put(row: &str, timestamp: i64, value: &str) -> PackedBatch {
     builder.finish().unwrap()
 }
 
-/// Followers wait so long for their silent leader, or a third longer.
+/// Consensus settings with an election timeout between `silence_ms` and a third more.
 pub fn elections_after(silence_ms: u64) -> ConsensusSettings {
     ConsensusSettings {
         housekeeping_ms: 50,
@@ -64,7 +64,7 @@ pub struct Node {
 pub struct Cluster {
     pub network: Arc<MemoryNetwork>,
     pub clock: ManualClock,
-    /// What all nodes are told about it.
+    /// Whether the nodes trust the clock.
     pub clock_verdict: Arc<ClockVerdict>,
     pub settings: TabletSettings,
     pub consensus: ConsensusSettings,
@@ -77,12 +77,13 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Nobody campaigns unless asked, however long a busy machine starves the leader: for tests that hold on to one.
-    pub async fn start_calm(size: u64, schema: TableSchema) -> Cluster {
+    /// Starts a cluster whose election timeout is too long for a busy machine to trigger, for tests that keep one
+    /// leader.
+    pub async fn start_stable(size: u64, schema: TableSchema) -> Cluster {
         Cluster::start_with(size, schema, TabletSettings::default(), elections_after(60_000)).await
     }
 
-    /// An election comes soon, yet not because the machine is busy with another test.
+    /// Starts a cluster that elects a new leader within a few seconds.
     pub async fn start(size: u64, schema: TableSchema, settings: TabletSettings) -> Cluster {
         Cluster::start_with(size, schema, settings, elections_after(1_500)).await
     }
@@ -111,7 +112,7 @@ impl Cluster {
             cluster.start_node(NodeId(id)).await;
         }
         let voters: BTreeSet<NodeId> = (1..=size).map(NodeId).collect();
-        // One of them: three that campaign at once may unseat each other for a while, or split their votes.
+        // Initialise only one node: three concurrent campaigns can split the vote repeatedly.
         let first = &cluster.nodes[&NodeId(1)].tablet;
         first.group().initialize(voters.clone()).await.unwrap();
         cluster
@@ -152,12 +153,12 @@ impl Cluster {
         self.nodes.insert(id, Node { id, host, tablet });
     }
 
-    /// The engine of a node's replica, to make it fail.
+    /// The engine of a node's replica, for fault injection.
     pub fn engine(&self, id: NodeId) -> MemoryEngine {
         self.factories[&id].engine(TABLET).unwrap()
     }
 
-    /// Kills a node as a crash does: what its engine had not flushed is gone.
+    /// Crashes a node: its unflushed engine data is lost.
     pub async fn kill(&mut self, id: NodeId) {
         self.network.detach(id);
         let node = self.nodes.remove(&id).unwrap();
@@ -178,7 +179,7 @@ impl Cluster {
     }
 
     pub fn follower(&self) -> NodeId {
-        let follows = |n: &&Node| !n.tablet.leads();
+        let follows = |n: &&Node| !n.tablet.is_leader();
         self.nodes.values().find(follows).unwrap().id
     }
 
@@ -186,10 +187,10 @@ impl Cluster {
         self.size
     }
 
-    /// Every replica holds the same facts, feed position and marks.
+    /// Waits until every replica has the same row entries and replication state.
     pub async fn wait_all_equal(&self) {
         let content = |tablet: &Tablet| {
-            let mut row_entries = tablet.engine().row_entries().unwrap();
+            let mut row_entries = tablet.engine().unwrap().row_entries().unwrap();
             row_entries.sort();
             let mut state = (*tablet.replication_state()).clone();
             state.feed_bytes = 0;
@@ -212,16 +213,16 @@ impl Cluster {
 
 /// Waits for a condition, with a deadline.
 pub async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline, "never came true: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// Writes until it is acknowledged, wherever the leader is.
-pub async fn write_somewhere(cluster: &Cluster, batch: PackedBatch) -> WriteOutcome {
-    let deadline = Instant::now() + PATIENCE;
+/// Retries a write on the current leader until it is acknowledged.
+pub async fn write_with_retry(cluster: &Cluster, batch: PackedBatch) -> WriteOutcome {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match cluster.leader().await.write(batch.clone(), 0).await {
             Ok(outcome) => return outcome,
@@ -233,7 +234,7 @@ pub async fn write_somewhere(cluster: &Cluster, batch: PackedBatch) -> WriteOutc
 
 pub fn values(tablet: &Tablet) -> BTreeMap<Bytes, String> {
     let spec = ReadSpec::default();
-    let engine = tablet.engine();
+    let engine = tablet.engine().unwrap();
     let mut cursor = engine.read(&spec, NOW).unwrap();
     let mut out = BTreeMap::new();
     while cursor.advance().unwrap() {

@@ -1,12 +1,13 @@
-//! Acknowledge feed: a peer has every record up to `seq`; what no peer needs any more is trimmed (R13).
+//! The acknowledge-feed command: records that a peer has every feed record up to `seq`, and trims the records that all
+//! peers have (R13).
 //!
 //! ```text
-//! acknowledge feed := 0x07 | peer u16 | link u64 | seq u64 | rows held u64 | complete_hlc u64
+//! acknowledge feed := 0x07 | peer u16 | link u64 | seq u64 | quarantined rows u64 | complete_hlc u64
 //! ```
-//! Of what the peer acknowledges some may wait in its quarantine. That is written down too, so that a leader that comes later
-//! knows the lag without having heard the peer (R23). One for another link than the present one is rejected (INV-42).
+//! Some acknowledged rows may be in the peer's quarantine. The command records that too, so a new leader can report the
+//! lag before it hears from the peer (R23). An acknowledgement for any link but the current one is rejected (INV-42).
 
-use crate::apply::context::Step;
+use crate::apply::context::ApplyContext;
 use crate::apply::state::{Ack, ack_key, fault};
 use crate::command::response;
 use crate::peer::feed::FeedEntry;
@@ -15,7 +16,7 @@ use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{Error, ErrorKind, Reason, RegionId, TableSchema};
 use tidemark_consensus::StateMachineFault;
-use tidemark_runtime::mutants::{Mutant, is_active};
+use tidemark_runtime::mutant;
 
 pub(crate) const KIND: u8 = 7;
 
@@ -25,14 +26,14 @@ pub(crate) struct AcknowledgeFeed {
     pub(crate) peer: RegionId,
     pub(crate) link: u64,
     pub(crate) seq: u64,
-    pub(crate) held: PeerQuarantine,
+    pub(crate) quarantine: PeerQuarantine,
 }
 
 pub(crate) fn encode(command: &AcknowledgeFeed) -> Bytes {
     let mut out = vec![KIND];
     out.extend_from_slice(&command.peer.0.to_le_bytes());
-    let held = command.held;
-    for value in [command.link, command.seq, held.rows, held.complete_hlc] {
+    let quarantine = command.quarantine;
+    for value in [command.link, command.seq, quarantine.rows, quarantine.complete_hlc] {
         out.extend_from_slice(&value.to_le_bytes());
     }
     out.into()
@@ -43,61 +44,63 @@ pub(crate) fn decode(r: &mut Reader<'_>) -> Result<AcknowledgeFeed, Malformed> {
         peer: RegionId(r.u16()?),
         link: r.u64()?,
         seq: r.u64()?,
-        held: PeerQuarantine {
+        quarantine: PeerQuarantine {
             rows: r.u64()?,
             complete_hlc: r.u64()?,
         },
     })
 }
 
-pub(crate) fn apply(command: AcknowledgeFeed, step: &mut Step<'_>) -> Result<Bytes, StateMachineFault> {
-    let AcknowledgeFeed { peer, link, seq, held } = command;
-    let Some(schema) = step.state.schema.clone().filter(|s| s.link(peer) == Some(link)) else {
-        let say = format!("{peer} is not a peer of this table over link {link}");
-        return Ok(reject(Reason::PeerNotFound, say));
+pub(crate) fn apply(command: AcknowledgeFeed, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
+    let AcknowledgeFeed {
+        peer,
+        link,
+        seq,
+        quarantine,
+    } = command;
+    let Some(schema) = ctx.state.schema.clone().filter(|s| s.link(peer) == Some(link)) else {
+        let message = format!("{peer} is not a peer of this table over link {link}");
+        return Ok(reject(Reason::PeerNotFound, message));
     };
-    let last = step.state.marks.feed_next - 1;
+    let last = ctx.state.apply_state.feed_next - 1;
     if seq > last {
         return Ok(reject(
             Reason::AckAhead,
             format!("record {seq} was never written; the last is {last}"),
         ));
     }
-    let known = step.state.acks.get(&peer).copied().unwrap_or_default();
+    let known = ctx.state.acks.get(&peer).copied().unwrap_or_default();
     if seq <= known.seq {
         return Ok(response::ok(&[]));
     }
-    step.commit()?;
-    let hlc = closed_after(step, seq)?.unwrap_or(known.hlc);
-    let ack = Ack { seq, hlc, held };
-    step.batch().put_state(&ack_key(peer), &ack.encode());
-    step.state.acks.insert(peer, ack);
-    trim(step, &schema);
+    ctx.commit()?;
+    let hlc = closed_after(ctx, seq)?.unwrap_or(known.hlc);
+    let ack = Ack { seq, hlc, quarantine };
+    ctx.batch().put_state(&ack_key(peer), &ack.encode());
+    ctx.state.acks.insert(peer, ack);
+    trim(ctx, &schema);
     Ok(response::ok(&[]))
 }
 
-/// Through which hlc a peer has everything once it has that record; `None` for a number below the feed's beginning.
-fn closed_after(step: &Step<'_>, seq: u64) -> Result<Option<u64>, StateMachineFault> {
-    let records = step.engine.feed(seq, 1).map_err(fault)?;
+/// The hlc through which a peer is complete once it has record `seq`. `None` if the record has been trimmed.
+fn closed_after(ctx: &ApplyContext<'_>, seq: u64) -> Result<Option<u64>, StateMachineFault> {
+    let records = ctx.engine.feed(seq, 1).map_err(fault)?;
     let record = records.first().filter(|r| r.seq == seq);
     let decoded = record.map(|r| FeedEntry::decode(&r.bytes)).transpose();
-    // A record that does not decode any more ships as unreadable; what it closed is not known, so the stable cut waits.
+    // A corrupt record is shipped as unreadable. Its closed timestamp is unknown, so the GC safe point does not
+    // advance.
     Ok(decoded.unwrap_or_default().map(|entry| entry.last_commit_ts().hlc))
 }
 
-/// Forgets the records that every peer has. A peer that never acknowledged holds everything.
-pub(crate) fn trim(step: &mut Step<'_>, schema: &TableSchema) {
-    let acks = &step.state.acks;
+/// Trims the records that every peer has acknowledged. A peer without an acknowledgement retains the whole feed.
+pub(crate) fn trim(ctx: &mut ApplyContext<'_>, schema: &TableSchema) {
+    let acks = &ctx.state.acks;
     let each = schema.peers.iter().map(|p| acks.get(p).map_or(0, |a| a.seq) + 1);
-    // Planted: what one peer has, all have.
-    let needed = match is_active(Mutant::FeedTrimmedByFastest) {
-        true => each.max(),
-        false => each.min(),
-    };
-    let needed = needed.unwrap_or(step.state.marks.feed_next);
-    if needed > step.state.marks.feed_first {
-        step.state.marks.feed_first = needed;
-        step.batch().trim_feed(needed);
+    let needed = mutant!(FeedTrimmedByFastest => each.max(), else each.min());
+    let needed = needed.unwrap_or(ctx.state.apply_state.feed_next);
+    if needed > ctx.state.apply_state.feed_first {
+        ctx.state.apply_state.feed_first = needed;
+        ctx.batch().trim_feed(needed);
     }
 }
 

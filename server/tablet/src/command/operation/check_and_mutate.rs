@@ -1,19 +1,24 @@
-//! Check and mutate: one of two mutations of a row, by whether a predicate finds a cell in it. Decided at apply (ADR 6).
+//! The check-and-mutate command: applies one of two row mutations, depending on whether a predicate matches a cell in
+//! the row. The predicate is evaluated at apply (ADR 6).
 //!
 //! ```text
-//! check and mutate := 0x02 | stamp(14) | token terms (token(16), expiry_ms u64, tokens_max u32) | row slice
-//!                     | filter (tidemark_base::read) | flags u8 (1 on match, 2 on mismatch) | [batch slice] | [batch slice]
+//! check and mutate := 0x02 | commit_ts(14) | token(16) | expiry_ms u64 | tokens_max u32 | row slice
+//!                     | filter (tidemark_base::read) | flags u8 (1 on match, 2 on mismatch)
+//!                     | [batch slice] | [batch slice]
 //! response body    := matched u8
 //! ```
-//! Every replica evaluates the predicate against the same facts, the same schema and the time in the stamp, so all decide
-//! alike whatever each has compacted (O15). What is written has the command's stamp and enters the feed as ordinary rows.
+//! Every replica evaluates the predicate against the same row entries and schema, at the time in the commit timestamp.
+//! All therefore reach the same result, however far each has compacted (O15). The chosen mutation gets the command's
+//! commit timestamp and enters the feed as an ordinary row.
 
-use crate::apply::context::{Step, epoch_fenced, evaluation_micros, family_unknown};
-use crate::apply::idempotency::TokenTerms;
+use crate::apply::context::ApplyContext;
+use crate::apply::idempotency::TokenParams;
+use crate::apply::log_clock::evaluation_micros;
 use crate::apply::state::fault;
 use crate::command::codec::{get_batch, get_commit_ts, put_commit_ts};
 use crate::command::response;
-use crate::peer::quarantine::family_not_living;
+use crate::error::{epoch_fenced, family_not_found};
+use crate::peer::quarantine::family_not_live;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
 use tidemark_base::{CommitTs, Error, PackedBatch, ReadFilter, ReadSpec, Reason, limits};
@@ -28,7 +33,7 @@ const ON_MISMATCH: u8 = 2;
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct CheckAndMutateCommand {
     pub(crate) commit_ts: CommitTs,
-    pub(crate) terms: TokenTerms,
+    pub(crate) token_params: TokenParams,
     pub(crate) row: Bytes,
     pub(crate) predicate: ReadFilter,
     pub(crate) on_match: Option<PackedBatch>,
@@ -38,7 +43,7 @@ pub(crate) struct CheckAndMutateCommand {
 pub(crate) fn encode(command: &CheckAndMutateCommand) -> Bytes {
     let mut out = vec![KIND];
     put_commit_ts(&mut out, command.commit_ts);
-    command.terms.put(&mut out);
+    command.token_params.put(&mut out);
     put_slice(&mut out, &command.row);
     command.predicate.encode(&mut out);
     let flag = |batch: &Option<PackedBatch>, flag| if batch.is_some() { flag } else { 0 };
@@ -51,7 +56,7 @@ pub(crate) fn encode(command: &CheckAndMutateCommand) -> Bytes {
 
 pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<CheckAndMutateCommand, Malformed> {
     let commit_ts = get_commit_ts(r)?;
-    let terms = TokenTerms::get(r)?;
+    let token_params = TokenParams::get(r)?;
     let row = whole.slice_ref(r.slice(limits::ROW_BYTES_MAX, "row key too long")?);
     let predicate = ReadFilter::decode(r)?;
     let flags = r.u8()?;
@@ -64,13 +69,13 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<CheckAndMutate
         }
         let batch = get_batch(whole, r)?;
         if batch.has_server_timestamps() || batch.rows_len() != 1 {
-            return Err(Malformed("not one row with its versions"));
+            return Err(Malformed("not a single row with explicit timestamps"));
         }
         Ok(Some(batch))
     };
     Ok(CheckAndMutateCommand {
         commit_ts,
-        terms,
+        token_params,
         row,
         predicate,
         on_match: batch(ON_MATCH)?,
@@ -78,34 +83,37 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<CheckAndMutate
     })
 }
 
-pub(crate) fn apply(command: CheckAndMutateCommand, step: &mut Step<'_>) -> Result<Bytes, StateMachineFault> {
-    step.commit()?;
-    step.take_local_commit_timestamps(command.commit_ts, 1)?;
-    if let Some(answer) = step.remembered(&command.terms.token, KIND)? {
-        step.feed_close(command.commit_ts);
-        return Ok(answer);
+pub(crate) fn apply(command: CheckAndMutateCommand, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
+    ctx.commit()?;
+    ctx.record_local_commit_ts(command.commit_ts, 1)?;
+    if let Some(stored) = ctx.stored_response(&command.token_params.token, KIND)? {
+        ctx.feed_closed_timestamp(command.commit_ts);
+        return Ok(stored);
     }
-    let response = match decide(&command, step)? {
+    let response = match decide(&command, ctx)? {
         Ok(matched) => response::ok(&[u8::from(matched)]),
         Err(error) => {
-            step.feed_close(command.commit_ts);
+            ctx.feed_closed_timestamp(command.commit_ts);
             return Ok(response::failed(&error));
         }
     };
-    step.remember(&command.terms, KIND, command.commit_ts.ms(), &response);
+    ctx.store_response(&command.token_params, KIND, command.commit_ts.ms(), &response);
     Ok(response)
 }
 
-/// Evaluates and writes; the inner error leaves the facts as they were.
-fn decide(command: &CheckAndMutateCommand, step: &mut Step<'_>) -> Result<Result<bool, Error>, StateMachineFault> {
-    let schema = match step.schema() {
+/// Evaluates the predicate and writes the chosen mutation. After an inner error, no row entry has been written.
+fn decide(
+    command: &CheckAndMutateCommand,
+    ctx: &mut ApplyContext<'_>,
+) -> Result<Result<bool, Error>, StateMachineFault> {
+    let schema = match ctx.schema() {
         Ok(schema) => schema,
         Err(error) => return Ok(Err(error)),
     };
     if command.commit_ts.epoch != schema.epoch {
         return Ok(Err(epoch_fenced(command.commit_ts.epoch, schema.epoch)));
     }
-    let matched = match evaluate(command, step) {
+    let matched = match evaluate(command, ctx) {
         Ok(matched) => matched,
         Err(EngineError::Invalid(text)) => return Ok(Err(Error::invalid(Reason::FilterInvalid, text))),
         Err(error) => return Err(fault(error)),
@@ -116,25 +124,25 @@ fn decide(command: &CheckAndMutateCommand, step: &mut Step<'_>) -> Result<Result
         &command.on_mismatch
     };
     let Some(batch) = chosen else {
-        step.feed_close(command.commit_ts);
+        ctx.feed_closed_timestamp(command.commit_ts);
         return Ok(Ok(matched));
     };
-    if let Some(family) = batch.rows().find_map(|row| family_not_living(&schema, &row)) {
-        return Ok(Err(family_unknown(family)));
+    if let Some(family) = batch.rows().find_map(|row| family_not_live(&schema, &row)) {
+        return Ok(Err(family_not_found(family)));
     }
     for row in batch.rows() {
-        step.put_local_row(&row, command.commit_ts);
+        ctx.put_local_row(&row, command.commit_ts);
     }
-    step.feed_rows(command.commit_ts, None, batch);
+    ctx.feed_rows(command.commit_ts, None, batch);
     Ok(Ok(matched))
 }
 
-fn evaluate(command: &CheckAndMutateCommand, step: &Step<'_>) -> Result<bool, EngineError> {
+fn evaluate(command: &CheckAndMutateCommand, ctx: &ApplyContext<'_>) -> Result<bool, EngineError> {
     let spec = ReadSpec {
         filter: command.predicate.clone(),
         rows_limit: Some(1),
         ..ReadSpec::row(&command.row)
     };
-    let mut cursor = step.engine.read(&spec, evaluation_micros(command.commit_ts))?;
+    let mut cursor = ctx.engine.read(&spec, evaluation_micros(command.commit_ts))?;
     cursor.advance()
 }

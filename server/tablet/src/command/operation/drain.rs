@@ -1,30 +1,30 @@
-//! Drain: rows leave the quarantine once their families are known (they live, or were dropped), in steps; and expired tokens are forgotten where no
-//! command with a token comes by.
+//! The drain command: applies a bounded number of quarantined rows whose families are now known (live or dropped). It
+//! also evicts expired idempotency tokens, which a tablet without conditional writes would otherwise keep.
 //!
 //! ```text
 //! drain := 0x08 | now_ms u64
 //! ```
-//! A schema change applies the first step itself; the leader proposes further ones while the state says where to go on.
-//! Tokens expire by the lesser of `now_ms` and the time of the log (the greatest hlc applied): a leader whose clock runs
-//! ahead must not forget what a repeat still needs (O11).
+//! A schema change runs the first drain step itself. The leader proposes further steps while the state has a resume
+//! key. Tokens expire by the minimum of `now_ms` and the log time (the greatest applied hlc), so a leader whose clock
+//! runs ahead cannot evict a token that a retry still needs (O11).
 
-use crate::apply::context::Step;
+use crate::apply::context::ApplyContext;
 use crate::apply::state::{KEY_DRAIN, cursor_key, fault};
 use crate::command::response;
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::at_offset;
-use crate::peer::quarantine::{self, Entry, Waiting, unknown_family};
+use crate::peer::quarantine::{self, Entry, EntryContent, unknown_family};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{CommitTs, PackedBatch, TableSchema};
 use tidemark_consensus::StateMachineFault;
 
 pub(crate) const KIND: u8 = 8;
-/// Bytes of quarantine that one entry looks at.
+/// Maximum bytes of quarantine that one step examines.
 const STEP_BYTES_MAX: usize = 4 << 20;
-/// Quarantine entries that one entry looks at.
+/// Maximum number of quarantine entries that one step examines.
 const STEP_ENTRIES_MAX: usize = 1_024;
-/// Entries read at a time: each may be as large as a record.
+/// Entries read at a time. Each may be as large as a feed record.
 const PAGE: usize = 8;
 
 /// The decoded command.
@@ -43,93 +43,100 @@ pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Drain, Malformed> {
     Ok(Drain { now_ms: r.u64()? })
 }
 
-pub(crate) fn apply(command: Drain, step: &mut Step<'_>) -> Result<Bytes, StateMachineFault> {
-    step.commit()?;
-    // The leader's clock may be wrong; the time of the log is what the tokens were given their expiry by.
-    let log_ms = step.state.marks.hlc_max >> 16;
-    step.forget_tokens(command.now_ms.min(log_ms), usize::MAX);
-    if let Some(from) = step.state.drain_from.clone() {
-        drain_from(step, &from)?;
+pub(crate) fn apply(command: Drain, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
+    ctx.commit()?;
+    // The leader's clock may be wrong, and token expiry was computed from log time.
+    let log_ms = ctx.state.apply_state.hlc_max >> 16;
+    ctx.evict_tokens(command.now_ms.min(log_ms), usize::MAX);
+    if let Some(from) = ctx.state.drain_from.clone() {
+        drain_from(ctx, &from)?;
     }
     Ok(response::ok(&[]))
 }
 
-/// Begins draining after a schema change. The caller has committed before.
-pub(crate) fn begin(step: &mut Step<'_>) -> Result<(), StateMachineFault> {
-    if step.state.pins.is_empty() {
+/// Starts draining after a schema change. The caller must have called `commit` first.
+pub(crate) fn begin(ctx: &mut ApplyContext<'_>) -> Result<(), StateMachineFault> {
+    if ctx.state.pins.is_empty() {
         return Ok(());
     }
-    drain_from(step, &[])
+    drain_from(ctx, &[])
 }
 
-fn drain_from(step: &mut Step<'_>, from: &[u8]) -> Result<(), StateMachineFault> {
-    let Some(schema) = step.state.schema.clone() else {
+fn drain_from(ctx: &mut ApplyContext<'_>, from: &[u8]) -> Result<(), StateMachineFault> {
+    let Some(schema) = ctx.state.schema.clone() else {
         return Ok(());
     };
     let mut from = from.to_vec();
     let (mut bytes, mut entries) = (0, 0);
     while bytes < STEP_BYTES_MAX && entries < STEP_ENTRIES_MAX {
-        let page = step.engine.state_scan(quarantine::PREFIX, &from, PAGE).map_err(fault)?;
+        let page = ctx.engine.state_scan(quarantine::PREFIX, &from, PAGE).map_err(fault)?;
         for (key, value) in &page {
             let (stream, seq) = quarantine::parse_key(key).map_err(fault)?;
-            // A peer that leaves with this very schema takes its entries along, which the store does not show yet.
-            if step.state.pins.has(stream, seq) {
+            // If this schema change also removed the peer, its entries are deleted in the batch but still in the
+            // engine.
+            if ctx.state.pins.has(stream, seq) {
                 let entry = Entry::decode(value).map_err(fault)?;
-                drain_entry(step, &schema, stream, seq, entry);
+                drain_entry(ctx, &schema, stream, seq, entry);
             }
             bytes += value.len();
             entries += 1;
             from = [&key[..], &[0]].concat();
         }
         if page.len() < PAGE {
-            step.state.drain_from = None;
-            step.batch().delete_state(KEY_DRAIN);
+            ctx.state.drain_from = None;
+            ctx.batch().delete_state(KEY_DRAIN);
             return Ok(());
         }
     }
-    step.batch().put_state(KEY_DRAIN, &from);
-    step.state.drain_from = Some(from.into());
+    ctx.batch().put_state(KEY_DRAIN, &from);
+    ctx.state.drain_from = Some(from.into());
     Ok(())
 }
 
-/// Applies the rows of an entry whose families are all known now, living or dropped; what is left of it stays.
-fn drain_entry(step: &mut Step<'_>, schema: &TableSchema, stream: StreamId, seq: u64, entry: Entry) {
-    let Waiting::Rows { first, offsets, batch } = entry.waiting else {
+/// Applies the rows of an entry whose families are all known now. The other rows stay in quarantine.
+fn drain_entry(ctx: &mut ApplyContext<'_>, schema: &TableSchema, stream: StreamId, seq: u64, entry: Entry) {
+    let EntryContent::Rows { first, offsets, batch } = entry.content else {
         return;
     };
     let known: Vec<bool> = batch.rows().map(|row| unknown_family(schema, &row).is_none()).collect();
     if !known.contains(&true) {
         return;
     }
-    let rows = apply_known(step, first, &offsets, &batch, &known);
-    if let Some(cursor) = step.state.cursors.get_mut(&stream) {
+    let rows = apply_known(ctx, first, &offsets, &batch, &known);
+    if let Some(cursor) = ctx.state.cursors.get_mut(&stream) {
         cursor.rows_applied += rows;
         let value = cursor.encode();
-        step.batch().put_state(&cursor_key(stream), &value);
+        ctx.batch().put_state(&cursor_key(stream), &value);
     }
     let key = quarantine::key(stream, seq);
     match batch.subset(|index| !known[index]) {
         None => {
-            step.state.pins.remove(stream, seq);
-            step.batch().delete_state(&key);
+            ctx.state.pins.remove(stream, seq);
+            ctx.batch().delete_state(&key);
         }
         Some(rest) => {
             let left = offsets.iter().zip(&known).filter(|(_, known)| !**known);
             let offsets = left.map(|(offset, _)| *offset).collect();
             let entry = Entry::rows(first, offsets, rest, entry.cause);
             let value = entry.encode();
-            step.state.pins.put(stream, seq, &entry, value.len());
-            step.batch().put_state(&key, &value);
+            ctx.state.pins.put(stream, seq, &entry, value.len());
+            ctx.batch().put_state(&key, &value);
         }
     }
 }
 
-fn apply_known(step: &mut Step<'_>, first: CommitTs, offsets: &[u32], batch: &PackedBatch, known: &[bool]) -> u64 {
+fn apply_known(
+    ctx: &mut ApplyContext<'_>,
+    first: CommitTs,
+    offsets: &[u32],
+    batch: &PackedBatch,
+    known: &[bool],
+) -> u64 {
     let mut rows = 0;
     for (index, row) in batch.rows().enumerate() {
         if known[index] {
             let offset = offsets.get(index).copied().unwrap_or(index as u32);
-            rows += u64::from(step.put_remote_row(&row, at_offset(first, u64::from(offset))));
+            rows += u64::from(ctx.put_remote_row(&row, at_offset(first, u64::from(offset))));
         }
     }
     rows

@@ -1,12 +1,13 @@
-//! The verbs, one file each, with the same function names: `encode` (what the leader proposes), `decode`, and `apply`
-//! (what every replica does, from the same state to the same state).
+//! The tablet's operations, one per file. Each has `encode` (called by the leader), `decode`, and `apply` (run
+//! deterministically by every replica).
 //!
-//! Apply reads no clock and no setting: times, bounds and stamps stand in the command, the schema in the state. It answers
-//! bad input with an error in its response and fails only if storage fails or the log is damaged.
+//! Apply reads no clock and no setting: times, limits and commit timestamps come from the command, and the schema from
+//! the replicated state. Invalid input produces an error response. Apply itself fails only on a storage error or a
+//! corrupt log.
 
 pub(crate) mod acknowledge_feed;
 pub(crate) mod check_and_mutate;
-pub(crate) mod close;
+pub(crate) mod closed_timestamp;
 pub(crate) mod discard;
 pub(crate) mod drain;
 pub(crate) mod read_modify_write;

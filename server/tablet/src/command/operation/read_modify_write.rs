@@ -1,32 +1,35 @@
-//! Read, modify, write: appends and increments on one row, from what is there to what shall be. Decided at apply (ADR 6).
+//! The read-modify-write command: appends to and increments columns of one row. It is evaluated at apply (ADR 6).
 //!
 //! ```text
-//! read modify write := 0x03 | stamp(14) | token terms (token(16), expiry_ms u64, tokens_max u32) | now i64 | row slice
+//! read-modify-write := 0x03 | commit_ts(14) | token(16) | expiry_ms u64 | tokens_max u32 | now i64 | row slice
 //!                      | rules varint, n x (family u32 | qualifier slice | change)
 //! change            := 0x01 | appended slice | 0x02 | amount i64
-//! response body     := cells (response.rs): each column once, as it is afterwards
+//! response body     := cells (response.rs): the new cell of each column
 //! ```
-//! Semantics are Bigtable's: rules apply in order, a missing cell is empty or zero, a counter is eight bytes big endian and
-//! wraps, the new cell's version is the server's time, or the latest version of the column if that is in the future. If one
-//! rule fails nothing is written. `now` (microseconds) is the version that the leader gives, and nothing else; what has expired is
-//! decided by the stamp's time.
+//! The semantics are Bigtable's. Rules apply in order, and a missing cell counts as empty or zero. A counter is eight
+//! bytes, big endian, and wraps. The new cell's timestamp is the server time, or the column's latest timestamp if that
+//! is greater. If any rule fails, nothing is written.
+//!
+//! `now` (microseconds) is only the timestamp that the leader assigned. Expiry is evaluated at the commit timestamp.
 
-use crate::apply::context::{Step, epoch_fenced, evaluation_micros, family_unknown};
-use crate::apply::idempotency::TokenTerms;
+use crate::apply::context::ApplyContext;
+use crate::apply::idempotency::TokenParams;
+use crate::apply::log_clock::evaluation_micros;
 use crate::apply::state::fault;
 use crate::command::codec::{get_commit_ts, put_commit_ts};
 use crate::command::response::{self, OwnedCell};
+use crate::error::{epoch_fenced, family_not_found};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::read::QualifierFilter;
 use tidemark_base::{BatchBuilder, CommitTs, Error, ErrorKind, FamilyId, ReadFilter, ReadSpec, Reason, limits};
 use tidemark_consensus::StateMachineFault;
-use tidemark_runtime::mutants::{Mutant, is_active};
+use tidemark_runtime::mutant;
 
 pub(crate) const KIND: u8 = 3;
 const APPEND: u8 = 1;
 const INCREMENT: u8 = 2;
-/// Rules of one operation; each may read.
+/// Maximum number of rules in one operation. Each rule may cost a read.
 pub const RULES_MAX: usize = 1_000;
 
 /// One change of one column.
@@ -36,11 +39,11 @@ pub struct RmwRule {
     pub family: FamilyId,
     /// Qualifier of the column.
     pub qualifier: Bytes,
-    /// What to do with its latest value.
+    /// The change to apply to the column's latest value.
     pub change: RmwChange,
 }
 
-/// What a rule does.
+/// An append or an increment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RmwChange {
     /// Appends these bytes; a missing cell is empty.
@@ -53,7 +56,7 @@ pub enum RmwChange {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct ReadModifyWriteCommand {
     pub(crate) commit_ts: CommitTs,
-    pub(crate) terms: TokenTerms,
+    pub(crate) token_params: TokenParams,
     pub(crate) now_micros: i64,
     pub(crate) row: Bytes,
     pub(crate) rules: Vec<RmwRule>,
@@ -62,7 +65,7 @@ pub(crate) struct ReadModifyWriteCommand {
 pub(crate) fn encode(command: &ReadModifyWriteCommand) -> Bytes {
     let mut out = vec![KIND];
     put_commit_ts(&mut out, command.commit_ts);
-    command.terms.put(&mut out);
+    command.token_params.put(&mut out);
     out.extend_from_slice(&command.now_micros.to_le_bytes());
     put_slice(&mut out, &command.row);
     put_varint(&mut out, command.rules.len() as u64);
@@ -86,7 +89,7 @@ pub(crate) fn encode(command: &ReadModifyWriteCommand) -> Bytes {
 pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<ReadModifyWriteCommand, Malformed> {
     let mut command = ReadModifyWriteCommand {
         commit_ts: get_commit_ts(r)?,
-        terms: TokenTerms::get(r)?,
+        token_params: TokenParams::get(r)?,
         now_micros: r.i64()?,
         row: whole.slice_ref(r.slice(limits::ROW_BYTES_MAX, "row key too long")?),
         rules: Vec::new(),
@@ -108,36 +111,32 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<ReadModifyWrit
     Ok(command)
 }
 
-pub(crate) fn apply(command: ReadModifyWriteCommand, step: &mut Step<'_>) -> Result<Bytes, StateMachineFault> {
-    step.commit()?;
-    step.take_local_commit_timestamps(command.commit_ts, 1)?;
-    // Planted: an operation that comes again is a new one.
-    let known = match is_active(Mutant::IncrementTwice) {
-        true => None,
-        false => step.remembered(&command.terms.token, KIND)?,
-    };
-    if let Some(answer) = known {
-        step.feed_close(command.commit_ts);
-        return Ok(answer);
+pub(crate) fn apply(command: ReadModifyWriteCommand, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
+    ctx.commit()?;
+    ctx.record_local_commit_ts(command.commit_ts, 1)?;
+    let known = mutant!(IncrementTwice => None, else ctx.stored_response(&command.token_params.token, KIND)?);
+    if let Some(stored) = known {
+        ctx.feed_closed_timestamp(command.commit_ts);
+        return Ok(stored);
     }
-    let cells = match change(&command, step)? {
+    let cells = match change(&command, ctx)? {
         Ok(cells) => cells,
         Err(error) => {
-            step.feed_close(command.commit_ts);
+            ctx.feed_closed_timestamp(command.commit_ts);
             return Ok(response::failed(&error));
         }
     };
     let response = response::ok(&response::encode_cells(&cells));
-    step.remember(&command.terms, KIND, command.commit_ts.ms(), &response);
+    ctx.store_response(&command.token_params, KIND, command.commit_ts.ms(), &response);
     Ok(response)
 }
 
-/// Reads, computes and writes; the inner error leaves the facts as they were.
+/// Reads the columns, applies the rules and writes the row. After an inner error, no row entry has been written.
 fn change(
     command: &ReadModifyWriteCommand,
-    step: &mut Step<'_>,
+    ctx: &mut ApplyContext<'_>,
 ) -> Result<Result<Vec<OwnedCell>, Error>, StateMachineFault> {
-    if let Err(error) = admit(command, step) {
+    if let Err(error) = validate(command, ctx) {
         return Ok(Err(error));
     }
     let mut cells: Vec<OwnedCell> = Vec::new();
@@ -149,7 +148,7 @@ fn change(
         let at = match known {
             Some(at) => at,
             None => {
-                cells.push(latest(command, rule, step)?);
+                cells.push(latest(command, rule, ctx)?);
                 cells.len() - 1
             }
         };
@@ -158,14 +157,14 @@ fn change(
             Ok(value) => cells[at].value = value,
             Err(error) => return Ok(Err(error)),
         }
-        // No change makes a value shorter, so this row would be rejected at the end in any case. By then a small request could have
-        // brought a thousand values of the greatest size into the memory of every replica.
+        // No rule shortens a value, so this row would be rejected in the end anyway. Fail now: otherwise a small
+        // request could load a thousand maximum-size values into the memory of every replica.
         bytes += cells[at].value.len() - before;
         if bytes > limits::ROW_MUTATION_BYTES_MAX {
             return Ok(Err(row_too_large()));
         }
     }
-    Ok(write(command, &cells, step).map(|()| cells))
+    Ok(write(command, &cells, ctx).map(|()| cells))
 }
 
 fn row_too_large() -> Error {
@@ -176,19 +175,23 @@ fn row_too_large() -> Error {
     Error::invalid(Reason::RowTooLarge, text).action("change fewer columns at a time")
 }
 
-fn admit(command: &ReadModifyWriteCommand, step: &Step<'_>) -> Result<(), Error> {
-    let schema = step.schema()?;
+fn validate(command: &ReadModifyWriteCommand, ctx: &ApplyContext<'_>) -> Result<(), Error> {
+    let schema = ctx.schema()?;
     if command.commit_ts.epoch != schema.epoch {
         return Err(epoch_fenced(command.commit_ts.epoch, schema.epoch));
     }
     match command.rules.iter().find(|r| schema.family(r.family).is_none()) {
-        Some(rule) => Err(family_unknown(rule.family)),
+        Some(rule) => Err(family_not_found(rule.family)),
         None => Ok(()),
     }
 }
 
-/// The column's latest cell with the version that the new one gets; an empty value if there is none.
-fn latest(command: &ReadModifyWriteCommand, rule: &RmwRule, step: &Step<'_>) -> Result<OwnedCell, StateMachineFault> {
+/// The column's latest value (empty or zero if there is none), with the timestamp that the new cell will get.
+fn latest(
+    command: &ReadModifyWriteCommand,
+    rule: &RmwRule,
+    ctx: &ApplyContext<'_>,
+) -> Result<OwnedCell, StateMachineFault> {
     let spec = ReadSpec {
         filter: ReadFilter {
             families: Some(vec![rule.family]),
@@ -198,7 +201,7 @@ fn latest(command: &ReadModifyWriteCommand, rule: &RmwRule, step: &Step<'_>) -> 
         },
         ..ReadSpec::row(&command.row)
     };
-    let mut cursor = step
+    let mut cursor = ctx
         .engine
         .read(&spec, evaluation_micros(command.commit_ts))
         .map_err(fault)?;
@@ -238,7 +241,7 @@ fn changed(value: &Bytes, change: &RmwChange) -> Result<Bytes, Error> {
                     Reason::NotACounter,
                     format!("the latest value has {} bytes; a counter has eight", value.len()),
                 )
-                .action("delete the column first, or count in another one")
+                .action("delete the column first, or use another column for the counter")
             })?;
             let sum = i64::from_be_bytes(bytes).wrapping_add(*amount);
             Ok(Bytes::copy_from_slice(&sum.to_be_bytes()))
@@ -246,7 +249,7 @@ fn changed(value: &Bytes, change: &RmwChange) -> Result<Bytes, Error> {
     }
 }
 
-fn write(command: &ReadModifyWriteCommand, cells: &[OwnedCell], step: &mut Step<'_>) -> Result<(), Error> {
+fn write(command: &ReadModifyWriteCommand, cells: &[OwnedCell], ctx: &mut ApplyContext<'_>) -> Result<(), Error> {
     let mut builder = BatchBuilder::new();
     builder.begin_row(&command.row)?;
     for cell in cells {
@@ -255,9 +258,9 @@ fn write(command: &ReadModifyWriteCommand, cells: &[OwnedCell], step: &mut Step<
     builder.end_row()?;
     if let Some(batch) = builder.finish() {
         for row in batch.rows() {
-            step.put_local_row(&row, command.commit_ts);
+            ctx.put_local_row(&row, command.commit_ts);
         }
-        step.feed_rows(command.commit_ts, None, &batch);
+        ctx.feed_rows(command.commit_ts, None, &batch);
     }
     Ok(())
 }

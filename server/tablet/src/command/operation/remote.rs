@@ -1,26 +1,25 @@
-//! Remote: facts of a peer, with the stamps that they were given there (R3, R15, R16, R17).
+//! The remote command: applies rows from a peer region with their original commit timestamps (R3, R15, R16, R17).
 //!
 //! ```text
-//! remote := 0x04 | quarantine_bytes_max u64 | remote batch (remote.rs)
+//! remote := 0x04 | quarantine_bytes_max u64 | remote batch (peer/batch.rs)
 //! ```
-//! The cursor of the stream moves in the same entry as the facts, so delivery at least once has its effect exactly once.
-//! A row that names an unknown family waits whole in quarantine; the rest is applied. Of a family that was dropped here
-//! nothing is kept, and nothing waits for it: it can never come back under that id. Rejections take nothing: the stream
-//! sends the same again.
+//! The stream cursor advances atomically with the rows, so at-least-once delivery takes effect exactly once. A row that
+//! refers to an unknown family is quarantined as a whole; the other rows are applied. Mutations of dropped families are
+//! discarded, since a dropped ID never returns. A rejected batch changes nothing, and the shipper resends it.
 
-use crate::apply::context::Step;
+use crate::apply::context::ApplyContext;
 use crate::apply::state::cursor_key;
 use crate::command::response;
+use crate::mutants;
 use crate::peer::batch::{REMOTE_BYTES_MAX, RemoteBatch, RemoteOutcome, RemotePart, UnreadableRecord};
-use crate::peer::cursor::{AHEAD_MAX, Cursor, StreamId, Taken};
-use crate::peer::quarantine::{self, Entry, Waiting, charge, unknown_family};
+use crate::peer::cursor::{AHEAD_MAX, Cursor, ReceivedRange, StreamId};
+use crate::peer::quarantine::{self, Entry, EntryContent, charge, unknown_family};
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{Error, Reason, TableSchema};
 use tidemark_consensus::StateMachineFault;
-use tidemark_runtime::mutants::{Mutant, is_active};
-use tidemark_runtime::{CoverageMark, mark};
+use tidemark_runtime::{CoverageMark, mark, mutant};
 
 pub(crate) const KIND: u8 = 4;
 
@@ -51,65 +50,59 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Remote, Malfor
     })
 }
 
-pub(crate) fn apply(command: Remote, step: &mut Step<'_>) -> Result<Bytes, StateMachineFault> {
+pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
     let Remote {
         quarantine_bytes_max,
         batch,
     } = command;
-    let schema = match step.schema().and_then(|s| linked(&s, &batch).map(|()| s)) {
+    let schema = match ctx.schema().and_then(|s| linked(&s, &batch).map(|()| s)) {
         Ok(schema) => schema,
         Err(error) => {
-            crate::mutants::keep_position(step, &batch);
+            mutant!(CursorBeforeApply => mutants::advance_cursor(ctx, &batch));
             return Ok(response::failed(&error));
         }
     };
     let stream = batch.stream;
-    let before = step.state.cursors.get(&stream).cloned();
+    let before = ctx.state.cursors.get(&stream).cloned();
     let before = before.unwrap_or_else(|| Cursor::new(batch.range.clone()));
     if before.has_all(batch.first_seq, batch.last_seq) {
-        let outcome = outcome(step, stream, &before, 0, true);
+        let outcome = outcome(ctx, stream, &before, 0, true);
         return Ok(response::ok(&outcome.encode()));
     }
-    let waiting = to_quarantine(&schema, &batch, &before);
+    let quarantined = to_quarantine(&schema, &batch, &before);
     let mut cursor = before.clone();
     cursor.range = batch.range.clone();
-    cursor.take(Taken {
+    cursor.record(ReceivedRange {
         first: batch.first_seq,
         last: batch.last_seq,
         closed_hlc: batch.closed_hlc,
     });
-    if let Err(error) = check_bounds(step, &cursor, &waiting, quarantine_bytes_max) {
-        crate::mutants::keep_position(step, &batch);
+    if let Err(error) = check_bounds(ctx, &cursor, &quarantined, quarantine_bytes_max) {
+        mutant!(CursorBeforeApply => mutants::advance_cursor(ctx, &batch));
         return Ok(response::failed(&error));
     }
     let mut rows = 0;
     for part in batch.parts.iter().filter(|part| !before.has(part.seq)) {
-        rows += apply_part(step, &schema, part);
-        // Planted: what the peer itself has written, or deleted, goes into our feed, and so back to it.
-        let goes_back = is_active(Mutant::OriginShippedBack)
-            || is_active(Mutant::DeleteShippedBack) && part.batch.rows().all(|row| crate::mutants::deletes_alone(&row));
-        if goes_back && part.first.region == stream.region {
-            let offsets = (!part.offsets.is_empty()).then_some(&part.offsets[..]);
-            step.feed_rows(part.first, offsets, &part.batch);
-        }
+        rows += apply_part(ctx, &schema, part);
+        mutant!(OriginShippedBack => mutants::feed_remote_part(ctx, stream, part));
+        mutant!(DeleteShippedBack => mutants::feed_remote_deletes(ctx, stream, part));
     }
-    // A quarantined row moves the clock too: whoever reads of it must write after it (R7).
-    let marks = &mut step.state.marks;
-    if !is_active(Mutant::HlcNotMerged) {
-        marks.hlc_max = marks.hlc_max.max(batch.greatest_hlc());
-    }
-    for (seq, entry, value) in waiting {
-        step.state.pins.put(stream, seq, &entry, value.len());
-        step.batch().put_state(&quarantine::key(stream, seq), &value);
+    // Quarantined rows advance the clock too: a later local write must get a greater commit timestamp (R7).
+    let apply_state = &mut ctx.state.apply_state;
+    let greatest_hlc = mutant!(HlcNotMerged => 0, else batch.greatest_hlc());
+    apply_state.hlc_max = apply_state.hlc_max.max(greatest_hlc);
+    for (seq, entry, value) in quarantined {
+        ctx.state.pins.put(stream, seq, &entry, value.len());
+        ctx.batch().put_state(&quarantine::key(stream, seq), &value);
     }
     cursor.rows_applied += rows;
-    step.batch().put_state(&cursor_key(stream), &cursor.encode());
-    let outcome = outcome(step, stream, &cursor, rows, false);
+    ctx.batch().put_state(&cursor_key(stream), &cursor.encode());
+    let outcome = outcome(ctx, stream, &cursor, rows, false);
     Ok(response::ok(&outcome.encode()))
 }
 
-/// Only a peer's facts may come in: the stable cut of a tablet counts on knowing every door (R12). INV-42: and only over
-/// the link that there is now; what was let in by an earlier one may be of a table that is no more.
+/// Accepts rows only from a current peer, because the GC safe point depends on knowing every source of writes (R12).
+/// INV-42: the link must be the current one too. A batch accepted under an earlier link may belong to a dropped table.
 fn linked(schema: &TableSchema, batch: &RemoteBatch) -> Result<(), Error> {
     let stream = batch.stream;
     if schema.link(stream.region) == Some(batch.link) {
@@ -118,7 +111,7 @@ fn linked(schema: &TableSchema, batch: &RemoteBatch) -> Result<(), Error> {
     Err(Error::unavailable(
         Reason::PeerNotLinked,
         format!(
-            "the table is not replicated with {} over this link here, or not yet",
+            "the table is not replicated with {} over this link, or this tablet has not applied the link yet",
             stream.region
         ),
         Duration::from_millis(100),
@@ -126,34 +119,34 @@ fn linked(schema: &TableSchema, batch: &RemoteBatch) -> Result<(), Error> {
 }
 
 fn check_bounds(
-    step: &Step<'_>,
+    ctx: &ApplyContext<'_>,
     cursor: &Cursor,
-    waiting: &[(u64, Entry, Vec<u8>)],
+    quarantined: &[(u64, Entry, Vec<u8>)],
     quarantine_bytes_max: u64,
 ) -> Result<(), Error> {
     if cursor.ahead_len() > AHEAD_MAX {
         return Err(Error::unavailable(
             Reason::StreamWindow,
-            format!("more than {AHEAD_MAX} ranges of the stream wait for earlier ones"),
+            format!("more than {AHEAD_MAX} out-of-order ranges of the stream are waiting for earlier records"),
             Duration::from_millis(100),
         ));
     }
-    let added: u64 = waiting.iter().map(|(_, _, value)| charge(value.len())).sum();
-    if added > 0 && step.state.pins.charged().saturating_add(added) > quarantine_bytes_max {
+    let added: u64 = quarantined.iter().map(|(_, _, value)| charge(value.len())).sum();
+    if added > 0 && ctx.state.pins.charged().saturating_add(added) > quarantine_bytes_max {
         let error = Error::unavailable(
             Reason::QuarantineFull,
             format!(
                 "the quarantine holds {} of {quarantine_bytes_max} bytes",
-                step.state.pins.charged()
+                ctx.state.pins.charged()
             ),
             Duration::from_secs(5),
         );
-        return Err(error.action("add the missing families, or look at the quarantine: tidemark replication status"));
+        return Err(error.action("add the missing families, or inspect the quarantine: tidemark replication status"));
     }
     Ok(())
 }
 
-/// The entries that the batch adds to the quarantine, with their state records.
+/// The entries that the batch adds to the quarantine, with their encoded state records.
 fn to_quarantine(schema: &TableSchema, batch: &RemoteBatch, before: &Cursor) -> Vec<(u64, Entry, Vec<u8>)> {
     let mut out = Vec::new();
     for part in batch.parts.iter().filter(|part| !before.has(part.seq)) {
@@ -168,7 +161,7 @@ fn to_quarantine(schema: &TableSchema, batch: &RemoteBatch, before: &Cursor) -> 
         let entry = Entry {
             pin_hlc: before.applied_hlc.saturating_add(1),
             cause,
-            waiting: bytes.map_or(Waiting::Elsewhere, |bytes| Waiting::Unreadable { bytes }),
+            content: bytes.map_or(EntryContent::Elsewhere, |bytes| EntryContent::Unreadable { bytes }),
         };
         let value = entry.encode();
         out.push((seq, entry, value));
@@ -176,7 +169,7 @@ fn to_quarantine(schema: &TableSchema, batch: &RemoteBatch, before: &Cursor) -> 
     out
 }
 
-/// The rows of a part that name an unknown family.
+/// A quarantine entry for the rows of `part` that refer to an unknown family, if there are any.
 fn unknown_rows(schema: &TableSchema, part: &RemotePart) -> Option<Entry> {
     if !part.batch.families().iter().any(|f| schema.is_unknown(*f)) {
         return None;
@@ -192,25 +185,25 @@ fn unknown_rows(schema: &TableSchema, part: &RemotePart) -> Option<Entry> {
     Some(Entry::rows(part.first, offsets, rows, cause))
 }
 
-fn apply_part(step: &mut Step<'_>, schema: &TableSchema, part: &RemotePart) -> u64 {
+fn apply_part(ctx: &mut ApplyContext<'_>, schema: &TableSchema, part: &RemotePart) -> u64 {
     let all_known = !part.batch.families().iter().any(|f| schema.is_unknown(*f));
     let mut rows = 0;
     for (index, row) in part.batch.rows().enumerate() {
         if all_known || unknown_family(schema, &row).is_none() {
-            rows += u64::from(step.put_remote_row(&row, part.commit_ts(index)));
+            rows += u64::from(ctx.put_remote_row(&row, part.commit_ts(index)));
         }
     }
     rows
 }
 
-/// The answer, and the cursor's place in the state.
-fn outcome(step: &mut Step<'_>, stream: StreamId, cursor: &Cursor, rows: u64, duplicate: bool) -> RemoteOutcome {
-    step.state.cursors.insert(stream, cursor.clone());
+/// Stores the cursor in the in-memory state and builds the response.
+fn outcome(ctx: &mut ApplyContext<'_>, stream: StreamId, cursor: &Cursor, rows: u64, duplicate: bool) -> RemoteOutcome {
+    ctx.state.cursors.insert(stream, cursor.clone());
     RemoteOutcome {
         contiguous_seq: cursor.contiguous_seq,
-        complete_hlc: step.state.complete_hlc(stream),
+        complete_hlc: ctx.state.complete_hlc(stream),
         rows_applied: rows,
-        rows_quarantined_now: step.state.pins.rows(stream),
+        rows_quarantined_now: ctx.state.pins.rows(stream),
         duplicate,
     }
 }

@@ -1,15 +1,15 @@
-//! The directory of one tablet: generations of data, one of them current.
+//! A tablet's data directory: numbered generations of engine files, and a `CURRENT` file that names the live one.
 //!
 //! ```text
-//! <root>/tablet-9.removed/      what an interrupted removal of tablet 9 left; removed
+//! <root>/tablet-9.removed/   left by an interrupted removal of tablet 9; deleted on open
 //! <root>/tablet-7/
-//!     CURRENT        "data-3\n": the live generation. Replaced by writing CURRENT.tmp, fsync, rename, fsync of the directory
-//!     data-3/        an engine's files
-//!     data-2/        what an interrupted or finished replacement left; removed
+//!     CURRENT     "data-3\n". Replaced by writing CURRENT.tmp, fsync, rename, fsync of the directory
+//!     data-3/     the live engine's files
+//!     data-2/     left by an interrupted or finished snapshot install; deleted
 //! ```
-//! A generation is made, or moved into place, before CURRENT names it, so after a crash CURRENT names either the old state or
-//! the new one, and both are whole. A crash while the first generation is made leaves it empty, and no CURRENT; a generation
-//! with files but no CURRENT is damage, and nothing is removed then. Directories are 0700, files 0600.
+//! A generation is complete before `CURRENT` names it, so after a crash `CURRENT` names either the old state or the new
+//! one. A crash during initial creation leaves an empty generation and no `CURRENT`. A non-empty generation without
+//! `CURRENT` is corruption, and nothing is deleted in that case. Directories have mode 0700, files 0600.
 
 use std::fs;
 use std::io::{self, Write};
@@ -22,10 +22,10 @@ const CURRENT_TMP: &str = "CURRENT.tmp";
 const PREFIX: &str = "data-";
 /// Extension of the directory of a tablet that is being removed.
 const REMOVED: &str = "removed";
-/// Written and removed to see whether the disk has room; nothing reads it.
-const ROOM: &str = "ROOM.tmp";
-/// Its length, in bytes.
-const ROOM_BYTES: usize = 4 << 20;
+/// A scratch file that is written and deleted to probe for free space.
+const PROBE: &str = "PROBE.tmp";
+/// Size of the probe file.
+const PROBE_BYTES: usize = 4 << 20;
 
 /// The generations of one tablet.
 #[derive(Clone, Debug)]
@@ -34,13 +34,13 @@ pub(crate) struct Generations {
 }
 
 impl Generations {
-    /// Of the tablet whose directory this is; it need not exist yet.
+    /// The generations in `dir`, which need not exist yet.
     pub(crate) fn of(dir: PathBuf) -> Generations {
         Generations { dir }
     }
 
-    /// The directory of the live generation; a new tablet gets its first, empty one. Removes what is not live, except what
-    /// `keep` says is still read.
+    /// Returns the directory of the live generation, creating an empty one for a new tablet. Deletes the other
+    /// generations, except those for which `keep` returns true because they are still being read.
     pub(crate) fn open(&self, keep: impl Fn(&Path) -> bool) -> Result<PathBuf, EngineError> {
         remove(&self.dir.with_extension(REMOVED));
         make_dir(&self.dir)?;
@@ -48,7 +48,11 @@ impl Generations {
             Some(generation) => {
                 let live = self.path(generation);
                 if !live.is_dir() {
-                    let text = format!("{} names {}, which is not there", self.file().display(), live.display());
+                    let text = format!(
+                        "{} names {}, which does not exist",
+                        self.file().display(),
+                        live.display()
+                    );
                     return Err(EngineError::Corruption(text));
                 }
                 live
@@ -77,14 +81,14 @@ impl Generations {
     }
 
     /// Undoes [`Generations::adopt`].
-    pub(crate) fn give_back(&self, generation: &Path, checkpoint: &Path) -> Result<(), EngineError> {
+    pub(crate) fn undo_adopt(&self, generation: &Path, checkpoint: &Path) -> Result<(), EngineError> {
         let moved = fs::rename(generation, checkpoint);
         moved.map_err(|e| uncertain("move", generation, &e))
     }
 
-    /// Tries whether there is room for a file.
-    pub(crate) fn has_room(&self) -> bool {
-        let path = self.dir.join(ROOM);
+    /// Probes for free space by writing a file.
+    pub(crate) fn has_free_space(&self) -> bool {
+        let path = self.dir.join(PROBE);
         let write = || -> io::Result<()> {
             let mut file = fs::OpenOptions::new()
                 .write(true)
@@ -92,8 +96,8 @@ impl Generations {
                 .truncate(true)
                 .mode(0o600)
                 .open(&path)?;
-            // Not zeros: a file system may store those without room.
-            file.write_all(&vec![0x5a; ROOM_BYTES])?;
+            // Not zeros, which a file system may store without using space.
+            file.write_all(&vec![0x5a; PROBE_BYTES])?;
             file.sync_all()
         };
         let written = write().is_ok();
@@ -113,16 +117,16 @@ impl Generations {
             file.write_all(format!("{PREFIX}{generation}\n").as_bytes())?;
             file.sync_all()
         };
-        // The directory's own entries (the generation's among them) before the name that points at them.
+        // Sync the generation's directory entry before `CURRENT` refers to it.
         sync_dir(&self.dir)?;
         write().map_err(|e| failed("write", &tmp, &e))?;
-        // From here on an error says nothing about which one is live.
+        // After an error from here on, either generation may be live.
         fs::rename(&tmp, self.file())
             .and_then(|()| fs::File::open(&self.dir)?.sync_all())
             .map_err(|e| uncertain("replace", &self.file(), &e))
     }
 
-    /// Removes the tablet's directory. It gets another name first: half of it must not be taken for a damaged tablet.
+    /// Deletes the tablet's directory. It is renamed first, so that a partial deletion does not look like corruption.
     pub(crate) fn destroy(&self) -> Result<(), EngineError> {
         let gone = self.dir.with_extension(REMOVED);
         let remove = || match fs::remove_dir_all(&gone) {
@@ -164,14 +168,14 @@ impl Generations {
         }
     }
 
-    /// Without CURRENT there may be empty generations, and nothing else: a crash in the very first creation leaves that.
+    /// Without `CURRENT`, only empty generations are valid: a crash during initial creation leaves those.
     fn check_never_used(&self) -> Result<(), EngineError> {
         for generation in self.generations()? {
             let path = self.path(generation);
             let mut entries = fs::read_dir(&path).map_err(|e| failed("list", &path, &e))?;
             if entries.next().is_some() {
                 return Err(EngineError::Corruption(format!(
-                    "{} is missing, but {} holds data: which generation is live is not known",
+                    "{} is missing, but {} holds data: the live generation is unknown",
                     self.file().display(),
                     path.display()
                 )));
@@ -200,20 +204,20 @@ impl Generations {
 fn parse(name: &str) -> Option<u64> {
     let digits = name.strip_prefix(PREFIX)?;
     let generation = digits.parse().ok()?;
-    // One spelling a number: "data-01" is not ours.
+    // Accept only the canonical spelling, not "data-01".
     (format!("{generation}") == digits).then_some(generation)
 }
 
-/// Removes a generation that nobody needs.
+/// Deletes an unused generation, logging any failure.
 pub(crate) fn remove(path: &Path) {
     if let Err(error) = fs::remove_dir_all(path)
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(path = %path.display(), %error, "an old generation of a tablet stays until the next start");
+        tracing::warn!(path = %path.display(), %error, "cannot delete an old tablet generation until restart");
     }
 }
 
-/// Makes a directory that only this user may enter, durably.
+/// Durably creates a directory with mode 0700.
 pub(crate) fn make_dir(dir: &Path) -> Result<(), EngineError> {
     if dir.is_dir() {
         return Ok(());
@@ -271,7 +275,7 @@ mod tests {
         fs::create_dir(&checkpoint).unwrap();
         mark(&checkpoint, "new");
         let (number, path) = generations.adopt(&checkpoint).unwrap();
-        // A crash here: the old state opens, and the half-installed one is swept away.
+        // Simulate a crash before the switch: the old state opens.
         assert_eq!(marked(&generations.open(|p| p == path).unwrap()), "old");
         assert!(path.exists());
         generations.switch(number).unwrap();
@@ -282,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_or_dangling_current_is_named() {
+    fn a_corrupt_or_dangling_current_is_reported() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("tablet-7");
         let generations = Generations::of(dir.clone());
@@ -296,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_current_is_damage_and_an_interrupted_creation_is_not() {
+    fn a_lost_current_is_corruption_and_an_interrupted_creation_is_not() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("tablet-7");
         let generations = Generations::of(dir.clone());
@@ -318,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_adopted_can_be_given_back() {
+    fn adopting_a_checkpoint_can_be_undone() {
         let root = tempfile::tempdir().unwrap();
         let generations = Generations::of(root.path().join("tablet-7"));
         let live = generations.open(|_| false).unwrap();
@@ -327,11 +331,11 @@ mod tests {
         mark(&checkpoint, "new");
         for _ in 0..2 {
             let (_, path) = generations.adopt(&checkpoint).unwrap();
-            generations.give_back(&path, &checkpoint).unwrap();
+            generations.undo_adopt(&path, &checkpoint).unwrap();
             assert_eq!(marked(&checkpoint), "new");
         }
         assert_eq!(generations.open(|_| false).unwrap(), live);
-        assert!(generations.has_room());
+        assert!(generations.has_free_space());
         assert_eq!(fs::read_dir(root.path().join("tablet-7")).unwrap().count(), 2);
     }
 

@@ -1,4 +1,4 @@
-//! Engines in memory: for tests and simulation. They live as long as the factory, so a tablet can be stopped and started.
+//! An in-memory engine factory for tests and simulation. Engines live as long as the factory, so tablets can restart.
 
 use super::EngineFactory;
 use parking_lot::Mutex;
@@ -8,26 +8,26 @@ use std::sync::Arc;
 use tidemark_base::TabletId;
 use tidemark_engine::{Engine, EngineError, MemoryEngine};
 
-/// Keeps one memory engine per tablet. Clones are the same node.
+/// Keeps one [`MemoryEngine`] per tablet. Clones share the same engines.
 #[derive(Clone, Default)]
 pub struct MemoryFactory {
     engines: Arc<Mutex<BTreeMap<TabletId, MemoryEngine>>>,
 }
 
 impl MemoryFactory {
-    /// A node without tablets.
+    /// Creates a factory with no engines.
     pub fn new() -> MemoryFactory {
         MemoryFactory::default()
     }
 
-    /// A tablet's engine, if it was opened before: to look inside, to crash it, to make it fail.
+    /// A tablet's engine, if it has been opened. Tests use it to inspect the engine or inject faults.
     pub fn engine(&self, tablet: TabletId) -> Option<MemoryEngine> {
         self.engines.lock().get(&tablet).cloned()
     }
 }
 
 impl EngineFactory for MemoryFactory {
-    /// An engine that was open before comes back as a crash would leave it: at its last flush.
+    /// Reopening an engine simulates a crash: it reverts to its last flush.
     fn open(&self, tablet: TabletId) -> Result<Arc<dyn Engine>, EngineError> {
         let mut engines = self.engines.lock();
         let engine = engines.entry(tablet).or_default();

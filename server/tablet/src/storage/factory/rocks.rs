@@ -1,8 +1,8 @@
-//! Engines on RocksDB, one directory per tablet (`generations.rs`).
+//! The RocksDB engine factory, with one directory per tablet (`generations.rs`).
 
 use super::EngineFactory;
 use super::generations::{self, Generations};
-use crate::apply::log_clock::LogTime;
+use crate::apply::log_clock::LogClock;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,32 +11,32 @@ use tidemark_base::TabletId;
 use tidemark_engine::{Engine, EngineError, RocksEngine, RocksShared};
 use tidemark_runtime::SharedClock;
 
-/// The engines of one node under one directory.
+/// Manages the RocksDB engines of one node under a root directory.
 pub struct RocksFactory {
     root: PathBuf,
     shared: Arc<RocksShared>,
     clock: SharedClock,
-    known: Mutex<Known>,
+    engines: Mutex<Engines>,
 }
 
 #[derive(Default)]
-struct Known {
-    times: BTreeMap<TabletId, Arc<LogTime>>,
-    /// Generations that were replaced while a cursor may still read them; removed when the last one has ended.
+struct Engines {
+    log_clocks: BTreeMap<TabletId, Arc<LogClock>>,
+    /// Replaced generations that cursors may still be reading. Each is deleted once its engine has been dropped.
     retired: Vec<(Weak<RocksEngine>, PathBuf)>,
-    /// The engines that were handed out last.
+    /// The current engine of each tablet.
     live: BTreeMap<TabletId, (Weak<RocksEngine>, PathBuf)>,
 }
 
 impl RocksFactory {
-    /// Engines under `root`, which is made if it is not there, with the node's shared caches and threads.
+    /// Creates a factory, and `root` if necessary. All engines use the caches and threads in `shared`.
     pub fn new(root: PathBuf, shared: Arc<RocksShared>, clock: SharedClock) -> Result<RocksFactory, EngineError> {
         generations::make_dir(&root)?;
         Ok(RocksFactory {
             root,
             shared,
             clock,
-            known: Mutex::default(),
+            engines: Mutex::default(),
         })
     }
 
@@ -45,20 +45,20 @@ impl RocksFactory {
     }
 
     fn open_dir(&self, tablet: TabletId, dir: &Path) -> Result<Arc<RocksEngine>, EngineError> {
-        let time = {
-            let mut known = self.known.lock();
+        let log_clock = {
+            let mut engines = self.engines.lock();
             let clock = self.clock.clone();
-            known
-                .times
+            engines
+                .log_clocks
                 .entry(tablet)
-                .or_insert_with(|| Arc::new(LogTime::new(clock)))
+                .or_insert_with(|| Arc::new(LogClock::new(clock)))
                 .clone()
         };
-        Ok(Arc::new(RocksEngine::open(dir, &self.shared, time)?))
+        Ok(Arc::new(RocksEngine::open(dir, &self.shared, log_clock)?))
     }
 }
 
-impl Known {
+impl Engines {
     fn sweep(&mut self) {
         self.retired.retain(|(engine, path)| {
             let read = engine.strong_count() > 0;
@@ -77,42 +77,42 @@ impl Known {
 impl EngineFactory for RocksFactory {
     fn open(&self, tablet: TabletId) -> Result<Arc<dyn Engine>, EngineError> {
         let dir = {
-            let mut known = self.known.lock();
-            known.sweep();
-            self.generations(tablet).open(|path| known.is_read(path))?
+            let mut engines = self.engines.lock();
+            engines.sweep();
+            self.generations(tablet).open(|path| engines.is_read(path))?
         };
         let engine = self.open_dir(tablet, &dir)?;
-        self.known.lock().live.insert(tablet, (Arc::downgrade(&engine), dir));
+        self.engines.lock().live.insert(tablet, (Arc::downgrade(&engine), dir));
         Ok(engine)
     }
 
     fn install(&self, tablet: TabletId, checkpoint: &Path) -> Result<Arc<dyn Engine>, EngineError> {
         let generations = self.generations(tablet);
         let (number, dir) = generations.adopt(checkpoint)?;
-        // Opened before it is made live: what does not open must not take the place of what does.
+        // Open it before making it live, so that an unusable checkpoint never replaces a working engine.
         let opened = self.open_dir(tablet, &dir).and_then(|engine| {
             generations.switch(number)?;
             Ok(engine)
         });
         if let Err(EngineError::NoSpace(_)) = &opened {
-            generations.give_back(&dir, checkpoint)?;
+            generations.undo_adopt(&dir, checkpoint)?;
         }
         let engine = opened?;
-        let mut known = self.known.lock();
-        if let Some(old) = known.live.insert(tablet, (Arc::downgrade(&engine), dir)) {
-            known.retired.push(old);
+        let mut engines = self.engines.lock();
+        if let Some(old) = engines.live.insert(tablet, (Arc::downgrade(&engine), dir)) {
+            engines.retired.push(old);
         }
         Ok(engine)
     }
 
-    fn has_room(&self, tablet: TabletId) -> bool {
-        self.generations(tablet).has_room()
+    fn has_free_space(&self, tablet: TabletId) -> bool {
+        self.generations(tablet).has_free_space()
     }
 
     fn destroy(&self, tablet: TabletId) -> Result<(), EngineError> {
-        let mut known = self.known.lock();
-        known.times.remove(&tablet);
-        known.live.remove(&tablet);
+        let mut engines = self.engines.lock();
+        engines.log_clocks.remove(&tablet);
+        engines.live.remove(&tablet);
         self.generations(tablet).destroy()
     }
 
@@ -120,11 +120,11 @@ impl EngineFactory for RocksFactory {
         (self.shared.memtables_bytes(), self.shared.memtables_bytes_max())
     }
 
-    fn advance_log_time(&self, tablet: TabletId, micros: i64) {
-        let mut known = self.known.lock();
-        known.sweep();
-        if let Some(time) = known.times.get(&tablet) {
-            time.advance(micros);
+    fn advance_log_clock(&self, tablet: TabletId, micros: i64) {
+        let mut engines = self.engines.lock();
+        engines.sweep();
+        if let Some(log_clock) = engines.log_clocks.get(&tablet) {
+            log_clock.advance(micros);
         }
     }
 }

@@ -1,0 +1,56 @@
+//! Proposals: the requests that the tablet handle queues for the proposer, with the channels for their results.
+
+use crate::command::operation::check_and_mutate::CheckAndMutateCommand;
+use crate::command::operation::read_modify_write::ReadModifyWriteCommand;
+use crate::command::response::Failures;
+use bytes::Bytes;
+use std::sync::Arc;
+use tidemark_base::{CommitTs, Error, PackedBatch, Result, TableSchema};
+use tidemark_runtime::Permit;
+use tokio::sync::oneshot;
+
+/// The channel that receives a proposal's result.
+pub(crate) type Responder<T> = oneshot::Sender<Result<T>>;
+
+/// A queued proposal. The permit holds its share of the queue's byte budget until it completes.
+pub(crate) struct Request {
+    pub(crate) proposal: Proposal,
+    pub(crate) permit: Permit,
+}
+
+/// An operation for the proposer, with the channel for its result.
+pub(crate) enum Proposal {
+    /// A client batch, already normalised unless it needs server-assigned timestamps. The result is the first row's
+    /// commit timestamp and the rows that apply rejected.
+    Write(PackedBatch, Responder<(CommitTs, Failures)>),
+    /// The proposer fills in the commit timestamp, the cell timestamps and the token expiry.
+    CheckAndMutate(Box<CheckAndMutateCommand>, Responder<Bytes>),
+    /// The proposer fills in the commit timestamp, the cell timestamp and the token expiry.
+    ReadModifyWrite(Box<ReadModifyWriteCommand>, Responder<Bytes>),
+    /// An encoded remote batch and the greatest hlc in it.
+    Remote(Bytes, u64, Responder<Bytes>),
+    /// A schema from the catalog, and whether adding a peer requires an empty tablet.
+    SetSchema(Arc<TableSchema>, bool, Responder<Bytes>),
+    /// Advances the closed timestamp.
+    ClosedTimestamp(Responder<Bytes>),
+    /// An encoded command that needs no commit timestamp.
+    Encoded(Bytes, Responder<Bytes>),
+}
+
+/// Fails a request that was never proposed.
+pub(crate) fn reject(request: Request, error: Error) {
+    match request.proposal {
+        Proposal::Write(_, responder) => reply(responder, Err(error)),
+        Proposal::CheckAndMutate(_, responder)
+        | Proposal::ReadModifyWrite(_, responder)
+        | Proposal::Remote(_, _, responder)
+        | Proposal::SetSchema(_, _, responder)
+        | Proposal::ClosedTimestamp(responder)
+        | Proposal::Encoded(_, responder) => reply(responder, Err(error)),
+    }
+}
+
+/// Sends a result. The caller may have stopped waiting, in which case it is dropped.
+pub(crate) fn reply<T>(responder: Responder<T>, outcome: Result<T>) {
+    let _ = responder.send(outcome);
+}

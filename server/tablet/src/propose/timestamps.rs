@@ -1,0 +1,118 @@
+//! The leader's timestamp allocator: commit timestamps from a hybrid logical clock, and server-assigned cell
+//! timestamps (R2, R7, R8).
+//!
+//! The proposer assigns both in log order, so a write that follows a read of a value gets a greater timestamp. Requests
+//! are validated concurrently, so a cell timestamp assigned during validation could be lower than that of a put earlier
+//! in the log. A check-and-mutate that matched the put would then write below it, and the next one would match again.
+
+use crate::apply::log_clock::log_micros;
+use crate::error;
+use crate::shared::Shared;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::normalize::normalize;
+use tidemark_base::{CommitTs, Error, PackedBatch, Reason, Result, limits};
+use tidemark_runtime::{HlcClock, hlc_from_ms};
+
+/// Assigns the timestamps of one tablet. Owned by its proposer.
+pub(crate) struct TimestampAllocator {
+    shared: Arc<Shared>,
+    hlc: HlcClock,
+    /// An upper bound on the server-assigned cell timestamps in the log.
+    timestamp_last: i64,
+    /// Monotonic time of the last commit timestamp assignment, or of the start of the leadership.
+    assigned_at: Duration,
+}
+
+impl TimestampAllocator {
+    pub(crate) fn new(shared: Arc<Shared>) -> TimestampAllocator {
+        TimestampAllocator {
+            hlc: HlcClock::new(shared.clock.clone(), 0),
+            timestamp_last: 0,
+            assigned_at: shared.clock.monotonic(),
+            shared,
+        }
+    }
+
+    /// Advances past everything that earlier leaders assigned. All their entries must have been applied.
+    pub(crate) fn begin_term(&mut self) {
+        self.observe(self.shared.replication().hlc_max);
+        self.assigned_at = self.shared.clock.monotonic();
+    }
+
+    /// Time since the last commit timestamp was assigned.
+    pub(crate) fn idle_time(&self) -> Duration {
+        self.shared.clock.monotonic().saturating_sub(self.assigned_at)
+    }
+
+    /// The greatest hlc assigned or observed.
+    pub(crate) fn last_hlc(&self) -> u64 {
+        self.hlc.last()
+    }
+
+    /// Advances past a peer's hlc (R7), unless it exceeds the maximum clock offset (R8): a peer whose clock runs ahead
+    /// must not drag the local clock along.
+    pub(crate) fn observe_remote(&mut self, hlc: u64) -> Result<()> {
+        let offset_max = Duration::from_millis(limits::MAX_OFFSET_MS);
+        if let Err(ahead) = self.hlc.observe_within(hlc, offset_max) {
+            return Err(Error::unavailable(
+                Reason::PeerClockAhead,
+                ahead.to_string(),
+                Duration::from_secs(1),
+            ));
+        }
+        self.observe(hlc);
+        Ok(())
+    }
+
+    /// Records that `hlc` is in the log, so that everything assigned from now on is greater.
+    fn observe(&mut self, hlc: u64) {
+        self.hlc.observe(hlc);
+        // Round up to the end of the millisecond: no timestamp assigned along with that hlc is later.
+        self.timestamp_last = self.timestamp_last.max(log_micros(hlc).saturating_add(999));
+    }
+
+    /// Assigns server timestamps and normalises the batch (R5). A batch without any was normalised during validation.
+    pub(crate) fn with_timestamps(&mut self, batch: PackedBatch) -> Result<PackedBatch> {
+        match batch.has_server_timestamps() {
+            true => normalize(&batch, self.next_timestamp()?),
+            false => Ok(batch),
+        }
+    }
+
+    /// The next server-assigned timestamp: the current time, but above every timestamp assigned before.
+    pub(crate) fn next_timestamp(&mut self) -> Result<i64> {
+        self.check_clock()?;
+        let now = self.shared.clock.now_micros();
+        let next = self.timestamp_last.saturating_add(1);
+        // A log that is further ahead stems from a badly wrong clock. Following it would delay expiry.
+        let follows = next.saturating_sub(now) <= limits::MAX_FUTURE_MICROS_DEFAULT;
+        self.timestamp_last = if follows { next.max(now) } else { now.max(0) };
+        // The next leader can infer assigned timestamps only from commit timestamps, so advance the HLC as well.
+        self.hlc
+            .observe(hlc_from_ms(self.timestamp_last.unsigned_abs() / 1_000));
+        Ok(self.timestamp_last)
+    }
+
+    /// Fails while the clock is untrusted (R8).
+    fn check_clock(&self) -> Result<()> {
+        let Some(reason) = self.shared.clock_distrust() else {
+            return Ok(());
+        };
+        let text = format!("this node's clock is not trusted: {reason}");
+        Err(Error::unavailable(Reason::ClockSkew, text, Duration::from_millis(500)))
+    }
+
+    /// Reserves `count` consecutive commit timestamps above all assigned or observed so far, and returns the first.
+    pub(crate) fn commit_ts(&mut self, count: usize) -> Result<CommitTs> {
+        let schema = self.shared.schema().ok_or_else(error::schema_pending)?;
+        self.check_clock()?;
+        self.assigned_at = self.shared.clock.monotonic();
+        let count = u32::try_from(count).map_err(|_| Error::internal("the batch's row count is out of range"))?;
+        Ok(CommitTs {
+            epoch: schema.epoch,
+            hlc: self.hlc.reserve(count),
+            region: schema.region,
+        })
+    }
+}

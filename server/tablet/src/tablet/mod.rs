@@ -1,0 +1,288 @@
+//! The [`Tablet`] handle: the API of one tablet replica.
+//!
+//! This file starts and stops a replica and enqueues proposals. The operations are in `writes.rs`, `reads.rs` and
+//! `replication.rs`.
+
+mod reads;
+mod replication;
+mod writes;
+
+pub use writes::{CheckAndMutate, ReadModifyWrite, WriteOutcome};
+
+use crate::apply::machine::TabletStateMachine;
+use crate::descriptor::TabletDescriptor;
+use crate::error;
+use crate::propose::proposal::{Proposal, Request, Responder};
+use crate::propose::proposer::{Proposer, QUEUE_LEN};
+use crate::settings::TabletSettings;
+use crate::shared::Shared;
+use crate::storage::factory::EngineFactory;
+use bytes::Bytes;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tidemark_base::{Error, Reason, Result, TableSchema};
+use tidemark_consensus::{Group, Host};
+use tidemark_engine::{Engine, EngineError};
+use tidemark_runtime::{ByteBudget, CancellationToken, ClockVerdict, Metrics, SharedClock, Tasks};
+use tokio::sync::{mpsc, oneshot};
+
+/// Overhead charged to the queue budget for each request, in addition to its payload.
+const REQUEST_BYTES: usize = 256;
+
+/// The parameters of [`Tablet::start`].
+pub struct TabletOptions {
+    /// The tablet's identity and key range.
+    pub descriptor: TabletDescriptor,
+    /// The node's Raft host.
+    pub host: Host,
+    /// Opens the tablet's engine.
+    pub factory: Arc<dyn EngineFactory>,
+    /// Wall and monotonic time.
+    pub clock: SharedClock,
+    /// Whether this node's clock is trusted (R8). While it is not, writes fail with `CLOCK_SKEW`; reads and remote
+    /// batches continue.
+    pub clock_verdict: Arc<ClockVerdict>,
+    /// Runs the tablet's background tasks.
+    pub tasks: Tasks,
+    /// Limits and intervals.
+    pub settings: TabletSettings,
+    /// The schema that the leader proposes if the tablet has none yet.
+    pub initial_schema: Option<Arc<TableSchema>>,
+    /// The metrics registry.
+    pub metrics: Metrics,
+}
+
+/// A handle to this node's replica of a tablet. Clones refer to the same replica.
+#[derive(Clone)]
+pub struct Tablet {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    shared: Arc<Shared>,
+    host: Host,
+    group: Group,
+    queue: mpsc::Sender<Request>,
+    budget: ByteBudget,
+    shutdown: CancellationToken,
+}
+
+impl Tablet {
+    /// Opens the engine and starts the Raft replica and background tasks. For a new tablet, the caller must then
+    /// initialise the Raft group ([`Tablet::group`]).
+    pub async fn start(options: TabletOptions) -> Result<Tablet> {
+        let TabletOptions {
+            descriptor,
+            host,
+            factory,
+            clock,
+            clock_verdict,
+            tasks,
+            settings,
+            initial_schema,
+            metrics,
+        } = options;
+        settings.validate()?;
+        let budget = ByteBudget::new(settings.queue_bytes_max);
+        let error_descriptor = descriptor.clone();
+        let open = move || -> Result<(Arc<Shared>, TabletStateMachine)> {
+            let engine = factory
+                .open(descriptor.tablet)
+                .map_err(|e| error::engine(&descriptor, e))?;
+            let shared = Arc::new(Shared::new(
+                descriptor,
+                settings,
+                (clock, clock_verdict),
+                factory,
+                engine,
+                &metrics,
+            ));
+            let machine = TabletStateMachine::open(shared.clone())
+                .map_err(|f| Error::corruption(Reason::TabletCorrupt, f.0).object(shared.descriptor.to_string()))?;
+            Ok((shared, machine))
+        };
+        let opened = tidemark_runtime::spawn_blocking(open).await;
+        let (shared, machine) = opened.map_err(|e| Error::internal(format!("opening a tablet panicked: {e}")))??;
+        let group = host
+            .start_group(shared.descriptor.tablet.group(), Box::new(machine))
+            .await
+            .map_err(|e| error::consensus(&error_descriptor, e))?;
+        let (queue, requests) = mpsc::channel(QUEUE_LEN);
+        let shutdown = CancellationToken::new();
+        let proposer = Proposer::new(
+            shared.clone(),
+            group.clone(),
+            host.log().clone(),
+            shutdown.child_token(),
+            requests,
+            initial_schema,
+        );
+        tasks.spawn(format!("proposer {}", shared.descriptor.tablet), proposer.run());
+        let flusher = run_flusher(shared.clone(), shutdown.child_token());
+        tasks.spawn(format!("flusher {}", shared.descriptor.tablet), flusher);
+        Ok(Tablet {
+            inner: Arc::new(Inner {
+                shared,
+                host,
+                group,
+                queue,
+                budget,
+                shutdown,
+            }),
+        })
+    }
+
+    /// The tablet's identity and key range.
+    pub fn descriptor(&self) -> &TabletDescriptor {
+        &self.inner.shared.descriptor
+    }
+
+    /// The tablet's Raft group.
+    pub fn group(&self) -> &Group {
+        &self.inner.group
+    }
+
+    /// Flushes a consistent snapshot of the applied state to disk, so that a restart replays only later entries.
+    pub async fn flush(&self) -> Result<()> {
+        let shared = self.inner.shared.clone();
+        match tidemark_runtime::spawn_blocking(move || shared.flush()).await {
+            Ok(flushed) => flushed.map_err(error::engine_error),
+            Err(error) => Err(Error::internal(format!("the flush task failed: {error}"))),
+        }
+    }
+
+    /// Requests a background flush.
+    pub fn request_flush(&self) {
+        self.inner.shared.flush_requested.notify_one();
+    }
+
+    /// Stops this replica and fails pending requests. The log and the engine's files remain. The engine closes when its
+    /// last cursor is dropped.
+    pub async fn stop(&self) {
+        self.inner.shutdown.cancel();
+        self.inner.host.stop_group(self.inner.group.id()).await;
+        // Other tasks may keep handles. Release the engine regardless, or it could not be reopened.
+        self.inner.shared.replace_engine(None);
+    }
+
+    /// The schema as applied from the log.
+    pub fn schema(&self) -> Option<Arc<TableSchema>> {
+        self.inner.shared.schema()
+    }
+
+    /// True if this node believes that it is the leader.
+    pub fn is_leader(&self) -> bool {
+        self.inner.group.leadership().is_own()
+    }
+
+    /// Proposes a schema if it is newer than the applied one.
+    ///
+    /// With `require_empty`, a schema that adds a peer after rows were written fails with `TABLE_NOT_EMPTY`. The check
+    /// runs at apply, so no write can race with it. `SCHEMA_CHANGING` means that an earlier schema is still pending;
+    /// retry.
+    pub async fn set_schema(&self, schema: Arc<TableSchema>, require_empty: bool) -> Result<()> {
+        if self.schema().is_some_and(|applied| applied.revision >= schema.revision) {
+            return Ok(());
+        }
+        let bytes = schema.encode().len();
+        self.propose_and_wait(bytes, |responder| Proposal::SetSchema(schema, require_empty, responder))
+            .await
+            .map(drop)
+    }
+
+    /// The current engine. Fails once the tablet has stopped. Run scans on a blocking thread. If a snapshot replaces
+    /// the engine, the returned one stays readable.
+    pub fn engine(&self) -> std::result::Result<Arc<dyn Engine>, EngineError> {
+        self.inner.shared.engine()
+    }
+
+    /// Bytes written to the engine since its last flush; 0 once the tablet has stopped.
+    pub fn unflushed_bytes(&self) -> u64 {
+        self.engine().map_or(0, |engine| engine.unflushed_bytes())
+    }
+
+    /// Size of the engine's files in bytes; 0 once the tablet has stopped.
+    pub fn disk_bytes(&self) -> u64 {
+        self.engine().map_or(0, |engine| engine.disk_bytes())
+    }
+
+    /// A failure that needs an operator: a fault in apply or in the Raft group, or a poisoned engine.
+    pub fn error(&self) -> Option<String> {
+        let shared = &self.inner.shared;
+        let fault = shared.fault.lock().clone();
+        let fault = fault.or_else(|| self.inner.group.status().fault);
+        fault.or_else(|| shared.engine().ok()?.poisoned())
+    }
+
+    pub(crate) fn shared(&self) -> &Arc<Shared> {
+        &self.inner.shared
+    }
+
+    /// Enqueues a proposal and waits for the body of its response.
+    pub(crate) async fn propose_and_wait(
+        &self,
+        bytes: usize,
+        proposal: impl FnOnce(Responder<Bytes>) -> Proposal,
+    ) -> Result<Bytes> {
+        let (responder, outcome) = oneshot::channel();
+        self.enqueue(bytes, proposal(responder))?;
+        self.wait(outcome).await
+    }
+
+    /// Adds a proposal to the queue without waiting. Fails if the queue or the disk is full.
+    fn enqueue(&self, bytes: usize, proposal: Proposal) -> Result<()> {
+        let descriptor = &self.inner.shared.descriptor;
+        if self.inner.shared.no_space.load(Ordering::Relaxed) {
+            return Err(error::apply_blocked(descriptor));
+        }
+        let bytes = (bytes + REQUEST_BYTES).min(self.inner.budget.capacity());
+        let permit = self.inner.budget.try_acquire(bytes);
+        let permit = permit.ok_or_else(|| error::queue_full(descriptor))?;
+        self.inner
+            .queue
+            .try_send(Request { proposal, permit })
+            .map_err(|e| match e {
+                mpsc::error::TrySendError::Full(_) => error::queue_full(descriptor),
+                mpsc::error::TrySendError::Closed(_) => error::stopped("the tablet is no longer running on this node"),
+            })
+    }
+
+    /// Waits for a proposal's result, up to the write timeout. The proposal proceeds even if the caller stops waiting.
+    async fn wait<T>(&self, outcome: oneshot::Receiver<Result<T>>) -> Result<T> {
+        let timeout = Duration::from_millis(self.inner.shared.settings.write_timeout_ms);
+        match tokio::time::timeout(timeout, outcome).await {
+            Ok(Ok(outcome)) => outcome,
+            Ok(Err(_)) => Err(error::unknown_outcome(
+                "the tablet stopped before the proposal completed",
+            )),
+            Err(_) => Err(error::unknown_outcome(format!(
+                "the proposal timed out after {} ms",
+                timeout.as_millis()
+            ))),
+        }
+        .map_err(|e| {
+            if e.object_name().is_empty() {
+                e.object(self.descriptor().to_string())
+            } else {
+                e
+            }
+        })
+    }
+}
+
+/// The flusher task: runs requested flushes one at a time.
+async fn run_flusher(shared: Arc<Shared>, shutdown: CancellationToken) {
+    loop {
+        tokio::select! {
+            _ = shutdown.cancelled() => return,
+            _ = shared.flush_requested.notified() => {}
+        }
+        let flushing = shared.clone();
+        match tidemark_runtime::spawn_blocking(move || flushing.flush()).await {
+            Ok(Ok(()) | Err(EngineError::Abandoned)) => {}
+            Ok(Err(error)) => tracing::warn!(tablet = %shared.descriptor, %error, "flush failed; will retry"),
+            Err(error) => tracing::error!(tablet = %shared.descriptor, %error, "flush panicked"),
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! Reads on a tablet replica: the read index, cell reads, digests and aggregations.
+
+use super::Tablet;
+use crate::error;
+use crate::read::{self, ReadEnd, Reader};
+use tidemark_base::aggregate::{AggregateSpec, Aggregates};
+use tidemark_base::{CellRef, ReadSpec, Result, RowRange};
+use tidemark_engine::row_cache::asks_for_newest;
+use tidemark_engine::{EngineError, RangeDigest};
+
+impl Tablet {
+    /// Performs a Raft read index. Reads that start after it returns are linearizable.
+    pub async fn read_index(&self) -> Result<()> {
+        let barrier = self.inner.group.read_barrier().await;
+        barrier.map_err(|e| error::read(&self.inner.shared.descriptor, e))
+    }
+
+    /// Calls `each` for every matching cell in order, with the storage bytes visited so far, until it returns false.
+    /// `spec` must be normalised. With `in_memory` the call never waits for the disk; otherwise run it on a blocking
+    /// thread.
+    pub fn read_cells(
+        &self,
+        spec: &ReadSpec,
+        in_memory: bool,
+        mut each: impl FnMut(&CellRef<'_>, u64) -> bool,
+    ) -> Result<ReadEnd> {
+        let engine = self.engine().map_err(error::engine_error)?;
+        let reader = Reader {
+            engine: &*engine,
+            now_micros: self.now_micros(),
+            in_memory,
+        };
+        let end = match asks_for_newest(spec) {
+            true => reader.newest(spec, &mut each),
+            false => reader.walk(spec, &mut each),
+        };
+        match end {
+            Err(EngineError::NotInMemory(_)) if in_memory => Ok(ReadEnd::NotInMemory),
+            end => end.map_err(error::engine_error),
+        }
+    }
+
+    /// Like [`Tablet::read_cells`], but only from the row cache. Returns false if the cache could not serve the whole
+    /// read; the cells delivered until then are correct but incomplete.
+    pub fn read_cached(&self, spec: &ReadSpec, mut each: impl FnMut(&CellRef<'_>, u64) -> bool) -> bool {
+        if !asks_for_newest(spec) {
+            return false;
+        }
+        let Ok(engine) = self.engine() else { return false };
+        let reader = Reader {
+            engine: &*engine,
+            now_micros: self.now_micros(),
+            in_memory: true,
+        };
+        reader.kept(spec, &mut each)
+    }
+
+    /// The time at which reads evaluate expiry, in microseconds.
+    pub fn now_micros(&self) -> i64 {
+        self.inner.shared.clock.now_micros()
+    }
+
+    /// Computes the digest of the visible cells in `range` (R25), as of `now_micros`.
+    ///
+    /// The scan runs on a blocking thread and is cancelled when this future is dropped. `guard`, typically a
+    /// concurrency permit, is dropped when that thread finishes.
+    pub async fn digest(&self, range: RowRange, now_micros: i64, guard: impl Send + 'static) -> Result<RangeDigest> {
+        let shared = self.inner.shared.clone();
+        let range = range.intersect(&shared.descriptor.range);
+        if range.is_empty() {
+            return Ok(RangeDigest::default());
+        }
+        let digest = read::pass(guard, move |should_continue| {
+            let digest = shared
+                .engine()
+                .and_then(|engine| engine.digest(&range, now_micros, should_continue));
+            digest.map_err(|e| error::engine(&shared.descriptor, e))
+        });
+        digest.await
+    }
+
+    /// Aggregates the cells that `spec` selects in this tablet, as of `now_micros`. `spec` must be normalised.
+    /// Cancellation and `guard` work as in [`Tablet::digest`].
+    pub async fn aggregate(
+        &self,
+        mut spec: ReadSpec,
+        now_micros: i64,
+        aggregation: AggregateSpec,
+        guard: impl Send + 'static,
+    ) -> Result<Aggregates> {
+        let shared = self.inner.shared.clone();
+        let mut groups = Aggregates::new(aggregation);
+        let ranges = spec
+            .ranges
+            .iter()
+            .map(|range| range.intersect(&shared.descriptor.range));
+        spec.ranges = ranges.filter(|range| !range.is_empty()).collect();
+        if spec.ranges.is_empty() {
+            return Ok(groups);
+        }
+        let scan = read::pass(guard, move |should_continue| {
+            let done = shared
+                .engine()
+                .and_then(|engine| engine.aggregate(&spec, now_micros, &mut groups, should_continue));
+            done.map(|()| groups).map_err(|e| error::engine(&shared.descriptor, e))
+        });
+        scan.await
+    }
+}

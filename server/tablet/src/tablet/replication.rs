@@ -1,0 +1,121 @@
+//! The tablet's API for cross-region replication: applying remote batches, acknowledging the feed, publishing progress
+//! and managing the quarantine.
+
+use super::Tablet;
+use crate::command::operation::acknowledge_feed::{self, AcknowledgeFeed};
+use crate::command::operation::discard;
+use crate::command::response;
+use crate::error;
+use crate::peer::batch::{RemoteBatch, RemoteOutcome};
+use crate::peer::cursor::StreamId;
+use crate::peer::quarantine::{self, Discarded, QuarantinePage};
+use crate::peer::status::{PeerQuarantine, ReplicationState};
+use crate::propose::proposal::Proposal;
+use bytes::Bytes;
+use std::sync::Arc;
+use tidemark_base::{Error, Reason, RegionId, Result};
+use tokio::sync::watch;
+
+impl Tablet {
+    /// Applies an encoded [`RemoteBatch`] from a peer and returns an encoded [`RemoteOutcome`]. Leader only. Calls may
+    /// be retried and reordered.
+    ///
+    /// These rejections have no effect: `STREAM_WINDOW`, `QUARANTINE_FULL`, `PEER_NOT_LINKED`, `PEER_CLOCK_AHEAD` (R8).
+    ///
+    /// [`tidemark_base::limits::RANGE_TOMBSTONES_MAX`] does not apply here. Tombstones are purged only below the GC
+    /// safe point (R12), which waits for the very message that a limit would reject. After a partition, two regions
+    /// would then reject each other permanently.
+    pub async fn apply_remote(&self, command: Bytes) -> Result<Bytes> {
+        let shared = &self.inner.shared;
+        let batch = RemoteBatch::decode(&command).map_err(|e| {
+            Error::invalid(
+                Reason::RemoteBatchMalformed,
+                format!("the remote batch is malformed: {}", e.0),
+            )
+        })?;
+        let greatest = batch.greatest_hlc();
+        let body = self
+            .propose_and_wait(command.len(), |responder| {
+                Proposal::Remote(command, greatest, responder)
+            })
+            .await?;
+        let outcome = RemoteOutcome::decode(&body).map_err(response::decode_error)?;
+        shared.counters.remote_rows.add(outcome.rows_applied);
+        if outcome.duplicate {
+            shared.counters.remote_duplicates.inc();
+        }
+        Ok(body)
+    }
+
+    /// Records that `peer` has every feed record up to `seq` over `link`, of which `quarantine` describes the
+    /// quarantined part. Trims the records that all peers have (R13).
+    pub async fn acknowledge_feed(
+        &self,
+        peer: RegionId,
+        link: u64,
+        seq: u64,
+        quarantine: PeerQuarantine,
+    ) -> Result<()> {
+        if self
+            .replication_state()
+            .acked
+            .get(&peer)
+            .is_some_and(|acked| *acked >= seq)
+        {
+            return Ok(());
+        }
+        let command = acknowledge_feed::encode(&AcknowledgeFeed {
+            peer,
+            link,
+            seq,
+            quarantine,
+        });
+        self.propose_and_wait(command.len(), |responder| Proposal::Encoded(command, responder))
+            .await
+            .map(drop)
+    }
+
+    /// The replication state as of the last apply.
+    pub fn replication_state(&self) -> Arc<ReplicationState> {
+        self.inner.shared.replication()
+    }
+
+    /// Subscribes to the replication state, which is republished after every apply.
+    pub fn watch_replication(&self) -> watch::Receiver<Arc<ReplicationState>> {
+        self.inner.shared.watch_replication()
+    }
+
+    /// Lists up to `limit` quarantine entries, from one peer or all, ordered by stream and sequence number. Returns
+    /// fewer if they are large. Works on any replica; a follower may be slightly behind.
+    pub async fn quarantine(&self, region: Option<RegionId>, limit: usize) -> Result<QuarantinePage> {
+        let shared = self.inner.shared.clone();
+        let page = move || {
+            let page = shared
+                .engine()
+                .and_then(|engine| quarantine::page(&*engine, region, limit));
+            page.map_err(|e| error::engine(&shared.descriptor, e))
+        };
+        let page = tidemark_runtime::spawn_blocking(page).await;
+        page.map_err(|e| Error::internal(format!("listing the quarantine panicked: {e}")))?
+    }
+
+    /// Discards the given quarantine entries from `region`, or all of them if `entry_ids` is empty. Leader only. The
+    /// rows are permanently lost in this region, and the complete watermark no longer waits for them. Only an
+    /// operator's request calls this.
+    pub async fn discard_quarantine(&self, region: RegionId, entry_ids: &[(StreamId, u64)]) -> Result<Discarded> {
+        if entry_ids.len() > discard::ENTRIES_MAX {
+            let message = format!(
+                "{} entries were specified; the limit is {}",
+                entry_ids.len(),
+                discard::ENTRIES_MAX
+            );
+            return Err(Error::invalid(Reason::EntriesTooMany, message)
+                .action("specify fewer, or discard all entries of the peer"));
+        }
+        let command = discard::encode(region, entry_ids);
+        let body = self
+            .propose_and_wait(command.len(), |responder| Proposal::Encoded(command, responder))
+            .await?;
+        discard::decode_response(&body).map_err(response::decode_error)
+    }
+}

@@ -1,0 +1,187 @@
+//! Client writes on the tablet leader: batches, check-and-mutate and read-modify-write. Each is validated, queued for
+//! the proposer, and acknowledged once it has been applied.
+
+use super::Tablet;
+use crate::apply::idempotency::{Token, TokenParams};
+use crate::command::operation::check_and_mutate::CheckAndMutateCommand;
+use crate::command::operation::read_modify_write::{ReadModifyWriteCommand, RmwChange, RmwRule};
+use crate::command::response::{self, OwnedCell};
+use crate::error;
+use crate::propose::proposal::Proposal;
+use crate::propose::validate::{Validated, Validator};
+use bytes::Bytes;
+use std::time::Duration;
+use tidemark_base::{CommitTs, Error, PackedBatch, ReadFilter, Reason, Result};
+use tidemark_consensus::Role;
+use tokio::sync::oneshot;
+
+/// The result of [`Tablet::write`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WriteOutcome {
+    /// The rows that were not written: index in the batch (ascending) and error.
+    pub failures: Vec<(u32, Error)>,
+    /// Number of rows written.
+    pub rows_written: u32,
+    /// The commit timestamp of the first proposed row; `None` if no row passed validation.
+    pub first_commit_ts: Option<CommitTs>,
+}
+
+/// A conditional write of one row.
+#[derive(Clone, Debug)]
+pub struct CheckAndMutate {
+    /// The row that is checked and mutated.
+    pub row: Bytes,
+    /// Matches if at least one cell of the row passes this filter.
+    pub predicate: ReadFilter,
+    /// A single mutation of `row`, applied if the predicate matches.
+    pub on_match: Option<PackedBatch>,
+    /// A single mutation of `row`, applied otherwise.
+    pub on_mismatch: Option<PackedBatch>,
+    /// Chosen by the client; the operation takes effect once per token.
+    pub token: Token,
+    /// The writer's epoch (R20). Reserved for single-writer tables; always 0.
+    pub epoch: u32,
+}
+
+/// Appends and increments on one row.
+#[derive(Clone, Debug)]
+pub struct ReadModifyWrite {
+    /// The row.
+    pub row: Bytes,
+    /// Applied in order; all or none.
+    pub rules: Vec<RmwRule>,
+    /// Chosen by the client; the operation takes effect once per token.
+    pub token: Token,
+    /// The writer's epoch (R20). Reserved for single-writer tables; always 0.
+    pub epoch: u32,
+}
+
+impl Tablet {
+    /// Writes a batch on the leader: validates and normalises it (R5), assigns commit timestamps (R2), and waits for
+    /// commit and apply. `epoch` is reserved for single-writer tables and always 0.
+    ///
+    /// Invalid rows fail individually. If the whole call fails with `NOT_LEADER`, `BUSY` or `UNAVAILABLE`, it had no
+    /// effect. After `UNKNOWN_OUTCOME`, it may have.
+    pub async fn write(&self, batch: PackedBatch, epoch: u32) -> Result<WriteOutcome> {
+        let shared = &self.inner.shared;
+        let validator = self.validator()?;
+        validator.check_epoch(epoch)?;
+        self.check_feed_limit()?;
+        let rows = batch.rows_len();
+        let Validated {
+            batch,
+            kept,
+            mut failures,
+        } = validator.validate(&batch)?;
+        let Some(batch) = batch else {
+            return Ok(WriteOutcome {
+                failures,
+                rows_written: 0,
+                first_commit_ts: None,
+            });
+        };
+        let (responder, outcome) = oneshot::channel();
+        self.enqueue(batch.bytes().len(), Proposal::Write(batch, responder))?;
+        let (first, rejected) = self.wait(outcome).await?;
+        let original = |row: u32| kept.as_ref().map_or(row, |kept| kept[row as usize]);
+        failures.extend(rejected.into_iter().map(|(row, error)| (original(row), error)));
+        failures.sort_by_key(|(row, _)| *row);
+        let rows_written = rows.saturating_sub(failures.len()) as u32;
+        shared.counters.rows_written.add(u64::from(rows_written));
+        Ok(WriteOutcome {
+            failures,
+            rows_written,
+            first_commit_ts: Some(first),
+        })
+    }
+
+    /// Applies one of two mutations depending on a predicate, and returns whether it matched. Leader only.
+    /// Linearizable, and takes effect once per token.
+    pub async fn check_and_mutate(&self, op: CheckAndMutate) -> Result<bool> {
+        let validator = self.validator()?;
+        validator.check_epoch(op.epoch)?;
+        validator.check_key(&op.row)?;
+        self.check_feed_limit()?;
+        let validate = |batch: Option<PackedBatch>| batch.map(|b| validator.validate_row(&op.row, &b)).transpose();
+        let command = CheckAndMutateCommand {
+            commit_ts: CommitTs::MIN,
+            token_params: self.token_params(op.token),
+            on_match: validate(op.on_match)?,
+            on_mismatch: validate(op.on_mismatch)?,
+            predicate: op.predicate,
+            row: op.row,
+        };
+        let batches = [&command.on_match, &command.on_mismatch];
+        let bytes: usize = batches.into_iter().flatten().map(|b| b.bytes().len()).sum();
+        // The predicate's operand or qualifier list may be as large as the batches.
+        let mut predicate = Vec::new();
+        command.predicate.encode(&mut predicate);
+        let bytes = bytes + predicate.len();
+        let proposal = |responder| Proposal::CheckAndMutate(Box::new(command), responder);
+        let body = self.propose_and_wait(bytes, proposal).await?;
+        Ok(body.first().is_some_and(|matched| *matched != 0))
+    }
+
+    /// Applies appends and increments to one row, and returns the new cells. Leader only. Linearizable, and takes
+    /// effect once per token.
+    pub async fn read_modify_write(&self, op: ReadModifyWrite) -> Result<Vec<OwnedCell>> {
+        let validator = self.validator()?;
+        validator.check_epoch(op.epoch)?;
+        validator.check_key(&op.row)?;
+        validator.validate_rules(&op.rules)?;
+        self.check_feed_limit()?;
+        let size = |rule: &RmwRule| match &rule.change {
+            RmwChange::Append(value) => rule.qualifier.len() + value.len() + 32,
+            RmwChange::Increment(_) => rule.qualifier.len() + 32,
+        };
+        let bytes = op.rules.iter().map(size).sum::<usize>() + op.row.len();
+        let command = ReadModifyWriteCommand {
+            commit_ts: CommitTs::MIN,
+            token_params: self.token_params(op.token),
+            now_micros: 0,
+            row: op.row,
+            rules: op.rules,
+        };
+        let proposal = |responder| Proposal::ReadModifyWrite(Box::new(command), responder);
+        let body = self.propose_and_wait(bytes, proposal).await?;
+        response::decode_cells(&body).map_err(response::decode_error)
+    }
+
+    fn validator(&self) -> Result<Validator<'_>> {
+        let shared = &self.inner.shared;
+        let status = self.inner.group.status();
+        if status.role != Role::Leader {
+            return Err(error::not_leader(&shared.descriptor, status.leader));
+        }
+        let schema = shared.schema().ok_or_else(error::schema_pending)?;
+        Ok(Validator {
+            descriptor: &shared.descriptor,
+            schema,
+            now_micros: shared.clock.now_micros(),
+            range_tombstones: shared.range_tombstones(),
+        })
+    }
+
+    fn check_feed_limit(&self) -> Result<()> {
+        let max = self.inner.shared.settings.feed_bytes_max;
+        let feed_bytes = if max == 0 {
+            0
+        } else {
+            self.replication_state().feed_bytes
+        };
+        if feed_bytes <= max {
+            return Ok(());
+        }
+        let text = format!("the feed holds {feed_bytes} bytes that a peer has not acknowledged; the limit is {max}");
+        Err(Error::unavailable(Reason::FeedFull, text, Duration::from_secs(5))
+            .action("restore the peer, or remove the link: tidemark replication disable"))
+    }
+
+    fn token_params(&self, token: Token) -> TokenParams {
+        TokenParams {
+            token,
+            expiry_ms: 0,
+            tokens_max: self.inner.shared.settings.tokens_max,
+        }
+    }
+}
