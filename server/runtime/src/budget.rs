@@ -1,37 +1,37 @@
-//! A semaphore counted in bytes: who wants to hold payload takes its size first, and waits when there is no room.
+//! A semaphore counted in bytes, for back-pressure on buffered payloads.
 //!
-//! First come, first served: a large request is not starved by small ones. A request above the whole capacity can
-//! never be met and is rejected at once; waiting for it would block everybody behind it for ever.
+//! Waiters are served in FIFO order, so small requests cannot starve a large one. A request above the total capacity is
+//! rejected immediately, because waiting for it would block every later request forever.
 
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Bytes that may be held at one time. Clones are the same budget.
+/// A limit on the bytes held concurrently. Clones share the budget.
 #[derive(Debug, Clone)]
 pub struct ByteBudget {
     semaphore: Arc<Semaphore>,
     capacity: usize,
 }
 
-/// Bytes taken from a budget; dropping it gives them back.
+/// Bytes acquired from a budget; dropping the permit releases them.
 #[derive(Debug)]
-#[must_use = "dropping the permit gives the bytes back"]
+#[must_use = "dropping the permit releases the bytes"]
 pub struct Permit {
     permit: OwnedSemaphorePermit,
 }
 
-/// The request is larger than the whole budget: split it, or raise the budget.
+/// The request exceeds the total capacity: split it, or raise the budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{bytes} bytes can never fit into a budget of {capacity} bytes")]
+#[error("a request of {bytes} bytes exceeds the total budget of {capacity} bytes")]
 pub struct OverCapacity {
-    /// What was asked for.
+    /// The requested size.
     pub bytes: usize,
-    /// What there is.
+    /// The budget's capacity.
     pub capacity: usize,
 }
 
 impl ByteBudget {
-    /// A budget of `capacity` bytes, at most 4 GiB - 1 (a permit counts in 32 bits; larger values are cut to it).
+    /// Creates a budget of `capacity` bytes, clamped to 4 GiB - 1 because a permit counts in 32 bits.
     pub fn new(capacity: usize) -> ByteBudget {
         let capacity = capacity.min(u32::MAX as usize).min(Semaphore::MAX_PERMITS);
         ByteBudget {
@@ -40,15 +40,16 @@ impl ByteBudget {
         }
     }
 
-    /// Takes `bytes` if they are free now and nobody waits for them; None otherwise, also above the capacity.
+    /// Acquires `bytes` if they are free and no other request is waiting. Returns `None` otherwise, including above the
+    /// capacity.
     pub fn try_acquire(&self, bytes: usize) -> Option<Permit> {
         let count = self.check(bytes).ok()?;
         let permit = self.semaphore.clone().try_acquire_many_owned(count).ok()?;
         Some(Permit { permit })
     }
 
-    /// Takes `bytes`, waiting for its turn. Safe in a `select!`: dropping it gives up the place in the queue and takes
-    /// nothing. Above the capacity: `OverCapacity` at once.
+    /// Acquires `bytes`, waiting in the queue. Cancel-safe: dropping the future leaves the queue and acquires nothing.
+    /// Fails immediately above the capacity.
     pub async fn acquire(&self, bytes: usize) -> Result<Permit, OverCapacity> {
         let count = self.check(bytes)?;
         let permit = self.semaphore.clone().acquire_many_owned(count).await;
@@ -57,12 +58,12 @@ impl ByteBudget {
         })
     }
 
-    /// Bytes that are taken now.
+    /// Bytes currently acquired.
     pub fn used(&self) -> usize {
         self.capacity - self.semaphore.available_permits().min(self.capacity)
     }
 
-    /// Bytes that there are in all.
+    /// Total capacity in bytes.
     pub fn capacity(&self) -> usize {
         self.capacity
     }
@@ -80,12 +81,12 @@ impl ByteBudget {
 }
 
 impl Permit {
-    /// How many bytes it holds.
+    /// Bytes held by this permit.
     pub fn bytes(&self) -> usize {
         self.permit.num_permits()
     }
 
-    /// Gives back all but `keep` bytes: for a request that turned out smaller than was reserved for it.
+    /// Releases all but `keep` bytes, for a request that turned out smaller than its reservation.
     pub fn shrink_to(&mut self, keep: usize) {
         let excess = self.bytes().saturating_sub(keep);
         drop(self.permit.split(excess));
@@ -98,7 +99,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_permit_takes_and_gives_back() {
+    fn a_permit_acquires_and_releases() {
         let budget = ByteBudget::new(100);
         let permit = budget.try_acquire(60).expect("the budget is empty");
         assert_eq!((permit.bytes(), budget.used(), budget.capacity()), (60, 60, 100));
@@ -111,7 +112,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_above_the_capacity_is_rejected_and_blocks_nobody() {
+    async fn a_request_above_the_capacity_is_rejected_without_queueing() {
         let budget = ByteBudget::new(100);
         let _held = budget.try_acquire(100).expect("the budget is empty");
         let rejected = budget.acquire(101).await.expect_err("it can never fit");
@@ -123,7 +124,7 @@ mod tests {
             }
         );
         assert!(budget.try_acquire(usize::MAX).is_none());
-        assert_eq!(budget.acquire(0).await.expect("nothing always fits").bytes(), 0);
+        assert_eq!(budget.acquire(0).await.expect("zero bytes always fit").bytes(), 0);
     }
 
     #[tokio::test]
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_capacity_beyond_32_bits_is_cut() {
+    fn a_capacity_beyond_32_bits_is_clamped() {
         assert_eq!(ByteBudget::new(usize::MAX).capacity(), u32::MAX as usize);
     }
 }

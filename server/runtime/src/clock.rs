@@ -1,7 +1,7 @@
-//! Wall and monotonic time behind one trait, so that a test owns both.
+//! Wall and monotonic time behind one trait, so that tests control both, and detection of wall clock jumps.
 //!
-//! The two are kept apart on purpose: the wall clock may jump in either direction and is only for versions, stamps and
-//! what people read; time-outs, leases and rates use the monotonic one.
+//! The wall clock may jump in either direction and is used only for cell timestamps, commit timestamps and display.
+//! Timeouts, leases and rates use the monotonic clock.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ pub trait Clock: Send + Sync + 'static {
     /// Wall time in microseconds since the Unix epoch; negative before 1970. May jump backwards.
     fn now_micros(&self) -> i64;
 
-    /// Time since an arbitrary start. Never decreases, says nothing about the date.
+    /// Time since an arbitrary origin. Never decreases.
     fn monotonic(&self) -> Duration;
 
     /// Wall time in whole milliseconds since the Unix epoch; 0 for any time before it.
@@ -21,7 +21,7 @@ pub trait Clock: Send + Sync + 'static {
     }
 }
 
-/// The clock as components hold it: chosen at the start of the process (or by the test), shared by all.
+/// The clock shared by all components, chosen at process start or by the test.
 pub type SharedClock = Arc<dyn Clock>;
 
 /// The operating system's clocks.
@@ -38,7 +38,7 @@ impl SystemClock {
         }
     }
 
-    /// The same, ready to be handed around.
+    /// Creates a system clock as a [`SharedClock`].
     pub fn shared() -> SharedClock {
         Arc::new(SystemClock::new())
     }
@@ -63,8 +63,8 @@ impl Clock for SystemClock {
     }
 }
 
-/// A moment at which the wall clock was found right. From then on the monotonic clock, which nobody sets, tells whether the wall clock
-/// has jumped.
+/// A pair of wall and monotonic readings, taken when the wall clock was known to be correct. The monotonic clock cannot
+/// be set, so comparing against the anchor reveals later wall clock jumps.
 #[derive(Debug, Clone, Copy)]
 pub struct ClockAnchor {
     wall_ms: u64,
@@ -72,7 +72,7 @@ pub struct ClockAnchor {
 }
 
 impl ClockAnchor {
-    /// The clock is right now.
+    /// Anchors `clock` at its current readings.
     pub fn now(clock: &SharedClock) -> ClockAnchor {
         ClockAnchor {
             wall_ms: clock.now_ms(),
@@ -80,7 +80,7 @@ impl ClockAnchor {
         }
     }
 
-    /// By how many milliseconds the wall clock has jumped since, in either direction.
+    /// Milliseconds by which the wall clock has jumped since the anchor, in either direction.
     pub fn jumped_ms(&self, clock: &SharedClock) -> u64 {
         let passed = clock.monotonic().saturating_sub(self.monotonic);
         let passed_ms = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
@@ -88,46 +88,48 @@ impl ClockAnchor {
     }
 }
 
-/// Whether this process's wall clock is believed: one verdict for everybody who gives stamps, also for those who come later.
+/// Whether this process's wall clock is trusted. Shared by every component that assigns commit timestamps, including
+/// tablets that start later.
 ///
-/// Who compares the clock with others says so now and then. Should it jump in between, the monotonic clock tells, and the verdict ends
-/// by itself.
+/// The clock monitor updates it periodically. If the wall clock jumps between two updates, the anchor reveals the jump
+/// and trust ends immediately.
 pub struct ClockVerdict {
     clock: SharedClock,
-    /// Believed unless a reason is given.
-    now: Mutex<(Option<ClockAnchor>, Option<String>)>,
+    /// The last anchor, and the reason for distrust, if any.
+    state: Mutex<(Option<ClockAnchor>, Option<String>)>,
 }
 
 impl ClockVerdict {
-    /// Nobody has compared the clock yet: it is believed, whatever it says.
+    /// Creates a verdict that trusts the clock until the first comparison with other nodes.
     pub fn new(clock: SharedClock) -> Arc<ClockVerdict> {
         Arc::new(ClockVerdict {
             clock,
-            now: Mutex::default(),
+            state: Mutex::default(),
         })
     }
 
-    /// The clock is right at this moment.
-    pub fn believe(&self) {
-        *self.now.lock() = (Some(ClockAnchor::now(&self.clock)), None);
+    /// Records that the clock is correct now.
+    pub fn trust(&self) {
+        *self.state.lock() = (Some(ClockAnchor::now(&self.clock)), None);
     }
 
-    /// The clock is wrong, for a reason that its operator understands.
-    pub fn doubt(&self, reason: &str) {
-        self.now.lock().1 = Some(reason.to_owned());
+    /// Records that the clock is wrong, with a reason for the operator.
+    pub fn distrust(&self, reason: &str) {
+        self.state.lock().1 = Some(reason.to_owned());
     }
 
-    /// Why the clock is not believed now, if so: what was said, or that it jumped by more than `jump_ms_max` since.
-    pub fn doubted(&self, jump_ms_max: u64) -> Option<String> {
-        let now = self.now.lock();
-        now.1.clone().or_else(|| {
-            let jumped_ms = now.0?.jumped_ms(&self.clock);
-            (jumped_ms > jump_ms_max).then(|| format!("it jumped by {jumped_ms} ms since it was found right"))
+    /// Why the clock is not trusted, if so: the recorded reason, or a jump of more than `jump_ms_max` since it was last
+    /// trusted.
+    pub fn distrust_reason(&self, jump_ms_max: u64) -> Option<String> {
+        let state = self.state.lock();
+        state.1.clone().or_else(|| {
+            let jumped_ms = state.0?.jumped_ms(&self.clock);
+            (jumped_ms > jump_ms_max).then(|| format!("it jumped by {jumped_ms} ms since it was last verified"))
         })
     }
 }
 
-/// A clock that moves only when it is told to. Clones share one time.
+/// A clock that only tests advance. Clones share the time.
 #[derive(Debug, Clone)]
 pub struct ManualClock {
     time: Arc<Mutex<ManualTime>>,
@@ -150,24 +152,24 @@ impl ManualClock {
         }
     }
 
-    /// The same clock as a trait object; it keeps following this one.
+    /// Returns a trait object that shares this clock's time.
     pub fn shared(&self) -> SharedClock {
         Arc::new(self.clone())
     }
 
-    /// Time passes: both clocks move forward.
+    /// Advances both the wall and the monotonic clock.
     pub fn advance(&self, by: Duration) {
         let mut time = self.time.lock();
         time.wall_micros = time.wall_micros.saturating_add(micros(by));
         time.monotonic = time.monotonic.saturating_add(by);
     }
 
-    /// Someone sets the wall clock, in either direction. Monotonic time does not notice.
+    /// Sets the wall clock, in either direction. Monotonic time is unaffected.
     pub fn set_micros(&self, wall_micros: i64) {
         self.time.lock().wall_micros = wall_micros;
     }
 
-    /// The wall clock jumps back. Monotonic time does not notice.
+    /// Moves the wall clock back. Monotonic time is unaffected.
     pub fn set_back(&self, by: Duration) {
         let mut time = self.time.lock();
         time.wall_micros = time.wall_micros.saturating_sub(micros(by));
@@ -193,37 +195,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_jump_is_seen_and_time_that_passes_is_none() {
+    fn an_anchor_detects_jumps_but_not_elapsed_time() {
         let manual = ManualClock::new(1_700_000_000_000_000);
         let clock = manual.shared();
-        let right = ClockAnchor::now(&clock);
+        let anchor = ClockAnchor::now(&clock);
         manual.advance(Duration::from_secs(3_600));
-        assert_eq!(right.jumped_ms(&clock), 0);
+        assert_eq!(anchor.jumped_ms(&clock), 0);
         manual.set_back(Duration::from_secs(7_200));
-        assert_eq!(right.jumped_ms(&clock), 7_200_000);
+        assert_eq!(anchor.jumped_ms(&clock), 7_200_000);
         manual.set_micros(1_700_003_601_000_000);
-        assert_eq!(right.jumped_ms(&clock), 1_000);
+        assert_eq!(anchor.jumped_ms(&clock), 1_000);
     }
 
     #[test]
-    fn a_verdict_ends_with_a_jump() {
+    fn a_jump_ends_trust() {
         let manual = ManualClock::new(1_700_000_000_000_000);
         let verdict = ClockVerdict::new(manual.shared());
         manual.set_back(Duration::from_secs(60));
-        assert_eq!(verdict.doubted(250), None, "nobody has compared it yet");
-        verdict.believe();
+        assert_eq!(verdict.distrust_reason(250), None, "trusted until the first comparison");
+        verdict.trust();
         manual.set_back(Duration::from_millis(250));
-        assert_eq!(verdict.doubted(250), None);
+        assert_eq!(verdict.distrust_reason(250), None);
         manual.set_back(Duration::from_millis(1));
-        assert!(verdict.doubted(250).is_some_and(|why| why.contains("251 ms")));
-        verdict.doubt("an hour off");
-        assert_eq!(verdict.doubted(250).as_deref(), Some("an hour off"));
-        verdict.believe();
-        assert_eq!(verdict.doubted(250), None);
+        assert!(verdict.distrust_reason(250).is_some_and(|why| why.contains("251 ms")));
+        verdict.distrust("an hour off");
+        assert_eq!(verdict.distrust_reason(250).as_deref(), Some("an hour off"));
+        verdict.trust();
+        assert_eq!(verdict.distrust_reason(250), None);
     }
 
     #[test]
-    fn manual_time_moves_only_when_told() {
+    fn manual_time_moves_only_when_advanced() {
         let clock = ManualClock::new(1_700_000_000_000_000);
         let seen = clock.shared();
         assert_eq!(seen.now_micros(), 1_700_000_000_000_000);

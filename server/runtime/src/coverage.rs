@@ -1,57 +1,53 @@
-//! Places that a good test run must have reached, counted.
+//! Coverage marks: counters of rare events that a test run must reach.
 //!
-//! A test that never meets a torn tail says nothing about torn tails, however green it is. So the few events that prove that
-//! a run went where it should leave a mark, and the run fails when one is missing. A mark is one relaxed addition; in a
-//! server nobody reads it, which is cheaper than a second code path for tests.
+//! A run that never produces a torn log tail proves nothing about torn tails. Code marks such events, and the
+//! simulation and nemesis runs fail when one was never counted. A mark is one relaxed addition, so servers count them
+//! too instead of having a second code path for tests.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use strum::VariantArray;
 
-macro_rules! marks {
-    ($($(#[$doc:meta])* $mark:ident => $name:literal,)*) => {
-        /// An event that every large enough batch of test runs must contain.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        #[repr(usize)]
-        pub enum CoverageMark {
-            $($(#[$doc])* $mark,)*
-        }
-
-        impl CoverageMark {
-            /// All marks.
-            pub const ALL: &[CoverageMark] = &[$(CoverageMark::$mark,)*];
-
-            /// The name in reports.
-            pub fn name(self) -> &'static str {
-                match self {
-                    $(CoverageMark::$mark => $name,)*
-                }
-            }
-        }
-    };
+/// An event that every sufficiently large batch of test runs must contain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, VariantArray)]
+pub enum CoverageMark {
+    /// A follower installed a snapshot.
+    #[strum(serialize = "snapshot installed")]
+    SnapshotInstalled,
+    /// A leader lost its leadership with proposals in flight.
+    #[strum(serialize = "leader changed under load")]
+    LeaderChangedUnderLoad,
+    /// A remote row mutation was quarantined.
+    #[strum(serialize = "quarantine used")]
+    QuarantineUsed,
+    /// A former leader rejected a request that only a leader may serve.
+    #[strum(serialize = "stale leader rejected")]
+    StaleLeaderRejected,
+    /// An idle group became quiescent.
+    #[strum(serialize = "group quiescent")]
+    GroupQuiescent,
+    /// Opening a log truncated a torn last frame.
+    #[strum(serialize = "tail torn")]
+    TailTorn,
 }
 
-marks! {
-    /// A follower took a whole snapshot.
-    SnapshotInstalled => "snapshot installed",
-    /// A leader had proposals under way when it found that it no longer leads.
-    LeaderChangedUnderLoad => "leader changed under load",
-    /// A remote row mutation had to wait in quarantine.
-    QuarantineUsed => "quarantine used",
-    /// A node that had been the leader rejected what only a leader may do.
-    StaleLeaderRejected => "stale leader rejected",
-    /// A group without anything to do went to rest.
-    GroupQuiescent => "group at rest",
-    /// A log was opened whose last frame was torn, and cut.
-    TailTorn => "tail torn",
+impl CoverageMark {
+    /// All marks.
+    pub const ALL: &[CoverageMark] = CoverageMark::VARIANTS;
+
+    /// The name in reports.
+    pub fn name(self) -> &'static str {
+        self.into()
+    }
 }
 
 static COUNTS: [AtomicU64; CoverageMark::ALL.len()] = [const { AtomicU64::new(0) }; CoverageMark::ALL.len()];
 
-/// Counts the event.
+/// Counts one occurrence of the event.
 pub fn mark(mark: CoverageMark) {
     COUNTS[mark as usize].fetch_add(1, Ordering::Relaxed);
 }
 
-/// How often it was counted in this process.
+/// How often the event has occurred in this process.
 pub fn count(mark: CoverageMark) -> u64 {
     COUNTS[mark as usize].load(Ordering::Relaxed)
 }
@@ -61,14 +57,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_are_counted_each_by_itself() {
+    fn marks_are_counted_separately() {
         let before = count(CoverageMark::TailTorn);
         let others = count(CoverageMark::QuarantineUsed);
         mark(CoverageMark::TailTorn);
         assert_eq!(count(CoverageMark::TailTorn), before + 1);
         assert_eq!(count(CoverageMark::QuarantineUsed), others);
-        for (place, mark) in CoverageMark::ALL.iter().enumerate() {
-            assert_eq!((*mark as usize, mark.name().is_empty()), (place, false));
+        for (index, mark) in CoverageMark::ALL.iter().enumerate() {
+            assert_eq!((*mark as usize, mark.name().is_empty()), (index, false));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Hybrid logical clock: time that people can read and that still rises when the wall clock does not.
+//! Hybrid logical clock: timestamps that track the wall clock and keep increasing when it does not.
 //!
 //! After Kulkarni, Demirbas, Madeppa, Avva and Leone, "Logical Physical Clocks" (2014), in one `u64`:
 //!
@@ -11,10 +11,10 @@
 //! ```
 //!
 //! Compared as a plain integer. A logical part that overflows carries into the milliseconds, which is harmless: the
-//! value still rises, and the wall clock catches up. 48 bits of milliseconds last until the year 10889.
+//! value still increases, and the wall clock catches up. 48 bits of milliseconds last until the year 10889.
 //!
-//! One owner per clock (the task that stamps for a tablet), hence `&mut self` and no lock: two owners that race for
-//! values could both be right about time and wrong about order.
+//! Each clock has one owner (the task that assigns a tablet's commit timestamps), hence `&mut self` and no lock. Two
+//! owners could obtain values in one order and use them in another.
 
 use crate::clock::SharedClock;
 use std::fmt;
@@ -32,38 +32,39 @@ pub fn hlc_ms(hlc: u64) -> u64 {
     hlc >> LOGICAL_BITS
 }
 
-/// Gives values that rise strictly, whatever the wall clock does (R7, O4).
+/// Issues strictly increasing values, regardless of wall clock jumps (R7, O4).
 pub struct HlcClock {
     clock: SharedClock,
-    /// The greatest value ever given or observed. Everything given from now on is above it.
+    /// The greatest value issued or observed. All later values are greater.
     last: u64,
 }
 
 impl HlcClock {
-    /// A clock that starts above `floor`: the greatest stamp known to the state that it stamps for. A new leader, a
-    /// restart and a split child pass what they recovered, so that they continue where their predecessor stopped.
+    /// Creates a clock that starts above `floor`, the greatest commit timestamp in the state that it serves. A new
+    /// leader, a restarted replica and a split child pass the value they recovered, so they continue after their
+    /// predecessor.
     pub fn new(clock: SharedClock, floor: u64) -> HlcClock {
         HlcClock { clock, last: floor }
     }
 
-    /// The first of `count` consecutive values, each above everything given or observed before and none below the
-    /// physical time. `count` 0 is taken as 1.
+    /// Reserves `count` consecutive values (at least 1) and returns the first. Each is greater than every value issued
+    /// or observed before, and not below the physical time.
     pub fn reserve(&mut self, count: u32) -> u64 {
         let physical = hlc_from_ms(self.clock.now_ms());
-        let exhausted = "the clock stands after the year 10889: observe() was given a value that R8 must reject";
+        let exhausted = "the clock is past the year 10889: observe() received a value that R8 must reject";
         let first = self.last.checked_add(1).expect(exhausted).max(physical);
         self.last = first.checked_add(u64::from(count.max(1)) - 1).expect(exhausted);
         first
     }
 
-    /// A fact with this value was applied: whatever is given from now on is above it. The caller has rejected values
-    /// that are too far ahead (R8), or uses `observe_within`.
+    /// Records that a row entry with this value was applied, so all later values are greater. The caller must have
+    /// rejected values that are too far ahead (R8), or use `observe_within`.
     pub fn observe(&mut self, hlc: u64) {
         self.last = self.last.max(hlc);
     }
 
-    /// Like `observe`, but a value more than `offset_max` ahead of the wall clock is rejected and changes nothing (R8):
-    /// one node with a clock in the next century must not drag everybody there.
+    /// Like `observe`, but rejects a value more than `offset_max` ahead of the wall clock (R8). One node with a clock
+    /// far in the future must not drag all other clocks with it.
     pub fn observe_within(&mut self, hlc: u64, offset_max: Duration) -> Result<(), TooFarAhead> {
         let offset_max_ms = u64::try_from(offset_max.as_millis()).unwrap_or(u64::MAX);
         let ahead_ms = hlc_ms(hlc).saturating_sub(self.clock.now_ms());
@@ -77,7 +78,7 @@ impl HlcClock {
         Ok(())
     }
 
-    /// The greatest value given or observed so far.
+    /// The greatest value issued or observed so far.
     pub fn last(&self) -> u64 {
         self.last
     }
@@ -97,7 +98,7 @@ impl fmt::Debug for HlcClock {
 pub struct TooFarAhead {
     /// How far ahead the value was.
     pub ahead_ms: u64,
-    /// How far ahead it may be.
+    /// The maximum offset allowed.
     pub offset_max_ms: u64,
 }
 
@@ -178,7 +179,7 @@ mod tests {
         assert_eq!(hlc.last(), last);
     }
 
-    /// What may happen to a clock, in any order.
+    /// Events that a clock may see, in any order.
     #[derive(Debug, Clone)]
     enum Event {
         Advance(u64),
@@ -199,7 +200,7 @@ mod tests {
     }
 
     proptest! {
-        /// O4: whatever is reserved is above everything reserved or observed before, and not below physical time.
+        /// O4: every reserved value is above all values reserved or observed before, and not below physical time.
         #[test]
         fn commit_timestamps_rise_over_every_history(events in prop::collection::vec(event(), 1..200)) {
             let clock = manual();
@@ -226,7 +227,7 @@ mod tests {
             }
         }
 
-        /// O8: a write issued after seeing a remote one beats it, although the local clock is behind.
+        /// O8: a write issued after reading a remote write wins over it, even if the local clock is behind.
         #[test]
         fn a_write_after_a_read_beats_what_was_read(behind_ms in 0u64..10_000, count in 1u32..100) {
             let mut remote = HlcClock::new(manual().shared(), 0);

@@ -1,26 +1,28 @@
-//! L0: everything that a test must be able to take into its own hands, and the plumbing that every task needs.
+//! Runtime primitives that tests must control (time, randomness, threads), and plumbing that every task needs (L0).
 //!
-//! May not know: cells, storage, protocols. What stands here would serve any replicated server.
+//! Must not depend on cells, storage or protocols: everything here would suit any replicated server.
 //!
 //! ```text
-//! clock     wall and monotonic time, given to whoever needs it; a manual one for tests
-//! hlc       hybrid logical clock (R7): stamps that rise although the wall clock may not
-//! entropy   the one source of randomness, seedable, so that one seed reproduces a run
-//! tasks     named tasks; a panic is never silent
-//! metrics   one registry; families with a bounded number of label sets
-//! budget    a semaphore counted in bytes: back-pressure for whatever holds payloads
-//! blocking  work that may block: on threads of its own, or, to repeat a run from its seed, in its turn
-//! marks     events that a good test run must have met, counted
-//! planted   mistakes on purpose, in test builds only, that the tests must find
+//! clock     wall and monotonic time, a manual clock for tests, detection of clock jumps
+//! hlc       hybrid logical clock (R7): strictly increasing commit timestamps
+//! rng       the only source of randomness; one seed reproduces a run
+//! tasks     named tasks with panic reporting
+//! blocking  blocking work: on a thread pool, or inline for deterministic simulation
+//! budget    a semaphore counted in bytes, for back-pressure
+//! fs        atomic, durable file replacement
+//! metrics   the metrics registry, with a cap on label sets
+//! coverage  counters of rare events that a test run must reach
+//! mutants   deliberate bugs for mutation testing, in test builds only
 //! ```
 //!
-//! This crate is the only place in the server that reads the system's clock or its entropy (kept by the tidy tests).
-//! When you add a source of time or randomness, add it here behind a trait or a seed, and nowhere else.
+//! This is the only server crate that reads the system clock or system randomness; the tidy tests enforce that. Add any
+//! new source of time or randomness here, behind a trait or a seed.
 
 pub mod blocking;
 pub mod budget;
 pub mod clock;
 pub mod coverage;
+pub mod fs;
 pub mod hlc;
 pub mod metrics;
 pub mod mutants;
@@ -32,10 +34,7 @@ pub use budget::{ByteBudget, OverCapacity, Permit};
 pub use clock::{Clock, ClockAnchor, ClockVerdict, ManualClock, SharedClock, SystemClock};
 pub use coverage::{CoverageMark, mark};
 pub use hlc::{HlcClock, TooFarAhead, hlc_from_ms, hlc_ms};
-pub use metrics::{
-    BUCKETS_BYTES, BUCKETS_COUNT, BUCKETS_SECONDS, Counter, CounterFamily, Gauge, GaugeFamily, Histogram,
-    HistogramFamily, Metrics,
-};
-pub use rng::{Randomness, RngSource, SeededRng};
+pub use metrics::{BUCKETS_SECONDS, Counter, CounterFamily, Gauge, GaugeFamily, Histogram, HistogramFamily, Metrics};
+pub use rng::RngSource;
 pub use tasks::{FatalHook, Tasks};
 pub use tokio_util::sync::CancellationToken;

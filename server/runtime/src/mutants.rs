@@ -1,136 +1,100 @@
-//! Bugs planted on purpose, so that the tests can prove that they would find the real ones.
+//! Mutation testing: deliberate bugs that prove the test suites can detect real ones.
 //!
-//! A checker that has never caught anything proves nothing. Each variant of [`Mutant`] is a mistake that a store like this
-//! has made somewhere; the product asks [`is_active`] at the line where it would be made, and `./x mutants` runs the rig
-//! with one of them at a time and fails unless the rig fails.
+//! Each variant of [`Mutant`] is a bug that a comparable store has had. Production code marks the affected line with
+//! [`mutant!`](crate::mutant). `./x mutants` runs the tests with one mutant active at a time and fails unless they
+//! fail.
 //!
-//! Without the feature `mutants` the question is the constant `false` and the mistake is not even compiled; with it
-//! a release build is rejected. One build holds them all, and the run chooses: a build for each would compile the
-//! workspace once a bug for the same evidence.
+//! Without the `mutants` feature [`is_active`] is the constant `false` and the faulty code is optimised away; with it,
+//! a release build does not compile. One build contains all mutants and each run selects one, which avoids compiling
+//! the workspace once per mutant.
 
-/// A mistake that can be planted. The name in the environment is the variant's name in kebab case.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+use strum::VariantArray;
+
+/// A deliberate bug. Its external name is the variant's name in kebab case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, strum::EnumString, strum::VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 #[repr(u8)]
 pub enum Mutant {
     /// Log entries are reported durable without a sync.
     LogNotSynced = 1,
     /// A vote is reported durable without a sync.
     VoteNotSynced,
-    /// The leader answers a write before a quorum has it.
+    /// The leader acknowledges a write before a quorum has it.
     AckBeforeQuorum,
     /// A read does not confirm that its node still leads.
     ReadNotConfirmed,
-    /// A voter that has promised itself to somebody newer tells an old leader that he still leads.
+    /// A voter that has voted for a newer leader still confirms the old one.
     OldLeaderConfirmed,
-    /// Two stamps that differ in their region alone: whichever arrives last wins.
+    /// Of two commit timestamps that differ only in their region, the last to arrive wins.
     TieByArrival,
-    /// A tombstone goes before the stable cut has passed it (R12).
+    /// A tombstone is purged before the GC safe point has passed it (R12).
     TombstoneDroppedEarly,
-    /// The cursor of a stream is kept although the facts of the batch were not applied.
+    /// A stream's cursor advances although the batch's entries were not applied.
     CursorBeforeApply,
-    /// A compaction gives a survivor a new stamp (R6).
+    /// Compaction gives a surviving entry a new commit timestamp (R6).
     CompactionRestamps,
-    /// A remote fact does not move the local clock (R7).
+    /// A remote entry does not advance the local HLC (R7).
     HlcNotMerged,
-    /// What came from a peer goes into the feed again (R14).
+    /// Entries received from a peer are written to the feed again (R14).
     OriginShippedBack,
     /// A retried increment is applied again: its token is not looked up.
     IncrementTwice,
-    /// A failed sync is tried again and then trusted, although the kernel may have dropped the pages.
+    /// A failed fsync is retried and then trusted, although the kernel may have dropped the pages.
     FailedSyncTrusted,
     /// A snapshot is installed without the membership that it carries.
     SnapshotWithoutMembership,
-    /// `complete` passes over what stands in quarantine (R17).
+    /// The complete-through timestamp advances past quarantined entries (R17).
     QuarantineNotCounted,
     /// A feed batch may end inside a row mutation (R16, O12).
     RowCutInTheMiddle,
-    /// An unfinished record at the log's end is taken for a whole one.
+    /// A torn record at the end of the log is accepted as complete.
     TornTailTrusted,
-    /// A delete that finds nothing yet is forgotten; a put that it overtook comes after it and stays.
+    /// A delete that matches nothing is discarded, so an older put that arrives later survives.
     DeleteOvertakesPut,
-    /// Two values at one coordinate of one row mutation both get into the log, with one stamp (R5).
+    /// Two values for one cell in one row mutation both enter the log, with the same commit timestamp (R5).
     RowNotNormalised,
-    /// A paused stream goes on retrying what had failed.
+    /// A paused stream keeps retrying failed batches.
     PausedStreamRetried,
     /// A family that is created again gets the id of the dropped one, and its cells.
     DroppedFamilyReturns,
-    /// One record that cannot be read holds up everything behind it (R17).
+    /// One unreadable record blocks all records behind it (R17).
     QueueStuckOnBadRecord,
-    /// After a time-out the whole window goes out again at once.
+    /// After a timeout the whole window is resent immediately.
     RetriesFlood,
-    /// What waits in quarantine does not hold the stable cut, so the delete that it needs is gone when it comes out (R12).
+    /// Quarantined entries do not hold back the GC safe point, so a tombstone that covers them is purged before they
+    /// are released (R12).
     QuarantineNotPinned,
     /// The feed is trimmed by the fastest peer (R13).
     FeedTrimmedByFastest,
-    /// What waits for a family is not looked at again when the family comes (R17).
+    /// Entries quarantined for an unknown family are not retried when the family is created (R17).
     StalledAfterSchemaChange,
-    /// What has waited right behind a hole goes on waiting when the hole is filled (R15).
+    /// A batch buffered behind a sequence gap stays buffered after the gap is filled (R15).
     StuckBehindFilledHole,
-    /// A delete of what is deleted already is forgotten, and its greater stamp with it: what a third region put between the
-    /// two deletes comes back (R4).
+    /// A delete of already deleted data is discarded with its greater commit timestamp, so a put that a third region
+    /// made between the two deletes reappears (R4).
     LaterDeleteForgotten,
-    /// The stable cut waits for the first peer alone: right for two regions, too high for three (R12).
+    /// The GC safe point waits only for the first peer: correct for two regions, too high for three (R12).
     CutAsksOnePeer,
-    /// What a peer has deleted goes into the feed again, although what it has put does not (R14).
+    /// Deletes received from a peer are written to the feed again, although its puts are not (R14).
     DeleteShippedBack,
-    /// Rows that came from a peer do not count when the next one asks for an empty table, and nobody ships them (R18).
+    /// The empty-table check for a new link ignores rows received from another peer, so they are never shipped (R18).
     BootstrapSkipped,
     /// A write of an older epoch is applied (R20).
     FencedWriterAccepted,
 }
 
 impl Mutant {
-    /// All of them, in the order in which `./x mutants` runs them.
-    pub const ALL: [Mutant; 32] = [
-        Mutant::LogNotSynced,
-        Mutant::VoteNotSynced,
-        Mutant::AckBeforeQuorum,
-        Mutant::ReadNotConfirmed,
-        Mutant::OldLeaderConfirmed,
-        Mutant::TieByArrival,
-        Mutant::TombstoneDroppedEarly,
-        Mutant::CursorBeforeApply,
-        Mutant::CompactionRestamps,
-        Mutant::HlcNotMerged,
-        Mutant::OriginShippedBack,
-        Mutant::IncrementTwice,
-        Mutant::FailedSyncTrusted,
-        Mutant::SnapshotWithoutMembership,
-        Mutant::QuarantineNotCounted,
-        Mutant::RowCutInTheMiddle,
-        Mutant::TornTailTrusted,
-        Mutant::DeleteOvertakesPut,
-        Mutant::RowNotNormalised,
-        Mutant::PausedStreamRetried,
-        Mutant::DroppedFamilyReturns,
-        Mutant::QueueStuckOnBadRecord,
-        Mutant::RetriesFlood,
-        Mutant::QuarantineNotPinned,
-        Mutant::FeedTrimmedByFastest,
-        Mutant::StalledAfterSchemaChange,
-        Mutant::StuckBehindFilledHole,
-        Mutant::LaterDeleteForgotten,
-        Mutant::CutAsksOnePeer,
-        Mutant::DeleteShippedBack,
-        Mutant::BootstrapSkipped,
-        Mutant::FencedWriterAccepted,
-    ];
+    /// All mutants, in the order in which `./x mutants` runs them.
+    pub const ALL: [Mutant; Mutant::VARIANTS.len()] = *Mutant::VARIANTS.first_chunk().expect("the lengths are equal");
 
-    /// The name on the command line and in `TIDEMARK_MUTANT`: `log-not-synced`.
+    /// The name on the command line and in `TIDEMARK_MUTANT`, such as `log-not-synced`.
     pub fn name(self) -> String {
-        let mut name = String::new();
-        for letter in format!("{self:?}").chars() {
-            if letter.is_ascii_uppercase() && !name.is_empty() {
-                name.push('-');
-            }
-            name.push(letter.to_ascii_lowercase());
-        }
-        name
+        self.to_string()
     }
 
-    /// The bug of that name.
+    /// The mutant with this name.
     pub fn parse(name: &str) -> Option<Mutant> {
-        Mutant::ALL.into_iter().find(|bug| bug.name() == name)
+        name.parse().ok()
     }
 }
 
@@ -161,10 +125,10 @@ macro_rules! mutant {
     };
 }
 
-/// Whether this process runs with that bug.
+/// Whether this process runs with the given mutant.
 #[cfg(not(feature = "mutants"))]
 #[inline(always)]
-pub const fn is_active(_bug: Mutant) -> bool {
+pub const fn is_active(_mutant: Mutant) -> bool {
     false
 }
 
@@ -178,37 +142,37 @@ mod switch {
     use std::sync::atomic::{AtomicU8, Ordering};
 
     #[cfg(not(debug_assertions))]
-    compile_error!("planted bugs belong to test builds: build without the feature `mutants`");
+    compile_error!("mutants are for test builds only: build without the feature `mutants`");
 
-    /// Where a process that was not told otherwise finds the name of its bug.
+    /// The environment variable that selects the initial mutant.
     const VARIABLE: &str = "TIDEMARK_MUTANT";
 
     static SELECTED: OnceLock<AtomicU8> = OnceLock::new();
 
     fn selected() -> &'static AtomicU8 {
         SELECTED.get_or_init(|| {
-            let bug = std::env::var(VARIABLE)
+            let mutant = std::env::var(VARIABLE)
                 .ok()
                 .filter(|name| !name.is_empty())
                 .map(|name| {
-                    // A mutant that silently runs without its bug would count as caught or missed for no reason.
-                    Mutant::parse(&name).unwrap_or_else(|| panic!("{VARIABLE}: there is no bug named {name:?}"))
+                    // A misspelt name must not silently test the correct code.
+                    Mutant::parse(&name).unwrap_or_else(|| panic!("{VARIABLE}: there is no mutant named {name:?}"))
                 });
-            if let Some(bug) = bug {
-                tracing::warn!(bug = %bug.name(), "this process runs with a planted bug");
+            if let Some(mutant) = mutant {
+                tracing::warn!(mutant = %mutant.name(), "this process runs with a mutant");
             }
-            AtomicU8::new(bug.map_or(0, |bug| bug as u8))
+            AtomicU8::new(mutant.map_or(0, |mutant| mutant as u8))
         })
     }
 
-    /// Whether this process runs with that bug.
-    pub fn is_active(bug: Mutant) -> bool {
-        selected().load(Ordering::Relaxed) == bug as u8
+    /// Whether this process runs with the given mutant.
+    pub fn is_active(mutant: Mutant) -> bool {
+        selected().load(Ordering::Relaxed) == mutant as u8
     }
 
-    /// Chooses the bug of this process; `None` is the product as it is. For a world inside one process.
-    pub fn select(bug: Option<Mutant>) {
-        selected().store(bug.map_or(0, |bug| bug as u8), Ordering::Relaxed);
+    /// Selects this process's mutant; `None` restores the correct behaviour. For in-process clusters.
+    pub fn select(mutant: Option<Mutant>) {
+        selected().store(mutant.map_or(0, |mutant| mutant as u8), Ordering::Relaxed);
     }
 }
 
@@ -217,9 +181,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_bug_has_a_name_of_its_own() {
-        for bug in Mutant::ALL {
-            assert_eq!(Mutant::parse(&bug.name()), Some(bug));
+    fn every_mutant_has_a_unique_name() {
+        for mutant in Mutant::ALL {
+            assert_eq!(Mutant::parse(&mutant.name()), Some(mutant));
         }
         assert_eq!(Mutant::LogNotSynced.name(), "log-not-synced");
         assert_eq!(Mutant::parse(""), None);
@@ -227,7 +191,7 @@ mod tests {
 
     #[cfg(not(feature = "mutants"))]
     #[test]
-    fn the_product_has_none() {
+    fn no_mutant_is_active_without_the_feature() {
         const _: () = assert!(!is_active(Mutant::LogNotSynced));
     }
 }

@@ -1,7 +1,7 @@
-//! The one source of randomness. A process that is started with a seed draws the same numbers again.
+//! The seeded random number generator, the server's only source of randomness. One seed reproduces a run.
 //!
-//! ChaCha8 because its stream is portable and fixed for ever, so that a seed written into a bug report stays good;
-//! the general-purpose generator of the `rand` crate may change between releases. Not for keys or secrets.
+//! It uses ChaCha8 because that stream is portable and stable, so a seed in a bug report stays valid. The default
+//! generator of the `rand` crate may change between releases. Not for keys or secrets.
 
 use parking_lot::Mutex;
 use rand::{RngCore, SeedableRng};
@@ -11,19 +11,50 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A source of random numbers that many tasks may share.
-///
-/// Only `next_u64` and `fill` differ between implementations (a seeded stream here, a recorded one in a simulation);
-/// the rest is derived, so that all draw alike.
-pub trait Randomness: Send + Sync + 'static {
+/// A seeded random stream that many tasks may share. Clones draw from the same sequence, not from copies of it.
+#[derive(Clone)]
+pub struct RngSource {
+    seed: u64,
+    /// A plain lock is enough: a draw takes nanoseconds and never spans an await.
+    stream: Arc<Mutex<ChaCha8Rng>>,
+}
+
+impl RngSource {
+    /// Creates the stream determined by `seed`.
+    pub fn from_seed(seed: u64) -> RngSource {
+        RngSource {
+            seed,
+            stream: Arc::new(Mutex::new(ChaCha8Rng::seed_from_u64(seed))),
+        }
+    }
+
+    /// Creates a stream with a seed from the operating system.
+    pub fn from_os() -> RngSource {
+        RngSource::from_seed(rand::rng().next_u64())
+    }
+
+    /// The seed that started the stream.
+    pub fn seed(&self) -> u64 {
+        self.seed
+    }
+
+    /// Derives an independent stream, for a component whose draws must not affect those of others.
+    pub fn fork(&self) -> RngSource {
+        RngSource::from_seed(self.next_u64())
+    }
+
     /// The next 64 bits.
-    fn next_u64(&self) -> u64;
+    pub fn next_u64(&self) -> u64 {
+        self.stream.lock().next_u64()
+    }
 
-    /// Fills `bytes`.
-    fn fill(&self, bytes: &mut [u8]);
+    /// Fills `bytes` with random data.
+    pub fn fill(&self, bytes: &mut [u8]) {
+        self.stream.lock().fill_bytes(bytes);
+    }
 
-    /// A number in `range`, uniformly. An empty range gives its start, so that a caller need not guard.
-    fn range(&self, range: Range<u64>) -> u64 {
+    /// A uniformly distributed number in `range`. An empty range yields its start.
+    pub fn range(&self, range: Range<u64>) -> u64 {
         let width = range.end.saturating_sub(range.start);
         if width == 0 {
             return range.start;
@@ -32,85 +63,16 @@ pub trait Randomness: Send + Sync + 'static {
         range.start + ((u128::from(self.next_u64()) * u128::from(width)) >> 64) as u64
     }
 
-    /// Between half of `around` and one and a half times it, uniformly: for time-outs and retries that must not march
-    /// in step.
-    fn jitter(&self, around: Duration) -> Duration {
-        let nanos = u64::try_from(around.as_nanos())
-            .unwrap_or(u64::MAX / 2)
-            .min(u64::MAX / 2);
+    /// A uniformly distributed duration between 0.5 and 1.5 times `around`, to desynchronise timeouts and retries.
+    pub fn jitter(&self, around: Duration) -> Duration {
+        let nanos = u64::try_from(around.as_nanos()).unwrap_or(u64::MAX).min(u64::MAX / 2);
         Duration::from_nanos(nanos / 2 + self.range(0..nanos.saturating_add(1)))
     }
 }
 
-/// A seeded stream. Clones share it: they draw from one sequence, not from copies of it.
-#[derive(Clone)]
-pub struct SeededRng {
-    seed: u64,
-    /// A plain lock: the draw is some nanoseconds, and nobody holds it across an await.
-    stream: Arc<Mutex<ChaCha8Rng>>,
-}
-
-/// What components are handed: the process's randomness.
-pub type RngSource = SeededRng;
-
-impl SeededRng {
-    /// A stream that is given by its seed alone.
-    pub fn from_seed(seed: u64) -> SeededRng {
-        SeededRng {
-            seed,
-            stream: Arc::new(Mutex::new(ChaCha8Rng::seed_from_u64(seed))),
-        }
-    }
-
-    /// A stream with a fresh seed from the operating system; `seed` tells which one, for the log.
-    pub fn from_os() -> SeededRng {
-        SeededRng::from_seed(rand::rng().next_u64())
-    }
-
-    /// The seed that started the stream.
-    pub fn seed(&self) -> u64 {
-        self.seed
-    }
-
-    /// An independent stream for a part that must not disturb the others' draws.
-    pub fn fork(&self) -> SeededRng {
-        SeededRng::from_seed(self.next_u64())
-    }
-
-    /// The next 64 bits.
-    pub fn next_u64(&self) -> u64 {
-        self.stream.lock().next_u64()
-    }
-
-    /// Fills `bytes`.
-    pub fn fill(&self, bytes: &mut [u8]) {
-        self.stream.lock().fill_bytes(bytes);
-    }
-
-    /// A number in `range`, uniformly; an empty range gives its start.
-    pub fn range(&self, range: Range<u64>) -> u64 {
-        Randomness::range(self, range)
-    }
-
-    /// Between half of `around` and one and a half times it, uniformly.
-    pub fn jitter(&self, around: Duration) -> Duration {
-        Randomness::jitter(self, around)
-    }
-}
-
-impl Randomness for SeededRng {
-    fn next_u64(&self) -> u64 {
-        SeededRng::next_u64(self)
-    }
-
-    fn fill(&self, bytes: &mut [u8]) {
-        SeededRng::fill(self, bytes);
-    }
-}
-
-impl fmt::Debug for SeededRng {
+impl fmt::Debug for RngSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SeededRng")
+        f.debug_struct("RngSource")
             .field("seed", &self.seed)
             .finish_non_exhaustive()
     }
@@ -121,31 +83,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_seed_gives_one_sequence_for_ever() {
+    fn a_seed_always_gives_the_same_sequence() {
         let draws = |seed| {
-            let rng = SeededRng::from_seed(seed);
+            let rng = RngSource::from_seed(seed);
             [rng.next_u64(), rng.next_u64()]
         };
         assert_eq!(draws(1), draws(1));
         assert_ne!(draws(1), draws(2));
         // Golden: a seed in an old bug report must still reproduce its run.
-        assert_eq!(SeededRng::from_seed(1).next_u64(), GOLDEN_FIRST_OF_SEED_1);
+        assert_eq!(RngSource::from_seed(1).next_u64(), GOLDEN_FIRST_OF_SEED_1);
     }
 
     const GOLDEN_FIRST_OF_SEED_1: u64 = 7_424_550_030_962_593_201;
 
     #[test]
     fn clones_share_the_sequence_and_forks_do_not() {
-        let rng = SeededRng::from_seed(9);
+        let rng = RngSource::from_seed(9);
         let clone = rng.clone();
         assert_ne!(rng.next_u64(), clone.next_u64());
-        let (left, right) = (SeededRng::from_seed(9).fork(), SeededRng::from_seed(9).fork());
+        let (left, right) = (RngSource::from_seed(9).fork(), RngSource::from_seed(9).fork());
         assert_eq!(left.next_u64(), right.next_u64());
     }
 
     #[test]
     fn ranges_hold_their_bounds_and_reach_both_ends() {
-        let rng = SeededRng::from_seed(3);
+        let rng = RngSource::from_seed(3);
         let drawn: Vec<u64> = (0..1_000).map(|_| rng.range(10..14)).collect();
         assert!(drawn.iter().all(|n| (10..14).contains(n)));
         assert!((10..14).all(|n| drawn.contains(&n)));
@@ -155,7 +117,7 @@ mod tests {
 
     #[test]
     fn jitter_stays_around_its_middle() {
-        let rng = SeededRng::from_seed(4);
+        let rng = RngSource::from_seed(4);
         let around = Duration::from_millis(100);
         let drawn: Vec<Duration> = (0..1_000).map(|_| rng.jitter(around)).collect();
         assert!(drawn.iter().all(|d| *d >= around / 2 && *d <= around * 3 / 2));
@@ -165,7 +127,7 @@ mod tests {
 
     #[test]
     fn fill_reaches_every_byte() {
-        let rng = SeededRng::from_seed(5);
+        let rng = RngSource::from_seed(5);
         let mut seen = [false; 33];
         for _ in 0..20 {
             let mut bytes = [0u8; 33];

@@ -1,8 +1,8 @@
-//! Named tasks. A task that panics is never silent, and a stop knows by name who did not end.
+//! Named tasks with panic reporting, and a shutdown that lists the tasks that did not finish.
 //!
-//! A bare `tokio::spawn` loses a panic in a handle that nobody reads: the process then runs on without its feed reader
-//! or its log writer, which is worse than stopping. Here a panic is an ERROR with the task's name, and the hook that
-//! the process installed decides (the server stops: the task may have owned state that is now half-changed).
+//! A bare `tokio::spawn` stores a panic in a handle that may never be read. The process would then keep running without
+//! its feed reader or log writer, which is worse than stopping. Here a panic is logged at ERROR with the task's name
+//! and passed to a hook. The server's hook stops the process, because the task may have left its state half-updated.
 
 use parking_lot::Mutex;
 use std::any::Any;
@@ -18,7 +18,7 @@ use tokio::task::AbortHandle;
 /// Called with a task's name and the panic's message, on the thread that ran the task. Must not block.
 pub type FatalHook = Arc<dyn Fn(&str, &str) + Send + Sync>;
 
-/// A set of named tasks. Clones are the same set.
+/// A set of named tasks. Clones share the set.
 #[derive(Clone)]
 pub struct Tasks {
     shared: Arc<Shared>,
@@ -44,12 +44,12 @@ struct Task {
 }
 
 impl Tasks {
-    /// A set whose tasks' panics are only logged. For tests and tools; a server installs a hook.
+    /// Creates a set that only logs panics. For tests and tools; a server installs a hook.
     pub fn new() -> Tasks {
         Tasks::with_fatal_hook(Arc::new(|_, _| {}))
     }
 
-    /// A set whose tasks' panics are logged and then reported to `fatal`.
+    /// Creates a set that logs panics and then reports them to `fatal`.
     pub fn with_fatal_hook(fatal: FatalHook) -> Tasks {
         let shared = Shared {
             running: Mutex::default(),
@@ -61,22 +61,22 @@ impl Tasks {
         }
     }
 
-    /// Starts a task on the current tokio runtime. The name is for people (`feed-reader tablet-7`); it need not be
-    /// unique. The set keeps no result: a task that has one sends it.
+    /// Spawns a task on the current tokio runtime. The name (`feed-reader tablet-7`) is for logs and need not be
+    /// unique. A task that produces a result must send it over a channel.
     pub fn spawn<F>(&self, name: impl Into<String>, future: F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
         let name = name.into();
         let id = self.register(&name);
-        // Leaves the set however the task ends: by itself, by panic, by abort, or with its runtime.
-        let membership = Membership {
+        // Removes the task from the set however it ends: completion, panic, abort or runtime shutdown.
+        let guard = TaskGuard {
             shared: self.shared.clone(),
             id,
         };
         let shared = self.shared.clone();
         let handle = tokio::spawn(async move {
-            let _membership = membership;
+            let _guard = guard;
             if let Err(message) = catch_panic(future).await {
                 tracing::error!(task = %name, panic = %message, "a task panicked");
                 (shared.fatal)(&name, &message);
@@ -88,12 +88,12 @@ impl Tasks {
         }
     }
 
-    /// Waits until no task is left, at most `deadline` long, and returns the names of those that did not end. They
-    /// keep running; `abort_all` ends them at their next await.
+    /// Waits up to `deadline` for all tasks to finish, and returns the names of those still running. `abort_all`
+    /// cancels them.
     pub async fn join_all(&self, deadline: Duration) -> Vec<String> {
         let all_ended = async {
             loop {
-                // Registered before the look, so that a task that leaves in between still wakes us.
+                // Register before checking, so that a task that finishes in between still wakes this loop.
                 let left = self.shared.left.notified();
                 if self.shared.running.lock().tasks.is_empty() {
                     return;
@@ -107,8 +107,8 @@ impl Tasks {
         }
     }
 
-    /// Ends every task at its next await. What a task owns is dropped there, so this is for tasks that did not heed
-    /// the shutdown signal, after `join_all`.
+    /// Cancels every task at its next await, dropping what it owns. Use it after `join_all`, for tasks that ignored the
+    /// shutdown signal.
     pub fn abort_all(&self) {
         let running = self.shared.running.lock();
         for abort in running.tasks.values().filter_map(|task| task.abort.as_ref()) {
@@ -116,7 +116,7 @@ impl Tasks {
         }
     }
 
-    /// The names of the tasks that run now, oldest first.
+    /// The names of the running tasks, oldest first.
     pub fn names(&self) -> Vec<String> {
         self.shared
             .running
@@ -154,21 +154,21 @@ impl fmt::Debug for Tasks {
     }
 }
 
-/// A task's place in the set, given up on drop.
-struct Membership {
+/// Removes a task from the set on drop.
+struct TaskGuard {
     shared: Arc<Shared>,
     id: u64,
 }
 
-impl Drop for Membership {
+impl Drop for TaskGuard {
     fn drop(&mut self) {
         self.shared.running.lock().tasks.remove(&self.id);
         self.shared.left.notify_waiters();
     }
 }
 
-/// Runs a future; a panic inside becomes its message. The future is not polled again afterwards and is dropped, so
-/// nobody sees its half-changed state through it.
+/// Runs a future and converts a panic into its message. The future is dropped afterwards, so its half-updated state
+/// cannot be observed.
 async fn catch_panic<F: Future<Output = ()>>(future: F) -> Result<(), String> {
     let mut future = Box::pin(future);
     std::future::poll_fn(
@@ -199,7 +199,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(30);
 
     #[tokio::test]
-    async fn join_waits_for_tasks_that_heed_the_signal() {
+    async fn join_waits_for_tasks_that_stop_on_the_signal() {
         let (tasks, shutdown) = (Tasks::new(), CancellationToken::new());
         for n in 0..10 {
             let shutdown = shutdown.clone();
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn join_names_those_that_did_not_end_and_abort_ends_them() {
+    async fn join_lists_unfinished_tasks_and_abort_cancels_them() {
         let tasks = Tasks::new();
         tasks.spawn("stuck", std::future::pending());
         assert_eq!(tasks.join_all(Duration::from_millis(50)).await, ["stuck"]);
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_empty_set_joins_at_once() {
+    async fn an_empty_set_joins_immediately() {
         assert!(Tasks::new().join_all(Duration::ZERO).await.is_empty());
     }
 }
