@@ -1,17 +1,16 @@
-//! L5: what operators and their machines look at, over plain HTTP on a listener of its own.
+//! The admin HTTP listener: metrics, health probes and the status page (L5).
 //!
-//! May not know: the request path. It is told what to show (a registry, a readiness, a status) and asks nobody.
+//! Must not depend on the request path. The caller supplies the metrics registry, the readiness check and the status.
 //!
 //! ```text
 //! GET /metrics   OpenMetrics text
-//! GET /healthz   200 while the process can answer and a restart would mend nothing; a failure means: restart it
-//! GET /readyz    200 when requests will be served; 503 with the reason in words
-//! GET /status    JSON: what this node is and does
+//! GET /healthz   liveness: 200, or 503 if only a restart can recover the process
+//! GET /readyz    readiness: 200 when requests will be served, or 503 with the reason
+//! GET /status    the node's state as JSON
 //! ```
 //!
-//! A listener apart from gRPC, so that a scrape still works when the data path is saturated, and so that it may be
-//! firewalled differently. Everything is bounded ([`Limits`]): connections, header bytes, the time for a header to
-//! arrive and the time for an answer.
+//! The listener is separate from gRPC, so scrapes still work when the data path is saturated and it can be firewalled
+//! differently. [`Limits`] bounds connections, header size, and the time to read a header and to respond.
 
 mod pages;
 mod server;

@@ -1,7 +1,7 @@
-//! The pages themselves. They know nothing of sockets.
+//! HTTP handlers of the admin listener.
 //!
-//! Readiness and status come from code that may take locks of busy parts. They run on blocking threads, a few at a
-//! time and with a deadline, so that a stuck part makes its page say so instead of making every page hang.
+//! The readiness and status callbacks may take contended locks. They run on blocking threads, with bounded concurrency
+//! and a timeout, so a stuck component makes its own page report an error instead of hanging every page.
 
 use axum::Router;
 use axum::extract::State;
@@ -15,25 +15,24 @@ use std::time::Duration;
 use tidemark_runtime::Metrics;
 use tokio::sync::Semaphore;
 
-/// Questions to the rest of the process that may be under way at one time. A stuck part holds at most this many
-/// blocking threads.
-const QUESTIONS_MAX: usize = 4;
+/// Maximum concurrent callbacks, and therefore the most blocking threads that a stuck component can hold.
+const CALLBACKS_MAX: usize = 4;
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Whether this node serves requests.
+/// The health checks behind `/readyz` and `/healthz`.
 pub trait Readiness: Send + Sync + 'static {
-    /// Ok when requests will be served; otherwise the reason, a sentence for a person (`tablet-7 has no leader`).
-    /// Called on a blocking thread; should answer within milliseconds.
+    /// `Ok` when requests will be served; otherwise a reason for the operator (`tablet-7 has no leader`). Called on a
+    /// blocking thread; should return within milliseconds.
     fn ready(&self) -> Result<(), String>;
 
-    /// Why only a restart of the process helps, if so. Called on a thread of the runtime: waits for nobody.
-    fn lost(&self) -> Option<String> {
+    /// An error that only a process restart can clear, if any. Called on a runtime thread, so it must not block.
+    fn fatal_error(&self) -> Option<String> {
         None
     }
 }
 
-/// For tests and for parts that are one expression: a function that answers.
+/// Lets a closure serve as the readiness check.
 impl<F> Readiness for F
 where
     F: Fn() -> Result<(), String> + Send + Sync + 'static,
@@ -43,18 +42,18 @@ where
     }
 }
 
-/// What the pages show. Clones show the same.
+/// The data sources of the admin pages. Clones share them.
 #[derive(Clone)]
 pub struct Ops {
     metrics: Metrics,
     readiness: Arc<dyn Readiness>,
     status: Arc<dyn Fn() -> Value + Send + Sync>,
-    questions: Arc<Semaphore>,
+    callbacks: Arc<Semaphore>,
 }
 
 impl Ops {
-    /// The pages of one process. `status` gives the JSON of `/status`; like `Readiness::ready` it runs on a blocking
-    /// thread and should answer within milliseconds.
+    /// `status` produces the JSON of `/status`. Like `Readiness::ready`, it runs on a blocking thread and should return
+    /// within milliseconds.
     pub fn new<S>(metrics: Metrics, readiness: Arc<dyn Readiness>, status: S) -> Ops
     where
         S: Fn() -> Value + Send + Sync + 'static,
@@ -63,20 +62,28 @@ impl Ops {
             metrics,
             readiness,
             status: Arc::new(status),
-            questions: Arc::new(Semaphore::new(QUESTIONS_MAX)),
+            callbacks: Arc::new(Semaphore::new(CALLBACKS_MAX)),
         }
     }
 
-    /// The pages as a service; every answer comes within `answer_max`.
-    pub(crate) fn router(self, answer_max: Duration) -> Router {
+    /// Builds the routes. Every handler responds within `response_timeout`.
+    pub(crate) fn router(self, response_timeout: Duration) -> Router {
         Router::new()
             .route("/", get(index))
             .route("/healthz", get(healthz))
             .route("/metrics", get(metrics))
             .route("/readyz", get(readyz))
             .route("/status", get(status))
-            .fallback(|| async { (StatusCode::NOT_FOUND, format!("no such page; there are:\n{INDEX}")) })
-            .with_state(Asked { ops: self, answer_max })
+            .fallback(|| async {
+                (
+                    StatusCode::NOT_FOUND,
+                    format!("page not found; available pages:\n{INDEX}"),
+                )
+            })
+            .with_state(HandlerState {
+                ops: self,
+                response_timeout,
+            })
     }
 }
 
@@ -87,35 +94,34 @@ impl fmt::Debug for Ops {
 }
 
 #[derive(Clone)]
-struct Asked {
+struct HandlerState {
     ops: Ops,
-    answer_max: Duration,
+    response_timeout: Duration,
 }
 
-impl Asked {
-    /// Runs `question` on a blocking thread; the error is the sentence for the page.
-    async fn ask<T, Q>(&self, question: Q) -> Result<T, String>
+impl HandlerState {
+    /// Runs `callback` on a blocking thread. The error is the text of the 503 response.
+    async fn call<T, Q>(&self, callback: Q) -> Result<T, String>
     where
         T: Send + 'static,
         Q: FnOnce() -> T + Send + 'static,
     {
-        let answer = async {
-            let turn = self.ops.questions.clone().acquire_owned().await;
-            let turn = turn.expect("the semaphore is private and never closed");
-            // The turn ends with the thread, not with the request: a stuck question must keep counting.
-            let asked = tidemark_runtime::spawn_blocking(move || {
-                let _turn = turn;
-                question()
+        let response = async {
+            let permit = self.ops.callbacks.clone().acquire_owned().await;
+            let permit = permit.expect("the semaphore is private and never closed");
+            // The thread holds the permit, not the request: a stuck callback must keep counting against the limit.
+            let task = tidemark_runtime::spawn_blocking(move || {
+                let _permit = permit;
+                callback()
             });
-            asked
-                .await
-                .map_err(|error| format!("the answer failed: {error}; see the log"))
+            task.await
+                .map_err(|error| format!("the handler failed: {error}; see the log"))
         };
-        match tokio::time::timeout(self.answer_max, answer).await {
-            Ok(answer) => answer,
+        match tokio::time::timeout(self.response_timeout, response).await {
+            Ok(response) => response,
             Err(_) => Err(format!(
-                "no answer within {:?}: a part of this process is stuck or overloaded",
-                self.answer_max
+                "timed out after {:?}: a component of this process is stuck or overloaded",
+                self.response_timeout
             )),
         }
     }
@@ -127,33 +133,33 @@ async fn index() -> &'static str {
     INDEX
 }
 
-async fn metrics(State(asked): State<Asked>) -> Response {
-    let metrics = asked.ops.metrics.clone();
-    match asked.ask(move || metrics.encode()).await {
+async fn metrics(State(state): State<HandlerState>) -> Response {
+    let metrics = state.ops.metrics.clone();
+    match state.call(move || metrics.encode()).await {
         Ok(text) => ([(header::CONTENT_TYPE, OPENMETRICS)], text).into_response(),
         Err(reason) => unavailable(&reason),
     }
 }
 
-/// That a part is stuck or overloaded is no reason to restart the process.
-async fn healthz(State(asked): State<Asked>) -> Response {
-    match asked.ops.readiness.lost() {
+/// A stuck or overloaded component is not a reason to restart the process, so this does not use `call`.
+async fn healthz(State(state): State<HandlerState>) -> Response {
+    match state.ops.readiness.fatal_error() {
         Some(reason) => unavailable(&format!("restart this process: {reason}")),
         None => "ok\n".into_response(),
     }
 }
 
-async fn readyz(State(asked): State<Asked>) -> Response {
-    let readiness = asked.ops.readiness.clone();
-    match asked.ask(move || readiness.ready()).await {
+async fn readyz(State(state): State<HandlerState>) -> Response {
+    let readiness = state.ops.readiness.clone();
+    match state.call(move || readiness.ready()).await {
         Ok(Ok(())) => "ready\n".into_response(),
         Ok(Err(reason)) | Err(reason) => unavailable(&format!("not ready: {reason}")),
     }
 }
 
-async fn status(State(asked): State<Asked>) -> Response {
-    let status = asked.ops.status.clone();
-    match asked.ask(move || status()).await {
+async fn status(State(state): State<HandlerState>) -> Response {
+    let status = state.ops.status.clone();
+    match state.call(move || status()).await {
         Ok(value) => ([(header::CONTENT_TYPE, "application/json")], format!("{value:#}\n")).into_response(),
         Err(reason) => unavailable(&reason),
     }

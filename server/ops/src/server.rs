@@ -1,7 +1,7 @@
-//! The HTTP/1 listener, bounded in every direction.
+//! The HTTP/1 accept loop, with limits on connections, headers and time.
 //!
-//! Built on hyper's connection and not on `axum::serve`, because the latter lets a silent client hold a connection
-//! for ever and has no bound on their number.
+//! It uses hyper's connections directly because `axum::serve` lets an idle client hold a connection forever and does
+//! not limit the number of connections.
 
 use crate::pages::Ops;
 use axum::Router;
@@ -15,20 +15,20 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
-/// Bounds of the listener. Few clients are meant: scrapers, probes, a person.
+/// Limits of the listener, sized for a few clients: scrapers, probes and operators.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// Connections at one time; more wait in the kernel's queue. Default 64.
+    /// Concurrent connections; further ones wait in the kernel's accept queue. Default 64.
     pub connections_max: usize,
     /// Time for a whole request header to arrive, also while a kept-alive connection is idle. Default 30 s.
-    pub header_wait_max: Duration,
-    /// Time for an answer; after it the page says what is stuck. Default 5 s.
-    pub answer_max: Duration,
-    /// Time that open connections have to end after the shutdown signal. Default 2 s.
-    pub drain_max: Duration,
-    /// Header fields in a request; more is answered with 431. Default 64.
+    pub header_timeout: Duration,
+    /// Time to produce a response; after it the page returns 503. Default 5 s.
+    pub response_timeout: Duration,
+    /// Time for open connections to finish after the shutdown signal. Default 2 s.
+    pub drain_timeout: Duration,
+    /// Header fields per request; more are rejected with 431. Default 64.
     pub headers_max: usize,
-    /// Bytes of a request that are buffered, hence the longest header. Default 16 KiB; at least 8 KiB (hyper's bound).
+    /// Read buffer size, and therefore the maximum header size. Default 16 KiB; hyper requires at least 8 KiB.
     pub header_bytes_max: usize,
 }
 
@@ -36,16 +36,16 @@ impl Default for Limits {
     fn default() -> Self {
         Limits {
             connections_max: 64,
-            header_wait_max: Duration::from_secs(30),
-            answer_max: Duration::from_secs(5),
-            drain_max: Duration::from_secs(2),
+            header_timeout: Duration::from_secs(30),
+            response_timeout: Duration::from_secs(5),
+            drain_timeout: Duration::from_secs(2),
             headers_max: 64,
             header_bytes_max: 16 * 1024,
         }
     }
 }
 
-/// After a failed accept (out of file descriptors, mostly): trying again at once would only burn the CPU.
+/// Delay after a failed accept (usually out of file descriptors); an immediate retry would only spin.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// Serves the pages until the shutdown signal, then lets open requests finish for a bounded time.
@@ -54,41 +54,41 @@ pub async fn serve(listener: TcpListener, ops: Ops, shutdown: CancellationToken)
 }
 
 pub(crate) async fn serve_with(listener: TcpListener, ops: Ops, shutdown: CancellationToken, limits: Limits) {
-    let router = ops.router(limits.answer_max);
-    let places = Arc::new(Semaphore::new(limits.connections_max));
+    let router = ops.router(limits.response_timeout);
+    let permits = Arc::new(Semaphore::new(limits.connections_max));
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             () = shutdown.cancelled() => break,
-            accepted = accept(&listener, &places) => {
-                let (stream, place) = accepted;
-                connections.spawn(connection(stream, place, router.clone(), shutdown.clone(), limits.clone()));
+            accepted = accept(&listener, &permits) => {
+                let (stream, permit) = accepted;
+                connections.spawn(connection(stream, permit, router.clone(), shutdown.clone(), limits.clone()));
             }
             Some(_) = connections.join_next() => {}
         }
     }
     drop(listener);
     let drained = async { while connections.join_next().await.is_some() {} };
-    if tokio::time::timeout(limits.drain_max, drained).await.is_err() {
+    if tokio::time::timeout(limits.drain_timeout, drained).await.is_err() {
         tracing::warn!(
             open = connections.len(),
-            "operations listener stopped with requests under way"
+            "admin listener stopped with requests in flight"
         );
     }
 }
 
-/// Takes a place first: without one the client waits in the kernel's queue, which costs us nothing.
-async fn accept(listener: &TcpListener, places: &Arc<Semaphore>) -> (TcpStream, OwnedSemaphorePermit) {
-    let place = places
+/// Acquires a connection permit before accepting, so excess clients wait in the kernel's queue at no cost.
+async fn accept(listener: &TcpListener, permits: &Arc<Semaphore>) -> (TcpStream, OwnedSemaphorePermit) {
+    let permit = permits
         .clone()
         .acquire_owned()
         .await
         .expect("the semaphore is private and never closed");
     loop {
         match listener.accept().await {
-            Ok((stream, _)) => return (stream, place),
+            Ok((stream, _)) => return (stream, permit),
             Err(error) => {
-                tracing::warn!(%error, "operations listener cannot accept");
+                tracing::warn!(%error, "admin listener cannot accept a connection");
                 tokio::time::sleep(ACCEPT_RETRY).await;
             }
         }
@@ -97,14 +97,14 @@ async fn accept(listener: &TcpListener, places: &Arc<Semaphore>) -> (TcpStream, 
 
 async fn connection(
     stream: TcpStream,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
     router: Router,
     shutdown: CancellationToken,
     limits: Limits,
 ) {
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(limits.header_wait_max)
+        .header_read_timeout(limits.header_timeout)
         .max_headers(limits.headers_max)
         .max_buf_size(limits.header_bytes_max)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
@@ -116,9 +116,9 @@ async fn connection(
             connection.await
         }
     };
-    // A client that hangs up or sends nonsense is its own business.
+    // Disconnects and malformed requests are the client's problem, so they are logged only at debug level.
     if let Err(error) = ended {
-        tracing::debug!(%error, "operations connection ended");
+        tracing::debug!(%error, "admin connection ended");
     }
 }
 

@@ -1,4 +1,4 @@
-//! The pages and the bounds, over real sockets.
+//! Tests of the admin pages and the listener's limits, over real sockets.
 
 use super::*;
 use crate::pages::Readiness;
@@ -33,7 +33,7 @@ fn ready_ops() -> Ops {
     Ops::new(Metrics::new(), Arc::new(|| Ok(())), || Value::Null)
 }
 
-/// One request on a connection of its own; the whole answer as text.
+/// Sends one request on a new connection and returns the whole response.
 async fn get(address: SocketAddr, path: &str) -> String {
     raw(
         address,
@@ -46,44 +46,47 @@ async fn raw(address: SocketAddr, request: &str) -> String {
     let exchange = async {
         let mut stream = TcpStream::connect(address).await.expect("the server listens");
         stream.write_all(request.as_bytes()).await.expect("sent");
-        let mut answer = Vec::new();
-        // A reset after the answer is fine: what was read before it counts.
-        let _ = stream.read_to_end(&mut answer).await;
-        String::from_utf8(answer).expect("text")
+        let mut response = Vec::new();
+        // A reset after the response is fine: the bytes read before it count.
+        let _ = stream.read_to_end(&mut response).await;
+        String::from_utf8(response).expect("text")
     };
-    tokio::time::timeout(LONG, exchange).await.expect("an answer in time")
+    tokio::time::timeout(LONG, exchange).await.expect("a response in time")
 }
 
-/// A process that lives and does its work never again.
-struct Lost;
+/// A process that is still running but can never serve again.
+struct Failed;
 
-impl Readiness for Lost {
+impl Readiness for Failed {
     fn ready(&self) -> Result<(), String> {
-        Err("lost".into())
+        Err("failed".into())
     }
 
-    fn lost(&self) -> Option<String> {
-        Some("its log takes nothing more".into())
+    fn fatal_error(&self) -> Option<String> {
+        Some("its log is poisoned".into())
     }
 }
 
 #[tokio::test]
-async fn a_process_that_only_a_restart_helps_says_so_to_who_restarts_it() {
-    let ops = Ops::new(Metrics::new(), Arc::new(Lost), || Value::Null);
+async fn healthz_reports_a_fatal_error() {
+    let ops = Ops::new(Metrics::new(), Arc::new(Failed), || Value::Null);
     let server = start(ops, Limits::default()).await;
-    let answer = get(server.address, "/healthz").await;
+    let response = get(server.address, "/healthz").await;
     assert!(
-        answer.starts_with("HTTP/1.1 503") && answer.contains("its log"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 503") && response.contains("its log"),
+        "{response}"
     );
     server.shutdown.cancel();
     server.task.await.expect("it ends");
 }
 
 #[tokio::test]
-async fn the_pages_show_what_they_are_given() {
+async fn pages_show_their_sources() {
     let metrics = Metrics::new();
-    metrics.counter("tidemark_restarts", "Restarts.", &[]).plain().add(3);
+    metrics
+        .counter("tidemark_restarts", "Restarts.", &[])
+        .unlabelled()
+        .add(3);
     let ops = Ops::new(metrics, Arc::new(|| Ok(())), || json!({"node": 7}));
     let server = start(ops, Limits::default()).await;
 
@@ -121,21 +124,21 @@ async fn the_pages_show_what_they_are_given() {
 }
 
 #[tokio::test]
-async fn an_unready_node_says_why_and_is_still_healthy() {
+async fn an_unready_node_reports_the_reason_and_stays_healthy() {
     let ops = Ops::new(
         Metrics::new(),
         Arc::new(|| Err("tablet-7 has no leader".to_owned())),
         || Value::Null,
     );
     let server = start(ops, Limits::default()).await;
-    let answer = get(server.address, "/readyz").await;
-    assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
-    assert!(answer.ends_with("not ready: tablet-7 has no leader\n"), "{answer}");
+    let response = get(server.address, "/readyz").await;
+    assert!(response.starts_with("HTTP/1.1 503"), "{response}");
+    assert!(response.ends_with("not ready: tablet-7 has no leader\n"), "{response}");
     assert!(get(server.address, "/healthz").await.starts_with("HTTP/1.1 200"));
 }
 
 #[tokio::test]
-async fn a_stuck_part_fails_its_own_page_only() {
+async fn a_stuck_callback_fails_only_its_own_page() {
     let (release, stuck) = std::sync::mpsc::sync_channel::<()>(0);
     let stuck = std::sync::Mutex::new(stuck);
     let readiness = move || {
@@ -147,61 +150,61 @@ async fn a_stuck_part_fails_its_own_page_only() {
     };
     let ops = Ops::new(Metrics::new(), Arc::new(readiness), || Value::Null);
     let limits = Limits {
-        answer_max: Duration::from_millis(50),
+        response_timeout: Duration::from_millis(50),
         ..Limits::default()
     };
     let server = start(ops, limits).await;
-    let answer = get(server.address, "/readyz").await;
+    let response = get(server.address, "/readyz").await;
     assert!(
-        answer.starts_with("HTTP/1.1 503") && answer.contains("no answer within 50ms"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 503") && response.contains("timed out after 50ms"),
+        "{response}"
     );
     assert!(get(server.address, "/healthz").await.starts_with("HTTP/1.1 200"));
     drop(release);
 }
 
 #[tokio::test]
-async fn a_panicking_part_fails_its_own_page_only() {
+async fn a_panicking_callback_fails_only_its_own_page() {
     let ops = Ops::new(Metrics::new(), Arc::new(|| Ok(())), || panic!("half-changed"));
     let server = start(
         ops,
         Limits {
-            answer_max: LONG,
+            response_timeout: LONG,
             ..Limits::default()
         },
     )
     .await;
-    let answer = get(server.address, "/status").await;
+    let response = get(server.address, "/status").await;
     assert!(
-        answer.starts_with("HTTP/1.1 503") && answer.contains("the answer failed"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 503") && response.contains("the handler failed"),
+        "{response}"
     );
     assert!(get(server.address, "/readyz").await.starts_with("HTTP/1.1 200"));
 }
 
 #[tokio::test]
-async fn a_silent_client_loses_its_connection() {
+async fn an_idle_client_is_disconnected() {
     let limits = Limits {
-        header_wait_max: Duration::from_millis(50),
+        header_timeout: Duration::from_millis(50),
         ..Limits::default()
     };
     let server = start(ready_ops(), limits).await;
-    // Neither an unfinished header nor an idle kept-alive connection lives on.
+    // The server closes connections with an unfinished header, and idle keep-alive connections.
     for sent in [
         "",
         "GET /healthz HTTP/1.1\r\nhost",
         "GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n",
     ] {
-        let answer = raw(server.address, sent).await;
+        let response = raw(server.address, sent).await;
         assert!(
-            answer.is_empty() || answer.contains("408") || answer.ends_with("ok\n"),
-            "{sent:?}: {answer}"
+            response.is_empty() || response.contains("408") || response.ends_with("ok\n"),
+            "{sent:?}: {response}"
         );
     }
 }
 
 #[tokio::test]
-async fn connections_beyond_the_bound_wait_their_turn() {
+async fn connections_beyond_the_limit_are_queued() {
     let limits = Limits {
         connections_max: 1,
         ..Limits::default()
@@ -212,14 +215,14 @@ async fn connections_beyond_the_bound_wait_their_turn() {
         .write_all(b"GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n")
         .await
         .expect("sent");
-    // The answer proves that the first connection has its place.
+    // The response proves that the first connection holds the permit.
     let mut head = [0u8; 12];
-    first.read_exact(&mut head).await.expect("answered");
+    first.read_exact(&mut head).await.expect("a response");
     let second = tokio::spawn(get(server.address, "/healthz"));
     for _ in 0..100 {
         tokio::task::yield_now().await;
     }
-    assert!(!second.is_finished(), "served although the only place is taken");
+    assert!(!second.is_finished(), "served although the only permit is held");
     drop(first);
     assert!(second.await.expect("no panic").starts_with("HTTP/1.1 200"));
 }
@@ -231,20 +234,20 @@ async fn an_oversized_header_is_rejected() {
         "GET /healthz HTTP/1.1\r\nhost: x\r\nlarge: {}\r\n\r\n",
         "x".repeat(64 * 1024)
     );
-    let answer = raw(server.address, &large).await;
-    assert!(answer.is_empty() || answer.contains(" 431 "), "{answer}");
+    let response = raw(server.address, &large).await;
+    assert!(response.is_empty() || response.contains(" 431 "), "{response}");
     let many: String = (0..100).map(|n| format!("h{n}: x\r\n")).collect();
-    let answer = raw(
+    let response = raw(
         server.address,
         &format!("GET /healthz HTTP/1.1\r\nhost: x\r\n{many}\r\n"),
     )
     .await;
-    assert!(answer.contains(" 431 "), "{answer}");
+    assert!(response.contains(" 431 "), "{response}");
 }
 
 #[tokio::test]
-async fn a_stop_answers_what_is_under_way_and_ends() {
-    let (entered, gate) = (Arc::new(Notify::new()), Arc::new(parking()));
+async fn shutdown_completes_in_flight_requests() {
+    let (entered, gate) = (Arc::new(Notify::new()), Arc::new(rendezvous()));
     let status = {
         let (entered, gate) = (entered.clone(), gate.clone());
         move || {
@@ -253,15 +256,20 @@ async fn a_stop_answers_what_is_under_way_and_ends() {
             json!("late")
         }
     };
-    let server = start(Ops::new(Metrics::new(), Arc::new(|| Ok(())), status), Limits::default()).await;
+    let limits = Limits {
+        response_timeout: LONG,
+        drain_timeout: LONG / 2,
+        ..Limits::default()
+    };
+    let server = start(Ops::new(Metrics::new(), Arc::new(|| Ok(())), status), limits).await;
     let idle = TcpStream::connect(server.address).await.expect("the server listens");
-    let under_way = tokio::spawn(get(server.address, "/status"));
+    let in_flight = tokio::spawn(get(server.address, "/status"));
     tokio::time::timeout(LONG, entered.notified())
         .await
         .expect("the request arrives");
     server.shutdown.cancel();
     gate.wait();
-    assert!(under_way.await.expect("no panic").contains("late"));
+    assert!(in_flight.await.expect("no panic").contains("late"));
     tokio::time::timeout(LONG, server.task)
         .await
         .expect("ends in time")
@@ -269,6 +277,6 @@ async fn a_stop_answers_what_is_under_way_and_ends() {
     drop(idle);
 }
 
-fn parking() -> std::sync::Barrier {
+fn rendezvous() -> std::sync::Barrier {
     std::sync::Barrier::new(2)
 }
