@@ -1,137 +1,122 @@
-//! Who votes on the region's catalog, and that there is only one.
+//! Bootstrap of the catalog's Raft group: chooses its initial voters and ensures that a region has only one catalog.
 //!
 //! ```text
-//! a seed whose log is empty asks the other seeds, all at once: who votes on the catalog?
-//!     somebody knows              -> join that one, as a node does that is no seed
-//!     somebody answers and does not say, because its release does not know the question
-//!                                 -> found none: it may have the catalog, and then takes this node in when it registers
-//!     most seeds know of none     -> found one; every seed may, with the same voters, and the first wins
-//!     fewer answer                -> ask again
+//! a seed with an empty log requests the catalog's voters from all other seeds, concurrently:
+//!     a seed reports voters           -> join that catalog, as a non-seed node does
+//!     a majority of seeds report none -> initialize the group; all seeds may, with the same voters, and the first wins
+//!     fewer respond                   -> retry
 //! ```
-//! Without the question a region that grows by new entries in `seeds` would get a second catalog: to found one takes most of the
-//! seeds, and most of them may be new. A seed that does not answer may be the one that knows. A new region must start without it,
-//! so it is not waited for; instead every node that knows the catalog rejects whoever speaks for another, and that one ends.
+//! Without this check, adding entries to `seeds` could create a second catalog: bootstrapping needs a majority of the
+//! seeds, and that majority may be new. An unreachable seed may be the one that has the catalog. A new region must be
+//! able to start without it, so bootstrap does not wait for it. Instead, every node that knows the catalog rejects Raft
+//! messages from another catalog's voters, and the rejected node exits.
 //!
-//! Fewer than most could elect nobody. But a new node that is cut off for a moment would have it in its log that it is a founder, and
-//! would be rejected for good by the region that it was to join.
+//! A minority could not elect a leader anyway, but it must not initialize the group either. A new node that was briefly
+//! partitioned would record itself as a voter in its log, and the region it should join would reject it permanently.
 
-use crate::catalog::CatalogForward;
+use crate::forward::CatalogForward;
 use crate::machine::Published;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeSet;
-use std::sync::{Arc, Once, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, Result};
 use tidemark_consensus::{Group, MessageKind};
 
-/// Between two rounds of questions. Whoever starts last finds the others there, so that a new region waits for none.
-const ASK_PAUSE: Duration = Duration::from_millis(200);
+/// Delay between two polls of the seeds. The last seed to start reaches the others on its first poll, so this does not
+/// delay a new region.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What this node knows of the catalog's voters.
-pub(crate) struct Founders {
+/// This node's knowledge of the catalog's voters.
+pub(crate) struct Voters {
     group: Group,
     published: Arc<Published>,
-    /// As another node named them; counts until this node follows the catalog itself.
-    told: OnceLock<BTreeSet<NodeId>>,
-    /// Somebody did not say, which is logged once.
-    unsaid: Once,
+    /// The voters reported by another node; used until this node follows the catalog itself.
+    reported: OnceLock<BTreeSet<NodeId>>,
 }
 
-impl Founders {
-    pub(crate) fn new(group: Group, published: Arc<Published>) -> Founders {
-        Founders {
+impl Voters {
+    pub(crate) fn new(group: Group, published: Arc<Published>) -> Voters {
+        Voters {
             group,
             published,
-            told: OnceLock::new(),
-            unsaid: Once::new(),
+            reported: OnceLock::new(),
         }
     }
 
-    /// The voters; none while this node has not heard of a catalog that is founded. They are never changed, so an old
-    /// answer is as good as a new one.
-    pub(crate) fn voters(&self) -> BTreeSet<NodeId> {
+    /// The voters; empty until this node learns of a bootstrapped catalog. The set never changes, so it cannot be
+    /// stale.
+    pub(crate) fn current(&self) -> BTreeSet<NodeId> {
         if self.published.view().cluster_id.is_some() {
             return self.group.status().voters.into_iter().collect();
         }
-        self.told.get().cloned().unwrap_or_default()
+        self.reported.get().cloned().unwrap_or_default()
     }
 
-    /// Rejects (`CATALOG_MISMATCH`) a message that only a voter sends and that comes from another node.
+    /// Rejects (`CATALOG_MISMATCH`) a voter-only message from a node that is not a voter.
     pub(crate) fn check_sender(&self, from: NodeId, kind: MessageKind) -> Result<()> {
-        // What a follower says that need not vote.
+        // Learners send this message too.
         if kind == MessageKind::Wake {
             return Ok(());
         }
-        let voters = self.voters();
+        let voters = self.current();
         if voters.is_empty() || voters.contains(&from) {
             return Ok(());
         }
         let names: Vec<String> = voters.iter().map(NodeId::to_string).collect();
-        let say = format!(
-            "{from} has founded a second catalog; this region has one already, on {}",
+        let message = format!(
+            "{from} has bootstrapped a second catalog; this region already has one, on {}",
             names.join(", ")
         );
-        Err(Error::new(ErrorKind::FailedPrecondition, Reason::CatalogMismatch, say)
+        Err(Error::new(ErrorKind::FailedPrecondition, Reason::CatalogMismatch, message)
             .object(from.to_string())
             .action(
-                "start it with an empty data directory while those nodes are up, under a new node.id if its own is \
-                 rejected then",
+                "start it with an empty data directory while those nodes are up, and use a new node.id if its own is \
+                 then rejected",
             ))
     }
 
-    /// Asks the other seeds once. True if that was enough: there is a catalog to join, or it is founded.
-    async fn ask(&self, node: NodeId, seeds: &BTreeSet<NodeId>, forward: &dyn CatalogForward) -> bool {
+    /// Polls the other seeds once. Returns true if there is a catalog to join or this node has initialized the group.
+    async fn poll_seeds(&self, node: NodeId, seeds: &BTreeSet<NodeId>, forward: &dyn CatalogForward) -> bool {
         let others = seeds.iter().filter(|seed| **seed != node);
-        let mut answers: FuturesUnordered<_> = others.map(|seed| forward.voters_at(*seed)).collect();
-        // This one knows of none.
-        let mut without = 1;
-        let mut unsaid = None;
-        while let Some(answer) = answers.next().await {
-            match answer {
-                Ok(voters) if voters.is_empty() => without += 1,
+        let mut responses: FuturesUnordered<_> = others.map(|seed| forward.voters_at(*seed)).collect();
+        // Counts this node.
+        let mut without_catalog = 1;
+        while let Some(response) = responses.next().await {
+            match response {
+                Ok(voters) if voters.is_empty() => without_catalog += 1,
                 Ok(voters) => {
                     tracing::info!(?voters, "the region has a catalog; joining it");
-                    // Nobody else sets it.
-                    let _ = self.told.set(voters);
+                    // This is the only writer.
+                    let _ = self.reported.set(voters);
                     return true;
                 }
-                Err(error) if error.reason() == Reason::VotersUnsaid => unsaid = Some(error),
-                Err(error) => tracing::debug!(%error, "a seed cannot be asked who votes on the catalog"),
+                Err(error) => tracing::debug!(%error, "cannot fetch the catalog's voters from a seed"),
             }
         }
-        if let Some(error) = unsaid {
-            self.unsaid.call_once(|| {
-                tracing::warn!(
-                    %error,
-                    "not founding a catalog, because a seed of another release may have it; this node registers there. \
-                     If the region is new, run one release of tidemarkd on all seeds"
-                );
-            });
-            return false;
-        }
-        if without <= seeds.len() / 2 {
+        if without_catalog <= seeds.len() / 2 {
             return false;
         }
         if let Err(error) = self.group.initialize(seeds.clone()).await {
-            tracing::warn!(%error, "the catalog is not founded from here");
+            tracing::warn!(%error, "cannot initialize the catalog's group from this node");
         }
         true
     }
 }
 
-/// What a seed does whose log is empty, see the module; until it is done or the catalog is gone.
-pub(crate) async fn found_or_join(
-    founders: Weak<Founders>,
+/// Runs on a seed with an empty log: polls the other seeds until it can join or bootstrap, or the catalog is dropped.
+pub(crate) async fn bootstrap_or_join(
+    voters: Weak<Voters>,
     node: NodeId,
     seeds: BTreeSet<NodeId>,
     forward: Arc<dyn CatalogForward>,
 ) {
-    while let Some(founders) = founders.upgrade() {
-        // It may have registered with a node that did not say, and follow the catalog by now.
-        if !founders.voters().is_empty() || founders.ask(node, &seeds, &*forward).await {
+    while let Some(voters) = voters.upgrade() {
+        // This node may have registered in the meantime and already follow the catalog.
+        if !voters.current().is_empty() || voters.poll_seeds(node, &seeds, &*forward).await {
             return;
         }
-        drop(founders);
-        tokio::time::sleep(ASK_PAUSE).await;
+        drop(voters);
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,11 +1,15 @@
-//! What can be asked of the catalog, and its answers.
+//! Catalog commands and their results.
 //!
-//! A command travels in an envelope with a request id and the time at which it was issued, so that apply needs no clock
-//! and a retry applies once. Commands whose caller may retry by itself (create, alter) carry the request id visibly.
+//! A command is proposed in an envelope with a request id and its issue time, so apply needs no clock and a retry
+//! applies only once. Commands that callers may retry themselves (create, alter) also expose the request id.
+//!
+//! The serde attributes define the format in the Raft log; see the `codec` module before changing a name.
 
 use crate::record::PeerRecord;
+use crate::serde_adapter;
 use crate::state::Identity;
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use tidemark_base::schema::{Compression, Layout, LimitsHistory};
@@ -17,7 +21,8 @@ use tidemark_runtime::RngSource;
 pub struct RequestId(pub [u8; 16]);
 
 impl RequestId {
-    /// A fresh one. Not with entropy that repeats after a restart: the catalog would answer with what it remembers.
+    /// Creates a random id. The generator must not repeat after a restart, or the catalog would return cached
+    /// responses.
     pub fn random(rng_source: &RngSource) -> RequestId {
         let mut bytes = [0; 16];
         rng_source.fill(&mut bytes);
@@ -31,28 +36,50 @@ impl fmt::Display for RequestId {
     }
 }
 
+impl Serialize for RequestId {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for RequestId {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        let is_hex = text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit());
+        match u128::from_str_radix(&text, 16) {
+            Ok(value) if is_hex => Ok(RequestId(value.to_be_bytes())),
+            _ => Err(serde::de::Error::custom("a request id must have 32 hex digits")),
+        }
+    }
+}
+
 impl fmt::Debug for RequestId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
 }
 
-/// A family as it is asked for.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The requested settings of a family.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FamilySpec {
     /// Name; see `tidemark_base::names`.
     pub name: String,
-    /// Time to live in microseconds, at least 1,000; none = for ever.
+    /// Time to live in microseconds, at least 1,000; `None` keeps cells forever.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_micros: Option<i64>,
-    /// Versions of a column that count, at least 1; none = all.
+    /// Versions kept per column, at least 1; `None` keeps all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_versions: Option<u32>,
     /// Storage compression.
+    #[serde(with = "serde_adapter")]
     pub compression: Compression,
-    /// Physical layout; none = cells for a new family, as it is for one that is changed. A time block is between
+    /// Physical layout; `None` means cells for a new family and unchanged for an altered one. A time block is between
     /// [`SERIES_BLOCK_MICROS_MIN`](crate::limits::SERIES_BLOCK_MICROS_MIN) and
     /// [`SERIES_BLOCK_MICROS_MAX`](crate::limits::SERIES_BLOCK_MICROS_MAX) long.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
     pub layout: Option<Layout>,
-    /// Of a new family that another region has already: what earlier limits hide there. None = nothing.
+    /// For a new family that already exists in another region: the previous limits there, which hide some cells.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
     pub history: Option<LimitsHistory>,
 }
 
@@ -70,91 +97,110 @@ impl FamilySpec {
     }
 }
 
-/// A step in the life of a link.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A state transition of a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum LinkChange {
-    /// Begin: the feed is written from now on. No effect on a link that is there already.
+    /// Creates the link; tablets start writing the feed. No effect if the link exists.
     Prepare,
-    /// The peer is ready. Rejected unless prepared, and if the link is enabled with another table; no effect if enabled.
+    /// Records that the peer is ready. Rejected if the link is not prepared or is enabled with another table; no effect
+    /// if already enabled.
     Enable {
-        /// The number of the table there.
+        /// The table's id in the peer region.
+        #[serde(with = "serde_adapter")]
         peer_table: TableId,
     },
-    /// Stop shipping from here.
+    /// Stops shipping from this region.
     Pause,
-    /// Ship again.
+    /// Resumes shipping.
     Resume,
-    /// End. No effect if there is no link.
+    /// Removes the link. No effect if there is none.
     Remove,
 }
 
-/// What is asked of the catalog.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A command to the catalog's state machine.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Command {
-    /// Founds the cluster: its first command, issued by the leader itself and by every node at its start. Carries, out of
-    /// the caller's sight, the region that this node is configured for and the seeds. Later ones of the same cluster have
-    /// no effect and answer with the first one's id; one of another cluster is rejected.
+    /// Bootstraps the cluster. It is the first command, issued by the leader and by every seed at start. Its envelope
+    /// carries the issuing node's region and seeds. Later bootstraps of the same cluster have no effect and return the
+    /// first one's id; those of another cluster are rejected.
     Bootstrap {
-        /// Random.
+        /// A random id.
         cluster_id: String,
     },
-    /// A node announces itself at start, or after its address changed. A repeat that changes nothing has no effect. Rejected
-    /// (`NODE_ID_IN_USE`) for a number that is known under another incarnation.
+    /// Registers a node, at every start. No effect if nothing changed. Rejected (`NODE_ID_IN_USE`) if the id is
+    /// registered with another incarnation.
     RegisterNode {
-        /// Its number.
+        /// The node's id.
+        #[serde(with = "serde_adapter")]
         id: NodeId,
         /// `host:port` of its gRPC listener.
         address: String,
-        /// What fails together with it.
+        /// Its availability zone.
         zone: String,
         /// The release that it runs, at most 128 bytes.
         version: String,
-        /// Its clock; milliseconds since the Unix epoch.
+        /// Its wall clock, in milliseconds since the Unix epoch.
         now_ms: u64,
         /// See [`crate::NodeRecord::incarnation`]; at most 64 bytes.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
         incarnation: String,
     },
-    /// Makes a table and places its tablets. Answers [`Answer::Table`].
+    /// Creates a table and places its tablets. Returns [`CommandOutput::Table`].
     CreateTable {
         /// The same in every retry.
+        #[serde(rename = "request")]
         request_id: RequestId,
         /// Unique in the region.
         name: String,
         /// At most 64, names distinct.
         families: Vec<FamilySpec>,
-        /// First rows of the second and later tablets: ascending, distinct, not empty, at most 4 KiB each, at most 1,023.
+        /// At most 1,023 split keys: ascending, distinct, and 1 byte to 4 KiB each.
+        #[serde(default, skip_serializing_if = "Vec::is_empty", with = "serde_adapter")]
         split_at: Vec<Bytes>,
-        /// None = the default of one day.
+        /// `None` selects the default of one day.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
         max_future_micros: Option<i64>,
-        /// A table of that name with the same families and max_future is an answer, not an error.
+        /// Succeed if a table with this name, these families and this `max_future` already exists.
+        #[serde(default)]
         if_not_exists: bool,
-        /// By family name, for a table that is made after a peer's: the peer's generations, so that the ids agree. A
-        /// family that is not named gets 0.
+        /// For a copy of a peer's table: the peer's generation of each family, so that family ids match. Unlisted
+        /// families get 0.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
         generations: Option<BTreeMap<String, u32>>,
     },
-    /// Changes a table's families: drops, then sets, then adds. All or nothing. Answers [`Answer::Table`].
+    /// Atomically changes a table's families: drops, then sets, then adds. Returns [`CommandOutput::Table`].
     AlterTable {
         /// The same in every retry.
+        #[serde(rename = "request")]
         request_id: RequestId,
         /// The table.
         name: String,
         /// New families.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
         add: Vec<FamilySpec>,
         /// Families whose settings are all replaced.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
         set: Vec<FamilySpec>,
-        /// Families that go, with their cells.
+        /// Families to drop, with their cells.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
         drop: Vec<String>,
-        /// None = as it was.
+        /// `None` leaves it unchanged.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
         max_future_micros: Option<i64>,
-        /// As in `CreateTable`, for the added families. Rejected if one is below what this region has used already.
+        /// As in `CreateTable`, for the added families. Rejected if this region has already used that generation.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
         generations: Option<BTreeMap<String, u32>>,
-        /// By family name, how many generations another region has used up: families that it dropped before this one heard of them. No
-        /// family comes into being under such a generation any more, and what waits for one need not wait.
+        /// By family name, the number of generations that another region has used for families it dropped before this
+        /// region learned of them. No family can be created with such a generation, so entries quarantined for it need
+        /// not wait.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         used: BTreeMap<String, u32>,
         /// The issuer's clock: raising a TTL leaves an expiry floor (R10).
         now_micros: i64,
-        /// At or above every stamp that a compaction may have seen under the old settings: the issuer's clock plus the
-        /// greatest offset between clocks (R11). See [`crate::alter_hlc`].
+        /// An upper bound on every commit timestamp that a compaction may have seen under the old settings: the
+        /// issuer's clock plus the maximum clock offset (R11). See [`crate::alter_hlc`].
         hlc: u64,
     },
     /// Removes a table and its tablets. Rejected while a link exists.
@@ -164,7 +210,7 @@ pub enum Command {
     },
     /// Registers a peer or changes its addresses.
     PutPeer(PeerRecord),
-    /// Forgets a peer. Rejected while a link uses it.
+    /// Removes a peer. Rejected while a link uses it.
     RemovePeer {
         /// The peer.
         name: String,
@@ -175,10 +221,10 @@ pub enum Command {
         table: String,
         /// The peer.
         peer: String,
-        /// The step.
+        /// The transition.
         change: LinkChange,
     },
-    /// Changes nothing: its place in the log is its meaning (a read barrier asked for on a follower).
+    /// A no-op whose log position serves as a read barrier for a follower.
     Barrier,
 }
 
@@ -192,7 +238,7 @@ impl Command {
     }
 
     /// The name for logs.
-    pub fn verb(&self) -> &'static str {
+    pub fn name(&self) -> &'static str {
         match self {
             Command::Bootstrap { .. } => "bootstrap",
             Command::RegisterNode { .. } => "register_node",
@@ -207,13 +253,14 @@ impl Command {
     }
 }
 
-/// What a command came to; rejections are `tidemark_base::Error`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
-    /// It is so now.
+/// The result of a successful command. Rejections are `tidemark_base::Error`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CommandOutput {
+    /// The command has no result value.
     Done,
     /// The table created, found or changed.
-    Table(TableId),
+    Table(#[serde(with = "serde_adapter")] TableId),
     /// The cluster's id.
     Cluster(String),
 }
@@ -222,24 +269,24 @@ pub enum Answer {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Envelope {
     pub(crate) request: RequestId,
-    /// The issuer's clock; milliseconds since the Unix epoch.
+    /// The issuer's wall clock, in milliseconds since the Unix epoch.
     pub(crate) now_ms: u64,
-    /// With [`Command::Bootstrap`] alone: what the cluster is founded as.
-    pub(crate) founding: Option<Founding>,
+    /// Present only with [`Command::Bootstrap`].
+    pub(crate) bootstrap: Option<BootstrapConfig>,
     pub(crate) command: Command,
 }
 
-/// What a cluster is founded as.
+/// The identity and seeds that a cluster is bootstrapped with.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Founding {
+pub(crate) struct BootstrapConfig {
     pub(crate) identity: Identity,
     /// Nodes that must have registered before the first table is placed.
     pub(crate) seeds: Vec<NodeId>,
 }
 
-/// What apply answers: the outcome, and the revision after it, for which a follower waits before it answers its caller.
+/// The response of apply: the outcome, and the resulting revision, which a follower waits for before it responds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Response {
     pub(crate) revision: u64,
-    pub(crate) outcome: tidemark_base::Result<Answer>,
+    pub(crate) outcome: tidemark_base::Result<CommandOutput>,
 }

@@ -1,7 +1,7 @@
-//! An example for each decoder, written by its encoder, held in the corpus of tests/decoders.
+//! Checks that the corpus of tests/decoders holds an encoded example for each decoder.
 
 use super::*;
-use crate::command::{Answer, Command, Envelope, FamilySpec, LinkChange, RequestId, Response};
+use crate::command::{Command, CommandOutput, Envelope, FamilySpec, LinkChange, RequestId, Response};
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::schema::Layout;
@@ -16,7 +16,7 @@ fn proposed(name: &'static str, command: Command) -> corpus::Example {
     let envelope = Envelope {
         request: REQUEST,
         now_ms: 7,
-        founding: None,
+        bootstrap: None,
         command,
     };
     ("catalog-command", name, codec::encode_envelope(&envelope).to_vec())
@@ -67,15 +67,15 @@ fn commands() {
 }
 
 #[test]
-fn answers() {
+fn responses() {
     let rejection = Error::unavailable(Reason::NodesMissing, "n2", Duration::from_millis(500)).action("start n2");
-    let answer = |name, outcome| {
+    let example = |name, outcome| {
         let bytes = codec::encode_response(&Response { revision: 3, outcome });
         ("catalog-command", name, bytes.to_vec())
     };
     corpus::holds(&[
-        answer("answer", Ok(Answer::Table(TableId(4)))),
-        answer("rejection", Err(rejection)),
+        example("response", Ok(CommandOutput::Table(TableId(4)))),
+        example("rejection", Err(rejection)),
     ]);
 }
 

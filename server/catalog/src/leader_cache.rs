@@ -1,4 +1,4 @@
-//! Who leads which group, as far as this node has heard: a hint for routing, never a proof.
+//! A cache of each Raft group's last reported leader. It is a routing hint and may be stale.
 
 use parking_lot::RwLock;
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,64 +6,65 @@ use std::sync::Arc;
 use tidemark_base::{GroupId, NodeId};
 
 #[derive(Clone, Copy)]
-struct Known {
-    /// In the order of leaderships: elections that collide make two leaders in one term number, and the later one has the greater id.
+struct CachedLeader {
+    /// Term and leader, in the order of leaderships: colliding elections can produce two leaders in one term, and the
+    /// later one has the greater id.
     leadership: (u64, NodeId),
-    /// The leadership stays when the leader is forgotten, so that an older report does not bring back an older leader.
-    forgotten: bool,
+    /// An invalidated entry is kept, so that a delayed report cannot restore an older leader.
+    invalidated: bool,
 }
 
-/// The best known leader per group; the latest one wins. Clones are the same table. Bounded by the groups reported;
-/// [`Leaders::retain`] lets go of groups that exist no more.
+/// The latest known leader of each group. Clones share the cache. It has one entry per reported group;
+/// [`LeaderCache::retain`] evicts groups that no longer exist.
 #[derive(Clone, Default)]
-pub struct Leaders {
-    known: Arc<RwLock<BTreeMap<GroupId, Known>>>,
+pub struct LeaderCache {
+    entries: Arc<RwLock<BTreeMap<GroupId, CachedLeader>>>,
 }
 
-impl Leaders {
-    /// An empty table.
-    pub fn new() -> Leaders {
-        Leaders::default()
+impl LeaderCache {
+    /// Creates an empty cache.
+    pub fn new() -> LeaderCache {
+        LeaderCache::default()
     }
 
-    /// Someone said that `node` leads `group` in `term`. Older leaderships are ignored; the same one refreshes a leader that was
-    /// forgotten.
+    /// Records that `node` leads `group` in `term`. Older leaderships are ignored; the same one revalidates an
+    /// invalidated entry.
     pub fn report(&self, group: GroupId, term: u64, node: NodeId) {
-        let new = Known {
+        let new = CachedLeader {
             leadership: (term, node),
-            forgotten: false,
+            invalidated: false,
         };
-        let says_nothing_new = |known: &Known| match known.forgotten {
-            true => known.leadership > new.leadership,
-            false => known.leadership >= new.leadership,
+        let supersedes_report = |entry: &CachedLeader| match entry.invalidated {
+            true => entry.leadership > new.leadership,
+            false => entry.leadership >= new.leadership,
         };
-        if self.known.read().get(&group).is_some_and(says_nothing_new) {
+        if self.entries.read().get(&group).is_some_and(supersedes_report) {
             return;
         }
-        let mut known = self.known.write();
-        let entry = known.entry(group).or_insert(new);
-        if !says_nothing_new(entry) {
+        let mut entries = self.entries.write();
+        let entry = entries.entry(group).or_insert(new);
+        if !supersedes_report(entry) {
             *entry = new;
         }
     }
 
     /// The leader of a group, if one is known.
     pub fn leader(&self, group: GroupId) -> Option<NodeId> {
-        let known = *self.known.read().get(&group)?;
-        (!known.forgotten).then_some(known.leadership.1)
+        let entry = *self.entries.read().get(&group)?;
+        (!entry.invalidated).then_some(entry.leadership.1)
     }
 
-    /// That node does not answer: do not send anyone there until it is reported again.
-    pub fn forget(&self, node: NodeId) {
-        let mut known = self.known.write();
-        for known in known.values_mut().filter(|known| known.leadership.1 == node) {
-            known.forgotten = true;
+    /// Marks an unreachable node's entries invalid until it is reported as a leader again.
+    pub fn invalidate(&self, node: NodeId) {
+        let mut entries = self.entries.write();
+        for entry in entries.values_mut().filter(|entry| entry.leadership.1 == node) {
+            entry.invalidated = true;
         }
     }
 
     /// Keeps only these groups.
     pub fn retain(&self, groups: &BTreeSet<GroupId>) {
-        self.known.write().retain(|group, _| groups.contains(group));
+        self.entries.write().retain(|group, _| groups.contains(group));
     }
 }
 
@@ -75,7 +76,7 @@ mod tests {
 
     #[test]
     fn the_newest_term_wins() {
-        let leaders = Leaders::new();
+        let leaders = LeaderCache::new();
         assert_eq!(leaders.leader(G), None);
         leaders.report(G, 3, NodeId(1));
         leaders.report(G, 2, NodeId(2));
@@ -86,22 +87,22 @@ mod tests {
 
     #[test]
     fn of_two_leaders_in_one_term_number_the_greater_id_is_later() {
-        let leaders = Leaders::new();
+        let leaders = LeaderCache::new();
         for node in [2, 3, 2] {
             leaders.report(G, 5, NodeId(node));
         }
         assert_eq!(leaders.leader(G), Some(NodeId(3)));
-        leaders.forget(NodeId(3));
+        leaders.invalidate(NodeId(3));
         leaders.report(G, 5, NodeId(2));
         assert_eq!(leaders.leader(G), None, "the older one does not lead again");
     }
 
     #[test]
-    fn a_forgotten_leader_comes_back_only_with_its_own_or_a_later_term() {
-        let leaders = Leaders::new();
+    fn an_invalidated_leader_returns_only_with_its_own_or_a_later_term() {
+        let leaders = LeaderCache::new();
         leaders.report(G, 4, NodeId(2));
         leaders.report(GroupId(3), 1, NodeId(1));
-        leaders.forget(NodeId(2));
+        leaders.invalidate(NodeId(2));
         assert_eq!(leaders.leader(G), None);
         assert_eq!(leaders.leader(GroupId(3)), Some(NodeId(1)));
         leaders.report(G, 3, NodeId(1));

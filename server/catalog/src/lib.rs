@@ -1,50 +1,52 @@
-//! # tidemark-catalog: what exists in a region, and where
+//! The catalog: a region's metadata (nodes, tables, tablets, peers) and the placement of tablets.
 //!
-//! Nodes, tables, tablets and peers as one replicated state machine, in a Raft group of its own
-//! (`GroupId::CATALOG`), and the plan by which tablets are placed.
+//! It is one replicated state machine in its own Raft group (`GroupId::CATALOG`). Must not depend on cell values,
+//! tablet internals, gRPC or RocksDB.
 //!
-//! **May not know:** cell values, tablet internals, gRPC, RocksDB. It uses base, runtime and consensus.
+//! A [`Command`] enters at [`Catalog::execute`] on any node, is wrapped in an envelope (request id, time) and is
+//! proposed by the leader. Apply changes the state deterministically. Every node then publishes a new [`CatalogView`]
+//! and routes requests from it without further RPCs.
 //!
-//! What flows through: a [`Command`] enters at [`Catalog::execute`] on any node, is put into an envelope (request id,
-//! time) and proposed by the leader; apply (`operation/<verb>.rs`, deterministic) changes the state; every node then
-//! publishes a new [`CatalogView`], from which requests are routed without asking anyone.
-//!
-//! | module | what |
+//! | module | responsibility |
 //! |---|---|
-//! | `record` | nodes, tables, tablets, peers, links as plain records |
-//! | `command` | commands and answers |
-//! | `view` | the snapshot that readers route by |
-//! | `state`, `operation/<verb>` | the state and its changes |
-//! | `placement` | where a new table's tablets go |
-//! | `codec` | the JSON forms of commands, answers and the stored state |
-//! | `store` | the file in which the state survives |
-//! | `machine` | the state as a consensus state machine |
-//! | `catalog` | the handle: start, execute, forward, wait |
-//! | `founders` | who votes on the catalog, and that a region has one only |
-//! | `leaders` | who leads which group, as a hint |
-//! | `limits` | the catalog's own bounds |
+//! | `catalog` | the public handle and the leader's duties |
+//! | `executor`, `forward` | sending a command to the leader, with retries |
+//! | `bootstrap` | the initial voters; one catalog per region |
+//! | `record`, `view` | the records, and the immutable snapshot that readers use |
+//! | `command` | commands and their results |
+//! | `state`, `operation/*` | the replicated state, and one file per command |
+//! | `placement` | replica and leader placement for a new table |
+//! | `machine`, `store` | the Raft state machine and its state file |
+//! | `codec`, `serde_adapter` | the JSON formats |
+//! | `leader_cache` | each group's last reported leader, for routing |
+//! | `limits` | size limits |
 //!
-//! When you add a command: `command`, `operation/<verb>`, its JSON form and golden example in `codec`, and the list of
-//! random commands in the property test. When you change a record: its JSON form; old files must still be read.
+//! To add a command, change `command`, add a file to `operation`, a golden example to `codec` and a case to the
+//! property test in `machine_tests.rs`. When you change a record, existing state files must remain readable.
 
 mod bootstrap;
 mod catalog;
 mod codec;
 mod command;
+#[cfg(any(test, feature = "testing"))]
 pub mod decoders;
+mod executor;
+mod forward;
 mod leader_cache;
 pub mod limits;
 mod machine;
 mod operation;
 mod placement;
 mod record;
+mod serde_adapter;
 mod state;
 mod store;
 mod view;
 
-pub use catalog::{Catalog, CatalogForward, CatalogOptions};
-pub use command::{Answer, Command, FamilySpec, LinkChange, RequestId};
-pub use leader_cache::Leaders;
+pub use catalog::{Catalog, CatalogOptions};
+pub use command::{Command, CommandOutput, FamilySpec, LinkChange, RequestId};
+pub use forward::CatalogForward;
+pub use leader_cache::LeaderCache;
 pub use placement::{Candidate, place, replica_count};
 pub use record::{FamilyRecord, LinkRecord, LinkState, NodeRecord, PeerRecord, TableRecord, TabletRecord};
 pub use view::CatalogView;
@@ -52,7 +54,7 @@ pub use view::CatalogView;
 use tidemark_base::limits::MAX_OFFSET_MS;
 use tidemark_runtime::{Clock, hlc_from_ms};
 
-/// The `hlc` of an [`Command::AlterTable`] issued now: this clock plus the greatest offset between clocks.
+/// The `hlc` of a [`Command::AlterTable`] issued now: this clock plus the maximum clock offset.
 pub fn alter_hlc(clock: &dyn Clock) -> u64 {
     hlc_from_ms(clock.now_ms().saturating_add(MAX_OFFSET_MS + 1))
 }

@@ -1,13 +1,14 @@
-//! The state as a consensus state machine: apply, publish, flush, checkpoint, install.
+//! The catalog's Raft state machine: applies commands, publishes views, flushes, and creates and installs snapshots.
 //!
-//! Flushing: the document is rewritten after every [`FLUSH_COMMANDS`] commands, whenever consensus asks, and when a node's
-//! incarnation became known (it decides whose votes count while the log is not replayed yet). Between two flushes the Raft log is what survives; a restart loads the document and the log's rest is replayed.
+//! The state file is rewritten after every [`FLUSH_COMMANDS`] changes, when consensus requests it, and when a new
+//! incarnation registers, because incarnations decide whose votes count before the log is replayed. Between flushes the
+//! Raft log provides durability: a restart loads the file and replays the rest of the log.
 
 use crate::codec;
 use crate::command::Response;
 use crate::operation::bootstrap;
 use crate::state::{CatalogState, Identity};
-use crate::store::{self, WriteError};
+use crate::store;
 use crate::view::CatalogView;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -15,12 +16,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tidemark_base::{ErrorKind, Result};
 use tidemark_consensus::{AppliedState, ApplyError, CheckpointError, Entry, Payload, StateMachine, StateMachineFault};
+use tidemark_runtime::fs::ReplaceError;
 use tokio::sync::watch;
 
-/// Commands after which the document is rewritten without being asked for.
+/// State-changing commands between two automatic flushes.
 const FLUSH_COMMANDS: u64 = 64;
 
-/// Where readers find the newest view.
+/// The latest view, shared with readers.
 pub(crate) struct Published {
     view: ArcSwap<CatalogView>,
     revision: watch::Sender<u64>,
@@ -43,7 +45,7 @@ impl Published {
         self.revision.subscribe()
     }
 
-    /// The view first, then the revision: whoever is woken sees at least that view.
+    /// Stores the view before the revision, so a woken watcher sees at least that view.
     fn publish(&self, view: CatalogView) {
         let revision = view.revision;
         self.view.store(Arc::new(view));
@@ -54,19 +56,19 @@ impl Published {
 /// This node's replica of the catalog.
 pub(crate) struct Machine {
     dir: PathBuf,
-    /// What this node's settings say; a catalog that says otherwise belongs to others.
+    /// The identity in this node's settings; a state with another identity is rejected.
     identity: Identity,
     applied: AppliedState,
     state: CatalogState,
     published: Arc<Published>,
     durable_index: u64,
     commands_unflushed: u64,
-    /// An uncertain write: reported by the next apply, which stops the group here.
+    /// The error of a write with an unknown outcome. The next apply reports it, which stops this replica.
     poison: Option<String>,
 }
 
 impl Machine {
-    /// Loads what the last flush left. Rejects a damaged document and one of another cluster.
+    /// Loads the last flushed state. Fails if the file is corrupt or belongs to another cluster.
     pub(crate) fn open(dir: &Path, identity: &Identity) -> Result<Machine> {
         store::prepare(dir)?;
         let (applied, state) = match store::load(dir)? {
@@ -74,7 +76,7 @@ impl Machine {
             None => (AppliedState::default(), CatalogState::new(identity)),
         };
         if state.identity() != *identity {
-            let error = bootstrap::another(&state.identity(), identity);
+            let error = bootstrap::identity_mismatch(&state.identity(), identity);
             return Err(error.object(store::path(dir).display().to_string()));
         }
         Ok(Machine {
@@ -94,14 +96,14 @@ impl Machine {
     }
 
     fn apply_command(&mut self, bytes: &[u8]) -> std::result::Result<Response, StateMachineFault> {
-        // Skipping what this release cannot read would make this replica differ from the others for ever.
+        // Skipping an undecodable command would make this replica diverge permanently.
         let envelope = codec::decode_envelope(bytes).map_err(|malformed| {
-            StateMachineFault(format!("a catalog command in the log is not readable: {malformed}"))
+            StateMachineFault(format!("cannot decode a catalog command in the log: {malformed}"))
         })?;
         let response = self.state.execute(&envelope);
         self.check_identity()?;
         tracing::debug!(
-            verb = envelope.command.verb(),
+            name = envelope.command.name(),
             revision = response.revision,
             "catalog command applied"
         );
@@ -109,12 +111,12 @@ impl Machine {
     }
 
     fn check_identity(&self) -> std::result::Result<(), StateMachineFault> {
-        let founded = self.state.identity();
-        if founded == self.identity {
+        let stored = self.state.identity();
+        if stored == self.identity {
             return Ok(());
         }
         Err(StateMachineFault(
-            bootstrap::another(&founded, &self.identity).to_string(),
+            bootstrap::identity_mismatch(&stored, &self.identity).to_string(),
         ))
     }
 
@@ -124,21 +126,25 @@ impl Machine {
                 self.durable_index = self.applied.position.map_or(0, |position| position.index);
                 self.commands_unflushed = 0;
             }
-            // The log keeps what is not flushed. Tried again when asked, or after as many commands again.
-            Err(error @ WriteError::Kept(_)) => {
+            // The log retains the unflushed commands. The flush is retried on request or after `FLUSH_COMMANDS` more.
+            Err(error @ ReplaceError::NotReplaced(_)) => {
                 tracing::warn!(path = %store::path(&self.dir).display(), %error, "catalog not flushed");
                 self.commands_unflushed = 0;
             }
-            Err(error @ WriteError::Uncertain(_)) => self.poison = Some(error.to_string()),
+            Err(error @ ReplaceError::Uncertain(_)) => {
+                self.poison = Some(format!("{}: {error}", store::path(&self.dir).display()))
+            }
         }
     }
 
     fn check_poison(&self) -> std::result::Result<(), StateMachineFault> {
-        self.poison.clone().map_or(Ok(()), |say| Err(StateMachineFault(say)))
+        self.poison
+            .clone()
+            .map_or(Ok(()), |error| Err(StateMachineFault(error)))
     }
 }
 
-/// How many nodes' incarnations are known; one that is known does not change.
+/// The number of registered incarnations. A registered incarnation never changes.
 fn incarnations(view: &CatalogView) -> usize {
     view.nodes.values().filter(|node| !node.incarnation.is_empty()).count()
 }
@@ -163,7 +169,7 @@ impl StateMachine for Machine {
                 Payload::Command(bytes) => {
                     let revision = self.state.view.revision;
                     let response = self.apply_command(&bytes)?;
-                    // Questions come as commands too, as many as there are requests for a table that was dropped.
+                    // Count only changes: every request for a dropped table can add a barrier command.
                     self.commands_unflushed += u64::from(self.state.view.revision != revision);
                     codec::encode_response(&response)
                 }
@@ -200,22 +206,22 @@ impl StateMachine for Machine {
 
     fn install(&mut self, dir: &Path) -> std::result::Result<AppliedState, CheckpointError> {
         self.check_poison()?;
-        let say = |what: String| format!("install from {}: {what}", dir.display());
-        let fault = |what: String| CheckpointError::Fault(StateMachineFault(say(what)));
+        let with_context = |what: String| format!("install from {}: {what}", dir.display());
+        let fault = |what: String| CheckpointError::Fault(StateMachineFault(with_context(what)));
         let stored = store::load(dir).map_err(|error| match error.kind() {
             ErrorKind::Corruption => fault(error.to_string()),
-            _ => CheckpointError::Kept(say(error.to_string())),
+            _ => CheckpointError::Kept(with_context(error.to_string())),
         })?;
-        let stored = stored.ok_or_else(|| fault("there is no catalog in it".to_owned()))?;
-        // Before anything is replaced: a snapshot of another cluster must not destroy this one's state.
+        let stored = stored.ok_or_else(|| fault("the snapshot has no state file".to_owned()))?;
+        // Check before replacing anything: another cluster's snapshot must not overwrite this state.
         if stored.state.identity() != self.identity {
             return Err(fault(
-                bootstrap::another(&stored.state.identity(), &self.identity).to_string(),
+                bootstrap::identity_mismatch(&stored.state.identity(), &self.identity).to_string(),
             ));
         }
         store::save(&self.dir, &stored.applied, &stored.state).map_err(|error| match error {
-            WriteError::Kept(_) => CheckpointError::Kept(say(error.to_string())),
-            WriteError::Uncertain(_) => fault(error.to_string()),
+            ReplaceError::NotReplaced(_) => CheckpointError::Kept(with_context(error.to_string())),
+            ReplaceError::Uncertain(_) => fault(error.to_string()),
         })?;
         self.applied = stored.applied;
         self.state = stored.state;

@@ -1,8 +1,8 @@
-//! The machine against its contract: what is applied is the same on every replica, whatever restarts and snapshots come
-//! between, and what it says is durable is.
+//! Tests of the state machine's contract: replicas converge despite restarts and snapshots, and the durable index is
+//! accurate.
 
 use super::*;
-use crate::command::{Command, Envelope, FamilySpec, Founding, LinkChange, RequestId};
+use crate::command::{BootstrapConfig, Command, Envelope, FamilySpec, LinkChange, RequestId};
 use crate::record::PeerRecord;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,14 +27,14 @@ fn entry(index: u64, payload: Payload) -> Entry {
 }
 
 fn envelope(request: u8, command: Command) -> Envelope {
-    let founding = matches!(command, Command::Bootstrap { .. }).then(|| Founding {
+    let bootstrap = matches!(command, Command::Bootstrap { .. }).then(|| BootstrapConfig {
         identity: identity(),
         seeds: vec![NodeId(1)],
     });
     Envelope {
         request: RequestId([request; 16]),
         now_ms: 5,
-        founding,
+        bootstrap,
         command,
     }
 }
@@ -150,7 +150,7 @@ fn command() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// What must hold in every state.
+/// Checks the invariants of a state.
 fn check(state: &CatalogState, seen: &mut BTreeSet<TabletId>) {
     let view = &state.view;
     for table in view.tables.values() {
@@ -191,54 +191,54 @@ fn check(state: &CatalogState, seen: &mut BTreeSet<TabletId>) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
-    /// One replica applies entry by entry; the other in runs, and after each run it crashes, or flushes and crashes, or
-    /// is replaced by a third that installs its checkpoint.
+    /// One replica applies entry by entry. The other applies batches, and after each one crashes, flushes and crashes,
+    /// or is replaced by a new replica that installs its checkpoint.
     #[test]
-    fn replicas_end_equal_whatever_happens_to_them(
+    fn replicas_converge_despite_crashes_and_snapshots(
         commands in proptest::collection::vec((0u8..40, command()), 1..60),
         runs in proptest::collection::vec((1usize..12, 0u8..4), 1..20),
     ) {
         let home = tempfile::tempdir().unwrap();
         let log = log(commands);
         let mut steady = Machine::open(&home.path().join("steady"), &identity()).unwrap();
-        let (mut answers, mut seen) = (Vec::new(), BTreeSet::new());
+        let (mut responses, mut seen) = (Vec::new(), BTreeSet::new());
         for entry in &log {
-            answers.extend(steady.apply(vec![entry.clone()]).unwrap());
+            responses.extend(steady.apply(vec![entry.clone()]).unwrap());
             check(&steady.state, &mut seen);
         }
-        let mut dir = home.path().join("troubled");
-        let mut troubled = Machine::open(&dir, &identity()).unwrap();
+        let mut dir = home.path().join("faulty");
+        let mut faulty = Machine::open(&dir, &identity()).unwrap();
         let mut runs = runs.into_iter().enumerate();
         loop {
-            let next = troubled.applied().unwrap().position.map_or(0, |p| p.index as usize + 1);
-            let (turn, (length, trouble)) = runs.next().unwrap_or((usize::MAX, (log.len(), 9)));
+            let next = faulty.applied().unwrap().position.map_or(0, |p| p.index as usize + 1);
+            let (turn, (length, fault)) = runs.next().unwrap_or((usize::MAX, (log.len(), 9)));
             let run = log[next..].iter().take(length).cloned().collect::<Vec<_>>();
-            let expected = &answers[next..next + run.len()];
-            prop_assert_eq!(&troubled.apply(run).unwrap()[..], expected);
-            if trouble == 1 || trouble == 2 {
-                if trouble == 2 {
-                    troubled.request_flush();
+            let expected = &responses[next..next + run.len()];
+            prop_assert_eq!(&faulty.apply(run).unwrap()[..], expected);
+            if fault == 1 || fault == 2 {
+                if fault == 2 {
+                    faulty.request_flush();
                 }
-                let durable = troubled.durable_index();
-                troubled = Machine::open(&dir, &identity()).unwrap();
-                prop_assert_eq!(troubled.applied().unwrap().position.map_or(0, |p| p.index), durable);
-            } else if trouble == 3 {
+                let durable = faulty.durable_index();
+                faulty = Machine::open(&dir, &identity()).unwrap();
+                prop_assert_eq!(faulty.applied().unwrap().position.map_or(0, |p| p.index), durable);
+            } else if fault == 3 {
                 let checkpoint = home.path().join(format!("checkpoint-{turn}"));
-                let promised = troubled.checkpoint(&checkpoint).unwrap();
+                let promised = faulty.checkpoint(&checkpoint).unwrap();
                 dir = home.path().join(format!("replacement-{turn}"));
                 let mut replacement = Machine::open(&dir, &identity()).unwrap();
                 prop_assert_eq!(replacement.install(&checkpoint).unwrap(), promised);
                 let view = replacement.published().view();
-                prop_assert_eq!(&*view, &troubled.state.view);
-                troubled = replacement;
+                prop_assert_eq!(&*view, &faulty.state.view);
+                faulty = replacement;
             }
             if turn == usize::MAX {
                 break;
             }
         }
-        prop_assert_eq!(content(&steady), content(&troubled));
+        prop_assert_eq!(content(&steady), content(&faulty));
         let view = steady.published().view();
-        prop_assert_eq!(&*view, &troubled.state.view);
+        prop_assert_eq!(&*view, &faulty.state.view);
     }
 }
 
@@ -256,19 +256,19 @@ fn flushes_by_itself_after_enough_commands() {
     assert_eq!(machine.durable_index(), FLUSH_COMMANDS + 2);
 }
 
-/// Each request for a table that was dropped may be one.
+/// Every request for a dropped table may cause a barrier.
 #[test]
-fn questions_are_no_reason_for_a_flush() {
+fn barriers_do_not_trigger_a_flush() {
     let home = tempfile::tempdir().unwrap();
     let mut machine = Machine::open(home.path(), &identity()).unwrap();
-    let questions = (0..=u8::MAX).map(|request| (request, Command::Barrier)).collect();
-    machine.apply(log(questions)).unwrap();
+    let barriers = (0..=u8::MAX).map(|request| (request, Command::Barrier)).collect();
+    machine.apply(log(barriers)).unwrap();
     assert_eq!(machine.durable_index(), 0);
 }
 
-/// The catalog's log is replayed only when there is a leader again. Until then, too, a node must know whom to reject.
+/// The log is replayed only after an election, and a node must reject other incarnations before that.
 #[test]
-fn a_nodes_incarnation_is_flushed_at_once() {
+fn a_new_incarnation_is_flushed_immediately() {
     let home = tempfile::tempdir().unwrap();
     let mut machine = Machine::open(home.path(), &identity()).unwrap();
     let mut command = register(9, "a");
@@ -295,11 +295,11 @@ fn another_clusters_state_is_rejected() {
     assert!(error.to_string().contains("catalog.json"), "{error}");
     let checkpoint = home.path().join("checkpoint");
     machine.checkpoint(&checkpoint).unwrap();
-    let mut stranger = Machine::open(&home.path().join("stranger"), &other).unwrap();
-    assert!(stranger.install(&checkpoint).is_err());
+    let mut foreign = Machine::open(&home.path().join("foreign"), &other).unwrap();
+    assert!(foreign.install(&checkpoint).is_err());
     assert!(
-        stranger.apply(log(Vec::new())).is_err(),
-        "founded as another region than configured"
+        foreign.apply(log(Vec::new())).is_err(),
+        "bootstrapped with a different region than configured"
     );
 }
 
@@ -308,11 +308,11 @@ fn an_unreadable_command_stops_the_replica() {
     let home = tempfile::tempdir().unwrap();
     let mut machine = Machine::open(home.path(), &identity()).unwrap();
     let fault = machine.apply(vec![entry(0, Payload::Command(Bytes::from_static(b"{}")))]);
-    assert!(fault.unwrap_err().to_string().contains("not readable"));
+    assert!(fault.unwrap_err().to_string().contains("cannot decode"));
 }
 
 #[test]
-fn a_damaged_document_is_rejected_by_name() {
+fn a_corrupt_state_file_is_rejected_by_name() {
     let home = tempfile::tempdir().unwrap();
     let mut machine = Machine::open(home.path(), &identity()).unwrap();
     machine.apply(log(Vec::new())).unwrap();
@@ -334,12 +334,12 @@ fn an_uncertain_write_poisons_and_a_rejected_one_does_not() {
     let mut machine = Machine::open(&dir, &identity()).unwrap();
     let log = log(vec![(1, Command::Barrier)]);
     machine.apply(log[..2].to_vec()).unwrap();
-    // No directory: the new document cannot be written, the old state is untouched.
+    // Without the directory the new file cannot be written, and the old state is untouched.
     std::fs::rename(&dir, home.path().join("away")).unwrap();
     machine.request_flush();
     assert_eq!(machine.durable_index(), 0);
     machine.apply(log[2..3].to_vec()).unwrap();
-    // A directory in the document's place: the rename fails, and a failed rename is not taken apart.
+    // A directory at the file's path makes the rename fail, which always counts as uncertain.
     std::fs::create_dir_all(store::path(&dir).join("x")).unwrap();
     machine.request_flush();
     assert_eq!(machine.durable_index(), 0);
@@ -347,13 +347,13 @@ fn an_uncertain_write_poisons_and_a_rejected_one_does_not() {
 }
 
 #[test]
-fn a_checkpoint_or_snapshot_without_room_changes_nothing_and_is_tried_again() {
+fn a_failed_checkpoint_or_install_changes_nothing_and_can_be_retried() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("catalog");
     let mut machine = Machine::open(&dir, &identity()).unwrap();
     let log = log(vec![(1, Command::Barrier)]);
     machine.apply(log[..2].to_vec()).unwrap();
-    // What cannot be made where it is wanted, as on a full disk.
+    // A directory that cannot be created, as on a full disk.
     let nowhere = home.path().join("no/such/checkpoint");
     assert!(matches!(machine.checkpoint(&nowhere), Err(CheckpointError::Kept(_))));
     machine.apply(log[2..3].to_vec()).unwrap();
@@ -369,7 +369,7 @@ fn a_checkpoint_or_snapshot_without_room_changes_nothing_and_is_tried_again() {
     std::fs::rename(&away, &other).unwrap();
     assert_eq!(follower.install(&checkpoint).unwrap(), promised);
     follower.apply(log[3..].to_vec()).unwrap();
-    // An uncertain replacement is another matter.
+    // An uncertain replacement is a fault.
     std::fs::remove_file(store::path(&other)).unwrap();
     std::fs::create_dir_all(store::path(&other).join("x")).unwrap();
     assert!(matches!(follower.install(&checkpoint), Err(CheckpointError::Fault(_))));

@@ -1,28 +1,28 @@
-//! Where the tablets of a new table go. Pure and deterministic: every replica of the catalog computes the same plan.
+//! Replica and leader placement for a new table. Deterministic: every catalog replica computes the same plan.
 //!
 //! ```text
 //! for each tablet:
-//!     three times: of the nodes not yet chosen, the one with least
-//!         (replicas of this tablet in its zone, replicas of this table, replicas of all tables, number)
-//!     its leader: of the chosen, the one with least (leaders of this table, leaders of all tables, number)
-//! then: while a chain of hand-overs (a tablet's leader to another of its replicas) makes the leaders of this table
-//!     more even, do it
+//!     three times: among the nodes not yet chosen, pick the one with the lowest
+//!         (replicas of this tablet in its zone, replicas of this table, replicas of all tables, node id)
+//!     its leader: among the chosen, the one with the lowest (leaders of this table, leaders of all tables, node id)
+//! then: while a chain of leader moves (each to another replica of the same tablet) evens out this table's
+//!     leader counts, apply it
 //! ```
 //!
-//! This table's load comes before all tables' load, because a table is a workload: a node that has just joined must not
-//! get every leader of the next table. Three replicas, or one where there are fewer than three nodes: two replicas would
-//! need both for every write, so they would fail more often than one.
+//! This table's load ranks before the total load, because each table is a separate workload: a newly joined node must
+//! not get every leader of the next table. A tablet has three replicas, or one if there are fewer than three nodes. Two
+//! replicas would both be needed for every write, so they would be less available than one.
 
 use crate::limits::REPLICAS;
 use std::collections::{BTreeMap, VecDeque};
 use tidemark_base::NodeId;
 
-/// A node that may take replicas, with what it has already.
+/// A node that can receive replicas, with its current load.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
     /// The node.
     pub node: NodeId,
-    /// What fails together with it.
+    /// Its availability zone.
     pub zone: String,
     /// Replicas that it holds, all tables.
     pub replicas: usize,
@@ -30,7 +30,7 @@ pub struct Candidate {
     pub leaders: usize,
 }
 
-/// How many replicas a tablet gets where there are that many nodes: 3, or 1 with fewer than 3.
+/// Replicas per tablet in a region of `nodes` nodes: 3, or 1 with fewer than 3.
 pub fn replica_count(nodes: usize) -> usize {
     if nodes >= REPLICAS { REPLICAS } else { nodes.min(1) }
 }
@@ -53,7 +53,7 @@ pub fn place(candidates: &[Candidate], tablets: usize) -> Vec<Vec<NodeId>> {
         }
         plan.push(chosen);
     }
-    even_out(&mut plan, loads.len());
+    balance_leaders(&mut plan, loads.len());
     let node = |at: &usize| loads[*at].candidate.node;
     plan.iter()
         .map(|replicas| replicas.iter().map(node).collect())
@@ -62,9 +62,9 @@ pub fn place(candidates: &[Candidate], tablets: usize) -> Vec<Vec<NodeId>> {
 
 struct Load<'a> {
     candidate: &'a Candidate,
-    /// Of this table.
+    /// Replicas of the new table.
     replicas: usize,
-    /// Of this table.
+    /// Leaders of the new table.
     leaders: usize,
 }
 
@@ -78,7 +78,7 @@ impl<'a> Load<'a> {
     }
 }
 
-/// Chooses one tablet's replicas and counts them. Positions in `loads`.
+/// Chooses one tablet's replicas and adds them to the loads. Returns indexes into `loads`.
 fn choose(loads: &mut [Load<'_>], count: usize) -> Vec<usize> {
     let mut chosen: Vec<usize> = Vec::with_capacity(count);
     let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
@@ -97,10 +97,10 @@ fn choose(loads: &mut [Load<'_>], count: usize) -> Vec<usize> {
     chosen
 }
 
-/// Moves leadership along chains of replicas until no chain makes the counts more even. Greedy choice alone can end two
-/// apart where replica sets overlap little; this ends at the best that the replica sets allow.
-fn even_out(plan: &mut [Vec<usize>], nodes: usize) {
-    // Each round lowers the sum of squares of the counts, so this ends; the bound is a fuse, far above what is needed.
+/// Moves leaders along chains of replicas until no chain evens out the counts. The greedy choice alone can end two
+/// apart when replica sets overlap little; this reaches the best balance that the replica sets allow.
+fn balance_leaders(plan: &mut [Vec<usize>], nodes: usize) {
+    // Each round lowers the sum of squared counts, so the loop terminates; the bound is only a safety limit.
     for _ in 0..plan.len() * nodes.max(1) {
         let mut counts = vec![0usize; nodes];
         for replicas in plan.iter() {
@@ -111,7 +111,9 @@ fn even_out(plan: &mut [Vec<usize>], nodes: usize) {
         let least = counts.iter().copied().min().unwrap_or(0);
         let mut from: Vec<usize> = (0..nodes).filter(|node| counts[*node] >= least + 2).collect();
         from.sort_by_key(|node| (std::cmp::Reverse(counts[*node]), *node));
-        let chain = from.iter().find_map(|start| chain_to_less(plan, &counts, *start));
+        let chain = from
+            .iter()
+            .find_map(|start| chain_to_less_loaded(plan, &counts, *start));
         let Some(chain) = chain else { return };
         for (tablet, to) in chain {
             let at = plan[tablet].iter().position(|node| *node == to);
@@ -120,16 +122,16 @@ fn even_out(plan: &mut [Vec<usize>], nodes: usize) {
     }
 }
 
-/// The shortest chain of hand-overs (tablet, new leader) from `start` to a node that leads at least two tablets fewer.
-fn chain_to_less(plan: &[Vec<usize>], counts: &[usize], start: usize) -> Option<Vec<(usize, usize)>> {
-    let mut came: BTreeMap<usize, (usize, usize)> = BTreeMap::new();
+/// The shortest chain of moves (tablet, new leader) from `start` to a node that leads at least two fewer tablets.
+fn chain_to_less_loaded(plan: &[Vec<usize>], counts: &[usize], start: usize) -> Option<Vec<(usize, usize)>> {
+    let mut predecessors: BTreeMap<usize, (usize, usize)> = BTreeMap::new();
     let mut queue = VecDeque::from([start]);
     while let Some(node) = queue.pop_front() {
         if counts[node] + 2 <= counts[start] {
             let mut chain = Vec::new();
             let mut at = node;
             while at != start {
-                let (previous, tablet) = came[&at];
+                let (previous, tablet) = predecessors[&at];
                 chain.push((tablet, at));
                 at = previous;
             }
@@ -140,8 +142,8 @@ fn chain_to_less(plan: &[Vec<usize>], counts: &[usize], start: usize) -> Option<
                 continue;
             }
             for next in replicas.iter().skip(1) {
-                if *next != start && !came.contains_key(next) {
-                    came.insert(*next, (node, tablet));
+                if *next != start && !predecessors.contains_key(next) {
+                    predecessors.insert(*next, (node, tablet));
                     queue.push_back(*next);
                 }
             }
@@ -220,13 +222,13 @@ mod tests {
             let plan = place(&candidates, tablets);
             prop_assert_eq!(&plan, &place(&candidates, tablets));
             prop_assert_eq!(plan.len(), tablets);
-            let want = replica_count(zones.len());
+            let expected = replica_count(zones.len());
             let all_zones: BTreeSet<&u8> = zones.iter().collect();
             for replicas in &plan {
                 let distinct: BTreeSet<NodeId> = replicas.iter().copied().collect();
-                prop_assert_eq!((replicas.len(), distinct.len()), (want, want));
+                prop_assert_eq!((replicas.len(), distinct.len()), (expected, expected));
                 let in_zones: BTreeSet<u8> = replicas.iter().map(|node| zones[node.0 as usize - 1]).collect();
-                prop_assert_eq!(in_zones.len(), want.min(all_zones.len()));
+                prop_assert_eq!(in_zones.len(), expected.min(all_zones.len()));
             }
             let replicas = count(&plan, &candidates, false);
             for zone in all_zones.iter().copied() {

@@ -1,5 +1,9 @@
-//! What the catalog knows, as plain records. Domain types: their JSON forms live in `codec` and nowhere else.
+//! The catalog's records: nodes, tables, families, links, tablets and peers.
+//!
+//! The serde attributes define the stored format; see the `codec` module before changing a name.
 
+use crate::serde_adapter;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tidemark_base::schema::FamilySettings;
 use tidemark_base::{
@@ -7,56 +11,58 @@ use tidemark_base::{
 };
 
 /// One table server process of this region.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
-    /// Its number: given once, never reused.
+    /// The node's id; never reused.
+    #[serde(with = "serde_adapter")]
     pub id: NodeId,
-    /// Where its gRPC listener is reached, `host:port`.
+    /// `host:port` of its gRPC listener.
     pub address: String,
-    /// What fails together with it. Replicas of a tablet go to distinct zones where there are enough.
+    /// Its availability zone. Replicas of a tablet go to distinct zones if there are enough.
     pub zone: String,
     /// The release that it runs.
     pub version: String,
-    /// When this registration was last changed; milliseconds since the Unix epoch, by the clock of the registering node.
+    /// When the registration last changed, in milliseconds since the Unix epoch by the node's own clock.
     pub registered_ms: u64,
-    /// Which life of that number this is: random, made with the node's data directory and kept with it. Another one under
-    /// the same number has forgotten its votes and what it acknowledged, and is rejected. Empty = not told yet.
+    /// A random id created with the node's data directory and stored in it. A node with the same id but another
+    /// incarnation has lost its votes and acknowledged writes, and is rejected.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub incarnation: String,
 }
 
 impl NodeRecord {
-    /// Rejects (`NODE_ID_IN_USE`) whoever comes under this number and is another incarnation of it. A record that was not
-    /// told yet takes anyone.
+    /// Rejects (`NODE_ID_IN_USE`) another incarnation of this node id.
     pub fn check_incarnation(&self, incarnation: &str) -> Result<()> {
-        if self.incarnation.is_empty() || self.incarnation == incarnation {
+        if self.incarnation == incarnation {
             return Ok(());
         }
-        let say = format!(
-            "{} is known here as another node: its data directory was lost or replaced, and with it what it had voted \
-             for and acknowledged",
+        let message = format!(
+            "{} is registered with another data directory: the original was lost or replaced, along with the node's \
+             votes and acknowledged writes",
             self.id
         );
-        Err(Error::new(ErrorKind::FailedPrecondition, Reason::NodeIdInUse, say)
+        Err(Error::new(ErrorKind::FailedPrecondition, Reason::NodeIdInUse, message)
             .object(self.id.to_string())
-            .action("start it with an empty directory under a new node.id, or give it its old directory back"))
+            .action("start it with an empty directory under a new node.id, or restore its old directory"))
     }
 }
 
 /// One family of a table with the generation that its id is derived from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FamilyRecord {
-    /// Settings as the tablets get them.
+    /// The settings that tablets receive.
     pub settings: FamilySettings,
     /// 0 for the first family of that name, one more after each drop.
     pub generation: u32,
 }
 
-/// How far switching replication on has come.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The phase of a replication link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum LinkState {
-    /// The feed is being written (so that nothing is missed), the peer is not ready yet.
+    /// Tablets write the feed, so no write is missed, but the peer is not ready yet.
     Preparing,
-    /// Both regions are ready: the feed is shipped and what the peer ships is taken.
+    /// Both regions are ready: the feed is shipped and the peer's batches are accepted.
     Enabled,
 }
 
@@ -71,47 +77,51 @@ impl LinkState {
 }
 
 /// A table's replication with one peer.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkRecord {
-    /// The peer's region number, as registered when the link was made.
+    /// The peer's region ID when the link was created.
+    #[serde(rename = "region", with = "serde_adapter")]
     pub peer: RegionId,
-    /// How far it has come.
+    /// The link's phase.
     pub state: LinkState,
-    /// Shipping from here is stopped by an operator; the feed goes on.
+    /// An operator has paused shipping from this region; the feed is still written.
+    #[serde(default)]
     pub paused: bool,
     /// When state or pause last changed; milliseconds since the Unix epoch.
     pub since_ms: u64,
-    /// When the link was made, milliseconds since the Unix epoch; nothing that it has to ship is older.
+    /// When the link was created, in milliseconds since the Unix epoch. It ships no older writes.
     pub linked_at_ms: u64,
-    /// The table's revision that the link came with: tells it from an earlier one with the same peer. Not the time: a
-    /// clock may show one moment twice.
+    /// The table revision that created the link, which distinguishes it from earlier links with the same peer. A time
+    /// would not, because a clock can be set back.
     pub link: u64,
-    /// The number of the table at the peer that the link is with; known once the link is enabled. A table of the same name
-    /// that was created later is another one.
+    /// The table's id at the peer, known once the link is enabled. A table re-created there has another id.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
     pub peer_table: Option<TableId>,
 }
 
 /// One table.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableRecord {
-    /// Its number in this region: never reused.
+    /// The table's id in this region; never reused.
+    #[serde(with = "serde_adapter")]
     pub id: TableId,
-    /// Its name, unique in the region; names pair tables of two regions.
+    /// Its name, unique in the region. Replication pairs tables of two regions by name.
     pub name: String,
-    /// Revision of the schema, from 1. Rises with each change that tablets must learn: families, max_future, peers.
+    /// The schema revision, from 1. Increases with each change that tablets must apply: families, max_future, peers.
     pub revision: u64,
-    /// Living families, in the order of their creation.
+    /// Live families, in creation order.
     pub families: Vec<FamilyRecord>,
-    /// For every family name ever used here: the least generation that was never used. Ids are never reused.
+    /// The lowest unused generation of every family name ever used here. Family ids are never reused.
     pub next_generations: BTreeMap<String, u32>,
-    /// How far ahead of the leader's clock a client's version may be (R8); microseconds.
+    /// How far a client's timestamp may be ahead of the leader's clock (R8), in microseconds.
     pub max_future_micros: i64,
     /// Replication, by the peer's name.
+    #[serde(default)]
     pub links: BTreeMap<String, LinkRecord>,
 }
 
 impl TableRecord {
-    /// The living family of that name.
+    /// The live family with that name.
     pub fn family(&self, name: &str) -> Option<&FamilyRecord> {
         self.families.iter().find(|family| family.settings.name == name)
     }
@@ -133,11 +143,11 @@ impl TableRecord {
         }
     }
 
-    /// Every id that no family of this table can have any more, ascending (INV-30): those of generations that are used up
-    /// and do not live. A generation that was skipped here, because the peer was further on, is among them: what the peer
-    /// still ships of it can never be of use here. At most `FAMILIES_EVER_MAX`, because a new family is rejected beyond.
+    /// The ids that can never belong to a family of this table again, ascending (INV-30): those of used generations
+    /// that are not live. This includes generations skipped because the peer was further ahead, since entries that the
+    /// peer still ships for them are useless here. At most `FAMILIES_EVER_MAX`, beyond which new families are rejected.
     ///
-    /// Derived and not stored: a second list could disagree with `next_generations`, which decides about new families.
+    /// The list is derived, because a stored one could disagree with `next_generations`.
     fn dropped_families(&self) -> Vec<FamilyId> {
         let used = self.next_generations.iter().flat_map(|(name, next)| {
             let ids = (0..*next).map(move |generation| FamilyId::derive(name, generation));
@@ -153,7 +163,7 @@ impl TableRecord {
 /// One tablet: a key range of a table and where its replicas are.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TabletRecord {
-    /// Its number, which is also its Raft group's: from 2 on, never reused.
+    /// The tablet's id, which is also its Raft group id. Starts at 2; never reused.
     pub id: TabletId,
     /// The table.
     pub table: TableId,
@@ -164,11 +174,12 @@ pub struct TabletRecord {
 }
 
 /// Another region that tables may be replicated with.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerRecord {
-    /// The region's name, as it calls itself.
+    /// The peer's `region.name`.
     pub name: String,
-    /// The region's number, part of its stamps.
+    /// The peer's region ID, which is part of its commit timestamps.
+    #[serde(with = "serde_adapter")]
     pub region: RegionId,
     /// `host:port` of some of its nodes, tried in turn.
     pub addresses: Vec<String>,

@@ -1,17 +1,16 @@
-//! The replicated state and the one place where a command is dispatched to its verb.
+//! The replicated catalog state, and the dispatch and deduplication of commands.
 //!
 //! ```text
 //! execute(envelope):
-//!     request remembered?            -> the remembered answer, nothing else
-//!     not bootstrapped, other verb?  -> CATALOG_NOT_READY
-//!     operation::<verb>::apply       -> changes records, or rejects and changes nothing
-//!     changed?                       -> revision + 1, indexes rebuilt
-//!     done?                          -> the answer is remembered under the request's id
+//!     request id cached?                -> return the cached response
+//!     not bootstrapped, other command?  -> CATALOG_NOT_READY
+//!     operation::<command>::apply       -> changes records, or rejects and changes nothing
+//!     changed?                          -> revision + 1, rebuild the indexes, cache the response
 //! ```
 //!
-//! No clock, no randomness, no I/O: equal states and equal commands give equal states on every replica.
+//! There is no clock, randomness or I/O here, so equal states and commands give equal states on every replica.
 
-use crate::command::{Answer, Command, Envelope, RequestId, Response};
+use crate::command::{Command, CommandOutput, Envelope, RequestId, Response};
 use crate::limits::REQUESTS_MAX;
 use crate::operation::{
     alter_table, bootstrap, create_table, drop_table, put_peer, register_node, remove_peer, set_link,
@@ -22,10 +21,10 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tidemark_base::{Error, NodeId, Reason, RegionId, Result};
 
-/// The first tablet's number: a tablet's group has its number, and group 1 is the catalog.
+/// The first tablet id. A tablet's Raft group has the tablet's id, and group 1 is the catalog.
 pub(crate) const TABLET_FIRST: u64 = 2;
 
-/// Which cluster of which region this is.
+/// The cluster and region that a catalog belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Identity {
     pub(crate) cluster: String,
@@ -37,27 +36,27 @@ pub(crate) struct Identity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CatalogState {
     pub(crate) view: CatalogView,
-    /// Until bootstrap what this node is configured for, from then on what the cluster was founded as.
+    /// The cluster name: from this node's settings until bootstrap, then from the bootstrap command.
     pub(crate) cluster: String,
     pub(crate) seeds: Vec<NodeId>,
     pub(crate) next_table: u64,
-    /// Answers of the last requests that were done, oldest first; at most [`REQUESTS_MAX`].
+    /// Responses to the latest state-changing requests, oldest first; at most [`REQUESTS_MAX`].
     pub(crate) requests: VecDeque<(RequestId, Response)>,
 }
 
-/// What a verb did: whether records changed, and its answer.
+/// The effect of a command: whether records changed, and its output.
 pub(crate) struct Outcome {
     pub(crate) changed: bool,
-    pub(crate) answer: Answer,
+    pub(crate) output: CommandOutput,
 }
 
 impl Outcome {
-    pub(crate) fn changed(answer: Answer) -> Outcome {
-        Outcome { changed: true, answer }
+    pub(crate) fn changed(output: CommandOutput) -> Outcome {
+        Outcome { changed: true, output }
     }
 
-    pub(crate) fn unchanged(answer: Answer) -> Outcome {
-        Outcome { changed: false, answer }
+    pub(crate) fn unchanged(output: CommandOutput) -> Outcome {
+        Outcome { changed: false, output }
     }
 }
 
@@ -82,9 +81,9 @@ impl CatalogState {
         }
     }
 
-    /// Applies one command; see the module.
+    /// Applies one command, at most once per request id.
     pub(crate) fn execute(&mut self, envelope: &Envelope) -> Response {
-        // INV-31: a retry gets the answer of the first time and changes nothing.
+        // INV-31: a retry returns the original response and changes nothing.
         if let Some((_, response)) = self.requests.iter().rev().find(|(id, _)| *id == envelope.request) {
             return response.clone();
         }
@@ -103,9 +102,9 @@ impl CatalogState {
         }
         let response = Response {
             revision: self.view.revision,
-            outcome: Ok(outcome.answer),
+            outcome: Ok(outcome.output),
         };
-        // A repeat of a command that changed nothing changes nothing again; only the others need remembering.
+        // Retrying a command that changed nothing is harmless, so only the others are cached.
         if outcome.changed {
             self.requests.push_back((envelope.request, response.clone()));
             while self.requests.len() > REQUESTS_MAX {
@@ -121,7 +120,7 @@ impl CatalogState {
             return Err(not_ready());
         }
         match command {
-            Command::Bootstrap { cluster_id } => bootstrap::apply(self, cluster_id, envelope.founding.as_ref()),
+            Command::Bootstrap { cluster_id } => bootstrap::apply(self, cluster_id, envelope.bootstrap.as_ref()),
             Command::RegisterNode {
                 id,
                 address,
@@ -188,7 +187,7 @@ impl CatalogState {
             Command::PutPeer(record) => put_peer::apply(self, record),
             Command::RemovePeer { name } => remove_peer::apply(self, name),
             Command::SetLink { table, peer, change } => set_link::apply(self, table, peer, *change, envelope.now_ms),
-            Command::Barrier => Ok(Outcome::unchanged(Answer::Done)),
+            Command::Barrier => Ok(Outcome::unchanged(CommandOutput::Done)),
         }
     }
 }
@@ -208,5 +207,5 @@ pub(crate) fn table_mut<'a>(state: &'a mut CatalogState, name: &str) -> Result<&
         .view
         .tables
         .get_mut(&id)
-        .expect("the name index points at a table that is there"))
+        .expect("the name index refers only to existing tables"))
 }

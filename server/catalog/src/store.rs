@@ -1,90 +1,66 @@
-//! The file in which the state survives: one document, replaced as a whole.
+//! The catalog's state file: one checksummed JSON document, replaced atomically.
 //!
 //! ```text
 //! catalog.json := "tidemark-catalog 1 crc32c=" <8 hex digits> " bytes=" <decimal> "\n" | the JSON of `codec::state`
 //! ```
 //!
-//! Checksum and length are those of the JSON alone. A new document is written beside the old one, synced, renamed over
-//! it, and the directory is synced: after a crash at any point one of the two opens. A document that does not match its
-//! first line is damage: nothing is guessed, the error names the file. Files are 0600, directories 0700.
+//! The checksum and length cover only the JSON. After a crash at any point, either the old or the new document is
+//! intact. A document that does not match its header is reported as corrupt, never repaired. Files are 0600,
+//! directories 0700.
 
 use crate::codec::Stored;
 use crate::state::CatalogState;
-use std::fs::{DirBuilder, File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs::{DirBuilder, File};
+use std::io::{self, Read};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 use tidemark_consensus::AppliedState;
+use tidemark_runtime::fs::{ReplaceError, replace_file};
 
 /// The document's name in its directory.
 const FILE: &str = "catalog.json";
-const TEMPORARY: &str = "catalog.json.new";
-/// Greatest document that is read, in bytes: far above what the catalog's bounds allow.
+/// Maximum file size that is read, in bytes; far above what the catalog's limits allow.
 const DOCUMENT_BYTES_MAX: u64 = 1 << 30;
-/// Greatest length of the first line.
+/// Maximum length of the header line.
 const HEADER_BYTES_MAX: usize = 80;
 
-/// Why the document was not replaced.
-#[derive(Debug)]
-pub(crate) enum WriteError {
-    /// The old document is there, untouched: the same may be tried again.
-    Kept(io::Error),
-    /// Which of the two is durable is unknown: nothing may be claimed from here on.
-    Uncertain(io::Error),
-}
-
-impl std::fmt::Display for WriteError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            WriteError::Kept(error) => write!(f, "{FILE} was not replaced: {error}"),
-            WriteError::Uncertain(error) => write!(f, "{FILE} may or may not have been replaced: {error}"),
-        }
-    }
-}
-
-/// Makes the directory if it is missing, readable by its owner only.
+/// Creates the directory if it is missing, accessible only to its owner.
 pub(crate) fn prepare(dir: &Path) -> Result<()> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    made.map_err(|error| failed(dir, "create the directory", &error))
+    made.map_err(|error| io_error(dir, "create the directory", &error))
 }
 
-/// The stored state; none if there is no document yet.
+/// Loads the stored state; `None` if there is no file yet.
 pub(crate) fn load(dir: &Path) -> Result<Option<Stored>> {
     let path = dir.join(FILE);
     let mut file = match File::open(&path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(failed(&path, "open", &error)),
+        Err(error) => return Err(io_error(&path, "open", &error)),
     };
-    let length = file.metadata().map_err(|error| failed(&path, "look at", &error))?.len();
+    let length = file.metadata().map_err(|error| io_error(&path, "stat", &error))?.len();
     if length > DOCUMENT_BYTES_MAX {
-        return Err(damaged(&path, format!("{length} bytes are too many")));
+        return Err(corrupt(&path, format!("it is too large ({length} bytes)")));
     }
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)
-        .map_err(|error| failed(&path, "read", &error))?;
-    let json = checked(&bytes).map_err(|say| damaged(&path, say.to_owned()))?;
+        .map_err(|error| io_error(&path, "read", &error))?;
+    let json = checked(&bytes).map_err(|message| corrupt(&path, message.to_owned()))?;
     Stored::decode(json)
         .map(Some)
-        .map_err(|malformed| damaged(&path, malformed.to_string()))
+        .map_err(|malformed| corrupt(&path, malformed.to_string()))
 }
 
 /// Replaces the document; durable when it returns.
-pub(crate) fn save(dir: &Path, applied: &AppliedState, state: &CatalogState) -> std::result::Result<(), WriteError> {
-    let (temporary, path) = (dir.join(TEMPORARY), dir.join(FILE));
-    let document = document(&Stored::encode(applied, state));
-    write_synced(&temporary, &document).map_err(WriteError::Kept)?;
-    // From here on an error says nothing about what is on disk.
-    std::fs::rename(&temporary, &path).map_err(WriteError::Uncertain)?;
-    sync_dir(dir).map_err(WriteError::Uncertain)
+pub(crate) fn save(dir: &Path, applied: &AppliedState, state: &CatalogState) -> std::result::Result<(), ReplaceError> {
+    replace_file(&path(dir), &document(&Stored::encode(applied, state)))
 }
 
 /// Writes a copy of the state into a directory that does not exist yet.
 pub(crate) fn save_copy(dir: &Path, applied: &AppliedState, state: &CatalogState) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(dir)?;
-    write_synced(&dir.join(FILE), &document(&Stored::encode(applied, state)))?;
-    sync_dir(dir)
+    save(dir, applied, state).map_err(io::Error::other)
 }
 
 /// The document's path, for messages.
@@ -103,24 +79,21 @@ fn document(json: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// The JSON, if it is what the first line says.
+/// Verifies the header and returns the JSON after it.
 fn checked(bytes: &[u8]) -> std::result::Result<&[u8], &'static str> {
     let head = &bytes[..bytes.len().min(HEADER_BYTES_MAX)];
-    let end = head
-        .iter()
-        .position(|byte| *byte == b'\n')
-        .ok_or("it has no first line")?;
-    let header = std::str::from_utf8(&bytes[..end]).map_err(|_| "its first line is not text")?;
+    let end = head.iter().position(|byte| *byte == b'\n').ok_or("it has no header")?;
+    let header = std::str::from_utf8(&bytes[..end]).map_err(|_| "its header is not text")?;
     let rest = header.strip_prefix("tidemark-catalog ").ok_or("it is not a catalog")?;
     let rest = rest
         .strip_prefix("1 crc32c=")
         .ok_or("its format is not 1: a newer release wrote it")?;
-    let (sum, length) = rest.split_once(" bytes=").ok_or("its first line is cut")?;
+    let (sum, length) = rest.split_once(" bytes=").ok_or("its header is truncated")?;
     let sum = u32::from_str_radix(sum, 16).map_err(|_| "its checksum is not a number")?;
     let length: usize = length.parse().map_err(|_| "its length is not a number")?;
     let json = &bytes[end + 1..];
     if json.len() != length {
-        return Err("it is shorter or longer than its first line says");
+        return Err("its length does not match its header");
     }
     if crc32c::crc32c(json) != sum {
         return Err("its checksum does not match");
@@ -128,28 +101,16 @@ fn checked(bytes: &[u8]) -> std::result::Result<&[u8], &'static str> {
     Ok(json)
 }
 
-fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    // An earlier attempt may have left its file: a failed sync is never repeated on the same file.
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    file.write_all(bytes)?;
-    file.sync_all()
+fn corrupt(path: &Path, message: String) -> Error {
+    Error::corruption(
+        Reason::CatalogCorrupt,
+        format!("{} is corrupt: {message}", path.display()),
+    )
+    .object(path.display().to_string())
+    .action("do not edit it; keep it for inspection and rebuild this node from the others under a new node.id")
 }
 
-fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
-}
-
-fn damaged(path: &Path, say: String) -> Error {
-    Error::corruption(Reason::CatalogCorrupt, format!("{} is damaged: {say}", path.display()))
-        .object(path.display().to_string())
-        .action("do not edit it; keep it for inspection and rebuild this node from its peers under a new node number")
-}
-
-fn failed(path: &Path, what: &str, error: &io::Error) -> Error {
+fn io_error(path: &Path, what: &str, error: &io::Error) -> Error {
     let kind = match error.kind() {
         io::ErrorKind::StorageFull => ErrorKind::StorageFull,
         _ => ErrorKind::Unavailable,
@@ -178,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_saved_is_loaded_and_private() {
+    fn a_saved_state_loads_and_is_private() {
         let dir = tempfile::tempdir().unwrap();
         let home = dir.path().join("catalog");
         prepare(&home).unwrap();
@@ -193,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn every_damaged_byte_is_noticed_and_the_file_named() {
+    fn every_corrupt_byte_is_detected_and_the_file_named() {
         let dir = tempfile::tempdir().unwrap();
         save(dir.path(), &AppliedState::default(), &state()).unwrap();
         let good = std::fs::read(path(dir.path())).unwrap();
@@ -203,7 +164,7 @@ mod tests {
             std::fs::write(path(dir.path()), &bad).unwrap();
             // The case of a hex digit in the first line carries no information.
             let Err(error) = load(dir.path()) else {
-                panic!("byte {at} was changed and nobody noticed")
+                panic!("byte {at} was changed but the file loaded")
             };
             assert_eq!(error.kind(), ErrorKind::Corruption);
             assert!(error.to_string().contains("catalog.json"), "{error}");
@@ -215,11 +176,13 @@ mod tests {
     }
 
     #[test]
-    fn what_a_crash_left_behind_is_in_nobodys_way() {
+    fn a_leftover_temporary_file_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join(TEMPORARY), b"half").unwrap();
+        std::fs::write(tidemark_runtime::fs::temporary_path(&path(dir.path())), b"half").unwrap();
         assert_eq!(load(dir.path()).unwrap(), None);
         save(dir.path(), &AppliedState::default(), &state()).unwrap();
-        assert!(load(dir.path()).unwrap().is_some() && !dir.path().join(TEMPORARY).exists());
+        assert!(
+            load(dir.path()).unwrap().is_some() && !tidemark_runtime::fs::temporary_path(&path(dir.path())).exists()
+        );
     }
 }

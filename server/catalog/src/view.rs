@@ -1,4 +1,4 @@
-//! The catalog as readers see it: one immutable snapshot after each apply, with the indexes that routing needs.
+//! [`CatalogView`], the immutable snapshot published after each change, with indexes for routing.
 
 use crate::record::{NodeRecord, PeerRecord, TableRecord, TabletRecord};
 use std::collections::BTreeMap;
@@ -8,13 +8,13 @@ use tidemark_base::{Error, ErrorKind, NodeId, Reason, RegionId, Result, RowRange
 /// Everything that the catalog holds, at one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CatalogView {
-    /// Rises with each change of anything here.
+    /// Increases with every change.
     pub revision: u64,
-    /// Random, made when the cluster was bootstrapped; none before that.
+    /// A random id chosen at bootstrap; `None` before that.
     pub cluster_id: Option<String>,
     /// This region's name.
     pub region_name: String,
-    /// This region's number.
+    /// This region's ID.
     pub region: RegionId,
     /// Nodes that have registered.
     pub nodes: BTreeMap<NodeId, NodeRecord>,
@@ -24,7 +24,7 @@ pub struct CatalogView {
     pub tablets: BTreeMap<TabletId, TabletRecord>,
     /// Peers, by name.
     pub peers: BTreeMap<String, PeerRecord>,
-    /// The number of the next tablet; see [`CatalogView::is_dropped`].
+    /// The next tablet id; see [`CatalogView::is_dropped`].
     pub(crate) next_tablet: u64,
     names: BTreeMap<String, TableId>,
     /// Tablets of each table in range order.
@@ -33,7 +33,7 @@ pub struct CatalogView {
 }
 
 impl CatalogView {
-    /// A region in which nothing exists yet. Also for tests of what routes by a view.
+    /// The view of an empty region.
     pub fn empty(region_name: &str, region: RegionId) -> CatalogView {
         CatalogView {
             region_name: region_name.to_owned(),
@@ -48,12 +48,12 @@ impl CatalogView {
         self.tables.get(self.names.get(name)?)
     }
 
-    /// The table with that number.
+    /// The table with that id.
     pub fn table_by_id(&self, table: TableId) -> Option<&TableRecord> {
         self.tables.get(&table)
     }
 
-    /// The table of that name, or `TABLE_NOT_FOUND` with names that look alike.
+    /// The table with that name, or `TABLE_NOT_FOUND` with suggestions.
     pub fn table_or_error(&self, name: &str) -> Result<&TableRecord> {
         self.table(name).ok_or_else(|| {
             let similar = similar(name, self.names.keys());
@@ -67,9 +67,9 @@ impl CatalogView {
             Error::new(
                 ErrorKind::NotFound,
                 Reason::TableNotFound,
-                format!("there is no table {}", shown(name)),
+                format!("there is no table {}", truncate_name(name)),
             )
-            .object(format!("table {}", shown(name)))
+            .object(format!("table {}", truncate_name(name)))
             .action(hint)
         })
     }
@@ -80,16 +80,11 @@ impl CatalogView {
             Error::new(
                 ErrorKind::NotFound,
                 Reason::PeerNotFound,
-                format!("there is no peer {}", shown(name)),
+                format!("there is no peer {}", truncate_name(name)),
             )
-            .object(format!("peer {}", shown(name)))
-            .action("register it: tidemark peer add NAME --region NUMBER --addresses HOST:PORT")
+            .object(format!("peer {}", truncate_name(name)))
+            .action("register it: tidemark peer add NAME --region-id ID --addresses HOST:PORT")
         })
-    }
-
-    /// The peer with that region number.
-    pub fn peer_by_region(&self, region: RegionId) -> Option<&PeerRecord> {
-        self.peers.values().find(|peer| peer.region == region)
     }
 
     /// A table's tablets in range order; none for an unknown table.
@@ -116,8 +111,8 @@ impl CatalogView {
         self.schemas.get(&table).cloned()
     }
 
-    /// True if that tablet existed once and its table was dropped. Sound in an old view too, because numbers rise and
-    /// are never reused: a tablet that this view has not heard of yet is not dropped, and its files must not be removed.
+    /// True if the tablet once existed and its table was dropped. Safe on a stale view, because ids increase and are
+    /// never reused: a tablet newer than this view is not reported as dropped, so its files are kept.
     pub fn is_dropped(&self, tablet: TabletId) -> bool {
         tablet.0 < self.next_tablet && tablet.0 >= crate::state::TABLET_FIRST && !self.tablets.contains_key(&tablet)
     }
@@ -159,8 +154,8 @@ impl CatalogView {
     }
 }
 
-/// A name for a message: never longer than a legal one by much, whatever the caller sent.
-pub(crate) fn shown(name: &str) -> String {
+/// Truncates a user-supplied name to the maximum name length, for use in messages.
+pub(crate) fn truncate_name(name: &str) -> String {
     let short: String = name.chars().take(tidemark_base::limits::NAME_BYTES_MAX).collect();
     if short.len() < name.len() {
         format!("{short}…")
@@ -169,7 +164,7 @@ pub(crate) fn shown(name: &str) -> String {
     }
 }
 
-/// At most three names within an edit distance of two, or that begin with what was typed.
+/// At most three names that start with `name` or are within an edit distance of two.
 fn similar<'a>(name: &str, names: impl Iterator<Item = &'a String>) -> Vec<&'a str> {
     if name.is_empty() || name.len() > tidemark_base::limits::NAME_BYTES_MAX {
         return Vec::new();
@@ -185,7 +180,7 @@ fn similar<'a>(name: &str, names: impl Iterator<Item = &'a String>) -> Vec<&'a s
     found.into_iter().take(3).map(|(_, candidate)| candidate).collect()
 }
 
-/// Levenshtein's distance, one row at a time. Both at most 64 bytes.
+/// Levenshtein distance, computed one row at a time. Both inputs are at most 64 bytes.
 fn distance(a: &[u8], b: &[u8]) -> usize {
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, left) in a.iter().enumerate() {

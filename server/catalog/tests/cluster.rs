@@ -1,7 +1,7 @@
-//! Catalogs of several nodes in one process, on a network in memory whose links can be cut: forwarding, retries, restarts,
-//! nodes outside the group.
+//! Tests of several catalog replicas in one process, over an in-memory network that can be partitioned: forwarding,
+//! retries, restarts, bootstrap and learners.
 
-// Helpers of a test are test code, which clippy sees only inside test functions.
+// Clippy allows `unwrap` only inside test functions, not in their helpers.
 #![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
@@ -13,24 +13,22 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, RegionId, Result};
-use tidemark_catalog::{Answer, Catalog, CatalogForward, CatalogOptions, Command, FamilySpec, RequestId};
+use tidemark_catalog::{Catalog, CatalogForward, CatalogOptions, Command, CommandOutput, FamilySpec, RequestId};
 use tidemark_consensus::testing::MemoryNetwork;
 use tidemark_consensus::{ConsensusSettings, Host, HostOptions, MemoryLog};
 use tidemark_runtime::{RngSource, SystemClock};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The way between the catalogs of a test.
+/// In-memory RPCs between the catalogs of a test.
 #[derive(Default)]
 struct Wires {
     catalogs: Mutex<BTreeMap<NodeId, Catalog>>,
-    /// So many forwarded commands are carried out but their answers lost.
-    lose_answers: AtomicUsize,
+    /// The number of forwarded commands that are applied but lose their response.
+    lose_responses: AtomicUsize,
     forwarded: AtomicUsize,
-    /// Questions about the catalog's voters, answered or not.
-    questions: AtomicUsize,
-    /// Nodes of a release that does not know that question.
-    old: Mutex<BTreeSet<NodeId>>,
+    /// Calls of `voters_at`, successful or not.
+    polls: AtomicUsize,
 }
 
 #[derive(Clone)]
@@ -49,10 +47,10 @@ impl CatalogForward for Wire {
                 )
             })?;
             wires.forwarded.fetch_add(1, Ordering::Relaxed);
-            let answer = catalog.handle_forwarded(command).await?;
+            let response = catalog.handle_forwarded(command).await?;
             let take = |left: usize| left.checked_sub(1);
             match wires
-                .lose_answers
+                .lose_responses
                 .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
             {
                 Ok(_) => Err(Error::new(
@@ -60,13 +58,13 @@ impl CatalogForward for Wire {
                     Reason::ConnectionLost,
                     "the connection broke",
                 )),
-                Err(_) => Ok(answer),
+                Err(_) => Ok(response),
             }
         })
     }
 
     fn voters_at(&self, node: NodeId) -> BoxFuture<'static, Result<BTreeSet<NodeId>>> {
-        self.0.questions.fetch_add(1, Ordering::Relaxed);
+        self.0.polls.fetch_add(1, Ordering::Relaxed);
         let catalog = self.0.catalogs.lock().get(&node).cloned();
         let down = || {
             Error::unavailable(
@@ -75,14 +73,7 @@ impl CatalogForward for Wire {
                 Duration::from_millis(50),
             )
         };
-        let voters = match self.0.old.lock().contains(&node) {
-            true => Err(Error::new(
-                ErrorKind::Unsupported,
-                Reason::VotersUnsaid,
-                "what is a voter?",
-            )),
-            false => catalog.map(|catalog| catalog.voters()).ok_or_else(down),
-        };
+        let voters = catalog.map(|catalog| catalog.voters()).ok_or_else(down);
         Box::pin(std::future::ready(voters))
     }
 }
@@ -97,7 +88,7 @@ struct Cluster {
     network: Arc<MemoryNetwork>,
     wires: Arc<Wires>,
     seeds: BTreeSet<NodeId>,
-    /// Nobody reaches it, and it reaches everybody.
+    /// A node that can send but cannot be reached, as after an address change.
     moved: Option<NodeId>,
     nodes: BTreeMap<NodeId, Node>,
 }
@@ -118,7 +109,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a node, new or with the log that it had.
+    /// Starts a node, with its previous log if it had one.
     async fn run(&mut self, node: NodeId) {
         let home = self.home.path().join(node.to_string());
         let log = self.nodes.remove(&node).map_or_else(MemoryLog::new, |old| old.log);
@@ -153,7 +144,7 @@ impl Cluster {
             clock: SystemClock::shared(),
             rng_source: RngSource::from_seed(node.0),
             forward: Arc::new(Wire(self.wires.clone())),
-            voters: self.seeds.clone(),
+            initial_voters: self.seeds.clone(),
         });
         let catalog = catalog.await.unwrap();
         self.wires.catalogs.lock().insert(node, catalog);
@@ -176,7 +167,7 @@ impl Cluster {
         }
     }
 
-    /// The leader, as soon as one is known to all.
+    /// Waits until all nodes agree on a leader.
     async fn leader(&self) -> NodeId {
         let mut found = None;
         eventually("one leader", || {
@@ -213,8 +204,8 @@ async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let waited = tokio::time::timeout(PATIENCE, waiting).await;
-    waited.unwrap_or_else(|_| panic!("waited in vain for {what}"));
+    let waited = tokio::time::timeout(TIMEOUT, waiting).await;
+    waited.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
 }
 
 fn register(node: u64) -> Command {
@@ -224,7 +215,7 @@ fn register(node: u64) -> Command {
         zone: format!("z{node}"),
         version: "0.1.0".into(),
         now_ms: 1,
-        incarnation: format!("life of {node}"),
+        incarnation: format!("incarnation of {node}"),
     }
 }
 
@@ -241,17 +232,17 @@ fn create(name: &str, request: u8) -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_node_takes_commands_and_sees_them_at_once() {
+async fn any_node_accepts_commands_and_sees_their_effect() {
     let cluster = Cluster::start(3).await;
     cluster.register_all().await;
     for node in 1..=3 {
         let catalog = cluster.catalog(node);
         let name = format!("t{node}");
-        let Answer::Table(id) = catalog.execute(create(&name, node as u8)).await.unwrap() else {
-            panic!("a created table is answered with its number");
+        let CommandOutput::Table(id) = catalog.execute(create(&name, node as u8)).await.unwrap() else {
+            panic!("a created table returns its id");
         };
         let view = catalog.view();
-        assert_eq!(view.table(&name).unwrap().id, id, "a node sees what it was asked to do");
+        assert_eq!(view.table(&name).unwrap().id, id, "a node sees its own commands");
         assert_eq!(view.tablets_of(id).count(), 2);
         assert!(view.tablets_of(id).all(|tablet| tablet.replicas.len() == 3));
         let error = catalog.execute(create(&name, 100 + node as u8)).await.unwrap_err();
@@ -265,13 +256,13 @@ async fn any_node_takes_commands_and_sees_them_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_answer_is_asked_for_again_and_applied_once() {
+async fn a_command_whose_response_is_lost_is_applied_once() {
     let cluster = Cluster::start(3).await;
     cluster.register_all().await;
     let follower = cluster.catalog(cluster.follower().await.0);
-    cluster.wires.lose_answers.store(2, Ordering::Relaxed);
+    cluster.wires.lose_responses.store(2, Ordering::Relaxed);
     let first = follower.execute(create("t", 7)).await.unwrap();
-    cluster.wires.lose_answers.store(1, Ordering::Relaxed);
+    cluster.wires.lose_responses.store(1, Ordering::Relaxed);
     let revision = follower.view().revision;
     assert_eq!(
         follower.execute(create("t", 7)).await.unwrap(),
@@ -279,12 +270,12 @@ async fn a_lost_answer_is_asked_for_again_and_applied_once() {
         "the caller's own retry"
     );
     assert_eq!(follower.view().revision, revision);
-    cluster.wires.lose_answers.store(1, Ordering::Relaxed);
+    cluster.wires.lose_responses.store(1, Ordering::Relaxed);
     let dropped = follower.execute(Command::DropTable { name: "t".into() }).await;
     assert_eq!(
         dropped.unwrap(),
-        Answer::Done,
-        "a drop whose answer was lost does not find its table missing"
+        CommandOutput::Done,
+        "a drop whose response was lost does not find its table missing"
     );
     assert!(follower.view().tables.is_empty());
 }
@@ -370,9 +361,9 @@ async fn a_node_outside_the_group_registers_and_follows() {
     assert_eq!(voters, [NodeId(1), NodeId(2), NodeId(3)]);
 }
 
-/// Two new seeds of three are most of them, and could found a catalog of their own.
+/// Two new seeds are a majority of three, so they could bootstrap a second catalog.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_seeds_join_the_catalog_that_there_is() {
+async fn new_seeds_join_the_existing_catalog() {
     let mut cluster = Cluster::start(1).await;
     cluster.register_all().await;
     cluster.catalog(1).execute(create("t", 1)).await.unwrap();
@@ -382,11 +373,14 @@ async fn new_seeds_join_the_catalog_that_there_is() {
     let cluster_id = cluster.catalog(1).view().cluster_id.clone().unwrap();
     for node in 2..=3 {
         let new = cluster.catalog(node);
-        // What a node does that does not know of a cluster yet.
+        // A seed that knows no cluster yet issues this command.
         let another = Command::Bootstrap {
             cluster_id: "another".into(),
         };
-        assert_eq!(new.execute(another).await.unwrap(), Answer::Cluster(cluster_id.clone()));
+        assert_eq!(
+            new.execute(another).await.unwrap(),
+            CommandOutput::Cluster(cluster_id.clone())
+        );
         new.execute(register(node)).await.unwrap();
         assert!(new.view().table("t").is_some());
     }
@@ -396,44 +390,16 @@ async fn new_seeds_join_the_catalog_that_there_is() {
     }
 }
 
-/// In a rolling upgrade. The new ones know of no catalog, and are most of the seeds.
+/// Had the seed recorded itself as a voter, the region would reject it permanently.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_seeds_join_a_catalog_whose_node_does_not_say_that_it_has_one() {
-    let mut cluster = Cluster::start(1).await;
-    cluster.register_all().await;
-    cluster.wires.old.lock().insert(NodeId(1));
-    cluster.seeds = (1..=3).map(NodeId).collect();
-    cluster.run(NodeId(2)).await;
-    cluster.run(NodeId(3)).await;
-    // Each asks two others, and the first one may have asked once before the second was there.
-    eventually("questions of both to both", || {
-        cluster.wires.questions.load(Ordering::Relaxed) >= 10
-    })
-    .await;
-    for node in 2..=3 {
-        let new = cluster.catalog(node);
-        assert_eq!(new.group().status().last_index, None, "it has founded nothing");
-        new.execute(register(node)).await.unwrap();
-    }
-    cluster.all_equal().await;
-    for node in 1..=3 {
-        assert_eq!(cluster.catalog(node).voters(), BTreeSet::from([NodeId(1)]));
-    }
-}
-
-/// Alone it could not found one either. Had it written that it is a founder, the region would reject it for good.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_seed_that_reaches_nobody_founds_nothing_and_joins_later() {
+async fn an_isolated_new_seed_does_not_bootstrap_and_joins_later() {
     let mut cluster = Cluster::start(1).await;
     cluster.register_all().await;
     cluster.seeds = (1..=2).map(NodeId).collect();
     let known = cluster.wires.catalogs.lock().remove(&NodeId(1)).unwrap();
     cluster.run(NodeId(2)).await;
     let new = cluster.catalog(2);
-    eventually("a second question", || {
-        cluster.wires.questions.load(Ordering::Relaxed) > 1
-    })
-    .await;
+    eventually("a second poll", || cluster.wires.polls.load(Ordering::Relaxed) > 1).await;
     assert_eq!(new.group().status().last_index, None);
     cluster.wires.catalogs.lock().insert(NodeId(1), known);
     new.execute(register(2)).await.unwrap();
@@ -441,9 +407,9 @@ async fn a_new_seed_that_reaches_nobody_founds_nothing_and_joins_later() {
     assert_eq!(new.voters(), BTreeSet::from([NodeId(1)]));
 }
 
-/// The others dial the address that it had, so it hears of no leader, and nobody else can say where it is now.
+/// The others dial its old address, so it learns of no leader, and only it knows the new address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_that_nobody_reaches_says_where_it_is() {
+async fn an_unreachable_voter_registers_its_new_address() {
     let mut cluster = Cluster::start(3).await;
     cluster.register_all().await;
     let moved = cluster.leader().await;
@@ -470,7 +436,7 @@ async fn a_voter_that_nobody_reaches_says_where_it_is() {
         cluster.network.attach(moved, cluster.nodes[&moved].host.clone());
     };
     let (registered, ()) = tokio::join!(back.execute(registration), reaching);
-    assert_eq!(registered.unwrap(), Answer::Done);
+    assert_eq!(registered.unwrap(), CommandOutput::Done);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -493,16 +459,16 @@ async fn one_node_alone_is_a_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_alone_does_not_say_done() {
+async fn an_isolated_leader_does_not_report_success() {
     let cluster = Cluster::start(3).await;
     cluster.register_all().await;
     let leader = cluster.leader().await;
     cluster.network.isolate(leader, cluster.seeds.clone());
     let alone = cluster.catalog(leader.0);
     let others = cluster.catalog(cluster.seeds.iter().find(|node| **node != leader).unwrap().0);
-    // The wires between catalogs still work: what the lonely leader cannot do, the next one does, once.
+    // Forwarding still works, so the next leader applies the command that the isolated one cannot, exactly once.
     let (first, second) = tokio::join!(alone.execute(create("t", 1)), others.execute(create("t", 1)));
-    assert_eq!(second.unwrap(), Answer::Table(tidemark_base::TableId(1)));
+    assert_eq!(second.unwrap(), CommandOutput::Table(tidemark_base::TableId(1)));
     if let Err(error) = &first {
         assert_eq!(error.kind(), ErrorKind::UnknownOutcome, "{error}");
     }
@@ -511,26 +477,26 @@ async fn a_leader_alone_does_not_say_done() {
     assert_eq!(others.view().tables.len(), 1);
 }
 
-/// As one is whose disk hangs: it goes on to believe that it leads.
+/// Like a leader whose disk hangs, it still believes that it leads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_not_heard_passes_its_callers_on() {
+async fn an_isolated_leader_forwards_commands() {
     let cluster = Cluster::start(3).await;
     cluster.register_all().await;
     let leader = cluster.leader().await;
     let alone = cluster.catalog(leader.0);
     let other = cluster.catalog(cluster.seeds.iter().find(|node| **node != leader).unwrap().0);
     cluster.network.isolate(leader, cluster.seeds.clone());
-    eventually("it is not heard", || alone.group().leader().is_none()).await;
+    eventually("the leader is isolated", || alone.group().leader().is_none()).await;
     let made = eventually("another node has made the table", || other.view().table("t").is_some());
-    // It cannot see what the others do, and so has no answer yet.
+    // It cannot see the others' progress, so it has no response yet.
     tokio::select! {
         () = made => {}
-        answer = alone.execute(create("t", 1)) => panic!("answered before it was done: {answer:?}"),
+        response = alone.execute(create("t", 1)) => panic!("responded before the command was applied: {response:?}"),
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_not_a_command_never_reaches_the_log() {
+async fn a_malformed_command_never_reaches_the_log() {
     let cluster = Cluster::start(1).await;
     cluster.register_all().await;
     let catalog = cluster.catalog(1);

@@ -1,8 +1,11 @@
-//! The JSON forms of what the catalog proposes, answers and stores. Readable with any tool, and evolvable: a reader
-//! ignores fields that it does not know and fills in those that are missing; a change of meaning raises `v`.
+//! The JSON formats of catalog commands, responses and state.
+//!
+//! JSON is readable with any tool and can evolve: a reader ignores unknown fields and defaults optional ones. A change
+//! of meaning increments `v`. Commands and most records derive their format from their serde attributes, so renaming a
+//! field or variant changes stored data. The golden tests in `tests.rs` catch that, and show an example of each format.
 //!
 //! ```text
-//! command  := {"v":1, "request":"<32 hex digits>", "now_ms":N, "command":{"<verb>":{…}},
+//! command  := {"v":1, "request":"<32 hex digits>", "now_ms":N, "command":{"<name>":{…}},
 //!              "founding":{"cluster":"…", "region":{"name":"…", "number":N}, "seeds":[N…]}?}
 //! response := {"v":1, "revision":N, "ok":"done" | {"table":N} | {"cluster":"…"}}
 //!           | {"v":1, "revision":N, "error":{"kind":"NOT_FOUND", "reason":"…", "object":"…", "message":"…",
@@ -10,146 +13,150 @@
 //! row keys := base64 (standard alphabet, padded)
 //! ```
 //!
-//! One worked example of each stands in this module's tests. The stored state is drawn in `codec::state`, its file in
-//! `store`.
+//! `codec::state` describes the state's format, and `store` the file around it.
 
-mod command;
 mod records;
 mod state;
-
 #[cfg(test)]
 mod tests;
 
 pub(crate) use state::Stored;
 
-use crate::command::{Answer, Envelope, Founding, RequestId, Response};
+use crate::command::{BootstrapConfig, Command, CommandOutput, Envelope, RequestId, Response};
 use crate::limits::COMMAND_BYTES_MAX;
+use crate::serde_adapter;
 use crate::state::Identity;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, NodeId, Reason, RegionId, TableId};
+use tidemark_base::{Error, ErrorKind, NodeId, Reason, RegionId};
 
-/// The version of every form here.
+/// The version of all formats in this module.
 const VERSION: u32 = 1;
 
-/// Bytes that are not what they should be, or of a newer release.
+/// The input is invalid, or has a newer format version.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Malformed(pub(crate) String);
 
 impl Malformed {
-    fn new(say: impl std::fmt::Display) -> Malformed {
-        Malformed(say.to_string())
+    fn new(message: impl std::fmt::Display) -> Malformed {
+        Malformed(message.to_string())
     }
 }
 
 #[derive(Serialize, Deserialize)]
-struct EnvelopeForm {
+struct EnvelopeJson {
     v: u32,
-    request: String,
+    request: RequestId,
     now_ms: u64,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    founding: Option<FoundingForm>,
-    command: command::CommandForm,
+    #[serde(rename = "founding", default, skip_serializing_if = "Option::is_none")]
+    bootstrap: Option<BootstrapJson>,
+    command: Command,
 }
 
 #[derive(Serialize, Deserialize)]
-struct FoundingForm {
+struct BootstrapJson {
     cluster: String,
-    region: RegionForm,
-    seeds: Vec<u64>,
+    region: RegionJson,
+    #[serde(with = "serde_adapter")]
+    seeds: Vec<NodeId>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct RegionForm {
+struct RegionJson {
     name: String,
     number: u16,
 }
 
-impl From<&Founding> for FoundingForm {
-    fn from(founding: &Founding) -> FoundingForm {
-        let Identity {
+impl RegionJson {
+    fn of(identity: &Identity) -> RegionJson {
+        RegionJson {
+            name: identity.region_name.clone(),
+            number: identity.region.0,
+        }
+    }
+
+    fn into_identity(self, cluster: String) -> Identity {
+        Identity {
             cluster,
-            region_name,
-            region,
-        } = founding.identity.clone();
-        FoundingForm {
-            cluster,
-            region: RegionForm {
-                name: region_name,
-                number: region.0,
-            },
-            seeds: founding.seeds.iter().map(|node| node.0).collect(),
+            region_name: self.name,
+            region: RegionId(self.number),
         }
     }
 }
 
-impl From<FoundingForm> for Founding {
-    fn from(form: FoundingForm) -> Founding {
-        let (region_name, region) = (form.region.name, RegionId(form.region.number));
-        Founding {
-            identity: Identity {
-                cluster: form.cluster,
-                region_name,
-                region,
-            },
-            seeds: form.seeds.into_iter().map(NodeId).collect(),
-        }
-    }
-}
-
-/// A command for the log.
+/// Encodes a command for the log.
 pub(crate) fn encode_envelope(envelope: &Envelope) -> Bytes {
-    to_bytes(&EnvelopeForm {
+    to_bytes(&EnvelopeJson {
         v: VERSION,
-        request: envelope.request.to_string(),
+        request: envelope.request,
         now_ms: envelope.now_ms,
-        founding: envelope.founding.as_ref().map(FoundingForm::from),
-        command: command::CommandForm::from(&envelope.command),
+        bootstrap: envelope.bootstrap.as_ref().map(|config| BootstrapJson {
+            cluster: config.identity.cluster.clone(),
+            region: RegionJson::of(&config.identity),
+            seeds: config.seeds.clone(),
+        }),
+        command: envelope.command.clone(),
     })
 }
 
-/// A command from the log or from another node.
+/// Decodes a command from the log or from another node.
 pub(crate) fn decode_envelope(bytes: &[u8]) -> Result<Envelope, Malformed> {
     if bytes.len() > COMMAND_BYTES_MAX {
-        return Err(Malformed::new(format!(
-            "a command of {} bytes; at most {COMMAND_BYTES_MAX}",
-            bytes.len()
-        )));
+        let message = format!("the command is {} bytes; the limit is {COMMAND_BYTES_MAX}", bytes.len());
+        return Err(Malformed(message));
     }
-    check_version(bytes)?;
-    let form: EnvelopeForm = serde_json::from_slice(bytes).map_err(Malformed::new)?;
+    let json: EnvelopeJson = from_versioned(bytes)?;
     Ok(Envelope {
-        request: request_id(&form.request)?,
-        now_ms: form.now_ms,
-        founding: form.founding.map(Founding::from),
-        command: form.command.into_command()?,
+        request: json.request,
+        now_ms: json.now_ms,
+        bootstrap: json.bootstrap.map(|config| BootstrapConfig {
+            identity: config.region.into_identity(config.cluster),
+            seeds: config.seeds,
+        }),
+        command: json.command,
     })
 }
 
 #[derive(Serialize, Deserialize)]
-struct ResponseForm {
+struct ResponseJson {
     v: u32,
     revision: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    ok: Option<AnswerForm>,
+    ok: Option<CommandOutput>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    error: Option<ErrorForm>,
+    error: Option<ErrorJson>,
+}
+
+impl From<&Response> for ResponseJson {
+    fn from(response: &Response) -> ResponseJson {
+        ResponseJson {
+            v: VERSION,
+            revision: response.revision,
+            ok: response.outcome.as_ref().ok().cloned(),
+            error: response.outcome.as_ref().err().map(ErrorJson::from),
+        }
+    }
+}
+
+impl TryFrom<ResponseJson> for Response {
+    type Error = Malformed;
+
+    fn try_from(json: ResponseJson) -> Result<Response, Malformed> {
+        let outcome = match (json.ok, json.error) {
+            (Some(output), None) => Ok(output),
+            (None, Some(error)) => Err(error.into_error()),
+            _ => return Err(Malformed::new("a response must have either a result or an error")),
+        };
+        let revision = json.revision;
+        Ok(Response { revision, outcome })
+    }
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum AnswerForm {
-    Done,
-    Table(u64),
-    Cluster(String),
-}
-
-#[derive(Serialize, Deserialize)]
-struct ErrorForm {
+struct ErrorJson {
     kind: String,
     reason: String,
     #[serde(default)]
@@ -161,53 +168,23 @@ struct ErrorForm {
     retry_after_ms: Option<u64>,
 }
 
-impl ResponseForm {
-    fn from_response(response: &Response) -> ResponseForm {
-        let (ok, error) = match &response.outcome {
-            Ok(Answer::Done) => (Some(AnswerForm::Done), None),
-            Ok(Answer::Table(id)) => (Some(AnswerForm::Table(id.0)), None),
-            Ok(Answer::Cluster(id)) => (Some(AnswerForm::Cluster(id.clone())), None),
-            Err(error) => (None, Some(ErrorForm::from_error(error))),
-        };
-        ResponseForm {
-            v: VERSION,
-            revision: response.revision,
-            ok,
-            error,
-        }
-    }
-
-    fn into_response(self) -> Result<Response, Malformed> {
-        let outcome = match (self.ok, self.error) {
-            (Some(AnswerForm::Done), None) => Ok(Answer::Done),
-            (Some(AnswerForm::Table(id)), None) => Ok(Answer::Table(TableId(id))),
-            (Some(AnswerForm::Cluster(id)), None) => Ok(Answer::Cluster(id)),
-            (None, Some(error)) => Err(error.into_error()),
-            _ => return Err(Malformed::new("a response has either an answer or an error")),
-        };
-        Ok(Response {
-            revision: self.revision,
-            outcome,
-        })
-    }
-}
-
-impl ErrorForm {
-    fn from_error(error: &Error) -> ErrorForm {
-        ErrorForm {
+impl From<&Error> for ErrorJson {
+    fn from(error: &Error) -> ErrorJson {
+        let millis = |delay: Duration| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
+        ErrorJson {
             kind: error.kind().name().to_owned(),
             reason: error.reason().to_string(),
             object: error.object_name().to_owned(),
             message: error.message().to_owned(),
             action: error.next_action().to_owned(),
-            retry_after_ms: error
-                .delay()
-                .map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)),
+            retry_after_ms: error.delay().map(millis),
         }
     }
+}
 
+impl ErrorJson {
     fn into_error(self) -> Error {
-        // A kind of a newer release: the caller can do no better than report it.
+        // The caller can only report a kind that this release does not know.
         let kind = ErrorKind::from_name(&self.kind).unwrap_or(ErrorKind::Internal);
         let error = Error::new(kind, Reason::from_name(&self.reason), self.message)
             .object(self.object)
@@ -219,51 +196,32 @@ impl ErrorForm {
     }
 }
 
-/// What apply answers, as bytes for the proposer.
+/// Encodes the response of apply for the proposer.
 pub(crate) fn encode_response(response: &Response) -> Bytes {
-    to_bytes(&ResponseForm::from_response(response))
+    to_bytes(&ResponseJson::from(response))
 }
 
 /// The inverse of [`encode_response`].
 pub(crate) fn decode_response(bytes: &[u8]) -> Result<Response, Malformed> {
-    check_version(bytes)?;
-    let form: ResponseForm = serde_json::from_slice(bytes).map_err(Malformed::new)?;
-    form.into_response()
+    from_versioned::<ResponseJson>(bytes)?.try_into()
 }
 
-/// Looks at `v` alone first, so that a newer form is called newer and not malformed.
-fn check_version(bytes: &[u8]) -> Result<(), Malformed> {
+/// Checks `v` before the other fields, so that a newer format is reported as such and not as malformed.
+fn from_versioned<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {
     #[derive(Deserialize)]
     struct Versioned {
         v: u32,
     }
-    let form: Versioned = serde_json::from_slice(bytes).map_err(Malformed::new)?;
-    match form.v {
-        VERSION => Ok(()),
-        newer => Err(Malformed::new(format!(
-            "form {newer}; this release knows form {VERSION}"
-        ))),
+    let Versioned { v } = serde_json::from_slice(bytes).map_err(Malformed::new)?;
+    if v != VERSION {
+        return Err(Malformed(format!(
+            "format version {v}; this release supports {VERSION}"
+        )));
     }
+    serde_json::from_slice(bytes).map_err(Malformed::new)
 }
 
-fn to_bytes(form: &impl Serialize) -> Bytes {
-    serde_json::to_vec(form)
-        .expect("strings, numbers and maps with text keys always have a JSON form")
-        .into()
-}
-
-fn request_id(text: &str) -> Result<RequestId, Malformed> {
-    let digits = text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit());
-    match u128::from_str_radix(text, 16) {
-        Ok(value) if digits => Ok(RequestId(value.to_be_bytes())),
-        _ => Err(Malformed::new("a request id has 32 hex digits")),
-    }
-}
-
-fn to_base64(bytes: &[u8]) -> String {
-    STANDARD.encode(bytes)
-}
-
-fn from_base64(text: &str) -> Result<Bytes, Malformed> {
-    STANDARD.decode(text).map(Bytes::from).map_err(Malformed::new)
+fn to_bytes(json: &impl Serialize) -> Bytes {
+    let bytes = serde_json::to_vec(json);
+    Bytes::from(bytes.expect("strings, numbers and maps with string keys always serialize"))
 }

@@ -1,4 +1,4 @@
-//! The stored state as JSON: what a restart and a snapshot carry.
+//! The JSON format of the catalog state, used by the state file and by snapshots.
 //!
 //! ```text
 //! state := {"v":1, "applied":"<base64: what consensus stores verbatim>", "cluster":"…", "cluster_id":"…"?,
@@ -6,16 +6,18 @@
 //!           "nodes":[…], "tables":[…], "tablets":[…], "peers":[…], "requests":[{"id":"<hex>", "response":{…}}…]}
 //! ```
 
-use super::records::{NodeForm, PeerForm, TableForm, TabletForm};
-use super::{Malformed, RegionForm, ResponseForm, VERSION, check_version, from_base64, request_id, to_base64};
+use super::{Malformed, RegionJson, ResponseJson, VERSION, from_versioned};
+use crate::command::{RequestId, Response};
 use crate::limits::REQUESTS_MAX;
-use crate::record::{NodeRecord, PeerRecord};
-use crate::state::{CatalogState, Identity, TABLET_FIRST};
+use crate::record::{NodeRecord, PeerRecord, TableRecord, TabletRecord};
+use crate::serde_adapter;
+use crate::state::{CatalogState, TABLET_FIRST};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tidemark_base::{NodeId, RegionId};
+use tidemark_base::NodeId;
 use tidemark_consensus::AppliedState;
 
-/// The state with the position that it stands at.
+/// A catalog state and the log position that it reflects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Stored {
     pub(crate) applied: AppliedState,
@@ -23,110 +25,84 @@ pub(crate) struct Stored {
 }
 
 #[derive(Serialize, Deserialize)]
-struct RequestForm {
-    id: String,
-    response: ResponseForm,
+struct RequestJson {
+    id: RequestId,
+    response: ResponseJson,
 }
 
 #[derive(Serialize, Deserialize)]
-struct StateForm {
+struct StateJson {
     v: u32,
-    applied: String,
+    #[serde(with = "serde_adapter")]
+    applied: Bytes,
     cluster: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cluster_id: Option<String>,
-    region: RegionForm,
-    #[serde(default)]
-    seeds: Vec<u64>,
+    region: RegionJson,
+    #[serde(default, with = "serde_adapter")]
+    seeds: Vec<NodeId>,
     revision: u64,
     next_table: u64,
     next_tablet: u64,
     #[serde(default)]
-    nodes: Vec<NodeForm>,
+    nodes: Vec<NodeRecord>,
     #[serde(default)]
-    tables: Vec<TableForm>,
+    tables: Vec<TableRecord>,
     #[serde(default)]
-    tablets: Vec<TabletForm>,
+    tablets: Vec<TabletRecord>,
     #[serde(default)]
-    peers: Vec<PeerForm>,
+    peers: Vec<PeerRecord>,
     #[serde(default)]
-    requests: Vec<RequestForm>,
+    requests: Vec<RequestJson>,
 }
 
 impl Stored {
-    /// As in the module's drawing, indented for people.
+    /// Encodes the state as indented JSON.
     pub(crate) fn encode(applied: &AppliedState, state: &CatalogState) -> Vec<u8> {
         let view = &state.view;
-        let request = |(id, response): &(crate::command::RequestId, crate::command::Response)| RequestForm {
-            id: id.to_string(),
-            response: ResponseForm::from_response(response),
+        let request = |(id, response): &(RequestId, Response)| RequestJson {
+            id: *id,
+            response: response.into(),
         };
-        let form = StateForm {
+        let json = StateJson {
             v: VERSION,
-            applied: to_base64(&applied.encode()),
+            applied: Bytes::copy_from_slice(&applied.encode()),
             cluster: state.cluster.clone(),
             cluster_id: view.cluster_id.clone(),
-            region: RegionForm {
-                name: view.region_name.clone(),
-                number: view.region.0,
-            },
-            seeds: state.seeds.iter().map(|node| node.0).collect(),
+            region: RegionJson::of(&state.identity()),
+            seeds: state.seeds.clone(),
             revision: view.revision,
             next_table: state.next_table,
             next_tablet: view.next_tablet,
-            nodes: view.nodes.values().map(NodeForm::from).collect(),
-            tables: view.tables.values().map(TableForm::from).collect(),
-            tablets: view.tablets.values().map(TabletForm::from).collect(),
-            peers: view.peers.values().map(PeerForm::from).collect(),
+            nodes: view.nodes.values().cloned().collect(),
+            tables: view.tables.values().cloned().collect(),
+            tablets: view.tablets.values().cloned().collect(),
+            peers: view.peers.values().cloned().collect(),
             requests: state.requests.iter().map(request).collect(),
         };
-        serde_json::to_vec_pretty(&form).expect("strings, numbers and maps with text keys always have a JSON form")
+        serde_json::to_vec_pretty(&json).expect("strings, numbers and maps with string keys always serialize")
     }
 
-    /// The inverse of [`Stored::encode`]; checks what apply relies on.
+    /// The inverse of [`Stored::encode`]. Also checks the invariants that apply relies on.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Stored, Malformed> {
-        check_version(bytes)?;
-        let form: StateForm = serde_json::from_slice(bytes).map_err(Malformed::new)?;
-        let applied = AppliedState::decode(&from_base64(&form.applied)?).map_err(Malformed::new)?;
-        let identity = Identity {
-            cluster: form.cluster,
-            region_name: form.region.name,
-            region: RegionId(form.region.number),
-        };
-        let mut state = CatalogState::new(&identity);
-        state.seeds = form.seeds.into_iter().map(NodeId).collect();
-        state.next_table = form.next_table;
+        let json: StateJson = from_versioned(bytes)?;
+        let applied = AppliedState::decode(&json.applied).map_err(Malformed::new)?;
+        let mut state = CatalogState::new(&json.region.into_identity(json.cluster));
+        state.seeds = json.seeds;
+        state.next_table = json.next_table;
         let view = &mut state.view;
-        view.cluster_id = form.cluster_id;
-        view.revision = form.revision;
-        view.next_tablet = form.next_tablet;
-        view.nodes = form
-            .nodes
-            .into_iter()
-            .map(NodeRecord::from)
-            .map(|node| (node.id, node))
-            .collect();
-        view.peers = form
-            .peers
-            .into_iter()
-            .map(PeerRecord::from)
-            .map(|peer| (peer.name.clone(), peer))
-            .collect();
-        for table in form.tables {
-            let table = table.into_record()?;
-            view.tables.insert(table.id, table);
+        view.cluster_id = json.cluster_id;
+        view.revision = json.revision;
+        view.next_tablet = json.next_tablet;
+        view.nodes = json.nodes.into_iter().map(|node| (node.id, node)).collect();
+        view.peers = json.peers.into_iter().map(|peer| (peer.name.clone(), peer)).collect();
+        view.tables = json.tables.into_iter().map(|table| (table.id, table)).collect();
+        view.tablets = json.tablets.into_iter().map(|tablet| (tablet.id, tablet)).collect();
+        if json.requests.len() > REQUESTS_MAX {
+            return Err(Malformed::new("too many cached responses"));
         }
-        for tablet in form.tablets {
-            let tablet = tablet.into_record()?;
-            view.tablets.insert(tablet.id, tablet);
-        }
-        if form.requests.len() > REQUESTS_MAX {
-            return Err(Malformed::new("too many remembered requests"));
-        }
-        for request in form.requests {
-            state
-                .requests
-                .push_back((request_id(&request.id)?, request.response.into_response()?));
+        for request in json.requests {
+            state.requests.push_back((request.id, request.response.try_into()?));
         }
         check(&state)?;
         state.view.index();
@@ -134,7 +110,7 @@ impl Stored {
     }
 }
 
-/// Numbers that were given may not be given again, and tablets belong to tables.
+/// Checks that no allocated id can be allocated again, and that every tablet belongs to a table.
 fn check(state: &CatalogState) -> Result<(), Malformed> {
     let view = &state.view;
     if view.next_tablet < TABLET_FIRST || view.tablets.keys().any(|id| id.0 >= view.next_tablet) {

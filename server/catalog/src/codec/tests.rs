@@ -1,4 +1,4 @@
-//! Golden examples of every form: what stands here was written by a release and is read for ever.
+//! Golden tests of every JSON format. These texts must stay readable forever.
 
 use super::*;
 use crate::command::{Command, FamilySpec, LinkChange};
@@ -6,7 +6,7 @@ use crate::record::PeerRecord;
 use crate::state::CatalogState;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
-use tidemark_base::Reason;
+use tidemark_base::TableId;
 use tidemark_base::schema::{Compression, Layout};
 use tidemark_consensus::{AppliedState, LogPosition};
 
@@ -62,7 +62,7 @@ fn alter() -> Command {
     }
 }
 
-/// Every verb with the text of its command.
+/// Every command with its JSON.
 fn golden() -> Vec<(Command, &'static str)> {
     vec![
         (
@@ -95,7 +95,8 @@ fn golden() -> Vec<(Command, &'static str)> {
             alter(),
             concat!(
                 r#"{"alter_table":{"request":"abababababababababababababababab","name":"telemetry","#,
-                r#""add":[{"name":"t","compression":"lz4","layout":{"series":{"block_micros":60000000}}}],"set":[{"name":"m","compression":"lz4"}],"drop":["s"],"#,
+                r#""add":[{"name":"t","compression":"lz4","layout":{"series":{"block_micros":60000000}}}],"#,
+                r#""set":[{"name":"m","compression":"lz4"}],"drop":["s"],"#,
                 r#""now_micros":9000000,"hlc":1310720}}"#
             ),
         ),
@@ -128,28 +129,28 @@ fn golden() -> Vec<(Command, &'static str)> {
 }
 
 fn envelope(command: Command) -> Envelope {
-    let founding = matches!(command, Command::Bootstrap { .. }).then(|| Founding {
+    let bootstrap = matches!(command, Command::Bootstrap { .. }).then(|| BootstrapConfig {
         identity: identity(),
         seeds: vec![NodeId(1), NodeId(2)],
     });
     Envelope {
         request: REQUEST,
         now_ms: 7,
-        founding,
+        bootstrap,
         command,
     }
 }
 
 #[test]
 fn commands_have_the_documented_text() {
-    let founding = r#""founding":{"cluster":"tides","region":{"name":"east","number":1},"seeds":[1,2]},"#;
+    let bootstrap = r#""founding":{"cluster":"tides","region":{"name":"east","number":1},"seeds":[1,2]},"#;
     for (command, text) in golden() {
-        let founding = if matches!(command, Command::Bootstrap { .. }) {
-            founding
+        let bootstrap = if matches!(command, Command::Bootstrap { .. }) {
+            bootstrap
         } else {
             ""
         };
-        let expected = format!(r#"{{"v":1,"request":"{REQUEST_TEXT}","now_ms":7,{founding}"command":{text}}}"#);
+        let expected = format!(r#"{{"v":1,"request":"{REQUEST_TEXT}","now_ms":7,{bootstrap}"command":{text}}}"#);
         let encoded = encode_envelope(&envelope(command.clone()));
         assert_eq!(std::str::from_utf8(&encoded).unwrap(), expected);
         assert_eq!(decode_envelope(&encoded).unwrap(), envelope(command));
@@ -169,10 +170,10 @@ fn link_changes_have_their_names() {
         (LinkChange::Remove, r#""remove""#),
     ];
     for (change, name) in names {
-        let text = serde_json::to_string(&command::LinkChangeForm::from(change)).unwrap();
+        let text = serde_json::to_string(&change).unwrap();
         assert_eq!(text, name);
-        let form: command::LinkChangeForm = serde_json::from_str(&text).unwrap();
-        assert_eq!(LinkChange::from(form), change);
+        let decoded: LinkChange = serde_json::from_str(&text).unwrap();
+        assert_eq!(decoded, change);
     }
 }
 
@@ -182,9 +183,9 @@ fn responses_have_the_documented_text() {
         .object("table t")
         .action("start n2");
     let golden = [
-        (Ok(Answer::Done), r#""ok":"done""#),
-        (Ok(Answer::Table(TableId(4))), r#""ok":{"table":4}"#),
-        (Ok(Answer::Cluster("c".into())), r#""ok":{"cluster":"c"}"#),
+        (Ok(CommandOutput::Done), r#""ok":"done""#),
+        (Ok(CommandOutput::Table(TableId(4))), r#""ok":{"table":4}"#),
+        (Ok(CommandOutput::Cluster("c".into())), r#""ok":{"cluster":"c"}"#),
         (
             Err(rejection),
             concat!(
@@ -204,7 +205,7 @@ fn responses_have_the_documented_text() {
     }
 }
 
-/// A state with something in every field.
+/// A state that uses every field.
 pub(crate) fn rich_state() -> CatalogState {
     let mut state = CatalogState::new(&identity());
     let mut serial = 0u8;
@@ -264,15 +265,10 @@ fn the_state_has_the_documented_text() {
     );
     let stored = Stored::decode(&encoded).unwrap();
     assert_eq!((stored.applied, stored.state), (applied, rich_state()));
-    // Before links remembered when they were made: what is known is when they last changed.
-    let text = std::str::from_utf8(&encoded).unwrap();
-    let older = text.replace(",\n          \"linked_at_ms\": 7", "");
-    assert_ne!(older, text);
-    assert_eq!(Stored::decode(older.as_bytes()).unwrap().state, rich_state());
 }
 
 #[test]
-fn unknown_fields_are_ignored_and_newer_forms_are_called_newer() {
+fn unknown_fields_are_ignored_and_newer_versions_are_reported() {
     let text = r#"{"v":1,"request":"abababababababababababababababab","now_ms":7,"later":[1],
         "command":{"drop_table":{"name":"t","later":{}}}}"#;
     assert_eq!(
@@ -280,7 +276,7 @@ fn unknown_fields_are_ignored_and_newer_forms_are_called_newer() {
         Command::DropTable { name: "t".into() }
     );
     let newer = decode_envelope(br#"{"v":2,"anything":0}"#).unwrap_err();
-    assert!(newer.to_string().contains("form 2"), "{newer}");
+    assert!(newer.to_string().contains("format version 2"), "{newer}");
 }
 
 #[test]

@@ -1,13 +1,13 @@
-//! Alter table: families dropped, changed and added, in this order, all or nothing.
+//! The `AlterTable` command: atomically drops, changes and adds families, in that order.
 
 use super::family::{self, Generations};
-use crate::command::{Answer, FamilySpec};
+use crate::command::{CommandOutput, FamilySpec};
 use crate::record::TableRecord;
 use crate::state::{CatalogState, Outcome, table_mut};
-use crate::view::shown;
+use crate::view::truncate_name;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 
-/// What is asked for; see the command.
+/// The fields of `Command::AlterTable`.
 pub(crate) struct Request<'a> {
     pub(crate) name: &'a str,
     pub(crate) add: &'a [FamilySpec],
@@ -20,7 +20,7 @@ pub(crate) struct Request<'a> {
     pub(crate) hlc: u64,
 }
 
-/// Changes the table's families; the schema's revision rises if anything differs afterwards.
+/// Changes the table's families, and increments the schema revision if anything changed.
 pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<Outcome> {
     let table = table_mut(state, request.name)?;
     check(request)?;
@@ -36,18 +36,18 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         family::add(&mut changed, spec, given)?;
     }
     for (name, next) in request.used {
-        family::use_up(&mut changed, name, *next)?;
+        family::mark_used(&mut changed, name, *next)?;
     }
     if let Some(micros) = request.max_future_micros {
         changed.max_future_micros = micros;
     }
     if changed == *table {
-        return Ok(Outcome::unchanged(Answer::Table(table.id)));
+        return Ok(Outcome::unchanged(CommandOutput::Table(table.id)));
     }
     changed.revision += 1;
     let id = changed.id;
     *table = changed;
-    Ok(Outcome::changed(Answer::Table(id)))
+    Ok(Outcome::changed(CommandOutput::Table(id)))
 }
 
 fn check(request: &Request<'_>) -> Result<()> {
@@ -55,7 +55,7 @@ fn check(request: &Request<'_>) -> Result<()> {
     if families == 0 && request.max_future_micros.is_none() {
         return Err(Error::invalid(Reason::NothingToChange, "the request changes nothing")
             .object(format!("table {}", request.name))
-            .action("say what to change: tidemark table alter --help"));
+            .action("specify a change: tidemark table alter --help"));
     }
     family::check_specs(request.add)?;
     family::check_specs(request.set)?;
@@ -65,7 +65,7 @@ fn check(request: &Request<'_>) -> Result<()> {
 
 fn drop_family(table: &mut TableRecord, name: &str) -> Result<()> {
     let at = position(table, name)?;
-    // The generation stays in `next_generations`: a family of that name made later is another one.
+    // The generation stays in `next_generations`, so a later family with this name gets a new id.
     table.families.remove(at);
     Ok(())
 }
@@ -74,13 +74,12 @@ fn set_family(table: &mut TableRecord, spec: &FamilySpec, request: &Request<'_>)
     let at = position(table, &spec.name)?;
     let settings = &mut table.families[at].settings;
     if spec.layout.is_some_and(|layout| layout != settings.layout) {
-        let say = format!(
-            "the layout of family {} was given when it was made, and stays",
-            spec.name
+        let message = format!("the layout of family {} is fixed at creation", spec.name);
+        return Err(
+            Error::new(ErrorKind::FailedPrecondition, Reason::LayoutImmutable, message)
+                .object(format!("family {}", spec.name))
+                .action("omit layout and block, or add another family and write to it"),
         );
-        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LayoutImmutable, say)
-            .object(format!("family {}", spec.name))
-            .action("leave layout and block out, or add another family and write to that"));
     }
     settings.set_ttl(spec.ttl_micros, request.now_micros);
     settings.set_max_versions(spec.max_versions, request.hlc);
@@ -99,14 +98,14 @@ fn position(table: &TableRecord, name: &str) -> Result<usize> {
                 .iter()
                 .map(|family| family.settings.name.as_str())
                 .collect();
-            let say = format!(
+            let message = format!(
                 "table {} has no family {}; it has: {}",
                 table.name,
-                shown(name),
+                truncate_name(name),
                 known.join(", ")
             );
-            Error::new(ErrorKind::NotFound, Reason::FamilyNotFound, say)
-                .object(format!("family {}", shown(name)))
-                .action(format!("look at the table: tidemark table describe {}", table.name))
+            Error::new(ErrorKind::NotFound, Reason::FamilyNotFound, message)
+                .object(format!("family {}", truncate_name(name)))
+                .action(format!("list its families: tidemark table describe {}", table.name))
         })
 }

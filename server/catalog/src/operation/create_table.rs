@@ -1,7 +1,7 @@
-//! Create table: checks, ids, tablets, placement.
+//! The `CreateTable` command: validates the request, allocates ids and places the tablets.
 
 use super::family::{self, Generations};
-use crate::command::{Answer, FamilySpec};
+use crate::command::{CommandOutput, FamilySpec};
 use crate::limits::{TABLES_MAX, TABLETS_MAX};
 use crate::placement::{Candidate, place};
 use crate::record::{TableRecord, TabletRecord};
@@ -13,7 +13,7 @@ use tidemark_base::limits::{FAMILIES_MAX, MAX_FUTURE_MICROS_DEFAULT, ROW_BYTES_M
 use tidemark_base::names::check_name;
 use tidemark_base::{Error, ErrorKind, Reason, Result, RowRange, TableId, TabletId};
 
-/// What is asked for; see the command.
+/// The fields of `Command::CreateTable`.
 pub(crate) struct Request<'a> {
     pub(crate) name: &'a str,
     pub(crate) families: &'a [FamilySpec],
@@ -23,13 +23,13 @@ pub(crate) struct Request<'a> {
     pub(crate) generations: Option<&'a Generations>,
 }
 
-/// Makes the table and its tablets.
+/// Creates the table and its tablets.
 pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<Outcome> {
     check(request)?;
     if let Some(table) = state.view.table(request.name) {
         return existing(table, request);
     }
-    check_room(state, request)?;
+    check_capacity(state, request)?;
     let mut table = TableRecord {
         id: TableId(state.next_table),
         name: request.name.to_owned(),
@@ -43,7 +43,7 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         let given = request.generations.map(|all| all.get(&spec.name).copied().unwrap_or(0));
         family::add(&mut table, spec, given)?;
     }
-    // INV-30: numbers only rise. INV-32: `ranges` cuts all rows at the split keys, which were checked to ascend.
+    // INV-30: ids only increase. INV-32: `ranges` partitions all rows at the split keys, which were checked to ascend.
     let plan = place(&candidates(state), request.split_at.len() + 1);
     let id = table.id;
     for (range, replicas) in ranges(request.split_at).zip(plan) {
@@ -61,7 +61,7 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
     }
     state.next_table += 1;
     state.view.tables.insert(id, table);
-    Ok(Outcome::changed(Answer::Table(id)))
+    Ok(Outcome::changed(CommandOutput::Table(id)))
 }
 
 fn check(request: &Request<'_>) -> Result<()> {
@@ -72,7 +72,7 @@ fn check(request: &Request<'_>) -> Result<()> {
             format!("a table has at most {FAMILIES_MAX} families"),
         )
         .object(format!("table {}", request.name))
-        .action("use qualifiers for what is many"));
+        .action("use fewer families and more qualifiers"));
     }
     family::check_specs(request.families)?;
     request.max_future_micros.map_or(Ok(()), family::check_max_future)?;
@@ -80,33 +80,33 @@ fn check(request: &Request<'_>) -> Result<()> {
 }
 
 fn check_splits(split_at: &[Bytes]) -> Result<()> {
-    let action = "give ascending, distinct rows of 1 to 4,096 bytes";
+    let action = "use ascending, distinct rows of 1 to 4,096 bytes";
     if split_at.len() + 1 > TABLETS_AT_CREATE_MAX {
-        let say = format!(
-            "{} split keys make more than {TABLETS_AT_CREATE_MAX} tablets",
+        let message = format!(
+            "{} split keys would create more than {TABLETS_AT_CREATE_MAX} tablets",
             split_at.len()
         );
-        return Err(Error::invalid(Reason::TabletsTooMany, say).action("give fewer split keys"));
+        return Err(Error::invalid(Reason::TabletsTooMany, message).action("use fewer split keys"));
     }
     for (at, row) in split_at.iter().enumerate() {
         if row.is_empty() || row.len() > ROW_BYTES_MAX {
-            let say = format!("split key {at} has {} bytes, not 1 to {ROW_BYTES_MAX}", row.len());
-            return Err(Error::invalid(Reason::SplitInvalid, say).action(action));
+            let message = format!("split key {at} has {} bytes, not 1 to {ROW_BYTES_MAX}", row.len());
+            return Err(Error::invalid(Reason::SplitInvalid, message).action(action));
         }
         if at > 0 && *row <= split_at[at - 1] {
-            let say = format!("split key {at} is not greater than the one before it");
-            return Err(Error::invalid(Reason::SplitInvalid, say).action(action));
+            let message = format!("split key {at} is not greater than the one before it");
+            return Err(Error::invalid(Reason::SplitInvalid, message).action(action));
         }
     }
     Ok(())
 }
 
-/// A table of that name is there: an answer only if that was asked for and nothing differs.
+/// Handles an existing table of that name: succeeds only with `if_not_exists` and identical settings.
 fn existing(table: &TableRecord, request: &Request<'_>) -> Result<Outcome> {
-    let reject = |reason: Reason, say: String| {
-        Err(Error::new(ErrorKind::AlreadyExists, reason, say)
+    let reject = |reason: Reason, message: String| {
+        Err(Error::new(ErrorKind::AlreadyExists, reason, message)
             .object(format!("table {}", table.name))
-            .action(format!("look at it: tidemark table describe {}", table.name)))
+            .action(format!("inspect it: tidemark table describe {}", table.name)))
     };
     if !request.if_not_exists {
         return reject(Reason::TableExists, format!("table {} exists", table.name));
@@ -114,21 +114,21 @@ fn existing(table: &TableRecord, request: &Request<'_>) -> Result<Outcome> {
     let same_future = request
         .max_future_micros
         .is_none_or(|micros| micros == table.max_future_micros);
-    if !same_future || !family::same(table, request.families, request.generations) {
+    if !same_future || !family::matches_specs(table, request.families, request.generations) {
         return reject(
             Reason::TableMismatch,
             format!("table {} exists with other families or settings", table.name),
         );
     }
-    Ok(Outcome::unchanged(Answer::Table(table.id)))
+    Ok(Outcome::unchanged(CommandOutput::Table(table.id)))
 }
 
-fn check_room(state: &CatalogState, request: &Request<'_>) -> Result<()> {
+fn check_capacity(state: &CatalogState, request: &Request<'_>) -> Result<()> {
     let full = |what: &str, max: usize| {
         Err(Error::new(
             ErrorKind::FailedPrecondition,
             Reason::CatalogFull,
-            format!("the region has {max} {what} at most"),
+            format!("a region can have at most {max} {what}"),
         )
         .action("drop tables that are not needed: tidemark table list"))
     };
@@ -138,7 +138,7 @@ fn check_room(state: &CatalogState, request: &Request<'_>) -> Result<()> {
     if state.view.tablets.len() + request.split_at.len() + 1 > TABLETS_MAX {
         return full("tablets", TABLETS_MAX);
     }
-    // Without this, a table made while the servers are starting would have one replica for ever.
+    // Otherwise a table created while the servers are starting would keep a single replica permanently.
     let missing: Vec<String> = state
         .seeds
         .iter()
@@ -148,13 +148,13 @@ fn check_room(state: &CatalogState, request: &Request<'_>) -> Result<()> {
     if missing.is_empty() && !state.view.nodes.is_empty() {
         return Ok(());
     }
-    let say = match missing.is_empty() {
+    let message = match missing.is_empty() {
         true => "no node has registered yet".to_owned(),
-        false => format!("{} of the cluster's seeds have not registered yet", missing.join(", ")),
+        false => format!("these seeds have not registered yet: {}", missing.join(", ")),
     };
     Err(
-        Error::unavailable(Reason::NodesMissing, say, Duration::from_millis(500))
-            .action("start every node once, then repeat: tidemark cluster status"),
+        Error::unavailable(Reason::NodesMissing, message, Duration::from_millis(500))
+            .action("start every node once, then retry: tidemark cluster status"),
     )
 }
 

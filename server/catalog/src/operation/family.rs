@@ -1,4 +1,4 @@
-//! What creating and altering a table share: checks of family settings, and the ids of new families.
+//! Validation of family settings and allocation of family ids, for `CreateTable` and `AlterTable`.
 
 use crate::command::FamilySpec;
 use crate::limits::{MAX_FUTURE_MICROS_MAX, SERIES_BLOCK_MICROS_MAX, SERIES_BLOCK_MICROS_MIN, TTL_MICROS_MIN};
@@ -8,7 +8,7 @@ use tidemark_base::limits::{FAMILIES_EVER_MAX, FAMILIES_MAX};
 use tidemark_base::names::check_name;
 use tidemark_base::schema::{FamilySettings, Layout};
 use tidemark_base::{Error, ErrorKind, FamilyId, Reason, Result};
-use tidemark_runtime::mutants::{Mutant, is_active};
+use tidemark_runtime::mutant;
 
 /// Generations by family name, as a peer region has them.
 pub(crate) type Generations = BTreeMap<String, u32>;
@@ -18,39 +18,46 @@ pub(crate) fn check_spec(spec: &FamilySpec) -> Result<()> {
     check_name("family", &spec.name)?;
     let object = format!("family {}", spec.name);
     if spec.ttl_micros.is_some_and(|ttl| ttl < TTL_MICROS_MIN) {
-        return Err(Error::invalid(Reason::TtlTooShort, "a time to live is at least 1 ms")
-            .object(object)
-            .action("give a longer ttl, or none to keep cells for ever"));
+        return Err(
+            Error::invalid(Reason::TtlTooShort, "the time to live must be at least 1 ms")
+                .object(object)
+                .action("use a longer ttl, or omit it to keep cells forever"),
+        );
     }
     if spec.max_versions == Some(0) {
-        return Err(Error::invalid(Reason::MaxVersionsInvalid, "max_versions is at least 1")
-            .object(object)
-            .action("give 1 or more, or none to keep all versions"));
+        return Err(
+            Error::invalid(Reason::MaxVersionsInvalid, "max_versions must be at least 1")
+                .object(object)
+                .action("use 1 or more, or omit it to keep all versions"),
+        );
     }
     let past = spec.history.as_ref().map_or(0, |history| history.previous_limits.len());
     if past > FamilySettings::PAST_LIMITS_MAX {
-        let say = format!("a family has at most {} past limits", FamilySettings::PAST_LIMITS_MAX);
-        return Err(Error::invalid(Reason::PreviousLimitsTooMany, say).object(object));
+        let message = format!(
+            "a family has at most {} previous limits",
+            FamilySettings::PAST_LIMITS_MAX
+        );
+        return Err(Error::invalid(Reason::PreviousLimitsTooMany, message).object(object));
     }
     let block = spec.layout.and_then(Layout::block_micros);
     if block.is_some_and(|block| !(SERIES_BLOCK_MICROS_MIN..=SERIES_BLOCK_MICROS_MAX).contains(&block)) {
         return Err(Error::invalid(
             Reason::TimeBlockInvalid,
-            "a time block of a series family is between 1 s and 31 days long",
+            "the time block of a series family must be between 1 s and 31 days",
         )
         .object(object)
-        .action("give about as long as holds some hundred readings of a device: block=1h, for example"));
+        .action("choose a block that holds a few hundred points per series, such as block=1h"));
     }
     Ok(())
 }
 
-/// Checks every spec, and that no name comes twice.
+/// Checks every spec, and that the names are distinct.
 pub(crate) fn check_specs(specs: &[FamilySpec]) -> Result<()> {
     specs.iter().try_for_each(check_spec)?;
     check_distinct(specs.iter().map(|spec| spec.name.as_str()))
 }
 
-/// No name comes twice.
+/// Rejects duplicate names.
 pub(crate) fn check_distinct<'a>(names: impl Iterator<Item = &'a str>) -> Result<()> {
     let mut seen = BTreeSet::new();
     for name in names {
@@ -70,19 +77,20 @@ pub(crate) fn check_max_future(max_future_micros: i64) -> Result<()> {
     if (0..=MAX_FUTURE_MICROS_MAX).contains(&max_future_micros) {
         return Ok(());
     }
-    Err(
-        Error::invalid(Reason::MaxFutureInvalid, "max_future is between 0 and a hundred years")
-            .action("give 1d, for example"),
+    Err(Error::invalid(
+        Reason::MaxFutureInvalid,
+        "max_future must be between 0 and a hundred years",
     )
+    .action("use a value such as 1d"))
 }
 
-/// Adds a new family. Its generation is the given one, or the least unused. The table must not have a living family of
-/// that name.
+/// Adds a new family with the given generation, or else the lowest unused one. Rejected if the table has a live family
+/// of that name.
 pub(crate) fn add(table: &mut TableRecord, spec: &FamilySpec, generation: Option<u32>) -> Result<()> {
     let object = format!("family {}", spec.name);
     if table.family(&spec.name).is_some() {
-        let say = format!("table {} has a family {} already", table.name, spec.name);
-        return Err(Error::new(ErrorKind::AlreadyExists, Reason::FamilyExists, say)
+        let message = format!("table {} already has a family {}", table.name, spec.name);
+        return Err(Error::new(ErrorKind::AlreadyExists, Reason::FamilyExists, message)
             .object(object)
             .action("change it instead: tidemark table alter"));
     }
@@ -92,27 +100,23 @@ pub(crate) fn add(table: &mut TableRecord, spec: &FamilySpec, generation: Option
             format!("a table has at most {FAMILIES_MAX} families"),
         )
         .object(object)
-        .action("use qualifiers for what is many, or drop a family"));
+        .action("drop a family, or use qualifiers instead"));
     }
     let unused = table.next_generations.get(&spec.name).copied().unwrap_or(0);
-    // Planted: a name has one id, whatever became of the family that had it.
-    let unused = match is_active(Mutant::DroppedFamilyReturns) {
-        true => unused.saturating_sub(1),
-        false => unused,
-    };
+    let unused = mutant!(DroppedFamilyReturns => unused.saturating_sub(1), else unused);
     let generation = generation.unwrap_or(unused);
     if generation < unused {
-        let say = format!(
-            "generation {generation} of family {} was used here and dropped; the least unused one is {unused}",
+        let message = format!(
+            "generation {generation} of family {} was used here and dropped; the lowest unused one is {unused}",
             spec.name
         );
         return Err(
-            Error::new(ErrorKind::FailedPrecondition, Reason::FamilyGenerationInUse, say)
+            Error::new(ErrorKind::FailedPrecondition, Reason::FamilyGenerationInUse, message)
                 .object(object)
                 .action("drop and re-create the family in the other region until the generations agree"),
         );
     }
-    check_ever(table, &spec.name, generation)?;
+    check_lifetime_limit(table, &spec.name, generation)?;
     check_collision(table, &spec.name, generation)?;
     let mut settings = FamilySettings::new(&spec.name, generation);
     settings.ttl_micros = spec.ttl_micros;
@@ -126,19 +130,19 @@ pub(crate) fn add(table: &mut TableRecord, spec: &FamilySpec, generation: Option
     Ok(())
 }
 
-/// No new family of that name gets a generation below `next` any more.
-pub(crate) fn use_up(table: &mut TableRecord, name: &str, next: u32) -> Result<()> {
+/// Marks all generations of `name` below `next` as used.
+pub(crate) fn mark_used(table: &mut TableRecord, name: &str, next: u32) -> Result<()> {
     check_name("family", name)?;
     if table.next_generations.get(name).copied().unwrap_or(0) >= next {
         return Ok(());
     }
-    check_ever(table, name, next - 1)?;
+    check_lifetime_limit(table, name, next - 1)?;
     table.next_generations.insert(name.to_owned(), next);
     Ok(())
 }
 
-/// True if the table's families are what was asked for, names, settings and (where given) generations.
-pub(crate) fn same(table: &TableRecord, specs: &[FamilySpec], generations: Option<&Generations>) -> bool {
+/// True if the table's families match `specs` in names, settings and, where given, generations.
+pub(crate) fn matches_specs(table: &TableRecord, specs: &[FamilySpec], generations: Option<&Generations>) -> bool {
     table.families.len() == specs.len()
         && specs.iter().all(|spec| {
             table.family(&spec.name).is_some_and(|family| {
@@ -152,16 +156,16 @@ pub(crate) fn same(table: &TableRecord, specs: &[FamilySpec], generations: Optio
         })
 }
 
-/// The number of families that a table ever had is bounded. Skipped generations count: they are as good as used.
-fn check_ever(table: &TableRecord, name: &str, generation: u32) -> Result<()> {
+/// Limits the number of families that a table has ever had. Skipped generations count as used.
+fn check_lifetime_limit(table: &TableRecord, name: &str, generation: u32) -> Result<()> {
     let others = table.next_generations.iter().filter(|(other, _)| *other != name);
     let ever: u64 = others.map(|(_, next)| u64::from(*next)).sum::<u64>() + u64::from(generation) + 1;
     if ever <= FAMILIES_EVER_MAX as u64 {
         return Ok(());
     }
-    let say = format!("a table may have had at most {FAMILIES_EVER_MAX} families, dropped ones included");
+    let message = format!("a table can have at most {FAMILIES_EVER_MAX} families, including dropped ones");
     Err(
-        Error::new(ErrorKind::FailedPrecondition, Reason::FamiliesEverTooMany, say)
+        Error::new(ErrorKind::FailedPrecondition, Reason::FamiliesEverTooMany, message)
             .object(format!("family {name}"))
             .action("create a new table and move the data there"),
     )
@@ -176,8 +180,8 @@ fn check_collision(table: &TableRecord, name: &str, generation: u32) -> Result<(
     match collides {
         None => Ok(()),
         Some((other, _)) => {
-            let say = format!("the id of family {name} is that of family {other}, by chance");
-            Err(Error::invalid(Reason::FamilyIdInUse, say)
+            let message = format!("the id of family {name} collides with that of family {other}");
+            Err(Error::invalid(Reason::FamilyIdInUse, message)
                 .object(format!("family {name}"))
                 .action("choose another name"))
         }

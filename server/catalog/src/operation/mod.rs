@@ -1,4 +1,4 @@
-//! One file per verb, each with `apply`: check everything, then change everything, or reject and change nothing.
+//! One file per catalog command. Each `apply` validates first, so a rejected command changes nothing.
 
 pub(crate) mod alter_table;
 pub(crate) mod bootstrap;

@@ -1,16 +1,17 @@
-//! Register node: a server says where it is. Idempotent: every start of a node repeats it.
+//! The `RegisterNode` command: records a node's address, zone and incarnation. Idempotent; a node issues it at every
+//! start.
 
-use crate::command::Answer;
+use crate::command::CommandOutput;
 use crate::limits::{ADDRESS_BYTES_MAX, INCARNATION_BYTES_MAX, NODES_MAX, VERSION_BYTES_MAX};
 use crate::record::NodeRecord;
 use crate::state::{CatalogState, Outcome};
 use tidemark_base::names::check_name;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 
-/// Adds or replaces the record. A repeat without a change keeps the time of the first.
+/// Adds or replaces the record. An unchanged registration keeps its original time.
 pub(crate) fn apply(state: &mut CatalogState, record: NodeRecord) -> Result<Outcome> {
     if record.id.0 == 0 {
-        return Err(Error::invalid(Reason::NodeIdInvalid, "node number 0 is never assigned").object("node 0"));
+        return Err(Error::invalid(Reason::NodeIdInvalid, "node ID 0 is reserved").object("node 0"));
     }
     check_name("zone", &record.zone)?;
     check_address(&record.address)?;
@@ -21,25 +22,25 @@ pub(crate) fn apply(state: &mut CatalogState, record: NodeRecord) -> Result<Outc
         ));
     }
     if record.incarnation.len() > INCARNATION_BYTES_MAX {
-        let say = format!("an incarnation has at most {INCARNATION_BYTES_MAX} bytes");
-        return Err(Error::invalid(Reason::IncarnationTooLong, say));
+        let message = format!("an incarnation has at most {INCARNATION_BYTES_MAX} bytes");
+        return Err(Error::invalid(Reason::IncarnationTooLong, message));
     }
     let nodes = &mut state.view.nodes;
     if let Some(old) = nodes.get(&record.id) {
         old.check_incarnation(&record.incarnation)?;
-        let repeat = NodeRecord {
+        let unchanged = NodeRecord {
             registered_ms: old.registered_ms,
             ..record.clone()
         };
-        if *old == repeat {
-            return Ok(Outcome::unchanged(Answer::Done));
+        if *old == unchanged {
+            return Ok(Outcome::unchanged(CommandOutput::Done));
         }
     } else if nodes.len() >= NODES_MAX {
-        let say = format!("the region has {NODES_MAX} nodes, more are not supported");
-        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::NodesTooMany, say));
+        let message = format!("a region can have at most {NODES_MAX} nodes");
+        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::NodesTooMany, message));
     }
     nodes.insert(record.id, record);
-    Ok(Outcome::changed(Answer::Done))
+    Ok(Outcome::changed(CommandOutput::Done))
 }
 
 /// Checks the form `host:port`; `[::1]:7400` for IPv6.
@@ -59,7 +60,7 @@ pub(crate) fn check_address(address: &str) -> Result<()> {
     let shown: String = address.chars().take(80).collect();
     Err(
         Error::invalid(Reason::AddressInvalid, format!("{shown:?} is not an address"))
-            .action("give host:port, for example 10.0.0.5:7400 or [::1]:7400"),
+            .action("use host:port, for example 10.0.0.5:7400 or [::1]:7400"),
     )
 }
 

@@ -1,6 +1,6 @@
-//! Remove peer: forgets another region.
+//! The `RemovePeer` command: unregisters another region.
 
-use crate::command::Answer;
+use crate::command::CommandOutput;
 use crate::state::{CatalogState, Outcome};
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 
@@ -8,14 +8,14 @@ use tidemark_base::{Error, ErrorKind, Reason, Result};
 pub(crate) fn apply(state: &mut CatalogState, name: &str) -> Result<Outcome> {
     state.view.peer_or_error(name)?;
     if let Some(table) = state.view.tables.values().find(|table| table.links.contains_key(name)) {
-        let say = format!("table {} is replicated with peer {name}", table.name);
-        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeerInUse, say)
+        let message = format!("table {} is replicated with peer {name}", table.name);
+        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeerInUse, message)
             .object(format!("peer {name}"))
             .action(format!(
-                "end replication first: tidemark replication disable {} --peer {name}",
+                "disable replication first: tidemark replication disable {} --peer {name}",
                 table.name
             )));
     }
     state.view.peers.remove(name);
-    Ok(Outcome::changed(Answer::Done))
+    Ok(Outcome::changed(CommandOutput::Done))
 }

@@ -1,18 +1,18 @@
-//! Set link: one step in the life of a table's replication with a peer.
+//! The `SetLink` command: the state machine of a table's replication link with a peer.
 //!
 //! ```text
 //! (none) --Prepare--> Preparing --Enable--> Enabled      Pause, Resume: on both      Remove: back to none
 //! ```
 //!
-//! Each step may be repeated: enabling replication is a flow over two regions that is run again after a crash. A link is
-//! with one table of the peer for its whole life; one that was created there again needs a link of its own.
+//! Every transition is idempotent, because enabling replication spans two regions and is rerun after a crash. A link is
+//! bound to one table id at the peer; a table re-created there needs a new link.
 
-use crate::command::{Answer, LinkChange};
+use crate::command::{CommandOutput, LinkChange};
 use crate::record::{LinkRecord, LinkState};
 use crate::state::{CatalogState, Outcome, table_mut};
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 
-/// Takes the step. The schema's revision rises where the table's peers change.
+/// Applies the transition, and increments the schema revision if the table's peers change.
 pub(crate) fn apply(
     state: &mut CatalogState,
     table: &str,
@@ -32,9 +32,7 @@ pub(crate) fn apply(
             format!("table {table} is not replicated with peer {peer}"),
         )
         .object(format!("table {table}"))
-        .action(format!(
-            "switch it on: tidemark replication enable {table} --peer {peer}"
-        ))
+        .action(format!("enable it: tidemark replication enable {table} --peer {peer}"))
     };
     let link = record.links.get_mut(peer);
     let changed = match (change, region, link) {
@@ -56,11 +54,11 @@ pub(crate) fn apply(
         (LinkChange::Enable { peer_table }, _, Some(link)) => {
             let enables = link.state != LinkState::Enabled;
             if !enables && link.peer_table != Some(peer_table) {
-                let say = format!("table {table} is linked with another table of that name at peer {peer}");
-                return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, say)
+                let message = format!("table {table} is linked with another table of that name at peer {peer}");
+                return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, message)
                     .object(format!("table {table}"))
                     .action(format!(
-                        "take the old link away: tidemark replication disable {table} --peer {peer} --local-only"
+                        "remove the old link: tidemark replication disable {table} --peer {peer} --local-only"
                     )));
             }
             if enables {
@@ -69,12 +67,14 @@ pub(crate) fn apply(
             enables
         }
         (LinkChange::Enable { .. }, _, None) => {
-            let say = format!("the link of table {table} with peer {peer} is not prepared");
-            return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkNotPrepared, say)
-                .object(format!("table {table}"))
-                .action(format!(
-                    "run it from the start: tidemark replication enable {table} --peer {peer}"
-                )));
+            let message = format!("the link of table {table} with peer {peer} is not prepared");
+            return Err(
+                Error::new(ErrorKind::FailedPrecondition, Reason::LinkNotPrepared, message)
+                    .object(format!("table {table}"))
+                    .action(format!(
+                        "run the command again: tidemark replication enable {table} --peer {peer}"
+                    )),
+            );
         }
         (LinkChange::Pause | LinkChange::Resume, _, link) => {
             let link = link.ok_or_else(unknown)?;
@@ -94,6 +94,6 @@ pub(crate) fn apply(
     };
     Ok(Outcome {
         changed,
-        answer: Answer::Done,
+        output: CommandOutput::Done,
     })
 }

@@ -1,0 +1,136 @@
+//! Serde support for field types from other crates, which do not implement `Serialize` themselves.
+//!
+//! Annotate such a field with `#[serde(with = "serde_adapter")]`. Ids are JSON numbers and `Bytes` is base64 (standard
+//! alphabet, padded); `Option` and `Vec` of supported types work too.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use tidemark_base::schema::{Compression, Layout, LimitsHistory, PreviousLimit};
+use tidemark_base::{FamilyId, NodeId, RegionId, TableId, TabletId};
+
+/// `Serialize` and `Deserialize` for a foreign type.
+pub(crate) trait Adapter: Sized {
+    fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error>;
+    fn read<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error>;
+}
+
+pub(crate) fn serialize<T: Adapter, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
+    value.write(serializer)
+}
+
+pub(crate) fn deserialize<'de, T: Adapter, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
+    T::read(deserializer)
+}
+
+struct Borrowed<'a, T>(&'a T);
+
+impl<T: Adapter> Serialize for Borrowed<'_, T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.0.write(serializer)
+    }
+}
+
+#[derive(Deserialize)]
+struct Owned<T: Adapter>(#[serde(deserialize_with = "T::read")] T);
+
+impl<T: Adapter> Adapter for Option<T> {
+    fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.as_ref().map(Borrowed).serialize(serializer)
+    }
+    fn read<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(Option::<Owned<T>>::deserialize(deserializer)?.map(|item| item.0))
+    }
+}
+
+impl<T: Adapter> Adapter for Vec<T> {
+    fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.iter().map(Borrowed))
+    }
+    fn read<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let items = Vec::<Owned<T>>::deserialize(deserializer)?;
+        Ok(items.into_iter().map(|item| item.0).collect())
+    }
+}
+
+impl Adapter for Bytes {
+    fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&STANDARD.encode(self))
+    }
+    fn read<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let decoded = STANDARD.decode(String::deserialize(deserializer)?);
+        decoded.map(Bytes::from).map_err(de::Error::custom)
+    }
+}
+
+/// Implements [`Adapter`] for an id newtype, or for a type with a `#[serde(remote)]` definition.
+macro_rules! adapt {
+    (ids: $($id:ident),*) => {
+        $(adapt!($id, |id: &$id, serializer| id.0.serialize(serializer), |d| Deserialize::deserialize(d).map($id));)*
+    };
+    ($type:ty => $remote:ty) => {
+        adapt!($type, <$remote>::serialize, <$remote>::deserialize);
+    };
+    ($type:ty, $write:expr, $read:expr) => {
+        impl Adapter for $type {
+            fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                $write(self, serializer)
+            }
+            fn read<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                $read(deserializer)
+            }
+        }
+    };
+}
+
+adapt!(ids: FamilyId, NodeId, RegionId, TableId, TabletId);
+adapt!(Compression => CompressionJson);
+adapt!(Layout => LayoutJson);
+adapt!(PreviousLimit => PreviousLimitJson);
+adapt!(LimitsHistory => LimitsHistoryJson);
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Compression", rename_all = "snake_case")]
+enum CompressionJson {
+    None,
+    Lz4,
+    Zstd,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Layout", rename_all = "snake_case")]
+enum LayoutJson {
+    Cells,
+    Series { block_micros: i64 },
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "PreviousLimit")]
+struct PreviousLimitJson {
+    until: u64,
+    max_versions: u32,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "LimitsHistory")]
+struct LimitsHistoryJson {
+    #[serde(default = "no_floor", skip_serializing_if = "is_no_floor")]
+    expiry_floor: i64,
+    #[serde(
+        rename = "past_limits",
+        default,
+        skip_serializing_if = "Vec::is_empty",
+        with = "self"
+    )]
+    previous_limits: Vec<PreviousLimit>,
+}
+
+/// The expiry floor that hides nothing. It is omitted from the JSON.
+pub(crate) fn no_floor() -> i64 {
+    i64::MIN
+}
+
+pub(crate) fn is_no_floor(floor: &i64) -> bool {
+    *floor == no_floor()
+}
