@@ -1,8 +1,8 @@
-//! What a node takes from outside: time, chance, the network and the disk. In a server they are the operating system's; a
-//! simulation brings its own and runs the same node.
+//! [`Env`], a node's external dependencies: clock, randomness, network and storage.
 //!
-//! Two implementations of each seam: the ones here, and the ones of `tests/simulation`. What is behind a seam decides
-//! nothing that the node could decide; it only carries bytes, keeps them, and says what time it is.
+//! Each interface has two implementations: the operating system's, here, and the deterministic one in
+//! `tests/simulation`, which runs the same node code. Implementations only move and store bytes; they make no decisions
+//! for the node.
 
 use crate::identity::DataDir;
 use crate::settings::Settings;
@@ -21,60 +21,61 @@ use tidemark_runtime::{RngSource, SharedClock, SystemClock};
 use tidemark_tablet::{EngineFactory, RocksFactory, TabletSettings};
 use tokio::net::TcpListener;
 
-/// Everything that a node takes from outside.
+/// A node's external dependencies.
 #[derive(Clone)]
 pub struct Env {
-    /// Time.
+    /// Wall and monotonic time.
     pub clock: SharedClock,
-    /// Chance.
+    /// Randomness.
     pub rng_source: RngSource,
-    /// Other processes.
+    /// Connections to and from other processes.
     pub network: Arc<dyn Network>,
-    /// What outlives the process.
+    /// Persistent storage.
     pub storage: Arc<dyn Storage>,
-    /// Bounds of the layers.
-    pub bounds: Bounds,
+    /// Settings of the layers.
+    pub layer_settings: LayerSettings,
 }
 
 impl Env {
-    /// The operating system's, with the bounds that the settings say.
+    /// The operating system's environment, tuned by `settings`.
     pub fn system(settings: &Settings) -> Env {
         Env {
             clock: SystemClock::shared(),
             rng_source: RngSource::from_os(),
             network: Arc::new(SystemNetwork),
             storage: Arc::new(SystemStorage),
-            bounds: Bounds::of(settings),
+            layer_settings: LayerSettings::of(settings),
         }
     }
 }
 
-/// Bounds and intervals of the layers. Most are not settings: nobody has had a reason to change them in a server.
+/// Limits and intervals of the layers. Most are not exposed as user settings; only tests change them.
 #[derive(Clone, Debug)]
-pub struct Bounds {
-    /// Of the Raft groups.
+pub struct LayerSettings {
+    /// Settings of the Raft groups.
     pub consensus: ConsensusSettings,
-    /// Of the tablets.
+    /// Settings of the tablets.
     pub tablet: TabletSettings,
-    /// Of the streams.
+    /// Settings of cross-region replication.
     pub replication: ReplicationSettings,
 }
 
-impl Bounds {
-    /// What the settings say, and the defaults for the rest.
-    pub fn of(settings: &Settings) -> Bounds {
-        let typed = &settings.typed;
-        Bounds {
+impl LayerSettings {
+    /// Takes the values in `settings`, and defaults for the rest.
+    pub fn of(settings: &Settings) -> LayerSettings {
+        let raw = &settings.raw;
+        let ms = |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        LayerSettings {
             consensus: ConsensusSettings {
-                heartbeat_ms: typed.consensus.heartbeat_ms,
-                election_timeout_min_ms: typed.consensus.election_min_ms,
-                election_timeout_max_ms: typed.consensus.election_max_ms,
-                quiesce_after_ms: typed.consensus.quiesce_after_ms,
+                heartbeat_ms: ms(raw.consensus.heartbeat_interval),
+                election_timeout_min_ms: ms(raw.consensus.election_timeout_min),
+                election_timeout_max_ms: ms(raw.consensus.election_timeout_max),
+                quiesce_after_ms: ms(raw.consensus.quiesce_after),
                 ..ConsensusSettings::default()
             },
             tablet: TabletSettings {
-                closed_timestamp_interval_ms: typed.replication.closed_timestamp_interval_ms,
-                gc_interval_ms: settings.gc_interval.as_millis() as u64,
+                closed_timestamp_interval_ms: ms(raw.replication.closed_timestamp_interval),
+                gc_interval_ms: ms(raw.storage.gc_interval),
                 ..TabletSettings::default()
             },
             replication: ReplicationSettings::default(),
@@ -82,24 +83,24 @@ impl Bounds {
     }
 }
 
-/// The way to other processes, and from them.
+/// Outgoing and incoming connections.
 #[async_trait]
 pub trait Network: Send + Sync + 'static {
-    /// How this node connects.
+    /// Opens outgoing connections.
     fn dialer(&self) -> Dialer;
 
-    /// Begins to listen for gRPC.
+    /// Binds the gRPC listener.
     async fn listen(&self, address: SocketAddr) -> io::Result<Listener>;
 
-    /// Begins to listen for the pages of the operations listener; none where nobody can ask for them.
-    async fn listen_for_pages(&self, address: SocketAddr) -> io::Result<Option<TcpListener>>;
+    /// Binds the admin HTTP listener; `None` if this environment has none.
+    async fn listen_admin(&self, address: SocketAddr) -> io::Result<Option<TcpListener>>;
 }
 
-/// Where connections arrive.
+/// A source of incoming gRPC connections.
 pub enum Listener {
-    /// A socket.
+    /// A TCP socket.
     Socket(TcpListener),
-    /// Elsewhere.
+    /// A stream of connections, from a simulated network.
     Connections(BoxStream<'static, io::Result<Accepted>>),
 }
 
@@ -117,7 +118,7 @@ impl Network for SystemNetwork {
         TcpListener::bind(address).await.map(Listener::Socket)
     }
 
-    async fn listen_for_pages(&self, address: SocketAddr) -> io::Result<Option<TcpListener>> {
+    async fn listen_admin(&self, address: SocketAddr) -> io::Result<Option<TcpListener>> {
         TcpListener::bind(address).await.map(Some)
     }
 }
@@ -125,28 +126,28 @@ impl Network for SystemNetwork {
 /// Free and used bytes of a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
-    /// Free to this process.
+    /// Bytes available to this process.
     pub free_bytes: u64,
-    /// Used by anybody.
+    /// Bytes used by all processes.
     pub used_bytes: u64,
 }
 
-/// What outlives the process: the Raft log's files, the tablets' engines, and how much room there is.
+/// Persistent storage: the Raft log's files, the tablets' engines and the free space.
 pub trait Storage: Send + Sync + 'static {
     /// The files of the Raft log.
     fn log_disk(&self) -> Arc<dyn LogDisk>;
 
-    /// How the Raft log is kept.
+    /// Options of the Raft log.
     fn log_options(&self, settings: &Settings) -> FileLogOptions;
 
     /// The tablets' engines.
     fn engines(&self, settings: &Settings, data: &DataDir, clock: &SharedClock) -> Result<Arc<dyn EngineFactory>>;
 
-    /// The room where the data directory is; none if it cannot be measured now.
+    /// The space of the file system that holds `path`; `None` if it cannot be measured now.
     fn space(&self, path: &Path) -> Option<Space>;
 }
 
-/// Files of the operating system, RocksDB.
+/// The operating system's files, with RocksDB as the engine.
 #[derive(Clone, Copy, Debug)]
 pub struct SystemStorage;
 
@@ -157,9 +158,9 @@ impl Storage for SystemStorage {
 
     fn log_options(&self, settings: &Settings) -> FileLogOptions {
         FileLogOptions {
-            segment_bytes: settings.typed.storage.log_segment.as_u64(),
-            // A start reads all of it: a group that says little must not hold the log of the others for long.
-            rewrite_above_bytes: settings.typed.storage.log_segment.as_u64().saturating_mul(2),
+            segment_bytes: settings.raw.storage.log_segment.as_u64(),
+            // Startup reads the whole log, so a mostly idle group must not pin old segments for long.
+            rewrite_above_bytes: settings.raw.storage.log_segment.as_u64().saturating_mul(2),
             disk: self.log_disk(),
             ..FileLogOptions::default()
         }
@@ -167,11 +168,11 @@ impl Storage for SystemStorage {
 
     fn engines(&self, settings: &Settings, data: &DataDir, clock: &SharedClock) -> Result<Arc<dyn EngineFactory>> {
         let rocks = RocksSettings {
-            block_cache_bytes: settings.typed.storage.block_cache.as_u64() as usize,
-            // All of the budget may be one tablet's.
-            memtables_bytes: settings.typed.storage.memtables.as_u64() as usize,
-            memtable_bytes: settings.typed.storage.memtables.as_u64() as usize,
-            kept_rows_bytes: settings.typed.storage.row_cache.as_u64(),
+            block_cache_bytes: settings.raw.storage.block_cache.as_u64() as usize,
+            // A single tablet may use the whole memtable budget.
+            memtables_bytes: settings.raw.storage.memtables.as_u64() as usize,
+            memtable_bytes: settings.raw.storage.memtables.as_u64() as usize,
+            kept_rows_bytes: settings.raw.storage.row_cache.as_u64(),
             ..RocksSettings::default()
         };
         let shared = RocksShared::new(rocks).map_err(|e| anyhow!("cannot set up storage: {e}"))?;
@@ -198,20 +199,20 @@ mod tests {
     use bytesize::ByteSize;
 
     #[test]
-    fn the_setting_of_memtables_is_the_budget_of_all() {
+    fn the_memtables_setting_is_the_shared_budget() {
         let dir = tempfile::tempdir().unwrap();
-        let mut settings = settings::alone_in(dir.path());
-        settings.typed.storage.memtables = ByteSize::mib(48);
+        let mut settings = settings::single_node(dir.path());
+        settings.raw.storage.memtables = ByteSize::mib(48);
         let identity = Identity {
             format: 1,
             cluster: settings.cluster.clone(),
-            region: settings.typed.region.name.clone(),
+            region: settings.raw.region.name.clone(),
             region_id: settings.region.0,
             node: settings.node.0,
             incarnation: "first".into(),
             log_begun: false,
         };
-        let data = DataDir::open(&settings.typed.node.data_dir, &identity, &SystemDisk).unwrap();
+        let data = DataDir::open(&settings.raw.node.data_dir, &identity, &SystemDisk).unwrap();
         let engines = SystemStorage.engines(&settings, &data, &SystemClock::shared()).unwrap();
         assert_eq!(engines.write_memory().1, 48 << 20);
     }

@@ -1,45 +1,42 @@
-//! Whose directory is this? One process at a time (a lock), one node of one cluster for ever (an identity file).
+//! Ownership of the data directory: a lock admits one process, and an identity file binds it to one node permanently.
 //!
 //! ```text
 //! identity.json := { format, cluster, region, region_id, node, incarnation, log_begun }
 //! ```
-//! `incarnation` is made with the directory and goes with it: the others reject a node that comes back under its old number
-//! without it. `log_begun` is set, durably, before anybody may rely on what the Raft log holds: from then on a directory
-//! without a log is rejected, because an empty log would deny what the node had voted for and acknowledged.
+//! `incarnation` is a random id created with the directory. Other nodes reject a node that returns with its old id but
+//! another incarnation. `log_begun` is set durably before any node can rely on the Raft log. From then on a directory
+//! without a log is rejected, because an empty log would revoke the node's votes and acknowledgements.
 //!
-//! A directory that belongs to another node or cluster is rejected: a Raft node that came up with somebody else's log or
-//! vote would break every promise made by the two.
+//! A directory of another node or cluster is rejected: starting with another node's log or vote would break Raft's
+//! guarantees for both.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File, OpenOptions};
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use tidemark_consensus::LogDisk;
+use tidemark_runtime::fs::{replace_file, temporary_path};
 
-/// The identity while it is written.
-const TEMPORARY: &str = "identity.json.tmp";
+const IDENTITY_FILE: &str = "identity.json";
 
-/// What a data directory says of its owner.
+/// The content of `identity.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// Layout of the directory; 1.
+    /// The directory's format version; currently 1.
     pub format: u32,
     /// Cluster name.
     pub cluster: String,
     /// Region name.
     pub region: String,
-    /// Region number.
+    /// Region ID.
     pub region_id: u16,
-    /// Node number.
+    /// Node ID.
     pub node: u64,
-    /// Which life of that number: 32 hex digits. Empty in a directory of an older release, until it is opened.
-    #[serde(default)]
+    /// A random id of this directory: 32 hex digits.
     pub incarnation: String,
-    /// Whether the Raft log has begun.
-    #[serde(default)]
+    /// Whether the Raft log has been created.
     pub log_begun: bool,
 }
 
@@ -50,7 +47,7 @@ impl Identity {
     }
 }
 
-/// A locked data directory. The lock goes with the process, however it ends.
+/// A locked data directory. The lock is released when the process ends, even by a crash.
 #[derive(Debug)]
 pub struct DataDir {
     root: PathBuf,
@@ -59,8 +56,8 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Creates or opens the directory, locks it, and checks that it belongs to `identity` and has its log. A new directory
-    /// keeps `identity`'s incarnation; an old one has its own.
+    /// Creates or opens the directory, locks it, and checks that it belongs to `identity` and still has its log. A new
+    /// directory adopts `identity`'s incarnation; an existing one keeps its own.
     pub fn open(root: &Path, identity: &Identity, log: &dyn LogDisk) -> Result<DataDir> {
         fs::create_dir_all(root).with_context(|| format!("cannot create the data directory {}", root.display()))?;
         let lock_path = root.join("LOCK");
@@ -82,19 +79,19 @@ impl DataDir {
             identity: Mutex::new(identity.clone()),
             _lock: lock,
         };
-        dir.take_identity(identity)?;
+        dir.load_identity(identity)?;
         dir.check_log(log)?;
         Ok(dir)
     }
 
-    /// Which life of its number this node is.
+    /// The directory's incarnation.
     pub fn incarnation(&self) -> String {
         self.identity.lock().incarnation.clone()
     }
 
-    /// Notes, durably, that the Raft log has begun; at once if it is noted. Call it when the log holds something, and before
-    /// that is of use to others.
-    pub fn note_log_begun(&self) -> Result<()> {
+    /// Durably sets `log_begun`, if it is not set yet. Call this after the log exists on disk and before any Raft group
+    /// runs.
+    pub fn mark_log_begun(&self) -> Result<()> {
         let mut identity = self.identity.lock();
         if !identity.log_begun {
             let begun = Identity {
@@ -107,28 +104,28 @@ impl DataDir {
         Ok(())
     }
 
-    /// The path of a part of the directory.
+    /// The path of an entry in the directory.
     pub fn join(&self, part: &str) -> PathBuf {
         self.root.join(part)
     }
 
-    fn take_identity(&self, identity: &Identity) -> Result<()> {
-        let path = self.join("identity.json");
+    fn load_identity(&self, identity: &Identity) -> Result<()> {
+        let path = self.join(IDENTITY_FILE);
         let found = match fs::read(&path) {
             Ok(bytes) => bytes,
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => return self.begin(identity),
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => return self.initialize(identity),
             Err(e) => return Err(e).with_context(|| format!("cannot read {}", path.display())),
         };
-        let mut found: Identity = serde_json::from_slice(&found).with_context(|| {
+        let found: Identity = serde_json::from_slice(&found).with_context(|| {
             format!(
-                "{} is damaged; restore it or start this node with an empty directory under a new id",
+                "{} is corrupt; restore it or start this node with an empty directory under a new id",
                 path.display()
             )
         })?;
         if !found.has_same_owner(identity) {
             bail!(
-                "the data directory {} belongs to node {} of cluster {:?} (region {} number {}), not to node {} of \
-                 cluster {:?} (region {} number {}); point --data-dir at the right one",
+                "the data directory {} belongs to node {} of cluster {:?} (region {}, ID {}), not to node {} of \
+                 cluster {:?} (region {}, ID {}); point --data-dir at the right one",
                 self.root.display(),
                 found.node,
                 found.cluster,
@@ -139,10 +136,6 @@ impl DataDir {
                 identity.region,
                 identity.region_id
             );
-        }
-        if found.incarnation.is_empty() {
-            found.incarnation.clone_from(&identity.incarnation);
-            self.write_identity(&found)?;
         }
         *self.identity.lock() = found;
         Ok(())
@@ -163,21 +156,22 @@ impl DataDir {
         };
         if segments == 0 {
             bail!(
-                "the Raft log of this node is gone: {} has no segment. Acknowledged writes and its vote may be lost; give \
-                 it its log back or start it with an empty directory under a new node.id",
+                "the Raft log of this node is gone: {} has no segment. Acknowledged writes and its vote may be lost; \
+                 restore the log, or start with an empty directory under a new node.id",
                 log.display()
             );
         }
         Ok(())
     }
 
-    fn begin(&self, identity: &Identity) -> Result<()> {
+    fn initialize(&self, identity: &Identity) -> Result<()> {
+        let temporary = temporary_path(Path::new(IDENTITY_FILE));
         let foreign = fs::read_dir(&self.root)?
             .filter_map(|e| e.ok())
-            .any(|e| e.file_name() != "LOCK" && e.file_name() != TEMPORARY);
+            .any(|e| e.file_name() != "LOCK" && e.file_name() != temporary);
         if foreign {
             bail!(
-                "the directory {} is not empty and has no identity.json: it is not a Tidemark data directory; give an \
+                "the directory {} is not empty and has no identity.json: it is not a Tidemark data directory; use an \
                  empty one (--data-dir)",
                 self.root.display()
             );
@@ -186,13 +180,9 @@ impl DataDir {
     }
 
     fn write_identity(&self, identity: &Identity) -> Result<()> {
-        let temporary = self.join(TEMPORARY);
-        let mut file = File::create(&temporary)?;
-        file.write_all(&serde_json::to_vec_pretty(identity)?)?;
-        file.sync_all()?;
-        fs::rename(&temporary, self.join("identity.json"))?;
-        File::open(&self.root)?.sync_all()?;
-        Ok(())
+        let path = self.join(IDENTITY_FILE);
+        let written = replace_file(&path, &serde_json::to_vec_pretty(identity)?);
+        written.map_err(|error| anyhow!("cannot write {}: {error}", path.display()))
     }
 }
 
@@ -214,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn an_incarnation_goes_with_its_directory() {
+    fn the_incarnation_is_stored_with_the_directory() {
         let root = tempfile::tempdir().unwrap();
         let later = Identity {
             incarnation: "later".into(),
@@ -222,14 +212,10 @@ mod tests {
         };
         let open = |identity: &Identity| DataDir::open(root.path(), identity, &SystemDisk).unwrap().incarnation();
         assert_eq!((open(&identity(1)), open(&later)), ("first".into(), "first".into()));
-        // A directory of a release that did not know incarnations gets one, once.
-        let path = root.path().join("identity.json");
-        let old = r#"{"format":1,"cluster":"c","region":"east","region_id":1,"node":1}"#;
-        fs::write(&path, old).unwrap();
-        assert_eq!((open(&later), open(&identity(1))), ("later".into(), "later".into()));
-        // A crash while the very first identity was written.
-        fs::rename(&path, root.path().join(TEMPORARY)).unwrap();
-        assert_eq!(open(&identity(1)), "first");
+        // A crash while the first identity file was being written.
+        let path = root.path().join(IDENTITY_FILE);
+        fs::rename(&path, temporary_path(&path)).unwrap();
+        assert_eq!(open(&later), "later");
     }
 
     #[test]
@@ -239,12 +225,12 @@ mod tests {
         let segment = log.join("log-0000000000000001.seg");
         DataDir::open(root.path(), &identity(1), &SystemDisk).unwrap();
         let open = || DataDir::open(root.path(), &identity(1), &SystemDisk);
-        // Before the log has begun there is nothing to miss.
+        // A missing log is fine until `log_begun` is set.
         let dir = open().unwrap();
         fs::create_dir(&log).unwrap();
         fs::write(&segment, "x").unwrap();
-        dir.note_log_begun().unwrap();
-        dir.note_log_begun().unwrap();
+        dir.mark_log_begun().unwrap();
+        dir.mark_log_begun().unwrap();
         drop(dir);
         assert_eq!(open().unwrap().incarnation(), "first");
         for lose in [
@@ -252,10 +238,10 @@ mod tests {
             |segment: &Path| fs::remove_dir(segment.parent().unwrap()),
         ] {
             lose(&segment).unwrap();
-            let said = open().unwrap_err().to_string();
+            let message = open().unwrap_err().to_string();
             assert!(
-                said.contains("log of this node is gone") && said.contains(&log.display().to_string()),
-                "{said}"
+                message.contains("log of this node is gone") && message.contains(&log.display().to_string()),
+                "{message}"
             );
         }
     }
@@ -264,7 +250,7 @@ mod tests {
     fn one_process_one_owner() {
         let root = tempfile::tempdir().unwrap();
         let held = DataDir::open(root.path(), &identity(1), &SystemDisk).unwrap();
-        // flock locks belong to the open file, so a second open in this process is rejected like another process is.
+        // flock locks belong to the open file, so a second open in this process fails like one in another process.
         assert!(
             DataDir::open(root.path(), &identity(1), &SystemDisk)
                 .unwrap_err()
@@ -297,7 +283,7 @@ mod tests {
             DataDir::open(root.path(), &identity(1), &SystemDisk)
                 .unwrap_err()
                 .to_string()
-                .contains("damaged")
+                .contains("corrupt")
         );
     }
 }

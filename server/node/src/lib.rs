@@ -1,19 +1,20 @@
-//! # tidemark-node: the `tidemarkd` binary
+//! The `tidemarkd` server: settings, wiring, startup and shutdown.
 //!
-//! Settings, wiring, start and stop. It knows every layer and decides nothing that a layer could decide.
+//! This crate depends on every layer and connects them. Cluster-level decisions (clock trust, leader balancing, replica
+//! reconciliation, schema delivery) belong to `tidemark-control`.
 //!
-//! | module | what |
+//! | module | responsibility |
 //! |---|---|
-//! | [`args`], [`settings`], [`config_page`] | what was typed, checked, shown |
-//! | [`env`] | what a node takes from outside: clock, entropy, network, storage |
-//! | [`identity`] | whose data directory it is, and that one process at a time has it |
-//! | [`serve`] | building the layers and taking them down |
-//! | [`tablets`] | making this node's tablets agree with the catalog |
-//! | [`liveness`], `clocks` | neighbours: leaders, whose clock is right, returning leaderships |
-//! | `open_files` | the limit on open files |
-//! | [`maintenance`], [`disk`], [`report`] | slow loops, the disk guard, what the node says of itself |
+//! | [`config`], [`settings`] | the command line; loading and validating settings |
+//! | [`serve`], `wiring` | the node's lifecycle; constructing the layers and spawning their tasks |
+//! | [`mod@env`] | external dependencies: clock, randomness, network, storage |
+//! | [`identity`] | the data directory's lock and identity file |
+//! | `registration` | registering this node in the catalog |
+//! | `tablets` | routing to tablet leaders; periodic maintenance loops |
+//! | [`health`] | free disk space, readiness and the status page |
+//! | [`logging`], `open_files` | log output; the open file limit |
 //!
-//! When you add a setting: its section in [`settings`], docs/operations/settings.md, and where it is used in [`serve`].
+//! To add a setting, declare it in [`settings`], use it in [`mod@env`] or `wiring`, and run `./x docs`.
 
 pub mod config;
 pub mod env;
@@ -21,6 +22,8 @@ pub mod health;
 pub mod identity;
 pub mod logging;
 mod open_files;
+mod registration;
 pub mod serve;
 pub mod settings;
-pub mod tablets;
+mod tablets;
+mod wiring;

@@ -1,4 +1,4 @@
-//! `tidemarkd`: reads settings, then serves until it is told to stop.
+//! The entry point of `tidemarkd`: runs the server or a subcommand.
 
 use clap::Parser;
 use std::process::ExitCode;
@@ -19,7 +19,7 @@ fn main() -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // Settings and start-up errors go to a person at a terminal or in a unit's journal.
+            // Logging may not be set up yet, so print settings and startup errors directly.
             eprintln!("tidemarkd: {error:#}");
             ExitCode::FAILURE
         }

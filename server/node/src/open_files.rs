@@ -1,17 +1,17 @@
-//! How many files this process may have open at a time.
+//! Raises the process's open file limit (`RLIMIT_NOFILE`) to the hard limit.
 //!
-//! Each tablet may keep several hundred open, each connection is one, and the Raft log needs the next one at any moment: where it gets
-//! none it is poisoned, and the node writes nothing until it is started again. A process is given 1,024, for the sake of programs that
-//! cannot use higher numbers; up to the hard limit it may ask for more.
+//! Each tablet may keep several hundred files open, and each connection needs one. If the Raft log cannot open its next
+//! segment it is poisoned, and the node accepts no writes until it restarts. The usual soft limit of 1,024 exists only
+//! for programs that cannot handle higher descriptors.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::warn;
 
-/// Enough for some two hundred tablets with all the files that they may keep open.
-const ENOUGH: u64 = 100_000;
+/// Enough for about two hundred tablets at their maximum of open files.
+const RECOMMENDED_LIMIT: u64 = 100_000;
 
-/// Takes as many as the hard limit allows, and says so if that is little. Of the whole process: not for a simulation, which has many nodes
-/// in one.
+/// Raises the soft limit to the hard limit, and warns if that is low. It affects the whole process, so the simulation,
+/// which runs many nodes in one, does not call it.
 pub(crate) fn raise_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let most = Rlimit {
@@ -25,11 +25,11 @@ pub(crate) fn raise_limit() {
             current
         }
     };
-    if let Some(allowed) = allowed.filter(|allowed| *allowed < ENOUGH) {
+    if let Some(allowed) = allowed.filter(|allowed| *allowed < RECOMMENDED_LIMIT) {
         warn!(
             allowed,
-            "few files may be open at a time: with many tablets this node will stop writing until it is started again. Set \
-             LimitNOFILE=1048576 in its unit, or raise the hard limit (ulimit -Hn) before it starts"
+            "the open file limit is low: with many tablets this node will stop accepting writes until it restarts. \
+             Set LimitNOFILE=1048576 in its systemd unit, or raise the hard limit (ulimit -Hn)"
         );
     }
 }
@@ -39,11 +39,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limit_on_open_files_is_raised_as_far_as_it_may_be() {
+    fn the_soft_limit_is_raised_to_the_hard_limit() {
         let maximum = getrlimit(Resource::Nofile).maximum;
-        // The limit is also that of the tests beside this one, which do not miss one file.
+        // The limit also applies to concurrent tests, so lower it by only one.
         let lower = Rlimit {
-            current: Some(maximum.map_or(ENOUGH, |most| most - 1)),
+            current: Some(maximum.map_or(RECOMMENDED_LIMIT, |most| most - 1)),
             maximum,
         };
         setrlimit(Resource::Nofile, lower).unwrap();

@@ -1,8 +1,11 @@
-//! Settings in two stages: what was typed ([`RawSettings`], from defaults, file, environment and flags, in rising order of
-//! precedence), then checked and given units ([`Settings`]). Components (clock, store, transport) are not settings; what
-//! must agree across a region lives in the catalog.
+//! Declares, loads and validates the server's settings.
 //!
-//! Environment: `TIDEMARK_NODE__ID=1` sets `node.id`; two underscores stand for the dot.
+//! [`RawSettings`] merges defaults, the file, the environment and flags, in increasing precedence. [`check`] validates
+//! them into [`Settings`]. `TIDEMARK_NODE__ID=1` sets `node.id`: two underscores stand for the dot. Values that must be
+//! equal across a region belong in the catalog instead.
+//!
+//! Each setting is declared once, with its type, default and description. docs/reference/settings.md is generated from
+//! these declarations.
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytesize::ByteSize;
@@ -12,255 +15,196 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use tidemark_base::names::check_name;
 use tidemark_base::{NodeId, RegionId};
 
-/// What was typed. Unknown fields are rejected, so that a misspelt one is not silently a default.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RawSettings {
-    /// This process.
-    pub node: NodeSection,
-    /// The region that it belongs to.
-    pub region: RegionSection,
-    /// Where it listens.
-    pub listen: ListenSection,
-    /// The nodes that found the region's cluster, this one included. Empty: this node alone.
-    pub seeds: Vec<SeedSection>,
-    /// Disk and memory.
-    pub storage: StorageSection,
-    /// Admission.
-    pub limits: LimitsSection,
-    /// Raft timing.
-    pub consensus: ConsensusSection,
-    /// Replication timing.
-    pub replication: ReplicationSection,
-    /// Log output.
-    pub log: LogSection,
+/// Declares [`RawSettings`] and a struct for each section, with their defaults and the rows of the reference page.
+macro_rules! sections {
+    ($($section:ident: $name:ident {
+        $($(#[doc = $doc:literal])+ $(#[serde($($serde:tt)*)])? $field:ident: $type:ty = $default:expr,)*
+    })*) => {
+        /// The settings before validation. Unknown fields are rejected, so a misspelt name is not silently ignored.
+        #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+        #[serde(deny_unknown_fields)]
+        pub struct RawSettings {
+            $(#[doc = concat!("`[", stringify!($section), "]`")] pub $section: $name,)*
+            /// The catalog's initial voters, which joining nodes also contact. Empty means this node alone.
+            pub seeds: Vec<SeedSection>,
+        }
+
+        $(
+            #[doc = concat!("The `[", stringify!($section), "]` section.")]
+            #[derive(Clone, Debug, Serialize, Deserialize)]
+            #[serde(deny_unknown_fields, default)]
+            pub struct $name {
+                $($(#[doc = $doc])+ $(#[serde($($serde)*)])? pub $field: $type,)*
+            }
+
+            impl Default for $name {
+                fn default() -> Self {
+                    $name { $($field: $default,)* }
+                }
+            }
+        )*
+
+        /// The section, field, Rust type and description of every setting.
+        #[cfg(test)]
+        pub(crate) const DECLARATIONS: &[(&str, &str, &str, &str)] =
+            &[$($((stringify!($section), stringify!($field), stringify!($type), concat!($($doc),+)),)*)*];
+    };
 }
 
-/// `[node]`
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct NodeSection {
-    /// Number of this node in its region, 1 or more, never reused.
-    pub id: u64,
-    /// Availability zone: replicas of a tablet are spread over zones.
-    pub zone: String,
-    /// Directory of this node's data; created if missing.
-    pub data_dir: PathBuf,
+sections! {
+    node: NodeSection {
+        /// ID of this node in its region: 1 or more, never reused.
+        id: u64 = 1,
+        /// Availability zone. The replicas of a tablet are placed in different zones.
+        zone: String = "a".into(),
+        /// Directory of this node's data. Created with mode 0700 if missing, and bound to this node permanently.
+        data_dir: PathBuf = "tidemark-data".into(),
+    }
+    region: RegionSection {
+        /// Name of the region, under which peer regions register it.
+        name: String = "local".into(),
+        /// ID of the region: 1 to 65535, never reused. It is part of every commit timestamp.
+        id: u16 = 1,
+        /// Name of the cluster; `region.name` if empty. Nodes of another cluster are rejected.
+        cluster: String = String::new(),
+    }
+    listen: ListenSection {
+        /// Address of the gRPC listener, for clients, other nodes and peer regions.
+        grpc: String = "127.0.0.1:7311".into(),
+        /// Address of the HTTP listener for `/metrics`, `/healthz`, `/readyz` and `/status`.
+        admin: String = "127.0.0.1:7312".into(),
+        /// The `host:port` at which others reach this node; `listen.grpc` if empty.
+        advertise: String = String::new(),
+        /// Allows listening on non-loopback addresses, although there is no TLS or access control yet.
+        insecure: bool = false,
+    }
+    storage: StorageSection {
+        /// Size of the cache of uncompressed blocks, shared by all tablets.
+        block_cache: ByteSize = ByteSize::mib(256),
+        /// Memtable budget, shared by all tablets.
+        memtables: ByteSize = ByteSize::mib(256),
+        /// Size of the row cache, shared by all tablets; 0 disables it. A row of ten columns takes about 1 KiB.
+        row_cache: ByteSize = ByteSize::mib(64),
+        /// Free disk space below which client writes are rejected, so that the Raft log and flushes always have space.
+        /// Writes from peer regions are accepted down to half of it.
+        disk_reserve: ByteSize = ByteSize::mib(512),
+        /// Size of one segment file of the shared Raft log; at least 1 MiB.
+        log_segment: ByteSize = ByteSize::mib(64),
+        /// Interval between garbage collections of a tablet; at least 1ms. A node collects one tablet at a time and
+        /// skips large tablets with few changes.
+        #[serde(with = "duration")]
+        gc_interval: Duration = Duration::from_secs(3_600),
+    }
+    limits: LimitsSection {
+        /// Total size of admitted writes that have not completed. Further writes fail with `BUSY`.
+        write_bytes_in_flight: ByteSize = ByteSize::mib(256),
+        /// Concurrent scans; at least 1.
+        scans: usize = 256,
+    }
+    consensus: ConsensusSection {
+        /// Interval between Raft heartbeats; at least 10ms.
+        #[serde(with = "duration")]
+        heartbeat_interval: Duration = Duration::from_millis(150),
+        /// Minimum election timeout; at least three heartbeat intervals.
+        #[serde(with = "duration")]
+        election_timeout_min: Duration = Duration::from_millis(500),
+        /// Maximum election timeout; greater than the minimum. A failed leader is replaced after about this long.
+        #[serde(with = "duration")]
+        election_timeout_max: Duration = Duration::from_millis(750),
+        /// Idle time after which a tablet quiesces: coalesced node heartbeats replace its own. `0s` means never.
+        #[serde(with = "duration")]
+        quiesce_after: Duration = Duration::from_secs(3),
+    }
+    replication: ReplicationSection {
+        /// Interval at which an idle replicated tablet advances its closed timestamp; 20ms to 60s.
+        #[serde(with = "duration")]
+        closed_timestamp_interval: Duration = Duration::from_millis(200),
+    }
+    log: LogSection {
+        /// A log level, or a filter such as `info,tidemark_replication=debug`.
+        level: String = "info".into(),
+        /// `text` or `json`.
+        format: String = "text".into(),
+    }
 }
 
-/// `[region]`
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct RegionSection {
-    /// The region's name; peers register it under this name.
-    pub name: String,
-    /// The region's number, 1..=65535, part of every stamp, never reused.
-    pub number: u16,
-    /// Name of the cluster; the region's name unless set. Nodes of another cluster are rejected.
-    pub cluster: String,
-}
-
-/// `[listen]`
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct ListenSection {
-    /// gRPC: clients, neighbours, peer regions.
-    pub grpc: String,
-    /// HTTP: /metrics, /healthz, /readyz, /status.
-    pub admin: String,
-    /// What others dial to reach this node; the gRPC address unless set.
-    pub advertise: String,
-    /// Allow addresses other than loopback although there is no TLS yet.
-    pub insecure: bool,
-}
-
-/// `[[seeds]]`
+/// One `[[seeds]]` entry.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SeedSection {
-    /// The node's number.
+    /// The node's ID.
     pub id: u64,
-    /// Its advertised gRPC address, host:port.
+    /// Its advertised gRPC address, `host:port`.
     pub address: String,
 }
 
-/// `[storage]`
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct StorageSection {
-    /// Block cache of all tablets together.
-    pub block_cache: ByteSize,
-    /// Memtables of all tablets together.
-    pub memtables: ByteSize,
-    /// Rows whose newest cells are kept ready, all tablets together; 0 = none.
-    pub row_cache: ByteSize,
-    /// Writes are rejected while less than this is free on the disk, so that Raft and flushes always find room.
-    pub disk_reserve: ByteSize,
-    /// A segment of the shared Raft log.
-    pub log_segment: ByteSize,
-    /// How often each tablet forgets garbage.
-    pub gc_interval: String,
-}
+/// Durations as text with a unit, such as `150ms` or `1h`.
+mod duration {
+    use serde::de::{self, Deserializer, Unexpected, Visitor};
+    use std::fmt;
+    use std::time::Duration;
 
-/// `[limits]`
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct LimitsSection {
-    /// Bytes of writes that have been admitted and not answered.
-    pub write_bytes_in_flight: ByteSize,
-    /// Scans at one time.
-    pub scans: usize,
-}
+    pub(super) fn serialize<S: serde::Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&humantime::format_duration(*duration))
+    }
 
-/// `[consensus]`
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct ConsensusSection {
-    /// Between heartbeats, milliseconds.
-    pub heartbeat_ms: u64,
-    /// Least election time-out, milliseconds; at least three heartbeats.
-    pub election_min_ms: u64,
-    /// Greatest election time-out, milliseconds.
-    pub election_max_ms: u64,
-    /// After so many milliseconds without anything to do a group stops beating; 0 = never.
-    pub quiesce_after_ms: u64,
-}
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
+        deserializer.deserialize_str(DurationVisitor)
+    }
 
-/// `[replication]`
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct ReplicationSection {
-    /// How often an idle replicated tablet tells its peers that nothing is missing, milliseconds.
-    pub closed_timestamp_interval_ms: u64,
-}
+    struct DurationVisitor;
 
-/// `[log]`
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct LogSection {
-    /// A level or a filter such as `info,tidemark_replication=debug`.
-    pub level: String,
-    /// `text` or `json`.
-    pub format: String,
-}
+    impl Visitor<'_> for DurationVisitor {
+        type Value = Duration;
 
-impl Default for NodeSection {
-    fn default() -> Self {
-        NodeSection {
-            id: 1,
-            zone: "a".into(),
-            data_dir: "tidemark-data".into(),
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a duration in whole milliseconds with a unit, such as \"150ms\", \"3s\" or \"1h\"")
+        }
+
+        fn visit_str<E: de::Error>(self, text: &str) -> Result<Duration, E> {
+            // The layers count milliseconds, and rounding `500us` down to zero would change its meaning.
+            let is_whole = |duration: &Duration| duration.subsec_nanos().is_multiple_of(1_000_000);
+            let parsed = humantime::parse_duration(text).ok().filter(is_whole);
+            parsed.ok_or_else(|| E::invalid_value(Unexpected::Str(text), &self))
         }
     }
 }
 
-impl Default for RegionSection {
-    fn default() -> Self {
-        RegionSection {
-            name: "local".into(),
-            number: 1,
-            cluster: String::new(),
-        }
-    }
-}
-
-impl Default for ListenSection {
-    fn default() -> Self {
-        ListenSection {
-            grpc: "127.0.0.1:7311".into(),
-            admin: "127.0.0.1:7312".into(),
-            advertise: String::new(),
-            insecure: false,
-        }
-    }
-}
-
-impl Default for StorageSection {
-    fn default() -> Self {
-        StorageSection {
-            block_cache: ByteSize::mib(256),
-            memtables: ByteSize::mib(256),
-            row_cache: ByteSize::mib(64),
-            disk_reserve: ByteSize::mib(512),
-            log_segment: ByteSize::mib(64),
-            gc_interval: "1h".into(),
-        }
-    }
-}
-
-impl Default for LimitsSection {
-    fn default() -> Self {
-        LimitsSection {
-            write_bytes_in_flight: ByteSize::mib(256),
-            scans: 256,
-        }
-    }
-}
-
-impl Default for ConsensusSection {
-    fn default() -> Self {
-        ConsensusSection {
-            heartbeat_ms: 150,
-            election_min_ms: 500,
-            election_max_ms: 750,
-            quiesce_after_ms: 3_000,
-        }
-    }
-}
-
-impl Default for ReplicationSection {
-    fn default() -> Self {
-        ReplicationSection {
-            closed_timestamp_interval_ms: 200,
-        }
-    }
-}
-
-impl Default for LogSection {
-    fn default() -> Self {
-        LogSection {
-            level: "info".into(),
-            format: "text".into(),
-        }
-    }
-}
-
-/// Checked settings.
+/// Validated settings.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// As typed, for display.
-    pub typed: RawSettings,
+    /// All values as configured.
+    pub raw: RawSettings,
     /// This node.
     pub node: NodeId,
     /// This region.
     pub region: RegionId,
     /// The cluster's name.
     pub cluster: String,
-    /// gRPC listener.
+    /// Address of the gRPC listener.
     pub grpc: SocketAddr,
-    /// HTTP listener.
+    /// Address of the admin HTTP listener.
     pub admin: SocketAddr,
-    /// What others dial.
+    /// The address at which others reach this node.
     pub advertise: String,
-    /// Founders of the cluster, by node; contains this node if it is one.
+    /// The seeds' addresses. Never empty; includes this node if it is a seed.
     pub seeds: BTreeMap<NodeId, String>,
-    /// Between garbage collections of a tablet.
-    pub gc_interval: std::time::Duration,
-    /// Where each value came from, by its dotted name: for `config check`.
+    /// The origin of each value by its dotted name, for `config check`.
     pub origins: BTreeMap<String, String>,
 }
 
-/// Variables with the prefix of settings that are none: the tool's, and in a test build those of the tests.
+/// `TIDEMARK_` variables that are not settings: those of the CLI and, in a mutants build, those of the tests.
 const NOT_SETTINGS: &[&str] = match cfg!(feature = "mutants") {
     true => &[
         "address",
         "region_addresses",
         "config",
         "log",
-        "planted_bug",
+        "mutant",
         "without_root",
         "fresh_seeds",
     ],
@@ -278,11 +222,12 @@ pub fn load(file: Option<&Path>, flags: &BTreeMap<String, figment::value::Value>
     for (name, value) in flags {
         figment = figment.merge(Serialized::global(name, value.clone()));
     }
-    let typed: RawSettings = figment.extract().map_err(explain)?;
-    let origins = origins(&figment, &typed, flags);
-    check(typed, origins)
+    let raw: RawSettings = figment.extract().map_err(explain)?;
+    let origins = origins(&figment, &raw, flags);
+    check(raw, origins)
 }
 
+/// Turns parse errors into one message that names each setting and its source.
 fn explain(error: figment::Error) -> anyhow::Error {
     let lines: Vec<String> = error
         .into_iter()
@@ -304,16 +249,16 @@ fn explain(error: figment::Error) -> anyhow::Error {
             )
         })
         .collect();
-    anyhow!("the configuration is not legal: {}", lines.join("; "))
+    anyhow!("invalid configuration: {}", lines.join("; "))
 }
 
 fn origins(
     figment: &Figment,
-    typed: &RawSettings,
+    raw: &RawSettings,
     flags: &BTreeMap<String, figment::value::Value>,
 ) -> BTreeMap<String, String> {
     let mut out = BTreeMap::new();
-    let Ok(serde_json::Value::Object(sections)) = serde_json::to_value(typed) else {
+    let Ok(serde_json::Value::Object(sections)) = serde_json::to_value(raw) else {
         return out;
     };
     for (section, fields) in sections {
@@ -326,7 +271,7 @@ fn origins(
                 "flag".to_owned()
             } else {
                 match figment.find_metadata(&name) {
-                    Some(m) if m.name.contains("Typed") => "default".to_owned(),
+                    Some(m) if m.name.contains("RawSettings") => "default".to_owned(),
                     Some(m) => m.source.as_ref().map_or_else(|| m.name.to_string(), |s| s.to_string()),
                     None => "default".to_owned(),
                 }
@@ -337,33 +282,30 @@ fn origins(
     out
 }
 
-/// Checks what was typed. `origins` is for display.
-pub fn check(typed: RawSettings, origins: BTreeMap<String, String>) -> Result<Settings> {
-    ensure!(typed.node.id >= 1, "node.id is 0; nodes are numbered from 1");
-    ensure!(
-        typed.region.number >= 1,
-        "region.number is 0; regions are numbered from 1 to 65535"
-    );
-    for (what, name) in [("region", &typed.region.name), ("zone", &typed.node.zone)] {
+/// Validates the settings. `origins` is only used for display.
+pub fn check(raw: RawSettings, origins: BTreeMap<String, String>) -> Result<Settings> {
+    ensure!(raw.node.id >= 1, "node.id must be at least 1");
+    ensure!(raw.region.id >= 1, "region.id must be between 1 and 65535");
+    for (what, name) in [("region", &raw.region.name), ("zone", &raw.node.zone)] {
         check_name(what, name).map_err(|e| anyhow!("{e}"))?;
     }
-    let cluster = if typed.region.cluster.is_empty() {
-        typed.region.name.clone()
+    let cluster = if raw.region.cluster.is_empty() {
+        raw.region.name.clone()
     } else {
-        typed.region.cluster.clone()
+        raw.region.cluster.clone()
     };
     check_name("cluster", &cluster).map_err(|e| anyhow!("{e}"))?;
-    let grpc = listener("listen.grpc", &typed.listen.grpc, typed.listen.insecure)?;
-    let admin = listener("listen.admin", &typed.listen.admin, typed.listen.insecure)?;
-    let advertise = if typed.listen.advertise.is_empty() {
-        typed.listen.grpc.clone()
+    let grpc = listener("listen.grpc", &raw.listen.grpc, raw.listen.insecure)?;
+    let admin = listener("listen.admin", &raw.listen.admin, raw.listen.insecure)?;
+    let advertise = if raw.listen.advertise.is_empty() {
+        raw.listen.grpc.clone()
     } else {
-        typed.listen.advertise.clone()
+        raw.listen.advertise.clone()
     };
-    let node = NodeId(typed.node.id);
+    let node = NodeId(raw.node.id);
     let mut seeds = BTreeMap::new();
-    for seed in &typed.seeds {
-        ensure!(seed.id >= 1, "a seed has id 0; nodes are numbered from 1");
+    for seed in &raw.seeds {
+        ensure!(seed.id >= 1, "the id of a seed must be at least 1");
         if seeds.insert(NodeId(seed.id), seed.address.clone()).is_some() {
             bail!("two seeds have the id {}", seed.id);
         }
@@ -374,43 +316,23 @@ pub fn check(typed: RawSettings, origins: BTreeMap<String, String>) -> Result<Se
     if let Some(address) = seeds.get(&node) {
         ensure!(
             *address == advertise,
-            "this node (id {}) advertises {advertise}, but its entry in seeds says {address}; make them agree",
-            typed.node.id
+            "this node (id {}) advertises {advertise}, but its entry in seeds is {address}; make them agree",
+            raw.node.id
         );
     }
-    let c = &typed.consensus;
+    check_durations(&raw)?;
     ensure!(
-        c.heartbeat_ms >= 10,
-        "consensus.heartbeat_ms is {}; at least 10",
-        c.heartbeat_ms
+        matches!(raw.log.format.as_str(), "text" | "json"),
+        "log.format must be text or json"
     );
     ensure!(
-        c.election_min_ms >= 3 * c.heartbeat_ms && c.election_max_ms > c.election_min_ms,
-        "consensus: election_min_ms ({}) is at least three heartbeats ({}), election_max_ms ({}) is greater",
-        c.election_min_ms,
-        c.heartbeat_ms,
-        c.election_max_ms
+        raw.storage.log_segment.as_u64() >= 1 << 20,
+        "storage.log_segment must be at least 1 MiB"
     );
-    ensure!(
-        (20..=60_000).contains(&typed.replication.closed_timestamp_interval_ms),
-        "replication.closed_timestamp_interval_ms is {}; 20 to 60000",
-        typed.replication.closed_timestamp_interval_ms
-    );
-    ensure!(
-        matches!(typed.log.format.as_str(), "text" | "json"),
-        "log.format is text or json"
-    );
-    ensure!(
-        typed.storage.log_segment.as_u64() >= 1 << 20,
-        "storage.log_segment is at least 1 MiB"
-    );
-    ensure!(typed.limits.scans >= 1, "limits.scans is at least 1");
-    let gc_interval = humantime::parse_duration(&typed.storage.gc_interval)
-        .with_context(|| format!("storage.gc_interval {:?} is not a duration", typed.storage.gc_interval))?;
-    ensure!(gc_interval.as_millis() > 0, "storage.gc_interval is at least 1ms");
-    let region = RegionId(typed.region.number);
+    ensure!(raw.limits.scans >= 1, "limits.scans must be at least 1");
+    let region = RegionId(raw.region.id);
     Ok(Settings {
-        typed,
+        raw,
         node,
         region,
         cluster,
@@ -418,9 +340,36 @@ pub fn check(typed: RawSettings, origins: BTreeMap<String, String>) -> Result<Se
         admin,
         advertise,
         seeds,
-        gc_interval,
         origins,
     })
+}
+
+fn check_durations(raw: &RawSettings) -> Result<()> {
+    let consensus = &raw.consensus;
+    let heartbeat = consensus.heartbeat_interval;
+    let (min, max) = (consensus.election_timeout_min, consensus.election_timeout_max);
+    ensure!(
+        heartbeat >= Duration::from_millis(10),
+        "consensus.heartbeat_interval is {heartbeat:?}; it must be at least 10ms"
+    );
+    ensure!(
+        min >= heartbeat.saturating_mul(3),
+        "consensus.election_timeout_min is {min:?}; it must be at least three heartbeats of {heartbeat:?}"
+    );
+    ensure!(
+        max > min,
+        "consensus.election_timeout_max is {max:?}; it must exceed election_timeout_min ({min:?})"
+    );
+    let interval = raw.replication.closed_timestamp_interval;
+    ensure!(
+        (20..=60_000).contains(&interval.as_millis()),
+        "replication.closed_timestamp_interval is {interval:?}; it must be between 20ms and 60s"
+    );
+    ensure!(
+        raw.storage.gc_interval.as_millis() > 0,
+        "storage.gc_interval must be at least 1ms"
+    );
+    Ok(())
 }
 
 fn listener(name: &str, text: &str, insecure: bool) -> Result<SocketAddr> {
@@ -430,20 +379,20 @@ fn listener(name: &str, text: &str, insecure: bool) -> Result<SocketAddr> {
     ensure!(
         address.ip().is_loopback() || insecure,
         "{name} is {address}, which other machines can reach, and there is neither TLS nor access control yet; bind \
-         loopback, or give --insecure if the network around it is trusted"
+         loopback, or pass --insecure if the network is trusted"
     );
     Ok(address)
 }
 
-/// Those of a test's node, which is alone and keeps what it has in that directory.
+/// Settings of a single-node test region with its data under `dir`.
 #[cfg(test)]
-pub(crate) fn alone_in(dir: &Path) -> Settings {
-    let mut typed = RawSettings::default();
-    typed.node.data_dir = dir.join("node");
-    typed.listen.grpc = "127.0.0.1:0".into();
-    typed.listen.admin = "127.0.0.1:0".into();
-    typed.listen.advertise = "nobody.asks:1".into();
-    check(typed, BTreeMap::new()).expect("they are valid")
+pub(crate) fn single_node(dir: &Path) -> Settings {
+    let mut raw = RawSettings::default();
+    raw.node.data_dir = dir.join("node");
+    raw.listen.grpc = "127.0.0.1:0".into();
+    raw.listen.admin = "127.0.0.1:0".into();
+    raw.listen.advertise = "unused.invalid:1".into();
+    check(raw, BTreeMap::new()).expect("the test settings are valid")
 }
 
 #[cfg(test)]
@@ -468,25 +417,53 @@ mod tests {
     }
 
     #[test]
-    fn flags_beat_the_file_and_origins_tell() {
+    fn flags_override_the_file_and_origins_are_reported() {
         let (_dir, path) = file("[node]\nid = 3\nzone = \"c\"\n");
         let flags = BTreeMap::from([("node.zone".to_owned(), figment::value::Value::from("d"))]);
         let s = load(Some(&path), &flags).unwrap();
-        assert_eq!((s.typed.node.id, s.typed.node.zone.as_str()), (3, "d"));
+        assert_eq!((s.raw.node.id, s.raw.node.zone.as_str()), (3, "d"));
         assert_eq!(s.origins["node.zone"], "flag");
         assert!(s.origins["node.id"].contains("t.toml"), "{:?}", s.origins["node.id"]);
         assert_eq!(s.origins["region.name"], "default");
     }
 
     #[test]
-    fn mistakes_name_the_field() {
+    fn durations_reach_the_layers_in_milliseconds() {
+        let (_dir, path) = file("[consensus]\nelection_timeout_max = \"1s 500ms\"\nquiesce_after = \"0s\"\n");
+        let consensus = crate::env::LayerSettings::of(&load(Some(&path), &BTreeMap::new()).unwrap()).consensus;
+        assert_eq!(
+            (consensus.heartbeat_ms, consensus.election_timeout_max_ms),
+            (150, 1_500)
+        );
+        assert_eq!(consensus.quiesce_after_ms, 0);
+    }
+
+    #[test]
+    fn errors_name_the_setting() {
         for (text, part) in [
             ("[node]\nidd = 3\n", "idd"),
             ("[node]\nid = \"x\"\n", "node.id"),
             ("[listen]\ngrpc = \"0.0.0.0:1\"\n", "--insecure"),
             ("[listen]\ngrpc = \"nowhere\"\n", "listen.grpc"),
             ("[region]\nname = \"a b\"\n", "region"),
-            ("[consensus]\nheartbeat_ms = 400\n", "heartbeats"),
+            ("[consensus]\nheartbeat_interval = \"400ms\"\n", "heartbeats"),
+            ("[consensus]\nheartbeat_interval = 150\n", "such as \"150ms\""),
+            (
+                "[consensus]\nheartbeat_interval = \"fast\"\n",
+                "consensus.heartbeat_interval",
+            ),
+            (
+                "[consensus]\nelection_timeout_max = \"500ms\"\n",
+                "election_timeout_max",
+            ),
+            ("[consensus]\nquiesce_after = \"500us\"\n", "whole milliseconds"),
+            (
+                "[replication]\nclosed_timestamp_interval = \"2m\"\n",
+                "between 20ms and 60s",
+            ),
+            ("[storage]\ngc_interval = \"0s\"\n", "storage.gc_interval"),
+            ("[consensus]\nheartbeat_ms = 150\n", "unknown field"),
+            ("[region]\nnumber = 1\n", "unknown field"),
             ("[[seeds]]\nid = 1\naddress = \"127.0.0.1:9\"\n", "make them agree"),
         ] {
             let (_dir, path) = file(text);

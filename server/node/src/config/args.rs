@@ -1,4 +1,4 @@
-//! The command line of `tidemarkd`, and its translation into settings.
+//! The command line of `tidemarkd`, and the mapping of its flags to settings.
 
 use crate::settings::{self, Settings};
 use anyhow::Result;
@@ -11,27 +11,27 @@ use std::path::PathBuf;
 #[derive(Debug, Parser)]
 #[command(name = "tidemarkd", version, about, before_help = EXAMPLES)]
 pub struct Cli {
-    /// What to do instead of serving.
+    /// A subcommand to run instead of the server.
     #[command(subcommand)]
     pub command: Option<Command>,
-    /// Settings for serving.
+    /// The server's options.
     #[command(flatten)]
     pub options: Options,
 }
 
 const EXAMPLES: &str = "\
 Examples:
-  tidemarkd --dev                              one region of one node, data in ./tidemark-dev
-  tidemarkd --config /etc/tidemark.toml        a node of a real region
-  tidemarkd config check --config FILE         is the file legal, and where does each value come from?
-  TIDEMARK_NODE__ID=2 tidemarkd --config FILE  the environment goes before the file; flags go before both";
+  tidemarkd --dev                              run a single-node region, with data in ./tidemark-dev
+  tidemarkd --config /etc/tidemark.toml        run a node from a configuration file
+  tidemarkd config check --config FILE         validate the file and show where each value comes from
+  TIDEMARK_NODE__ID=2 tidemarkd --config FILE  the environment overrides the file; flags override both";
 
-/// Other things that the binary does.
+/// Subcommands of `tidemarkd`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Looks at the configuration without starting anything.
+    /// Inspect the configuration without starting the server.
     Config {
-        /// What to do with it.
+        /// The action.
         #[command(subcommand)]
         action: ConfigAction,
     },
@@ -40,8 +40,8 @@ pub enum Command {
 /// `tidemarkd config …`
 #[derive(Debug, Subcommand)]
 pub enum ConfigAction {
-    /// Checks the configuration and prints every value with its origin. Exit code 0 if it is legal. Takes the same
-    /// options as serving, before or after its name.
+    /// Validate the configuration and print every value with its origin. Exits with 0 if it is valid. Accepts the
+    /// server's options, before or after the subcommand.
     Check,
 }
 
@@ -51,13 +51,13 @@ pub struct Options {
     /// Configuration file (TOML).
     #[arg(long, global = true, value_name = "FILE", env = "TIDEMARK_CONFIG")]
     pub config: Option<PathBuf>,
-    /// One region of one node from a local directory (./tidemark-dev unless --data-dir says otherwise).
+    /// Run a single-node region for development, with data in ./tidemark-dev unless --data-dir is given.
     #[arg(long, global = true)]
     pub dev: bool,
     /// Directory of this node's data.
     #[arg(long, global = true, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Number of this node in its region.
+    /// ID of this node in its region.
     #[arg(long, global = true, value_name = "N")]
     pub node_id: Option<u64>,
     /// Availability zone.
@@ -66,31 +66,31 @@ pub struct Options {
     /// Name of the region.
     #[arg(long, global = true, value_name = "NAME")]
     pub region: Option<String>,
-    /// Number of the region, 1..=65535.
+    /// ID of the region, 1 to 65535.
     #[arg(long, global = true, value_name = "N")]
     pub region_id: Option<u16>,
-    /// gRPC address.
+    /// Address of the gRPC listener.
     #[arg(long, global = true, value_name = "IP:PORT")]
     pub listen: Option<String>,
-    /// HTTP address of metrics and health.
+    /// Address of the admin HTTP listener (metrics and health).
     #[arg(long, global = true, value_name = "IP:PORT")]
     pub admin_listen: Option<String>,
-    /// Allow addresses other than loopback although there is no TLS yet.
+    /// Allow listening on non-loopback addresses, although there is no TLS yet.
     #[arg(long, global = true)]
     pub insecure: bool,
     /// A log level or filter: info, debug, info,tidemark_replication=debug.
     #[arg(long, global = true, value_name = "FILTER")]
     pub log_level: Option<String>,
-    /// text or json.
+    /// Log format: text or json.
     #[arg(long, global = true, value_name = "FORMAT")]
     pub log_format: Option<String>,
-    /// End when standard input closes: for programs that start this one and must not leave it behind.
+    /// Exit when standard input closes, so that this process does not outlive its parent.
     #[arg(long, global = true, hide = true)]
     pub until_stdin_closes: bool,
 }
 
 impl Options {
-    /// Reads and checks the settings that these flags, the environment and the file make.
+    /// Loads and validates the settings from these flags, the environment and the file.
     pub fn settings(&self) -> Result<Settings> {
         settings::load(self.config.as_deref(), &self.flags())
     }
@@ -113,7 +113,7 @@ impl Options {
         set("node.id", self.node_id.map(Value::from));
         set("node.zone", self.zone.as_deref().map(Value::from));
         set("region.name", self.region.as_deref().map(Value::from));
-        set("region.number", self.region_id.map(Value::from));
+        set("region.id", self.region_id.map(Value::from));
         set("listen.grpc", self.listen.as_deref().map(Value::from));
         set("listen.admin", self.admin_listen.as_deref().map(Value::from));
         set("listen.insecure", self.insecure.then(|| Value::from(true)));
@@ -146,7 +146,7 @@ mod tests {
                     action: ConfigAction::Check
                 })
             ));
-            assert_eq!(cli.options.settings().unwrap().typed.node.id, 5);
+            assert_eq!(cli.options.settings().unwrap().raw.node.id, 5);
         }
     }
 
@@ -154,10 +154,10 @@ mod tests {
     fn dev_is_one_local_node() {
         let cli = Cli::parse_from(["tidemarkd", "--dev"]);
         let settings = cli.options.settings().unwrap();
-        assert!(settings.typed.node.data_dir.ends_with("tidemark-dev"));
+        assert!(settings.raw.node.data_dir.ends_with("tidemark-dev"));
         assert!(settings.grpc.ip().is_loopback());
         let cli = Cli::parse_from(["tidemarkd", "--dev", "--data-dir", "x", "--listen", "127.0.0.1:9"]);
         let settings = cli.options.settings().unwrap();
-        assert!(settings.typed.node.data_dir.ends_with("x") && settings.grpc.port() == 9);
+        assert!(settings.raw.node.data_dir.ends_with("x") && settings.grpc.port() == 9);
     }
 }

@@ -1,4 +1,6 @@
-//! FOLDER-DOC.
+//! The command line, `tidemarkd config check`, and the tests that generate the reference pages.
 
 pub mod args;
 pub mod check;
+#[cfg(test)]
+mod reference_tests;

@@ -1,6 +1,7 @@
-//! The disk guard: writes are rejected while the free space is under the reserve, so that the Raft log, votes and flushes
-//! of what has been accepted always find room. Space is looked at, not assumed: when it returns, writes return, without
-//! a restart.
+//! Tracks free disk space against the reserve.
+//!
+//! Writes are rejected while less than the reserve is free, so the Raft log, votes and flushes of accepted writes
+//! always have space. The space is measured continuously, so writes resume without a restart when it is freed.
 
 use crate::env::{Space, Storage};
 use std::path::PathBuf;
@@ -18,7 +19,7 @@ pub struct DiskGauge {
 }
 
 impl DiskGauge {
-    /// A gauge of the file system that holds `path`. Measures once.
+    /// Creates a gauge of the file system that holds `path`, and takes a first measurement.
     pub fn new(path: PathBuf, reserve_bytes: u64, storage: Arc<dyn Storage>) -> DiskGauge {
         let gauge = DiskGauge {
             path,
@@ -32,9 +33,9 @@ impl DiskGauge {
         gauge
     }
 
-    /// Looks at the file system. Returns true if the answer to [`DiskGauge::is_low`] changed.
+    /// Measures the file system. Returns true if [`DiskGauge::is_low`] changed.
     ///
-    /// A little hysteresis (an eighth of the reserve) keeps a disk at the edge from flapping.
+    /// A hysteresis of one eighth of the reserve prevents flapping at the threshold.
     pub fn measure(&self) -> bool {
         let Some(Space { free_bytes, used_bytes }) = self.storage.space(&self.path) else {
             return false;
@@ -67,7 +68,7 @@ impl DiskGauge {
         self.used_bytes.load(Ordering::Relaxed)
     }
 
-    /// The reserve.
+    /// The configured reserve, in bytes.
     pub fn reserve_bytes(&self) -> u64 {
         self.reserve_bytes
     }

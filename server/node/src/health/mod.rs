@@ -1,6 +1,4 @@
-//! FOLDER-DOC.
+//! The node's own health: free disk space, readiness, the status page and ping responses.
 
-pub(crate) mod clock_offset;
 pub mod disk;
-pub mod liveness;
 pub mod status;

@@ -1,8 +1,7 @@
-//! What this node says of itself: readiness, the status page, the answer to a neighbour's ping.
+//! [`NodeStatus`] reports this node's state: readiness, the `/status` page, gauges and responses to pings.
 
 use crate::health::disk::DiskGauge;
 use crate::settings::Settings;
-use crate::tablets::registry::TabletRegistry;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,17 +10,18 @@ use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_base::{NodeId, TabletId};
 use tidemark_catalog::Catalog;
 use tidemark_consensus::{FileLog, GroupStatus};
+use tidemark_control::TabletRegistry;
 use tidemark_ops::Readiness;
 use tidemark_runtime::coverage::CoverageMark;
 use tidemark_runtime::{ClockVerdict, GaugeFamily, Metrics, SharedClock};
-use tidemark_services::{DiskGuard, LeadingGroup, NodeInfo, Pong, TabletDirectory};
+use tidemark_services::{DiskGuard, LeadingGroup, NodeInfo, Pong};
 use tidemark_tablet::ReplicationState;
 
-/// Everything about this node that others ask for.
+/// The source of this node's health and status reports.
 pub struct NodeStatus {
     settings: Settings,
     catalog: Catalog,
-    keeper: Arc<TabletRegistry>,
+    registry: Arc<TabletRegistry>,
     disk: Arc<DiskGauge>,
     log: Arc<FileLog>,
     clock: SharedClock,
@@ -32,16 +32,16 @@ pub struct NodeStatus {
     log_bytes: GaugeFamily,
     tablets: GaugeFamily,
     quiescent: GaugeFamily,
-    /// Bytes on disk of each tablet, as last measured: neighbours ask several times a second.
+    /// Each tablet's last measured size on disk. Cached because other nodes ping several times a second.
     tablet_bytes: Mutex<BTreeMap<TabletId, u64>>,
 }
 
 impl NodeStatus {
-    /// Facts about a node that has just been built.
+    /// Creates the status of a node that has not registered yet, and declares its gauges.
     pub fn new(
         settings: Settings,
         catalog: Catalog,
-        keeper: Arc<TabletRegistry>,
+        registry: Arc<TabletRegistry>,
         disk: Arc<DiskGauge>,
         log: Arc<FileLog>,
         (clock, clock_verdict): (SharedClock, Arc<ClockVerdict>),
@@ -50,7 +50,7 @@ impl NodeStatus {
         NodeStatus {
             settings,
             catalog,
-            keeper,
+            registry,
             disk,
             log,
             clock,
@@ -66,7 +66,7 @@ impl NodeStatus {
             tablets: metrics.gauge("tidemark_replicas", "Replicas on this node, by role", &["role"]),
             quiescent: metrics.gauge(
                 "tidemark_replicas_quiescent",
-                "Replicas on this node that have nothing to do and send nothing",
+                "Replicas on this node that are quiescent: idle and sending no Raft messages",
                 &[],
             ),
             tablet_bytes: Mutex::default(),
@@ -83,37 +83,37 @@ impl NodeStatus {
         self.clock.now_ms()
     }
 
-    /// Notes that the catalog knows this node.
+    /// Records that this node has registered in the catalog.
     pub fn set_registered(&self) {
         self.registered.store(true, Ordering::Relaxed);
     }
 
-    /// Notes that the node is going away: not ready from now on.
+    /// Records that this node is shutting down, which makes it not ready.
     pub fn set_stopping(&self) {
         self.stopping.store(true, Ordering::Relaxed);
     }
 
-    /// Measures the disk, which can fill within a moment. Returns true if the disk guard's verdict changed.
+    /// Measures the disk and updates its gauges. Returns true if the disk became low or recovered.
     pub fn measure_disk(&self) -> bool {
         let changed = self.disk.measure();
-        self.disk_free.plain().set(self.disk.free_bytes() as f64);
-        self.log_bytes.plain().set(self.log.bytes_on_disk() as f64);
+        self.disk_free.unlabelled().set(self.disk.free_bytes() as f64);
+        self.log_bytes.unlabelled().set(self.log.bytes_on_disk() as f64);
         changed
     }
 
-    /// Measures the tablets.
+    /// Updates the replica gauges and the cached tablet sizes.
     pub fn measure_tablets(&self) {
-        let all = self.keeper.all();
+        let all = self.registry.all();
         let leaders = all.iter().filter(|t| t.group().leadership().is_own()).count();
         self.tablets.with(&["leader"]).set(leaders as f64);
         let quiescent = all.iter().filter(|t| t.group().is_quiescent()).count();
-        self.quiescent.plain().set(quiescent as f64);
+        self.quiescent.unlabelled().set(quiescent as f64);
         self.tablets.with(&["follower"]).set((all.len() - leaders) as f64);
         let bytes = all.iter().map(|t| (t.descriptor().tablet, t.engine().disk_bytes()));
         *self.tablet_bytes.lock() = bytes.collect();
     }
 
-    /// Free bytes and the reserve, for log lines.
+    /// The disk gauge.
     pub fn disk(&self) -> &DiskGauge {
         &self.disk
     }
@@ -121,7 +121,7 @@ impl NodeStatus {
     /// The status page.
     pub fn status(&self) -> serde_json::Value {
         let tablets: Vec<serde_json::Value> = self
-            .keeper
+            .registry
             .all()
             .iter()
             .map(|tablet| {
@@ -146,7 +146,7 @@ impl NodeStatus {
             })
             .collect();
         serde_json::json!({
-            "region": self.settings.typed.region.name,
+            "region": self.settings.raw.region.name,
             "node": self.settings.node.0,
             "version": env!("CARGO_PKG_VERSION"),
             "catalog_leader": self.catalog.group().leader().map(|n| n.0),
@@ -159,10 +159,10 @@ impl NodeStatus {
         })
     }
 
-    /// What is wrong with this node, in words; empty = nothing.
+    /// This node's current errors as one message; empty if it is healthy.
     pub fn error(&self) -> String {
         let mut parts: Vec<String> = Vec::new();
-        // Or its neighbours would hand back the leaderships that it has just handed over.
+        // Otherwise the other nodes would return the leaderships that this node has just transferred away.
         if self.stopping.load(Ordering::Relaxed) {
             parts.push("stopping".into());
         }
@@ -170,42 +170,47 @@ impl NodeStatus {
             parts.push(format!("the Raft log is poisoned: {why}; restart this node"));
         }
         if self.log.stalled_no_space() {
-            parts.push("the Raft log waits for disk space".into());
+            parts.push("the Raft log is waiting for disk space".into());
         }
         if self.disk.is_low() {
             parts.push(format!("disk low: {} bytes free", self.disk.free_bytes()));
         }
-        if let Some(why) = self.clock_verdict.doubted(MAX_SKEW_MS) {
+        if let Some(why) = self.clock_verdict.distrust_reason(MAX_SKEW_MS) {
             parts.push(format!(
-                "no writes are stamped here: {why}; mend the clock (is NTP running?)"
+                "clock not trusted, rejecting writes: {why}; fix the clock (is NTP running?)"
             ));
         }
         if let Some(why) = self.catalog.group().status().fault {
             parts.push(format!("the catalog replica stopped: {why}; restart this node"));
         }
-        parts.extend(self.keeper.errors().into_iter().map(|(id, why)| format!("{id}: {why}")));
+        parts.extend(
+            self.registry
+                .errors()
+                .into_iter()
+                .map(|(id, why)| format!("{id}: {why}")),
+        );
         parts.join("; ")
     }
 }
 
-/// Entries that a replica may lack and still be one that counts: it has them within a second or so.
-const LACKING_MAX: u64 = 8_192;
+/// Log entries by which a follower may lag and still count as caught up; it replicates that many in about a second.
+const LAG_ENTRIES_MAX: u64 = 8_192;
 
-/// Which replicas a leader could not rely on if it lost another one now. Whoever restarts the nodes one by one waits for them.
-fn lacking(status: &GroupStatus) -> Option<String> {
+/// Names the followers that the leader could not rely on if it lost another one now. A rolling restart waits for them.
+fn lagging_followers(status: &GroupStatus) -> Option<String> {
     let last = status.last_index?;
-    let lacks = |node: &NodeId| {
-        let has = status.matched.get(node).copied().unwrap_or(0);
-        has < status.purged_index.unwrap_or(0) || last.saturating_sub(has) > LACKING_MAX
+    let lags = |node: &NodeId| {
+        let matched = status.matched.get(node).copied().unwrap_or(0);
+        matched < status.purged_index.unwrap_or(0) || last.saturating_sub(matched) > LAG_ENTRIES_MAX
     };
     let others = status.voters.iter().filter(|node| **node != status.node);
-    let behind: Vec<String> = others.filter(|node| lacks(node)).map(NodeId::to_string).collect();
-    (!behind.is_empty()).then(|| format!("{} must catch up: stop no other node", behind.join(", ")))
+    let behind: Vec<String> = others.filter(|node| lags(node)).map(NodeId::to_string).collect();
+    (!behind.is_empty()).then(|| format!("{} must catch up: do not stop another node", behind.join(", ")))
 }
 
-/// Row mutations that a replica has applied: those that its own region made, and those of its peers, by the number of the region
-/// that they came from. Both are part of the replicated state and outlive the process, so that what was made can be compared with what
-/// arrived (O13). The count of a link goes with the link: what came over it counts as made here from then on.
+/// Counts the row mutations that a replica has applied: local ones, and remote ones by region ID. Both counts are
+/// replicated and durable, so rows written in one region can be compared with rows received in another (O13). When a
+/// link is removed, the rows received over it count as local.
 fn rows(state: &ReplicationState) -> (u64, BTreeMap<u16, u64>) {
     let mut from: BTreeMap<u16, u64> = BTreeMap::new();
     for (stream, at) in &state.streams {
@@ -214,7 +219,7 @@ fn rows(state: &ReplicationState) -> (u64, BTreeMap<u16, u64>) {
     (state.row_entries.saturating_sub(from.values().sum()), from)
 }
 
-/// Rare events since the process started: what a test run of real servers looks for.
+/// The coverage marks counted since process start, which tests of real servers read.
 fn marks() -> serde_json::Value {
     let all = CoverageMark::ALL
         .iter()
@@ -223,9 +228,9 @@ fn marks() -> serde_json::Value {
 }
 
 impl Readiness for NodeStatus {
-    fn lost(&self) -> Option<String> {
+    fn fatal_error(&self) -> Option<String> {
         let why = self.log.poisoned()?;
-        Some(format!("the Raft log takes nothing more: {why}"))
+        Some(format!("the Raft log is poisoned: {why}"))
     }
 
     fn ready(&self) -> Result<(), String> {
@@ -238,11 +243,11 @@ impl Readiness for NodeStatus {
         if !self.registered.load(Ordering::Relaxed) {
             return Err("not registered in the catalog yet".into());
         }
-        if !self.keeper.has_caught_up() {
+        if !self.registry.has_caught_up() {
             return Err("some tablets of this node have not started yet".into());
         }
         let leaderless = self
-            .keeper
+            .registry
             .all()
             .iter()
             .filter(|t| t.group().leader().is_none())
@@ -259,7 +264,7 @@ impl Readiness for NodeStatus {
 
 impl NodeInfo for NodeStatus {
     fn pong(&self) -> Pong {
-        let all = self.keeper.all();
+        let all = self.registry.all();
         let bytes = self.tablet_bytes.lock();
         let leading = all
             .iter()
@@ -271,7 +276,7 @@ impl NodeInfo for NodeStatus {
                 disk_bytes: bytes.get(&tablet.descriptor().tablet).copied().unwrap_or(0),
                 error: tablet
                     .error()
-                    .or_else(|| lacking(&tablet.group().status()))
+                    .or_else(|| lagging_followers(&tablet.group().status()))
                     .unwrap_or_default(),
             })
             .collect();
@@ -298,13 +303,13 @@ impl DiskGuard for NodeStatus {
     }
 
     fn explain(&self) -> String {
-        // It may be read in another region.
+        // Name the node, because the message may be read in another region.
         format!(
-            "{} bytes are free on {} where {} are kept in reserve ({})",
+            "{} bytes are free on {}, and the reserve is {} ({})",
             self.disk.free_bytes(),
             self.settings.node,
             self.disk.reserve_bytes(),
-            self.settings.typed.node.data_dir.display()
+            self.settings.raw.node.data_dir.display()
         )
     }
 }
@@ -318,7 +323,7 @@ mod tests {
     use tidemark_tablet::{StreamId, StreamState};
 
     #[test]
-    fn a_replica_that_lacks_much_is_named() {
+    fn lagging_followers_are_named() {
         let status = GroupStatus {
             last_index: Some(100_000),
             purged_index: Some(95_000),
@@ -337,13 +342,13 @@ mod tests {
             learners: Vec::new(),
             fault: None,
         };
-        let said = lacking(&status).unwrap();
-        assert!(said.starts_with("n3, n4 must catch up"), "{said}");
-        let well = status.matched.keys().map(|node| (*node, 100_000)).collect();
+        let message = lagging_followers(&status).unwrap();
+        assert!(message.starts_with("n3, n4 must catch up"), "{message}");
+        let caught_up = status.matched.keys().map(|node| (*node, 100_000)).collect();
         let voters = (1..=3).map(NodeId).collect();
         assert_eq!(
-            lacking(&GroupStatus {
-                matched: well,
+            lagging_followers(&GroupStatus {
+                matched: caught_up,
                 voters,
                 ..status
             }),
@@ -352,9 +357,9 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_node_that_stops_is_given_no_leadership_back() {
+    async fn a_stopping_node_reports_an_error_in_pings() {
         let dir = tempfile::tempdir().unwrap();
-        let node = Node::start(settings::alone_in(dir.path())).await.unwrap();
+        let node = Node::start(settings::single_node(dir.path())).await.unwrap();
         assert_eq!(node.status().pong().error, "");
         node.status().set_stopping();
         assert_eq!(node.status().pong().error, "stopping");
@@ -362,21 +367,21 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_clock_that_is_not_believed_is_trouble_of_its_node() {
+    async fn a_distrusted_clock_is_reported_as_a_node_error() {
         let dir = tempfile::tempdir().unwrap();
-        let node = Node::start(settings::alone_in(dir.path())).await.unwrap();
+        let node = Node::start(settings::single_node(dir.path())).await.unwrap();
         let status = node.status();
-        let is_said = || {
-            status.clock_verdict.doubt("it is an hour ahead");
+        let is_reported = || {
+            status.clock_verdict.distrust("it is an hour ahead");
             status.error().contains("it is an hour ahead")
         };
-        // The node may find its clock right just between the two, but not twice in a row.
-        assert!((0..2).any(|_| is_said()));
+        // The clock monitor may trust the clock again between the two calls, so retry.
+        assert!((0..1_000).any(|_| is_reported()));
         node.stop("the test is over").await.unwrap();
     }
 
     #[test]
-    fn what_came_from_peers_was_not_made_here() {
+    fn rows_from_peers_are_not_counted_as_local() {
         let stream = |region, tablet, rows_applied| {
             let id = StreamId {
                 region: RegionId(region),

@@ -1,4 +1,6 @@
-//! FOLDER-DOC.
+//! Connects this node's tablets to the other layers: routing to leaders, and periodic maintenance.
 
-pub mod maintenance;
-pub mod registry;
+pub(crate) mod maintenance;
+#[cfg(test)]
+mod registry_tests;
+pub(crate) mod router;

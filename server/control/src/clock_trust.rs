@@ -1,0 +1,231 @@
+//! Clock trust (R8): decides from the measured clock offsets which nodes may assign commit timestamps.
+//!
+//! The decision is repeated about twice a second, after each round of pings.
+//!
+//! | clocks measured | trusted |
+//! |---|---|
+//! | three or more | those within the maximum skew of their median |
+//! | two that agree | both |
+//! | two that differ | this node's if it has not jumped since it was verified, otherwise the other's |
+//! | only this node's | this node's unless it has jumped; always in a region of fewer than three nodes |
+//!
+//! A clock is *verified* when another node's clock agrees with it, so small corrections do not add up to a jump. Of two
+//! differing clocks, one that was never verified counts as jumped. A node that restarts with a wrong clock while a
+//! third node is down therefore does not trust it. The cost: if both nodes have just started, neither assigns commit
+//! timestamps until a clock is fixed.
+//!
+//! With fewer than three nodes a tablet has one replica, so no node can take over from one that distrusts its clock. A
+//! node that restarts next to a wrong clock would then reject every write, so in such a region it trusts its unverified
+//! clock. The cost: it also does so if its own clock is the wrong one. It logs a warning that the clocks differ.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use tidemark_base::NodeId;
+use tidemark_base::limits::MAX_SKEW_MS;
+use tidemark_runtime::{ClockAnchor, ClockVerdict, SharedClock};
+use tracing::warn;
+
+/// With fewer clocks the median is no better than the local clock, and with fewer nodes a tablet has one replica.
+const CLOCKS_FOR_A_MEDIAN: usize = 3;
+
+/// Estimates how far a remote clock is ahead of the local one, from a ping whose response arrived at `now_ms`.
+/// Returns `None` if the round trip was too slow for the estimate to be within half of the maximum skew.
+pub(crate) fn estimate_offset_ms(remote_ms: u64, now_ms: u64, round_trip_ms: u64) -> Option<i64> {
+    (round_trip_ms <= MAX_SKEW_MS / 2).then(|| remote_ms as i64 - now_ms.saturating_sub(round_trip_ms / 2) as i64)
+}
+
+/// Keeps this node's [`ClockVerdict`] up to date.
+pub(crate) struct ClockMonitor {
+    node: NodeId,
+    clock: SharedClock,
+    verdict: Arc<ClockVerdict>,
+    /// When this node's clock was last verified.
+    verified_at: Option<ClockAnchor>,
+}
+
+impl ClockMonitor {
+    pub(crate) fn new(node: NodeId, clock: SharedClock, verdict: Arc<ClockVerdict>) -> ClockMonitor {
+        ClockMonitor {
+            node,
+            clock,
+            verdict,
+            verified_at: None,
+        }
+    }
+
+    /// Updates the verdict from one round of offsets, and returns the nodes whose clocks are trusted. `offsets_ms`
+    /// holds this node's offset, 0, and those that were measured.
+    pub(crate) fn update(&mut self, region_nodes: usize, offsets_ms: &BTreeMap<NodeId, i64>) -> BTreeSet<NodeId> {
+        let own = OwnClock {
+            node: self.node,
+            jumped_ms: self.verified_at.map(|anchor| anchor.jumped_ms(&self.clock)),
+            region_nodes,
+        };
+        let Comparison { trusted, verified } = compare(&own, offsets_ms);
+        if verified {
+            self.verified_at = Some(ClockAnchor::now(&self.clock));
+        }
+        if trusted.contains(&self.node) {
+            self.verdict.trust();
+            if own.jumped_ms.is_none() && !verified && offsets_ms.len() > 1 {
+                let reason = explain_distrust(&own, offsets_ms);
+                warn!(%reason, "accepting writes because no other node can; fix the wrong clock (is NTP running?)");
+            }
+        } else {
+            let reason = explain_distrust(&own, offsets_ms);
+            warn!(%reason, "clock not trusted, rejecting writes; fix the clock (is NTP running?)");
+            self.verdict.distrust(&reason);
+        }
+        trusted
+    }
+}
+
+/// What a node knows about its clock without measuring others.
+#[derive(Debug, Clone, Copy)]
+struct OwnClock {
+    node: NodeId,
+    /// The size of the jump since the clock was last verified; `None` if it never was.
+    jumped_ms: Option<u64>,
+    /// Nodes of the region, this one included.
+    region_nodes: usize,
+}
+
+/// The result of comparing the clocks.
+#[derive(Debug, PartialEq, Eq)]
+struct Comparison {
+    /// Nodes that may assign commit timestamps, in this node's view.
+    trusted: BTreeSet<NodeId>,
+    /// Another node's clock agrees with this node's.
+    verified: bool,
+}
+
+/// Applies the table at the top of this file.
+fn compare(own: &OwnClock, offsets_ms: &BTreeMap<NodeId, i64>) -> Comparison {
+    let median = median(offsets_ms);
+    let near = |offset: i64| (offset - median).unsigned_abs() <= MAX_SKEW_MS;
+    let agreeing = offsets_ms.iter().filter(|(_, offset)| near(**offset));
+    let agreeing: BTreeSet<NodeId> = agreeing.map(|(node, _)| *node).collect();
+    if offsets_ms.len() >= CLOCKS_FOR_A_MEDIAN || agreeing.len() == 2 {
+        return Comparison {
+            verified: agreeing.contains(&own.node),
+            trusted: agreeing,
+        };
+    }
+    let is_alone = offsets_ms.len() < 2;
+    let is_sole_replica = own.region_nodes < CLOCKS_FOR_A_MEDIAN;
+    let trusts_itself = match own.jumped_ms {
+        Some(jumped_ms) if jumped_ms <= MAX_SKEW_MS => true,
+        Some(_) => is_alone && is_sole_replica,
+        None => is_alone || is_sole_replica,
+    };
+    let trusted = offsets_ms
+        .keys()
+        .copied()
+        .filter(|node| (*node == own.node) == trusts_itself);
+    Comparison {
+        trusted: trusted.collect(),
+        verified: false,
+    }
+}
+
+/// Explains to the operator why this node's clock is suspect.
+fn explain_distrust(own: &OwnClock, offsets_ms: &BTreeMap<NodeId, i64>) -> String {
+    if offsets_ms.len() >= CLOCKS_FOR_A_MEDIAN {
+        let apart_ms = -median(offsets_ms);
+        return format!("this node's clock is {apart_ms} ms from the median of the region's clocks");
+    }
+    let jumped = match own.jumped_ms {
+        Some(jumped_ms) => format!("jumped by {jumped_ms} ms"),
+        None => "has not been verified since startup".to_owned(),
+    };
+    match offsets_ms.iter().find(|(node, _)| **node != own.node) {
+        Some((node, offset_ms)) => {
+            let apart_ms = -offset_ms;
+            format!(
+                "this node's clock {jumped} and is {apart_ms} ms from node {node}'s, with no third node to compare with"
+            )
+        }
+        None => format!("this node's clock {jumped}, and no other node is reachable to verify it"),
+    }
+}
+
+fn median(offsets_ms: &BTreeMap<NodeId, i64>) -> i64 {
+    let mut sorted: Vec<i64> = offsets_ms.values().copied().collect();
+    sorted.sort_unstable();
+    sorted.get(sorted.len() / 2).copied().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const JUMPS: [Option<u64>; 3] = [None, Some(0), Some(60_000)];
+
+    fn compared(jumped_ms: Option<u64>, region_nodes: usize, offsets_ms: &[i64]) -> Comparison {
+        let offsets = offsets_ms.iter().enumerate();
+        let offsets = offsets.map(|(at, offset)| (NodeId(at as u64 + 1), *offset)).collect();
+        let own = OwnClock {
+            node: NodeId(1),
+            jumped_ms,
+            region_nodes,
+        };
+        compare(&own, &offsets)
+    }
+
+    /// The nodes trusted by node 1 of three, whose own offset is 0.
+    fn trusted(jumped_ms: Option<u64>, offsets_ms: &[i64]) -> Vec<u64> {
+        let trusted = compared(jumped_ms, 3, offsets_ms).trusted;
+        trusted.into_iter().map(|n| n.0).collect()
+    }
+
+    #[test]
+    fn one_wrong_clock_of_three_is_detected_by_all() {
+        let skew = MAX_SKEW_MS as i64;
+        // First node 3 is wrong, then node 1 itself, whether or not its clock has jumped.
+        for jumped_ms in JUMPS {
+            assert_eq!(trusted(jumped_ms, &[0, 10, skew + 11]), [1, 2]);
+            assert_eq!(trusted(jumped_ms, &[0, skew + 100, skew + 120]), [2, 3]);
+            assert_eq!(trusted(jumped_ms, &[0, skew, -skew]), [1, 2, 3]);
+        }
+    }
+
+    #[test]
+    fn of_two_clocks_the_one_that_jumped_is_wrong() {
+        for apart in [60_000, -60_000] {
+            assert_eq!(trusted(Some(0), &[0, apart]), [1], "the other one jumped");
+            assert_eq!(trusted(Some(60_000), &[0, apart]), [2], "this one jumped");
+            assert_eq!(trusted(None, &[0, apart]), [2], "started with a wrong clock");
+        }
+        assert_eq!(trusted(Some(60_000), &[0, 10]), [1, 2], "both were corrected");
+    }
+
+    #[test]
+    fn a_node_alone_trusts_its_clock_until_it_jumps() {
+        assert_eq!(trusted(Some(0), &[0]), [1]);
+        assert_eq!(trusted(None, &[0]), [1], "the other nodes are still starting");
+        assert!(trusted(Some(60_000), &[0]).is_empty(), "no node can verify it");
+        for region_nodes in [1, 2] {
+            let left = compared(Some(60_000), region_nodes, &[0]);
+            assert!(left.trusted.contains(&NodeId(1)), "no node can take over");
+        }
+    }
+
+    /// The healthy one of two nodes restarts while the other's clock is wrong.
+    #[test]
+    fn a_sole_replica_distrusts_its_clock_only_after_a_jump() {
+        let trusts_itself = |jumped_ms| compared(jumped_ms, 2, &[0, 60_000]).trusted.contains(&NodeId(1));
+        assert!(trusts_itself(None) && trusts_itself(Some(0)));
+        assert!(!trusts_itself(Some(60_000)));
+    }
+
+    #[test]
+    fn only_another_node_verifies_a_clock() {
+        assert!(compared(None, 3, &[0, 10]).verified);
+        assert!(compared(None, 3, &[0, 10, 60_000]).verified);
+        for offsets in [&[0][..], &[0, 60_000], &[0, 60_000, 60_000]] {
+            for jumped_ms in JUMPS {
+                assert!(!compared(jumped_ms, 3, offsets).verified, "{offsets:?}");
+            }
+        }
+    }
+}

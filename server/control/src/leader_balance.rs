@@ -1,0 +1,90 @@
+//! Leader balancing: decides when a tablet's leadership is transferred, and to which node.
+//!
+//! The catalog spreads leaders by naming a preferred replica for each tablet. After a failover, leadership returns to
+//! that replica once its node has been healthy for a while and the replica has caught up. A node whose clock is not
+//! trusted cannot accept writes (R8), so it transfers all its leaderships away.
+
+use std::collections::{BTreeMap, BTreeSet};
+use tidemark_base::NodeId;
+
+/// How long a node must have been healthy before leaderships return to it.
+const HEALTHY_FOR_MS: u64 = 5_000;
+/// Log entries by which the preferred replica may lag and still receive the leadership.
+const LAG_ENTRIES_MAX: u64 = 100;
+
+/// Tracks which other nodes are fit to receive a leadership.
+#[derive(Debug, Default)]
+pub(crate) struct LeaderBalancer {
+    /// Since when each node has responded to every ping without reporting an error, in monotonic milliseconds.
+    healthy_since_ms: BTreeMap<NodeId, u64>,
+}
+
+impl LeaderBalancer {
+    /// Records the result of a ping, and returns whether the node was healthy before. A node that reports an error,
+    /// such as a full disk or a poisoned log, is not healthy: as a leader it would reject writes.
+    pub(crate) fn observe(&mut self, node: NodeId, healthy: bool, now_ms: u64) -> bool {
+        let was_healthy = self.healthy_since_ms.contains_key(&node);
+        if healthy {
+            self.healthy_since_ms.entry(node).or_insert(now_ms);
+        } else {
+            self.healthy_since_ms.remove(&node);
+        }
+        was_healthy
+    }
+
+    /// Whether leaderships may return to `node`. With an untrusted clock it would only transfer them away again.
+    pub(crate) fn is_eligible(&self, node: NodeId, trusted: &BTreeSet<NodeId>, now_ms: u64) -> bool {
+        let since_ms = self.healthy_since_ms.get(&node);
+        trusted.contains(&node) && since_ms.is_some_and(|since_ms| now_ms.saturating_sub(*since_ms) >= HEALTHY_FOR_MS)
+    }
+}
+
+/// Whether a follower whose log matches up to `matched` is close enough to the leader's `last_index` to take over.
+pub(crate) fn is_caught_up(matched: Option<u64>, last_index: Option<u64>) -> bool {
+    matched.is_some_and(|matched| matched + LAG_ENTRIES_MAX >= last_index.unwrap_or(0))
+}
+
+/// The replica to take over from a leader with an untrusted clock: the most up-to-date one with a trusted clock.
+pub(crate) fn evacuation_target(matched: &BTreeMap<NodeId, u64>, trusted: &BTreeSet<NodeId>) -> Option<NodeId> {
+    let candidates = matched.iter().filter(|(node, _)| trusted.contains(node));
+    candidates.max_by_key(|(_, index)| **index).map(|(node, _)| *node)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODE: NodeId = NodeId(2);
+
+    #[test]
+    fn a_node_is_eligible_only_while_continuously_healthy_and_trusted() {
+        let (mut balancer, trusted) = (LeaderBalancer::default(), BTreeSet::from([NODE]));
+        assert!(!balancer.observe(NODE, true, 1));
+        assert!(balancer.observe(NODE, true, 2));
+        assert!(!balancer.is_eligible(NODE, &trusted, HEALTHY_FOR_MS));
+        assert!(balancer.is_eligible(NODE, &trusted, HEALTHY_FOR_MS + 1));
+        assert!(!balancer.is_eligible(NODE, &BTreeSet::new(), HEALTHY_FOR_MS + 1));
+
+        assert!(balancer.observe(NODE, false, 3));
+        assert!(!balancer.is_eligible(NODE, &trusted, u64::MAX));
+        assert!(!balancer.observe(NODE, true, 4));
+        assert!(!balancer.is_eligible(NODE, &trusted, HEALTHY_FOR_MS + 3));
+    }
+
+    #[test]
+    fn a_lagging_replica_is_not_caught_up() {
+        assert!(is_caught_up(Some(900), Some(1_000)));
+        assert!(!is_caught_up(Some(899), Some(1_000)));
+        assert!(!is_caught_up(None, Some(1)));
+    }
+
+    #[test]
+    fn evacuation_picks_the_most_up_to_date_trusted_replica() {
+        let matched = BTreeMap::from([(NodeId(2), 7), (NodeId(3), 5), (NodeId(4), 9)]);
+        assert_eq!(
+            evacuation_target(&matched, &[NodeId(2), NodeId(3)].into()),
+            Some(NodeId(2))
+        );
+        assert_eq!(evacuation_target(&matched, &BTreeSet::new()), None);
+    }
+}

@@ -1,0 +1,22 @@
+//! The controllers that run on every node: loops that compare observed state with desired state and correct it.
+//!
+//! Must not depend on gRPC, settings or the process. `tidemark-node` constructs the controllers and supplies RPCs as
+//! closures that return plain types. Decisions are synchronous functions; the async loops only collect their inputs and
+//! act on the results. See docs/adr/0017-control-crate.md.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `liveness` | pings the other nodes, and feeds the results to the two modules below and to the leader cache |
+//! | `clock_trust` | which nodes' clocks may assign commit timestamps (R8) |
+//! | `leader_balance` | when to transfer a tablet's leadership, and to which node |
+//! | `registry` | starts, reopens and destroys this node's replicas to match the catalog |
+//! | [`schema_delivery`] | proposes the catalog's schemas to the tablets that this node leads |
+
+mod clock_trust;
+mod leader_balance;
+mod liveness;
+mod registry;
+pub mod schema_delivery;
+
+pub use liveness::{Liveness, PingReport};
+pub use registry::{TabletDeps, TabletRegistry};

@@ -1,0 +1,116 @@
+//! [`TabletRouter`] looks up local replicas for the gRPC services, and routes replication's requests to tablet leaders.
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::{Error, NodeId, Reason, Result, TableSchema, TabletId};
+use tidemark_catalog::{Catalog, LeaderCache};
+use tidemark_consensus::GroupStatus;
+use tidemark_control::TabletRegistry;
+use tidemark_replication::{NodeReport, TabletAccess};
+use tidemark_services::{NodeClients, TabletDirectory};
+use tidemark_tablet::Tablet;
+
+/// Gives the services and replication layers access to tablets: local replicas directly, remote leaders by RPC.
+pub(crate) struct TabletRouter {
+    /// This node's tablets.
+    pub(crate) registry: Arc<TabletRegistry>,
+    /// RPC clients of the other nodes.
+    pub(crate) peers: Arc<NodeClients>,
+    /// The catalog, for the list of nodes.
+    pub(crate) catalog: Catalog,
+    /// Known leaders.
+    pub(crate) leaders: LeaderCache,
+    /// This node.
+    pub(crate) node: NodeId,
+}
+
+impl TabletRouter {
+    /// The local replica if it leads, otherwise the presumed leader's node.
+    fn leader_of(&self, tablet: TabletId) -> Result<std::result::Result<Tablet, NodeId>> {
+        let local = self.registry.get(tablet);
+        if let Some(tablet) = &local
+            && tablet.group().leader() == Some(self.node)
+        {
+            return Ok(Ok(tablet.clone()));
+        }
+        let hint = local
+            .and_then(|t| t.group().leader())
+            .or_else(|| self.leaders.leader(tablet.group()));
+        if let Some(node) = hint
+            && node != self.node
+        {
+            return Ok(Err(node));
+        }
+        Err(Error::unavailable(
+            Reason::NoLeader,
+            format!("{tablet} has no known leader right now"),
+            Duration::from_millis(100),
+        ))
+    }
+
+    /// Returns when the local replica learns of a leader other than `from`. Never returns without a local replica.
+    async fn leader_moves(&self, tablet: TabletId, from: NodeId) {
+        let Some(local) = self.registry.get(tablet) else {
+            return std::future::pending().await;
+        };
+        let moved = |status: &GroupStatus| status.leader.is_some_and(|leader| leader != from);
+        let mut status = local.group().watch();
+        if status.wait_for(moved).await.is_err() {
+            std::future::pending().await
+        }
+    }
+}
+
+#[async_trait]
+impl TabletAccess for TabletRouter {
+    fn local(&self) -> Vec<Tablet> {
+        self.registry.all()
+    }
+
+    async fn apply_remote(&self, tablet: TabletId, command: Bytes) -> Result<Bytes> {
+        match self.leader_of(tablet)? {
+            Ok(local) => local.apply_remote(command).await,
+            // Do not wait for a hanging leader's timeout. Retrying at the new leader is safe, because it skips
+            // duplicates.
+            Err(node) => tokio::select! {
+                response = self.peers.apply_remote(node, tablet, command) => response,
+                () = self.leader_moves(tablet, node) => Err(Error::unavailable(
+                    Reason::LeaderMoved,
+                    format!("the leader of {tablet} moved away from {node}"),
+                    Duration::from_millis(50),
+                )),
+            },
+        }
+    }
+
+    async fn set_schema(&self, tablet: TabletId, schema: Arc<TableSchema>, require_empty: bool) -> Result<()> {
+        match self.leader_of(tablet)? {
+            Ok(local) => local.set_schema(schema, require_empty).await,
+            Err(node) => self.peers.set_schema(node, tablet, schema, require_empty).await,
+        }
+    }
+
+    async fn remote_reports(&self) -> Vec<Result<NodeReport>> {
+        let nodes: Vec<NodeId> = self
+            .catalog
+            .view()
+            .nodes
+            .keys()
+            .copied()
+            .filter(|n| *n != self.node)
+            .collect();
+        futures::future::join_all(nodes.into_iter().map(|node| self.peers.streams(node))).await
+    }
+}
+
+impl TabletDirectory for TabletRouter {
+    fn get(&self, tablet: TabletId) -> Option<Tablet> {
+        self.registry.get(tablet)
+    }
+
+    fn all(&self) -> Vec<Tablet> {
+        self.registry.all()
+    }
+}

@@ -1,0 +1,268 @@
+//! Constructs the node's layers from the bottom up, connects them and spawns their background tasks.
+
+use crate::env::{LayerSettings, Listener, Storage};
+use crate::health::status::NodeStatus;
+use crate::identity::DataDir;
+use crate::registration;
+use crate::settings::Settings;
+use crate::tablets::maintenance;
+use crate::tablets::router::TabletRouter;
+use anyhow::{Context, Result, anyhow};
+use futures::future::BoxFuture;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::{GroupId, NodeId};
+use tidemark_catalog::{Catalog, CatalogOptions, LeaderCache};
+use tidemark_consensus::{FileLog, Host, HostOptions, LogStore};
+use tidemark_control::{Liveness, PingReport, TabletDeps, TabletRegistry, schema_delivery};
+use tidemark_ops::Ops;
+use tidemark_proto::Dialer;
+use tidemark_replication::{Replicator, ReplicatorOptions};
+use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, RngSource, SharedClock, Tasks};
+use tidemark_services::data::read::Unconfirmed;
+use tidemark_services::rpc::call::CallMetrics;
+use tidemark_services::{Admission, NodeClients, NodeIdentity, RegionClients, ServiceContext};
+use tokio::net::TcpListener;
+use tokio::sync::oneshot;
+
+/// A group id that the catalog never allocates, so a log record for it has no effect.
+const UNUSED_GROUP: GroupId = GroupId(0);
+/// Timeout for making the log's first segment durable. A slower disk is unusable anyway.
+const CREATE_LOG_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The dependencies that all layers share.
+pub(crate) struct SharedDeps {
+    pub(crate) clock: SharedClock,
+    pub(crate) clock_verdict: Arc<ClockVerdict>,
+    pub(crate) rng_source: RngSource,
+    pub(crate) storage: Arc<dyn Storage>,
+    pub(crate) layer_settings: LayerSettings,
+    pub(crate) dialer: Dialer,
+    pub(crate) metrics: Metrics,
+    pub(crate) tasks: Tasks,
+    pub(crate) shutdown: CancellationToken,
+}
+
+/// The node's layers, from the lowest to the highest.
+pub(crate) struct Layers {
+    identity: NodeIdentity,
+    pub(crate) peers: Arc<NodeClients>,
+    pub(crate) log: Arc<FileLog>,
+    pub(crate) host: Host,
+    pub(crate) catalog: Catalog,
+    leaders: LeaderCache,
+    pub(crate) registry: Arc<TabletRegistry>,
+    router: Arc<TabletRouter>,
+    pub(crate) replicator: Replicator,
+}
+
+impl Layers {
+    /// Opens the Raft log and starts each layer on top of it.
+    pub(crate) async fn build(settings: &Settings, data: &DataDir, shared: &SharedDeps) -> Result<Layers> {
+        let identity = NodeIdentity {
+            cluster: settings.cluster.clone(),
+            region_name: settings.raw.region.name.clone(),
+            region: settings.region,
+            node: settings.node,
+            address: settings.advertise.clone(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            incarnation: data.incarnation(),
+        };
+        let peers = NodeClients::new(identity.clone(), settings.seeds.clone(), shared.dialer.clone());
+        let log = open_log(settings, data, shared).await?;
+        let host = Host::open(HostOptions {
+            node: settings.node,
+            log: log.clone() as Arc<dyn LogStore>,
+            snapshot_dir: data.join("snapshots"),
+            transport: peers.clone(),
+            settings: shared.layer_settings.consensus.clone(),
+            rng_source: shared.rng_source.fork(),
+        })
+        .await
+        .map_err(|e| anyhow!("cannot start consensus: {e}"))?;
+        let catalog = start_catalog(settings, data, &host, &shared.clock, &shared.rng_source, &peers).await?;
+        peers.follow(catalog.clone());
+        let leaders = LeaderCache::default();
+        let deps = TabletDeps {
+            node: settings.node,
+            host: host.clone(),
+            factory: shared.storage.engines(settings, data, &shared.clock)?,
+            clock: shared.clock.clone(),
+            clock_verdict: shared.clock_verdict.clone(),
+            tasks: shared.tasks.clone(),
+            settings: shared.layer_settings.tablet.clone(),
+            metrics: shared.metrics.clone(),
+        };
+        let registry = TabletRegistry::new(deps, catalog.clone());
+        let router = Arc::new(TabletRouter {
+            registry: registry.clone(),
+            peers: peers.clone(),
+            catalog: catalog.clone(),
+            leaders: leaders.clone(),
+            node: settings.node,
+        });
+        let replicator = Replicator::start(ReplicatorOptions {
+            catalog: catalog.clone(),
+            tablets: router.clone(),
+            peers: RegionClients::new(identity.clone(), shared.dialer.clone()),
+            clock: shared.clock.clone(),
+            rng_source: shared.rng_source.fork(),
+            tasks: shared.tasks.clone(),
+            metrics: shared.metrics.clone(),
+            settings: shared.layer_settings.replication.clone(),
+        });
+        Ok(Layers {
+            identity,
+            peers,
+            log,
+            host,
+            catalog,
+            leaders,
+            registry,
+            router,
+            replicator,
+        })
+    }
+}
+
+/// Spawns the listeners, the controllers and the maintenance loops.
+pub(crate) fn spawn_tasks(
+    settings: &Settings,
+    shared: &SharedDeps,
+    layers: &Layers,
+    status: &Arc<NodeStatus>,
+    grpc: Listener,
+    admin: Option<TcpListener>,
+) {
+    let context = ServiceContext {
+        catalog: layers.catalog.clone(),
+        tablets: layers.router.clone(),
+        replicator: layers.replicator.clone(),
+        leaders: layers.leaders.clone(),
+        peers: layers.peers.clone(),
+        clock: shared.clock.clone(),
+        clock_verdict: shared.clock_verdict.clone(),
+        rng_source: shared.rng_source.fork(),
+        admission: Arc::new(Admission::new(
+            settings.raw.limits.write_bytes_in_flight.as_u64() as usize,
+            settings.raw.limits.scans,
+            status.clone(),
+        )),
+        unconfirmed: Unconfirmed::default(),
+        calls: CallMetrics::new(&shared.metrics),
+        identity: layers.identity.clone(),
+        host: layers.host.clone(),
+        node_info: status.clone(),
+    };
+    let liveness = Liveness {
+        node: settings.node,
+        catalog: layers.catalog.clone(),
+        tablets: layers.registry.clone(),
+        leaders: layers.leaders.clone(),
+        clock: shared.clock.clone(),
+        clock_verdict: shared.clock_verdict.clone(),
+    };
+    let pages = status.clone();
+    let ops = Ops::new(shared.metrics.clone(), status.clone(), move || pages.status());
+    let (tasks, stop) = (&shared.tasks, || shared.shutdown.child_token());
+    match grpc {
+        Listener::Socket(socket) => tasks.spawn("grpc", tidemark_services::serve(socket, context, stop())),
+        Listener::Connections(accepted) => {
+            tasks.spawn("grpc", tidemark_services::serve_connections(accepted, context, stop()));
+        }
+    }
+    if let Some(admin) = admin {
+        tasks.spawn("admin-http", tidemark_ops::serve(admin, ops, stop()));
+    }
+    tasks.spawn("tablets", layers.registry.clone().run(stop()));
+    tasks.spawn("liveness", liveness.run(pinger(layers.peers.clone()), stop()));
+    let local = layers.registry.clone();
+    let delivery = schema_delivery::run(layers.catalog.clone(), move || local.all(), stop());
+    tasks.spawn("schema-delivery", delivery);
+    let registry = &layers.registry;
+    tasks.spawn(
+        "disk",
+        maintenance::monitor_disk(status.clone(), registry.clone(), stop()),
+    );
+    tasks.spawn(
+        "maintenance",
+        maintenance::maintain_tablets(status.clone(), registry.clone(), stop()),
+    );
+    tasks.spawn("gc", maintenance::collect_garbage(registry.clone(), stop()));
+    let registering = registration::register(
+        status.clone(),
+        layers.catalog.clone(),
+        layers.peers.clone(),
+        layers.identity.clone(),
+        shared.rng_source.fork(),
+        stop(),
+    );
+    tasks.spawn("registration", registering);
+}
+
+/// Adapts the ping RPC to the liveness loop.
+fn pinger(clients: Arc<NodeClients>) -> impl Fn(NodeId) -> BoxFuture<'static, Option<PingReport>> {
+    move |node| {
+        let clients = clients.clone();
+        Box::pin(async move {
+            let pong = clients.ping(node).await.ok()?;
+            Some(PingReport {
+                now_ms: pong.now_ms,
+                healthy: pong.error.is_empty(),
+                leading: pong.leading.iter().map(|led| (led.group, led.term)).collect(),
+            })
+        })
+    }
+}
+
+/// Opens the Raft log and creates it on disk before any group runs. The catalog's group votes as soon as it starts, and
+/// no vote may be sent unless the next start would notice its loss.
+async fn open_log(settings: &Settings, data: &DataDir, shared: &SharedDeps) -> Result<Arc<FileLog>> {
+    let log = FileLog::open(&data.join("log"), shared.storage.log_options(settings))
+        .map_err(|e| anyhow!("cannot open the Raft log: {e}"))?;
+    create_log(data, &log).await?;
+    Ok(log)
+}
+
+/// Creates the Raft log on disk and records that in the identity file. From then on a directory without its log is
+/// rejected. A periodic check instead would leave a window in which a vote or entry could be lost unnoticed.
+async fn create_log(data: &DataDir, log: &FileLog) -> Result<()> {
+    if log.segments() == 0 {
+        let (written, done) = oneshot::channel();
+        let report = Box::new(move |result| drop(written.send(result)));
+        log.destroy(UNUSED_GROUP, report)
+            .context("cannot create the Raft log")?;
+        let waited = tokio::time::timeout(CREATE_LOG_TIMEOUT, done).await;
+        waited
+            .context("cannot create the Raft log: the disk is unresponsive or full")?
+            .context("the Raft log was closed while it was being created")?
+            .context("cannot create the Raft log")?;
+    }
+    data.mark_log_begun()
+}
+
+async fn start_catalog(
+    settings: &Settings,
+    data: &DataDir,
+    host: &Host,
+    clock: &SharedClock,
+    rng_source: &RngSource,
+    peers: &Arc<NodeClients>,
+) -> Result<Catalog> {
+    let voters: BTreeSet<NodeId> = settings.seeds.keys().copied().collect();
+    Catalog::start(CatalogOptions {
+        host: host.clone(),
+        dir: data.join("catalog"),
+        cluster: settings.cluster.clone(),
+        region_name: settings.raw.region.name.clone(),
+        region: settings.region,
+        node: settings.node,
+        clock: clock.clone(),
+        rng_source: rng_source.fork(),
+        forward: peers.clone(),
+        initial_voters: voters,
+    })
+    .await
+    .map_err(|e| anyhow!("cannot start the catalog: {e}"))
+}
