@@ -43,7 +43,6 @@ pub mod ship;
 pub mod status;
 
 pub use link::admin::Enabled;
-pub use link::schema_sync::keep_schemas;
 pub use protocol::{
     PeerConnector, PeerFamily, PeerIdentity, PeerLink, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship,
     ShipCodec, Shipped, TabletAccess,

@@ -1,7 +1,6 @@
 //! The layer's handle: starts its tasks, answers the other regions, carries out an operator's verbs, reports.
 
 use crate::link::admin::{Enabled, Verbs, identity};
-use crate::link::schema_sync::keep_schemas;
 use crate::protocol::TabletAccess;
 use crate::protocol::{
     PeerConnector, PeerIdentity, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship, Shipped,
@@ -111,8 +110,6 @@ impl Replicator {
             shown: Mutex::default(),
             stop: stop.clone(),
         });
-        let keeper = keep_schemas(options.catalog, options.tablets, stop);
-        options.tasks.spawn("schema-keeper", keeper);
         let weak = Arc::downgrade(&inner);
         options.tasks.spawn("shipper", async move {
             shipper

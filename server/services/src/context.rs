@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_base::{Error, GroupId, NodeId, Reason, RegionId, Result, RowRange, TableId, TableSchema, TabletId};
-use tidemark_catalog::{Catalog, CatalogView, Leaders};
+use tidemark_catalog::{Catalog, CatalogView, LeaderCache};
 use tidemark_consensus::Host;
 use tidemark_replication::{RegionIdentity, Replicator};
 use tidemark_runtime::{ClockVerdict, RngSource, SharedClock};
@@ -108,7 +108,7 @@ pub struct ServiceContext {
     /// Replication between regions.
     pub replicator: Replicator,
     /// Best known leaders.
-    pub leaders: Leaders,
+    pub leaders: LeaderCache,
     /// The other nodes of this region.
     pub peers: Arc<NodeClients>,
     /// Time.
@@ -198,7 +198,7 @@ impl ServiceContext {
     /// the catalog, where it stays, or is decided by it for good. Asked after the clock was read, where it is read here, so that a
     /// jump between the two is seen.
     pub fn check_clock(&self) -> Result<()> {
-        let Some(reason) = self.clock_verdict.doubted(MAX_SKEW_MS) else {
+        let Some(reason) = self.clock_verdict.distrust_reason(MAX_SKEW_MS) else {
             return Ok(());
         };
         // It may be read in another region.

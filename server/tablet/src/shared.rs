@@ -77,7 +77,7 @@ impl Shared {
     /// between is caught by the monotonic one, before it gives a single stamp: one stamp of an hour ahead would hold
     /// the stream to every peer up for that hour.
     pub(crate) fn rejected_stamping(&self) -> Option<String> {
-        self.clock_verdict.doubted(MAX_SKEW_MS)
+        self.clock_verdict.distrust_reason(MAX_SKEW_MS)
     }
 
     pub(crate) fn new(

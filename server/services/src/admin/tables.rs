@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::names::check_name;
 use tidemark_base::{Error, Reason, Result, TableId, TabletId, limits};
-use tidemark_catalog::{Answer, Command, LinkState, RequestId, TableRecord, alter_hlc};
+use tidemark_catalog::{CommandOutput, Command, LinkState, RequestId, TableRecord, alter_hlc};
 use tidemark_proto::v1::{self, tables_server::Tables};
 use tonic::{Request, Response, Status};
 
@@ -88,7 +88,7 @@ impl TablesService {
 
     async fn execute(&self, command: Command) -> Result<TableId> {
         match self.context.catalog.execute(command).await? {
-            Answer::Table(table) => Ok(table),
+            CommandOutput::Table(table) => Ok(table),
             other => Err(Error::internal(format!(
                 "the catalog answered {other:?} where a table was expected"
             ))),

@@ -24,7 +24,7 @@ use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, ReadSpec, Reason, Result, RowRange, TabletId};
 use tidemark_proto::v1;
 use tidemark_runtime::SharedClock;
-use tidemark_runtime::blocking::{BlockingSender, handover};
+use tidemark_runtime::blocking::{BlockingSender, blocking_channel};
 use tidemark_tablet::Tablet;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -191,7 +191,7 @@ impl Scan {
         turn: Arc<Turn>,
         out: &mut Out,
     ) -> std::result::Result<u64, Failure> {
-        let (sender, receiver) = handover(2);
+        let (sender, receiver) = blocking_channel(2);
         let reader = Reader {
             spec: ReadSpec {
                 ranges: leg.ranges.clone(),
@@ -350,7 +350,7 @@ impl Reader {
     fn run(self, out: &BlockingSender<v1::ScanResponse>) -> Result<u64> {
         let engine = self.tablet.engine();
         let error = tidemark_tablet::engine_error;
-        let go_on = || !out.is_abandoned();
+        let go_on = || !out.is_closed();
         let mut cursor = engine
             .read_while(&self.spec, self.tablet.now_micros(), &go_on)
             .map_err(error)?;

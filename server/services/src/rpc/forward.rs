@@ -2,7 +2,7 @@
 //! the leader, at most one hop.
 //!
 //! ```text
-//! who next?   1 this node, if its replica leads         2 the leader by the last hint, this replica or the Leaders table
+//! who next?   1 this node, if its replica leads         2 the leader by the last hint, this replica or the LeaderCache table
 //!             3 the preferred replica                   4 the other replicas
 //! and then?   answered                -> done; a forwarded answer says where to go next time (redirect)
 //!             NOT_LEADER              -> nothing was done: the node that it names, else the next one
@@ -220,7 +220,7 @@ where
         match failure.error.kind() {
             ErrorKind::NotLeader => search.prefer = failure.hint.map(|hint| hint.node),
             ErrorKind::Unavailable if unreachable => {
-                context.leaders.forget(target.node);
+                context.leaders.invalidate(target.node);
                 tries.searched += context.clock.monotonic().saturating_sub(began);
             }
             ErrorKind::UnknownOutcome if how.repeat != Repeat::Risky => {
