@@ -1,25 +1,25 @@
-//! The packed run: consecutive feed records of one stream, as they cross the link between two regions.
+//! Encoding and compression of a ship batch: consecutive feed records of one stream, as sent to a peer region.
 //!
 //! ```text
-//! run    := 'R' 0x01 | records varint (1..=100,000) | record{records}          little endian
+//! batch  := 'R' 0x01 | records varint (1..=100,000) | record{records}          little endian
 //! record := seq u64
-//!           | kind u8                     0 a feed record, as the origin's apply wrote it (docs/formats/feed.md)
-//!                                         1 bytes that the origin itself cannot read
-//!           | [cause slice]               only of kind 1: why, UTF-8, at most 256 bytes
+//!           | kind u8              0 a feed record, as the origin wrote it (docs/internals/formats/feed.md)
+//!                                  1 bytes that the origin itself cannot decode
+//!           | [cause slice]        kind 1 only: the decoding error, UTF-8, at most 256 bytes
 //!           | body slice
-//!           | crc32c u32                  over everything of the record before it
+//!           | crc32c u32           over the preceding bytes of the record
 //! slice  := length varint | bytes
 //! ```
-//! Sequences rise strictly. The origin's bytes are not touched, so a batch that was encoded once by the client crosses
-//! the ocean as it is. The sum per record makes damage on the way visible before anything is decoded; the sums inside a
-//! packed batch guard against damage before it was packed here (R17: such a record travels as kind 1 and ends in
-//! quarantine at the target, and the others flow).
+//! Sequence numbers increase strictly. Record bodies are copied verbatim, so rows that the client encoded are never
+//! re-encoded. The per-record checksum detects corruption in transit before anything is decoded. Corruption that
+//! happened earlier is caught by the checksum inside the client's packed batch: such a record is sent as kind 1 and
+//! quarantined at the target, and the other records are applied (R17).
 //!
-//! The run is compressed as a whole (zstd level 1) unless that does not shrink it. The example of the golden test is
-//! drawn in docs/formats/ship.md.
+//! The batch is compressed as a whole; see [`compress`]. docs/internals/formats/ship.md shows the golden test's
+//! example.
 
 use crate::protocol::ShipCodec;
-use crate::settings::{RUN_BYTES_MAX, RUN_RECORDS_MAX};
+use crate::settings::{SHIP_BATCH_BYTES_MAX, SHIP_BATCH_RECORDS_MAX};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::limits;
@@ -28,27 +28,29 @@ use tidemark_base::{Error, Reason, Result};
 const MAGIC: [u8; 2] = [b'R', 1];
 const KIND_RECORD: u8 = 0;
 const KIND_UNREADABLE: u8 = 1;
-/// A cause is for people; it is cut to this many bytes.
+/// An unreadable record's cause is truncated to this length.
 const CAUSE_BYTES_MAX: usize = 256;
-/// A feed record holds at most one packed batch, its header, and an offset for each of its rows.
+/// Largest feed record: one packed batch, its header, and an offset for each row.
 pub(crate) const BODY_BYTES_MAX: usize = limits::BATCH_BYTES_MAX + limits::BATCH_ROWS_MAX * 5 + (4 << 10);
-/// Below this a frame costs more than it saves.
+/// Smaller batches do not shrink enough to be worth compressing.
 const COMPRESS_FROM_BYTES: usize = 256;
+/// Below this size LZ4 compresses about as well as zstd, for a fraction of the CPU (ADR 18).
+const ZSTD_FROM_BYTES: usize = 1 << 10;
 const ZSTD_LEVEL: i32 = 1;
 
-/// One record of a run.
+/// One record of a ship batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RunRecord {
-    /// Position in the stream.
+pub struct BatchRecord {
+    /// Sequence number in the stream.
     pub seq: u64,
     /// The feed record's bytes, verbatim.
     pub body: Bytes,
-    /// Set if the origin cannot read it: why.
+    /// The decoding error, if the origin cannot decode the record.
     pub unreadable: Option<String>,
 }
 
-/// Packs records; they are not empty, and their sequences rise strictly.
-pub fn encode_run(records: &[RunRecord]) -> Vec<u8> {
+/// Encodes a ship batch. `records` must be non-empty, with strictly increasing sequence numbers.
+pub fn encode_batch(records: &[BatchRecord]) -> Vec<u8> {
     let bytes: usize = records.iter().map(|record| record.body.len() + 32).sum();
     let mut out = Vec::with_capacity(bytes + 8);
     out.extend_from_slice(&MAGIC);
@@ -60,7 +62,7 @@ pub fn encode_run(records: &[RunRecord]) -> Vec<u8> {
             None => out.push(KIND_RECORD),
             Some(cause) => {
                 out.push(KIND_UNREADABLE);
-                put_slice(&mut out, shorten(cause).as_bytes());
+                put_slice(&mut out, truncate_cause(cause).as_bytes());
             }
         }
         put_slice(&mut out, &record.body);
@@ -70,23 +72,23 @@ pub fn encode_run(records: &[RunRecord]) -> Vec<u8> {
     out
 }
 
-/// The inverse of [`encode_run`], on bytes from outside: bounds, order and sums are checked; bodies are slices of
-/// `bytes`, nothing is copied, and nothing is allocated from a count that the bytes cannot hold.
-pub fn decode_run(bytes: &Bytes) -> std::result::Result<Vec<RunRecord>, Malformed> {
+/// Decodes a ship batch from untrusted bytes, checking limits, order and checksums. Record bodies are zero-copy slices
+/// of `bytes`.
+pub fn decode_batch(bytes: &Bytes) -> std::result::Result<Vec<BatchRecord>, Malformed> {
     let mut reader = Reader::new(bytes);
     if reader.take(2)? != MAGIC {
-        return Err(Malformed("not a run of format 1"));
+        return Err(Malformed("not a ship batch of format 1"));
     }
-    let count = reader.length(RUN_RECORDS_MAX, "too many records in the run")?;
+    let count = reader.length(SHIP_BATCH_RECORDS_MAX, "too many records in the ship batch")?;
     if count == 0 {
-        return Err(Malformed("a run has at least one record"));
+        return Err(Malformed("empty ship batch"));
     }
-    // A record takes at least 14 bytes: a count beyond that lies, and is found out when the input ends.
-    let mut records: Vec<RunRecord> = Vec::with_capacity(count.min(reader.remaining() / 14));
+    // A record takes at least 14 bytes, so a false count cannot cause a large allocation.
+    let mut records: Vec<BatchRecord> = Vec::with_capacity(count.min(reader.remaining() / 14));
     for _ in 0..count {
         let record = decode_record(bytes, &mut reader)?;
         if records.last().is_some_and(|last| last.seq >= record.seq) {
-            return Err(Malformed("the run's sequences do not rise"));
+            return Err(Malformed("sequence numbers do not increase"));
         }
         records.push(record);
     }
@@ -96,7 +98,7 @@ pub fn decode_run(bytes: &Bytes) -> std::result::Result<Vec<RunRecord>, Malforme
     Ok(records)
 }
 
-fn decode_record(bytes: &Bytes, reader: &mut Reader<'_>) -> std::result::Result<RunRecord, Malformed> {
+fn decode_record(bytes: &Bytes, reader: &mut Reader<'_>) -> std::result::Result<BatchRecord, Malformed> {
     let from = reader.position();
     let seq = reader.u64()?;
     let unreadable = match reader.u8()? {
@@ -111,12 +113,12 @@ fn decode_record(bytes: &Bytes, reader: &mut Reader<'_>) -> std::result::Result<
     let end = reader.position();
     let body = bytes.slice(end - length..end);
     if crc32c::crc32c(&bytes[from..end]) != reader.u32()? {
-        return Err(Malformed("a record's sum does not match its bytes"));
+        return Err(Malformed("record checksum mismatch"));
     }
-    Ok(RunRecord { seq, body, unreadable })
+    Ok(BatchRecord { seq, body, unreadable })
 }
 
-fn shorten(cause: &str) -> &str {
+fn truncate_cause(cause: &str) -> &str {
     let mut end = cause.len().min(CAUSE_BYTES_MAX);
     while !cause.is_char_boundary(end) {
         end -= 1;
@@ -124,66 +126,80 @@ fn shorten(cause: &str) -> &str {
     &cause[..end]
 }
 
-/// Compresses a run for the link, if that helps.
-pub fn compress(run: Vec<u8>) -> (ShipCodec, Bytes) {
-    if run.len() >= COMPRESS_FROM_BYTES
-        && let Ok(small) = zstd::bulk::compress(&run, ZSTD_LEVEL)
-        && small.len() < run.len()
-    {
-        return (ShipCodec::Zstd, small.into());
+/// Compresses an encoded batch: with LZ4 if it is small, with zstd otherwise, and not at all if it does not shrink.
+pub fn compress(batch: Vec<u8>) -> (ShipCodec, Bytes) {
+    let compressed = match batch.len() {
+        ..COMPRESS_FROM_BYTES => None,
+        COMPRESS_FROM_BYTES..ZSTD_FROM_BYTES => Some((ShipCodec::Lz4, lz4_flex::block::compress(&batch))),
+        ZSTD_FROM_BYTES.. => zstd::bulk::compress(&batch, ZSTD_LEVEL)
+            .ok()
+            .map(|bytes| (ShipCodec::Zstd, bytes)),
+    };
+    match compressed {
+        Some((codec, bytes)) if bytes.len() < batch.len() => (codec, bytes.into()),
+        _ => (ShipCodec::None, batch.into()),
     }
-    (ShipCodec::None, run.into())
 }
 
-/// The run as it was before [`compress`]. `declared` is its size as the origin says; more than [`RUN_BYTES_MAX`] is
-/// rejected before anything is allocated, and bytes that come out longer or shorter are rejected too.
+/// Reverses [`compress`]. `declared` is the uncompressed size that the origin reported. A size above
+/// [`SHIP_BATCH_BYTES_MAX`] is rejected before allocating. So is input that decompresses to any other size.
 pub fn decompress(codec: ShipCodec, packed: &Bytes, declared: u64) -> Result<Bytes> {
     let declared = usize::try_from(declared)
         .ok()
-        .filter(|bytes| *bytes <= RUN_BYTES_MAX)
+        .filter(|bytes| *bytes <= SHIP_BATCH_BYTES_MAX)
         .ok_or_else(|| {
             Error::invalid(
                 Reason::ShipBatchTooLarge,
-                format!("a run of {declared} bytes is over the limit of {RUN_BYTES_MAX}"),
+                format!("a ship batch of {declared} bytes exceeds the limit of {SHIP_BATCH_BYTES_MAX}"),
             )
             .action("lower ship_bytes_max in the sending region")
         })?;
-    let run = match codec {
+    let batch = match codec {
         ShipCodec::None => packed.clone(),
         ShipCodec::Zstd => zstd::bulk::decompress(packed, declared)
-            .map_err(|error| damaged(&format!("it does not decompress: {error}")))?
+            .map_err(|error| corrupt(&format!("decompression failed: {error}")))?
             .into(),
+        ShipCodec::Lz4 => decompress_lz4(packed, declared)?.into(),
     };
-    if run.len() != declared {
-        return Err(damaged(&format!(
-            "it has {} bytes, its header says {declared}",
-            run.len()
+    if batch.len() != declared {
+        return Err(corrupt(&format!(
+            "size is {} bytes, but the header declares {declared}",
+            batch.len()
         )));
     }
-    Ok(run)
+    Ok(batch)
 }
 
-/// The error of a run that was damaged on its way, or badly built. Nothing was taken; a repeat that is packed anew helps.
-pub(crate) fn damaged(why: &str) -> Error {
-    Error::invalid(
-        Reason::ShipBatchCorrupt,
-        format!("the run of feed records is damaged: {why}"),
-    )
+/// Decompresses one LZ4 block into at most `declared` bytes.
+fn decompress_lz4(packed: &[u8], declared: usize) -> Result<Vec<u8>> {
+    // LZ4 expands by less than 255 times, so a short input with a false size cannot cause a large allocation.
+    let mut out = vec![0; declared.min(packed.len().saturating_mul(255))];
+    let len = lz4_flex::block::decompress_into(packed, &mut out)
+        .map_err(|error| corrupt(&format!("decompression failed: {error}")))?;
+    out.truncate(len);
+    Ok(out)
+}
+
+/// The error for a batch that was corrupted in transit or built incorrectly. Nothing was applied; the origin re-reads
+/// its feed and retries.
+pub(crate) fn corrupt(why: &str) -> Error {
+    Error::invalid(Reason::ShipBatchCorrupt, format!("corrupt ship batch: {why}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proptest::collection::vec;
     use proptest::prelude::*;
 
-    fn sample() -> Vec<RunRecord> {
+    fn sample() -> Vec<BatchRecord> {
         vec![
-            RunRecord {
+            BatchRecord {
                 seq: 5,
                 body: Bytes::from_static(b"ab"),
                 unreadable: None,
             },
-            RunRecord {
+            BatchRecord {
                 seq: 6,
                 body: Bytes::from_static(b"?"),
                 unreadable: Some("bad".into()),
@@ -191,7 +207,7 @@ mod tests {
         ]
     }
 
-    /// Drawn in docs/formats/ship.md.
+    /// The example in docs/internals/formats/ship.md.
     #[test]
     fn golden() {
         let mut expected = vec![b'R', 1, 2];
@@ -203,73 +219,107 @@ mod tests {
             expected.extend_from_slice(&body);
             expected.extend_from_slice(&sum.to_le_bytes());
         }
-        assert_eq!(encode_run(&sample()), expected);
+        assert_eq!(encode_batch(&sample()), expected);
         let hex: String = expected.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, GOLDEN_HEX);
-        assert_eq!(decode_run(&expected.into()).unwrap(), sample());
+        assert_eq!(decode_batch(&expected.into()).unwrap(), sample());
     }
 
     const GOLDEN_HEX: &str = "520102050000000000000000026162443d7a8306000000000000000103626164013fb598cb63";
 
     #[test]
-    fn a_damaged_or_unordered_run_is_rejected() {
-        let good = encode_run(&sample());
+    fn a_corrupt_or_unordered_batch_is_rejected() {
+        let good = encode_batch(&sample());
         for at in 0..good.len() {
             let mut bad = good.clone();
             bad[at] ^= 0x10;
-            assert!(decode_run(&bad.into()).is_err(), "byte {at}");
-            assert!(decode_run(&good[..at].to_vec().into()).is_err());
+            assert!(decode_batch(&bad.into()).is_err(), "byte {at}");
+            assert!(decode_batch(&good[..at].to_vec().into()).is_err());
         }
         let mut unordered = sample();
         unordered.swap(0, 1);
-        assert!(decode_run(&encode_run(&unordered).into()).is_err());
+        assert!(decode_batch(&encode_batch(&unordered).into()).is_err());
         let long = "é".repeat(300);
-        assert_eq!(shorten(&long).len(), 256);
+        assert_eq!(truncate_cause(&long).len(), 256);
     }
 
     #[test]
-    fn compression_round_trips_and_rejects_what_it_did_not_say() {
-        let run = vec![7u8; 100_000];
-        let (codec, packed) = compress(run.clone());
-        assert_eq!(codec, ShipCodec::Zstd);
-        assert!(packed.len() < 1_000);
-        assert_eq!(decompress(codec, &packed, 100_000).unwrap(), run);
-        for wrong in [0, 99_999, 100_001] {
-            assert_eq!(
-                decompress(codec, &packed, wrong).unwrap_err().reason(),
-                Reason::ShipBatchCorrupt
-            );
-        }
-        let reason = |declared| decompress(codec, &packed, declared).unwrap_err().reason();
-        assert_eq!(reason(RUN_BYTES_MAX as u64), Reason::ShipBatchCorrupt);
-        assert_eq!(reason(RUN_BYTES_MAX as u64 + 1), Reason::ShipBatchTooLarge);
-        assert_eq!(reason(u64::MAX), Reason::ShipBatchTooLarge);
-        let (codec, packed) = compress(vec![1, 2, 3]);
+    fn the_codec_depends_on_size_and_compressibility() {
+        let codec_of = |batch: Vec<u8>| {
+            let (codec, packed) = compress(batch.clone());
+            assert!(packed.len() <= batch.len());
+            assert_eq!(decompress(codec, &packed, batch.len() as u64).unwrap(), batch);
+            assert_eq!(ShipCodec::from_code(codec.code()), Some(codec));
+            codec.code()
+        };
         assert_eq!(
-            (codec, decompress(codec, &packed, 3).unwrap().len()),
-            (ShipCodec::None, 3)
+            [3, 255, 256, 1_023, 1_024].map(|len| codec_of(vec![7; len])),
+            [0, 0, 2, 2, 1]
         );
+        for len in [500, 5_000] {
+            let mut random = vec![0; len];
+            tidemark_runtime::RngSource::from_seed(1).fill(&mut random);
+            assert_eq!(codec_of(random), 0);
+        }
+    }
+
+    #[test]
+    fn a_wrong_or_oversized_declared_size_is_rejected() {
+        let batch = vec![7u8; 100_000];
+        let lz4 = (ShipCodec::Lz4, lz4_flex::block::compress(&batch).into());
+        for (codec, packed) in [compress(batch.clone()), lz4] {
+            assert!(packed.len() < 1_000);
+            assert_eq!(decompress(codec, &packed, 100_000).unwrap(), batch);
+            let reason = |declared| decompress(codec, &packed, declared).unwrap_err().reason();
+            for wrong in [0, 99_999, 100_001, SHIP_BATCH_BYTES_MAX as u64] {
+                assert_eq!(reason(wrong), Reason::ShipBatchCorrupt);
+            }
+            assert_eq!(reason(SHIP_BATCH_BYTES_MAX as u64 + 1), Reason::ShipBatchTooLarge);
+            assert_eq!(reason(u64::MAX), Reason::ShipBatchTooLarge);
+        }
+    }
+
+    /// An LZ4 block has no checksum, so the records' checksums must catch what the decoder accepts.
+    #[test]
+    fn a_corrupt_lz4_block_never_yields_other_records() {
+        let mut records = sample();
+        records[0].body = b"metric_00=49.9 ".repeat(30).into();
+        let batch = encode_batch(&records);
+        let declared = batch.len() as u64;
+        let (codec, good) = compress(batch);
+        assert_eq!(codec, ShipCodec::Lz4);
+        let decode = |packed: Bytes| decode_batch(&decompress(codec, &packed, declared).ok()?).ok();
+        assert_eq!(decode(good.clone()), Some(records.clone()));
+        for at in 0..good.len() {
+            assert_eq!(decode(good.slice(..at)), None, "truncated at {at}");
+            for bit in 0..8 {
+                let mut bad = good.to_vec();
+                bad[at] ^= 1 << bit;
+                assert!(decode(bad.into()).is_none_or(|found| found == records), "byte {at}");
+            }
+        }
     }
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..300)) {
             let bytes = Bytes::from(bytes);
-            let _ = decode_run(&bytes);
+            let _ = decode_batch(&bytes);
             let mut with_head = vec![b'R', 1];
             with_head.extend_from_slice(&bytes);
-            let _ = decode_run(&with_head.into());
+            let _ = decode_batch(&with_head.into());
             let _ = decompress(ShipCodec::Zstd, &bytes, 1_000);
+            let _ = decompress(ShipCodec::Lz4, &bytes, 1_000);
         }
 
         #[test]
-        fn round_trip(bodies in proptest::collection::vec((proptest::collection::vec(any::<u8>(), 0..50), any::<bool>()), 1..20)) {
-            let records: Vec<RunRecord> = bodies.into_iter().enumerate().map(|(n, (body, bad))| RunRecord {
+        fn round_trip(bodies in vec((vec(any::<u8>(), 0..50), any::<bool>()), 1..20)) {
+            let records: Vec<BatchRecord> = bodies.into_iter().enumerate().map(|(n, (body, bad))| BatchRecord {
                 seq: n as u64 * 3,
                 body: body.into(),
                 unreadable: bad.then(|| "cause".to_owned()),
             }).collect();
-            prop_assert_eq!(decode_run(&encode_run(&records).into()).unwrap(), records);
+            prop_assert_eq!(decode_batch(&encode_batch(&records).into()).unwrap(), records);
         }
     }
 }

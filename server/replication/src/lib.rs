@@ -1,40 +1,39 @@
-//! # tidemark-replication: facts from region to region
+//! # tidemark-replication: asynchronous replication between regions
 //!
-//! Per table and peer, what was written in this region is shipped to the peer's tablets, and what the peer ships is
-//! applied here (rules R8, R13 to R17, R19 and R23 of the replication design).
+//! For each replicated table and peer region, this crate ships local writes to the peer and applies the writes that the
+//! peer ships (R8, R13 to R17, R19 and R23 in docs/internals/rules.md). A *link* joins one table to one peer. A
+//! *stream* ships the feed (change log) of one tablet over one link.
 //!
-//! **May not know:** RocksDB, openraft, gRPC. It reads feeds and proposes commands through the tablet layer, asks other
-//! regions through [`PeerLink`], and reaches tablets led elsewhere through [`TabletAccess`].
+//! **May not know:** RocksDB, openraft, gRPC. It reads feeds and proposes commands through the tablet layer, calls
+//! other regions through [`PeerLink`], and reaches tablet leaders on other nodes through [`TabletAccess`].
 //!
 //! ```text
-//!  tablet apply ─> feed ─> feed_reader ─> run (pack, zstd) ─> stream ─> PeerLink::ship ═══ WAN ═══╗
-//!                   ^                                            │ window, retries, lag            ║
-//!                   └──────── acknowledge_feed <─────────────────┘                                 ║
-//!  tablets' leaders <── TabletAccess::apply_remote <── cut (by this region's tablets) <── receiver ╝
+//!  tablet apply ─> feed ─> feed_reader ─> batch (encode, compress) ─> stream ─> PeerLink::ship ═══ WAN ═══╗
+//!                   ^                                                   │ window, retries, lag            ║
+//!                   └──────── acknowledge_feed <────────────────────────┘                                 ║
+//!  tablet leaders <── TabletAccess::apply_remote <── partition (by local tablet) <── receiver <═══════════╝
 //! ```
 //!
-//! | module | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | [`link`] | the seams: what a peer is asked, how tablets are reached |
-//! | [`run`] | the packed run that crosses the link; compression |
-//! | [`window`], [`stream_core`] | what one stream decides, synchronous |
-//! | [`lag`] | what the peer lacks, and since when, or a bound of it |
-//! | [`feed_reader`], [`stream`] | reading the feed; the stream's task |
-//! | [`shipper`] | which streams run |
-//! | [`cut`], [`receiver`] | taking a run: by tablet, with stamps kept, never inside a row mutation |
-//! | [`verbs`], [`prepare`] | enable, disable, pause, resume; the asked side |
-//! | [`keeper`] | schemas from the catalog to the tablets |
-//! | [`cause`], [`report`], [`status`], [`counters`] | what an operator sees |
-//! | [`settings`] | bounds |
+//! | [`Replicator`] | the entry point |
+//! | [`protocol`] | messages between regions, and the traits that the node implements |
+//! | [`batch`] | encoding and compression of shipped records |
+//! | [`ship`] | the sending side: one stream task per tablet and peer |
+//! | [`receive`] | the receiving side: validation, partitioning by tablet, apply |
+//! | [`link`] | enabling, disabling, pausing and resuming replication of a table |
+//! | [`status`] | lag, RPO, causes and metrics |
+//! | [`settings`] | limits and timeouts |
 //!
-//! Loops are impossible (R14): only local-origin facts enter a feed, which the tablet's apply decides; here the counters
-//! of rows shipped and messages recognised as duplicates prove it (O13).
+//! Replication cannot loop (R14): the tablet appends only locally written entries to its feed. The counters of shipped
+//! rows and duplicate messages verify this (O13).
 //!
-//! When you change the run: docs/formats/ship.md and its golden test. A new cause: its words and docs/operations/replication.md.
-//! A field of [`Ship`] or [`Shipped`]: region.proto and the services' conversion.
+//! When you change the batch format, update docs/internals/formats/ship.md and its golden test. When you add a field to
+//! [`Ship`] or [`Shipped`], update region.proto and the conversion in `tidemark-services`.
 
 pub mod batch;
 pub mod link;
+mod mutants;
 pub mod protocol;
 pub mod receive;
 mod replicator;
@@ -52,6 +51,6 @@ pub use replicator::{Replicator, ReplicatorOptions};
 pub use settings::ReplicationSettings;
 pub use status::lag::Lag;
 pub use status::report::{
-    HeardReport, IncomingReport, IncomingTotals, LinkCounters, LinkReport, NodeReport, OutgoingReport, StreamReport,
+    IncomingReport, IncomingTotals, LinkCounters, LinkReport, NodeReport, OutgoingReport, RpoReport, StreamReport,
     StreamState,
 };

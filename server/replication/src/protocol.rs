@@ -1,7 +1,7 @@
-//! What the other region is asked, in domain words, and how this crate reaches tablets: the three seams of the layer.
+//! Messages between regions, and the three traits through which this crate reaches peers and tablets.
 //!
-//! The wire forms live in proto/tidemark/region/v1/region.proto and are translated in the services layer; nothing here
-//! knows gRPC. Each trait has two implementations: the product's, and the in-process one of the tests.
+//! The wire format is in proto/tidemark/region/v1/region.proto; `tidemark-services` converts it, so nothing here
+//! depends on gRPC. Each trait has a production implementation and an in-process one for tests.
 
 use crate::status::report::NodeReport;
 use async_trait::async_trait;
@@ -13,36 +13,36 @@ use tidemark_base::{FamilyId, RegionId, Result, RowRange, TableId, TableSchema, 
 use tidemark_catalog::PeerRecord;
 use tidemark_tablet::Tablet;
 
-/// A region as it calls itself: both parts must match what is registered, so that two regions that were given one
-/// number by mistake never exchange a stamp.
+/// A region's name and ID. Both must match the peer's registration, so that two regions that were given the same ID by
+/// mistake never exchange commit timestamps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegionIdentity {
-    /// Its name.
+    /// Region name.
     pub name: String,
-    /// Its number, part of every stamp that it gives.
+    /// Region ID, which is part of every commit timestamp that the region issues.
     pub region: RegionId,
 }
 
-/// The answer to "who are you?".
+/// The response to [`PeerLink::identify`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerIdentity {
-    /// The region asked.
+    /// The responding region.
     pub region: RegionIdentity,
-    /// Its software version, for people.
+    /// Its software version, for display.
     pub version: String,
-    /// True if the asking region is registered there as a peer under exactly that name and number.
-    pub knows_asker: bool,
+    /// True if the caller is registered there as a peer with exactly this name and ID.
+    pub knows_caller: bool,
 }
 
-/// A family as it must exist in both regions: same name and generation, hence the same id; and same limits, or one region
-/// would hide what the other shows (R10, R11).
+/// A family definition that both regions must share. The same name and generation give the same ID. The limits must
+/// match, or one region would hide cells that the other shows (R10, R11).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerFamily {
     /// Name.
     pub name: String,
-    /// Its id at the region that tells of it; equal to [`FamilyId::derive`] of name and generation.
+    /// Family ID in the sending region; equals [`FamilyId::derive`] of name and generation.
     pub id: FamilyId,
-    /// How often a family of that name was dropped before.
+    /// How many times a family of this name was dropped before.
     pub generation: u32,
     /// Time to live in microseconds.
     pub ttl_micros: Option<i64>,
@@ -50,52 +50,52 @@ pub struct PeerFamily {
     pub max_versions: Option<u32>,
     /// Storage compression.
     pub compression: Compression,
-    /// Physical layout. It need not be the same in both regions; a family that is made for a link gets the other's.
+    /// Physical layout. It may differ between regions; a family created for a link copies the peer's.
     pub layout: Layout,
-    /// What its earlier limits hide for ever.
+    /// What its previous limits hide permanently.
     pub history: LimitsHistory,
 }
 
-/// Asks the peer to have the table, empty, with these families, and to link it back to the asking region.
+/// Requests that the peer has the table, empty and with these families, and links it to the calling region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PrepareTable {
-    /// Who asks.
+    /// The calling region.
     pub from: RegionIdentity,
     /// Table name.
     pub table: String,
-    /// The table's number at the asking region: only what is shipped of that table is taken over the link that is made.
+    /// The caller's table ID. The link accepts batches from this table only.
     pub table_id: TableId,
-    /// Its living families.
+    /// The table's current families.
     pub families: Vec<PeerFamily>,
-    /// Split keys, ascending, used only where the table is created.
+    /// Split keys in ascending order; used only if the table is created.
     pub split_at: Vec<Bytes>,
-    /// How far ahead of the clock a version may be (microseconds); used only where the table is created.
+    /// How far ahead of the clock a cell's timestamp may be, in microseconds; used only if the table is created.
     pub max_future_micros: i64,
-    /// Only say what would be done.
+    /// Validate and report the changes without making them.
     pub dry_run: bool,
-    /// By family name, how many generations are used up at the asking region, living families included.
+    /// The number of generations that the caller has used for each family name, current families included.
     pub next_generations: BTreeMap<String, u32>,
 }
 
-/// What [`PrepareTable`] did, or would do.
+/// The response to [`PrepareTable`]: the changes that were made, or would be in a dry run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Prepared {
     /// The table was created.
     pub created: bool,
     /// Families that were added to an existing table.
     pub families_added: Vec<String>,
-    /// Families that the table has in the region asked and that the asking region did not name: it adds them.
+    /// Families that only the responding region has. The caller adds them.
     pub families_missing: Vec<PeerFamily>,
-    /// The table's number in the region asked; none as long as it is not created there.
+    /// The table ID in the responding region; `None` until the table exists there.
     pub table_id: Option<TableId>,
-    /// As [`PrepareTable::next_generations`], of the region asked.
+    /// Like [`PrepareTable::next_generations`], for the responding region.
     pub next_generations: BTreeMap<String, u32>,
 }
 
-/// Ends the replication of a table with the asking region, at the region asked. Idempotent.
+/// Requests that the peer disables replication of a table with the calling region. Idempotent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReleaseTable {
-    /// Who asks.
+    /// The calling region.
     pub from: RegionIdentity,
     /// Table name.
     pub table: String,
@@ -104,114 +104,118 @@ pub struct ReleaseTable {
 /// How the records of a [`Ship`] are compressed. Codes never change meaning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShipCodec {
-    /// As they are: small runs, or bytes that do not shrink.
+    /// Uncompressed: tiny or incompressible batches.
     None,
     /// Zstandard, one frame.
     Zstd,
+    /// LZ4, one raw block without a size prefix.
+    Lz4,
 }
 
 impl ShipCodec {
-    /// The number on the wire.
+    /// The wire code.
     pub fn code(self) -> u32 {
         match self {
             ShipCodec::None => 0,
             ShipCodec::Zstd => 1,
+            ShipCodec::Lz4 => 2,
         }
     }
 
-    /// The inverse of [`ShipCodec::code`]; `None` for a codec of a later release.
+    /// The inverse of [`ShipCodec::code`]; `None` for an unknown code.
     pub fn from_code(code: u32) -> Option<ShipCodec> {
         match code {
             0 => Some(ShipCodec::None),
             1 => Some(ShipCodec::Zstd),
+            2 => Some(ShipCodec::Lz4),
             _ => None,
         }
     }
 }
 
-/// A run of one stream's feed records: everything of the stream in `first_seq..=last_seq`.
+/// A message that carries one ship batch: all feed records of a stream in `first_seq..=last_seq`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ship {
     /// The origin.
     pub from: RegionIdentity,
-    /// Table name, which pairs the tables of two regions when a link is made.
+    /// Table name, which pairs the tables of two regions when a link is created.
     pub table: String,
-    /// The number of the table at the origin: names can be used again, numbers are not (INV-42).
+    /// Table ID at the origin. Names can be reused, IDs cannot (INV-42).
     pub from_table: TableId,
-    /// The number of the table that it is meant for, in the region asked.
+    /// Table ID at the target.
     pub to_table: TableId,
     /// The stream: one tablet of the origin.
     pub tablet: TabletId,
-    /// The rows of that tablet.
+    /// The row range of that tablet.
     pub range: RowRange,
-    /// First sequence covered: that of the first record in the run (INV-44). Only 1 may lie below it: there was nothing for this
-    /// peer before.
+    /// First sequence number covered, which is that of the first record (INV-44). The only exception is 1, which means
+    /// that no earlier record was meant for this peer.
     pub first_seq: u64,
-    /// Last sequence covered, and the last record in the run.
+    /// Last sequence number covered, which is that of the last record.
     pub last_seq: u64,
     /// How `records` is compressed.
     pub codec: ShipCodec,
-    /// The packed run (docs/formats/ship.md), compressed.
+    /// The encoded and compressed batch (docs/internals/formats/ship.md).
     pub records: Bytes,
-    /// Size of `records` before compression, in bytes: the receiver rejects more than its limit before it allocates.
+    /// Uncompressed size of `records` in bytes, so that the receiver can enforce its limit before allocating.
     pub records_bytes: u64,
-    /// The stream's lag at the origin when this was sent, so that the receiver knows its RPO without comparing clocks.
+    /// The stream's lag at the origin when the message was sent. The receiver derives its RPO from it.
     pub lag_ms: u64,
     /// False if `lag_ms` is only an upper bound.
     pub lag_exact: bool,
-    /// When that was, in milliseconds by the clock of the region asked: what it said in its last answer to this stream, and the time
-    /// since that came. So the time for which the message was under way counts, and no clocks of two regions are compared. It is
-    /// early by the time for which that answer was under way. 0 = no answer has said it yet; before the first one `lag_exact` is false.
+    /// When `lag_ms` was measured, in milliseconds on the *receiver's* clock: the time in its last response to this
+    /// stream plus the time elapsed since. This lets the receiver add the transit time without comparing two regions'
+    /// clocks. The value is early by that response's transit time. It is 0, and `lag_exact` is false, until the first
+    /// response.
     pub lag_at_ms: u64,
 }
 
-/// The answer to a [`Ship`]: all of it is committed in the region asked, unless `clock_quarantine`.
+/// The response to a [`Ship`]. The whole batch is committed at the target, unless `clock_quarantine` is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Shipped {
-    /// Every record of the stream up to here is applied there, in every tablet that it concerns.
+    /// Every record of the stream through this sequence number is applied at every affected tablet.
     pub applied_seq: u64,
-    /// Row mutations of this stream in quarantine there now.
+    /// Row mutations of this stream that are currently quarantined at the target.
     pub rows_quarantined: u64,
-    /// The time (hybrid logical clock of the origin) up to which nothing of the stream is missing there, quarantine
-    /// included; 0 = not known. With rows in quarantine the origin's lag counts from here (R17, R23).
+    /// The origin's HLC time through which the target has the whole stream with nothing quarantined; 0 if unknown.
+    /// While rows are quarantined, the origin measures lag from here (R17, R23).
     pub complete_hlc: u64,
-    /// Nothing was taken: a stamp is too far ahead of that region's clock (R8).
+    /// Nothing was applied, because a commit timestamp is too far ahead of the target's clock (R8).
     pub clock_quarantine: bool,
-    /// In words, where something is unusual.
+    /// Explains a clock quarantine or quarantined rows; otherwise empty.
     pub cause: String,
-    /// When this was answered, in milliseconds by the clock of the region asked; 0 = it does not say.
-    pub answered_at_ms: u64,
+    /// When the response was sent, in milliseconds on the target's clock.
+    pub responded_at_ms: u64,
 }
 
-/// What the other region is asked. Calls may fail with any coarse error; a repeat is always safe.
+/// RPCs to a peer region. Any call may fail, and every call is safe to retry.
 #[async_trait]
 pub trait PeerLink: Send + Sync {
-    /// Who are you, and do you know me?
-    async fn identify(&self, asker: RegionIdentity) -> Result<PeerIdentity>;
-    /// See [`PrepareTable`].
+    /// Returns the peer's identity and whether it has registered the caller.
+    async fn identify(&self, caller: RegionIdentity) -> Result<PeerIdentity>;
+    /// Enables replication of a table on the peer's side.
     async fn prepare_table(&self, request: PrepareTable) -> Result<Prepared>;
-    /// See [`ReleaseTable`].
+    /// Disables replication of a table on the peer's side.
     async fn release_table(&self, request: ReleaseTable) -> Result<()>;
-    /// Delivers a run. Order-free and idempotent; answered when all of it is committed there.
+    /// Delivers a batch and returns once the peer has committed all of it. Batches may arrive in any order.
     async fn ship(&self, ship: Ship) -> Result<Shipped>;
 }
 
-/// Makes links to peers: caches per peer, tries its addresses, sticks to one that works.
+/// Creates and caches a [`PeerLink`] per peer. A link tries the peer's addresses and keeps one that works.
 pub trait PeerConnector: Send + Sync {
-    /// The link to that peer. Does not connect: an unreachable peer shows when it is asked.
+    /// Returns the link to `peer`. It connects lazily, so an unreachable peer fails on the first call.
     fn link(&self, peer: &PeerRecord) -> Arc<dyn PeerLink>;
 }
 
-/// The tablets of this node, and the way to the leaders of the others. Implemented by the node.
+/// Access to this node's replicas and to tablet leaders elsewhere in the region. Implemented by the node.
 #[async_trait]
 pub trait TabletAccess: Send + Sync {
-    /// Every replica hosted here, leading or not.
+    /// Every replica on this node, leader or follower.
     fn local(&self) -> Vec<Tablet>;
-    /// Hands an encoded `RemoteBatch` to the tablet's leader, wherever in this region it is; the answer is an encoded
-    /// `RemoteOutcome`.
+    /// Sends an encoded `RemoteBatch` to the tablet's leader and returns an encoded `RemoteOutcome`.
     async fn apply_remote(&self, tablet: TabletId, command: Bytes) -> Result<Bytes>;
-    /// Proposes a schema at the tablet's leader. Without effect if it already has that revision or a later one.
+    /// Proposes a schema at the tablet's leader. A no-op if the tablet has this revision or a later one.
     async fn set_schema(&self, tablet: TabletId, schema: Arc<TableSchema>, require_empty: bool) -> Result<()>;
-    /// The reports of the region's other nodes, one result per node; an error for each that cannot be asked.
+    /// Fetches the reports of the region's other nodes: one result per node.
     async fn remote_reports(&self) -> Vec<Result<NodeReport>>;
 }

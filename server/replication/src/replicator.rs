@@ -1,6 +1,7 @@
-//! The layer's handle: starts its tasks, answers the other regions, carries out an operator's verbs, reports.
+//! [`Replicator`], the crate's entry point: starts the background tasks, handles requests from peers and operators, and
+//! reports status.
 
-use crate::link::admin::{Enabled, Verbs, identity};
+use crate::link::admin::{Enabled, LinkAdmin, identity};
 use crate::link::schema_sync::keep_schemas;
 use crate::protocol::TabletAccess;
 use crate::protocol::{
@@ -8,12 +9,12 @@ use crate::protocol::{
 };
 use crate::receive::receiver::{Receiver, check_peer};
 use crate::settings::ReplicationSettings;
-use crate::ship::shipper::{Shipper, ShipperParts};
-use crate::status::metrics::{Counters, LinkGauges};
+use crate::ship::shipper::{Shipper, ShipperDeps};
+use crate::status::metrics::{LinkGauges, ReplicationMetrics};
 use crate::status::report::{IncomingReport, LinkReport, NodeReport};
-use crate::status::{self, LastKnown, Now, covers};
+use crate::status::{self, LagCache, Now, covers};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Result, RowRange};
@@ -21,31 +22,31 @@ use tidemark_catalog::{Catalog, LinkChange};
 use tidemark_runtime::{CancellationToken, Metrics, RngSource, SharedClock, Tasks};
 use tidemark_tablet::{StreamId, StreamState, Tablet};
 
-/// A tablet that is handed over has no stream for a moment: the old leader has ended its own, and the new one looks five times a second
-/// for what it leads. So long nobody is told that it is blocked.
-const HAND_OVER: Duration = Duration::from_millis(500);
+/// How long `status` waits for a missing stream before reporting it as blocked. During a leader transfer a tablet
+/// briefly has none: the old leader has stopped its stream, and the new one reconciles five times a second.
+const LEADER_TRANSFER_GRACE: Duration = Duration::from_millis(500);
 
-/// What a replicator is started with.
+/// Dependencies and settings of a [`Replicator`].
 pub struct ReplicatorOptions {
     /// Tables, tablets, peers, links.
     pub catalog: Catalog,
-    /// The tablets.
+    /// Access to the region's tablets.
     pub tablets: Arc<dyn TabletAccess>,
-    /// The way to peers.
+    /// Connections to peers.
     pub peers: Arc<dyn PeerConnector>,
-    /// Time.
+    /// Wall and monotonic clocks.
     pub clock: SharedClock,
-    /// Jitter and request ids.
+    /// Randomness for jitter and request IDs.
     pub rng_source: RngSource,
-    /// Where its tasks run.
+    /// Spawns the background tasks.
     pub tasks: Tasks,
-    /// Where its metrics are declared.
+    /// The metrics registry.
     pub metrics: Metrics,
-    /// Bounds; values outside their limits are moved into them.
+    /// Settings; out-of-range values are clamped.
     pub settings: ReplicationSettings,
 }
 
-/// See the module. Clones are the same replicator.
+/// One node's replication service. Clones share the same state.
 #[derive(Clone)]
 pub struct Replicator {
     inner: Arc<Inner>,
@@ -56,23 +57,23 @@ struct Inner {
     tablets: Arc<dyn TabletAccess>,
     clock: SharedClock,
     settings: Arc<ReplicationSettings>,
-    counters: Arc<Counters>,
+    metrics: Arc<ReplicationMetrics>,
     shipper: Arc<Shipper>,
     receiver: Receiver,
-    verbs: Verbs,
-    known: Mutex<LastKnown>,
-    /// Links whose gauges are shown.
-    shown: Mutex<BTreeMap<(String, String), ()>>,
+    admin: LinkAdmin,
+    lag_cache: Mutex<LagCache>,
+    /// Links whose gauges are currently exported.
+    exported: Mutex<BTreeSet<(String, String)>>,
     stop: CancellationToken,
 }
 
 impl Replicator {
-    /// Starts the streams of this node and the task that brings schemas to its tablets. Call inside a tokio runtime.
+    /// Starts this node's shipper and schema sync. Must be called inside a Tokio runtime.
     pub fn start(options: ReplicatorOptions) -> Replicator {
         let settings = Arc::new(options.settings.clamped());
-        let counters = Arc::new(Counters::new(&options.metrics));
+        let metrics = Arc::new(ReplicationMetrics::new(&options.metrics));
         let stop = CancellationToken::new();
-        let shipper = Arc::new(Shipper::new(ShipperParts {
+        let shipper = Arc::new(Shipper::new(ShipperDeps {
             catalog: options.catalog.clone(),
             tablets: options.tablets.clone(),
             peers: options.peers.clone(),
@@ -80,45 +81,45 @@ impl Replicator {
             rng_source: options.rng_source.fork(),
             tasks: options.tasks.clone(),
             settings: settings.clone(),
-            counters: counters.clone(),
+            metrics: metrics.clone(),
             stop: stop.clone(),
         }));
         let receiver = Receiver::new(
             options.catalog.clone(),
             options.tablets.clone(),
             options.clock.clone(),
-            counters.clone(),
+            metrics.clone(),
             &settings,
         );
-        let verbs = Verbs {
+        let admin = LinkAdmin {
             catalog: options.catalog.clone(),
             tablets: options.tablets.clone(),
             peers: options.peers,
             clock: options.clock.clone(),
             rng_source: options.rng_source.fork(),
-            patience: Duration::from_millis(settings.verb_timeout_ms),
+            timeout: Duration::from_millis(settings.admin_timeout_ms),
         };
         let inner = Arc::new(Inner {
             catalog: options.catalog.clone(),
             tablets: options.tablets.clone(),
             clock: options.clock,
             settings,
-            counters,
+            metrics,
             shipper: shipper.clone(),
             receiver,
-            verbs,
-            known: Mutex::default(),
-            shown: Mutex::default(),
+            admin,
+            lag_cache: Mutex::default(),
+            exported: Mutex::default(),
             stop: stop.clone(),
         });
-        let keeper = keep_schemas(options.catalog, options.tablets, stop);
-        options.tasks.spawn("schema-keeper", keeper);
+        let schema_sync = keep_schemas(options.catalog, options.tablets, stop);
+        options.tasks.spawn("schema-keeper", schema_sync);
         let weak = Arc::downgrade(&inner);
         options.tasks.spawn("shipper", async move {
             shipper
                 .run(|| {
                     if let Some(inner) = weak.upgrade() {
-                        inner.show();
+                        inner.update_gauges();
                     }
                 })
                 .await;
@@ -126,99 +127,106 @@ impl Replicator {
         Replicator { inner }
     }
 
-    /// Stops its tasks. What is under way is dropped; all of it is repeatable.
+    /// Stops the background tasks. In-flight work is dropped; all of it can be retried.
     pub fn stop(&self) {
         self.inner.stop.cancel();
     }
 
-    /// What this node knows of replication now.
+    /// This node's current replication state.
     pub fn node_report(&self) -> NodeReport {
         self.inner.node_report()
     }
 
-    /// Every link of a table, or of all tables, as the whole region sees it: asks the other nodes. A node that cannot be
-    /// asked is not an error: what only it knows shows as BLOCKED, with an upper bound of the lag, once half a second has passed.
+    /// Returns the status of every link of `table` (or of all tables), merged from all nodes of the region.
+    ///
+    /// An unreachable node is not an error. After half a second its streams are reported as BLOCKED, with an upper
+    /// bound for the lag.
     pub async fn status(&self, table: Option<&str>, with_tablets: bool) -> Result<Vec<LinkReport>> {
         let inner = &self.inner;
         if let Some(table) = table {
             inner.catalog.view().table_or_error(table)?;
         }
-        let began = inner.clock.monotonic();
-        let (asked, reports, all) = loop {
-            let asked = inner.clock.monotonic();
+        let started = inner.clock.monotonic();
+        let (requested_at, reports, all) = loop {
+            let requested_at = inner.clock.monotonic();
             let reports = inner.reports().await;
-            let all = status::links(&inner.catalog.view(), None);
-            if asked.saturating_sub(began) >= HAND_OVER || !status::lack_a_stream(&all, table, &reports) {
-                break (asked, reports, all);
+            let all = status::links(&inner.catalog.view());
+            if requested_at.saturating_sub(started) >= LEADER_TRANSFER_GRACE
+                || !status::any_stream_missing(&all, table, &reports)
+            {
+                break (requested_at, reports, all);
             }
-            tokio::time::sleep(HAND_OVER / 5).await;
+            tokio::time::sleep(LEADER_TRANSFER_GRACE / 5).await;
         };
         let now = Now {
             ms: inner.clock.now_ms(),
             monotonic: inner.clock.monotonic(),
-            asked,
+            requested_at,
         };
-        let mut known = inner.known.lock();
-        Ok(status::merge(&all, table, &reports, &mut known, now, with_tablets))
+        let mut lag_cache = inner.lag_cache.lock();
+        Ok(status::merge(&all, table, &reports, &mut lag_cache, now, with_tablets))
     }
 
-    /// A region asks who this is, and whether it is known here.
-    pub async fn on_identify(&self, asker: RegionIdentity) -> Result<PeerIdentity> {
+    /// Handles [`crate::PeerLink::identify`].
+    pub async fn on_identify(&self, caller: RegionIdentity) -> Result<PeerIdentity> {
         let view = self.inner.catalog.view();
         Ok(PeerIdentity {
             region: identity(&view),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            knows_asker: check_peer(&view, &asker).is_ok(),
+            knows_caller: check_peer(&view, &caller).is_ok(),
         })
     }
 
-    /// A peer switches replication of a table on: makes sure that the table is here, empty, with the same families, and
-    /// linked back. Errors: FAILED_PRECONDITION with PEER_NOT_FOUND, PEER_MISMATCH, TABLE_NOT_EMPTY, FAMILY_MISMATCH, LINK_STALE.
+    /// Handles [`crate::PeerLink::prepare_table`]: ensures that the table exists, is empty, has the caller's families
+    /// and is linked to the caller.
+    ///
+    /// Errors: FAILED_PRECONDITION (PEER_NOT_FOUND, PEER_MISMATCH, TABLE_NOT_EMPTY, FAMILY_MISMATCH, LINK_STALE).
     pub async fn on_prepare_table(&self, request: PrepareTable) -> Result<Prepared> {
-        self.inner.verbs.on_prepare_table(request).await
+        self.inner.admin.on_prepare_table(request).await
     }
 
-    /// A peer ends replication of a table with this region.
+    /// Handles [`crate::PeerLink::release_table`].
     pub async fn on_release_table(&self, request: ReleaseTable) -> Result<()> {
-        self.inner.verbs.on_release_table(request).await
+        self.inner.admin.on_release_table(request).await
     }
 
-    /// A peer ships records. Answered when every tablet concerned has committed its share. Errors: FAILED_PRECONDITION
-    /// (LINK_MISSING, PEER_NOT_FOUND, PEER_MISMATCH), BUSY, UNAVAILABLE (QUARANTINE_FULL, STREAM_WINDOW, no leader), INVALID_ARGUMENT
-    /// (SHIP_BATCH_CORRUPT, SHIP_BATCH_TOO_LARGE). A repeat is always safe.
+    /// Handles [`crate::PeerLink::ship`]. Returns when every affected tablet has committed its part. Safe to retry.
+    ///
+    /// Errors: FAILED_PRECONDITION (LINK_MISSING, PEER_NOT_FOUND, PEER_MISMATCH), BUSY, UNAVAILABLE (QUARANTINE_FULL,
+    /// STREAM_WINDOW, NO_LEADER), INVALID_ARGUMENT (SHIP_BATCH_CORRUPT, SHIP_BATCH_TOO_LARGE).
     pub async fn on_ship(&self, ship: Ship) -> Result<Shipped> {
         self.inner.receiver.on_ship(ship).await
     }
 
-    /// Switches replication of a table with a peer on, in both regions. May be repeated.
+    /// Enables replication of a table with a peer, in both regions. Idempotent.
     pub async fn enable(&self, table: &str, peer: &str) -> Result<Enabled> {
-        self.inner.verbs.enable(table, peer).await
+        self.inner.admin.enable(table, peer).await
     }
 
-    /// Switches it off, in both regions unless `local_only`. What was not shipped yet stays here and is not shipped.
+    /// Disables replication in both regions, or only here if `local_only`. Unshipped writes are never shipped.
     pub async fn disable(&self, table: &str, peer: &str, local_only: bool) -> Result<()> {
-        self.inner.verbs.disable(table, peer, local_only).await
+        self.inner.admin.disable(table, peer, local_only).await
     }
 
-    /// Stops shipping from this region; the feed goes on being written and kept.
+    /// Pauses shipping from this region. The feed is still written and retained.
     pub async fn pause(&self, table: &str, peer: &str) -> Result<()> {
-        self.inner.verbs.set_link(table, peer, LinkChange::Pause).await
+        self.inner.admin.set_link(table, peer, LinkChange::Pause).await
     }
 
-    /// Ships again from where it stopped.
+    /// Resumes shipping where it was paused.
     pub async fn resume(&self, table: &str, peer: &str) -> Result<()> {
-        self.inner.verbs.set_link(table, peer, LinkChange::Resume).await
+        self.inner.admin.set_link(table, peer, LinkChange::Resume).await
     }
 }
 
 impl Inner {
-    /// Those of all nodes that can be asked.
+    /// Collects the reports of all reachable nodes.
     async fn reports(&self) -> Vec<NodeReport> {
         let mut reports = vec![self.node_report()];
         for report in self.tablets.remote_reports().await {
             match report {
                 Ok(report) => reports.push(report),
-                Err(error) => tracing::debug!(%error, "a node did not report"),
+                Err(error) => tracing::debug!(%error, "cannot fetch a node's replication report"),
             }
         }
         reports
@@ -237,13 +245,13 @@ impl Inner {
                     view.report(now_ms, now, unconfirmed, self.settings.lag_warn_ms)
                 })
                 .collect(),
-            links: self.counters.links(),
+            links: self.metrics.links(),
             incoming: self.incoming(),
-            heard: self.receiver.heard(),
+            rpo: self.receiver.rpo_reports(),
         }
     }
 
-    /// For how long the leadership of each tablet here is not confirmed; zero where it is.
+    /// For each tablet led here, the time for which a quorum has not confirmed the leader; zero if it is confirmed.
     fn unconfirmed(&self) -> BTreeMap<u64, Duration> {
         let of = |tablet: Tablet| {
             let leadership = tablet.group().leadership();
@@ -267,46 +275,47 @@ impl Inner {
                 continue;
             }
             for (peer, link) in &table.links {
-                reports.push(incoming_of(&tablet, &table.name, peer, link.peer, leadership.term));
+                reports.push(incoming_report(&tablet, &table.name, peer, link.peer, leadership.term));
             }
         }
         reports
     }
 
-    /// Sets the gauges of this node's links.
-    fn show(&self) {
+    /// Updates the gauges of this node's links.
+    fn update_gauges(&self) {
         let unconfirmed = self.unconfirmed();
         let (now_ms, now) = (self.clock.now_ms(), self.clock.monotonic());
         let mut links: BTreeMap<(String, String), LinkGauges> = BTreeMap::new();
         let running = self.shipper.views().into_iter().map(|view| (view, true));
         let idle = self.shipper.idle_views().into_iter().map(|view| (view, false));
         for (view, has_stream) in running.chain(idle) {
-            let of_leader = unconfirmed.get(&view.tablet).copied().unwrap_or(Duration::MAX);
-            let report = view.report(now_ms, now, of_leader, self.settings.lag_warn_ms);
+            let unconfirmed_for = unconfirmed.get(&view.tablet).copied().unwrap_or(Duration::MAX);
+            let report = view.report(now_ms, now, unconfirmed_for, self.settings.lag_warn_ms);
             let link = links.entry((report.table, report.peer)).or_default();
             link.lag_ms = link.lag_ms.max(report.lag_ms);
-            // INV-43: nobody watches what comes to a link that has no stream.
-            let known = report.lag_exact && has_stream;
-            link.lag_unknown_tablets += u64::from(!known);
+            // INV-43: without a stream, nothing tracks new writes, so the lag is only a bound.
+            let exact = report.lag_exact && has_stream;
+            link.lag_unknown_tablets += u64::from(!exact);
             link.backlog_records += report.backlog_records;
         }
         for incoming in self.incoming() {
-            // Not there: a tablet that was won since the look above. To show its link by this alone would say that the peer lacks nothing.
+            // The link is absent if this node became leader after the loop above. Exporting it now would report zero
+            // lag.
             if let Some(link) = links.get_mut(&(incoming.table, incoming.peer)) {
                 link.rows_quarantined += incoming.rows_quarantined;
             }
         }
-        let mut shown = self.shown.lock();
-        for ((table, peer), ()) in shown.iter().filter(|(link, ())| !links.contains_key(*link)) {
-            self.counters.hide(table, peer);
+        let mut exported = self.exported.lock();
+        for (table, peer) in exported.iter().filter(|link| !links.contains_key(*link)) {
+            self.metrics.remove_gauges(table, peer);
         }
         for ((table, peer), gauges) in &links {
-            self.counters.show(table, peer, gauges);
+            self.metrics.set_gauges(table, peer, gauges);
         }
-        for (peer, bytes) in self.shipper.memory_used() {
-            self.counters.show_memory(&peer, bytes);
+        for (peer, bytes) in self.shipper.inflight_bytes() {
+            self.metrics.set_inflight_bytes(&peer, bytes);
         }
-        *shown = links.into_keys().map(|link| (link, ())).collect();
+        *exported = links.into_keys().collect();
     }
 }
 
@@ -316,8 +325,14 @@ impl Drop for Inner {
     }
 }
 
-/// One tablet's watermarks of one peer: the least over the streams that share rows with it, if they cover it.
-fn incoming_of(tablet: &Tablet, table: &str, peer: &str, region: tidemark_base::RegionId, term: u64) -> IncomingReport {
+/// One tablet's watermarks for one peer: the minimum over the overlapping streams, if they cover the tablet.
+fn incoming_report(
+    tablet: &Tablet,
+    table: &str,
+    peer: &str,
+    region: tidemark_base::RegionId,
+    term: u64,
+) -> IncomingReport {
     let state = tablet.replication_state();
     let range = &tablet.descriptor().range;
     let of_peer = |stream: &(&StreamId, &StreamState)| stream.0.region == region;

@@ -1,62 +1,62 @@
-//! The bounds of shipping and receiving, with their units, limits and reasons.
+//! Limits, timeouts and retry delays for shipping and receiving.
 
 use crate::batch::BODY_BYTES_MAX;
 use std::time::Duration;
 use tidemark_base::limits;
 
-/// Records in one run, at most. A record is at least some twenty bytes, so this is above what a run of small records
-/// holds; it keeps a malformed count from costing anything.
-pub const RUN_RECORDS_MAX: usize = 100_000;
+/// Maximum records in a ship batch. A record takes some twenty bytes or more, so the byte limit normally applies first;
+/// this one bounds the cost of a malformed count.
+pub const SHIP_BATCH_RECORDS_MAX: usize = 100_000;
 
-/// A run before compression, in bytes, at most: the greatest `ship_bytes_max` (2 MiB), one more record of the greatest
-/// size (16 MiB and a little), and headers. Below the 24 MiB that a message between regions may have.
-pub const RUN_BYTES_MAX: usize = (2 << 20) + limits::BATCH_BYTES_MAX + (1 << 20);
+/// Maximum uncompressed size of a ship batch: the largest `ship_bytes_max` (2 MiB), one more record of maximum size
+/// (just over 16 MiB), and headers. It is below the 24 MiB message limit between regions.
+pub const SHIP_BATCH_BYTES_MAX: usize = (2 << 20) + limits::BATCH_BYTES_MAX + (1 << 20);
 
-/// What one run holds at most while it is read: records up to `ship_bytes_max`, or one larger record, and their headers.
-pub const RUN_HELD_BYTES_MAX: usize = BODY_BYTES_MAX + (2 << 20);
+/// Maximum memory of one batch being read: `ship_bytes_max` of records or one larger record, plus headers.
+pub const SHIP_BATCH_MEMORY_BYTES_MAX: usize = BODY_BYTES_MAX + (2 << 20);
 
-/// Runs are made no smaller than that, however slow the link is: 4 KiB within 15 s is what a stream gets of 2 kbit/s.
+/// Batches never shrink below this size. 4 KiB within the 15 s timeout needs about 2 kbit/s per stream.
 pub(crate) const SHIP_BYTES_MIN: usize = 4 << 10;
 
-/// No answer is waited for longer. One record of the greatest size (16 MiB) then needs a link of 1.2 Mbit/s.
+/// Upper limit of the response timeout. A record of maximum size (16 MiB) then needs 1.2 Mbit/s.
 pub(crate) const SHIP_TIMEOUT_MS_MAX: u64 = 120_000;
 
-/// Settings of the layer. All have defaults that suit a WAN of some tens of milliseconds.
+/// Replication settings. The defaults suit a WAN latency of tens of milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicationSettings {
-    /// Bytes of feed records packed into one message, before compression; 4 KiB to 2 MiB. A single larger record still
-    /// travels, alone. After failures a stream packs less, until its messages are answered soon again.
+    /// Uncompressed bytes of feed records per message; 4 KiB to 2 MiB. A larger record is sent alone. After failures a
+    /// stream sends smaller batches until responses are fast again.
     pub ship_bytes_max: usize,
-    /// Messages of one stream under way at a time; 1 to 32 (a target tablet remembers 64 ranges ahead of a hole).
+    /// Maximum in-flight messages per stream; 1 to 32 (a target tablet tracks 64 ranges beyond a gap).
     pub ship_window: usize,
-    /// How long a stream waits after a message before it sends a small one, so that trickles are grouped; 0 to 1,000 ms.
+    /// Delay after a partial batch before the next is read, so that small writes are grouped; 0 to 1,000 ms.
     pub ship_linger_ms: u64,
-    /// After this the answer to a message is no longer waited for; the message is sent again. 1,000 to 120,000 ms. A message
-    /// that is larger than what the stream packs by now gets more time, up to the greatest value.
+    /// Response timeout, after which a message is retried; 1,000 to 120,000 ms. A message larger than the stream's
+    /// current batch size gets proportionally more time, up to the maximum.
     pub ship_timeout_ms: u64,
-    /// Bytes of runs that all streams of this node to one peer hold together, before compression; at least 32 MiB. A stream
-    /// takes as much as the greatest run may have before it reads, because nobody knows how large the next record is, and
-    /// gives back what was not needed: so the bound holds, and some 18 MiB of it serve reading.
+    /// Memory budget for the uncompressed batches of all this node's streams to one peer; at least 32 MiB. The next
+    /// record's size is unknown, so a stream reserves the maximum batch size (about 18 MiB) before reading and then
+    /// releases the excess.
     pub inflight_bytes_max: usize,
-    /// Bytes of runs that this node unpacks and applies at a time; beyond it the origin is told to wait. At least 32 MiB.
+    /// Memory budget for the batches that this node is decoding and applying; at least 32 MiB. Beyond it the origin
+    /// gets BUSY.
     pub receive_memory_bytes_max: usize,
-    /// First delay after a failed message; doubles up to `retry_delay_max_ms`, with jitter. 1 to 10,000 ms.
+    /// Initial retry delay, which doubles up to `retry_delay_max_ms` and is jittered; 1 to 10,000 ms.
     pub retry_delay_ms: u64,
-    /// The greatest delay between tries, which also bounds how late a returned peer is noticed; up to 60,000 ms.
+    /// Maximum retry delay, which also bounds how late a recovered peer is noticed; up to 60,000 ms.
     pub retry_delay_max_ms: u64,
-    /// How often a stream's acknowledged position is written into its tablet's log; 10 to 60,000 ms. What was
-    /// acknowledged since then is shipped again after a crash, and recognised there as duplicate.
+    /// How often a stream persists its acknowledged position in the tablet's log; 10 to 60,000 ms. After a crash, later
+    /// records are shipped again and the peer discards them as duplicates.
     pub ack_interval_ms: u64,
-    /// The position is also written when it has advanced by so many records; at least 1.
+    /// The position is also persisted after advancing by this many records; at least 1.
     pub ack_records: u64,
-    /// Above this lag a stream is shown as LAGGING; at least 1 ms.
+    /// Above this lag a stream is reported as LAGGING; at least 1 ms.
     pub lag_warn_ms: u64,
-    /// How often streams are started and stopped to match leaders, links and schemas, and how often an idle stream looks
-    /// at itself; 10 to 5,000 ms.
+    /// How often the running streams are reconciled with leaders, links and schemas, and how often an idle stream
+    /// refreshes its status; 10 to 5,000 ms.
     pub reconcile_interval_ms: u64,
-    /// How long an operator's verb waits for tablets and the peer before it reports that it did not finish;
-    /// 1,000 to 120,000 ms.
-    pub verb_timeout_ms: u64,
+    /// How long enabling or disabling waits for the tablets before it fails; 1,000 to 120,000 ms.
+    pub admin_timeout_ms: u64,
 }
 
 impl Default for ReplicationSettings {
@@ -74,13 +74,13 @@ impl Default for ReplicationSettings {
             ack_records: 10_000,
             lag_warn_ms: 10_000,
             reconcile_interval_ms: 200,
-            verb_timeout_ms: 15_000,
+            admin_timeout_ms: 15_000,
         }
     }
 }
 
 impl ReplicationSettings {
-    /// Every value moved into its bounds: a typo must not stop a stream.
+    /// Clamps every value to its valid range, so that a typo cannot stop a stream.
     pub fn clamped(mut self) -> ReplicationSettings {
         self.ship_bytes_max = self.ship_bytes_max.clamp(SHIP_BYTES_MIN, 2 << 20);
         self.ship_window = self.ship_window.clamp(1, 32);
@@ -94,7 +94,7 @@ impl ReplicationSettings {
         self.ack_records = self.ack_records.max(1);
         self.lag_warn_ms = self.lag_warn_ms.max(1);
         self.reconcile_interval_ms = self.reconcile_interval_ms.clamp(10, 5_000);
-        self.verb_timeout_ms = self.verb_timeout_ms.clamp(1_000, 120_000);
+        self.admin_timeout_ms = self.admin_timeout_ms.clamp(1_000, 120_000);
         self
     }
 
@@ -108,18 +108,18 @@ impl ReplicationSettings {
         Duration::from_millis(self.ack_interval_ms)
     }
 
-    /// An answer within this came soon: twice as much under way would still be answered in time.
-    pub(crate) fn ship_answer_soon(&self) -> Duration {
+    /// A response within this time counts as fast: twice the in-flight data would still meet the timeout.
+    pub(crate) fn fast_response_threshold(&self) -> Duration {
         Duration::from_millis(self.ship_timeout_ms / 4)
     }
 
-    /// The greatest delay before asking for what passes within a moment.
-    pub(crate) fn retry_delay_soon(&self) -> Duration {
+    /// Maximum retry delay for transient errors, such as a leader change.
+    pub(crate) fn transient_retry_delay_max(&self) -> Duration {
         Duration::from_millis(self.retry_delay_max_ms.min(200))
     }
 
-    /// The greatest delay before asking a peer again that has too much to do.
-    pub(crate) fn retry_delay_gentle(&self) -> Duration {
+    /// Maximum retry delay for a busy peer.
+    pub(crate) fn busy_retry_delay_max(&self) -> Duration {
         Duration::from_millis(self.retry_delay_max_ms.min(1_000))
     }
 
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_moved_into_their_bounds() {
+    fn values_are_clamped() {
         let wild = ReplicationSettings {
             ship_bytes_max: usize::MAX,
             ship_window: 0,
@@ -152,14 +152,14 @@ mod tests {
             inflight_bytes_max: 0,
             ..ReplicationSettings::default()
         };
-        // A read asks for that much at once: more than there is would never be met.
-        assert!(small.clamped().inflight_bytes_max >= RUN_HELD_BYTES_MAX);
+        // A read reserves this much in one piece, so a smaller budget would block it forever.
+        assert!(small.clamped().inflight_bytes_max >= SHIP_BATCH_MEMORY_BYTES_MAX);
         let default = ReplicationSettings::default();
         assert_eq!(default.clone().clamped(), default);
     }
 
     #[test]
-    fn delays_double_up_to_the_greatest() {
+    fn retry_delays_double_up_to_the_maximum() {
         let settings = ReplicationSettings::default();
         let delays: Vec<u128> = [1, 2, 3, 6, 100]
             .iter()

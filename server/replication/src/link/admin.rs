@@ -1,24 +1,25 @@
-//! What an operator asks of this region: switch replication of a table on and off, stop and resume shipping.
+//! Enables, disables, pauses and resumes replication of a table on an operator's request.
 //!
-//! Switching on, step by step; every step may be repeated, so the verb is simply run again after a crash at any of them:
+//! Every step of enabling is idempotent, so the operator simply reruns the command after a crash:
 //!
 //! ```text
-//! here                                              at the peer
-//! 0  peer registered? ───────── identify ─────────> knows us under our name and number?
-//! 1  link unknown here ──────── dry run ──────────> would it work? nothing changes yet; families are compared
-//! 2  link PREPARING: the schema names the peer;
-//!    every tablet takes it over only if empty,
-//!    decided at apply: no write slips between.
-//!    From here on the feed is written.
-//! 3  ────────────────────────── prepare ──────────> the same two steps there, then ENABLED, with our table's number
-//! 4  families that only the peer has
-//! 5  link ENABLED, with the peer's table's number: streams start
+//! this region                                       peer region
+//! 0  peer registered? ───────── identify ─────────> is the caller registered under this name and region ID?
+//! 1  no link yet ────────────── dry run ──────────> validates and compares families; changes nothing
+//! 2  link PREPARING: the schema names the peer.
+//!    Each tablet accepts it only while empty,
+//!    checked at apply, so no write can race it.
+//!    From now on the feed is written.
+//! 3  ────────────────────────── prepare ──────────> steps 1 and 2 there, then ENABLED with our table ID
+//! 4  add families that only the peer has
+//! 5  link ENABLED with the peer's table ID; streams start
 //! ```
-//! A rejection in 2 or 3 is rolled back by the call that made the link (the peer rolls itself back). An outcome that is not
-//! known is not: the peer may have switched on already; the link stays PREPARING, visibly, until the verb is run again or
-//! replication is disabled. Nor is a rejection of a repeat: the feed of the first call holds writes by then.
+//! If step 2 or 3 is rejected, the call that created the link rolls it back, and the peer rolls back its own side. An
+//! unknown outcome is not rolled back, because the peer may already be enabled: the link stays PREPARING until the
+//! operator retries or disables it. A rejected retry is not rolled back either, because the feed may hold writes by
+//! then.
 
-use crate::link::prepare::{missing_here, reject_history};
+use crate::link::prepare::{check_no_hidden_history, plan_local_families};
 use crate::link::schema_sync::push_schema;
 use crate::protocol::{
     PeerConnector, PeerFamily, PeerLink, PrepareTable, Prepared, RegionIdentity, ReleaseTable, TabletAccess,
@@ -29,7 +30,7 @@ use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
 use tidemark_catalog::{Catalog, CatalogView, Command, FamilyRecord, LinkChange, LinkState, PeerRecord, TableRecord};
 use tidemark_runtime::{RngSource, SharedClock};
 
-/// What switching on came to.
+/// The result of enabling replication.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Enabled {
     /// The table was created at the peer.
@@ -40,18 +41,18 @@ pub struct Enabled {
     pub families_added_here: Vec<String>,
 }
 
-/// What the verbs of both sides need.
-pub(crate) struct Verbs {
+/// Dependencies of the link operations, on both the calling and the called side.
+pub(crate) struct LinkAdmin {
     pub(crate) catalog: Catalog,
     pub(crate) tablets: Arc<dyn TabletAccess>,
     pub(crate) peers: Arc<dyn PeerConnector>,
     pub(crate) clock: SharedClock,
     pub(crate) rng_source: RngSource,
-    pub(crate) patience: Duration,
+    pub(crate) timeout: Duration,
 }
 
-impl Verbs {
-    /// See the module.
+impl LinkAdmin {
+    /// Enables replication of `table` with `peer` by the steps in the module documentation.
     pub(crate) async fn enable(&self, table: &str, peer: &str) -> Result<Enabled> {
         let view = self.catalog.view();
         let record = view.table_or_error(table)?;
@@ -60,30 +61,31 @@ impl Verbs {
         check_identity(&view, peer, &*link).await?;
         let prepare = |dry_run| prepare_request(&view, record, dry_run);
         let state = record.links.get(&peer.name).map(|link| link.state);
-        let mut promised = Prepared::default();
+        let mut result = Prepared::default();
         match state {
             None => {
-                self.reject_rows(record, &peer.name)?;
-                reject_history(record, &view.region_name, self.clock.now_ms())?;
-                promised = match link.prepare_table(prepare(true)).await {
-                    // Somebody switched it on from there meanwhile.
+                self.check_empty(record, &peer.name)?;
+                check_no_hidden_history(record, &view.region_name, self.clock.now_ms())?;
+                result = match link.prepare_table(prepare(true)).await {
+                    // The peer enabled the link from its side concurrently.
                     Err(error) if error.reason() == Reason::LinkStale && self.is_linked(table, &peer.name) => {
                         return Box::pin(self.enable(table, &peer.name)).await;
                     }
-                    answer => answer?,
+                    response => response?,
                 };
-                missing_here(&view, record, &peer.name, peer.region, &promised)?;
+                plan_local_families(&view, record, &peer.name, peer.region, &result)?;
             }
-            // Complete here, so it must be complete there: the answer to a dry run is then that it is.
+            // The link is enabled here, so it must be enabled at the peer too, which then fails the dry run with
+            // LINK_STALE.
             Some(LinkState::Enabled) => match link.prepare_table(prepare(true)).await {
                 Err(error) if error.reason() == Reason::LinkStale => {}
                 Err(error) if error.reason() != Reason::TableNotEmpty => return Err(error),
-                // It has the table and no complete link: perhaps it has only begun. Its own enable finishes that, or says what is left to
-                // do; to end the link here would throw away a feed that it needs.
+                // The peer has the table but no enabled link; it may still be PREPARING. Its own enable either finishes
+                // or reports the next step. Removing the link here would discard a feed that the peer needs.
                 Ok(found) if found.table_id.is_some() => {
-                    let (here, there) = (&view.region_name, &peer.name);
-                    let action = format!("run in region {there}: tidemark replication enable {table} --peer {here}");
-                    return Err(stale(table, here, there).action(action));
+                    let (local, remote) = (&view.region_name, &peer.name);
+                    let action = format!("run in region {remote}: tidemark replication enable {table} --peer {local}");
+                    return Err(stale(table, local, remote).action(action));
                 }
                 _ => return Err(stale(table, &view.region_name, &peer.name)),
             },
@@ -93,14 +95,14 @@ impl Verbs {
             self.prepare_link(table, record.id, &peer.name, state).await?;
         }
         match link.prepare_table(prepare(false)).await {
-            Ok(prepared) => promised = merge(promised, prepared),
-            Err(error) => return Err(self.not_prepared(record, peer, state, error).await),
+            Ok(prepared) => result = merge(result, prepared),
+            Err(error) => return Err(self.on_prepare_failed(record, peer, state, error).await),
         }
-        let families_added_here = self.finish(table, peer, &promised).await?;
-        tracing::info!(table, peer = peer.name, "replication is on");
+        let families_added_here = self.finish(table, peer, &result).await?;
+        tracing::info!(table, peer = peer.name, "replication enabled");
         Ok(Enabled {
-            created_at_peer: promised.created,
-            families_added: promised.families_added,
+            created_at_peer: result.created,
+            families_added: result.families_added,
             families_added_here,
         })
     }
@@ -110,44 +112,46 @@ impl Verbs {
         view.table(table).is_some_and(|table| table.links.contains_key(peer))
     }
 
-    /// Steps 4 and 5; the families that were added here.
-    async fn finish(&self, table: &str, peer: &PeerRecord, promised: &Prepared) -> Result<Vec<String>> {
-        let peer_table = promised
+    /// Runs steps 4 and 5. Returns the families that were added here.
+    async fn finish(&self, table: &str, peer: &PeerRecord, result: &Prepared) -> Result<Vec<String>> {
+        let peer_table = result
             .table_id
-            .ok_or_else(|| Error::internal("a peer that prepared its table does not say which"))?;
+            .ok_or_else(|| Error::internal("the peer prepared the table but returned no table ID"))?;
         let view = self.catalog.view();
         let record = view.table_or_error(table)?;
-        let request = missing_here(&view, record, &peer.name, peer.region, promised)?;
+        let request = plan_local_families(&view, record, &peer.name, peer.region, result)?;
         let added: Vec<String> = request.families.iter().map(|family| family.name.clone()).collect();
         if !added.is_empty() {
             self.add_families(&request.table, &request.families).await?;
-            // The streams bring rows of these families at once; what comes before the tablets know them would wait.
+            // Push the schema first: rows of these families would be quarantined at a tablet that lacks them.
             if let Err(error) = self.push(record.id).await {
-                tracing::info!(table, %error, "a tablet does not know the peer's families yet; it will");
+                tracing::info!(table, %error, "the peer's families have not reached every tablet yet");
             }
         }
-        self.use_up(table, &promised.next_generations).await?;
+        self.merge_generations(table, &result.next_generations).await?;
         self.set_link(table, &peer.name, LinkChange::Enable { peer_table })
             .await?;
         Ok(added)
     }
 
-    async fn not_prepared(
+    async fn on_prepare_failed(
         &self,
         table: &TableRecord,
         peer: &PeerRecord,
         state: Option<LinkState>,
         error: Error,
     ) -> Error {
-        if rejected(&error) && state.is_none() {
-            self.undo(table.id, &table.name, &peer.name).await;
+        if is_rejection(&error) && state.is_none() {
+            self.roll_back(table.id, &table.name, &peer.name).await;
             return error;
         }
-        again(&table.name, &peer.name, error)
+        with_retry_action(&table.name, &peer.name, error)
     }
 
-    /// The link becomes PREPARING and every tablet takes the schema over that names the peer; undone if one rejects, and
-    /// only if there was no link before (`state`): a feed that an earlier call began holds writes by now.
+    /// Sets the link to PREPARING and pushes the schema that names the peer to every tablet.
+    ///
+    /// If a tablet rejects it, the link is rolled back, but only if this call created it (`state` is `None`). The feed
+    /// of an earlier call may already hold writes.
     pub(crate) async fn prepare_link(
         &self,
         table: &str,
@@ -159,37 +163,39 @@ impl Verbs {
         let Err(error) = self.push(id).await else {
             return Ok(());
         };
-        let undone = rejected(&error) && state.is_none();
-        if undone {
-            self.undo(id, table, peer).await;
+        let rolled_back = is_rejection(&error) && state.is_none();
+        if rolled_back {
+            self.roll_back(id, table, peer).await;
         }
         Err(match error.reason() {
             Reason::TableNotEmpty => not_empty(table, &self.catalog.view().region_name),
-            _ if undone => error,
-            _ => again(table, peer, error),
+            _ if rolled_back => error,
+            _ => with_retry_action(table, peer, error),
         })
     }
 
-    /// Takes a link back, as far as it can be done now; the schema keeper does the rest.
-    pub(crate) async fn undo(&self, id: TableId, table: &str, peer: &str) {
+    /// Removes a link, best effort. Background schema sync updates the tablets that are not reached now.
+    pub(crate) async fn roll_back(&self, id: TableId, table: &str, peer: &str) {
         if let Err(error) = self.set_link(table, peer, LinkChange::Remove).await {
-            tracing::warn!(table, peer, %error, "the link could not be taken back: disable it");
+            tracing::warn!(table, peer, %error, "link rollback failed; disable replication manually");
             return;
         }
-        let short = self.patience.min(Duration::from_secs(2));
-        if let Err(error) = self.push_within(id, short).await {
-            tracing::info!(table, peer, %error, "a tablet has not yet let go of the link; it will");
+        let short = self.timeout.min(Duration::from_secs(2));
+        if let Err(error) = self.push_with_timeout(id, short).await {
+            tracing::info!(table, peer, %error, "link removal has not reached every tablet yet");
         }
     }
 
     async fn push(&self, table: TableId) -> Result<usize> {
-        self.push_within(table, self.patience).await
+        self.push_with_timeout(table, self.timeout).await
     }
 
-    /// Every push asks for empty tablets, also one that only takes a link away. The table's schema may name a link that another call has
-    /// just begun; a tablet that took it over with its rows would make that call believe that it was empty, and they would never be
-    /// shipped. Links that a tablet has already are not asked about.
-    async fn push_within(&self, table: TableId, patience: Duration) -> Result<usize> {
+    /// Pushes the current schema to the table's tablets.
+    ///
+    /// Every push requires empty tablets, even one that only removes a link. The schema may name a link that a
+    /// concurrent call has just created. If a non-empty tablet accepted it, that call would assume the tablet was
+    /// empty, and its rows would never be shipped. The check does not apply to links that a tablet already has.
+    async fn push_with_timeout(&self, table: TableId, timeout: Duration) -> Result<usize> {
         let require_empty = true;
         push_schema(
             &self.catalog,
@@ -198,7 +204,7 @@ impl Verbs {
             &self.rng_source,
             table,
             require_empty,
-            patience,
+            timeout,
         )
         .await
     }
@@ -211,8 +217,8 @@ impl Verbs {
             .map(|_| ())
     }
 
-    /// An early rejection for the usual case, before anything changes. What decides is the tablets' own check at apply.
-    pub(crate) fn reject_rows(&self, table: &TableRecord, peer: &str) -> Result<()> {
+    /// Fails early if a local replica has rows. The authoritative check is the tablet's, at apply.
+    pub(crate) fn check_empty(&self, table: &TableRecord, peer: &str) -> Result<()> {
         let view = self.catalog.view();
         let rows = self.tablets.local().into_iter().any(|tablet| {
             tablet.descriptor().table == table.id && tablet.engine().is_empty().is_ok_and(|empty| !empty)
@@ -223,7 +229,7 @@ impl Verbs {
         }
     }
 
-    /// Switches off here and, unless `local_only`, at the peer, which goes first: if it cannot be reached, nothing changes.
+    /// Disables replication at the peer (unless `local_only`), then here. If the peer is unreachable, nothing changes.
     pub(crate) async fn disable(&self, table: &str, peer: &str, local_only: bool) -> Result<()> {
         let view = self.catalog.view();
         let record = view.table_or_error(table)?;
@@ -235,31 +241,31 @@ impl Verbs {
                 table: table.to_owned(),
             };
             self.peers.link(peer).release_table(request).await.map_err(|error| {
-                let alone = format!(
-                    "to switch it off only here: tidemark replication disable {table} --peer {} --local-only",
+                let action = format!(
+                    "to disable it in this region only: tidemark replication disable {table} --peer {} --local-only",
                     peer.name
                 );
-                error.action(alone)
+                error.action(action)
             })?;
         }
         self.release(record, &peer.name).await
     }
 
-    /// Takes the link away here and tells the tablets.
+    /// Removes the link in this region and pushes the schema to the tablets.
     pub(crate) async fn release(&self, table: &TableRecord, peer: &str) -> Result<()> {
         self.set_link(&table.name, peer, LinkChange::Remove).await?;
         if let Err(error) = self
-            .push_within(table.id, self.patience.min(Duration::from_secs(5)))
+            .push_with_timeout(table.id, self.timeout.min(Duration::from_secs(5)))
             .await
         {
-            tracing::info!(table = table.name, peer, %error, "a tablet has not yet let go of the link; it will");
+            tracing::info!(table = table.name, peer, %error, "link removal has not reached every tablet yet");
         }
-        tracing::info!(table = table.name, peer, "replication is off");
+        tracing::info!(table = table.name, peer, "replication disabled");
         Ok(())
     }
 }
 
-/// This region as it calls itself.
+/// This region's name and ID.
 pub(crate) fn identity(view: &CatalogView) -> RegionIdentity {
     RegionIdentity {
         name: view.region_name.clone(),
@@ -276,47 +282,50 @@ fn known_peer<'a>(view: &'a CatalogView, peer: &str) -> Result<&'a PeerRecord> {
         )
         .object(format!("peer {peer}"))
         .action(format!(
-            "register it: tidemark peer add {peer} --region NUMBER --addresses HOST:PORT"
+            "register it: tidemark peer add {peer} --region-id ID --addresses HOST:PORT"
         ))
     })
 }
 
-/// The peer is who we think, and knows us.
+/// Checks that the peer has the registered name and region ID, and that it has registered this region.
 async fn check_identity(view: &CatalogView, peer: &PeerRecord, link: &dyn PeerLink) -> Result<()> {
     let us = identity(view);
-    let answer = link.identify(us.clone()).await?;
+    let response = link.identify(us.clone()).await?;
     let reject = |reason: Reason, why: String, action: String| {
         Err(Error::new(ErrorKind::FailedPrecondition, reason, why)
             .object(format!("peer {}", peer.name))
             .action(action))
     };
-    if answer.region.name != peer.name || answer.region.region != peer.region {
+    if response.region.name != peer.name || response.region.region != peer.region {
         let why = format!(
-            "what answers at {} is region {} number {}, registered here as {} number {}",
+            "{} belongs to region {} (ID {}), but is registered here as {} (ID {})",
             peer.addresses.join(","),
-            answer.region.name,
-            answer.region.region.0,
+            response.region.name,
+            response.region.region.0,
             peer.name,
             peer.region.0
         );
         let action = format!(
-            "correct the peer: tidemark peer remove {}, then tidemark peer add {} --region {} --addresses {}",
+            "correct the peer: tidemark peer remove {}, then tidemark peer add {} --region-id {} --addresses {}",
             peer.name,
-            answer.region.name,
-            answer.region.region.0,
+            response.region.name,
+            response.region.region.0,
             peer.addresses.join(",")
         );
         return reject(Reason::PeerMismatch, why, action);
     }
-    if !answer.knows_asker {
+    if !response.knows_caller {
         let addresses: Vec<&str> = view.nodes.values().map(|node| node.address.as_str()).collect();
         let addresses = match addresses.is_empty() {
             true => "HOST:PORT".to_owned(),
             false => addresses.join(","),
         };
-        let why = format!("{} does not know region {} number {}", peer.name, us.name, us.region.0);
+        let why = format!(
+            "{} has not registered region {} (ID {})",
+            peer.name, us.name, us.region.0
+        );
         let action = format!(
-            "run in region {}: tidemark peer add {} --region {} --addresses {addresses}",
+            "run in region {}: tidemark peer add {} --region-id {} --addresses {addresses}",
             peer.name, us.name, us.region.0
         );
         return reject(Reason::NotRegisteredAtPeer, why, action);
@@ -342,7 +351,7 @@ fn prepare_request(view: &CatalogView, table: &TableRecord, dry_run: bool) -> Pr
     }
 }
 
-/// A family as another region is told of it.
+/// Describes a family for a peer.
 pub(crate) fn peer_family(family: &FamilyRecord) -> PeerFamily {
     PeerFamily {
         name: family.settings.name.clone(),
@@ -356,76 +365,74 @@ pub(crate) fn peer_family(family: &FamilyRecord) -> PeerFamily {
     }
 }
 
-/// True for an answer that will be the same next time. After any other the step may have been done, or may be later. That something
-/// exists already comes of another call that was faster: the next plan finds it.
-fn rejected(error: &Error) -> bool {
+/// True for a definite rejection. After any other error the step may have succeeded, or may still succeed.
+/// `AlreadyExists` is not definite: a concurrent call won the race, and a retry will see its result.
+fn is_rejection(error: &Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::FailedPrecondition | ErrorKind::InvalidArgument | ErrorKind::NotFound | ErrorKind::Unsupported
     )
 }
 
-/// The error of a step that left the link PREPARING, with what to do.
-fn again(table: &str, peer: &str, error: Error) -> Error {
-    let again = format!(
-        "the feed is being written already, so nothing is lost: repeat tidemark replication enable {table} --peer {peer}"
-    );
+/// Adds the retry instruction to an error that left the link PREPARING.
+fn with_retry_action(table: &str, peer: &str, error: Error) -> Error {
+    let retry = format!("retry (no writes are lost meanwhile): tidemark replication enable {table} --peer {peer}");
     let action = match (error.reason(), error.next_action()) {
-        (_, "") => again,
-        // Rows in the other region are in the way of a link that is begun here: another table would not finish it.
+        (_, "") => retry,
+        // Rows at the peer block a link that already exists here, so the usual advice (use a new table) does not apply.
         (Reason::TableNotEmpty, _) => {
-            format!("drop the table there (tidemark export {table} saves its rows); then {again}")
+            format!("drop the table in the peer region (tidemark export {table} saves its rows); then {retry}")
         }
-        (_, action) => format!("{action}; then {again}"),
+        (_, action) => format!("{action}; then {retry}"),
     };
     error.action(action)
 }
 
-/// What the dry run promised counts too: the step itself may be a repeat that found its work done.
-fn merge(promised: Prepared, done: Prepared) -> Prepared {
+/// Combines the results of the dry run and the real call, which may be a retry that had nothing left to do.
+fn merge(planned: Prepared, done: Prepared) -> Prepared {
     let mut families_added = done.families_added;
-    for family in promised.families_added {
+    for family in planned.families_added {
         if !families_added.contains(&family) {
             families_added.push(family);
         }
     }
     Prepared {
-        created: promised.created || done.created,
+        created: planned.created || done.created,
         families_added,
-        // What the step itself says is how it is now.
+        // The real call has the current values.
         families_missing: done.families_missing,
         table_id: done.table_id,
         next_generations: done.next_generations,
     }
 }
 
-/// The rejection where one region has a complete link and the other none: it is left from an earlier life of the table, and
-/// its watermarks speak of rows that the other may no longer have.
-pub(crate) fn stale(table: &str, here: &str, other: &str) -> Error {
+/// The error when `local` has an enabled link and `other` has none. The link is left over from an earlier table of that
+/// name, and its watermarks describe rows that `other` may no longer have.
+pub(crate) fn stale(table: &str, local: &str, other: &str) -> Error {
     Error::new(
         ErrorKind::FailedPrecondition,
         Reason::LinkStale,
-        format!("region {here} replicates table {table} with {other}, which has no complete link with it (any more)"),
+        format!("region {local} replicates table {table} with {other}, but {other} has no enabled link for it"),
     )
     .object(format!("table {table}"))
     .action(format!(
-        "run in region {here}: tidemark replication disable {table} --peer {other} --local-only"
+        "run in region {local}: tidemark replication disable {table} --peer {other} --local-only"
     ))
 }
 
-/// The rejection of a table that holds rows.
+/// The error for enabling replication on a non-empty table.
 pub(crate) fn not_empty(table: &str, region: &str) -> Error {
     Error::new(
         ErrorKind::FailedPrecondition,
         Reason::TableNotEmpty,
-        format!("table {table} in region {region} holds rows or deletes already; only an empty table can be replicated so far"),
+        format!("table {table} in region {region} has rows or tombstones; only an empty table can be replicated"),
     )
     .object(format!("table {table}"))
-    // Not "export, drop, create, import" under the same name: what is written between the export and the drop would be lost, and a table
-    // that is in use has rows again before it is enabled.
+    // Do not advise "export, drop, create, import" under the same name: writes between the export and the drop would be
+    // lost, and a table in use would have rows again before replication is enabled.
     .action(format!(
-        "create a table of another name, enable that while it is empty and move the writers to it; then copy what is still needed \
-         (tidemark export {table}, tidemark import) and drop this one"
+        "create a table with another name, enable replication while it is empty, and move the writers to it; \
+         then copy the rows you need (tidemark export {table}, tidemark import) and drop this table"
     ))
 }
 
@@ -433,15 +440,15 @@ pub(crate) fn not_empty(table: &str, region: &str) -> Error {
 mod tests {
     use super::*;
 
-    /// To undo the link over it would throw away what was written meanwhile.
+    /// Rolling back the link on this error would discard the writes in its feed.
     #[test]
-    fn what_another_call_has_just_made_is_no_rejection() {
-        assert!(!rejected(&Error::new(
+    fn already_exists_is_not_a_definite_rejection() {
+        assert!(!is_rejection(&Error::new(
             ErrorKind::AlreadyExists,
             Reason::FamilyExists,
             "m"
         )));
-        assert!(rejected(&Error::new(
+        assert!(is_rejection(&Error::new(
             ErrorKind::FailedPrecondition,
             Reason::FamilyMismatch,
             "m"

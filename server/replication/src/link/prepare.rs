@@ -1,7 +1,10 @@
-//! The asked side of switching replication on and off: makes sure that the table exists here with the asker's families,
-//! is empty, and is linked back. Families that both regions have must be alike; each gets those that only the other has.
+//! Handles a peer's requests to enable or disable replication of a table.
+//!
+//! Enabling ensures that the table exists here with the caller's families, is empty, and is linked to the caller. A
+//! family that exists in both regions must have the same settings. Each region adds the families that only the other
+//! has.
 
-use crate::link::admin::{Verbs, peer_family, stale};
+use crate::link::admin::{LinkAdmin, peer_family, stale};
 use crate::protocol::{PeerFamily, PrepareTable, Prepared, RegionIdentity, ReleaseTable};
 use crate::receive::receiver::check_peer;
 use std::collections::BTreeMap;
@@ -11,8 +14,8 @@ use tidemark_catalog::{
     CatalogView, Command, FamilyRecord, FamilySpec, LinkChange, LinkState, RequestId, TableRecord, alter_hlc,
 };
 
-impl Verbs {
-    /// Answers the asking region's step 1 (dry run) and 3; see [`crate::link::admin`].
+impl LinkAdmin {
+    /// Handles steps 1 (dry run) and 3 of [`crate::link::admin`].
     pub(crate) async fn on_prepare_table(&self, request: PrepareTable) -> Result<Prepared> {
         let view = self.catalog.view();
         check_peer(&view, &request.from)?;
@@ -21,13 +24,13 @@ impl Verbs {
         let link = table.and_then(|table| table.links.get(&request.from.name));
         let linked = link.map(|link| link.state);
         if let Some(table) = table {
-            self.reject_rows(table, &request.from.name)?;
+            self.check_empty(table, &request.from.name)?;
             if linked.is_none() {
-                reject_history(table, &view.region_name, self.clock.now_ms())?;
+                check_no_hidden_history(table, &view.region_name, self.clock.now_ms())?;
             }
         }
-        // INV-42: a complete link is with one table of the asker. An asker without a link takes the rejection of a dry run for
-        // one; one that is complete itself takes it for the answer.
+        // INV-42: an enabled link is bound to one table ID of the caller. On a dry run, LINK_STALE is an error for a
+        // caller without a link, and the expected confirmation for a caller whose link is enabled.
         let other = link.is_some_and(|link| link.peer_table != Some(request.table_id));
         if linked == Some(LinkState::Enabled) && (other || request.dry_run) {
             return Err(stale(&request.table, &view.region_name, &request.from.name));
@@ -35,7 +38,7 @@ impl Verbs {
         if request.dry_run {
             return Ok(plan.prepared(table.map(|table| table.id)));
         }
-        self.carry_out(&request, &plan).await?;
+        self.execute_plan(&request, &plan).await?;
         let id = self.catalog.view().table_or_error(&request.table)?.id;
         if linked != Some(LinkState::Enabled) {
             self.prepare_link(&request.table, id, &request.from.name, linked)
@@ -46,13 +49,13 @@ impl Verbs {
             tracing::info!(
                 table = request.table,
                 peer = request.from.name,
-                "replication is on, as the peer asked"
+                "replication enabled at the peer's request"
             );
         }
         Ok(plan.prepared(Some(id)))
     }
 
-    async fn carry_out(&self, request: &PrepareTable, plan: &Plan) -> Result<()> {
+    async fn execute_plan(&self, request: &PrepareTable, plan: &Plan) -> Result<()> {
         if plan.create {
             let create = Command::CreateTable {
                 request_id: RequestId::random(&self.rng_source),
@@ -67,18 +70,18 @@ impl Verbs {
         } else if !plan.add.is_empty() {
             self.add_families(&request.table, &plan.add).await?;
         }
-        self.use_up(&request.table, &request.next_generations).await
+        self.merge_generations(&request.table, &request.next_generations).await
     }
 
-    /// Takes over which generations of families another region has used up. A row that names a family which was dropped there before this
-    /// region had it would else wait for it for ever.
-    pub(crate) async fn use_up(&self, table: &str, theirs: &BTreeMap<String, u32>) -> Result<()> {
+    /// Records the family generations that the peer has used. Otherwise a row of a family that the peer dropped before
+    /// this region ever had it would stay in quarantine forever.
+    pub(crate) async fn merge_generations(&self, table: &str, theirs: &BTreeMap<String, u32>) -> Result<()> {
         let view = self.catalog.view();
         let ours = &view.table_or_error(table)?.next_generations;
-        let is_news = |(name, next): &(&String, &u32)| ours.get(*name).copied().unwrap_or(0) < **next;
+        let is_newer = |(name, next): &(&String, &u32)| ours.get(*name).copied().unwrap_or(0) < **next;
         let used: BTreeMap<String, u32> = theirs
             .iter()
-            .filter(is_news)
+            .filter(is_newer)
             .map(|(n, next)| (n.clone(), *next))
             .collect();
         match used.is_empty() {
@@ -87,7 +90,7 @@ impl Verbs {
         }
     }
 
-    /// Adds families as another region has them.
+    /// Adds families with the peer's settings and generations.
     pub(crate) async fn add_families(&self, table: &str, families: &[PeerFamily]) -> Result<()> {
         self.alter(table, families, BTreeMap::new()).await
     }
@@ -108,7 +111,7 @@ impl Verbs {
         self.catalog.execute(alter).await.map(|_| ())
     }
 
-    /// Ends the replication of a table with the asking region. No effect where there is none.
+    /// Disables replication of a table with the calling region. Idempotent.
     pub(crate) async fn on_release_table(&self, request: ReleaseTable) -> Result<()> {
         let view = self.catalog.view();
         check_peer(&view, &request.from)?;
@@ -121,14 +124,14 @@ impl Verbs {
     }
 }
 
-/// What is to be done so that the table fits the asker's.
+/// The changes that make the local table match the caller's.
 #[derive(Debug, PartialEq, Eq)]
 struct Plan {
     create: bool,
     add: Vec<PeerFamily>,
-    /// What the asker lacks.
+    /// Families that exist only here.
     missing: Vec<PeerFamily>,
-    /// Of the table as it is here.
+    /// The next unused generation of each family of the local table.
     next_generations: BTreeMap<String, u32>,
 }
 
@@ -160,8 +163,8 @@ fn plan_for(table: Option<&TableRecord>, region: &str, request: &PrepareTable) -
     };
     for family in &request.families {
         if family.id != FamilyId::derive(&family.name, family.generation) {
-            let why = "the asking region derives family ids in another way";
-            let action = "compare the releases of both regions";
+            let why = "the calling region derives family IDs differently";
+            let action = "check that both regions run compatible releases";
             return Err(mismatch(family, why.to_owned(), action.to_owned()));
         }
     }
@@ -176,21 +179,21 @@ fn plan_for(table: Option<&TableRecord>, region: &str, request: &PrepareTable) -
     let mut add = Vec::new();
     for family in &request.families {
         match table.family(&family.name) {
-            Some(here) if here.settings.id == family.id => {
-                same_settings(&request.table, &peer_family(here), region, family, &request.from.name)?;
+            Some(local) if local.settings.id == family.id => {
+                check_same_settings(&request.table, &peer_family(local), region, family, &request.from.name)?;
             }
-            Some(here) => {
+            Some(local) => {
                 let why = format!(
-                    "family {} is generation {} in region {region} and {} in region {}: it was dropped and created again \
-                     in one of them",
-                    family.name, here.generation, family.generation, request.from.name
+                    "family {} has generation {} in region {region} and {} in region {}: it was dropped and \
+                     recreated in one of them",
+                    family.name, local.generation, family.generation, request.from.name
                 );
-                let (older, newer) = match here.generation < family.generation {
+                let (older, newer) = match local.generation < family.generation {
                     true => (region, from),
                     false => (from, region),
                 };
-                let then = format!("then repeat tidemark replication enable, which adds the family of region {newer}");
-                return Err(mismatch(family, why, drop_first(request, family, older, &then)));
+                let then = format!("then rerun tidemark replication enable, which adds the family of region {newer}");
+                return Err(mismatch(family, why, drop_family_action(request, family, older, &then)));
             }
             None => {
                 let unused = table.next_generations.get(&family.name).copied().unwrap_or(0);
@@ -200,9 +203,9 @@ fn plan_for(table: Option<&TableRecord>, region: &str, request: &PrepareTable) -
                         family.name, family.generation
                     );
                     let then = format!(
-                        "if it is needed, add it in region {region} alone; then repeat tidemark replication enable"
+                        "if it is needed, add it in region {region} only; then rerun tidemark replication enable"
                     );
-                    return Err(mismatch(family, why, drop_first(request, family, from, &then)));
+                    return Err(mismatch(family, why, drop_family_action(request, family, from, &then)));
                 }
                 add.push(family.clone());
             }
@@ -218,9 +221,9 @@ fn plan_for(table: Option<&TableRecord>, region: &str, request: &PrepareTable) -
     })
 }
 
-/// What ends a mismatch. Switching on gives a region the family that only the other has, also where the table is linked already and
-/// holds rows: so it is enough that one of the two goes, the one of the lesser generation, because no generation comes back.
-fn drop_first(request: &PrepareTable, family: &PeerFamily, region: &str, then: &str) -> String {
+/// The next step after a generation mismatch: drop the older family, because generations are never reused. Enabling
+/// again then copies the newer one, even if the table is already linked and has rows.
+fn drop_family_action(request: &PrepareTable, family: &PeerFamily, region: &str, then: &str) -> String {
     let (table, family) = (&request.table, &family.name);
     format!(
         "in region {region}: tidemark table alter {table} --drop-family {family} (its cells there are lost); {then}"
@@ -232,14 +235,14 @@ fn generations(families: &[PeerFamily]) -> BTreeMap<String, u32> {
     families.iter().map(generation).collect()
 }
 
-/// The families that the peer has and this region has not, as a request of the peer to have them here. Rejected if this region
-/// cannot have them under the same ids.
-pub(crate) fn missing_here(
+/// Builds a request that adds, in this region, the families that only the peer has. Fails if they cannot get the same
+/// IDs here.
+pub(crate) fn plan_local_families(
     view: &CatalogView,
     table: &TableRecord,
     peer: &str,
     region: RegionId,
-    promised: &Prepared,
+    prepared: &Prepared,
 ) -> Result<PrepareTable> {
     let mut request = PrepareTable {
         from: RegionIdentity {
@@ -248,7 +251,7 @@ pub(crate) fn missing_here(
         },
         table: table.name.clone(),
         table_id: table.id,
-        families: promised.families_missing.clone(),
+        families: prepared.families_missing.clone(),
         split_at: Vec::new(),
         max_future_micros: table.max_future_micros,
         dry_run: true,
@@ -258,44 +261,44 @@ pub(crate) fn missing_here(
     Ok(request)
 }
 
-/// R10, R11: what a family's limits hide must be hidden in both regions, or their contents differ for ever (O5).
-fn same_settings(table: &str, here: &PeerFamily, region: &str, there: &PeerFamily, peer: &str) -> Result<()> {
+/// R10, R11: a family's limits must hide the same cells in both regions, or the regions never converge (O5).
+fn check_same_settings(table: &str, local: &PeerFamily, region: &str, remote: &PeerFamily, peer: &str) -> Result<()> {
     let ttl = |family: &PeerFamily| {
         family
             .ttl_micros
             .map_or("none".to_owned(), |ttl| format!("{} ms", ttl / 1_000))
     };
-    let timestamps = |family: &PeerFamily| family.max_versions.map_or("no limit".to_owned(), |max| max.to_string());
+    let max_versions = |family: &PeerFamily| family.max_versions.map_or("no limit".to_owned(), |max| max.to_string());
     let compression = |family: &PeerFamily| format!("{:?}", family.compression).to_lowercase();
     let settings: [(&str, String, String); 3] = [
-        ("ttl", ttl(here), ttl(there)),
-        ("max_versions", timestamps(here), timestamps(there)),
-        ("compression", compression(here), compression(there)),
+        ("ttl", ttl(local), ttl(remote)),
+        ("max_versions", max_versions(local), max_versions(remote)),
+        ("compression", compression(local), compression(remote)),
     ];
     let Some((what, ours, theirs)) = settings.into_iter().find(|(_, ours, theirs)| ours != theirs) else {
         return Ok(());
     };
     let why = format!(
         "family {}: {what} is {ours} in region {region} and {theirs} in region {peer}",
-        here.name
+        local.name
     );
     let action = format!(
-        "set it alike in both: tidemark table alter {table} --set-family {}:…",
-        here.name
+        "use the same value in both regions: tidemark table alter {table} --set-family {}:…",
+        local.name
     );
     Err(
         Error::new(ErrorKind::FailedPrecondition, Reason::FamilySettingsMismatch, why)
-            .object(format!("table {table} family {}", here.name))
+            .object(format!("table {table} family {}", local.name))
             .action(action),
     )
 }
 
-/// A family that hides versions because of limits that it had earlier cannot be made alike in another region: that history
-/// is not told. A table that is being linked is empty, so the family may as well begin anew.
-pub(crate) fn reject_history(table: &TableRecord, region: &str, now_ms: u64) -> Result<()> {
+/// Rejects a family whose previous limits still hide cells, because the peer would show those cells. The table is empty
+/// when it is linked, so the operator can recreate the family.
+pub(crate) fn check_no_hidden_history(table: &TableRecord, region: &str, now_ms: u64) -> Result<()> {
     let hides = |family: &&FamilyRecord| {
         let settings = &family.settings;
-        // An era that has ended before the first row is written hides nothing.
+        // A limit period that ended before the first write hides nothing.
         settings.expiry_floor != i64::MIN || settings.previous_limits.iter().any(|past| past.until >> 16 >= now_ms)
     };
     let Some(family) = table.families.iter().find(hides) else {
@@ -303,13 +306,13 @@ pub(crate) fn reject_history(table: &TableRecord, region: &str, now_ms: u64) -> 
     };
     let name = &family.settings.name;
     let why = format!(
-        "the limits of family {name} were changed in region {region}: it hides versions there that the other region would show"
+        "the limits of family {name} were changed in region {region}; it hides cells that the other region would show"
     );
     Err(Error::new(ErrorKind::FailedPrecondition, Reason::FamilyHasHistory, why)
         .object(format!("table {} family {name}", table.name))
         .action(format!(
-            "after a change of max_versions wait 10 s and repeat; after a raised ttl begin the family anew while the table is \
-             empty: tidemark table alter {} --drop-family {name}, then --add-family {name}:…",
+            "after changing max_versions, wait 10 s and retry; after raising the ttl, recreate the family while the \
+             table is empty: tidemark table alter {} --drop-family {name}, then --add-family {name}:…",
             table.name
         )))
 }
@@ -379,28 +382,28 @@ mod tests {
 
     #[test]
     fn families_are_created_added_or_rejected() {
-        let asked = request(vec![family("m", 1), family("n", 0)]);
-        assert!(plan_for(None, "west", &asked).unwrap().create);
-        let plan = plan_for(Some(&table(&[("m", 1)], &[("m", 2)])), "west", &asked).unwrap();
+        let incoming = request(vec![family("m", 1), family("n", 0)]);
+        assert!(plan_for(None, "west", &incoming).unwrap().create);
+        let plan = plan_for(Some(&table(&[("m", 1)], &[("m", 2)])), "west", &incoming).unwrap();
         assert_eq!(
             (plan.create, plan.prepared(None).families_added),
             (false, vec!["n".to_owned()])
         );
-        let other = plan_for(Some(&table(&[("m", 0)], &[("m", 1)])), "west", &asked).unwrap_err();
+        let other = plan_for(Some(&table(&[("m", 0)], &[("m", 1)])), "west", &incoming).unwrap_err();
         assert_eq!(other.reason(), Reason::FamilyMismatch);
-        let dropped = plan_for(Some(&table(&[], &[("m", 2)])), "west", &asked).unwrap_err();
+        let dropped = plan_for(Some(&table(&[], &[("m", 2)])), "west", &incoming).unwrap_err();
         assert!(dropped.message().contains("was dropped"));
-        let mut strange = family("m", 1);
-        strange.id = FamilyId(1);
-        assert!(plan_for(None, "west", &request(vec![strange])).is_err());
+        let mut wrong_id = family("m", 1);
+        wrong_id.id = FamilyId(1);
+        assert!(plan_for(None, "west", &request(vec![wrong_id])).is_err());
     }
 
-    /// Whoever does what the rejection says is not rejected again.
+    /// Following the error's next step resolves the mismatch.
     #[test]
-    fn of_two_families_of_one_name_the_older_is_to_go() {
+    fn a_generation_mismatch_advises_dropping_the_older_family() {
         let (old, new) = (request(vec![family("m", 0)]), request(vec![family("m", 1)]));
-        let action = |families: &[(&str, u32)], next: u32, asked: &PrepareTable| {
-            let error = plan_for(Some(&table(families, &[("m", next)])), "west", asked).unwrap_err();
+        let action = |families: &[(&str, u32)], next: u32, incoming: &PrepareTable| {
+            let error = plan_for(Some(&table(families, &[("m", next)])), "west", incoming).unwrap_err();
             assert!(error.next_action().contains("table alter t --drop-family m"), "{error}");
             error.next_action().to_owned()
         };
@@ -409,20 +412,20 @@ mod tests {
         assert_eq!(dropped.add, [family("m", 1)]);
         assert!(action(&[("m", 1)], 2, &old).starts_with("in region east:"));
         let unused = action(&[], 2, &old);
-        assert!(unused.starts_with("in region east:") && unused.contains("add it in region west alone"));
+        assert!(unused.starts_with("in region east:") && unused.contains("add it in region west only"));
     }
 
     #[test]
-    fn what_only_the_asked_region_has_is_told() {
-        let here = table(&[("m", 0), ("only", 2)], &[("m", 1), ("only", 3)]);
-        let plan = plan_for(Some(&here), "west", &request(vec![family("m", 0)])).unwrap();
+    fn families_that_the_caller_lacks_are_reported() {
+        let local = table(&[("m", 0), ("only", 2)], &[("m", 1), ("only", 3)]);
+        let plan = plan_for(Some(&local), "west", &request(vec![family("m", 0)])).unwrap();
         assert_eq!(plan.missing, [family("only", 2)]);
         assert_eq!(plan.prepared(Some(TableId(1))).families_missing, [family("only", 2)]);
-        let whole = plan_for(Some(&here), "west", &request(vec![family("m", 0), family("only", 2)])).unwrap();
+        let whole = plan_for(Some(&local), "west", &request(vec![family("m", 0), family("only", 2)])).unwrap();
         assert!(whole.missing.is_empty() && whole.add.is_empty());
     }
 
-    /// Without it the regions would differ for ever, and nobody would know why (R10, R11, O5).
+    /// Otherwise the regions would diverge silently (R10, R11, O5).
     #[test]
     fn families_with_other_limits_are_rejected_with_both_values() {
         let differs = |change: &dyn Fn(&mut PeerFamily)| {
@@ -448,18 +451,21 @@ mod tests {
     }
 
     #[test]
-    fn a_family_that_hides_by_earlier_limits_is_rejected() {
-        let mut here = table(&[("m", 0)], &[("m", 1)]);
-        assert!(reject_history(&here, "west", 1_000).is_ok());
-        here.families[0].settings.set_max_versions(Some(3), 1_000 << 16);
+    fn a_family_whose_previous_limits_hide_cells_is_rejected() {
+        let mut local = table(&[("m", 0)], &[("m", 1)]);
+        assert!(check_no_hidden_history(&local, "west", 1_000).is_ok());
+        local.families[0].settings.set_max_versions(Some(3), 1_000 << 16);
         assert_eq!(
-            reject_history(&here, "west", 1_000).unwrap_err().reason(),
+            check_no_hidden_history(&local, "west", 1_000).unwrap_err().reason(),
             Reason::FamilyHasHistory
         );
-        assert!(reject_history(&here, "west", 1_001).is_ok(), "the era is over");
-        here.families[0].settings.set_ttl(Some(1_000), 5_000);
-        here.families[0].settings.set_ttl(None, 9_000);
-        let error = reject_history(&here, "west", 1_001).unwrap_err();
+        assert!(
+            check_no_hidden_history(&local, "west", 1_001).is_ok(),
+            "the limit period has ended"
+        );
+        local.families[0].settings.set_ttl(Some(1_000), 5_000);
+        local.families[0].settings.set_ttl(None, 9_000);
+        let error = check_no_hidden_history(&local, "west", 1_001).unwrap_err();
         assert!(error.next_action().contains("--drop-family m"), "{error}");
     }
 }

@@ -1,4 +1,5 @@
-//! FOLDER-DOC.
+//! The receiving side of replication: `receiver` validates and applies a peer's batches, and [`partition`] divides them
+//! among the local tablets.
 
 pub mod partition;
 pub(crate) mod receiver;

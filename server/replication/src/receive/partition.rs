@@ -1,4 +1,4 @@
-//! From a run of one stream to a batch for each tablet of this region (R16): pure.
+//! Partitions a ship batch into one `RemoteBatch` per local tablet (R16). Pure functions.
 //!
 //! ```text
 //!   origin's tablet      [a ─────────────────────── p)      records first..=last
@@ -6,69 +6,68 @@
 //!                        │         │          │
 //!                       batch     batch      batch          each covers first..=last, also without a row in it
 //! ```
-//! Every tablet that shares rows with the stream gets the whole sequence range, because each keeps its own cursor and
-//! watermark of the stream; without the empty ones a tablet that gets no rows would hold everybody's watermark back.
+//! Every tablet that overlaps the stream gets the whole sequence range, because each keeps its own cursor and watermark
+//! for the stream. Without the empty batches, a tablet that receives no rows would hold back the table's watermark.
 //!
-//! A row mutation is never cut: all of it goes to the one tablet that holds its row (O12). The delete of a row range is
-//! clipped to each tablet that it reaches; its stamp stays, so the pieces are together what the whole was. Stamps are
-//! kept as offsets from the batch's first stamp, so rows may be left out.
+//! A row mutation is never divided: it goes to the tablet that owns the row (O12). A range delete is clipped to each
+//! tablet that it overlaps and keeps its commit timestamp. Commit timestamps are offsets from the record's first one,
+//! so rows can be omitted.
 //!
-//! A record that cannot be taken apart may hold rows of every tablet that shares rows with the stream. So each of them
-//! gets it as unreadable and holds its `complete`, and with it its garbage, for it (R12, R17); to pin only one would let
-//! the others' watermarks pass a row that they may lack (INV-40). Its bytes go to the first alone: they are evidence, and
-//! once is enough.
+//! A record that cannot be decoded may contain rows of any overlapping tablet. Each of them therefore quarantines it,
+//! which holds back its `complete` watermark and its GC (R12, R17). Otherwise a watermark could pass a row that its
+//! tablet lacks (INV-40). Only the first tablet stores the record's bytes, for diagnosis.
 
-use crate::batch::RunRecord;
+use crate::batch::BatchRecord;
 use bytes::Bytes;
 use tidemark_base::{BatchBuilder, CommitTs, PackedBatch, Result, RowRange, RowRef, TabletId};
 use tidemark_tablet::{FeedEntry, RemoteBatch, RemotePart, StreamId, UnreadableRecord};
 
-/// A record as the receiver understands it.
+/// A decoded feed record.
 #[derive(Clone, Debug)]
 pub enum Decoded {
-    /// Local facts of the origin.
+    /// Rows written at the origin.
     Write {
-        /// Position in the stream.
+        /// Sequence number in the stream.
         seq: u64,
-        /// Stamp of the first row.
+        /// Commit timestamp of the first row.
         first: CommitTs,
-        /// Offset of each row's stamp from it.
+        /// Offset of each row's commit timestamp from `first`.
         offsets: Vec<u32>,
         /// The rows.
         batch: PackedBatch,
-        /// The record as it came, should it turn out not to fit.
+        /// The encoded record, which is quarantined if its rows cannot be routed.
         body: Bytes,
     },
-    /// Nothing at or below that stamp will follow.
+    /// A closed timestamp: no later record has a commit timestamp at or below it.
     Close {
-        /// Position in the stream.
+        /// Sequence number in the stream.
         seq: u64,
-        /// The stamp.
+        /// The closed timestamp.
         commit_ts: CommitTs,
     },
-    /// To be kept for an operator.
+    /// A record to quarantine for an operator.
     Unreadable(UnreadableRecord),
 }
 
-/// What a run says, before it is cut.
+/// The decoded records of a ship batch, with totals.
 #[derive(Clone, Debug, Default)]
-pub struct DecodedRun {
+pub struct DecodedBatch {
     /// Its records, in order.
     pub records: Vec<Decoded>,
-    /// The greatest stamp's time in it; 0 if none could be read. What R8 compares with the local clock.
+    /// The greatest HLC time in the batch, or 0 if no record is readable. R8 compares it with the local clock.
     pub hlc_max: u64,
-    /// The origin is complete up to here at the run's last record. It falls behind, never ahead, if the last records
-    /// cannot be read: closed times rise along a feed.
+    /// The origin's closed timestamp as of the last record. If the last records are unreadable it is too low, which is
+    /// safe: closed timestamps only increase along a feed.
     pub closed_hlc: u64,
     /// Row mutations.
     pub rows: u64,
-    /// Time of the first record that carries rows.
+    /// HLC time of the first record that carries rows.
     pub oldest_rows_hlc: Option<u64>,
 }
 
-/// Takes a run's records apart. Nothing fails: what cannot be read becomes [`Decoded::Unreadable`].
-pub fn decode_records(records: Vec<RunRecord>) -> DecodedRun {
-    let mut run = DecodedRun::default();
+/// Decodes the records of a batch. Never fails: a bad record becomes [`Decoded::Unreadable`].
+pub fn decode_records(records: Vec<BatchRecord>) -> DecodedBatch {
+    let mut shipped = DecodedBatch::default();
     for record in records {
         let decoded = decode_record(record);
         match &decoded {
@@ -78,27 +77,27 @@ pub fn decode_records(records: Vec<RunRecord>) -> DecodedRun {
                 let last = first
                     .hlc
                     .saturating_add(offsets.iter().copied().max().unwrap_or(0).into());
-                run.hlc_max = run.hlc_max.max(last);
-                run.closed_hlc = run.closed_hlc.max(last);
-                run.rows += batch.rows_len() as u64;
-                run.oldest_rows_hlc.get_or_insert(first.hlc);
+                shipped.hlc_max = shipped.hlc_max.max(last);
+                shipped.closed_hlc = shipped.closed_hlc.max(last);
+                shipped.rows += batch.rows_len() as u64;
+                shipped.oldest_rows_hlc.get_or_insert(first.hlc);
             }
             Decoded::Close { commit_ts, .. } => {
-                run.hlc_max = run.hlc_max.max(commit_ts.hlc);
-                run.closed_hlc = run.closed_hlc.max(commit_ts.hlc);
+                shipped.hlc_max = shipped.hlc_max.max(commit_ts.hlc);
+                shipped.closed_hlc = shipped.closed_hlc.max(commit_ts.hlc);
             }
-            // Nobody knows its time, but it may be a write: it counts as one, as old as what was complete before it.
+            // It may be a write of unknown time, so count it as one at the preceding closed timestamp.
             Decoded::Unreadable(_) => {
-                run.oldest_rows_hlc.get_or_insert(run.closed_hlc);
+                shipped.oldest_rows_hlc.get_or_insert(shipped.closed_hlc);
             }
         }
-        run.records.push(decoded);
+        shipped.records.push(decoded);
     }
-    run
+    shipped
 }
 
-fn decode_record(record: RunRecord) -> Decoded {
-    let RunRecord { seq, body, unreadable } = record;
+fn decode_record(record: BatchRecord) -> Decoded {
+    let BatchRecord { seq, body, unreadable } = record;
     if let Some(cause) = unreadable {
         return unreadable_record(seq, cause, body);
     }
@@ -106,10 +105,10 @@ fn decode_record(record: RunRecord) -> Decoded {
         Ok(FeedEntry::Write { first, offsets, batch }) => {
             let offsets = offsets.unwrap_or_else(|| (0..batch.rows_len() as u32).collect());
             if offsets.len() != batch.rows_len() {
-                return unreadable_record(seq, "stamps and rows differ in number".to_owned(), body);
+                return unreadable_record(seq, "commit timestamp count differs from row count".to_owned(), body);
             }
             if batch.has_server_timestamps() {
-                return unreadable_record(seq, "a put whose version was never assigned".to_owned(), body);
+                return unreadable_record(seq, "a put has no timestamp".to_owned(), body);
             }
             Decoded::Write {
                 seq,
@@ -132,43 +131,44 @@ fn unreadable_record(seq: u64, cause: String, bytes: Bytes) -> Decoded {
     })
 }
 
-/// What is cut: one stream's records `first_seq..=last_seq`.
+/// The input of [`partition_batch`]: records `first_seq..=last_seq` of one stream.
 #[derive(Clone, Debug)]
-pub struct Run {
+pub struct ShipBatch {
     /// The stream.
     pub stream: StreamId,
-    /// By which link it was let in, as this region's schema numbers it.
+    /// The ID, in the local schema, of the link that it arrived on.
     pub link: u64,
-    /// The rows of the stream's tablet.
+    /// The row range of the origin's tablet.
     pub range: RowRange,
     /// First sequence covered.
     pub first_seq: u64,
     /// Last sequence covered.
     pub last_seq: u64,
     /// The records.
-    pub decoded: DecodedRun,
+    pub decoded: DecodedBatch,
 }
 
-/// One batch for each of `tablets`, which are those that share rows with the run's range, in range order; not empty.
-pub fn cut(run: Run, tablets: &[(TabletId, RowRange)]) -> Vec<(TabletId, RemoteBatch)> {
+/// Returns one batch per tablet. `tablets` are the tablets that overlap the stream's range, in key order, and must not
+/// be empty.
+pub fn partition_batch(shipped: ShipBatch, tablets: &[(TabletId, RowRange)]) -> Vec<(TabletId, RemoteBatch)> {
     let mut batches: Vec<(TabletId, RemoteBatch)> = tablets
         .iter()
         .map(|(tablet, _)| {
             let batch = RemoteBatch {
-                stream: run.stream,
-                link: run.link,
-                range: run.range.clone(),
-                first_seq: run.first_seq,
-                last_seq: run.last_seq,
-                closed_hlc: run.decoded.closed_hlc,
+                stream: shipped.stream,
+                link: shipped.link,
+                range: shipped.range.clone(),
+                first_seq: shipped.first_seq,
+                last_seq: shipped.last_seq,
+                closed_hlc: shipped.decoded.closed_hlc,
                 parts: Vec::new(),
                 unreadable: Vec::new(),
             };
             (*tablet, batch)
         })
         .collect();
-    for record in run.decoded.records {
-        let misfit = match record {
+    for record in shipped.decoded.records {
+        let unreadable = match record {
             Decoded::Close { .. } => None,
             Decoded::Unreadable(record) => Some(record),
             Decoded::Write {
@@ -177,7 +177,7 @@ pub fn cut(run: Run, tablets: &[(TabletId, RowRange)]) -> Vec<(TabletId, RemoteB
                 offsets,
                 batch,
                 body,
-            } => match cut_write(seq, first, &offsets, &batch, &run.range, tablets) {
+            } => match partition_write(seq, first, &offsets, &batch, &shipped.range, tablets) {
                 Ok(parts) => {
                     for (at, part) in parts {
                         batches[at].1.parts.push(part);
@@ -191,31 +191,31 @@ pub fn cut(run: Run, tablets: &[(TabletId, RowRange)]) -> Vec<(TabletId, RemoteB
                 }),
             },
         };
-        if let Some(record) = misfit {
-            pin_all(&mut batches, record);
+        if let Some(record) = unreadable {
+            quarantine_in_all(&mut batches, record);
         }
     }
     batches
 }
 
-/// Puts a record that may concern every tablet into each batch, its bytes into the first.
-fn pin_all(batches: &mut [(TabletId, RemoteBatch)], record: UnreadableRecord) {
-    let Some(((keeper, first), others)) = batches.split_first_mut() else {
+/// Adds an unreadable record to every tablet's batch. Only the first gets its bytes.
+fn quarantine_in_all(batches: &mut [(TabletId, RemoteBatch)], record: UnreadableRecord) {
+    let Some(((owner, first), others)) = batches.split_first_mut() else {
         return;
     };
     for (_, batch) in others {
         batch.unreadable.push(UnreadableRecord {
             seq: record.seq,
-            cause: format!("kept in {keeper}: {}", record.cause),
+            cause: format!("stored in {owner}: {}", record.cause),
             bytes: None,
         });
     }
     first.unreadable.push(record);
 }
 
-/// The parts of one write, each with the index of its tablet. Fails if a row lies outside the stream's range or outside
-/// every tablet: then the whole record is kept for an operator, because a part of it would not be all of it.
-fn cut_write(
+/// Partitions one write into parts, each with its tablet's index. Fails if a row is outside the stream's range or
+/// outside every tablet; the caller then quarantines the whole record instead of applying some of it.
+fn partition_write(
     seq: u64,
     first: CommitTs,
     offsets: &[u32],
@@ -250,8 +250,9 @@ fn cut_write(
         let clipped = routes
             .iter()
             .any(|route| route.reaches(at) && matches!(route, Route::Clipped(..)));
-        // Encoded anew a part can be longer than a batch may be: it has a list of columns of its own, and the tablet's bounds may be
-        // long keys. What a peer has committed is taken all the same: it goes as it is, and the tablet cuts the deletes at apply.
+        // A re-encoded part can exceed the batch size limit: it has its own column list, and the tablet's bounds may be
+        // long keys. A write that the peer has committed must still be applied, so the rows are then sent unclipped and
+        // the tablet clips the deletes at apply.
         let share = match clipped.then(|| clip(batch, &routes, at, tablet_range)) {
             Some(Ok(share)) => share,
             Some(Err(_)) | None => batch.subset(|row| routes[row].reaches(at)),
@@ -271,14 +272,14 @@ fn cut_write(
     Ok(parts)
 }
 
-/// Where a row goes, as indexes into the list of tablets.
+/// The destination of a row, as indexes into the list of tablets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Route {
-    /// To one tablet, as it is.
+    /// One tablet, unchanged.
     Whole(usize),
-    /// A range delete that reaches tablets `from..to`, clipped to each.
+    /// A range delete that overlaps tablets `from..to` and is clipped to each.
     Clipped(usize, usize),
-    /// There is no row.
+    /// The record has no rows.
     None,
 }
 
@@ -327,7 +328,7 @@ fn route(row: &RowRef<'_>, range: &RowRange, tablets: &[(TabletId, RowRange)]) -
     }
 }
 
-/// The rows of a batch that reach one tablet, range deletes clipped to it.
+/// Re-encodes the rows that go to one tablet, with range deletes clipped to its range.
 fn clip(batch: &PackedBatch, routes: &[Route], at: usize, tablet: &RowRange) -> Result<Option<PackedBatch>> {
     let mut builder = BatchBuilder::new();
     for (row, route) in batch.rows().zip(routes) {

@@ -1,4 +1,4 @@
-//! The cut, against a direct reading of its rule: every row reaches exactly the tablet that holds it, with its stamp.
+//! Tests that partitioning sends every row to exactly the tablet that owns it, with its commit timestamp.
 
 use super::*;
 use proptest::prelude::*;
@@ -50,8 +50,8 @@ fn batch(rows: &[Row]) -> PackedBatch {
     builder.finish().unwrap()
 }
 
-fn run(range: RowRange, records: Vec<Decoded>) -> Run {
-    Run {
+fn ship_batch(range: RowRange, records: Vec<Decoded>) -> ShipBatch {
+    ShipBatch {
         stream: StreamId {
             region: RegionId(1),
             tablet: 9,
@@ -60,10 +60,10 @@ fn run(range: RowRange, records: Vec<Decoded>) -> Run {
         range,
         first_seq: 1,
         last_seq: 9,
-        decoded: DecodedRun {
+        decoded: DecodedBatch {
             closed_hlc: 500,
             records,
-            ..DecodedRun::default()
+            ..DecodedBatch::default()
         },
     }
 }
@@ -96,7 +96,7 @@ fn every_tablet_gets_the_whole_range_of_sequences_also_without_rows() {
         seq: 9,
         commit_ts: commit_ts(500),
     };
-    let batches = cut(run(RowRange::all(), vec![close]), &tablets());
+    let batches = partition_batch(ship_batch(RowRange::all(), vec![close]), &tablets());
     assert_eq!(batches.len(), 3);
     for (_, batch) in batches {
         assert_eq!((batch.first_seq, batch.last_seq, batch.closed_hlc), (1, 9, 500));
@@ -107,7 +107,7 @@ fn every_tablet_gets_the_whole_range_of_sequences_also_without_rows() {
 #[test]
 fn rows_go_to_their_tablet_with_their_commit_timestamps() {
     let record = write(3, 100, &[0, 2, 5], &[put("k"), put("b"), put("z")]);
-    let batches = cut(run(RowRange::all(), vec![record]), &tablets());
+    let batches = partition_batch(ship_batch(RowRange::all(), vec![record]), &tablets());
     let parts = |at: usize| batches[at].1.parts.clone();
     assert_eq!(parts(0)[0].offsets, [2]);
     assert!(parts(1).is_empty());
@@ -120,13 +120,13 @@ fn rows_go_to_their_tablet_with_their_commit_timestamps() {
 }
 
 #[test]
-fn a_batch_of_one_tablet_passes_as_it_is() {
+fn a_batch_for_one_tablet_is_not_copied() {
     let record = write(1, 100, &[0, 1], &[put("d"), put("e")]);
     let Decoded::Write { batch, .. } = &record else {
         unreachable!()
     };
     let bytes = batch.bytes().clone();
-    let batches = cut(run(RowRange::all(), vec![record]), &tablets());
+    let batches = partition_batch(ship_batch(RowRange::all(), vec![record]), &tablets());
     assert_eq!(batches[1].1.parts[0].batch.bytes().as_ptr(), bytes.as_ptr());
 }
 
@@ -138,7 +138,7 @@ fn a_range_delete_is_clipped_and_keeps_its_commit_ts() {
         &[0, 1],
         &[put("a"), Row::DeleteRange(b"b".to_vec(), Some(b"m".to_vec()))],
     );
-    let batches = cut(run(RowRange::all(), vec![record]), &tablets());
+    let batches = partition_batch(ship_batch(RowRange::all(), vec![record]), &tablets());
     let ranges: Vec<(Vec<u8>, Option<Vec<u8>>, u32)> = batches
         .iter()
         .flat_map(|(_, batch)| &batch.parts)
@@ -160,22 +160,22 @@ fn a_range_delete_is_clipped_and_keeps_its_commit_ts() {
 }
 
 #[test]
-fn what_does_not_fit_goes_whole_to_the_first_tablet() {
+fn an_unroutable_record_is_quarantined_whole() {
     let outside = write(4, 100, &[0, 1], &[put("d"), put("x")]);
     let lost = Decoded::Unreadable(UnreadableRecord {
         seq: 5,
         cause: "sum".into(),
         bytes: Some(Bytes::new()),
     });
-    let batches = cut(run(range("c", "k"), vec![outside, lost]), &tablets()[1..2]);
+    let batches = partition_batch(ship_batch(range("c", "k"), vec![outside, lost]), &tablets()[1..2]);
     let seqs: Vec<u64> = batches[0].1.unreadable.iter().map(|record| record.seq).collect();
     assert_eq!(seqs, [4, 5]);
     assert!(batches[0].1.parts.is_empty());
 }
 
-/// A batch names a column once for all its rows. Encoded anew, some of its rows may be longer than all of them were.
+/// A batch stores each column name once, so a re-encoded subset of its rows can be larger than the whole.
 #[test]
-fn what_a_peer_has_committed_is_taken_also_where_its_part_would_be_too_long() {
+fn a_part_too_large_to_re_encode_is_still_applied() {
     let long: Vec<String> = (0..128).map(|n| format!("{n:064}")).collect();
     let short: Vec<String> = (0..128).map(|n| format!("{n}")).collect();
     let mut builder = BatchBuilder::new();
@@ -200,7 +200,7 @@ fn what_a_peer_has_committed_is_taken_also_where_its_part_would_be_too_long() {
         batch: builder.finish().unwrap(),
         body: Bytes::new(),
     };
-    let batches = cut(run(RowRange::all(), vec![record]), &tablets());
+    let batches = partition_batch(ship_batch(RowRange::all(), vec![record]), &tablets());
     let causes: Vec<_> = batches.iter().flat_map(|(_, batch)| &batch.unreadable).collect();
     assert!(causes.is_empty(), "{causes:?}");
     let part = &batches[1].1.parts[0];
@@ -208,15 +208,15 @@ fn what_a_peer_has_committed_is_taken_also_where_its_part_would_be_too_long() {
     assert_eq!(PackedBatch::parse(part.batch.bytes().clone()).unwrap().rows_len(), 3);
 }
 
-/// INV-40: nobody knows whose rows it held, so no tablet's watermark may pass it.
+/// INV-40: the record's rows are unknown, so no tablet's watermark may pass it.
 #[test]
-fn a_bad_record_pins_every_tablet_that_it_may_concern_and_is_kept_once() {
+fn a_bad_record_is_quarantined_at_every_tablet_and_stored_once() {
     let lost = Decoded::Unreadable(UnreadableRecord {
         seq: 5,
         cause: "sum".into(),
         bytes: Some(Bytes::from_static(b"evidence")),
     });
-    let batches = cut(run(RowRange::all(), vec![lost]), &tablets());
+    let batches = partition_batch(ship_batch(RowRange::all(), vec![lost]), &tablets());
     let pins: Vec<(u64, Option<&[u8]>)> = batches
         .iter()
         .flat_map(|(_, batch)| &batch.unreadable)
@@ -232,15 +232,15 @@ fn a_bad_record_pins_every_tablet_that_it_may_concern_and_is_kept_once() {
 }
 
 #[test]
-fn what_cannot_be_decoded_counts_as_a_write_and_never_advances_the_closed_time() {
-    let garbage = RunRecord {
+fn an_undecodable_record_counts_as_a_write_and_closes_no_timestamp() {
+    let garbage = BatchRecord {
         seq: 1,
         body: Bytes::from_static(b"\xff\xff"),
         unreadable: None,
     };
-    let run = decode_records(vec![garbage]);
-    assert!(matches!(run.records[0], Decoded::Unreadable(_)));
-    assert_eq!((run.closed_hlc, run.oldest_rows_hlc), (0, Some(0)));
+    let shipped = decode_records(vec![garbage]);
+    assert!(matches!(shipped.records[0], Decoded::Unreadable(_)));
+    assert_eq!((shipped.closed_hlc, shipped.oldest_rows_hlc), (0, Some(0)));
 }
 
 fn key() -> impl Strategy<Value = Vec<u8>> {
@@ -255,7 +255,7 @@ fn row() -> impl Strategy<Value = Row> {
     prop_oneof![3 => key().prop_map(Row::Put), 1 => delete]
 }
 
-/// For each probed key: which offsets touch it.
+/// The offsets of the rows that affect each probe key.
 fn touched(batch: &PackedBatch, offsets: &[u32], only: &RowRange) -> BTreeMap<Vec<u8>, Vec<u32>> {
     let mut probes = vec![b"a".to_vec(), b"e".to_vec()];
     for a in b'a'..b'e' {
@@ -283,9 +283,9 @@ fn touched(batch: &PackedBatch, offsets: &[u32], only: &RowRange) -> BTreeMap<Ve
 }
 
 proptest! {
-    /// Read tablet by tablet, the parts say about every row exactly what the whole said.
+    /// For every key, the parts contain exactly the mutations of the original batch.
     #[test]
-    fn the_parts_are_together_the_whole(
+    fn the_parts_are_equivalent_to_the_batch(
         rows in proptest::collection::vec(row(), 1..12),
         mut splits in proptest::collection::btree_set(key(), 0..5),
     ) {
@@ -297,7 +297,7 @@ proptest! {
         }).collect();
         let offsets: Vec<u32> = (0..rows.len() as u32).map(|n| n * 3).collect();
         let whole = batch(&rows);
-        let batches = cut(run(RowRange::all(), vec![write(1, 10, &offsets, &rows)]), &tablets);
+        let batches = partition_batch(ship_batch(RowRange::all(), vec![write(1, 10, &offsets, &rows)]), &tablets);
         for ((_, range), (_, batch)) in tablets.iter().zip(&batches) {
             prop_assert!(batch.unreadable.is_empty());
             let expected = touched(&whole, &offsets, range);

@@ -1,57 +1,56 @@
-//! Reading the feed of a tablet: the next run to ship, and how old what lies unread is. Blocking; called on threads that
-//! may block.
+//! Reads a tablet's feed: the next batch to ship, or the age of the oldest unread write. These functions block.
 //!
-//! A record that cannot be decoded here is not a reason to stop: it travels as unreadable and ends in the target's
-//! quarantine, where an operator sees it (R17).
+//! An undecodable record does not stop the stream. It is shipped as unreadable and quarantined at the target, where an
+//! operator can see it (R17).
 
-use crate::batch::{RunRecord, compress, encode_run};
+use crate::batch::{BatchRecord, compress, encode_batch};
 use crate::protocol::ShipCodec;
 use crate::receive::partition::{Decoded, decode_records};
-use crate::settings::RUN_RECORDS_MAX;
+use crate::settings::SHIP_BATCH_RECORDS_MAX;
 use bytes::Bytes;
 use tidemark_tablet::Tablet;
 
-/// Bytes looked at in one peek.
+/// Maximum bytes scanned by one [`peek`].
 const PEEK_BYTES: usize = 256 << 10;
 
-/// A run, ready for the link.
+/// An encoded and compressed batch, ready to send.
 #[derive(Clone, Debug)]
-pub struct PackedRun {
-    /// Last sequence in it.
+pub struct EncodedBatch {
+    /// Sequence number of the last record.
     pub last_seq: u64,
     /// Compression of `records`.
     pub codec: ShipCodec,
-    /// The run.
+    /// The compressed batch.
     pub records: Bytes,
     /// Its size before compression.
     pub records_bytes: u64,
-    /// Row mutations.
+    /// Number of row mutations.
     pub rows: u64,
-    /// Time of the oldest record that carries rows.
+    /// HLC time of the oldest record that carries rows.
     pub oldest_rows_hlc: Option<u64>,
-    /// Time of the last record that could be read.
+    /// HLC time of the last readable record.
     pub closed_hlc: u64,
-    /// The feed had about as much as was asked for, so there is likely more.
+    /// The batch is near the size limit, so the feed probably has more.
     pub full: bool,
 }
 
-/// What reading found.
+/// The result of [`read_batch`].
 #[derive(Clone, Debug)]
 pub enum FeedRead {
-    /// A run.
-    Run(Box<PackedRun>),
-    /// Nothing at or after the sequence asked for.
+    /// The next batch.
+    Batch(Box<EncodedBatch>),
+    /// No records at or after the requested sequence number.
     Empty,
-    /// The feed begins later than asked for.
+    /// The feed starts after the requested sequence number.
     Trimmed {
-        /// Where it begins.
+        /// The feed's first sequence number.
         first_seq: u64,
     },
 }
 
-/// Reads a run of about `bytes_max` bytes that begins at `from_seq`. With `fresh` a feed that begins later is no gap:
-/// there was nothing for the peer before.
-pub fn read_run(tablet: &Tablet, from_seq: u64, fresh: bool, bytes_max: usize) -> Result<FeedRead, String> {
+/// Reads a batch of about `bytes_max` bytes starting at `from_seq`. If `fresh`, a feed that starts later is not a gap:
+/// no earlier record was meant for this peer.
+pub fn read_batch(tablet: &Tablet, from_seq: u64, fresh: bool, bytes_max: usize) -> Result<FeedRead, String> {
     let mut feed = tablet
         .engine()
         .feed(from_seq, bytes_max)
@@ -67,12 +66,12 @@ pub fn read_run(tablet: &Tablet, from_seq: u64, fresh: bool, bytes_max: usize) -
         return Err(format!("record {seq} is missing before record {}", record.seq));
     }
     let read_bytes: usize = feed.iter().map(|record| record.bytes.len()).sum();
-    // The feed stops before the record that would not fit, so a full run is one that is nearly so.
-    let full = read_bytes >= bytes_max / 2 || feed.len() > RUN_RECORDS_MAX;
-    feed.truncate(RUN_RECORDS_MAX);
-    let mut records: Vec<RunRecord> = feed
+    // The read stops before a record that would not fit, so a full batch can be smaller than the limit.
+    let full = read_bytes >= bytes_max / 2 || feed.len() > SHIP_BATCH_RECORDS_MAX;
+    feed.truncate(SHIP_BATCH_RECORDS_MAX);
+    let mut records: Vec<BatchRecord> = feed
         .into_iter()
-        .map(|record| RunRecord {
+        .map(|record| BatchRecord {
             seq: record.seq,
             body: record.bytes,
             unreadable: None,
@@ -83,16 +82,16 @@ pub fn read_run(tablet: &Tablet, from_seq: u64, fresh: bool, bytes_max: usize) -
         if let Decoded::Unreadable(unreadable) = decoded {
             tracing::error!(
                 tablet = %tablet.descriptor().tablet, seq = record.seq, cause = %unreadable.cause,
-                "a feed record cannot be read; it is shipped into the peer's quarantine"
+                "unreadable feed record; shipping it to the peer's quarantine"
             );
             record.unreadable = Some(format!("unreadable at its origin: {}", unreadable.cause));
         }
     }
     let last_seq = records.last().map_or(from_seq, |record| record.seq);
-    let run = encode_run(&records);
-    let records_bytes = run.len() as u64;
-    let (codec, records) = compress(run);
-    Ok(FeedRead::Run(Box::new(PackedRun {
+    let batch = encode_batch(&records);
+    let records_bytes = batch.len() as u64;
+    let (codec, records) = compress(batch);
+    Ok(FeedRead::Batch(Box::new(EncodedBatch {
         last_seq,
         codec,
         records,
@@ -104,16 +103,16 @@ pub fn read_run(tablet: &Tablet, from_seq: u64, fresh: bool, bytes_max: usize) -
     })))
 }
 
-/// What a look at the unread part found.
+/// The result of [`peek`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peeked {
-    /// Sequence and time of the first record that carries rows.
+    /// Sequence number and HLC time of the first record that carries rows.
     pub found: Option<(u64, u64)>,
-    /// Last sequence looked at.
+    /// Last sequence number scanned.
     pub to_seq: u64,
 }
 
-/// Looks for the first record from `from_seq` on that carries rows, in a bounded piece of the feed.
+/// Scans a bounded part of the feed from `from_seq` for the first record that carries rows.
 pub fn peek(tablet: &Tablet, from_seq: u64) -> Result<Peeked, String> {
     let feed = tablet
         .engine()
@@ -122,7 +121,7 @@ pub fn peek(tablet: &Tablet, from_seq: u64) -> Result<Peeked, String> {
     let mut to_seq = from_seq.saturating_sub(1);
     for record in feed {
         let seq = record.seq;
-        let decoded = decode_records(vec![RunRecord {
+        let decoded = decode_records(vec![BatchRecord {
             seq,
             body: record.bytes,
             unreadable: None,

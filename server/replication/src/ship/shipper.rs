@@ -1,16 +1,17 @@
-//! The streams of this node: one for each tablet that it leads and each peer of that tablet's table, started and stopped
-//! as leadership, schema, links and peers change.
+//! Runs one stream for each tablet that this node leads and each peer of its table, and reconciles them as leaders,
+//! schemas, links and peers change.
 //!
 //! ```text
-//! wanted  = tablets led here x enabled links of their tables        (catalog view, group status)
-//! running = what runs; a stream whose term, handle, peer or name changed is stopped and started anew
+//! desired = tablets led here x enabled links of their tables        (catalog view, group status)
+//! running = current tasks; a stream is restarted if its term, tablet handle, peer or table name changed
 //! ```
-//! A paused link keeps its streams: they ship nothing, and know how old what waits is.
+//! A paused link keeps its streams. They ship nothing but still measure lag.
 
 use crate::protocol::{PeerConnector, RegionIdentity, TabletAccess};
 use crate::settings::ReplicationSettings;
-use crate::ship::stream::{self, LinkStart, StreamParts, StreamView};
-use crate::status::metrics::Counters;
+use crate::ship::stream::{self, LinkStart, StreamDeps};
+use crate::ship::stream_view::StreamView;
+use crate::status::metrics::ReplicationMetrics;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,8 +23,8 @@ use tidemark_runtime::{ByteBudget, CancellationToken, RngSource, SharedClock, Ta
 use tidemark_tablet::{ReplicationState, Tablet};
 use tokio::sync::watch;
 
-/// What the shipper needs.
-pub(crate) struct ShipperParts {
+/// The shipper's dependencies.
+pub(crate) struct ShipperDeps {
     pub(crate) catalog: Catalog,
     pub(crate) tablets: Arc<dyn TabletAccess>,
     pub(crate) peers: Arc<dyn PeerConnector>,
@@ -31,19 +32,19 @@ pub(crate) struct ShipperParts {
     pub(crate) rng_source: RngSource,
     pub(crate) tasks: Tasks,
     pub(crate) settings: Arc<ReplicationSettings>,
-    pub(crate) counters: Arc<Counters>,
+    pub(crate) metrics: Arc<ReplicationMetrics>,
     pub(crate) stop: CancellationToken,
 }
 
 type StreamKey = (TabletId, String);
 
-/// What decides whether a running stream is still the right one.
+/// A stream is restarted when any of these values changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Identity {
     term: u64,
     table: String,
     peer: PeerRecord,
-    /// A link that ended and began again is another one.
+    /// Link ID. A link that is disabled and enabled again gets a new one.
     link: u64,
     peer_table: TableId,
     linked_at_ms: u64,
@@ -51,47 +52,47 @@ struct Identity {
 
 struct RunningStream {
     identity: Identity,
-    /// Tells the handle on the tablet: a tablet that was reopened may lead in its old term, and its old handle shows an
-    /// engine that nothing is applied to any more.
+    /// Identifies the tablet handle. A reopened tablet may lead in the same term, but its old handle refers to an
+    /// engine that no longer receives writes.
     feed: watch::Receiver<Arc<ReplicationState>>,
-    /// The task has returned, for whatever reason.
+    /// Set when the task has returned for any reason.
     ended: Arc<AtomicBool>,
     paused: watch::Sender<bool>,
     view: Arc<Mutex<StreamView>>,
     stop: CancellationToken,
 }
 
-struct WantedStream {
+struct DesiredStream {
     identity: Identity,
     tablet: Tablet,
     paused: bool,
 }
 
-/// See the module. Its methods are called by one task; `views` by anyone.
+/// Owns this node's streams. One task reconciles them; any task may read their views.
 pub(crate) struct Shipper {
-    parts: ShipperParts,
+    deps: ShipperDeps,
     running: Mutex<BTreeMap<StreamKey, RunningStream>>,
     memory: Mutex<BTreeMap<String, ByteBudget>>,
 }
 
 impl Shipper {
-    pub(crate) fn new(parts: ShipperParts) -> Shipper {
+    pub(crate) fn new(deps: ShipperDeps) -> Shipper {
         Shipper {
-            parts,
+            deps,
             running: Mutex::default(),
             memory: Mutex::default(),
         }
     }
 
-    /// Keeps the running streams what they should be, until the shutdown.
+    /// Reconciles the streams periodically and on every catalog change, until cancelled.
     pub(crate) async fn run(self: Arc<Self>, after_round: impl Fn() + Send) {
-        let mut changes = self.parts.catalog.watch();
-        let interval = Duration::from_millis(self.parts.settings.reconcile_interval_ms);
+        let mut changes = self.deps.catalog.watch();
+        let interval = Duration::from_millis(self.deps.settings.reconcile_interval_ms);
         loop {
             self.reconcile();
             after_round();
             tokio::select! {
-                _ = self.parts.stop.cancelled() => break,
+                _ = self.deps.stop.cancelled() => break,
                 changed = changes.changed() => if changed.is_err() { break },
                 _ = tokio::time::sleep(interval) => {}
             }
@@ -101,16 +102,16 @@ impl Shipper {
         }
     }
 
-    /// How every running stream stands.
+    /// The status of every running stream.
     pub(crate) fn views(&self) -> Vec<StreamView> {
         let running = self.running.lock();
         running.values().map(|stream| stream.view.lock().clone()).collect()
     }
 
-    /// Of the tablets led here, how each link stands that has no stream: while a link is being made, and for as long as nobody finishes
-    /// that, the feed is written and not shipped, and what the peer lacks grows old all the same.
+    /// The status of each link without a stream, for the tablets led here. While a link is PREPARING its feed is
+    /// written but not shipped, so its lag still grows.
     pub(crate) fn idle_views(&self) -> Vec<StreamView> {
-        let view = self.parts.catalog.view();
+        let view = self.deps.catalog.view();
         let led = self.led(&view);
         let running = self.running.lock();
         let mut idle = Vec::new();
@@ -121,17 +122,17 @@ impl Shipper {
                     let start = LinkStart {
                         peer: link.peer,
                         number: link.link,
-                        made_at_ms: link.linked_at_ms,
+                        linked_at_ms: link.linked_at_ms,
                     };
-                    idle.push(self.first_view(&tablet, term, (&table.name[..], &peer[..]), start));
+                    idle.push(self.initial_view(&tablet, term, (&table.name[..], &peer[..]), start));
                 }
             }
         }
         idle
     }
 
-    /// Bytes of runs held for each peer.
-    pub(crate) fn memory_used(&self) -> Vec<(String, usize)> {
+    /// Bytes of batches held in memory for each peer.
+    pub(crate) fn inflight_bytes(&self) -> Vec<(String, usize)> {
         let memory = self.memory.lock();
         memory
             .iter()
@@ -140,13 +141,13 @@ impl Shipper {
     }
 
     fn reconcile(&self) {
-        let view = self.parts.catalog.view();
-        let mut wanted = self.wanted(&view);
+        let view = self.deps.catalog.view();
+        let mut desired = self.desired(&view);
         let mut running = self.running.lock();
         running.retain(|key, stream| {
-            let keep = wanted.get(key).is_some_and(|wanted| {
-                wanted.identity == stream.identity
-                    && wanted.tablet.watch_replication().same_channel(&stream.feed)
+            let keep = desired.get(key).is_some_and(|desired| {
+                desired.identity == stream.identity
+                    && desired.tablet.watch_replication().same_channel(&stream.feed)
                     && !stream.ended.load(Ordering::Relaxed)
             });
             if !keep {
@@ -156,22 +157,22 @@ impl Shipper {
         });
         let known: Vec<StreamKey> = running.keys().cloned().collect();
         for key in known {
-            if let (Some(stream), Some(wanted)) = (running.get(&key), wanted.remove(&key)) {
+            if let (Some(stream), Some(desired)) = (running.get(&key), desired.remove(&key)) {
                 stream
                     .paused
-                    .send_if_modified(|paused| std::mem::replace(paused, wanted.paused) != wanted.paused);
+                    .send_if_modified(|paused| std::mem::replace(paused, desired.paused) != desired.paused);
             }
         }
-        for (key, wanted) in wanted {
-            let stream = self.start(&view, wanted);
+        for (key, desired) in desired {
+            let stream = self.start(&view, desired);
             running.insert(key, stream);
         }
     }
 
-    fn wanted(&self, view: &CatalogView) -> BTreeMap<StreamKey, WantedStream> {
-        let mut wanted = BTreeMap::new();
+    fn desired(&self, view: &CatalogView) -> BTreeMap<StreamKey, DesiredStream> {
+        let mut desired = BTreeMap::new();
         if view.peers.is_empty() {
-            return wanted;
+            return desired;
         }
         for (tablet, table, term) in self.led(view) {
             for (name, link) in &table.links {
@@ -189,9 +190,9 @@ impl Shipper {
                 };
                 let key = (tablet.descriptor().tablet, name.clone());
                 let (tablet, paused) = (tablet.clone(), link.paused);
-                wanted.insert(
+                desired.insert(
                     key,
-                    WantedStream {
+                    DesiredStream {
                         identity,
                         tablet,
                         paused,
@@ -199,50 +200,50 @@ impl Shipper {
                 );
             }
         }
-        wanted
+        desired
     }
 
-    /// The tablets that this node leads, of tables with a link, and in which term.
+    /// The tablets of replicated tables that this node leads, with their terms.
     fn led<'a>(&self, view: &'a CatalogView) -> Vec<(Tablet, &'a TableRecord, u64)> {
         let led = |tablet: Tablet| {
             let table = view.table_by_id(tablet.descriptor().table)?;
-            // Most tables have none, and this is asked several times a second.
+            // Fast path: most tables have no links, and this runs several times a second.
             if table.links.is_empty() {
                 return None;
             }
             let leadership = tablet.group().leadership();
             leadership.ready.then_some((tablet, table, leadership.term))
         };
-        self.parts.tablets.local().into_iter().filter_map(led).collect()
+        self.deps.tablets.local().into_iter().filter_map(led).collect()
     }
 
-    /// What can be seen of a link before a stream has run on it.
-    fn first_view(&self, tablet: &Tablet, term: u64, (table, peer): (&str, &str), link: LinkStart) -> StreamView {
-        let now = self.parts.clock.monotonic();
-        let first = stream::first_look(tablet, link, self.parts.settings.clone(), now);
+    /// The status of a link before its stream has run.
+    fn initial_view(&self, tablet: &Tablet, term: u64, (table, peer): (&str, &str), link: LinkStart) -> StreamView {
+        let now = self.deps.clock.monotonic();
+        let first = stream::initial_core(tablet, link, self.deps.settings.clone(), now);
         let names = (table.to_owned(), peer.to_owned());
         StreamView::new(names, &first, tablet.descriptor().tablet.0, term, now)
     }
 
-    fn start(&self, view: &CatalogView, wanted: WantedStream) -> RunningStream {
-        let parts = &self.parts;
-        let WantedStream {
+    fn start(&self, view: &CatalogView, desired: DesiredStream) -> RunningStream {
+        let deps = &self.deps;
+        let DesiredStream {
             identity,
             tablet,
             paused,
-        } = wanted;
-        let stop = parts.stop.child_token();
+        } = desired;
+        let stop = deps.stop.child_token();
         let (pause, paused) = watch::channel(paused);
         let link = LinkStart {
             peer: identity.peer.region,
             number: identity.link,
-            made_at_ms: identity.linked_at_ms,
+            linked_at_ms: identity.linked_at_ms,
         };
         let names = (&identity.table[..], &identity.peer.name[..]);
-        let stream_view = Arc::new(Mutex::new(self.first_view(&tablet, identity.term, names, link)));
+        let stream_view = Arc::new(Mutex::new(self.initial_view(&tablet, identity.term, names, link)));
         let name = format!("stream {} to {}", tablet.descriptor().tablet, identity.peer.name);
         let (feed, ended) = (tablet.watch_replication(), Arc::new(AtomicBool::new(false)));
-        let stream = stream::run(StreamParts {
+        let stream = stream::run(StreamDeps {
             tablet,
             term: identity.term,
             from: RegionIdentity {
@@ -255,18 +256,18 @@ impl Shipper {
             peer_table: identity.peer_table,
             link_number: identity.link,
             linked_at_ms: identity.linked_at_ms,
-            link: parts.peers.link(&identity.peer),
-            settings: parts.settings.clone(),
-            memory: self.memory_of(&identity.peer.name),
-            clock: parts.clock.clone(),
-            rng_source: parts.rng_source.clone(),
-            counters: parts.counters.clone(),
+            link: deps.peers.link(&identity.peer),
+            settings: deps.settings.clone(),
+            memory: self.budget_for(&identity.peer.name),
+            clock: deps.clock.clone(),
+            rng_source: deps.rng_source.clone(),
+            metrics: deps.metrics.clone(),
             paused,
             view: stream_view.clone(),
             stop: stop.clone(),
         });
         let flag = ended.clone();
-        parts.tasks.spawn(name, async move {
+        deps.tasks.spawn(name, async move {
             stream.await;
             flag.store(true, Ordering::Relaxed);
         });
@@ -280,12 +281,12 @@ impl Shipper {
         }
     }
 
-    /// Per peer, so that what waits for one that is away takes nothing from the others.
-    fn memory_of(&self, peer: &str) -> ByteBudget {
+    /// Budgets are per peer, so that an unreachable peer cannot starve the others.
+    fn budget_for(&self, peer: &str) -> ByteBudget {
         let mut memory = self.memory.lock();
         memory
             .entry(peer.to_owned())
-            .or_insert_with(|| ByteBudget::new(self.parts.settings.inflight_bytes_max))
+            .or_insert_with(|| ByteBudget::new(self.deps.settings.inflight_bytes_max))
             .clone()
     }
 }

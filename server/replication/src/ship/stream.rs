@@ -1,18 +1,17 @@
-//! One stream's task: carries out what [`crate::ship::stream_core`] decides, and shows how the stream stands.
+//! The async task of one stream: executes the steps that [`crate::ship::stream_core`] chooses and publishes its status.
 //!
-//! Everything that can wake it is in one `select!`: an answer from the peer, a run from the feed, a look at the unread
-//! part, a position written down, a change of the feed, an order (pause, stop), and time.
+//! One `select!` holds everything that can wake it: a response, a finished feed read or peek, a persisted position, a
+//! feed change, pause or stop, and a timer.
 
 use crate::protocol::{PeerLink, RegionIdentity, Ship, Shipped};
-use crate::settings::RUN_HELD_BYTES_MAX;
 use crate::settings::ReplicationSettings;
+use crate::settings::SHIP_BATCH_MEMORY_BYTES_MAX;
 use crate::ship::feed_reader::{self, FeedRead, Peeked};
 use crate::ship::stream_core::{FeedEnd, Step, StreamCore, StreamStart};
+use crate::ship::stream_view::StreamView;
 use crate::ship::window::Message;
 use crate::status::cause::Cause;
-use crate::status::lag::{Lacking, Lag, millis};
-use crate::status::metrics::Counters;
-use crate::status::report::{StreamReport, StreamState};
+use crate::status::metrics::ReplicationMetrics;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
@@ -23,14 +22,11 @@ use tidemark_runtime::{ByteBudget, CancellationToken, Permit, RngSource, SharedC
 use tidemark_tablet::{ReplicationState, Tablet};
 use tokio::sync::watch;
 
-/// A stream that has not shown itself for that long is not believed any more.
-const STALLED_MS: u64 = 5_000;
-
-/// What a stream is made from.
-pub struct StreamParts {
+/// The parameters and dependencies of a stream.
+pub struct StreamDeps {
     /// The tablet, led here.
     pub tablet: Tablet,
-    /// In which term.
+    /// The Raft term in which this node leads it.
     pub term: u64,
     /// This region.
     pub from: RegionIdentity,
@@ -38,148 +34,37 @@ pub struct StreamParts {
     pub table: String,
     /// Name of the peer.
     pub peer: String,
-    /// Its number.
+    /// The peer's region ID.
     pub peer_region: RegionId,
-    /// The table's number there.
+    /// The table's ID at the peer.
     pub peer_table: TableId,
-    /// Which link this is, as the schema numbers it.
+    /// The link's ID in the schema.
     pub link_number: u64,
-    /// When it was made.
+    /// When the link was created.
     pub linked_at_ms: u64,
-    /// The way to it.
+    /// The connection to the peer.
     pub link: Arc<dyn PeerLink>,
-    /// Bounds.
+    /// Limits and timeouts.
     pub settings: Arc<ReplicationSettings>,
-    /// Memory that all streams to this peer share.
+    /// The memory budget that all streams to this peer share.
     pub memory: ByteBudget,
-    /// Time.
+    /// Wall and monotonic clocks.
     pub clock: SharedClock,
-    /// Jitter.
+    /// Randomness for retry jitter.
     pub rng_source: RngSource,
-    /// What was moved.
-    pub counters: Arc<Counters>,
-    /// True while an operator holds the link.
+    /// Counters of shipped rows and bytes.
+    pub metrics: Arc<ReplicationMetrics>,
+    /// True while the link is paused.
     pub paused: watch::Receiver<bool>,
-    /// Where the stream shows itself.
+    /// Where the stream publishes its status.
     pub view: Arc<Mutex<StreamView>>,
-    /// Ends the stream.
+    /// Stops the stream.
     pub stop: CancellationToken,
-}
-
-/// How a stream stands, as last shown; ages are computed when it is asked for, so that a stuck task cannot keep a lag
-/// small.
-#[derive(Clone, Debug)]
-pub struct StreamView {
-    /// Table name.
-    pub table: String,
-    /// Peer name.
-    pub peer: String,
-    /// Tablet number.
-    pub tablet: u64,
-    /// Term of the leader.
-    pub term: u64,
-    /// Held by an operator.
-    pub paused: bool,
-    /// Why it does not simply flow.
-    pub cause: Option<Cause>,
-    /// What the peer lacks, as far as it is known.
-    pub lacking: Lacking,
-    /// Acknowledged up to here.
-    pub acked_seq: u64,
-    /// Last record.
-    pub last_seq: u64,
-    /// Everything of the tablet up to here is applied at the peer; 0 = not known.
-    pub acknowledged_hlc: u64,
-    /// Bytes in the feed.
-    pub feed_bytes: u64,
-    /// When the stream last showed itself, monotonic.
-    pub updated_at: Duration,
-}
-
-impl StreamView {
-    /// The view of a stream that has not run yet: what can be seen at a first look.
-    pub fn new(
-        (table, peer): (String, String),
-        first: &StreamCore,
-        tablet: u64,
-        term: u64,
-        now: Duration,
-    ) -> StreamView {
-        StreamView {
-            table,
-            peer,
-            tablet,
-            term,
-            paused: false,
-            cause: first.cause(),
-            lacking: first.lacking(),
-            acked_seq: first.window().acked_seq(),
-            last_seq: first.last_seq(),
-            acknowledged_hlc: 0,
-            feed_bytes: 0,
-            updated_at: now,
-        }
-    }
-
-    /// The lag at this moment. Of a stream that is silent for long nobody knows what came to it meanwhile: that is not
-    /// older than its silence.
-    pub fn lag(&self, now_ms: u64, now: Duration) -> Lag {
-        let shown = self.lacking.lag(now_ms, now);
-        let silent = millis(now.saturating_sub(self.updated_at));
-        if silent <= STALLED_MS {
-            return shown;
-        }
-        Lag {
-            ms: shown.ms.max(silent),
-            known: false,
-        }
-    }
-
-    /// The report at this moment, of a leadership that is not confirmed for that long.
-    pub fn report(&self, now_ms: u64, now: Duration, unconfirmed: Duration, lag_warn_ms: u64) -> StreamReport {
-        let link_age_ms = now_ms.saturating_sub(self.lacking.linked_at_ms);
-        let lag = self.lag(now_ms, now).confirmed(unconfirmed, link_age_ms);
-        let silent = millis(now.saturating_sub(self.updated_at));
-        let cause = match (self.paused, silent > STALLED_MS) {
-            (true, _) => Some(Cause::Paused),
-            (false, true) => Some(Cause::Stalled(silent)),
-            (false, false) => self.cause.clone(),
-        };
-        let state = match &cause {
-            Some(Cause::Paused) => StreamState::Paused,
-            Some(cause) if cause.blocks() => StreamState::Blocked,
-            _ if lag.ms > lag_warn_ms => StreamState::Lagging,
-            _ => StreamState::Streaming,
-        };
-        let words = |cause: &Cause| (cause.words(&self.peer), cause.action(&self.table, &self.peer));
-        let (words, action) = cause.as_ref().map(words).unwrap_or_default();
-        StreamReport {
-            table: self.table.clone(),
-            peer: self.peer.clone(),
-            tablet: self.tablet,
-            term: self.term,
-            state,
-            cause: words,
-            action,
-            lag_ms: lag.ms,
-            lag_exact: lag.known,
-            backlog_records: self.last_seq.saturating_sub(self.acked_seq),
-            backlog_bytes: if self.last_seq > self.acked_seq {
-                self.feed_bytes
-            } else {
-                0
-            },
-            acked_seq: self.acked_seq,
-            last_seq: self.last_seq,
-            acknowledged_micros: ((self.acknowledged_hlc >> 16) * 1_000) as i64,
-            rows_quarantined: self.lacking.held.rows,
-        }
-    }
 }
 
 type Read = (std::result::Result<FeedRead, String>, Option<Permit>, Duration);
 
-/// What is under way. Each is at most one, but the messages, which the window bounds.
+/// In-flight operations: at most one of each kind, except messages, which the window limits.
 struct Running {
     sends: FuturesUnordered<BoxFuture<'static, (u64, Result<Shipped>)>>,
     read: Option<BoxFuture<'static, Read>>,
@@ -187,17 +72,17 @@ struct Running {
     ack: Option<BoxFuture<'static, Option<u64>>>,
 }
 
-/// Runs a stream until it is stopped. Dropping what is under way is harmless: everything is repeatable.
-pub async fn run(parts: StreamParts) {
-    let mut feed = parts.tablet.watch_replication();
-    let mut paused = parts.paused.clone();
-    let tick = Duration::from_millis(parts.settings.reconcile_interval_ms);
+/// Runs a stream until it is stopped. In-flight operations are then dropped; all of them can be retried.
+pub async fn run(deps: StreamDeps) {
+    let mut feed = deps.tablet.watch_replication();
+    let mut paused = deps.paused.clone();
+    let tick = Duration::from_millis(deps.settings.reconcile_interval_ms);
     let link = LinkStart {
-        peer: parts.peer_region,
-        number: parts.link_number,
-        made_at_ms: parts.linked_at_ms,
+        peer: deps.peer_region,
+        number: deps.link_number,
+        linked_at_ms: deps.linked_at_ms,
     };
-    let mut core = first_look(&parts.tablet, link, parts.settings.clone(), parts.clock.monotonic());
+    let mut core = initial_core(&deps.tablet, link, deps.settings.clone(), deps.clock.monotonic());
     let acked_seq = core.window().acked_seq();
     let mut running = Running {
         sends: FuturesUnordered::new(),
@@ -205,27 +90,28 @@ pub async fn run(parts: StreamParts) {
         peek: None,
         ack: None,
     };
-    tracing::debug!(table = parts.table, peer = parts.peer, tablet = %parts.tablet.descriptor().tablet, acked_seq, "stream starts");
+    let tablet = deps.tablet.descriptor().tablet;
+    tracing::debug!(table = deps.table, peer = deps.peer, %tablet, acked_seq, "stream started");
     loop {
-        look_around(&parts, &mut core, &mut feed, &mut paused);
+        refresh_inputs(&deps, &mut core, &mut feed, &mut paused);
         if core.is_outdated() {
-            // The shipper starts it anew, from what is written down by now.
+            // The shipper restarts the stream from the persisted position.
             return;
         }
-        let wait = begin_steps(&parts, &mut core, &mut running);
-        show(&parts, &core, &feed);
+        let wait = start_steps(&deps, &mut core, &mut running);
+        publish_view(&deps, &core, &feed);
         let sleep = wait.map_or(tick, |wait| wait.clamp(Duration::from_millis(1), tick));
         tokio::select! {
-            _ = parts.stop.cancelled() => return,
-            Some((first_seq, answer)) = running.sends.next(), if !running.sends.is_empty() => {
-                answered(&parts, &mut core, first_seq, answer);
+            _ = deps.stop.cancelled() => return,
+            Some((first_seq, response)) = running.sends.next(), if !running.sends.is_empty() => {
+                on_send_finished(&deps, &mut core, first_seq, response);
             }
-            read = pending(&mut running.read) => finished_read(&parts, &mut core, &mut running, read),
+            read = pending(&mut running.read) => on_read_finished(&deps, &mut core, &mut running, read),
             peeked = pending(&mut running.peek) => match peeked {
-                Ok(peeked) => core.peeked(peeked.found, peeked.to_seq, parts.clock.monotonic()),
-                Err(_) => core.peek_failed(),
+                Ok(peeked) => core.on_peek_done(peeked.found, peeked.to_seq, deps.clock.monotonic()),
+                Err(_) => core.on_peek_failed(),
             },
-            written = pending(&mut running.ack) => core.ack_done(written, parts.clock.monotonic()),
+            written = pending(&mut running.ack) => core.on_ack_done(written, deps.clock.monotonic()),
             changed = feed.changed() => if changed.is_err() { return },
             changed = paused.changed() => if changed.is_err() { return },
             _ = tokio::time::sleep(sleep) => {}
@@ -233,16 +119,16 @@ pub async fn run(parts: StreamParts) {
     }
 }
 
-/// A link as a stream begins on it.
+/// The link on which a stream starts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LinkStart {
     pub(crate) peer: RegionId,
     pub(crate) number: u64,
-    pub(crate) made_at_ms: u64,
+    pub(crate) linked_at_ms: u64,
 }
 
-/// A stream at the moment at which it begins: what the tablet knows of it.
-pub(crate) fn first_look(
+/// Builds a stream's initial state from the tablet's persisted replication state.
+pub(crate) fn initial_core(
     tablet: &Tablet,
     link: LinkStart,
     settings: Arc<ReplicationSettings>,
@@ -252,16 +138,16 @@ pub(crate) fn first_look(
     let start = StreamStart {
         acked_seq: state.acked.get(peer).copied(),
         acked_hlc: state.acked_hlc.get(peer).copied().unwrap_or(0),
-        held: state.acked_held.get(peer).copied().unwrap_or_default(),
-        linked_at_ms: link.made_at_ms,
+        quarantine: state.acked_held.get(peer).copied().unwrap_or_default(),
+        linked_at_ms: link.linked_at_ms,
     };
     let mut core = StreamCore::new(settings, start, now);
-    core.set_schema_known(schema_names(tablet, link.peer, link.number));
-    core.feed_at(feed_end(&state, link.peer), now);
+    core.set_schema_known(schema_has_link(tablet, link.peer, link.number));
+    core.on_feed_end(feed_end(&state, link.peer), now);
     core
 }
 
-fn schema_names(tablet: &Tablet, peer: RegionId, link: u64) -> bool {
+fn schema_has_link(tablet: &Tablet, peer: RegionId, link: u64) -> bool {
     tablet.schema().is_some_and(|schema| schema.link(peer) == Some(link))
 }
 
@@ -273,7 +159,7 @@ fn feed_end(state: &ReplicationState, peer: RegionId) -> FeedEnd {
     }
 }
 
-/// Waits for a future that may not be there; takes it away when it is done.
+/// Awaits the future in `slot` and clears the slot. Never completes if the slot is empty.
 async fn pending<T>(slot: &mut Option<BoxFuture<'static, T>>) -> T {
     match slot {
         Some(future) => {
@@ -285,43 +171,44 @@ async fn pending<T>(slot: &mut Option<BoxFuture<'static, T>>) -> T {
     }
 }
 
-fn look_around(
-    parts: &StreamParts,
+fn refresh_inputs(
+    deps: &StreamDeps,
     core: &mut StreamCore,
     feed: &mut watch::Receiver<Arc<ReplicationState>>,
     paused: &mut watch::Receiver<bool>,
 ) {
     let state = feed.borrow_and_update().clone();
-    core.set_schema_known(schema_names(&parts.tablet, parts.peer_region, parts.link_number));
+    core.set_schema_known(schema_has_link(&deps.tablet, deps.peer_region, deps.link_number));
     core.set_paused(*paused.borrow_and_update());
-    core.feed_at(feed_end(&state, parts.peer_region), parts.clock.monotonic());
+    core.on_feed_end(feed_end(&state, deps.peer_region), deps.clock.monotonic());
 }
 
-/// Begins everything that is to be done now; returns how long nothing more is.
-fn begin_steps(parts: &StreamParts, core: &mut StreamCore, running: &mut Running) -> Option<Duration> {
+/// Starts every step that is due. Returns the time until the next one.
+fn start_steps(deps: &StreamDeps, core: &mut StreamCore, running: &mut Running) -> Option<Duration> {
     loop {
-        let now = parts.clock.monotonic();
+        let now = deps.clock.monotonic();
         match core.next(now) {
             Step::Send(mut ship) => {
-                core.put_lag(&mut ship, parts.clock.now_ms(), now);
-                send(parts, core, running, *ship);
+                core.set_lag(&mut ship, deps.clock.now_ms(), now);
+                send(deps, core, running, *ship);
             }
             Step::Read {
                 from_seq,
                 fresh,
                 bytes_max,
-            } => running.read = Some(begin_read(parts, from_seq, fresh, bytes_max)),
+            } => running.read = Some(start_read(deps, from_seq, fresh, bytes_max)),
             Step::Peek { from_seq } => {
-                let tablet = parts.tablet.clone();
+                let tablet = deps.tablet.clone();
                 running.peek = Some(Box::pin(blocking(move || feed_reader::peek(&tablet, from_seq))));
             }
-            Step::Ack(seq, held) => {
-                let (tablet, peer, link) = (parts.tablet.clone(), parts.peer_region, parts.link_number);
+            Step::Ack(seq, quarantine) => {
+                let (tablet, peer, link) = (deps.tablet.clone(), deps.peer_region, deps.link_number);
                 running.ack = Some(Box::pin(async move {
-                    match tablet.acknowledge_feed(peer, link, seq, held).await {
+                    match tablet.acknowledge_feed(peer, link, seq, quarantine).await {
                         Ok(()) => Some(seq),
                         Err(error) => {
-                            tracing::debug!(tablet = %tablet.descriptor().tablet, %error, "position not written down; later");
+                            let tablet = tablet.descriptor().tablet;
+                            tracing::debug!(%tablet, %error, "cannot persist the acknowledged position; will retry");
                             None
                         }
                     }
@@ -332,15 +219,14 @@ fn begin_steps(parts: &StreamParts, core: &mut StreamCore, running: &mut Running
     }
 }
 
-fn begin_read(parts: &StreamParts, from_seq: u64, fresh: bool, bytes_max: usize) -> BoxFuture<'static, Read> {
-    let (tablet, memory, clock) = (parts.tablet.clone(), parts.memory.clone(), parts.clock.clone());
+fn start_read(deps: &StreamDeps, from_seq: u64, fresh: bool, bytes_max: usize) -> BoxFuture<'static, Read> {
+    let (tablet, memory, clock) = (deps.tablet.clone(), deps.memory.clone(), deps.clock.clone());
     Box::pin(async move {
-        // Of the greatest run, because the next record may have the greatest size; what is not needed goes back at once.
-        // Whoever waits here holds only messages that go out without reading: nobody waits for him in turn. The settings
-        // see to it that the budget holds one such run; if not, reading without a permit is better than a stream that
-        // stops.
-        let permit = memory.acquire(RUN_HELD_BYTES_MAX).await.ok();
-        let read = blocking(move || feed_reader::read_run(&tablet, from_seq, fresh, bytes_max)).await;
+        // Reserve the maximum batch size, because the next record's size is unknown; the excess is released after the
+        // read. Waiting cannot deadlock: this stream's other messages complete without reserving more. The settings
+        // guarantee that the budget fits one such batch. If it did not, reading without a permit beats stalling.
+        let permit = memory.acquire(SHIP_BATCH_MEMORY_BYTES_MAX).await.ok();
+        let read = blocking(move || feed_reader::read_batch(&tablet, from_seq, fresh, bytes_max)).await;
         (read, permit, clock.monotonic())
     })
 }
@@ -350,156 +236,155 @@ async fn blocking<T: Send + 'static>(
 ) -> std::result::Result<T, String> {
     match tidemark_runtime::spawn_blocking(job).await {
         Ok(result) => result,
-        Err(error) => Err(format!("the reader stopped: {error}")),
+        Err(error) => Err(format!("the feed reader task failed: {error}")),
     }
 }
 
-fn finished_read(parts: &StreamParts, core: &mut StreamCore, running: &mut Running, read: Read) {
+fn on_read_finished(deps: &StreamDeps, core: &mut StreamCore, running: &mut Running, read: Read) {
     let (result, permit, read_at) = read;
-    let Some(first_seq) = core.read_back() else {
+    let Some(first_seq) = core.on_read_returned() else {
         return;
     };
-    let now = parts.clock.monotonic();
+    let now = deps.clock.monotonic();
     match result {
-        Ok(FeedRead::Run(run)) => {
+        Ok(FeedRead::Batch(batch)) => {
             let ship = Ship {
-                from: parts.from.clone(),
-                table: parts.table.clone(),
-                from_table: parts.tablet.descriptor().table,
-                to_table: parts.peer_table,
-                tablet: parts.tablet.descriptor().tablet,
-                range: parts.tablet.descriptor().range.clone(),
+                from: deps.from.clone(),
+                table: deps.table.clone(),
+                from_table: deps.tablet.descriptor().table,
+                to_table: deps.peer_table,
+                tablet: deps.tablet.descriptor().tablet,
+                range: deps.tablet.descriptor().range.clone(),
                 first_seq,
-                last_seq: run.last_seq,
-                codec: run.codec,
-                records: run.records,
-                records_bytes: run.records_bytes,
+                last_seq: batch.last_seq,
+                codec: batch.codec,
+                records: batch.records,
+                records_bytes: batch.records_bytes,
                 lag_ms: 0,
                 lag_exact: false,
                 lag_at_ms: 0,
             };
             let memory = permit.map(|mut permit| {
-                permit.shrink_to(run.records_bytes as usize);
+                permit.shrink_to(batch.records_bytes as usize);
                 Arc::new(permit)
             });
             let message = Message {
                 ship,
-                rows: run.rows,
-                oldest_rows_hlc: run.oldest_rows_hlc,
-                closed_hlc: run.closed_hlc,
+                rows: batch.rows,
+                oldest_rows_hlc: batch.oldest_rows_hlc,
+                closed_hlc: batch.closed_hlc,
                 read_at,
                 seen_at: read_at,
                 memory,
             };
-            let ship = core.read_done(message, run.full, parts.clock.now_ms(), now);
-            send(parts, core, running, ship);
+            let ship = core.on_read_batch(message, batch.full, deps.clock.now_ms(), now);
+            send(deps, core, running, ship);
         }
-        Ok(FeedRead::Empty) => core.read_empty(now),
-        // Another leader has shipped it and let the feed be cut: nothing is missing, and this stream is about to be ended.
-        // Or the stream before this one has, in the same term.
-        Ok(FeedRead::Trimmed { .. }) if !leads_in(&parts.tablet, parts.term) || written_down(parts) >= first_seq => {
-            core.read_empty(now);
+        Ok(FeedRead::Empty) => core.on_read_empty(now),
+        // No data is lost: a newer leader, or this stream's predecessor in the same term, shipped the records and
+        // trimmed the feed. This stream is about to be stopped.
+        Ok(FeedRead::Trimmed { .. }) if !leads_in(&deps.tablet, deps.term) || persisted_seq(deps) >= first_seq => {
+            core.on_read_empty(now);
         }
         Ok(FeedRead::Trimmed { first_seq }) => {
             tracing::error!(
-                table = parts.table,
-                peer = parts.peer,
+                table = deps.table,
+                peer = deps.peer,
                 first_seq,
-                "the feed lacks what the peer needs"
+                "the feed was trimmed past the peer's position"
             );
-            core.feed_trimmed(first_seq);
+            core.on_feed_trimmed(first_seq);
         }
-        // This stream is about to be ended. Most often the tablet was closed under a read that was on its way; but a disk that fails reads
-        // costs a node its leaderships as well, and nobody else may notice before it leads again.
-        Err(why) if !leads_in(&parts.tablet, parts.term) => {
-            tracing::warn!(table = parts.table, peer = parts.peer, %why, "a read of the feed ended with its leadership");
-            core.read_empty(now);
+        // This stream is about to be stopped. Usually the tablet was closed during the read. Log it anyway: a failing
+        // disk also costs a node its leaderships, and might otherwise go unnoticed until the node leads again.
+        Err(why) if !leads_in(&deps.tablet, deps.term) => {
+            tracing::warn!(table = deps.table, peer = deps.peer, %why, "feed read failed after losing leadership");
+            core.on_read_empty(now);
         }
         Err(why) => {
-            tracing::error!(table = parts.table, peer = parts.peer, %why, "the feed cannot be read");
-            core.read_failed(why, now);
+            tracing::error!(table = deps.table, peer = deps.peer, %why, "the feed cannot be read");
+            core.on_read_failed(why, now);
         }
     }
 }
 
-/// Up to where the peer has everything, as the tablet has written it down.
-fn written_down(parts: &StreamParts) -> u64 {
-    let state = parts.tablet.replication_state();
-    state.acked.get(&parts.peer_region).copied().unwrap_or(0)
+/// The peer's acknowledged position, as persisted by the tablet.
+fn persisted_seq(deps: &StreamDeps) -> u64 {
+    let state = deps.tablet.replication_state();
+    state.acked.get(&deps.peer_region).copied().unwrap_or(0)
 }
 
-/// True while this node leads the tablet in the very term in which the stream was started.
+/// True while this node leads the tablet in `term`.
 fn leads_in(tablet: &Tablet, term: u64) -> bool {
     let status = tablet.group().status();
     tablet.leads() && status.term == term
 }
 
-fn send(parts: &StreamParts, core: &StreamCore, running: &Running, mut ship: Ship) {
-    let leadership = parts.tablet.group().leadership();
+fn send(deps: &StreamDeps, core: &StreamCore, running: &Running, mut ship: Ship) {
+    let leadership = deps.tablet.group().leadership();
     let unconfirmed = match leadership.is_own() {
         true => leadership.unconfirmed,
         false => Duration::MAX,
     };
-    core.put_confirmed_lag(&mut ship, unconfirmed, parts.clock.now_ms());
+    core.bound_lag_if_unconfirmed(&mut ship, unconfirmed, deps.clock.now_ms());
     let sends = core.window().message(ship.first_seq).map_or(1, |(_, sends)| sends);
-    parts
-        .counters
-        .sending(&parts.table, &parts.peer, ship.records.len() as u64, sends);
-    let link = parts.link.clone();
-    let timeout = core.answer_limit(&ship);
+    deps.metrics
+        .record_send(&deps.table, &deps.peer, ship.records.len() as u64, sends);
+    let link = deps.link.clone();
+    let timeout = core.response_timeout(&ship);
     running.sends.push(Box::pin(async move {
         let first_seq = ship.first_seq;
-        let answer = match tokio::time::timeout(timeout, link.ship(ship)).await {
-            Ok(answer) => answer,
+        let response = match tokio::time::timeout(timeout, link.ship(ship)).await {
+            Ok(response) => response,
             Err(_) => Err(Error::new(
                 tidemark_base::ErrorKind::DeadlineExceeded,
                 Reason::ShipTimeout,
-                format!("no answer within {} ms", timeout.as_millis()),
+                format!("no response within {} ms", timeout.as_millis()),
             )),
         };
-        (first_seq, answer)
+        (first_seq, response)
     }));
 }
 
-fn answered(parts: &StreamParts, core: &mut StreamCore, first_seq: u64, answer: Result<Shipped>) {
-    let now = parts.clock.monotonic();
-    let answer = match answer {
+fn on_send_finished(deps: &StreamDeps, core: &mut StreamCore, first_seq: u64, response: Result<Shipped>) {
+    let now = deps.clock.monotonic();
+    let response = match response {
         Ok(shipped) if shipped.clock_quarantine => {
             let cause = Cause::ClockQuarantine(shipped.cause);
-            let delay = Duration::from_millis(parts.settings.retry_delay_max_ms);
+            let delay = Duration::from_millis(deps.settings.retry_delay_max_ms);
             Err((cause, delay))
         }
         Ok(shipped) => Ok(shipped),
-        Err(error) => Err(core.judge(&error)),
+        Err(error) => Err(core.classify_error(&error)),
     };
-    match answer {
+    match response {
         Ok(shipped) => {
-            let advance = core.sent_ok(first_seq, &shipped, now);
-            parts.counters.shipped(&parts.table, &parts.peer, advance.rows);
+            let advance = core.on_response(first_seq, &shipped, now);
+            deps.metrics.record_shipped(&deps.table, &deps.peer, advance.rows);
         }
         Err((cause, delay)) => {
             if core.cause().as_ref() != Some(&cause) {
                 tracing::warn!(
-                    table = parts.table, peer = parts.peer, tablet = %parts.tablet.descriptor().tablet,
-                    cause = %cause.words(&parts.peer), "shipping is held up"
+                    table = deps.table, peer = deps.peer, tablet = %deps.tablet.descriptor().tablet,
+                    cause = %cause.message(&deps.peer), "shipping failed; will retry"
                 );
             }
-            core.sent_failed(first_seq, cause, now + parts.rng_source.jitter(delay));
+            core.on_send_failed(first_seq, cause, now + deps.rng_source.jitter(delay));
         }
     }
 }
 
-fn show(parts: &StreamParts, core: &StreamCore, feed: &watch::Receiver<Arc<ReplicationState>>) {
+fn publish_view(deps: &StreamDeps, core: &StreamCore, feed: &watch::Receiver<Arc<ReplicationState>>) {
     let state = feed.borrow().clone();
     let acked_seq = core.window().acked_seq();
     let acknowledged_hlc = core.acknowledged_hlc(state.feed_last_seq, state.closed);
-    let mut view = parts.view.lock();
+    let mut view = deps.view.lock();
     view.paused = core.paused();
     view.cause = core.cause();
-    view.lacking = core.lacking();
+    view.lag_state = core.lag_state();
     view.acked_seq = acked_seq;
     view.last_seq = core.last_seq();
     view.acknowledged_hlc = acknowledged_hlc;
     view.feed_bytes = state.feed_bytes;
-    view.updated_at = parts.clock.monotonic();
+    view.updated_at = deps.clock.monotonic();
 }

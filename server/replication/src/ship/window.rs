@@ -1,46 +1,46 @@
-//! The window of one stream: which messages are under way, which must go again, and up to where all is acknowledged.
+//! The sliding window of one stream: tracks in-flight messages, pending retries and the acknowledged position.
 //!
 //! ```text
-//!            acked                          next
-//!   ───────────┤ [ flying ][ done ][ waiting ]├──────────>  seq
-//!              message 1     2        3
+//!            acked                             next
+//!   ───────────┤ [ in flight ][ done ][ waiting ]├──────────>  seq
+//!                 message 1      2         3
 //! ```
-//! Messages may be answered in any order (R15: the target applies in any order); `acked` moves over contiguous done ones
-//! only. After a failure one message at a time goes out until answers come soon, then the limit doubles with each: a peer
-//! that has trouble is not flooded with repeats (the sink that its duplicates melt is on the regression list).
+//! Responses may arrive in any order (R15), and `acked` advances only over a contiguous prefix of completed messages.
+//! After a failure the limit drops to one message, then doubles with each fast response. This keeps retries from
+//! overwhelming a peer that is already struggling.
 //!
-//! Synchronous, without a clock: times are given.
+//! Synchronous; the caller passes in the time.
 
 use crate::protocol::Ship;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_runtime::Permit;
-use tidemark_runtime::mutants::{Mutant, is_active};
+use tidemark_runtime::mutant;
 
-/// What the stream must remember of one message until all before it and itself is acknowledged.
+/// A message and its bookkeeping, kept until it and all earlier messages are acknowledged.
 #[derive(Clone, Debug)]
 pub struct Message {
-    /// The message, ready to be sent again.
+    /// The message, kept for retries.
     pub ship: Ship,
-    /// Row mutations in it.
+    /// Number of row mutations.
     pub rows: u64,
-    /// Time of its oldest row mutation, by the origin's hybrid logical clock; `None` if it has only close markers.
+    /// HLC time of its oldest row mutation; `None` if it has only closed timestamps.
     pub oldest_rows_hlc: Option<u64>,
-    /// Time of its last record.
+    /// HLC time of its last record.
     pub closed_hlc: u64,
     /// When it was read from the feed, by the monotonic clock.
     pub read_at: Duration,
-    /// When its rows were first in sight: then, or before an earlier message with them was given up.
+    /// When its rows were first seen. Earlier than `read_at` if they were read before and discarded.
     pub seen_at: Duration,
-    /// Its share of the memory that streams to one peer may hold; given back when the message is forgotten.
+    /// Its share of the peer's memory budget, released when the message is dropped.
     pub memory: Option<Arc<Permit>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Progress {
-    Flying,
-    /// It failed; not before that moment again.
+    InFlight,
+    /// Failed; may be retried at this time.
     Waiting(Duration),
     Done,
 }
@@ -50,13 +50,13 @@ struct Slot {
     message: Message,
     progress: Progress,
     sends: u32,
-    /// The last time.
+    /// When it was last sent.
     sent_at: Duration,
-    /// What was acknowledged by then.
-    acked_then: u64,
+    /// The acknowledged position at that time.
+    acked_at_send: u64,
 }
 
-/// What came of an answer.
+/// How far a response advanced the window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Advance {
     /// Row mutations acknowledged for the first time.
@@ -65,7 +65,7 @@ pub struct Advance {
     pub messages: u64,
 }
 
-/// See the module.
+/// The sliding window of one stream.
 #[derive(Debug)]
 pub struct Window {
     acked_seq: u64,
@@ -73,12 +73,12 @@ pub struct Window {
     next_seq: u64,
     limit: usize,
     limit_max: usize,
-    /// By first sequence; they follow each other without a hole.
+    /// Messages by first sequence number; their ranges are contiguous.
     slots: BTreeMap<u64, Slot>,
 }
 
 impl Window {
-    /// A stream of which everything up to `acked_seq` is acknowledged, the last of it of time `acked_hlc`.
+    /// Creates a window that is acknowledged through `acked_seq`, whose HLC time is `acked_hlc`.
     pub fn new(acked_seq: u64, acked_hlc: u64, limit_max: usize) -> Window {
         Window {
             acked_seq,
@@ -90,43 +90,43 @@ impl Window {
         }
     }
 
-    /// Everything up to here is acknowledged.
+    /// The acknowledged position.
     pub fn acked_seq(&self) -> u64 {
         self.acked_seq
     }
 
-    /// The time of the last acknowledged record; 0 before the first.
+    /// HLC time of the last acknowledged record; 0 before the first.
     pub fn acked_hlc(&self) -> u64 {
         self.acked_hlc
     }
 
-    /// What to read next from the feed.
+    /// The next sequence number to read from the feed.
     pub fn next_seq(&self) -> u64 {
         self.next_seq
     }
 
-    /// True if a further message may be read and sent now.
-    pub fn has_room(&self) -> bool {
-        self.slots.len() < self.limit_max && self.flying() < self.limit && self.earliest_retry().is_none()
+    /// True if another message may be read and sent now.
+    pub fn has_capacity(&self) -> bool {
+        self.slots.len() < self.limit_max && self.in_flight() < self.limit && self.earliest_retry().is_none()
     }
 
-    /// Takes a message that goes out now; it begins at [`Window::next_seq`].
+    /// Adds a message that is being sent. It must start at [`Window::next_seq`].
     pub fn push(&mut self, message: Message) {
-        debug_assert_eq!(message.ship.first_seq, self.next_seq, "messages follow each other");
+        debug_assert_eq!(message.ship.first_seq, self.next_seq, "messages are contiguous");
         self.next_seq = message.ship.last_seq + 1;
         self.slots.insert(
             message.ship.first_seq,
             Slot {
                 sent_at: message.read_at,
-                acked_then: self.acked_seq,
+                acked_at_send: self.acked_seq,
                 message,
-                progress: Progress::Flying,
+                progress: Progress::InFlight,
                 sends: 1,
             },
         );
     }
 
-    /// When the first failed message may go again, if one waits.
+    /// The earliest time at which a failed message may be retried.
     pub fn earliest_retry(&self) -> Option<Duration> {
         let waiting = self.slots.values().filter_map(|slot| match slot.progress {
             Progress::Waiting(until) => Some(until),
@@ -135,21 +135,21 @@ impl Window {
         waiting.min()
     }
 
-    /// A failed message whose time has come, marked as under way again.
+    /// Returns a failed message whose retry is due, and marks it as in flight.
     pub fn take_retry(&mut self, now: Duration) -> Option<Ship> {
-        if self.flying() >= self.limit {
+        if self.in_flight() >= self.limit {
             return None;
         }
         let due = |slot: &&mut Slot| matches!(slot.progress, Progress::Waiting(until) if until <= now);
         let slot = self.slots.values_mut().find(due)?;
-        slot.progress = Progress::Flying;
+        slot.progress = Progress::InFlight;
         slot.sends += 1;
         slot.sent_at = now;
-        slot.acked_then = self.acked_seq;
+        slot.acked_at_send = self.acked_seq;
         Some(slot.message.ship.clone())
     }
 
-    /// The message that begins there was applied at the peer, which also says that everything up to `applied_seq` is.
+    /// Marks the message at `first_seq` as applied, along with every record through `applied_seq`.
     pub fn succeeded(&mut self, first_seq: u64, applied_seq: u64) -> Advance {
         if let Some(slot) = self.slots.get_mut(&first_seq) {
             slot.progress = Progress::Done;
@@ -167,21 +167,19 @@ impl Window {
             slot.remove();
         }
         if self.slots.is_empty() && applied_seq > self.acked_seq {
-            // A predecessor shipped more than it had time to write down: what the peer has is not read again.
+            // A previous leader shipped more than it persisted. Skip what the peer already has.
             self.acked_seq = applied_seq;
             self.next_seq = applied_seq + 1;
         }
         advance
     }
 
-    /// The message that begins there failed; it goes again not before `retry_at`. True if it was still under way.
+    /// Marks the message at `first_seq` for a retry at `retry_at`. Returns true if it was in flight.
     pub fn failed(&mut self, first_seq: u64, retry_at: Duration) -> bool {
-        // Planted: whatever failed goes again at once, all of it together.
-        let flood = is_active(Mutant::RetriesFlood);
-        let retry_at = if flood { Duration::ZERO } else { retry_at };
-        self.limit = if flood { self.limit_max } else { 1 };
+        let retry_at = mutant!(RetriesFlood => Duration::ZERO, else retry_at);
+        self.limit = mutant!(RetriesFlood => self.limit_max, else 1);
         match self.slots.get_mut(&first_seq) {
-            Some(slot) if slot.progress == Progress::Flying => {
+            Some(slot) if slot.progress == Progress::InFlight => {
                 slot.progress = Progress::Waiting(retry_at);
                 true
             }
@@ -189,12 +187,12 @@ impl Window {
         }
     }
 
-    /// Lets twice as many messages be under way at a time: answers come soon.
+    /// Doubles the limit of in-flight messages.
     pub fn widen(&mut self) {
         self.limit = (self.limit * 2).min(self.limit_max);
     }
 
-    /// Lets failed messages go at once: something changed that makes a try worth it.
+    /// Makes all pending retries due immediately.
     pub fn retry_now(&mut self) {
         for slot in self.slots.values_mut() {
             if let Progress::Waiting(until) = &mut slot.progress {
@@ -203,15 +201,14 @@ impl Window {
         }
     }
 
-    /// Forgets every message; what is not acknowledged is read from the feed again.
+    /// Drops every message. Unacknowledged records will be read from the feed again.
     pub fn restart(&mut self) {
         self.slots.clear();
         self.next_seq = self.acked_seq + 1;
         self.limit = 1;
     }
 
-    /// Time (origin's clock) and moment of reading (monotonic) of the oldest row mutation that is read but not applied at
-    /// the peer.
+    /// The oldest unapplied row mutation in the window: its HLC time, and when it was first seen (monotonic).
     pub fn oldest_rows(&self) -> Option<(u64, Duration)> {
         self.slots
             .values()
@@ -219,30 +216,30 @@ impl Window {
             .find_map(|slot| Some((slot.message.oldest_rows_hlc?, slot.message.seen_at)))
     }
 
-    /// Messages under way.
-    pub fn flying(&self) -> usize {
+    /// Number of in-flight messages.
+    pub fn in_flight(&self) -> usize {
         self.slots
             .values()
-            .filter(|slot| slot.progress == Progress::Flying)
+            .filter(|slot| slot.progress == Progress::InFlight)
             .count()
     }
 
-    /// Nothing is under way, and something waits to go again.
-    pub fn only_waits(&self) -> bool {
-        self.flying() == 0 && self.earliest_retry().is_some()
+    /// True if nothing is in flight and a retry is pending.
+    pub fn has_only_retries(&self) -> bool {
+        self.in_flight() == 0 && self.earliest_retry().is_some()
     }
 
-    /// When the message that begins there went out, the last time.
+    /// When the message at `first_seq` was last sent.
     pub fn sent_at(&self, first_seq: u64) -> Option<Duration> {
         self.slots.get(&first_seq).map(|slot| slot.sent_at)
     }
 
-    /// What was acknowledged when the message that begins there went out, the last time.
-    pub fn acked_then(&self, first_seq: u64) -> Option<u64> {
-        self.slots.get(&first_seq).map(|slot| slot.acked_then)
+    /// The acknowledged position when the message at `first_seq` was last sent.
+    pub fn acked_at_send(&self, first_seq: u64) -> Option<u64> {
+        self.slots.get(&first_seq).map(|slot| slot.acked_at_send)
     }
 
-    /// The message that begins there, if it is still remembered, and how often it went out.
+    /// The message at `first_seq`, if it is still in the window, and how often it was sent.
     pub fn message(&self, first_seq: u64) -> Option<(&Message, u32)> {
         self.slots.get(&first_seq).map(|slot| (&slot.message, slot.sends))
     }
@@ -292,13 +289,13 @@ mod tests {
         window.push(message(5, 6, 2));
         window.push(message(7, 7, 0));
         window.push(message(8, 9, 1));
-        assert!(!window.has_room());
+        assert!(!window.has_capacity());
         assert_eq!(window.succeeded(7, 4), Advance::default());
         assert_eq!((window.acked_seq(), window.oldest_rows().unwrap().0), (4, 50));
         assert_eq!(window.succeeded(5, 4), Advance { rows: 2, messages: 2 });
         assert_eq!((window.acked_seq(), window.acked_hlc()), (7, 70));
         assert_eq!(window.oldest_rows(), Some((80, Duration::from_secs(8))));
-        assert!(window.has_room());
+        assert!(window.has_capacity());
         window.succeeded(8, 9);
         assert_eq!(
             (window.acked_seq(), window.next_seq(), window.oldest_rows()),
@@ -313,19 +310,19 @@ mod tests {
         window.push(message(2, 2, 1));
         let at = Duration::from_secs(9);
         assert!(window.failed(1, at) && window.failed(2, at));
-        assert!(!window.failed(2, at), "an answer that comes twice counts once");
+        assert!(!window.failed(2, at), "a duplicate failure counts once");
         assert!(window.take_retry(Duration::from_secs(8)).is_none());
         assert_eq!(window.take_retry(at).unwrap().first_seq, 1);
-        assert!(window.take_retry(at).is_none() && !window.has_room());
+        assert!(window.take_retry(at).is_none() && !window.has_capacity());
         window.succeeded(1, 1);
         assert_eq!(window.take_retry(at).unwrap().first_seq, 2);
         assert_eq!(window.message(2).unwrap().1, 2);
         window.succeeded(2, 2);
-        assert!(window.has_room());
+        assert!(window.has_capacity());
     }
 
     #[test]
-    fn what_the_peer_has_already_is_not_sent_again() {
+    fn records_that_the_peer_has_are_skipped() {
         let mut window = Window::new(0, 0, 4);
         window.push(message(1, 1, 1));
         window.succeeded(1, 7);
@@ -333,20 +330,22 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_begins_behind_what_is_acknowledged() {
+    fn a_restart_continues_after_the_acknowledged_position() {
         let mut window = Window::new(0, 0, 4);
         window.push(message(1, 3, 1));
         window.push(message(4, 5, 1));
         window.succeeded(1, 3);
         window.restart();
-        assert_eq!((window.acked_seq(), window.next_seq(), window.flying()), (3, 4, 0));
+        assert_eq!((window.acked_seq(), window.next_seq(), window.in_flight()), (3, 4, 0));
     }
 
     proptest! {
-        /// Whatever the order of answers, failures and repeats: acknowledged never passes a message that was not
-        /// applied, and when all are applied all are acknowledged once.
+        /// For any order of responses, failures and retries, the position never passes an unapplied message, and every
+        /// message is acknowledged exactly once.
         #[test]
-        fn any_order_ends_with_all_acknowledged_once(order in proptest::collection::vec((0u64..6, any::<bool>()), 0..60)) {
+        fn any_order_ends_with_all_acknowledged_once(
+            order in proptest::collection::vec((0u64..6, any::<bool>()), 0..60),
+        ) {
             let mut window = Window::new(0, 0, 6);
             (1..=6).for_each(|seq| window.push(message(seq, seq, 1)));
             let mut applied = std::collections::BTreeSet::new();

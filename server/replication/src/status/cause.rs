@@ -1,85 +1,85 @@
-//! Why a stream does not simply flow, in words for an operator, with the next step (R19).
+//! The reasons why a stream is blocked or degraded, each with a message and a next step for the operator (R19).
 //!
-//! A new cause needs: its words and its action here, and its row in docs/operations/replication.md.
+//! When you add a cause, also document it under docs/operations.
 
 use tidemark_base::{Error, ErrorKind, Reason};
 
-/// See the module.
+/// Why a stream is blocked or degraded. String payloads hold the underlying error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// No answer from the peer, or it is not able to serve.
+    /// The peer does not respond or is unavailable.
     PeerUnreachable(String),
-    /// The peer is reached, and tells us to wait.
+    /// The peer is applying backpressure.
     PeerBusy(String),
-    /// The peer has no link with us for this table (yet, or any more).
+    /// The peer has no link with this region for the table.
     LinkMissing(String),
-    /// The peer has begun to make its link with us and has not finished.
+    /// The peer has not finished enabling its side of the link.
     LinkPreparing(String),
-    /// The peer's link is with another table of that name than ours, or the other way round: one was created again.
-    OtherTable(String),
-    /// Our stamps are too far ahead of the peer's clock (R8).
+    /// The link refers to an earlier table of the same name: one side was recreated.
+    TableMismatch(String),
+    /// Local commit timestamps are too far ahead of the peer's clock (R8).
     ClockQuarantine(String),
     /// The peer's quarantine for the table is full.
     QuarantineFull(String),
-    /// Row mutations wait in the peer's quarantine; the rest flows.
+    /// This many row mutations are in the peer's quarantine. Other rows are still applied.
     Quarantined(u64),
-    /// The peer rejects what we ship, and a repeat will not help.
+    /// The peer rejects the batch, and resending it will not help.
     Rejected(String),
-    /// The tablet has not yet learned that it has this peer.
+    /// The tablet has not yet applied the schema that names the peer.
     SchemaPending,
     /// Records that the peer needs are no longer in the feed.
     FeedTrimmed {
-        /// What the peer needs.
-        wanted_seq: u64,
-        /// What is still there.
+        /// The next record that the peer needs.
+        needed_seq: u64,
+        /// The first record in the feed.
         first_seq: u64,
     },
     /// The feed cannot be read.
     FeedUnreadable(String),
-    /// The peer says that it has more than was ever written here: this region lost data, or a number is used twice.
+    /// The peer reports more records than were written here: this region lost data, or an ID was reused.
     PeerAhead {
-        /// What the peer has.
+        /// The peer's position.
         applied_seq: u64,
-        /// What was written.
+        /// The last record in the feed.
         last_seq: u64,
     },
-    /// The peer no longer has what it acknowledged earlier.
+    /// The peer has lost records that it acknowledged.
     PeerBehind {
-        /// What the peer has.
+        /// The peer's position.
         applied_seq: u64,
-        /// What it had acknowledged.
+        /// The position that it acknowledged earlier.
         acked_seq: u64,
     },
     /// No node reports that it leads the tablet.
     NoLeader,
-    /// Switching on was begun and not finished.
+    /// The link is still PREPARING in this region.
     EnableUnfinished,
-    /// An operator stopped shipping.
+    /// An operator paused shipping.
     Paused,
-    /// The stream's task has not shown itself for that long.
+    /// The stream's task has not updated its status for this many milliseconds.
     Stalled(u64),
 }
 
-/// How a stream asks again after a failure.
+/// The retry policy after a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pace {
-    /// The cause passes within a moment: soon, however often it failed.
-    Soon,
-    /// The peer has too much to do: not too often, and not so rarely that the pause is what one waits for.
-    Gentle,
-    /// Ever more rarely, up to the greatest delay.
-    Rarer,
+pub enum Backoff {
+    /// For transient errors: the delay stays short, however often the message fails.
+    Short,
+    /// For a busy peer: long enough to relieve it, short enough not to dominate the lag.
+    Moderate,
+    /// The delay doubles up to the configured maximum.
+    Exponential,
 }
 
 impl Cause {
-    /// Reads the error that a message met.
+    /// Classifies the error of a failed message.
     pub fn from_error(error: &Error) -> Cause {
         let message = error.to_string();
         match (error.reason(), error.kind()) {
             (Reason::QuarantineFull, _) => Cause::QuarantineFull(message),
             (Reason::PeerClockAhead, _) => Cause::ClockQuarantine(message),
             (Reason::LinkPreparing, _) => Cause::LinkPreparing(message),
-            (Reason::LinkStale, _) => Cause::OtherTable(message),
+            (Reason::LinkStale, _) => Cause::TableMismatch(message),
             (Reason::LinkMissing | Reason::PeerNotFound | Reason::PeerMismatch | Reason::TableNotFound, _) => {
                 Cause::LinkMissing(message)
             }
@@ -97,9 +97,9 @@ impl Cause {
         }
     }
 
-    /// How soon to ask again what met this error.
-    pub fn pace(&self, error: &Error) -> Pace {
-        let moment = matches!(error.kind(), ErrorKind::NotLeader | ErrorKind::UnknownOutcome)
+    /// The retry policy for `error`, from which this cause was derived.
+    pub fn backoff(&self, error: &Error) -> Backoff {
+        let transient = matches!(error.kind(), ErrorKind::NotLeader | ErrorKind::UnknownOutcome)
             || matches!(
                 error.reason(),
                 Reason::NoLeader
@@ -110,26 +110,26 @@ impl Cause {
                     | Reason::PeerNotLinked
             );
         match self {
-            Cause::LinkPreparing(_) => Pace::Soon,
-            Cause::PeerUnreachable(_) | Cause::PeerBusy(_) if moment => Pace::Soon,
-            Cause::PeerBusy(_) => Pace::Gentle,
-            _ => Pace::Rarer,
+            Cause::LinkPreparing(_) => Backoff::Short,
+            Cause::PeerUnreachable(_) | Cause::PeerBusy(_) if transient => Backoff::Short,
+            Cause::PeerBusy(_) => Backoff::Moderate,
+            _ => Backoff::Exponential,
         }
     }
 
-    /// True if a smaller message might have come through. Who has no link, or no room for rows aside, rejects any.
-    pub fn may_be_size(&self) -> bool {
+    /// True if a smaller message might have succeeded. A missing link or a full quarantine rejects any size.
+    pub fn may_be_size_related(&self) -> bool {
         !matches!(
             self,
             Cause::LinkMissing(_)
                 | Cause::LinkPreparing(_)
-                | Cause::OtherTable(_)
+                | Cause::TableMismatch(_)
                 | Cause::ClockQuarantine(_)
                 | Cause::QuarantineFull(_)
         )
     }
 
-    /// True if nothing flows because of it.
+    /// True if the cause stops all shipping.
     pub fn blocks(&self) -> bool {
         !matches!(
             self,
@@ -137,77 +137,82 @@ impl Cause {
         )
     }
 
-    /// Why, in a sentence.
-    pub fn words(&self, peer: &str) -> String {
+    /// Describes the cause for an operator.
+    pub fn message(&self, peer: &str) -> String {
         match self {
-            Cause::PeerUnreachable(why) => format!("{peer} does not take what is shipped: {why}"),
-            Cause::PeerBusy(why) => format!("{peer} asks to wait: {why}"),
+            Cause::PeerUnreachable(why) => format!("{peer} is unreachable or unavailable: {why}"),
+            Cause::PeerBusy(why) => format!("{peer} is busy: {why}"),
             Cause::LinkMissing(why) => format!("{peer} has no link with this region for the table: {why}"),
-            Cause::LinkPreparing(why) => format!("{peer} is switching replication on: {why}"),
-            Cause::OtherTable(why) => format!("{peer} replicates another table of that name: {why}"),
-            Cause::ClockQuarantine(why) => format!("clock quarantine: {peer} rejects stamps from its future: {why}"),
+            Cause::LinkPreparing(why) => format!("{peer} is still enabling replication: {why}"),
+            Cause::TableMismatch(why) => {
+                format!("the link with {peer} refers to a different table of this name: {why}")
+            }
+            Cause::ClockQuarantine(why) => format!(
+                "clock quarantine: {peer} rejected a batch whose timestamps exceed the maximum clock offset: {why}"
+            ),
             Cause::QuarantineFull(why) => format!("the quarantine at {peer} is full: {why}"),
-            Cause::Quarantined(rows) => format!("{rows} row mutations wait in the quarantine at {peer}"),
-            Cause::Rejected(why) => format!("{peer} rejects what is shipped: {why}"),
-            Cause::SchemaPending => "the tablet has not yet taken over the schema that names the peer".to_owned(),
-            Cause::FeedTrimmed { wanted_seq, first_seq } => {
-                format!("{peer} needs feed record {wanted_seq}, but the feed begins at {first_seq}")
+            Cause::Quarantined(rows) => format!("{rows} row mutations are in quarantine at {peer}"),
+            Cause::Rejected(why) => format!("{peer} rejected a batch: {why}"),
+            Cause::SchemaPending => format!("the tablet has not yet applied the schema that links it to {peer}"),
+            Cause::FeedTrimmed { needed_seq, first_seq } => {
+                format!("{peer} needs feed record {needed_seq}, but the feed was trimmed and starts at {first_seq}")
             }
             Cause::FeedUnreadable(why) => format!("the feed of this tablet cannot be read: {why}"),
-            Cause::PeerAhead { applied_seq, last_seq } => format!(
-                "{peer} says that it has record {applied_seq} of this stream, but only {last_seq} were written here"
-            ),
-            Cause::PeerBehind { applied_seq, acked_seq } => {
-                format!("{peer} had acknowledged record {acked_seq} of this stream and now has only {applied_seq}")
+            Cause::PeerAhead { applied_seq, last_seq } => {
+                format!("{peer} has applied record {applied_seq} of this stream, but the feed here ends at {last_seq}")
             }
-            Cause::NoLeader => "no node reports that it leads the tablet".to_owned(),
-            Cause::EnableUnfinished => "switching replication on was begun and not finished".to_owned(),
-            Cause::Paused => format!("shipping to {peer} was paused by an operator; the feed is kept"),
-            Cause::Stalled(ms) => format!("the stream has not shown itself for {ms} ms"),
+            Cause::PeerBehind { applied_seq, acked_seq } => {
+                format!("{peer} lost data: it acknowledged record {acked_seq} but now has only {applied_seq}")
+            }
+            Cause::NoLeader => "no reachable node leads the tablet".to_owned(),
+            Cause::EnableUnfinished => "enabling replication was started but has not finished".to_owned(),
+            Cause::Paused => format!("an operator paused shipping to {peer}; writes are retained in the feed"),
+            Cause::Stalled(ms) => format!("the stream is stalled: no status update for {ms} ms"),
         }
     }
 
-    /// What to do, in words; empty where waiting is all.
+    /// The operator's next step; empty if the cause clears by itself.
     pub fn action(&self, table: &str, peer: &str) -> String {
         match self {
             Cause::PeerUnreachable(_) => {
-                format!("check {peer}'s nodes and the network; shipping resumes by itself, the feed is kept meanwhile")
+                format!("check the network and {peer}'s nodes; writes are retained and shipping resumes automatically")
             }
             Cause::PeerBusy(_) | Cause::SchemaPending => String::new(),
-            Cause::OtherTable(_) => format!(
-                "one of the two was dropped and created again; in both regions: tidemark replication disable {table} --peer \
-                 NAME --local-only; then, with both tables empty, enable again"
+            Cause::TableMismatch(_) => format!(
+                "the table was recreated in one region; run in both regions: tidemark replication disable {table} \
+                 --peer NAME --local-only; then enable replication again with both tables empty"
             ),
             Cause::LinkPreparing(_) => {
-                format!("if it stays, finish it in region {peer}: tidemark replication enable {table} --peer NAME")
+                format!("if this persists, run in region {peer}: tidemark replication enable {table} --peer NAME")
             }
             Cause::LinkMissing(_) => format!(
-                "if it stays, this link is over: tidemark replication disable {table} --peer {peer} --local-only; then, with both \
-                 tables empty: tidemark replication enable {table} --peer {peer}"
+                "if this persists, remove the link: tidemark replication disable {table} --peer {peer} --local-only; \
+                 then, with both tables empty: tidemark replication enable {table} --peer {peer}"
             ),
             Cause::ClockQuarantine(_) => {
-                format!("set the clocks of both regions right (NTP); the stream to {peer} resumes by itself")
+                format!("synchronize the clocks of both regions (NTP); shipping to {peer} resumes automatically")
             }
-            // Not `table alter --add-family` there: such a family would have other limits than ours, and the regions other contents.
+            // Do not advise `table alter --add-family` at the peer: the limits could differ, and the regions would
+            // diverge.
             Cause::QuarantineFull(_) | Cause::Quarantined(_) => format!(
-                "give {peer} the families that it lacks: tidemark replication enable {table} --peer {peer}; the rows are then \
-                 applied by themselves"
+                "copy the missing families to {peer}: tidemark replication enable {table} --peer {peer}; the \
+                 quarantined rows are then applied automatically"
             ),
-            Cause::Rejected(_) => format!("compare the releases of both regions; see the log of {peer}'s nodes"),
+            Cause::Rejected(_) => format!("check {peer}'s node logs, and that both regions run compatible releases"),
             Cause::FeedTrimmed { .. } | Cause::PeerBehind { .. } | Cause::PeerAhead { .. } => format!(
-                "do not rely on {peer} for this table until it is built anew: disable replication, and see \
+                "do not rely on {peer}'s copy of this table until it is rebuilt: disable replication, and see \
                  docs/operations/replication.md"
             ),
             Cause::FeedUnreadable(_) => {
-                "check this node's disk and log; hand the tablet to another replica by restarting the node".to_owned()
+                "check the leader node's disk and log; restart that node to transfer leadership".to_owned()
             }
             Cause::NoLeader => "check that a majority of the tablet's nodes is up: tidemark cluster status".to_owned(),
             Cause::EnableUnfinished => format!(
-                "repeat: tidemark replication enable {table} --peer {peer}, or undo: tidemark replication disable \
+                "retry: tidemark replication enable {table} --peer {peer}, or cancel: tidemark replication disable \
                  {table} --peer {peer}"
             ),
             Cause::Paused => format!("tidemark replication resume {table} --peer {peer}"),
-            Cause::Stalled(_) => "look at the load of the node that leads the tablet".to_owned(),
+            Cause::Stalled(_) => "check the load on the node that leads the tablet".to_owned(),
         }
     }
 }
@@ -218,7 +223,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn errors_are_read_by_reason_first() {
+    fn errors_are_classified_by_reason_first() {
         let unavailable = |reason: Reason| Error::unavailable(reason, "m", Duration::from_secs(1));
         assert!(matches!(
             Cause::from_error(&unavailable(Reason::QuarantineFull)),
@@ -237,14 +242,14 @@ mod tests {
             Cause::Rejected(_)
         ));
         let stale = Cause::from_error(&Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, "m"));
-        assert!(matches!(stale, Cause::OtherTable(_)) && stale.blocks());
+        assert!(matches!(stale, Cause::TableMismatch(_)) && stale.blocks());
     }
 
     #[test]
-    fn what_passes_within_a_moment_is_asked_for_again_soon() {
-        let pace = |kind, reason: Reason| {
+    fn transient_errors_get_a_short_backoff() {
+        let backoff = |kind, reason: Reason| {
             let error = Error::new(kind, reason, "m");
-            Cause::from_error(&error).pace(&error)
+            Cause::from_error(&error).backoff(&error)
         };
         for (kind, reason) in [
             (ErrorKind::NotLeader, Reason::NotLeader),
@@ -254,9 +259,9 @@ mod tests {
             (ErrorKind::Unavailable, Reason::StreamWindow),
             (ErrorKind::FailedPrecondition, Reason::LinkPreparing),
         ] {
-            assert_eq!(pace(kind, reason), Pace::Soon, "{reason}");
+            assert_eq!(backoff(kind, reason), Backoff::Short, "{reason}");
         }
-        assert_eq!(pace(ErrorKind::Busy, Reason::ReceiverBusy), Pace::Gentle);
+        assert_eq!(backoff(ErrorKind::Busy, Reason::ReceiverBusy), Backoff::Moderate);
         for (kind, reason) in [
             (ErrorKind::Unavailable, Reason::PeerUnreachable),
             (ErrorKind::DeadlineExceeded, Reason::ShipTimeout),
@@ -265,7 +270,7 @@ mod tests {
             (ErrorKind::FailedPrecondition, Reason::LinkStale),
             (ErrorKind::Unavailable, Reason::QuarantineFull),
         ] {
-            assert_eq!(pace(kind, reason), Pace::Rarer, "{reason}");
+            assert_eq!(backoff(kind, reason), Backoff::Exponential, "{reason}");
         }
     }
 }

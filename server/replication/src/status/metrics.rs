@@ -1,5 +1,7 @@
-//! What each link moved since this process started, and its metrics. Together the counters prove O13: rows shipped minus
-//! rows written is what leaders shipped again, and that is what the target counts as duplicate.
+//! Replication metrics, and per-link counters since process start.
+//!
+//! The counters verify O13: rows shipped minus rows written is what leaders shipped twice, which the target counts as
+//! duplicates.
 
 use crate::status::report::LinkCounters;
 use parking_lot::Mutex;
@@ -8,25 +10,25 @@ use tidemark_runtime::{CounterFamily, GaugeFamily, Metrics};
 
 const LINK: &[&str] = &["table", "peer"];
 
-/// What one link's gauges show, over the tablets that this node leads.
+/// The gauge values of one link, over the tablets that this node leads.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LinkGauges {
-    /// The greatest lag.
+    /// The maximum lag.
     pub lag_ms: u64,
-    /// Tablets of which it is only a bound.
+    /// Tablets whose lag is only an upper bound.
     pub lag_unknown_tablets: u64,
-    /// Records not acknowledged.
+    /// Unacknowledged feed records.
     pub backlog_records: u64,
     /// Row mutations from the peer in quarantine here.
     pub rows_quarantined: u64,
 }
 
-/// Counters by table and peer, and the metric families.
-pub struct Counters {
+/// The metric families, and the counters by table and peer that status reports use.
+pub struct ReplicationMetrics {
     links: Mutex<BTreeMap<(String, String), LinkCounters>>,
-    lag_ms: GaugeFamily,
+    lag_seconds: GaugeFamily,
     lag_unknown: GaugeFamily,
-    ship_memory: GaugeFamily,
+    inflight_bytes: GaugeFamily,
     backlog_records: GaugeFamily,
     quarantined_rows: GaugeFamily,
     rows_shipped: CounterFamily,
@@ -35,54 +37,54 @@ pub struct Counters {
     duplicates: CounterFamily,
 }
 
-impl Counters {
-    /// Declares the metrics.
-    pub fn new(metrics: &Metrics) -> Counters {
-        Counters {
+impl ReplicationMetrics {
+    /// Registers the metrics.
+    pub fn new(metrics: &Metrics) -> ReplicationMetrics {
+        ReplicationMetrics {
             links: Mutex::default(),
-            lag_ms: metrics.gauge(
-                "tidemark_replication_lag_ms",
-                "Age of the oldest write that the peer has not applied, over the tablets that this node leads, in milliseconds.",
+            lag_seconds: metrics.gauge(
+                "tidemark_replication_lag_seconds",
+                "Age in seconds of the oldest write that the peer has not applied, over the tablets led by this node.",
                 LINK,
             ),
             lag_unknown: metrics.gauge(
                 "tidemark_replication_lag_unknown_tablets",
-                "Tablets that this node leads whose lag is not known: the lag shown is an upper bound.",
+                "Tablets led by this node whose lag is not known exactly; the reported lag is then an upper bound.",
                 LINK,
             ),
-            ship_memory: metrics.gauge(
+            inflight_bytes: metrics.gauge(
                 "tidemark_replication_inflight_bytes",
-                "Bytes of feed records that this node holds for the peer until it has acknowledged them, before compression.",
+                "Uncompressed bytes that this node has reserved for batches being read or awaiting acknowledgement.",
                 &["peer"],
             ),
             backlog_records: metrics.gauge(
                 "tidemark_replication_backlog_records",
-                "Feed records that the peer has not acknowledged, over the tablets that this node leads.",
+                "Feed records that the peer has not acknowledged, over the tablets led by this node.",
                 LINK,
             ),
             quarantined_rows: metrics.gauge(
                 "tidemark_replication_quarantined_rows",
-                "Row mutations from the peer that wait in quarantine here, over the tablets that this node leads.",
+                "Row mutations from the peer that are quarantined here, over the tablets led by this node.",
                 LINK,
             ),
             rows_shipped: metrics.counter(
                 "tidemark_replication_shipped_rows",
-                "Row mutations that the peer acknowledged.",
+                "Row mutations shipped by this node and acknowledged by the peer.",
                 LINK,
             ),
             bytes_shipped: metrics.counter(
                 "tidemark_replication_shipped_bytes",
-                "Bytes sent to the peer, compressed, repeats included.",
+                "Compressed bytes that this node sent to the peer, including retries.",
                 LINK,
             ),
             messages_resent: metrics.counter(
                 "tidemark_replication_resent_messages",
-                "Messages that went to the peer more than once.",
+                "Retries of messages that this node sent to the peer.",
                 LINK,
             ),
             duplicates: metrics.counter(
                 "tidemark_replication_duplicates",
-                "Messages from the peer of which some part was applied here before.",
+                "Messages from the peer that had already been applied here, in whole or in part.",
                 LINK,
             ),
         }
@@ -100,25 +102,25 @@ impl Counters {
         change(counters);
     }
 
-    /// A message goes out, for the `sends`-th time.
-    pub fn sending(&self, table: &str, peer: &str, bytes: u64, sends: u32) {
+    /// Counts a message that is being sent for the `sends`-th time.
+    pub fn record_send(&self, table: &str, peer: &str, bytes: u64, sends: u32) {
         self.bytes_shipped.with(&[table, peer]).add(bytes);
-        let again = u64::from(sends > 1);
-        self.messages_resent.with(&[table, peer]).add(again);
+        let retry = u64::from(sends > 1);
+        self.messages_resent.with(&[table, peer]).add(retry);
         self.update(table, peer, |link| {
             link.bytes_shipped += bytes;
-            link.messages_resent += again;
+            link.messages_resent += retry;
         });
     }
 
-    /// Row mutations were acknowledged.
-    pub fn shipped(&self, table: &str, peer: &str, rows: u64) {
+    /// Counts acknowledged row mutations.
+    pub fn record_shipped(&self, table: &str, peer: &str, rows: u64) {
         self.rows_shipped.with(&[table, peer]).add(rows);
         self.update(table, peer, |link| link.rows_shipped += rows);
     }
 
-    /// A message from the peer was applied.
-    pub fn received(&self, table: &str, peer: &str, duplicate: bool) {
+    /// Counts an applied message from the peer.
+    pub fn record_received(&self, table: &str, peer: &str, duplicate: bool) {
         self.duplicates.with(&[table, peer]).add(u64::from(duplicate));
         self.update(table, peer, |link| {
             link.messages_received += 1;
@@ -126,23 +128,23 @@ impl Counters {
         });
     }
 
-    /// The gauges of one link.
-    pub fn show(&self, table: &str, peer: &str, gauges: &LinkGauges) {
+    /// Sets the gauges of one link.
+    pub fn set_gauges(&self, table: &str, peer: &str, gauges: &LinkGauges) {
         let link = [table, peer];
-        self.lag_ms.with(&link).set(gauges.lag_ms as f64);
+        self.lag_seconds.with(&link).set(gauges.lag_ms as f64 / 1e3);
         self.lag_unknown.with(&link).set(gauges.lag_unknown_tablets as f64);
         self.backlog_records.with(&link).set(gauges.backlog_records as f64);
         self.quarantined_rows.with(&link).set(gauges.rows_quarantined as f64);
     }
 
-    /// What is held for a peer.
-    pub fn show_memory(&self, peer: &str, bytes: usize) {
-        self.ship_memory.with(&[peer]).set(bytes as f64);
+    /// Sets the in-flight bytes for a peer.
+    pub fn set_inflight_bytes(&self, peer: &str, bytes: usize) {
+        self.inflight_bytes.with(&[peer]).set(bytes as f64);
     }
 
-    /// The link is gone, or this node leads none of its tablets any more.
-    pub fn hide(&self, table: &str, peer: &str) {
-        self.lag_ms.remove(&[table, peer]);
+    /// Removes a link's gauges, when the link is gone or this node no longer leads any of its tablets.
+    pub fn remove_gauges(&self, table: &str, peer: &str) {
+        self.lag_seconds.remove(&[table, peer]);
         self.lag_unknown.remove(&[table, peer]);
         self.backlog_records.remove(&[table, peer]);
         self.quarantined_rows.remove(&[table, peer]);

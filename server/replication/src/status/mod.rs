@@ -1,8 +1,11 @@
-//! From the nodes' reports to what an operator sees of a link. Pure, but for the memory of what was last known.
+//! Merges the nodes' reports into the status of each link. Pure, except for a cache of the last exact lags.
 //!
-//! Lag never lies (INV-43): the merge starts from the tablets that exist by the catalog, not from the reports that came. A tablet
-//! that nobody reports is BLOCKED, with an upper bound of its lag: what was last known of it plus the time since, or, if
-//! nothing ever was, the age of the link itself (nothing older can be unshipped).
+//! Lag is never underestimated (INV-43), so the merge iterates over the tablets in the catalog, not over the reports
+//! that arrived. A tablet that no node reports is BLOCKED. Its lag is bounded by the last exact value plus the time
+//! since, or else by the age of the link.
+//!
+//! [`report`] defines the reports, [`lag`] computes a stream's lag, [`cause`] explains a blocked stream, and
+//! [`metrics`] exports the gauges and counters.
 
 pub mod cause;
 pub mod lag;
@@ -12,37 +15,34 @@ pub mod report;
 use crate::status::cause::Cause;
 use crate::status::lag::{Lag, millis};
 use crate::status::report::{
-    HeardReport, IncomingReport, IncomingTotals, LinkReport, NodeReport, OutgoingReport, StreamReport, StreamState,
+    IncomingReport, IncomingTotals, LinkReport, NodeReport, OutgoingReport, RpoReport, StreamReport, StreamState,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidemark_base::TabletId;
 use tidemark_catalog::{CatalogView, LinkState};
 
-/// A link as the catalog has it.
+/// A link as recorded in the catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkInputs {
     /// Table name.
     pub table: String,
     /// Peer name.
     pub peer: String,
-    /// How far switching on has come.
+    /// PREPARING or ENABLED.
     pub state: LinkState,
-    /// Held by an operator.
+    /// Paused by an operator.
     pub paused: bool,
-    /// When the link was made: nothing unshipped is older.
+    /// When the link was created. No unshipped write is older.
     pub linked_at_ms: u64,
     /// The table's tablets here.
     pub tablets: Vec<TabletId>,
 }
 
-/// The links of one table, or of all.
-pub fn links(view: &CatalogView, table: Option<&str>) -> Vec<LinkInputs> {
-    let tables = view
-        .tables
+/// All links in the catalog.
+pub fn links(view: &CatalogView) -> Vec<LinkInputs> {
+    view.tables
         .values()
-        .filter(|record| table.is_none_or(|table| record.name == table));
-    tables
         .flat_map(|record| {
             let tablets: Vec<TabletId> = view.tablets_of(record.id).map(|tablet| tablet.id).collect();
             record.links.iter().map(move |(peer, link)| LinkInputs {
@@ -57,62 +57,62 @@ pub fn links(view: &CatalogView, table: Option<&str>) -> Vec<LinkInputs> {
         .collect()
 }
 
-/// What was last known of each stream's lag, and when.
+/// The last exact lag of each stream, and when it was measured.
 #[derive(Debug, Default)]
-pub struct LastKnown {
+pub struct LagCache {
     streams: BTreeMap<(String, String, u64), (u64, Duration)>,
 }
 
-impl LastKnown {
-    /// Only of what a stream knows itself; `asked`: see [`Now::asked`].
-    fn learn(&mut self, stream: &StreamReport, asked: Duration) {
+impl LagCache {
+    /// Records an exact lag, dated at [`Now::requested_at`].
+    fn record(&mut self, stream: &StreamReport, requested_at: Duration) {
         let key = (stream.table.clone(), stream.peer.clone(), stream.tablet);
-        self.streams.insert(key, (stream.lag_ms, asked));
+        self.streams.insert(key, (stream.lag_ms, requested_at));
     }
 
     fn bound_ms(&self, link: &LinkInputs, tablet: TabletId, now_ms: u64, now: Duration) -> u64 {
         let key = (link.table.clone(), link.peer.clone(), tablet.0);
         let of_link = now_ms.saturating_sub(link.linked_at_ms);
         match self.streams.get(&key) {
-            // Of an earlier link it may be more than this one can lag.
+            // The cached value may be from an earlier link and exceed this link's age.
             Some((lag_ms, at)) => lag_ms.saturating_add(millis(now.saturating_sub(*at))).min(of_link),
             None => of_link,
         }
     }
 
-    /// Forgets streams of links that are gone.
+    /// Evicts the streams of links that no longer exist.
     fn retain(&mut self, links: &[LinkInputs]) {
-        let living: BTreeSet<(&str, &str)> = links.iter().map(|l| (l.table.as_str(), l.peer.as_str())).collect();
+        let current: BTreeSet<(&str, &str)> = links.iter().map(|l| (l.table.as_str(), l.peer.as_str())).collect();
         self.streams
-            .retain(|(table, peer, _), _| living.contains(&(table.as_str(), peer.as_str())));
+            .retain(|(table, peer, _), _| current.contains(&(table.as_str(), peer.as_str())));
     }
 }
 
-/// The moment of a merge, by both clocks.
+/// The time of a merge.
 #[derive(Clone, Copy, Debug)]
 pub struct Now {
     /// Wall clock.
     pub ms: u64,
     /// Monotonic clock.
     pub monotonic: Duration,
-    /// By the same, when the nodes were asked. Their reports may be as old as that: one that is down is waited for, a second or more,
-    /// and what was written meanwhile stands in none of them.
-    pub asked: Duration,
+    /// When the reports were requested, on the monotonic clock. They may be that old: waiting for a dead node takes a
+    /// second or more, and no report includes the writes made meanwhile.
+    pub requested_at: Duration,
 }
 
-/// Merges the reports of the nodes that answered. `all` are all links of the region, so that what is known of the others
-/// is kept.
+/// Merges the reports of the nodes that responded. `all` must list every link of the region, or the cached lags of the
+/// others are evicted.
 pub fn merge(
     all: &[LinkInputs],
     table: Option<&str>,
     reports: &[NodeReport],
-    known: &mut LastKnown,
+    known: &mut LagCache,
     now: Now,
     with_tablets: bool,
 ) -> Vec<LinkReport> {
     known.retain(all);
-    let wanted = all.iter().filter(|link| table.is_none_or(|table| link.table == table));
-    wanted
+    let selected = all.iter().filter(|link| table.is_none_or(|table| link.table == table));
+    selected
         .map(|link| merge_link(link, reports, known, now, with_tablets))
         .collect()
 }
@@ -120,7 +120,7 @@ pub fn merge(
 fn merge_link(
     link: &LinkInputs,
     reports: &[NodeReport],
-    known: &mut LastKnown,
+    known: &mut LagCache,
     now: Now,
     with_tablets: bool,
 ) -> LinkReport {
@@ -136,10 +136,10 @@ fn merge_link(
         .iter()
         .map(|tablet| match newest.get(&tablet.0) {
             Some(stream) if stream.lag_exact => {
-                known.learn(stream, now.asked);
+                known.record(stream, now.requested_at);
                 (*stream).clone()
             }
-            // Two bounds from above: the lesser one is right too.
+            // Both are upper bounds, so the smaller one is valid.
             Some(stream) => {
                 lag_exact = false;
                 let bound_ms = known.bound_ms(link, *tablet, now.ms, now.monotonic);
@@ -170,10 +170,10 @@ fn merge_link(
         bytes_shipped: counters().map(|counters| counters.bytes_shipped).sum(),
         acknowledged_micros: streams.iter().map(|s| s.acknowledged_micros).min().unwrap_or(0),
     };
-    let says = |cause: Cause| (cause.words(&link.peer), cause.action(&link.table, &link.peer));
+    let describe = |cause: Cause| (cause.message(&link.peer), cause.action(&link.table, &link.peer));
     let (state, (cause, action)) = match (link.state, link.paused, worst) {
-        (LinkState::Preparing, ..) => (StreamState::Blocked, says(Cause::EnableUnfinished)),
-        (_, true, _) => (StreamState::Paused, says(Cause::Paused)),
+        (LinkState::Preparing, ..) => (StreamState::Blocked, describe(Cause::EnableUnfinished)),
+        (_, true, _) => (StreamState::Paused, describe(Cause::Paused)),
         (_, _, Some(worst)) => (worst.state, (worst.cause.clone(), worst.action.clone())),
         (_, _, None) => (StreamState::Streaming, Default::default()),
     };
@@ -190,12 +190,12 @@ fn merge_link(
     }
 }
 
-/// True if nobody reports a stream that a link should have.
-pub(crate) fn lack_a_stream(links: &[LinkInputs], table: Option<&str>, reports: &[NodeReport]) -> bool {
-    let wanted = |link: &&LinkInputs| {
+/// True if an active link has a tablet for which no node reports a stream.
+pub(crate) fn any_stream_missing(links: &[LinkInputs], table: Option<&str>, reports: &[NodeReport]) -> bool {
+    let selected = |link: &&LinkInputs| {
         link.state == LinkState::Enabled && !link.paused && table.is_none_or(|table| table == link.table)
     };
-    let lacks_one = |link: &LinkInputs| {
+    let has_missing_stream = |link: &LinkInputs| {
         let reported: BTreeSet<u64> = reports
             .iter()
             .flat_map(|report| &report.streams)
@@ -204,10 +204,10 @@ pub(crate) fn lack_a_stream(links: &[LinkInputs], table: Option<&str>, reports: 
             .collect();
         link.tablets.iter().any(|tablet| !reported.contains(&tablet.0))
     };
-    links.iter().filter(wanted).any(lacks_one)
+    links.iter().filter(selected).any(has_missing_stream)
 }
 
-fn unreported(link: &LinkInputs, tablet: TabletId, known: &LastKnown, now: Now) -> StreamReport {
+fn unreported(link: &LinkInputs, tablet: TabletId, known: &LagCache, now: Now) -> StreamReport {
     let cause = Cause::NoLeader;
     StreamReport {
         table: link.table.clone(),
@@ -215,7 +215,7 @@ fn unreported(link: &LinkInputs, tablet: TabletId, known: &LastKnown, now: Now) 
         tablet: tablet.0,
         term: 0,
         state: StreamState::Blocked,
-        cause: cause.words(&link.peer),
+        cause: cause.message(&link.peer),
         action: cause.action(&link.table, &link.peer),
         lag_ms: known.bound_ms(link, tablet, now.ms, now.monotonic),
         lag_exact: false,
@@ -228,14 +228,14 @@ fn unreported(link: &LinkInputs, tablet: TabletId, known: &LastKnown, now: Now) 
     }
 }
 
-/// What the latest leader of each tablet says, of all that nodes say who lead it or think so. Elections that collide make two leaders
-/// in one term number, of which the one with the greater id is later.
+/// Picks the report of each tablet's latest leader, since a deposed leader may still report. Concurrent elections can
+/// produce two leaders in one term; the one with the greater node ID is later.
 fn of_latest_leaders<'a, T>(
-    said: impl Iterator<Item = (u64, &'a T)>,
+    reports: impl Iterator<Item = (u64, &'a T)>,
     tablet_and_term: fn(&T) -> (u64, u64),
 ) -> BTreeMap<u64, &'a T> {
     let mut latest: BTreeMap<u64, ((u64, u64), &T)> = BTreeMap::new();
-    for (node, one) in said {
+    for (node, one) in reports {
         let (tablet, term) = tablet_and_term(one);
         let entry = latest.entry(tablet).or_insert(((term, node), one));
         if (term, node) > entry.0 {
@@ -260,15 +260,15 @@ fn merge_incoming(link: &LinkInputs, reports: &[NodeReport], duplicates: u64, no
         let hlc = newest.values().map(|report| pick(report)).min().unwrap_or(0);
         if covered { micros(hlc) } else { 0 }
     };
-    let heard = reports.iter().flat_map(|report| &report.heard);
-    let rpo = rpo(heard.filter(|heard| of_link(&heard.table, &heard.peer)));
+    let rpo_reports = reports.iter().flat_map(|report| &report.rpo);
+    let rpo = rpo(rpo_reports.filter(|rpo_reports| of_link(&rpo_reports.table, &rpo_reports.peer)));
     let rpo = rpo.unwrap_or_else(|| Lag {
         ms: now.ms.saturating_sub(link.linked_at_ms),
-        known: false,
+        exact: false,
     });
     IncomingTotals {
         rpo_ms: rpo.ms,
-        rpo_exact: rpo.known,
+        rpo_exact: rpo.exact,
         applied_micros: least(|report| report.applied_hlc),
         complete_micros: least(|report| report.complete_hlc),
         rows_quarantined: newest.values().map(|report| report.rows_quarantined).sum(),
@@ -277,15 +277,16 @@ fn merge_incoming(link: &LinkInputs, reports: &[NodeReport], duplicates: u64, no
     }
 }
 
-/// The wall part of a hybrid logical clock, in microseconds.
+/// The physical part of an HLC time, in microseconds.
 fn micros(hlc: u64) -> i64 {
     i64::try_from((hlc >> 16).saturating_mul(1_000)).unwrap_or(i64::MAX)
 }
 
-/// The greatest over the streams of the latest that any node heard of each; none unless they cover every row together.
-fn rpo<'a>(heard: impl Iterator<Item = &'a HeardReport>) -> Option<Lag> {
-    let mut latest: BTreeMap<u64, &HeardReport> = BTreeMap::new();
-    for stream in heard {
+/// The RPO of a link: the maximum over its streams, using the best value that any node has for each. `None` unless the
+/// streams cover the whole key space.
+fn rpo<'a>(rpo_reports: impl Iterator<Item = &'a RpoReport>) -> Option<Lag> {
+    let mut latest: BTreeMap<u64, &RpoReport> = BTreeMap::new();
+    for stream in rpo_reports {
         let later = latest
             .get(&stream.tablet)
             .is_none_or(|other| other.rpo_ms > stream.rpo_ms);
@@ -300,7 +301,7 @@ fn rpo<'a>(heard: impl Iterator<Item = &'a HeardReport>) -> Option<Lag> {
     ranges.sort();
     covers(&ranges, b"", None).then(|| Lag {
         ms: latest.values().map(|stream| stream.rpo_ms).max().unwrap_or(0),
-        known: latest.values().all(|stream| stream.rpo_exact),
+        exact: latest.values().all(|stream| stream.rpo_exact),
     })
 }
 

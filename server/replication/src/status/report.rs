@@ -1,30 +1,30 @@
-//! What nodes tell each other about streams, and what an operator is shown. Reports are derived code: they live for one
-//! release and never reach a disk.
+//! Status reports: those that nodes exchange, and the merged ones that operators see. They are never persisted, so
+//! their JSON form may change between releases.
 //!
-//! Lag never lies (R23, INV-43): where it is not known a bound from above stands in its place, marked so (see [`crate::status::lag`]). A
-//! node reports only streams that it runs; what nobody reports is merged as BLOCKED with such a bound (see
-//! [`crate::status`]).
+//! Lag is never underestimated (R23, INV-43). Where it is unknown, a report carries an upper bound and marks it as
+//! inexact (see [`crate::status::lag`]). A node reports only the streams that it runs; [`crate::status`] shows the
+//! others as BLOCKED.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use tidemark_base::{Error, Reason, Result};
 
-/// A stream's or a link's state (R19, the part of it that exists without bootstrap and resync).
+/// The state of a stream or link (R19, without the bootstrap and resync states), ordered by severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum StreamState {
-    /// Records flow, or there is nothing to ship.
+    /// Records are being shipped, or there are none to ship.
     Streaming,
-    /// Records flow, but the oldest waits for longer than the warning threshold.
+    /// Records are being shipped, but the lag exceeds the warning threshold.
     Lagging,
-    /// An operator stopped shipping; the feed is kept.
+    /// An operator paused shipping; the feed is retained.
     Paused,
-    /// Nothing flows; the cause says why and what to do.
+    /// Nothing can be shipped; the report gives the cause and the next step.
     Blocked,
 }
 
 impl StreamState {
-    /// As shown to people.
+    /// The display name.
     pub fn name(self) -> &'static str {
         match self {
             StreamState::Streaming => "STREAMING",
@@ -48,15 +48,15 @@ pub struct StreamReport {
     pub table: String,
     /// Peer name.
     pub peer: String,
-    /// Tablet, the stream's number.
+    /// Tablet ID, which identifies the stream.
     pub tablet: u64,
-    /// The term in which this node leads the tablet: of two reports the later term is right.
+    /// The term in which this node leads the tablet. The report with the later term wins.
     pub term: u64,
     /// State.
     pub state: StreamState,
-    /// Why, in words; empty when all is well.
+    /// Why the stream is blocked or degraded; empty if it is healthy.
     pub cause: String,
-    /// What to do, in words; empty when nothing is.
+    /// The operator's next step; empty if none is needed.
     pub action: String,
     /// Age of the oldest write that the peer has not applied; 0 if there is none. Milliseconds.
     pub lag_ms: u64,
@@ -64,19 +64,19 @@ pub struct StreamReport {
     pub lag_exact: bool,
     /// Feed records that the peer has not acknowledged.
     pub backlog_records: u64,
-    /// Bytes of the feed kept for the slowest peer: an upper bound of what this one lacks.
+    /// Bytes of feed retained for the slowest peer: an upper bound of this peer's backlog.
     pub backlog_bytes: u64,
     /// Every record up to here is applied at the peer.
     pub acked_seq: u64,
     /// Last record in the feed.
     pub last_seq: u64,
-    /// Everything of this tablet up to here is applied at the peer; microseconds of this region's clock.
+    /// The peer has applied all of this tablet's writes through this time, in microseconds on the local clock.
     pub acknowledged_micros: i64,
     /// Row mutations that the peer holds in quarantine.
     pub rows_quarantined: u64,
 }
 
-/// What one link shipped from this node since it started.
+/// One link's counters on this node since process start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkCounters {
     /// Table name.
@@ -85,32 +85,32 @@ pub struct LinkCounters {
     pub peer: String,
     /// Row mutations whose records the peer acknowledged, each counted once per leader that shipped it.
     pub rows_shipped: u64,
-    /// Bytes sent over the link, compressed, repeats included.
+    /// Compressed bytes sent, including retries.
     pub bytes_shipped: u64,
-    /// Messages that were sent more than once.
+    /// Retries of messages.
     pub messages_resent: u64,
-    /// Received from the peer: messages of which some part was applied before.
+    /// Messages from the peer that had already been applied, in whole or in part.
     pub duplicates: u64,
-    /// Received from the peer: messages applied.
+    /// Messages from the peer that were applied.
     pub messages_received: u64,
 }
 
-/// Watermarks of one tablet led by this node, for what comes from one peer.
+/// The watermarks of one tablet led by this node, for the writes of one peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IncomingReport {
     /// Table name.
     pub table: String,
     /// Peer name.
     pub peer: String,
-    /// The tablet here.
+    /// Local tablet ID.
     pub tablet: u64,
     /// Term in which this node leads it.
     pub term: u64,
     /// True if the peer's known streams cover all rows of the tablet; otherwise the watermarks are not known (0).
     pub covered: bool,
-    /// Applied up to here, holes allowed; the peer's hybrid logical clock.
+    /// Applied through this HLC time of the peer, possibly with gaps.
     pub applied_hlc: u64,
-    /// Applied up to here without a hole.
+    /// Applied through this HLC time without gaps.
     pub complete_hlc: u64,
     /// Row mutations in quarantine.
     pub rows_quarantined: u64,
@@ -118,9 +118,9 @@ pub struct IncomingReport {
     pub rows_applied: u64,
 }
 
-/// When this node last heard of one stream of a peer: the ground of RPO.
+/// The recovery point objective (RPO) of one incoming stream, from the last message that this node received.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeardReport {
+pub struct RpoReport {
     /// Table name.
     pub table: String,
     /// Peer name.
@@ -129,18 +129,18 @@ pub struct HeardReport {
     pub tablet: u64,
     /// First row of that tablet.
     pub start: Vec<u8>,
-    /// First row after it; absent for the last.
+    /// Exclusive end row; `None` for the last tablet.
     pub end: Option<Vec<u8>>,
     /// The lag that the peer reported, plus the time since, in milliseconds.
     pub rpo_ms: u64,
-    /// False if the peer itself knew only an upper bound.
+    /// False if `rpo_ms` is only an upper bound.
     pub rpo_exact: bool,
 }
 
-/// Everything that one node knows of replication at one moment.
+/// A snapshot of one node's replication state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
-    /// The node.
+    /// Node ID.
     pub node: u64,
     /// Streams that it ships.
     pub streams: Vec<StreamReport>,
@@ -148,63 +148,69 @@ pub struct NodeReport {
     pub links: Vec<LinkCounters>,
     /// Watermarks of the tablets that it leads.
     pub incoming: Vec<IncomingReport>,
-    /// Streams that it heard of.
-    pub heard: Vec<HeardReport>,
+    /// RPO of the streams that it has received messages from.
+    #[serde(rename = "heard")]
+    pub rpo: Vec<RpoReport>,
 }
 
 impl NodeReport {
-    /// JSON, for the wire between nodes of one release.
+    /// Encodes the report as JSON, for nodes of the same release.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("a report has string keys and plain numbers only")
     }
 
     /// The inverse of [`NodeReport::encode`]; unknown fields are ignored, missing ones are an error.
     pub fn decode(bytes: &[u8]) -> Result<NodeReport> {
-        serde_json::from_slice(bytes)
-            .map_err(|error| Error::invalid(Reason::ReportMalformed, format!("a node's replication report: {error}")))
+        serde_json::from_slice(bytes).map_err(|error| {
+            Error::invalid(
+                Reason::ReportMalformed,
+                format!("malformed replication report: {error}"),
+            )
+        })
     }
 }
 
-/// What this region ships over one link.
+/// The outgoing direction of a link.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutgoingReport {
     /// Age of the oldest write of this region that the peer has not applied (R23).
     pub lag_ms: u64,
-    /// False if something of some tablet's stream is not known: then `lag_ms` is an upper bound.
+    /// False if any stream's lag is inexact, which makes `lag_ms` an upper bound.
     pub lag_exact: bool,
     /// Feed records that the peer has not acknowledged.
     pub backlog_records: u64,
-    /// Bytes of feed kept, an upper bound of what the peer lacks.
+    /// Bytes of feed retained: an upper bound of the peer's backlog.
     pub backlog_bytes: u64,
-    /// Row mutations shipped since the nodes' start.
+    /// Row mutations shipped since the nodes started.
     pub rows_shipped: u64,
-    /// Bytes sent since the nodes' start, compressed.
+    /// Compressed bytes sent since the nodes started.
     pub bytes_shipped: u64,
-    /// Everything of this region up to here is applied at the peer; microseconds of this region's clock; 0 = not known.
+    /// The peer has applied all local writes through this time, in microseconds on the local clock; 0 if unknown.
     pub acknowledged_micros: i64,
 }
 
-/// What this region has from the peer over one link.
+/// The incoming direction of a link.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IncomingTotals {
-    /// What would be missing here if the peer were lost now, as an age: its lag when it last reported plus the time since.
+    /// Recovery point objective: the age of the oldest write that would be lost if the peer failed now. It is the
+    /// peer's last reported lag plus the time since.
     pub rpo_ms: u64,
-    /// False if not every row of the table is covered by a stream heard of, or the peer itself did not know its lag: then
-    /// `rpo_ms` is an upper bound.
+    /// False if `rpo_ms` is an upper bound: the known streams do not cover the table, or the peer's lag was inexact.
     pub rpo_exact: bool,
-    /// Everything of the peer up to here is applied here, holes allowed; microseconds of the peer's clock; 0 = not known.
+    /// The peer's writes are applied through this time, possibly with gaps, in microseconds on the peer's clock; 0 if
+    /// unknown.
     pub applied_micros: i64,
-    /// The same without a hole.
+    /// Like `applied_micros`, but without gaps.
     pub complete_micros: i64,
     /// Row mutations in quarantine here.
     pub rows_quarantined: u64,
     /// Row mutations applied here.
     pub rows_applied: u64,
-    /// Messages of which some part was applied before.
+    /// Messages that had already been applied, in whole or in part.
     pub duplicates: u64,
 }
 
-/// One table and one peer, as this region sees both directions.
+/// The status of one table and peer, in both directions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkReport {
     /// Table name.
@@ -213,15 +219,15 @@ pub struct LinkReport {
     pub peer: String,
     /// The worst state of its streams.
     pub state: StreamState,
-    /// Why, in words.
+    /// Why the link is blocked or degraded; empty if it is healthy.
     pub cause: String,
-    /// What to do, in words.
+    /// The operator's next step; empty if none is needed.
     pub action: String,
     /// To the peer.
     pub outgoing: OutgoingReport,
     /// From the peer.
     pub incoming: IncomingTotals,
-    /// Per tablet, where asked for.
+    /// Per-tablet status, if requested.
     pub streams: Vec<StreamReport>,
 }
 
@@ -230,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_survives_the_wire() {
+    fn a_report_round_trips() {
         let report = NodeReport {
             node: 3,
             streams: vec![StreamReport {
@@ -250,7 +256,7 @@ mod tests {
                 acknowledged_micros: -1,
                 rows_quarantined: 0,
             }],
-            heard: vec![HeardReport {
+            rpo: vec![RpoReport {
                 table: "telemetry".into(),
                 peer: "west".into(),
                 tablet: 9,

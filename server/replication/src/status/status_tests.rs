@@ -1,11 +1,11 @@
-//! The merge: a report that does not come never makes a link look better than it is.
+//! Tests of the status merge: a missing report never makes a link look healthier than it is.
 
 use super::*;
 
 const NOW: Now = Now {
     ms: 1_000_000,
     monotonic: Duration::from_secs(100),
-    asked: Duration::from_secs(100),
+    requested_at: Duration::from_secs(100),
 };
 
 fn link() -> LinkInputs {
@@ -46,12 +46,12 @@ fn node(streams: Vec<StreamReport>) -> NodeReport {
     }
 }
 
-fn merged(links: &[LinkInputs], reports: &[NodeReport], known: &mut LastKnown, now: Now) -> LinkReport {
+fn merged(links: &[LinkInputs], reports: &[NodeReport], known: &mut LagCache, now: Now) -> LinkReport {
     merge(links, None, reports, known, now, true).remove(0)
 }
 
 #[test]
-fn the_worst_stream_speaks_for_the_link_and_the_later_term_for_a_stream() {
+fn a_link_shows_its_worst_stream_and_a_stream_its_latest_term() {
     let reports = [
         node(vec![
             stream(2, 1, StreamState::Blocked, 99_000),
@@ -59,15 +59,15 @@ fn the_worst_stream_speaks_for_the_link_and_the_later_term_for_a_stream() {
         ]),
         node(vec![stream(2, 2, StreamState::Lagging, 20_000)]),
     ];
-    let merged = merged(&[link()], &reports, &mut LastKnown::default(), NOW);
+    let merged = merged(&[link()], &reports, &mut LagCache::default(), NOW);
     assert_eq!((merged.state, merged.outgoing.lag_ms), (StreamState::Lagging, 20_000));
     assert!(merged.outgoing.lag_exact);
     assert_eq!((merged.outgoing.backlog_records, merged.streams.len()), (2, 2));
 }
 
-/// Elections that collide make two leaders in one term number; the one that was replaced may think for a while that it still leads.
+/// Concurrent elections can produce two leaders in one term, and the deposed one may still report.
 #[test]
-fn of_two_leaders_in_one_term_the_one_with_the_greater_id_speaks() {
+fn the_greater_node_id_wins_within_a_term() {
     let mut reports = [30_000, 7].map(|lag_ms| {
         node(vec![
             stream(2, 5, StreamState::Streaming, lag_ms),
@@ -78,14 +78,14 @@ fn of_two_leaders_in_one_term_the_one_with_the_greater_id_speaks() {
     reports[1].node = 3;
     for _ in 0..2 {
         reports.reverse();
-        let merged = merged(&[link()], &reports, &mut LastKnown::default(), NOW);
+        let merged = merged(&[link()], &reports, &mut LagCache::default(), NOW);
         assert_eq!(merged.outgoing.lag_ms, 7);
     }
 }
 
 #[test]
-fn a_tablet_that_nobody_reports_is_blocked_with_an_upper_bound() {
-    let mut known = LastKnown::default();
+fn an_unreported_tablet_is_blocked_with_an_upper_bound() {
+    let mut known = LagCache::default();
     let all = [node(vec![
         stream(2, 1, StreamState::Streaming, 0),
         stream(3, 1, StreamState::Streaming, 50),
@@ -104,13 +104,13 @@ fn a_tablet_that_nobody_reports_is_blocked_with_an_upper_bound() {
 }
 
 #[test]
-fn only_what_should_be_shipped_is_missed_for_a_moment() {
+fn only_active_links_can_miss_a_stream() {
     let one = [node(vec![stream(2, 1, StreamState::Streaming, 0)])];
     let other = [node(vec![stream(3, 1, StreamState::Blocked, 0)])];
-    let missed = |links: &[LinkInputs], table, reports: &[NodeReport]| lack_a_stream(links, table, reports);
+    let missed = |links: &[LinkInputs], table, reports: &[NodeReport]| any_stream_missing(links, table, reports);
     assert!(missed(&[link()], None, &one) && missed(&[link()], Some("t"), &other));
     assert!(!missed(&[link()], None, &[one, other].concat()));
-    assert!(!missed(&[link()], Some("u"), &[]), "another table was asked for");
+    assert!(!missed(&[link()], Some("u"), &[]), "another table was requested");
     let paused = LinkInputs { paused: true, ..link() };
     let preparing = LinkInputs {
         state: LinkState::Preparing,
@@ -119,16 +119,16 @@ fn only_what_should_be_shipped_is_missed_for_a_moment() {
     assert!(!missed(&[paused, preparing], None, &[]));
 }
 
-/// INV-43: seed 239116888862 of the simulation had a write in the second for which a status waited for a dead node.
+/// INV-43: in simulation seed 239116888862, a write arrived while a status request waited for a dead node.
 #[test]
-fn a_report_is_as_old_as_the_question() {
-    let mut known = LastKnown::default();
+fn a_report_is_dated_at_its_request() {
+    let mut known = LagCache::default();
     let all = [node(vec![
         stream(2, 1, StreamState::Streaming, 0),
         stream(3, 1, StreamState::Streaming, 0),
     ])];
     let waited = Now {
-        asked: NOW.monotonic - Duration::from_secs(1),
+        requested_at: NOW.monotonic - Duration::from_secs(1),
         ..NOW
     };
     merged(&[link()], &all, &mut known, waited);
@@ -140,7 +140,7 @@ fn a_report_is_as_old_as_the_question() {
     assert_eq!(merged(&[link()], &[], &mut known, later).outgoing.lag_ms, 3_000);
 }
 
-/// INV-43: what a stream says of itself while it does not know is a bound, which what was known before may tighten.
+/// INV-43: the last exact lag can tighten a stream's upper bound.
 #[test]
 fn a_stream_that_does_not_know_its_lag_is_shown_with_the_least_bound() {
     let unknown = |lag_ms: u64| StreamReport {
@@ -148,7 +148,7 @@ fn a_stream_that_does_not_know_its_lag_is_shown_with_the_least_bound() {
         ..stream(2, 2, StreamState::Streaming, lag_ms)
     };
     let with = |first: StreamReport| [node(vec![first, stream(3, 1, StreamState::Streaming, 0)])];
-    let mut known = LastKnown::default();
+    let mut known = LagCache::default();
     let never = merged(&[link()], &with(unknown(600_000)), &mut known, NOW);
     assert_eq!((never.outgoing.lag_ms, never.outgoing.lag_exact), (600_000, false));
     merged(
@@ -164,31 +164,31 @@ fn a_stream_that_does_not_know_its_lag_is_shown_with_the_least_bound() {
     };
     let again = merged(&[link()], &with(unknown(602_000)), &mut known, later);
     assert_eq!((again.outgoing.lag_ms, again.outgoing.lag_exact), (2_040, false));
-    // A bound is not learnt: later it would be taken for what was known.
+    // A bound is not cached, or it would later be treated as exact.
     let third = merged(&[link()], &with(unknown(602_000)), &mut known, later);
     assert_eq!(third.outgoing.lag_ms, 2_040);
     assert!(!third.streams[0].lag_exact && third.streams[1].lag_exact);
 }
 
 #[test]
-fn preparing_and_paused_links_say_so() {
+fn preparing_and_paused_links_are_reported() {
     let reports = [node(vec![
         stream(2, 1, StreamState::Streaming, 0),
         stream(3, 1, StreamState::Streaming, 0),
     ])];
     let mut preparing = link();
     preparing.state = LinkState::Preparing;
-    let merged_link = merged(&[preparing], &reports, &mut LastKnown::default(), NOW);
+    let merged_link = merged(&[preparing], &reports, &mut LagCache::default(), NOW);
     assert_eq!(merged_link.state, StreamState::Blocked);
     assert!(merged_link.action.contains("replication enable t --peer west"));
     let mut paused = link();
     paused.paused = true;
-    let merged_link = merged(&[paused], &reports, &mut LastKnown::default(), NOW);
+    let merged_link = merged(&[paused], &reports, &mut LagCache::default(), NOW);
     assert_eq!(merged_link.state, StreamState::Paused);
 }
 
-fn heard(tablet: u64, start: &str, end: Option<&str>, rpo_ms: u64) -> HeardReport {
-    HeardReport {
+fn rpo_report(tablet: u64, start: &str, end: Option<&str>, rpo_ms: u64) -> RpoReport {
+    RpoReport {
         table: "t".into(),
         peer: "west".into(),
         tablet,
@@ -200,32 +200,29 @@ fn heard(tablet: u64, start: &str, end: Option<&str>, rpo_ms: u64) -> HeardRepor
 }
 
 #[test]
-fn rpo_is_the_worst_stream_as_any_node_last_heard_it_and_unknown_with_a_gap() {
-    let of = |streams: Vec<HeardReport>| rpo(streams.iter()).map(|lag| lag.ms);
-    let (left, right) = (heard(7, "", Some("m"), 500), heard(8, "m", None, 90));
+fn rpo_is_that_of_the_worst_stream_and_unknown_with_a_gap() {
+    let of = |streams: Vec<RpoReport>| rpo(streams.iter()).map(|lag| lag.ms);
+    let (left, right) = (rpo_report(7, "", Some("m"), 500), rpo_report(8, "m", None, 90));
     assert_eq!(of(vec![left.clone(), right.clone()]), Some(500));
     assert_eq!(
-        of(vec![right.clone(), left.clone(), heard(7, "", Some("m"), 100)]),
+        of(vec![right.clone(), left.clone(), rpo_report(7, "", Some("m"), 100)]),
         Some(100)
     );
     assert_eq!(of(vec![left.clone()]), None);
     assert_eq!(of(vec![right.clone()]), None);
     assert_eq!(of(vec![]), None);
-    let bound = HeardReport {
+    let bound = RpoReport {
         rpo_exact: false,
         ..right.clone()
     };
-    let whole = |left: &HeardReport, right: &HeardReport| rpo([left, right].into_iter()).unwrap();
-    assert!(whole(&left, &right).known);
-    assert!(
-        !whole(&left, &bound).known,
-        "the peer did not know its lag when it was heard"
-    );
+    let whole = |left: &RpoReport, right: &RpoReport| rpo([left, right].into_iter()).unwrap();
+    assert!(whole(&left, &right).exact);
+    assert!(!whole(&left, &bound).exact, "the peer reported only a bound");
     let report = NodeReport {
-        heard: vec![left],
+        rpo: vec![left],
         ..NodeReport::default()
     };
-    let merged = merged(&[link()], &[report], &mut LastKnown::default(), NOW);
+    let merged = merged(&[link()], &[report], &mut LagCache::default(), NOW);
     assert_eq!((merged.incoming.rpo_ms, merged.incoming.rpo_exact), (600_000, false));
 }
 
@@ -247,7 +244,7 @@ fn watermarks_are_the_least_over_all_tablets_and_unknown_without_one() {
             incoming,
             ..NodeReport::default()
         };
-        merged(&[link()], &[report], &mut LastKnown::default(), NOW).incoming
+        merged(&[link()], &[report], &mut LagCache::default(), NOW).incoming
     };
     let both = with(vec![incoming(2, true, 70), incoming(3, true, 60)]);
     assert_eq!((both.applied_micros, both.complete_micros), (65_000, 60_000));

@@ -1,5 +1,5 @@
-//! Regions that write at the same time end equal, and equal an oracle (O5); each write crosses each link once (O13), whole
-//! (O12), through cuts, repeats and reordering (R14 to R16).
+//! Regions that write concurrently converge and match an oracle (O5). Each write crosses each link once (O13) and
+//! atomically (O12), despite partitions, retries and reordering (R14 to R16).
 
 use crate::support::oracle::visible;
 use crate::support::{Region, Wires, cell, east_and_west, tablet_settings, until, until_equal};
@@ -11,14 +11,14 @@ use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{BatchBuilder, FamilyId, PackedBatch, RowRange, Scope, TimestampRange};
 use tidemark_oracle::row_entries_of;
 use tidemark_replication::StreamState;
-use tidemark_runtime::RngSource;
+use tidemark_runtime::{Clock, RngSource};
 
 fn family(name: &str) -> FamilyId {
     FamilyId::derive(name, 0)
 }
 
-/// One random row mutation or, now and then, the delete of a range inside `range`; rows and columns are few, so that the
-/// regions meet.
+/// A few random row mutations, and occasionally a range delete, inside `range`. The key space is small so that the
+/// regions conflict.
 fn random_batch(rng_source: &RngSource, range: &RowRange, tag: &str) -> Option<PackedBatch> {
     let mut batch = BatchBuilder::new();
     for n in 0..rng_source.range(1..4) {
@@ -65,7 +65,7 @@ fn random_batch(rng_source: &RngSource, range: &RowRange, tag: &str) -> Option<P
     batch.finish().map(|batch| normalize(&batch, 0).unwrap())
 }
 
-/// Writes random batches, each inside one tablet; the facts acknowledged.
+/// Writes random batches, each inside one tablet. Returns the acknowledged entries and the row count.
 async fn write_randomly(region: &Region, table: &str, batches: usize, seed: u64) -> (Vec<RowEntry>, u64) {
     let rng_source = RngSource::from_seed(seed);
     let ranges: Vec<RowRange> = region
@@ -100,7 +100,7 @@ async fn two_regions_with_other_splits_write_the_same_cells_and_end_equal_to_the
     assert!(!expected.is_empty());
     assert_eq!(east.cells("t"), expected);
     assert_eq!(west.cells("t"), expected);
-    // O13, INV-41: what was written here was shipped, once; nothing came back.
+    // O13, INV-41: every local write was shipped once, and none was shipped back.
     let (at_east, at_west) = (east.status("t").await, west.status("t").await);
     assert_eq!(at_east.outgoing.rows_shipped, east_rows);
     assert_eq!(at_west.outgoing.rows_shipped, west_rows);
@@ -114,12 +114,12 @@ async fn two_regions_with_other_splits_write_the_same_cells_and_end_equal_to_the
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn repeats_lost_answers_and_reordering_change_nothing() {
+async fn duplicates_lost_responses_and_reordering_change_nothing() {
     let (wires, east, west) = east_and_west(2).await;
     for (from, to) in [("east", "west"), ("west", "east")] {
         let wire = wires.wire(from, to);
-        wire.double.store(true, Ordering::Relaxed);
-        wire.lose_answer_each.store(7, Ordering::Relaxed);
+        wire.duplicate.store(true, Ordering::Relaxed);
+        wire.drop_every_nth_response.store(7, Ordering::Relaxed);
         wire.delay_ms_max.store(20, Ordering::Relaxed);
     }
     east.create_table("t", &["m", "n"], &["h"]).await;
@@ -134,7 +134,7 @@ async fn repeats_lost_answers_and_reordering_change_nothing() {
     assert_eq!(west.cells("t"), expected);
     let (at_east, at_west) = (east.status("t").await, west.status("t").await);
     assert!(at_west.incoming.duplicates > 0 && at_east.incoming.duplicates > 0);
-    // Applied once each, although every message came twice and more. The same splits: a row here is a row there.
+    // Each row is applied once despite the duplicates. Both regions have the same splits, so row counts match.
     assert_eq!(at_west.incoming.rows_applied, east_rows);
     assert_eq!(at_east.incoming.rows_applied, west_rows);
     east.stop().await;
@@ -145,8 +145,8 @@ async fn repeats_lost_answers_and_reordering_change_nothing() {
 async fn three_regions_in_a_mesh_ship_each_write_once_over_each_link() {
     let wires = Wires::new(3);
     let mut regions = Vec::new();
-    for (name, number) in [("east", 1), ("west", 2), ("north", 3)] {
-        regions.push(Region::start(name, number, &wires, tablet_settings()).await);
+    for (name, region_id) in [("east", 1), ("west", 2), ("north", 3)] {
+        regions.push(Region::start(name, region_id, &wires, tablet_settings()).await);
     }
     for a in &regions {
         for b in regions.iter().filter(|b| b.id != a.id) {
@@ -251,19 +251,19 @@ async fn a_row_mutation_is_atomic_at_the_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_goes_away_and_comes_back_gets_what_it_lacks() {
+async fn a_partitioned_peer_catches_up() {
     let (wires, east, west) = east_and_west(5).await;
     east.create_table("t", &["m"], &["h"]).await;
     east.replicator.enable("t", "west").await.unwrap();
     east.put("t", "a", "m", "1").await;
     until_equal("t", &[&east, &west]).await;
-    // Rows may arrive before both streams have once said a lag that they knew: their first messages may carry a bound.
-    until("both streams have said what they lack", || {
-        let heard = west.replicator.node_report().heard;
-        heard.len() == 2 && heard.iter().all(|stream| stream.rpo_exact)
+    // Rows may arrive before both streams have reported an exact lag, because first messages carry a bound.
+    until("both streams have reported an exact lag", || {
+        let rpo = west.replicator.node_report().rpo;
+        rpo.len() == 2 && rpo.iter().all(|stream| stream.rpo_exact)
     })
     .await;
-    wires.wire("east", "west").cut.store(true, Ordering::Relaxed);
+    wires.wire("east", "west").partitioned.store(true, Ordering::Relaxed);
     for n in 0..50 {
         east.put("t", &format!("b{n}"), "m", "2").await;
     }
@@ -274,32 +274,33 @@ async fn a_peer_that_goes_away_and_comes_back_gets_what_it_lacks() {
         .await;
     assert!(blocked.cause.contains("west") && !blocked.action.is_empty());
     assert!(blocked.outgoing.backlog_records > 0 && blocked.outgoing.backlog_bytes > 0);
-    // The lag of a stuck stream grows with time, and nothing else (R23).
+    // The lag of a stuck stream grows with time (R23).
     let before = east.status("t").await.outgoing.lag_ms;
     tokio::time::sleep(Duration::from_millis(300)).await;
     let after = east.status("t").await.outgoing.lag_ms;
     assert!(after >= before + 250, "{before} -> {after}");
-    // The survivor knows what it would miss: what it last heard grows older.
-    let lacking = west.status("t").await.incoming;
-    assert!(lacking.rpo_exact && lacking.rpo_ms >= 500, "{lacking:?}");
-    wires.wire("east", "west").cut.store(false, Ordering::Relaxed);
+    // The peer's RPO grows too.
+    let incoming = west.status("t").await.incoming;
+    assert!(incoming.rpo_exact && incoming.rpo_ms >= 500, "{incoming:?}");
+    wires.wire("east", "west").partitioned.store(false, Ordering::Relaxed);
     until_equal("t", &[&east, &west]).await;
     let healed = east
         .until_status("t", "streaming", |link| link.state == StreamState::Streaming)
         .await;
     assert_eq!((healed.outgoing.lag_ms, healed.cause.as_str()), (0, ""));
-    until("the survivor hears again", || {
-        let heard = west.replicator.node_report().heard;
-        heard.len() == 2 && heard.iter().all(|stream| stream.rpo_ms < 500)
+    let healed_at = west.clock.now_ms();
+    until("the peer's RPO is from after the heal", || {
+        let rpo = west.replicator.node_report().rpo;
+        rpo.len() == 2 && rpo.iter().all(|stream| stream.rpo_ms + healed_at < west.clock.now_ms())
     })
     .await;
     east.stop().await;
     west.stop().await;
 }
 
-/// Idle streams go on saying that nothing is missing, and everything shipped is trimmed from the feed.
+/// Idle streams keep reporting zero lag, and shipped records are trimmed from the feed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_streams_are_right_and_their_feeds_short() {
+async fn idle_streams_report_no_lag_and_trim_their_feeds() {
     let (_wires, east, west) = east_and_west(6).await;
     east.create_table("t", &["m"], &[]).await;
     east.replicator.enable("t", "west").await.unwrap();
@@ -309,7 +310,7 @@ async fn idle_streams_are_right_and_their_feeds_short() {
         .until_status("t", "complete", |link| link.incoming.complete_micros > 0)
         .await;
     let later = west
-        .until_status("t", "the watermark goes on without writes", |link| {
+        .until_status("t", "the watermark advances without writes", |link| {
             link.incoming.rpo_exact && link.incoming.complete_micros > first.incoming.complete_micros + 200_000
         })
         .await;
@@ -318,23 +319,23 @@ async fn idle_streams_are_right_and_their_feeds_short() {
     assert_eq!((shipped.lag_ms, shipped.rows_shipped), (0, 1));
     until("the feed is trimmed", || {
         let state = east.tablets("t")[0].replication_state();
-        // Of an empty feed the first is behind the last.
+        // In an empty feed, the first sequence number is after the last.
         state.feed_first_seq > 3 && state.feed_last_seq < state.feed_first_seq + 10
     })
     .await;
     assert!(
         east.metrics
             .encode()
-            .contains("tidemark_replication_lag_ms{table=\"t\",peer=\"west\"} 0")
+            .contains("tidemark_replication_lag_seconds{table=\"t\",peer=\"west\"} 0")
     );
     east.stop().await;
     west.stop().await;
 }
 
-/// Leaders crash on both sides while writes and messages are under way: positions that were not written down are shipped
-/// again, and recognised.
+/// Leaders crash in both regions with messages in flight. Records after the persisted position are shipped again and
+/// deduplicated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn crashes_of_leaders_lose_and_double_nothing() {
+async fn leader_crashes_lose_and_duplicate_nothing() {
     let (_wires, east, west) = east_and_west(7).await;
     east.create_table("t", &["m", "n"], &["h"]).await;
     east.replicator.enable("t", "west").await.unwrap();

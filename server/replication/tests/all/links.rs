@@ -1,18 +1,18 @@
-//! Links and what they join: one table of each region, alike, and never a later one of the same name (INV-42); and that a
-//! link flows soon after whatever held it up has gone.
+//! A link joins one table in each region, with matching families, and never a later table of the same name (INV-42).
+//! Shipping resumes promptly once an obstacle is gone.
 
 use crate::support::{Region, Wires, cell, east_and_west, replication, tablet_settings, until, until_equal};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::{BatchBuilder, CommitTs, FamilyId, Reason, RegionId, RowRange, TableId, TabletId};
 use tidemark_catalog::{Command, FamilySpec, PeerRecord};
-use tidemark_replication::batch::{RunRecord, encode_run};
+use tidemark_replication::batch::{BatchRecord, encode_batch};
 use tidemark_replication::{RegionIdentity, ReplicationSettings, Ship, ShipCodec, StreamState};
 use tidemark_runtime::Clock;
 use tidemark_tablet::{FeedEntry, PeerQuarantine};
 
-/// A message with one row, as a tablet of east's table shipped it to west's; it may have been under way for long.
-fn under_way(east: &Region, from_table: TableId, to_table: TableId) -> Ship {
+/// A message with one row from east's table to west's, as if it had been delayed in flight.
+fn delayed_message(east: &Region, from_table: TableId, to_table: TableId) -> Ship {
     let first = CommitTs {
         epoch: 0,
         hlc: east.clock.now_ms() << 16,
@@ -23,7 +23,7 @@ fn under_way(east: &Region, from_table: TableId, to_table: TableId) -> Ship {
         offsets: None,
         batch: cell("old", "m", "of an earlier table"),
     };
-    let run = encode_run(&[RunRecord {
+    let encoded = encode_batch(&[BatchRecord {
         seq: 1,
         body: entry.encode(),
         unreadable: None,
@@ -41,11 +41,11 @@ fn under_way(east: &Region, from_table: TableId, to_table: TableId) -> Ship {
         first_seq: 1,
         last_seq: 1,
         codec: ShipCodec::None,
-        records_bytes: run.len() as u64,
-        records: run.into(),
+        records_bytes: encoded.len() as u64,
+        records: encoded.into(),
         lag_ms: 0,
         lag_exact: true,
-        lag_at_ms: 0,
+        lag_at_ms: east.clock.now_ms(),
     }
 }
 
@@ -58,15 +58,15 @@ async fn drop_table(region: &Region) {
     region.catalog.execute(drop).await.unwrap();
 }
 
-/// INV-42: dropped and created again in both regions, in the target, in the origin: what was under way stays out.
+/// INV-42: a delayed message is rejected after the table is recreated in both regions, the target or the origin.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_of_an_earlier_table_is_never_taken_for_the_present_one() {
+async fn a_message_for_an_earlier_table_is_rejected() {
     let (_wires, east, west) = east_and_west(21).await;
     east.create_table("t", &["m"], &[]).await;
     east.replicator.enable("t", "west").await.unwrap();
     west.table_ready("t").await;
     for (drop_east, drop_west) in [(true, true), (false, true), (true, false)] {
-        let late = under_way(&east, table_id(&east), table_id(&west));
+        let late = delayed_message(&east, table_id(&east), table_id(&west));
         east.replicator.disable("t", "west", false).await.unwrap();
         if drop_east {
             drop_table(&east).await;
@@ -80,14 +80,14 @@ async fn a_message_of_an_earlier_table_is_never_taken_for_the_present_one() {
         let rejected = west.replicator.on_ship(late).await.unwrap_err();
         assert_eq!(rejected.reason(), Reason::LinkStale, "{rejected}");
         assert!(west.cells("t").is_empty() && west.row_entries("t").is_empty());
-        let now = under_way(&east, table_id(&east), table_id(&west));
-        let heard = west.replicator.node_report().heard;
+        let now = delayed_message(&east, table_id(&east), table_id(&west));
+        let rpo = west.replicator.node_report().rpo;
         assert!(
-            heard.iter().all(|stream| stream.tablet != now.tablet.0),
-            "nothing was heard of it either"
+            rpo.iter().all(|stream| stream.tablet != now.tablet.0),
+            "its lag was not recorded either"
         );
     }
-    // The link that there is works.
+    // The current link works.
     east.put("t", "a", "m", "1").await;
     until_equal("t", &[&east, &west]).await;
     assert_eq!(west.cells("t").len(), 1);
@@ -107,7 +107,7 @@ async fn families_that_only_the_peer_has_are_created_here() {
     east.put("t", "z", "east", "2").await;
     until_equal("t", &[&east, &west]).await;
     assert_eq!(east.cells("t").len(), 2);
-    // Later ones too, with a repeat.
+    // Enabling again copies families that were added later.
     west.add_family("t", "late").await;
     let again = east.replicator.enable("t", "west").await.unwrap();
     assert_eq!(again.families_added_here, ["late"]);
@@ -115,7 +115,7 @@ async fn families_that_only_the_peer_has_are_created_here() {
     west.stop().await;
 }
 
-/// R10, R11, O5: limits that differ would show different cells for ever.
+/// R10, R11, O5: with different limits the regions would never converge.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn families_with_other_limits_are_rejected_and_nothing_changes() {
     let (_wires, east, west) = east_and_west(23).await;
@@ -137,7 +137,7 @@ async fn families_with_other_limits_are_rejected_and_nothing_changes() {
     }
     west.set_family("t", month).await;
     east.replicator.enable("t", "west").await.unwrap();
-    // A repeat says whether they are still alike, and leaves the link as it is.
+    // Enabling again reports the mismatch and leaves the link intact.
     west.set_family("t", FamilySpec::new("m")).await;
     let differ = east.replicator.enable("t", "west").await.unwrap_err();
     assert_eq!(differ.reason(), Reason::FamilySettingsMismatch);
@@ -147,80 +147,79 @@ async fn families_with_other_limits_are_rejected_and_nothing_changes() {
     west.stop().await;
 }
 
-/// The peer's streams begin before this side has finished; they must not wait long after it has.
+/// The peer's streams start before this side is enabled. They must not back off while they wait.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_flow_soon_after_an_unfinished_enable_is_finished() {
     let wires = Wires::new(24);
-    let patient = ReplicationSettings {
-        retry_delay_ms: 50,
+    let slow_retries = ReplicationSettings {
+        retry_delay_ms: 2_000,
         retry_delay_max_ms: 60_000,
         ..replication()
     };
-    let east = Region::start_with("east", 1, &wires, tablet_settings(), patient.clone()).await;
-    let west = Region::start_with("west", 2, &wires, tablet_settings(), patient).await;
+    let east = Region::start_with("east", 1, &wires, tablet_settings(), slow_retries.clone()).await;
+    let west = Region::start_with("west", 2, &wires, tablet_settings(), slow_retries).await;
     east.add_peer(&west).await;
     west.add_peer(&east).await;
     east.create_table("t", &["m"], &[]).await;
     let wire = wires.wire("east", "west");
-    wire.lose_prepare_answers.store(1, Ordering::Relaxed);
+    wire.drop_prepare_responses.store(1, Ordering::Relaxed);
     east.replicator.enable("t", "west").await.unwrap_err();
     west.put("t", "a", "m", "1").await;
+    // Exponential backoff from 2 s would allow six retries, plus one window, before the wait times out.
+    let attempts = &wires.wire("west", "east").ships;
+    until("the peer keeps retrying", || attempts.load(Ordering::Relaxed) > 16).await;
     let waiting = west
-        .until_status("t", "held up", |link| {
-            link.state == StreamState::Blocked && link.outgoing.lag_ms > 2_500
-        })
+        .until_status("t", "blocked", |link| link.state == StreamState::Blocked)
         .await;
     assert!(
-        waiting.cause.contains("is switching replication on"),
+        waiting.cause.contains("is still enabling replication"),
         "{}",
         waiting.cause
     );
-    let since = east.clock.monotonic();
     east.replicator.enable("t", "west").await.unwrap();
     until("the peer's row comes", || east.cells("t").len() == 1).await;
-    // With doubled delays the next attempt would have come after six seconds and more.
-    let took = east.clock.monotonic().saturating_sub(since);
-    assert!(took < Duration::from_secs(4), "{took:?}");
     west.until_status("t", "streaming", |link| link.state == StreamState::Streaming)
         .await;
     east.stop().await;
     west.stop().await;
 }
 
-/// A tablet here that changes its leader does not send the origin away.
+/// The receiver waits out a local leader change instead of failing the message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_of_leaders_is_waited_for_at_the_target() {
+async fn the_receiver_waits_out_a_leader_change() {
     let (_wires, east, west) = east_and_west(25).await;
     east.create_table("t", &["m"], &[]).await;
     east.replicator.enable("t", "west").await.unwrap();
     west.table_ready("t").await;
-    let ship = under_way(&east, table_id(&east), table_id(&west));
-    west.gate.leaderless.store(true, Ordering::Relaxed);
-    let gate = west.gate.clone();
-    let elected = tokio::spawn(async move {
-        tokio::time::sleep(Duration::from_millis(600)).await;
-        gate.leaderless.store(false, Ordering::Relaxed);
-    });
-    let taken = west.replicator.on_ship(ship).await.unwrap();
-    elected.await.unwrap();
-    assert_eq!(taken.applied_seq, 1);
+    let ship = delayed_message(&east, table_id(&east), table_id(&west));
+    west.local.leaderless.store(true, Ordering::Relaxed);
+    let elect = async {
+        until("the receiver retries", || {
+            west.local.leaderless_calls.load(Ordering::Relaxed) > 1
+        })
+        .await;
+        west.local.leaderless.store(false, Ordering::Relaxed);
+    };
+    let (applied, ()) = tokio::join!(biased; west.replicator.on_ship(ship), elect);
+    let applied = applied.unwrap();
+    assert_eq!(applied.applied_seq, 1);
     assert!(
-        west.gate.turned_away.load(Ordering::Relaxed) > 1,
-        "it was asked for again"
+        west.local.leaderless_calls.load(Ordering::Relaxed) > 1,
+        "the receiver retried"
     );
-    // Who does not come back is not waited for for ever.
-    west.gate.leaderless.store(true, Ordering::Relaxed);
-    let mut next = under_way(&east, table_id(&east), table_id(&west));
+    // The wait is bounded.
+    west.local.leaderless.store(true, Ordering::Relaxed);
+    let mut next = delayed_message(&east, table_id(&east), table_id(&west));
     next.tablet = TabletId(78);
     let error = west.replicator.on_ship(next).await.unwrap_err();
     assert_eq!(error.reason(), Reason::NoLeader);
-    west.gate.leaderless.store(false, Ordering::Relaxed);
+    west.local.leaderless.store(false, Ordering::Relaxed);
     east.stop().await;
     west.stop().await;
 }
 
-/// What is on its way to a peer is counted with the size that it has, however large one record is; and when there is no room
-/// for another, it waits and comes later.
+/// In-flight batches are charged at their real size, however large a record is. When the budget is exhausted, the next
+/// batch waits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn memory_for_shipping_is_counted_and_bounded() {
     const MIB: usize = 1 << 20;
@@ -235,7 +234,8 @@ async fn memory_for_shipping_is_counted_and_bounded() {
     west.add_peer(&east).await;
     east.create_table("t", &["m"], &["c", "e", "g"]).await;
     east.replicator.enable("t", "west").await.unwrap();
-    // Behind a held wire closes alone fill a window within half a second, and a record that came later would never be read.
+    // Pause first. On a held wire, closed timestamps alone would fill the window within half a second, and later
+    // records would never be read.
     east.replicator.pause("t", "west").await.unwrap();
     for row in ["a", "d", "f", "z"] {
         let mut batch = BatchBuilder::new();
@@ -255,7 +255,7 @@ async fn memory_for_shipping_is_counted_and_bounded() {
             .lines()
             .find(|line| line.starts_with("tidemark_replication_inflight_bytes{"));
         line.and_then(|line| line.rsplit(' ').next())
-            .and_then(|number| number.parse::<f64>().ok())
+            .and_then(|region_id| region_id.parse::<f64>().ok())
             .unwrap_or(0.0) as usize
     };
     until("two records are held, by their size", || used() > 14 * MIB).await;
@@ -266,14 +266,15 @@ async fn memory_for_shipping_is_counted_and_bounded() {
     wire.hold.store(false, Ordering::Relaxed);
     until_equal("t", &[&east, &west]).await;
     assert_eq!(west.cells("t").len(), 4);
-    until("everything is given back", || used() < MIB).await;
+    until("the memory is released", || used() < MIB).await;
     east.stop().await;
     west.stop().await;
 }
 
-/// Other addresses for a peer start its streams anew, while the tablet still writes down what the peer has acknowledged to the ones before.
+/// Changing a peer's addresses restarts its streams, possibly while the tablet is still persisting a position that the
+/// old stream received.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_position_that_is_written_down_late_stops_no_stream() {
+async fn a_position_persisted_late_does_not_halt_the_stream() {
     let wires = Wires::new(27);
     let rarely = ReplicationSettings {
         ack_interval_ms: 60_000,
@@ -292,12 +293,12 @@ async fn a_position_that_is_written_down_late_stops_no_stream() {
     until("the peer has some records", || acked() > 2).await;
     let tablet = east.tablets("t").remove(0);
     let link = tablet.schema().unwrap().link(west.id).unwrap();
-    let write_down = async |seq: u64| {
+    let persist = async |seq: u64| {
         let nothing = PeerQuarantine::default();
         tablet.acknowledge_feed(west.id, link, seq, nothing).await.unwrap();
     };
-    write_down(1).await;
-    // So that the next stream begins, and reads nothing before the feed is cut.
+    persist(1).await;
+    // Pause, so that the new stream reads nothing before the feed is trimmed.
     east.replicator.pause("t", "west").await.unwrap();
     let has = acked();
     let moved = PeerRecord {
@@ -307,7 +308,7 @@ async fn a_position_that_is_written_down_late_stops_no_stream() {
     };
     east.catalog.execute(Command::PutPeer(moved)).await.unwrap();
     until("the next stream has begun", || acked() == 1).await;
-    write_down(has).await;
+    persist(has).await;
     east.replicator.resume("t", "west").await.unwrap();
     east.put("t", "b", "m", "2").await;
     until_equal("t", &[&east, &west]).await;

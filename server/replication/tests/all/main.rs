@@ -1,9 +1,9 @@
-//! Regions in one process, joined by links that can be cut. One binary, so that linking happens once.
+//! Replication tests with in-process regions and faulty links. One binary, so that it links once.
 
-#![allow(clippy::unwrap_used)] // These are tests, their short forms included.
+#![allow(clippy::unwrap_used)] // Test code, including its support functions.
 
+mod admin;
 mod convergence;
 mod links;
 mod receiving;
 mod support;
-mod verbs;

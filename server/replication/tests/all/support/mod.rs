@@ -1,5 +1,5 @@
-//! Regions in one process: a real catalog and real tablets with engines in memory, each in a group of one node, joined by
-//! links that can be cut, delayed, doubled, and made to lose answers.
+//! Test harness: single-node regions in one process, with a real catalog and real tablets on in-memory engines. The
+//! links between them can be partitioned, and can delay, duplicate and drop messages.
 
 pub mod oracle;
 
@@ -27,11 +27,11 @@ use tidemark_runtime::{Clock, ClockVerdict, Metrics, RngSource, SharedClock, Sys
 use tidemark_tablet::storage::factory::MemoryFactory;
 use tidemark_tablet::{Tablet, TabletDescriptor, TabletOptions, TabletSettings};
 
-/// How long a condition may take to come true on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// Deadline for conditions; generous, for a busy machine.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 const NODE: NodeId = NodeId(1);
 
-/// The system's clock, set wrong on purpose.
+/// The system clock plus an adjustable skew.
 pub struct SkewedClock {
     system: SystemClock,
     skew_micros: AtomicI64,
@@ -49,18 +49,18 @@ impl Clock for SkewedClock {
 
 /// The tablets of the only node of a region.
 #[derive(Default)]
-pub struct Gate {
+pub struct LocalTablets {
     tablets: RwLock<BTreeMap<TabletId, Tablet>>,
-    /// Stopped, and to be started again.
+    /// Stopped tablets that are to be restarted.
     stopped: Mutex<BTreeSet<TabletId>>,
     known: Mutex<BTreeSet<TabletId>>,
-    /// No tablet has a leader for remote facts.
+    /// Makes `apply_remote` fail as if no tablet had a leader.
     pub leaderless: AtomicBool,
-    /// Calls that met that.
-    pub turned_away: AtomicU64,
+    /// Calls that failed because of `leaderless`.
+    pub leaderless_calls: AtomicU64,
 }
 
-impl Gate {
+impl LocalTablets {
     pub fn get(&self, tablet: TabletId) -> Result<Tablet> {
         let found = self.tablets.read().get(&tablet).cloned();
         found.ok_or_else(|| Error::unavailable(Reason::NoLeader, "not started yet", Duration::from_millis(50)))
@@ -68,20 +68,20 @@ impl Gate {
 }
 
 #[async_trait]
-impl TabletAccess for Gate {
+impl TabletAccess for LocalTablets {
     fn local(&self) -> Vec<Tablet> {
         self.tablets.read().values().cloned().collect()
     }
 
     async fn apply_remote(&self, tablet: TabletId, command: Bytes) -> Result<Bytes> {
         if self.leaderless.load(Ordering::Relaxed) {
-            // First the dead leader is asked, then nobody is known.
-            let reason = match self.turned_away.fetch_add(1, Ordering::Relaxed) {
+            // First the dead leader is unreachable, then no leader is known.
+            let reason = match self.leaderless_calls.fetch_add(1, Ordering::Relaxed) {
                 0 => Reason::PeerUnreachable,
                 _ => Reason::NoLeader,
             };
             let delay = Duration::from_millis(100);
-            return Err(Error::unavailable(reason, "nobody leads it right now", delay));
+            return Err(Error::unavailable(reason, "no leader", delay));
         }
         self.get(tablet)?.apply_remote(command).await
     }
@@ -95,22 +95,23 @@ impl TabletAccess for Gate {
     }
 }
 
-/// What a link does to messages; one per direction.
+/// Injected faults for one direction of a link.
 #[derive(Default)]
 pub struct Wire {
-    /// Nothing passes.
-    pub cut: AtomicBool,
+    /// Every call fails.
+    pub partitioned: AtomicBool,
     /// Every message arrives twice.
-    pub double: AtomicBool,
-    /// Every n-th answer is lost, although the message arrived; 0 = none.
-    pub lose_answer_each: AtomicU64,
-    /// Messages are delayed by up to that many milliseconds, so that they overtake each other.
+    pub duplicate: AtomicBool,
+    /// Drops every n-th response after delivering the message; 0 = none.
+    pub drop_every_nth_response: AtomicU64,
+    /// Delays messages by up to this many milliseconds, which reorders them.
     pub delay_ms_max: AtomicU64,
-    /// Records are on their way and do not arrive while it is set.
+    /// Holds messages in flight while set.
     pub hold: AtomicBool,
-    /// The next answers to a preparation are lost.
-    pub lose_prepare_answers: AtomicU64,
-    ships: AtomicU64,
+    /// Drops this many responses to `prepare_table`.
+    pub drop_prepare_responses: AtomicU64,
+    /// Messages delivered so far.
+    pub ships: AtomicU64,
 }
 
 /// All links between all regions of a test.
@@ -157,12 +158,16 @@ struct TestLink {
 }
 
 fn unreachable() -> Error {
-    Error::unavailable(Reason::PeerUnreachable, "the link is cut", Duration::from_millis(20))
+    Error::unavailable(
+        Reason::PeerUnreachable,
+        "the link is partitioned",
+        Duration::from_millis(20),
+    )
 }
 
 impl TestLink {
     fn reach(&self) -> Result<Replicator> {
-        if self.wire.cut.load(Ordering::Relaxed) {
+        if self.wire.partitioned.load(Ordering::Relaxed) {
             return Err(unreachable());
         }
         self.wires.regions.read().get(&self.to).cloned().ok_or_else(unreachable)
@@ -171,19 +176,19 @@ impl TestLink {
 
 #[async_trait]
 impl PeerLink for TestLink {
-    async fn identify(&self, asker: RegionIdentity) -> Result<PeerIdentity> {
-        self.reach()?.on_identify(asker).await
+    async fn identify(&self, caller: RegionIdentity) -> Result<PeerIdentity> {
+        self.reach()?.on_identify(caller).await
     }
 
     async fn prepare_table(&self, request: PrepareTable) -> Result<Prepared> {
         let dry_run = request.dry_run;
-        let answer = self.reach()?.on_prepare_table(request).await;
-        let left = self.wire.lose_prepare_answers.load(Ordering::Relaxed);
+        let response = self.reach()?.on_prepare_table(request).await;
+        let left = self.wire.drop_prepare_responses.load(Ordering::Relaxed);
         if !dry_run && left > 0 {
-            self.wire.lose_prepare_answers.store(left - 1, Ordering::Relaxed);
+            self.wire.drop_prepare_responses.store(left - 1, Ordering::Relaxed);
             return Err(unreachable());
         }
-        answer
+        response
     }
 
     async fn release_table(&self, request: ReleaseTable) -> Result<()> {
@@ -200,23 +205,23 @@ impl PeerLink for TestLink {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let region = self.reach()?;
-        if self.wire.double.load(Ordering::Relaxed) {
-            let _first_answer_is_lost = region.on_ship(ship.clone()).await;
+        if self.wire.duplicate.load(Ordering::Relaxed) {
+            let _dropped_response = region.on_ship(ship.clone()).await;
         }
-        let answer = region.on_ship(ship).await;
+        let response = region.on_ship(ship).await;
         let count = self.wire.ships.fetch_add(1, Ordering::Relaxed) + 1;
-        let each = self.wire.lose_answer_each.load(Ordering::Relaxed);
+        let each = self.wire.drop_every_nth_response.load(Ordering::Relaxed);
         if each > 0 && count.is_multiple_of(each) {
             return Err(unreachable());
         }
         self.reach()?;
-        answer
+        response
     }
 }
 
-struct Alone;
+struct NoForwarding;
 
-impl CatalogForward for Alone {
+impl CatalogForward for NoForwarding {
     fn propose_at(&self, _: NodeId, _: Bytes) -> futures::future::BoxFuture<'static, Result<Bytes>> {
         Box::pin(async { Err(Error::internal("a region of one node forwards nothing")) })
     }
@@ -227,7 +232,7 @@ pub struct Region {
     pub name: String,
     pub id: RegionId,
     pub catalog: Catalog,
-    pub gate: Arc<Gate>,
+    pub local: Arc<LocalTablets>,
     pub replicator: Replicator,
     pub clock: Arc<SkewedClock>,
     pub metrics: Metrics,
@@ -237,7 +242,7 @@ pub struct Region {
     _dir: tempfile::TempDir,
 }
 
-/// Fast enough for tests, slow enough for a busy machine.
+/// The defaults, which tolerate a busy machine.
 fn consensus() -> ConsensusSettings {
     ConsensusSettings::default()
 }
@@ -251,27 +256,27 @@ pub fn replication() -> ReplicationSettings {
         ack_interval_ms: 50,
         reconcile_interval_ms: 20,
         lag_warn_ms: 1_000,
-        verb_timeout_ms: 20_000,
+        admin_timeout_ms: 20_000,
         ..ReplicationSettings::default()
     }
 }
 
 impl Region {
     /// Starts a region and waits until its catalog serves.
-    pub async fn start(name: &str, number: u16, wires: &Arc<Wires>, tablets: TabletSettings) -> Region {
-        Region::start_with(name, number, wires, tablets, replication()).await
+    pub async fn start(name: &str, region_id: u16, wires: &Arc<Wires>, tablets: TabletSettings) -> Region {
+        Region::start_with(name, region_id, wires, tablets, replication()).await
     }
 
-    /// The same with other settings of the layer.
+    /// Like `start`, with the given replication settings.
     pub async fn start_with(
         name: &str,
-        number: u16,
+        region_id: u16,
         wires: &Arc<Wires>,
         tablets: TabletSettings,
         settings: ReplicationSettings,
     ) -> Region {
         let dir = tempfile::tempdir().unwrap();
-        let rng_source = RngSource::from_seed(u64::from(number));
+        let rng_source = RngSource::from_seed(u64::from(region_id));
         let clock = Arc::new(SkewedClock {
             system: SystemClock::new(),
             skew_micros: AtomicI64::new(0),
@@ -294,22 +299,22 @@ impl Region {
             dir: dir.path().join("catalog"),
             cluster: format!("{name}-cluster"),
             region_name: name.to_owned(),
-            region: RegionId(number),
+            region: RegionId(region_id),
             node: NODE,
             clock: shared.clone(),
             rng_source: rng_source.fork(),
-            forward: Arc::new(Alone),
+            forward: Arc::new(NoForwarding),
             voters: BTreeSet::from([NODE]),
         })
         .await
         .unwrap();
-        let (gate, tasks, metrics) = (Arc::new(Gate::default()), Tasks::new(), Metrics::new());
+        let (local, tasks, metrics) = (Arc::new(LocalTablets::default()), Tasks::new(), Metrics::new());
         tasks.spawn(
             "tablets",
-            keep_tablets(
+            run_tablets(
                 catalog.clone(),
                 host.clone(),
-                gate.clone(),
+                local.clone(),
                 shared.clone(),
                 tasks.clone(),
                 tablets,
@@ -317,7 +322,7 @@ impl Region {
         );
         let replicator = Replicator::start(ReplicatorOptions {
             catalog: catalog.clone(),
-            tablets: gate.clone(),
+            tablets: local.clone(),
             peers: Arc::new(Connector {
                 from: name.to_owned(),
                 wires: wires.clone(),
@@ -331,9 +336,9 @@ impl Region {
         wires.regions.write().insert(name.to_owned(), replicator.clone());
         let region = Region {
             name: name.to_owned(),
-            id: RegionId(number),
+            id: RegionId(region_id),
             catalog,
-            gate,
+            local,
             replicator,
             clock,
             metrics,
@@ -342,7 +347,10 @@ impl Region {
             tasks,
             _dir: dir,
         };
-        until("the catalog is founded", || region.catalog.view().cluster_id.is_some()).await;
+        until("the catalog is bootstrapped", || {
+            region.catalog.view().cluster_id.is_some()
+        })
+        .await;
         region.register_node().await;
         region
     }
@@ -419,13 +427,13 @@ impl Region {
         self.table_ready(table).await;
     }
 
-    /// Waits until every tablet of the table leads and has the present schema.
+    /// Waits until every tablet of the table has a leader and the current schema.
     pub async fn table_ready(&self, table: &str) {
         until("the table's tablets are ready", || {
             let view = self.view();
             let Some(record) = view.table(table) else { return false };
             view.tablets_of(record.id).all(|tablet| {
-                self.gate.get(tablet.id).is_ok_and(|tablet| {
+                self.local.get(tablet.id).is_ok_and(|tablet| {
                     tablet.group().status().leader_ready
                         && tablet.schema().is_some_and(|schema| schema.revision >= record.revision)
                 })
@@ -439,20 +447,20 @@ impl Region {
         let view = self.view();
         let record = view.table(table).expect("the table was created");
         view.tablets_of(record.id)
-            .map(|tablet| self.gate.get(tablet.id).unwrap())
+            .map(|tablet| self.local.get(tablet.id).unwrap())
             .collect()
     }
 
-    /// Writes a batch whose rows all lie in one tablet, retrying what may pass; the stamp of its first row.
+    /// Writes a batch whose rows are all in one tablet, with retries. Returns the first row's commit timestamp.
     pub async fn write(&self, table: &str, batch: &PackedBatch) -> CommitTs {
         let key = batch.rows().next().unwrap().key().to_vec();
-        let deadline = self.clock.monotonic() + PATIENCE;
+        let deadline = self.clock.monotonic() + TIMEOUT;
         loop {
             let id = {
                 let view = self.view();
                 view.route(view.table(table).unwrap().id, &key).unwrap().id
             };
-            let written = self.gate.get(id).unwrap().write(batch.clone(), 0).await;
+            let written = self.local.get(id).unwrap().write(batch.clone(), 0).await;
             match written {
                 Ok(outcome) => {
                     assert!(outcome.failures.is_empty(), "{:?}", outcome.failures);
@@ -471,7 +479,7 @@ impl Region {
         self.write(table, &cell(row, family, value)).await
     }
 
-    /// Every visible cell: row, family, qualifier, version, value.
+    /// Every visible cell: row, family, qualifier, timestamp, value.
     pub fn cells(&self, table: &str) -> oracle::Cells {
         oracle::visible(self.row_entries(table))
     }
@@ -484,7 +492,7 @@ impl Region {
             .collect()
     }
 
-    /// The digests of all tablets, summed: content and stamps.
+    /// The sum of all tablets' digests: cell count, content hash and commit timestamp hash.
     pub async fn digest(&self, table: &str) -> (u64, u128, u128) {
         let mut sum = (0, 0u128, 0u128);
         for tablet in self.tablets(table) {
@@ -510,12 +518,12 @@ impl Region {
             .expect("the link is there")
     }
 
-    /// Waits until the status says so.
-    pub async fn until_status(&self, table: &str, what: &str, says: impl Fn(&LinkReport) -> bool) -> LinkReport {
-        let deadline = self.clock.monotonic() + PATIENCE;
+    /// Waits until the link's status satisfies `predicate`.
+    pub async fn until_status(&self, table: &str, what: &str, predicate: impl Fn(&LinkReport) -> bool) -> LinkReport {
+        let deadline = self.clock.monotonic() + TIMEOUT;
         loop {
             let status = self.status(table).await;
-            if says(&status) {
+            if predicate(&status) {
                 return status;
             }
             assert!(self.clock.monotonic() < deadline, "{what}: {status:#?}");
@@ -523,13 +531,13 @@ impl Region {
         }
     }
 
-    /// Stops every tablet as a crash would; they are opened again from their last flush and the log.
+    /// Stops every tablet as in a crash. They reopen from their last flush and the log.
     pub async fn restart_tablets(&self) {
-        let tablets: Vec<Tablet> = self.gate.local();
+        let tablets: Vec<Tablet> = self.local.local();
         for tablet in tablets {
-            self.gate.tablets.write().remove(&tablet.descriptor().tablet);
+            self.local.tablets.write().remove(&tablet.descriptor().tablet);
             tablet.stop().await;
-            self.gate.stopped.lock().insert(tablet.descriptor().tablet);
+            self.local.stopped.lock().insert(tablet.descriptor().tablet);
         }
     }
 
@@ -546,10 +554,10 @@ impl Region {
 }
 
 /// Starts the tablets that the catalog knows, and maintains them.
-async fn keep_tablets(
+async fn run_tablets(
     catalog: Catalog,
     host: Host,
-    gate: Arc<Gate>,
+    local: Arc<LocalTablets>,
     clock: SharedClock,
     tasks: Tasks,
     settings: TabletSettings,
@@ -558,8 +566,8 @@ async fn keep_tablets(
     loop {
         let view = catalog.view();
         for record in view.tablets.values() {
-            let again = gate.stopped.lock().remove(&record.id);
-            if !gate.known.lock().insert(record.id) && !again {
+            let again = local.stopped.lock().remove(&record.id);
+            if !local.known.lock().insert(record.id) && !again {
                 continue;
             }
             let descriptor = TabletDescriptor {
@@ -585,16 +593,16 @@ async fn keep_tablets(
             .await
             .unwrap();
             tablet.group().initialize(BTreeSet::from([NODE])).await.unwrap();
-            gate.tablets.write().insert(record.id, tablet);
+            local.tablets.write().insert(record.id, tablet);
         }
-        for tablet in gate.local() {
+        for tablet in local.local() {
             tablet.maintain().await;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// Settings of tablets for tests: closes come fast.
+/// Tablet settings with a short closed-timestamp interval.
 pub fn tablet_settings() -> TabletSettings {
     TabletSettings {
         closed_timestamp_interval_ms: 50,
@@ -606,12 +614,12 @@ pub fn tablet_settings() -> TabletSettings {
 pub async fn until(what: &str, holds: impl Fn() -> bool) {
     let clock = SystemClock::new();
     while !holds() {
-        assert!(clock.monotonic() < PATIENCE, "not within {PATIENCE:?}: {what}");
+        assert!(clock.monotonic() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// A batch of one cell with the qualifier `q` at version 1.
+/// A batch of one cell with qualifier `q` and timestamp 1.
 pub fn cell(row: &str, family: &str, value: &str) -> PackedBatch {
     let mut batch = BatchBuilder::new();
     batch.begin_row(row.as_bytes()).unwrap();
@@ -622,7 +630,7 @@ pub fn cell(row: &str, family: &str, value: &str) -> PackedBatch {
     batch.finish().unwrap()
 }
 
-/// Two regions that know each other, with a table in the first.
+/// Two regions that are registered as each other's peer.
 pub async fn east_and_west(seed: u64) -> (Arc<Wires>, Region, Region) {
     let wires = Wires::new(seed);
     let east = Region::start("east", 1, &wires, tablet_settings()).await;
@@ -632,7 +640,7 @@ pub async fn east_and_west(seed: u64) -> (Arc<Wires>, Region, Region) {
     (wires, east, west)
 }
 
-/// Waits until all regions hold the same cells with the same stamps.
+/// Waits until all regions have the same cells with the same commit timestamps.
 pub async fn until_equal(table: &str, regions: &[&Region]) {
     let clock = SystemClock::new();
     loop {
@@ -643,7 +651,7 @@ pub async fn until_equal(table: &str, regions: &[&Region]) {
         if digests.windows(2).all(|pair| pair[0] == pair[1]) && settled(table, regions).await {
             return;
         }
-        if clock.monotonic() > PATIENCE {
+        if clock.monotonic() > TIMEOUT {
             let mut all = Vec::new();
             for region in regions {
                 all.push(region.replicator.status(Some(table), true).await.unwrap());

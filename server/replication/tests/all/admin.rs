@@ -1,5 +1,5 @@
-//! Switching on and off, and the states that an operator meets: rejections with the next command, repeats after a crash at
-//! each step, pause, quarantine, clocks.
+//! Enabling, disabling and pausing replication, and the states that an operator sees: rejections with their next step,
+//! retries after a failure, quarantine and clock skew.
 
 use crate::support::{Region, Wires, east_and_west, tablet_settings, until, until_equal};
 use std::sync::atomic::Ordering;
@@ -13,13 +13,13 @@ fn link_state(region: &Region, table: &str, peer: &str) -> Option<LinkState> {
     view.table(table)?.links.get(peer).map(|link| link.state)
 }
 
-/// East has begun to link its table with west and not finished: the answer to step 3 was lost.
+/// Leaves east's link PREPARING by dropping the response to step 3.
 async fn with_an_unfinished_link(seed: u64) -> (Region, Region, tidemark_base::Error) {
     let (wires, east, west) = east_and_west(seed).await;
     east.create_table("t", &["m"], &["h"]).await;
     wires
         .wire("east", "west")
-        .lose_prepare_answers
+        .drop_prepare_responses
         .store(1, Ordering::Relaxed);
     let error = east.replicator.enable("t", "west").await.unwrap_err();
     (east, west, error)
@@ -46,7 +46,7 @@ async fn enabling_creates_the_table_with_the_same_tablets_and_families() {
     assert_eq!(starts, [b"".to_vec(), b"h".to_vec(), b"p".to_vec()]);
     assert_eq!(link_state(&east, "t", "west"), Some(LinkState::Enabled));
     assert_eq!(link_state(&west, "t", "east"), Some(LinkState::Enabled));
-    // Again: nothing to do, nothing rejected, although there are rows by now.
+    // Enabling again is a no-op, even though the table now has rows.
     west.put("t", "a", "m", "1").await;
     until_equal("t", &[&east, &west]).await;
     assert_eq!(east.replicator.enable("t", "west").await.unwrap(), Default::default());
@@ -77,7 +77,7 @@ async fn rejections_name_the_next_command_and_change_nothing() {
         "tidemark peer add west",
     );
     east.add_peer(&west).await;
-    let action = "run in region west: tidemark peer add east --region 1 --addresses east.example:7311";
+    let action = "run in region west: tidemark peer add east --region-id 1 --addresses east.example:7311";
     rejected(enable().await.unwrap_err(), Reason::NotRegisteredAtPeer, action);
     west.add_peer(&east).await;
     // Rows at the peer.
@@ -98,7 +98,7 @@ async fn rejections_name_the_next_command_and_change_nothing() {
             .iter()
             .all(|tablet| tablet.schema().unwrap().peers.is_empty())
     );
-    // A name for another region.
+    // The peer is registered with the wrong region ID.
     let wrong = PeerRecord {
         name: "west".into(),
         region: tidemark_base::RegionId(7),
@@ -112,15 +112,15 @@ async fn rejections_name_the_next_command_and_change_nothing() {
     rejected(
         enable().await.unwrap_err(),
         Reason::PeerMismatch,
-        "tidemark peer add west --region 2",
+        "tidemark peer add west --region-id 2",
     );
     east.stop().await;
     west.stop().await;
 }
 
-/// The advice of the rejection mends a linked table that holds rows.
+/// Following the error's next step repairs a linked table that has rows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_family_begun_anew_in_one_region_comes_to_the_other_by_enabling_again() {
+async fn enabling_again_copies_a_recreated_family() {
     let (_wires, east, west) = east_and_west(13).await;
     east.create_table("t", &["m", "n"], &[]).await;
     east.replicator.enable("t", "west").await.unwrap();
@@ -144,9 +144,9 @@ async fn a_family_begun_anew_in_one_region_comes_to_the_other_by_enabling_again(
     west.stop().await;
 }
 
-/// The answer to step 3 is lost: the peer is on, this side does not know. Writes go on; the verb is run again.
+/// The response to step 3 is lost, so only the peer is enabled. Writes continue, and the command is retried.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn enabling_again_after_a_lost_answer_loses_nothing() {
+async fn enabling_again_after_a_lost_response_loses_nothing() {
     let (east, west, error) = with_an_unfinished_link(3).await;
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(
@@ -158,7 +158,7 @@ async fn enabling_again_after_a_lost_answer_loses_nothing() {
     assert_eq!(link_state(&east, "t", "west"), Some(LinkState::Preparing));
     let status = east.status("t").await;
     assert_eq!(status.state, StreamState::Blocked);
-    // Both sides take writes; the peer's stream is rejected until this side has finished, and says why.
+    // Both regions accept writes. The peer's stream is rejected until this side finishes, and reports why.
     east.put("t", "a", "m", "east").await;
     west.put("t", "z", "m", "west").await;
     let waiting = west
@@ -167,7 +167,7 @@ async fn enabling_again_after_a_lost_answer_loses_nothing() {
         })
         .await;
     assert!(waiting.cause.contains("has not finished"), "{}", waiting.cause);
-    // The wrong region to repeat it in. To end the link there would throw its feed away.
+    // Retrying in the wrong region must not advise disabling there, which would discard its feed.
     let stale = west.replicator.enable("t", "east").await.unwrap_err();
     assert!(
         stale
@@ -182,9 +182,9 @@ async fn enabling_again_after_a_lost_answer_loses_nothing() {
     west.stop().await;
 }
 
-/// INV-43: a link that nobody finishes ships nothing, and its feed is written. Whoever watches the lag must see that.
+/// INV-43: an unfinished link writes its feed but ships nothing. The lag metric must show that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_metrics_of_an_unfinished_link_do_not_say_that_nothing_is_missing() {
+async fn the_metrics_of_an_unfinished_link_show_its_lag() {
     let (east, west, _) = with_an_unfinished_link(11).await;
     east.put("t", "a", "m", "1").await;
     let gauge = |name: &str| -> Option<f64> {
@@ -194,13 +194,16 @@ async fn the_metrics_of_an_unfinished_link_do_not_say_that_nothing_is_missing() 
         Some(value.parse().unwrap())
     };
     until("the lag grows, as a bound, in both tablets", || {
-        gauge("lag_ms") > Some(200.0) && gauge("lag_unknown_tablets") == Some(2.0)
+        gauge("lag_seconds") > Some(0.2) && gauge("lag_unknown_tablets") == Some(2.0)
     })
     .await;
+    let lag_seconds = gauge("lag_seconds").unwrap();
+    let lag_ms = east.status("t").await.outgoing.lag_ms;
+    assert!(lag_seconds < lag_ms as f64 / 100.0, "{lag_seconds} s, {lag_ms} ms");
     assert!(gauge("backlog_records") >= Some(1.0));
     east.replicator.enable("t", "west").await.unwrap();
     until("nothing is missing, and that is known", || {
-        gauge("lag_ms") == Some(0.0) && gauge("lag_unknown_tablets") == Some(0.0)
+        gauge("lag_seconds") == Some(0.0) && gauge("lag_unknown_tablets") == Some(0.0)
     })
     .await;
     assert_eq!(west.cells("t").len(), 1);
@@ -208,9 +211,9 @@ async fn the_metrics_of_an_unfinished_link_do_not_say_that_nothing_is_missing() 
     west.stop().await;
 }
 
-/// A link that is being made must find the tablets empty, whoever brings them the schema that names it: rows from before are in no feed.
+/// Any schema push that carries a new link must require empty tablets, because earlier rows are in no feed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ending_one_link_brings_no_other_over_rows() {
+async fn disabling_one_link_does_not_enable_another_on_a_table_with_rows() {
     let (wires, east, west) = east_and_west(12).await;
     let north = Region::start("north", 3, &wires, tablet_settings()).await;
     east.add_peer(&north).await;
@@ -218,7 +221,7 @@ async fn ending_one_link_brings_no_other_over_rows() {
     east.create_table("t", &["m"], &[]).await;
     east.replicator.enable("t", "west").await.unwrap();
     east.put("t", "a", "m", "1").await;
-    // Another call has taken its first step, and has not come to the tablets yet.
+    // A concurrent call has created its link but has not pushed the schema yet.
     let begin = Command::SetLink {
         table: "t".into(),
         peer: "north".into(),
@@ -226,11 +229,11 @@ async fn ending_one_link_brings_no_other_over_rows() {
     };
     east.catalog.execute(begin).await.unwrap();
     east.replicator.disable("t", "west", false).await.unwrap();
-    // It goes on.
+    // That call continues.
     let rejected = east.replicator.enable("t", "north").await.unwrap_err();
     assert_eq!(rejected.reason(), Reason::TableNotEmpty, "{rejected}");
     assert!(north.view().table("t").is_none());
-    // With it gone, the tablets learn that the first link has ended.
+    // Once that link is removed, the tablets can apply the removal of the first.
     east.replicator.disable("t", "north", true).await.unwrap();
     until("no peer is left", || {
         east.tablets("t")[0].schema().unwrap().peers.is_empty()
@@ -241,9 +244,9 @@ async fn ending_one_link_brings_no_other_over_rows() {
     }
 }
 
-/// A repeat that is rejected keeps the link, and with it the feed that the first call began.
+/// A rejected retry keeps the link and the feed that the first call started.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rejected_repeat_keeps_the_feed() {
+async fn a_rejected_retry_keeps_the_feed() {
     let (east, west, _) = with_an_unfinished_link(9).await;
     east.put("t", "a", "m", "written meanwhile").await;
     let drop_at_peer = async || {
@@ -256,7 +259,10 @@ async fn a_rejected_repeat_keeps_the_feed() {
     west.put("t", "b", "m", "in the way").await;
     let rejected = east.replicator.enable("t", "west").await.unwrap_err();
     assert_eq!(rejected.reason(), Reason::TableNotEmpty);
-    assert!(rejected.next_action().contains("nothing is lost: repeat"), "{rejected}");
+    assert!(
+        rejected.next_action().contains("retry (no writes are lost"),
+        "{rejected}"
+    );
     assert_eq!(link_state(&east, "t", "west"), Some(LinkState::Preparing));
     drop_at_peer().await;
     east.replicator.enable("t", "west").await.unwrap();
@@ -276,9 +282,9 @@ async fn disabling_ends_both_sides_and_an_empty_table_can_be_enabled_again() {
     east.create_table("t", &["m"], &[]).await;
     east.replicator.enable("t", "west").await.unwrap();
     west.table_ready("t").await;
-    // Close markers are shipped meanwhile: the stream has a history when it ends.
-    until("the peer has heard of the stream", || {
-        !west.replicator.node_report().heard.is_empty()
+    // Closed timestamps are shipped meanwhile, so the stream has state when it is disabled.
+    until("the peer has received a message", || {
+        !west.replicator.node_report().rpo.is_empty()
     })
     .await;
     east.replicator.disable("t", "west", false).await.unwrap();
@@ -302,8 +308,8 @@ async fn disabling_ends_both_sides_and_an_empty_table_can_be_enabled_again() {
         .until_status("t", "complete", |link| link.incoming.complete_micros > 0)
         .await;
     assert_eq!(complete.incoming.rows_applied, 1);
-    // Unreachable: only here, and the peer's stream says what it meets.
-    wires.wire("east", "west").cut.store(true, Ordering::Relaxed);
+    // With the peer unreachable, only a local disable works, and the peer's stream reports the missing link.
+    wires.wire("east", "west").partitioned.store(true, Ordering::Relaxed);
     let error = east.replicator.disable("t", "west", false).await.unwrap_err();
     assert!(error.next_action().contains("--local-only"), "{error}");
     assert_eq!(link_state(&east, "t", "west"), Some(LinkState::Enabled));
@@ -313,10 +319,10 @@ async fn disabling_ends_both_sides_and_an_empty_table_can_be_enabled_again() {
         .until_status("t", "link missing", |link| link.state == StreamState::Blocked)
         .await;
     assert!(missing.cause.contains("no link"), "{}", missing.cause);
-    wires.wire("east", "west").cut.store(false, Ordering::Relaxed);
+    wires.wire("east", "west").partitioned.store(false, Ordering::Relaxed);
     let rows = east.replicator.enable("t", "west").await.unwrap_err();
     assert_eq!(rows.reason(), Reason::TableNotEmpty);
-    // The other side has a link that this one has not: neither may go on as if nothing had happened.
+    // Only the peer still has a link, so enabling must fail in both regions.
     let stale = west.replicator.enable("t", "east").await.unwrap_err();
     assert_eq!(stale.reason(), Reason::LinkStale);
     assert!(
@@ -339,16 +345,16 @@ async fn disabling_ends_both_sides_and_an_empty_table_can_be_enabled_again() {
     west.stop().await;
 }
 
-/// The peer's tablets are others after its table was created again: what was heard and taken of the old ones is forgotten.
+/// A recreated table has new tablets, so the receiver must drop the cursors and lags of the old streams.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_link_with_a_table_created_again_begins_anew() {
+async fn a_link_to_a_recreated_table_starts_fresh() {
     let (_wires, east, west) = east_and_west(10).await;
     east.create_table("t", &["m"], &[]).await;
     east.replicator.enable("t", "west").await.unwrap();
     west.table_ready("t").await;
-    until("the peer has taken part of the stream", || {
-        let taken = |tablet: &tidemark_tablet::Tablet| !tablet.replication_state().streams.is_empty();
-        !west.replicator.node_report().heard.is_empty() && west.tablets("t").iter().all(taken)
+    until("the peer has applied part of the stream", || {
+        let applied = |tablet: &tidemark_tablet::Tablet| !tablet.replication_state().streams.is_empty();
+        !west.replicator.node_report().rpo.is_empty() && west.tablets("t").iter().all(applied)
     })
     .await;
     east.replicator.disable("t", "west", false).await.unwrap();
@@ -361,12 +367,13 @@ async fn a_link_with_a_table_created_again_begins_anew() {
     east.put("t", "a", "m", "1").await;
     until_equal("t", &[&east, &west]).await;
     let since = tidemark_runtime::Clock::now_micros(&*west.clock);
-    // Both move on beyond this moment: nothing of the earlier stream holds them.
+    // The watermark and the RPO both pass this time, so the old stream holds back neither.
     west.until_status("t", "complete and rpo move", |link| {
-        link.incoming.complete_micros > since + 1_500_000 && link.incoming.rpo_exact && link.incoming.rpo_ms < 1_000
+        let recovery_point = tidemark_runtime::Clock::now_micros(&*west.clock) - link.incoming.rpo_ms as i64 * 1_000;
+        link.incoming.complete_micros > since + 1_500_000 && link.incoming.rpo_exact && recovery_point > since + 500_000
     })
     .await;
-    assert_eq!(west.replicator.node_report().heard.len(), 1);
+    assert_eq!(west.replicator.node_report().rpo.len(), 1);
     east.stop().await;
     west.stop().await;
 }
@@ -379,7 +386,7 @@ async fn a_paused_link_keeps_its_feed_and_its_lag() {
     east.put("t", "a", "m", "1").await;
     until_equal("t", &[&east, &west]).await;
     east.replicator.pause("t", "west").await.unwrap();
-    // The link says so at once; its streams have to hear of it.
+    // The link is paused immediately; its streams follow.
     let paused = east
         .until_status("t", "paused", |link| {
             link.state == StreamState::Paused && link.streams.iter().all(|stream| stream.state == StreamState::Paused)
@@ -387,7 +394,7 @@ async fn a_paused_link_keeps_its_feed_and_its_lag() {
         .await;
     assert!(paused.action.contains("tidemark replication resume t --peer west"));
     east.put("t", "b", "m", "2").await;
-    // The other direction goes on.
+    // The other direction is unaffected.
     west.put("t", "c", "m", "3").await;
     until("the other direction flows", || east.cells("t").len() == 3).await;
     let late = east
@@ -395,10 +402,7 @@ async fn a_paused_link_keeps_its_feed_and_its_lag() {
         .await;
     assert_eq!(late.state, StreamState::Paused);
     assert_eq!(west.cells("t").len(), 2);
-    assert!(
-        west.status("t").await.incoming.rpo_ms > 600,
-        "the survivor knows as well"
-    );
+    assert!(west.status("t").await.incoming.rpo_ms > 600, "the peer's RPO grows too");
     east.replicator.resume("t", "west").await.unwrap();
     until_equal("t", &[&east, &west]).await;
     east.until_status("t", "streaming", |link| {
@@ -409,8 +413,8 @@ async fn a_paused_link_keeps_its_feed_and_its_lag() {
     west.stop().await;
 }
 
-/// R17: what cannot be applied waits aside and holds `complete`, the rest flows, and it drains by itself.
-/// Checks INV-40: complete stays below what waits, applied goes on.
+/// R17: a row that cannot be applied is quarantined, other rows are applied, and the quarantine drains automatically.
+/// INV-40: `complete` stays below the quarantined row while `applied` advances.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unknown_family_waits_in_quarantine_and_drains_by_itself() {
     let (_wires, east, west) = east_and_west(6).await;
@@ -427,9 +431,9 @@ async fn an_unknown_family_waits_in_quarantine_and_drains_by_itself() {
         })
         .await;
     assert!(held.incoming.complete_micros > 0);
-    // The origin counts it as lag: its peer does not have that write.
+    // The origin counts the quarantined row as lag.
     let origin = east
-        .until_status("t", "the origin says so", |link| link.outgoing.lag_ms > 500)
+        .until_status("t", "the origin reports the lag", |link| link.outgoing.lag_ms > 500)
         .await;
     assert!(origin.cause.contains("quarantine"), "{origin:#?}");
     west.add_family("t", "late").await;
@@ -447,9 +451,9 @@ async fn an_unknown_family_waits_in_quarantine_and_drains_by_itself() {
     west.stop().await;
 }
 
-/// R8: stamps from the future are not taken; the stream parks visibly and goes on when the clocks agree.
+/// R8: commit timestamps from the future are rejected. The stream is blocked until the clocks agree.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commit_timestamps_from_the_future_park_the_stream() {
+async fn commit_timestamps_from_the_future_block_the_stream() {
     let (_wires, east, west) = east_and_west(7).await;
     east.create_table("t", &["m"], &["h"]).await;
     east.replicator.enable("t", "west").await.unwrap();
@@ -476,9 +480,9 @@ async fn commit_timestamps_from_the_future_park_the_stream() {
     west.stop().await;
 }
 
-/// A tablet without a leader has no stream and no report: its lag is bounded from above, never 0.
+/// A tablet without a leader has no stream and no report, so its lag is an upper bound, never 0.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tablet_that_nobody_leads_is_shown_as_blocked() {
+async fn a_leaderless_tablet_is_reported_as_blocked() {
     let (_wires, east, west) = east_and_west(8).await;
     east.create_table("t", &["m"], &["h"]).await;
     east.replicator.enable("t", "west").await.unwrap();
@@ -499,7 +503,7 @@ async fn a_tablet_that_nobody_leads_is_shown_as_blocked() {
     west.stop().await;
 }
 
-/// A row with a family that its region had for a while: the other never had it, and never will.
+/// The row has a family that was added and dropped at the origin, so the peer will never have it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_row_does_not_wait_for_a_family_that_was_dropped_elsewhere() {
     let (_wires, east, west) = east_and_west(31).await;
@@ -517,15 +521,15 @@ async fn a_row_does_not_wait_for_a_family_that_was_dropped_elsewhere() {
         .await;
     east.drop_family("t", "trial").await;
     east.replicator.enable("t", "west").await.unwrap();
-    until("the living part is there", || west.cells("t").len() == 1).await;
+    until("the remaining family is applied", || west.cells("t").len() == 1).await;
     until_equal("t", &[&east, &west]).await;
     east.stop().await;
     west.stop().await;
 }
 
-/// What a limit has hidden once stays hidden, in a region that gets the family later too.
+/// Cells hidden by a previous limit stay hidden in a region that gets the family later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_family_comes_with_what_its_earlier_limits_hide() {
+async fn a_family_is_copied_with_its_previous_limits() {
     let (_wires, east, west) = east_and_west(32).await;
     east.create_table("t", &["m"], &[]).await;
     east.replicator.enable("t", "west").await.unwrap();

@@ -1,0 +1,518 @@
+//! The state machine of one stream: decides what to send, read, peek and persist next.
+//!
+//! It is synchronous, has one owner and reads no clock, so tests drive it with lists of events. [`crate::ship::stream`]
+//! executes its steps.
+//!
+//! ```text
+//! next(now) -> Send     retry a message whose backoff has expired
+//!            | Read     read the next batch from the feed      (window open, records available, linger over)
+//!            | Peek     find the age of the oldest unread row  (when reading is paused or failing)
+//!            | Ack      persist the acknowledged position
+//!            | Wait     until an event or the given time
+//! events: on_feed_end, on_read_*, on_response, on_send_failed, on_peek_*, on_ack_done, set_paused, set_schema_known
+//! ```
+//! Congestion control: a failure reduces the window to one message and halves the batch size, unless the error is
+//! unrelated to size. Each fast response doubles the batch size or, once that is at its maximum, the window. A fixed
+//! size that suits a fast link would make many streams on a slow link time out together, repeatedly.
+
+mod lag;
+
+use crate::protocol::{Ship, Shipped};
+use crate::settings::{ReplicationSettings, SHIP_BYTES_MIN, SHIP_TIMEOUT_MS_MAX};
+use crate::ship::window::{Advance, Message, Window};
+use crate::status::cause::{Backoff, Cause};
+use crate::status::lag::OldestWrite;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::Error;
+use tidemark_runtime::mutant;
+use tidemark_tablet::PeerQuarantine;
+
+/// After this many consecutive failures the window is discarded and re-read one message at a time. This frees the
+/// memory held for an unreachable peer.
+const FAILURES_BEFORE_RESET: u32 = 3;
+/// Minimum interval between peeks.
+const PEEK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// What to do next.
+#[derive(Debug)]
+pub enum Step {
+    /// Retry this message.
+    Send(Box<Ship>),
+    /// Read a batch from the feed.
+    Read {
+        /// First sequence number to read.
+        from_seq: u64,
+        /// This is the peer's first batch, so a feed that starts later is not a gap.
+        fresh: bool,
+        /// Approximate size limit.
+        bytes_max: usize,
+    },
+    /// Find the oldest unread row mutation.
+    Peek {
+        /// First sequence number to scan.
+        from_seq: u64,
+    },
+    /// Persist the acknowledged position and the state of the peer's quarantine in the tablet.
+    Ack(u64, PeerQuarantine),
+    /// Wait for an event, or until the given time.
+    Wait(Option<Duration>),
+}
+
+/// The persisted state from which a stream starts.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StreamStart {
+    /// The peer's acknowledged position; `None` if it has acknowledged nothing yet.
+    pub acked_seq: Option<u64>,
+    /// HLC time of that position.
+    pub acked_hlc: u64,
+    /// The peer's quarantine, as reported when the position was persisted.
+    pub quarantine: PeerQuarantine,
+    /// When the link was created, on the local clock. No unshipped write is older.
+    pub linked_at_ms: u64,
+}
+
+/// The end of the feed, as published by the tablet.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FeedEnd {
+    /// Sequence number of the last record.
+    pub last_seq: u64,
+    /// Sequence number of the last record that carries rows; 0 if none.
+    pub last_rows_seq: u64,
+    /// The peer's acknowledged position, as persisted by the tablet.
+    pub persisted_seq: Option<u64>,
+}
+
+#[derive(Debug, Default)]
+struct Peek {
+    /// Where the next peek starts: earlier records have no rows or are already accounted for.
+    from_seq: u64,
+    found: Option<(u64, OldestWrite)>,
+    running: bool,
+    last_at: Option<Duration>,
+}
+
+/// The state machine of one stream.
+#[derive(Debug)]
+pub struct StreamCore {
+    settings: Arc<ReplicationSettings>,
+    window: Window,
+    /// The peer has never acknowledged a record.
+    fresh: bool,
+    /// The acknowledged position that the tablet has persisted.
+    persisted_seq: u64,
+    /// The peer has lost records that it acknowledged. They will not be shipped again.
+    behind: bool,
+    acking: bool,
+    acked_at: Duration,
+    /// Last record in the feed.
+    last_seq: u64,
+    /// Last record in it that carries rows.
+    last_rows_seq: u64,
+    /// Bounds the age of the unread rows, if there are any.
+    unread: Option<OldestWrite>,
+    /// The unread rows predate this stream, and their age is not known yet.
+    unread_age_unknown: bool,
+    /// The stream has observed the end of the feed at least once.
+    feed_observed: bool,
+    /// HLC time through which the feed has been read.
+    read_hlc: u64,
+    /// First sequence number of the read in progress.
+    reading: Option<u64>,
+    /// Current batch size limit.
+    batch_bytes: usize,
+    linger_until: Duration,
+    read_retry_at: Option<Duration>,
+    peek: Peek,
+    paused: bool,
+    schema_known: bool,
+    failures: u32,
+    cause: Option<Cause>,
+    /// A failure that retrying cannot fix.
+    halted: Option<Cause>,
+    /// The peer's quarantine for this stream.
+    quarantine: PeerQuarantine,
+    /// Records through this one may be quarantined. A response that covers them all replaces `quarantine`.
+    quarantine_seq: u64,
+    /// The peer has reported its quarantine to this stream. Until then, some of it may have drained.
+    quarantine_confirmed: bool,
+    /// The peer's clock in its last response, and when that response arrived.
+    peer_clock: Option<(u64, Duration)>,
+    linked_at_ms: u64,
+}
+
+impl StreamCore {
+    /// Creates a stream that continues after the persisted position.
+    pub fn new(settings: Arc<ReplicationSettings>, start: StreamStart, now: Duration) -> StreamCore {
+        let acked = start.acked_seq.unwrap_or(0);
+        let holds = start.quarantine.rows > 0;
+        StreamCore {
+            window: Window::new(acked, start.acked_hlc, settings.ship_window),
+            batch_bytes: settings.ship_bytes_max,
+            settings,
+            fresh: start.acked_seq.is_none(),
+            persisted_seq: acked,
+            behind: false,
+            acking: false,
+            acked_at: now,
+            last_seq: acked,
+            last_rows_seq: 0,
+            unread: None,
+            unread_age_unknown: false,
+            feed_observed: false,
+            read_hlc: start.acked_hlc,
+            reading: None,
+            linger_until: Duration::ZERO,
+            read_retry_at: None,
+            peek: Peek::default(),
+            paused: false,
+            schema_known: false,
+            failures: 0,
+            cause: None,
+            halted: None,
+            quarantine: start.quarantine,
+            quarantine_seq: if holds { acked } else { 0 },
+            quarantine_confirmed: !holds,
+            peer_clock: None,
+            linked_at_ms: start.linked_at_ms,
+        }
+    }
+
+    /// Returns the next step. Every step except `Wait` is marked as started, and the caller must report its outcome.
+    pub fn next(&mut self, now: Duration) -> Step {
+        if let Some(seq) = self.ack_due(now) {
+            self.acking = true;
+            return Step::Ack(seq, self.quarantine);
+        }
+        let may_retry = mutant!(PausedStreamRetried => self.paused || self.may_ship(), else self.may_ship());
+        if may_retry && let Some(ship) = self.window.take_retry(now) {
+            return Step::Send(Box::new(ship));
+        }
+        if self.may_ship() {
+            if self.may_read(now) {
+                let from_seq = self.window.next_seq();
+                self.reading = Some(from_seq);
+                return Step::Read {
+                    from_seq,
+                    fresh: self.fresh && from_seq == 1,
+                    bytes_max: self.batch_bytes,
+                };
+            }
+        } else if self.window.has_only_retries() && !mutant!(PausedStreamRetried) {
+            // These messages will not be retried, and other streams need their memory.
+            self.reset_window();
+        }
+        if self.peek_due(now) {
+            self.peek.running = true;
+            self.peek.last_at = Some(now);
+            let from_seq = self.peek.from_seq.max(self.window.next_seq());
+            return Step::Peek { from_seq };
+        }
+        Step::Wait(self.wake_at(now))
+    }
+
+    fn may_ship(&self) -> bool {
+        !self.paused && self.schema_known && self.halted.is_none()
+    }
+
+    fn may_read(&self, now: Duration) -> bool {
+        self.reading.is_none()
+            && self.window.next_seq() <= self.last_seq
+            && self.window.has_capacity()
+            && self.linger_until <= now
+            && self.read_retry_at.is_none_or(|at| at <= now)
+    }
+
+    fn ack_due(&self, now: Duration) -> Option<u64> {
+        let acked = self.window.acked_seq();
+        let advanced = acked.saturating_sub(self.persisted_seq);
+        let due = advanced >= self.settings.ack_records || now >= self.acked_at + self.settings.ack_interval();
+        (advanced > 0 && !self.acking && due).then_some(acked)
+    }
+
+    /// A peek is needed only if the unread rows will not be read soon; a read finds their age too.
+    fn peek_due(&self, now: Duration) -> bool {
+        let unread = self.rows_unread();
+        let dated = self.window.oldest_rows().is_some() || self.peek_found().is_some();
+        let soon = self.may_ship() && self.window.has_capacity() && self.read_retry_at.is_none();
+        let interval_elapsed = self.peek.last_at.is_none_or(|at| now >= at + PEEK_INTERVAL);
+        let further = self.peek.from_seq.max(self.window.next_seq()) <= self.last_rows_seq;
+        unread && !dated && !soon && interval_elapsed && further && !self.peek.running
+    }
+
+    fn peek_found(&self) -> Option<OldestWrite> {
+        self.peek
+            .found
+            .filter(|(seq, _)| *seq >= self.window.next_seq())
+            .map(|(_, oldest)| oldest)
+    }
+
+    fn wake_at(&self, now: Duration) -> Option<Duration> {
+        let mut moments = Vec::with_capacity(4);
+        if self.window.acked_seq() > self.persisted_seq && !self.acking {
+            moments.push(self.acked_at + self.settings.ack_interval());
+        }
+        if self.may_ship() {
+            moments.extend(self.window.earliest_retry());
+            if self.window.next_seq() <= self.last_seq && self.window.has_capacity() && self.reading.is_none() {
+                moments.push(
+                    self.read_retry_at
+                        .map_or(self.linger_until, |at| at.max(self.linger_until)),
+                );
+            }
+        }
+        moments.into_iter().filter(|at| *at > now).min()
+    }
+
+    /// True if the persisted position is ahead of this stream's. A predecessor persisted it late, and the feed may be
+    /// trimmed up to it.
+    pub fn is_outdated(&self) -> bool {
+        self.persisted_seq > self.window.acked_seq()
+    }
+
+    /// Records the current end of the feed.
+    pub fn on_feed_end(&mut self, end: FeedEnd, now: Duration) {
+        self.last_seq = self.last_seq.max(end.last_seq);
+        self.last_rows_seq = self.last_rows_seq.max(end.last_rows_seq);
+        self.persisted_seq = self.persisted_seq.max(end.persisted_seq.unwrap_or(0));
+        self.update_unread(now);
+        self.feed_observed = true;
+    }
+
+    /// Called when a read returns. Gives the first sequence number of its batch, or `None` if the read is obsolete and
+    /// must be discarded.
+    ///
+    /// INV-44: a read may wait long for memory. Meanwhile the window can be reset, or the peer can report a later
+    /// position. Sent under the new next sequence number, the batch would claim records that it lacks, and the peer
+    /// would never receive them.
+    pub fn on_read_returned(&mut self) -> Option<u64> {
+        let next_seq = self.window.next_seq();
+        self.reading = self.reading.filter(|from_seq| *from_seq == next_seq && self.may_ship());
+        self.reading
+    }
+
+    /// Adds a newly read batch to the window and returns the message to send, with its lag set. `full` means that the
+    /// feed probably has more.
+    pub fn on_read_batch(&mut self, mut message: Message, full: bool, now_ms: u64, now: Duration) -> Ship {
+        self.reading = None;
+        self.read_retry_at = None;
+        self.linger_until = if full {
+            Duration::ZERO
+        } else {
+            now + self.settings.ship_linger()
+        };
+        if matches!(self.cause, Some(Cause::FeedUnreadable(_))) {
+            self.cause = None;
+        }
+        // A record that the origin cannot decode has no time.
+        if message.oldest_rows_hlc == Some(0) {
+            message.oldest_rows_hlc = Some(self.unread_hlc_min());
+        }
+        // Keep the time when re-read rows were first seen. After a backward clock jump they would otherwise look new.
+        let covers = message.ship.first_seq..=message.ship.last_seq;
+        if let Some((_, oldest)) = self.peek.found.as_ref().filter(|(seq, _)| covers.contains(seq)) {
+            message.seen_at = message.seen_at.min(oldest.seen_at);
+        }
+        let closed_hlc = message.closed_hlc;
+        let (first_seq, mut ship) = (message.ship.first_seq, message.ship.clone());
+        // A read sees committed records slightly before the tablet publishes them.
+        self.last_seq = self.last_seq.max(ship.last_seq);
+        self.window.push(message);
+        self.advance_read_position(closed_hlc, now);
+        self.set_lag(&mut ship, now_ms, now);
+        debug_assert_eq!(ship.first_seq, first_seq, "the message sent is the one that was read");
+        ship
+    }
+
+    /// The read found no records.
+    pub fn on_read_empty(&mut self, now: Duration) {
+        self.reading = None;
+        self.read_retry_at = Some(now + self.settings.ship_linger().max(Duration::from_millis(10)));
+    }
+
+    /// The read failed. It is retried after a delay.
+    pub fn on_read_failed(&mut self, why: String, now: Duration) {
+        self.reading = None;
+        self.read_retry_at = Some(now + Duration::from_millis(self.settings.retry_delay_max_ms));
+        self.cause = Some(Cause::FeedUnreadable(why));
+    }
+
+    /// The feed was trimmed past records that the peer needs. Halts the stream.
+    pub fn on_feed_trimmed(&mut self, first_seq: u64) {
+        self.reading = None;
+        let needed_seq = self.window.next_seq();
+        self.halted = Some(Cause::FeedTrimmed { needed_seq, first_seq });
+    }
+
+    /// Handles the peer's response to the message that starts at `first_seq`.
+    pub fn on_response(&mut self, first_seq: u64, response: &Shipped, now: Duration) -> Advance {
+        if response.applied_seq > self.last_seq {
+            self.halted = Some(Cause::PeerAhead {
+                applied_seq: response.applied_seq,
+                last_seq: self.last_seq,
+            });
+            // Mark the message as failed, so that it is discarded with the rest of the window.
+            self.window.failed(first_seq, now);
+            return Advance::default();
+        }
+        self.failures = 0;
+        self.peer_clock = Some((response.responded_at_ms, now));
+        self.grow_after_fast_response(first_seq, now);
+        self.update_quarantine(first_seq, response);
+        // Compare with the position at send time: a reordered response reports an older state, not a loss.
+        let acked_at_send = self.window.acked_at_send(first_seq).unwrap_or(0);
+        self.behind = !self.fresh && response.applied_seq < acked_at_send;
+        self.cause = self.behind.then(|| Cause::PeerBehind {
+            applied_seq: response.applied_seq,
+            acked_seq: self.window.acked_seq(),
+        });
+        let advance = self.window.succeeded(first_seq, response.applied_seq);
+        self.fresh &= self.window.acked_seq() == 0;
+        self.update_unread(now);
+        advance
+    }
+
+    /// After a fast response, doubles the batch size or else the window. In-flight data at most doubles, so responses
+    /// still meet the timeout.
+    fn grow_after_fast_response(&mut self, first_seq: u64, now: Duration) {
+        let soon = self.settings.fast_response_threshold();
+        let sent_at = self.window.sent_at(first_seq);
+        if sent_at.is_none_or(|at| now.saturating_sub(at) > soon) {
+            return;
+        }
+        let bytes_max = self.settings.ship_bytes_max;
+        match self.batch_bytes < bytes_max {
+            true => self.batch_bytes = (self.batch_bytes * 2).min(bytes_max),
+            false => self.window.widen(),
+        }
+    }
+
+    /// The response timeout for a message. One that exceeds the current batch size (a large record, or built before the
+    /// size was reduced) cannot shrink, so it gets proportionally more time.
+    pub fn response_timeout(&self, ship: &Ship) -> Duration {
+        let bytes = ship.records_bytes.min(self.settings.ship_bytes_max as u64);
+        let batches = (bytes / self.batch_bytes as u64).max(1);
+        let limit_ms = self.settings.ship_timeout_ms.saturating_mul(batches);
+        Duration::from_millis(limit_ms.min(SHIP_TIMEOUT_MS_MAX))
+    }
+
+    /// Handles a failed message, or one with an unknown outcome. It is retried at `retry_at`, which includes jitter.
+    pub fn on_send_failed(&mut self, first_seq: u64, cause: Cause, retry_at: Duration) {
+        let may_be_size_related = cause.may_be_size_related();
+        self.cause = Some(cause);
+        if !self.window.failed(first_seq, retry_at) {
+            return;
+        }
+        // Messages that were in flight together count as one failure.
+        if self.window.in_flight() > 0 {
+            return;
+        }
+        self.failures = self.failures.saturating_add(1);
+        if may_be_size_related {
+            self.batch_bytes = (self.batch_bytes / 2).max(SHIP_BYTES_MIN);
+        }
+        let corrupt = matches!(self.cause, Some(Cause::Rejected(_)));
+        if corrupt || self.failures >= FAILURES_BEFORE_RESET {
+            self.reset_window();
+            self.read_retry_at = Some(retry_at);
+        }
+    }
+
+    /// Discards the unacknowledged messages and frees their memory. They will be read again.
+    fn reset_window(&mut self) {
+        // The discarded rows are still unapplied, so remember their age.
+        if let Some((hlc, seen_at)) = self.window.oldest_rows() {
+            let hlc = Some(hlc);
+            self.peek.found = Some((self.window.acked_seq() + 1, OldestWrite { hlc, seen_at }));
+        }
+        self.window.restart();
+        // The next batch may end earlier than the discarded ones, leaving older rows unread (INV-43).
+        self.read_hlc = self.window.acked_hlc();
+    }
+
+    /// Maps an error to a cause and a retry delay, before jitter.
+    ///
+    /// Only unreachable peers and permanent rejections back off exponentially. Transient errors (a leader change, a
+    /// link being enabled) are always retried soon, because the delay adds to the lag and to the data lost if this
+    /// region fails (R23).
+    pub fn classify_error(&self, error: &Error) -> (Cause, Duration) {
+        let cause = Cause::from_error(error);
+        let delay = self.settings.retry_delay(self.failures + 1);
+        let delay = match cause.backoff(error) {
+            Backoff::Short => delay.min(self.settings.transient_retry_delay_max()),
+            Backoff::Moderate => delay.min(self.settings.busy_retry_delay_max()),
+            Backoff::Exponential => delay,
+        };
+        (cause, delay.max(error.delay().unwrap_or_default()))
+    }
+
+    /// Handles a peek that found the oldest unread row mutation, or none through `to_seq`.
+    pub fn on_peek_done(&mut self, found: Option<(u64, u64)>, to_seq: u64, now: Duration) {
+        self.peek.running = false;
+        match found {
+            Some((seq, hlc)) => {
+                let seen_at = self.unread.map_or(now, |unread| unread.seen_at);
+                // An unreadable record has no time.
+                let hlc = Some(if hlc == 0 { self.unread_hlc_min() } else { hlc });
+                self.peek.found = Some((seq, OldestWrite { hlc, seen_at }));
+            }
+            None => self.peek.from_seq = self.peek.from_seq.max(to_seq + 1),
+        }
+    }
+
+    /// Handles a failed peek. The age of the unread rows stays unknown.
+    pub fn on_peek_failed(&mut self) {
+        self.peek.running = false;
+    }
+
+    /// Handles the outcome of [`Step::Ack`]. Whether or not it succeeded, the next one waits for the interval.
+    pub fn on_ack_done(&mut self, written: Option<u64>, now: Duration) {
+        self.acking = false;
+        self.acked_at = now;
+        self.persisted_seq = self.persisted_seq.max(written.unwrap_or(0));
+    }
+
+    /// Pauses or resumes shipping.
+    pub fn set_paused(&mut self, paused: bool) {
+        if self.paused && !paused {
+            self.window.retry_now();
+            self.read_retry_at = None;
+        }
+        self.paused = paused;
+    }
+
+    /// Sets whether the tablet's applied schema names the peer. Nothing is shipped until it does.
+    pub fn set_schema_known(&mut self, exact: bool) {
+        self.schema_known = exact;
+    }
+
+    /// True while the stream is paused.
+    pub fn paused(&self) -> bool {
+        self.paused
+    }
+
+    /// The window of in-flight messages.
+    pub fn window(&self) -> &Window {
+        &self.window
+    }
+
+    /// The last known sequence number of the feed.
+    pub fn last_seq(&self) -> u64 {
+        self.last_seq
+    }
+
+    /// Why the stream is blocked or degraded, if it is.
+    pub fn cause(&self) -> Option<Cause> {
+        if let Some(halted) = &self.halted {
+            return Some(halted.clone());
+        }
+        if !self.schema_known {
+            return Some(Cause::SchemaPending);
+        }
+        let quarantined = (self.quarantine.rows > 0).then_some(Cause::Quarantined(self.quarantine.rows));
+        self.cause.clone().or(quarantined)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,119 @@
+//! The status that a stream task publishes, and its conversion to a [`StreamReport`].
+
+use crate::ship::stream_core::StreamCore;
+use crate::status::cause::Cause;
+use crate::status::lag::{Lag, LagState, millis};
+use crate::status::report::{StreamReport, StreamState};
+use std::time::Duration;
+
+/// A stream whose status is older than this is reported as stalled.
+const STALLED_MS: u64 = 5_000;
+
+/// A stream's last published status. Ages are computed when it is read, so a stuck task cannot hide a growing lag.
+#[derive(Clone, Debug)]
+pub struct StreamView {
+    /// Table name.
+    pub table: String,
+    /// Peer name.
+    pub peer: String,
+    /// Tablet ID.
+    pub tablet: u64,
+    /// Term of the leader.
+    pub term: u64,
+    /// Paused by an operator.
+    pub paused: bool,
+    /// Why the stream is blocked or degraded.
+    pub cause: Option<Cause>,
+    /// The inputs of the lag calculation.
+    pub lag_state: LagState,
+    /// Last sequence number that the peer has acknowledged.
+    pub acked_seq: u64,
+    /// Last sequence number in the feed.
+    pub last_seq: u64,
+    /// HLC time through which the peer has applied all of the tablet's writes; 0 if unknown.
+    pub acknowledged_hlc: u64,
+    /// Bytes in the feed.
+    pub feed_bytes: u64,
+    /// When the stream last published its status, on the monotonic clock.
+    pub updated_at: Duration,
+}
+
+impl StreamView {
+    /// The view of a stream that has not run yet.
+    pub fn new(
+        (table, peer): (String, String),
+        first: &StreamCore,
+        tablet: u64,
+        term: u64,
+        now: Duration,
+    ) -> StreamView {
+        StreamView {
+            table,
+            peer,
+            tablet,
+            term,
+            paused: false,
+            cause: first.cause(),
+            lag_state: first.lag_state(),
+            acked_seq: first.window().acked_seq(),
+            last_seq: first.last_seq(),
+            acknowledged_hlc: 0,
+            feed_bytes: 0,
+            updated_at: now,
+        }
+    }
+
+    /// The current lag. A stalled stream may have missed writes, so the time since its last update is a bound.
+    pub fn lag(&self, now_ms: u64, now: Duration) -> Lag {
+        let published = self.lag_state.lag(now_ms, now);
+        let stale_ms = millis(now.saturating_sub(self.updated_at));
+        if stale_ms <= STALLED_MS {
+            return published;
+        }
+        Lag {
+            ms: published.ms.max(stale_ms),
+            exact: false,
+        }
+    }
+
+    /// The current report. `unconfirmed` is how long a quorum has not confirmed this leader.
+    pub fn report(&self, now_ms: u64, now: Duration, unconfirmed: Duration, lag_warn_ms: u64) -> StreamReport {
+        let link_age_ms = now_ms.saturating_sub(self.lag_state.linked_at_ms);
+        let lag = self.lag(now_ms, now).confirmed(unconfirmed, link_age_ms);
+        let stale_ms = millis(now.saturating_sub(self.updated_at));
+        let cause = match (self.paused, stale_ms > STALLED_MS) {
+            (true, _) => Some(Cause::Paused),
+            (false, true) => Some(Cause::Stalled(stale_ms)),
+            (false, false) => self.cause.clone(),
+        };
+        let state = match &cause {
+            Some(Cause::Paused) => StreamState::Paused,
+            Some(cause) if cause.blocks() => StreamState::Blocked,
+            _ if lag.ms > lag_warn_ms => StreamState::Lagging,
+            _ => StreamState::Streaming,
+        };
+        let message = |cause: &Cause| (cause.message(&self.peer), cause.action(&self.table, &self.peer));
+        let (message, action) = cause.as_ref().map(message).unwrap_or_default();
+        StreamReport {
+            table: self.table.clone(),
+            peer: self.peer.clone(),
+            tablet: self.tablet,
+            term: self.term,
+            state,
+            cause: message,
+            action,
+            lag_ms: lag.ms,
+            lag_exact: lag.exact,
+            backlog_records: self.last_seq.saturating_sub(self.acked_seq),
+            backlog_bytes: if self.last_seq > self.acked_seq {
+                self.feed_bytes
+            } else {
+                0
+            },
+            acked_seq: self.acked_seq,
+            last_seq: self.last_seq,
+            acknowledged_micros: ((self.acknowledged_hlc >> 16) * 1_000) as i64,
+            rows_quarantined: self.lag_state.quarantine.rows,
+        }
+    }
+}
