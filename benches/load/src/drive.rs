@@ -1,12 +1,12 @@
-//! Runs the workers of a workload by a schedule and counts what came of it.
+//! Runs a workload's workers on a schedule and collects counts and latencies.
 //!
 //! ```text
-//! pacer ── permit for op n, when due ──▶ first worker that is free ── run ──▶ latency since n was due
-//!            (no pacer with `--rate max`: a worker takes its next op at once, latency since then)
+//! pacer ── permit for op n, when due ──▶ first free worker ── run ──▶ latency since n was due
+//!            (no pacer with `--rate max`: a worker starts its next op immediately)
 //! ```
-//! Every run ends: after its ops, after its time, or when no worker has anything left. An op that is due and finds no
-//! worker waits, and its latency with it. If the backlog is not worked off [`GRACE`] after the time, the rest is never
-//! sent, and is counted: without them the quantiles look better than the cluster was.
+//! A run ends at its op limit, at its time limit, or when every worker is done. An op that is due but has no free
+//! worker waits, and the wait counts as latency. Ops still waiting `GRACE` (10 s) after the time limit are never sent.
+//! They are counted, because without them the quantiles flatter the cluster.
 
 use crate::latency::Latencies;
 use crate::schedule::{Pacer, Rate, Schedule};
@@ -17,54 +17,54 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tidemark_client::ClientError;
 
-/// How long ops that are due may be sent after the end.
+/// How long overdue ops may still be sent after the time limit.
 const GRACE: Duration = Duration::from_secs(10);
-/// Between two lines of progress.
-const PROGRESS: Duration = Duration::from_secs(2);
-/// A run that has done nothing but fail so often ends: there is nothing to be measured.
-const FAILURES_AT_FIRST_MAX: u64 = 100;
+/// Interval between progress lines.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// A run is aborted after this many errors without any success.
+const INITIAL_FAILURES_MAX: u64 = 100;
 
-/// What an op has done.
+/// The result of one op.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Done {
-    /// Which kind of op it was, by its index in the names given to [`drive`].
+pub struct OpResult {
+    /// The kind of op, as an index into the names passed to [`drive`].
     pub kind: usize,
     /// Rows written or returned.
     pub rows: u64,
     /// Cells written or returned.
     pub samples: u64,
-    /// It was answered, but not with what must be there.
+    /// The response was incorrect.
     pub wrong: bool,
 }
 
-/// One client: it does one op after the other.
+/// One client, which runs its ops sequentially.
 pub trait Worker: Send + 'static {
     /// False when it has nothing left to do.
     fn has_more(&self) -> bool {
         true
     }
 
-    /// Does the next op.
-    fn run(&mut self) -> impl Future<Output = std::result::Result<Done, ClientError>> + Send;
+    /// Runs the next op.
+    fn run(&mut self) -> impl Future<Output = std::result::Result<OpResult, ClientError>> + Send;
 }
 
-/// How fast and how long.
+/// The rate and the limits of a run.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
-    /// Ops a second.
+pub struct RunLimits {
+    /// Ops per second.
     pub rate: Rate,
-    /// At most so many ops.
+    /// Maximum number of ops.
     pub ops_max: Option<u64>,
-    /// At most so long.
+    /// Maximum duration.
     pub seconds_max: Option<f64>,
 }
 
-/// What came of a run.
+/// The measurements of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Measured {
-    /// From the first op's due time to the last answer.
+    /// From the first op's due time to the last response.
     pub elapsed: Duration,
-    /// Answered ops, with their latencies, by kind; kinds that did not occur are left out.
+    /// Latencies of completed ops by kind; kinds that did not occur are omitted.
     pub kinds: Vec<(&'static str, Latencies)>,
     /// Rows written or returned.
     pub rows: u64,
@@ -72,16 +72,16 @@ pub struct Measured {
     pub samples: u64,
     /// Ops that ended with an error.
     pub errors: u64,
-    /// The first of them.
+    /// The first error.
     pub first_error: Option<String>,
-    /// Ops that were answered wrongly.
+    /// Ops with an incorrect response.
     pub wrong: u64,
     /// Ops that were due and never sent.
     pub unsent: u64,
 }
 
 impl Measured {
-    /// All kinds together.
+    /// The latencies of all kinds, merged.
     pub fn all(&self) -> Latencies {
         let mut all = Latencies::default();
         self.kinds.iter().for_each(|(_, latencies)| all.merge(latencies));
@@ -89,7 +89,7 @@ impl Measured {
     }
 }
 
-/// What the workers of a run share.
+/// State shared by the workers of a run.
 struct Run {
     started: Instant,
     schedule: Option<Schedule>,
@@ -99,10 +99,10 @@ struct Run {
     done: AtomicU64,
     samples: AtomicU64,
     errors: AtomicU64,
-    over: AtomicBool,
+    stopped: AtomicBool,
 }
 
-/// What one worker counted.
+/// One worker's counts.
 #[derive(Default)]
 struct Tally {
     kinds: Vec<Latencies>,
@@ -113,17 +113,17 @@ struct Tally {
     wrong: u64,
 }
 
-/// Runs workers, one task each. `name` stands in the lines of progress; `kinds` are the names of the kinds of ops.
+/// Runs each worker in its own task. `name` labels the progress lines, and `kinds` names the kinds of ops.
 pub async fn drive<W: Worker>(
     name: &'static str,
     kinds: &'static [&'static str],
     workers: Vec<W>,
-    pace: Pace,
+    limits: RunLimits,
 ) -> Result<Measured> {
     let started = Instant::now();
-    let ops_max = ops_of(pace)?;
+    let ops_max = op_limit(limits)?;
     let (mut schedule, mut pacer) = (None, None);
-    if let Rate::PerSecond(rate) = pace.rate {
+    if let Rate::PerSecond(rate) = limits.rate {
         let even = Schedule::new(started, rate);
         schedule = Some(even);
         pacer = Some(Pacer::start(even, ops_max)?);
@@ -134,28 +134,28 @@ pub async fn drive<W: Worker>(
         schedule,
         next: AtomicU64::new(0),
         ops_max,
-        end: pace.seconds_max.map(|s| started + Duration::from_secs_f64(s) + grace),
+        end: limits.seconds_max.map(|s| started + Duration::from_secs_f64(s) + grace),
         done: AtomicU64::new(0),
         samples: AtomicU64::new(0),
         errors: AtomicU64::new(0),
-        over: AtomicBool::new(false),
+        stopped: AtomicBool::new(false),
     });
     let permits = pacer.as_ref().map(|pacer| pacer.permits.clone());
     let tasks: Vec<_> = workers
         .into_iter()
         .map(|worker| tokio::spawn(work(run.clone(), worker, kinds.len(), permits.clone())))
         .collect();
-    let progress = tokio::spawn(tell(run.clone(), name));
+    let progress = tokio::spawn(print_progress(run.clone(), name));
     let mut tallies = Vec::new();
     for task in tasks {
         tallies.push(task.await?);
     }
-    run.over.store(true, Ordering::Relaxed);
+    run.stopped.store(true, Ordering::Relaxed);
     progress.abort();
     let mut measured = sum(kinds, tallies);
     measured.elapsed = started.elapsed();
     if schedule.is_some() {
-        // With a rate the number of ops is known; a load that has an end of its own stops asking before.
+        // With a fixed rate, the number of ops that were due is known.
         let due = schedule.map_or(0, |s| s.due_by(Instant::now())).min(ops_max);
         let sent = run.next.load(Ordering::Relaxed).min(ops_max);
         measured.unsent = if run.has_ended() { due - sent.min(due) } else { 0 };
@@ -163,29 +163,29 @@ pub async fn drive<W: Worker>(
     Ok(measured)
 }
 
-/// How many ops there are at most: with a rate the time gives a number too.
-fn ops_of(pace: Pace) -> Result<u64> {
-    let by_time = match (pace.rate, pace.seconds_max) {
+/// The maximum number of ops. With a fixed rate, the time limit implies one too.
+fn op_limit(limits: RunLimits) -> Result<u64> {
+    let by_time = match (limits.rate, limits.seconds_max) {
         (Rate::PerSecond(rate), Some(seconds)) => Some(((rate * seconds).ceil() as u64).max(1)),
         _ => None,
     };
-    match (pace.ops_max, by_time) {
+    match (limits.ops_max, by_time) {
         (Some(ops), Some(by_time)) => Ok(ops.min(by_time)),
         (Some(ops), None) | (None, Some(ops)) => Ok(ops),
-        (None, None) if pace.seconds_max.is_some() => Ok(u64::MAX),
-        (None, None) => bail!("a run needs an end: a number of ops, or a time"),
+        (None, None) if limits.seconds_max.is_some() => Ok(u64::MAX),
+        (None, None) => bail!("a run needs a limit: --ops or --seconds"),
     }
 }
 
 impl Run {
     fn has_ended(&self) -> bool {
-        self.over.load(Ordering::Relaxed) || self.end.is_some_and(|end| Instant::now() >= end)
+        self.stopped.load(Ordering::Relaxed) || self.end.is_some_and(|end| Instant::now() >= end)
     }
 
-    /// The next op's due time, when it is due; `None` if there is none.
-    async fn turn(&self, permits: Option<&tokio::sync::Semaphore>) -> Option<Instant> {
+    /// Waits until the next op is due and returns its due time; `None` if the run is over.
+    async fn next_due(&self, permits: Option<&tokio::sync::Semaphore>) -> Option<Instant> {
         if let Some(permits) = permits {
-            // All permits may be spent: then nobody gives another, and this wakes by the end of the run.
+            // The pacer may have issued its last permit, so wait no longer than the end of the run.
             let left = self.next.load(Ordering::Relaxed) < self.ops_max;
             let waiting = permits.acquire();
             let permit = match self.end {
@@ -197,7 +197,7 @@ impl Run {
         }
         let n = self.next.fetch_add(1, Ordering::Relaxed);
         if n + 1 >= self.ops_max {
-            // Nobody has a turn after this one: let those go that wait for it.
+            // This is the last op: wake the workers that are waiting for a permit.
             if let Some(permits) = permits {
                 permits.close();
             }
@@ -220,7 +220,7 @@ async fn work<W: Worker>(
         ..Tally::default()
     };
     while worker.has_more() && !run.has_ended() {
-        let Some(due) = run.turn(permits.as_deref()).await else {
+        let Some(due) = run.next_due(permits.as_deref()).await else {
             break;
         };
         match worker.run().await {
@@ -236,8 +236,8 @@ async fn work<W: Worker>(
                 tally.errors += 1;
                 tally.first_error.get_or_insert(error);
                 let failed = run.errors.fetch_add(1, Ordering::Relaxed) + 1;
-                if failed >= FAILURES_AT_FIRST_MAX && run.done.load(Ordering::Relaxed) == 0 {
-                    run.over.store(true, Ordering::Relaxed);
+                if failed >= INITIAL_FAILURES_MAX && run.done.load(Ordering::Relaxed) == 0 {
+                    run.stopped.store(true, Ordering::Relaxed);
                 }
             }
         }
@@ -265,11 +265,11 @@ fn sum(kinds: &[&'static str], tallies: Vec<Tally>) -> Measured {
     measured
 }
 
-/// Lines of progress, until the task is ended.
-async fn tell(run: Arc<Run>, name: &'static str) {
+/// Prints progress lines until the task is aborted.
+async fn print_progress(run: Arc<Run>, name: &'static str) {
     let mut before = (Instant::now(), 0, 0);
     loop {
-        tokio::time::sleep(PROGRESS).await;
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
         let now = Instant::now();
         let (done, samples) = (run.done.load(Ordering::Relaxed), run.samples.load(Ordering::Relaxed));
         let seconds = (now - before.0).as_secs_f64();
@@ -288,7 +288,7 @@ async fn tell(run: Arc<Run>, name: &'static str) {
 mod tests {
     use super::*;
 
-    /// Each op takes a moment, and one of them much longer.
+    /// A worker whose ops are instant, except for one that stalls.
     struct Stalls {
         op: u64,
         stall_at: u64,
@@ -301,16 +301,16 @@ mod tests {
             self.left > 0
         }
 
-        async fn run(&mut self) -> std::result::Result<Done, ClientError> {
+        async fn run(&mut self) -> std::result::Result<OpResult, ClientError> {
             self.op += 1;
             self.left -= 1;
             if self.op == self.stall_at {
                 tokio::time::sleep(self.stall).await;
             }
-            Ok(Done {
+            Ok(OpResult {
                 rows: 1,
                 samples: 10,
-                ..Done::default()
+                ..OpResult::default()
             })
         }
     }
@@ -324,8 +324,8 @@ mod tests {
         }
     }
 
-    fn pace(rate: Rate, ops: u64) -> Pace {
-        Pace {
+    fn limits(rate: Rate, ops: u64) -> RunLimits {
+        RunLimits {
             rate,
             ops_max: Some(ops),
             seconds_max: None,
@@ -333,16 +333,16 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn ops_behind_a_stall_are_seen_to_wait() {
-        // At 500 a second some 200 ops become due during the stall: with coordinated omission only one would be slow.
+    async fn latency_includes_time_queued_behind_a_stall() {
+        // At 500 per second, 200 ops fall due during the stall. With coordinated omission only one would be slow.
         let open = drive(
             "open",
             &["op"],
             vec![stalls(u64::MAX)],
-            pace(Rate::PerSecond(500.0), 500),
+            limits(Rate::PerSecond(500.0), 500),
         );
         let open = open.await.unwrap();
-        let closed = drive("closed", &["op"], vec![stalls(u64::MAX)], pace(Rate::Max, 500));
+        let closed = drive("closed", &["op"], vec![stalls(u64::MAX)], limits(Rate::Max, 500));
         let closed = closed.await.unwrap();
         assert_eq!((open.all().count(), closed.all().count()), (500, 500));
         assert!(open.all().summary().p90 > 200.0, "{:?}", open.all().summary());
@@ -352,17 +352,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_run_ends_with_its_workers_and_with_its_time() {
-        let done = drive("few", &["op"], vec![stalls(20), stalls(10)], pace(Rate::Max, u64::MAX));
+    async fn a_run_ends_when_its_workers_finish_or_its_time_is_up() {
+        let done = drive(
+            "few",
+            &["op"],
+            vec![stalls(20), stalls(10)],
+            limits(Rate::Max, u64::MAX),
+        );
         assert_eq!(done.await.unwrap().all().count(), 30);
-        let timed = Pace {
+        let timed = RunLimits {
             rate: Rate::PerSecond(200.0),
             ops_max: None,
             seconds_max: Some(0.3),
         };
         let done = drive("timed", &["op"], vec![stalls(u64::MAX)], timed).await.unwrap();
         assert_eq!(done.all().count(), 60);
-        let endless = Pace {
+        let endless = RunLimits {
             seconds_max: None,
             ..timed
         };

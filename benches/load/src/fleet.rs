@@ -1,15 +1,15 @@
-//! Devices and their readings, the same from the same seed.
+//! Generates deterministic sensor readings for a fleet of devices from a seed.
 //!
 //! ```text
-//! device-0000017   tick 0   metric_00=49.9  metric_01=50.12  metric_02=49.987  …  at start + phase + jitter
-//!                  tick 1   …                                                     one interval later, other jitter
+//! device-0000017   point 0   metric_00=49.9  metric_01=50.12  metric_02=49.987  …  at start + phase + jitter
+//!                  point 1   …                                                     one interval later, new jitter
 //! ```
-//! Each metric is a random walk around 50 with one, two or three decimals, which most sensors and exporters give, as an
-//! 8-byte float: steps are about normal, of 1, 2, 4 or 8 units of the last decimal, with a weak pull back to the middle.
-//! Real readings come a little late: each tick has its own jitter, in whole milliseconds, because stores that are compared
-//! keep no more.
+//! Each metric is a random walk around 50, stored as an 8-byte float with one to three decimals, as most sensors and
+//! exporters report. Steps are roughly normal, with a deviation of 1, 2, 4 or 8 units of the last decimal and a weak
+//! pull towards the middle. Real readings arrive slightly late, so each point has a jitter. It is in whole
+//! milliseconds, the precision of the stores that are compared.
 
-use crate::noise::Noise;
+use crate::rng::SplitMix64;
 use clap::Args;
 use serde::Serialize;
 
@@ -18,43 +18,43 @@ pub const SECOND: i64 = 1_000_000;
 /// Microseconds in an hour.
 pub const HOUR: i64 = 3_600 * SECOND;
 
-/// 2025-10-09T08:53:20Z: a moment in the past, so that no clock rejects the versions, and the same for every run.
+/// 2025-10-09T08:53:20Z: fixed, so that runs are comparable, and in the past, so that no server rejects the timestamps.
 const START_MICROS: i64 = 1_760_000_000 * SECOND;
 const MIDDLE: i32 = 50;
 const SCALES: [i32; 3] = [10, 100, 1_000];
 const STEPS: [i32; 4] = [1, 2, 4, 8];
-/// Of the sum of four bytes, whose mean is 510.
+/// Standard deviation of the sum of four random bytes, whose mean is 510.
 const DEVIATION: i32 = 148;
 
-/// Which devices there are and how often they are read. Loading and reading workloads must be given the same.
+/// The devices and their sampling interval. Read workloads must use the same fleet as the ingest.
 #[derive(Args, Clone, Debug, Serialize)]
 pub struct Fleet {
-    /// Devices; each is a row
+    /// Number of devices; each is a row
     #[arg(long, default_value_t = 2_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     pub devices: u64,
-    /// Ticks of each device
+    /// Points per device
     #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
-    pub ticks: u64,
-    /// Metrics of a tick; each is a column
+    pub points: u64,
+    /// Metrics per point; each is a column
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=100))]
     pub metrics: u64,
-    /// Milliseconds between two ticks of a device
+    /// Milliseconds between two points of a device
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=86_400_000))]
     pub interval_ms: u64,
-    /// How late a tick is at most, milliseconds; less than the interval
+    /// Maximum delay of a point in milliseconds; must be less than the interval
     #[arg(long, default_value_t = 20)]
     pub jitter_ms: u64,
-    /// Another seed, other readings
+    /// Seed for the generated readings
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
 }
 
 impl Fleet {
-    /// A fleet with the usual metrics, interval and seed.
-    pub fn of(devices: u64, ticks: u64) -> Fleet {
+    /// A fleet with the default metrics, interval and seed.
+    pub fn of(devices: u64, points: u64) -> Fleet {
         Fleet {
             devices,
-            ticks,
+            points,
             metrics: 10,
             interval_ms: 10_000,
             jitter_ms: 20,
@@ -62,7 +62,7 @@ impl Fleet {
         }
     }
 
-    /// An error if no such fleet can be.
+    /// Validates the options.
     pub fn check(&self) -> anyhow::Result<()> {
         anyhow::ensure!(
             self.jitter_ms < self.interval_ms,
@@ -73,26 +73,25 @@ impl Fleet {
         Ok(())
     }
 
-    /// Values of the whole fleet.
+    /// Total number of values.
     pub fn samples(&self) -> u64 {
-        self.devices * self.ticks * self.metrics
+        self.devices * self.points * self.metrics
     }
 
-    /// Between two ticks, microseconds.
+    /// The interval in microseconds.
     pub fn interval_micros(&self) -> i64 {
         self.interval_ms as i64 * 1_000
     }
 
-    /// The earliest moment of a device's tick; it comes at most its jitter later. Devices are not read all at once: each
-    /// has its phase within the interval.
-    pub fn due(&self, device: u64, tick: u64) -> i64 {
-        let phase = Noise::at(&[self.seed, device]).below(self.interval_ms - self.jitter_ms) as i64 * 1_000;
-        START_MICROS + phase + tick as i64 * self.interval_micros()
+    /// A point's timestamp before jitter. Each device has its own phase within the interval.
+    pub fn due(&self, device: u64, point: u64) -> i64 {
+        let phase = SplitMix64::at(&[self.seed, device]).below(self.interval_ms - self.jitter_ms) as i64 * 1_000;
+        START_MICROS + phase + point as i64 * self.interval_micros()
     }
 
-    /// Ticks of one hour, or all there are.
-    pub fn ticks_of_an_hour(&self) -> u64 {
-        (HOUR / self.interval_micros()).clamp(1, self.ticks as i64) as u64
+    /// Points per device in one hour, capped at the total.
+    pub fn points_per_hour(&self) -> u64 {
+        (HOUR / self.interval_micros()).clamp(1, self.points as i64) as u64
     }
 
     /// The names of the metrics, in order.
@@ -100,28 +99,28 @@ impl Fleet {
         (0..self.metrics).map(|m| format!("metric_{m:02}")).collect()
     }
 
-    /// The devices `first..end`, from their first tick on.
-    pub fn part(&self, first: u64, end: u64) -> Part {
+    /// A generator for the devices `first..end`.
+    pub fn part(&self, first: u64, end: u64) -> Generator {
         let metrics = self.metrics as usize;
         let levels = (0..metrics).map(|m| MIDDLE * SCALES[m % SCALES.len()]);
-        Part {
+        Generator {
             fleet: self.clone(),
             first,
             end,
             device: first,
-            tick: 0,
+            point: 0,
             levels: levels.cycle().take((end - first) as usize * metrics).collect(),
             values: vec![0.0; metrics],
         }
     }
 
-    /// The fleet in `parts` runs of neighbouring devices, as even as can be.
-    pub fn parts(&self, parts: u64) -> Vec<Part> {
+    /// Divides the fleet evenly into `parts` ranges of adjacent devices.
+    pub fn parts(&self, parts: u64) -> Vec<Generator> {
         let bound = |n: u64| self.devices * n / parts;
         (0..parts).map(|n| self.part(bound(n), bound(n + 1))).collect()
     }
 
-    /// First rows of the second and later of `tablets` parts of equal size.
+    /// Split keys for `tablets` tablets of equal size.
     pub fn splits(&self, tablets: u64) -> Vec<Vec<u8>> {
         let first = (1..tablets).map(|n| self.devices * n / tablets);
         let mut splits: Vec<Vec<u8>> = first.map(|d| row(d).into_bytes()).collect();
@@ -130,71 +129,71 @@ impl Fleet {
     }
 }
 
-/// A device's row.
+/// A device's row key.
 pub fn row(device: u64) -> String {
     format!("device-{device:07}")
 }
 
-/// One device's readings at one moment.
+/// One device's readings at one timestamp.
 #[derive(Debug)]
-pub struct Tick<'a> {
-    /// Which device.
+pub struct Point<'a> {
+    /// Device number.
     pub device: u64,
     /// Microseconds since 1970.
     pub timestamp: i64,
-    /// One a metric.
+    /// One value per metric.
     pub values: &'a [f64],
 }
 
-/// Neighbouring devices, read in turn: all of them at tick 0, then all at tick 1. It remembers where each walk is: four
-/// bytes a metric.
+/// Generates the points of a range of devices: point 0 of every device, then point 1, and so on. It keeps four bytes of
+/// state per device and metric.
 #[derive(Debug)]
-pub struct Part {
+pub struct Generator {
     fleet: Fleet,
     first: u64,
     end: u64,
     device: u64,
-    tick: u64,
+    point: u64,
     levels: Vec<i32>,
     values: Vec<f64>,
 }
 
-impl Part {
-    /// Ticks that are still to come.
+impl Generator {
+    /// Number of points remaining.
     pub fn left(&self) -> u64 {
         let devices = self.end - self.first;
-        (self.fleet.ticks - self.tick) * devices - (self.device - self.first)
+        (self.fleet.points - self.point) * devices - (self.device - self.first)
     }
 
-    /// The next reading, or `None` after the last.
-    pub fn tick(&mut self) -> Option<Tick<'_>> {
+    /// The next point, or `None` after the last.
+    pub fn point(&mut self) -> Option<Point<'_>> {
         if self.left() == 0 {
             return None;
         }
-        let (device, tick) = (self.device, self.tick);
+        let (device, point) = (self.device, self.point);
         self.device += 1;
         if self.device == self.end {
             self.device = self.first;
-            self.tick += 1;
+            self.point += 1;
         }
-        let mut noise = Noise::at(&[self.fleet.seed, device, tick]);
-        let jitter = noise.below(self.fleet.jitter_ms + 1) as i64 * 1_000;
+        let mut rng = SplitMix64::at(&[self.fleet.seed, device, point]);
+        let jitter = rng.below(self.fleet.jitter_ms + 1) as i64 * 1_000;
         let at = (device - self.first) as usize * self.values.len();
         let levels = &mut self.levels[at..at + self.values.len()];
         let mut bits = 0;
         for (m, (level, value)) in levels.iter_mut().zip(&mut self.values).enumerate() {
-            bits = if m % 2 == 0 { noise.bits() } else { bits >> 32 };
+            bits = if m % 2 == 0 { rng.bits() } else { bits >> 32 };
             let sum = (bits as u32).to_le_bytes().iter().map(|b| i32::from(*b)).sum::<i32>();
             let scale = SCALES[m % SCALES.len()];
             let push = (sum - 510) * STEPS[m % STEPS.len()];
-            // A thousandth of the way back to the middle, before the rounding, or it would be lost in it.
+            // Pull a thousandth of the way back to the middle. This must precede the rounding, which would erase it.
             let pull = (MIDDLE * scale - *level) * DEVIATION / 1_000;
             *level += (push + pull + DEVIATION / 2).div_euclid(DEVIATION);
             *value = f64::from(*level) / f64::from(scale);
         }
-        Some(Tick {
+        Some(Point {
             device,
-            timestamp: self.fleet.due(device, tick) + jitter,
+            timestamp: self.fleet.due(device, point) + jitter,
             values: &self.values,
         })
     }
@@ -204,20 +203,20 @@ impl Part {
 mod tests {
     use super::*;
 
-    fn all(mut part: Part) -> Vec<(u64, i64, Vec<f64>)> {
-        let mut ticks = Vec::new();
-        while let Some(tick) = part.tick() {
-            ticks.push((tick.device, tick.timestamp, tick.values.to_vec()));
+    fn all(mut part: Generator) -> Vec<(u64, i64, Vec<f64>)> {
+        let mut points = Vec::new();
+        while let Some(point) = part.point() {
+            points.push((point.device, point.timestamp, point.values.to_vec()));
         }
-        ticks
+        points
     }
 
     #[test]
-    fn the_same_seed_gives_the_same_readings_however_the_fleet_is_cut() {
+    fn readings_do_not_depend_on_how_the_fleet_is_divided() {
         let fleet = Fleet::of(10, 50);
-        let sorted = |mut ticks: Vec<(u64, i64, Vec<f64>)>| {
-            ticks.sort_by_key(|t| (t.0, t.1));
-            ticks
+        let sorted = |mut points: Vec<(u64, i64, Vec<f64>)>| {
+            points.sort_by_key(|t| (t.0, t.1));
+            points
         };
         let whole = sorted(all(fleet.part(0, 10)));
         let cut = sorted(fleet.parts(3).into_iter().flat_map(all).collect());
@@ -230,11 +229,11 @@ mod tests {
         assert_ne!(whole, sorted(all(other.part(0, 10))));
     }
 
-    /// Golden: a run of today can be compared with one of next year.
+    /// Golden test: benchmark results stay comparable only while the readings do not change.
     #[test]
     fn readings_never_change() {
-        let ticks = all(Fleet::of(2, 3).part(0, 2));
-        let (device, timestamp, values) = &ticks[5];
+        let points = all(Fleet::of(2, 3).part(0, 2));
+        let (device, timestamp, values) = &points[5];
         let values: Vec<String> = values.iter().map(f64::to_string).collect();
         assert_eq!((*device, *timestamp), (1, GOLDEN_TIMESTAMP));
         assert_eq!(values.join(" "), GOLDEN_VALUES);
@@ -246,14 +245,14 @@ mod tests {
     fn values_are_short_decimals_that_walk() {
         let mut part = Fleet::of(1, 5_000).part(0, 1);
         let (mut least, mut most) = (f64::MAX, f64::MIN);
-        while let Some(tick) = part.tick() {
-            for (m, value) in tick.values.iter().enumerate() {
+        while let Some(point) = part.point() {
+            for (m, value) in point.values.iter().enumerate() {
                 let text = value.to_string();
                 let decimals = text.split_once('.').map_or(0, |(_, d)| d.len());
                 assert!(decimals <= m % 3 + 1, "metric {m}: {text}");
             }
-            least = least.min(tick.values[0]);
-            most = most.max(tick.values[0]);
+            least = least.min(point.values[0]);
+            most = most.max(point.values[0]);
         }
         assert!(
             least < 49.0 && most > 51.0 && least > 0.0 && most < 100.0,
@@ -262,20 +261,20 @@ mod tests {
     }
 
     #[test]
-    fn an_hour_of_a_device_has_exactly_its_ticks() {
+    fn an_hour_has_exactly_points_per_hour_points() {
         let fleet = Fleet::of(3, 1_000);
-        let hour = fleet.ticks_of_an_hour();
+        let hour = fleet.points_per_hour();
         assert_eq!(hour, 360);
-        let ticks = all(fleet.part(0, 3));
+        let points = all(fleet.part(0, 3));
         for device in 0..3 {
             for first in [0, 17, 640] {
                 let from = fleet.due(device, first);
                 let to = from + hour as i64 * fleet.interval_micros();
-                let inside = ticks
+                let inside = points
                     .iter()
                     .filter(|t| t.0 == device && (from..to).contains(&t.1))
                     .count();
-                assert_eq!(inside as u64, hour, "device {device} from tick {first}");
+                assert_eq!(inside as u64, hour, "device {device} from point {first}");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! How long ops took: one HDR histogram a kind of op, in microseconds, three digits exact, at most an hour.
+//! Latency histograms (HDR): microseconds, three significant digits, capped at one hour.
 
 use hdrhistogram::Histogram;
 use serde::Serialize;
@@ -20,15 +20,17 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    /// One op.
+    /// Records one op.
     pub fn record(&mut self, latency: Duration) {
         let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
         self.micros.saturating_record(micros.max(1));
     }
 
-    /// Those of another worker.
+    /// Adds another worker's latencies.
     pub fn merge(&mut self, other: &Latencies) {
-        self.micros.add(&other.micros).expect("all have the same bounds");
+        self.micros
+            .add(&other.micros)
+            .expect("all histograms have the same bounds");
     }
 
     /// Ops recorded.
@@ -36,7 +38,7 @@ impl Latencies {
         self.micros.len()
     }
 
-    /// The figures that are reported.
+    /// The reported quantiles.
     pub fn summary(&self) -> Summary {
         let at = |quantile: f64| self.micros.value_at_quantile(quantile) as f64 / 1e3;
         Summary {
@@ -50,7 +52,7 @@ impl Latencies {
     }
 }
 
-/// Milliseconds.
+/// Latency quantiles in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[allow(missing_docs)]
 pub struct Summary {
@@ -84,6 +86,6 @@ mod tests {
         }
         even.record(Duration::ZERO);
         even.record(Duration::from_secs(100_000));
-        assert_eq!(even.count(), 1_002, "what is out of bounds counts at the bound");
+        assert_eq!(even.count(), 1_002, "out-of-range values are clamped");
     }
 }

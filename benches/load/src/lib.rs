@@ -1,41 +1,41 @@
 //! # tidemark-bench: a load generator
 //!
-//! Sends a load to a cluster that runs already, and says how fast and at what cost it was taken. `tidemark bench` is its
-//! command line; `./x compare` uses its generator and its meters for other stores as well.
+//! Runs a workload against a running cluster and reports throughput, latency, CPU and memory. `tidemark bench` is its
+//! command line. `./x compare` reuses its data generator and meters for other stores.
 //!
-//! **May not know:** the server's insides; it sees what a client sees, and what /proc says of processes by their ids.
+//! **May not know:** server internals. It sees only what a client sees, plus process statistics from /proc.
 //!
 //! ```text
-//!  workload ── workers, one a client ──▶ drive ── op ──▶ client ──▶ cluster
-//!     │                                    ▲    └─ latency, counted from when the op was due ─▶ latency
-//!   fleet (rows, from a seed)          schedule (when each op is due, whatever became of those before)
+//!  workload ── one worker per client ──▶ drive ── op ──▶ client ──▶ cluster
+//!     │                                    ▲    └─ time since the op was due ─▶ latency
+//!   fleet (rows, from a seed)          schedule (due times, independent of earlier ops)
 //!
 //!  drive + meter (CPU and memory of processes) ──▶ report ──▶ a table, or JSON
 //! ```
 //!
-//! **Open loop.** With a rate, op n is due at `start + n / rate`, and its latency counts from then, so that an op that
-//! waits behind a slow one is seen to wait (no coordinated omission). With `--rate max` each client sends its next op when
-//! the last is answered: that measures throughput, and its latencies say only how long an op took that was sent.
+//! **Open loop.** With a fixed rate, op n is due at `start + n / rate` and its latency counts from then, so time spent
+//! queued behind a slow op is measured (no coordinated omission). With `--rate max` each client sends its next op when
+//! the previous one completes. That measures throughput, and its latencies are service times only.
 //!
-//! | module | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | [`fleet`] | devices and their readings, the same from the same seed, for every store that is measured |
-//! | [`schedule`], [`drive`], [`latency`] | when ops are due, who runs them, how long they took |
-//! | [`meter`], [`report`] | what it cost, and what is said in the end |
-//! | [`table`] | the table that is measured |
-//! | [`workload`] | one file a workload: its options and its workers |
+//! | [`fleet`], [`rng`] | deterministic sensor readings, and their random number generator |
+//! | [`schedule`], [`drive`], [`latency`] | due times, running the workers, histograms |
+//! | [`meter`], [`report`] | CPU and memory usage, and the final report |
+//! | [`table`] | creating the benchmark table |
+//! | [`workload`] | one file per workload, with its options and workers |
 //!
-//! When you add a workload: a file in `workload`, a line in [`workload::Workload`], a row in docs/PERFORMANCE.md.
+//! To add a workload, add a file in `workload`, a variant of [`workload::Workload`] and a row in docs/PERFORMANCE.md.
 
 pub mod drive;
 pub mod fleet;
 pub mod latency;
 pub mod meter;
-pub mod noise;
 pub mod report;
+pub mod rng;
 pub mod schedule;
 pub mod table;
 pub mod workload;
 
 pub use report::Report;
-pub use workload::{Setting, Workload};
+pub use workload::{Target, Workload};

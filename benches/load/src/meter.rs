@@ -1,28 +1,28 @@
-//! What processes cost, by their ids, from /proc: CPU time and memory.
+//! Reads the CPU time and memory of processes from /proc.
 
 use serde::Serialize;
 use std::io;
 use std::time::{Duration, Instant};
 
-/// Ticks of /proc in a second: fixed in the kernel's interface to programs, whatever the kernel's own clock does.
+/// `USER_HZ`: fixed by the kernel's ABI, independent of its internal tick rate.
 const TICKS_PER_SECOND: u64 = 100;
 
-/// What a process has used.
+/// A process's resource usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     /// User and system time of all its threads since its start.
     pub cpu: Duration,
-    /// Memory that it has now.
+    /// Current resident memory.
     pub rss_bytes: u64,
-    /// The most it has had.
+    /// Peak resident memory.
     pub rss_bytes_max: u64,
 }
 
-/// Reads it from /proc.
+/// Reads a process's usage from /proc.
 pub fn usage(pid: u32) -> io::Result<Usage> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let malformed = || io::Error::new(io::ErrorKind::InvalidData, format!("/proc/{pid} is not as expected"));
+    let malformed = || io::Error::new(io::ErrorKind::InvalidData, format!("cannot parse /proc/{pid}"));
     let ticks = cpu_ticks(&stat).ok_or_else(malformed)?;
     Ok(Usage {
         cpu: Duration::from_millis(ticks * 1_000 / TICKS_PER_SECOND),
@@ -31,7 +31,7 @@ pub fn usage(pid: u32) -> io::Result<Usage> {
     })
 }
 
-/// Fields 14 and 15, counted behind the name, which may hold spaces and parentheses.
+/// Sums fields 14 and 15, counting from the end of the name, which may contain spaces and parentheses.
 fn cpu_ticks(stat: &str) -> Option<u64> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_ascii_whitespace().skip(11);
@@ -45,22 +45,22 @@ fn kilobytes(status: &str, field: &str) -> Option<u64> {
     line.split_ascii_whitespace().next()?.parse().ok()
 }
 
-/// What was used while a meter ran.
+/// Resource usage since a [`Meter`] was started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Cost {
     /// CPU seconds of the servers.
     pub server_cpu_s: f64,
     /// CPU seconds of this process.
     pub client_cpu_s: f64,
-    /// Memory of the servers at the end.
+    /// Resident memory of the servers at the end.
     pub server_rss_bytes: u64,
-    /// The most they have had since their starts, added up.
+    /// Sum of the servers' peak resident memory since they started.
     pub server_rss_bytes_max: u64,
-    /// Cores in use, on average, servers and client.
+    /// Average cores in use by servers and client.
     pub cores: f64,
 }
 
-/// Meters servers and the own process from its making on.
+/// Measures the resource usage of the servers and this process.
 #[derive(Clone, Debug)]
 pub struct Meter {
     servers: Vec<(u32, Usage)>,
@@ -69,7 +69,7 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// An error if one of the processes does not exist.
+    /// Starts measuring. Fails if one of the processes does not exist.
     pub fn start(servers: &[u32]) -> io::Result<Meter> {
         let before = |pid: &u32| Ok((*pid, usage(*pid)?));
         Ok(Meter {
@@ -79,7 +79,7 @@ impl Meter {
         })
     }
 
-    /// What was used since the start.
+    /// Usage since the start.
     pub fn cost(&self) -> io::Result<Cost> {
         let mut cost = Cost::default();
         for (pid, before) in &self.servers {
@@ -107,10 +107,10 @@ mod tests {
     }
 
     #[test]
-    fn this_process_uses_what_it_works() {
+    fn the_meter_sees_this_process_use_cpu() {
         let meter = Meter::start(&[]).unwrap();
-        let until = Instant::now() + Duration::from_millis(200);
-        while Instant::now() < until {
+        let until = Instant::now() + Duration::from_secs(60);
+        while meter.cost().unwrap().client_cpu_s == 0.0 && Instant::now() < until {
             std::hint::spin_loop();
         }
         let cost = meter.cost().unwrap();

@@ -1,4 +1,4 @@
-//! What is said in the end: one flat record, the same for people and programs.
+//! The final report of a run: one flat record, printed as a table or as JSON.
 
 use crate::drive::Measured;
 use crate::latency::Summary;
@@ -9,47 +9,47 @@ use serde_json::Value;
 /// The result of one run.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
-    /// Which workload.
+    /// Workload name.
     pub workload: &'static str,
     /// The options that it ran with.
     pub options: Value,
-    /// From the first op to the last answer.
+    /// From the first op to the last response.
     pub seconds: f64,
-    /// Answered ops.
+    /// Completed ops.
     pub ops: u64,
     /// Rows written or returned.
     pub rows: u64,
     /// Cells written or returned.
     pub samples: u64,
-    /// Answered ops a second.
+    /// Completed ops per second.
     pub ops_per_s: f64,
-    /// Rows a second.
+    /// Rows per second.
     pub rows_per_s: f64,
-    /// Cells a second.
+    /// Cells per second.
     pub samples_per_s: f64,
-    /// Milliseconds from when an op was due to its answer.
+    /// Milliseconds from an op's due time to its response.
     pub latency_ms: Summary,
-    /// The same by kind of op, where there are several.
+    /// Latencies by kind of op, if there are several kinds.
     pub kinds: Vec<Kind>,
     /// Ops that ended with an error.
     pub errors: u64,
-    /// The first of them.
+    /// The first error.
     pub first_error: Option<String>,
-    /// Ops that were answered, but not with what must be there.
+    /// Ops with an incorrect response.
     pub wrong: u64,
     /// Ops that were due and never sent, because the run was over.
     pub unsent: u64,
-    /// CPU of client and servers, microseconds for each cell; servers only if their process ids were given.
+    /// CPU microseconds of client and servers per cell. Servers count only if their process IDs were given.
     pub cpu_us_per_sample: Option<f64>,
-    /// The same for each op.
+    /// CPU microseconds of client and servers per op.
     pub cpu_us_per_op: Option<f64>,
-    /// The client's part of it.
+    /// The client's share of that.
     pub client_cpu_us_per_op: Option<f64>,
-    /// What the processes used.
+    /// CPU and memory totals.
     pub cost: Option<Cost>,
-    /// More figures of this workload, by name.
+    /// Workload-specific figures, by name.
     pub more: Vec<(&'static str, Value)>,
-    /// What one has to know to read the figures.
+    /// Caveats for interpreting the figures.
     pub notes: Vec<String>,
 }
 
@@ -58,14 +58,14 @@ pub struct Report {
 pub struct Kind {
     /// Its name.
     pub name: &'static str,
-    /// Answered ops.
+    /// Completed ops.
     pub ops: u64,
     /// As in [`Report::latency_ms`].
     pub latency_ms: Summary,
 }
 
 impl Report {
-    /// From what was measured.
+    /// Builds a report from a run's measurements.
     pub fn new(workload: &'static str, options: Value, measured: &Measured, cost: Option<Cost>) -> Report {
         let all = measured.all();
         let seconds = measured.elapsed.as_secs_f64().max(1e-9);
@@ -102,19 +102,19 @@ impl Report {
             report.cpu_us_per_op = each(micros, report.ops);
             report.client_cpu_us_per_op = each(cost.client_cpu_s * 1e6, report.ops);
             if cost.server_rss_bytes == 0 {
-                report.note("CPU is the client's alone: name the servers by --server-pids to have theirs");
+                report.note("CPU is the client's only: pass --server-pids to include the servers");
             }
         }
         if measured.unsent > 0 {
-            report.note("the cluster was slower than the rate: latencies lack the ops that were never sent");
+            report.note("the cluster could not sustain the rate: latencies exclude the ops that were never sent");
         }
         if measured.wrong > 0 {
-            report.note("some answers lacked cells: was the table loaded with the same fleet?");
+            report.note("some responses were missing cells: was the table loaded with the same fleet options?");
         }
         report
     }
 
-    /// Adds what one has to know.
+    /// Adds a caveat.
     pub fn note(&mut self, note: impl Into<String>) {
         self.notes.push(note.into());
     }
@@ -124,7 +124,7 @@ impl Report {
         self.more.push((name, value.into()));
     }
 
-    /// One line a figure, for people and for programs; figures that are not known are left out.
+    /// The report as name-value pairs. Unknown figures are omitted.
     pub fn fields(&self) -> Vec<(String, Value)> {
         let mut fields: Vec<(String, Value)> = vec![
             ("workload".into(), self.workload.into()),
@@ -184,7 +184,7 @@ fn latencies(fields: &mut Vec<(String, Value)>, kind: &str, summary: &Summary) {
     fields.extend(named.map(|(name, ms)| (format!("{kind}{name}_ms"), round(ms, 3))));
 }
 
-/// A number as people want to read it.
+/// Rounds a number for display.
 pub fn round(number: f64, decimals: i32) -> Value {
     let scale = 10f64.powi(decimals);
     let rounded = (number * scale).round() / scale;

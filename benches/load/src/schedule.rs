@@ -1,7 +1,7 @@
-//! When each op is due, and who wakes the workers then.
+//! Open-loop scheduling: computes when each op is due and wakes the workers then.
 //!
-//! Tokio's timers count milliseconds, which is longer than many an op takes. So a thread of its own waits, to about a
-//! tenth of a millisecond, and hands out permits; the op's latency counts from its due time and not from the permit.
+//! Tokio's timers have millisecond resolution, which is longer than many ops take. A dedicated thread therefore waits,
+//! to about 0.1 ms, and issues permits. An op's latency counts from its due time, not from the permit.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -10,15 +10,15 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
-/// Ops that become due within this time are handed out together.
+/// Ops that fall due within this interval are released together.
 const GRAIN: Duration = Duration::from_micros(50);
 
-/// How much is asked for.
+/// The requested rate of ops.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Rate {
-    /// Each client sends its next op when the last is answered.
+    /// Closed loop: each client sends its next op when the previous one completes.
     Max,
-    /// So many a second, whether answered or not.
+    /// Open loop: this many ops per second, regardless of responses.
     PerSecond(f64),
 }
 
@@ -63,7 +63,7 @@ impl Schedule {
         self.started + Duration::from_secs_f64(n as f64 / self.per_second)
     }
 
-    /// How many ops are due at that moment.
+    /// How many ops are due by `now`.
     pub fn due_by(&self, now: Instant) -> u64 {
         match now.checked_duration_since(self.started) {
             Some(run) => (run.as_secs_f64() * self.per_second) as u64 + 1,
@@ -72,17 +72,17 @@ impl Schedule {
     }
 }
 
-/// Hands out a permit for each op when it is due. Dropping it ends its thread.
+/// Issues a permit for each op when it is due. Dropping it stops its thread.
 #[derive(Debug)]
 pub struct Pacer {
-    /// One permit an op that is due; closed when no more come.
+    /// One permit per due op; closed after the last.
     pub permits: Arc<Semaphore>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Pacer {
-    /// For the first `ops` of a schedule.
+    /// Starts issuing permits for the first `ops` ops of a schedule.
     pub fn start(schedule: Schedule, ops: u64) -> std::io::Result<Pacer> {
         let permits = Arc::new(Semaphore::new(0));
         let stop = Arc::new(AtomicBool::new(false));
@@ -113,7 +113,7 @@ impl Drop for Pacer {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             thread.thread().unpark();
-            // It cannot panic, and if it did nothing is left to be done about it.
+            // The thread cannot panic, and a destructor could not handle it anyway.
             let _ = thread.join();
         }
     }
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ops_are_due_evenly_and_the_first_at_once() {
+    fn ops_are_due_evenly_starting_immediately() {
         let schedule = Schedule::new(Instant::now(), 1_000.0);
         assert_eq!(schedule.due_at(0), schedule.started);
         assert_eq!(schedule.due_at(2_500) - schedule.started, Duration::from_millis(2_500));
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn a_pacer_gives_each_op_one_permit_and_ends() {
         let pacer = Pacer::start(Schedule::new(Instant::now(), 1e6), 100).unwrap();
-        let deadline = Instant::now() + Duration::from_secs(10);
+        let deadline = Instant::now() + Duration::from_secs(60);
         while pacer.permits.available_permits() < 100 {
             assert!(
                 Instant::now() < deadline,

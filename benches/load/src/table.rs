@@ -1,4 +1,4 @@
-//! The table that is measured.
+//! Creates, opens and sizes the benchmark table.
 
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
@@ -8,22 +8,22 @@ use tidemark_client::{Client, ErrorKind, Family, Table, TableSpec};
 
 /// The family that everything is written to.
 pub const FAMILY: &str = "m";
-/// How long tablets may take to have their leaders.
-const LEADERS_WITHIN: Duration = Duration::from_secs(30);
+/// How long to wait for every tablet to have a leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How a family's cells lie on disk.
+/// The storage layout of a family.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Layout {
-    /// One record a cell
+    /// One record per cell
     #[default]
     Cells,
-    /// The cells of a tick in one record, ticks of an hour in one block
+    /// One record per point, packed into one block per hour
     Series,
 }
 
 impl Layout {
-    /// The name, as it is typed.
+    /// The name on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Layout::Cells => "cells",
@@ -32,7 +32,7 @@ impl Layout {
     }
 }
 
-/// The one place where a layout becomes a family's setting.
+/// The benchmark family with the given layout.
 fn family(layout: Layout) -> Family {
     let layout = match layout {
         Layout::Cells => tidemark_client::Layout::Cells,
@@ -44,8 +44,8 @@ fn family(layout: Layout) -> Family {
     }
 }
 
-/// Makes the table, empty if `fresh`, and waits until each of its tablets has a leader. One that exists stays as it is,
-/// whatever its layout and tablets.
+/// Creates the table, dropping it first if `fresh`, and waits until every tablet has a leader. An existing table keeps
+/// its layout and tablets.
 pub async fn create(client: &Client, name: &str, layout: Layout, split_at: Vec<Vec<u8>>, fresh: bool) -> Result<Table> {
     let admin = client.admin();
     if fresh {
@@ -64,14 +64,14 @@ pub async fn create(client: &Client, name: &str, layout: Layout, split_at: Vec<V
     Ok(client.table(name))
 }
 
-/// The table, which must have been loaded before.
+/// Opens a table that was loaded earlier.
 pub async fn existing(client: &Client, name: &str) -> Result<Table> {
     client.admin().get_table(name).await?;
     Ok(client.table(name))
 }
 
 async fn wait_for_leaders(client: &Client, name: &str) -> Result<()> {
-    let deadline = Instant::now() + LEADERS_WITHIN;
+    let deadline = Instant::now() + LEADER_TIMEOUT;
     loop {
         let status = client.admin().cluster_status(true).await?;
         let mut own = status.tablets.iter().filter(|t| t.table == name).peekable();
@@ -80,13 +80,13 @@ async fn wait_for_leaders(client: &Client, name: &str) -> Result<()> {
         }
         ensure!(
             Instant::now() < deadline,
-            "not every tablet of {name} has a leader after {LEADERS_WITHIN:?}"
+            "not every tablet of {name} has a leader after {LEADER_TIMEOUT:?}"
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// Bytes on the disks of the tablets' leaders: one copy of the table.
+/// The disk size of one copy of the table, summed over the tablets' leaders.
 pub async fn disk_bytes(client: &Client, name: &str) -> Result<u64> {
     let status = client.admin().cluster_status(true).await?;
     let own = status.tablets.iter().filter(|t| t.table == name);

@@ -1,9 +1,9 @@
-//! `aggregate`: count, sum, least, greatest and mean of each metric by time bucket, over the whole table, worked out by the
-//! servers. Each client asks for its own part of the rows.
+//! The `aggregate` workload: server-side count, sum, min, max and mean of each metric per time bucket, over the whole
+//! table. Each client queries its own row range.
 
-use super::scan::{endless, ranges, read_figures};
-use super::{Load, Setting, metered, options_of};
-use crate::drive::{Done, Worker};
+use super::scan::{add_read_figures, ranges, unlimited};
+use super::{Load, Target, metered, options_of};
+use crate::drive::{OpResult, Worker};
 use crate::fleet::Fleet;
 use crate::report::Report;
 use crate::table::{self, FAMILY};
@@ -22,27 +22,27 @@ pub struct Aggregate {
     #[command(flatten)]
     #[serde(flatten)]
     pub load: Load,
-    /// The table, loaded by `ingest` with the same fleet
+    /// Table name; load it first with `ingest` and the same fleet options
     #[arg(long, default_value = "bench")]
     pub table: String,
-    /// Seconds of a bucket; 0 = all times in one
+    /// Bucket width in seconds; 0 = a single bucket
     #[arg(long, default_value_t = 3_600, value_parser = clap::value_parser!(u64).range(0..=31_536_000))]
     pub bucket_seconds: u64,
-    /// How often the table is read
+    /// Number of passes over the table
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub rounds: u64,
 }
 
 impl Aggregate {
-    pub(super) async fn run(&self, setting: &Setting) -> Result<Report> {
-        let table = table::existing(&setting.client, &self.table).await?;
+    pub(super) async fn run(&self, target: &Target) -> Result<Report> {
+        let table = table::existing(&target.client, &self.table).await?;
         let workers = ranges(&self.fleet, self.load.clients).map(|(range, cells)| {
             let cells_of = ScanRequest::range(range).filter(Filter::new().families([FAMILY]));
             let mut request = AggregateRequest::of(cells_of);
             if self.bucket_seconds > 0 {
                 request = request.every(Duration::from_secs(self.bucket_seconds));
             }
-            Adder {
+            Aggregator {
                 table: table.clone(),
                 request,
                 cells,
@@ -50,38 +50,37 @@ impl Aggregate {
             }
         });
         let (mut report, _) = metered(
-            setting,
+            target,
             "aggregate",
             &["part"],
             workers.collect(),
-            endless(&self.load),
+            unlimited(&self.load),
             options_of(self),
         )
         .await?;
-        read_figures(&mut report, &self.fleet, self.rounds);
-        report
-            .note("worked out by the servers; samples are the cells that were counted, rows the groups that came back");
+        add_read_figures(&mut report, &self.fleet, self.rounds);
+        report.note("computed by the servers; samples are the cells aggregated, and rows are the groups returned");
         Ok(report)
     }
 }
 
-struct Adder {
+struct Aggregator {
     table: Table,
     request: AggregateRequest,
     cells: u64,
     rounds: u64,
 }
 
-impl Worker for Adder {
+impl Worker for Aggregator {
     fn has_more(&self) -> bool {
         self.rounds > 0
     }
 
-    async fn run(&mut self) -> std::result::Result<Done, ClientError> {
+    async fn run(&mut self) -> std::result::Result<OpResult, ClientError> {
         self.rounds -= 1;
         let groups = self.table.aggregate(self.request.clone()).await?;
         let samples = groups.iter().map(|group| group.stats.count).sum();
-        Ok(Done {
+        Ok(OpResult {
             kind: 0,
             rows: groups.len() as u64,
             samples,

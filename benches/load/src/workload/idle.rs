@@ -1,6 +1,6 @@
-//! `idle`: CPU and memory of the servers while nothing is asked of them, by number of tablets.
+//! The `idle` workload: CPU and memory of idle servers, by number of tablets.
 
-use super::{Setting, options_of};
+use super::{Target, options_of};
 use crate::drive::Measured;
 use crate::fleet::Fleet;
 use crate::meter::{Cost, Meter};
@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 /// Options of `idle`.
 #[derive(Args, Clone, Debug, Serialize)]
 pub struct Idle {
-    /// How many tablets are there, one measurement each
+    /// Tablet counts to measure
     #[arg(long, value_delimiter = ',', default_value = "0,10,100")]
     pub tablets: Vec<u64>,
-    /// How long each is measured
+    /// Duration of each measurement in seconds
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3_600))]
     pub seconds: u64,
-    /// Seconds between the making of tablets and the measurement, for elections and first files
+    /// Seconds to wait after creating the tablets, for elections and initial files
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(0..=600))]
     pub settle: u64,
 }
@@ -29,17 +29,17 @@ pub struct Idle {
 const TABLE: &str = "bench-idle";
 
 impl Idle {
-    pub(super) async fn run(&self, setting: &Setting) -> Result<Report> {
+    pub(super) async fn run(&self, target: &Target) -> Result<Report> {
         ensure!(
-            !setting.servers.is_empty(),
-            "idle measures processes of this machine: name them by --server-pids"
+            !target.servers.is_empty(),
+            "idle measures local server processes: pass --server-pids"
         );
-        let began = Instant::now();
+        let started = Instant::now();
         let mut total = Cost::default();
         let mut steps = Vec::new();
         for tablets in &self.tablets {
-            let cost = self.step(setting, *tablets).await?;
-            let nodes = setting.servers.len() as f64;
+            let cost = self.step(target, *tablets).await?;
+            let nodes = target.servers.len() as f64;
             steps.push(json!({
                 "tablets": tablets,
                 "core_percent_a_node": round(100.0 * cost.server_cpu_s / self.seconds as f64 / nodes, 2),
@@ -49,7 +49,7 @@ impl Idle {
             total = cost;
         }
         let measured = Measured {
-            elapsed: began.elapsed(),
+            elapsed: started.elapsed(),
             ..Measured::default()
         };
         let mut report = Report::new("idle", options_of(self), &measured, Some(total));
@@ -57,18 +57,18 @@ impl Idle {
         Ok(report)
     }
 
-    async fn step(&self, setting: &Setting, tablets: u64) -> Result<Cost> {
+    async fn step(&self, target: &Target, tablets: u64) -> Result<Cost> {
         if tablets > 0 {
-            // One row a tablet: the fleet is here only for its rows.
+            // One row per tablet; the fleet only provides the split keys.
             let splits = Fleet::of(tablets, 1).splits(tablets);
-            table::create(&setting.client, TABLE, Layout::Cells, splits, true).await?;
+            table::create(&target.client, TABLE, Layout::Cells, splits, true).await?;
         }
         tokio::time::sleep(Duration::from_secs(self.settle)).await;
-        let meter = Meter::start(&setting.servers).context("--server-pids names a process that is not there")?;
+        let meter = Meter::start(&target.servers).context("--server-pids names a process that does not exist")?;
         tokio::time::sleep(Duration::from_secs(self.seconds)).await;
-        let cost = meter.cost().context("a server ended during the run")?;
+        let cost = meter.cost().context("a server exited during the run")?;
         if tablets > 0 {
-            setting.client.admin().drop_table(TABLE).await?;
+            target.client.admin().drop_table(TABLE).await?;
         }
         Ok(cost)
     }

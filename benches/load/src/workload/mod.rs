@@ -1,4 +1,4 @@
-//! The workloads: one file each, with its options and its workers.
+//! The workloads, one per file, and the options and metering that they share.
 
 mod aggregate;
 mod idle;
@@ -7,11 +7,10 @@ mod lag;
 mod read;
 mod scan;
 mod ycsb;
-mod zipf;
 
 pub use ingest::mutation;
 
-use crate::drive::{Measured, Pace, Worker, drive};
+use crate::drive::{Measured, RunLimits, Worker, drive};
 use crate::meter::Meter;
 use crate::report::Report;
 use crate::schedule::Rate;
@@ -21,16 +20,16 @@ use serde::Serialize;
 use serde_json::Value;
 use tidemark_client::Client;
 
-/// Where a workload runs.
+/// The cluster that a workload runs against.
 #[derive(Clone, Debug)]
-pub struct Setting {
-    /// Connected; a second region is needed by `lag` alone.
+pub struct Target {
+    /// A connected client. Only `lag` needs a second region.
     pub client: Client,
-    /// Process ids of the servers, if they run on this machine.
+    /// Process IDs of the servers, if they run on this machine.
     pub servers: Vec<u32>,
 }
 
-/// What is measured.
+/// The workload to run.
 #[derive(Clone, Debug, Subcommand, Serialize)]
 #[serde(untagged)]
 pub enum Workload {
@@ -38,33 +37,33 @@ pub enum Workload {
     Ingest(ingest::Ingest),
     /// Read the latest reading of random devices
     Latest(read::Latest),
-    /// Read an hour of random devices
+    /// Read one hour of readings of random devices
     Hour(read::Hour),
-    /// Read the whole table through a filter
+    /// Scan the whole table with a filter
     Scan(scan::Scan),
-    /// Count, sum, least, greatest and mean of each metric by time bucket
+    /// Compute count, sum, min, max and mean of each metric per time bucket
     Aggregate(aggregate::Aggregate),
-    /// The mixes of the Yahoo! Cloud Serving Benchmark
+    /// Run a workload of the Yahoo! Cloud Serving Benchmark
     Ycsb(ycsb::Ycsb),
-    /// How long writes take to be seen in the other region
+    /// Measure how long writes take to become visible in another region
     Lag(lag::Lag),
-    /// What tablets cost while nothing happens
+    /// Measure the CPU and memory of idle tablets
     Idle(idle::Idle),
 }
 
-/// How much and how long; each workload has its own number of clients and of ops unless told otherwise.
+/// Rate, concurrency and duration. Each workload has its own defaults for clients and ops.
 #[derive(Args, Clone, Debug, Serialize)]
 pub struct Load {
-    /// Ops a second (ingest and lag: samples a second), or `max`: each client sends its next op when the last is answered
+    /// Ops per second (samples per second for ingest and lag), or `max` to send as fast as responses arrive
     #[arg(long, default_value = "max")]
     pub rate: Rate,
-    /// Clients: ops under way at once
+    /// Number of concurrent clients
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=4_096))]
     pub clients: Option<u64>,
-    /// End after so many ops
+    /// Stop after this many ops
     #[arg(long)]
     pub ops: Option<u64>,
-    /// End after so many seconds
+    /// Stop after this many seconds
     #[arg(long, value_parser = seconds)]
     pub seconds: Option<f64>,
 }
@@ -77,19 +76,9 @@ fn seconds(text: &str) -> Result<f64, String> {
 }
 
 impl Load {
-    /// As fast as it goes, with the workload's own clients and ops.
-    pub fn max() -> Load {
-        Load {
-            rate: Rate::Max,
-            clients: None,
-            ops: None,
-            seconds: None,
-        }
-    }
-
-    /// Without an end of its own a run ends after `ops`.
-    fn pace(&self, ops: u64) -> Pace {
-        Pace {
+    /// The limits of the run; `ops` is the default if neither --ops nor --seconds is given.
+    fn limits(&self, ops: u64) -> RunLimits {
+        RunLimits {
             rate: self.rate,
             ops_max: self.ops.or(self.seconds.is_none().then_some(ops)),
             seconds_max: self.seconds,
@@ -98,37 +87,37 @@ impl Load {
 }
 
 impl Workload {
-    /// Runs it to its end.
-    pub async fn run(&self, setting: &Setting) -> Result<Report> {
+    /// Runs the workload to completion.
+    pub async fn run(&self, target: &Target) -> Result<Report> {
         match self {
-            Workload::Ingest(ingest) => ingest.run(setting).await,
-            Workload::Latest(latest) => latest.run(setting).await,
-            Workload::Hour(hour) => hour.run(setting).await,
-            Workload::Scan(scan) => scan.run(setting).await,
-            Workload::Aggregate(aggregate) => aggregate.run(setting).await,
-            Workload::Ycsb(ycsb) => ycsb.run(setting).await,
-            Workload::Lag(lag) => lag.run(setting).await,
-            Workload::Idle(idle) => idle.run(setting).await,
+            Workload::Ingest(ingest) => ingest.run(target).await,
+            Workload::Latest(latest) => latest.run(target).await,
+            Workload::Hour(hour) => hour.run(target).await,
+            Workload::Scan(scan) => scan.run(target).await,
+            Workload::Aggregate(aggregate) => aggregate.run(target).await,
+            Workload::Ycsb(ycsb) => ycsb.run(target).await,
+            Workload::Lag(lag) => lag.run(target).await,
+            Workload::Idle(idle) => idle.run(target).await,
         }
     }
 }
 
-/// Drives workers and meters what they cost.
+/// Runs the workers while measuring CPU and memory.
 async fn metered<W: Worker>(
-    setting: &Setting,
+    target: &Target,
     name: &'static str,
     kinds: &'static [&'static str],
     workers: Vec<W>,
-    pace: Pace,
+    limits: RunLimits,
     options: Value,
 ) -> Result<(Report, Measured)> {
-    let meter = Meter::start(&setting.servers).context("--server-pids names a process that is not there")?;
-    let measured = drive(name, kinds, workers, pace).await?;
-    let cost = meter.cost().context("a server ended during the run")?;
+    let meter = Meter::start(&target.servers).context("--server-pids names a process that does not exist")?;
+    let measured = drive(name, kinds, workers, limits).await?;
+    let cost = meter.cost().context("a server exited during the run")?;
     Ok((Report::new(name, options, &measured, Some(cost)), measured))
 }
 
 fn options_of<T: Serialize>(options: &T) -> Value {
-    // Structs of numbers and texts; what cannot be written is left out of the report, which is no reason to lose a run.
+    // The options are plain data. If they still fail to serialize, omit them instead of losing the run.
     serde_json::to_value(options).unwrap_or(Value::Null)
 }

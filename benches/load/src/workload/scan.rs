@@ -1,7 +1,7 @@
-//! `scan`: the whole table, each client its own part of the rows.
+//! The `scan` workload: scans the whole table, with one row range per client.
 
-use super::{Load, Setting, metered, options_of};
-use crate::drive::{Done, Pace, Worker};
+use super::{Load, Target, metered, options_of};
+use crate::drive::{OpResult, RunLimits, Worker};
 use crate::fleet::{self, Fleet};
 use crate::report::{Report, round};
 use crate::table::{self, FAMILY};
@@ -21,53 +21,53 @@ pub struct Scan {
     #[command(flatten)]
     #[serde(flatten)]
     pub load: Load,
-    /// The table, loaded by `ingest` with the same fleet
+    /// Table name; load it first with `ingest` and the same fleet options
     #[arg(long, default_value = "bench")]
     pub table: String,
-    /// Only so many metrics, the first ones; 0 = all
+    /// Return only the first N metrics; 0 = all
     #[arg(long, default_value_t = 0)]
     pub columns: u64,
-    /// Only values above this one
+    /// Return only values above this one
     #[arg(long)]
     pub above: Option<f64>,
-    /// How often the table is read
+    /// Number of passes over the table
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub rounds: u64,
 }
 
 impl Scan {
-    pub(super) async fn run(&self, setting: &Setting) -> Result<Report> {
+    pub(super) async fn run(&self, target: &Target) -> Result<Report> {
         let mut filter = Filter::new().families([FAMILY]);
         if self.columns > 0 {
             filter = filter.qualifiers(self.fleet.metric_names().into_iter().take(self.columns as usize));
         }
         if let Some(above) = self.above {
-            // Values above 0 sort by their bytes as they do by their size.
+            // Positive big-endian floats sort bytewise in numeric order.
             filter = filter.value(CompareOp::Greater, above.to_be_bytes());
         }
-        let all_come_back = self.columns == 0 && self.above.is_none();
-        let table = table::existing(&setting.client, &self.table).await?;
+        let unfiltered = self.columns == 0 && self.above.is_none();
+        let table = table::existing(&target.client, &self.table).await?;
         let workers = ranges(&self.fleet, self.load.clients).map(|(range, cells)| Scanner {
             table: table.clone(),
             request: ScanRequest::range(range).filter(filter.clone()),
-            cells: all_come_back.then_some(cells),
+            cells: unfiltered.then_some(cells),
             rounds: self.rounds,
         });
         let (mut report, _) = metered(
-            setting,
+            target,
             "scan",
             &["part"],
             workers.collect(),
-            endless(&self.load),
+            unlimited(&self.load),
             options_of(self),
         )
         .await?;
-        read_figures(&mut report, &self.fleet, self.rounds);
+        add_read_figures(&mut report, &self.fleet, self.rounds);
         Ok(report)
     }
 }
 
-/// A part of the rows a client, and how many cells it holds.
+/// One row range per client, with the number of cells in it.
 pub(super) fn ranges(fleet: &Fleet, clients: Option<u64>) -> impl Iterator<Item = (RowRange, u64)> {
     let fleet = fleet.clone();
     let clients = clients.unwrap_or(2).min(fleet.devices);
@@ -79,16 +79,16 @@ pub(super) fn ranges(fleet: &Fleet, clients: Option<u64>) -> impl Iterator<Item 
             start: start.into(),
             end,
         };
-        (range, (bound(n + 1) - bound(n)) * fleet.ticks * fleet.metrics)
+        (range, (bound(n + 1) - bound(n)) * fleet.points * fleet.metrics)
     })
 }
 
-/// Workers end by themselves after their rounds.
-pub(super) fn endless(load: &Load) -> Pace {
-    load.pace(u64::MAX)
+/// No default op limit: the workers stop after their rounds.
+pub(super) fn unlimited(load: &Load) -> RunLimits {
+    load.limits(u64::MAX)
 }
 
-pub(super) fn read_figures(report: &mut Report, fleet: &Fleet, rounds: u64) {
+pub(super) fn add_read_figures(report: &mut Report, fleet: &Fleet, rounds: u64) {
     let read = fleet.samples() * rounds;
     report.figure("cells_read", read);
     report.figure("cells_read_per_s", round(read as f64 / report.seconds, 0));
@@ -96,13 +96,13 @@ pub(super) fn read_figures(report: &mut Report, fleet: &Fleet, rounds: u64) {
         let seconds = (cost.server_cpu_s + cost.client_cpu_s).max(1e-9);
         report.figure("cells_read_per_cpu_second", round(read as f64 / seconds, 0));
     }
-    report.note("cells read are those that the fleet has, whether the filter let them through or not");
+    report.note("cells read counts all of the fleet's cells, including those that the filter dropped");
 }
 
 struct Scanner {
     table: Table,
     request: ScanRequest,
-    /// How many cells must come, where that is known.
+    /// The expected number of cells, if known.
     cells: Option<u64>,
     rounds: u64,
 }
@@ -112,10 +112,10 @@ impl Worker for Scanner {
         self.rounds > 0
     }
 
-    async fn run(&mut self) -> std::result::Result<Done, ClientError> {
+    async fn run(&mut self) -> std::result::Result<OpResult, ClientError> {
         self.rounds -= 1;
         let mut rows = self.table.scan(self.request.clone());
-        let mut done = Done::default();
+        let mut done = OpResult::default();
         while let Some(row) = rows.try_next().await? {
             done.rows += 1;
             done.samples += row.cells.len() as u64;

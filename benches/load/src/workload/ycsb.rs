@@ -1,5 +1,5 @@
-//! `ycsb`: the six mixes of the Yahoo! Cloud Serving Benchmark (Cooper et al., 2010), with its sizes: a row of ten fields
-//! of 100 bytes, chosen by a scattered Zipfian distribution of skew 0.99.
+//! The `ycsb` workload: the six mixes of the Yahoo! Cloud Serving Benchmark (Cooper et al., 2010). As there, a row has
+//! ten fields of 100 bytes, and rows are chosen by a scrambled Zipfian distribution with skew 0.99.
 //!
 //! | mix | ops |
 //! |---|---|
@@ -8,32 +8,33 @@
 //! | c | reads |
 //! | d | 95 % reads of the newest rows, 5 % inserts |
 //! | e | 95 % scans of up to 100 rows, 5 % inserts |
-//! | f | 50 % reads, 50 % read-modify-writes: a read, then an update, as the benchmark's own client does it |
+//! | f | 50 % reads, 50 % read-modify-writes (a read, then an update, as in YCSB's own client) |
 
-use super::zipf::Zipf;
-use super::{Load, Setting, metered, options_of};
-use crate::drive::{Done, Pace, Worker, drive};
-use crate::noise::Noise;
+use super::{Load, Target, metered, options_of};
+use crate::drive::{OpResult, RunLimits, Worker, drive};
 use crate::report::{Report, round};
+use crate::rng::SplitMix64;
 use crate::schedule::Rate;
 use crate::table::{self, FAMILY, Layout};
 use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum};
 use futures::TryStreamExt;
+use rand_distr::{Distribution, Zipf};
 use serde::Serialize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tidemark_base::RowRange;
 use tidemark_client::{ClientError, Filter, RowMutation, ScanRequest, Table, Writer, WriterOptions, now_micros};
 
+const ZIPF_SKEW: f64 = 0.99;
 const FIELDS: u64 = 10;
 const FIELD_BYTES: usize = 100;
 const SCAN_ROWS_MAX: u64 = 100;
-/// Rows that a loading client hands to its writer as one op.
+/// Rows per op during the initial load.
 const LOAD_ROWS: u64 = 1_000;
 const KINDS: &[&str] = &["read", "update", "insert", "scan", "read_modify_write"];
 
-/// Which ops, in which parts.
+/// A YCSB core workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 #[allow(missing_docs)]
@@ -56,7 +57,7 @@ enum Op {
 }
 
 impl Mix {
-    /// The rarer op, with its percentage, and the other one.
+    /// The rarer op, its percentage, and the other op.
     fn ops(self) -> (Op, u64, Op) {
         match self {
             Mix::A => (Op::Update, 50, Op::Read),
@@ -78,29 +79,29 @@ pub struct Ycsb {
     #[command(flatten)]
     #[serde(flatten)]
     pub load: Load,
-    /// Rows at the beginning
+    /// Initial number of rows
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     pub records: u64,
-    /// The table; created if it is missing
+    /// Table name; created if it does not exist
     #[arg(long, default_value = "ycsb")]
     pub table: String,
-    /// The rows are there from a run before: do not write them again
+    /// Skip the initial load and reuse the rows of an earlier run
     #[arg(long)]
     pub loaded: bool,
-    /// Tablets of a new table
+    /// Number of tablets of a new table
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=100))]
     pub tablets: u64,
-    /// Another seed, other rows
+    /// Seed for the generated values and requests
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
 }
 
 impl Ycsb {
-    pub(super) async fn run(&self, setting: &Setting) -> Result<Report> {
-        // Rows are `user` and a number spread evenly over eight hexadecimal digits and more.
+    pub(super) async fn run(&self, target: &Target) -> Result<Report> {
+        // A row key is `user` followed by a uniformly distributed hexadecimal number.
         let splits = (1..self.tablets).map(|n| format!("user{:02x}", 256 * n / self.tablets).into_bytes());
         let table = table::create(
-            &setting.client,
+            &target.client,
             &self.table,
             Layout::Cells,
             splits.collect(),
@@ -110,7 +111,8 @@ impl Ycsb {
         let clients = self.load.clients.unwrap_or(64);
         let shared = Arc::new(Shared {
             mix: self.mix,
-            zipf: Zipf::new(self.records),
+            zipf: Zipf::new(self.records as f64, ZIPF_SKEW)?,
+            initial_records: self.records,
             records: AtomicU64::new(self.records),
         });
         let mut loaded = None;
@@ -119,19 +121,19 @@ impl Ycsb {
         }
         let workers = (0..clients).map(|n| Client {
             table: table.clone(),
-            noise: Noise::at(&[self.seed, 0x9c5b, n]),
+            rng: SplitMix64::at(&[self.seed, 0x9c5b, n]),
             shared: shared.clone(),
         });
         let name = "ycsb";
-        let pace = self.load.pace(100_000);
-        let (mut report, _) = metered(setting, name, KINDS, workers.collect(), pace, options_of(self)).await?;
+        let limits = self.load.limits(100_000);
+        let (mut report, _) = metered(target, name, KINDS, workers.collect(), limits, options_of(self)).await?;
         if let Some(rows_per_s) = loaded {
             report.figure("load_rows_per_s", round(rows_per_s, 0));
         }
         Ok(report)
     }
 
-    /// Writes all rows and says how many a second.
+    /// Loads the initial rows and returns the rows per second.
     async fn write_rows(&self, table: &Table) -> Result<f64> {
         let loaders = 4;
         let bound = |n: u64| self.records * n / loaders;
@@ -141,12 +143,12 @@ impl Ycsb {
             end: bound(n + 1),
             seed: self.seed,
         });
-        let pace = Pace {
+        let limits = RunLimits {
             rate: Rate::Max,
             ops_max: Some(u64::MAX),
             seconds_max: None,
         };
-        let measured = drive("ycsb load", &["batch"], workers.collect(), pace).await?;
+        let measured = drive("ycsb load", &["batch"], workers.collect(), limits).await?;
         let error = measured.first_error.unwrap_or_default();
         ensure!(measured.errors == 0, "the rows could not be written: {error}");
         Ok(measured.rows as f64 / measured.elapsed.as_secs_f64())
@@ -154,27 +156,27 @@ impl Ycsb {
 }
 
 fn row(record: u64) -> String {
-    format!("user{:016x}", Noise::at(&[record]).bits())
+    format!("user{:016x}", SplitMix64::at(&[record]).bits())
 }
 
 fn field(n: u64) -> String {
     format!("field{n}")
 }
 
-fn bytes(noise: &mut Noise) -> Vec<u8> {
-    // Printable, as the benchmark's are.
+fn bytes(rng: &mut SplitMix64) -> Vec<u8> {
+    // Printable ASCII, as in YCSB.
     let mut bytes = Vec::with_capacity(FIELD_BYTES + 8);
     while bytes.len() < FIELD_BYTES {
-        bytes.extend(noise.bits().to_le_bytes().map(|b| b' ' + b % 95));
+        bytes.extend(rng.bits().to_le_bytes().map(|b| b' ' + b % 95));
     }
     bytes.truncate(FIELD_BYTES);
     bytes
 }
 
-fn whole_row(record: u64, noise: &mut Noise) -> RowMutation {
+fn whole_row(record: u64, rng: &mut SplitMix64) -> RowMutation {
     let timestamp = now_micros();
     (0..FIELDS).fold(RowMutation::new(row(record)), |mutation, n| {
-        mutation.put(FAMILY, field(n), timestamp, bytes(noise))
+        mutation.put(FAMILY, field(n), timestamp, bytes(rng))
     })
 }
 
@@ -190,11 +192,11 @@ impl Worker for Loader {
         self.next < self.end
     }
 
-    async fn run(&mut self) -> std::result::Result<Done, ClientError> {
-        let mut done = Done::default();
+    async fn run(&mut self) -> std::result::Result<OpResult, ClientError> {
+        let mut done = OpResult::default();
         while self.has_more() && done.rows < LOAD_ROWS {
-            let mut noise = Noise::at(&[self.seed, self.next]);
-            drop(self.writer.write(whole_row(self.next, &mut noise)).await?);
+            let mut rng = SplitMix64::at(&[self.seed, self.next]);
+            drop(self.writer.write(whole_row(self.next, &mut rng)).await?);
             self.next += 1;
             done.rows += 1;
             done.samples += FIELDS;
@@ -204,75 +206,78 @@ impl Worker for Loader {
     }
 }
 
-/// What the clients know together.
+/// State shared by the clients.
 struct Shared {
     mix: Mix,
-    zipf: Zipf,
-    /// Rows that are there, inserts included.
+    /// Popularity ranks in `1..=initial_records`.
+    zipf: Zipf<f64>,
+    initial_records: u64,
+    /// Current number of rows, including inserts.
     records: AtomicU64,
 }
 
 struct Client {
     table: Table,
-    noise: Noise,
+    rng: SplitMix64,
     shared: Arc<Shared>,
 }
 
 impl Client {
     fn record(&mut self) -> u64 {
-        let noise = &mut self.noise;
+        let rank = self.shared.zipf.sample(&mut self.rng) as u64 - 1;
         match self.shared.mix {
             Mix::D => {
                 let newest = self.shared.records.load(Ordering::Relaxed) - 1;
-                newest - self.shared.zipf.draw(noise).min(newest)
+                newest - rank.min(newest)
             }
-            _ => self.shared.zipf.draw_scattered(noise),
+            // Hash the rank to spread the popular rows over the key space.
+            _ => SplitMix64::at(&[rank]).below(self.shared.initial_records),
         }
     }
 
-    async fn read(&mut self) -> std::result::Result<Done, ClientError> {
+    async fn read(&mut self) -> std::result::Result<OpResult, ClientError> {
         let record = self.record();
         let found = self.table.get_filtered(row(record), Filter::new().latest(1)).await?;
         let cells = found.map_or(0, |row| row.cells.len() as u64);
-        Ok(Done {
+        Ok(OpResult {
             rows: u64::from(cells > 0),
             samples: cells,
-            // A row that was inserted this moment may not be there yet.
+            // A row whose insert is still in flight may be missing.
             wrong: cells != FIELDS && self.shared.mix != Mix::D,
-            ..Done::default()
+            ..OpResult::default()
         })
     }
 
-    async fn update(&mut self) -> std::result::Result<Done, ClientError> {
+    async fn update(&mut self) -> std::result::Result<OpResult, ClientError> {
         let record = self.record();
-        let (name, value) = (field(self.noise.below(FIELDS)), bytes(&mut self.noise));
+        let (name, value) = (field(self.rng.below(FIELDS)), bytes(&mut self.rng));
         self.table.put(row(record), FAMILY, name, now_micros(), value).await?;
-        Ok(Done {
+        Ok(OpResult {
             rows: 1,
             samples: 1,
-            ..Done::default()
+            ..OpResult::default()
         })
     }
 
-    async fn insert(&mut self) -> std::result::Result<Done, ClientError> {
+    async fn insert(&mut self) -> std::result::Result<OpResult, ClientError> {
         let record = self.shared.records.fetch_add(1, Ordering::Relaxed);
-        self.table.mutate_row(whole_row(record, &mut self.noise)).await?;
-        Ok(Done {
+        self.table.mutate_row(whole_row(record, &mut self.rng)).await?;
+        Ok(OpResult {
             rows: 1,
             samples: FIELDS,
-            ..Done::default()
+            ..OpResult::default()
         })
     }
 
-    async fn scan(&mut self) -> std::result::Result<Done, ClientError> {
+    async fn scan(&mut self) -> std::result::Result<OpResult, ClientError> {
         let from = RowRange {
             start: row(self.record()).into(),
             end: None,
         };
-        let rows = 1 + self.noise.below(SCAN_ROWS_MAX);
+        let rows = 1 + self.rng.below(SCAN_ROWS_MAX);
         let request = ScanRequest::range(from).filter(Filter::new().latest(1)).limit(rows);
         let mut found = self.table.scan(request);
-        let mut done = Done::default();
+        let mut done = OpResult::default();
         while let Some(row) = found.try_next().await? {
             done.rows += 1;
             done.samples += row.cells.len() as u64;
@@ -282,9 +287,9 @@ impl Client {
 }
 
 impl Worker for Client {
-    async fn run(&mut self) -> std::result::Result<Done, ClientError> {
+    async fn run(&mut self) -> std::result::Result<OpResult, ClientError> {
         let (rare, percent, other) = self.shared.mix.ops();
-        let op = if self.noise.below(100) < percent { rare } else { other };
+        let op = if self.rng.below(100) < percent { rare } else { other };
         let done = match op {
             Op::Read => self.read().await?,
             Op::Update => self.update().await?,
@@ -293,7 +298,7 @@ impl Worker for Client {
             Op::ReadModifyWrite => {
                 let read = self.read().await?;
                 let written = self.update().await?;
-                Done {
+                OpResult {
                     samples: read.samples + written.samples,
                     ..read
                 }
@@ -306,6 +311,6 @@ impl Worker for Client {
             Op::Scan => 3,
             Op::ReadModifyWrite => 4,
         };
-        Ok(Done { kind, ..done })
+        Ok(OpResult { kind, ..done })
     }
 }
