@@ -1,6 +1,6 @@
-// Cassandra by its own Java driver. A partition is a device, a row a moment, a column a metric; table options as they are
-// without settings. Written as its documentation advises: prepared statements, asynchronously, rows of one partition in
-// one unlogged batch, and never more requests on their way than a connection takes.
+// Writes to Cassandra with its Java driver: a partition per device, a row per point, a column per metric, and default
+// table options. It follows the documented practice: asynchronous prepared statements, one unlogged batch per
+// partition, and no more requests in flight than a connection allows.
 
 import com.datastax.oss.driver.api.core.CqlSession;
 import com.datastax.oss.driver.api.core.config.DefaultDriverOption;
@@ -31,18 +31,18 @@ import javax.management.remote.JMXConnector;
 import javax.management.remote.JMXConnectorFactory;
 import javax.management.remote.JMXServiceURL;
 
-/** Arguments: the port to listen on, the names of the metrics with commas between, the store's ports for CQL and JMX. */
+/** Arguments: the port to listen on, the comma-separated metric names, and the store's CQL and JMX ports. */
 final class CassandraLoader implements Loader.Store {
     private static final String KEYSPACE = "bench";
     private static final String TABLE = KEYSPACE + ".m";
-    /** The driver's one connection takes 1,024; there are 8 writers. */
-    private static final int REQUESTS_OF_A_WRITER_MAX = 128;
+    /** The driver's single connection allows 1,024 requests, shared by 8 writers. */
+    private static final int WRITER_REQUESTS_MAX = 128;
     /** The store warns of batches above 5 KiB. */
-    private static final int ROWS_OF_A_BATCH_MAX = 24;
-    /** Instead of two seconds: what is slow shall be counted, not fail. */
+    private static final int BATCH_ROWS_MAX = 24;
+    /** Longer than the default of two seconds, so that slow requests are measured instead of failing. */
     private static final Duration TIMEOUT = Duration.ofSeconds(60);
-    /** So that no part takes long, however much there is. */
-    private static final int PARTS_OF_A_COUNT = 512;
+    /** Counting is divided into token ranges, so that no query times out. */
+    private static final int COUNT_RANGES = 512;
 
     private final CqlSession session;
     private final PreparedStatement insert;
@@ -82,20 +82,20 @@ final class CassandraLoader implements Loader.Store {
 
     @Override
     public Loader.Writer writer() {
-        Semaphore free = new Semaphore(REQUESTS_OF_A_WRITER_MAX);
+        Semaphore free = new Semaphore(WRITER_REQUESTS_MAX);
         AtomicReference<Throwable> failed = new AtomicReference<>();
         return batch -> {
             for (Statement<?> statement : statements(batch)) {
                 free.acquire();
-                session.executeAsync(statement).whenComplete((answer, failure) -> {
+                session.executeAsync(statement).whenComplete((response, failure) -> {
                     if (failure != null) {
                         failed.compareAndSet(null, failure);
                     }
                     free.release();
                 });
             }
-            free.acquire(REQUESTS_OF_A_WRITER_MAX);
-            free.release(REQUESTS_OF_A_WRITER_MAX);
+            free.acquire(WRITER_REQUESTS_MAX);
+            free.release(WRITER_REQUESTS_MAX);
             if (failed.get() != null) {
                 throw new IllegalStateException(failed.get());
             }
@@ -104,19 +104,19 @@ final class CassandraLoader implements Loader.Store {
 
     private List<Statement<?>> statements(Loader.Batch batch) {
         Map<String, List<BatchableStatement<?>>> partitions = new LinkedHashMap<>();
-        for (int tick = 0; tick < batch.ticks; tick++) {
-            String device = new String(batch.devices[tick], StandardCharsets.UTF_8);
+        for (int point = 0; point < batch.points; point++) {
+            String device = new String(batch.devices[point], StandardCharsets.UTF_8);
             BoundStatementBuilder row = insert.boundStatementBuilder();
-            row.setString(0, device).setInstant(1, Instant.ofEpochMilli(batch.millis[tick]));
+            row.setString(0, device).setInstant(1, Instant.ofEpochMilli(batch.millis[point]));
             for (int metric = 0; metric < batch.metrics; metric++) {
-                row.setDouble(2 + metric, batch.value(tick, metric));
+                row.setDouble(2 + metric, batch.value(point, metric));
             }
             partitions.computeIfAbsent(device, key -> new ArrayList<>()).add(row.build());
         }
         List<Statement<?>> statements = new ArrayList<>();
         for (List<BatchableStatement<?>> rows : partitions.values()) {
-            for (int from = 0; from < rows.size(); from += ROWS_OF_A_BATCH_MAX) {
-                List<BatchableStatement<?>> some = rows.subList(from, Math.min(rows.size(), from + ROWS_OF_A_BATCH_MAX));
+            for (int from = 0; from < rows.size(); from += BATCH_ROWS_MAX) {
+                List<BatchableStatement<?>> some = rows.subList(from, Math.min(rows.size(), from + BATCH_ROWS_MAX));
                 statements.add(
                         some.size() == 1
                                 ? some.get(0)
@@ -126,7 +126,7 @@ final class CassandraLoader implements Loader.Store {
         return statements;
     }
 
-    /** What `nodetool flush` and `nodetool compact` do; both return when it is done. */
+    /** The equivalent of `nodetool flush` and `nodetool compact`; both calls block until done. */
     @Override
     public void settle() throws Exception {
         JMXServiceURL url = new JMXServiceURL("service:jmx:rmi:///jndi/rmi://127.0.0.1:" + jmxPort + "/jmxrmi");
@@ -146,17 +146,18 @@ final class CassandraLoader implements Loader.Store {
         }
     }
 
-    /** Values that are there, counted by the store in parts of its ring of tokens. */
+    /** Counts the stored values on the server, one token range at a time. */
     @Override
     public long count() {
         String counts = Arrays.stream(names).map(name -> "count(" + name + ")").collect(Collectors.joining(", "));
         PreparedStatement part =
-                session.prepare("SELECT " + counts + " FROM " + TABLE + " WHERE token(device) > ? AND token(device) <= ?");
-        // No device has the least token: it is kept for "nothing".
+                session.prepare("SELECT " + counts + " FROM " + TABLE
+                        + " WHERE token(device) > ? AND token(device) <= ?");
+        // No key has the minimum token, which is reserved.
         BigInteger least = BigInteger.valueOf(Long.MIN_VALUE);
         BigInteger span = BigInteger.ONE.shiftLeft(64).subtract(BigInteger.ONE);
-        BigInteger parts = BigInteger.valueOf(PARTS_OF_A_COUNT);
-        return IntStream.range(0, PARTS_OF_A_COUNT)
+        BigInteger parts = BigInteger.valueOf(COUNT_RANGES);
+        return IntStream.range(0, COUNT_RANGES)
                 .mapToLong(n -> {
                     long from = least.add(span.multiply(BigInteger.valueOf(n)).divide(parts)).longValueExact();
                     long to = least.add(span.multiply(BigInteger.valueOf(n + 1)).divide(parts)).longValueExact();

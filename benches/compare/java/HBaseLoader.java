@@ -1,8 +1,8 @@
-// HBase by its own client. A row is a device and a moment, as its users lay out readings; a column a metric:
+// Writes to HBase with its Java client, in the usual layout: a row per device and timestamp, a column per metric.
 //
 //     device-0000017 | milliseconds since 1970, 8 bytes big-endian    d:metric_00 = 8-byte float, big-endian   ...
 //
-// One region and a column family as they are made without settings: no compression, no block encoding.
+// One region and one column family with default settings: no compression and no block encoding.
 
 import java.util.ArrayList;
 import java.util.List;
@@ -23,11 +23,11 @@ import org.apache.hadoop.hbase.client.TableDescriptorBuilder;
 import org.apache.hadoop.hbase.filter.KeyOnlyFilter;
 import org.apache.hadoop.hbase.util.Bytes;
 
-/** Arguments: the port to listen on, the names of the metrics with commas between. hbase-site.xml is on the class path. */
+/** Arguments: the port to listen on and the comma-separated metric names. hbase-site.xml is on the class path. */
 final class HBaseLoader implements Loader.Store {
     private static final TableName TABLE = TableName.valueOf("bench");
     private static final byte[] FAMILY = Bytes.toBytes("d");
-    private static final long COMPACTED_WITHIN_MS = 600_000;
+    private static final long COMPACTION_TIMEOUT_MS = 600_000;
 
     private final Connection connection;
     private final byte[][] qualifiers;
@@ -43,7 +43,7 @@ final class HBaseLoader implements Loader.Store {
     public static void main(String[] arguments) throws Exception {
         Configuration configuration = HBaseConfiguration.create();
         Connection connection = ConnectionFactory.createConnection(configuration);
-        // The client itself tries again until the server is up.
+        // The client retries until the server is up.
         try (Admin admin = connection.getAdmin()) {
             admin.createTable(
                     TableDescriptorBuilder.newBuilder(TABLE)
@@ -57,12 +57,12 @@ final class HBaseLoader implements Loader.Store {
     public Loader.Writer writer() throws Exception {
         Table table = connection.getTable(TABLE);
         return batch -> {
-            List<Put> puts = new ArrayList<>(batch.ticks);
-            for (int tick = 0; tick < batch.ticks; tick++) {
-                long millis = batch.millis[tick];
-                Put put = new Put(Bytes.add(batch.devices[tick], Bytes.toBytes(millis)), millis);
+            List<Put> puts = new ArrayList<>(batch.points);
+            for (int point = 0; point < batch.points; point++) {
+                long millis = batch.millis[point];
+                Put put = new Put(Bytes.add(batch.devices[point], Bytes.toBytes(millis)), millis);
                 for (int metric = 0; metric < batch.metrics; metric++) {
-                    put.addColumn(FAMILY, qualifiers[metric], Bytes.toBytes(batch.value(tick, metric)));
+                    put.addColumn(FAMILY, qualifiers[metric], Bytes.toBytes(batch.value(point, metric)));
                 }
                 puts.add(put);
             }
@@ -73,27 +73,27 @@ final class HBaseLoader implements Loader.Store {
     @Override
     public void settle() throws Exception {
         try (Admin admin = connection.getAdmin()) {
-            // A region that is closed flushes what it has in memory. Admin.flush would be the word for it, but its
-            // procedure may wait for ever when it meets a flush that runs already (seen with 2.6.4).
+            // Closing a region flushes its memstore. Admin.flush is not used, because its procedure can hang
+            // when another flush is already running (seen with 2.6.4).
             admin.disableTable(TABLE);
             admin.enableTable(TABLE);
-            long asked = System.currentTimeMillis();
+            long requestedAt = System.currentTimeMillis();
             admin.majorCompact(TABLE);
-            // That none is running says nothing before it has begun; the age of the oldest file that it has made does.
-            while (admin.getLastMajorCompactionTimestamp(TABLE) < asked
+            // The compaction state is also NONE before it starts, so check the age of the oldest output file.
+            while (admin.getLastMajorCompactionTimestamp(TABLE) < requestedAt
                     || admin.getCompactionState(TABLE) != CompactionState.NONE) {
-                if (System.currentTimeMillis() > asked + COMPACTED_WITHIN_MS) {
-                    throw new IllegalStateException("the major compaction does not end");
+                if (System.currentTimeMillis() > requestedAt + COMPACTION_TIMEOUT_MS) {
+                    throw new IllegalStateException("the major compaction did not finish");
                 }
                 Thread.sleep(250);
             }
-            // What was compacted leaves the table's directory two minutes later, or when a region is closed.
+            // Compacted files leave the table's directory after two minutes, or when the region is closed.
             admin.disableTable(TABLE);
             admin.enableTable(TABLE);
         }
     }
 
-    /** Cells, by a scan whose server leaves the values away. */
+    /** Counts cells with a key-only scan. */
     @Override
     public long count() throws Exception {
         long cells = 0;

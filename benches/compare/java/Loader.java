@@ -1,8 +1,8 @@
-// What both loaders have in common: a loopback port, a thread a connection, frames in and out.
+// The server side of the loader protocol, shared by both loaders: a loopback port with one thread per connection.
 //
-// A loader is a client of a store that is spoken to by its own Java library. tidemark-compare makes the readings, cuts
-// them into batches and takes the time; a loader turns a batch into the store's own calls and answers when the store has.
-// The frames are drawn in src/loader.rs, which is the other side of them.
+// A loader is the client of a store that only has a Java library. tidemark-compare generates the batches and measures
+// latency; the loader translates each batch into the store's calls and responds when the store has acknowledged it.
+// The frame format is documented in src/java_loader.rs.
 
 import java.io.DataInputStream;
 import java.io.DataOutputStream;
@@ -17,64 +17,64 @@ final class Loader {
 
     /** A store as seen by its loader. */
     interface Store {
-        /** For one connection, used by one thread. */
+        /** Creates a writer for one connection, used by one thread. */
         Writer writer() throws Exception;
 
-        /** Returns when all that was written lies in the files in which it stays. */
+        /** Flushes and compacts everything that was written. */
         void settle() throws Exception;
 
-        /** Samples that the store has, counted there. */
+        /** Counts the samples in the store. */
         long count() throws Exception;
     }
 
     /** Writes batches. */
     interface Writer {
-        /** Returns when the store has answered for all of the batch; an exception if it has not taken all. */
+        /** Returns when the store has acknowledged the whole batch; throws otherwise. */
         void write(Batch batch) throws Exception;
     }
 
-    /** Ticks as they came. */
+    /** A decoded batch of points. */
     static final class Batch {
-        final int ticks;
+        final int points;
         final int metrics;
         final byte[][] devices;
         /** Milliseconds since 1970. */
         final long[] millis;
-        /** Of all ticks, one after the other. */
+        /** The values of all points, concatenated. */
         final double[] values;
 
         Batch(ByteBuffer frame) {
             metrics = frame.getShort();
-            ticks = frame.getInt();
-            devices = new byte[ticks][];
-            millis = new long[ticks];
-            values = new double[ticks * metrics];
-            for (int tick = 0; tick < ticks; tick++) {
-                devices[tick] = new byte[frame.get()];
-                frame.get(devices[tick]);
-                millis[tick] = frame.getLong() / 1_000;
+            points = frame.getInt();
+            devices = new byte[points][];
+            millis = new long[points];
+            values = new double[points * metrics];
+            for (int point = 0; point < points; point++) {
+                devices[point] = new byte[frame.get()];
+                frame.get(devices[point]);
+                millis[point] = frame.getLong() / 1_000;
                 for (int metric = 0; metric < metrics; metric++) {
-                    values[tick * metrics + metric] = frame.getDouble();
+                    values[point * metrics + metric] = frame.getDouble();
                 }
             }
         }
 
-        double value(int tick, int metric) {
-            return values[tick * metrics + metric];
+        double value(int point, int metric) {
+            return values[point * metrics + metric];
         }
     }
 
-    /** Listens from now on, which tells that the store is ready. */
+    /** Starts listening, which signals that the store is ready. */
     static void serve(int port, Store store) throws Exception {
         try (ServerSocket listener = new ServerSocket(port, 64, InetAddress.getLoopbackAddress())) {
             while (true) {
                 Socket socket = listener.accept();
-                new Thread(() -> converse(socket, store)).start();
+                new Thread(() -> serveConnection(socket, store)).start();
             }
         }
     }
 
-    private static void converse(Socket socket, Store store) {
+    private static void serveConnection(Socket socket, Store store) {
         try (socket) {
             socket.setTcpNoDelay(true);
             DataInputStream in = new DataInputStream(socket.getInputStream());
@@ -91,39 +91,39 @@ final class Loader {
                 }
                 byte[] body = new byte[length];
                 in.readFully(body);
-                byte[] answer;
+                byte[] response;
                 int status = 0;
                 long began = System.nanoTime();
                 try {
                     long number = 0;
                     switch (kind) {
                         case 'W':
-                            // Made with the first batch, so that a connection that only asks has none.
+                            // Created lazily: connections that only settle or count need none.
                             writer = writer == null ? store.writer() : writer;
                             writer.write(new Batch(ByteBuffer.wrap(body)));
                             break;
                         case 'S':
                             store.settle();
-                            System.err.printf("at rest after %.1f s%n", (System.nanoTime() - began) / 1e9);
+                            System.err.printf("settled after %.1f s%n", (System.nanoTime() - began) / 1e9);
                             break;
                         case 'C':
                             number = store.count();
                             System.err.printf("counted %d in %.1f s%n", number, (System.nanoTime() - began) / 1e9);
                             break;
                         default:
-                            throw new IllegalArgumentException("there is no question " + kind);
+                            throw new IllegalArgumentException("unknown request kind " + kind);
                     }
-                    answer = ByteBuffer.allocate(Long.BYTES).putLong(number).array();
+                    response = ByteBuffer.allocate(Long.BYTES).putLong(number).array();
                 } catch (Exception failure) {
                     failure.printStackTrace();
                     status = 1;
-                    answer = failure.toString().getBytes("UTF-8");
+                    response = failure.toString().getBytes("UTF-8");
                 }
-                ByteBuffer frame = ByteBuffer.allocate(1 + Integer.BYTES + answer.length);
-                out.write(frame.put((byte) status).putInt(answer.length).put(answer).array());
+                ByteBuffer frame = ByteBuffer.allocate(1 + Integer.BYTES + response.length);
+                out.write(frame.put((byte) status).putInt(response.length).put(response).array());
             }
         } catch (Exception failure) {
-            // The other side sees its connection closed; this is for whoever reads the log.
+            // The other side only sees the connection close, so log the cause.
             failure.printStackTrace();
         }
     }

@@ -1,4 +1,4 @@
-//! As much HTTP/1.1 as the peers need: one kept connection, a body out, a status and a body back.
+//! A minimal blocking HTTP/1.1 client with one persistent connection.
 
 use anyhow::{Context, Result, bail, ensure};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A connection that is kept.
+/// A persistent connection.
 #[derive(Debug)]
 pub struct Connection {
     stream: BufReader<TcpStream>,
@@ -29,7 +29,7 @@ impl Connection {
         })
     }
 
-    /// One request; an answer other than 2xx is an error with its text.
+    /// Sends a request and returns the body. A status other than 2xx is an error.
     pub fn request(&mut self, method: &str, path: &str, body: &[u8]) -> Result<Vec<u8>> {
         self.head.clear();
         write!(
@@ -105,8 +105,8 @@ enum Length {
     Chunked,
 }
 
-/// True if a GET is answered with 2xx.
-pub fn answers(host: &str, path: &str) -> bool {
+/// True if a GET returns 2xx.
+pub fn responds_ok(host: &str, path: &str) -> bool {
     Connection::open(host)
         .and_then(|mut c| c.request("GET", path, b""))
         .is_ok()

@@ -1,34 +1,33 @@
-//! # tidemark-compare: the same rows into Tidemark and into the stores that its users would otherwise take
+//! # tidemark-compare: loads the same data into Tidemark and other stores and compares the results
 //!
-//! Run by `./x compare`. Each peer is its public package, unpacked into a directory of its own and started by this program
-//! with fresh data on loopback, its own defaults, and its process id remembered; nothing is installed, no service is
-//! touched. What cannot be had here is skipped, loudly.
+//! Run it with `./x compare`. Each store is unpacked from its public package into its own directory and started on
+//! loopback with fresh data and default settings. Nothing is installed and no system service is touched. A store that
+//! is unavailable is reported as skipped.
 //!
-//! **May not know:** the server's insides. It knows the protocols of its peers, each in a file of its own, and therefore
-//! may use the libraries that speak them.
+//! **May not know:** server internals. It implements each store's protocol, and may use the client libraries for them.
 //!
 //! ```text
-//!  for each run, for each peer:          (so A B C A B C: what the machine does meanwhile hits all of them alike)
-//!     start ─▶ load: fleet ─▶ batches ─▶ one sender a client ─▶ answers ─▶ settle ─▶ bytes on disk ─▶ end, remove
-//!  then: the median of the runs, one row a peer
+//!  for each run, for each store:         (interleaved as A B C A B C, so background noise affects all alike)
+//!     start ─▶ load (fleet ─▶ batches ─▶ one sender per client) ─▶ settle ─▶ measure disk ─▶ stop, remove
+//!  then: the median of the runs, one row per store
 //! ```
 //!
-//! | module | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | [`peers`] | what a peer is, and one file for each |
-//! | [`load`] | clients that send batches and note how long each took |
-//! | [`loader`] | Java processes of ours, for stores that only a Java library speaks to |
-//! | [`package`] | public packages, unpacked |
-//! | [`process`], [`spin`] | processes that are ours, and what keeps the machine awake |
-//! | [`web`] | as much HTTP as peers need |
-//! | [`run`], [`verdict`] | the order of things, and the table |
+//! | [`stores`] | the `Store` trait, and one file per store |
+//! | [`load`] | clients that send batches and record latencies |
+//! | [`java_loader`] | Java client processes, for stores that only have a Java library |
+//! | [`package`] | downloading and unpacking packages |
+//! | [`process`], [`spin`] | child processes, and busy loops that keep virtual CPUs awake |
+//! | [`http_client`] | a minimal HTTP client |
+//! | [`run`], [`report`] | the main loop, and the result table |
 
+pub mod http_client;
+pub mod java_loader;
 pub mod load;
-pub mod loader;
 pub mod package;
-pub mod peers;
 pub mod process;
+pub mod report;
 pub mod run;
 pub mod spin;
-pub mod verdict;
-pub mod web;
+pub mod stores;

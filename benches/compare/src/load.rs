@@ -1,67 +1,67 @@
-//! Clients that send batches of ticks, each the next when the last is answered, and note how long each took.
+//! Closed-loop load: each client sends batches of points one at a time and records their latencies.
 
 use anyhow::{Context, Result, anyhow};
 use std::time::{Duration, Instant};
-use tidemark_bench::fleet::{Fleet, Part};
+use tidemark_bench::fleet::{Fleet, Generator};
 use tidemark_bench::latency::{Latencies, Summary};
 
-/// Ticks in the order in which they were read.
+/// A batch of points in generation order.
 #[derive(Debug, Default)]
 pub struct Batch {
-    /// Device and version (microseconds) of each tick.
-    pub ticks: Vec<(u64, i64)>,
-    /// Values of all ticks, one after the other, as many a tick as the fleet has metrics.
+    /// Device and timestamp (microseconds) of each point.
+    pub points: Vec<(u64, i64)>,
+    /// The values of all points, concatenated, with one per metric.
     pub values: Vec<f64>,
 }
 
 impl Batch {
-    fn fill(&mut self, part: &mut Part, ticks: usize) {
-        self.ticks.clear();
+    fn fill(&mut self, part: &mut Generator, points: usize) {
+        self.points.clear();
         self.values.clear();
-        while self.ticks.len() < ticks {
-            let Some(tick) = part.tick() else { break };
-            self.ticks.push((tick.device, tick.timestamp));
-            self.values.extend_from_slice(tick.values);
+        while self.points.len() < points {
+            let Some(point) = part.point() else { break };
+            self.points.push((point.device, point.timestamp));
+            self.values.extend_from_slice(point.values);
         }
     }
 
-    /// Device, version and values of each tick.
+    /// Device, timestamp and values of each point.
     pub fn iter(&self) -> impl Iterator<Item = (u64, i64, &[f64])> {
-        let metrics = self.values.len() / self.ticks.len().max(1);
+        let metrics = self.values.len() / self.points.len().max(1);
         let values = self.values.chunks(metrics.max(1));
-        self.ticks
+        self.points
             .iter()
             .zip(values)
             .map(|((device, timestamp), values)| (*device, *timestamp, values))
     }
 }
 
-/// One client's connection to a peer.
+/// One client's connection to a store.
 pub trait Sender: Send {
-    /// Sends a batch and returns when the peer has answered that it has all of it.
+    /// Sends a batch and returns when the store has acknowledged all of it.
     fn send(&mut self, batch: &Batch) -> Result<()>;
 }
 
-/// How a load went.
+/// The measurements of a load.
 #[derive(Clone, Copy, Debug)]
 pub struct Loaded {
-    /// Values sent and answered.
+    /// Values sent and acknowledged.
     pub samples: u64,
-    /// From the first batch to the last answer.
+    /// From the first batch to the last response.
     pub elapsed: Duration,
-    /// Of a batch, milliseconds.
+    /// Batch latency in milliseconds.
     pub latency: Summary,
 }
 
-/// Sends the whole fleet, one thread a sender. The first error ends the load.
-pub fn run(fleet: &Fleet, ticks_a_batch: usize, senders: Vec<Box<dyn Sender>>) -> Result<Loaded> {
+/// Sends the whole fleet, with one thread per sender. Fails on the first error.
+pub fn run(fleet: &Fleet, points_per_batch: usize, senders: Vec<Box<dyn Sender>>) -> Result<Loaded> {
     let parts = fleet.parts(senders.len() as u64);
-    let began = Instant::now();
+    let started = Instant::now();
     let latencies = std::thread::scope(|scope| {
         let clients: Vec<_> = senders
             .into_iter()
             .zip(parts)
-            .map(|(sender, part)| scope.spawn(move || send_all(sender, part, ticks_a_batch)))
+            .map(|(sender, part)| scope.spawn(move || send_all(sender, part, points_per_batch)))
             .collect();
         let mut all = Latencies::default();
         for client in clients {
@@ -71,23 +71,23 @@ pub fn run(fleet: &Fleet, ticks_a_batch: usize, senders: Vec<Box<dyn Sender>>) -
     })?;
     Ok(Loaded {
         samples: fleet.samples(),
-        elapsed: began.elapsed(),
+        elapsed: started.elapsed(),
         latency: latencies.summary(),
     })
 }
 
-fn send_all(mut sender: Box<dyn Sender>, mut part: Part, ticks_a_batch: usize) -> Result<Latencies> {
+fn send_all(mut sender: Box<dyn Sender>, mut part: Generator, points_per_batch: usize) -> Result<Latencies> {
     let (mut batch, mut latencies) = (Batch::default(), Latencies::default());
     let mut sent = 0;
     loop {
-        batch.fill(&mut part, ticks_a_batch);
-        if batch.ticks.is_empty() {
+        batch.fill(&mut part, points_per_batch);
+        if batch.points.is_empty() {
             return Ok(latencies);
         }
-        let began = Instant::now();
-        sender.send(&batch).with_context(|| format!("after {sent} ticks"))?;
-        latencies.record(began.elapsed());
-        sent += batch.ticks.len();
+        let started = Instant::now();
+        sender.send(&batch).with_context(|| format!("after {sent} points"))?;
+        latencies.record(started.elapsed());
+        sent += batch.points.len();
     }
 }
 

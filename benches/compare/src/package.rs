@@ -1,12 +1,13 @@
-//! Public packages, unpacked into a directory of ours. Nothing is installed: no service starts, no root is needed.
+//! Downloads Debian and Maven packages and unpacks them into a cache directory. Nothing is installed, no service is
+//! started, and root is not needed.
 
 use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Where packages are kept between runs.
+/// A directory that caches packages between runs.
 #[derive(Clone, Debug)]
-pub struct Shelf {
+pub struct PackageCache {
     dir: PathBuf,
 }
 
@@ -15,49 +16,49 @@ pub struct Shelf {
 pub struct Package {
     /// Where its files are.
     pub dir: PathBuf,
-    /// As its registry names it.
+    /// Its version in the registry.
     pub version: String,
 }
 
-impl Shelf {
-    /// Packages below `dir`.
-    pub fn new(dir: PathBuf) -> Shelf {
-        Shelf { dir }
+impl PackageCache {
+    /// A cache in `dir`.
+    pub fn new(dir: PathBuf) -> PackageCache {
+        PackageCache { dir }
     }
 
-    /// A Debian package, by the machine's own apt.
+    /// Fetches a Debian package with apt.
     pub fn debian(&self, name: &str) -> Result<Package> {
         let dir = self.dir.join(name);
         let files = dir.join("files");
         if !files.is_dir() {
             std::fs::create_dir_all(&dir)?;
-            say(&format!("fetching the Debian package {name}"));
+            log_progress(&format!("fetching the Debian package {name}"));
             let fetched = run(Command::new("apt-get").args(["download", name]).current_dir(&dir));
             if fetched.is_err() {
-                // Its list of packages may be old, or not there at all.
+                // The package index may be stale or missing.
                 run(Command::new("apt-get").args(["update", "-qq"]))?;
                 run(Command::new("apt-get").args(["download", name]).current_dir(&dir))?;
             }
             let unpacked = dir.join("unpacking");
             run(Command::new("dpkg-deb")
                 .arg("-x")
-                .arg(found(&dir, ".deb")?)
+                .arg(find_file(&dir, ".deb")?)
                 .arg(&unpacked))?;
-            // Last, so that what is there is whole.
+            // Rename last, so that the directory is complete if it exists.
             std::fs::rename(unpacked, &files)?;
         }
-        let deb = found(&dir, ".deb")?;
+        let deb = find_file(&dir, ".deb")?;
         let file = deb.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let version = file.split('_').nth(1).unwrap_or("?").replace("%3a", ":");
         Ok(Package { dir: files, version })
     }
 
-    /// A jar from Maven's central registry, by the machine's own Maven.
+    /// Fetches a jar from Maven Central.
     pub fn maven(&self, group: &str, artifact: &str, version: &str) -> Result<Package> {
         let dir = self.dir.join(artifact);
-        if found(&dir, ".jar").is_err() {
+        if find_file(&dir, ".jar").is_err() {
             std::fs::create_dir_all(&dir)?;
-            say(&format!("fetching {group}:{artifact}:{version} by Maven"));
+            log_progress(&format!("fetching {group}:{artifact}:{version} with Maven"));
             run(Command::new("mvn")
                 .args(["--batch-mode", "--quiet", "dependency:copy"])
                 .args([
@@ -65,11 +66,11 @@ impl Shelf {
                     format!("-DoutputDirectory={}", dir.display()),
                 ]))?;
         }
-        let version = version_of(&found(&dir, ".jar")?, artifact);
+        let version = version_of(&find_file(&dir, ".jar")?, artifact);
         Ok(Package { dir, version })
     }
 
-    /// A jar and all that it needs, from the same registry, in a directory called `name`.
+    /// Fetches a jar and its dependencies from Maven Central into a directory called `name`.
     pub fn maven_library(&self, name: &str, group: &str, artifact: &str, version: &str) -> Result<Package> {
         let lib = self.dir.join(name).join("lib");
         if !lib.is_dir() {
@@ -77,15 +78,15 @@ impl Shelf {
             std::fs::create_dir_all(&unfinished)?;
             let pom = self.dir.join(name).join("pom.xml");
             std::fs::write(&pom, project(group, artifact, version))?;
-            say(&format!(
-                "fetching {group}:{artifact}:{version} and what it needs by Maven"
+            log_progress(&format!(
+                "fetching {group}:{artifact}:{version} and its dependencies with Maven"
             ));
             run(Command::new("mvn")
                 .args(["--batch-mode", "--quiet", "--file"])
                 .arg(&pom)
                 .args(["dependency:copy-dependencies", "-DincludeScope=runtime"])
                 .arg(format!("-DoutputDirectory={}", unfinished.display())))?;
-            // Last, so that what is there is whole.
+            // Rename last, so that the directory is complete if it exists.
             std::fs::rename(unfinished, &lib)?;
         }
         let jars = std::fs::read_dir(&lib)?.filter_map(|entry| Some(entry.ok()?.path()));
@@ -104,7 +105,7 @@ impl Shelf {
     }
 }
 
-/// Maven's description of a project that is nothing but what it needs.
+/// A POM with a single dependency.
 fn project(group: &str, artifact: &str, version: &str) -> String {
     format!(
         "<project xmlns=\"http://maven.apache.org/POM/4.0.0\"><modelVersion>4.0.0</modelVersion>\
@@ -114,23 +115,23 @@ fn project(group: &str, artifact: &str, version: &str) -> String {
     )
 }
 
-/// The version of what is on the shelf, which counts, whatever is asked for.
+/// The version of the cached jar, which may differ from the requested one.
 fn version_of(jar: &Path, artifact: &str) -> String {
     let name = jar.file_stem().and_then(|name| name.to_str()).unwrap_or_default();
     let version = name.strip_prefix(artifact).unwrap_or(name);
     version.trim_start_matches('-').to_owned()
 }
 
-/// The first file of a directory with that ending.
-pub fn found(dir: &Path, ending: &str) -> Result<PathBuf> {
+/// The first file in `dir` with the given suffix.
+pub fn find_file(dir: &Path, suffix: &str) -> Result<PathBuf> {
     let entries = std::fs::read_dir(dir)?.filter_map(|entry| Some(entry.ok()?.path()));
-    let mut fitting = entries.filter(|path| path.to_string_lossy().ends_with(ending));
-    fitting
+    let mut matching = entries.filter(|path| path.to_string_lossy().ends_with(suffix));
+    matching
         .next()
-        .with_context(|| format!("no {ending} in {}", dir.display()))
+        .with_context(|| format!("no {suffix} in {}", dir.display()))
 }
 
-/// Runs a command to its end; what it says is in the error, if there is one.
+/// Runs a command to completion. On failure, the error includes the first lines of its output.
 pub fn run(command: &mut Command) -> Result<()> {
     let name = command.get_program().to_string_lossy().into_owned();
     let output = command.output().with_context(|| format!("{name} cannot be started"))?;
@@ -144,7 +145,7 @@ pub fn run(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Talk goes to stderr; the table and the JSON are all that stdout has.
-pub fn say(text: &str) {
+/// Logs to stderr, because stdout is reserved for the report.
+pub fn log_progress(text: &str) {
     eprintln!("compare: {text}");
 }

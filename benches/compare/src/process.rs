@@ -1,4 +1,4 @@
-//! Processes that this program has started, and nothing else: ended by their ids, at the latest when they are dropped.
+//! Starts and stops child processes. A child is signalled only by its process ID, and is killed when dropped.
 
 use anyhow::{Context, Result, bail};
 use std::fs::File;
@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// How long a peer may take to end after it was asked to.
-const END_WITHIN: Duration = Duration::from_secs(30);
+/// How long a process may take to exit after SIGTERM.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A running peer.
+/// A running child process.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
@@ -17,8 +17,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts a program with its output in `log`. It dies with this program's main thread, from which it must be started,
-    /// however that ends: `setpriv` says so to the kernel and then becomes the program, with the same id.
+    /// Starts a program with its output in `log`. Call this from the main thread: `setpriv` sets the parent-death
+    /// signal and then execs the program, so the child dies when that thread does.
     pub fn start(program: &Path, arguments: &[String], environment: &[(&str, String)], log: &Path) -> Result<Process> {
         let file = File::options().create(true).append(true).open(log)?;
         let child = Command::new("setpriv")
@@ -30,42 +30,42 @@ impl Process {
             .stdout(Stdio::from(file.try_clone()?))
             .stderr(Stdio::from(file))
             .spawn()
-            .with_context(|| format!("cannot start {} by setpriv", program.display()))?;
+            .with_context(|| format!("cannot start {} with setpriv", program.display()))?;
         Ok(Process {
             child,
             log: log.to_owned(),
         })
     }
 
-    /// Its id.
+    /// The process ID.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Waits until `ready` says so. An error if the process ends or the time does.
+    /// Polls until `ready` returns true. Fails if the process exits or `limit` expires.
     pub fn wait_ready(&mut self, limit: Duration, mut ready: impl FnMut() -> bool) -> Result<()> {
         let deadline = Instant::now() + limit;
         while !ready() {
             if let Some(status) = self.child.try_wait()? {
-                bail!("it ended with {status}:\n{}", self.log_tail());
+                bail!("the process exited with {status}:\n{}", self.log_tail());
             }
             if Instant::now() >= deadline {
-                bail!("it is not ready after {limit:?}:\n{}", self.log_tail());
+                bail!("the process is not ready after {limit:?}:\n{}", self.log_tail());
             }
             std::thread::sleep(Duration::from_millis(50));
         }
         Ok(())
     }
 
-    /// Asks it to end, and waits; what does not end is killed.
+    /// Sends SIGTERM and waits. A process that does not exit in time is killed.
     pub fn stop(mut self) -> Result<()> {
         let pid = i32::try_from(self.pid())?;
         let pid = rustix::process::Pid::from_raw(pid).context("no process has the id 0")?;
         rustix::process::kill_process(pid, rustix::process::Signal::TERM)?;
-        let deadline = Instant::now() + END_WITHIN;
+        let deadline = Instant::now() + STOP_TIMEOUT;
         while self.child.try_wait()?.is_none() {
             if Instant::now() >= deadline {
-                eprintln!("process {} does not end by itself; killed", self.pid());
+                eprintln!("process {} did not exit in time; killing it", self.pid());
                 break;
             }
             std::thread::sleep(Duration::from_millis(20));
@@ -83,7 +83,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // On the way out: one that has ended already is no error.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -94,14 +94,13 @@ pub fn free_port() -> Result<u16> {
     Ok(std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
 }
 
-/// Bytes that the files below a directory take on its disk. Holes do not count: some stores make files longer than what
-/// is in them.
+/// The disk space allocated to the files under `dir`. Holes are not counted, because some stores use sparse files.
 pub fn disk_bytes(dir: &Path) -> Result<u64> {
     use std::os::unix::fs::MetadataExt;
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        // A file may go while a store compacts.
+        // Compaction may delete a file concurrently.
         let Ok(meta) = entry.metadata() else { continue };
         bytes += if meta.is_dir() {
             disk_bytes(&entry.path()).unwrap_or(0)

@@ -1,124 +1,128 @@
-//! The table, and the same as JSON.
+//! The results of a comparison, as a text table and as JSON.
 
-use crate::peers::About;
 use crate::run::{Options, median};
+use crate::stores::StoreInfo;
 use serde::Serialize;
 use tidemark_bench::fleet::Fleet;
 
-/// What one run of one peer gave.
+/// The measurements of one run of one store.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Figures {
-    /// Sent and answered, in a second.
+    /// Acknowledged samples per second.
     pub samples_per_s: f64,
-    /// Client and servers, while loading.
+    /// CPU of client and servers during the load.
     pub cpu_us_per_sample: f64,
-    /// The client's part of it: generator, encoding, protocol.
+    /// The client's share of that: generator, encoding and protocol.
     pub client_cpu_us_per_sample: f64,
-    /// More that it took to come to rest; `None` if the peer was started again for that.
+    /// Additional CPU for flushing and compacting; `None` if the store was restarted for that.
     pub settle_cpu_us_per_sample: Option<f64>,
-    /// Of one copy, at rest, without its log.
+    /// Disk usage of one copy after settling, without the log.
     pub bytes_per_sample: f64,
-    /// What its log still takes then, one copy, where that is apart; it does not grow with the data.
+    /// Log size of one copy after settling, if separable. It does not grow with the data.
     pub log_mb: f64,
-    /// Half of the batches took no longer.
+    /// Median batch latency.
     pub batch_p50_ms: f64,
-    /// All but a hundredth of the batches took no longer.
+    /// 99th percentile of batch latency.
     pub batch_p99_ms: f64,
-    /// The most memory of all its processes together.
+    /// Sum of the peak resident memory of the store's processes.
     pub rss_mb: f64,
 }
 
 impl Figures {
-    /// In short.
+    /// A one-line summary.
     pub fn line(&self) -> String {
         format!(
-            "{:.0} samples/s, {:.2} µs CPU and {:.2} bytes a sample, p99 {:.1} ms, {:.0} MB",
+            "{:.0} samples/s, {:.2} µs CPU and {:.2} bytes per sample, p99 {:.1} ms, {:.0} MB",
             self.samples_per_s, self.cpu_us_per_sample, self.bytes_per_sample, self.batch_p99_ms, self.rss_mb
         )
     }
 }
 
-/// One peer.
+/// The results of one store.
 #[derive(Clone, Debug, Serialize)]
 pub struct Row {
     /// Its name.
-    pub peer: String,
-    /// What has to stand beside its numbers.
-    pub about: Option<About>,
-    /// The median, figure by figure.
+    pub store: String,
+    /// Its version and configuration.
+    pub about: Option<StoreInfo>,
+    /// The median of each figure.
     pub median: Option<Figures>,
     /// Each run.
     pub runs: Vec<Figures>,
-    /// Why it is not compared, or not in every run.
+    /// Why it was skipped in some or all runs.
     pub skipped: Option<String>,
 }
 
-/// All peers.
+/// The results of all stores.
 #[derive(Clone, Debug, Serialize)]
-pub struct Verdict {
+pub struct Report {
     /// What was loaded.
     pub fleet: Fleet,
-    /// Ticks of a batch.
+    /// Points per batch.
     pub batch: u64,
-    /// Clients at once.
+    /// Concurrent clients.
     pub clients: u64,
     /// Runs.
     pub runs: u64,
-    /// Idle-priority loops beside the load.
+    /// Idle-priority busy loops during the load.
     pub spinners: usize,
     /// True if this program and Tidemark were compiled without optimisation.
     pub debug_build: bool,
-    /// The peers.
-    pub peers: Vec<Row>,
+    /// One row per store.
+    pub stores: Vec<Row>,
 }
 
-impl Verdict {
-    /// Nothing measured yet.
-    pub fn new(fleet: &Fleet, options: &Options, spinners: usize) -> Verdict {
-        Verdict {
+impl Report {
+    /// An empty report.
+    pub fn new(fleet: &Fleet, options: &Options, spinners: usize) -> Report {
+        Report {
             fleet: fleet.clone(),
             batch: options.batch,
             clients: options.clients,
             runs: options.runs,
             spinners,
             debug_build: cfg!(debug_assertions),
-            peers: Vec::new(),
+            stores: Vec::new(),
         }
     }
 
-    fn row(&mut self, peer: &str) -> &mut Row {
-        let at = self.peers.iter().position(|row| row.peer == peer).unwrap_or_else(|| {
-            self.peers.push(Row {
-                peer: peer.to_owned(),
-                about: None,
-                median: None,
-                runs: Vec::new(),
-                skipped: None,
+    fn row(&mut self, store: &str) -> &mut Row {
+        let at = self
+            .stores
+            .iter()
+            .position(|row| row.store == store)
+            .unwrap_or_else(|| {
+                self.stores.push(Row {
+                    store: store.to_owned(),
+                    about: None,
+                    median: None,
+                    runs: Vec::new(),
+                    skipped: None,
+                });
+                self.stores.len() - 1
             });
-            self.peers.len() - 1
-        });
-        &mut self.peers[at]
+        &mut self.stores[at]
     }
 
-    /// A run of a peer.
-    pub fn add(&mut self, peer: &str, about: About, figures: Figures) {
-        let row = self.row(peer);
-        row.about = Some(about);
+    /// Adds one run of a store.
+    pub fn add(&mut self, store: &str, info: StoreInfo, figures: Figures) {
+        let row = self.row(store);
+        row.about = Some(info);
         row.runs.push(figures);
         row.median = median(row);
     }
 
-    /// A peer that is left out from now on.
-    pub fn skip(&mut self, peer: &str, reason: String) {
-        self.row(peer).skipped = Some(reason);
+    /// Marks a store as skipped.
+    pub fn skip(&mut self, store: &str, reason: String) {
+        self.row(store).skipped = Some(reason);
     }
 
-    /// For people.
+    /// Renders the report as text.
     pub fn text(&self) -> String {
         let mut table = comfy_table::Table::new();
         table.load_preset(comfy_table::presets::NOTHING);
         table.set_header([
-            "peer",
+            "store",
             "samples/s",
             "CPU µs",
             "client",
@@ -129,14 +133,14 @@ impl Verdict {
             "p99 ms",
             "RSS MB",
             "copies",
-            "an answer means",
+            "durability",
         ]);
-        for row in &self.peers {
-            let (Some(m), Some(about)) = (&row.median, &row.about) else {
+        for row in &self.stores {
+            let (Some(m), Some(info)) = (&row.median, &row.about) else {
                 continue;
             };
             table.add_row([
-                row.peer.clone(),
+                row.store.clone(),
                 format!("{:.0}", m.samples_per_s),
                 format!("{:.2}", m.cpu_us_per_sample),
                 format!("{:.2}", m.client_cpu_us_per_sample),
@@ -147,16 +151,16 @@ impl Verdict {
                 format!("{:.1}", m.batch_p50_ms),
                 format!("{:.1}", m.batch_p99_ms),
                 format!("{:.0}", m.rss_mb),
-                about.copies.to_string(),
-                about.durability.to_owned(),
+                info.copies.to_string(),
+                info.durability.to_owned(),
             ]);
         }
         let fleet = &self.fleet;
         let mut text = format!(
-            "{} devices x {} ticks x {} metrics = {} samples; batches of {} ticks, {} clients; median of {} runs, {} \
-             spinners{}\n\n{table}\n\n",
+            "{} devices x {} points x {} metrics = {} samples; batches of {} points, {} clients; median of {} runs, \
+             {} spinners{}\n\n{table}\n\n",
             fleet.devices,
-            fleet.ticks,
+            fleet.points,
             fleet.metrics,
             fleet.samples(),
             self.batch,
@@ -169,17 +173,17 @@ impl Verdict {
                 ""
             }
         );
-        text += "CPU is of client and servers while loading, per sample; client is its part; settle comes on top until the\n";
-        text += "files are at rest, ? where the peer is started again for that. Bytes are of one copy, per sample, at rest, without the\n";
-        text += "log, which does not grow with the data and stands beside it.\n\n";
-        for row in &self.peers {
-            if let Some(about) = &row.about {
-                text += &format!("{} {}: {}\n", row.peer, about.version, about.how);
+        text += "CPU: client and servers during the load, per sample; client: the client's share of it.\n\
+                 settle: extra CPU to flush and compact, or ? if the store was restarted for that.\n\
+                 bytes: one copy per sample after settling, without the log, which does not grow with the data.\n\n";
+        for row in &self.stores {
+            if let Some(info) = &row.about {
+                text += &format!("{} {}: {}\n", row.store, info.version, info.how);
             }
         }
-        for row in &self.peers {
+        for row in &self.stores {
             if let Some(reason) = &row.skipped {
-                text += &format!("*** SKIPPED: {}: {reason}\n", row.peer);
+                text += &format!("*** SKIPPED: {}: {reason}\n", row.store);
             }
         }
         text

@@ -1,10 +1,10 @@
-//! The order of things: run by run, in each run peer by peer.
+//! Command-line options and the main loop, which measures every store once per run.
 
 use crate::load::{self, Loaded, Sender};
-use crate::package::{Shelf, say};
-use crate::peers::{self, About, Peer, Site};
+use crate::package::{PackageCache, log_progress};
+use crate::report::{Figures, Report, Row};
 use crate::spin::Spinners;
-use crate::verdict::{Figures, Row, Verdict};
+use crate::stores::{self, Store, StoreEnv, StoreInfo};
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use std::path::PathBuf;
@@ -15,34 +15,34 @@ use tidemark_bench::meter::{Cost, Meter, usage};
 #[derive(Clone, Debug, Parser)]
 #[command(name = "tidemark-compare", max_term_width = 110)]
 pub struct Options {
-    /// Only these peers; all of them by default
+    /// Stores to compare; all by default
     #[arg(long, value_delimiter = ',')]
-    pub peer: Vec<String>,
-    /// Values that each peer gets, about: a whole number of ticks a device
+    pub store: Vec<String>,
+    /// Approximate number of values to load; rounded to whole points per device
     #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000_000))]
     pub samples: u64,
-    /// Devices; each is a row, or ten series
+    /// Number of devices; each is one row, or ten series
     #[arg(long, default_value_t = 2_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     pub devices: u64,
-    /// Ticks of a batch
+    /// Points per batch
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub batch: u64,
-    /// Clients that send at once
+    /// Number of concurrent clients
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=256))]
     pub clients: u64,
-    /// How often everything is done; the median counts
+    /// Number of runs; the median is reported
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=99))]
     pub runs: u64,
-    /// Write all figures of all runs to a file
+    /// Write the results of all runs to a JSON file
     #[arg(long)]
     pub json: Option<PathBuf>,
-    /// Where packages are kept between runs
+    /// Cache directory for downloaded packages
     #[arg(long, default_value = "target/compare")]
     pub packages: PathBuf,
-    /// Where the peers' data goes meanwhile; a temporary directory by default
+    /// Directory for the stores' data; a temporary directory by default
     #[arg(long)]
     pub dir: Option<PathBuf>,
-    /// No idle-priority loops beside the load
+    /// Do not run idle-priority busy loops during the load
     #[arg(long)]
     pub no_spinners: bool,
 }
@@ -54,22 +54,22 @@ impl Options {
     }
 
     fn names(&self) -> Result<Vec<String>> {
-        for name in &self.peer {
+        for name in &self.store {
             ensure!(
-                peers::NAMES.contains(&name.as_str()),
-                "there is no peer {name:?}; there are {}",
-                peers::NAMES.join(", ")
+                stores::NAMES.contains(&name.as_str()),
+                "unknown store {name:?}; choose from {}",
+                stores::NAMES.join(", ")
             );
         }
-        if self.peer.is_empty() {
-            return Ok(peers::NAMES.iter().map(|name| (*name).to_owned()).collect());
+        if self.store.is_empty() {
+            return Ok(stores::NAMES.iter().map(|name| (*name).to_owned()).collect());
         }
-        Ok(self.peer.clone())
+        Ok(self.store.clone())
     }
 }
 
-/// Compares, and says what came of it.
-pub fn run(options: &Options) -> Result<Verdict> {
+/// Runs the comparison.
+pub fn run(options: &Options) -> Result<Report> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -85,28 +85,28 @@ pub fn run(options: &Options) -> Result<Verdict> {
     } else {
         Some(Spinners::start()?)
     };
-    let mut verdict = Verdict::new(&fleet, options, spinners.as_ref().map_or(0, Spinners::count));
+    let mut report = Report::new(&fleet, options, spinners.as_ref().map_or(0, Spinners::count));
     let mut names = options.names()?;
     for run in 1..=options.runs {
         for name in names.clone() {
             let dir = place.path().join(format!("{name}-{run}"));
             std::fs::create_dir_all(&dir)?;
-            let site = Site {
-                shelf: Shelf::new(options.packages.canonicalize()?),
+            let env = StoreEnv {
+                packages: PackageCache::new(options.packages.canonicalize()?),
                 dir: dir.clone(),
                 fleet: fleet.clone(),
                 batch: options.batch,
                 runtime: runtime.handle().clone(),
             };
-            match one(&name, &site, options) {
-                Ok((about, figures)) => {
-                    say(&format!("run {run}, {name}: {}", figures.line()));
-                    verdict.add(&name, about, figures);
+            match run_store(&name, &env, options) {
+                Ok((info, figures)) => {
+                    log_progress(&format!("run {run}, {name}: {}", figures.line()));
+                    report.add(&name, info, figures);
                 }
                 Err(error) => {
                     let reason = format!("{error:#}");
-                    say(&format!("*** SKIPPED: {name}: {reason}"));
-                    verdict.skip(&name, reason);
+                    log_progress(&format!("*** SKIPPED: {name}: {reason}"));
+                    report.skip(&name, reason);
                     names.retain(|other| *other != name);
                 }
             }
@@ -114,59 +114,59 @@ pub fn run(options: &Options) -> Result<Verdict> {
         }
     }
     drop(spinners);
-    Ok(verdict)
+    Ok(report)
 }
 
-/// One peer, once: from nothing to nothing.
-fn one(name: &str, site: &Site, options: &Options) -> Result<(About, Figures)> {
-    let mut peer = peers::start(name, site)?;
-    let result = measure(peer.as_mut(), site, options);
-    let about = peer.about();
-    let stopped = peer.stop();
+/// Starts, measures and stops one store.
+fn run_store(name: &str, env: &StoreEnv, options: &Options) -> Result<(StoreInfo, Figures)> {
+    let mut store = stores::start(name, env)?;
+    let result = measure(store.as_mut(), env, options);
+    let info = store.info();
+    let stopped = store.stop();
     let figures = result?;
-    stopped.with_context(|| format!("{name} does not end"))?;
-    Ok((about, figures))
+    stopped.with_context(|| format!("cannot stop {name}"))?;
+    Ok((info, figures))
 }
 
-fn measure(peer: &mut dyn Peer, site: &Site, options: &Options) -> Result<Figures> {
-    let senders: Vec<Box<dyn Sender>> = (0..options.clients).map(|_| peer.sender()).collect::<Result<_>>()?;
-    let pids = peer.pids();
+fn measure(store: &mut dyn Store, env: &StoreEnv, options: &Options) -> Result<Figures> {
+    let senders: Vec<Box<dyn Sender>> = (0..options.clients).map(|_| store.sender()).collect::<Result<_>>()?;
+    let pids = store.pids();
     let meters = Meters {
-        peer: Meter::start(&pids)?,
-        clients: Meter::start(&peer.client_pids())?,
+        store: Meter::start(&pids)?,
+        clients: Meter::start(&store.client_pids())?,
     };
-    let loaded = load::run(&site.fleet, site.batch as usize, senders)?;
+    let loaded = load::run(&env.fleet, env.batch as usize, senders)?;
     let cost = meters.cost()?;
-    peer.settle().context("bringing it to rest")?;
-    // A peer that was started again to come to rest has other processes: what that cost is not known.
+    store.settle().context("flushing and compacting")?;
+    // A store that was restarted to settle has new processes, so its settling cost is unknown.
     let settled = meters.cost().ok();
-    let found = peer.samples().context("counting what it has")?;
+    let found = store.samples().context("counting its samples")?;
     if let Some(found) = found {
         ensure!(
             found == loaded.samples,
-            "it says that it has {found} samples; it was sent {}",
+            "the store reports {found} samples, but {} were sent",
             loaded.samples
         );
     }
-    let copies = u64::from(peer.about().copies);
-    let log = peer.log_bytes()?;
-    let bytes = (peer.disk_bytes()? - log) / copies;
+    let copies = u64::from(store.info().copies);
+    let log = store.log_bytes()?;
+    let bytes = (store.disk_bytes()? - log) / copies;
     let mut figures = figures(loaded, cost, settled, pids.is_empty())?;
     figures.bytes_per_sample = bytes as f64 / loaded.samples as f64;
     figures.log_mb = (log / copies) as f64 / 1e6;
     Ok(figures)
 }
 
-/// The peer and this process, and what of the client runs in processes of its own.
+/// Meters for the store plus this process, and for the client's child processes.
 struct Meters {
-    peer: Meter,
+    store: Meter,
     clients: Meter,
 }
 
 impl Meters {
     fn cost(&self) -> std::io::Result<Cost> {
-        let mut cost = self.peer.cost()?;
-        // To their meter they are servers; this process is in the other one already.
+        let mut cost = self.store.cost()?;
+        // That meter counts the loaders as servers. This process is already counted by the other one.
         cost.client_cpu_s += self.clients.cost()?.server_cpu_s;
         Ok(cost)
     }
@@ -193,7 +193,7 @@ fn figures(loaded: Loaded, cost: Cost, settled: Option<Cost>, in_process: bool) 
     })
 }
 
-/// A peer's row of the verdict is the median of its runs, figure by figure.
+/// The median of each figure over a store's runs.
 pub fn median(row: &Row) -> Option<Figures> {
     let of = |figure: fn(&Figures) -> f64| middle(row.runs.iter().map(figure).collect());
     let settle: Vec<f64> = row.runs.iter().filter_map(|f| f.settle_cpu_us_per_sample).collect();
@@ -232,11 +232,11 @@ mod tests {
     }
 
     #[test]
-    fn samples_are_whole_ticks_of_all_devices_and_peers_have_names() {
+    fn samples_round_to_whole_points_and_store_names_are_checked() {
         let options = Options::parse_from(["compare", "--samples", "1000000", "--devices", "100"]);
         assert_eq!(options.fleet().samples(), 1_000_000);
-        assert_eq!(options.names().unwrap().len(), peers::NAMES.len());
-        let wrong = Options::parse_from(["compare", "--peer", "mongodb"]);
+        assert_eq!(options.names().unwrap().len(), stores::NAMES.len());
+        let wrong = Options::parse_from(["compare", "--store", "mongodb"]);
         assert!(wrong.names().unwrap_err().to_string().contains("victoria-metrics"));
     }
 }

@@ -1,15 +1,15 @@
-//! Two idle-priority loops that keep virtual CPUs awake: without them a lone fdatasync takes 4 ms instead of 50 µs on many
-//! a virtual machine, for whichever store, because the CPU has to be woken first. They yield to everybody else.
+//! Idle-priority busy loops that keep virtual CPUs awake. On many virtual machines a lone fdatasync otherwise takes 4
+//! ms instead of 50 µs, for any store, because the CPU must wake first. The loops yield to every other process.
 
 use anyhow::Result;
 use std::process::{Child, Command, Stdio};
 
-/// Running loops; dropping it ends them.
+/// The running loops. Dropping this stops them.
 #[derive(Debug)]
 pub struct Spinners(Vec<Child>);
 
 impl Spinners {
-    /// One loop a core, by util-linux' chrt; without it a warning and no loops.
+    /// Starts one loop per core with `chrt` from util-linux. Without `chrt`, it warns and starts none.
     pub fn start() -> Result<Spinners> {
         let own = std::env::current_exe()?;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -17,7 +17,7 @@ impl Spinners {
         for _ in 0..cores {
             let mut command = Command::new("chrt");
             command.args(["--idle", "0"]).arg(&own).arg("--spin");
-            // The loop watches its standard input, which closes when this process is gone, however it ended.
+            // The loop exits when its standard input closes, so it never outlives this process.
             match command.stdin(Stdio::piped()).spawn() {
                 Ok(child) => spinners.0.push(child),
                 Err(error) => {
@@ -29,7 +29,7 @@ impl Spinners {
         Ok(spinners)
     }
 
-    /// How many run.
+    /// The number of running loops.
     pub fn count(&self) -> usize {
         self.0.len()
     }
@@ -38,14 +38,14 @@ impl Spinners {
 impl Drop for Spinners {
     fn drop(&mut self) {
         for child in &mut self.0 {
-            // One that has ended already is no error.
+            // The process may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 }
 
-/// What a spinner does: nothing, without a pause, until its standard input closes.
+/// A spinner's main function: busy-waits until standard input closes.
 pub fn spin() {
     std::thread::spawn(|| {
         loop {

@@ -1,9 +1,9 @@
-//! Cassandra, one node, from Maven's central registry. What it is given and how is in `java/CassandraLoader.java`.
+//! Runs single-node Cassandra from Maven Central. The schema and the client are in `java/CassandraLoader.java`.
 
-use super::{About, Peer, Site};
+use super::{Store, StoreEnv, StoreInfo};
+use crate::java_loader::{Loader, Program, jars};
 use crate::load::Sender;
-use crate::loader::{Loader, Program, jars};
-use crate::package::found;
+use crate::package::find_file;
 use crate::process::{Process, disk_bytes, free_port};
 use anyhow::{Context, Result};
 use std::net::TcpStream;
@@ -12,15 +12,15 @@ use std::time::Duration;
 
 const SERVER: [&str; 3] = ["org.apache.cassandra", "cassandra-all", "5.0.6"];
 const DRIVER: [&str; 3] = ["org.apache.cassandra", "java-driver-core", "4.18.1"];
-/// What its own option files say for Java 17. The heap has a fixed size, because its default, a quarter of the machine's
-/// memory, would make the figures the machine's; touched from the start, as its own options have it.
+/// Cassandra's own options for Java 17. The heap size is fixed, because the default (a quarter of RAM) would make
+/// results depend on the machine. It is pre-touched, as in those options.
 const JAVA_OPTIONS: &str = "-ea -Xms4g -Xmx4g -Xss256k -XX:+AlwaysPreTouch -XX:+UseTLAB -XX:+ResizeTLAB -XX:+UseNUMA \
     -XX:+PerfDisableSharedMem -XX:+UseG1GC -XX:+ParallelRefProcEnabled -XX:MaxTenuringThreshold=1 \
     -XX:G1HeapRegionSize=16m -XX:G1RSetUpdatingPauseTimePercent=5 -XX:MaxGCPauseMillis=300 \
     -XX:InitiatingHeapOccupancyPercent=70 -Djava.net.preferIPv4Stack=true -Djdk.attach.allowAttachSelf=true \
     -Dio.netty.tryReflectionSetAccessible=true -Dio.netty.allocator.useCacheForAllThreads=true \
     -Dio.netty.allocator.maxOrder=11";
-/// Modules and packages that it needs from inside Java 17, by the same files.
+/// JDK internals that Cassandra needs on Java 17, from the same option files.
 const EXPORTS: &str = "java.base/jdk.internal.misc java.management.rmi/com.sun.jmx.remote.internal.rmi \
     java.rmi/sun.rmi.registry java.rmi/sun.rmi.server java.sql/java.sql java.base/java.lang.ref \
     jdk.unsupported/sun.misc jdk.compiler/com.sun.tools.javac.file jdk.attach/sun.tools.attach";
@@ -28,18 +28,18 @@ const OPENS: &str = "java.base/java.lang.module java.base/jdk.internal.loader ja
     java.base/jdk.internal.reflect java.base/jdk.internal.math java.base/jdk.internal.module \
     java.base/jdk.internal.util.jar jdk.management/com.sun.management.internal java.base/sun.nio.ch java.base/java.io \
     java.base/java.lang.reflect jdk.compiler/com.sun.tools.javac java.base/java.lang java.base/java.util";
-/// Without it everything is logged down to DEBUG; its own configuration writes that to a second file.
+/// Limits logging to INFO. Without a configuration it logs at DEBUG, which its stock one sends to a second file.
 const LOGGING: &str = "<configuration><appender name=\"OUT\" class=\"ch.qos.logback.core.ConsoleAppender\"><encoder>\
     <pattern>%-5level [%thread] %date{ISO8601} %F:%L - %msg%n</pattern></encoder></appender>\
     <root level=\"INFO\"><appender-ref ref=\"OUT\"/></root></configuration>\n";
-const READY_WITHIN: Duration = Duration::from_secs(180);
+const READY_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// When its commit log is synced.
+/// When the commit log is synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sync {
-    /// Its default: every ten seconds, behind the answers.
+    /// The default: every ten seconds, after responding.
     Periodic,
-    /// Before the answer, for all that wait together.
+    /// Before responding, with group commit.
     Batch,
 }
 
@@ -57,13 +57,15 @@ struct Ports {
     jmx: u16,
 }
 
-pub(super) fn start(site: &Site, sync: Sync) -> Result<Cassandra> {
+pub(super) fn start(env: &StoreEnv, sync: Sync) -> Result<Cassandra> {
     let [group, artifact, version] = SERVER;
-    let server = site.shelf.maven_library("cassandra", group, artifact, version)?;
+    let server = env.packages.maven_library("cassandra", group, artifact, version)?;
     let [group, artifact, version] = DRIVER;
-    let driver = site.shelf.maven_library("cassandra-driver", group, artifact, version)?;
-    let dir = site.dir.join("node");
-    let conf = site.dir.join("conf");
+    let driver = env
+        .packages
+        .maven_library("cassandra-driver", group, artifact, version)?;
+    let dir = env.dir.join("node");
+    let conf = env.dir.join("conf");
     std::fs::create_dir_all(&conf)?;
     std::fs::create_dir_all(dir.join("tmp"))?;
     let ports = Ports {
@@ -74,9 +76,9 @@ pub(super) fn start(site: &Site, sync: Sync) -> Result<Cassandra> {
     std::fs::write(conf.join("cassandra.yaml"), settings(&dir, &ports, sync))?;
     std::fs::write(conf.join("logback.xml"), LOGGING)?;
     let arguments = arguments(&server.dir, &conf, &dir, &ports)?;
-    let mut process = Process::start(Path::new("java"), &arguments, &[], &site.dir.join("log"))?;
-    // The last thing that it opens.
-    process.wait_ready(READY_WITHIN, || TcpStream::connect(("127.0.0.1", ports.cql)).is_ok())?;
+    let mut process = Process::start(Path::new("java"), &arguments, &[], &env.dir.join("log"))?;
+    // The CQL port is the last to open.
+    process.wait_ready(READY_TIMEOUT, || TcpStream::connect(("127.0.0.1", ports.cql)).is_ok())?;
     let program = Program {
         class: "CassandraLoader",
         source: include_str!("../../java/CassandraLoader.java"),
@@ -85,7 +87,7 @@ pub(super) fn start(site: &Site, sync: Sync) -> Result<Cassandra> {
         options: &[],
         arguments: &[ports.cql.to_string(), ports.jmx.to_string()],
     };
-    let loader = Loader::start(&program, &site.fleet.metric_names(), &site.dir)?;
+    let loader = Loader::start(&program, &env.fleet.metric_names(), &env.dir)?;
     Ok(Cassandra {
         process,
         loader,
@@ -102,7 +104,7 @@ fn arguments(lib: &Path, conf: &Path, dir: &Path, ports: &Ports) -> Result<Vec<S
         arguments.extend(packages.map(|package| format!("--add-{flag}={package}=ALL-UNNAMED")));
     }
     arguments.extend([
-        format!("-javaagent:{}", found(lib, "jamm-0.4.0.jar")?.display()),
+        format!("-javaagent:{}", find_file(lib, "jamm-0.4.0.jar")?.display()),
         format!("-Dcassandra.config=file://{}/cassandra.yaml", conf.display()),
         format!("-Dcassandra.storagedir={}", dir.display()),
         format!("-Dcassandra.jmx.local.port={}", ports.jmx),
@@ -116,8 +118,8 @@ fn arguments(lib: &Path, conf: &Path, dir: &Path, ports: &Ports) -> Result<Vec<S
     Ok(arguments)
 }
 
-/// What its own `cassandra.yaml` sets beyond what is compiled in, ports and directories of ours, and a timeout that lets
-/// slow writes be slow instead of failing the load.
+/// The non-default values of the stock `cassandra.yaml`, our ports and directories, and a write timeout long enough
+/// that slow writes do not fail the load.
 fn settings(dir: &Path, ports: &Ports, sync: Sync) -> String {
     let place = |name: &str| dir.join(name).display().to_string();
     let sync = match sync {
@@ -142,17 +144,17 @@ fn settings(dir: &Path, ports: &Ports, sync: Sync) -> String {
     )
 }
 
-impl Peer for Cassandra {
-    fn about(&self) -> About {
-        About {
+impl Store for Cassandra {
+    fn info(&self) -> StoreInfo {
+        StoreInfo {
             version: self.version.clone(),
             copies: 1,
             durability: match self.sync {
                 Sync::Periodic => "none: in memory; its log is fsynced every 10 s (its default)",
-                Sync::Batch => "fsync before the answer (commitlog_sync: batch)",
+                Sync::Batch => "fsync before responding (commitlog_sync: batch)",
             },
-            how: "its Java driver, prepared statements, asynchronous, rows of a partition in an unlogged batch; a partition \
-                  a device, a row a tick, a column a metric; one node; heap 4 GiB; write timeout 60 s",
+            how: "Java driver, prepared statements, asynchronous, an unlogged batch per partition; a partition per \
+                  device, a row per point, a column per metric; one node; heap 4 GiB; write timeout 60 s",
         }
     }
 
@@ -172,7 +174,7 @@ impl Peer for Cassandra {
         self.loader.settle()
     }
 
-    /// Its own tables included, which are small.
+    /// Includes the system tables, which are small.
     fn disk_bytes(&self) -> Result<u64> {
         Ok(disk_bytes(&self.dir.join("data"))? + self.log_bytes()?)
     }

@@ -1,12 +1,12 @@
-//! etcd: no time-series store, but what people take when they need consensus and nothing else. A tick is one key, its
-//! values packed in one value, a batch one transaction: fewer and larger records than it would get from a row of columns.
+//! Runs single-member etcd, as a baseline for a store that offers consensus and little else.
 //!
-//! Three messages of its API are written down here by hand; its own definitions would bring a generator for them.
+//! A point is one key with its values packed together, and a batch is one transaction. That gives etcd fewer, larger
+//! records than a key per metric would. The few gRPC messages are declared by hand to avoid code generation.
 
-use super::{About, Peer, Site};
+use super::{Store, StoreEnv, StoreInfo};
+use crate::http_client::responds_ok;
 use crate::load::{Batch, Sender};
 use crate::process::{Process, disk_bytes, free_port};
-use crate::web::answers;
 use anyhow::{Context, Result, anyhow, ensure};
 use http::uri::PathAndQuery;
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ struct RequestOp {
     put: Option<Put>,
 }
 
-/// `etcdserverpb.TxnRequest` without conditions: all of `success` is done.
+/// `etcdserverpb.TxnRequest` without conditions, so `success` always runs.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Txn {
     #[prost(message, repeated, tag = "2")]
@@ -41,7 +41,7 @@ struct Txn {
 
 /// `etcdserverpb.TxnResponse`
 #[derive(Clone, PartialEq, prost::Message)]
-struct TxnAnswer {
+struct TxnResponse {
     #[prost(bool, tag = "2")]
     succeeded: bool,
 }
@@ -59,12 +59,12 @@ struct Range {
 
 /// `etcdserverpb.RangeResponse`
 #[derive(Clone, PartialEq, prost::Message)]
-struct RangeAnswer {
+struct RangeResponse {
     #[prost(int64, tag = "4")]
     count: i64,
 }
 
-/// Any message of which nothing is asked or wanted.
+/// Any message whose fields are not needed.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Empty {}
 
@@ -77,9 +77,9 @@ pub(super) struct Etcd {
     runtime: Handle,
 }
 
-pub(super) fn start(site: &Site) -> Result<Etcd> {
-    let package = site.shelf.debian("etcd-server")?;
-    let data = site.dir.join("data");
+pub(super) fn start(env: &StoreEnv) -> Result<Etcd> {
+    let package = env.packages.debian("etcd-server")?;
+    let data = env.dir.join("data");
     let host = format!("127.0.0.1:{}", free_port()?);
     let peers = format!("http://127.0.0.1:{}", free_port()?);
     let arguments = [
@@ -90,18 +90,18 @@ pub(super) fn start(site: &Site) -> Result<Etcd> {
         format!("--initial-advertise-peer-urls={peers}"),
         format!("--initial-cluster=default={peers}"),
         "--quota-backend-bytes=8589934592".to_owned(),
-        format!("--max-txn-ops={}", site.batch.max(128)),
+        format!("--max-txn-ops={}", env.batch.max(128)),
     ];
     let binary = package.dir.join("usr/bin/etcd");
-    let mut process = Process::start(&binary, &arguments, &[], &site.dir.join("log"))?;
-    process.wait_ready(Duration::from_secs(60), || answers(&host, "/health"))?;
+    let mut process = Process::start(&binary, &arguments, &[], &env.dir.join("log"))?;
+    process.wait_ready(Duration::from_secs(60), || responds_ok(&host, "/health"))?;
     Ok(Etcd {
         process,
         host,
         data,
         version: package.version,
-        fleet: site.fleet.clone(),
-        runtime: site.runtime.clone(),
+        fleet: env.fleet.clone(),
+        runtime: env.runtime.clone(),
     })
 }
 
@@ -118,20 +118,22 @@ where
     A: prost::Message + Default + 'static,
 {
     let mut grpc = Grpc::new(channel);
-    grpc.ready().await.map_err(|error| anyhow!("etcd is gone: {error}"))?;
+    grpc.ready()
+        .await
+        .map_err(|error| anyhow!("etcd is unreachable: {error}"))?;
     let codec = tonic_prost::ProstCodec::<Q, A>::default();
-    let answer = grpc.unary(tonic::Request::new(request), PathAndQuery::from_static(path), codec);
-    let answer = answer.await.with_context(|| path)?;
-    Ok(answer.into_inner())
+    let response = grpc.unary(tonic::Request::new(request), PathAndQuery::from_static(path), codec);
+    let response = response.await.with_context(|| path)?;
+    Ok(response.into_inner())
 }
 
-impl Peer for Etcd {
-    fn about(&self) -> About {
-        About {
+impl Store for Etcd {
+    fn info(&self) -> StoreInfo {
+        StoreInfo {
             version: self.version.clone(),
             copies: 1,
-            durability: "fsync before the answer",
-            how: "gRPC; a key a tick with its values packed, a transaction a batch; --max-txn-ops for that, \
+            durability: "fsync before responding",
+            how: "gRPC; a key per point with its values packed, a transaction per batch; --max-txn-ops for that, \
                   --quota-backend-bytes=8 GiB; one member",
         }
     }
@@ -147,7 +149,7 @@ impl Peer for Etcd {
         }))
     }
 
-    /// Every key has one revision, so there is nothing to be compacted away; defragmenting gives unused pages back.
+    /// Every key has one revision, so there is nothing to compact. Defragmenting releases unused pages.
     fn settle(&mut self) -> Result<()> {
         let defragment = call::<Empty, Empty>(self.channel()?, "/etcdserverpb.Maintenance/Defragment", Empty {});
         self.runtime.block_on(defragment)?;
@@ -168,7 +170,7 @@ impl Peer for Etcd {
             range_end: vec![0],
             count_only: true,
         };
-        let count = call::<Range, RangeAnswer>(self.channel()?, "/etcdserverpb.KV/Range", everything);
+        let count = call::<Range, RangeResponse>(self.channel()?, "/etcdserverpb.KV/Range", everything);
         let count = self.runtime.block_on(count)?.count;
         Ok(Some(count as u64 * self.fleet.metrics))
     }
@@ -185,9 +187,9 @@ struct TxnSender {
 
 impl Sender for TxnSender {
     fn send(&mut self, batch: &Batch) -> Result<()> {
-        let puts = batch.iter().map(|(device, version, values)| {
+        let puts = batch.iter().map(|(device, timestamp, values)| {
             let put = Put {
-                key: format!("{}/{version:016x}", fleet::row(device)).into_bytes(),
+                key: format!("{}/{timestamp:016x}", fleet::row(device)).into_bytes(),
                 value: values.iter().flat_map(|value| value.to_be_bytes()).collect(),
             };
             RequestOp { put: Some(put) }
@@ -195,9 +197,9 @@ impl Sender for TxnSender {
         let txn = Txn {
             success: puts.collect(),
         };
-        let answer = call::<Txn, TxnAnswer>(self.channel.clone(), "/etcdserverpb.KV/Txn", txn);
+        let response = call::<Txn, TxnResponse>(self.channel.clone(), "/etcdserverpb.KV/Txn", txn);
         ensure!(
-            self.runtime.block_on(answer)?.succeeded,
+            self.runtime.block_on(response)?.succeeded,
             "the transaction did not succeed"
         );
         Ok(())

@@ -1,17 +1,17 @@
-//! InfluxDB 1.x.
+//! Runs InfluxDB 1.x from its Debian package and writes with the line protocol.
 
 use super::lines::LineSender;
-use super::{About, Peer, Site};
+use super::{Store, StoreEnv, StoreInfo};
+use crate::http_client::{Connection, responds_ok};
 use crate::load::Sender;
 use crate::process::{Process, disk_bytes, free_port};
-use crate::web::{Connection, answers};
 use anyhow::{Context, Result};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tidemark_bench::fleet::Fleet;
 
-/// How long it may take to bring everything into its final files.
-const COMPACTED_WITHIN: Duration = Duration::from_secs(120);
+/// How long to wait for the full compaction.
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) struct InfluxDb {
     process: Option<Process>,
@@ -22,15 +22,15 @@ pub(super) struct InfluxDb {
     fleet: Fleet,
 }
 
-pub(super) fn start(site: &Site) -> Result<InfluxDb> {
-    let package = site.shelf.debian("influxdb")?;
+pub(super) fn start(env: &StoreEnv) -> Result<InfluxDb> {
+    let package = env.packages.debian("influxdb")?;
     let mut influx = InfluxDb {
         process: None,
         binary: package.dir.join("usr/bin/influxd"),
-        dir: site.dir.clone(),
+        dir: env.dir.clone(),
         host: String::new(),
         version: package.version,
-        fleet: site.fleet.clone(),
+        fleet: env.fleet.clone(),
     };
     influx.launch("")?;
     let mut connection = Connection::open(&influx.host)?;
@@ -39,13 +39,14 @@ pub(super) fn start(site: &Site) -> Result<InfluxDb> {
 }
 
 impl InfluxDb {
-    /// Starts it with its own defaults, plus lines of its `[data]` section.
+    /// Starts InfluxDB with its defaults plus `data_settings` in the `[data]` section.
     fn launch(&mut self, data_settings: &str) -> Result<()> {
         let place = |name: &str| self.dir.join(name).display().to_string();
         let host = format!("127.0.0.1:{}", free_port()?);
         let config = format!(
-            "reporting-disabled = true\nbind-address = \"127.0.0.1:{}\"\n[meta]\ndir = {:?}\n[data]\ndir = {:?}\nwal-dir = \
-             {:?}\n{data_settings}\n[http]\nbind-address = {host:?}\nlog-enabled = false\n[monitor]\nstore-enabled = false\n",
+            "reporting-disabled = true\nbind-address = \"127.0.0.1:{}\"\n[meta]\ndir = {:?}\n[data]\ndir = {:?}\n\
+             wal-dir = {:?}\n{data_settings}\n[http]\nbind-address = {host:?}\nlog-enabled = false\n\
+             [monitor]\nstore-enabled = false\n",
             free_port()?,
             place("meta"),
             place("data"),
@@ -55,36 +56,37 @@ impl InfluxDb {
         std::fs::write(&path, config)?;
         let arguments = ["-config".to_owned(), path.display().to_string()];
         let mut process = Process::start(&self.binary, &arguments, &[], &self.dir.join("log"))?;
-        process.wait_ready(Duration::from_secs(120), || answers(&host, "/ping"))?;
+        process.wait_ready(Duration::from_secs(120), || responds_ok(&host, "/ping"))?;
         (self.process, self.host) = (Some(process), host);
         Ok(())
     }
 
-    fn files(&self, ending: &str) -> Result<usize> {
-        count(&self.dir.join("data"), ending)
+    fn files(&self, suffix: &str) -> Result<usize> {
+        count(&self.dir.join("data"), suffix)
     }
 }
 
-fn count(dir: &Path, ending: &str) -> Result<usize> {
+fn count(dir: &Path, suffix: &str) -> Result<usize> {
     let mut files = 0;
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         files += if path.is_dir() {
-            count(&path, ending).unwrap_or(0)
+            count(&path, suffix).unwrap_or(0)
         } else {
-            usize::from(path.to_string_lossy().ends_with(ending))
+            usize::from(path.to_string_lossy().ends_with(suffix))
         };
     }
     Ok(files)
 }
 
-impl Peer for InfluxDb {
-    fn about(&self) -> About {
-        About {
+impl Store for InfluxDb {
+    fn info(&self) -> StoreInfo {
+        StoreInfo {
             version: self.version.clone(),
             copies: 1,
-            durability: "one fsync a request (its default)",
-            how: "line protocol over HTTP; a series a device, a field a metric; request log and self-monitoring off",
+            durability: "one fsync per request (its default)",
+            how: "line protocol over HTTP; a series per device, a field per metric; request log and \
+                  self-monitoring off",
         }
     }
 
@@ -97,14 +99,14 @@ impl Peer for InfluxDb {
         Ok(Box::new(LineSender::open(&self.host, path, self.fleet.metric_names())?))
     }
 
-    /// It compacts what has been cold for hours; for the bytes on disk it is started again with seconds instead, after
-    /// everything else was measured.
+    /// InfluxDB fully compacts only shards that have been cold for hours. To measure disk usage, this restarts it with
+    /// a threshold of one second, after all other measurements.
     fn settle(&mut self) -> Result<()> {
         if let Some(process) = self.process.take() {
             process.stop()?;
         }
         self.launch("cache-snapshot-write-cold-duration = \"1s\"\ncompact-full-write-cold-duration = \"1s\"")?;
-        let deadline = Instant::now() + COMPACTED_WITHIN;
+        let deadline = Instant::now() + COMPACTION_TIMEOUT;
         let (mut last, mut since) = (0, Instant::now());
         while Instant::now() < deadline {
             let bytes = self.disk_bytes()?;
@@ -129,10 +131,10 @@ impl Peer for InfluxDb {
 
     fn samples(&mut self) -> Result<Option<u64>> {
         let path = "/query?db=bench&q=SELECT%20count(metric_00)%20FROM%20m";
-        let answer = Connection::open(&self.host)?.request("GET", path, b"")?;
-        let answer: serde_json::Value = serde_json::from_slice(&answer)?;
-        let ticks = answer["results"][0]["series"][0]["values"][0][1].as_u64();
-        Ok(Some(ticks.context("no count in its answer")? * self.fleet.metrics))
+        let response = Connection::open(&self.host)?.request("GET", path, b"")?;
+        let response: serde_json::Value = serde_json::from_slice(&response)?;
+        let points = response["results"][0]["series"][0]["values"][0][1].as_u64();
+        Ok(Some(points.context("no count in the response")? * self.fleet.metrics))
     }
 
     fn stop(mut self: Box<Self>) -> Result<()> {

@@ -1,11 +1,11 @@
-//! InfluxDB's line protocol, which VictoriaMetrics and QuestDB take as well: a tick a line.
+//! A sender for InfluxDB's line protocol, which VictoriaMetrics and QuestDB also accept. Each point is one line.
 //!
 //! ```text
 //! m,device=device-0000017 metric_00=49.9,metric_01=50.12 1760000001234
 //! ```
 
+use crate::http_client::Connection;
 use crate::load::{Batch, Sender};
-use crate::web::Connection;
 use anyhow::Result;
 use std::io::Write;
 use tidemark_bench::fleet;
@@ -19,7 +19,7 @@ pub struct LineSender {
 }
 
 impl LineSender {
-    /// To `path` of `host`, whose times are milliseconds.
+    /// Connects to an endpoint that expects timestamps in milliseconds.
     pub fn open(host: &str, path: &'static str, names: Vec<String>) -> Result<LineSender> {
         Ok(LineSender {
             connection: Connection::open(host)?,
@@ -40,7 +40,7 @@ impl Sender for LineSender {
 }
 
 fn write_lines(lines: &mut Vec<u8>, names: &[String], batch: &Batch) -> Result<()> {
-    for (device, version, values) in batch.iter() {
+    for (device, timestamp, values) in batch.iter() {
         write!(lines, "m,device={}", fleet::row(device))?;
         let mut before = b' ';
         for (name, value) in names.iter().zip(values) {
@@ -48,7 +48,7 @@ fn write_lines(lines: &mut Vec<u8>, names: &[String], batch: &Batch) -> Result<(
             before = b',';
             write!(lines, "{name}={value}")?;
         }
-        writeln!(lines, " {}", version / 1_000)?;
+        writeln!(lines, " {}", timestamp / 1_000)?;
     }
     Ok(())
 }
@@ -58,9 +58,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tick_is_a_line() {
+    fn a_point_is_a_line() {
         let batch = Batch {
-            ticks: vec![(17, 1_760_000_001_234_000)],
+            points: vec![(17, 1_760_000_001_234_000)],
             values: vec![49.9, 50.0],
         };
         let mut lines = Vec::new();

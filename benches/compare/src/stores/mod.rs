@@ -1,4 +1,4 @@
-//! The stores that are compared.
+//! The [`Store`] trait, and its implementation for each compared store.
 
 mod cassandra;
 mod etcd;
@@ -11,18 +11,18 @@ mod tidemark;
 mod victoria_metrics;
 
 use crate::load::Sender;
-use crate::package::Shelf;
+use crate::package::PackageCache;
 use anyhow::{Result, bail};
 use serde::Serialize;
 use std::path::PathBuf;
 use tidemark_bench::fleet::Fleet;
 
-/// Every peer there is, in the order of the table.
+/// The names of all stores, in report order.
 pub const NAMES: &[&str] = &[
     "tidemark-cells",
     "tidemark-series",
     "rocksdb-cells",
-    "rocksdb-ticks",
+    "rocksdb-points",
     "victoria-metrics",
     "influxdb",
     "etcd",
@@ -33,76 +33,76 @@ pub const NAMES: &[&str] = &[
     "cassandra-batch",
 ];
 
-/// Where and with what a peer is started.
+/// The environment in which a store is started.
 #[derive(Clone, Debug)]
-pub struct Site {
-    /// Public packages.
-    pub shelf: Shelf,
-    /// Empty, and the peer's alone.
+pub struct StoreEnv {
+    /// The package cache.
+    pub packages: PackageCache,
+    /// An empty directory for this store alone.
     pub dir: PathBuf,
-    /// What will be loaded.
+    /// The data to load.
     pub fleet: Fleet,
-    /// Ticks of a batch.
+    /// Points per batch.
     pub batch: u64,
-    /// Runs the client of Tidemark and of etcd.
+    /// Runs the Tidemark and etcd clients.
     pub runtime: tokio::runtime::Handle,
 }
 
-/// What has to stand beside a peer's numbers.
+/// The context needed to interpret a store's results.
 #[derive(Clone, Debug, Serialize)]
-pub struct About {
-    /// As its package says.
+pub struct StoreInfo {
+    /// The package version.
     pub version: String,
-    /// Of each row.
+    /// Replication factor.
     pub copies: u32,
-    /// What an answered batch has survived.
+    /// How durable an acknowledged batch is.
     pub durability: &'static str,
     /// Protocol, data model and every setting that is not the default.
     pub how: &'static str,
 }
 
-/// A running store with nothing in it.
-pub trait Peer {
-    /// What has to stand beside its numbers.
-    fn about(&self) -> About;
-    /// Its processes; none if it runs in this one.
+/// A running store, initially empty.
+pub trait Store {
+    /// Describes the store's version and configuration.
+    fn info(&self) -> StoreInfo;
+    /// Its process IDs; empty if it is embedded in this process.
     fn pids(&self) -> Vec<u32>;
-    /// Processes of ours beside this one that speak to it: they are the client.
+    /// Child processes that act as its client, whose CPU counts as client CPU.
     fn client_pids(&self) -> Vec<u32> {
         Vec::new()
     }
-    /// A client's connection. Called once a client.
+    /// Opens a connection. Called once per client.
     fn sender(&self) -> Result<Box<dyn Sender>>;
-    /// Brings what was loaded into the form in which it stays on disk, as far as the store offers that.
+    /// Flushes and compacts the loaded data into its final on-disk form, as far as the store allows.
     fn settle(&mut self) -> Result<()>;
     /// Bytes on disk, all copies together, log included.
     fn disk_bytes(&self) -> Result<u64>;
-    /// Its write-ahead log's part of them, as far as that is apart: it does not grow with the data.
+    /// The write-ahead log's share of those bytes, if separable. It does not grow with the data.
     fn log_bytes(&self) -> Result<u64> {
         Ok(0)
     }
-    /// How many samples it says it has; `None` if it cannot be asked.
+    /// The number of samples that the store reports; `None` if it cannot count them.
     fn samples(&mut self) -> Result<Option<u64>>;
-    /// Ends it.
+    /// Stops the store.
     fn stop(self: Box<Self>) -> Result<()>;
 }
 
-/// Starts a peer by its name. An error is the reason why it is skipped.
-pub fn start(name: &str, site: &Site) -> Result<Box<dyn Peer>> {
+/// Starts a store by name. On an error, the store is skipped.
+pub fn start(name: &str, env: &StoreEnv) -> Result<Box<dyn Store>> {
     use tidemark_bench::table::Layout;
     Ok(match name {
-        "tidemark-cells" => Box::new(tidemark::start(site, Layout::Cells)?),
-        "tidemark-series" => Box::new(tidemark::start(site, Layout::Series)?),
-        "rocksdb-cells" => Box::new(rocks::start(site, rocks::Record::Cell)?),
-        "rocksdb-ticks" => Box::new(rocks::start(site, rocks::Record::Tick)?),
-        "victoria-metrics" => Box::new(victoria_metrics::start(site)?),
-        "influxdb" => Box::new(influxdb::start(site)?),
-        "etcd" => Box::new(etcd::start(site)?),
-        "questdb" => Box::new(questdb::start(site)?),
-        "hbase" => Box::new(hbase::start(site, hbase::Sync::Flush)?),
-        "hbase-hsync" => Box::new(hbase::start(site, hbase::Sync::Fsync)?),
-        "cassandra" => Box::new(cassandra::start(site, cassandra::Sync::Periodic)?),
-        "cassandra-batch" => Box::new(cassandra::start(site, cassandra::Sync::Batch)?),
-        other => bail!("there is no peer {other:?}; there are {}", NAMES.join(", ")),
+        "tidemark-cells" => Box::new(tidemark::start(env, Layout::Cells)?),
+        "tidemark-series" => Box::new(tidemark::start(env, Layout::Series)?),
+        "rocksdb-cells" => Box::new(rocks::start(env, rocks::Record::Cell)?),
+        "rocksdb-points" => Box::new(rocks::start(env, rocks::Record::Point)?),
+        "victoria-metrics" => Box::new(victoria_metrics::start(env)?),
+        "influxdb" => Box::new(influxdb::start(env)?),
+        "etcd" => Box::new(etcd::start(env)?),
+        "questdb" => Box::new(questdb::start(env)?),
+        "hbase" => Box::new(hbase::start(env, hbase::Sync::Flush)?),
+        "hbase-hsync" => Box::new(hbase::start(env, hbase::Sync::Fsync)?),
+        "cassandra" => Box::new(cassandra::start(env, cassandra::Sync::Periodic)?),
+        "cassandra-batch" => Box::new(cassandra::start(env, cassandra::Sync::Batch)?),
+        other => bail!("unknown store {other:?}; choose from {}", NAMES.join(", ")),
     })
 }

@@ -1,19 +1,19 @@
-//! QuestDB, from Maven's central registry, by the line protocol over HTTP.
+//! Runs QuestDB from Maven Central and writes with the line protocol over HTTP.
 
 use super::lines::LineSender;
-use super::{About, Peer, Site};
+use super::{Store, StoreEnv, StoreInfo};
+use crate::http_client::{Connection, responds_ok};
 use crate::load::Sender;
-use crate::package::found;
+use crate::package::find_file;
 use crate::process::{Process, disk_bytes, free_port};
-use crate::web::{Connection, answers};
 use anyhow::{Context, Result};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tidemark_bench::fleet::Fleet;
 
 const VERSION: &str = "9.2.2";
-/// Its log is applied to the tables behind the answers; how long that may take.
-const APPLIED_WITHIN: Duration = Duration::from_secs(120);
+/// QuestDB applies its log to the tables asynchronously. This is how long to wait for that.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) struct QuestDb {
     process: Process,
@@ -23,10 +23,10 @@ pub(super) struct QuestDb {
     fleet: Fleet,
 }
 
-pub(super) fn start(site: &Site) -> Result<QuestDb> {
-    let package = site.shelf.maven("org.questdb", "questdb", VERSION)?;
-    let jar = found(&package.dir, ".jar")?;
-    let root = site.dir.join("root");
+pub(super) fn start(env: &StoreEnv) -> Result<QuestDb> {
+    let package = env.packages.maven("org.questdb", "questdb", VERSION)?;
+    let jar = find_file(&package.dir, ".jar")?;
+    let root = env.dir.join("root");
     std::fs::create_dir_all(root.join("conf"))?;
     let host = format!("127.0.0.1:{}", free_port()?);
     let arguments = [
@@ -45,24 +45,25 @@ pub(super) fn start(site: &Site) -> Result<QuestDb> {
         ("QDB_LINE_TCP_ENABLED", "false".to_owned()),
         ("QDB_TELEMETRY_ENABLED", "false".to_owned()),
     ];
-    let mut process = Process::start(Path::new("java"), &arguments, &environment, &site.dir.join("log"))?;
-    process.wait_ready(Duration::from_secs(60), || answers(&host, "/exec?query=select%201"))?;
+    let mut process = Process::start(Path::new("java"), &arguments, &environment, &env.dir.join("log"))?;
+    process.wait_ready(Duration::from_secs(60), || responds_ok(&host, "/exec?query=select%201"))?;
     Ok(QuestDb {
         process,
         host,
         root,
         version: package.version,
-        fleet: site.fleet.clone(),
+        fleet: env.fleet.clone(),
     })
 }
 
-impl Peer for QuestDb {
-    fn about(&self) -> About {
-        About {
+impl Store for QuestDb {
+    fn info(&self) -> StoreInfo {
+        StoreInfo {
             version: self.version.clone(),
             copies: 1,
             durability: "none: written to its log without fsync (its default)",
-            how: "line protocol over HTTP; one table, a symbol column for the device, a column a metric; other listeners off",
+            how: "line protocol over HTTP; one table, a symbol column for the device, a column per metric; \
+                  other listeners off",
         }
     }
 
@@ -76,11 +77,11 @@ impl Peer for QuestDb {
     }
 
     fn settle(&mut self) -> Result<()> {
-        let deadline = Instant::now() + APPLIED_WITHIN;
+        let deadline = Instant::now() + APPLY_TIMEOUT;
         while self.samples()? < Some(self.fleet.samples()) && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(500));
         }
-        // Parts of the log that were applied are removed a little later.
+        // Applied log segments are deleted shortly afterwards.
         std::thread::sleep(Duration::from_secs(5));
         Ok(())
     }
@@ -91,10 +92,10 @@ impl Peer for QuestDb {
 
     fn samples(&mut self) -> Result<Option<u64>> {
         let path = "/exec?query=select%20count()%20from%20m";
-        let answer = Connection::open(&self.host)?.request("GET", path, b"")?;
-        let answer: serde_json::Value = serde_json::from_slice(&answer)?;
-        let ticks = answer["dataset"][0][0].as_u64().context("no count in its answer")?;
-        Ok(Some(ticks * self.fleet.metrics))
+        let response = Connection::open(&self.host)?.request("GET", path, b"")?;
+        let response: serde_json::Value = serde_json::from_slice(&response)?;
+        let points = response["dataset"][0][0].as_u64().context("no count in the response")?;
+        Ok(Some(points * self.fleet.metrics))
     }
 
     fn stop(self: Box<Self>) -> Result<()> {

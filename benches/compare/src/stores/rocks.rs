@@ -1,6 +1,6 @@
-//! Raw RocksDB in this process: what the storage engine alone does, without network, copies, schema or time-series layout.
+//! Embedded RocksDB, as a baseline for the storage engine without network, replication, schema or series layout.
 
-use super::{About, Peer, Site};
+use super::{Store, StoreEnv, StoreInfo};
 use crate::load::{Batch, Sender};
 use crate::process::disk_bytes;
 use anyhow::Result;
@@ -12,10 +12,10 @@ use tidemark_bench::fleet::{self, Fleet};
 /// What a record holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Record {
-    /// One value: device, metric and time in its key.
+    /// One value, keyed by device, metric and time.
     Cell,
-    /// All values of a tick: device and time in its key.
-    Tick,
+    /// All values of a point, keyed by device and time.
+    Point,
 }
 
 pub(super) struct Rocks {
@@ -25,8 +25,8 @@ pub(super) struct Rocks {
     fleet: Fleet,
 }
 
-pub(super) fn start(site: &Site, record: Record) -> Result<Rocks> {
-    let dir = site.dir.join("data");
+pub(super) fn start(env: &StoreEnv, record: Record) -> Result<Rocks> {
+    let dir = env.dir.join("data");
     let mut options = Options::default();
     options.create_if_missing(true);
     // The library's own default, Snappy, is not compiled in.
@@ -36,19 +36,19 @@ pub(super) fn start(site: &Site, record: Record) -> Result<Rocks> {
         store: Arc::new(DB::open(&options, &dir)?),
         dir,
         record,
-        fleet: site.fleet.clone(),
+        fleet: env.fleet.clone(),
     })
 }
 
-impl Peer for Rocks {
-    fn about(&self) -> About {
-        About {
+impl Store for Rocks {
+    fn info(&self) -> StoreInfo {
+        StoreInfo {
             version: "11.8, as in Tidemark".to_owned(),
             copies: 1,
-            durability: "one fsync of its log a batch",
+            durability: "one fsync of its log per batch",
             how: match self.record {
-                Record::Cell => "in this process; a record a cell, a write batch a batch, sync; LZ4, a thread a core",
-                Record::Tick => "in this process; a record a tick with its values packed, else the same",
+                Record::Cell => "embedded; a record per cell, synced write batches; LZ4, a thread per core",
+                Record::Point => "embedded; a record per point with its values packed, otherwise the same",
             },
         }
     }
@@ -85,7 +85,7 @@ impl Peer for Rocks {
         }
         Ok(Some(match self.record {
             Record::Cell => records,
-            Record::Tick => records * self.fleet.metrics,
+            Record::Point => records * self.fleet.metrics,
         }))
     }
 
@@ -104,19 +104,19 @@ impl Sender for BatchSender {
     fn send(&mut self, batch: &Batch) -> Result<()> {
         let mut records = WriteBatch::default();
         let (mut key, mut packed) = (Vec::new(), Vec::new());
-        for (device, version, values) in batch.iter() {
+        for (device, timestamp, values) in batch.iter() {
             let row = fleet::row(device);
-            if self.record == Record::Tick {
+            if self.record == Record::Point {
                 packed.clear();
                 values.iter().for_each(|value| packed.extend(value.to_be_bytes()));
                 key.clear();
-                key.extend(row.bytes().chain(version.to_be_bytes()));
+                key.extend(row.bytes().chain(timestamp.to_be_bytes()));
                 records.put(&key, &packed);
                 continue;
             }
             for (name, value) in self.names.iter().zip(values) {
                 key.clear();
-                key.extend(row.bytes().chain(name.bytes()).chain(version.to_be_bytes()));
+                key.extend(row.bytes().chain(name.bytes()).chain(timestamp.to_be_bytes()));
                 records.put(&key, value.to_be_bytes());
             }
         }

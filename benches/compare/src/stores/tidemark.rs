@@ -1,12 +1,12 @@
-//! Tidemark: one region of three servers on loopback, with their defaults.
+//! Runs Tidemark: one region of three servers on loopback, with default settings.
 
-use super::{About, Peer, Site};
+use super::{Store, StoreEnv, StoreInfo};
+use crate::http_client::responds_ok;
 use crate::load::{Batch, Sender};
 use crate::process::{Process, disk_bytes};
-use crate::web::answers;
 use anyhow::{Context, Result};
 use std::time::{Duration, Instant};
-use tidemark_bench::fleet::{Fleet, Tick};
+use tidemark_bench::fleet::{Fleet, Point};
 use tidemark_bench::table::{self, Layout};
 use tidemark_bench::workload::mutation;
 use tidemark_client::{Client, ClientOptions, RowMutation, ScanRequest, Table};
@@ -15,29 +15,29 @@ use tokio::runtime::Handle;
 
 const NODES: u64 = 3;
 const TABLETS: u64 = 4;
-const READY_WITHIN: Duration = Duration::from_secs(60);
-/// Its files are at rest when they have stayed the same for so long.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Disk usage has settled when it is unchanged for this long.
 const SETTLED_AFTER: Duration = Duration::from_secs(6);
-const SETTLED_WITHIN: Duration = Duration::from_secs(90);
-/// Memory and log of the second start, so that what was written goes to the tablets' files and leaves the log.
-const SMALL: [(&str, &str); 2] = [
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
+/// Tiny memtables and log segments for the restart, which force a flush and a log truncation.
+const FORCE_FLUSH_SETTINGS: [(&str, &str); 2] = [
     ("TIDEMARK_STORAGE__MEMTABLES", "4MiB"),
     ("TIDEMARK_STORAGE__LOG_SEGMENT", "1MiB"),
 ];
 
 pub(super) struct Tidemark {
     world: World,
-    /// The servers after their second start.
-    again: Vec<Process>,
+    /// The restarted servers.
+    restarted: Vec<Process>,
     table: Table,
     fleet: Fleet,
     runtime: Handle,
 }
 
-pub(super) fn start(site: &Site, layout: Layout) -> Result<Tidemark> {
-    site.runtime.block_on(async {
+pub(super) fn start(env: &StoreEnv, layout: Layout) -> Result<Tidemark> {
+    env.runtime.block_on(async {
         let options = WorldOptions {
-            dir: Some(site.dir.clone()),
+            dir: Some(env.dir.clone()),
             ..WorldOptions::one(NODES)
         };
         let world = World::start(options).await?;
@@ -46,24 +46,25 @@ pub(super) fn start(site: &Site, layout: Layout) -> Result<Tidemark> {
             .region(&region.name, region.addresses())
             .build()?;
         let client = Client::connect(options).await?;
-        let table = table::create(&client, "bench", layout, site.fleet.splits(TABLETS), false).await?;
+        let table = table::create(&client, "bench", layout, env.fleet.splits(TABLETS), false).await?;
         Ok(Tidemark {
             world,
-            again: Vec::new(),
+            restarted: Vec::new(),
             table,
-            fleet: site.fleet.clone(),
-            runtime: site.runtime.clone(),
+            fleet: env.fleet.clone(),
+            runtime: env.runtime.clone(),
         })
     })
 }
 
-impl Peer for Tidemark {
-    fn about(&self) -> About {
-        About {
+impl Store for Tidemark {
+    fn info(&self) -> StoreInfo {
+        StoreInfo {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             copies: NODES as u32,
-            durability: "fsync of a majority before the answer",
-            how: "its Rust client, a batch a call; a row a device, a column a metric; 3 servers, 4 tablets, defaults",
+            durability: "fsync on a majority before responding",
+            how: "Rust client, one call per batch; a row per device, a column per metric; \
+                  3 servers, 4 tablets, defaults",
         }
     }
 
@@ -83,22 +84,22 @@ impl Peer for Tidemark {
         }))
     }
 
-    /// What was written last stays in memory and in the log until there is more, and nothing asks a server to flush; for the
-    /// bytes on disk it is started again with little memory and a short log, after everything else was measured.
+    /// Recent writes stay in memtables and the log, and there is no flush RPC. To measure disk usage, this restarts the
+    /// servers with tiny limits, after all other measurements.
     fn settle(&mut self) -> Result<()> {
         let region = &mut self.world.regions[0];
         region.stop_all(Duration::from_secs(30))?;
         let binary = tidemark_harness::world::binary("tidemarkd")?;
-        let environment = SMALL.map(|(name, value)| (name, value.to_owned()));
+        let environment = FORCE_FLUSH_SETTINGS.map(|(name, value)| (name, value.to_owned()));
         for node in &region.nodes {
             let arguments = ["--config".to_owned(), node.config_path().display().to_string()];
             let process = Process::start(&binary, &arguments, &environment, &node.log_path())?;
-            self.again.push(process);
+            self.restarted.push(process);
         }
-        for (process, node) in self.again.iter_mut().zip(&region.nodes) {
-            process.wait_ready(READY_WITHIN, || answers(&node.spec().admin, "/readyz"))?;
+        for (process, node) in self.restarted.iter_mut().zip(&region.nodes) {
+            process.wait_ready(READY_TIMEOUT, || responds_ok(&node.spec().admin, "/readyz"))?;
         }
-        let deadline = Instant::now() + SETTLED_WITHIN;
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         let (mut last, mut since) = (0, Instant::now());
         while since.elapsed() < SETTLED_AFTER && Instant::now() < deadline {
             let bytes = self.disk_bytes()?;
@@ -127,7 +128,7 @@ impl Peer for Tidemark {
     }
 
     fn stop(mut self: Box<Self>) -> Result<()> {
-        for process in std::mem::take(&mut self.again) {
+        for process in std::mem::take(&mut self.restarted) {
             process.stop()?;
         }
         self.world.regions[0]
@@ -144,13 +145,13 @@ struct RowSender {
 
 impl Sender for RowSender {
     fn send(&mut self, batch: &Batch) -> Result<()> {
-        let rows = batch.iter().map(|(device, version, values)| {
-            let tick = Tick {
+        let rows = batch.iter().map(|(device, timestamp, values)| {
+            let point = Point {
                 device,
-                timestamp: version,
+                timestamp,
                 values,
             };
-            mutation(&tick, &self.names)
+            mutation(&point, &self.names)
         });
         let rows: Vec<RowMutation> = rows.collect();
         self.runtime.block_on(self.table.mutate_rows(&rows))?;

@@ -1,17 +1,17 @@
-//! VictoriaMetrics, single node, by the line protocol that its own comparisons use.
+//! Runs single-node VictoriaMetrics and writes with the line protocol, as its own benchmarks do.
 
 use super::lines::LineSender;
-use super::{About, Peer, Site};
+use super::{Store, StoreEnv, StoreInfo};
+use crate::http_client::{Connection, responds_ok};
 use crate::load::Sender;
 use crate::process::{Process, disk_bytes, free_port};
-use crate::web::{Connection, answers};
 use anyhow::{Context, Result};
 use std::path::PathBuf;
 use std::time::Duration;
 use tidemark_bench::fleet::Fleet;
 
-/// After the forced flush and merge, files that are no longer needed go by themselves.
-const LEFTOVERS: Duration = Duration::from_secs(3);
+/// How long to wait for obsolete files to be deleted after the forced flush and merge.
+const CLEANUP_DELAY: Duration = Duration::from_secs(3);
 
 pub(super) struct VictoriaMetrics {
     process: Process,
@@ -21,35 +21,35 @@ pub(super) struct VictoriaMetrics {
     fleet: Fleet,
 }
 
-pub(super) fn start(site: &Site) -> Result<VictoriaMetrics> {
-    let package = site.shelf.debian("victoria-metrics")?;
-    let data = site.dir.join("data");
+pub(super) fn start(env: &StoreEnv) -> Result<VictoriaMetrics> {
+    let package = env.packages.debian("victoria-metrics")?;
+    let data = env.dir.join("data");
     let host = format!("127.0.0.1:{}", free_port()?);
     let arguments = [
         format!("-storageDataPath={}", data.display()),
         format!("-httpListenAddr={host}"),
-        // The readings are of a fixed past; by default they would be older than what is kept.
+        // The readings have fixed timestamps in the past, beyond the default retention.
         "-retentionPeriod=100y".to_owned(),
     ];
     let binary = package.dir.join("usr/bin/victoria-metrics");
-    let mut process = Process::start(&binary, &arguments, &[], &site.dir.join("log"))?;
-    process.wait_ready(Duration::from_secs(60), || answers(&host, "/health"))?;
+    let mut process = Process::start(&binary, &arguments, &[], &env.dir.join("log"))?;
+    process.wait_ready(Duration::from_secs(60), || responds_ok(&host, "/health"))?;
     Ok(VictoriaMetrics {
         process,
         host,
         data,
         version: package.version,
-        fleet: site.fleet.clone(),
+        fleet: env.fleet.clone(),
     })
 }
 
-impl Peer for VictoriaMetrics {
-    fn about(&self) -> About {
-        About {
+impl Store for VictoriaMetrics {
+    fn info(&self) -> StoreInfo {
+        StoreInfo {
             version: self.version.clone(),
             copies: 1,
-            durability: "none: answered from memory, on disk within seconds",
-            how: "line protocol over HTTP; a series a device and metric; -retentionPeriod=100y",
+            durability: "none: acknowledged from memory, on disk within seconds",
+            how: "line protocol over HTTP; a series per device and metric; -retentionPeriod=100y",
         }
     }
 
@@ -66,7 +66,7 @@ impl Peer for VictoriaMetrics {
         let mut connection = Connection::open(&self.host)?;
         connection.request("GET", "/internal/force_flush", b"")?;
         connection.request("GET", "/internal/force_merge", b"")?;
-        std::thread::sleep(LEFTOVERS);
+        std::thread::sleep(CLEANUP_DELAY);
         Ok(())
     }
 
