@@ -687,6 +687,6 @@ fn nothing_is_read_before_the_tablet_knows_the_peer() {
     assert_eq!(
         core.classify_error(&Error::new(ErrorKind::Busy, Reason::ReceiverBusy, "m"))
             .0,
-        Cause::PeerBusy("B: m".into())
+        Cause::PeerBusy("RECEIVER_BUSY: m".into())
     );
 }
