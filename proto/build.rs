@@ -1,4 +1,4 @@
-//! Compiles the .proto files with protox: no protoc on anybody's machine.
+//! Compiles the .proto files with protox, so that building does not require protoc.
 
 use std::{env, error::Error, fs, path::PathBuf};
 

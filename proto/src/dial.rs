@@ -1,5 +1,6 @@
-//! How a channel reaches its address: through the operating system's sockets, or through a [`Dial`] that the owner of the
-//! process brings. Both sides of every wire use it, so it stands here, where tonic is known and nothing else.
+//! Pluggable transport for gRPC channels: TCP by default, or a custom [`Dial`] such as a simulated network.
+//!
+//! Servers and clients both use it, so it lives in this crate, which depends on tonic but on no other Tidemark crate.
 
 use std::fmt;
 use std::future::Future;
@@ -12,36 +13,36 @@ use tonic::codegen::http::Uri;
 use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint};
 
-/// Bytes in both directions.
+/// A bidirectional byte stream.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> ByteStream for T {}
 
-/// A connection under way.
+/// A connection attempt in progress.
 pub type Dialing = Pin<Box<dyn Future<Output = io::Result<Box<dyn ByteStream>>> + Send>>;
 
 /// Opens connections.
 pub trait Dial: Send + Sync + 'static {
-    /// To `host:port`.
+    /// Connects to `host:port`.
     fn dial(&self, address: String) -> Dialing;
 }
 
-/// The way to other processes. Clones are the same way.
+/// Creates channels over TCP or over a custom [`Dial`]. Clones share the transport.
 #[derive(Clone, Default)]
 pub struct Dialer(Option<Arc<dyn Dial>>);
 
 impl Dialer {
-    /// Through the operating system.
+    /// Connects over TCP.
     pub fn system() -> Dialer {
         Dialer(None)
     }
 
-    /// Through somebody else's connections.
+    /// Connects through a custom transport.
     pub fn through(dial: Arc<dyn Dial>) -> Dialer {
         Dialer(Some(dial))
     }
 
-    /// A channel that connects when it is first used, and again after it broke.
+    /// Creates a channel that connects on first use and reconnects after a failure.
     pub fn channel(&self, endpoint: &Endpoint) -> Channel {
         match &self.0 {
             None => endpoint.connect_lazy(),
@@ -67,7 +68,7 @@ impl fmt::Debug for Dialer {
     }
 }
 
-/// A connection that was accepted from somewhere other than a socket of the operating system.
+/// Adapts a connection accepted from a custom transport for tonic's server.
 pub struct Accepted(pub Box<dyn ByteStream>);
 
 impl Connected for Accepted {

@@ -1,10 +1,16 @@
-//! # tidemark-proto: the wires
+//! # tidemark-proto: the gRPC protocols
 //!
-//! Generated from the `.proto` files beside this crate: the public API ([`v1`], kept for years), node to node
-//! ([`internal`], one release) and region to region ([`region`], two releases); and [`dial`], how a channel reaches its address. Nothing here decides anything; the crates
-//! at the edge translate by hand into the domain's types.
+//! Code generated from the `.proto` files in this crate, plus [`dial`], the pluggable transport for channels.
 //!
-//! **May not know:** any other crate of Tidemark.
+//! | Module | Protocol | Compatibility |
+//! |---|---|---|
+//! | [`v1`] | The public API | Long term |
+//! | [`internal`] | Between the nodes of one region | One release |
+//! | [`region`] | Between regions | Two releases |
+//!
+//! This crate contains no logic. The services and client crates convert these messages to domain types by hand.
+//!
+//! **Must not depend on:** any other Tidemark crate.
 
 #![allow(missing_docs, clippy::all)]
 
@@ -17,12 +23,12 @@ pub mod v1 {
     tonic::include_proto!("tidemark.v1");
 }
 
-/// Node to node inside one region.
+/// The protocol between the nodes of one region: `tidemark.internal.v1`.
 pub mod internal {
     tonic::include_proto!("tidemark.internal.v1");
 }
 
-/// Region to region.
+/// The protocol between regions: `tidemark.region.v1`.
 pub mod region {
     tonic::include_proto!("tidemark.region.v1");
 }
