@@ -1,46 +1,46 @@
-//! # tidemark-services: gRPC at the edge
+//! # tidemark-services: the gRPC layer
 //!
-//! Translates messages into the domain's words, admits or sheds them, finds who answers, and answers. The one place that
-//! maps errors to the wire and back.
+//! Converts protobuf requests to domain types, applies admission control, routes each request to the tablet's leader
+//! and maps errors to and from gRPC statuses.
 //!
-//! **May not know:** RocksDB, openraft; how anything is stored or agreed on.
+//! **Must not depend on:** RocksDB, openraft, or the details of storage and consensus.
 //!
 //! ```text
-//! request -> call (deadline, numbers, panics) -> admission -> convert -> route by the catalog's view
-//!         -> forward: this node leads? the tablet here : the same request at the leader, one hop -> answer + redirect
+//! request -> call (deadline, metrics, panics) -> admission -> convert -> route by the catalog view
+//!         -> forward: the local replica if it leads, else one hop to the leader -> response + redirect
 //! ```
 //!
-//! | module | what it holds |
+//! | Module | Responsibility |
 //! |---|---|
-//! | [`context`] | what services are made of; the traits that the node implements |
-//! | [`server`] | all services on one listener, with explicit bounds |
-//! | [`call`] | deadline, span, metrics and panics of every request |
-//! | [`admission`] | what this node takes on at one time |
-//! | [`errors`] | errors to gRPC status and back |
-//! | [`convert`] | messages to domain types and back, by hand, with every limit checked |
-//! | [`forward`] | any node answers any request |
-//! | [`split`] | rows of a request to tablets, pure |
-//! | [`data`] | the data service; its methods in [`write`], [`write_stream`], [`read`], [`scan`], [`single_row`], [`digest`], [`aggregate`] |
-//! | [`tables`], [`replication`], [`quarantine`], [`cluster`] | administration |
-//! | [`peer`], [`peer_client`], `raft_stream` | node to node, both sides |
-//! | [`region`], [`region_client`] | region to region, both sides |
-//! | [`channel`] | connections and their settings |
+//! | [`server`] | Serves all services on one listener, with explicit HTTP/2 limits |
+//! | [`context`] | The dependencies that the services share; table lookup |
+//! | [`node_info`] | This node's identity and its ping response |
+//! | [`convert`] | Conversion and validation between protobuf messages and domain types |
+//! | [`rpc`] | Deadlines, metrics, admission control, leader forwarding, error mapping, channels |
+//! | [`data`] | The `Data` service: writes, reads, scans, single-row operations, aggregates, digests |
+//! | [`admin`] | The `Tables`, `Replication` and `Cluster` services |
+//! | [`internode`] | Server and clients for the other nodes of this region, including the Raft transport |
+//! | [`region`] | Server and clients for peer regions |
 //!
-//! When you change the error map: the client decodes the same details. When you add a public method: its limits in
-//! [`convert`], its module, a test in `tests/`, the reflection test's list.
+//! When you change [`rpc::errors`], update the client crate, which decodes the same error details. When you add a
+//! public RPC, validate its limits in [`convert`] and add a test in `tests/`; a new service also goes into the
+//! reflection test's list.
 
 pub mod admin;
 pub mod context;
 pub mod convert;
 pub mod data;
 pub mod internode;
+pub mod node_info;
 pub mod region;
 pub mod rpc;
 pub mod server;
 
-pub use context::{LeadingGroup, NodeIdentity, NodeInfo, Pong, ServiceContext, TabletDirectory};
+pub use context::{ServiceContext, TabletDirectory};
 pub use internode::client::NodeClients;
+pub use node_info::{LeadingGroup, NodeIdentity, NodeInfo, Pong};
 pub use region::client::RegionClients;
-pub use rpc::admission::{Admission, DiskGuard};
+pub use rpc::admission::{Admission, DiskGuard, ReadIndexWaiters};
 pub use rpc::errors::{Failure, LeaderHint};
+pub use rpc::metrics::CallMetrics;
 pub use server::{serve, serve_connections};

@@ -1,7 +1,7 @@
-//! The gRPC server of a node: every service on one listener, with its bounds set explicitly.
+//! The gRPC server of a node: serves every service on one listener, with explicit HTTP/2 limits.
 //!
-//! Explicit, because the library's defaults are not ours: without a value it takes any number of streams per connection,
-//! messages of 4 MiB, and no keep-alive, so that a dead client holds its connection for hours.
+//! tonic's defaults are unsuitable: unlimited streams per connection, 4 MiB messages, and no keepalive, which lets a
+//! dead client hold its connection for hours.
 
 use crate::admin::cluster::ClusterService;
 use crate::admin::replication::ReplicationService;
@@ -30,42 +30,41 @@ use tonic::transport::server::Connected;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-/// Requests under way on one connection; more wait in the caller's library. Neighbours share one for all that they pass on, and one
-/// tablet that cannot commit holds as many as its queue has places (8,192) until they run out of time: those for others must not
-/// stand behind them.
+/// Maximum number of concurrent requests per connection; the rest queue in the caller's library. Another node forwards
+/// all its requests over one connection. A tablet that cannot commit holds up to 8,192 of them (its queue capacity)
+/// until they time out, and requests for other tablets must not queue behind those.
 const STREAMS_MAX: u32 = 1 << 16;
-/// HTTP/2 flow control, per stream and per connection: what a client may have sent before it is read.
+/// HTTP/2 receive windows, per stream and per connection.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
-/// The largest frame that clients may send. A batch of a third of a megabyte is three of them instead of twenty-one of HTTP/2's
-/// usual size, each of which costs a write and a read; a small request that waits behind one waits a fraction of a
-/// millisecond.
+/// The largest frame that clients may send. A 330 KB batch takes 3 frames instead of 21 at HTTP/2's default size, and
+/// each frame costs a write and a read. A small request waits a fraction of a millisecond behind one frame.
 const FRAME_BYTES_MAX: u32 = 128 << 10;
-/// Streams that were reset before they were accepted, per connection: a guard against a flood of resets.
+/// Maximum number of streams per connection that were reset before being accepted. Guards against reset floods.
 const RESETS_MAX: usize = 256;
-/// A silent connection is probed that often, and closed when the answer takes longer than the limit.
-const KEEPALIVE_EVERY: Duration = Duration::from_secs(10);
-const KEEPALIVE_LIMIT: Duration = Duration::from_secs(10);
-/// How long requests under way have to end once the node stops.
-const DRAIN_LIMIT: Duration = Duration::from_secs(4);
-/// How long the acceptor pauses after it could not accept (too many open files).
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// Interval and timeout of HTTP/2 keepalive pings on an idle connection.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long in-flight requests may take to finish at shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(4);
+/// Pause after a failed `accept`, for example because of too many open files.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Serves until `shutdown`, then lets requests under way end, bounded in time.
+/// Serves until `shutdown` is cancelled, then drains in-flight requests with a timeout.
 pub async fn serve(listener: TcpListener, context: ServiceContext, shutdown: CancellationToken) {
     let accepted = TcpListenerStream::new(listener).then(|accepted| async {
         if let Ok(connection) = &accepted {
-            // Set here, because the server sets it only on listeners of its own.
+            // Set it here, because tonic sets it only on listeners that it creates.
             let _ = connection.set_nodelay(true);
         } else {
-            tokio::time::sleep(ACCEPT_PAUSE).await;
+            tokio::time::sleep(ACCEPT_BACKOFF).await;
         }
         accepted
     });
     serve_connections(accepted, context, shutdown).await;
 }
 
-/// The same for connections that come from elsewhere.
+/// Like [`serve`], for any stream of accepted connections, such as a simulated network's.
 pub async fn serve_connections<S, C>(accepted: S, context: ServiceContext, shutdown: CancellationToken)
 where
     S: Stream<Item = std::io::Result<C>>,
@@ -74,7 +73,7 @@ where
     let (routes, health) = match routes(context, shutdown.clone()).await {
         Ok(assembled) => assembled,
         Err(error) => {
-            tracing::error!(%error, "the gRPC services cannot be assembled");
+            tracing::error!(%error, "cannot set up the gRPC services");
             return;
         }
     };
@@ -83,8 +82,8 @@ where
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES_MAX)
-        .http2_keepalive_interval(Some(KEEPALIVE_EVERY))
-        .http2_keepalive_timeout(Some(KEEPALIVE_LIMIT))
+        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .http2_max_pending_accept_reset_streams(Some(RESETS_MAX))
         .http2_max_local_error_reset_streams(Some(RESETS_MAX))
         .http2_max_header_list_size(HEADER_BYTES_MAX)
@@ -92,21 +91,21 @@ where
         .tcp_keepalive(Some(Duration::from_secs(30)))
         .add_routes(routes);
     let serving = server.serve_with_incoming_shutdown(accepted, shutdown.clone().cancelled_owned());
-    let overdue = async {
+    let drain_timeout = async {
         shutdown.cancelled().await;
-        report(&health, ServingStatus::NotServing).await;
-        tokio::time::sleep(DRAIN_LIMIT).await;
+        set_health(&health, ServingStatus::NotServing).await;
+        tokio::time::sleep(DRAIN_TIMEOUT).await;
     };
     tokio::select! {
         served = serving => match served {
             Ok(()) => tracing::debug!("the gRPC server has stopped"),
             Err(error) => tracing::error!(%error, "the gRPC server failed"),
         },
-        () = overdue => tracing::info!("requests that did not end in time are cut off"),
+        () = drain_timeout => tracing::info!("drain timeout expired; aborting in-flight requests"),
     }
 }
 
-/// All services, health and reflection.
+/// Builds the routes for all services, including health and reflection.
 async fn routes(
     context: ServiceContext,
     shutdown: CancellationToken,
@@ -116,7 +115,7 @@ async fn routes(
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()?;
     let (health, health_server) = tonic_health::server::health_reporter();
-    report(&health, ServingStatus::Serving).await;
+    set_health(&health, ServingStatus::Serving).await;
     let mut routes = Routes::builder();
     routes
         .add_service(health_server)
@@ -133,8 +132,8 @@ async fn routes(
     Ok((routes.routes(), health))
 }
 
-/// Says of the whole server and of each public service how it is.
-async fn report(health: &HealthReporter, status: ServingStatus) {
+/// Sets the health status of the server and of each public service.
+async fn set_health(health: &HealthReporter, status: ServingStatus) {
     let public = [
         "",
         DataServer::<DataService>::NAME,
@@ -147,7 +146,7 @@ async fn report(health: &HealthReporter, status: ServingStatus) {
     }
 }
 
-/// Sets the size of messages on a generated server; they share no trait that could.
+/// Sets the message size limits of a generated server. A macro, because these servers share no trait.
 macro_rules! sized {
     ($server:expr) => {
         $server

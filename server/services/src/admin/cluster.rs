@@ -1,8 +1,11 @@
-//! The cluster's state: every node is asked now, bounded in time; one that does not answer is not alive.
+//! The `Cluster` service: pings every node of the region and reports node and tablet status.
+//!
+//! A node that does not respond within the timeout is reported as not alive.
 
-use crate::context::{Pong, ServiceContext};
+use crate::context::ServiceContext;
 use crate::convert;
-use crate::rpc::call::{ADMIN_LIMIT, Call, answer};
+use crate::node_info::{LeadingGroup, Pong};
+use crate::rpc::call::{ADMIN_TIMEOUT, Call, handle};
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,28 +14,28 @@ use tidemark_catalog::CatalogView;
 use tidemark_proto::v1::{self, cluster_server::Cluster};
 use tonic::{Request, Response, Status};
 
-/// How long a node has for its answer, if whoever asks has the time.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout of each ping, unless the request's deadline is shorter.
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The service.
+/// Implements the `Cluster` gRPC service.
 #[derive(Clone)]
 pub struct ClusterService {
     context: ServiceContext,
 }
 
 impl ClusterService {
-    /// Answers for the region, through this node.
+    /// Creates the service.
     pub fn new(context: ServiceContext) -> ClusterService {
         ClusterService { context }
     }
 
-    async fn status(&self, tablets: bool, patience: Duration) -> v1::ClusterStatusResponse {
+    async fn status(&self, tablets: bool, timeout: Duration) -> v1::ClusterStatusResponse {
         let view = self.context.catalog.view();
-        let asked = view
+        let pings = view
             .nodes
             .keys()
-            .map(|node| async { (*node, self.ask(*node, patience).await) });
-        let pongs: BTreeMap<NodeId, Pong> = join_all(asked)
+            .map(|node| async { (*node, self.ping(*node, timeout).await) });
+        let pongs: BTreeMap<NodeId, Pong> = join_all(pings)
             .await
             .into_iter()
             .filter_map(|(node, pong)| Some((node, pong?)))
@@ -52,11 +55,11 @@ impl ClusterService {
         }
     }
 
-    async fn ask(&self, node: NodeId, patience: Duration) -> Option<Pong> {
+    async fn ping(&self, node: NodeId, timeout: Duration) -> Option<Pong> {
         if node == self.context.identity.node {
             return Some(self.context.node_info.pong());
         }
-        let pong = tokio::time::timeout(patience, self.context.peers.ping(node))
+        let pong = tokio::time::timeout(timeout, self.context.nodes.ping(node))
             .await
             .ok()?
             .ok()?;
@@ -67,7 +70,7 @@ impl ClusterService {
     }
 
     fn tablets(&self, view: &CatalogView, pongs: &BTreeMap<NodeId, Pong>) -> Vec<v1::TabletStatus> {
-        let led = by_group(pongs);
+        let led = leaders_by_group(pongs);
         let all = view.tablets.values().map(|tablet| {
             let leading = led.get(&tablet.id.group());
             v1::TabletStatus {
@@ -82,7 +85,7 @@ impl ClusterService {
                 disk_bytes: leading.map_or(0, |(_, leading)| leading.disk_bytes),
                 error: match leading {
                     Some((_, leading)) => leading.error.clone(),
-                    None => "no node says that it leads this tablet".to_owned(),
+                    None => "no node reports itself as the leader of this tablet".to_owned(),
                 },
             }
         });
@@ -97,16 +100,20 @@ impl Cluster for ClusterService {
         request: Request<v1::ClusterStatusRequest>,
     ) -> Result<Response<v1::ClusterStatusResponse>, Status> {
         let (metadata, _, message) = request.into_parts();
-        // Clients ask like this whether the region lives, and wait for half a second. A host without power says nothing: it must not
-        // use up the time of all others, or its region seems lost as long as it is off.
-        let work = |call: Call| async move { Ok(self.status(message.tablets, PATIENCE.min(call.left() / 2)).await) };
-        answer(&self.context, "Cluster.ClusterStatus", &metadata, ADMIN_LIMIT, work).await
+        // Clients use this RPC as a region health check and wait 500 ms for it. Pings get at most half of the remaining
+        // time: otherwise one powered-off host would make the whole region look unreachable.
+        let work = |call: Call| async move {
+            Ok(self
+                .status(message.tablets, PING_TIMEOUT.min(call.remaining() / 2))
+                .await)
+        };
+        handle(&self.context, "Cluster.ClusterStatus", &metadata, ADMIN_TIMEOUT, work).await
     }
 }
 
-/// Of two nodes that both say that they lead, the one of the later term does, and in one term number the one with the greater id.
-fn by_group(pongs: &BTreeMap<NodeId, Pong>) -> BTreeMap<GroupId, (NodeId, &crate::context::LeadingGroup)> {
-    let mut led: BTreeMap<GroupId, (NodeId, &crate::context::LeadingGroup)> = BTreeMap::new();
+/// The leader of each group. If two nodes claim a group, the higher term wins, then the higher node ID.
+fn leaders_by_group(pongs: &BTreeMap<NodeId, Pong>) -> BTreeMap<GroupId, (NodeId, &LeadingGroup)> {
+    let mut led: BTreeMap<GroupId, (NodeId, &LeadingGroup)> = BTreeMap::new();
     for (node, pong) in pongs {
         for leading in &pong.leading {
             let entry = led.entry(leading.group).or_insert((*node, leading));
@@ -119,7 +126,7 @@ fn by_group(pongs: &BTreeMap<NodeId, Pong>) -> BTreeMap<GroupId, (NodeId, &crate
 }
 
 fn nodes(view: &CatalogView, pongs: &BTreeMap<NodeId, Pong>) -> Vec<v1::NodeStatus> {
-    let led = by_group(pongs);
+    let led = leaders_by_group(pongs);
     let all = view.nodes.values().map(|record| {
         let pong = pongs.get(&record.id);
         let leaders = led.values().filter(|(node, _)| *node == record.id).count();
@@ -135,7 +142,7 @@ fn nodes(view: &CatalogView, pongs: &BTreeMap<NodeId, Pong>) -> Vec<v1::NodeStat
             version: pong.map_or_else(|| record.version.clone(), |pong| pong.version.clone()),
             error: match pong {
                 Some(pong) => pong.error.clone(),
-                None => format!("does not answer at {}", record.address),
+                None => format!("no response from {}", record.address),
             },
         }
     });
@@ -145,7 +152,6 @@ fn nodes(view: &CatalogView, pongs: &BTreeMap<NodeId, Pong>) -> Vec<v1::NodeStat
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::LeadingGroup;
     use tidemark_catalog::NodeRecord;
 
     fn pong(term: u64) -> Pong {
@@ -162,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_node_is_not_alive_and_the_later_term_leads() {
+    fn an_unresponsive_node_is_not_alive_and_the_higher_term_leads() {
         let mut view = CatalogView::default();
         for id in [1, 2, 3] {
             let record = NodeRecord {
@@ -186,8 +192,8 @@ mod tests {
     }
 
     #[test]
-    fn of_two_leaders_in_one_term_number_the_greater_id_leads() {
+    fn the_higher_node_id_wins_between_leaders_of_one_term() {
         let pongs = BTreeMap::from([(NodeId(1), pong(4)), (NodeId(2), pong(4)), (NodeId(3), pong(3))]);
-        assert_eq!(by_group(&pongs)[&GroupId(2)].0, NodeId(2));
+        assert_eq!(leaders_by_group(&pongs)[&GroupId(2)].0, NodeId(2));
     }
 }

@@ -1,4 +1,4 @@
-//! FOLDER-DOC.
+//! The administrative gRPC services: tables, cluster status, replication and quarantine.
 
 pub mod cluster;
 pub mod quarantine;

@@ -1,63 +1,62 @@
-//! What waits in the quarantine of a table's tablets: shown, and given up at an operator's word.
+//! Lists and discards the quarantined records of a table, across all of its tablets.
 //!
 //! ```text
-//! list     every tablet of the table, in order of rows: this node's replica, else the leader's or another one's
-//! discard  every tablet that is named (without names: every tablet), at its leader, one log entry each
+//! list     every tablet, in row order: the local replica, else the leader's, else any other
+//! discard  every tablet named by an entry ID (no IDs: every tablet), at its leader, one log entry each
 //! ```
-//! Discarding is not atomic over tablets. It may be repeated: what has gone is not there any more.
+//! Discarding is not atomic across tablets. It is safe to retry: entries that are already gone are skipped.
 
 use crate::context::{ServiceContext, TableView};
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::leader_of;
-use bytes::Bytes;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, RegionId, Result, TabletId};
-use tidemark_proto::{internal as wire, v1};
+use tidemark_proto::v1;
 use tidemark_tablet::{Discarded, QuarantineEntry, QuarantinePage, StreamId};
 
-/// Entries of one answer.
+/// Maximum number of entries in one request or response.
 const ENTRIES_MAX: usize = 1_000;
-/// The same where the request does not say.
+/// Number of entries listed if the request sets no limit.
 const ENTRIES_DEFAULT: usize = 100;
-/// Tablets that are asked at one time.
-const TABLETS_AT_ONCE: usize = 8;
-/// Between two searches for a tablet's leader.
-const PAUSE: Duration = Duration::from_millis(100);
-/// How often a leader is searched for: 3 s, some elections.
-const SEARCHES_MAX: u32 = 30;
+/// Number of tablets queried concurrently.
+const TABLET_CONCURRENCY: usize = 8;
+/// Delay between attempts to reach a tablet's leader.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Maximum number of retries to reach a leader: 3 s in total, enough for several elections.
+const RETRIES_MAX: u32 = 30;
 
-/// A tablet with its replicas.
-type Place = (TabletId, Vec<NodeId>);
+/// A tablet and the nodes that hold its replicas.
+type Placement = (TabletId, Vec<NodeId>);
 
-/// Shows what waits.
+/// Handles `ListQuarantine`.
 pub async fn list(
     context: &ServiceContext,
-    message: v1::ListQuarantineRequest,
+    request: v1::ListQuarantineRequest,
 ) -> std::result::Result<v1::ListQuarantineResponse, Failure> {
-    let limit = match message.limit as usize {
+    let limit = match request.limit as usize {
         0 => ENTRIES_DEFAULT,
         limit if limit <= ENTRIES_MAX => limit,
         limit => {
-            let say = format!("{limit} entries are asked for; at most {ENTRIES_MAX} at a time");
-            return Err(Error::invalid(Reason::LimitTooLarge, say).into());
+            let message = format!("limit {limit} exceeds the maximum of {ENTRIES_MAX} entries");
+            return Err(Error::invalid(Reason::LimitTooLarge, message).into());
         }
     };
-    let (tablets, peers) = table_of(context, &message.table, &message.peer).await?;
-    let region = (!message.peer.is_empty())
+    let (tablets, peers) = tablets_and_peers(context, &request.table, &request.peer).await?;
+    let region = (!request.peer.is_empty())
         .then(|| peers.keys().next().copied())
         .flatten();
     let mut response = v1::ListQuarantineResponse::default();
-    for some in tablets.chunks(TABLETS_AT_ONCE) {
-        let pages = join_all(some.iter().map(|place| page(context, place, region, limit))).await;
-        for ((tablet, _), page) in some.iter().zip(pages) {
+    for chunk in tablets.chunks(TABLET_CONCURRENCY) {
+        let pages = join_all(chunk.iter().map(|placement| page(context, placement, region, limit))).await;
+        for ((tablet, _), page) in chunk.iter().zip(pages) {
             let page = page?;
             response.more |= page.more;
             let known = page.entries.iter().filter_map(|entry| {
                 let peer = peers.get(&entry.stream.region)?;
-                Some(shown(context, &message.table, peer, *tablet, entry))
+                Some(wire_entry(context, &request.table, peer, *tablet, entry))
             });
             response.entries.extend(known);
         }
@@ -70,56 +69,58 @@ pub async fn list(
     Ok(response)
 }
 
-/// Gives up what is named, or all of the peer's.
+/// Handles `DiscardQuarantine`: discards the given entries, or all of the peer's if none is given.
 pub async fn discard(
     context: &ServiceContext,
     call: &Call,
-    message: v1::DiscardQuarantineRequest,
+    request: v1::DiscardQuarantineRequest,
 ) -> std::result::Result<v1::DiscardQuarantineResponse, Failure> {
-    let (table, peer) = (&message.table, &message.peer);
-    if !message.accept_loss {
-        let say = "discarded rows are lost to this region: the peer does not send them again";
-        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LossNotAccepted, say)
-            .object(format!("table {table}"))
-            .action("look first: tidemark replication quarantine list; then repeat with --accept-loss")
-            .into());
+    let (table, peer) = (&request.table, &request.peer);
+    if !request.accept_loss {
+        let message = "discarded rows are permanently lost in this region: the peer does not resend them";
+        return Err(
+            Error::new(ErrorKind::FailedPrecondition, Reason::LossNotAccepted, message)
+                .object(format!("table {table}"))
+                .action("review them with tidemark replication quarantine list, then retry with --accept-loss")
+                .into(),
+        );
     }
     if peer.is_empty() {
-        return Err(Error::invalid(Reason::PeerMissing, "the request does not say whose rows").into());
+        return Err(Error::invalid(Reason::PeerMissing, "the request does not specify a peer").into());
     }
-    if message.ids.len() > ENTRIES_MAX {
-        let say = format!(
-            "{} entries are named; at most {ENTRIES_MAX} at a time",
-            message.ids.len()
+    if request.ids.len() > ENTRIES_MAX {
+        let message = format!(
+            "{} entry IDs exceed the maximum of {ENTRIES_MAX} per request",
+            request.ids.len()
         );
-        return Err(Error::invalid(Reason::EntriesTooMany, say).into());
+        return Err(Error::invalid(Reason::EntriesTooMany, message).into());
     }
-    let (tablets, peers) = table_of(context, table, peer).await?;
+    let (tablets, peers) = tablets_and_peers(context, table, peer).await?;
     let region = *peers.keys().next().ok_or_else(|| not_linked(table, peer))?;
-    let named = places_by_tablet(&message.ids, region)?;
-    if let Some(stranger) = named.keys().find(|id| tablets.iter().all(|(tablet, _)| tablet != *id)) {
-        let say = format!("{stranger} does not belong to table {table}");
-        return Err(Error::invalid(Reason::EntryInvalid, say)
-            .action("take the ids from the list")
+    let named = record_ids_by_tablet(&request.ids, region)?;
+    if let Some(foreign_id) = named.keys().find(|id| tablets.iter().all(|(tablet, _)| tablet != *id)) {
+        let message = format!("{foreign_id} does not belong to table {table}");
+        return Err(Error::invalid(Reason::EntryInvalid, message)
+            .action("use the IDs from: tidemark replication quarantine list")
             .into());
     }
     let mut total = Discarded::default();
-    for place in tablets
+    for placement in tablets
         .iter()
         .filter(|(tablet, _)| named.is_empty() || named.contains_key(tablet))
     {
-        let places = named.get(&place.0).map_or(&[][..], Vec::as_slice);
-        match discard_at_leader(context, call, place, region, places).await {
+        let record_ids = named.get(&placement.0).map_or(&[][..], Vec::as_slice);
+        match discard_at_leader(context, call, placement, region, record_ids).await {
             Ok(done) => {
                 total.entries += done.entries;
                 total.rows += done.rows;
                 total.bytes += done.bytes;
                 if done.entries > 0 {
-                    tracing::warn!(%table, %peer, tablet = %place.0, entries = done.entries, rows = done.rows,
-                        bytes = done.bytes, "rows in quarantine were given up at an operator's word: they are lost here");
+                    tracing::warn!(%table, %peer, tablet = %placement.0, entries = done.entries, rows = done.rows,
+                        bytes = done.bytes, "an operator discarded quarantined rows; they are lost in this region");
                 }
             }
-            Err(error) => return Err(partly(error, total).into()),
+            Err(error) => return Err(partial_discard_error(error, total).into()),
         }
     }
     Ok(v1::DiscardQuarantineResponse {
@@ -129,12 +130,12 @@ pub async fn discard(
     })
 }
 
-/// A table's tablets, and its peers by region: all, or the one that is named.
-async fn table_of(
+/// Returns a table's tablets and its peers by region ID. A non-empty `peer` selects only that peer.
+async fn tablets_and_peers(
     context: &ServiceContext,
     table: &str,
     peer: &str,
-) -> std::result::Result<(Vec<Place>, BTreeMap<RegionId, String>), Failure> {
+) -> std::result::Result<(Vec<Placement>, BTreeMap<RegionId, String>), Failure> {
     let find = |view: &TableView| {
         let record = view.view.table_or_error(table)?;
         let links = record.links.iter().filter(|(name, _)| peer.is_empty() || *name == peer);
@@ -160,30 +161,26 @@ fn not_linked(table: &str, peer: &str) -> Error {
         format!("table {table} is not replicated{with}"),
     )
     .object(format!("table {table}"))
-    .action("see what is: tidemark replication status")
+    .action("list the replicated tables: tidemark replication status")
 }
 
-/// One tablet's page, from whichever replica answers first: the one here, the leader's, any.
+/// Reads one tablet's quarantine from the local replica if there is one, else from the leader, else from any replica.
 async fn page(
     context: &ServiceContext,
-    (tablet, replicas): &Place,
+    (tablet, replicas): &Placement,
     region: Option<RegionId>,
     limit: usize,
 ) -> Result<QuarantinePage> {
-    if let Some(here) = context.tablets.get(*tablet) {
-        return here.quarantine(region, limit).await;
+    if let Some(replica) = context.tablets.get(*tablet) {
+        return replica.quarantine(region, limit).await;
     }
     let leader = leader_of(context, *tablet);
-    let mut last = Error::unavailable(
-        Reason::NoReplica,
-        format!("no replica of {tablet} is known here"),
-        PAUSE,
-    );
+    let mut last = Error::unavailable(Reason::NoReplica, format!("no known replica of {tablet}"), RETRY_DELAY);
     for node in leader
         .into_iter()
         .chain(replicas.iter().copied().filter(|node| Some(*node) != leader))
     {
-        match context.peers.quarantine(node, *tablet, region, limit).await {
+        match context.nodes.quarantine(node, *tablet, region, limit).await {
             Ok(page) => return Ok(page),
             Err(error) => last = error,
         }
@@ -191,57 +188,67 @@ async fn page(
     Err(last.object(tablet.to_string()))
 }
 
-/// Proposes it at the leader, wherever that is by now. What may have been done is not tried again: what arrived meanwhile
-/// would go too.
+/// Proposes the discard at the tablet's current leader. An attempt with an unknown outcome is not retried, because the
+/// retry would also discard records that arrived in the meantime.
 async fn discard_at_leader(
     context: &ServiceContext,
     call: &Call,
-    (tablet, _): &Place,
+    (tablet, _): &Placement,
     region: RegionId,
-    places: &[(StreamId, u64)],
+    record_ids: &[(StreamId, u64)],
 ) -> Result<Discarded> {
-    let mut searches_left = SEARCHES_MAX;
+    let mut retries_left = RETRIES_MAX;
     loop {
-        let tried = match leader_of(context, *tablet) {
+        let result = match leader_of(context, *tablet) {
             Some(node) if node == context.identity.node => match context.tablets.get(*tablet) {
-                Some(here) => here.discard_quarantine(region, places).await,
+                Some(replica) => replica.discard_quarantine(region, record_ids).await,
                 None => Err(no_leader(*tablet)),
             },
-            Some(node) => context.peers.discard_quarantine(node, *tablet, region, places).await,
+            Some(node) => {
+                context
+                    .nodes
+                    .discard_quarantine(node, *tablet, region, record_ids)
+                    .await
+            }
             None => Err(no_leader(*tablet)),
         };
-        let error = match tried {
+        let error = match result {
             Ok(done) => return Ok(done),
             Err(error) => error,
         };
-        let elsewhere = matches!(error.kind(), ErrorKind::NotLeader | ErrorKind::Unavailable);
-        if !elsewhere || searches_left == 0 || call.left() < 2 * PAUSE {
+        let retryable = matches!(error.kind(), ErrorKind::NotLeader | ErrorKind::Unavailable);
+        if !retryable || retries_left == 0 || call.remaining() < 2 * RETRY_DELAY {
             return Err(error);
         }
-        searches_left -= 1;
-        tokio::time::sleep(PAUSE).await;
+        retries_left -= 1;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 fn no_leader(tablet: TabletId) -> Error {
-    Error::unavailable(Reason::NoLeader, format!("{tablet} has no leader right now"), PAUSE).object(tablet.to_string())
+    Error::unavailable(
+        Reason::NoLeader,
+        format!("{tablet} currently has no leader"),
+        RETRY_DELAY,
+    )
+    .object(tablet.to_string())
 }
 
-/// The error of a discard that ended half-way: what is gone is gone.
-fn partly(error: Error, done: Discarded) -> Error {
+/// The error for a discard that failed after it had already removed some entries.
+fn partial_discard_error(error: Error, done: Discarded) -> Error {
     if done.entries == 0 {
         return error;
     }
-    let say = format!(
-        "{} entries with {} rows were discarded; the rest was not, or may not have been: {error}",
+    let message = format!(
+        "discarded {} entries with {} rows; the remaining entries were not, or may not have been, discarded: {error}",
         done.entries, done.rows
     );
-    Error::new(ErrorKind::UnknownOutcome, Reason::PartiallyApplied, say)
+    Error::new(ErrorKind::UnknownOutcome, Reason::PartiallyApplied, message)
         .object(error.object_name())
-        .action("look what is left: tidemark replication quarantine list; then repeat it")
+        .action("check what remains with tidemark replication quarantine list, then retry")
 }
 
-fn shown(
+fn wire_entry(
     context: &ServiceContext,
     table: &str,
     peer: &str,
@@ -250,12 +257,16 @@ fn shown(
 ) -> v1::QuarantineEntry {
     let id = id_of(tablet, entry.stream, entry.seq);
     let oldest_ms = entry.oldest_hlc >> 16;
-    let without = format!("tidemark replication quarantine discard {table} --peer {peer} --entry {id} --accept-loss");
+    let discard_command =
+        format!("tidemark replication quarantine discard {table} --peer {peer} --entry {id} --accept-loss");
     let action = match entry.unreadable {
-        true => format!("it can never be applied; the log of {peer} names the damage. To go on without it: {without}"),
+        true => format!(
+            "the record can never be applied; the log of {peer} describes the corruption. To discard it: \
+             {discard_command}"
+        ),
         false => format!(
-            "bring that family here: tidemark replication enable {table} --peer {peer}; then the rows apply by themselves. \
-             To go on without them: {without}"
+            "create the family here: tidemark replication enable {table} --peer {peer}; the rows are then applied \
+             automatically. To discard them: {discard_command}"
         ),
     };
     v1::QuarantineEntry {
@@ -264,7 +275,7 @@ fn shown(
         cause: entry.cause.clone(),
         action,
         oldest_micros: i64::try_from(oldest_ms.saturating_mul(1_000)).unwrap_or(i64::MAX),
-        // A record that does not decode and came before anything else of its stream could be of any age.
+        // The age is unknown for an undecodable record that is the first of its stream.
         age_ms: match oldest_ms {
             0 => 0,
             ms => context.clock.now_ms().saturating_sub(ms),
@@ -276,7 +287,7 @@ fn shown(
     }
 }
 
-/// `tablet here:region:tablet there:record`.
+/// Formats an entry ID: `local tablet:origin region:origin tablet:sequence number`.
 fn id_of(tablet: TabletId, stream: StreamId, seq: u64) -> String {
     format!("{}:{}:{}:{seq}", tablet.0, stream.region.0, stream.tablet)
 }
@@ -291,71 +302,18 @@ fn parse_id(id: &str) -> Option<(TabletId, StreamId, u64)> {
     Some((tablet, stream, parts.next()?.parse().ok()?))
 }
 
-fn places_by_tablet(ids: &[String], region: RegionId) -> Result<BTreeMap<TabletId, Vec<(StreamId, u64)>>> {
-    let mut places: BTreeMap<TabletId, Vec<(StreamId, u64)>> = BTreeMap::new();
+fn record_ids_by_tablet(ids: &[String], region: RegionId) -> Result<BTreeMap<TabletId, Vec<(StreamId, u64)>>> {
+    let mut record_ids: BTreeMap<TabletId, Vec<(StreamId, u64)>> = BTreeMap::new();
     for id in ids {
         let Some((tablet, stream, seq)) = parse_id(id).filter(|(_, stream, _)| stream.region == region) else {
-            let shown: String = id.chars().take(64).collect();
-            let say = format!("{shown:?} is not an entry of that peer");
-            return Err(Error::invalid(Reason::EntryInvalid, say).action("take the ids from the list"));
+            let truncated: String = id.chars().take(64).collect();
+            let message = format!("{truncated:?} is not an entry ID of this peer");
+            return Err(Error::invalid(Reason::EntryInvalid, message)
+                .action("use the IDs from: tidemark replication quarantine list"));
         };
-        places.entry(tablet).or_default().push((stream, seq));
+        record_ids.entry(tablet).or_default().push((stream, seq));
     }
-    Ok(places)
-}
-
-/// A page, for another node of this region.
-pub(crate) fn wire_page(page: QuarantinePage) -> wire::QuarantineResponse {
-    let record = |entry: QuarantineEntry| wire::WaitingRecord {
-        place: Some(wire_place(entry.stream, entry.seq)),
-        rows: entry.rows,
-        oldest_hlc: entry.oldest_hlc,
-        unreadable: entry.unreadable,
-        cause: entry.cause,
-        bytes: entry.bytes,
-        sample_rows: entry.sample_rows,
-    };
-    wire::QuarantineResponse {
-        records: page.entries.into_iter().map(record).collect(),
-        more: page.more,
-    }
-}
-
-/// The inverse of [`wire_page`].
-pub(crate) fn page_from(response: wire::QuarantineResponse) -> Result<QuarantinePage> {
-    let entry = |record: wire::WaitingRecord| {
-        let (stream, seq) = place_from(record.place.unwrap_or_default())?;
-        Ok(QuarantineEntry {
-            stream,
-            seq,
-            rows: record.rows,
-            oldest_hlc: record.oldest_hlc,
-            unreadable: record.unreadable,
-            cause: record.cause,
-            bytes: record.bytes,
-            sample_rows: record.sample_rows.into_iter().collect::<Vec<Bytes>>(),
-        })
-    };
-    Ok(QuarantinePage {
-        entries: response.records.into_iter().map(entry).collect::<Result<_>>()?,
-        more: response.more,
-    })
-}
-
-/// Where a record comes from, for the wire between nodes.
-pub(crate) fn wire_place(stream: StreamId, seq: u64) -> wire::RecordPlace {
-    wire::RecordPlace {
-        region: u32::from(stream.region.0),
-        tablet: stream.tablet,
-        seq,
-    }
-}
-
-/// The inverse of [`wire_place`].
-pub(crate) fn place_from(place: wire::RecordPlace) -> Result<(StreamId, u64)> {
-    let region = crate::convert::region_id(place.region)?;
-    let tablet = place.tablet;
-    Ok((StreamId { region, tablet }, place.seq))
+    Ok(record_ids)
 }
 
 #[cfg(test)]
@@ -363,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_name_one_entry_and_nothing_else() {
+    fn entry_ids_round_trip_and_invalid_ones_are_rejected() {
         let stream = StreamId {
             region: RegionId(2),
             tablet: 9,
@@ -374,29 +332,7 @@ mod tests {
         for bad in ["", "5:2:9", "5:2:9:258:1", "5:70000:9:1", "a:2:9:1", "5:2:9:-1"] {
             assert_eq!(parse_id(bad), None, "{bad}");
         }
-        let other = places_by_tablet(&[id], RegionId(3)).unwrap_err();
+        let other = record_ids_by_tablet(&[id], RegionId(3)).unwrap_err();
         assert_eq!(other.reason(), Reason::EntryInvalid, "an entry of another peer");
-    }
-
-    #[test]
-    fn pages_come_back_as_they_went() {
-        let stream = StreamId {
-            region: RegionId(2),
-            tablet: 9,
-        };
-        let page = QuarantinePage {
-            entries: vec![QuarantineEntry {
-                stream,
-                seq: 7,
-                rows: 3,
-                oldest_hlc: 5 << 16,
-                unreadable: false,
-                cause: Reason::FamilyNotFound.to_string(),
-                bytes: 99,
-                sample_rows: vec![Bytes::from_static(b"r")],
-            }],
-            more: true,
-        };
-        assert_eq!(page_from(wire_page(page.clone())).unwrap(), page);
     }
 }

@@ -1,27 +1,24 @@
-//! Replication between regions, as an operator switches and sees it: peers are the catalog's, links the replication
-//! layer's.
+//! The `Replication` service: manages peer regions through the catalog and table links through the replicator.
 
 use crate::admin::quarantine;
 use crate::context::ServiceContext;
 use crate::convert;
 use crate::region::client::RegionClients;
-use crate::rpc::call::{ADMIN_LIMIT, answer};
+use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, handle};
 use tidemark_base::{Error, ErrorKind, Reason, RegionId};
 use tidemark_catalog::{Command, PeerRecord};
 use tidemark_proto::v1::{self, replication_server::Replication};
 use tidemark_replication::{LinkReport, PeerConnector, StreamReport};
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
-type Answered<T> = Result<Response<T>, Status>;
-
-/// The service.
+/// Implements the `Replication` gRPC service.
 #[derive(Clone)]
 pub struct ReplicationService {
     context: ServiceContext,
 }
 
 impl ReplicationService {
-    /// Answers for the region, through this node.
+    /// Creates the service.
     pub fn new(context: ServiceContext) -> ReplicationService {
         ReplicationService { context }
     }
@@ -29,31 +26,31 @@ impl ReplicationService {
 
 #[tonic::async_trait]
 impl Replication for ReplicationService {
-    async fn add_peer(&self, request: Request<v1::AddPeerRequest>) -> Answered<v1::Peer> {
+    async fn add_peer(&self, request: Request<v1::AddPeerRequest>) -> RpcResult<v1::Peer> {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move {
             let mut record = convert::peer_record(message.peer.as_ref())?;
-            if record.region == NOT_GIVEN {
-                record.region = ask_region(&self.context, &record).await?;
+            if record.region == REGION_ID_UNSET {
+                record.region = fetch_region_id(&self.context, &record).await?;
             }
             let peer = convert::peer(&record);
             self.context.catalog.execute(Command::PutPeer(record)).await?;
             Ok(peer)
         };
-        answer(&self.context, "Replication.AddPeer", &metadata, ADMIN_LIMIT, work).await
+        handle(&self.context, "Replication.AddPeer", &metadata, ADMIN_TIMEOUT, work).await
     }
 
-    async fn list_peers(&self, request: Request<v1::ListPeersRequest>) -> Answered<v1::ListPeersResponse> {
+    async fn list_peers(&self, request: Request<v1::ListPeersRequest>) -> RpcResult<v1::ListPeersResponse> {
         let (metadata, _, _) = request.into_parts();
         let work = |_| async move {
-            self.context.newer_catalog(0).await?;
+            self.context.refresh_catalog(0).await?;
             let peers = self.context.catalog.view().peers.values().map(convert::peer).collect();
             Ok(v1::ListPeersResponse { peers })
         };
-        answer(&self.context, "Replication.ListPeers", &metadata, ADMIN_LIMIT, work).await
+        handle(&self.context, "Replication.ListPeers", &metadata, ADMIN_TIMEOUT, work).await
     }
 
-    async fn remove_peer(&self, request: Request<v1::RemovePeerRequest>) -> Answered<v1::RemovePeerResponse> {
+    async fn remove_peer(&self, request: Request<v1::RemovePeerRequest>) -> RpcResult<v1::RemovePeerResponse> {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move {
             self.context
@@ -62,18 +59,19 @@ impl Replication for ReplicationService {
                 .await?;
             Ok(v1::RemovePeerResponse {})
         };
-        answer(&self.context, "Replication.RemovePeer", &metadata, ADMIN_LIMIT, work).await
+        handle(&self.context, "Replication.RemovePeer", &metadata, ADMIN_TIMEOUT, work).await
     }
 
     async fn enable_replication(
         &self,
         request: Request<v1::EnableReplicationRequest>,
-    ) -> Answered<v1::EnableReplicationResponse> {
+    ) -> RpcResult<v1::EnableReplicationResponse> {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move {
-            // It decides whether a family's earlier limits still hide something (R10, R11), and is the time of families that are added.
+            // The local clock decides whether a family's previous limits still hide cells (R10, R11), and supplies the
+            // creation time of added families.
             self.context.check_clock()?;
-            self.context.newer_catalog(0).await?;
+            self.context.refresh_catalog(0).await?;
             let enabled = self.context.replicator.enable(&message.table, &message.peer).await?;
             Ok(v1::EnableReplicationResponse {
                 created_at_peer: enabled.created_at_peer,
@@ -81,11 +79,11 @@ impl Replication for ReplicationService {
                 families_added_here: enabled.families_added_here,
             })
         };
-        answer(
+        handle(
             &self.context,
             "Replication.EnableReplication",
             &metadata,
-            ADMIN_LIMIT,
+            ADMIN_TIMEOUT,
             work,
         )
         .await
@@ -94,7 +92,7 @@ impl Replication for ReplicationService {
     async fn disable_replication(
         &self,
         request: Request<v1::DisableReplicationRequest>,
-    ) -> Answered<v1::DisableReplicationResponse> {
+    ) -> RpcResult<v1::DisableReplicationResponse> {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move {
             let replicator = &self.context.replicator;
@@ -103,11 +101,11 @@ impl Replication for ReplicationService {
                 .await?;
             Ok(v1::DisableReplicationResponse {})
         };
-        answer(
+        handle(
             &self.context,
             "Replication.DisableReplication",
             &metadata,
-            ADMIN_LIMIT,
+            ADMIN_TIMEOUT,
             work,
         )
         .await
@@ -116,17 +114,17 @@ impl Replication for ReplicationService {
     async fn pause_replication(
         &self,
         request: Request<v1::PauseReplicationRequest>,
-    ) -> Answered<v1::PauseReplicationResponse> {
+    ) -> RpcResult<v1::PauseReplicationResponse> {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move {
             self.context.replicator.pause(&message.table, &message.peer).await?;
             Ok(v1::PauseReplicationResponse {})
         };
-        answer(
+        handle(
             &self.context,
             "Replication.PauseReplication",
             &metadata,
-            ADMIN_LIMIT,
+            ADMIN_TIMEOUT,
             work,
         )
         .await
@@ -135,17 +133,17 @@ impl Replication for ReplicationService {
     async fn resume_replication(
         &self,
         request: Request<v1::ResumeReplicationRequest>,
-    ) -> Answered<v1::ResumeReplicationResponse> {
+    ) -> RpcResult<v1::ResumeReplicationResponse> {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move {
             self.context.replicator.resume(&message.table, &message.peer).await?;
             Ok(v1::ResumeReplicationResponse {})
         };
-        answer(
+        handle(
             &self.context,
             "Replication.ResumeReplication",
             &metadata,
-            ADMIN_LIMIT,
+            ADMIN_TIMEOUT,
             work,
         )
         .await
@@ -154,7 +152,7 @@ impl Replication for ReplicationService {
     async fn replication_status(
         &self,
         request: Request<v1::ReplicationStatusRequest>,
-    ) -> Answered<v1::ReplicationStatusResponse> {
+    ) -> RpcResult<v1::ReplicationStatusResponse> {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move {
             let table = (!message.table.is_empty()).then_some(message.table.as_str());
@@ -165,11 +163,11 @@ impl Replication for ReplicationService {
             let links = links.into_iter().map(wire_link).collect();
             Ok(v1::ReplicationStatusResponse { links })
         };
-        answer(
+        handle(
             &self.context,
             "Replication.ReplicationStatus",
             &metadata,
-            ADMIN_LIMIT,
+            ADMIN_TIMEOUT,
             work,
         )
         .await
@@ -178,14 +176,14 @@ impl Replication for ReplicationService {
     async fn list_quarantine(
         &self,
         request: Request<v1::ListQuarantineRequest>,
-    ) -> Answered<v1::ListQuarantineResponse> {
+    ) -> RpcResult<v1::ListQuarantineResponse> {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move { quarantine::list(&self.context, message).await };
-        answer(
+        handle(
             &self.context,
             "Replication.ListQuarantine",
             &metadata,
-            ADMIN_LIMIT,
+            ADMIN_TIMEOUT,
             work,
         )
         .await
@@ -194,47 +192,54 @@ impl Replication for ReplicationService {
     async fn discard_quarantine(
         &self,
         request: Request<v1::DiscardQuarantineRequest>,
-    ) -> Answered<v1::DiscardQuarantineResponse> {
+    ) -> RpcResult<v1::DiscardQuarantineResponse> {
         let (metadata, _, message) = request.into_parts();
         let work = |call| async move { quarantine::discard(&self.context, &call, message).await };
-        answer(
+        handle(
             &self.context,
             "Replication.DiscardQuarantine",
             &metadata,
-            ADMIN_LIMIT,
+            ADMIN_TIMEOUT,
             work,
         )
         .await
     }
 }
 
-/// In a request to add a peer: its number is to be asked of it.
-const NOT_GIVEN: RegionId = RegionId(0);
+/// The region ID in an `AddPeer` request that leaves it to the server to fetch the ID from the peer.
+const REGION_ID_UNSET: RegionId = RegionId(0);
 
-/// Asks a peer at its addresses for its number. Connections of its own: the peer is not registered yet, and may not be.
-async fn ask_region(context: &ServiceContext, record: &PeerRecord) -> tidemark_base::Result<RegionId> {
-    let connector = RegionClients::new(context.identity.clone(), context.peers.dialer().clone());
+/// Fetches a peer's region ID. Uses temporary connections, because the peer is not registered yet and may never be.
+async fn fetch_region_id(context: &ServiceContext, record: &PeerRecord) -> tidemark_base::Result<RegionId> {
+    let connector = RegionClients::new(context.identity.clone(), context.nodes.dialer().clone());
     let link = connector.link(record);
-    let found = link.identify(context.identity.region_identity()).await.map_err(|error| {
-        let message = format!("the number of region {} cannot be asked: {}", record.name, error.message());
-        let error = match error.delay() {
-            Some(delay) => Error::new(error.kind(), error.reason(), message).retry_after(delay),
-            None => Error::new(error.kind(), error.reason(), message),
-        };
-        error
-            .object(format!("peer {}", record.name))
-            .action("give it: tidemark peer add NAME --region NUMBER --addresses HOST:PORT; or start that region and repeat")
-    })?;
-    if found.region.name != record.name {
+    let identity = link
+        .identify(context.identity.region_identity())
+        .await
+        .map_err(|error| {
+            let message = format!("cannot fetch the ID of region {}: {}", record.name, error.message());
+            let error = match error.delay() {
+                Some(delay) => Error::new(error.kind(), error.reason(), message).retry_after(delay),
+                None => Error::new(error.kind(), error.reason(), message),
+            };
+            error.object(format!("peer {}", record.name)).action(
+                "start that region and retry, or specify its ID: \
+                 tidemark peer add NAME --region-id ID --addresses HOST:PORT",
+            )
+        })?;
+    if identity.region.name != record.name {
         let message = format!(
-            "the region at these addresses calls itself {}, not {}",
-            found.region.name, record.name
+            "the region at these addresses is named {}, not {}",
+            identity.region.name, record.name
         );
         return Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeerMismatch, message)
             .object(format!("peer {}", record.name))
-            .action(format!("use its name, {}, or other addresses", found.region.name)));
+            .action(format!(
+                "use the name {}, or correct the addresses",
+                identity.region.name
+            )));
     }
-    Ok(found.region.region)
+    Ok(identity.region.region)
 }
 
 fn not_replicated(table: &str) -> Error {
@@ -257,13 +262,13 @@ fn wire_link(link: LinkReport) -> v1::LinkStatus {
             backlog_bytes: link.outgoing.backlog_bytes,
             rows_shipped: link.outgoing.rows_shipped,
             bytes_shipped: link.outgoing.bytes_shipped,
-            acknowledged_micros: link.outgoing.acknowledged_micros,
+            acknowledged_through_micros: link.outgoing.acknowledged_micros,
             lag_exact: link.outgoing.lag_exact,
         }),
         incoming: Some(v1::Incoming {
             rpo_ms: link.incoming.rpo_ms,
-            applied_micros: link.incoming.applied_micros,
-            complete_micros: link.incoming.complete_micros,
+            applied_through_micros: link.incoming.applied_micros,
+            complete_through_micros: link.incoming.complete_micros,
             rows_quarantined: link.incoming.rows_quarantined,
             rows_applied: link.incoming.rows_applied,
             rpo_exact: link.incoming.rpo_exact,

@@ -1,12 +1,12 @@
-//! Tables: created, changed and dropped through the catalog; and what a client needs to route by itself.
+//! The `Tables` service: creates, alters and drops tables through the catalog, and serves routing tables to clients.
 //!
-//! A change is answered when it works: after create and alter every tablet's leader is asked to have the new schema,
-//! bounded in time. A tablet that has no leader then does not fail the request: the table is as the answer says, and its
-//! first requests wait for the leader like any others.
+//! Create and alter push the new schema to every tablet's leader before they return, so that the table is usable
+//! immediately. That wait has a timeout. A tablet without a leader does not fail the request: the catalog change is
+//! committed, and the first requests to the tablet wait for a leader as usual.
 
 use crate::context::ServiceContext;
 use crate::convert;
-use crate::rpc::call::{ADMIN_LIMIT, Call, answer};
+use crate::rpc::call::{ADMIN_TIMEOUT, Call, RpcResult, handle};
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::leader_of;
 use futures::stream::{self, StreamExt};
@@ -16,25 +16,23 @@ use tidemark_base::names::check_name;
 use tidemark_base::{Error, Reason, Result, TableId, TabletId, limits};
 use tidemark_catalog::{Answer, Command, LinkState, RequestId, TableRecord, alter_hlc};
 use tidemark_proto::v1::{self, tables_server::Tables};
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
-type Answered<T> = std::result::Result<Response<T>, Status>;
+/// How long create and alter wait for the tablets to apply the schema.
+const SCHEMA_PUSH_TIMEOUT: Duration = Duration::from_secs(15);
+/// Delay between attempts to push the schema to a tablet.
+const SCHEMA_PUSH_RETRY: Duration = Duration::from_millis(50);
+/// Number of tablets that the schema is pushed to concurrently.
+const SCHEMA_PUSH_CONCURRENCY: usize = 64;
 
-/// How long create and alter wait for tablets.
-const SETTLE_LIMIT: Duration = Duration::from_secs(15);
-/// Between two questions to a tablet that is not ready.
-const SETTLE_PAUSE: Duration = Duration::from_millis(50);
-/// Tablets asked at one time.
-const SETTLE_AT_ONCE: usize = 64;
-
-/// The service.
+/// Implements the `Tables` gRPC service.
 #[derive(Clone)]
 pub struct TablesService {
     context: ServiceContext,
 }
 
 impl TablesService {
-    /// Answers for the region, through this node.
+    /// Creates the service.
     pub fn new(context: ServiceContext) -> TablesService {
         TablesService { context }
     }
@@ -42,8 +40,8 @@ impl TablesService {
     async fn create(&self, call: &Call, request: v1::CreateTableRequest) -> std::result::Result<v1::Table, Failure> {
         check_name("table", &request.name)?;
         if request.split_at.len() >= limits::TABLETS_AT_CREATE_MAX {
-            let message = format!("{} split keys make too many tablets", request.split_at.len());
-            let action = format!("give at most {}", limits::TABLETS_AT_CREATE_MAX - 1);
+            let message = format!("{} split keys would create too many tablets", request.split_at.len());
+            let action = format!("specify at most {}", limits::TABLETS_AT_CREATE_MAX - 1);
             return Err(Error::invalid(Reason::TabletsTooMany, message).action(action).into());
         }
         request.split_at.iter().try_for_each(|row| convert::row_key(row))?;
@@ -61,8 +59,8 @@ impl TablesService {
             generations: None,
         };
         let table = self.execute(command).await?;
-        self.settle(call, table).await;
-        Ok(self.described(table)?)
+        self.push_schema(call, table).await;
+        Ok(self.describe(table)?)
     }
 
     async fn alter(&self, call: &Call, request: v1::AlterTableRequest) -> std::result::Result<v1::Table, Failure> {
@@ -79,72 +77,74 @@ impl TablesService {
             now_micros: clock.now_micros(),
             hlc: alter_hlc(clock.as_ref()),
         };
-        // A raised limit leaves a mark of this time for good (R10, R11): one of tomorrow would hide what is written today.
+        // Raising a limit permanently records the current time (R10, R11). A time in the future would hide new writes.
         self.context.check_clock()?;
         let table = self.execute(command).await?;
-        self.settle(call, table).await;
-        Ok(self.described(table)?)
+        self.push_schema(call, table).await;
+        Ok(self.describe(table)?)
     }
 
     async fn execute(&self, command: Command) -> Result<TableId> {
         match self.context.catalog.execute(command).await? {
             Answer::Table(table) => Ok(table),
             other => Err(Error::internal(format!(
-                "the catalog answered {other:?} where a table was expected"
+                "the catalog returned {other:?} instead of a table"
             ))),
         }
     }
 
-    fn described(&self, table: TableId) -> Result<v1::Table> {
+    fn describe(&self, table: TableId) -> Result<v1::Table> {
         let view = self.context.catalog.view();
         let record = view.table_by_id(table).ok_or_else(|| {
             Error::invalid(
                 Reason::TableNotFound,
-                "the table was dropped again before it could be answered",
+                "the table was dropped before the request completed",
             )
         })?;
         Ok(convert::table(record, &view))
     }
 
-    /// Waits until every tablet's leader has the table's schema, or the time is over.
-    async fn settle(&self, call: &Call, table: TableId) {
+    /// Waits until every tablet's leader has applied the table's schema, or until the timeout.
+    async fn push_schema(&self, call: &Call, table: TableId) {
         let view = self.context.catalog.view();
         let (Some(record), Some(schema)) = (view.table_by_id(table), view.schema(table)) else {
             return;
         };
         if is_being_linked(record) {
-            // The schema with the new peer must reach each tablet through the replication layer, which rejects tablets
-            // that are not empty; here it would slip past that.
+            // A schema with a new peer must reach the tablets through the replicator, which rejects non-empty tablets.
+            // Pushing it from here would bypass that check.
             return;
         }
-        let limit = SETTLE_LIMIT.min(call.left().mul_f64(0.8));
+        let limit = SCHEMA_PUSH_TIMEOUT.min(call.remaining().mul_f64(0.8));
         let tablets: Vec<TabletId> = view.tablets_of(table).map(|tablet| tablet.id).collect();
         let count = tablets.len();
         let each = tablets
             .into_iter()
-            .map(|tablet| self.offer_schema(tablet, schema.clone()));
-        let all = stream::iter(each).buffer_unordered(SETTLE_AT_ONCE).collect::<Vec<()>>();
+            .map(|tablet| self.push_schema_to(tablet, schema.clone()));
+        let all = stream::iter(each)
+            .buffer_unordered(SCHEMA_PUSH_CONCURRENCY)
+            .collect::<Vec<()>>();
         if tokio::time::timeout(limit, all).await.is_err() {
             tracing::info!(table = %record.name, count, "some tablets are not ready yet");
         }
     }
 
-    /// Asks a tablet's leader to have this schema, until it says yes. The caller bounds the time.
-    async fn offer_schema(&self, tablet: TabletId, schema: std::sync::Arc<tidemark_base::TableSchema>) {
+    /// Sends the schema to a tablet's leader, retrying until it succeeds. The caller applies the timeout.
+    async fn push_schema_to(&self, tablet: TabletId, schema: std::sync::Arc<tidemark_base::TableSchema>) {
         loop {
-            let offered = match leader_of(&self.context, tablet) {
+            let result = match leader_of(&self.context, tablet) {
                 Some(node) if node == self.context.identity.node => match self.context.tablets.get(tablet) {
                     Some(replica) => replica.set_schema(schema.clone(), false).await,
-                    None => Err(Error::internal("a tablet stopped")),
+                    None => Err(Error::internal("the tablet has stopped")),
                 },
-                Some(node) => self.context.peers.set_schema(node, tablet, schema.clone(), false).await,
+                Some(node) => self.context.nodes.set_schema(node, tablet, schema.clone(), false).await,
                 None => Err(Error::internal("no leader is known yet")),
             };
-            match offered {
+            match result {
                 Ok(()) => return,
                 Err(error) => tracing::debug!(%tablet, %error, "a tablet is not ready yet"),
             }
-            tokio::time::sleep(SETTLE_PAUSE).await;
+            tokio::time::sleep(SCHEMA_PUSH_RETRY).await;
         }
     }
 
@@ -182,50 +182,50 @@ impl TablesService {
     }
 }
 
-/// True between the first and the last step of switching replication on.
+/// True while replication of the table is being enabled.
 fn is_being_linked(record: &TableRecord) -> bool {
     record.links.values().any(|link| link.state == LinkState::Preparing)
 }
 
 #[tonic::async_trait]
 impl Tables for TablesService {
-    async fn create_table(&self, request: Request<v1::CreateTableRequest>) -> Answered<v1::Table> {
+    async fn create_table(&self, request: Request<v1::CreateTableRequest>) -> RpcResult<v1::Table> {
         let (metadata, _, message) = request.into_parts();
         let work = |call| async move { self.create(&call, message).await };
-        answer(&self.context, "Tables.CreateTable", &metadata, ADMIN_LIMIT, work).await
+        handle(&self.context, "Tables.CreateTable", &metadata, ADMIN_TIMEOUT, work).await
     }
 
-    async fn list_tables(&self, request: Request<v1::ListTablesRequest>) -> Answered<v1::ListTablesResponse> {
+    async fn list_tables(&self, request: Request<v1::ListTablesRequest>) -> RpcResult<v1::ListTablesResponse> {
         let (metadata, _, _) = request.into_parts();
         let work = |_| async move {
-            // A list says that there is nothing else, which only the catalog as it is now can say.
-            self.context.newer_catalog(0).await?;
+            // A stale view could omit tables, so the list requires an up-to-date catalog.
+            self.context.refresh_catalog(0).await?;
             let view = self.context.catalog.view();
             let mut tables: Vec<_> = view.tables.values().map(|table| convert::table(table, &view)).collect();
             tables.sort_by(|a, b| a.name.cmp(&b.name));
             Ok(v1::ListTablesResponse { tables })
         };
-        answer(&self.context, "Tables.ListTables", &metadata, ADMIN_LIMIT, work).await
+        handle(&self.context, "Tables.ListTables", &metadata, ADMIN_TIMEOUT, work).await
     }
 
-    async fn get_table(&self, request: Request<v1::GetTableRequest>) -> Answered<v1::Table> {
+    async fn get_table(&self, request: Request<v1::GetTableRequest>) -> RpcResult<v1::Table> {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move {
-            // Of a table that this node knows, what it knows is answered also while the catalog is away; of another one
-            // `with_table` says that.
-            let _ = self.context.newer_catalog(0).await;
+            // If the catalog is unavailable, a known table is served from the local view. For an unknown table,
+            // `with_table` reports the error.
+            let _ = self.context.refresh_catalog(0).await;
             self.table(&message.name).await
         };
-        answer(&self.context, "Tables.GetTable", &metadata, ADMIN_LIMIT, work).await
+        handle(&self.context, "Tables.GetTable", &metadata, ADMIN_TIMEOUT, work).await
     }
 
-    async fn alter_table(&self, request: Request<v1::AlterTableRequest>) -> Answered<v1::Table> {
+    async fn alter_table(&self, request: Request<v1::AlterTableRequest>) -> RpcResult<v1::Table> {
         let (metadata, _, message) = request.into_parts();
         let work = |call| async move { self.alter(&call, message).await };
-        answer(&self.context, "Tables.AlterTable", &metadata, ADMIN_LIMIT, work).await
+        handle(&self.context, "Tables.AlterTable", &metadata, ADMIN_TIMEOUT, work).await
     }
 
-    async fn drop_table(&self, request: Request<v1::DropTableRequest>) -> Answered<v1::DropTableResponse> {
+    async fn drop_table(&self, request: Request<v1::DropTableRequest>) -> RpcResult<v1::DropTableResponse> {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move {
             self.context
@@ -234,12 +234,12 @@ impl Tables for TablesService {
                 .await?;
             Ok(v1::DropTableResponse {})
         };
-        answer(&self.context, "Tables.DropTable", &metadata, ADMIN_LIMIT, work).await
+        handle(&self.context, "Tables.DropTable", &metadata, ADMIN_TIMEOUT, work).await
     }
 
-    async fn get_routing(&self, request: Request<v1::GetRoutingRequest>) -> Answered<v1::Routing> {
+    async fn get_routing(&self, request: Request<v1::GetRoutingRequest>) -> RpcResult<v1::Routing> {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move { self.routing(&message.table).await };
-        answer(&self.context, "Tables.GetRouting", &metadata, ADMIN_LIMIT, work).await
+        handle(&self.context, "Tables.GetRouting", &metadata, ADMIN_TIMEOUT, work).await
     }
 }

@@ -1,13 +1,14 @@
-//! Filters: names to ids, limits, and whether the regular expressions compile, before a read starts anywhere.
+//! Converts and validates read filters: resolves family names, checks limits and test-compiles regular expressions
+//! before a read starts on any tablet.
 
-use super::{at_most, family_unknown, timestamps};
+use super::{at_most, family_not_found, timestamps};
 use bytes::Bytes;
 use regex::bytes::RegexBuilder;
 use tidemark_base::read::{CompareOp, QualifierFilter, ValueFilter};
 use tidemark_base::{Error, ReadFilter, Reason, Result, TableSchema, limits};
 use tidemark_proto::v1;
 
-/// A filter of that table. Absent means everything.
+/// Converts a filter for the given table. An absent filter matches every cell.
 pub fn filter(filter: Option<&v1::Filter>, schema: &TableSchema, table: &str) -> Result<ReadFilter> {
     let Some(filter) = filter else {
         return Ok(ReadFilter::default());
@@ -21,17 +22,17 @@ pub fn filter(filter: Option<&v1::Filter>, schema: &TableSchema, table: &str) ->
     let mut families = Vec::with_capacity(filter.families.len());
     for name in &filter.families {
         let family = schema.family_named(name);
-        families.push(family.ok_or_else(|| family_unknown(schema, table, name))?.id);
+        families.push(family.ok_or_else(|| family_not_found(schema, table, name))?.id);
     }
     if !filter.row_regex.is_empty() {
         regex("row", &filter.row_regex)?;
     }
     let sample = filter.row_sample_per_million;
     if sample.is_some_and(|n| n > 1_000_000) {
-        return Err(invalid("row_sample_per_million is over 1,000,000"));
+        return Err(invalid("row_sample_per_million exceeds 1,000,000"));
     }
     if filter.latest == Some(0) || filter.cells_per_row == Some(0) {
-        return Err(invalid("a limit of zero asks for nothing").action("give at least 1, or leave the limit out"));
+        return Err(invalid("a limit of zero matches nothing").action("specify at least 1, or omit the limit"));
     }
     Ok(ReadFilter {
         families: (!families.is_empty()).then_some(families),
@@ -101,7 +102,7 @@ fn value(filter: Option<&v1::ValueFilter>) -> Result<ValueFilter> {
 
 fn compare_op(code: i32) -> Result<CompareOp> {
     use v1::compare::Op;
-    let op = Op::try_from(code).map_err(|_| invalid(format!("comparison {code} is not known")))?;
+    let op = Op::try_from(code).map_err(|_| invalid(format!("unknown comparison operator {code}")))?;
     Ok(match op {
         Op::Equal => CompareOp::Equal,
         Op::NotEqual => CompareOp::NotEqual,
@@ -112,7 +113,8 @@ fn compare_op(code: i32) -> Result<CompareOp> {
     })
 }
 
-/// Checks that the expression compiles as the storage compiles it: raw bytes, the whole string, `.` matches everything.
+/// Checks that the expression compiles with the engine's options: raw bytes, anchored at both ends, and `.` matching
+/// every byte.
 fn regex(what: &str, source: &str) -> Result<String> {
     at_most(
         Reason::RegexTooLarge,
@@ -120,9 +122,9 @@ fn regex(what: &str, source: &str) -> Result<String> {
         source.len(),
         limits::REGEX_BYTES_MAX,
     )?;
-    // Alone as well: `a)|(b` would compile inside the brackets that anchor it, and mean something else.
-    for form in [source.to_owned(), format!("^(?s-u:{source})$")] {
-        RegexBuilder::new(&form)
+    // Also compile it unanchored: `a)|(b` would compile inside the anchoring group and change its meaning.
+    for pattern in [source.to_owned(), format!("^(?s-u:{source})$")] {
+        RegexBuilder::new(&pattern)
             .unicode(false)
             .dot_matches_new_line(true)
             .size_limit(limits::REGEX_COMPILED_BYTES_MAX)
@@ -133,7 +135,7 @@ fn regex(what: &str, source: &str) -> Result<String> {
                     format!("the {what} regular expression does not compile: {error}"),
                 )
                 .object(format!("regular expression {source:?}"))
-                .action("the syntax is that of the Rust regex crate, on raw bytes: \\xFF stands for a byte")
+                .action("use the syntax of the Rust regex crate on raw bytes: \\xFF matches one byte")
             })?;
     }
     Ok(source.to_owned())
@@ -164,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_comes_through() {
+    fn every_field_is_converted() {
         use v1::{compare, qualifier_filter, value_filter};
         let wire = v1::Filter {
             families: vec!["s".into()],

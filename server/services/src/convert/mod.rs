@@ -1,13 +1,16 @@
-//! Wire to domain and back, by hand, in this one place: below it nobody sees a message, above it nobody sees a domain
-//! type. Everything from outside is checked here against the limits of the data model, before anything is started.
+//! Hand-written conversions between protobuf messages and domain types.
+//!
+//! Wire types do not reach the layers below this crate. External input is validated here against the limits of the data
+//! model before any work starts.
 
 mod filter;
 mod mutation;
+pub(crate) mod quarantine;
 pub mod region;
 pub mod table;
 
 pub use filter::filter;
-pub use mutation::{Encoded, encode_row, mutations, rmw_rule};
+pub use mutation::{RowShape, encode_row, mutations, rmw_rule};
 pub use table::{
     compression_code, compression_from_code, family_spec, family_specs, max_future_micros, node, peer, peer_record,
     region_id, table, wire_family,
@@ -17,20 +20,20 @@ use bytes::Bytes;
 use tidemark_base::{Error, Reason, Result, RowRange, TableSchema, TimestampRange, limits};
 use tidemark_proto::v1;
 
-/// A row key: 1 to [`limits::ROW_BYTES_MAX`] bytes.
+/// Validates a row key: 1 to [`limits::ROW_BYTES_MAX`] bytes.
 pub fn row_key(row: &[u8]) -> Result<()> {
     if row.is_empty() {
-        return Err(Error::invalid(Reason::RowEmpty, "a row key has at least one byte"));
+        return Err(Error::invalid(Reason::RowEmpty, "a row key must not be empty"));
     }
     at_most(Reason::RowKeyTooLarge, "row key", row.len(), limits::ROW_BYTES_MAX)
 }
 
-/// A range of rows. One that ends before it starts is empty, which is legal: a scan that is resumed after its last row
-/// asks for it.
+/// Converts a row range. A range that ends before it starts is valid and empty: a scan that resumes after its last row
+/// sends one.
 pub fn row_range(range: &v1::RowRange) -> Result<RowRange> {
     let end = range.end.clone();
     for key in std::iter::once(&range.start).chain(&end) {
-        // One byte longer than a key, for "after the greatest key".
+        // A bound may be one byte longer than a key, to express the successor of the longest key.
         at_most(Reason::RowKeyTooLarge, "row key", key.len(), limits::ROW_BYTES_MAX + 1)?;
     }
     Ok(RowRange {
@@ -39,7 +42,7 @@ pub fn row_range(range: &v1::RowRange) -> Result<RowRange> {
     })
 }
 
-/// Ranges of rows, at most [`limits::READ_RANGES_MAX`].
+/// Converts at most [`limits::READ_RANGES_MAX`] row ranges.
 pub fn row_ranges(ranges: &[v1::RowRange]) -> Result<Vec<RowRange>> {
     at_most(
         Reason::RangesTooMany,
@@ -50,7 +53,7 @@ pub fn row_ranges(ranges: &[v1::RowRange]) -> Result<Vec<RowRange>> {
     ranges.iter().map(row_range).collect()
 }
 
-/// A range on the wire.
+/// Encodes a row range.
 pub fn wire_range(range: &RowRange) -> v1::RowRange {
     v1::RowRange {
         start: range.start.clone(),
@@ -58,7 +61,7 @@ pub fn wire_range(range: &RowRange) -> v1::RowRange {
     }
 }
 
-/// Versions, closed at both ends; absent means all.
+/// Converts a timestamp range, inclusive at both ends. An absent range covers all timestamps.
 pub fn timestamps(range: Option<&v1::TimestampRange>) -> Result<TimestampRange> {
     let Some(range) = range else {
         return Ok(TimestampRange::ALL);
@@ -70,14 +73,14 @@ pub fn timestamps(range: Option<&v1::TimestampRange>) -> Result<TimestampRange> 
     if range.from > range.to {
         return Err(Error::invalid(
             Reason::TimestampInvalid,
-            format!("the version range {}..={} is empty", range.from, range.to),
+            format!("the timestamp range {}..={} is empty", range.from, range.to),
         )
-        .action("give `from` at or below `to`; both are part of the range"));
+        .action("`from` must not exceed `to`; both ends are inclusive"));
     }
     Ok(range)
 }
 
-/// An idempotency token: [`limits::TOKEN_BYTES`] bytes, or none.
+/// Converts an idempotency token of [`limits::TOKEN_BYTES`] bytes. Empty input means no token.
 pub fn token(bytes: &[u8]) -> Result<Option<[u8; limits::TOKEN_BYTES]>> {
     if bytes.is_empty() {
         return Ok(None);
@@ -85,22 +88,22 @@ pub fn token(bytes: &[u8]) -> Result<Option<[u8; limits::TOKEN_BYTES]>> {
     <[u8; limits::TOKEN_BYTES]>::try_from(bytes).map(Some).map_err(|_| {
         Error::invalid(
             Reason::TokenInvalid,
-            format!("an idempotency token of {} bytes", bytes.len()),
+            format!("invalid idempotency token length: {} bytes", bytes.len()),
         )
         .action(format!(
-            "give exactly {} random bytes, or none to let the server make one",
+            "send exactly {} random bytes, or omit the token to let the server generate one",
             limits::TOKEN_BYTES
         ))
     })
 }
 
 /// The error for a family that the table does not have.
-pub fn family_unknown(schema: &TableSchema, table: &str, name: &str) -> Error {
+pub fn family_not_found(schema: &TableSchema, table: &str, name: &str) -> Error {
     let known: Vec<&str> = schema.families.iter().map(|f| f.name.as_str()).take(8).collect();
     Error::invalid(
         Reason::FamilyNotFound,
         format!(
-            "table {table} has no family {name:?}; it has: {}",
+            "table {table} has no family {name:?}; its families are: {}",
             if known.is_empty() {
                 "none".to_owned()
             } else {
@@ -112,7 +115,7 @@ pub fn family_unknown(schema: &TableSchema, table: &str, name: &str) -> Error {
     .action(format!("tidemark table alter {table} --add-family {name}"))
 }
 
-/// Collects cells that come in order into rows.
+/// Groups sorted cells into protobuf rows.
 #[derive(Debug, Default)]
 pub struct RowsBuilder {
     rows: Vec<v1::Row>,
@@ -120,7 +123,7 @@ pub struct RowsBuilder {
 }
 
 impl RowsBuilder {
-    /// Adds one cell. A row whose last cells went into an earlier message begins anew.
+    /// Appends one cell. A row whose earlier cells went into a previous message starts a new `Row`.
     pub fn push(&mut self, row: &[u8], family: &str, qualifier: &[u8], timestamp: i64, value: &[u8]) {
         let cell = v1::Cell {
             family: family.to_owned(),
@@ -142,31 +145,31 @@ impl RowsBuilder {
         }
     }
 
-    /// Bytes so far, about as on the wire.
+    /// The approximate encoded size so far.
     pub fn bytes_len(&self) -> usize {
         self.bytes
     }
 
-    /// True without a cell.
+    /// True if the builder holds no cell.
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
-    /// What was collected; the builder is empty afterwards.
+    /// Returns the rows and resets the builder.
     pub fn finish(&mut self) -> Vec<v1::Row> {
         self.bytes = 0;
         std::mem::take(&mut self.rows)
     }
 }
 
-/// `len` must not exceed `max`; `what` is the noun of the message.
+/// Fails with `reason` if `len` exceeds `max`. `what` names the value in the error message.
 pub(crate) fn at_most(reason: Reason, what: &str, len: usize, max: usize) -> Result<()> {
     if len <= max {
         return Ok(());
     }
     Err(Error::invalid(
         reason,
-        format!("a {what} of {len} is over the limit of {max}"),
+        format!("{what} of length {len} exceeds the limit of {max}"),
     ))
 }
 
@@ -191,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn timestamps_are_open_where_nothing_is_said() {
+    fn absent_timestamp_bounds_are_open() {
         assert_eq!(timestamps(None).unwrap(), TimestampRange::ALL);
         let range = |from, to| v1::TimestampRange { from, to };
         assert_eq!(timestamps(Some(&range(Some(5), None))).unwrap().to, i64::MAX);

@@ -1,6 +1,6 @@
-//! Readable mutations into the packed form, at the edge: from here on a batch is bytes that nobody encodes again.
+//! Encodes protobuf mutations as a packed batch. The layers below pass the batch on without encoding it again.
 
-use super::{at_most, family_unknown, row_key, row_range, timestamps};
+use super::{at_most, family_not_found, row_key, row_range, timestamps};
 use tidemark_base::batch::SERVER_TIMESTAMP;
 use tidemark_base::{
     BatchBuilder, Error, FamilyId, PackedBatch, Reason, Result, RowRange, Scope, TableSchema, TimestampRange, limits,
@@ -8,52 +8,53 @@ use tidemark_base::{
 use tidemark_proto::v1;
 use tidemark_tablet::{RmwChange, RmwRule};
 
-/// A readable row, checked as far as its shape goes: what routes it, and how large it may become.
+/// A protobuf row mutation whose shape has been validated, with the key or range needed to route it.
 #[derive(Debug)]
-pub enum Encoded<'a> {
+pub enum RowShape<'a> {
     /// Mutations of one row.
     Row {
-        /// Row key.
+        /// The row key.
         row: &'a [u8],
-        /// They, not yet checked.
+        /// The mutations, not yet validated.
         mutations: &'a [v1::Mutation],
         /// An upper bound of the packed size in bytes.
         bytes_max: usize,
     },
-    /// A delete of a row range.
+    /// A range delete.
     Range {
-        /// The rows.
+        /// The rows to delete.
         range: RowRange,
-        /// Their versions.
+        /// The timestamps to delete.
         timestamps: TimestampRange,
     },
 }
 
-impl<'a> Encoded<'a> {
-    /// Looks at the row's shape: exactly one of row and range.
-    pub fn of(row: &'a v1::RowMutation) -> Result<Encoded<'a>> {
+impl<'a> RowShape<'a> {
+    /// Validates that the message has exactly one of a row and a range.
+    pub fn of(row: &'a v1::RowMutation) -> Result<RowShape<'a>> {
         if let Some(delete) = &row.delete_range {
             if !row.row.is_empty() || !row.mutations.is_empty() {
                 return Err(Error::invalid(
                     Reason::RowInvalid,
-                    "a row mutation has either a row with mutations or a range to delete, not both",
+                    "a row mutation must have either a row with mutations or a range to delete, not both",
                 ));
             }
             let range = row_range(delete.range.as_ref().unwrap_or(&v1::RowRange::default()))?;
             if range.is_empty() {
                 return Err(Error::invalid(Reason::RangeEmpty, "an empty range deletes nothing"));
             }
-            // Shorter than for a scan, because a batch holds no longer key. That must not come out when some tablets have their part.
+            // The limit is one byte lower than for a scan, because a batch cannot hold a longer key. Check it now,
+            // before any tablet has received its part of the range.
             for key in std::iter::once(&range.start).chain(&range.end) {
                 at_most(Reason::RowKeyTooLarge, "row key", key.len(), limits::ROW_BYTES_MAX)?;
             }
-            return Ok(Encoded::Range {
+            return Ok(RowShape::Range {
                 range,
                 timestamps: timestamps(delete.timestamps.as_ref())?,
             });
         }
         row_key(&row.row)?;
-        Ok(Encoded::Row {
+        Ok(RowShape::Row {
             row: &row.row,
             mutations: &row.mutations,
             bytes_max: packed_bytes_max(row),
@@ -61,7 +62,7 @@ impl<'a> Encoded<'a> {
     }
 }
 
-/// Encodes the mutations of one row into the builder. On an error the builder is as it was before.
+/// Appends the mutations of one row to the builder. On error the builder is unchanged.
 pub fn encode_row(
     builder: &mut BatchBuilder,
     row: &[u8],
@@ -69,10 +70,10 @@ pub fn encode_row(
     schema: &TableSchema,
     table: &str,
 ) -> Result<()> {
-    // Before the builder sees them: an unknown name must not leave a family in its dictionary.
+    // Check the names first, so that a rejected row leaves no family in the builder's dictionary.
     for name in mutations.iter().filter_map(family_of) {
         if schema.family_named(name).is_none() {
-            return Err(family_unknown(schema, table, name));
+            return Err(family_not_found(schema, table, name));
         }
     }
     builder.begin_row(row)?;
@@ -82,7 +83,7 @@ pub fn encode_row(
     builder.end_row()
 }
 
-/// The mutations of one row as a batch of their own; `None` if there are none.
+/// Encodes the mutations of one row as a batch, or returns `None` if there are none.
 pub fn mutations(row: &[u8], list: &[v1::Mutation], schema: &TableSchema, table: &str) -> Result<Option<PackedBatch>> {
     if list.is_empty() {
         return Ok(None);
@@ -92,7 +93,7 @@ pub fn mutations(row: &[u8], list: &[v1::Mutation], schema: &TableSchema, table:
     Ok(builder.finish())
 }
 
-/// One rule of a read-modify-write.
+/// Converts one read-modify-write rule.
 pub fn rmw_rule(rule: &v1::ReadModifyWriteRule, schema: &TableSchema, table: &str) -> Result<RmwRule> {
     use v1::read_modify_write_rule::Rule;
     at_most(
@@ -110,7 +111,7 @@ pub fn rmw_rule(rule: &v1::ReadModifyWriteRule, schema: &TableSchema, table: &st
         None => {
             return Err(Error::invalid(
                 Reason::RuleInvalid,
-                "a rule says either append or increment",
+                "a rule must specify either append or increment",
             ));
         }
     };
@@ -123,7 +124,7 @@ pub fn rmw_rule(rule: &v1::ReadModifyWriteRule, schema: &TableSchema, table: &st
 
 fn family_id(schema: &TableSchema, table: &str, name: &str) -> Result<FamilyId> {
     let family = schema.family_named(name);
-    Ok(family.ok_or_else(|| family_unknown(schema, table, name))?.id)
+    Ok(family.ok_or_else(|| family_not_found(schema, table, name))?.id)
 }
 
 fn family_of(mutation: &v1::Mutation) -> Option<&str> {
@@ -140,7 +141,10 @@ fn push(builder: &mut BatchBuilder, mutation: &v1::Mutation, schema: &TableSchem
     use v1::mutation::Mutation;
     let id = |name: &str| family_id(schema, table, name);
     match &mutation.mutation {
-        None => Err(Error::invalid(Reason::MutationInvalid, "a mutation says what it does")),
+        None => Err(Error::invalid(
+            Reason::MutationInvalid,
+            "a mutation must specify an operation",
+        )),
         Some(Mutation::Put(put)) => {
             let timestamp = put.timestamp.unwrap_or(SERVER_TIMESTAMP);
             builder.put(id(&put.family)?, &put.qualifier, timestamp, &put.value)
@@ -162,7 +166,8 @@ fn push(builder: &mut BatchBuilder, mutation: &v1::Mutation, schema: &TableSchem
     }
 }
 
-/// Lengths of the parts, and 40 bytes for each mutation's code, family, lengths and versions.
+/// An upper bound of the packed size: the payload, plus 40 bytes per mutation for its opcode, family, lengths and
+/// timestamps.
 fn packed_bytes_max(row: &v1::RowMutation) -> usize {
     use v1::mutation::Mutation;
     let each = row.mutations.iter().map(|mutation| match &mutation.mutation {
@@ -231,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_row_leaves_the_builder_as_it_was() {
+    fn an_invalid_row_leaves_the_builder_unchanged() {
         let mut builder = BatchBuilder::new();
         encode_row(&mut builder, b"a", &[put("m", None)], &schema(), "t").unwrap();
         let error = encode_row(&mut builder, b"b", &[put("m", None), put("x", None)], &schema(), "t").unwrap_err();
@@ -248,20 +253,20 @@ mod tests {
     }
 
     #[test]
-    fn shapes() {
+    fn a_row_mutation_has_either_a_row_or_a_range() {
         let empty = v1::RowMutation::default();
-        assert_eq!(Encoded::of(&empty).unwrap_err().reason(), Reason::RowEmpty);
+        assert_eq!(RowShape::of(&empty).unwrap_err().reason(), Reason::RowEmpty);
         let both = v1::RowMutation {
             row: "r".into(),
             mutations: vec![],
             delete_range: Some(v1::RangeDelete::default()),
         };
-        assert_eq!(Encoded::of(&both).unwrap_err().reason(), Reason::RowInvalid);
+        assert_eq!(RowShape::of(&both).unwrap_err().reason(), Reason::RowInvalid);
         let whole = v1::RowMutation {
             delete_range: Some(v1::RangeDelete::default()),
             ..v1::RowMutation::default()
         };
-        assert!(matches!(Encoded::of(&whole).unwrap(), Encoded::Range { range, .. } if range == RowRange::all()));
+        assert!(matches!(RowShape::of(&whole).unwrap(), RowShape::Range { range, .. } if range == RowRange::all()));
     }
 
     #[test]

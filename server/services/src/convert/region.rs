@@ -1,4 +1,4 @@
-//! What regions say to each other.
+//! Converts the messages of the cross-region `Region` service to and from the replication crate's types.
 
 use super::table::{compression_code, compression_from_code, region_id};
 use super::{at_most, row_range};
@@ -10,34 +10,30 @@ use tidemark_replication::{
     PeerFamily, PeerIdentity, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship, ShipCodec, Shipped,
 };
 
-/// A region on the wire.
+/// Encodes a region's identity.
 pub fn wire_region(region: &RegionIdentity) -> wire::RegionId {
     wire::RegionId {
         name: region.name.clone(),
-        number: u32::from(region.region.0),
+        id: u32::from(region.region.0),
     }
 }
 
-/// A region from the wire.
+/// The inverse of [`wire_region`].
 pub fn region(region: Option<wire::RegionId>) -> Result<RegionIdentity> {
-    let region = region.ok_or_else(|| {
-        Error::invalid(
-            Reason::RegionInvalid,
-            "the message does not say which region it is from",
-        )
-    })?;
+    let region = region
+        .ok_or_else(|| Error::invalid(Reason::RegionInvalid, "the message does not specify its source region"))?;
     Ok(RegionIdentity {
-        region: region_id(region.number)?,
+        region: region_id(region.id)?,
         name: region.name,
     })
 }
 
-/// Who the asked region is.
+/// Encodes the response to `Identify`.
 pub fn wire_identity(identity: PeerIdentity) -> wire::IdentifyResponse {
     wire::IdentifyResponse {
         region: Some(wire_region(&identity.region)),
         version: identity.version,
-        knows_asker: identity.knows_asker,
+        caller_registered: identity.knows_asker,
     }
 }
 
@@ -46,7 +42,7 @@ pub fn identity(response: wire::IdentifyResponse) -> Result<PeerIdentity> {
     Ok(PeerIdentity {
         region: region(response.region)?,
         version: response.version,
-        knows_asker: response.knows_asker,
+        knows_asker: response.caller_registered,
     })
 }
 
@@ -60,11 +56,11 @@ fn wire_family(family: &PeerFamily) -> wire::FamilySpec {
         compression: compression_code(family.compression),
         block_micros: family.layout.block_micros(),
         expiry_floor: Some(family.history.expiry_floor).filter(|floor| *floor != i64::MIN),
-        previous_limits: family.history.previous_limits.iter().map(wire_past_limit).collect(),
+        previous_limits: family.history.previous_limits.iter().map(wire_previous_limit).collect(),
     }
 }
 
-fn wire_past_limit(limit: &PreviousLimit) -> wire::PreviousLimit {
+fn wire_previous_limit(limit: &PreviousLimit) -> wire::PreviousLimit {
     wire::PreviousLimit {
         until: limit.until,
         max_versions: limit.max_versions,
@@ -72,24 +68,24 @@ fn wire_past_limit(limit: &PreviousLimit) -> wire::PreviousLimit {
 }
 
 fn history(expiry_floor: Option<i64>, previous_limits: Vec<wire::PreviousLimit>) -> Result<LimitsHistory> {
-    let most = FamilySettings::PAST_LIMITS_MAX;
+    let max = FamilySettings::PAST_LIMITS_MAX;
     at_most(
         Reason::PreviousLimitsTooMany,
-        "list of past limits",
+        "list of previous limits",
         previous_limits.len(),
-        most,
+        max,
     )?;
-    let past = |limit: wire::PreviousLimit| PreviousLimit {
+    let previous = |limit: wire::PreviousLimit| PreviousLimit {
         until: limit.until,
         max_versions: limit.max_versions,
     };
     Ok(LimitsHistory {
         expiry_floor: expiry_floor.unwrap_or(i64::MIN),
-        previous_limits: previous_limits.into_iter().map(past).collect(),
+        previous_limits: previous_limits.into_iter().map(previous).collect(),
     })
 }
 
-/// Generations by family name, at most as many as a table may ever have.
+/// Converts the generation counters by family name, limited to the number of families that a table may ever have.
 fn generations(all: HashMap<String, u32>) -> Result<BTreeMap<String, u32>> {
     at_most(
         Reason::FamiliesTooMany,
@@ -115,7 +111,7 @@ fn families(families: Vec<wire::FamilySpec>) -> Result<Vec<PeerFamily>> {
             max_versions: family.max_versions,
             compression: compression_from_code(family.compression)?,
             layout: match family.block_micros {
-                // The catalog rejects what is no length.
+                // The catalog validates the block length.
                 Some(block_micros) => Layout::Series { block_micros },
                 None => Layout::Cells,
             },
@@ -126,7 +122,7 @@ fn families(families: Vec<wire::FamilySpec>) -> Result<Vec<PeerFamily>> {
     families.into_iter().map(family).collect()
 }
 
-/// A request to prepare a table, on the wire.
+/// Encodes a `PrepareTable` request.
 pub fn wire_prepare(request: &PrepareTable) -> wire::PrepareTableRequest {
     wire::PrepareTableRequest {
         from: Some(wire_region(&request.from)),
@@ -160,7 +156,7 @@ pub fn prepare(request: wire::PrepareTableRequest) -> Result<PrepareTable> {
     })
 }
 
-/// What preparing did, on the wire.
+/// Encodes the response to `PrepareTable`.
 pub fn wire_prepared(prepared: Prepared) -> wire::PrepareTableResponse {
     wire::PrepareTableResponse {
         created: prepared.created,
@@ -182,7 +178,7 @@ pub fn prepared(response: wire::PrepareTableResponse) -> Result<Prepared> {
     })
 }
 
-/// A request to release a table, on the wire.
+/// Encodes a `ReleaseTable` request.
 pub fn wire_release(request: &ReleaseTable) -> wire::ReleaseTableRequest {
     wire::ReleaseTableRequest {
         from: Some(wire_region(&request.from)),
@@ -198,7 +194,7 @@ pub fn release(request: wire::ReleaseTableRequest) -> Result<ReleaseTable> {
     })
 }
 
-/// A run of feed records, on the wire.
+/// Encodes a `Ship` request: a batch of feed records.
 pub fn wire_ship(ship: Ship) -> wire::ShipRequest {
     wire::ShipRequest {
         from: Some(wire_region(&ship.from)),
@@ -219,14 +215,14 @@ pub fn wire_ship(ship: Ship) -> wire::ShipRequest {
     }
 }
 
-/// The inverse of [`wire_ship`]. What is inside the records is the receiver's to check.
+/// The inverse of [`wire_ship`]. The receiver validates the records themselves.
 pub fn ship(request: wire::ShipRequest) -> Result<Ship> {
     let codec = ShipCodec::from_code(request.codec).ok_or_else(|| {
         Error::invalid(
             Reason::CodecUnsupported,
-            format!("feed records with codec {}", request.codec),
+            format!("unsupported codec {} for feed records", request.codec),
         )
-        .action("upgrade this region before the one that ships to it")
+        .action("upgrade this region before the region that ships to it")
     })?;
     let range = row_range(&v1::RowRange {
         start: request.range_start,
@@ -250,15 +246,15 @@ pub fn ship(request: wire::ShipRequest) -> Result<Ship> {
     })
 }
 
-/// The answer to a run, on the wire.
+/// Encodes the response to `Ship`.
 pub fn wire_shipped(shipped: Shipped) -> wire::ShipResponse {
     wire::ShipResponse {
         applied_seq: shipped.applied_seq,
         rows_quarantined: shipped.rows_quarantined,
-        clock_quarantine: shipped.clock_quarantine,
+        clock_ahead: shipped.clock_quarantine,
         cause: shipped.cause,
         complete_hlc: shipped.complete_hlc,
-        answered_at_ms: shipped.answered_at_ms,
+        responded_at_ms: shipped.answered_at_ms,
     }
 }
 
@@ -268,9 +264,9 @@ pub fn shipped(response: wire::ShipResponse) -> Shipped {
         applied_seq: response.applied_seq,
         rows_quarantined: response.rows_quarantined,
         complete_hlc: response.complete_hlc,
-        clock_quarantine: response.clock_quarantine,
+        clock_quarantine: response.clock_ahead,
         cause: response.cause,
-        answered_at_ms: response.answered_at_ms,
+        answered_at_ms: response.responded_at_ms,
     }
 }
 
@@ -307,8 +303,8 @@ mod tests {
     }
 
     #[test]
-    fn requests_there_and_back() {
-        let asked = PrepareTable {
+    fn requests_round_trip() {
+        let request = PrepareTable {
             from: east(),
             table: "telemetry".into(),
             table_id: TableId(6),
@@ -318,13 +314,13 @@ mod tests {
             dry_run: true,
             next_generations: [("gone".to_owned(), 2)].into(),
         };
-        assert_eq!(prepare(wire_prepare(&asked)).unwrap(), asked);
+        assert_eq!(prepare(wire_prepare(&request)).unwrap(), request);
         let released = ReleaseTable {
             from: east(),
             table: "t".into(),
         };
         assert_eq!(release(wire_release(&released)).unwrap(), released);
-        let run = Ship {
+        let batch = Ship {
             from: east(),
             table: "t".into(),
             from_table: TableId(4),
@@ -343,17 +339,17 @@ mod tests {
             lag_exact: true,
             lag_at_ms: 13,
         };
-        assert_eq!(ship(wire_ship(run.clone())).unwrap(), run);
+        assert_eq!(ship(wire_ship(batch.clone())).unwrap(), batch);
     }
 
     #[test]
-    fn answers_there_and_back() {
-        let who = PeerIdentity {
+    fn responses_round_trip() {
+        let peer = PeerIdentity {
             region: east(),
             version: "1".into(),
             knows_asker: true,
         };
-        assert_eq!(identity(wire_identity(who.clone())).unwrap(), who);
+        assert_eq!(identity(wire_identity(peer.clone())).unwrap(), peer);
         let done = Prepared {
             created: true,
             families_added: vec!["m".into()],
@@ -362,7 +358,7 @@ mod tests {
             next_generations: [("gone".to_owned(), 1)].into(),
         };
         assert_eq!(prepared(wire_prepared(done.clone())).unwrap(), done);
-        let answer = Shipped {
+        let response = Shipped {
             applied_seq: 1,
             rows_quarantined: 2,
             complete_hlc: 3,
@@ -370,11 +366,11 @@ mod tests {
             cause: "c".into(),
             answered_at_ms: 4,
         };
-        assert_eq!(shipped(wire_shipped(answer.clone())), answer);
+        assert_eq!(shipped(wire_shipped(response.clone())), response);
     }
 
     #[test]
-    fn what_a_later_release_may_send_is_rejected_in_words() {
+    fn an_unknown_codec_or_a_missing_region_is_rejected() {
         let unknown = wire::ShipRequest {
             codec: 9,
             ..wire::ShipRequest::default()

@@ -1,4 +1,4 @@
-//! Tables, families, nodes and peers.
+//! Converts tables, families, nodes and peers between protobuf messages and catalog records.
 
 use super::at_most;
 use tidemark_base::limits::SERIES_BLOCK_MICROS_DEFAULT;
@@ -8,12 +8,12 @@ use tidemark_base::{Error, FamilySettings, Reason, RegionId, Result, limits};
 use tidemark_catalog::{CatalogView, FamilySpec, NodeRecord, PeerRecord, TableRecord};
 use tidemark_proto::v1;
 
-/// Addresses of one peer region. A region has a handful of nodes; a client needs only some of them.
+/// Maximum number of addresses of a peer region. A region has few nodes, and a subset of them is enough.
 const PEER_ADDRESSES_MAX: usize = 64;
 /// A host name has at most 253 bytes, a port five digits.
 const ADDRESS_BYTES_MAX: usize = 260;
 
-/// A table as it is answered.
+/// Encodes a table.
 pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
     v1::Table {
         name: record.name.clone(),
@@ -26,7 +26,7 @@ pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
     }
 }
 
-/// A family as it is answered. Its TTL is rounded down to milliseconds.
+/// Encodes a family. The TTL is rounded down to milliseconds.
 pub fn wire_family(family: &FamilySettings) -> v1::Family {
     let compression = match family.compression {
         Compression::None => v1::Compression::None,
@@ -51,7 +51,7 @@ pub fn wire_family(family: &FamilySettings) -> v1::Family {
     }
 }
 
-/// A family as it is asked for. The catalog checks the bounds of its settings.
+/// Converts a requested family. The catalog validates the ranges of its settings.
 pub fn family_spec(family: &v1::Family) -> Result<FamilySpec> {
     check_name("family", &family.name)?;
     let ttl_micros = match family.ttl_ms {
@@ -64,7 +64,7 @@ pub fn family_spec(family: &v1::Family) -> Result<FamilySpec> {
     let compression = v1::Compression::try_from(family.compression).map_err(|_| {
         Error::invalid(
             Reason::CompressionUnsupported,
-            format!("compression {} is not known", family.compression),
+            format!("unknown compression {}", family.compression),
         )
         .action("use none, lz4 or zstd")
     })?;
@@ -82,19 +82,19 @@ pub fn family_spec(family: &v1::Family) -> Result<FamilySpec> {
     })
 }
 
-/// The layout that is asked for; none = what the family has, or cells.
+/// The requested layout. `None` keeps an existing family's layout and gives a new family the cells layout.
 fn layout(family: &v1::Family) -> Result<Option<Layout>> {
     let unknown = || {
         Error::invalid(
             Reason::LayoutUnsupported,
-            format!("layout {} is not known", family.layout),
+            format!("unsupported layout {}", family.layout),
         )
         .object(format!("family {}", family.name))
         .action("use cells or series; only series has a time block")
     };
     let block_micros = match family.block_ms {
         None => SERIES_BLOCK_MICROS_DEFAULT,
-        // The catalog rejects what is too long.
+        // The catalog validates the block length.
         Some(ms) => i64::try_from(ms.saturating_mul(1_000)).unwrap_or(i64::MAX),
     };
     match v1::Layout::try_from(family.layout).map_err(|_| unknown())? {
@@ -105,7 +105,7 @@ fn layout(family: &v1::Family) -> Result<Option<Layout>> {
     }
 }
 
-/// Several families, at most as many as a table may have.
+/// Converts a list of families, limited to the maximum per table.
 pub fn family_specs(families: &[v1::Family]) -> Result<Vec<FamilySpec>> {
     at_most(
         Reason::FamiliesTooMany,
@@ -116,13 +116,13 @@ pub fn family_specs(families: &[v1::Family]) -> Result<Vec<FamilySpec>> {
     families.iter().map(family_spec).collect()
 }
 
-/// How far ahead a version may be, from milliseconds.
+/// Converts a table's `max_future` (how far ahead of the clock a timestamp may be) to microseconds.
 pub fn max_future_micros(ms: u64) -> Result<i64> {
     let micros = ms.checked_mul(1_000).and_then(|micros| i64::try_from(micros).ok());
     micros.ok_or_else(|| Error::invalid(Reason::MaxFutureInvalid, format!("max_future of {ms} ms is too long")))
 }
 
-/// The number of a compression between regions; it never changes meaning.
+/// The stable code of a compression algorithm in the cross-region protocol.
 pub fn compression_code(compression: Compression) -> u32 {
     match compression {
         Compression::None => 0,
@@ -139,12 +139,12 @@ pub fn compression_from_code(code: u32) -> Result<Compression> {
         2 => Ok(Compression::Zstd),
         _ => Err(Error::invalid(
             Reason::CompressionUnsupported,
-            format!("compression {code} is not known here: upgrade this region first"),
+            format!("unknown compression {code}: upgrade this region first"),
         )),
     }
 }
 
-/// A node as it is answered.
+/// Encodes a node.
 pub fn node(record: &NodeRecord) -> v1::Node {
     v1::Node {
         id: record.id.0,
@@ -153,18 +153,18 @@ pub fn node(record: &NodeRecord) -> v1::Node {
     }
 }
 
-/// A peer region as it is answered.
+/// Encodes a peer region.
 pub fn peer(record: &PeerRecord) -> v1::Peer {
     v1::Peer {
         name: record.name.clone(),
-        region: u32::from(record.region.0),
+        region_id: u32::from(record.region.0),
         addresses: record.addresses.clone(),
     }
 }
 
-/// A peer region as it is asked for. Number 0 stays: the caller has not given it, and the peer is to be asked.
+/// Converts a requested peer region. Region ID 0 is preserved: it means that the ID must be fetched from the peer.
 pub fn peer_record(peer: Option<&v1::Peer>) -> Result<PeerRecord> {
-    let peer = peer.ok_or_else(|| Error::invalid(Reason::PeerInvalid, "the request names no peer"))?;
+    let peer = peer.ok_or_else(|| Error::invalid(Reason::PeerInvalid, "the request does not specify a peer"))?;
     check_name("peer", &peer.name)?;
     at_most(
         Reason::PeerInvalid,
@@ -173,28 +173,27 @@ pub fn peer_record(peer: Option<&v1::Peer>) -> Result<PeerRecord> {
         PEER_ADDRESSES_MAX,
     )?;
     if peer.addresses.is_empty() {
-        return Err(
-            Error::invalid(Reason::PeerInvalid, "a peer has at least one address").action("give --addresses HOST:PORT")
-        );
+        return Err(Error::invalid(Reason::PeerInvalid, "a peer needs at least one address")
+            .action("specify --addresses HOST:PORT"));
     }
     peer.addresses.iter().try_for_each(|address| check_address(address))?;
     Ok(PeerRecord {
         name: peer.name.clone(),
-        region: match peer.region {
+        region: match peer.region_id {
             0 => RegionId(0),
-            number => region_id(number)?,
+            id => region_id(id)?,
         },
         addresses: peer.addresses.clone(),
     })
 }
 
-/// A region's number: 1 to 65,535.
-pub fn region_id(number: u32) -> Result<RegionId> {
-    match u16::try_from(number) {
-        Ok(number) if number != 0 => Ok(RegionId(number)),
+/// Validates a region ID: 1 to 65,535.
+pub fn region_id(id: u32) -> Result<RegionId> {
+    match u16::try_from(id) {
+        Ok(id) if id != 0 => Ok(RegionId(id)),
         _ => Err(
-            Error::invalid(Reason::RegionInvalid, format!("{number} is not a region's number"))
-                .action("region numbers are 1 to 65535"),
+            Error::invalid(Reason::RegionInvalid, format!("{id} is not a valid region ID"))
+                .action("use a region ID from 1 to 65535"),
         ),
     }
 }
@@ -206,7 +205,8 @@ fn check_address(address: &str) -> Result<()> {
     match port.map(|(_, port)| port.parse::<u16>()) {
         Some(Ok(port)) if port != 0 && address.chars().all(legal) => Ok(()),
         _ => Err(
-            Error::invalid(Reason::AddressInvalid, format!("{address:?} is not an address")).action("use HOST:PORT"),
+            Error::invalid(Reason::AddressInvalid, format!("{address:?} is not a valid address"))
+                .action("use HOST:PORT"),
         ),
     }
 }
@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn families_there_and_back() {
+    fn families_round_trip() {
         let wire = v1::Family {
             name: "m".into(),
             ttl_ms: Some(1_500),
@@ -257,10 +257,10 @@ mod tests {
     }
 
     #[test]
-    fn peers() {
-        let peer = |region, address: &str| v1::Peer {
+    fn peers_are_validated() {
+        let peer = |region_id, address: &str| v1::Peer {
             name: "west".into(),
-            region,
+            region_id,
             addresses: vec![address.into()],
         };
         for good in ["127.0.0.1:7401", "[::1]:9", "db.example:65535"] {
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn compressions_have_numbers() {
+    fn compression_codes_round_trip() {
         for compression in [Compression::None, Compression::Lz4, Compression::Zstd] {
             assert_eq!(
                 compression_from_code(compression_code(compression)).unwrap(),

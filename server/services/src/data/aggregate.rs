@@ -1,12 +1,12 @@
-//! Aggregates: each tablet's leader gathers the groups of its part, and they are added up here.
+//! `Aggregate`: each tablet computes partial aggregates for its ranges, and the coordinating node merges them.
 
 use crate::context::{ServiceContext, TableView};
 use crate::convert::{filter, row_ranges, wire_range};
-use crate::data::read::{FamilyNames, answerer};
-use crate::rpc::admission::ScanTurn;
+use crate::data::read::{FamilyNames, replica_choice};
+use crate::rpc::admission::ScanPermit;
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
-use crate::rpc::forward::{Answerer, Forwarding, at_leader, onward};
+use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request};
 use futures::stream::{self, StreamExt};
 use tidemark_base::aggregate::{AggregateSpec, Aggregates, NumberForm, Stats};
 use tidemark_base::{Error, ReadSpec, Reason, Result, RowRange, TableSchema, limits};
@@ -14,21 +14,21 @@ use tidemark_catalog::TabletRecord;
 use tidemark_proto::v1;
 use tidemark_tablet::Tablet;
 
-/// Parts at one time: each keeps a thread busy.
-const PARTS_AT_ONCE: usize = 4;
-/// An answer, in bytes: one message.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
-/// What a group takes beside its names.
+/// Number of tablets aggregated concurrently. Each occupies a blocking thread.
+const TABLET_CONCURRENCY: usize = 4;
+/// Maximum size of a response, which is a single message.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
+/// Estimated size of a group, excluding its row, family and qualifier.
 const GROUP_BYTES: usize = 64;
 
-/// Answers one Aggregate.
+/// Handles `Aggregate`.
 pub async fn aggregate(
     context: &ServiceContext,
     call: &Call,
     mut request: v1::AggregateRequest,
 ) -> std::result::Result<v1::AggregateResponse, Failure> {
-    let who = answerer(request.consistency)?;
-    let wanted = wanted(&request)?;
+    let replicas = replica_choice(request.consistency)?;
+    let aggregation = aggregate_spec(&request)?;
     let mut spec = ReadSpec {
         ranges: row_ranges(&request.ranges)?,
         ..ReadSpec::default()
@@ -37,7 +37,7 @@ pub async fn aggregate(
     if spec.ranges.is_empty() {
         spec.ranges.push(RowRange::all());
     }
-    // One moment for all tablets, whoever reads them.
+    // Fix the time here, so that all tablets evaluate expiry at the same instant.
     if request.now_micros == 0 {
         request.now_micros = context.clock.now_micros();
     }
@@ -52,8 +52,8 @@ pub async fn aggregate(
         Ok((table.clone(), filter, parts))
     };
     let (table, filter, parts) = context.with_table(&request.table, prepare).await?;
-    let turn = ScanTurn::default();
-    let asked = parts.into_iter().map(|(tablet, ranges)| {
+    let permit = ScanPermit::default();
+    let parts = parts.into_iter().map(|(tablet, ranges)| {
         let spec = ReadSpec {
             ranges,
             filter: filter.clone(),
@@ -64,35 +64,33 @@ pub async fn aggregate(
             call,
             table: &table,
             request: &request,
-            wanted,
-            who,
-            turn: &turn,
+            aggregation,
+            replicas,
+            permit: &permit,
         };
-        part.gather(tablet, spec)
+        part.execute(tablet, spec)
     });
-    let mut answers = stream::iter(asked).buffer_unordered(PARTS_AT_ONCE);
-    let mut all = Aggregates::new(wanted);
-    while let Some(answer) = answers.next().await {
-        unite(&mut all, &answer?, &table.schema)?;
+    let mut responses = stream::iter(parts).buffer_unordered(TABLET_CONCURRENCY);
+    let mut all = Aggregates::new(aggregation);
+    while let Some(response) = responses.next().await {
+        merge(&mut all, &response?, &table.schema)?;
     }
     Ok(wire(&mut all, &FamilyNames::of(&table.schema))?)
 }
 
-fn wanted(request: &v1::AggregateRequest) -> Result<AggregateSpec> {
-    let form = match v1::NumberForm::try_from(request.form) {
-        Ok(v1::NumberForm::Float) => NumberForm::Float,
-        Ok(v1::NumberForm::Integer) => NumberForm::Integer,
-        Ok(v1::NumberForm::Text) => NumberForm::Text,
+fn aggregate_spec(request: &v1::AggregateRequest) -> Result<AggregateSpec> {
+    let form = match v1::NumberFormat::try_from(request.format) {
+        Ok(v1::NumberFormat::Float) => NumberForm::Float,
+        Ok(v1::NumberFormat::Integer) => NumberForm::Integer,
+        Ok(v1::NumberFormat::Text) => NumberForm::Text,
         Err(_) => {
-            let message = format!("number form {} is not known", request.form);
+            let message = format!("unknown number format {}", request.format);
             return Err(Error::invalid(Reason::NumberFormUnsupported, message).action("use float, integer or text"));
         }
     };
     if request.bucket_micros < 0 {
-        return Err(
-            Error::invalid(Reason::BucketInvalid, "the length of a bucket is negative")
-                .action("give microseconds, or 0 for one bucket"),
-        );
+        return Err(Error::invalid(Reason::BucketInvalid, "the bucket length is negative")
+            .action("specify a length in microseconds, or 0 for a single bucket"));
     }
     Ok(AggregateSpec {
         form,
@@ -106,15 +104,19 @@ struct Part<'a> {
     call: &'a Call,
     table: &'a TableView,
     request: &'a v1::AggregateRequest,
-    wanted: AggregateSpec,
-    who: Answerer,
-    turn: &'a ScanTurn,
+    aggregation: AggregateSpec,
+    replicas: ReplicaChoice,
+    permit: &'a ScanPermit,
 }
 
 impl Part<'_> {
-    async fn gather(self, tablet: TabletRecord, spec: ReadSpec) -> std::result::Result<v1::AggregateResponse, Failure> {
-        let (who, now_micros, wanted) = (self.who, self.request.now_micros, self.wanted);
-        let (context, turn) = (self.context, self.turn);
+    async fn execute(
+        self,
+        tablet: TabletRecord,
+        spec: ReadSpec,
+    ) -> std::result::Result<v1::AggregateResponse, Failure> {
+        let (replicas, now_micros, aggregation) = (self.replicas, self.request.now_micros, self.aggregation);
+        let (context, permit) = (self.context, self.permit);
         let remote_request = v1::AggregateRequest {
             ranges: spec.ranges.iter().map(wire_range).collect(),
             ..self.request.clone()
@@ -122,30 +124,35 @@ impl Part<'_> {
         let local = |replica: Tablet| {
             let spec = spec.clone();
             async move {
-                if who == Answerer::Leader {
-                    context.unconfirmed.confirm(&replica).await?;
+                if replicas == ReplicaChoice::Leader {
+                    context.read_index_waiters.confirm(&replica).await?;
                 }
-                let turn = turn.take(&context.admission).await?;
+                let permit = permit.take(&context.admission).await?;
                 let schema = replica.schema();
-                let mut groups = replica.aggregate(spec, now_micros, wanted, turn).await?;
+                let mut groups = replica.aggregate(spec, now_micros, aggregation, permit).await?;
                 wire(
                     &mut groups,
                     &FamilyNames::of(schema.as_deref().unwrap_or(&self.table.schema)),
                 )
             }
         };
-        let remote = |mut client: v1::data_client::DataClient<_>, left| {
+        let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
             let request = remote_request.clone();
-            async move { Ok(client.aggregate(onward(context, request, left)).await?.into_inner()) }
+            async move {
+                Ok(client
+                    .aggregate(forwarded_request(context, request, timeout))
+                    .await?
+                    .into_inner())
+            }
         };
-        let how = Forwarding::read(who);
-        let (response, _) = at_leader(self.context, self.call, &tablet, how, local, remote).await?;
+        let policy = Forwarding::read(replicas);
+        let (response, _) = at_leader(self.context, self.call, &tablet, policy, local, remote).await?;
         Ok(response)
     }
 }
 
-/// Adds the groups of one tablet. Those of a family that was dropped meanwhile are left out, as a read would.
-fn unite(all: &mut Aggregates, part: &v1::AggregateResponse, schema: &TableSchema) -> Result<()> {
+/// Merges one tablet's groups into `all`. Like a read, it omits families that were dropped in the meantime.
+fn merge(all: &mut Aggregates, part: &v1::AggregateResponse, schema: &TableSchema) -> Result<()> {
     for group in &part.groups {
         let Some(family) = schema.family_named(&group.family) else {
             continue;
@@ -155,7 +162,7 @@ fn unite(all: &mut Aggregates, part: &v1::AggregateResponse, schema: &TableSchem
             sum: group.sum,
             min: group.min.unwrap_or(f64::INFINITY),
             max: group.max.unwrap_or(f64::NEG_INFINITY),
-            others: group.others,
+            others: group.non_numeric,
         };
         all.add_stats(&group.row, family.id, &group.qualifier, group.bucket, &stats)?;
     }
@@ -163,9 +170,9 @@ fn unite(all: &mut Aggregates, part: &v1::AggregateResponse, schema: &TableSchem
 }
 
 fn too_large() -> Error {
-    let message = format!("the groups together are over {ANSWER_BYTES_MAX} bytes");
+    let message = format!("the aggregate response exceeds {RESPONSE_BYTES_MAX} bytes");
     Error::invalid(Reason::ResponseTooLarge, message)
-        .action("ask for fewer rows, longer buckets, or no grouping by row")
+        .action("request fewer rows, longer buckets, or no grouping by row")
 }
 
 fn wire(all: &mut Aggregates, names: &FamilyNames) -> Result<v1::AggregateResponse> {
@@ -174,7 +181,7 @@ fn wire(all: &mut Aggregates, names: &FamilyNames) -> Result<v1::AggregateRespon
     for (key, bucket, stats) in all.groups() {
         let Some(family) = names.get(key.family) else { continue };
         bytes += key.row.len() + key.qualifier.len() + family.len() + GROUP_BYTES;
-        if bytes > ANSWER_BYTES_MAX {
+        if bytes > RESPONSE_BYTES_MAX {
             return Err(too_large());
         }
         let some = |number: f64| (stats.count > 0).then_some(number);
@@ -187,12 +194,12 @@ fn wire(all: &mut Aggregates, names: &FamilyNames) -> Result<v1::AggregateRespon
             sum: stats.sum,
             min: some(stats.min),
             max: some(stats.max),
-            others: stats.others,
+            non_numeric: stats.others,
         });
     }
     debug_assert!(
         groups.len() <= limits::AGGREGATE_GROUPS_MAX,
-        "bounded while they are gathered"
+        "the group limit is enforced during aggregation"
     );
     Ok(v1::AggregateResponse { groups })
 }
@@ -203,18 +210,18 @@ mod tests {
     use tidemark_base::{FamilySettings, RegionId};
 
     #[test]
-    fn parts_of_tablets_are_added_up_as_if_they_were_one() {
+    fn merged_partial_aggregates_equal_the_whole() {
         let mut schema = TableSchema::new(RegionId(1));
         schema.families.push(FamilySettings::new("m", 0));
         let (family, names) = (schema.families[0].id, FamilyNames::of(&schema));
-        let wanted = AggregateSpec {
+        let aggregation = AggregateSpec {
             bucket_micros: Some(10),
             ..AggregateSpec::default()
         };
-        let mut whole = Aggregates::new(wanted);
-        let mut united = Aggregates::new(wanted);
+        let mut whole = Aggregates::new(aggregation);
+        let mut merged = Aggregates::new(aggregation);
         for part in 0..3i64 {
-            let mut tablet = Aggregates::new(wanted);
+            let mut tablet = Aggregates::new(aggregation);
             for timestamp in 0..30 {
                 let value = match timestamp % 7 {
                     0 => b"none".to_vec(),
@@ -224,22 +231,22 @@ mod tests {
                     all.add(b"r", family, b"q", timestamp, &value).unwrap();
                 }
             }
-            unite(&mut united, &wire(&mut tablet, &names).unwrap(), &schema).unwrap();
+            merge(&mut merged, &wire(&mut tablet, &names).unwrap(), &schema).unwrap();
         }
-        let (whole, united) = (wire(&mut whole, &names).unwrap(), wire(&mut united, &names).unwrap());
-        assert_eq!(whole, united);
+        let (whole, merged) = (wire(&mut whole, &names).unwrap(), wire(&mut merged, &names).unwrap());
+        assert_eq!(whole, merged);
         assert_eq!(whole.groups.len(), 3);
         schema.families.clear();
-        let mut none = Aggregates::new(wanted);
-        unite(&mut none, &whole, &schema).unwrap();
-        assert_eq!(none.groups().count(), 0, "of a family that is gone nothing is said");
+        let mut none = Aggregates::new(aggregation);
+        merge(&mut none, &whole, &schema).unwrap();
+        assert_eq!(none.groups().count(), 0, "a dropped family is omitted");
     }
 
     #[test]
     fn bad_requests_are_rejected() {
-        let reason = |request: v1::AggregateRequest| wanted(&request).unwrap_err().reason();
+        let reason = |request: v1::AggregateRequest| aggregate_spec(&request).unwrap_err().reason();
         let request = v1::AggregateRequest {
-            form: 9,
+            format: 9,
             ..v1::AggregateRequest::default()
         };
         assert_eq!(reason(request), Reason::NumberFormUnsupported);

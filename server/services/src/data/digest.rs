@@ -1,61 +1,65 @@
-//! Digests: the sum over the tablets of the ranges. Order-free, so the sum does not depend on how a region splits a table.
+//! `Digest`: sums the digests of the tablets that overlap the requested ranges.
+//!
+//! The sum is order-independent, so it does not depend on how a region splits the table into tablets.
 
 use crate::context::{ServiceContext, TableView};
 use crate::convert::{row_ranges, wire_range};
-use crate::rpc::admission::ScanTurn;
+use crate::rpc::admission::ScanPermit;
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
-use crate::rpc::forward::{Answerer, Forwarding, at_leader, onward};
+use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tidemark_base::{Error, ReadSpec, RowRange};
 use tidemark_catalog::TabletRecord;
 use tidemark_proto::v1;
 use tidemark_tablet::Tablet;
 
-/// Parts at one time: each reads a whole tablet.
-const PARTS_AT_ONCE: usize = 4;
+/// Number of ranges digested concurrently. Each may read a whole tablet.
+const TABLET_CONCURRENCY: usize = 4;
 
-/// A sum.
+/// Row and cell counts and hashes, accumulated with wrapping addition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Sum {
     rows: u64,
     cells: u64,
-    content: u128,
-    commit_timestamps: u128,
+    content_hash: u128,
+    commit_ts_hash: u128,
 }
 
 impl Sum {
     fn add(&mut self, other: Sum) {
         self.rows += other.rows;
         self.cells += other.cells;
-        self.content = self.content.wrapping_add(other.content);
-        self.commit_timestamps = self.commit_timestamps.wrapping_add(other.commit_timestamps);
+        self.content_hash = self.content_hash.wrapping_add(other.content_hash);
+        self.commit_ts_hash = self.commit_ts_hash.wrapping_add(other.commit_ts_hash);
     }
 
     fn wire(self) -> v1::DigestResponse {
         v1::DigestResponse {
             rows: self.rows,
             cells: self.cells,
-            content_hash: self.content.to_le_bytes().to_vec().into(),
-            commit_ts_hash: self.commit_timestamps.to_le_bytes().to_vec().into(),
+            content_hash: self.content_hash.to_le_bytes().to_vec().into(),
+            commit_ts_hash: self.commit_ts_hash.to_le_bytes().to_vec().into(),
         }
     }
 
     fn from_wire(response: &v1::DigestResponse) -> tidemark_base::Result<Sum> {
         let hash = |bytes: &[u8]| <[u8; 16]>::try_from(bytes).map(u128::from_le_bytes);
         match (hash(&response.content_hash), hash(&response.commit_ts_hash)) {
-            (Ok(content), Ok(commit_timestamps)) => Ok(Sum {
+            (Ok(content_hash), Ok(commit_ts_hash)) => Ok(Sum {
                 rows: response.rows,
                 cells: response.cells,
-                content,
-                commit_timestamps,
+                content_hash,
+                commit_ts_hash,
             }),
-            _ => Err(Error::internal("another node's digest does not have 16 bytes")),
+            _ => Err(Error::internal(
+                "another node returned a digest hash that is not 16 bytes long",
+            )),
         }
     }
 }
 
-/// Answers one Digest.
+/// Handles `Digest`.
 pub async fn digest(
     context: &ServiceContext,
     call: &Call,
@@ -69,26 +73,29 @@ pub async fn digest(
     if spec.ranges.is_empty() {
         spec.ranges.push(RowRange::all());
     }
-    // One moment for all tablets, whoever reads them.
+    // Fix the time here, so that all tablets evaluate expiry at the same instant.
     let now_micros = match request.now_micros {
         0 => context.clock.now_micros(),
         given => given,
     };
     let prepare = |table: &TableView| -> Result<_, Failure> {
         let parts = |tablet: &TabletRecord| {
-            let cut = spec.ranges.iter().map(|range| range.intersect(&tablet.range));
-            let cut = cut.filter(|range| !range.is_empty());
-            cut.map(|range| (tablet.clone(), range)).collect::<Vec<_>>()
+            let clipped = spec.ranges.iter().map(|range| range.intersect(&tablet.range));
+            let clipped = clipped.filter(|range| !range.is_empty());
+            clipped.map(|range| (tablet.clone(), range)).collect::<Vec<_>>()
         };
         let parts: Vec<_> = table.view.tablets_of(table.id).flat_map(parts).collect();
         Ok((table.name.clone(), parts))
     };
     let (table, parts) = context.with_table(&request.table, prepare).await?;
-    let turn = ScanTurn::default();
+    let permit = ScanPermit::default();
     let each = parts
         .into_iter()
-        .map(|(tablet, range)| part(context, call, &turn, &table, tablet, range, now_micros));
-    let sums: Vec<Sum> = stream::iter(each).buffer_unordered(PARTS_AT_ONCE).try_collect().await?;
+        .map(|(tablet, range)| part(context, call, &permit, &table, tablet, range, now_micros));
+    let sums: Vec<Sum> = stream::iter(each)
+        .buffer_unordered(TABLET_CONCURRENCY)
+        .try_collect()
+        .await?;
     let mut total = Sum::default();
     sums.into_iter().for_each(|sum| total.add(sum));
     Ok(total.wire())
@@ -97,7 +104,7 @@ pub async fn digest(
 async fn part(
     context: &ServiceContext,
     call: &Call,
-    turn: &ScanTurn,
+    permit: &ScanPermit,
     table: &str,
     tablet: TabletRecord,
     range: RowRange,
@@ -106,28 +113,33 @@ async fn part(
     let local = |replica: Tablet| {
         let range = range.clone();
         async move {
-            context.unconfirmed.confirm(&replica).await?;
-            let turn = turn.take(&context.admission).await?;
-            let digest = replica.digest(range, now_micros, turn).await?;
+            context.read_index_waiters.confirm(&replica).await?;
+            let permit = permit.take(&context.admission).await?;
+            let digest = replica.digest(range, now_micros, permit).await?;
             let sum = Sum {
                 rows: digest.rows,
                 cells: digest.cells,
-                content: digest.content_hash,
-                commit_timestamps: digest.commit_ts_hash,
+                content_hash: digest.content_hash,
+                commit_ts_hash: digest.commit_ts_hash,
             };
             Ok(sum.wire())
         }
     };
-    let remote = |mut client: v1::data_client::DataClient<_>, left| {
+    let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
         let request = v1::DigestRequest {
             table: table.to_owned(),
             ranges: vec![wire_range(&range)],
             now_micros,
         };
-        async move { Ok(client.digest(onward(context, request, left)).await?.into_inner()) }
+        async move {
+            Ok(client
+                .digest(forwarded_request(context, request, timeout))
+                .await?
+                .into_inner())
+        }
     };
-    let how = Forwarding::read(Answerer::Leader);
-    let (response, _) = at_leader(context, call, &tablet, how, local, remote).await?;
+    let policy = Forwarding::read(ReplicaChoice::Leader);
+    let (response, _) = at_leader(context, call, &tablet, policy, local, remote).await?;
     Ok(Sum::from_wire(&response)?)
 }
 
@@ -136,20 +148,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sums_wrap_and_travel() {
+    fn sums_wrap_and_round_trip() {
         let mut sum = Sum {
             rows: 1,
             cells: 2,
-            content: u128::MAX,
-            commit_timestamps: 5,
+            content_hash: u128::MAX,
+            commit_ts_hash: 5,
         };
         sum.add(Sum {
             rows: 1,
             cells: 1,
-            content: 3,
-            commit_timestamps: 1,
+            content_hash: 3,
+            commit_ts_hash: 1,
         });
-        assert_eq!((sum.rows, sum.cells, sum.content, sum.commit_timestamps), (2, 3, 2, 6));
+        assert_eq!(
+            (sum.rows, sum.cells, sum.content_hash, sum.commit_ts_hash),
+            (2, 3, 2, 6)
+        );
         assert_eq!(Sum::from_wire(&sum.wire()).unwrap(), sum);
         assert!(Sum::from_wire(&v1::DigestResponse::default()).is_err());
     }

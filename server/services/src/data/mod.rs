@@ -1,4 +1,4 @@
-//! The public data service: each method hands its message to its module.
+//! The public `Data` service. Each RPC delegates to a submodule.
 
 pub mod aggregate;
 pub mod digest;
@@ -11,21 +11,19 @@ pub mod write;
 pub mod write_stream;
 
 use crate::context::ServiceContext;
-use crate::rpc::call::{DATA_LIMIT, STALL, answer, pass_limit};
+use crate::rpc::call::{DATA_TIMEOUT, RpcResult, STALL_TIMEOUT, full_scan_timeout, handle};
 use tidemark_proto::v1::{self, data_server::Data};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-type Answered<T> = Result<Response<T>, Status>;
-
-/// The service.
+/// Implements the `Data` gRPC service.
 #[derive(Clone)]
 pub struct DataService {
     context: ServiceContext,
 }
 
 impl DataService {
-    /// Answers for the region, through this node.
+    /// Creates the service.
     pub fn new(context: ServiceContext) -> DataService {
         DataService { context }
     }
@@ -36,60 +34,74 @@ impl Data for DataService {
     type WriteStreamStream = ReceiverStream<Result<v1::WriteStreamResponse, Status>>;
     type ScanStream = ReceiverStream<Result<v1::ScanResponse, Status>>;
 
-    async fn write(&self, request: Request<v1::WriteRequest>) -> Answered<v1::WriteResponse> {
+    async fn write(&self, request: Request<v1::WriteRequest>) -> RpcResult<v1::WriteResponse> {
         let (metadata, _, message) = request.into_parts();
         let work = |call| async move { write::write(&self.context, &call, message).await };
-        answer(&self.context, "Data.Write", &metadata, DATA_LIMIT, work).await
+        handle(&self.context, "Data.Write", &metadata, DATA_TIMEOUT, work).await
     }
 
     async fn write_stream(
         &self,
         request: Request<Streaming<v1::WriteStreamRequest>>,
-    ) -> Answered<Self::WriteStreamStream> {
+    ) -> RpcResult<Self::WriteStreamStream> {
         let (metadata, _, incoming) = request.into_parts();
-        let answers = write_stream::serve(self.context.clone(), metadata, incoming, STALL);
-        Ok(Response::new(answers))
+        let responses = write_stream::serve(self.context.clone(), metadata, incoming, STALL_TIMEOUT);
+        Ok(Response::new(responses))
     }
 
-    async fn read(&self, request: Request<v1::ReadRequest>) -> Answered<v1::ReadResponse> {
+    async fn read(&self, request: Request<v1::ReadRequest>) -> RpcResult<v1::ReadResponse> {
         let (metadata, _, message) = request.into_parts();
         let work = |call| async move { read::read(&self.context, &call, message).await };
-        answer(&self.context, "Data.Read", &metadata, DATA_LIMIT, work).await
+        handle(&self.context, "Data.Read", &metadata, DATA_TIMEOUT, work).await
     }
 
-    async fn scan(&self, request: Request<v1::ScanRequest>) -> Answered<Self::ScanStream> {
+    async fn scan(&self, request: Request<v1::ScanRequest>) -> RpcResult<Self::ScanStream> {
         let (metadata, _, message) = request.into_parts();
         let work = |call| async move { scan::scan(&self.context, &call, message).await };
-        answer(&self.context, "Data.Scan", &metadata, DATA_LIMIT, work).await
+        handle(&self.context, "Data.Scan", &metadata, DATA_TIMEOUT, work).await
     }
 
     async fn check_and_mutate(
         &self,
         request: Request<v1::CheckAndMutateRequest>,
-    ) -> Answered<v1::CheckAndMutateResponse> {
+    ) -> RpcResult<v1::CheckAndMutateResponse> {
         let (metadata, _, message) = request.into_parts();
         let work = |call| async move { single_row::check_and_mutate(&self.context, &call, message).await };
-        answer(&self.context, "Data.CheckAndMutate", &metadata, DATA_LIMIT, work).await
+        handle(&self.context, "Data.CheckAndMutate", &metadata, DATA_TIMEOUT, work).await
     }
 
     async fn read_modify_write(
         &self,
         request: Request<v1::ReadModifyWriteRequest>,
-    ) -> Answered<v1::ReadModifyWriteResponse> {
+    ) -> RpcResult<v1::ReadModifyWriteResponse> {
         let (metadata, _, message) = request.into_parts();
         let work = |call| async move { single_row::read_modify_write(&self.context, &call, message).await };
-        answer(&self.context, "Data.ReadModifyWrite", &metadata, DATA_LIMIT, work).await
+        handle(&self.context, "Data.ReadModifyWrite", &metadata, DATA_TIMEOUT, work).await
     }
 
-    async fn aggregate(&self, request: Request<v1::AggregateRequest>) -> Answered<v1::AggregateResponse> {
+    async fn aggregate(&self, request: Request<v1::AggregateRequest>) -> RpcResult<v1::AggregateResponse> {
         let (metadata, _, message) = request.into_parts();
         let work = |call| async move { aggregate::aggregate(&self.context, &call, message).await };
-        answer(&self.context, "Data.Aggregate", &metadata, pass_limit(&metadata), work).await
+        handle(
+            &self.context,
+            "Data.Aggregate",
+            &metadata,
+            full_scan_timeout(&metadata),
+            work,
+        )
+        .await
     }
 
-    async fn digest(&self, request: Request<v1::DigestRequest>) -> Answered<v1::DigestResponse> {
+    async fn digest(&self, request: Request<v1::DigestRequest>) -> RpcResult<v1::DigestResponse> {
         let (metadata, _, message) = request.into_parts();
         let work = |call| async move { digest::digest(&self.context, &call, message).await };
-        answer(&self.context, "Data.Digest", &metadata, pass_limit(&metadata), work).await
+        handle(
+            &self.context,
+            "Data.Digest",
+            &metadata,
+            full_scan_timeout(&metadata),
+            work,
+        )
+        .await
     }
 }

@@ -1,124 +1,136 @@
-//! Which rows of a batch go to which tablet, and which request row each of them was. Pure: no tablet is asked.
+//! Partitions a write request into per-tablet sub-batches and records each row's index in the request. Performs no I/O.
 //!
 //! ```text
 //! request rows    0      1      2 (range delete over both)   3
-//! tablet 7        0             2 cut at the boundary                -> batch of 2 rows, request rows [0, 2]
+//! tablet 7        0             2 clipped at the boundary            -> batch of 2 rows, request rows [0, 2]
 //! tablet 8               1      2 the rest                   3       -> batch of 3 rows, request rows [1, 2, 3]
 //! ```
-//! The order of rows inside a tablet is the request's: the i-th row of a batch gets the i-th stamp, so order decides who
-//! wins. A packed batch whose rows all belong to one tablet passes as it is, the same bytes.
+//! Rows keep their request order within a tablet. The i-th row of a batch gets the i-th commit timestamp, so this order
+//! decides conflicts. A packed batch whose rows all belong to one tablet is passed through without copying.
 
-use crate::convert::{Encoded, encode_row};
+use crate::context::TableView;
+use crate::convert::{RowShape, encode_row};
 use std::collections::BTreeMap;
 use tidemark_base::{
     BatchBuilder, Error, PackedBatch, Result, RowRange, RowRef, TableSchema, TabletId, TimestampRange, limits,
 };
 use tidemark_proto::v1;
 
-/// Which tablet holds which rows. Implemented by the catalog's view of one table, and by lists in tests.
+/// Maps rows to tablets. Implemented by [`TableView`], and by plain lists in tests.
 pub trait RowMap {
     /// The tablet that holds the row, with its range.
     fn route(&self, row: &[u8]) -> Option<(TabletId, &RowRange)>;
-    /// The tablets that share a row with the range, in order.
+    /// The tablets that overlap the range, in row order.
     fn overlapping(&self, range: &RowRange) -> Vec<(TabletId, &RowRange)>;
 }
 
-/// A batch for one tablet.
+impl RowMap for TableView {
+    fn route(&self, row: &[u8]) -> Option<(TabletId, &RowRange)> {
+        self.view.route(self.id, row).map(|tablet| (tablet.id, &tablet.range))
+    }
+
+    fn overlapping(&self, range: &RowRange) -> Vec<(TabletId, &RowRange)> {
+        let tablets = self.view.overlapping(self.id, range).into_iter();
+        tablets.map(|tablet| (tablet.id, &tablet.range)).collect()
+    }
+}
+
+/// The rows of a request that go to one tablet in one batch.
 #[derive(Clone, Debug)]
-pub struct Piece {
-    /// Its rows.
+pub struct SubBatch {
+    /// The packed rows.
     pub batch: PackedBatch,
-    /// The request's row of each row of the batch; `None` where they are the same numbers.
+    /// The request index of each row in the batch; `None` if the indexes are identical.
     pub indexes: Option<Vec<u32>>,
 }
 
-impl Piece {
-    /// The request's row of the batch's `row`-th one.
+impl SubBatch {
+    /// The request index of the batch's `row`-th row.
     pub fn request_row(&self, row: u32) -> u32 {
         let indexes = self.indexes.as_ref();
         indexes.map_or(row, |list| list.get(row as usize).copied().unwrap_or(row))
     }
 
-    /// The request's rows in this piece.
+    /// The request indexes of all rows in the batch.
     pub fn request_rows(&self) -> impl Iterator<Item = u32> + '_ {
         (0..self.batch.rows_len() as u32).map(|row| self.request_row(row))
     }
 }
 
-/// A request, cut by tablets.
+/// A write request partitioned by tablet.
 #[derive(Debug, Default)]
-pub struct Split {
-    /// For each tablet its batches, to be written one after the other.
-    pub tablets: BTreeMap<TabletId, Vec<Piece>>,
-    /// Rows that were rejected here, by their index in the request.
+pub struct Partitioned {
+    /// The sub-batches of each tablet, to be written in order.
+    pub tablets: BTreeMap<TabletId, Vec<SubBatch>>,
+    /// Rows that failed validation, by request index.
     pub failures: BTreeMap<u32, Error>,
-    /// Rows in the request.
+    /// Number of rows in the request.
     pub rows: u32,
 }
 
-/// Cuts a packed batch.
-pub fn split_packed(batch: PackedBatch, map: &impl RowMap) -> Result<Split> {
+/// Partitions a packed batch.
+pub fn partition_packed(batch: PackedBatch, map: &impl RowMap) -> Result<Partitioned> {
     let rows = batch.rows_len() as u32;
-    let mut out = Split {
+    let mut out = Partitioned {
         rows,
-        ..Split::default()
+        ..Partitioned::default()
     };
     if let Some(tablet) = only_tablet(&batch, map) {
-        out.tablets.insert(tablet, vec![Piece { batch, indexes: None }]);
+        out.tablets.insert(tablet, vec![SubBatch { batch, indexes: None }]);
         return Ok(out);
     }
-    let mut members: BTreeMap<TabletId, Members> = BTreeMap::new();
+    let mut by_tablet: BTreeMap<TabletId, TabletRows> = BTreeMap::new();
     for (index, row) in batch.rows().enumerate() {
-        let whole = match &row {
+        let deleted_range = match &row {
             RowRef::Mutation { .. } => None,
             RowRef::RangeDelete { .. } => Some(range_of(&row)),
         };
-        let Some(range) = whole else {
+        let Some(range) = deleted_range else {
             let (tablet, _) = map.route(row.key()).ok_or_else(no_tablet)?;
-            members.entry(tablet).or_default().rows.push(index as u32);
+            by_tablet.entry(tablet).or_default().rows.push(index as u32);
             continue;
         };
         let overlapping = map.overlapping(&range);
         for (tablet, tablet_range) in &overlapping {
-            let member = members.entry(*tablet).or_default();
-            member.rows.push(index as u32);
-            member.cut |= overlapping.len() > 1 || !inside(&range, tablet_range);
-            member.range = (*tablet_range).clone();
+            let tablet_rows = by_tablet.entry(*tablet).or_default();
+            tablet_rows.rows.push(index as u32);
+            tablet_rows.needs_clipping |= overlapping.len() > 1 || !inside(&range, tablet_range);
+            tablet_rows.range = (*tablet_range).clone();
         }
     }
-    for (tablet, member) in members {
-        let taken = if member.cut {
-            member.rebuild(&batch)?
+    for (tablet, tablet_rows) in by_tablet {
+        let subset = if tablet_rows.needs_clipping {
+            tablet_rows.rebuild(&batch)?
         } else {
-            member.take(&batch)
+            tablet_rows.take(&batch)
         };
-        let batch = taken.ok_or_else(|| Error::internal("a tablet's part of a batch has no row"))?;
-        let indexes = Some(member.rows);
-        out.tablets.insert(tablet, vec![Piece { batch, indexes }]);
+        let batch = subset.ok_or_else(|| Error::internal("a tablet's sub-batch is empty"))?;
+        let indexes = Some(tablet_rows.rows);
+        out.tablets.insert(tablet, vec![SubBatch { batch, indexes }]);
     }
     Ok(out)
 }
 
 /// The rows of a packed batch that go to one tablet.
 #[derive(Default)]
-struct Members {
+struct TabletRows {
     rows: Vec<u32>,
-    /// Some range delete must be cut to `range`: then the bytes cannot be taken over.
-    cut: bool,
+    /// A range delete must be clipped to `range`, so the rows must be re-encoded instead of copied.
+    needs_clipping: bool,
     range: RowRange,
 }
 
-impl Members {
+impl TabletRows {
     fn take(&self, batch: &PackedBatch) -> Option<PackedBatch> {
-        let mut wanted = self.rows.iter().peekable();
-        batch.subset(|index| wanted.next_if(|row| **row as usize == index).is_some())
+        let mut selected = self.rows.iter().peekable();
+        batch.subset(|index| selected.next_if(|row| **row as usize == index).is_some())
     }
 
     fn rebuild(&self, batch: &PackedBatch) -> Result<Option<PackedBatch>> {
         let mut builder = BatchBuilder::new();
-        let mut wanted = self.rows.iter().peekable();
+        let mut selected = self.rows.iter().peekable();
         for (index, row) in batch.rows().enumerate() {
-            if wanted.next_if(|wanted| **wanted as usize == index).is_none() {
+            if selected.next_if(|selected| **selected as usize == index).is_none() {
                 continue;
             }
             match &row {
@@ -136,72 +148,72 @@ impl Members {
     }
 }
 
-/// Encodes readable rows, each for its tablet. A row that is rejected fails alone.
-pub fn split_readable(rows: &[v1::RowMutation], schema: &TableSchema, table: &str, map: &impl RowMap) -> Split {
-    let mut out = Split {
+/// Encodes protobuf rows into sub-batches by tablet. An invalid row fails without affecting the others.
+pub fn partition_rows(rows: &[v1::RowMutation], schema: &TableSchema, table: &str, map: &impl RowMap) -> Partitioned {
+    let mut out = Partitioned {
         rows: rows.len() as u32,
-        ..Split::default()
+        ..Partitioned::default()
     };
-    let mut open: BTreeMap<TabletId, Building> = BTreeMap::new();
+    let mut open: BTreeMap<TabletId, SubBatchBuilder> = BTreeMap::new();
     for (index, row) in rows.iter().enumerate() {
         let index = index as u32;
-        let placed = Encoded::of(row).and_then(|row| match row {
-            Encoded::Row {
+        let result = RowShape::of(row).and_then(|row| match row {
+            RowShape::Row {
                 row,
                 mutations,
                 bytes_max,
             } => {
                 let (tablet, _) = map.route(row).ok_or_else(no_tablet)?;
-                let building = open.entry(tablet).or_default();
-                building.make_room(bytes_max);
-                encode_row(&mut building.builder, row, mutations, schema, table)?;
-                building.indexes.push(index);
+                let pending = open.entry(tablet).or_default();
+                pending.reserve(bytes_max);
+                encode_row(&mut pending.builder, row, mutations, schema, table)?;
+                pending.indexes.push(index);
                 Ok(())
             }
-            Encoded::Range { range, timestamps } => place_range(&mut open, index, &range, timestamps, map),
+            RowShape::Range { range, timestamps } => push_range_delete(&mut open, index, &range, timestamps, map),
         });
-        if let Err(error) = placed {
+        if let Err(error) = result {
             out.failures.insert(index, error);
         }
     }
-    for (tablet, mut building) in open {
-        building.close();
-        if !building.done.is_empty() {
-            out.tablets.insert(tablet, building.done);
+    for (tablet, mut pending) in open {
+        pending.close();
+        if !pending.done.is_empty() {
+            out.tablets.insert(tablet, pending.done);
         }
     }
     out
 }
 
-fn place_range(
-    open: &mut BTreeMap<TabletId, Building>,
+fn push_range_delete(
+    open: &mut BTreeMap<TabletId, SubBatchBuilder>,
     index: u32,
     range: &RowRange,
     timestamps: TimestampRange,
     map: &impl RowMap,
 ) -> Result<()> {
     for (tablet, tablet_range) in map.overlapping(range) {
-        let building = open.entry(tablet).or_default();
-        building.make_room(2 * limits::ROW_BYTES_MAX + 64);
-        building
+        let pending = open.entry(tablet).or_default();
+        pending.reserve(2 * limits::ROW_BYTES_MAX + 64);
+        pending
             .builder
             .push_range_delete(&range.intersect(tablet_range), timestamps)?;
-        building.indexes.push(index);
+        pending.indexes.push(index);
     }
     Ok(())
 }
 
-/// Batches of one tablet under construction.
+/// Builds the sub-batches of one tablet.
 #[derive(Default)]
-struct Building {
+struct SubBatchBuilder {
     builder: BatchBuilder,
     indexes: Vec<u32>,
-    done: Vec<Piece>,
+    done: Vec<SubBatch>,
 }
 
-impl Building {
-    /// Closes the open batch if a row of that size might not fit any more.
-    fn make_room(&mut self, bytes_max: usize) {
+impl SubBatchBuilder {
+    /// Closes the open batch if a row of up to `bytes_max` bytes might not fit.
+    fn reserve(&mut self, bytes_max: usize) {
         let full = self.builder.rows_len() >= limits::BATCH_ROWS_MAX
             || self.builder.bytes_len() + bytes_max > limits::BATCH_BYTES_MAX;
         if full && self.builder.rows_len() > 0 {
@@ -212,7 +224,7 @@ impl Building {
     fn close(&mut self) {
         if let Some(batch) = self.builder.finish() {
             let indexes = Some(std::mem::take(&mut self.indexes));
-            self.done.push(Piece { batch, indexes });
+            self.done.push(SubBatch { batch, indexes });
         }
     }
 }
@@ -243,7 +255,7 @@ fn inside(range: &RowRange, of: &RowRange) -> bool {
 }
 
 fn no_tablet() -> Error {
-    Error::internal("no tablet of the table holds this row: the catalog has a hole")
+    Error::internal("no tablet covers this row: the table's ranges in the catalog have a gap")
 }
 
 #[cfg(test)]

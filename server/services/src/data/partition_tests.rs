@@ -1,4 +1,4 @@
-//! Tests of the split: every row arrives at its tablet, in order, with its index.
+//! Tests that partitioning delivers every row to its tablet, in order and with its request index.
 
 use super::*;
 use proptest::prelude::*;
@@ -78,8 +78,8 @@ fn delete(start: &[u8], end: Option<&[u8]>) -> v1::RowMutation {
     }
 }
 
-/// `tablet: request row -> key` of everything in the split, and that the pieces stay in order.
-fn shape(split: &Split) -> Vec<(u64, Vec<(u32, String)>)> {
+/// Lists the (request index, key) pairs of each tablet, in sub-batch order.
+fn shape(partitioned: &Partitioned) -> Vec<(u64, Vec<(u32, String)>)> {
     let show = |row: RowRef<'_>| match row {
         RowRef::Mutation { row, mutations } => {
             assert!(mutations.count() > 0);
@@ -90,18 +90,22 @@ fn shape(split: &Split) -> Vec<(u64, Vec<(u32, String)>)> {
             format!("{}..{end}", String::from_utf8_lossy(start))
         }
     };
-    let rows = |pieces: &Vec<Piece>| {
-        let each = pieces
+    let rows = |sub_batches: &Vec<SubBatch>| {
+        let each = sub_batches
             .iter()
-            .flat_map(|piece| piece.request_rows().zip(piece.batch.rows().map(show)));
+            .flat_map(|sub_batch| sub_batch.request_rows().zip(sub_batch.batch.rows().map(show)));
         each.collect::<Vec<_>>()
     };
-    split.tablets.iter().map(|(id, pieces)| (id.0, rows(pieces))).collect()
+    partitioned
+        .tablets
+        .iter()
+        .map(|(id, sub_batches)| (id.0, rows(sub_batches)))
+        .collect()
 }
 
 fn packed(rows: &[v1::RowMutation]) -> PackedBatch {
-    let split = split_readable(rows, &schema(), "t", &Map::at(&[]));
-    split.tablets[&TabletId(2)][0].batch.clone()
+    let partitioned = partition_rows(rows, &schema(), "t", &Map::at(&[]));
+    partitioned.tablets[&TabletId(2)][0].batch.clone()
 }
 
 fn owned(list: &[(u32, &str)]) -> Vec<(u32, String)> {
@@ -118,25 +122,25 @@ fn rows_go_to_their_tablets_in_order_and_bad_ones_fail_alone() {
         put(b"", "m"),
         put(b"c", "m"),
     ];
-    let split = split_readable(&rows, &schema(), "t", &Map::at(&[b"m"]));
+    let partitioned = partition_rows(&rows, &schema(), "t", &Map::at(&[b"m"]));
     let expected = vec![
         (2, owned(&[(0, "a"), (3, "c..m"), (5, "c")])),
         (3, owned(&[(1, "z"), (3, "m..q")])),
     ];
-    assert_eq!(shape(&split), expected);
-    let reasons: Vec<_> = split.failures.iter().map(|(i, e)| (*i, e.reason())).collect();
+    assert_eq!(shape(&partitioned), expected);
+    let reasons: Vec<_> = partitioned.failures.iter().map(|(i, e)| (*i, e.reason())).collect();
     assert_eq!(reasons, [(2, Reason::FamilyNotFound), (4, Reason::RowEmpty)]);
-    assert_eq!(split.rows, 6);
+    assert_eq!(partitioned.rows, 6);
 }
 
-/// What is rejected was not done in part.
+/// A rejected range delete must not be partially applied.
 #[test]
 fn a_range_delete_with_too_long_an_end_reaches_no_tablet() {
     let map = Map::at(&[b"m"]);
     let failures = |len: usize| {
-        let split = split_readable(&[delete(b"a", Some(&vec![b'z'; len][..]))], &schema(), "t", &map);
-        let reasons: Vec<Reason> = split.failures.values().map(|e| e.reason()).collect();
-        (split.tablets.len(), reasons)
+        let partitioned = partition_rows(&[delete(b"a", Some(&vec![b'z'; len][..]))], &schema(), "t", &map);
+        let reasons: Vec<Reason> = partitioned.failures.values().map(|e| e.reason()).collect();
+        (partitioned.tablets.len(), reasons)
     };
     assert_eq!(failures(limits::ROW_BYTES_MAX), (2, vec![]));
     let rejected = vec![Reason::RowKeyTooLarge];
@@ -144,27 +148,27 @@ fn a_range_delete_with_too_long_an_end_reaches_no_tablet() {
 }
 
 #[test]
-fn a_packed_batch_of_one_tablet_passes_as_it_is() {
+fn a_packed_batch_for_one_tablet_is_not_copied() {
     let batch = packed(&[put(b"n", "m"), delete(b"m", Some(b"x")), put(b"o", "m")]);
-    let split = split_packed(batch.clone(), &Map::at(&[b"m", b"x"])).unwrap();
-    let piece = &split.tablets[&TabletId(3)][0];
-    assert_eq!(piece.batch.bytes().as_ptr(), batch.bytes().as_ptr());
-    assert_eq!(piece.request_rows().collect::<Vec<_>>(), [0, 1, 2]);
+    let partitioned = partition_packed(batch.clone(), &Map::at(&[b"m", b"x"])).unwrap();
+    let sub_batch = &partitioned.tablets[&TabletId(3)][0];
+    assert_eq!(sub_batch.batch.bytes().as_ptr(), batch.bytes().as_ptr());
+    assert_eq!(sub_batch.request_rows().collect::<Vec<_>>(), [0, 1, 2]);
 }
 
 #[test]
-fn a_packed_batch_of_two_tablets_is_cut() {
+fn a_packed_batch_for_two_tablets_is_partitioned() {
     let batch = packed(&[put(b"a", "m"), put(b"z", "m"), delete(b"b", None), put(b"c", "m")]);
-    let split = split_packed(batch, &Map::at(&[b"m"])).unwrap();
+    let partitioned = partition_packed(batch, &Map::at(&[b"m"])).unwrap();
     let expected = vec![
         (2, owned(&[(0, "a"), (2, "b..m"), (3, "c")])),
         (3, owned(&[(1, "z"), (2, "m..")])),
     ];
-    assert_eq!(shape(&split), expected);
+    assert_eq!(shape(&partitioned), expected);
 }
 
 #[test]
-fn readable_rows_beyond_one_batch_open_another() {
+fn rows_that_overflow_a_batch_start_another() {
     let value = vec![0u8; 6 << 20];
     let row = |key: &str| {
         let mut row = put(key.as_bytes(), "m");
@@ -175,19 +179,19 @@ fn readable_rows_beyond_one_batch_open_another() {
         row
     };
     let rows = [row("a"), row("b"), row("c")];
-    let split = split_readable(&rows, &schema(), "t", &Map::at(&[]));
-    assert!(split.failures.is_empty());
-    let pieces: Vec<Vec<u32>> = split.tablets[&TabletId(2)]
+    let partitioned = partition_rows(&rows, &schema(), "t", &Map::at(&[]));
+    assert!(partitioned.failures.is_empty());
+    let sub_batches: Vec<Vec<u32>> = partitioned.tablets[&TabletId(2)]
         .iter()
         .map(|p| p.request_rows().collect())
         .collect();
-    assert_eq!(pieces, [vec![0, 1], vec![2]]);
+    assert_eq!(sub_batches, [vec![0, 1], vec![2]]);
 }
 
 proptest! {
-    /// Both ways of cutting agree, and no row is lost, doubled or reordered.
+    /// Packed and protobuf rows are partitioned identically, and no row is lost, duplicated or reordered.
     #[test]
-    fn packed_and_readable_rows_are_cut_alike(
+    fn packed_and_protobuf_rows_are_partitioned_identically(
         keys in proptest::collection::vec((proptest::collection::vec(1u8..6, 1..3), any::<bool>()), 1..20),
         bounds in proptest::collection::btree_set(proptest::collection::vec(1u8..6, 1..3), 0..4),
     ) {
@@ -197,21 +201,26 @@ proptest! {
             .iter()
             .map(|(key, range)| if *range { delete(key, Some(&[9])) } else { put(key, "m") })
             .collect();
-        let readable = split_readable(&rows, &schema(), "t", &map);
-        let cut = split_packed(packed(&rows), &map).unwrap();
-        prop_assert_eq!(shape(&readable), shape(&cut));
-        for (tablet, pieces) in &cut.tablets {
+        let readable = partition_rows(&rows, &schema(), "t", &map);
+        let from_packed = partition_packed(packed(&rows), &map).unwrap();
+        prop_assert_eq!(shape(&readable), shape(&from_packed));
+        for (tablet, sub_batches) in &from_packed.tablets {
             let range = &map.0[tablet.0 as usize - 2].1;
-            for piece in pieces {
-                let parsed = PackedBatch::parse(piece.batch.bytes().clone()).unwrap();
-                prop_assert_eq!(parsed.rows_len(), piece.request_rows().count());
-                prop_assert!(piece.batch.rows().all(|row| range.contains(row.key())));
-                prop_assert!(piece.request_rows().is_sorted());
+            for sub_batch in sub_batches {
+                let parsed = PackedBatch::parse(sub_batch.batch.bytes().clone()).unwrap();
+                prop_assert_eq!(parsed.rows_len(), sub_batch.request_rows().count());
+                prop_assert!(sub_batch.batch.rows().all(|row| range.contains(row.key())));
+                prop_assert!(sub_batch.request_rows().is_sorted());
             }
         }
-        let puts = |split: &Split| -> usize {
-            split.tablets.values().flatten().map(|p| p.batch.rows().filter(|r| matches!(r, RowRef::Mutation { mutations, .. } if mutations.clone().all(|m| matches!(m, MutationRef::Put { .. })))).count()).sum()
+        let puts = |partitioned: &Partitioned| -> usize {
+            let rows = partitioned.tablets.values().flatten().flat_map(|sub_batch| sub_batch.batch.rows());
+            rows.filter(|row| match row {
+                RowRef::Mutation { mutations, .. } => mutations.clone().all(|m| matches!(m, MutationRef::Put { .. })),
+                RowRef::RangeDelete { .. } => false,
+            })
+            .count()
         };
-        prop_assert_eq!(puts(&cut), keys.iter().filter(|(_, range)| !range).count());
+        prop_assert_eq!(puts(&from_packed), keys.iter().filter(|(_, range)| !range).count());
     }
 }

@@ -1,83 +1,50 @@
-//! Point reads: rows by their keys, from the leaders of their tablets, in one message.
+//! `Read`: point reads by row key, fanned out to the tablets' leaders and returned in one message.
 //!
-//! Rows whose newest cells were asked for before are kept ready, and answered at once, however many they are. The newest cells
-//! of a few other rows are nearly always in memory. They are read on the thread that has the request: handing it to
-//! a thread that may block, and back, costs more than such a read. Where the disk would be asked, or where it turns out to be
-//! much, the read begins anew on a blocking thread.
+//! Each tablet's part takes the first of three paths that applies:
+//!
+//! 1. The row cache, which holds the latest cells of recently read rows. It serves any number of rows inline.
+//! 2. An inline, memory-only read, for the latest cells of a few rows. These are nearly always in memory, and reading
+//!    them costs less than switching to a blocking thread and back.
+//! 3. A blocking thread. An inline read that would need the disk, or that visits too much data, restarts here.
 
 use crate::context::{ServiceContext, TableView};
 use crate::convert::{RowsBuilder, at_most, filter, row_key};
 use crate::data::partition::RowMap;
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
-use crate::rpc::forward::{Answerer, Forwarding, at_leader, onward};
+use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use std::sync::Arc;
-use std::time::Duration;
 use tidemark_base::cells::{CellsBuilder, PackedCell};
 use tidemark_base::{
     CellRef, Error, ErrorKind, FamilyId, ReadFilter, ReadSpec, Reason, Result, RowRange, TableSchema, TabletId, limits,
 };
 use tidemark_proto::v1;
 use tidemark_tablet::{ReadEnd, Tablet};
-use tokio::sync::Semaphore;
 
-/// An answer, in bytes: one message. Larger ones are for Scan.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
-/// Tablets asked at one time for one request.
-const TABLETS_AT_ONCE: usize = 16;
-/// A read of more rows, or of more versions of a column, goes to a blocking thread at once.
-const SHORT_ROWS_MAX: usize = 8;
-const SHORT_VERSIONS_MAX: u32 = 4;
-/// A read that has seen so much goes on there.
-const SHORT_BYTES_MAX: u64 = 64 << 10;
-/// Reads of one node that wait for a leader to be confirmed: some kilobytes each.
-const UNCONFIRMED_MAX: usize = 16_384;
-/// The delay that one more is told.
-const UNCONFIRMED_RETRY: Duration = Duration::from_millis(100);
+/// Maximum size of a response, which is a single message. Larger reads must use `Scan`.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
+/// Number of tablets that one request reads concurrently.
+const TABLET_CONCURRENCY: usize = 16;
+/// Reads of more rows, or of more versions per column, go straight to a blocking thread.
+const INLINE_ROWS_MAX: usize = 8;
+const INLINE_VERSIONS_MAX: u32 = 4;
+/// An inline read that visits more than this restarts on a blocking thread.
+const INLINE_BYTES_MAX: u64 = 64 << 10;
 
-/// Reads that wait until a leader is confirmed, all tablets of a node together. Clones count together.
-///
-/// They have no turn to read or scan yet ([`crate::Admission::read`]). Where a tablet has lost its quorum such a wait takes seconds, and a
-/// few dozen of these reads a second would hold all turns, for which the reads of healthy tablets would wait in vain.
-#[derive(Clone, Debug)]
-pub struct Unconfirmed(Arc<Semaphore>);
-
-impl Default for Unconfirmed {
-    fn default() -> Unconfirmed {
-        Unconfirmed(Arc::new(Semaphore::new(UNCONFIRMED_MAX)))
-    }
-}
-
-impl Unconfirmed {
-    /// Waits until that replica is confirmed as the leader, or rejects with BUSY.
-    pub(crate) async fn confirm(&self, replica: &Tablet) -> Result<()> {
-        let Ok(_place) = self.0.try_acquire() else {
-            let message = format!("{UNCONFIRMED_MAX} reads wait on this node for leaders to be confirmed");
-            return Err(Error::new(ErrorKind::Busy, Reason::ReadsBusy, message)
-                .action(
-                    "repeat after the delay; if it stays, tablets have no quorum: tidemark cluster status --tablets",
-                )
-                .retry_after(UNCONFIRMED_RETRY));
-        };
-        replica.read_barrier().await
-    }
-}
-
-/// Which replicas may answer a read.
-pub fn answerer(consistency: i32) -> Result<Answerer> {
+/// Maps a consistency level to the replicas that may serve the read.
+pub fn replica_choice(consistency: i32) -> Result<ReplicaChoice> {
     match v1::Consistency::try_from(consistency) {
-        Ok(v1::Consistency::Linearizable) => Ok(Answerer::Leader),
-        Ok(v1::Consistency::Local) => Ok(Answerer::Any),
+        Ok(v1::Consistency::Linearizable) => Ok(ReplicaChoice::Leader),
+        Ok(v1::Consistency::Local) => Ok(ReplicaChoice::Any),
         Err(_) => Err(Error::invalid(
             Reason::ConsistencyUnsupported,
-            format!("consistency {consistency} is not known"),
+            format!("unknown consistency level {consistency}"),
         )),
     }
 }
 
-/// Answers one Read.
+/// Handles `Read`.
 pub async fn read(
     context: &ServiceContext,
     call: &Call,
@@ -90,7 +57,7 @@ pub async fn read(
         limits::READ_RANGES_MAX,
     )?;
     request.rows.iter().try_for_each(|row| row_key(row))?;
-    let who = answerer(request.consistency)?;
+    let replicas = replica_choice(request.consistency)?;
     let mut rows = request.rows.clone();
     rows.sort();
     rows.dedup();
@@ -99,30 +66,30 @@ pub async fn read(
         Ok((table.clone(), filter, group(&rows, table)))
     };
     let (table, filter, groups) = context.with_table(&request.table, prepare).await?;
-    let ask = |(tablet, rows)| {
+    let read_part = |(tablet, rows)| {
         let part = Part {
             context,
             call,
             table: &table,
             request: &request,
             filter: &filter,
-            who,
+            replicas,
         };
         part.read(tablet, rows)
     };
-    // A row has one tablet, and a stream of one would move kilobytes of its future about.
-    let answers = match <[_; 1]>::try_from(groups) {
-        Ok([one]) => vec![ask(one).await?],
+    // Fast path for a single tablet: a one-element stream would move the multi-kilobyte future several times.
+    let responses = match <[_; 1]>::try_from(groups) {
+        Ok([one]) => vec![read_part(one).await?],
         Err(groups) => {
-            let asked = stream::iter(groups.into_iter().map(ask));
-            asked.buffered(TABLETS_AT_ONCE).try_collect().await?
+            let parts = stream::iter(groups.into_iter().map(read_part));
+            parts.buffered(TABLET_CONCURRENCY).try_collect().await?
         }
     };
     let mut response = v1::ReadResponse::default();
     let mut bytes = 0;
-    for (rows, redirect) in answers {
+    for (rows, redirect) in responses {
         bytes += rows.bytes;
-        if bytes > ANSWER_BYTES_MAX {
+        if bytes > RESPONSE_BYTES_MAX {
             return Err(too_large().into());
         }
         response.rows.extend(rows.rows);
@@ -132,7 +99,7 @@ pub async fn read(
     Ok(response)
 }
 
-/// Sorted rows by tablet, in order.
+/// Groups sorted rows by tablet, preserving their order.
 fn group(rows: &[Bytes], map: &impl RowMap) -> Vec<(TabletId, Vec<Bytes>)> {
     let mut groups: Vec<(TabletId, Vec<Bytes>)> = Vec::new();
     let mut current: Option<(&RowRange, usize)> = None;
@@ -149,9 +116,9 @@ fn group(rows: &[Bytes], map: &impl RowMap) -> Vec<(TabletId, Vec<Bytes>)> {
     groups
 }
 
-/// Rows in one of both forms, and how large they are about.
+/// One tablet's result, as protobuf rows or packed cells, with its approximate size.
 #[derive(Debug, Default)]
-struct Found {
+struct PartResult {
     rows: Vec<v1::Row>,
     packed: Vec<Bytes>,
     bytes: usize,
@@ -163,7 +130,7 @@ struct Part<'a> {
     table: &'a TableView,
     request: &'a v1::ReadRequest,
     filter: &'a ReadFilter,
-    who: Answerer,
+    replicas: ReplicaChoice,
 }
 
 impl Part<'_> {
@@ -171,25 +138,28 @@ impl Part<'_> {
         self,
         tablet: TabletId,
         rows: Vec<Bytes>,
-    ) -> std::result::Result<(Found, Option<v1::Redirect>), Failure> {
+    ) -> std::result::Result<(PartResult, Option<v1::Redirect>), Failure> {
         let record = self.table.view.tablets.get(&tablet);
-        let record = record.ok_or_else(|| Error::internal("a tablet vanished from the catalog's view"))?;
+        let record = record.ok_or_else(|| Error::internal("the tablet is missing from the catalog view"))?;
         let local = |replica: Tablet| {
             let spec = ReadSpec {
                 ranges: rows.iter().map(|row| RowRange::row(row)).collect(),
                 filter: self.filter.clone(),
                 ..ReadSpec::default()
             };
-            self.read_here(replica, spec)
+            self.read_local(replica, spec)
         };
-        let remote = |mut client: v1::data_client::DataClient<_>, left| {
+        let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
             let request = v1::ReadRequest {
                 rows: rows.clone(),
                 ..self.request.clone()
             };
             async move {
-                let response = client.read(onward(self.context, request, left)).await?.into_inner();
-                Ok(Found {
+                let response = client
+                    .read(forwarded_request(self.context, request, timeout))
+                    .await?
+                    .into_inner();
+                Ok(PartResult {
                     bytes: prost::Message::encoded_len(&response),
                     rows: response.rows,
                     packed: response.packed,
@@ -200,112 +170,112 @@ impl Part<'_> {
             self.context,
             self.call,
             record,
-            Forwarding::read(self.who),
+            Forwarding::read(self.replicas),
             local,
             remote,
         )
         .await
     }
 
-    async fn read_here(&self, replica: Tablet, mut spec: ReadSpec) -> Result<Found> {
+    async fn read_local(&self, replica: Tablet, mut spec: ReadSpec) -> Result<PartResult> {
         spec.normalize()?;
-        if self.who == Answerer::Leader {
-            self.context.unconfirmed.confirm(&replica).await?;
+        if self.replicas == ReplicaChoice::Leader {
+            self.context.read_index_waiters.confirm(&replica).await?;
         }
-        let turn = self.context.admission.read().await?;
+        let permit = self.context.admission.read().await?;
         let names = FamilyNames::of(replica.schema().as_deref().unwrap_or(&self.table.schema));
-        let reading = Reading {
+        let read = LocalRead {
             replica,
             spec,
             names,
             packed: self.request.packed,
         };
-        if let Some(found) = reading.try_kept() {
-            return Ok(found);
+        if let Some(result) = read.try_row_cache() {
+            return Ok(result);
         }
-        if reading.is_short()
-            && let Some(found) = reading.try_in_memory()?
+        if read.may_run_inline()
+            && let Some(result) = read.try_in_memory()?
         {
-            return Ok(found);
+            return Ok(result);
         }
         blocking(move || {
-            let _turn = turn;
-            reading.collect()
+            let _permit = permit;
+            read.collect()
         })
         .await
     }
 }
 
-/// One tablet's part of a read, ready to be done.
-struct Reading {
+/// One tablet's part of a read, executed on the local replica.
+struct LocalRead {
     replica: Tablet,
     spec: ReadSpec,
     names: FamilyNames,
     packed: bool,
 }
 
-impl Reading {
-    fn is_short(&self) -> bool {
-        let timestamps = self.spec.filter.latest;
-        self.spec.ranges.len() <= SHORT_ROWS_MAX && timestamps.is_some_and(|n| n <= SHORT_VERSIONS_MAX)
+impl LocalRead {
+    fn may_run_inline(&self) -> bool {
+        let versions = self.spec.filter.latest;
+        self.spec.ranges.len() <= INLINE_ROWS_MAX && versions.is_some_and(|n| n <= INLINE_VERSIONS_MAX)
     }
 
-    /// Reads all of it from rows that are kept ready; `None` if that cannot be, or is too large.
-    fn try_kept(&self) -> Option<Found> {
-        let mut answer = self.answer();
-        let whole = self.replica.read_kept(&self.spec, |cell, _| {
-            answer.push(cell, &self.names);
-            answer.bytes_len() <= ANSWER_BYTES_MAX
+    /// Serves the whole read from the row cache. Returns `None` on a miss or if the result is too large.
+    fn try_row_cache(&self) -> Option<PartResult> {
+        let mut builder = self.builder();
+        let complete = self.replica.read_kept(&self.spec, |cell, _| {
+            builder.push(cell, &self.names);
+            builder.bytes_len() <= RESPONSE_BYTES_MAX
         });
-        whole.then(|| answer.finish())
+        complete.then(|| builder.finish())
     }
 
-    fn answer(&self) -> Answer {
+    fn builder(&self) -> ResultBuilder {
         match self.packed {
-            true => Answer::Packed(CellsBuilder::new()),
-            false => Answer::Readable(RowsBuilder::default()),
+            true => ResultBuilder::Packed(CellsBuilder::new()),
+            false => ResultBuilder::Rows(RowsBuilder::default()),
         }
     }
 
-    /// Reads all of it from memory; `None` if that cannot be, or is much.
-    fn try_in_memory(&self) -> Result<Option<Found>> {
-        self.gather(true, SHORT_BYTES_MAX)
+    /// Serves the whole read from memory. Returns `None` if it needs the disk or visits too much data.
+    fn try_in_memory(&self) -> Result<Option<PartResult>> {
+        self.read_bounded(true, INLINE_BYTES_MAX)
     }
 
-    /// Reads all of it, on this thread.
-    fn collect(&self) -> Result<Found> {
-        let found = self.gather(false, u64::MAX)?;
-        found.ok_or_else(|| Error::internal("a read without a bound came to one"))
+    /// Serves the whole read, blocking the current thread on disk I/O.
+    fn collect(&self) -> Result<PartResult> {
+        let result = self.read_bounded(false, u64::MAX)?;
+        result.ok_or_else(|| Error::internal("an unbounded read stopped early"))
     }
 
-    fn gather(&self, in_memory: bool, visited_max: u64) -> Result<Option<Found>> {
-        let mut answer = self.answer();
+    fn read_bounded(&self, in_memory: bool, visited_max: u64) -> Result<Option<PartResult>> {
+        let mut builder = self.builder();
         let end = self.replica.read_cells(&self.spec, in_memory, |cell, visited| {
-            answer.push(cell, &self.names);
-            answer.bytes_len() <= ANSWER_BYTES_MAX && visited <= visited_max
+            builder.push(cell, &self.names);
+            builder.bytes_len() <= RESPONSE_BYTES_MAX && visited <= visited_max
         })?;
         match end {
-            ReadEnd::All => Ok(Some(answer.finish())),
-            _ if answer.bytes_len() > ANSWER_BYTES_MAX => Err(too_large()),
+            ReadEnd::All => Ok(Some(builder.finish())),
+            _ if builder.bytes_len() > RESPONSE_BYTES_MAX => Err(too_large()),
             ReadEnd::Stopped | ReadEnd::NotInMemory => Ok(None),
         }
     }
 }
 
-/// Cells in the form that was asked for.
-enum Answer {
-    Readable(RowsBuilder),
+/// Collects cells in the requested response format.
+enum ResultBuilder {
+    Rows(RowsBuilder),
     Packed(CellsBuilder),
 }
 
-impl Answer {
+impl ResultBuilder {
     fn push(&mut self, cell: &CellRef<'_>, names: &FamilyNames) {
         let Some(family) = names.get(cell.family) else {
             return;
         };
         match self {
-            Answer::Readable(rows) => rows.push(cell.row, family, cell.qualifier, cell.timestamp, cell.value),
-            Answer::Packed(cells) => cells.push(PackedCell {
+            ResultBuilder::Rows(rows) => rows.push(cell.row, family, cell.qualifier, cell.timestamp, cell.value),
+            ResultBuilder::Packed(cells) => cells.push(PackedCell {
                 row: cell.row,
                 family: cell.family,
                 qualifier: cell.qualifier,
@@ -317,21 +287,21 @@ impl Answer {
 
     fn bytes_len(&self) -> usize {
         match self {
-            Answer::Readable(rows) => rows.bytes_len(),
-            Answer::Packed(cells) => cells.bytes_len(),
+            ResultBuilder::Rows(rows) => rows.bytes_len(),
+            ResultBuilder::Packed(cells) => cells.bytes_len(),
         }
     }
 
-    fn finish(self) -> Found {
+    fn finish(self) -> PartResult {
         let bytes = self.bytes_len();
         match self {
-            Answer::Readable(mut rows) => Found {
+            ResultBuilder::Rows(mut rows) => PartResult {
                 rows: rows.finish(),
                 packed: Vec::new(),
                 bytes,
             },
-            Answer::Packed(cells) if cells.is_empty() => Found::default(),
-            Answer::Packed(mut cells) => Found {
+            ResultBuilder::Packed(cells) if cells.is_empty() => PartResult::default(),
+            ResultBuilder::Packed(mut cells) => PartResult {
                 rows: Vec::new(),
                 packed: vec![cells.finish()],
                 bytes,
@@ -340,25 +310,28 @@ impl Answer {
     }
 }
 
-/// Runs on a thread where blocking harms nobody.
+/// Runs `work` on a blocking thread.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     match tidemark_runtime::spawn_blocking(work).await {
         Ok(outcome) => outcome,
-        Err(error) => Err(Error::internal(format!("a read failed on its thread: {error}"))),
+        Err(error) => Err(Error::internal(format!(
+            "a read failed on its blocking thread: {error}"
+        ))),
     }
 }
 
-/// Names of a table's families by id, for answers.
+/// Maps family IDs to names, for building responses.
 #[derive(Clone, Debug)]
 pub struct FamilyNames(Vec<(FamilyId, String)>);
 
 impl FamilyNames {
-    /// Those of a schema.
+    /// Collects the names from a schema.
     pub fn of(schema: &TableSchema) -> FamilyNames {
         FamilyNames(schema.families.iter().map(|f| (f.id, f.name.clone())).collect())
     }
 
-    /// The name of a family; none for one that was dropped a moment ago. At most 64, so a walk is as fast as a table.
+    /// The family's name, or `None` if it was just dropped. A table has at most 64 families, so a linear search is as
+    /// fast as a map.
     pub fn get(&self, id: FamilyId) -> Option<&str> {
         self.0
             .iter()
@@ -371,9 +344,9 @@ fn too_large() -> Error {
     Error::new(
         ErrorKind::InvalidArgument,
         Reason::ResponseTooLarge,
-        format!("the rows together are over {ANSWER_BYTES_MAX} bytes"),
+        format!("the requested rows exceed {RESPONSE_BYTES_MAX} bytes"),
     )
-    .action("use Scan, which streams, or ask for fewer rows")
+    .action("use Scan, which streams its results, or request fewer rows")
 }
 
 #[cfg(test)]
@@ -412,9 +385,9 @@ mod tests {
     }
 
     #[test]
-    fn consistencies() {
-        assert_eq!(answerer(0).unwrap(), Answerer::Leader);
-        assert_eq!(answerer(1).unwrap(), Answerer::Any);
-        assert!(answerer(2).is_err());
+    fn consistency_levels_select_replicas() {
+        assert_eq!(replica_choice(0).unwrap(), ReplicaChoice::Leader);
+        assert_eq!(replica_choice(1).unwrap(), ReplicaChoice::Any);
+        assert!(replica_choice(2).is_err());
     }
 }

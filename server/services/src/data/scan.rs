@@ -1,23 +1,23 @@
-//! Scans: the tablets of the ranges one after the other, each from its leader, as one stream of messages.
+//! `Scan`: reads the tablets that overlap the ranges one at a time and returns their cells as one stream.
 //!
 //! ```text
-//! legs:    tablet by tablet, in the scan's direction
-//! here:    read barrier -> a blocking thread reads the engine -> a short channel -> the stream
-//! there:   the same Scan with `tablet` set, at the leader -> its messages, as they are
-//! quiet:   a leg that finds nothing for half a second sends an empty message with the place to resume after
+//! segments:   one per tablet, in the scan's direction
+//! local:      read index -> a blocking thread reads the engine -> a short channel -> the stream
+//! remote:     the same Scan with `tablet` set, sent to the leader -> its messages are relayed
+//! keepalive:  a segment that produces nothing for 500 ms sends an empty message with the resume key
 //! ```
-//! Every tablet is read at one moment of its own. The stream ends early where the client goes away, where it does not
-//! read for a minute, or with the first error, which is then its last message, however late that is read: the client resumes
-//! after the last complete row.
+//! Each tablet is read from its own snapshot. The stream ends early if the client disconnects, if the client does not
+//! read for a minute, or on the first error. The error is always delivered as the last message, however late the client
+//! reads it, and the client can resume after the last complete row.
 
 use crate::context::{ServiceContext, TableView};
 use crate::convert::{filter, row_ranges};
-use crate::data::read::{FamilyNames, answerer, blocking};
+use crate::data::read::{FamilyNames, blocking, replica_choice};
 use crate::data::scan_message::{Assembler, RowCounter};
-use crate::rpc::admission::{ScanTurn, Turn};
-use crate::rpc::call::{Call, DATA_LIMIT, STALL, spawn_stream};
+use crate::rpc::admission::{Permit, ScanPermit};
+use crate::rpc::call::{Call, DATA_TIMEOUT, STALL_TIMEOUT, spawn_stream};
 use crate::rpc::errors::{Failure, from_status};
-use crate::rpc::forward::{Answerer, Forwarding, at_leader, onward};
+use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,29 +30,29 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-/// Messages between the reader and the client, about 256 KiB each.
-const MESSAGES_AHEAD: usize = 4;
-/// After that long without a message an empty one is sent.
-const QUIET: Duration = Duration::from_millis(500);
+/// Number of messages buffered between the reader and the client, about 256 KiB each.
+const MESSAGES_BUFFERED: usize = 4;
+/// An empty message is sent after this long without a message.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
 type Message = std::result::Result<v1::ScanResponse, Status>;
 
-/// Answers one Scan: checks it, opens its first tablet, and leaves the rest to a task.
+/// Handles `Scan`: validates the request, opens the first tablet and spawns a task for the rest.
 pub async fn scan(
     context: &ServiceContext,
     call: &Call,
     request: v1::ScanRequest,
 ) -> std::result::Result<ReceiverStream<Message>, Failure> {
     let mut scan = Scan::plan(context.clone(), call.clone(), request).await?;
-    // Before the answer begins, so that the commonest errors are a plain status.
-    let first = match scan.legs.next() {
-        Some(leg) => Some(scan.open(leg, call).await?),
+    // Open the first tablet before the stream starts, so that the most common errors are returned as a plain status.
+    let first = match scan.segments.next() {
+        Some(segment) => Some(scan.open(segment, call).await?),
         None => None,
     };
-    // One place is for the stream's last word.
-    let (sender, receiver) = mpsc::channel(MESSAGES_AHEAD + 1);
+    // One extra slot is reserved for the final status.
+    let (sender, receiver) = mpsc::channel(MESSAGES_BUFFERED + 1);
     spawn_stream("scan", sender.clone(), async move {
-        let outcome = scan.run(first, Out::new(sender)).await;
+        let outcome = scan.run(first, ClientSink::new(sender)).await;
         if let Err(failure) = &outcome {
             tracing::debug!(error = %failure.error, "scan ended");
         }
@@ -63,22 +63,22 @@ pub async fn scan(
 
 /// One tablet's part of a scan.
 #[derive(Clone, Debug)]
-struct Leg {
+struct Segment {
     tablet: TabletId,
     ranges: Vec<RowRange>,
 }
 
-/// Where a leg is read.
+/// Where a segment is read.
 enum Source {
-    Here(Tablet),
-    There(Box<Streaming<v1::ScanResponse>>, Option<v1::Redirect>),
+    Local(Tablet),
+    Remote(Box<Streaming<v1::ScanResponse>>, Option<v1::Redirect>),
 }
 
-/// A leg for which somebody was found who reads it.
-struct Opened {
-    leg: Leg,
+/// A segment that is ready to be read.
+struct OpenSegment {
+    segment: Segment,
     source: Source,
-    turn: Arc<Turn>,
+    permit: Arc<Permit>,
 }
 
 struct Scan {
@@ -87,16 +87,16 @@ struct Scan {
     request: v1::ScanRequest,
     table: TableView,
     spec: ReadSpec,
-    who: Answerer,
-    legs: std::vec::IntoIter<Leg>,
-    turn: ScanTurn,
-    /// Rows still wanted.
-    left: Option<u64>,
+    replicas: ReplicaChoice,
+    segments: std::vec::IntoIter<Segment>,
+    permit: ScanPermit,
+    /// Rows remaining under the request's limit.
+    remaining: Option<u64>,
 }
 
 impl Scan {
     async fn plan(context: ServiceContext, call: Call, request: v1::ScanRequest) -> std::result::Result<Scan, Failure> {
-        let who = answerer(request.consistency)?;
+        let replicas = replica_choice(request.consistency)?;
         let mut spec = ReadSpec {
             ranges: row_ranges(&request.ranges)?,
             reverse: request.reverse,
@@ -105,44 +105,49 @@ impl Scan {
         spec.normalize()?;
         let prepare = |table: &TableView| -> std::result::Result<_, Failure> {
             let filter = filter(request.filter.as_ref(), &table.schema, &table.name)?;
-            Ok((table.clone(), filter, legs(table, &spec, request.tablet)?))
+            Ok((table.clone(), filter, segments(table, &spec, request.tablet)?))
         };
-        let (table, filter, legs) = context.with_table(&request.table, prepare).await?;
+        let (table, filter, segments) = context.with_table(&request.table, prepare).await?;
         spec.filter = filter;
         Ok(Scan {
-            left: (request.rows_limit > 0).then_some(request.rows_limit),
-            legs: legs.into_iter(),
+            remaining: (request.rows_limit > 0).then_some(request.rows_limit),
+            segments: segments.into_iter(),
             context,
             call,
             request,
             table,
             spec,
-            who,
-            turn: ScanTurn::default(),
+            replicas,
+            permit: ScanPermit::default(),
         })
     }
 
-    async fn run(&mut self, first: Option<Opened>, mut out: Out) -> std::result::Result<(), Failure> {
+    async fn run(&mut self, first: Option<OpenSegment>, mut out: ClientSink) -> std::result::Result<(), Failure> {
         let mut next = first;
-        while let Some(Opened { leg, source, turn }) = next {
+        while let Some(OpenSegment {
+            segment,
+            source,
+            permit,
+        }) = next
+        {
             let rows = match source {
-                Source::Here(tablet) => self.read_here(tablet, &leg, turn, &mut out).await?,
-                Source::There(stream, redirect) => {
-                    // Not for longer than that: the next leader may have to be looked for.
-                    let _turn = turn;
-                    self.read_there(*stream, redirect, &mut out).await?
+                Source::Local(tablet) => self.read_local(tablet, &segment, permit, &mut out).await?,
+                Source::Remote(stream, redirect) => {
+                    // Release the permit after this segment: finding the next tablet's leader may take a while.
+                    let _permit = permit;
+                    self.read_remote(*stream, redirect, &mut out).await?
                 }
             };
-            if let Some(left) = &mut self.left {
-                *left = left.saturating_sub(rows);
-                if *left == 0 {
+            if let Some(remaining) = &mut self.remaining {
+                *remaining = remaining.saturating_sub(rows);
+                if *remaining == 0 {
                     return Ok(());
                 }
             }
-            next = match self.legs.next() {
-                Some(leg) => {
-                    let call = self.call.renewed(DATA_LIMIT);
-                    Some(self.open(leg, &call).await?)
+            next = match self.segments.next() {
+                Some(segment) => {
+                    let call = self.call.renewed(DATA_TIMEOUT);
+                    Some(self.open(segment, &call).await?)
                 }
                 None => None,
             };
@@ -150,52 +155,60 @@ impl Scan {
         Ok(())
     }
 
-    /// Finds who reads a leg; a leader has confirmed its leadership afterwards. Only then is it the scan's turn.
-    async fn open(&self, leg: Leg, call: &Call) -> std::result::Result<Opened, Failure> {
-        let record = self.table.view.tablets.get(&leg.tablet);
-        let record = record.ok_or_else(|| Error::internal("a tablet vanished from the catalog's view"))?;
-        let (who, unconfirmed) = (self.who, &self.context.unconfirmed);
+    /// Finds the replica that serves a segment and, for a linearizable scan, waits for its read index. The scan permit
+    /// is acquired only afterwards.
+    async fn open(&self, segment: Segment, call: &Call) -> std::result::Result<OpenSegment, Failure> {
+        let record = self.table.view.tablets.get(&segment.tablet);
+        let record = record.ok_or_else(|| Error::internal("the tablet is missing from the catalog view"))?;
+        let (replicas, read_index_waiters) = (self.replicas, &self.context.read_index_waiters);
         let local = |replica: Tablet| async move {
-            if who == Answerer::Leader {
-                unconfirmed.confirm(&replica).await?;
+            if replicas == ReplicaChoice::Leader {
+                read_index_waiters.confirm(&replica).await?;
             }
-            Ok(Source::Here(replica))
+            Ok(Source::Local(replica))
         };
-        let remote = |mut client: v1::data_client::DataClient<_>, left| {
+        let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
             let request = v1::ScanRequest {
-                ranges: leg.ranges.iter().map(crate::convert::wire_range).collect(),
-                rows_limit: self.left.unwrap_or(0),
-                tablet: leg.tablet.0,
+                ranges: segment.ranges.iter().map(crate::convert::wire_range).collect(),
+                rows_limit: self.remaining.unwrap_or(0),
+                tablet: segment.tablet.0,
                 ..self.request.clone()
             };
             async move {
-                let stream = client.scan(onward(&self.context, request, left)).await?.into_inner();
-                Ok(Source::There(Box::new(stream), None))
+                let stream = client
+                    .scan(forwarded_request(&self.context, request, timeout))
+                    .await?
+                    .into_inner();
+                Ok(Source::Remote(Box::new(stream), None))
             }
         };
-        let how = Forwarding::read(who);
-        let (source, redirect) = at_leader(&self.context, call, record, how, local, remote).await?;
+        let policy = Forwarding::read(replicas);
+        let (source, redirect) = at_leader(&self.context, call, record, policy, local, remote).await?;
         let source = match source {
-            Source::There(stream, _) => Source::There(stream, redirect),
-            here => here,
+            Source::Remote(stream, _) => Source::Remote(stream, redirect),
+            local_source => local_source,
         };
-        let turn = self.turn.take(&self.context.admission).await?;
-        Ok(Opened { leg, source, turn })
+        let permit = self.permit.take(&self.context.admission).await?;
+        Ok(OpenSegment {
+            segment,
+            source,
+            permit,
+        })
     }
 
-    /// Reads a leg on a blocking thread; returns the rows it had.
-    async fn read_here(
+    /// Reads a segment on a blocking thread and returns its row count.
+    async fn read_local(
         &self,
         tablet: Tablet,
-        leg: &Leg,
-        turn: Arc<Turn>,
-        out: &mut Out,
+        segment: &Segment,
+        permit: Arc<Permit>,
+        out: &mut ClientSink,
     ) -> std::result::Result<u64, Failure> {
         let (sender, receiver) = handover(2);
         let reader = Reader {
             spec: ReadSpec {
-                ranges: leg.ranges.clone(),
-                rows_limit: self.left,
+                ranges: segment.ranges.clone(),
+                rows_limit: self.remaining,
                 ..self.spec.clone()
             },
             names: FamilyNames::of(tablet.schema().as_deref().unwrap_or(&self.table.schema)),
@@ -204,31 +217,31 @@ impl Scan {
             tablet,
         };
         let reading = tokio::spawn(blocking(move || {
-            // The thread counts as a scan until it ends, also when the client left before.
-            let _turn = turn;
+            // The thread holds the permit until it finishes, even if the client has disconnected.
+            let _permit = permit;
             reader.run(&sender)
         }));
         relay(receiver, out).await?;
         let rows = reading
             .await
-            .map_err(|error| Error::internal(format!("a scan failed on its thread: {error}")))?;
+            .map_err(|error| Error::internal(format!("a scan failed on its blocking thread: {error}")))?;
         Ok(rows?)
     }
 
-    /// Passes on what the leader of a leg sends; returns the rows it had.
-    async fn read_there(
+    /// Relays a segment's messages from another node. Returns its row count if the scan has a row limit.
+    async fn read_remote(
         &self,
         mut stream: Streaming<v1::ScanResponse>,
         mut redirect: Option<v1::Redirect>,
-        out: &mut Out,
+        out: &mut ClientSink,
     ) -> std::result::Result<u64, Failure> {
         let mut counter = RowCounter::default();
         loop {
-            let message = stream.message().await.map_err(|status| broken(&status))?;
+            let message = stream.message().await.map_err(|status| remote_failure(&status))?;
             let Some(mut message) = message else {
                 return Ok(counter.rows());
             };
-            if self.left.is_some() {
+            if self.remaining.is_some() {
                 counter.add(&message);
             }
             message.redirect = redirect.take();
@@ -237,9 +250,9 @@ impl Scan {
     }
 }
 
-/// The tablets that a scan visits, in its direction, each with its part of the ranges.
-fn legs(table: &TableView, spec: &ReadSpec, only: u64) -> std::result::Result<Vec<Leg>, Failure> {
-    let mut legs = Vec::new();
+/// The tablets that a scan visits, in scan order, each with its part of the ranges.
+fn segments(table: &TableView, spec: &ReadSpec, only: u64) -> std::result::Result<Vec<Segment>, Failure> {
+    let mut segments = Vec::new();
     let mut known = only == 0;
     for tablet in table
         .view
@@ -247,9 +260,9 @@ fn legs(table: &TableView, spec: &ReadSpec, only: u64) -> std::result::Result<Ve
         .filter(|tablet| only == 0 || tablet.id.0 == only)
     {
         known = true;
-        let ranges = cut(&spec.ranges, &tablet.range);
+        let ranges = clip(&spec.ranges, &tablet.range);
         if !ranges.is_empty() {
-            legs.push(Leg {
+            segments.push(Segment {
                 tablet: tablet.id,
                 ranges,
             });
@@ -258,18 +271,16 @@ fn legs(table: &TableView, spec: &ReadSpec, only: u64) -> std::result::Result<Ve
     if !known {
         let message = format!("table {} has no tablet {only}", table.name);
         let error = Error::new(ErrorKind::NotFound, Reason::TabletNotFound, message);
-        return Err(error
-            .action("ask for the table's routing again, or leave the tablet out")
-            .into());
+        return Err(error.action("refresh the table's routing, or omit the tablet").into());
     }
     if spec.reverse {
-        legs.reverse();
+        segments.reverse();
     }
-    Ok(legs)
+    Ok(segments)
 }
 
-/// The part of normalised ranges inside a tablet's. No range at all is every row.
-fn cut(ranges: &[RowRange], tablet: &RowRange) -> Vec<RowRange> {
+/// Clips normalised ranges to a tablet's range. An empty list means all rows.
+fn clip(ranges: &[RowRange], tablet: &RowRange) -> Vec<RowRange> {
     if ranges.is_empty() {
         return vec![tablet.clone()];
     }
@@ -277,67 +288,67 @@ fn cut(ranges: &[RowRange], tablet: &RowRange) -> Vec<RowRange> {
     parts.filter(|range| !range.is_empty()).collect()
 }
 
-/// The way to the client.
-struct Out {
+/// Sends messages to the client and carries the resume key across tablets.
+struct ClientSink {
     client: mpsc::Sender<Message>,
-    /// The last complete row that it has, of whichever tablet: each begins without one, and a scan that resumes after nothing would
-    /// repeat the tablets before it, or in reverse lose those behind it.
-    behind: Bytes,
+    /// The last complete row sent, from any tablet. Each tablet starts with an empty resume key, and resuming from that
+    /// would repeat the earlier tablets or, in a reverse scan, skip the remaining ones.
+    resume_after: Bytes,
 }
 
-impl Out {
-    fn new(client: mpsc::Sender<Message>) -> Out {
-        let behind = Bytes::new();
-        Out { client, behind }
+impl ClientSink {
+    fn new(client: mpsc::Sender<Message>) -> ClientSink {
+        let resume_after = Bytes::new();
+        ClientSink { client, resume_after }
     }
 
     async fn send(&mut self, mut message: v1::ScanResponse) -> Result<()> {
         match message.resume_after.is_empty() {
-            true => message.resume_after.clone_from(&self.behind),
-            false => self.behind.clone_from(&message.resume_after),
+            true => message.resume_after.clone_from(&self.resume_after),
+            false => self.resume_after.clone_from(&message.resume_after),
         }
-        self.client.send_timeout(Ok(message), STALL).await.map_err(|_| {
+        self.client.send_timeout(Ok(message), STALL_TIMEOUT).await.map_err(|_| {
             Error::unavailable(
                 Reason::ScanStalled,
-                "the client took nothing for too long, or left",
+                "the client disconnected or did not read for too long",
                 Duration::from_millis(100),
             )
-            .action("scan again from after the last complete row")
+            .action("resume the scan after the last complete row")
         })
     }
 }
 
-/// Passes on what the reader makes; while it makes nothing, says so. A quiet message repeats where the last one left the
-/// scan: a row that is open stays open.
-async fn relay(mut receiver: mpsc::Receiver<v1::ScanResponse>, out: &mut Out) -> Result<()> {
-    let mut quiet = v1::ScanResponse::default();
+/// Relays the reader's messages and sends keepalives while it produces none. A keepalive repeats the position of the
+/// previous message, so an incomplete row stays incomplete.
+async fn relay(mut receiver: mpsc::Receiver<v1::ScanResponse>, out: &mut ClientSink) -> Result<()> {
+    let mut keepalive = v1::ScanResponse::default();
     loop {
-        match tokio::time::timeout(QUIET, receiver.recv()).await {
+        match tokio::time::timeout(KEEPALIVE_INTERVAL, receiver.recv()).await {
             Ok(Some(message)) => {
-                quiet.row_continues = message.row_continues;
+                keepalive.row_continues = message.row_continues;
                 out.send(message).await?;
             }
             Ok(None) => return Ok(()),
-            Err(_) => out.send(quiet.clone()).await?,
+            Err(_) => out.send(keepalive.clone()).await?,
         }
     }
 }
 
-/// A leg that broke under way: nothing but reading was done, so the scan may be resumed.
-fn broken(status: &Status) -> Failure {
+/// Converts the failure of a remote segment. A scan has no side effects, so an unknown outcome becomes retryable.
+fn remote_failure(status: &Status) -> Failure {
     let failure = from_status(status);
     match failure.error.kind() {
         ErrorKind::UnknownOutcome => {
-            let message = format!("the connection to a tablet's leader broke: {}", failure.error.message());
+            let message = format!("lost the connection to a tablet's leader: {}", failure.error.message());
             Error::unavailable(Reason::ScanInterrupted, message, Duration::from_millis(100))
-                .action("scan again from after the last complete row")
+                .action("resume the scan after the last complete row")
                 .into()
         }
         _ => failure,
     }
 }
 
-/// What the blocking thread has.
+/// Reads one segment from the engine on a blocking thread.
 struct Reader {
     tablet: Tablet,
     spec: ReadSpec,
@@ -350,9 +361,9 @@ impl Reader {
     fn run(self, out: &BlockingSender<v1::ScanResponse>) -> Result<u64> {
         let engine = self.tablet.engine();
         let error = tidemark_tablet::engine_error;
-        let go_on = || !out.is_abandoned();
+        let keep_reading = || !out.is_abandoned();
         let mut cursor = engine
-            .read_while(&self.spec, self.tablet.now_micros(), &go_on)
+            .read_while(&self.spec, self.tablet.now_micros(), &keep_reading)
             .map_err(error)?;
         let mut assembler = Assembler::new(self.packed, self.names);
         while cursor.advance().map_err(error)? {
@@ -365,7 +376,7 @@ impl Reader {
             }
         }
         if let Some(message) = assembler.finish() {
-            // The other end went away: so did the client.
+            // The send fails only if the client is gone.
             let _ = out.send(message);
         }
         Ok(assembler.rows())
@@ -384,22 +395,22 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_cut_to_the_tablet() {
+    fn ranges_are_clipped_to_the_tablet() {
         let tablet = range("f", Some("p"));
-        assert_eq!(cut(&[], &tablet), vec![tablet.clone()]);
+        assert_eq!(clip(&[], &tablet), vec![tablet.clone()]);
         let ranges = [range("a", Some("c")), range("d", Some("g")), range("o", None)];
         assert_eq!(
-            cut(&ranges, &tablet),
+            clip(&ranges, &tablet),
             vec![range("f", Some("g")), range("o", Some("p"))]
         );
-        assert!(cut(&[range("", Some(""))], &tablet).is_empty());
+        assert!(clip(&[range("", Some(""))], &tablet).is_empty());
     }
 
     #[tokio::test]
-    async fn a_quiet_message_leaves_an_open_row_open() {
+    async fn a_keepalive_preserves_the_scan_position() {
         let (reader, receiver) = mpsc::channel(1);
-        let (out, mut client) = mpsc::channel(MESSAGES_AHEAD);
-        let relaying = tokio::spawn(async move { relay(receiver, &mut Out::new(out)).await });
+        let (out, mut client) = mpsc::channel(MESSAGES_BUFFERED);
+        let relaying = tokio::spawn(async move { relay(receiver, &mut ClientSink::new(out)).await });
         for row_continues in [true, false] {
             let message = v1::ScanResponse {
                 packed: "cells".into(),
@@ -409,11 +420,11 @@ mod tests {
             };
             reader.send(message.clone()).await.unwrap();
             assert_eq!(client.recv().await.unwrap().unwrap(), message);
-            let quiet = v1::ScanResponse {
+            let keepalive = v1::ScanResponse {
                 packed: Bytes::new(),
                 ..message
             };
-            assert_eq!(client.recv().await.unwrap().unwrap(), quiet);
+            assert_eq!(client.recv().await.unwrap().unwrap(), keepalive);
         }
         drop(reader);
         relaying.await.unwrap().unwrap();
@@ -421,7 +432,7 @@ mod tests {
 
     #[test]
     fn an_interrupted_scan_may_be_resumed() {
-        let failure = broken(&Status::unavailable("reset"));
+        let failure = remote_failure(&Status::unavailable("reset"));
         assert_eq!(
             (failure.error.kind(), failure.error.reason()),
             (ErrorKind::Unavailable, Reason::ScanInterrupted)

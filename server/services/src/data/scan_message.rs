@@ -1,8 +1,7 @@
-//! Cells into messages of a scan, and rows counted back out of them. Pure.
+//! Assembles cells into `ScanResponse` messages, and counts the rows in such messages. Performs no I/O.
 //!
-//! A message is closed when it has about [`MESSAGE_BYTES`], and the cell that no longer fits decides how: if it begins a
-//! row, every row so far is complete and `resume_after` is the last one; if not, `row_continues` and `resume_after` stays
-//! at the row before.
+//! A message is closed at about [`MESSAGE_BYTES`]. If the next cell starts a row, all rows so far are complete and
+//! `resume_after` is the last of them. Otherwise `row_continues` is set and `resume_after` stays at the previous row.
 
 use crate::convert::RowsBuilder;
 use crate::data::read::FamilyNames;
@@ -12,44 +11,45 @@ use tidemark_base::CellRef;
 use tidemark_base::cells::{CellsBuilder, PackedCell, for_each_cell};
 use tidemark_proto::v1;
 
-/// A message's size, about; one cell more may be in it.
+/// Target size of a message. A message may exceed it by one cell.
 pub const MESSAGE_BYTES: usize = 256 << 10;
-/// A message that is not full is sent after that long, so that what was found is seen while little matches.
+/// A partial message is sent after this long, so that a selective scan delivers its results promptly.
 const LINGER: Duration = Duration::from_millis(250);
 
-/// Makes messages of one tablet's cells.
+/// Builds the messages for one tablet's cells.
 pub struct Assembler {
-    form: Form,
-    /// The row that the last cell belongs to.
+    builder: Builder,
+    /// The row of the most recent cell.
     open_row: Option<Bytes>,
     /// The last complete row.
     resume_after: Bytes,
-    /// When the open message got its first cell.
-    since: Duration,
+    /// When the open message received its first cell.
+    opened_at: Duration,
     rows: u64,
 }
 
-enum Form {
-    Readable(RowsBuilder, FamilyNames),
+enum Builder {
+    Rows(RowsBuilder, FamilyNames),
     Packed(CellsBuilder),
 }
 
 impl Assembler {
-    /// For packed cells, or for readable rows.
+    /// Creates an assembler for packed cells or for protobuf rows.
     pub fn new(packed: bool, names: FamilyNames) -> Assembler {
         Assembler {
-            form: match packed {
-                true => Form::Packed(CellsBuilder::new()),
-                false => Form::Readable(RowsBuilder::default(), names),
+            builder: match packed {
+                true => Builder::Packed(CellsBuilder::new()),
+                false => Builder::Rows(RowsBuilder::default(), names),
             },
             open_row: None,
             resume_after: Bytes::new(),
-            since: Duration::ZERO,
+            opened_at: Duration::ZERO,
             rows: 0,
         }
     }
 
-    /// Adds a cell at that moment; a message that it closes is returned and comes before it.
+    /// Adds a cell at monotonic time `now`. If that closes the previous message, returns it; the cell goes into the
+    /// next one.
     pub fn push(&mut self, cell: &CellRef<'_>, is_row_start: bool, now: Duration) -> Option<v1::ScanResponse> {
         if is_row_start {
             self.rows += 1;
@@ -57,22 +57,22 @@ impl Assembler {
                 self.resume_after = done;
             }
         }
-        let late = is_row_start && now.saturating_sub(self.since) >= LINGER;
+        let late = is_row_start && now.saturating_sub(self.opened_at) >= LINGER;
         let ready = (self.bytes() >= MESSAGE_BYTES || late) && !self.is_empty();
         let message = ready.then(|| self.take(!is_row_start));
         if is_row_start {
             self.open_row = Some(Bytes::copy_from_slice(cell.row));
         }
         if self.is_empty() {
-            self.since = now;
+            self.opened_at = now;
         }
-        match &mut self.form {
-            Form::Readable(rows, names) => {
+        match &mut self.builder {
+            Builder::Rows(rows, names) => {
                 if let Some(family) = names.get(cell.family) {
                     rows.push(cell.row, family, cell.qualifier, cell.timestamp, cell.value);
                 }
             }
-            Form::Packed(cells) => cells.push(PackedCell {
+            Builder::Packed(cells) => cells.push(PackedCell {
                 row: cell.row,
                 family: cell.family,
                 qualifier: cell.qualifier,
@@ -83,7 +83,7 @@ impl Assembler {
         message
     }
 
-    /// The rest, after the last cell.
+    /// Returns the final message, if any cells remain.
     pub fn finish(&mut self) -> Option<v1::ScanResponse> {
         if let Some(done) = self.open_row.take() {
             self.resume_after = done;
@@ -91,15 +91,15 @@ impl Assembler {
         (!self.is_empty()).then(|| self.take(false))
     }
 
-    /// Rows begun so far.
+    /// Number of rows started so far.
     pub fn rows(&self) -> u64 {
         self.rows
     }
 
     fn take(&mut self, row_continues: bool) -> v1::ScanResponse {
-        let (rows, packed) = match &mut self.form {
-            Form::Readable(rows, _) => (rows.finish(), Bytes::new()),
-            Form::Packed(cells) => (Vec::new(), cells.finish()),
+        let (rows, packed) = match &mut self.builder {
+            Builder::Rows(rows, _) => (rows.finish(), Bytes::new()),
+            Builder::Packed(cells) => (Vec::new(), cells.finish()),
         };
         v1::ScanResponse {
             rows,
@@ -111,21 +111,21 @@ impl Assembler {
     }
 
     fn bytes(&self) -> usize {
-        match &self.form {
-            Form::Readable(rows, _) => rows.bytes_len(),
-            Form::Packed(cells) => cells.bytes_len(),
+        match &self.builder {
+            Builder::Rows(rows, _) => rows.bytes_len(),
+            Builder::Packed(cells) => cells.bytes_len(),
         }
     }
 
     fn is_empty(&self) -> bool {
-        match &self.form {
-            Form::Readable(rows, _) => rows.is_empty(),
-            Form::Packed(cells) => cells.is_empty(),
+        match &self.builder {
+            Builder::Rows(rows, _) => rows.is_empty(),
+            Builder::Packed(cells) => cells.is_empty(),
         }
     }
 }
 
-/// Counts the rows of a stream of messages that another node made, for a limit that spans tablets.
+/// Counts the rows in another node's messages, to enforce a row limit across tablets.
 #[derive(Debug, Default)]
 pub struct RowCounter {
     rows: u64,
@@ -133,22 +133,22 @@ pub struct RowCounter {
 }
 
 impl RowCounter {
-    /// Counts the rows that this message begins. Packed cells that cannot be read are the client's to reject.
+    /// Counts the rows that start in this message. Malformed packed cells are left for the client to reject.
     pub fn add(&mut self, message: &v1::ScanResponse) {
         for row in &message.rows {
-            self.see(&row.key);
+            self.observe(&row.key);
         }
         if !message.packed.is_empty() {
-            let _ = for_each_cell(&message.packed, |cell| self.see(cell.row));
+            let _ = for_each_cell(&message.packed, |cell| self.observe(cell.row));
         }
     }
 
-    /// Rows so far.
+    /// Number of rows seen so far.
     pub fn rows(&self) -> u64 {
         self.rows
     }
 
-    fn see(&mut self, row: &[u8]) {
+    fn observe(&mut self, row: &[u8]) {
         if self.last.as_deref() != Some(row) {
             self.rows += 1;
             self.last = Some(Bytes::copy_from_slice(row));
@@ -169,7 +169,7 @@ mod tests {
         }
     }
 
-    /// Rows as (key, value sizes) through an assembler.
+    /// Feeds rows, given as (key, value sizes), through an assembler.
     fn run(packed: bool, rows: &[(Vec<u8>, Vec<usize>)], step: Duration) -> Vec<v1::ScanResponse> {
         let schema = schema();
         let mut assembler = Assembler::new(packed, FamilyNames::of(&schema));
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_over_several_messages_is_marked_and_resumed_before() {
+    fn a_row_spanning_messages_is_marked_and_not_used_as_resume_key() {
         let big = MESSAGE_BYTES / 2 + 1;
         let rows = vec![
             (b"a".to_vec(), vec![1]),
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn little_that_matches_is_sent_before_the_message_is_full() {
+    fn a_partial_message_is_sent_after_the_linger_time() {
         let rows: Vec<_> = (1..4u8).map(|row| (vec![row], vec![1])).collect();
         assert_eq!(run(false, &rows, Duration::ZERO).len(), 1);
         let messages = run(false, &rows, LINGER);
@@ -224,13 +224,13 @@ mod tests {
     }
 
     #[test]
-    fn nothing_makes_no_message() {
+    fn no_cells_produce_no_message() {
         assert!(run(false, &[], Duration::ZERO).is_empty() && run(true, &[], Duration::ZERO).is_empty());
     }
 
     proptest! {
         #[test]
-        fn rows_are_counted_as_they_were_made(
+        fn the_row_counter_agrees_with_the_assembler(
             rows in proptest::collection::btree_map(
                 proptest::collection::vec(any::<u8>(), 1..3),
                 proptest::collection::vec(1usize..MESSAGE_BYTES, 1..4),

@@ -1,7 +1,7 @@
-//! Check-and-mutate and read-modify-write: one row, evaluated by its tablet in the order of its log.
+//! `CheckAndMutate` and `ReadModifyWrite`: atomic single-row operations that the tablet evaluates in log order.
 //!
-//! Both carry an idempotency token. Where the client gives none it is made here, before the request is passed on, so that
-//! a repeat over another node is applied once.
+//! Both carry an idempotency token. If the client sends none, one is generated before the request is forwarded, so that
+//! a retry through another node is applied only once.
 
 use crate::context::{ServiceContext, TableView};
 use crate::convert::{at_most, filter, mutations, rmw_rule, row_key, token};
@@ -9,21 +9,21 @@ use crate::data::partition::RowMap;
 use crate::data::read::FamilyNames;
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
-use crate::rpc::forward::{Answerer, Forwarding, Repeat, at_leader, onward};
+use crate::rpc::forward::{Forwarding, Idempotency, ReplicaChoice, at_leader, forwarded_request};
 use prost::Message;
 use tidemark_base::{Error, Reason, TabletId, limits};
 use tidemark_catalog::TabletRecord;
 use tidemark_proto::v1;
 use tidemark_tablet::{CheckAndMutate, ReadModifyWrite, Tablet};
 
-/// A token makes a repeat harmless, though not the outcome of the tries before it certain.
-const HOW: Forwarding = Forwarding {
-    repeat: Repeat::Once,
-    answerer: Answerer::Leader,
-    onward: true,
+/// The token makes retries safe, but the outcome of an earlier attempt may still be unknown.
+const POLICY: Forwarding = Forwarding {
+    idempotency: Idempotency::Token,
+    replicas: ReplicaChoice::Leader,
+    retry_elsewhere: true,
 };
 
-/// Answers one CheckAndMutate.
+/// Handles `CheckAndMutate`.
 pub async fn check_and_mutate(
     context: &ServiceContext,
     call: &Call,
@@ -60,22 +60,22 @@ pub async fn check_and_mutate(
             tablet.check_and_mutate(operation).await
         }
     };
-    let remote = |mut client: v1::data_client::DataClient<_>, left| {
+    let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
         let request = request.clone();
         async move {
             Ok(client
-                .check_and_mutate(onward(context, request, left))
+                .check_and_mutate(forwarded_request(context, request, timeout))
                 .await?
                 .into_inner()
                 .matched)
         }
     };
     let record = tablet_of(&table, &request.row)?;
-    let (matched, redirect) = at_leader(context, call, record, HOW, local, remote).await?;
+    let (matched, redirect) = at_leader(context, call, record, POLICY, local, remote).await?;
     Ok(v1::CheckAndMutateResponse { matched, redirect })
 }
 
-/// Answers one ReadModifyWrite.
+/// Handles `ReadModifyWrite`.
 pub async fn read_modify_write(
     context: &ServiceContext,
     call: &Call,
@@ -92,7 +92,7 @@ pub async fn read_modify_write(
         limits::ROW_MUTATIONS_MAX,
     )?;
     if request.rules.is_empty() {
-        return Err(Error::invalid(Reason::RulesEmpty, "a read-modify-write has at least one rule").into());
+        return Err(Error::invalid(Reason::RulesEmpty, "a read-modify-write needs at least one rule").into());
     }
     let prepare = |table: &TableView| -> Result<_, Failure> {
         let rules = request
@@ -124,18 +124,18 @@ pub async fn read_modify_write(
             Ok(cells.collect::<Vec<_>>())
         }
     };
-    let remote = |mut client: v1::data_client::DataClient<_>, left| {
+    let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
         let request = request.clone();
         async move {
             let response = client
-                .read_modify_write(onward(context, request, left))
+                .read_modify_write(forwarded_request(context, request, timeout))
                 .await?
                 .into_inner();
             Ok(response.row.map(|row| row.cells).unwrap_or_default())
         }
     };
     let record = tablet_of(&table, &request.row)?;
-    let (cells, redirect) = at_leader(context, call, record, HOW, local, remote).await?;
+    let (cells, redirect) = at_leader(context, call, record, POLICY, local, remote).await?;
     let key = request.row.clone();
     Ok(v1::ReadModifyWriteResponse {
         row: Some(v1::Row { key, cells }),
@@ -152,5 +152,7 @@ fn make_token(context: &ServiceContext) -> [u8; limits::TOKEN_BYTES] {
 fn tablet_of<'a>(table: &'a TableView, row: &[u8]) -> Result<&'a TabletRecord, Failure> {
     let id: Option<TabletId> = table.route(row).map(|(id, _)| id);
     let record = id.and_then(|id| table.view.tablets.get(&id));
-    record.ok_or_else(|| Error::internal("no tablet of the table holds this row: the catalog has a hole").into())
+    record.ok_or_else(|| {
+        Error::internal("no tablet covers this row: the table's ranges in the catalog have a gap").into()
+    })
 }

@@ -1,21 +1,20 @@
-//! Writes: a request is cut by tablets, each part goes to its tablet's leader, and what the tablets say is put together
-//! again by the request's rows.
+//! `Write`: partitions a request by tablet, sends each part to its tablet's leader and merges the results per row.
 //!
-//! Parts of different tablets are written at the same time; a tablet that fails fails its rows only. A row counts as
-//! written when every tablet that it touches (a range delete may touch many) has committed it.
+//! Tablets are written concurrently, and a failing tablet fails only its own rows. A row counts as written once every
+//! tablet that it touches has committed it. Only a range delete can touch more than one.
 //!
 //! ```text
-//! what its tablets say of one row             the row
-//! all: done                                   written
-//! all: not done, or all: perhaps done         the first one's error
-//! a mixture                                   UNKNOWN_OUTCOME, PARTIALLY_APPLIED, with the tablets of each kind
+//! results of the row's tablets                result of the row
+//! all applied                                 written
+//! all failed, or all with unknown outcome     the first tablet's error
+//! mixed                                       UNKNOWN_OUTCOME / PARTIALLY_APPLIED, listing the tablets of each kind
 //! ```
 
-use crate::context::{ServiceContext, TableView, is_unknown};
-use crate::data::partition::{Piece, Split, split_packed, split_readable};
+use crate::context::{ServiceContext, TableView, may_be_stale_view};
+use crate::data::partition::{Partitioned, SubBatch, partition_packed, partition_rows};
 use crate::rpc::call::Call;
 use crate::rpc::errors::{Failure, from_wire, to_wire};
-use crate::rpc::forward::{Answerer, Forwarding, Repeat, at_leader, onward};
+use crate::rpc::forward::{Forwarding, Idempotency, ReplicaChoice, at_leader, forwarded_request};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use prost::Message;
@@ -26,69 +25,72 @@ use tidemark_tablet::Tablet;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
-/// A request, checked and cut.
+/// A validated and partitioned write request.
 pub struct Plan {
     table: TableView,
-    split: Split,
+    partitioned: Partitioned,
     epoch: u32,
 }
 
 impl Plan {
-    /// The tablets that it touches.
+    /// The tablets that the request touches.
     pub fn tablets(&self) -> impl Iterator<Item = TabletId> + '_ {
-        self.split.tablets.keys().copied()
+        self.partitioned.tablets.keys().copied()
     }
 }
 
-/// What the next request of a lane hears of the one before it: that the tablet has it, or that nobody was found who leads the tablet.
+/// The signal from a stream's write to the next write for the same tablet: `Ok` once the write was enqueued or has
+/// finished, or the error if no leader was found.
 type Submitted = Result<(), Error>;
 
-/// The last place of a lane, for the next one.
-pub type Lane = Option<oneshot::Receiver<Submitted>>;
+/// Resolves when the stream's most recent write to one tablet has been enqueued.
+pub type OrderTail = Option<oneshot::Receiver<Submitted>>;
 
-/// A place in the order in which requests of one stream reach one tablet: a request waits until the one before it was
-/// submitted, and says when it was itself.
+/// Keeps a stream's writes to one tablet in order. A write waits until its predecessor has been enqueued, and then
+/// signals its successor.
 #[derive(Debug, Default)]
-pub struct Place {
-    before: Lane,
+pub struct OrderSlot {
+    predecessor: OrderTail,
     submitted: Option<oneshot::Sender<Submitted>>,
 }
 
-impl Place {
-    /// The next place in a lane.
-    pub fn next(lane: &mut Lane) -> Place {
+impl OrderSlot {
+    /// Appends a slot after `tail`.
+    pub fn next(tail: &mut OrderTail) -> OrderSlot {
         let (sender, receiver) = oneshot::channel();
-        Place {
-            before: lane.replace(receiver),
+        OrderSlot {
+            predecessor: tail.replace(receiver),
             submitted: Some(sender),
         }
     }
 
-    /// Waits for its turn. The error is that of a search for the tablet's leader that ended in vain while this request waited: if all
-    /// that wait searched as well, one after the other, most would run out of time. What was found before this one came says nothing
-    /// of now.
+    /// Waits for the predecessor.
+    ///
+    /// Fails if the predecessor's leader search failed while this write was waiting. If every waiting write repeated
+    /// that search in turn, most would time out. A search that failed before this call is outdated and ignored.
     async fn wait(&mut self) -> Submitted {
-        let Some(mut before) = self.before.take() else {
+        let Some(mut predecessor) = self.predecessor.take() else {
             return Ok(());
         };
-        match before.try_recv() {
-            Err(TryRecvError::Empty) => before.await.unwrap_or(Ok(())),
-            // It ended earlier, or without being submitted.
+        match predecessor.try_recv() {
+            Err(TryRecvError::Empty) => predecessor.await.unwrap_or(Ok(())),
+            // The predecessor finished earlier, or was dropped without being enqueued.
             Ok(_) | Err(TryRecvError::Closed) => Ok(()),
         }
     }
 
-    fn say(&mut self, submitted: Submitted) {
+    fn signal(&mut self, submitted: Submitted) {
         if let Some(sender) = self.submitted.take() {
             let _ = sender.send(submitted);
         }
     }
 }
 
-/// The places of a request, by tablet. None = order does not matter, and a tablet that rejects is looked for elsewhere.
-pub type Places = Option<BTreeMap<TabletId, Place>>;
+/// A request's order slots by tablet. `None` means that order does not matter, so a write that the local replica
+/// rejects may be retried on another node.
+pub type OrderSlots = Option<BTreeMap<TabletId, OrderSlot>>;
 
-/// Answers one Write.
+/// Handles `Write`.
 pub async fn write(
     context: &ServiceContext,
     call: &Call,
@@ -100,73 +102,74 @@ pub async fn write(
     execute(context, call, plan, None).await
 }
 
-/// Checks a request and cuts it by tablets.
+/// Validates a request and partitions it by tablet.
 pub async fn plan(context: &ServiceContext, request: &v1::WriteRequest) -> Result<Plan, Failure> {
     let packed = match (request.rows.is_empty(), request.packed.is_empty()) {
         (true, false) => Some(PackedBatch::parse(request.packed.clone())?),
         (false, true) => None,
-        (true, true) => return Err(Error::invalid(Reason::BatchEmpty, "the request has no row").into()),
+        (true, true) => return Err(Error::invalid(Reason::BatchEmpty, "the request has no rows").into()),
         (false, false) => {
-            let error = Error::invalid(
-                Reason::BatchAmbiguous,
-                "the request has readable rows and a packed batch",
-            );
-            return Err(error.action("send one of them").into());
+            let error = Error::invalid(Reason::BatchAmbiguous, "the request sets both `rows` and `packed`");
+            return Err(error.action("set only one of them").into());
         }
     };
     if request.rows.len() > limits::BATCH_ROWS_MAX {
         let message = format!(
-            "{} rows are over the limit of {}",
+            "{} rows exceed the limit of {}",
             request.rows.len(),
             limits::BATCH_ROWS_MAX
         );
         return Err(Error::invalid(Reason::BatchTooLarge, message)
-            .action("split it into smaller ones")
+            .action("send smaller batches")
             .into());
     }
-    let cut = |table: &TableView| -> Result<Plan, Failure> {
-        let split = match &packed {
-            Some(batch) => split_packed(batch.clone(), table)?,
-            None => split_readable(&request.rows, &table.schema, &table.name, table),
+    let partition = |table: &TableView| -> Result<Plan, Failure> {
+        let partitioned = match &packed {
+            Some(batch) => partition_packed(batch.clone(), table)?,
+            None => partition_rows(&request.rows, &table.schema, &table.name, table),
         };
         Ok(Plan {
             table: table.clone(),
-            split,
+            partitioned,
             epoch: request.epoch,
         })
     };
-    let mut plan = context.with_table(&request.table, cut).await?;
-    if !plan.split.failures.values().any(is_unknown) {
+    let mut plan = context.with_table(&request.table, partition).await?;
+    if !plan.partitioned.failures.values().any(may_be_stale_view) {
         return Ok(plan);
     }
-    match context.newer_catalog(plan.table.view.revision).await {
+    match context.refresh_catalog(plan.table.view.revision).await {
         Ok(false) => {}
-        Ok(true) => return context.with_table(&request.table, cut).await,
-        // Whether these rows' families exist cannot be known now; the other rows are written.
+        Ok(true) => return context.with_table(&request.table, partition).await,
+        // It is unknown whether the families of these rows exist. The other rows are still written.
         Err(unavailable) => {
-            let failures = plan.split.failures.values_mut();
-            let unknown = failures.filter(|error| is_unknown(error));
+            let failures = plan.partitioned.failures.values_mut();
+            let unknown = failures.filter(|error| may_be_stale_view(error));
             unknown.for_each(|error| *error = unavailable.clone());
         }
     }
     Ok(plan)
 }
 
-/// Writes a plan.
+/// Writes the sub-batches of a plan and merges their results.
 pub async fn execute(
     context: &ServiceContext,
     call: &Call,
     plan: Plan,
-    mut places: Places,
+    mut slots: OrderSlots,
 ) -> Result<v1::WriteResponse, Failure> {
-    let Plan { table, split, epoch } = plan;
-    let ordered = places.is_some();
-    let parts = split.tablets.iter().map(|(tablet, pieces)| {
-        let place = places
+    let Plan {
+        table,
+        partitioned,
+        epoch,
+    } = plan;
+    let ordered = slots.is_some();
+    let parts = partitioned.tablets.iter().map(|(tablet, sub_batches)| {
+        let slot = slots
             .as_mut()
-            .and_then(|places| places.remove(tablet))
+            .and_then(|slots| slots.remove(tablet))
             .unwrap_or_default();
-        let job = Job {
+        let tablet_write = TabletWrite {
             context,
             call,
             table: &table,
@@ -174,25 +177,25 @@ pub async fn execute(
             epoch,
             ordered,
         };
-        job.write(pieces, place)
+        tablet_write.write(sub_batches, slot)
     });
-    let parts: Vec<Part> = join_all(parts).await;
-    merge(&split, parts)
+    let parts: Vec<TabletResult> = join_all(parts).await;
+    merge(&partitioned, parts)
 }
 
-/// What became of one tablet's part of a request.
+/// The result of one tablet's part of a request.
 #[derive(Debug)]
-struct Part {
+struct TabletResult {
     tablet: TabletId,
-    /// Rows that failed, by their index in the request.
+    /// The failed rows, by request index.
     failures: Vec<(u32, Error)>,
-    /// The failure of everything that went to this tablet, if it is one.
-    whole: Option<Failure>,
+    /// Set if every sub-batch for this tablet failed as a whole.
+    tablet_failure: Option<Failure>,
     redirect: Option<v1::Redirect>,
 }
 
-/// The part of a request that goes to one tablet.
-struct Job<'a> {
+/// Writes one tablet's part of a request.
+struct TabletWrite<'a> {
     context: &'a ServiceContext,
     call: &'a Call,
     table: &'a TableView,
@@ -201,91 +204,96 @@ struct Job<'a> {
     ordered: bool,
 }
 
-impl Job<'_> {
-    async fn write(self, pieces: &[Piece], mut place: Place) -> Part {
-        let mut part = Part {
+impl TabletWrite<'_> {
+    async fn write(self, sub_batches: &[SubBatch], mut slot: OrderSlot) -> TabletResult {
+        let mut part = TabletResult {
             tablet: self.tablet,
             failures: Vec::new(),
-            whole: None,
+            tablet_failure: None,
             redirect: None,
         };
         let mut failed = Vec::new();
-        let turn = place.wait().await;
-        let submitted = Mutex::new(place.submitted.take());
-        for (at, piece) in pieces.iter().enumerate() {
-            // Only the last batch opens the way for the next request: the earlier ones are answered before it.
-            let signal = (at + 1 == pieces.len()).then_some(&submitted);
-            let written = match &turn {
-                Ok(()) => self.write_piece(piece, signal).await,
+        let predecessor_result = slot.wait().await;
+        let submitted = Mutex::new(slot.submitted.take());
+        for (at, sub_batch) in sub_batches.iter().enumerate() {
+            // Only the last sub-batch unblocks the next request. The earlier ones complete before it starts.
+            let signal = (at + 1 == sub_batches.len()).then_some(&submitted);
+            let written = match &predecessor_result {
+                Ok(()) => self.write_sub_batch(sub_batch, signal).await,
                 Err(leaderless) => Err(leaderless.clone().into()),
             };
             match written {
                 Ok((failures, redirect)) => {
-                    let rows = failures.into_iter().map(|(row, error)| (piece.request_row(row), error));
+                    let rows = failures
+                        .into_iter()
+                        .map(|(row, error)| (sub_batch.request_row(row), error));
                     part.failures.extend(rows);
                     part.redirect = redirect.or(part.redirect);
                 }
                 Err(failure) => {
-                    let rows = piece.request_rows().map(|row| (row, failure.error.clone()));
+                    let rows = sub_batch.request_rows().map(|row| (row, failure.error.clone()));
                     part.failures.extend(rows);
                     failed.push(failure);
                 }
             }
         }
-        if failed.len() == pieces.len() {
-            // Of several failures the one that promises least.
-            part.whole = failed.into_iter().max_by_key(|failure| is_uncertain(&failure.error));
+        if failed.len() == sub_batches.len() {
+            // Prefer a failure with an unknown outcome, because it is the weakest guarantee.
+            part.tablet_failure = failed.into_iter().max_by_key(|failure| is_uncertain(&failure.error));
         }
-        place.submitted = submitted.into_inner();
+        slot.submitted = submitted.into_inner();
         let leaderless = part
-            .whole
+            .tablet_failure
             .as_ref()
             .filter(|failure| failure.error.reason() == Reason::NoLeader);
-        place.say(leaderless.map_or(Ok(()), |failure| Err(failure.error.clone())));
+        slot.signal(leaderless.map_or(Ok(()), |failure| Err(failure.error.clone())));
         part
     }
 
-    async fn write_piece(
+    async fn write_sub_batch(
         &self,
-        piece: &Piece,
+        sub_batch: &SubBatch,
         signal: Option<&Mutex<Option<oneshot::Sender<Submitted>>>>,
     ) -> Result<(Vec<(u32, Error)>, Option<v1::Redirect>), Failure> {
         let record = self.table.view.tablets.get(&self.tablet);
-        let record = record.ok_or_else(|| Error::internal("a tablet vanished from the catalog's view"))?;
-        let how = Forwarding {
-            repeat: Repeat::Risky,
-            answerer: Answerer::Leader,
-            onward: !self.ordered,
+        let record = record.ok_or_else(|| Error::internal("the tablet is missing from the catalog view"))?;
+        let policy = Forwarding {
+            idempotency: Idempotency::None,
+            replicas: ReplicaChoice::Leader,
+            retry_elsewhere: !self.ordered,
         };
         let local = |tablet: Tablet| {
-            let batch = piece.batch.clone();
+            let batch = sub_batch.batch.clone();
             let signal = signal.and_then(|signal| signal.lock().take());
             async move {
                 self.context.admission.check_disk()?;
                 submit(tablet, batch, self.epoch, signal).await
             }
         };
-        let remote = |mut client: v1::data_client::DataClient<_>, left| {
+        let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
             let request = v1::WriteRequest {
                 table: self.table.name.clone(),
                 rows: Vec::new(),
-                packed: piece.batch.bytes().clone(),
+                packed: sub_batch.batch.bytes().clone(),
                 tablet: self.tablet.0,
                 epoch: self.epoch,
             };
             async move {
-                let response = client.write(onward(self.context, request, left)).await?.into_inner();
+                let response = client
+                    .write(forwarded_request(self.context, request, timeout))
+                    .await?
+                    .into_inner();
                 let failures = response.failures.into_iter();
                 let failures = failures.map(|row| (row.index, from_wire(&row.error.unwrap_or_default())));
                 Ok(failures.collect::<Vec<_>>())
             }
         };
-        at_leader(self.context, self.call, record, how, local, remote).await
+        at_leader(self.context, self.call, record, policy, local, remote).await
     }
 }
 
-/// Hands a batch to the tablet here. The signal is given when the tablet has it in its queue, which is when the write has
-/// been polled once: the next request then stands behind it.
+/// Submits a batch to the local replica. The first poll of the write enqueues it, so the signal is sent after that poll
+/// and the next request is ordered behind this one.
 async fn submit(
     tablet: Tablet,
     batch: PackedBatch,
@@ -304,14 +312,14 @@ async fn submit(
     Ok(outcome.failures)
 }
 
-/// Puts the parts together. A request that went to one tablet and failed there whole fails whole, so that its caller
-/// learns the leader and the delay.
-fn merge(split: &Split, parts: Vec<Part>) -> Result<v1::WriteResponse, Failure> {
+/// Merges the tablets' results. If the request went to a single tablet and failed there as a whole, the RPC itself
+/// fails, so that the caller receives the leader hint and the retry delay.
+fn merge(partitioned: &Partitioned, parts: Vec<TabletResult>) -> Result<v1::WriteResponse, Failure> {
     let mut failed: BTreeMap<u32, RowOutcome> = BTreeMap::new();
     let mut redirect = None;
-    let alone = parts.len() == 1 && split.failures.is_empty();
+    let single_tablet = parts.len() == 1 && partitioned.failures.is_empty();
     for part in parts {
-        if let Some(failure) = part.whole.filter(|_| alone) {
+        if let Some(failure) = part.tablet_failure.filter(|_| single_tablet) {
             return Err(failure);
         }
         redirect = redirect.or(part.redirect);
@@ -319,11 +327,11 @@ fn merge(split: &Split, parts: Vec<Part>) -> Result<v1::WriteResponse, Failure> 
             failed.entry(row).or_default().errors.push((part.tablet, error));
         }
     }
-    if !failed.is_empty() && split.tablets.len() > 1 {
-        for (tablet, pieces) in &split.tablets {
-            for row in pieces.iter().flat_map(Piece::request_rows) {
+    if !failed.is_empty() && partitioned.tablets.len() > 1 {
+        for (tablet, sub_batches) in &partitioned.tablets {
+            for row in sub_batches.iter().flat_map(SubBatch::request_rows) {
                 if let Some(outcome) = failed.get_mut(&row) {
-                    outcome.asked.push(*tablet);
+                    outcome.tablets.push(*tablet);
                 }
             }
         }
@@ -332,10 +340,10 @@ fn merge(split: &Split, parts: Vec<Part>) -> Result<v1::WriteResponse, Failure> 
         .into_iter()
         .map(|(row, outcome)| (row, outcome.error()))
         .collect();
-    failures.extend(split.failures.iter().map(|(row, error)| (*row, error.clone())));
+    failures.extend(partitioned.failures.iter().map(|(row, error)| (*row, error.clone())));
     let failed = u32::try_from(failures.len()).unwrap_or(u32::MAX);
     Ok(v1::WriteResponse {
-        rows_written: split.rows.saturating_sub(failed),
+        rows_written: partitioned.rows.saturating_sub(failed),
         failures: failures
             .iter()
             .map(|(index, error)| v1::RowFailure {
@@ -347,35 +355,35 @@ fn merge(split: &Split, parts: Vec<Part>) -> Result<v1::WriteResponse, Failure> 
     })
 }
 
-/// True for an error after which the write may be there.
+/// True if the write may have been applied despite the error.
 fn is_uncertain(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::UnknownOutcome | ErrorKind::DeadlineExceeded)
 }
 
-/// What the tablets say of one row that did not succeed everywhere.
+/// The per-tablet results of a row that failed on at least one tablet.
 #[derive(Default)]
 struct RowOutcome {
-    /// The tablets that it touches; not filled where the whole request touches one.
-    asked: Vec<TabletId>,
-    /// Those of them that failed, and how.
+    /// The tablets that the row touches. Empty if the whole request touches only one.
+    tablets: Vec<TabletId>,
+    /// The tablets that failed, with their errors.
     errors: Vec<(TabletId, Error)>,
 }
 
 impl RowOutcome {
     fn error(mut self) -> Error {
         let uncertain = self.errors.iter().filter(|(_, error)| is_uncertain(error)).count();
-        let done = self.asked.len().saturating_sub(self.errors.len());
+        let done = self.tablets.len().saturating_sub(self.errors.len());
         if done == 0 && (uncertain == 0 || uncertain == self.errors.len()) {
             return self.errors.swap_remove(0).1;
         }
-        self.asked
+        self.tablets
             .retain(|tablet| self.errors.iter().all(|(failed, _)| failed != tablet));
-        let (perhaps, not): (Vec<_>, Vec<_>) = self.errors.iter().partition(|(_, error)| is_uncertain(error));
-        let said = |(tablet, error): &(TabletId, Error)| format!("{tablet} ({})", error.reason());
+        let (unknown, not_applied): (Vec<_>, Vec<_>) = self.errors.iter().partition(|(_, error)| is_uncertain(error));
+        let describe = |(tablet, error): &(TabletId, Error)| format!("{tablet} ({})", error.reason());
         let parts = [
-            ("done in", self.asked.iter().map(TabletId::to_string).collect()),
-            ("not done in", not.into_iter().map(said).collect()),
-            ("perhaps done in", perhaps.into_iter().map(said).collect()),
+            ("applied in", self.tablets.iter().map(TabletId::to_string).collect()),
+            ("not applied in", not_applied.into_iter().map(describe).collect()),
+            ("possibly applied in", unknown.into_iter().map(describe).collect()),
         ];
         let parts: Vec<String> = parts
             .iter()
@@ -383,11 +391,11 @@ impl RowOutcome {
             .map(|(what, tablets)| format!("{what} {}", listed(tablets)))
             .collect();
         Error::new(ErrorKind::UnknownOutcome, Reason::PartiallyApplied, parts.join("; "))
-            .action("repeat it only if nothing was written to these rows since: a repeat deletes that as well")
+            .action("retry only if these rows have not been written since: a retry would also delete the newer writes")
     }
 }
 
-/// Some names, of a list that may be long.
+/// Joins the first few names of a possibly long list.
 fn listed(names: &[String]) -> String {
     const SHOWN: usize = 8;
     let shown = names[..names.len().min(SHOWN)].join(", ");
@@ -401,37 +409,37 @@ fn listed(names: &[String]) -> String {
 mod tests {
     use super::*;
 
-    fn part(tablet: u64, rows: &[u32], whole: bool) -> Part {
-        failed_part(tablet, rows, whole, ErrorKind::NotLeader)
+    fn part(tablet: u64, rows: &[u32], tablet_failure: bool) -> TabletResult {
+        failed_part(tablet, rows, tablet_failure, ErrorKind::NotLeader)
     }
 
-    fn failed_part(tablet: u64, rows: &[u32], whole: bool, kind: ErrorKind) -> Part {
+    fn failed_part(tablet: u64, rows: &[u32], tablet_failure: bool, kind: ErrorKind) -> TabletResult {
         let error = Error::new(kind, Reason::from_name(kind.name()), "m");
-        Part {
+        TabletResult {
             tablet: TabletId(tablet),
             failures: rows.iter().map(|row| (*row, error.clone())).collect(),
-            whole: whole.then(|| error.into()),
+            tablet_failure: tablet_failure.then(|| error.into()),
             redirect: None,
         }
     }
 
-    /// A request of that many rows, with the rows of each tablet.
-    fn split(rows: u32, tablets: &[(u64, &[u32])]) -> Split {
-        let piece = |rows: &[u32]| {
+    /// Builds a partitioned request of `rows` rows from the request indexes of each tablet.
+    fn partitioned(rows: u32, tablets: &[(u64, &[u32])]) -> Partitioned {
+        let sub_batch = |rows: &[u32]| {
             let mut builder = tidemark_base::BatchBuilder::new();
             for _ in rows {
                 let all = tidemark_base::TimestampRange::ALL;
                 builder.push_range_delete(&tidemark_base::RowRange::all(), all).unwrap();
             }
-            Piece {
+            SubBatch {
                 batch: builder.finish().unwrap(),
                 indexes: Some(rows.to_vec()),
             }
         };
-        Split {
+        Partitioned {
             tablets: tablets
                 .iter()
-                .map(|(tablet, rows)| (TabletId(*tablet), vec![piece(rows)]))
+                .map(|(tablet, rows)| (TabletId(*tablet), vec![sub_batch(rows)]))
                 .collect(),
             failures: BTreeMap::new(),
             rows,
@@ -439,10 +447,10 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_only_some_of_its_tablets_have_is_partly_done() {
+    fn a_row_applied_on_only_some_tablets_is_partially_applied() {
         use ErrorKind::{DeadlineExceeded, NotLeader, UnknownOutcome};
         let (done, row) = (None, [0]);
-        for (said, kind, reason) in [
+        for (kinds, kind, reason) in [
             ([Some(NotLeader), Some(NotLeader)], NotLeader, Reason::NotLeader),
             ([Some(NotLeader), done], UnknownOutcome, Reason::PartiallyApplied),
             ([done, Some(NotLeader)], UnknownOutcome, Reason::PartiallyApplied),
@@ -458,34 +466,37 @@ mod tests {
                 Reason::UnknownOutcome,
             ),
         ] {
-            let parts = said.iter().zip([2, 3]).map(|(kind, tablet)| match kind {
+            let parts = kinds.iter().zip([2, 3]).map(|(kind, tablet)| match kind {
                 Some(kind) => failed_part(tablet, &row, true, *kind),
                 None => part(tablet, &[], false),
             });
-            let response = merge(&split(1, &[(2, &row), (3, &row)]), parts.collect()).unwrap();
+            let response = merge(&partitioned(1, &[(2, &row), (3, &row)]), parts.collect()).unwrap();
             let error = from_wire(response.failures[0].error.as_ref().unwrap());
-            assert_eq!((error.kind(), error.reason()), (kind, reason), "{said:?}");
-            if said[1].is_none() {
-                assert_eq!(error.message(), "done in tablet-3; not done in tablet-2 (NOT_LEADER)");
+            assert_eq!((error.kind(), error.reason()), (kind, reason), "{kinds:?}");
+            if kinds[1].is_none() {
+                assert_eq!(
+                    error.message(),
+                    "applied in tablet-3; not applied in tablet-2 (NOT_LEADER)"
+                );
             }
             assert_eq!(response.rows_written, 0);
         }
     }
 
     #[test]
-    fn a_request_of_one_tablet_that_fails_whole_fails_as_a_request() {
-        let request = split(2, &[(2, &[0, 1])]);
+    fn a_single_tablet_failure_fails_the_whole_request() {
+        let request = partitioned(2, &[(2, &[0, 1])]);
         let failure = merge(&request, vec![part(2, &[0, 1], true)]).unwrap_err();
         assert_eq!(failure.error.kind(), ErrorKind::NotLeader);
     }
 
     #[test]
     fn one_failed_tablet_fails_its_rows_only_and_a_row_counts_once() {
-        let request = split(5, &[(2, &[0, 3]), (3, &[1, 2, 3, 4])]);
+        let request = partitioned(5, &[(2, &[0, 3]), (3, &[1, 2, 3, 4])]);
         let response = merge(&request, vec![part(2, &[0, 3], true), part(3, &[3], false)]).unwrap();
         assert_eq!(response.rows_written, 3);
         assert_eq!(response.failures.iter().map(|f| f.index).collect::<Vec<_>>(), [0, 3]);
-        let mut request = split(2, &[(2, &[0])]);
+        let mut request = partitioned(2, &[(2, &[0])]);
         request.failures.insert(1, Error::invalid(Reason::FamilyNotFound, "m"));
         let response = merge(&request, vec![part(2, &[0], true)]).unwrap();
         assert_eq!((response.rows_written, response.failures.len()), (0, 2));
@@ -496,16 +507,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn places_in_a_lane_come_one_after_the_other() {
-        let mut lane = None;
-        let (mut first, mut second, mut third) =
-            (Place::next(&mut lane), Place::next(&mut lane), Place::next(&mut lane));
+    async fn order_slots_are_released_in_order() {
+        let mut tail = None;
+        let (mut first, mut second, mut third) = (
+            OrderSlot::next(&mut tail),
+            OrderSlot::next(&mut tail),
+            OrderSlot::next(&mut tail),
+        );
         first.wait().await.unwrap();
         {
             let waiting = second.wait();
             tokio::pin!(waiting);
             assert!(futures::poll!(waiting.as_mut()).is_pending());
-            first.say(Ok(()));
+            first.signal(Ok(()));
             waiting.await.unwrap();
         }
         drop(second);
@@ -513,15 +527,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_for_a_search_in_vain_does_not_search_again() {
-        let mut lane = None;
-        let (mut first, mut second) = (Place::next(&mut lane), Place::next(&mut lane));
+    async fn waiting_writes_share_a_failed_leader_search() {
+        let mut tail = None;
+        let (mut first, mut second) = (OrderSlot::next(&mut tail), OrderSlot::next(&mut tail));
         let leaderless = Error::unavailable(Reason::NoLeader, "m", std::time::Duration::ZERO);
         first.wait().await.unwrap();
-        let (heard, ()) = tokio::join!(second.wait(), async { first.say(Err(leaderless.clone())) });
-        assert_eq!(heard.unwrap_err().reason(), Reason::NoLeader);
-        // It passes that on, and who comes later searches anew.
-        second.say(Err(leaderless));
-        Place::next(&mut lane).wait().await.unwrap();
+        let (result, ()) = tokio::join!(second.wait(), async { first.signal(Err(leaderless.clone())) });
+        assert_eq!(result.unwrap_err().reason(), Reason::NoLeader);
+        // The second write propagates the error, but a write that arrives later searches again.
+        second.signal(Err(leaderless));
+        OrderSlot::next(&mut tail).wait().await.unwrap();
     }
 }

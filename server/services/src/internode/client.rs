@@ -1,13 +1,15 @@
-//! The way to the other nodes of this region: Raft messages, pings, reports, and what must be done at a leader.
+//! [`NodeClients`]: gRPC clients for the other nodes of this region. Also the Raft transport and the catalog's
+//! forwarder.
 //!
-//! Connections are made when they are first used and kept per node. Raft messages, bulk transfers and forwarded public
-//! requests have connections of their own, so that a heartbeat never waits behind a snapshot or a large batch.
+//! Connections are opened lazily and cached per node. Small Raft messages, large Raft messages, bulk transfers and
+//! forwarded public requests each use their own connection, so that a heartbeat never queues behind a snapshot or a
+//! large batch.
 
-use crate::admin::quarantine;
-use crate::context::{LeadingGroup, NodeIdentity, Pong};
-use crate::internode::raft_stream::{Lost, RaftStream};
-use crate::rpc::channel::{CONNECT_LIMIT, MESSAGE_BYTES_MAX, channel};
-use crate::rpc::errors::{DOMAIN, from_status, from_wire, never_sent};
+use crate::convert::quarantine;
+use crate::internode::raft_stream::{RaftStream, SendError, is_snapshot};
+use crate::node_info::{LeadingGroup, NodeIdentity, Pong};
+use crate::rpc::channel::{CONNECT_TIMEOUT, MESSAGE_BYTES_MAX, channel};
+use crate::rpc::errors::{deadline_exceeded, from_status, from_wire, is_ours, never_sent};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -25,54 +27,61 @@ use tidemark_replication::NodeReport;
 use tidemark_tablet::{Discarded, QuarantinePage, StreamId};
 use tokio::sync::watch;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status};
-use tonic_types::StatusExt;
+use tonic::{Code, Response, Status};
 
-/// A ping is for liveness: later than that is as good as not.
-const PING_LIMIT: Duration = Duration::from_secs(1);
-/// A report is gathered from memory.
-const REPORT_LIMIT: Duration = Duration::from_secs(2);
-/// A proposal at a leader: above the time-outs of the tablet (10 s), so that its own answer arrives.
-const PROPOSE_LIMIT: Duration = Duration::from_secs(12);
-/// A catalog command at its leader. Short, because the catalog sends the same command again, to another leader if need be.
-const CATALOG_LIMIT: Duration = Duration::from_secs(3);
-/// Who votes on the catalog is answered at once by a node that serves. One that is starting takes the connection before it does, and is
-/// the one to wait for: it may have the catalog. A host that is off costs a second, the limit of a connection.
-const VOTERS_LIMIT: Duration = Duration::from_secs(5);
-/// Pings in a row without an answer after which a node is looked for elsewhere. One alone is a busy machine's; and two ways to spell one
-/// address look like two places, between which all connections would be made anew each time.
+/// Timeout of a ping. A later response is useless for liveness.
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of a status report, which is built from memory.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of a proposal at a leader. Longer than the tablet's own timeout (10 s), so that the tablet's error arrives.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(12);
+/// Timeout of a forwarded catalog command. Short, because the catalog retries the command, at a new leader if
+/// necessary.
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for fetching the catalog's voters. A running node responds immediately. A starting node accepts the
+/// connection before it serves requests, and is worth waiting for because it may hold the catalog. A powered-off host
+/// costs only the connect timeout of one second.
+const VOTERS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay between pings to a node that is still loading the catalog's voters.
+const VOTERS_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Number of consecutive failed pings after which a node's alternative address is tried. A single failure may just mean
+/// a busy machine. Two spellings of one address also look like two addresses, and each switch between them would reopen
+/// all connections.
 const MISSED_PINGS: u32 = 3;
-/// Larger Raft messages, those with entries above all, have a line of their own: a heartbeat never waits behind one.
+/// Larger Raft messages, mainly those with entries, use a separate stream, so that a heartbeat never queues behind one.
 const SMALL_BYTES_MAX: usize = 512;
 
-/// Connections to the nodes of this region.
+/// Clients for the other nodes of this region.
 pub struct NodeClients {
     identity: NodeIdentity,
     dialer: Dialer,
-    /// Addresses from the settings: the catalog itself must be reached before it can be asked.
+    /// The addresses from the settings, which are needed to reach the catalog in the first place.
     seeds: BTreeMap<NodeId, String>,
     catalog: OnceLock<Catalog>,
     nodes: Mutex<BTreeMap<NodeId, NodeChannels>>,
-    places: Mutex<BTreeMap<NodeId, Place>>,
-    disowned: watch::Sender<Option<Error>>,
+    address_states: Mutex<BTreeMap<NodeId, AddressState>>,
+    fatal_rejection: watch::Sender<Option<Error>>,
 }
 
-/// What pings have shown about where a node is.
+/// What pings have revealed about a node's address.
 #[derive(Default)]
-struct Place {
-    /// So many in a row had no answer, where the node is believed to be.
+struct AddressState {
+    /// Consecutive failed pings to the address in use.
     missed: u32,
-    /// The node answered at its address in the settings and not at this one, which the catalog has. A newer one is right again.
-    left: Option<String>,
+    /// A catalog address that is ignored because the node responded at its seed address instead. The catalog takes
+    /// precedence again once it has a different address.
+    stale_address: Option<String>,
 }
 
 #[derive(Clone)]
 struct NodeChannels {
     address: String,
-    /// Of the first connection, for what is small.
+    /// Shares its connection with `small`.
     ping: Channel,
     small: RaftStream,
     large: RaftStream,
+    /// Shares its connection with `bulk`.
+    snapshots: RaftStream,
     bulk: Channel,
     data: Channel,
 }
@@ -80,13 +89,14 @@ struct NodeChannels {
 impl NodeChannels {
     fn new(dialer: &Dialer, address: String) -> Result<NodeChannels> {
         let channel = || channel(dialer, &address);
-        let line = |channel: Channel| RaftStream::new(sized(InternodeClient::new(channel)));
-        let ping = channel()?;
+        let stream = |channel: Channel| RaftStream::new(with_size_limits(InternodeClient::new(channel)));
+        let (ping, bulk) = (channel()?, channel()?);
         Ok(NodeChannels {
-            small: line(ping.clone()),
-            large: line(channel()?),
+            small: stream(ping.clone()),
+            large: stream(channel()?),
             ping,
-            bulk: channel()?,
+            snapshots: stream(bulk.clone()),
+            bulk,
             data: channel()?,
             address,
         })
@@ -94,7 +104,7 @@ impl NodeChannels {
 }
 
 impl NodeClients {
-    /// No connection yet. `seeds` are the configured addresses.
+    /// Creates the clients without connecting. `seeds` are the configured addresses.
     pub fn new(identity: NodeIdentity, seeds: BTreeMap<NodeId, String>, dialer: Dialer) -> Arc<NodeClients> {
         Arc::new(NodeClients {
             identity,
@@ -102,26 +112,26 @@ impl NodeClients {
             seeds,
             catalog: OnceLock::new(),
             nodes: Mutex::default(),
-            places: Mutex::default(),
-            disowned: watch::Sender::new(None),
+            address_states: Mutex::default(),
+            fatal_rejection: watch::Sender::new(None),
         })
     }
 
-    /// The way that connections are made.
+    /// The dialer that opens the connections.
     pub fn dialer(&self) -> &Dialer {
         &self.dialer
     }
 
-    /// Notes an error that says that this node's number belongs to another incarnation (`NODE_ID_IN_USE`), or that it has founded a
-    /// catalog where there was one (`CATALOG_MISMATCH`); others are ignored.
+    /// Records an error that permanently excludes this node from the region: its ID belongs to another incarnation
+    /// (`NODE_ID_IN_USE`), or it bootstrapped a second catalog (`CATALOG_MISMATCH`). Other errors are ignored.
     pub fn note_rejection(&self, error: &Error) {
-        note_rejection(&self.disowned, error);
+        note_rejection(&self.fatal_rejection, error);
     }
 
-    /// Returns when a neighbour or the catalog has said such a thing: this node can never take part and should end.
-    pub async fn disowned(&self) -> Error {
-        let mut disowned = self.disowned.subscribe();
-        let noted = disowned
+    /// Resolves with the error once [`Self::note_rejection`] has recorded one. The node can never join and should exit.
+    pub async fn fatal_rejection(&self) -> Error {
+        let mut fatal_rejection = self.fatal_rejection.subscribe();
+        let noted = fatal_rejection
             .wait_for(Option::is_some)
             .await
             .ok()
@@ -132,12 +142,12 @@ impl NodeClients {
         }
     }
 
-    /// From now on addresses come from the catalog, where it knows better than the settings. Only the first call counts.
+    /// Makes the catalog the primary source of node addresses, ahead of the seeds. Only the first call has an effect.
     pub fn follow(&self, catalog: Catalog) {
         let _ = self.catalog.set(catalog);
     }
 
-    /// A client of a node's public data service, for requests that are passed on.
+    /// A client for a node's public `Data` service, used to forward requests.
     pub fn data(&self, node: NodeId) -> Result<DataClient<Channel>> {
         let client = DataClient::new(self.channels(node)?.data);
         Ok(client
@@ -145,23 +155,24 @@ impl NodeClients {
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// Asks a node how it is. At most one second.
+    /// Pings a node, with a timeout of one second.
     ///
-    /// After some pings without an answer the next one goes to the node's other address, if the catalog and the settings differ. Where
-    /// it answers, everything else is sent from then on: if most nodes have moved, no catalog can say where to.
+    /// If the catalog and the settings have different addresses for the node, a ping goes to the alternative address
+    /// after several failures. If that succeeds, all traffic switches to it. This is needed when a majority of nodes
+    /// has moved, because the catalog then has no quorum to record the new addresses.
     pub async fn ping(&self, node: NodeId) -> Result<Pong> {
-        let elsewhere = self.elsewhere(node);
-        let channel = match &elsewhere {
+        let alternative = self.alternative(node);
+        let channel = match &alternative {
             Some(address) => channel(&self.dialer, address)?,
             None => self.channels(node)?.ping,
         };
         let request = wire::PingRequest {
-            hello: self.hello(node),
+            header: self.header(node),
         };
-        let mut client = sized(InternodeClient::new(channel));
-        let answer = within(PING_LIMIT, client.ping(request)).await;
-        self.note_place(node, elsewhere, answer.is_ok());
-        let pong = answer?;
+        let mut client = with_size_limits(InternodeClient::new(channel));
+        let response = call_with_timeout(PING_TIMEOUT, client.ping(request)).await;
+        self.record_ping(node, alternative, response.is_ok());
+        let pong = response?;
         let leading = pong.leading.into_iter().map(|leading| LeadingGroup {
             group: GroupId(leading.group),
             term: leading.term,
@@ -179,28 +190,30 @@ impl NodeClients {
         })
     }
 
-    /// A node's replication report.
-    pub async fn streams(&self, node: NodeId) -> Result<NodeReport> {
-        let request = wire::StreamsRequest {
-            hello: self.hello(node),
+    /// Fetches a node's replication report.
+    pub async fn replication_report(&self, node: NodeId) -> Result<NodeReport> {
+        let request = wire::ReplicationReportRequest {
+            header: self.header(node),
         };
         let mut client = self.client(node, |channels| channels.bulk.clone())?;
-        let response = within(REPORT_LIMIT, client.streams(request)).await?;
+        let response = call_with_timeout(REPORT_TIMEOUT, client.replication_report(request)).await?;
         NodeReport::decode(&response.report)
     }
 
-    /// Hands remote facts to a node that should lead the tablet.
+    /// Sends row entries from a peer region to the presumed leader of a tablet.
     pub async fn apply_remote(&self, node: NodeId, tablet: TabletId, command: Bytes) -> Result<Bytes> {
         let request = wire::ApplyRemoteRequest {
-            hello: self.hello(node),
+            header: self.header(node),
             tablet: tablet.0,
             command,
         };
         let mut client = self.client(node, |channels| channels.bulk.clone())?;
-        Ok(within(PROPOSE_LIMIT, client.apply_remote(request)).await?.response)
+        Ok(call_with_timeout(PROPOSE_TIMEOUT, client.apply_remote(request))
+            .await?
+            .response)
     }
 
-    /// Sets a tablet's schema at a node that should lead it.
+    /// Sets a tablet's schema at its presumed leader.
     pub async fn set_schema(
         &self,
         node: NodeId,
@@ -209,16 +222,18 @@ impl NodeClients {
         require_empty: bool,
     ) -> Result<()> {
         let request = wire::SetSchemaRequest {
-            hello: self.hello(node),
+            header: self.header(node),
             tablet: tablet.0,
             schema: schema.encode().into(),
             require_empty,
         };
         let mut client = self.client(node, |channels| channels.bulk.clone())?;
-        within(PROPOSE_LIMIT, client.set_schema(request)).await.map(|_| ())
+        call_with_timeout(PROPOSE_TIMEOUT, client.set_schema(request))
+            .await
+            .map(|_| ())
     }
 
-    /// What waits in the quarantine of a node's replica: of one region's streams, or of all.
+    /// Lists the quarantine of a node's replica, for one origin region or for all.
     pub async fn quarantine(
         &self,
         node: NodeId,
@@ -227,32 +242,35 @@ impl NodeClients {
         limit: usize,
     ) -> Result<QuarantinePage> {
         let request = wire::QuarantineRequest {
-            hello: self.hello(node),
+            header: self.header(node),
             tablet: tablet.0,
             region: region.map_or(0, |region| u32::from(region.0)),
             limit: u32::try_from(limit).unwrap_or(u32::MAX),
         };
         let mut client = self.client(node, |channels| channels.bulk.clone())?;
-        quarantine::page_from(within(REPORT_LIMIT, client.quarantine(request)).await?)
+        quarantine::page_from(call_with_timeout(REPORT_TIMEOUT, client.quarantine(request)).await?)
     }
 
-    /// Gives up what waits in the quarantine of a tablet, at a node that should lead it. No place = all of that region.
+    /// Discards quarantined records at a tablet's presumed leader. An empty `record_ids` discards all records from
+    /// `region`.
     pub async fn discard_quarantine(
         &self,
         node: NodeId,
         tablet: TabletId,
         region: RegionId,
-        places: &[(StreamId, u64)],
+        record_ids: &[(StreamId, u64)],
     ) -> Result<Discarded> {
-        let places = places.iter().map(|(stream, seq)| quarantine::wire_place(*stream, *seq));
+        let record_ids = record_ids
+            .iter()
+            .map(|(stream, seq)| quarantine::wire_record_id(*stream, *seq));
         let request = wire::DiscardQuarantineRequest {
-            hello: self.hello(node),
+            header: self.header(node),
             tablet: tablet.0,
             region: u32::from(region.0),
-            places: places.collect(),
+            record_ids: record_ids.collect(),
         };
         let mut client = self.client(node, |channels| channels.bulk.clone())?;
-        let done = within(PROPOSE_LIMIT, client.discard_quarantine(request)).await?;
+        let done = call_with_timeout(PROPOSE_TIMEOUT, client.discard_quarantine(request)).await?;
         Ok(Discarded {
             entries: done.entries,
             rows: done.rows,
@@ -260,8 +278,8 @@ impl NodeClients {
         })
     }
 
-    fn hello(&self, to: NodeId) -> Option<wire::Hello> {
-        Some(wire::Hello {
+    fn header(&self, to: NodeId) -> Option<wire::RequestHeader> {
+        Some(wire::RequestHeader {
             cluster: self.identity.cluster.clone(),
             from: self.identity.node.0,
             to: to.0,
@@ -272,17 +290,13 @@ impl NodeClients {
     }
 
     fn client(&self, node: NodeId, pick: impl Fn(&NodeChannels) -> Channel) -> Result<InternodeClient<Channel>> {
-        Ok(sized(InternodeClient::new(pick(&self.channels(node)?))))
+        Ok(with_size_limits(InternodeClient::new(pick(&self.channels(node)?))))
     }
 
     fn channels(&self, node: NodeId) -> Result<NodeChannels> {
         let address = self.address(node).ok_or_else(|| {
             let delay = Duration::from_millis(500);
-            Error::unavailable(
-                Reason::NodeNotFound,
-                format!("the address of {node} is not known here"),
-                delay,
-            )
+            Error::unavailable(Reason::NodeNotFound, format!("the address of {node} is unknown"), delay)
         })?;
         let mut nodes = self.nodes.lock();
         match nodes.get(&node) {
@@ -295,53 +309,53 @@ impl NodeClients {
         }
     }
 
-    /// Where a node is believed to be.
+    /// The address currently in use for a node.
     fn address(&self, node: NodeId) -> Option<String> {
         let registered = self.record(node, |record| record.address.clone());
         match registered {
-            Some(address) if !self.has_left(node, &address) => Some(address),
+            Some(address) if !self.is_stale(node, &address) => Some(address),
             _ => self.seeds.get(&node).cloned(),
         }
     }
 
-    fn has_left(&self, node: NodeId, address: &str) -> bool {
-        let places = self.places.lock();
-        places
+    fn is_stale(&self, node: NodeId, address: &str) -> bool {
+        let address_states = self.address_states.lock();
+        address_states
             .get(&node)
-            .is_some_and(|place| place.left.as_deref() == Some(address))
+            .is_some_and(|state| state.stale_address.as_deref() == Some(address))
     }
 
-    /// Where else it may be, if that is to be tried now.
-    fn elsewhere(&self, node: NodeId) -> Option<String> {
-        let missed = self.places.lock().get(&node).map_or(0, |place| place.missed);
+    /// The node's alternative address, if enough pings have failed to try it.
+    fn alternative(&self, node: NodeId) -> Option<String> {
+        let missed = self.address_states.lock().get(&node).map_or(0, |state| state.missed);
         if missed < MISSED_PINGS {
             return None;
         }
-        let believed = self.address(node);
+        let current = self.address(node);
         let registered = self.record(node, |record| record.address.clone());
         let known = [registered, self.seeds.get(&node).cloned()];
         known
             .into_iter()
             .flatten()
-            .find(|address| Some(address) != believed.as_ref())
+            .find(|address| Some(address) != current.as_ref())
     }
 
-    /// Notes whether a ping was answered, where the node is believed to be or `elsewhere`.
-    fn note_place(&self, node: NodeId, elsewhere: Option<String>, answered: bool) {
+    /// Records the result of a ping to the address in use or, if `alternative` is set, to that address.
+    fn record_ping(&self, node: NodeId, alternative: Option<String>, succeeded: bool) {
         let registered = self.record(node, |record| record.address.clone());
-        let mut places = self.places.lock();
-        let place = places.entry(node).or_default();
-        place.missed = match answered || elsewhere.is_some() {
+        let mut address_states = self.address_states.lock();
+        let state = address_states.entry(node).or_default();
+        state.missed = match succeeded || alternative.is_some() {
             true => 0,
-            false => place.missed + 1,
+            false => state.missed + 1,
         };
-        if let Some(address) = elsewhere.filter(|_| answered) {
-            tracing::info!(%node, %address, "a neighbour has moved");
-            place.left = registered.filter(|registered| *registered != address);
+        if let Some(address) = alternative.filter(|_| succeeded) {
+            tracing::info!(%node, %address, "a node has moved to another address");
+            state.stale_address = registered.filter(|registered| *registered != address);
         }
     }
 
-    /// Something of what the catalog knows of a node.
+    /// Reads from a node's catalog record.
     fn record<T>(&self, node: NodeId, pick: impl Fn(&NodeRecord) -> T) -> Option<T> {
         let view = self.catalog.get()?.view();
         view.nodes.get(&node).map(pick)
@@ -356,63 +370,53 @@ impl Transport for NodeClients {
         timeout: Duration,
     ) -> BoxFuture<'static, std::result::Result<Bytes, TransportError>> {
         let group = message.group.0;
-        let bulk = matches!(
-            message.kind,
-            MessageKind::SnapshotBegin | MessageKind::SnapshotChunk | MessageKind::SnapshotEnd
-        );
-        let light = is_light(message.kind, message.body.len());
-        let channels = self.channels(target);
+        let stream = self.channels(target).map(|channels| match message.kind {
+            kind if is_snapshot(kind) => channels.snapshots,
+            kind if is_priority(kind, message.body.len()) => channels.small,
+            _ => channels.large,
+        });
         let request = wire::RaftRequest {
-            hello: self.hello(target),
+            header: self.header(target),
             group,
             kind: u32::from(message.kind.code()),
             body: message.body,
             ..wire::RaftRequest::default()
         };
-        let disowned = self.disowned.clone();
+        let fatal_rejection = self.fatal_rejection.clone();
         Box::pin(async move {
-            let channels = channels.map_err(|error| TransportError::Unreachable(error.to_string()))?;
-            if bulk {
-                let mut client = sized(InternodeClient::new(channels.bulk));
-                return match tokio::time::timeout(timeout, client.raft(request)).await {
-                    Ok(Ok(response)) => Ok(response.into_inner().body),
-                    Ok(Err(status)) => Err(failed(&disowned, &status)),
-                    Err(_) => Err(TransportError::Timeout),
-                };
-            }
-            let line = if light { channels.small } else { channels.large };
-            match line.send(request, timeout).await {
-                Ok(answer) if answer.error.is_empty() => Ok(answer.body),
-                Ok(answer) => Err(rejected(&disowned, &answer.error)),
-                Err(Lost::Broken(status)) => Err(failed(&disowned, &status)),
-                Err(Lost::Timeout) => Err(TransportError::Timeout),
+            let stream = stream.map_err(|error| TransportError::Unreachable(error.to_string()))?;
+            match stream.send(request, timeout).await {
+                Ok(response) if response.error.is_empty() => Ok(response.body),
+                Ok(response) => Err(rejection_error(&fatal_rejection, &response.error)),
+                Err(SendError::Broken(status)) => Err(stream_error(&fatal_rejection, &status)),
+                Err(SendError::Timeout) => Err(TransportError::Timeout),
             }
         })
     }
 }
 
-/// True if a message travels with the heartbeats, past those with entries.
-fn is_light(kind: MessageKind, bytes: usize) -> bool {
-    // Readers wait for a question, however many groups it asks about.
+/// True if a message uses the heartbeat stream, bypassing messages with entries.
+fn is_priority(kind: MessageKind, bytes: usize) -> bool {
+    // Reads block on a vote check, so it has priority however many groups it covers.
     kind == MessageKind::Confirm || bytes <= SMALL_BYTES_MAX
 }
 
-/// The failure of a message of a line, as the other node says it.
-fn rejected(disowned: &watch::Sender<Option<Error>>, encoded: &[u8]) -> TransportError {
+/// Decodes the error that the other node returned for a Raft message.
+fn rejection_error(fatal_rejection: &watch::Sender<Option<Error>>, encoded: &[u8]) -> TransportError {
     let error = match tidemark_proto::v1::Error::decode(encoded) {
         Ok(error) => from_wire(&error),
-        Err(malformed) => return TransportError::Rejected(format!("an error that cannot be read: {malformed}")),
+        Err(malformed) => return TransportError::Rejected(format!("cannot decode the node's error: {malformed}")),
     };
-    note_rejection(disowned, &error);
+    note_rejection(fatal_rejection, &error);
     TransportError::Rejected(error.message().to_owned())
 }
 
-fn failed(disowned: &watch::Sender<Option<Error>>, status: &Status) -> TransportError {
-    note_rejection(disowned, &from_status(status).error);
+fn stream_error(fatal_rejection: &watch::Sender<Option<Error>>, status: &Status) -> TransportError {
+    note_rejection(fatal_rejection, &from_status(status).error);
     transport_error(status)
 }
 
-fn sized(client: InternodeClient<Channel>) -> InternodeClient<Channel> {
+fn with_size_limits(client: InternodeClient<Channel>) -> InternodeClient<Channel> {
     client
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
@@ -422,23 +426,26 @@ impl CatalogForward for NodeClients {
     fn propose_at(&self, leader: NodeId, command: Bytes) -> BoxFuture<'static, Result<Bytes>> {
         let client = self.client(leader, |channels| channels.bulk.clone());
         let request = wire::ProposeCatalogRequest {
-            hello: self.hello(leader),
+            header: self.header(leader),
             command,
         };
-        let disowned = self.disowned.clone();
+        let fatal_rejection = self.fatal_rejection.clone();
         Box::pin(async move {
             let mut client = client?;
-            let answer = within(CATALOG_LIMIT, client.propose_catalog(request)).await;
-            let _ = answer.as_ref().inspect_err(|error| note_rejection(&disowned, error));
-            answer
-                .map(|answer| answer.response)
+            let response = call_with_timeout(CATALOG_TIMEOUT, client.propose_catalog(request)).await;
+            let _ = response
+                .as_ref()
+                .inspect_err(|error| note_rejection(&fatal_rejection, error));
+            response
+                .map(|response| response.response)
                 .map_err(|error| match error.kind() {
                     ErrorKind::DeadlineExceeded => Error::new(
                         ErrorKind::UnknownOutcome,
                         Reason::CatalogTimeout,
-                        format!("{leader} did not answer in time"),
+                        format!("the request to {leader} timed out"),
                     ),
-                    // Its address is another's now. Others may know better, or the next ping.
+                    // Another node now has the leader's address. A retry may succeed once the catalog or a ping
+                    // corrects it.
                     _ if error.reason() == Reason::WrongNode => {
                         Error::unavailable(Reason::WrongNode, error.message(), Duration::from_millis(500))
                     }
@@ -450,42 +457,45 @@ impl CatalogForward for NodeClients {
     fn voters_at(&self, node: NodeId) -> BoxFuture<'static, Result<BTreeSet<NodeId>>> {
         let client = self.client(node, |channels| channels.ping.clone());
         let request = wire::PingRequest {
-            hello: self.hello(node),
+            header: self.header(node),
         };
-        let disowned = self.disowned.clone();
+        let fatal_rejection = self.fatal_rejection.clone();
         Box::pin(async move {
-            let answer = within(VOTERS_LIMIT, client?.ping(request)).await;
-            let _ = answer.as_ref().inspect_err(|error| note_rejection(&disowned, error));
-            voters_of(node, answer?)
+            let mut client = client?;
+            // An empty list from a node that has the catalog would count towards bootstrapping a second one.
+            let loaded = async {
+                loop {
+                    let response = client.ping(request.clone()).await?;
+                    if !response.get_ref().catalog_loading {
+                        return Ok(response);
+                    }
+                    tokio::time::sleep(VOTERS_POLL_INTERVAL).await;
+                }
+            };
+            let pong = call_with_timeout(VOTERS_TIMEOUT, loaded)
+                .await
+                .inspect_err(|error| note_rejection(&fatal_rejection, error))?;
+            Ok(pong.catalog_voters.into_iter().map(NodeId).collect())
         })
     }
 }
 
-/// The voters that a node names.
-fn voters_of(node: NodeId, pong: wire::PingResponse) -> Result<BTreeSet<NodeId>> {
-    if pong.catalog_voters.is_empty() && !pong.says_catalog_voters {
-        let message = format!("{node} runs release {}, which does not say who votes", pong.version);
-        return Err(Error::new(ErrorKind::Unsupported, Reason::VotersUnsaid, message));
-    }
-    Ok(pong.catalog_voters.into_iter().map(NodeId).collect())
-}
-
-/// Waits for an answer, bounded, and translates the error.
-pub(crate) async fn within<T>(
+/// Awaits an RPC with a timeout and converts its error.
+async fn call_with_timeout<T>(
     limit: Duration,
-    exchange: impl Future<Output = std::result::Result<Response<T>, Status>>,
+    rpc: impl Future<Output = std::result::Result<Response<T>, Status>>,
 ) -> Result<T> {
-    // The connection itself may take its own limit before the request leaves.
-    match tokio::time::timeout(limit.max(CONNECT_LIMIT), exchange).await {
+    // Allow at least the connect timeout, so that a failure to connect is reported as such.
+    match tokio::time::timeout(limit.max(CONNECT_TIMEOUT), rpc).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(from_status(&status).error),
-        Err(_) => Err(crate::rpc::call::overdue(limit)),
+        Err(_) => Err(deadline_exceeded(limit)),
     }
 }
 
-fn note_rejection(disowned: &watch::Sender<Option<Error>>, error: &Error) {
+fn note_rejection(fatal_rejection: &watch::Sender<Option<Error>>, error: &Error) {
     if [Reason::NodeIdInUse, Reason::CatalogMismatch].contains(&error.reason()) {
-        disowned.send_replace(Some(error.clone()));
+        fatal_rejection.send_replace(Some(error.clone()));
     }
 }
 
@@ -493,11 +503,8 @@ fn transport_error(status: &Status) -> TransportError {
     if never_sent(status) {
         return TransportError::Unreachable(status.message().to_owned());
     }
-    let ours = status
-        .get_details_error_info()
-        .is_some_and(|info| info.domain == DOMAIN);
     match status.code() {
-        _ if ours => TransportError::Rejected(status.message().to_owned()),
+        _ if is_ours(status) => TransportError::Rejected(status.message().to_owned()),
         Code::DeadlineExceeded | Code::Cancelled => TransportError::Timeout,
         Code::Unimplemented | Code::ResourceExhausted | Code::OutOfRange => {
             TransportError::Rejected(status.to_string())
@@ -506,38 +513,20 @@ fn transport_error(status: &Status) -> TransportError {
     }
 }
 
-/// Marks a message for callers that build requests by hand.
-pub(crate) fn timed<T>(message: T, limit: Duration) -> Request<T> {
-    let mut request = Request::new(message);
-    request.set_timeout(limit);
-    request
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::rpc::errors::to_status;
 
     #[test]
-    fn a_release_that_does_not_know_the_question_has_not_said_that_there_is_no_catalog() {
-        let old = wire::PingResponse::default();
-        assert_eq!(voters_of(NodeId(1), old).unwrap_err().reason(), Reason::VotersUnsaid);
-        let new = wire::PingResponse {
-            says_catalog_voters: true,
-            ..wire::PingResponse::default()
-        };
-        assert_eq!(voters_of(NodeId(1), new).unwrap(), BTreeSet::new());
-    }
-
-    #[test]
-    fn a_question_about_many_groups_waits_behind_no_batch() {
+    fn a_large_vote_check_uses_the_priority_stream() {
         let large = 100 * SMALL_BYTES_MAX;
-        assert!(is_light(MessageKind::Confirm, large));
-        assert!(is_light(MessageKind::Append, SMALL_BYTES_MAX) && !is_light(MessageKind::Append, large));
+        assert!(is_priority(MessageKind::Confirm, large));
+        assert!(is_priority(MessageKind::Append, SMALL_BYTES_MAX) && !is_priority(MessageKind::Append, large));
     }
 
     #[test]
-    fn transport_errors_say_whether_the_other_node_answered() {
+    fn transport_errors_distinguish_rejection_from_unreachability() {
         let rejected = to_status(&Error::internal("no such group"), None);
         assert!(matches!(transport_error(&rejected), TransportError::Rejected(_)));
         let lost = Status::unavailable("connection reset");

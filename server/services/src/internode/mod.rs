@@ -1,4 +1,4 @@
-//! FOLDER-DOC.
+//! The internal `Internode` service between the nodes of one region: server, clients and the Raft message stream.
 
 pub mod client;
 pub(crate) mod raft_stream;

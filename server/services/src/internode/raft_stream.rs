@@ -1,192 +1,169 @@
-//! Raft messages to one node, and their answers: a stream in either direction that stays open.
+//! Multiplexes Raft messages to one node over a long-lived bidirectional gRPC stream.
 //!
 //! ```text
-//! send ─┐                    ┌─ RaftRequest 7, 8, 9 … ──►┐ each handled by itself,
-//! send ─┼─ bounded queue ──►─┤                           │ however long another takes
-//! send ─┘                    └◄─ RaftAnswer 8, 7, 9 … ───┘
+//! send ─┐                    ┌─ RaftRequest 7, 8, 9 … ───►┐ handled concurrently
+//! send ─┼─ bounded queue ──►─┤                            │
+//! send ─┘                    └◄─ RaftResponse 8, 7, 9 … ──┘
 //! ```
-//! It spares a request of its own for each message, which is most of what a heartbeat sends. Measured: a node with a hundred
-//! idle tablets went from 26.8 to 22.9 % of a core; unary reads, whose barriers send heartbeats too, cost the same as before.
+//! The stream avoids the per-RPC overhead, which is most of the cost of a heartbeat. Measured against unary RPCs, a
+//! node with 100 idle tablets went from 26.8% to 22.9% of a core. The cost of point reads, whose read index also sends
+//! heartbeats, did not change.
 //!
-//! Answers come in any order, so that a follower that waits for its disk holds up nobody else. A line that breaks fails
-//! what waits on it, as lost connections always do, and is opened anew by the next message. To a node of the release before
-//! this one, which has no such stream, messages go one by one.
+//! Responses arrive in any order, so a follower that waits for its disk does not block other groups. If the stream
+//! breaks, all pending messages fail and the next message opens a new stream.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tidemark_consensus::MessageKind;
 use tidemark_proto::internal::{self as wire, internode_client::InternodeClient};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
-/// Messages that wait for the connection; a sender waits for room, within its own time limit.
+/// Capacity of the send queue. When it is full, a sender waits within its own timeout.
 const QUEUE_LEN: usize = 1_024;
 
-/// Why a message has no answer.
+/// True for the messages of a snapshot transfer, which use a stream of their own and may have long timeouts.
+pub(crate) fn is_snapshot(kind: MessageKind) -> bool {
+    matches!(
+        kind,
+        MessageKind::SnapshotBegin | MessageKind::SnapshotChunk | MessageKind::SnapshotEnd
+    )
+}
+
+/// Why a message got no response.
 #[derive(Clone, Debug)]
-pub(crate) enum Lost {
-    /// No answer in time.
+pub(crate) enum SendError {
+    /// The timeout expired.
     Timeout,
-    /// The line broke, or could not be opened.
+    /// The stream broke or could not be opened.
     Broken(Status),
 }
 
-/// See the module. Cheap to clone; clones are the same line.
+/// A lazily opened stream of Raft messages to one node. Cheap to clone; clones share the stream.
 #[derive(Clone)]
 pub(crate) struct RaftStream {
     client: InternodeClient<Channel>,
-    open: Arc<Mutex<Option<Open>>>,
-    /// The other node knows no lines.
-    singly: Arc<AtomicBool>,
+    open: Arc<Mutex<Option<OpenStream>>>,
 }
 
 #[derive(Clone)]
-struct Open {
+struct OpenStream {
     sender: mpsc::Sender<wire::RaftRequest>,
-    waiting: Arc<Waiting>,
+    pending: Arc<Pending>,
 }
 
-/// Who waits for an answer, by the number of the message.
+/// The messages that await a response, by request ID.
 #[derive(Default)]
-struct Waiting(Mutex<Book>);
+struct Pending(Mutex<PendingState>);
 
 #[derive(Default)]
-struct Book {
-    last: u64,
-    senders: BTreeMap<u64, oneshot::Sender<Result<wire::RaftAnswer, Status>>>,
-    /// Nothing comes any more.
+struct PendingState {
+    last_id: u64,
+    senders: BTreeMap<u64, oneshot::Sender<Result<wire::RaftResponse, Status>>>,
+    /// Set once the stream has ended.
     closed: Option<Status>,
 }
 
 impl RaftStream {
-    /// A line that is opened by its first message.
+    /// Creates a stream that is opened by its first message.
     pub(crate) fn new(client: InternodeClient<Channel>) -> RaftStream {
         RaftStream {
             client,
             open: Arc::default(),
-            singly: Arc::default(),
         }
     }
 
-    /// Sends one message and waits for its answer, at most so long. May be dropped at any time.
+    /// Sends one message and waits up to `timeout` for its response. Cancel-safe.
     pub(crate) async fn send(
         self,
         mut request: wire::RaftRequest,
         timeout: Duration,
-    ) -> Result<wire::RaftAnswer, Lost> {
-        if self.singly.load(Ordering::Relaxed) {
-            return self.send_singly(request, timeout).await;
-        }
-        let open = self.opened();
-        let place = Waiting::enter(&open.waiting);
-        request.id = place.id;
-        // A request that is given up is cancelled at the other end; a message of a line must be told how long it is wanted.
+    ) -> Result<wire::RaftResponse, SendError> {
+        let open = self.get_or_open();
+        let message = Pending::register(&open.pending);
+        request.id = message.id;
+        // A message on a stream cannot be cancelled like a unary RPC, so the receiver needs the timeout.
         request.timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         let exchange = async {
-            let broken = || Lost::Broken(open.waiting.why_closed());
+            let broken = || SendError::Broken(open.pending.close_status());
             open.sender.send(request).await.map_err(|_| broken())?;
-            match place.answer().await {
-                Some(answer) => answer.map_err(Lost::Broken),
+            match message.response().await {
+                Some(response) => response.map_err(SendError::Broken),
                 None => Err(broken()),
             }
         };
-        match tokio::time::timeout(timeout, exchange).await {
-            Ok(Err(Lost::Broken(status))) => {
-                if status.code() == Code::Unimplemented {
-                    self.singly.store(true, Ordering::Relaxed);
-                }
-                Err(Lost::Broken(status))
-            }
-            Ok(answered) => answered,
-            Err(_) => Err(Lost::Timeout),
-        }
+        tokio::time::timeout(timeout, exchange)
+            .await
+            .unwrap_or(Err(SendError::Timeout))
     }
 
-    async fn send_singly(&self, request: wire::RaftRequest, timeout: Duration) -> Result<wire::RaftAnswer, Lost> {
-        let mut client = self.client.clone();
-        match tokio::time::timeout(timeout, client.raft(request)).await {
-            Ok(Ok(response)) => Ok(wire::RaftAnswer {
-                body: response.into_inner().body,
-                ..wire::RaftAnswer::default()
-            }),
-            Ok(Err(status)) => {
-                // The connection went, and a newer node may come back. A rejection says nothing of that.
-                if status.code() == Code::Unavailable {
-                    self.singly.store(false, Ordering::Relaxed);
-                }
-                Err(Lost::Broken(status))
-            }
-            Err(_) => Err(Lost::Timeout),
-        }
-    }
-
-    fn opened(&self) -> Open {
+    fn get_or_open(&self) -> OpenStream {
         let mut slot = self.open.lock();
-        if let Some(open) = slot.as_ref().filter(|open| !open.waiting.is_closed()) {
+        if let Some(open) = slot.as_ref().filter(|open| !open.pending.is_closed()) {
             return open.clone();
         }
         let (sender, requests) = mpsc::channel(QUEUE_LEN);
-        let open = Open {
+        let open = OpenStream {
             sender,
-            waiting: Arc::default(),
+            pending: Arc::default(),
         };
-        // It ends with the connection, or when the last sender is gone.
-        tokio::spawn(run(self.client.clone(), requests, open.waiting.clone()));
+        // The task ends when the connection breaks or the last sender is dropped.
+        tokio::spawn(run(self.client.clone(), requests, open.pending.clone()));
         *slot = Some(open.clone());
         open
     }
 }
 
-/// Carries one line to its end.
-async fn run(mut client: InternodeClient<Channel>, requests: mpsc::Receiver<wire::RaftRequest>, waiting: Arc<Waiting>) {
+/// Drives one stream until it ends, dispatching responses to their senders.
+async fn run(mut client: InternodeClient<Channel>, requests: mpsc::Receiver<wire::RaftRequest>, pending: Arc<Pending>) {
     let end = match client.raft_stream(ReceiverStream::new(requests)).await {
         Err(status) => status,
         Ok(response) => {
-            let mut answers = response.into_inner();
+            let mut responses = response.into_inner();
             loop {
-                match answers.message().await {
-                    Ok(Some(answer)) => waiting.resolve(answer),
-                    Ok(None) => break Status::unavailable("the other node has closed the line"),
+                match responses.message().await {
+                    Ok(Some(response)) => pending.resolve(response),
+                    Ok(None) => break Status::unavailable("the other node closed the Raft stream"),
                     Err(status) => break status,
                 }
             }
         }
     };
-    waiting.close(end);
+    pending.close(end);
 }
 
-impl Waiting {
-    fn enter(waiting: &Arc<Waiting>) -> Place {
+impl Pending {
+    fn register(pending: &Arc<Pending>) -> PendingMessage {
         let (sender, receiver) = oneshot::channel();
-        let mut book = waiting.0.lock();
-        book.last += 1;
-        let id = book.last;
-        match &book.closed {
+        let mut state = pending.0.lock();
+        state.last_id += 1;
+        let id = state.last_id;
+        match &state.closed {
             Some(status) => drop(sender.send(Err(status.clone()))),
-            None => drop(book.senders.insert(id, sender)),
+            None => drop(state.senders.insert(id, sender)),
         }
-        Place {
+        PendingMessage {
             id,
-            waiting: waiting.clone(),
+            pending: pending.clone(),
             receiver,
         }
     }
 
-    fn resolve(&self, answer: wire::RaftAnswer) {
-        // Who no longer waits has left the book.
-        if let Some(sender) = self.0.lock().senders.remove(&answer.id) {
-            let _ = sender.send(Ok(answer));
+    fn resolve(&self, response: wire::RaftResponse) {
+        // A sender that stopped waiting has already removed its entry.
+        if let Some(sender) = self.0.lock().senders.remove(&response.id) {
+            let _ = sender.send(Ok(response));
         }
     }
 
     fn close(&self, status: Status) {
-        let mut book = self.0.lock();
-        book.closed = Some(status.clone());
-        for (_, sender) in std::mem::take(&mut book.senders) {
+        let mut state = self.0.lock();
+        state.closed = Some(status.clone());
+        for (_, sender) in std::mem::take(&mut state.senders) {
             let _ = sender.send(Err(status.clone()));
         }
     }
@@ -195,144 +172,59 @@ impl Waiting {
         self.0.lock().closed.is_some()
     }
 
-    fn why_closed(&self) -> Status {
+    fn close_status(&self) -> Status {
         let closed = self.0.lock().closed.clone();
-        closed.unwrap_or_else(|| Status::unavailable("the line broke"))
+        closed.unwrap_or_else(|| Status::unavailable("the Raft stream broke"))
     }
 }
 
-/// A message that waits for its answer. It leaves the book when it is dropped.
-struct Place {
+/// A message that awaits its response. Dropping it removes its entry from [`Pending`].
+struct PendingMessage {
     id: u64,
-    waiting: Arc<Waiting>,
-    receiver: oneshot::Receiver<Result<wire::RaftAnswer, Status>>,
+    pending: Arc<Pending>,
+    receiver: oneshot::Receiver<Result<wire::RaftResponse, Status>>,
 }
 
-impl Place {
-    async fn answer(mut self) -> Option<Result<wire::RaftAnswer, Status>> {
+impl PendingMessage {
+    async fn response(mut self) -> Option<Result<wire::RaftResponse, Status>> {
         (&mut self.receiver).await.ok()
     }
 }
 
-impl Drop for Place {
+impl Drop for PendingMessage {
     fn drop(&mut self) {
-        self.waiting.0.lock().senders.remove(&self.id);
+        self.pending.0.lock().senders.remove(&self.id);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures::stream::BoxStream;
-    use tokio_stream::wrappers::TcpListenerStream;
-    use tonic::{Request, Response, Streaming};
 
-    fn answer(id: u64) -> wire::RaftAnswer {
-        wire::RaftAnswer {
+    fn response(id: u64) -> wire::RaftResponse {
+        wire::RaftResponse {
             id,
-            ..wire::RaftAnswer::default()
+            ..wire::RaftResponse::default()
         }
     }
 
     #[tokio::test]
-    async fn answers_find_who_waits_in_any_order_and_the_rest_learns_of_the_end() {
-        let waiting = Arc::new(Waiting::default());
-        let places: Vec<Place> = (0..4).map(|_| Waiting::enter(&waiting)).collect();
-        let ids: Vec<u64> = places.iter().map(|place| place.id).collect();
-        let [first, second, third, fourth] = places.try_into().ok().unwrap();
+    async fn responses_are_matched_by_id_and_closing_fails_the_rest() {
+        let pending = Arc::new(Pending::default());
+        let messages: Vec<PendingMessage> = (0..4).map(|_| Pending::register(&pending)).collect();
+        let ids: Vec<u64> = messages.iter().map(|message| message.id).collect();
+        let [first, second, third, fourth] = messages.try_into().ok().unwrap();
         drop(third);
         for id in [ids[2], ids[1], 99] {
-            waiting.resolve(answer(id));
+            pending.resolve(response(id));
         }
-        assert_eq!(second.answer().await.unwrap().unwrap().id, ids[1]);
-        waiting.resolve(answer(ids[0]));
-        assert_eq!(first.answer().await.unwrap().unwrap().id, ids[0]);
-        waiting.close(Status::unavailable("cut"));
-        assert_eq!(fourth.answer().await.unwrap().unwrap_err().message(), "cut");
-        assert!(waiting.is_closed() && waiting.0.lock().senders.is_empty());
-        let late = Waiting::enter(&waiting);
-        assert_eq!(late.answer().await.unwrap().unwrap_err().message(), "cut");
-    }
-
-    /// A node of the release before lines.
-    struct Older;
-
-    #[tonic::async_trait]
-    impl wire::internode_server::Internode for Older {
-        async fn raft(&self, request: Request<wire::RaftRequest>) -> Result<Response<wire::RaftResponse>, Status> {
-            let body = request.into_inner().body;
-            Ok(Response::new(wire::RaftResponse { body }))
-        }
-
-        type RaftStreamStream = BoxStream<'static, Result<wire::RaftAnswer, Status>>;
-
-        async fn raft_stream(
-            &self,
-            _: Request<Streaming<wire::RaftRequest>>,
-        ) -> Result<Response<Self::RaftStreamStream>, Status> {
-            Err(Status::unimplemented("what is a line?"))
-        }
-
-        async fn ping(&self, _: Request<wire::PingRequest>) -> Result<Response<wire::PingResponse>, Status> {
-            Err(Status::unimplemented(""))
-        }
-        async fn streams(&self, _: Request<wire::StreamsRequest>) -> Result<Response<wire::StreamsResponse>, Status> {
-            Err(Status::unimplemented(""))
-        }
-        async fn propose_catalog(
-            &self,
-            _: Request<wire::ProposeCatalogRequest>,
-        ) -> Result<Response<wire::ProposeCatalogResponse>, Status> {
-            Err(Status::unimplemented(""))
-        }
-        async fn apply_remote(
-            &self,
-            _: Request<wire::ApplyRemoteRequest>,
-        ) -> Result<Response<wire::ApplyRemoteResponse>, Status> {
-            Err(Status::unimplemented(""))
-        }
-        async fn set_schema(
-            &self,
-            _: Request<wire::SetSchemaRequest>,
-        ) -> Result<Response<wire::SetSchemaResponse>, Status> {
-            Err(Status::unimplemented(""))
-        }
-        async fn quarantine(
-            &self,
-            _: Request<wire::QuarantineRequest>,
-        ) -> Result<Response<wire::QuarantineResponse>, Status> {
-            Err(Status::unimplemented(""))
-        }
-        async fn discard_quarantine(
-            &self,
-            _: Request<wire::DiscardQuarantineRequest>,
-        ) -> Result<Response<wire::DiscardQuarantineResponse>, Status> {
-            Err(Status::unimplemented(""))
-        }
-    }
-
-    #[tokio::test]
-    async fn an_older_node_gets_its_messages_one_by_one() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let server =
-            tonic::transport::Server::builder().add_service(wire::internode_server::InternodeServer::new(Older));
-        let serving = tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
-        let channel = Channel::from_shared(format!("http://{address}"))
-            .unwrap()
-            .connect_lazy();
-        let line = RaftStream::new(InternodeClient::new(channel));
-        let message = || wire::RaftRequest {
-            body: "hello".into(),
-            ..wire::RaftRequest::default()
-        };
-        let patience = Duration::from_secs(10);
-        // The first finds out; Raft repeats what is lost.
-        let first = line.clone().send(message(), patience).await;
-        assert!(matches!(first, Err(Lost::Broken(status)) if status.code() == Code::Unimplemented));
-        for _ in 0..2 {
-            assert_eq!(line.clone().send(message(), patience).await.unwrap().body, "hello");
-        }
-        serving.abort();
+        assert_eq!(second.response().await.unwrap().unwrap().id, ids[1]);
+        pending.resolve(response(ids[0]));
+        assert_eq!(first.response().await.unwrap().unwrap().id, ids[0]);
+        pending.close(Status::unavailable("cut"));
+        assert_eq!(fourth.response().await.unwrap().unwrap_err().message(), "cut");
+        assert!(pending.is_closed() && pending.0.lock().senders.is_empty());
+        let late = Pending::register(&pending);
+        assert_eq!(late.response().await.unwrap().unwrap_err().message(), "cut");
     }
 }

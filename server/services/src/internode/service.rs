@@ -1,11 +1,12 @@
-//! The internal service, node to node: what this node does for its neighbours. Nothing here forwards: a node that is asked
-//! for what it does not lead says so.
+//! The server side of the `Internode` service: handles requests from the other nodes of this region.
+//!
+//! These handlers never forward. A request for a tablet that this node does not lead fails with `NOT_LEADER`.
 
-use crate::admin::quarantine;
 use crate::context::ServiceContext;
-use crate::convert::region_id;
-use crate::rpc::call::{ADMIN_LIMIT, answer, overdue};
-use crate::rpc::errors::{Failure, to_wire};
+use crate::convert::{quarantine, region_id};
+use crate::internode::raft_stream::is_snapshot;
+use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, handle};
+use crate::rpc::errors::{Failure, deadline_exceeded, to_wire};
 use crate::rpc::forward::{hint, not_leader};
 use bytes::Bytes;
 use futures::FutureExt;
@@ -20,14 +21,12 @@ use tidemark_runtime::CancellationToken;
 use tidemark_tablet::Tablet;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Messages of one line that are being handled; more wait in the connection.
-const LINE_MESSAGES_MAX: usize = 1_024;
-/// None of them is handled for longer than that.
-const LINE_TIMEOUT_MAX: Duration = Duration::from_secs(30);
+/// Number of messages of one Raft stream that are handled concurrently. Flow control holds back the rest.
+const RAFT_CONCURRENCY: usize = 1_024;
+/// Upper bound on the timeout of a Raft message other than a snapshot message.
+const RAFT_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
-type Answered<T> = Result<Response<T>, Status>;
-
-/// The service.
+/// Implements the `Internode` gRPC service.
 #[derive(Clone)]
 pub struct InternodeService {
     context: ServiceContext,
@@ -35,18 +34,20 @@ pub struct InternodeService {
 }
 
 impl InternodeService {
-    /// Answers for this node. Lines end with `shutdown`, or the server would wait for them.
+    /// Creates the service. Raft streams end on `shutdown`; otherwise the server's graceful shutdown would wait for
+    /// them.
     pub fn new(context: ServiceContext, shutdown: CancellationToken) -> InternodeService {
         InternodeService { context, shutdown }
     }
 
     async fn raft_message(&self, request: wire::RaftRequest) -> Result<Bytes, Failure> {
-        // The hottest path between nodes: no span, no histogram; consensus has its own time-outs and numbers.
-        let from = NodeId(request.hello.as_ref().map_or(0, |hello| hello.from));
-        self.check(request.hello)?;
-        let code = u8::try_from(request.kind).ok().and_then(MessageKind::from_code);
-        let kind = code.ok_or_else(|| {
-            let message = format!("Raft message of kind {} is not known to this release", request.kind);
+        // This is the hottest internode path, so it has no span and no histogram. Consensus has its own timeouts and
+        // metrics.
+        let from = NodeId(request.header.as_ref().map_or(0, |header| header.from));
+        let kind = message_kind(&request);
+        self.check_header(request.header)?;
+        let kind = kind.ok_or_else(|| {
+            let message = format!("unsupported Raft message kind {}", request.kind);
             Failure::from(Error::new(ErrorKind::Unsupported, Reason::MessageUnsupported, message))
         })?;
         let message = RaftMessage {
@@ -61,63 +62,65 @@ impl InternodeService {
         handled.map_err(|error| handle_error(error).into())
     }
 
-    /// The answer to a message of a line. Its failure is its own; the line goes on.
-    async fn line_answer(self, request: wire::RaftRequest) -> wire::RaftAnswer {
+    /// Handles one message of a Raft stream. An error is returned in the response and does not end the stream.
+    async fn raft_response(self, request: wire::RaftRequest) -> wire::RaftResponse {
         let id = request.id;
-        let wanted = Duration::from_millis(u64::from(request.timeout_ms)).min(LINE_TIMEOUT_MAX);
-        let failure = match tokio::time::timeout(wanted, self.raft_message(request)).await {
+        let timeout = raft_timeout(&request);
+        let failure = match tokio::time::timeout(timeout, self.raft_message(request)).await {
             Ok(Ok(body)) => {
-                return wire::RaftAnswer {
+                return wire::RaftResponse {
                     id,
                     body,
-                    ..wire::RaftAnswer::default()
+                    ..wire::RaftResponse::default()
                 };
             }
             Ok(Err(failure)) => failure,
-            // Nobody hears it; what it held of the line's bound is free.
-            Err(_) => overdue(wanted).into(),
+            // The sender has stopped waiting. Responding frees this message's concurrency slot.
+            Err(_) => deadline_exceeded(timeout).into(),
         };
-        wire::RaftAnswer {
+        wire::RaftResponse {
             id,
             error: to_wire(&failure.error).encode_to_vec().into(),
-            ..wire::RaftAnswer::default()
+            ..wire::RaftResponse::default()
         }
     }
 
-    /// A node of another cluster that took over an address must not vote, nor one that lost its directory: under its old
-    /// number it has forgotten what it promised. So neither the sender nor this node may be another than the other expects.
-    fn check(&self, hello: Option<wire::Hello>) -> Result<(), Failure> {
-        let hello = hello.unwrap_or_default();
+    /// Verifies that the sender and this node are the nodes that the other side expects.
+    ///
+    /// A node of another cluster that took over an address must not vote. Neither must a node that lost its data
+    /// directory, because it no longer knows the votes and acknowledgements it gave under its ID.
+    fn check_header(&self, header: Option<wire::RequestHeader>) -> Result<(), Failure> {
+        let header = header.unwrap_or_default();
         let identity = &self.context.identity;
-        let from = NodeId(hello.from);
+        let from = NodeId(header.from);
         let region = u32::from(identity.region.0);
-        if [0, region].contains(&hello.region) && hello.cluster == identity.cluster && hello.to == identity.node.0 {
-            if !hello.to_incarnation.is_empty() && hello.to_incarnation != identity.incarnation {
-                let message = format!("this is not the {} that {from} knows", identity.node);
+        if header.region == region && header.cluster == identity.cluster && header.to == identity.node.0 {
+            if !header.to_incarnation.is_empty() && header.to_incarnation != identity.incarnation {
+                let message = format!("this {} is not the incarnation that {from} expects", identity.node);
                 return Err(Error::new(ErrorKind::FailedPrecondition, Reason::WrongNode, message)
-                    .action("a node that lost its data directory starts under a new node.id")
+                    .action("restart a node that lost its data directory with a new node.id")
                     .into());
             }
             let view = self.context.catalog.view();
             let known = view.nodes.get(&from);
-            return Ok(known.map_or(Ok(()), |record| record.check_incarnation(&hello.from_incarnation))?);
+            return Ok(known.map_or(Ok(()), |record| record.check_incarnation(&header.from_incarnation))?);
         }
         let message = format!(
             "this is n{} of cluster {:?}, region {region}; the message is from n{} to n{} of cluster {:?}, region {}",
-            identity.node.0, identity.cluster, hello.from, hello.to, hello.cluster, hello.region
+            identity.node.0, identity.cluster, header.from, header.to, header.cluster, header.region
         );
         Err(Error::new(ErrorKind::FailedPrecondition, Reason::WrongNode, message)
             .action(
-                "check region.number and the addresses of the seed nodes: two nodes share one, or clusters were mixed",
+                "check region.id and the seed addresses: two nodes share an address, or the settings mix two clusters",
             )
             .into())
     }
 
-    /// The replica here, if it leads.
-    fn led_here(&self, tablet: u64) -> Result<Tablet, Failure> {
+    /// The local replica of a tablet, or `NOT_LEADER` unless it is the leader.
+    fn local_leader(&self, tablet: u64) -> Result<Tablet, Failure> {
         let tablet = TabletId(tablet);
-        let here = self.context.tablets.get(tablet);
-        let led = here.filter(|replica| replica.group().leader() == Some(self.context.identity.node));
+        let local = self.context.tablets.get(tablet);
+        let led = local.filter(|replica| replica.group().leader() == Some(self.context.identity.node));
         led.ok_or_else(|| Failure {
             error: not_leader(&self.context, tablet),
             hint: hint(&self.context, tablet),
@@ -127,30 +130,25 @@ impl InternodeService {
 
 #[tonic::async_trait]
 impl Internode for InternodeService {
-    async fn raft(&self, request: Request<wire::RaftRequest>) -> Answered<wire::RaftResponse> {
-        let body = self.raft_message(request.into_inner()).await?;
-        Ok(Response::new(wire::RaftResponse { body }))
-    }
+    type RaftStreamStream = BoxStream<'static, Result<wire::RaftResponse, Status>>;
 
-    type RaftStreamStream = BoxStream<'static, Result<wire::RaftAnswer, Status>>;
-
-    async fn raft_stream(&self, request: Request<Streaming<wire::RaftRequest>>) -> Answered<Self::RaftStreamStream> {
+    async fn raft_stream(&self, request: Request<Streaming<wire::RaftRequest>>) -> RpcResult<Self::RaftStreamStream> {
         let service = self.clone();
-        let over = self.shutdown.clone().cancelled_owned();
-        // Behind a request that cannot be read nothing comes any more.
+        let shutdown = self.shutdown.clone().cancelled_owned();
+        // The request stream ends after a message that cannot be decoded.
         let requests = request
             .into_inner()
-            .take_until(over)
+            .take_until(shutdown)
             .filter_map(|message| ready(message.ok()));
-        let answers = requests.map(move |request| service.clone().line_answer(request).map(Ok));
-        Ok(Response::new(answers.buffer_unordered(LINE_MESSAGES_MAX).boxed()))
+        let responses = requests.map(move |request| service.clone().raft_response(request).map(Ok));
+        Ok(Response::new(responses.buffer_unordered(RAFT_CONCURRENCY).boxed()))
     }
 
-    async fn ping(&self, request: Request<wire::PingRequest>) -> Answered<wire::PingResponse> {
-        self.check(request.into_inner().hello)?;
+    async fn ping(&self, request: Request<wire::PingRequest>) -> RpcResult<wire::PingResponse> {
+        self.check_header(request.into_inner().header)?;
         let pong = self.context.node_info.pong();
         let voters = self.context.catalog.voters();
-        let leading = pong.leading.into_iter().map(|leading| wire::Leading {
+        let leading = pong.leading.into_iter().map(|leading| wire::LeadingGroup {
             group: leading.group.0,
             term: leading.term,
             disk_bytes: leading.disk_bytes,
@@ -164,34 +162,42 @@ impl Internode for InternodeService {
             disk_free_bytes: pong.disk_free_bytes,
             error: pong.error,
             leading: leading.collect(),
-            // Just after a start the catalog is known and its voters are not yet: that is no answer.
-            says_catalog_voters: !voters.is_empty() || self.context.catalog.view().cluster_id.is_none(),
+            catalog_loading: voters.is_empty() && self.context.catalog.view().cluster_id.is_some(),
             catalog_voters: voters.into_iter().map(|node| node.0).collect(),
         }))
     }
 
-    async fn streams(&self, request: Request<wire::StreamsRequest>) -> Answered<wire::StreamsResponse> {
+    async fn replication_report(
+        &self,
+        request: Request<wire::ReplicationReportRequest>,
+    ) -> RpcResult<wire::ReplicationReportResponse> {
         let (metadata, _, message) = request.into_parts();
-        answer(&self.context, "Peer.Streams", &metadata, ADMIN_LIMIT, |_| async move {
-            self.check(message.hello)?;
-            let report = self.context.replicator.node_report().encode().into();
-            Ok(wire::StreamsResponse { report })
-        })
+        handle(
+            &self.context,
+            "Internode.ReplicationReport",
+            &metadata,
+            ADMIN_TIMEOUT,
+            |_| async move {
+                self.check_header(message.header)?;
+                let report = self.context.replicator.node_report().encode().into();
+                Ok(wire::ReplicationReportResponse { report })
+            },
+        )
         .await
     }
 
     async fn propose_catalog(
         &self,
         request: Request<wire::ProposeCatalogRequest>,
-    ) -> Answered<wire::ProposeCatalogResponse> {
+    ) -> RpcResult<wire::ProposeCatalogResponse> {
         let (metadata, _, message) = request.into_parts();
-        answer(
+        handle(
             &self.context,
-            "Peer.ProposeCatalog",
+            "Internode.ProposeCatalog",
             &metadata,
-            ADMIN_LIMIT,
+            ADMIN_TIMEOUT,
             |_| async move {
-                self.check(message.hello)?;
+                self.check_header(message.header)?;
                 let response = self.context.catalog.handle_forwarded(message.command).await?;
                 Ok(wire::ProposeCatalogResponse { response })
             },
@@ -199,17 +205,17 @@ impl Internode for InternodeService {
         .await
     }
 
-    async fn apply_remote(&self, request: Request<wire::ApplyRemoteRequest>) -> Answered<wire::ApplyRemoteResponse> {
+    async fn apply_remote(&self, request: Request<wire::ApplyRemoteRequest>) -> RpcResult<wire::ApplyRemoteResponse> {
         let (metadata, _, message) = request.into_parts();
-        answer(
+        handle(
             &self.context,
-            "Peer.ApplyRemote",
+            "Internode.ApplyRemote",
             &metadata,
-            ADMIN_LIMIT,
+            ADMIN_TIMEOUT,
             |_| async move {
-                self.check(message.hello)?;
-                let tablet = self.led_here(message.tablet)?;
-                // Whoever passes it on has looked at its own disk only, if at any.
+                self.check_header(message.header)?;
+                let tablet = self.local_leader(message.tablet)?;
+                // The forwarding node has checked at most its own disk.
                 self.context.admission.check_disk_for_peers()?;
                 let response = tablet.apply_remote(message.command).await?;
                 Ok(wire::ApplyRemoteResponse { response })
@@ -218,18 +224,18 @@ impl Internode for InternodeService {
         .await
     }
 
-    async fn set_schema(&self, request: Request<wire::SetSchemaRequest>) -> Answered<wire::SetSchemaResponse> {
+    async fn set_schema(&self, request: Request<wire::SetSchemaRequest>) -> RpcResult<wire::SetSchemaResponse> {
         let (metadata, _, message) = request.into_parts();
-        answer(
+        handle(
             &self.context,
-            "Peer.SetSchema",
+            "Internode.SetSchema",
             &metadata,
-            ADMIN_LIMIT,
+            ADMIN_TIMEOUT,
             |_| async move {
-                self.check(message.hello)?;
+                self.check_header(message.header)?;
                 let schema = TableSchema::decode(&message.schema)
                     .map_err(|error| Error::invalid(Reason::SchemaMalformed, error.to_string()))?;
-                let tablet = self.led_here(message.tablet)?;
+                let tablet = self.local_leader(message.tablet)?;
                 tablet.set_schema(schema.into(), message.require_empty).await?;
                 Ok(wire::SetSchemaResponse {})
             },
@@ -237,12 +243,12 @@ impl Internode for InternodeService {
         .await
     }
 
-    async fn quarantine(&self, request: Request<wire::QuarantineRequest>) -> Answered<wire::QuarantineResponse> {
+    async fn quarantine(&self, request: Request<wire::QuarantineRequest>) -> RpcResult<wire::QuarantineResponse> {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move {
-            self.check(message.hello)?;
+            self.check_header(message.header)?;
             let tablet = TabletId(message.tablet);
-            let here = self
+            let replica = self
                 .context
                 .tablets
                 .get(tablet)
@@ -251,30 +257,52 @@ impl Internode for InternodeService {
                 0 => None,
                 region => Some(region_id(region)?),
             };
-            let page = here.quarantine(region, message.limit as usize).await?;
+            let page = replica.quarantine(region, message.limit as usize).await?;
             Ok(quarantine::wire_page(page))
         };
-        answer(&self.context, "Peer.Quarantine", &metadata, ADMIN_LIMIT, work).await
+        handle(&self.context, "Internode.Quarantine", &metadata, ADMIN_TIMEOUT, work).await
     }
 
     async fn discard_quarantine(
         &self,
         request: Request<wire::DiscardQuarantineRequest>,
-    ) -> Answered<wire::DiscardQuarantineResponse> {
+    ) -> RpcResult<wire::DiscardQuarantineResponse> {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move {
-            self.check(message.hello)?;
-            let tablet = self.led_here(message.tablet)?;
-            let places = message.places.into_iter().map(quarantine::place_from);
-            let places = places.collect::<tidemark_base::Result<Vec<_>>>()?;
-            let done = tablet.discard_quarantine(region_id(message.region)?, &places).await?;
+            self.check_header(message.header)?;
+            let tablet = self.local_leader(message.tablet)?;
+            let record_ids = message.record_ids.into_iter().map(quarantine::record_id_from);
+            let record_ids = record_ids.collect::<tidemark_base::Result<Vec<_>>>()?;
+            let done = tablet
+                .discard_quarantine(region_id(message.region)?, &record_ids)
+                .await?;
             Ok(wire::DiscardQuarantineResponse {
                 entries: done.entries,
                 rows: done.rows,
                 bytes: done.bytes,
             })
         };
-        answer(&self.context, "Peer.DiscardQuarantine", &metadata, ADMIN_LIMIT, work).await
+        handle(
+            &self.context,
+            "Internode.DiscardQuarantine",
+            &metadata,
+            ADMIN_TIMEOUT,
+            work,
+        )
+        .await
+    }
+}
+
+fn message_kind(request: &wire::RaftRequest) -> Option<MessageKind> {
+    u8::try_from(request.kind).ok().and_then(MessageKind::from_code)
+}
+
+/// The sender's timeout, capped unless the message belongs to a snapshot, which may take minutes to install.
+fn raft_timeout(request: &wire::RaftRequest) -> Duration {
+    let timeout = Duration::from_millis(u64::from(request.timeout_ms));
+    match message_kind(request).is_some_and(is_snapshot) {
+        true => timeout,
+        false => timeout.min(RAFT_TIMEOUT_MAX),
     }
 }
 
@@ -286,5 +314,23 @@ fn handle_error(error: HandleError) -> Error {
         }
         HandleError::Malformed(_) => Error::invalid(Reason::MessageMalformed, message),
         HandleError::Failed(_) => Error::new(ErrorKind::Unavailable, Reason::GroupFailed, message),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_snapshot_messages_may_exceed_the_timeout_cap() {
+        let timeout = |kind: MessageKind| {
+            raft_timeout(&wire::RaftRequest {
+                kind: u32::from(kind.code()),
+                timeout_ms: 120_000,
+                ..wire::RaftRequest::default()
+            })
+        };
+        assert_eq!(timeout(MessageKind::SnapshotEnd), Duration::from_secs(120));
+        assert_eq!(timeout(MessageKind::Append), RAFT_TIMEOUT_MAX);
     }
 }

@@ -1,22 +1,22 @@
-//! The way to other regions: tries a peer's addresses in turn and stays with the one that works.
+//! [`RegionClients`]: gRPC clients for peer regions, with failover between a peer's addresses.
 //!
-//! Every request between regions may be repeated without harm, so a connection that breaks under way is a reason to ask
-//! the next address, not to give up. Streams are spread over a few lanes, each with its own connection and its own choice
-//! of address, so that one slow node of the peer does not carry everything.
+//! Every cross-region request is idempotent, so after a broken connection it is retried at the next address.
+//! Replication streams are spread over a few lanes. Each lane has its own connections and its own current address, so
+//! that one slow node of the peer does not receive all traffic.
 //!
 //! ```text
-//! no answer, or not in time                    the next address, at once
-//! an answer that may be that node's trouble    goes to the caller; the next try begins at the next address
-//! any other answer                             the lane stays
+//! unreachable or timed out              retry immediately at the next address
+//! an error that may be node-specific    return it; the next request starts at the next address
+//! any other response                    the lane keeps its address
 //! ```
-//! Not at once in the second case too: a region that is busy as a whole would get each message as often as it has nodes.
+//! The second case is not retried immediately, because an overloaded region would then receive each message once per
+//! node.
 
-use crate::context::NodeIdentity;
 use crate::convert::region as convert;
-use crate::internode::client::timed;
-use crate::region::service::MEANT_FOR;
-use crate::rpc::channel::{MESSAGE_BYTES_MAX, channel};
-use crate::rpc::errors::from_status;
+use crate::node_info::NodeIdentity;
+use crate::region::service::TARGET_REGION;
+use crate::rpc::channel::{MESSAGE_BYTES_MAX, channel, request_with_timeout};
+use crate::rpc::errors::{deadline_exceeded, from_status};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -34,17 +34,17 @@ use tidemark_replication::{
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-/// Lanes (connections) per peer. Two, so that one connection's flow control does not stall all streams; not measured yet.
+/// Lanes (connections) per peer. Two, so that one connection's flow control cannot stall all streams. Not measured yet.
 const LANES: usize = 2;
-/// A question to another region, a slow WAN included.
-const ASK_LIMIT: Duration = Duration::from_secs(5);
-/// Preparing a table creates it there and waits for its tablets.
-const PREPARE_LIMIT: Duration = Duration::from_secs(30);
-/// A run may take long over a slow link, and is committed by a quorum there before it is answered. The longest that a stream may be
-/// set to wait; it knows better and usually gives up sooner.
-const SHIP_LIMIT: Duration = Duration::from_secs(120);
+/// Timeout of `Identify`, allowing for a slow WAN.
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of `PrepareTable`, which creates the table and waits for its tablets, and of `ReleaseTable`.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout of `Ship`. A batch may take long over a slow link and is committed by a quorum before the response. This is
+/// the longest timeout that a stream can be configured with; the stream's own timeout usually expires first.
+const SHIP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Links to peer regions, kept per peer.
+/// Creates and caches one link per peer region.
 pub struct RegionClients {
     identity: NodeIdentity,
     dialer: Dialer,
@@ -52,7 +52,7 @@ pub struct RegionClients {
 }
 
 impl RegionClients {
-    /// No link yet.
+    /// Creates the clients without connecting.
     pub fn new(identity: NodeIdentity, dialer: Dialer) -> Arc<RegionClients> {
         Arc::new(RegionClients {
             identity,
@@ -88,39 +88,39 @@ struct RegionLink {
     lanes: Vec<Lane>,
 }
 
-/// Makes a lane leave an address, unless it answered in time and well.
-struct LeaveAddress<'a> {
+/// A guard that moves a lane to its next address on drop, unless it is disarmed.
+struct FailoverGuard<'a> {
     lane: &'a Lane,
     index: usize,
     armed: bool,
 }
 
-impl LeaveAddress<'_> {
-    fn stay(mut self) {
+impl FailoverGuard<'_> {
+    fn disarm(mut self) {
         self.armed = false;
     }
 }
 
-impl Drop for LeaveAddress<'_> {
+impl Drop for FailoverGuard<'_> {
     fn drop(&mut self) {
         if self.armed {
-            self.lane.leave(self.index);
+            self.lane.advance_from(self.index);
         }
     }
 }
 
-/// A connection for each address, and the one to begin with.
+/// One lazily created channel per address, and the index of the address to try first.
 struct Lane {
     channels: Mutex<Vec<Option<Channel>>>,
     current: AtomicUsize,
 }
 
 impl Lane {
-    /// Goes on to the next address, unless another request has left this one already: several may be under way together, and
-    /// together they must not skip the node that works.
-    fn leave(&self, index: usize) {
+    /// Moves to the address after `index`, unless another request already did. Concurrent failures at one address must
+    /// not skip the next, healthy one.
+    fn advance_from(&self, index: usize) {
         let next = (index + 1) % self.channels.lock().len();
-        let _left_before = self
+        let _already_advanced = self
             .current
             .compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
     }
@@ -131,7 +131,7 @@ impl RegionLink {
         let count = peer.addresses.len().max(1);
         let lane = |lane: usize| Lane {
             channels: Mutex::new(vec![None; peer.addresses.len()]),
-            // Nodes of this region start at different nodes of the other one.
+            // Spread this region's nodes over the peer's nodes.
             current: AtomicUsize::new((node + lane) % count),
         };
         RegionLink {
@@ -157,14 +157,14 @@ impl RegionLink {
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// Asks the peer's addresses in turn, beginning with the lane's present one, until one answers. `doubted` is true of an answer that
-    /// another node may give otherwise.
-    async fn ask<T, F>(
+    /// Tries the peer's addresses in turn, starting at the lane's current one, until a node responds. `node_specific`
+    /// returns true for a successful response that might differ at another node.
+    async fn call<T, F>(
         &self,
         lane: usize,
         limit: Duration,
         exchange: impl Fn(RegionClient<Channel>) -> F,
-        doubted: fn(&T) -> bool,
+        node_specific: fn(&T) -> bool,
     ) -> Result<T>
     where
         F: Future<Output = std::result::Result<Response<T>, Status>>,
@@ -175,29 +175,30 @@ impl RegionLink {
         for step in 0..self.addresses.len() {
             let index = (first + step) % self.addresses.len();
             let client = self.client(lane, index)?;
-            // Who gives up waiting for this address drops the future here; the next attempt begins at the next one.
-            let leave = LeaveAddress {
+            // If the caller times out, this future is dropped, and the guard makes the next attempt use the next
+            // address.
+            let guard = FailoverGuard {
                 lane,
                 index,
                 armed: true,
             };
             let error = match tokio::time::timeout(limit, exchange(client)).await {
                 Ok(Ok(response)) => {
-                    let answer = response.into_inner();
-                    if !doubted(&answer) {
-                        leave.stay();
+                    let response = response.into_inner();
+                    if !node_specific(&response) {
+                        guard.disarm();
                     }
-                    return Ok(answer);
+                    return Ok(response);
                 }
                 Ok(Err(status)) => from_status(&status).error,
-                Err(_) => crate::rpc::call::overdue(limit),
+                Err(_) => deadline_exceeded(limit),
             };
             if !matches!(
                 error.reason(),
                 Reason::PeerUnreachable | Reason::ConnectionLost | Reason::DeadlineExceeded
             ) {
-                if same_everywhere(&error) {
-                    leave.stay();
+                if is_region_wide(&error) {
+                    guard.disarm();
                 }
                 return Err(error);
             }
@@ -206,26 +207,26 @@ impl RegionLink {
         Err(self.unreachable(last))
     }
 
-    /// A request that no other region takes for its own.
+    /// Builds a request that names the target region, so that any other region rejects it.
     fn addressed<T>(&self, message: T, limit: Duration) -> tonic::Request<T> {
-        let mut request = timed(message, limit);
-        request.metadata_mut().insert(MEANT_FOR, self.region.0.into());
+        let mut request = request_with_timeout(message, limit);
+        request.metadata_mut().insert(TARGET_REGION, self.region.0.into());
         request
     }
 
     fn unreachable(&self, last: Option<String>) -> Error {
-        let why = last.unwrap_or_else(|| "no address is registered".to_owned());
-        let message = format!("no node of region {} answers; {why}", self.peer);
+        let cause = last.unwrap_or_else(|| "no address is registered".to_owned());
+        let message = format!("no node of region {} is reachable; {cause}", self.peer);
         Error::new(ErrorKind::Unavailable, Reason::PeerUnreachable, message)
             .object(format!("peer {}", self.peer))
-            .action("check the region and the network between; addresses are changed with: tidemark peer add")
+            .action("check the region and the network; to change its addresses, run: tidemark peer add")
             .retry_after(Duration::from_millis(500))
     }
 }
 
-/// True for a rejection that any node of the peer would give, because it is about the request or comes from the tablet behind the node.
-/// Any other may be the node's own error: a full disk, no memory, no way to its neighbours.
-fn same_everywhere(error: &Error) -> bool {
+/// True if every node of the peer would return this error, because it concerns the request or comes from the tablet.
+/// Any other error may be node-specific: a full disk, a memory limit or a network partition.
+fn is_region_wide(error: &Error) -> bool {
     let of_request = matches!(
         error.kind(),
         ErrorKind::InvalidArgument | ErrorKind::NotFound | ErrorKind::AlreadyExists | ErrorKind::FailedPrecondition
@@ -239,46 +240,46 @@ fn same_everywhere(error: &Error) -> bool {
 
 #[async_trait]
 impl PeerLink for RegionLink {
-    async fn identify(&self, asker: RegionIdentity) -> Result<PeerIdentity> {
+    async fn identify(&self, caller: RegionIdentity) -> Result<PeerIdentity> {
         let request = tidemark_proto::region::IdentifyRequest {
-            from: Some(convert::wire_region(&asker)),
+            from: Some(convert::wire_region(&caller)),
         };
         let exchange = |mut client: RegionClient<Channel>| {
-            let request = timed(request.clone(), ASK_LIMIT);
+            let request = request_with_timeout(request.clone(), IDENTIFY_TIMEOUT);
             async move { client.identify(request).await }
         };
-        convert::identity(self.ask(0, ASK_LIMIT, exchange, |_| false).await?)
+        convert::identity(self.call(0, IDENTIFY_TIMEOUT, exchange, |_| false).await?)
     }
 
     async fn prepare_table(&self, request: PrepareTable) -> Result<Prepared> {
         let request = convert::wire_prepare(&request);
         let exchange = |mut client: RegionClient<Channel>| {
-            let request = self.addressed(request.clone(), PREPARE_LIMIT);
+            let request = self.addressed(request.clone(), PREPARE_TIMEOUT);
             async move { client.prepare_table(request).await }
         };
-        convert::prepared(self.ask(0, PREPARE_LIMIT, exchange, |_| false).await?)
+        convert::prepared(self.call(0, PREPARE_TIMEOUT, exchange, |_| false).await?)
     }
 
     async fn release_table(&self, request: ReleaseTable) -> Result<()> {
         let request = convert::wire_release(&request);
         let exchange = |mut client: RegionClient<Channel>| {
-            let request = self.addressed(request.clone(), PREPARE_LIMIT);
+            let request = self.addressed(request.clone(), PREPARE_TIMEOUT);
             async move { client.release_table(request).await }
         };
-        self.ask(0, PREPARE_LIMIT, exchange, |_| false).await.map(|_| ())
+        self.call(0, PREPARE_TIMEOUT, exchange, |_| false).await.map(|_| ())
     }
 
     async fn ship(&self, ship: Ship) -> Result<Shipped> {
         let lane = ship.tablet.0 as usize;
         let request = convert::wire_ship(ship);
         let exchange = |mut client: RegionClient<Channel>| {
-            let request = self.addressed(request.clone(), SHIP_LIMIT);
+            let request = self.addressed(request.clone(), SHIP_TIMEOUT);
             async move { client.ship(request).await }
         };
-        // R8: the node that was asked goes by its own clock, which may be the one that is wrong.
-        let doubted = |answer: &ShipResponse| answer.clock_quarantine;
-        let answer = self.ask(lane, SHIP_LIMIT, exchange, doubted).await;
-        answer.map(convert::shipped)
+        // R8: the receiving node compares against its own clock, which may be the incorrect one.
+        let node_specific = |response: &ShipResponse| response.clock_ahead;
+        let response = self.call(lane, SHIP_TIMEOUT, exchange, node_specific).await;
+        response.map(convert::shipped)
     }
 }
 
@@ -307,8 +308,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_region_that_is_away_is_unavailable_and_named() {
-        // A listener that is dropped again: nobody listens on its port.
+    async fn an_unreachable_region_is_unavailable_and_named_in_the_error() {
+        // Bind and drop a listener to get a closed port.
         let gone = || {
             std::net::TcpListener::bind("127.0.0.1:0")
                 .unwrap()
@@ -334,7 +335,7 @@ mod tests {
         assert!(error.message().contains("west"), "{error}");
     }
 
-    /// A node that gives every message the same answer.
+    /// A node that returns a fixed response to every `Ship`.
     struct Node(Result<ShipResponse>);
 
     #[tonic::async_trait]
@@ -374,16 +375,16 @@ mod tests {
         convert::ship(request).unwrap()
     }
 
-    /// One node with a full disk or a wrong clock must not hold up what its neighbours would take; and what they would reject too
-    /// sends nobody round.
+    /// One node with a full disk or a wrong clock must not block batches that the other nodes would accept. An error
+    /// that every node would return must not rotate the address.
     #[tokio::test]
-    async fn a_node_that_answers_but_cannot_serve_is_left() {
+    async fn a_node_specific_failure_advances_the_address() {
         let wrong_clock = ShipResponse {
-            clock_quarantine: true,
+            clock_ahead: true,
             ..ShipResponse::default()
         };
         let error = |kind, reason: Reason| Err(Error::new(kind, reason, "m"));
-        let answers = [
+        let responses = [
             (Ok(wrong_clock), 1),
             (error(ErrorKind::StorageFull, Reason::DiskFull), 1),
             (error(ErrorKind::Busy, Reason::ReceiverBusy), 1),
@@ -392,47 +393,55 @@ mod tests {
             (error(ErrorKind::FailedPrecondition, Reason::LinkMissing), 0),
             (Ok(ShipResponse::default()), 0),
         ];
-        for (answer, then_at) in answers {
+        for (response, expected_index) in responses {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             let peer = PeerRecord {
                 name: "west".into(),
                 region: RegionId(2),
-                // Nobody is asked at the second one.
+                // The second address is never contacted.
                 addresses: vec![listener.local_addr().unwrap().to_string(), "127.0.0.1:1".into()],
             };
-            let server = tonic::transport::Server::builder().add_service(RegionServer::new(Node(answer.clone())));
+            let server = tonic::transport::Server::builder().add_service(RegionServer::new(Node(response.clone())));
             let serving = tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
             let link = RegionLink::new(&peer, 0, Dialer::system());
-            // Several under way at a time leave it once.
+            // Concurrent failures advance the lane only once.
             let shipped = futures::future::join_all((0..3).map(|_| link.ship(message()))).await;
             for shipped in shipped {
                 assert_eq!(
                     shipped.map_err(|error| error.reason()),
-                    answer.clone().map(convert::shipped).map_err(|error| error.reason())
+                    response.clone().map(convert::shipped).map_err(|error| error.reason())
                 );
             }
-            assert_eq!(link.lanes[0].current.load(Ordering::Relaxed), then_at, "{answer:?}");
+            assert_eq!(
+                link.lanes[0].current.load(Ordering::Relaxed),
+                expected_index,
+                "{response:?}"
+            );
             serving.abort();
         }
     }
 
-    /// A stream gives up before the limit of one address: without leaving it, the next attempt would hang at the same one.
+    /// A stream times out before the per-address timeout. Without the guard, its next attempt would hang at the same
+    /// address.
     #[tokio::test]
-    async fn an_address_that_was_given_up_on_is_left() {
-        // They take the connection and never answer.
-        let silent: Vec<_> = (0..2)
+    async fn a_cancelled_request_advances_the_address() {
+        // These listeners accept connections but never respond.
+        let unresponsive: Vec<_> = (0..2)
             .map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap())
             .collect();
         let peer = PeerRecord {
             name: "west".into(),
             region: RegionId(2),
-            addresses: silent.iter().map(|l| l.local_addr().unwrap().to_string()).collect(),
+            addresses: unresponsive
+                .iter()
+                .map(|l| l.local_addr().unwrap().to_string())
+                .collect(),
         };
         let link = RegionLink::new(&peer, 0, tidemark_proto::Dialer::system());
         let current = || link.lanes[0].current.load(Ordering::Relaxed);
         for next in [1, 0] {
-            let asked = link.identify(identity().region_identity());
-            assert!(tokio::time::timeout(Duration::from_millis(200), asked).await.is_err());
+            let request = link.identify(identity().region_identity());
+            assert!(tokio::time::timeout(Duration::from_millis(200), request).await.is_err());
             assert_eq!(current(), next);
         }
     }

@@ -1,4 +1,4 @@
-//! FOLDER-DOC.
+//! The cross-region `Region` service: the server and the clients for peer regions.
 
 pub mod client;
 pub mod service;

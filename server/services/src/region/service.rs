@@ -1,8 +1,8 @@
-//! The service for other regions: hands what they ask to the replication layer.
+//! The server side of the `Region` service: validates requests from peer regions and passes them to the replicator.
 
 use crate::context::ServiceContext;
 use crate::convert::region as convert;
-use crate::rpc::call::{ADMIN_LIMIT, answer};
+use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, handle};
 use crate::rpc::forward::leader_of;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,67 +10,66 @@ use tidemark_base::{Error, ErrorKind, Reason};
 use tidemark_proto::region::{self as wire, region_server::Region};
 use tidemark_replication::Ship;
 use tokio::sync::Mutex;
+use tonic::Request;
 use tonic::metadata::MetadataMap;
-use tonic::{Request, Response, Status};
 
-/// The number of the region that a request is meant for. A release that does not say it is believed.
-pub(crate) const MEANT_FOR: &str = "tidemark-region";
+/// Request header with the ID of the region that the request is addressed to.
+pub(crate) const TARGET_REGION: &str = "tidemark-region";
 
-/// Between two questions to the catalog for those who ship.
-const CATALOG_PAUSE: Duration = Duration::from_secs(1);
+/// Minimum interval between catalog refreshes triggered by `Ship` requests.
+const CATALOG_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-type Answered<T> = Result<Response<T>, Status>;
-
-/// The service.
+/// Implements the `Region` gRPC service.
 #[derive(Clone)]
 pub struct RegionService {
     context: ServiceContext,
-    /// When the catalog was asked last for somebody who ships (monotonic).
-    asked_at: Arc<Mutex<Option<Duration>>>,
+    /// Monotonic time of the last catalog refresh triggered by a `Ship` request.
+    refreshed_at: Arc<Mutex<Option<Duration>>>,
 }
 
 impl RegionService {
-    /// Answers for this region.
+    /// Creates the service.
     pub fn new(context: ServiceContext) -> RegionService {
         RegionService {
             context,
-            asked_at: Arc::default(),
+            refreshed_at: Arc::default(),
         }
     }
 
-    /// True if the catalog has changed since that revision, for all streams of a second at once: each question may be an entry in the
-    /// catalog's log, and streams whose link is over go on asking.
-    async fn is_behind(&self, revision: u64) -> tidemark_base::Result<bool> {
-        let mut asked_at = self.asked_at.lock().await;
+    /// True if the catalog is newer than `revision`. Refreshes the view at most once a second for all streams together:
+    /// each refresh may append to the catalog's log, and streams of a removed link keep retrying.
+    async fn is_stale(&self, revision: u64) -> tidemark_base::Result<bool> {
+        let mut refreshed_at = self.refreshed_at.lock().await;
         let now = self.context.clock.monotonic();
-        if asked_at.is_some_and(|at| now.saturating_sub(at) < CATALOG_PAUSE) {
+        if refreshed_at.is_some_and(|at| now.saturating_sub(at) < CATALOG_REFRESH_INTERVAL) {
             return Ok(self.context.catalog.view().revision > revision);
         }
-        let is_behind = self.context.newer_catalog(revision).await?;
-        *asked_at = Some(self.context.clock.monotonic());
-        Ok(is_behind)
+        let is_stale = self.context.refresh_catalog(revision).await?;
+        *refreshed_at = Some(self.context.clock.monotonic());
+        Ok(is_stale)
     }
 
-    /// Addresses are given by hand, and used again by others. What is taken here would count as taken by the region that was meant.
-    fn check_meant(&self, metadata: &MetadataMap) -> tidemark_base::Result<()> {
+    /// Rejects a request that is addressed to another region. Peer addresses are configured by hand and can be reused,
+    /// and the sender would count a batch accepted here as delivered to the intended region.
+    fn check_target(&self, metadata: &MetadataMap) -> tidemark_base::Result<()> {
         let here = &self.context.identity;
-        let meant = metadata.get(MEANT_FOR).and_then(|number| number.to_str().ok());
-        if meant.is_none_or(|number| number == here.region.0.to_string()) {
+        let target = metadata.get(TARGET_REGION).and_then(|id| id.to_str().ok());
+        if target.is_some_and(|id| id == here.region.0.to_string()) {
             return Ok(());
         }
         let text = format!(
-            "what answers at this address is region {} number {}",
+            "this address belongs to region {} (ID {})",
             here.region_name, here.region.0
         );
         let error = Error::unavailable(Reason::RegionMismatch, text, Duration::from_millis(100));
         Err(error.action("correct the peer's addresses: tidemark peer add"))
     }
 
-    /// This node's disk counts only for tablets that it leads: what it passes on to a neighbour does not enter its log, and one full
-    /// disk must not hold up what is for the others.
+    /// Checks the local disk only if this node leads an affected tablet. Batches that it forwards do not enter its log,
+    /// so its full disk must not block them.
     fn check_disk(&self, ship: &Ship) -> tidemark_base::Result<()> {
         let view = self.context.catalog.view();
-        // The replication layer says what is wrong with a table that is not there.
+        // The replicator reports a missing table.
         let tablets = view
             .table(&ship.table)
             .map(|table| view.overlapping(table.id, &ship.range))
@@ -85,37 +84,40 @@ impl RegionService {
 
 #[tonic::async_trait]
 impl Region for RegionService {
-    async fn identify(&self, request: Request<wire::IdentifyRequest>) -> Answered<wire::IdentifyResponse> {
+    async fn identify(&self, request: Request<wire::IdentifyRequest>) -> RpcResult<wire::IdentifyResponse> {
         let (metadata, _, message) = request.into_parts();
-        answer(
+        handle(
             &self.context,
             "Region.Identify",
             &metadata,
-            ADMIN_LIMIT,
+            ADMIN_TIMEOUT,
             |_| async move {
-                let asker = convert::region(message.from)?;
-                let identity = self.context.replicator.on_identify(asker).await?;
+                let caller = convert::region(message.from)?;
+                let identity = self.context.replicator.on_identify(caller).await?;
                 Ok(convert::wire_identity(identity))
             },
         )
         .await
     }
 
-    async fn prepare_table(&self, request: Request<wire::PrepareTableRequest>) -> Answered<wire::PrepareTableResponse> {
+    async fn prepare_table(
+        &self,
+        request: Request<wire::PrepareTableRequest>,
+    ) -> RpcResult<wire::PrepareTableResponse> {
         let (metadata, _, message) = request.into_parts();
-        let meant = self.check_meant(&metadata);
-        answer(
+        let target = self.check_target(&metadata);
+        handle(
             &self.context,
             "Region.PrepareTable",
             &metadata,
-            ADMIN_LIMIT,
+            ADMIN_TIMEOUT,
             |_| async move {
-                meant?;
+                target?;
                 let request = convert::prepare(message)?;
-                // As where the asking region begins: see `Replication::enable_replication`.
+                // The requesting region makes the same check in `enable_replication`.
                 self.context.check_clock()?;
-                // That a table or a link is not there is said only by the catalog as it is now.
-                self.context.newer_catalog(0).await?;
+                // Only an up-to-date view proves that a table or link does not exist.
+                self.context.refresh_catalog(0).await?;
                 let prepared = self.context.replicator.on_prepare_table(request).await?;
                 Ok(convert::wire_prepared(prepared))
             },
@@ -123,18 +125,21 @@ impl Region for RegionService {
         .await
     }
 
-    async fn release_table(&self, request: Request<wire::ReleaseTableRequest>) -> Answered<wire::ReleaseTableResponse> {
+    async fn release_table(
+        &self,
+        request: Request<wire::ReleaseTableRequest>,
+    ) -> RpcResult<wire::ReleaseTableResponse> {
         let (metadata, _, message) = request.into_parts();
-        let meant = self.check_meant(&metadata);
-        answer(
+        let target = self.check_target(&metadata);
+        handle(
             &self.context,
             "Region.ReleaseTable",
             &metadata,
-            ADMIN_LIMIT,
+            ADMIN_TIMEOUT,
             |_| async move {
-                meant?;
+                target?;
                 let request = convert::release(message)?;
-                self.context.newer_catalog(0).await?;
+                self.context.refresh_catalog(0).await?;
                 self.context.replicator.on_release_table(request).await?;
                 Ok(wire::ReleaseTableResponse {})
             },
@@ -142,17 +147,17 @@ impl Region for RegionService {
         .await
     }
 
-    async fn ship(&self, request: Request<wire::ShipRequest>) -> Answered<wire::ShipResponse> {
+    async fn ship(&self, request: Request<wire::ShipRequest>) -> RpcResult<wire::ShipResponse> {
         let (metadata, _, message) = request.into_parts();
-        let meant = self.check_meant(&metadata);
-        answer(&self.context, "Region.Ship", &metadata, ADMIN_LIMIT, |_| async move {
-            meant?;
+        let target = self.check_target(&metadata);
+        handle(&self.context, "Region.Ship", &metadata, ADMIN_TIMEOUT, |_| async move {
+            target?;
             let ship = convert::ship(message)?;
             self.check_disk(&ship)?;
             let revision = self.context.catalog.view().revision;
             let shipped = self.context.replicator.on_ship(ship).await;
-            if shipped.as_ref().is_err_and(ends_the_link) && self.is_behind(revision).await? {
-                return Err(behind().into());
+            if shipped.as_ref().is_err_and(is_link_gone) && self.is_stale(revision).await? {
+                return Err(stale_view_error().into());
             }
             Ok(convert::wire_shipped(shipped?))
         })
@@ -160,13 +165,14 @@ impl Region for RegionService {
     }
 }
 
-/// True for a rejection that ends a link, by what the catalog says. A node that has not heard of the link must not say it: the origin
-/// stays with whoever does, and its operator is told to give the link up. "Not yet" ends nothing, and is asked five times a second.
-fn ends_the_link(error: &Error) -> bool {
+/// True for a catalog-based rejection that means the link is gone. A node with a stale view must not return it: the
+/// origin keeps using that node, and its operator is advised to remove the link. `LINK_PREPARING` is excluded because
+/// it is temporary and is retried five times a second.
+fn is_link_gone(error: &Error) -> bool {
     error.kind() == ErrorKind::FailedPrecondition && error.reason() != Reason::LinkPreparing
 }
 
-fn behind() -> Error {
-    let message = "this node had not heard of a change of its catalog, and now it has";
+fn stale_view_error() -> Error {
+    let message = "this node's catalog view was stale and has been refreshed";
     Error::unavailable(Reason::CatalogStale, message, Duration::from_millis(10))
 }

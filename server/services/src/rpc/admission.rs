@@ -1,37 +1,44 @@
-//! Admission: what this node takes on at one time. Beyond it a request is rejected at once with a delay, before it has
-//! cost anything further; nothing queues without a bound.
+//! Admission control: per-node limits on write bytes, concurrent reads and scans, and the low-disk check.
+//!
+//! A request over a limit is rejected early with a retry delay. Every wait is bounded.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
-use tidemark_runtime::{ByteBudget, Permit};
+use tidemark_runtime::ByteBudget;
+use tidemark_tablet::Tablet;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
-/// Point reads at one time. Each holds a blocking thread for some microseconds to milliseconds; tokio has 512.
+/// Maximum number of concurrent point reads. Each may hold one of tokio's 512 blocking threads for microseconds to
+/// milliseconds.
 const READS_MAX: usize = 128;
-/// How long a point read waits for its turn before it is rejected.
-const READ_PATIENCE: Duration = Duration::from_millis(500);
-/// How long a request to scan that has had its turn waits for the next one before it is rejected.
-const SCAN_PATIENCE: Duration = Duration::from_secs(2);
-/// The delay that a rejected caller is told. About the time in which a full budget drains at disk speed.
+/// How long a point read waits for a permit.
+const READ_WAIT: Duration = Duration::from_millis(500);
+/// How long a scan that has already started waits for its next permit.
+const SCAN_WAIT: Duration = Duration::from_secs(2);
+/// Retry delay for `BUSY`: about the time that a full write budget takes to drain at disk speed.
 const RETRY: Duration = Duration::from_millis(100);
-/// The delay while the disk is full: an operator is needed.
+/// Retry delay while the disk is full, which an operator must resolve.
 const RETRY_FULL: Duration = Duration::from_secs(5);
+/// Maximum number of reads on one node that wait for a read index. Each holds a few kilobytes.
+const READ_INDEX_WAITERS_MAX: usize = 16_384;
+/// Retry delay for a read that exceeds that limit.
+const READ_INDEX_RETRY: Duration = Duration::from_millis(100);
 
-/// Says whether writes must be rejected for want of disk space. Implemented by the node, which measures.
+/// Reports whether free disk space is too low for writes. Implemented by the node crate.
 pub trait DiskGuard: Send + Sync {
-    /// True while writes must be rejected.
+    /// True while client writes must be rejected.
     fn is_low(&self) -> bool;
-    /// The same for what another region ships. It may use a part of the reserve: two full regions that reject each other never cut
-    /// their feeds.
+    /// True while batches from peer regions must be rejected. They may use part of the reserve: two full regions that
+    /// rejected each other's batches could never trim their feeds.
     fn is_low_for_peers(&self) -> bool {
         self.is_low()
     }
-    /// Why, in words.
+    /// Describes the shortage, for the error message.
     fn explain(&self) -> String;
 }
 
-/// The bounds of one node.
+/// The admission limits of one node.
 pub struct Admission {
     write_bytes: ByteBudget,
     scans: Arc<Semaphore>,
@@ -40,38 +47,39 @@ pub struct Admission {
     guard: Arc<dyn DiskGuard>,
 }
 
-/// A turn to read or scan; dropping it ends it.
+/// A permit to read or scan, released on drop.
 #[derive(Debug)]
-#[must_use = "dropping the turn ends it"]
-pub struct Turn {
+#[must_use = "dropping the permit releases it"]
+pub struct Permit {
     _permit: OwnedSemaphorePermit,
 }
 
-/// The turn of one request to scan, which its parts share, each for as long as it reads.
+/// The permit of one scan, aggregate or digest request, shared by the parts that are currently reading.
 ///
-/// While none of them reads it is another's: a tablet that has lost its quorum is waited for over seconds, and some hundred requests that
-/// do so would keep the healthy tablets from everybody else.
+/// The permit is released whenever no part is reading. Waiting for a tablet without a quorum takes seconds, and a few
+/// hundred waiting requests would otherwise starve the scans of healthy tablets.
 #[derive(Debug, Default)]
-pub(crate) struct ScanTurn(Mutex<Option<Weak<Turn>>>);
+pub(crate) struct ScanPermit(Mutex<Option<Weak<Permit>>>);
 
-impl ScanTurn {
-    /// For a part whose tablet has been found. A request that has begun comes before those that have not, which are rejected at once:
-    /// otherwise none that reads many tablets would end on a busy node.
-    pub(crate) async fn take(&self, admission: &Admission) -> Result<Arc<Turn>> {
+impl ScanPermit {
+    /// Acquires or shares the permit once a part's replica has been found. A request that has already started waits for
+    /// it, whereas a new request is rejected immediately. Otherwise a request over many tablets would never finish on a
+    /// busy node.
+    pub(crate) async fn take(&self, admission: &Admission) -> Result<Arc<Permit>> {
         let mut last = self.0.lock().await;
-        let turn = match last.as_ref().map(Weak::upgrade) {
-            Some(Some(turn)) => return Ok(turn),
-            Some(None) => admission.scan_on().await?,
+        let permit = match last.as_ref().map(Weak::upgrade) {
+            Some(Some(permit)) => return Ok(permit),
+            Some(None) => admission.resume_scan().await?,
             None => admission.scan()?,
         };
-        let turn = Arc::new(turn);
-        *last = Some(Arc::downgrade(&turn));
-        Ok(turn)
+        let permit = Arc::new(permit);
+        *last = Some(Arc::downgrade(&permit));
+        Ok(permit)
     }
 }
 
 impl Admission {
-    /// Bytes of write requests held at one time (256 MiB is a good default), scans at one time, and the disk's guard.
+    /// Creates the limits: bytes of in-flight writes (256 MiB is a good default) and the number of concurrent scans.
     pub fn new(write_bytes_max: usize, scans_max: usize, guard: Arc<dyn DiskGuard>) -> Admission {
         Admission {
             write_bytes: ByteBudget::new(write_bytes_max),
@@ -82,8 +90,8 @@ impl Admission {
         }
     }
 
-    /// Takes the bytes of a write request, or rejects with BUSY.
-    pub fn write(&self, bytes: usize) -> Result<Permit> {
+    /// Reserves write budget for a request, or fails with `BUSY`.
+    pub fn write(&self, bytes: usize) -> Result<tidemark_runtime::Permit> {
         self.write_bytes.try_acquire(bytes).ok_or_else(|| {
             let held = self.write_bytes.used();
             busy(
@@ -93,10 +101,9 @@ impl Admission {
         })
     }
 
-    /// Takes the bytes of a write request, waiting up to `patience`: for streams, whose flow control makes waiting
-    /// harmless.
-    pub async fn write_in_turn(&self, bytes: usize, patience: Duration) -> Result<Permit> {
-        match tokio::time::timeout(patience, self.write_bytes.acquire(bytes)).await {
+    /// Reserves write budget, waiting up to `timeout`. For streams, where flow control makes waiting safe.
+    pub async fn write_with_timeout(&self, bytes: usize, timeout: Duration) -> Result<tidemark_runtime::Permit> {
+        match tokio::time::timeout(timeout, self.write_bytes.acquire(bytes)).await {
             Ok(Ok(permit)) => Ok(permit),
             Ok(Err(over)) => {
                 Err(Error::invalid(Reason::BatchTooLarge, over.to_string()).action("send smaller batches"))
@@ -105,46 +112,46 @@ impl Admission {
         }
     }
 
-    /// A turn to scan, or BUSY.
-    pub fn scan(&self) -> Result<Turn> {
+    /// Acquires a scan permit without waiting, or fails with `BUSY`.
+    pub fn scan(&self) -> Result<Permit> {
         let permit = self.scans.clone().try_acquire_owned();
-        permit.map(|permit| Turn { _permit: permit }).map_err(|_| {
+        permit.map(|permit| Permit { _permit: permit }).map_err(|_| {
             busy(
                 Reason::ScansBusy,
-                format!("this node runs {} scans, which is its bound", self.scans_max),
+                format!("this node has reached its limit of {} concurrent scans", self.scans_max),
             )
         })
     }
 
-    /// The next turn of a request that has had one. Who waits is served first: [`Admission::scan`] finds none meanwhile.
-    async fn scan_on(&self) -> Result<Turn> {
-        match tokio::time::timeout(SCAN_PATIENCE, self.scans.clone().acquire_owned()).await {
-            Ok(permit) => Ok(Turn {
+    /// Acquires another permit for a request that has already started. Waiters have priority over [`Admission::scan`].
+    async fn resume_scan(&self) -> Result<Permit> {
+        match tokio::time::timeout(SCAN_WAIT, self.scans.clone().acquire_owned()).await {
+            Ok(permit) => Ok(Permit {
                 _permit: permit.expect("the semaphore is private and never closed"),
             }),
             Err(_) => self.scan(),
         }
     }
 
-    /// A turn to read, or BUSY after a short wait.
-    pub async fn read(&self) -> Result<Turn> {
-        match tokio::time::timeout(READ_PATIENCE, self.reads.clone().acquire_owned()).await {
-            Ok(permit) => Ok(Turn {
+    /// Acquires a read permit, or fails with `BUSY` after a short wait.
+    pub async fn read(&self) -> Result<Permit> {
+        match tokio::time::timeout(READ_WAIT, self.reads.clone().acquire_owned()).await {
+            Ok(permit) => Ok(Permit {
                 _permit: permit.expect("the semaphore is private and never closed"),
             }),
             Err(_) => Err(busy(
                 Reason::ReadsBusy,
-                "too many reads are under way on this node".to_owned(),
+                "too many concurrent reads on this node".to_owned(),
             )),
         }
     }
 
-    /// Rejects with STORAGE_FULL while the disk is low. Asked where a write is about to enter this node's own log.
+    /// Fails with `STORAGE_FULL` while disk space is low. Call it just before a write enters this node's own log.
     pub fn check_disk(&self) -> Result<()> {
         self.reject_if(self.guard.is_low())
     }
 
-    /// The same for what another region ships.
+    /// Like [`Admission::check_disk`], for batches from peer regions.
     pub fn check_disk_for_peers(&self) -> Result<()> {
         self.reject_if(self.guard.is_low_for_peers())
     }
@@ -155,20 +162,50 @@ impl Admission {
         }
         Err(
             Error::new(ErrorKind::StorageFull, Reason::DiskFull, self.guard.explain())
-                .action("make room on that disk; writes return by themselves, reads go on meanwhile")
+                .action("free up space on that disk; reads still work, and writes resume automatically")
                 .retry_after(RETRY_FULL),
         )
     }
 
-    /// Bytes of write requests held now, for status and metrics.
+    /// Bytes of in-flight write requests, for status and metrics.
     pub fn write_bytes_used(&self) -> usize {
         self.write_bytes.used()
     }
 }
 
+/// Limits the reads that wait for a read index, across all tablets of a node. Clones share the limit.
+///
+/// These reads do not hold a [`Permit`] yet. On a tablet without a quorum the wait takes seconds, so a few dozen such
+/// reads per second would hold every permit and starve the reads of healthy tablets.
+#[derive(Clone, Debug)]
+pub struct ReadIndexWaiters(Arc<Semaphore>);
+
+impl Default for ReadIndexWaiters {
+    fn default() -> ReadIndexWaiters {
+        ReadIndexWaiters(Arc::new(Semaphore::new(READ_INDEX_WAITERS_MAX)))
+    }
+}
+
+impl ReadIndexWaiters {
+    /// Waits until the replica has confirmed its leadership. Fails with `BUSY` if too many reads are waiting.
+    pub(crate) async fn confirm(&self, replica: &Tablet) -> Result<()> {
+        let Ok(_waiter) = self.0.try_acquire() else {
+            let message =
+                format!("{READ_INDEX_WAITERS_MAX} reads on this node are waiting for a leadership confirmation");
+            return Err(Error::new(ErrorKind::Busy, Reason::ReadsBusy, message)
+                .action(
+                    "retry after the delay; if the error persists, some tablets have no quorum: \
+                     tidemark cluster status --tablets",
+                )
+                .retry_after(READ_INDEX_RETRY));
+        };
+        replica.read_barrier().await
+    }
+}
+
 fn busy(reason: Reason, message: String) -> Error {
     Error::new(ErrorKind::Busy, reason, message)
-        .action("repeat after the delay, with fewer requests at a time")
+        .action("retry after the delay, with fewer concurrent requests")
         .retry_after(RETRY)
 }
 
@@ -188,7 +225,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn over_the_bound_is_busy_with_a_delay() {
+    async fn a_request_over_the_limit_is_busy_with_a_retry_delay() {
         let admission = Admission::new(100, 1, Arc::new(Disk(false)));
         let held = admission.write(60).unwrap();
         let error = admission.write(41).unwrap_err();
@@ -196,15 +233,15 @@ mod tests {
         assert!(error.delay().is_some());
         let short = Duration::from_millis(1);
         assert_eq!(
-            admission.write_in_turn(41, short).await.unwrap_err().kind(),
+            admission.write_with_timeout(41, short).await.unwrap_err().kind(),
             ErrorKind::Busy
         );
         assert_eq!(
-            admission.write_in_turn(101, short).await.unwrap_err().kind(),
+            admission.write_with_timeout(101, short).await.unwrap_err().kind(),
             ErrorKind::InvalidArgument
         );
         drop(held);
-        assert!(admission.write_in_turn(41, short).await.is_ok());
+        assert!(admission.write_with_timeout(41, short).await.is_ok());
         let scan = admission.scan().unwrap();
         assert_eq!(admission.scan().unwrap_err().reason(), Reason::ScansBusy);
         drop(scan);
@@ -213,9 +250,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_to_scan_has_a_turn_while_a_part_of_it_reads_and_the_next_one_first() {
+    async fn parts_share_a_scan_permit_and_a_started_request_has_priority() {
         let admission = Admission::new(1, 1, Arc::new(Disk(false)));
-        let request = ScanTurn::default();
+        let request = ScanPermit::default();
         let parts = [
             request.take(&admission).await.unwrap(),
             request.take(&admission).await.unwrap(),
@@ -226,12 +263,12 @@ mod tests {
         let mut again = Box::pin(request.take(&admission));
         assert!(futures::poll!(&mut again).is_pending());
         drop(another);
-        assert!(admission.scan().is_err(), "it is kept for the one that waits");
+        assert!(admission.scan().is_err(), "the permit goes to the waiting request");
         assert!(again.await.is_ok());
     }
 
     #[test]
-    fn a_full_disk_rejects_writes_in_words() {
+    fn a_full_disk_rejects_writes_with_an_explanation() {
         let error = Admission::new(1, 1, Arc::new(Disk(true))).check_disk().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::StorageFull);
         assert!(error.message().contains("1 byte is free") && error.delay().is_some());

@@ -1,4 +1,4 @@
-//! The one error map: what the layers below say, as a gRPC status, and back.
+//! Maps Tidemark errors to gRPC statuses and back.
 //!
 //! ```text
 //! kind                 code                  kind                 code
@@ -11,11 +11,11 @@
 //! NOT_LEADER           UNAVAILABLE
 //!
 //! details: google.rpc.ErrorInfo { reason, domain "tidemark",
-//!              metadata: kind, object, action, leader_node, leader_address, tablet (those that are known) }
-//!          google.rpc.RetryInfo { retry_delay }, where a repeat helps
+//!              metadata: kind, object, action, leader_node, leader_address, tablet (where known) }
+//!          google.rpc.RetryInfo { retry_delay }, if a retry can succeed
 //! ```
-//! The code is for callers that know only gRPC: UNAVAILABLE and RESOURCE_EXHAUSTED say that nothing was done, UNKNOWN that
-//! something may have been, and generic retry policies treat them so. The kind in the details is what our own callers use.
+//! The code is for generic gRPC clients and their retry policies: `UNAVAILABLE` and `RESOURCE_EXHAUSTED` mean that the
+//! request had no effect, and `UNKNOWN` that it may have had one. Tidemark's own clients use the kind in the details.
 
 use std::collections::HashMap;
 use std::error::Error as _;
@@ -25,25 +25,25 @@ use tidemark_proto::v1;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-/// The domain in `google.rpc.ErrorInfo` of every error that Tidemark itself raised.
+/// The `google.rpc.ErrorInfo` domain of every error that Tidemark raises.
 pub const DOMAIN: &str = "tidemark";
 
-/// Bytes of a text that goes into a status. Details travel as HTTP/2 headers, which are bounded.
+/// Maximum length of each text in a status. The details are sent as HTTP/2 headers, whose size is limited.
 const TEXT_BYTES_MAX: usize = 2_048;
 
-/// Where to ask instead.
+/// Identifies the node that the caller should send a tablet's requests to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaderHint {
-    /// The tablet that it is about.
+    /// The tablet.
     pub tablet: TabletId,
-    /// The node that is believed to lead it.
+    /// Its presumed leader.
     pub node: NodeId,
-    /// Its gRPC address, `host:port`.
+    /// The leader's gRPC address, `host:port`.
     pub address: String,
 }
 
 impl LeaderHint {
-    /// The form in which a successful answer carries it.
+    /// The hint as it appears in a successful response.
     pub fn redirect(&self) -> v1::Redirect {
         v1::Redirect {
             tablet: self.tablet.0,
@@ -53,14 +53,14 @@ impl LeaderHint {
     }
 }
 
-/// A failed request: the error, and where to ask instead if that is known.
+/// The error of a failed request, with a leader hint if one is known.
 ///
-/// The error itself has no room for a hint, because only this layer knows addresses.
+/// The hint is not part of [`Error`], because only this layer knows node addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// What failed, and what to do.
+    /// The error.
     pub error: Error,
-    /// Where to ask instead.
+    /// Where to retry.
     pub hint: Option<LeaderHint>,
 }
 
@@ -76,7 +76,7 @@ impl From<Failure> for Status {
     }
 }
 
-/// The gRPC code of a kind; see the module's table.
+/// The gRPC code for an error kind.
 pub fn code(kind: ErrorKind) -> Code {
     match kind {
         ErrorKind::InvalidArgument => Code::InvalidArgument,
@@ -93,17 +93,17 @@ pub fn code(kind: ErrorKind) -> Code {
     }
 }
 
-/// An error as a gRPC status with details.
+/// Encodes an error as a gRPC status with details.
 pub fn to_status(error: &Error, hint: Option<&LeaderHint>) -> Status {
     let mut metadata = HashMap::from([("kind".to_owned(), error.kind().name().to_owned())]);
     for (key, text) in [("object", error.object_name()), ("action", error.next_action())] {
         if !text.is_empty() {
-            metadata.insert(key.to_owned(), cut(text));
+            metadata.insert(key.to_owned(), truncate(text));
         }
     }
     if let Some(hint) = hint {
         metadata.insert("leader_node".to_owned(), hint.node.0.to_string());
-        metadata.insert("leader_address".to_owned(), cut(&hint.address));
+        metadata.insert("leader_address".to_owned(), truncate(&hint.address));
         metadata.insert("tablet".to_owned(), hint.tablet.0.to_string());
     }
     let mut details = ErrorDetails::new();
@@ -111,17 +111,17 @@ pub fn to_status(error: &Error, hint: Option<&LeaderHint>) -> Status {
     if let Some(delay) = error.delay() {
         details.set_retry_info(Some(delay));
     }
-    Status::with_error_details(code(error.kind()), cut(error.message()), details)
+    Status::with_error_details(code(error.kind()), truncate(error.message()), details)
 }
 
-/// A status from another node or region as an error, with the hint that it carries.
+/// Decodes a status from another node or region, including its leader hint.
 ///
-/// A status that Tidemark did not raise comes from the connection: [`ErrorKind::Unavailable`] if it was never made, so
-/// that nothing was sent; [`ErrorKind::UnknownOutcome`] if it broke under way.
+/// A status without Tidemark's details comes from the transport. It becomes [`ErrorKind::Unavailable`] if no connection
+/// was established, and [`ErrorKind::UnknownOutcome`] if the connection broke during the request.
 pub fn from_status(status: &Status) -> Failure {
     let details = status.get_error_details();
     let Some(info) = details.error_info().filter(|info| info.domain == DOMAIN) else {
-        return foreign(status).into();
+        return transport_error(status).into();
     };
     let kind = info.metadata.get("kind").and_then(|name| ErrorKind::from_name(name));
     let text = |key: &str| info.metadata.get(key).cloned().unwrap_or_default();
@@ -144,7 +144,7 @@ pub fn from_status(status: &Status) -> Failure {
     Failure { error, hint }
 }
 
-/// A per-row or per-request error on the wire.
+/// Encodes an error as a message, for a single row or a single request of a stream.
 pub fn to_wire(error: &Error) -> v1::Error {
     v1::Error {
         kind: error.kind().name().to_owned(),
@@ -158,7 +158,7 @@ pub fn to_wire(error: &Error) -> v1::Error {
     }
 }
 
-/// The inverse of [`to_wire`]; a kind that this release does not know becomes [`ErrorKind::Internal`].
+/// The inverse of [`to_wire`]. An unknown kind becomes [`ErrorKind::Internal`].
 pub fn from_wire(error: &v1::Error) -> Error {
     let kind = ErrorKind::from_name(&error.kind).unwrap_or(ErrorKind::Internal);
     let out = Error::new(kind, Reason::from_name(&error.reason), error.message.clone())
@@ -170,7 +170,7 @@ pub fn from_wire(error: &v1::Error) -> Error {
     }
 }
 
-/// True if the connection was never made, so that the request cannot have had an effect.
+/// True if no connection was established, so that the request cannot have had an effect.
 pub fn never_sent(status: &Status) -> bool {
     let mut source = status.source();
     while let Some(error) = source {
@@ -182,42 +182,63 @@ pub fn never_sent(status: &Status) -> bool {
     false
 }
 
-/// [`from_status`] for a request that changes something. A status that Tidemark did not raise says nothing about the
-/// write, whatever its code: what stands between (a proxy, the connection, the decoder of the answer) may have raised it
-/// after the write was done. So it is [`ErrorKind::UnknownOutcome`], unless the connection was never made.
+/// Like [`from_status`], for a request with side effects.
+///
+/// A status without Tidemark's details proves nothing about the write, for any code: a proxy, the connection or
+/// the response decoder may have raised it after the write was applied. It therefore becomes
+/// [`ErrorKind::UnknownOutcome`], unless no connection was established.
 pub fn from_write_status(status: &Status) -> Failure {
     if never_sent(status) || is_ours(status) {
         return from_status(status);
     }
-    lost(status).into()
+    connection_lost(status).into()
 }
 
-fn is_ours(status: &Status) -> bool {
+/// The error for a request that timed out.
+pub fn deadline_exceeded(limit: Duration) -> Error {
+    Error::new(
+        ErrorKind::DeadlineExceeded,
+        Reason::DeadlineExceeded,
+        format!(
+            "no response within {} ms; a write may still take effect",
+            limit.as_millis()
+        ),
+    )
+}
+
+/// True if Tidemark raised the status, rather than the transport or a proxy.
+pub(crate) fn is_ours(status: &Status) -> bool {
     let info = status.get_details_error_info();
     info.is_some_and(|info| info.domain == DOMAIN)
 }
 
-fn lost(status: &Status) -> Error {
-    let message = format!("{:?}: {}", status.code(), cut(status.message()));
+fn connection_lost(status: &Status) -> Error {
+    let message = format!("{:?}: {}", status.code(), truncate(status.message()));
     Error::new(ErrorKind::UnknownOutcome, Reason::ConnectionLost, message)
 }
 
-fn foreign(status: &Status) -> Error {
+fn transport_error(status: &Status) -> Error {
     if never_sent(status) {
         let delay = Duration::from_millis(100);
-        return Error::unavailable(Reason::PeerUnreachable, cut(status.message()), delay);
+        return Error::unavailable(Reason::PeerUnreachable, truncate(status.message()), delay);
     }
-    let message = || format!("{:?}: {}", status.code(), cut(status.message()));
+    let message = || format!("{:?}: {}", status.code(), truncate(status.message()));
     match status.code() {
         Code::DeadlineExceeded => Error::new(ErrorKind::DeadlineExceeded, Reason::DeadlineExceeded, message()),
         Code::InvalidArgument => Error::invalid(Reason::RequestRejected, message()),
         Code::Unimplemented => Error::new(ErrorKind::Unsupported, Reason::Unsupported, message())
-            .action("upgrade the other side: it does not know this request"),
+            .action("upgrade the other side, which does not support this request"),
         Code::OutOfRange | Code::ResourceExhausted => Error::invalid(Reason::MessageTooLarge, message()),
-        _ => lost(status),
+        _ => connection_lost(status),
     }
 }
 
+/// The fallback for a status that has Tidemark's details but no recognised kind.
+///
+/// The client's table (client/src/error.rs) maps `Unknown`, `Cancelled` and `Aborted` to `Internal` instead. The
+/// client also tracks how far each attempt got, and derives an unknown outcome mainly from that. On the server the
+/// kind is the only record of whether a forwarded write may have been applied, so these codes must map to
+/// `UnknownOutcome`.
 fn kind_of_code(code: Code) -> ErrorKind {
     match code {
         Code::InvalidArgument | Code::OutOfRange => ErrorKind::InvalidArgument,
@@ -234,7 +255,7 @@ fn kind_of_code(code: Code) -> ErrorKind {
     }
 }
 
-fn cut(text: &str) -> String {
+fn truncate(text: &str) -> String {
     if text.len() <= TEXT_BYTES_MAX {
         return text.to_owned();
     }
@@ -301,9 +322,9 @@ mod tests {
     }
 
     #[test]
-    fn a_status_of_somebody_else_is_uncertain_unless_the_connection_was_never_made() {
-        let lost = from_status(&Status::unavailable("broken pipe"));
-        assert_eq!(lost.error.kind(), ErrorKind::UnknownOutcome);
+    fn a_transport_status_is_an_unknown_outcome_unless_the_connect_failed() {
+        let connection_lost = from_status(&Status::unavailable("broken pipe"));
+        assert_eq!(connection_lost.error.kind(), ErrorKind::UnknownOutcome);
         let rejected = tonic::ConnectError("connection refused".into());
         let rejected = from_status(&Status::from_error(Box::new(rejected)));
         assert_eq!(rejected.error.kind(), ErrorKind::Unavailable, "{rejected:?}");
@@ -311,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_is_uncertain_after_any_status_of_somebody_else() {
+    fn a_write_has_an_unknown_outcome_after_any_transport_status() {
         for code in 1..=16 {
             let status = Status::new(Code::from_i32(code), "from a proxy");
             assert_eq!(
@@ -329,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn long_texts_are_cut_at_a_character() {
+    fn long_texts_are_truncated_at_a_character_boundary() {
         let error = Error::internal("é".repeat(5_000));
         let message = to_status(&error, None).message().to_owned();
         assert!(message.len() <= TEXT_BYTES_MAX + 3 && message.ends_with('…'));

@@ -1,23 +1,22 @@
-//! Any node answers any request: one that leads the tablet answers itself, any other passes the same public request on to
-//! the leader, at most one hop.
+//! Routes a single-tablet request to the tablet's leader, so that any node can accept any request.
+//!
+//! The leader serves the request locally. Any other node forwards the same public request, at most one hop.
 //!
 //! ```text
-//! who next?   1 this node, if its replica leads         2 the leader by the last hint, this replica or the Leaders table
-//!             3 the preferred replica                   4 the other replicas
-//! and then?   answered                -> done; a forwarded answer says where to go next time (redirect)
-//!             NOT_LEADER              -> nothing was done: the node that it names, else the next one
-//!             never connected         -> nothing was done: forget that leader, the next one
-//!             broken under way        -> the next one only where a repeat is harmless (reads, tokens); else unknown outcome
-//!             silent, with a successor -> the same, without waiting until its connection is given up
-//!             any other error         -> that is the answer; of a change with a token that may have been made by an earlier
-//!                                        try: unknown outcome
-//!             nobody left to ask      -> nobody leads right now: the same again after a pause, for 1.5 s, with what went into
-//!                                        connections that were not made
+//! candidates   1 this node, if its replica leads     2 the leader from the last hint, the local replica or the cache
+//!              3 the preferred replica               4 the other replicas
+//! result       success                 -> done; a forwarded response includes a redirect for the next request
+//!              NOT_LEADER              -> no effect: try the hinted node, else the next candidate
+//!              connect failure         -> no effect: evict that node from the leader cache, try the next candidate
+//!              connection lost         -> try the next candidate if idempotent (reads, tokens); else unknown outcome
+//!              no response, new leader -> the same, without waiting for the keepalive to close the connection
+//!              any other error         -> return it; unknown outcome if an earlier attempt may have been applied
+//!              no candidates left      -> no leader: pause and start over, for up to 1.5 s including failed connects
 //! ```
 
 use crate::context::ServiceContext;
 use crate::rpc::call::{CLUSTER_ID, Call, FORWARDED};
-use crate::rpc::channel::CONNECT_LIMIT;
+use crate::rpc::channel::CONNECT_TIMEOUT;
 use crate::rpc::errors::{Failure, LeaderHint, from_status, from_write_status};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,66 +28,67 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-/// The delay told to a caller while no leader is known: an election takes well below a second.
+/// Retry delay while no leader is known. An election takes well under a second.
 const NO_LEADER_RETRY: Duration = Duration::from_millis(100);
 
-/// Between two rounds of asking everyone.
+/// Pause between two rounds over the candidates.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
-/// How long nobody may be found before a tablet is said to have no leader: twice what an election takes. Time and not rounds, of which
-/// each takes a second for every host that is off.
+/// How long to search for a leader before failing with `NO_LEADER`: twice the duration of an election. The limit is a
+/// time rather than a number of rounds, because a round takes a second for each powered-off host.
 const SEARCH_MAX: Duration = Duration::from_millis(1_500);
-/// How long a node that has a successor may take to answer, or to show that it lives.
-const FAREWELL: Duration = Duration::from_millis(250);
+/// How long a deposed leader is given to respond to the request or to a ping.
+const DEPOSED_LEADER_GRACE: Duration = Duration::from_millis(250);
 
-/// What a repeat of a request at another node may do.
+/// Whether a request can safely be retried on another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Repeat {
-    /// Nothing: it reads.
-    Harmless,
-    /// Nothing more: it carries an idempotency token. But once a try may have taken effect, the whole request may have.
-    Once,
-    /// Take effect twice: only where the first try certainly had none.
-    Risky,
+pub enum Idempotency {
+    /// The request has no side effects and can always be retried.
+    ReadOnly,
+    /// The request carries an idempotency token and is applied at most once. If any attempt has an unknown outcome, a
+    /// later failure does too.
+    Token,
+    /// A retry could apply the request twice, so it is retried only if the previous attempt definitely had no effect.
+    None,
 }
 
-/// Which replicas may answer.
+/// Which replicas may serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answerer {
-    /// The leader only.
+pub enum ReplicaChoice {
+    /// Only the leader.
     Leader,
-    /// Any, the one here first.
+    /// Any replica, preferring the local one.
     Any,
 }
 
-/// How to find the answer to a request on one tablet.
+/// The routing and retry policy of a single-tablet request.
 #[derive(Clone, Copy, Debug)]
 pub struct Forwarding {
-    /// What a repeat may do.
-    pub repeat: Repeat,
-    /// Who may answer.
-    pub answerer: Answerer,
-    /// False = once the replica here has rejected, say so instead of asking elsewhere: for requests whose order counts.
-    pub onward: bool,
+    /// Whether retries are safe.
+    pub idempotency: Idempotency,
+    /// Which replicas may serve the request.
+    pub replicas: ReplicaChoice,
+    /// Whether to try other nodes after the local replica returns `NOT_LEADER`. False for requests whose order matters.
+    pub retry_elsewhere: bool,
 }
 
 impl Forwarding {
-    /// For reads.
-    pub fn read(answerer: Answerer) -> Forwarding {
+    /// The policy for reads.
+    pub fn read(replicas: ReplicaChoice) -> Forwarding {
         Forwarding {
-            repeat: Repeat::Harmless,
-            answerer,
-            onward: true,
+            idempotency: Idempotency::ReadOnly,
+            replicas,
+            retry_elsewhere: true,
         }
     }
 }
 
-/// The node that is believed to lead a tablet: by the replica here, else by what others said.
+/// The presumed leader of a tablet, according to the local replica or else the leader cache.
 pub fn leader_of(context: &ServiceContext, tablet: TabletId) -> Option<NodeId> {
     let here = context.tablets.get(tablet).and_then(|tablet| tablet.group().leader());
     here.or_else(|| context.leaders.leader(tablet.group()))
 }
 
-/// Where that tablet's leader is believed to be, with its address.
+/// The presumed leader of a tablet, with its address.
 pub fn hint(context: &ServiceContext, tablet: TabletId) -> Option<LeaderHint> {
     let node = leader_of(context, tablet)?;
     Some(LeaderHint {
@@ -110,16 +110,16 @@ fn address_of(context: &ServiceContext, node: NodeId) -> Option<String> {
         .map(|record| record.address.clone())
 }
 
-/// Has a request on one tablet answered by whoever can. `local` answers with the replica here, `remote` sends it to
-/// another node, within the time given.
+/// Executes a request on a replica that `policy` allows. `local` runs it on the local replica; `remote` sends it to
+/// another node with the given timeout.
 ///
-/// While nobody leads, which is how a tablet is for well below a second after its leader died, the request waits here: that
-/// is sooner answered than sent again by its caller, and nothing was done yet.
+/// A tablet is leaderless for well under a second after its leader dies. The request waits here during that time, which
+/// is faster than a retry by the caller and is safe because no attempt has had an effect that a retry could duplicate.
 pub async fn at_leader<T, L, LF, R, RF>(
     context: &ServiceContext,
     call: &Call,
     tablet: &TabletRecord,
-    how: Forwarding,
+    policy: Forwarding,
     local: L,
     remote: R,
 ) -> std::result::Result<(T, Option<Redirect>), Failure>
@@ -129,58 +129,60 @@ where
     R: Fn(DataClient<Channel>, Duration) -> RF,
     RF: Future<Output = std::result::Result<T, Status>>,
 {
-    let mut tries = Tries::default();
+    let mut attempts = Attempts::default();
     loop {
-        let last = match round(context, call, tablet, how, &mut tries, &local, &remote).await {
-            Ok(Round::Answered(answer, redirect)) => return Ok((answer, redirect)),
-            Ok(Round::Nobody(last)) => last,
-            Err(failure) => return Err(doubted(failure, tries.uncertain)),
+        let last = match round(context, call, tablet, policy, &mut attempts, &local, &remote).await {
+            Ok(Round::Served(response, redirect)) => return Ok((response, redirect)),
+            Ok(Round::NoLeader(last)) => last,
+            Err(failure) => return Err(with_uncertainty(failure, attempts.uncertain)),
         };
-        if tries.searched >= SEARCH_MAX || call.left() < 2 * ROUND_PAUSE {
-            return Err(doubted(exhausted(tablet.id, last).into(), tries.uncertain));
+        if attempts.searched >= SEARCH_MAX || call.remaining() < 2 * ROUND_PAUSE {
+            return Err(with_uncertainty(
+                search_failed(tablet.id, last).into(),
+                attempts.uncertain,
+            ));
         }
-        let began = context.clock.monotonic();
+        let started_at = context.clock.monotonic();
         tokio::time::sleep(ROUND_PAUSE).await;
-        tries.searched += context.clock.monotonic().saturating_sub(began);
+        attempts.searched += context.clock.monotonic().saturating_sub(started_at);
     }
 }
 
-/// What came of a request so far.
+/// State carried across the attempts of one request.
 #[derive(Default)]
-struct Tries {
-    /// One may have taken effect.
+struct Attempts {
+    /// An earlier attempt may have taken effect.
     uncertain: bool,
-    /// Time in which nobody had the request.
+    /// Time spent in pauses and failed connects.
     searched: Duration,
 }
 
-/// The failure of a request of which a try may have taken effect: then it is not certain, however certain the last try's
-/// failure is.
-fn doubted(failure: Failure, uncertain: bool) -> Failure {
+/// Converts a definite failure to an unknown outcome if an earlier attempt may have taken effect.
+fn with_uncertainty(failure: Failure, uncertain: bool) -> Failure {
     let error = failure.error;
     if !uncertain || matches!(error.kind(), ErrorKind::UnknownOutcome | ErrorKind::DeadlineExceeded) {
         return Failure { error, ..failure };
     }
-    let message = format!("a try may have taken effect; the one after it failed: {error}");
+    let message = format!("an earlier attempt may have taken effect, and the retry failed: {error}");
     Error::new(ErrorKind::UnknownOutcome, Reason::UnknownOutcome, message)
         .object(error.object_name())
-        .action("repeat it with the same token, or read the row")
+        .action("retry with the same token, or read the row")
         .into()
 }
 
-/// What came of asking everyone once.
+/// The result of trying each candidate once.
 enum Round<T> {
-    Answered(T, Option<Redirect>),
-    /// Nobody leads, or none that does could be reached: with the last reason. Nothing was done, or a repeat is harmless.
-    Nobody(Option<Error>),
+    Served(T, Option<Redirect>),
+    /// No leader was reached; holds the last error. Another round is safe.
+    NoLeader(Option<Error>),
 }
 
 async fn round<T, L, LF, R, RF>(
     context: &ServiceContext,
     call: &Call,
     tablet: &TabletRecord,
-    how: Forwarding,
-    tries: &mut Tries,
+    policy: Forwarding,
+    attempts: &mut Attempts,
     local: &L,
     remote: &R,
 ) -> std::result::Result<Round<T>, Failure>
@@ -192,10 +194,10 @@ where
 {
     let mut last = None;
     let here = context.tablets.get(tablet.id);
-    if let Some(replica) = here.filter(|replica| how.answerer == Answerer::Any || leads(context, replica)) {
+    if let Some(replica) = here.filter(|replica| policy.replicas == ReplicaChoice::Any || leads(context, replica)) {
         match local(replica).await {
-            Ok(answer) => return Ok(Round::Answered(answer, None)),
-            Err(error) if error.kind() != ErrorKind::NotLeader || !how.onward => {
+            Ok(response) => return Ok(Round::Served(response, None)),
+            Err(error) if error.kind() != ErrorKind::NotLeader || !policy.retry_elsewhere => {
                 return Err(with_hint(context, tablet, error));
             }
             Err(error) => last = Some(error),
@@ -205,53 +207,54 @@ where
         let error = last.unwrap_or_else(|| not_leader(context, tablet.id));
         return Err(with_hint(context, tablet, error));
     }
-    let mut search = Search::new(context, tablet);
-    while let Some(target) = search.next() {
-        let Ok(client) = context.peers.data(target.node) else {
+    let mut candidates = Candidates::new(context, tablet);
+    while let Some(target) = candidates.next() {
+        let Ok(client) = context.nodes.data(target.node) else {
             continue;
         };
-        let began = context.clock.monotonic();
-        let answering = remote(client, call.left());
-        let failure = match answer_of(context, tablet.id, target.node, how.repeat, answering).await {
-            Ok(answer) => return Ok(Round::Answered(answer, Some(target.redirect()))),
+        let started_at = context.clock.monotonic();
+        let rpc = remote(client, call.remaining());
+        let failure = match await_response(context, tablet.id, target.node, policy.idempotency, rpc).await {
+            Ok(response) => return Ok(Round::Served(response, Some(target.redirect()))),
             Err(failure) => failure,
         };
         let unreachable = failure.error.reason() == Reason::PeerUnreachable;
         match failure.error.kind() {
-            ErrorKind::NotLeader => search.prefer = failure.hint.map(|hint| hint.node),
+            ErrorKind::NotLeader => candidates.prefer = failure.hint.map(|hint| hint.node),
             ErrorKind::Unavailable if unreachable => {
                 context.leaders.forget(target.node);
-                tries.searched += context.clock.monotonic().saturating_sub(began);
+                attempts.searched += context.clock.monotonic().saturating_sub(started_at);
             }
-            ErrorKind::UnknownOutcome if how.repeat != Repeat::Risky => {
-                tries.uncertain |= how.repeat == Repeat::Once;
-                search.prefer = leader_of(context, tablet.id);
+            ErrorKind::UnknownOutcome if policy.idempotency != Idempotency::None => {
+                attempts.uncertain |= policy.idempotency == Idempotency::Token;
+                candidates.prefer = leader_of(context, tablet.id);
             }
             _ => return Err(failure),
         }
-        tracing::debug!(tablet = %tablet.id, node = %target.node, error = %failure.error, "asking the next node");
+        tracing::debug!(tablet = %tablet.id, node = %target.node, error = %failure.error, "trying the next node");
         last = Some(failure.error);
     }
-    Ok(Round::Nobody(last))
+    Ok(Round::NoLeader(last))
 }
 
-/// Waits for another node's answer, but not for a silent node that has a successor: its connection is given up only after seconds.
-async fn answer_of<T>(
+/// Awaits another node's response, but stops early if that node is unresponsive and has been replaced as leader. The
+/// keepalive would take seconds to close the connection.
+async fn await_response<T>(
     context: &ServiceContext,
     tablet: TabletId,
     node: NodeId,
-    repeat: Repeat,
-    answering: impl Future<Output = std::result::Result<T, Status>>,
+    idempotency: Idempotency,
+    rpc: impl Future<Output = std::result::Result<T, Status>>,
 ) -> std::result::Result<T, Failure> {
     tokio::select! {
         biased;
-        answer = answering => answer.map_err(|status| match repeat {
-            Repeat::Harmless => from_status(&status),
-            Repeat::Once | Repeat::Risky => from_write_status(&status),
+        response = rpc => response.map_err(|status| match idempotency {
+            Idempotency::ReadOnly => from_status(&status),
+            Idempotency::Token | Idempotency::None => from_write_status(&status),
         }),
-        () = replaced(context, tablet, node, repeat) => {
-            // It may have acted on the request before it fell silent.
-            let message = format!("{node} has not answered, and another node leads {tablet} now");
+        () = leader_replaced(context, tablet, node, idempotency) => {
+            // The node may have applied the request before it became unresponsive.
+            let message = format!("{node} did not respond, and another node now leads {tablet}");
             Err(Error::new(ErrorKind::UnknownOutcome, Reason::LeaderChanged, message)
                 .object(tablet.to_string())
                 .into())
@@ -259,9 +262,9 @@ async fn answer_of<T>(
     }
 }
 
-/// Returns when another node leads, which did not when this one was asked, and this one is not to be waited for any more.
-async fn replaced(context: &ServiceContext, tablet: TabletId, node: NodeId, repeat: Repeat) {
-    let asked = context.clock.monotonic();
+/// Resolves once the leadership has moved to a node other than `node` and waiting for `node` is no longer useful.
+async fn leader_replaced(context: &ServiceContext, tablet: TabletId, node: NodeId, idempotency: Idempotency) {
+    let sent_at = context.clock.monotonic();
     let before = leader_of(context, tablet);
     loop {
         tokio::time::sleep(ROUND_PAUSE).await;
@@ -269,53 +272,54 @@ async fn replaced(context: &ServiceContext, tablet: TabletId, node: NodeId, repe
         if now.is_none() || now == before || now == Some(node) {
             continue;
         }
-        if repeat != Repeat::Harmless {
-            // Whoever lives and leads no more answers a change at once. And if the connection could not even be made, that is known
-            // by its limit: then the change was certainly not done, which is worth the wait.
-            let waited = context.clock.monotonic().saturating_sub(asked);
-            return tokio::time::sleep(CONNECT_LIMIT.saturating_sub(waited) + FAREWELL).await;
+        if idempotency != Idempotency::ReadOnly {
+            // A live node that has lost the leadership rejects a write immediately. Also wait out the connect timeout:
+            // a connect failure proves that the write was not applied, which is more useful than an unknown outcome.
+            let waited = context.clock.monotonic().saturating_sub(sent_at);
+            return tokio::time::sleep(CONNECT_TIMEOUT.saturating_sub(waited) + DEPOSED_LEADER_GRACE).await;
         }
-        // A read may have a lot to do, and is right wherever it began. In a box, because all that waits here has room for it.
-        let ping = Box::pin(context.peers.ping(node));
-        if !matches!(tokio::time::timeout(FAREWELL, ping).await, Ok(Ok(_))) {
+        // A read may run for long and stays valid on the node where it started, so keep waiting if that node is alive.
+        // The ping is boxed to keep the future of every forwarded request small.
+        let ping = Box::pin(context.nodes.ping(node));
+        if !matches!(tokio::time::timeout(DEPOSED_LEADER_GRACE, ping).await, Ok(Ok(_))) {
             return;
         }
-        // It lives. All that wait for it ask, so not at every look.
-        tokio::time::sleep(FAREWELL).await;
+        // The node is alive. Every waiting read pings it, so do not ping on every poll.
+        tokio::time::sleep(DEPOSED_LEADER_GRACE).await;
     }
 }
 
-/// A request to another node of this cluster, marked as passed on, with the time that it has.
-pub fn onward<T>(context: &ServiceContext, message: T, left: Duration) -> Request<T> {
+/// Builds a request for another node of this cluster, with the forwarded header, the cluster ID and a timeout.
+pub fn forwarded_request<T>(context: &ServiceContext, message: T, timeout: Duration) -> Request<T> {
     let mut request = Request::new(message);
     request
         .metadata_mut()
         .insert(FORWARDED, MetadataValue::from_static("1"));
-    // A node that knows a tablet knows the id, which is hexadecimal digits.
+    // A node that knows a tablet also knows the cluster ID, and hexadecimal digits are a valid header value.
     if let Some(Ok(id)) = context.catalog.view().cluster_id.as_deref().map(str::parse) {
         request.metadata_mut().insert(CLUSTER_ID, id);
     }
-    request.set_timeout(left);
+    request.set_timeout(timeout);
     request
 }
 
-/// True if this node's replica believes to lead.
+/// True if the local replica considers itself the leader.
 fn leads(context: &ServiceContext, replica: &Tablet) -> bool {
     replica.group().leader() == Some(context.identity.node)
 }
 
-/// Nodes to ask, each once.
-struct Search<'a> {
+/// Yields each candidate node once.
+struct Candidates<'a> {
     context: &'a ServiceContext,
     tablet: &'a TabletRecord,
     tried: BTreeSet<NodeId>,
-    /// Named by the last node that rejected.
+    /// The node to try next: the latest hint.
     prefer: Option<NodeId>,
 }
 
-impl<'a> Search<'a> {
-    fn new(context: &'a ServiceContext, tablet: &'a TabletRecord) -> Search<'a> {
-        Search {
+impl<'a> Candidates<'a> {
+    fn new(context: &'a ServiceContext, tablet: &'a TabletRecord) -> Candidates<'a> {
+        Candidates {
             context,
             tablet,
             tried: BTreeSet::from([context.identity.node]),
@@ -344,7 +348,7 @@ impl<'a> Search<'a> {
     }
 }
 
-/// The error of a node that is asked for a tablet that it does not lead.
+/// The `NOT_LEADER` error of this node for a tablet.
 pub fn not_leader(context: &ServiceContext, tablet: TabletId) -> Error {
     Error::new(
         ErrorKind::NotLeader,
@@ -352,33 +356,33 @@ pub fn not_leader(context: &ServiceContext, tablet: TabletId) -> Error {
         format!("{} does not lead {tablet}", context.identity.node),
     )
     .object(tablet.to_string())
-    .action("ask the node named in the hint, or any node without the mark of a forwarded request")
+    .action("send the request to the hinted node, or to any node without the tidemark-forwarded header")
     .retry_after(NO_LEADER_RETRY)
 }
 
-/// Adds where the leader is, unless that would be this node, which has just rejected.
+/// Attaches a leader hint to a `NOT_LEADER` error, unless the hint would name this node.
 fn with_hint(context: &ServiceContext, tablet: &TabletRecord, error: Error) -> Failure {
     let useful = error.kind() == ErrorKind::NotLeader;
     let known = hint(context, tablet.id).filter(|hint| useful && hint.node != context.identity.node);
     Failure { error, hint: known }
 }
 
-/// Nobody could answer: the last reason, unless it only sent us in circles.
-fn exhausted(tablet: TabletId, last: Option<Error>) -> Error {
+/// The error after an unsuccessful leader search: the last error if its outcome is unknown, else `NO_LEADER`.
+fn search_failed(tablet: TabletId, last: Option<Error>) -> Error {
     match last {
         Some(error) if error.kind() == ErrorKind::UnknownOutcome => error,
         other => {
-            let why = other.map_or_else(
-                || "no replica is known here".to_owned(),
-                |error| error.message().to_owned(),
-            );
+            let cause = other.map_or_else(|| "no known replica".to_owned(), |error| error.message().to_owned());
             Error::unavailable(
                 Reason::NoLeader,
-                format!("{tablet} has no leader right now: {why}"),
+                format!("{tablet} currently has no leader: {cause}"),
                 NO_LEADER_RETRY,
             )
             .object(tablet.to_string())
-            .action("it elects one by itself when most of its replicas are up: tidemark cluster status --tablets")
+            .action(
+                "a leader is elected automatically once a majority of the replicas is up: \
+                tidemark cluster status --tablets",
+            )
         }
     }
 }

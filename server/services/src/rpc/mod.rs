@@ -1,7 +1,9 @@
-//! FOLDER-DOC.
+//! Infrastructure shared by all RPCs: deadlines, metrics, admission control, leader forwarding, error mapping and
+//! channels.
 
 pub mod admission;
 pub mod call;
 pub mod channel;
 pub mod errors;
 pub mod forward;
+pub mod metrics;

@@ -1,4 +1,4 @@
-//! What one node takes on at a time: counted for as long as it lasts, and not before it begins.
+//! Admission control: a request holds its permit while it reads, but not while it waits for a leader.
 
 use crate::world::request::*;
 use crate::world::{DEADLINE, SCANS_MAX, World, eventually};
@@ -9,36 +9,36 @@ use tidemark_proto::v1;
 use tidemark_services::data::aggregate::aggregate;
 use tidemark_services::data::digest::digest;
 use tidemark_services::data::write_stream;
-use tidemark_services::rpc::call::{Call, DATA_LIMIT};
+use tidemark_services::rpc::call::{Call, DATA_TIMEOUT};
 use tidemark_services::rpc::errors::from_status;
 use tokio::task::coop::unconstrained;
 use tonic::metadata::MetadataMap;
 
-/// More than may be under way.
+/// More than the limit of concurrent reads.
 const READS: usize = 200;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reads_that_wait_for_their_leader_leave_the_turns_to_others() {
+async fn reads_waiting_for_a_read_index_hold_no_permit() {
     let world = World::start(1).await;
     let node = &world.nodes[0];
     node.tables().create_table(create("t", &[])).await.unwrap();
-    let call = Call::new(&node.context.clock, &MetadataMap::new(), DATA_LIMIT);
-    let ask = || tidemark_services::data::read::read(&node.context, &call, read("t", &["a"]));
-    let mut waiting: Vec<_> = (0..READS).map(|_| Box::pin(unconstrained(ask()))).collect();
+    let call = Call::new(&node.context.clock, &MetadataMap::new(), DATA_TIMEOUT);
+    let request = || tidemark_services::data::read::read(&node.context, &call, read("t", &["a"]));
+    let mut waiting: Vec<_> = (0..READS).map(|_| Box::pin(unconstrained(request()))).collect();
     for one in &mut waiting {
-        // As far as it gets without waiting: the leader is not confirmed yet.
+        // Poll once, so that the request waits for its read index.
         let _ = futures::poll!(one);
     }
-    let turn = unconstrained(node.context.admission.read()).now_or_never();
-    assert!(turn.is_some_and(|turn| turn.is_ok()));
+    let permit = unconstrained(node.context.admission.read()).now_or_never();
+    assert!(permit.is_some_and(|permit| permit.is_ok()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scans_that_wait_for_their_leader_leave_the_turns_to_others() {
+async fn scans_waiting_for_a_read_index_hold_no_permit() {
     let world = World::start(1).await;
     let context = &world.nodes[0].context;
     world.nodes[0].tables().create_table(create("t", &[])).await.unwrap();
-    let call = Call::new(&context.clock, &MetadataMap::new(), DATA_LIMIT);
+    let call = Call::new(&context.clock, &MetadataMap::new(), DATA_TIMEOUT);
     let aggregated = v1::AggregateRequest {
         table: "t".into(),
         ..v1::AggregateRequest::default()
@@ -48,33 +48,33 @@ async fn scans_that_wait_for_their_leader_leave_the_turns_to_others() {
         ..v1::DigestRequest::default()
     };
     for kind in ["scan", "aggregate", "digest"] {
-        let ask = || match kind {
+        let request = || match kind {
             "scan" => tidemark_services::data::scan::scan(context, &call, scan("t"))
                 .map(drop)
                 .boxed_local(),
             "aggregate" => aggregate(context, &call, aggregated.clone()).map(drop).boxed_local(),
             _ => digest(context, &call, digested.clone()).map(drop).boxed_local(),
         };
-        let mut waiting: Vec<_> = (0..SCANS_MAX).map(|_| ask()).collect();
+        let mut waiting: Vec<_> = (0..SCANS_MAX).map(|_| request()).collect();
         for one in &mut waiting {
-            // As far as it gets without waiting: the leader is not confirmed yet.
+            // Poll once, so that the request waits for its read index.
             let _ = futures::poll!(one);
         }
         assert!(context.admission.scan().is_ok(), "{kind}");
     }
 }
 
-/// A thread that reads cannot be called back. If one that nobody waits for did not count, a request that is given up and repeated would
-/// take all of them.
+/// A blocking read cannot be interrupted. If an abandoned one released its permit, a client that times out and retries
+/// could occupy every blocking thread.
 #[test]
-fn a_pass_over_a_tablet_counts_as_a_scan_until_it_ends() {
+fn an_abandoned_aggregate_or_digest_holds_its_permit_until_it_ends() {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(2).max_blocking_threads(1).enable_all();
     builder.build().unwrap().block_on(async {
         let world = World::start(1).await;
         let context = &world.nodes[0].context;
         world.nodes[0].tables().create_table(create("t", &[])).await.unwrap();
-        let call = Call::new(&context.clock, &MetadataMap::new(), DATA_LIMIT);
+        let call = Call::new(&context.clock, &MetadataMap::new(), DATA_TIMEOUT);
         for aggregates in [true, false] {
             let aggregated = v1::AggregateRequest {
                 table: "t".into(),
@@ -84,32 +84,32 @@ fn a_pass_over_a_tablet_counts_as_a_scan_until_it_ends() {
                 table: "t".into(),
                 ..v1::DigestRequest::default()
             };
-            let pass = || match aggregates {
+            let full_scan = || match aggregates {
                 true => aggregate(context, &call, aggregated.clone()).map(drop).boxed_local(),
                 false => digest(context, &call, digested.clone()).map(drop).boxed_local(),
             };
-            // The only thread is busy, so that a pass lasts.
+            // Occupy the only blocking thread, so that the scan cannot finish.
             let (free, busy) = std::sync::mpsc::sync_channel::<()>(0);
             let blocked = tidemark_runtime::spawn_blocking(move || busy.recv().is_err());
             let others: Vec<_> = (1..SCANS_MAX).map(|_| context.admission.scan().unwrap()).collect();
             let leaving = async {
                 while context.admission.scan().is_ok() {
-                    let _ = tokio::time::timeout(Duration::from_millis(50), pass()).await;
+                    let _ = tokio::time::timeout(Duration::from_millis(50), full_scan()).await;
                 }
             };
             let left = tokio::time::timeout(DEADLINE, leaving).await;
-            assert!(left.is_ok(), "a pass that nobody waits for does not count");
+            assert!(left.is_ok(), "an abandoned scan must keep its permit");
             drop(free);
             assert!(blocked.await.unwrap());
-            eventually("the pass has ended", || context.admission.scan().is_ok()).await;
+            eventually("the scan has ended", || context.admission.scan().is_ok()).await;
             drop(others);
         }
     });
 }
 
-/// For its client a stream that merely ends is complete, and this one has left requests without an answer.
+/// A client treats a stream that ends without an error as complete, but this one has requests without a response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_of_writes_whose_answers_nobody_takes_ends_with_an_error() {
+async fn a_write_stream_whose_responses_are_not_read_ends_with_an_error() {
     const REQUESTS: u64 = 200;
     let world = World::start(1).await;
     let node = &world.nodes[0];
@@ -121,14 +121,14 @@ async fn a_stream_of_writes_whose_answers_nobody_takes_ends_with_an_error() {
         })
     };
     let requests = futures::stream::iter((0..REQUESTS).map(request));
-    let patience = Duration::from_millis(50);
-    let answers = write_stream::serve(node.context.clone(), MetadataMap::new(), requests, patience);
-    let mut answers = answers.into_inner();
-    eventually("the stream is given up", || answers.is_closed()).await;
-    let mut answered = 0;
+    let stall_timeout = Duration::from_millis(50);
+    let responses = write_stream::serve(node.context.clone(), MetadataMap::new(), requests, stall_timeout);
+    let mut responses = responses.into_inner();
+    eventually("the server aborts the stream", || responses.is_closed()).await;
+    let mut received = 0;
     let error = loop {
-        match answers.recv().await.expect("the stream's last word") {
-            Ok(_) => answered += 1,
+        match responses.recv().await.expect("the stream's final status") {
+            Ok(_) => received += 1,
             Err(status) => break from_status(&status).error,
         }
     };
@@ -136,5 +136,5 @@ async fn a_stream_of_writes_whose_answers_nobody_takes_ends_with_an_error() {
         (error.kind(), error.reason()),
         (ErrorKind::UnknownOutcome, Reason::ClientStalled)
     );
-    assert!(answered < REQUESTS);
+    assert!(received < REQUESTS);
 }

@@ -1,11 +1,11 @@
-//! The services of one node and of several, in one process. One binary, so that linking happens once.
+//! Integration tests of the gRPC services with in-process nodes. They share one binary to link only once.
 
-#![allow(clippy::unwrap_used)] // These are tests, their short forms included.
+#![allow(clippy::unwrap_used)] // Test support code may unwrap too.
 
-mod absent;
-mod bounds;
+mod admission;
 mod one_node;
+mod partial_outage;
 mod three_nodes;
-mod trouble;
 mod two_regions;
+mod unreachable_nodes;
 mod world;

@@ -1,4 +1,4 @@
-//! One node, everything behind its gRPC listener: tables, data, errors, reflection.
+//! A single node through its gRPC listener: tables, data, errors and reflection.
 
 use crate::world::request::*;
 use crate::world::{DEADLINE, World};
@@ -13,7 +13,7 @@ use tokio_stream::StreamExt;
 use tonic::Code;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_table_is_made_and_its_first_write_works() {
+async fn a_new_table_accepts_writes_immediately() {
     let world = World::start(1).await;
     let node = &world.nodes[0];
     let table = node
@@ -42,7 +42,7 @@ async fn a_table_is_made_and_its_first_write_works() {
         .await
         .unwrap()
         .into_inner();
-    assert_eq!(shown(&read.rows), ["a=1", "z=3"], "in the order of keys");
+    assert_eq!(format_cells(&read.rows), ["a=1", "z=3"], "rows are in key order");
 
     let again = node.tables().create_table(create("telemetry", &[])).await.unwrap_err();
     assert_eq!(again.code(), Code::AlreadyExists);
@@ -82,7 +82,7 @@ async fn scans_go_over_tablets_in_both_directions_with_limits_and_filters() {
     node.data().write(write("t", rows)).await.unwrap();
     let run = async |request: v1::ScanRequest| {
         let stream = node.data().scan(request).await.unwrap().into_inner();
-        shown(&rows_of(drain(stream).await.unwrap())).concat()
+        format_cells(&rows_of(drain(stream).await.unwrap())).concat()
     };
     assert_eq!(run(scan("t")).await, "a=ab=bc=cd=de=ef=f");
     let reverse = v1::ScanRequest {
@@ -124,7 +124,7 @@ async fn scans_go_over_tablets_in_both_directions_with_limits_and_filters() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_is_the_same_packed_or_not_short_or_not() {
+async fn packed_and_inline_reads_return_the_same_cells() {
     let world = World::start(1).await;
     let node = &world.nodes[0];
     node.tables().create_table(create("t", &["c", "e"])).await.unwrap();
@@ -134,7 +134,7 @@ async fn a_read_is_the_same_packed_or_not_short_or_not() {
     node.data().write(write("t", rows)).await.unwrap();
     let older = ["a", "d"].map(|row| put(row, "m", "q", 4, "older")).to_vec();
     node.data().write(write("t", older)).await.unwrap();
-    // Newest cells of a few rows are read on the request's own thread, everything else on a blocking one.
+    // The latest cells of a few rows are read inline; everything else is read on a blocking thread.
     for (latest, expected) in [(Some(1), "a=a d=d f=f"), (None, "a=a,older d=d,older f=f")] {
         for packed in [false, true] {
             let filter = v1::Filter {
@@ -146,17 +146,20 @@ async fn a_read_is_the_same_packed_or_not_short_or_not() {
                 packed,
                 ..read("t", &["f", "a", "d", "missing"])
             };
-            let answer = node.data().read(request).await.unwrap().into_inner();
-            assert_eq!((answer.rows.is_empty(), answer.packed.is_empty()), (packed, !packed));
+            let response = node.data().read(request).await.unwrap().into_inner();
+            assert_eq!(
+                (response.rows.is_empty(), response.packed.is_empty()),
+                (packed, !packed)
+            );
             let mut cells: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
-            for part in &answer.packed {
+            for part in &response.packed {
                 for_each_cell(part, |cell| cells.push((cell.row.to_vec(), cell.value.to_vec()))).unwrap();
             }
-            for row in &answer.rows {
+            for row in &response.rows {
                 let of = |cell: &v1::Cell| (row.key.to_vec(), cell.value.to_vec());
                 cells.extend(row.cells.iter().map(of));
             }
-            let shown: Vec<String> = cells
+            let format_cells: Vec<String> = cells
                 .chunk_by(|a, b| a.0 == b.0)
                 .map(|row| {
                     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -164,14 +167,14 @@ async fn a_read_is_the_same_packed_or_not_short_or_not() {
                     format!("{}={}", text(&row[0].0), values.join(","))
                 })
                 .collect();
-            assert_eq!(shown.join(" "), expected, "latest {latest:?}, packed {packed}");
+            assert_eq!(format_cells.join(" "), expected, "latest {latest:?}, packed {packed}");
         }
     }
 }
 
-/// The second tablet begins with a row of several messages, none of which ends a row.
+/// The second tablet starts with a row that spans several messages, none of which completes a row.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scan_that_breaks_is_resumed_behind_the_tablets_before() {
+async fn the_resume_key_carries_over_from_the_previous_tablet() {
     let world = World::start(1).await;
     let node = &world.nodes[0];
     node.tables().create_table(create("t", &["m"])).await.unwrap();
@@ -181,22 +184,22 @@ async fn a_scan_that_breaks_is_resumed_behind_the_tablets_before() {
     node.data().write(write("t", rows.collect())).await.unwrap();
     let stream = node.data().scan(scan("t")).await.unwrap().into_inner();
     let messages = drain(stream).await.unwrap();
-    // A sign of life may come before the first row.
-    let places: Vec<_> = messages
+    // A keepalive may precede the first row.
+    let resume_keys: Vec<_> = messages
         .into_iter()
         .map(|message| message.resume_after)
         .skip_while(Bytes::is_empty)
         .collect();
-    let (last, before) = places.split_last().unwrap();
+    let (last, before) = resume_keys.split_last().unwrap();
     assert!(
-        before.len() > 2 && before.iter().all(|place| place == "a"),
-        "{places:?}"
+        before.len() > 2 && before.iter().all(|key| key == "a"),
+        "{resume_keys:?}"
     );
     assert_eq!(last, "z");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_scan_comes_in_many_messages_and_a_client_may_leave() {
+async fn a_large_scan_spans_many_messages_and_may_be_abandoned() {
     let world = World::start(1).await;
     let node = &world.nodes[0];
     node.tables().create_table(create("t", &[])).await.unwrap();
@@ -210,7 +213,7 @@ async fn a_large_scan_comes_in_many_messages_and_a_client_may_leave() {
     let resumes: BTreeSet<_> = messages.iter().map(|message| message.resume_after.clone()).collect();
     assert!(resumes.contains("59".as_bytes()) && resumes.len() > 15);
     assert_eq!(rows_of(messages).len(), 60);
-    // Eight may run at a time; twenty that are left behind must not stay.
+    // The limit is eight concurrent scans, so twenty abandoned scans must release their permits.
     for _ in 0..20 {
         let left = async {
             loop {
@@ -223,7 +226,7 @@ async fn a_large_scan_comes_in_many_messages_and_a_client_may_leave() {
         };
         tokio::time::timeout(DEADLINE, left)
             .await
-            .expect("scans that were left make room")
+            .expect("abandoned scans release their permits")
             .unwrap();
     }
 }
@@ -258,11 +261,14 @@ async fn deletes_of_ranges_reach_every_tablet_and_bad_rows_fail_alone() {
             .contains("tidemark table alter t")
     );
     let stream = node.data().scan(scan("t")).await.unwrap().into_inner();
-    assert_eq!(shown(&rows_of(drain(stream).await.unwrap())), ["a=a", "k=after", "z=z"]);
+    assert_eq!(
+        format_cells(&rows_of(drain(stream).await.unwrap())),
+        ["a=a", "k=after", "z=z"]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_row_is_tested_and_changed_once_per_token() {
+async fn single_row_operations_apply_once_per_token() {
     let world = World::start(1).await;
     let node = &world.nodes[0];
     node.tables().create_table(create("t", &["m"])).await.unwrap();
@@ -284,14 +290,14 @@ async fn a_row_is_tested_and_changed_once_per_token() {
             .matched
     };
     assert!(!matched(&check).await);
-    assert!(!matched(&check).await, "the same token, the same answer");
+    assert!(!matched(&check).await, "the same token returns the same result");
     let fresh = v1::CheckAndMutateRequest {
         token: vec![].into(),
         ..check.clone()
     };
     assert!(matched(&fresh).await);
     let rows = node.data().read(read("t", &["r"])).await.unwrap().into_inner().rows;
-    assert_eq!(shown(&rows), ["r=second", "r=first"]);
+    assert_eq!(format_cells(&rows), ["r=second", "r=first"]);
 
     let rule = |rule| v1::ReadModifyWriteRule {
         family: "m".into(),
@@ -341,7 +347,7 @@ async fn a_row_is_tested_and_changed_once_per_token() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_keeps_the_order_of_one_row_and_answers_each_request() {
+async fn a_write_stream_preserves_order_and_responds_to_each_request() {
     let world = World::start(1).await;
     let node = &world.nodes[0];
     node.tables().create_table(create("t", &["m"])).await.unwrap();
@@ -368,30 +374,30 @@ async fn a_stream_keeps_the_order_of_one_row_and_answers_each_request() {
         write: Some(write("nowhere", vec![put("a", "m", "q", 1, "x")])),
     };
     let requests: Vec<_> = (0..300).map(request).chain([bad]).collect();
-    let mut answers = node
+    let mut responses = node
         .data()
         .write_stream(tokio_stream::iter(requests))
         .await
         .unwrap()
         .into_inner();
     let mut seen = BTreeSet::new();
-    while let Some(answer) = answers.next().await {
-        let answer = answer.unwrap();
-        match answer.result.unwrap() {
+    while let Some(response) = responses.next().await {
+        let response = response.unwrap();
+        match response.result.unwrap() {
             v1::write_stream_response::Result::Response(response) => {
                 assert_eq!((response.rows_written, response.failures.len()), (2, 0));
             }
             v1::write_stream_response::Result::Error(error) => {
                 assert_eq!(
-                    (answer.id, error.reason.as_str()),
+                    (response.id, error.reason.as_str()),
                     (1_000, Reason::TableNotFound.name())
                 );
             }
         }
-        assert!(seen.insert(answer.id));
+        assert!(seen.insert(response.id));
     }
     assert_eq!(seen.len(), 301);
-    // All were put on one coordinate: the last one submitted has the greatest stamp.
+    // All puts have the same coordinate, so the last one submitted wins with the greatest commit timestamp.
     let rows = node
         .data()
         .read(read("t", &["a", "z"]))
@@ -399,7 +405,7 @@ async fn a_stream_keeps_the_order_of_one_row_and_answers_each_request() {
         .unwrap()
         .into_inner()
         .rows;
-    assert_eq!(shown(&rows), ["a=299", "z=299"]);
+    assert_eq!(format_cells(&rows), ["a=299", "z=299"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -444,7 +450,7 @@ async fn families_are_added_and_dropped() {
         .unwrap()
         .into_inner()
         .rows;
-    assert_eq!(shown(&rows), ["a=new", "z=new"]);
+    assert_eq!(format_cells(&rows), ["a=new", "z=new"]);
     let drop = v1::AlterTableRequest {
         name: "t".into(),
         drop_families: vec!["x".into()],
@@ -461,7 +467,7 @@ async fn families_are_added_and_dropped() {
     assert!(rows.is_empty(), "{rows:?}");
 }
 
-/// The time of such a change stays in the table, and hides cells by it.
+/// The time of a limit change is stored in the table and decides which cells are hidden.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_wrong_clock_changes_no_table() {
     let world = World::start(1).await;
@@ -475,7 +481,7 @@ async fn a_node_with_a_wrong_clock_changes_no_table() {
         }],
         ..v1::AlterTableRequest::default()
     };
-    node.context.clock_verdict.doubt("a day ahead of its neighbours'");
+    node.context.clock_verdict.doubt("a day ahead of the other nodes");
     let rejected = from_status(&node.tables().alter_table(alter()).await.unwrap_err()).error;
     assert_eq!(
         (rejected.kind(), rejected.reason()),
@@ -497,12 +503,12 @@ async fn bad_requests_get_clear_errors() {
         let error = from_status(&status).error;
         (status.code(), error.reason(), error.next_action().to_owned())
     };
-    let (code, why, action) = reason(
+    let (code, reason_code, action) = reason(
         data.write(write("telemetri", vec![put("a", "m", "q", 1, "x")]))
             .await
             .unwrap_err(),
     );
-    assert_eq!((code, why), (Code::NotFound, Reason::TableNotFound));
+    assert_eq!((code, reason_code), (Code::NotFound, Reason::TableNotFound));
     assert!(action.contains("telemetry"), "{action}");
     let filter = |filter| v1::ScanRequest {
         filter: Some(filter),
@@ -566,7 +572,7 @@ async fn bad_requests_get_clear_errors() {
         .await
         .unwrap_err();
     assert_eq!(from_status(&full).error.kind(), ErrorKind::StorageFull);
-    assert!(data.read(read("telemetry", &["a"])).await.is_ok(), "reads go on");
+    assert!(data.read(read("telemetry", &["a"])).await.is_ok(), "reads still work");
     node.info.disk_low.store(false, Ordering::Relaxed);
     assert!(
         data.write(write("telemetry", vec![put("a", "m", "q", 1, "x")]))
@@ -576,24 +582,24 @@ async fn bad_requests_get_clear_errors() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reflection_and_health_answer() {
+async fn reflection_and_health_are_served() {
     use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
     use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
     use tonic_reflection::pb::v1::{ServerReflectionRequest, server_reflection_request, server_reflection_response};
     let world = World::start(1).await;
     let node = &world.nodes[0];
-    let ask = ServerReflectionRequest {
+    let request = ServerReflectionRequest {
         host: String::new(),
         message_request: Some(server_reflection_request::MessageRequest::ListServices(String::new())),
     };
     let mut client = ServerReflectionClient::new(node.channel());
-    let mut answers = client
-        .server_reflection_info(tokio_stream::once(ask))
+    let mut responses = client
+        .server_reflection_info(tokio_stream::once(request))
         .await
         .unwrap()
         .into_inner();
-    let answer = answers.next().await.unwrap().unwrap().message_response.unwrap();
-    let server_reflection_response::MessageResponse::ListServicesResponse(list) = answer else {
+    let response = responses.next().await.unwrap().unwrap().message_response.unwrap();
+    let server_reflection_response::MessageResponse::ListServicesResponse(list) = response else {
         panic!("a list of services")
     };
     let names: BTreeSet<_> = list.service.into_iter().map(|service| service.name).collect();
@@ -612,13 +618,13 @@ async fn reflection_and_health_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn peers_are_registered_and_the_cluster_shows_itself() {
+async fn peers_are_registered_and_cluster_status_is_reported() {
     let world = World::start(1).await;
     let node = &world.nodes[0];
     node.tables().create_table(create("t", &["m"])).await.unwrap();
     let peer = v1::Peer {
         name: "west".into(),
-        region: 2,
+        region_id: 2,
         addresses: vec!["127.0.0.1:9".into()],
     };
     let add = v1::AddPeerRequest {

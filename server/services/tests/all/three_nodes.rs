@@ -1,4 +1,4 @@
-//! Three nodes on sockets: any of them answers, by passing on at most once; leaders die and are found again.
+//! Three nodes over TCP: single-hop forwarding, leader failover and the identity checks between nodes.
 
 use crate::world::request::*;
 use crate::world::{DEADLINE, World, eventually};
@@ -12,7 +12,7 @@ use tonic::metadata::MetadataValue;
 const TABLET: TabletId = TabletId(2);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_node_answers_and_says_where_to_go_next_time() {
+async fn any_node_serves_requests_and_returns_a_redirect() {
     let world = World::start(3).await;
     world.nodes[1]
         .tables()
@@ -28,7 +28,7 @@ async fn any_node_answers_and_says_where_to_go_next_time() {
         .await
         .unwrap()
         .into_inner();
-    let redirect = written.redirect.expect("another node answered");
+    let redirect = written.redirect.expect("the request was forwarded");
     assert_eq!(
         (redirect.tablet, redirect.node, &redirect.address),
         (TABLET.0, leader.id.0, &leader.address)
@@ -44,7 +44,7 @@ async fn any_node_answers_and_says_where_to_go_next_time() {
             .unwrap()
             .into_inner()
             .rows;
-        assert_eq!(shown(&rows), ["a=1", "b=b", "i=i", "r=r"]);
+        assert_eq!(format_cells(&rows), ["a=1", "b=b", "i=i", "r=r"]);
         let stream = node
             .data()
             .scan(v1::ScanRequest {
@@ -54,7 +54,10 @@ async fn any_node_answers_and_says_where_to_go_next_time() {
             .await
             .unwrap()
             .into_inner();
-        assert_eq!(shown(&rows_of(drain(stream).await.unwrap())), ["a=1", "b=b", "i=i"]);
+        assert_eq!(
+            format_cells(&rows_of(drain(stream).await.unwrap())),
+            ["a=1", "b=b", "i=i"]
+        );
         let stream = node
             .data()
             .scan(v1::ScanRequest {
@@ -65,7 +68,7 @@ async fn any_node_answers_and_says_where_to_go_next_time() {
             .unwrap()
             .into_inner();
         assert_eq!(
-            shown(&rows_of(drain(stream).await.unwrap())),
+            format_cells(&rows_of(drain(stream).await.unwrap())),
             ["r=r", "i=i", "b=b", "a=1"]
         );
     }
@@ -82,12 +85,12 @@ async fn any_node_answers_and_says_where_to_go_next_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_is_passed_on_once_only() {
+async fn a_request_is_forwarded_at_most_once() {
     let world = World::start(3).await;
     world.nodes[0].tables().create_table(create("t", &[])).await.unwrap();
     let leader = world.leader(TABLET).await;
     let other = world.other(TABLET).await;
-    eventually("the other has a replica and heard of the leader", || {
+    eventually("the follower has a replica and knows the leader", || {
         let known = tidemark_services::rpc::forward::leader_of(&other.context, TABLET);
         known == Some(leader.id) && other.context.tablets.get(TABLET).is_some()
     })
@@ -103,7 +106,7 @@ async fn a_request_is_passed_on_once_only() {
         (hint.tablet, hint.node, hint.address),
         (TABLET, leader.id, leader.address.clone())
     );
-    // A replica may answer what need not be the latest.
+    // Any replica may serve a read with local consistency.
     let local = v1::ReadRequest {
         consistency: v1::Consistency::Local as i32,
         ..read("t", &["a"])
@@ -131,7 +134,7 @@ async fn one_row_is_changed_through_any_node_and_counted_once() {
         epoch: 0,
     };
     for (at, node) in world.nodes.iter().enumerate() {
-        // Twice with one token, as after a lost answer.
+        // Send the same token twice, as after a lost response.
         for _ in 0..2 {
             let response = node
                 .data()
@@ -170,23 +173,23 @@ async fn a_stream_through_another_node_keeps_its_order() {
         write: Some(write("t", vec![put("a", "m", "q", 1, &id.to_string())])),
     };
     let requests: Vec<_> = (0..100).map(request).collect();
-    let mut answers = other
+    let mut responses = other
         .data()
         .write_stream(tokio_stream::iter(requests))
         .await
         .unwrap()
         .into_inner();
     let mut count = 0;
-    while let Some(answer) = answers.message().await.unwrap() {
-        let Some(v1::write_stream_response::Result::Response(response)) = answer.result else {
-            panic!("an answer: {answer:?}")
+    while let Some(response) = responses.message().await.unwrap() {
+        let Some(v1::write_stream_response::Result::Response(response)) = response.result else {
+            panic!("expected a successful response: {response:?}")
         };
         assert!(response.rows_written == 1 && response.redirect.is_some());
         count += 1;
     }
     assert_eq!(count, 100);
     let rows = other.data().read(read("t", &["a"])).await.unwrap().into_inner().rows;
-    assert_eq!(shown(&rows), ["a=99"]);
+    assert_eq!(format_cells(&rows), ["a=99"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -211,7 +214,7 @@ async fn writes_resume_through_any_node_after_the_leader_died() {
                     .await
                 {
                     Ok(response) => return response.into_inner(),
-                    // A put with its own version may be repeated whatever became of it.
+                    // A put with an explicit timestamp is safe to retry, even after an unknown outcome.
                     Err(status) => {
                         let error = from_status(&status).error;
                         let expected = error.kind().is_retryable() || error.kind() == ErrorKind::UnknownOutcome;
@@ -231,95 +234,99 @@ async fn writes_resume_through_any_node_after_the_leader_died() {
         .unwrap()
         .into_inner()
         .rows;
-    assert_eq!(shown(&rows), ["a=before", "b0=after", "b1=after"]);
+    assert_eq!(format_cells(&rows), ["a=before", "b0=after", "b1=after"]);
     let status = alive[0]
         .cluster()
         .cluster_status(v1::ClusterStatusRequest { tablets: true })
         .await
         .unwrap()
         .into_inner();
-    let silent: Vec<_> = status
+    let down: Vec<_> = status
         .nodes
         .iter()
         .filter(|n| !n.alive)
         .map(|n| n.node.clone().unwrap().id)
         .collect();
-    assert_eq!(silent, [dead.id.0]);
+    assert_eq!(down, [dead.id.0]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_of_another_cluster_or_for_another_node_are_rejected() {
-    use tidemark_proto::internal::{Hello, PingRequest, internode_client::InternodeClient};
+    use tidemark_proto::internal::{PingRequest, RequestHeader, internode_client::InternodeClient};
     let world = World::start(1).await;
     let mut client = InternodeClient::new(world.nodes[0].channel());
-    let hello = |cluster: &str, to| PingRequest {
-        hello: Some(Hello {
+    let header = |cluster: &str, to| PingRequest {
+        header: Some(RequestHeader {
             cluster: cluster.into(),
             from: 9,
             to,
-            ..Hello::default()
+            region: 1,
+            ..RequestHeader::default()
         }),
     };
-    assert!(client.ping(hello("test", 1)).await.is_ok());
-    let mut of_another_region = hello("test", 1);
-    of_another_region.hello.as_mut().unwrap().region = 2;
-    let none = PingRequest { hello: None };
-    for wrong in [hello("test", 2), hello("other", 1), of_another_region, none] {
+    assert!(client.ping(header("test", 1)).await.is_ok());
+    let mut of_another_region = header("test", 1);
+    of_another_region.header.as_mut().unwrap().region = 2;
+    let none = PingRequest { header: None };
+    for wrong in [header("test", 2), header("other", 1), of_another_region, none] {
         let rejected = client.ping(wrong).await.unwrap_err();
         assert_eq!(from_status(&rejected).error.reason(), Reason::WrongNode);
     }
 }
 
-/// A node that lost its directory and comes back under its old number, seen from both ends.
+/// A node that lost its data directory and restarts with its old ID is rejected as sender and as receiver.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_incarnation_of_a_node_is_rejected_both_ways() {
-    use tidemark_proto::internal::{Hello, PingRequest, internode_client::InternodeClient};
+    use tidemark_proto::internal::{PingRequest, RequestHeader, internode_client::InternodeClient};
     let world = World::start(2).await;
     let [one, two] = [&world.nodes[0], &world.nodes[1]];
-    eventually("both know both", || {
+    eventually("both nodes are in both catalog views", || {
         [one, two]
             .iter()
             .all(|node| node.context.catalog.view().nodes.len() == 2)
     })
     .await;
     assert!(
-        one.context.peers.ping(two.id).await.is_ok(),
-        "both fill in what they know"
+        one.context.nodes.ping(two.id).await.is_ok(),
+        "the clients send the correct incarnations"
     );
     let mut client = InternodeClient::new(one.channel());
     let incarnation = |node: &crate::world::Node| node.context.identity.incarnation.clone();
-    let hello = |from_incarnation: &str, to_incarnation: &str| PingRequest {
-        hello: Some(Hello {
+    let header = |from_incarnation: &str, to_incarnation: &str| PingRequest {
+        header: Some(RequestHeader {
             cluster: "test".into(),
             from: two.id.0,
             to: one.id.0,
             from_incarnation: from_incarnation.into(),
             to_incarnation: to_incarnation.into(),
-            ..Hello::default()
+            region: 1,
         }),
     };
     let (mine, yours) = (incarnation(two), incarnation(one));
-    assert!(client.ping(hello(&mine, &yours)).await.is_ok());
-    assert!(client.ping(hello(&mine, "")).await.is_ok(), "not known yet");
+    assert!(client.ping(header(&mine, &yours)).await.is_ok());
+    assert!(
+        client.ping(header(&mine, "")).await.is_ok(),
+        "the sender may not know the receiver's incarnation yet"
+    );
     for (wiped, reason) in [
-        (hello(&mine, "new life"), Reason::WrongNode),
-        (hello("new life", &yours), Reason::NodeIdInUse),
-        (hello("new life", ""), Reason::NodeIdInUse),
-        (hello("", ""), Reason::NodeIdInUse),
+        (header(&mine, "new incarnation"), Reason::WrongNode),
+        (header("new incarnation", &yours), Reason::NodeIdInUse),
+        (header("new incarnation", ""), Reason::NodeIdInUse),
+        (header("", ""), Reason::NodeIdInUse),
     ] {
         let rejected = from_status(&client.ping(wiped).await.unwrap_err()).error;
         assert_eq!(rejected.reason(), reason);
-        // Only the one that is told so of itself may take it as a reason to end.
-        two.context.peers.note_rejection(&rejected);
-        let ended = tokio::time::timeout(Duration::ZERO, two.context.peers.disowned()).await;
+        // Only a rejection of the node's own incarnation is fatal.
+        two.context.nodes.note_rejection(&rejected);
+        let ended = tokio::time::timeout(Duration::ZERO, two.context.nodes.fatal_rejection()).await;
         assert_eq!(ended.is_ok(), reason == Reason::NodeIdInUse, "{rejected}");
     }
-    let untouched = tokio::time::timeout(Duration::ZERO, one.context.peers.disowned()).await;
+    let untouched = tokio::time::timeout(Duration::ZERO, one.context.nodes.fatal_rejection()).await;
     assert!(untouched.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_table_that_another_node_made_is_known_at_once() {
+async fn a_table_created_on_another_node_is_usable_immediately() {
     let world = World::start(3).await;
     for at in 0..3 {
         let (maker, user) = (&world.nodes[at], &world.nodes[(at + 1) % 3]);

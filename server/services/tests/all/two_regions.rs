@@ -1,4 +1,4 @@
-//! Two regions of one node each, over their gRPC services: switched on, shipped both ways, equal.
+//! Replication between regions through their gRPC services: setup, shipping in both directions and quarantine.
 
 use crate::world::request::*;
 use crate::world::{DEADLINE, Node, World};
@@ -11,8 +11,8 @@ async fn add_peer(at: &Node, name: &str, region: u32, peer: &Node) {
     let add = v1::AddPeerRequest {
         peer: Some(v1::Peer {
             name: name.into(),
-            region,
-            // The first address answers nothing: the next one is found.
+            region_id: region,
+            // The first address is unreachable, which exercises address failover.
             addresses: vec!["127.0.0.1:1".into(), peer.address.clone()],
         }),
     };
@@ -107,29 +107,29 @@ async fn a_table_is_replicated_both_ways() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_is_asked_for_its_number() {
+async fn add_peer_fetches_a_missing_region_id() {
     let east = World::start_region("east", RegionId(1), 1).await;
     let west = World::start_region("west", RegionId(2), 1).await;
     let (east, west) = (&east.nodes[0], &west.nodes[0]);
     let add = async |name: &str, address: &str| {
         let peer = v1::Peer {
             name: name.into(),
-            region: 0,
+            region_id: 0,
             addresses: vec!["127.0.0.1:1".into(), address.into()],
         };
         let request = v1::AddPeerRequest { peer: Some(peer) };
-        let answer = east.replication().add_peer(request).await;
-        answer
-            .map(|peer| peer.into_inner().region)
+        let response = east.replication().add_peer(request).await;
+        response
+            .map(|peer| peer.into_inner().region_id)
             .map_err(|status| from_status(&status).error)
     };
-    let away = add("west", "127.0.0.1:2").await.unwrap_err();
+    let unreachable = add("west", "127.0.0.1:2").await.unwrap_err();
     assert_eq!(
-        (away.kind(), away.reason()),
+        (unreachable.kind(), unreachable.reason()),
         (ErrorKind::Unavailable, Reason::PeerUnreachable),
-        "{away}"
+        "{unreachable}"
     );
-    assert!(away.next_action().contains("--region"), "{away}");
+    assert!(unreachable.next_action().contains("--region-id"), "{unreachable}");
     let other = add("south", &west.address).await.unwrap_err();
     assert_eq!(
         (other.kind(), other.reason()),
@@ -142,9 +142,10 @@ async fn a_peer_is_asked_for_its_number() {
     assert_eq!(east.context.catalog.view().peers["west"].region, RegionId(2));
 }
 
-/// The clocks decide whether a family still hides something by earlier limits. By a wrong one the regions would differ for good.
+/// The clock decides whether a family's previous limits still hide cells. A wrong clock would make the regions diverge
+/// permanently.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_with_a_wrong_clock_switches_no_replication_on() {
+async fn a_node_with_a_wrong_clock_cannot_enable_replication() {
     let east = World::start_region("east", RegionId(1), 1).await;
     let west = World::start_region("west", RegionId(2), 1).await;
     let (east, west) = (&east.nodes[0], &west.nodes[0]);
@@ -156,7 +157,7 @@ async fn a_node_with_a_wrong_clock_switches_no_replication_on() {
         peer: "west".into(),
     };
     for (wrong, region) in [(east, "region east"), (west, "region west")] {
-        wrong.context.clock_verdict.doubt("a day ahead of its neighbours'");
+        wrong.context.clock_verdict.doubt("a day ahead of the other nodes");
         let rejected = east.replication().enable_replication(enable()).await.unwrap_err();
         let rejected = from_status(&rejected).error;
         assert_eq!(
@@ -170,9 +171,9 @@ async fn a_node_with_a_wrong_clock_switches_no_replication_on() {
     east.replication().enable_replication(enable()).await.unwrap();
 }
 
-/// What is for a neighbour does not enter the log of the node that is asked: its full disk is no reason to reject it.
+/// A forwarded batch does not enter the forwarding node's log, so that node's full disk is no reason to reject it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_with_a_full_disk_passes_on_what_its_neighbours_lead() {
+async fn a_node_with_a_full_disk_still_forwards_shipped_batches() {
     let east_world = World::start_region("east", RegionId(1), 1).await;
     let west_world = World::start_region("west", RegionId(2), 3).await;
     let (east, west) = (&east_world.nodes[0], &west_world.nodes[0]);
@@ -189,7 +190,7 @@ async fn a_node_with_a_full_disk_passes_on_what_its_neighbours_lead() {
         let table = view.table("t").unwrap().id;
         view.tablets_of(table).next().unwrap().id
     };
-    // From here on only this node is asked.
+    // From now on, east ships only to this node.
     let full = west_world.other(tablet).await;
     full.info.disk_low.store(true, Ordering::Relaxed);
     add_peer(east, "west", 2, full).await;
@@ -197,9 +198,9 @@ async fn a_node_with_a_full_disk_passes_on_what_its_neighbours_lead() {
         .write(write("t", vec![put("a", "m", "q", 1, "east")]))
         .await
         .unwrap();
-    arrives(west, "the row arrives although that disk is full").await;
+    arrives(west, "the row arrives despite the forwarding node's full disk").await;
 
-    // A full leader is not reached in this way either, and the origin says why.
+    // A leader with a full disk rejects forwarded batches too, and the origin reports the cause.
     let leader = west_world.leader(tablet).await;
     leader.info.disk_low.store(true, Ordering::Relaxed);
     east.data()
@@ -221,13 +222,13 @@ async fn a_node_with_a_full_disk_passes_on_what_its_neighbours_lead() {
     };
     tokio::time::timeout(DEADLINE, explained)
         .await
-        .expect("the origin says that the disk is full");
+        .expect("the origin reports the full disk");
     assert_eq!(digest(west).await.rows, 1);
 }
 
-/// Whatever node is asked, and whoever leads the tablets.
+/// The result does not depend on which node receives the request or which nodes lead the tablets.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rows_that_wait_are_shown_and_given_up_through_any_node() {
+async fn quarantined_rows_are_listed_and_discarded_through_any_node() {
     let east_world = World::start_region("east", RegionId(1), 1).await;
     let west_world = World::start_region("west", RegionId(2), 3).await;
     let (east, west) = (&east_world.nodes[0], &west_world.nodes[0]);
@@ -253,8 +254,8 @@ async fn rows_that_wait_are_shown_and_given_up_through_any_node() {
             table: "t".into(),
             ..v1::ListQuarantineRequest::default()
         };
-        let answer = node.replication().list_quarantine(request).await.unwrap().into_inner();
-        answer.entries
+        let response = node.replication().list_quarantine(request).await.unwrap().into_inner();
+        response.entries
     };
     let both = async {
         loop {
@@ -265,7 +266,9 @@ async fn rows_that_wait_are_shown_and_given_up_through_any_node() {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
     };
-    let entries = tokio::time::timeout(DEADLINE, both).await.expect("both rows wait");
+    let entries = tokio::time::timeout(DEADLINE, both)
+        .await
+        .expect("both rows are quarantined");
     assert_eq!(entries.len(), 2, "one in each tablet: {entries:?}");
     let mut samples: Vec<_> = entries.iter().flat_map(|entry| entry.sample_rows.clone()).collect();
     samples.sort();
@@ -273,16 +276,16 @@ async fn rows_that_wait_are_shown_and_given_up_through_any_node() {
     for entry in &entries {
         assert!(entry.cause.contains("FAMILY_NOT_FOUND") && entry.action.contains("tidemark replication enable t"));
         assert_eq!((entry.peer.as_str(), entry.id.split(':').count()), ("east", 4));
-        // What a node without a replica would be told.
+        // The internode RPC that a node without a replica would use.
         let tablet = TabletId(entry.tablet);
-        let ask = || west.context.peers.quarantine(NodeId(2), tablet, Some(RegionId(1)), 10);
-        let told = async {
-            while ask().await.unwrap().entries.len() != 1 {
+        let fetch = || west.context.nodes.quarantine(NodeId(2), tablet, Some(RegionId(1)), 10);
+        let listed = async {
+            while fetch().await.unwrap().entries.len() != 1 {
                 tokio::time::sleep(std::time::Duration::from_millis(50)).await;
             }
         };
-        let told = tokio::time::timeout(DEADLINE, told).await;
-        told.expect("a replica that follows has it a moment later");
+        let listed = tokio::time::timeout(DEADLINE, listed).await;
+        listed.expect("the follower catches up");
     }
 
     let discard = async |node: &Node, ids: &[&str], accept_loss: bool| {
@@ -292,8 +295,8 @@ async fn rows_that_wait_are_shown_and_given_up_through_any_node() {
             ids: ids.iter().map(|id| (*id).to_owned()).collect(),
             accept_loss,
         };
-        let answer = node.replication().discard_quarantine(request).await;
-        answer
+        let response = node.replication().discard_quarantine(request).await;
+        response
             .map(|done| (done.get_ref().entries, done.get_ref().rows))
             .map_err(|status| from_status(&status).error.reason())
     };
@@ -304,10 +307,10 @@ async fn rows_that_wait_are_shown_and_given_up_through_any_node() {
     assert_eq!(
         discard(&west_world.nodes[1], &[], true).await,
         Ok((1, 1)),
-        "all that is left"
+        "the remaining entry"
     );
     assert_eq!(discard(&west_world.nodes[2], &[], true).await, Ok((0, 0)));
-    // Replicas that follow are a moment behind.
+    // Followers may lag briefly.
     let gone = async {
         while !list(west).await.is_empty() {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
@@ -315,19 +318,19 @@ async fn rows_that_wait_are_shown_and_given_up_through_any_node() {
     };
     tokio::time::timeout(DEADLINE, gone)
         .await
-        .expect("nothing waits any more");
+        .expect("the quarantine is empty");
 }
 
-/// Table numbers begin at one in each region, so that they alone do not tell a third region from the one that is meant.
+/// Table IDs start at 1 in every region, so they cannot distinguish the intended peer from a third region.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_another_region_takes_is_not_taken_by_the_peer() {
+async fn a_batch_sent_to_the_wrong_region_is_not_counted_as_delivered() {
     let east = World::start_region("east", RegionId(1), 1).await;
     let west = World::start_region("west", RegionId(2), 1).await;
     let north = World::start_region("north", RegionId(3), 1).await;
     let (east, west, north) = (&east.nodes[0], &west.nodes[0], &north.nodes[0]);
     east.tables().create_table(create("t", &[])).await.unwrap();
-    for (name, number, peer) in [("west", 2, west), ("north", 3, north)] {
-        add_peer(east, name, number, peer).await;
+    for (name, id, peer) in [("west", 2, west), ("north", 3, north)] {
+        add_peer(east, name, id, peer).await;
         add_peer(peer, "east", 1, east).await;
         let enable = v1::EnableReplicationRequest {
             table: "t".into(),
@@ -355,7 +358,7 @@ async fn what_another_region_takes_is_not_taken_by_the_peer() {
         }
     };
     let explained = tokio::time::timeout(DEADLINE, explained).await;
-    explained.expect("the origin says who answers");
+    explained.expect("the origin reports which region responded");
     let write_one = write("t", vec![put("a", "m", "q", 1, "east")]);
     east.data().write(write_one).await.unwrap();
     add_peer(east, "west", 2, west).await;

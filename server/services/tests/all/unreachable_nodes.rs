@@ -1,4 +1,4 @@
-//! Neighbours that are not what or where they are taken for: silent, off, moved, or of another catalog.
+//! Nodes that are unresponsive, powered off, at a new address, or members of another catalog.
 
 use crate::world::request::*;
 use crate::world::{DEADLINE, Node, World, eventually};
@@ -8,33 +8,36 @@ use std::time::Duration;
 use tidemark_base::{ErrorKind, GroupId, NodeId, Reason, TabletId};
 use tidemark_catalog::{CatalogForward, Command};
 use tidemark_consensus::MessageKind;
-use tidemark_proto::internal::{Hello, RaftRequest, internode_client::InternodeClient};
-use tidemark_services::rpc::call::{Call, DATA_LIMIT};
-use tidemark_services::rpc::errors::from_status;
-use tidemark_services::rpc::forward::{Answerer, Forwarding, Repeat, at_leader, leader_of};
+use tidemark_proto::internal::{RaftRequest, RequestHeader, internode_client::InternodeClient};
+use tidemark_proto::v1::cluster_server::Cluster;
+use tidemark_services::admin::cluster::ClusterService;
+use tidemark_services::rpc::call::{Call, DATA_TIMEOUT};
+use tidemark_services::rpc::errors::from_wire;
+use tidemark_services::rpc::forward::{Forwarding, Idempotency, ReplicaChoice, at_leader, leader_of};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 const TABLET: TabletId = TabletId(2);
 
-fn to_the_leader(repeat: Repeat) -> Forwarding {
+fn to_the_leader(idempotency: Idempotency) -> Forwarding {
     Forwarding {
-        repeat,
-        answerer: Answerer::Leader,
-        onward: true,
+        idempotency,
+        replicas: ReplicaChoice::Leader,
+        retry_elsewhere: true,
     }
 }
 
-/// Clients judge a region by this answer and wait half a second for it. A host without power rejects nothing.
+/// Clients use this RPC as a region health check with a 500 ms timeout. A powered-off host does not even reset
+/// connections.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_neighbour_does_not_use_up_the_time_of_who_asks_for_the_status() {
+async fn cluster_status_responds_in_time_despite_an_unresponsive_node() {
     let world = World::start(1).await;
     let node = &world.nodes[0];
-    // Connections to it are made, and nobody takes them.
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    // This listener completes TCP handshakes but never serves a request.
+    let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let register = Command::RegisterNode {
         id: NodeId(2),
-        address: silent.local_addr().unwrap().to_string(),
+        address: unresponsive.local_addr().unwrap().to_string(),
         zone: "zone-2".into(),
         version: "test".into(),
         now_ms: 0,
@@ -42,9 +45,11 @@ async fn a_silent_neighbour_does_not_use_up_the_time_of_who_asks_for_the_status(
     };
     node.context.catalog.execute(register).await.unwrap();
     let mut request = tonic::Request::new(tidemark_proto::v1::ClusterStatusRequest { tablets: false });
-    // As long as a node waits for a neighbour if it has the time.
+    // Equal to the default ping timeout.
     request.set_timeout(Duration::from_secs(1));
-    let status = node.cluster().cluster_status(request).await.unwrap().into_inner();
+    // Call the service directly: its own timers fire in order however slow the machine is, unlike a client's.
+    let service = ClusterService::new(node.context.clone());
+    let status = service.cluster_status(request).await.unwrap().into_inner();
     assert_eq!(
         status.nodes.iter().map(|node| node.alive).collect::<Vec<_>>(),
         [true, false]
@@ -52,7 +57,7 @@ async fn a_silent_neighbour_does_not_use_up_the_time_of_who_asks_for_the_status(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_leader_is_not_waited_for_once_it_has_a_successor() {
+async fn forwarding_stops_waiting_for_an_unresponsive_leader_once_it_is_replaced() {
     let world = World::start(3).await;
     world.nodes[0].tables().create_table(create("t", &[])).await.unwrap();
     let leader = world.leader(TABLET).await;
@@ -61,15 +66,15 @@ async fn a_silent_leader_is_not_waited_for_once_it_has_a_successor() {
     eventually("the leader is known", || leader_of(context, TABLET) == Some(leader.id)).await;
     let record = context.catalog.view().tablets[&TABLET].clone();
 
-    let silent = AtomicUsize::new(0);
-    // Whoever is asked first never answers.
-    let attempt = async |repeat| {
-        let call = Call::new(&context.clock, &MetadataMap::new(), DATA_LIMIT);
-        let asked = AtomicUsize::new(0);
+    let unresponsive = AtomicUsize::new(0);
+    // The first node that is tried never responds.
+    let attempt = async |idempotency| {
+        let call = Call::new(&context.clock, &MetadataMap::new(), DATA_TIMEOUT);
+        let attempts = AtomicUsize::new(0);
         let local = |_| async { Ok(()) };
         let remote = |_, _| {
-            let first = asked.fetch_add(1, Ordering::Relaxed) == 0;
-            silent.fetch_add(usize::from(first), Ordering::Relaxed);
+            let first = attempts.fetch_add(1, Ordering::Relaxed) == 0;
+            unresponsive.fetch_add(usize::from(first), Ordering::Relaxed);
             async move {
                 if first {
                     std::future::pending::<()>().await;
@@ -77,45 +82,45 @@ async fn a_silent_leader_is_not_waited_for_once_it_has_a_successor() {
                 Ok::<(), Status>(())
             }
         };
-        at_leader(context, &call, &record, to_the_leader(repeat), local, remote).await
+        at_leader(context, &call, &record, to_the_leader(idempotency), local, remote).await
     };
     let moving = async {
-        eventually("both are asked", || silent.load(Ordering::Relaxed) == 2).await;
+        eventually("both requests were sent", || unresponsive.load(Ordering::Relaxed) == 2).await;
         let replica = leader.context.tablets.get(TABLET).unwrap();
         while leader_of(context, TABLET) == Some(leader.id) {
-            // In doubt again, as its documentation says.
+            // The transfer may fail, so retry until the leader has changed.
             let _ = replica.group().transfer_leadership(successor).await;
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let all = async { tokio::join!(attempt(Repeat::Once), attempt(Repeat::Risky), moving) };
+    let all = async { tokio::join!(attempt(Idempotency::Token), attempt(Idempotency::None), moving) };
     let (with_token, without, ()) = tokio::time::timeout(DEADLINE, all)
         .await
-        .expect("nobody waits for the silent one");
+        .expect("no request waits for the unresponsive node");
     assert!(with_token.is_ok(), "{with_token:?}");
-    // The first may have done it, and nobody would know a second one for the same.
+    // The first attempt may have been applied, and without a token a retry could not be deduplicated.
     assert_eq!(without.unwrap_err().error.kind(), ErrorKind::UnknownOutcome);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_search_for_a_leader_ends_in_time_also_where_hosts_are_off() {
+async fn failed_connects_count_towards_the_leader_search_timeout() {
     let world = World::start(3).await;
     world.nodes[0].tables().create_table(create("t", &[])).await.unwrap();
     let context = &world.other(TABLET).await.context;
     let record = context.catalog.view().tablets[&TABLET].clone();
-    let call = Call::new(&context.clock, &MetadataMap::new(), DATA_LIMIT);
-    let asked = AtomicUsize::new(0);
+    let call = Call::new(&context.clock, &MetadataMap::new(), DATA_TIMEOUT);
+    let attempts = AtomicUsize::new(0);
     let local = |_| async { Ok(()) };
     let remote = |_, _| {
-        asked.fetch_add(1, Ordering::Relaxed);
+        attempts.fetch_add(1, Ordering::Relaxed);
         async {
             tokio::time::sleep(Duration::from_millis(800)).await;
-            let off = tonic::ConnectError("nobody is there".into());
+            let off = tonic::ConnectError("host unreachable".into());
             Err::<(), _>(Status::from_error(Box::new(off)))
         }
     };
-    let how = to_the_leader(Repeat::Risky);
-    let error = at_leader(context, &call, &record, how, local, remote)
+    let policy = to_the_leader(Idempotency::None);
+    let error = at_leader(context, &call, &record, policy, local, remote)
         .await
         .unwrap_err()
         .error;
@@ -124,14 +129,14 @@ async fn the_search_for_a_leader_ends_in_time_also_where_hosts_are_off() {
         (ErrorKind::Unavailable, Reason::NoLeader),
         "{error}"
     );
-    assert_eq!(asked.into_inner(), 2, "each of the others once");
+    assert_eq!(attempts.into_inner(), 2, "each other node is tried once");
 }
 
-/// All nodes of a region may have new addresses at once: then no catalog can say them, because it has no leader.
+/// If all nodes of a region move at once, the catalog has no leader and cannot record the new addresses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_left_its_registered_address_is_found_at_that_of_the_settings() {
+async fn a_node_with_a_stale_catalog_address_is_reached_at_its_seed_address() {
     let world = World::start(3).await;
-    // A listener that is dropped again: nobody listens on its port.
+    // Bind and drop a listener to get a closed port.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let gone = listener.local_addr().unwrap().to_string();
     drop(listener);
@@ -144,7 +149,7 @@ async fn a_node_that_left_its_registered_address_is_found_at_that_of_the_setting
             now_ms: 0,
             incarnation: node.context.identity.incarnation.clone(),
         };
-        // Done when the node has it, which somebody had to send to it.
+        // This returns only after the change has been replicated to the node, which proves that it is reachable.
         node.context.catalog.execute(moved).await.unwrap();
     }
     for node in &world.nodes {
@@ -154,34 +159,44 @@ async fn a_node_that_left_its_registered_address_is_found_at_that_of_the_setting
     }
 }
 
-/// Nodes that founded a catalog while they could not ask whether there is one. That of the region must not follow them.
+/// Nodes that could not reach the existing catalog may have bootstrapped a second one. The region must not follow them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_speaks_for_another_catalog_is_rejected_and_ends() {
+async fn a_voter_of_another_catalog_is_rejected_fatally() {
     let world = World::start(2).await;
     let [one, two] = [&world.nodes[0], &world.nodes[1]];
-    let voters = one.context.peers.voters_at(two.id).await.unwrap();
+    let voters = one.context.nodes.voters_at(two.id).await.unwrap();
     assert_eq!(voters, BTreeSet::from([one.id, two.id]));
 
     let mut client = InternodeClient::new(one.channel());
     let message = |from: NodeId, kind: MessageKind| RaftRequest {
-        hello: Some(Hello {
+        header: Some(RequestHeader {
             cluster: "test".into(),
             from: from.0,
             to: one.id.0,
-            ..Hello::default()
+            region: 1,
+            ..RequestHeader::default()
         }),
         group: GroupId::CATALOG.0,
         kind: u32::from(kind.code()),
+        timeout_ms: 30_000,
         ..RaftRequest::default()
     };
-    let stranger = NodeId(3);
+    let mut send = async |from, kind| {
+        let responses = client
+            .raft_stream(tokio_stream::once(message(from, kind)))
+            .await
+            .unwrap();
+        let error = responses.into_inner().message().await.unwrap().unwrap().error;
+        (!error.is_empty()).then(|| from_wire(&prost::Message::decode(error).unwrap()))
+    };
+    let outsider = NodeId(3);
     for kind in [MessageKind::PreVote, MessageKind::Vote, MessageKind::Append] {
-        let rejected = from_status(&client.raft(message(stranger, kind)).await.unwrap_err()).error;
+        let rejected = send(outsider, kind).await.unwrap();
         assert_eq!(rejected.reason(), Reason::CatalogMismatch);
-        two.context.peers.note_rejection(&rejected);
-        let ended = tokio::time::timeout(Duration::ZERO, two.context.peers.disowned()).await;
-        assert!(ended.is_ok(), "who is told so ends");
+        two.context.nodes.note_rejection(&rejected);
+        let ended = tokio::time::timeout(Duration::ZERO, two.context.nodes.fatal_rejection()).await;
+        assert!(ended.is_ok(), "the rejected node shuts down");
     }
-    // A follower need not vote.
-    assert!(client.raft(message(stranger, MessageKind::Wake)).await.is_ok());
+    // A non-voting follower may send this message.
+    assert_eq!(send(outsider, MessageKind::Wake).await, None);
 }

@@ -1,6 +1,6 @@
-//! Nodes of one region in one process: real sockets, real Raft and tablets, storage in memory.
+//! Test harness: the nodes of one region in one process, with real sockets, Raft and tablets, and in-memory storage.
 
-#![allow(dead_code)] // Each test file uses its part.
+#![allow(dead_code)] // Not every test uses every item.
 
 pub mod request;
 
@@ -22,29 +22,27 @@ use tidemark_proto::v1::replication_client::ReplicationClient;
 use tidemark_proto::v1::tables_client::TablesClient;
 use tidemark_replication::{NodeReport, ReplicationSettings, Replicator, ReplicatorOptions, TabletAccess};
 use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, RngSource, SystemClock, Tasks};
-use tidemark_services::data::read::Unconfirmed;
-use tidemark_services::rpc::call::CallMetrics;
 use tidemark_services::{
-    Admission, DiskGuard, LeadingGroup, NodeClients, NodeIdentity, NodeInfo, Pong, RegionClients, ServiceContext,
-    TabletDirectory, serve,
+    Admission, CallMetrics, DiskGuard, LeadingGroup, NodeClients, NodeIdentity, NodeInfo, Pong, ReadIndexWaiters,
+    RegionClients, ServiceContext, TabletDirectory, serve,
 };
 use tidemark_tablet::{MemoryFactory, Tablet, TabletDescriptor, TabletOptions, TabletSettings};
 use tokio::net::TcpListener;
 use tonic::transport::Channel;
 
-/// How long anything may take before a test gives up.
+/// A generous deadline that turns a hang into a failure.
 pub const DEADLINE: Duration = Duration::from_secs(30);
-/// Scans that a node runs at one time.
+/// Each node's limit of concurrent scans.
 pub const SCANS_MAX: usize = 8;
 const CLUSTER: &str = "test";
 
-/// A region's nodes.
+/// The nodes of one region.
 pub struct World {
     pub region: RegionId,
     pub nodes: Vec<Node>,
 }
 
-/// One of them.
+/// One in-process node.
 pub struct Node {
     pub id: NodeId,
     pub address: String,
@@ -57,12 +55,12 @@ pub struct Node {
 }
 
 impl World {
-    /// Region 1 with that many nodes, all registered.
+    /// Starts region 1 with `count` registered nodes.
     pub async fn start(count: u64) -> World {
         World::start_region("east", RegionId(1), count).await
     }
 
-    /// A region of that name and number.
+    /// Starts a region with the given name and ID.
     pub async fn start_region(name: &str, region: RegionId, count: u64) -> World {
         let mut listeners = Vec::new();
         let mut seeds = BTreeMap::new();
@@ -82,7 +80,7 @@ impl World {
         world
     }
 
-    /// The node that leads that tablet.
+    /// Waits for a tablet's leader and returns it.
     pub async fn leader(&self, tablet: TabletId) -> &Node {
         let mut found = None;
         eventually("the tablet has a leader", || {
@@ -97,11 +95,14 @@ impl World {
         &self.nodes[found.unwrap()]
     }
 
-    /// A node that does not lead that tablet.
+    /// Returns a node that has a replica of the tablet but does not lead it.
     pub async fn other(&self, tablet: TabletId) -> &Node {
         let leader = self.leader(tablet).await.id;
         let other = self.nodes.iter().find(|node| node.id != leader).unwrap();
-        eventually("it has its replica", || other.tablets.get(tablet).is_some()).await;
+        eventually("the node has started its replica", || {
+            other.tablets.get(tablet).is_some()
+        })
+        .await;
         other
     }
 }
@@ -115,7 +116,7 @@ pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     };
     tokio::time::timeout(DEADLINE, waiting)
         .await
-        .unwrap_or_else(|_| panic!("in time: {what}"));
+        .unwrap_or_else(|_| panic!("timed out waiting until {what}"));
 }
 
 impl Node {
@@ -141,11 +142,11 @@ impl Node {
             node: id,
             address: seeds[&id].clone(),
             version: "test".into(),
-            // Of its own: a world beside this one may be given the port of a node that was killed here.
-            incarnation: format!("life {:x}", rng_source.next_u64()),
+            // Unique, because a concurrent test may be assigned the port of a node that was killed here.
+            incarnation: format!("incarnation {:x}", rng_source.next_u64()),
         };
-        let peers = NodeClients::new(identity.clone(), seeds.clone(), Dialer::system());
-        let host = open_host(id, dir.path(), peers.clone()).await;
+        let nodes = NodeClients::new(identity.clone(), seeds.clone(), Dialer::system());
+        let host = open_host(id, dir.path(), nodes.clone()).await;
         let catalog = Catalog::start(CatalogOptions {
             host: host.clone(),
             dir: dir.path().join("catalog"),
@@ -155,17 +156,17 @@ impl Node {
             node: id,
             clock: clock.clone(),
             rng_source: rng_source.fork(),
-            forward: peers.clone(),
+            forward: nodes.clone(),
             voters: seeds.keys().copied().collect(),
         })
         .await
         .unwrap();
-        peers.follow(catalog.clone());
+        nodes.follow(catalog.clone());
         let tablets = Arc::new(Tablets {
             node: id,
             catalog: catalog.clone(),
             running: RwLock::default(),
-            peers: peers.clone(),
+            nodes: nodes.clone(),
             leaders: Leaders::new(),
         });
         let replicator = Replicator::start(ReplicatorOptions {
@@ -187,25 +188,25 @@ impl Node {
             tablets: tablets.clone(),
             replicator,
             leaders: tablets.leaders.clone(),
-            peers,
+            nodes,
             clock_verdict: ClockVerdict::new(clock.clone()),
             clock: clock.clone(),
             rng_source,
             admission: Arc::new(Admission::new(64 << 20, SCANS_MAX, info.clone())),
-            unconfirmed: Unconfirmed::default(),
+            read_index_waiters: ReadIndexWaiters::default(),
             calls: CallMetrics::new(&metrics),
             identity,
             host: host.clone(),
             node_info: info.clone(),
         };
         tasks.spawn("grpc", serve(listener, context.clone(), shutdown.clone()));
-        let kit = Kit {
+        let deps = TabletDeps {
             host,
             factory: Arc::new(MemoryFactory::new()),
             tasks: tasks.clone(),
             metrics: metrics.clone(),
         };
-        tasks.spawn("tablets", tablets.clone().keep(kit, shutdown.clone()));
+        tasks.spawn("tablets", tablets.clone().reconcile(deps, shutdown.clone()));
         Node {
             id,
             address: seeds[&id].clone(),
@@ -238,8 +239,8 @@ impl Node {
             .expect("the node registers in time");
     }
 
-    /// Kills it, and has another one answer at its address.
-    pub async fn leave_address_to(&self, other: &Node) {
+    /// Kills this node and serves `other` at its address.
+    pub async fn replace_with(&self, other: &Node) {
         self.kill().await;
         let mut bound = None;
         eventually("the address is free", || {
@@ -253,40 +254,40 @@ impl Node {
         tokio::spawn(serve(listener, other.context.clone(), other.shutdown.clone()));
     }
 
-    /// A client of this node.
+    /// A new channel to this node.
     pub fn channel(&self) -> Channel {
         Channel::from_shared(format!("http://{}", self.address))
             .unwrap()
             .connect_lazy()
     }
 
-    /// Its data service.
+    /// A client for the `Data` service.
     pub fn data(&self) -> DataClient<Channel> {
         DataClient::new(self.channel())
             .max_decoding_message_size(32 << 20)
             .max_encoding_message_size(32 << 20)
     }
 
-    /// Its tables service.
+    /// A client for the `Tables` service.
     pub fn tables(&self) -> TablesClient<Channel> {
         TablesClient::new(self.channel())
     }
 
-    /// Its replication service.
+    /// A client for the `Replication` service.
     pub fn replication(&self) -> ReplicationClient<Channel> {
         ReplicationClient::new(self.channel())
     }
 
-    /// Its cluster service.
+    /// A client for the `Cluster` service.
     pub fn cluster(&self) -> ClusterClient<Channel> {
         ClusterClient::new(self.channel())
     }
 
-    /// The node dies: it answers nothing any more.
+    /// Simulates a crash: the node stops responding.
     pub async fn kill(&self) {
         self.shutdown.cancel();
         self.context.replicator.stop();
-        // First, so that the host finds no leadership to hand over.
+        // Stop the groups first, so that the host's shutdown cannot transfer their leadership.
         let host = &self.context.host;
         for group in host.groups() {
             host.stop_group(group).await;
@@ -295,13 +296,13 @@ impl Node {
     }
 }
 
-async fn open_host(node: NodeId, dir: &Path, peers: Arc<NodeClients>) -> Host {
+async fn open_host(node: NodeId, dir: &Path, nodes: Arc<NodeClients>) -> Host {
     let options = HostOptions {
         node,
         log: MemoryLog::new(),
         snapshot_dir: dir.join("snapshots"),
-        transport: peers,
-        // An election comes soon, yet not because the machine is busy with another test.
+        transport: nodes,
+        // Short enough for fast failover, but long enough to avoid spurious elections on a busy machine.
         settings: ConsensusSettings {
             election_timeout_min_ms: 1_500,
             election_timeout_max_ms: 2_000,
@@ -312,25 +313,25 @@ async fn open_host(node: NodeId, dir: &Path, peers: Arc<NodeClients>) -> Host {
     Host::open(options).await.unwrap()
 }
 
-/// What a tablet needs.
-struct Kit {
+/// The dependencies of a tablet.
+struct TabletDeps {
     host: Host,
     factory: Arc<MemoryFactory>,
     tasks: Tasks,
     metrics: Metrics,
 }
 
-/// The tablets of a node, as the catalog places them.
+/// Runs the replicas that the catalog assigns to a node.
 pub struct Tablets {
     node: NodeId,
     catalog: Catalog,
     running: RwLock<BTreeMap<TabletId, Tablet>>,
-    peers: Arc<NodeClients>,
+    nodes: Arc<NodeClients>,
     leaders: Leaders,
 }
 
 impl Tablets {
-    async fn keep(self: Arc<Self>, kit: Kit, shutdown: CancellationToken) {
+    async fn reconcile(self: Arc<Self>, deps: TabletDeps, shutdown: CancellationToken) {
         while !shutdown.is_cancelled() {
             let view = self.catalog.view();
             for record in view
@@ -344,14 +345,14 @@ impl Tablets {
                         table_name: view.table_by_id(record.table).unwrap().name.clone(),
                         range: record.range.clone(),
                     },
-                    host: kit.host.clone(),
-                    factory: kit.factory.clone(),
+                    host: deps.host.clone(),
+                    factory: deps.factory.clone(),
                     clock: SystemClock::shared(),
                     clock_verdict: ClockVerdict::new(SystemClock::shared()),
-                    tasks: kit.tasks.clone(),
+                    tasks: deps.tasks.clone(),
                     settings: TabletSettings::default(),
                     initial_schema: view.schema(record.table),
-                    metrics: kit.metrics.clone(),
+                    metrics: deps.metrics.clone(),
                 })
                 .await
                 .unwrap();
@@ -359,13 +360,13 @@ impl Tablets {
                 tablet.group().initialize(voters).await.unwrap();
                 self.running.write().insert(record.id, tablet);
             }
-            self.note_leaders().await;
+            self.refresh_leaders().await;
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// What a node's liveness loop does, without its delays.
-    async fn note_leaders(&self) {
+    /// Updates the leader cache like the node's liveness loop, but without its delays.
+    async fn refresh_leaders(&self) {
         for tablet in self.all() {
             let status = tablet.group().status();
             if let Some(leader) = status.leader {
@@ -381,7 +382,7 @@ impl Tablets {
             .filter(|node| *node != self.node)
             .collect();
         for node in others {
-            match self.peers.ping(node).await {
+            match self.nodes.ping(node).await {
                 Ok(pong) => pong
                     .leading
                     .iter()
@@ -417,14 +418,14 @@ impl TabletAccess for Tablets {
     async fn apply_remote(&self, tablet: TabletId, command: Bytes) -> Result<Bytes> {
         match (self.leader(tablet)?, self.get(tablet)) {
             (leader, Some(here)) if leader == self.node => here.apply_remote(command).await,
-            (leader, _) => self.peers.apply_remote(leader, tablet, command).await,
+            (leader, _) => self.nodes.apply_remote(leader, tablet, command).await,
         }
     }
 
     async fn set_schema(&self, tablet: TabletId, schema: Arc<TableSchema>, require_empty: bool) -> Result<()> {
         match (self.leader(tablet)?, self.get(tablet)) {
             (leader, Some(here)) if leader == self.node => here.set_schema(schema, require_empty).await,
-            (leader, _) => self.peers.set_schema(leader, tablet, schema, require_empty).await,
+            (leader, _) => self.nodes.set_schema(leader, tablet, schema, require_empty).await,
         }
     }
 
@@ -439,13 +440,13 @@ impl TabletAccess for Tablets {
             .filter(|node| *node != self.node)
             .collect();
         for node in others {
-            reports.push(self.peers.streams(node).await);
+            reports.push(self.nodes.replication_report(node).await);
         }
         reports
     }
 }
 
-/// What a node says of itself.
+/// A node's ping response and a disk guard that tests control.
 pub struct FakeNodeInfo {
     tablets: Arc<Tablets>,
     pub disk_low: AtomicBool,
@@ -479,6 +480,6 @@ impl DiskGuard for FakeNodeInfo {
     }
 
     fn explain(&self) -> String {
-        "the test says that the disk is full".into()
+        "injected by the test: the disk is full".into()
     }
 }

@@ -1,10 +1,10 @@
-//! Short forms of messages.
+//! Shorthand constructors for test requests, and functions to inspect responses.
 
-#![allow(dead_code)] // Each test file uses its part.
+#![allow(dead_code)] // Not every test uses every item.
 
 use tidemark_proto::v1;
 
-/// A family with nothing set.
+/// A family with default settings.
 pub fn family(name: &str) -> v1::Family {
     v1::Family {
         name: name.into(),
@@ -12,7 +12,7 @@ pub fn family(name: &str) -> v1::Family {
     }
 }
 
-/// A table with family `m`, split at those rows.
+/// Creates a table with family `m` and the given split keys.
 pub fn create(name: &str, split_at: &[&str]) -> v1::CreateTableRequest {
     v1::CreateTableRequest {
         name: name.into(),
@@ -23,7 +23,7 @@ pub fn create(name: &str, split_at: &[&str]) -> v1::CreateTableRequest {
     }
 }
 
-/// One put of one row.
+/// A row mutation with one put.
 pub fn put(row: &str, family: &str, qualifier: &str, timestamp: i64, value: &str) -> v1::RowMutation {
     v1::RowMutation {
         row: row.to_owned().into(),
@@ -32,7 +32,7 @@ pub fn put(row: &str, family: &str, qualifier: &str, timestamp: i64, value: &str
     }
 }
 
-/// A put without its row.
+/// A put mutation.
 pub fn put_cell(family: &str, qualifier: &str, timestamp: Option<i64>, value: &str) -> v1::Mutation {
     v1::Mutation {
         mutation: Some(v1::mutation::Mutation::Put(v1::Put {
@@ -44,7 +44,7 @@ pub fn put_cell(family: &str, qualifier: &str, timestamp: Option<i64>, value: &s
     }
 }
 
-/// The delete of a range of rows.
+/// A range delete.
 pub fn delete_range(start: &str, end: Option<&str>) -> v1::RowMutation {
     v1::RowMutation {
         delete_range: Some(v1::RangeDelete {
@@ -63,7 +63,7 @@ pub fn range(start: &str, end: Option<&str>) -> v1::RowRange {
     }
 }
 
-/// Readable rows to write.
+/// A write of protobuf rows.
 pub fn write(table: &str, rows: Vec<v1::RowMutation>) -> v1::WriteRequest {
     v1::WriteRequest {
         table: table.into(),
@@ -72,7 +72,7 @@ pub fn write(table: &str, rows: Vec<v1::RowMutation>) -> v1::WriteRequest {
     }
 }
 
-/// Everything of a table.
+/// A full table scan.
 pub fn scan(table: &str) -> v1::ScanRequest {
     v1::ScanRequest {
         table: table.into(),
@@ -80,7 +80,7 @@ pub fn scan(table: &str) -> v1::ScanRequest {
     }
 }
 
-/// Rows by key.
+/// A point read.
 pub fn read(table: &str, rows: &[&str]) -> v1::ReadRequest {
     v1::ReadRequest {
         table: table.into(),
@@ -89,8 +89,8 @@ pub fn read(table: &str, rows: &[&str]) -> v1::ReadRequest {
     }
 }
 
-/// `row=value` of each cell, in order.
-pub fn shown(rows: &[v1::Row]) -> Vec<String> {
+/// Formats each cell as `row=value`.
+pub fn format_cells(rows: &[v1::Row]) -> Vec<String> {
     let cell = |row: &v1::Row, cell: &v1::Cell| {
         format!(
             "{}={}",
