@@ -1,7 +1,4 @@
-//! [`ClientError`]: what failed, where, after how many attempts, and what the caller should do.
-//!
-//! The kind is the one of the whole system ([`ErrorKind`]); the client adds the region and the node of the last attempt
-//! and the number of attempts. [`ErrorKind::UnknownOutcome`] is the one to look at: the write may or may not be there.
+//! The public [`ClientError`], and the classification of failed attempts by how far the request got.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -12,12 +9,18 @@ use tidemark_proto::v1;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-/// A result with the client's error.
+/// The result of a client operation.
 pub type Result<T> = std::result::Result<T, ClientError>;
 
 const DOMAIN: &str = "tidemark";
 
-/// What went wrong. Cheap to clone: one failed batch is the error of every write in it.
+/// An error from a client operation, with the region and node of the last attempt.
+///
+/// Match on [`kind`](Self::kind) to decide what to do and on [`reason`](Self::reason) for the exact cause. Messages are
+/// not stable. The client has already retried transient errors. Handle [`ErrorKind::UnknownOutcome`] explicitly: the
+/// write may or may not have been applied.
+///
+/// When a batch fails, every write in it receives a clone of the error.
 #[derive(Clone)]
 pub struct ClientError(Box<Inner>);
 
@@ -36,7 +39,7 @@ struct Inner {
 }
 
 impl ClientError {
-    /// An error that arises in the client itself.
+    /// Creates an error that has no region or node yet.
     pub(crate) fn new(kind: ErrorKind, reason: Reason, message: impl Into<String>) -> ClientError {
         ClientError(Box::new(Inner {
             kind,
@@ -61,12 +64,12 @@ impl ClientError {
         this
     }
 
-    pub(crate) fn object_named(mut self, object: impl Into<String>) -> ClientError {
+    pub(crate) fn with_object(mut self, object: impl Into<String>) -> ClientError {
         self.0.object = object.into();
         self
     }
 
-    pub(crate) fn action_is(mut self, action: impl Into<String>) -> ClientError {
+    pub(crate) fn with_action(mut self, action: impl Into<String>) -> ClientError {
         self.0.action = action.into();
         self
     }
@@ -77,12 +80,12 @@ impl ClientError {
         self
     }
 
-    pub(crate) fn after_attempts(mut self, attempts: u32) -> ClientError {
+    pub(crate) fn with_attempts(mut self, attempts: u32) -> ClientError {
         self.0.attempts = attempts;
         self
     }
 
-    /// The same failure, seen as a write of which nobody knows whether it took effect. The original is the source.
+    /// Wraps the error as an unknown outcome, keeping the original as its source.
     pub(crate) fn into_unknown_outcome(self) -> ClientError {
         if self.0.kind == ErrorKind::UnknownOutcome {
             return self;
@@ -92,7 +95,7 @@ impl ClientError {
             Reason::UnknownOutcome,
             format!("the write may or may not have taken effect: {}", self.0.message),
         )
-        .action_is("read the row; repeat the write if it must be there and a second time does no harm");
+        .with_action("read the row to check, or retry if applying the write twice is harmless");
         this.0.object = self.0.object.clone();
         this.0.region = self.0.region.clone();
         this.0.node = self.0.node.clone();
@@ -101,43 +104,43 @@ impl ClientError {
         this
     }
 
-    /// What the caller should do.
+    /// The error category, which determines how the caller should react.
     pub fn kind(&self) -> ErrorKind {
         self.0.kind
     }
-    /// True if nobody knows whether the write took effect.
+    /// Whether the write may or may not have been applied.
     pub fn is_unknown_outcome(&self) -> bool {
         self.0.kind == ErrorKind::UnknownOutcome
     }
-    /// The stable reason (`FAMILY_NOT_FOUND`).
+    /// The stable, machine-readable cause, such as `FAMILY_NOT_FOUND`.
     pub fn reason(&self) -> Reason {
         self.0.reason
     }
-    /// What it is about (`table telemetry`), or empty.
+    /// The affected object, such as `table telemetry`. May be empty.
     pub fn object(&self) -> &str {
         &self.0.object
     }
-    /// What failed and why.
+    /// A human-readable description.
     pub fn message(&self) -> &str {
         &self.0.message
     }
-    /// The next step, or empty.
+    /// A suggested next step. May be empty.
     pub fn action(&self) -> &str {
         &self.0.action
     }
-    /// The server's hint when a repeat makes sense.
+    /// The server's hint for how long to wait before retrying.
     pub fn retry_after(&self) -> Option<Duration> {
         self.0.retry_after
     }
-    /// How often the request was tried; 0 if it never left the client.
+    /// The number of attempts, or 0 if the client rejected the request before the first one.
     pub fn attempts(&self) -> u32 {
         self.0.attempts
     }
-    /// The region of the last attempt, or empty.
+    /// The region of the last attempt. May be empty.
     pub fn region(&self) -> &str {
         &self.0.region
     }
-    /// The address of the node of the last attempt, or empty.
+    /// The node address of the last attempt. May be empty.
     pub fn node(&self) -> &str {
         &self.0.node
     }
@@ -190,34 +193,34 @@ impl StdError for ClientError {
     }
 }
 
-/// How far a failed attempt got.
+/// How far the request of a failed attempt got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reach {
-    /// It failed in the client: no node was asked.
+pub(crate) enum Delivery {
+    /// It failed inside the client.
     Local,
-    /// No connection: nothing left this machine.
+    /// No connection could be opened, so nothing was sent.
     Unsent,
-    /// The connection broke, or the answer did not come in time: nobody knows.
+    /// The connection broke or the attempt timed out. The server may have received the request.
     Lost,
-    /// The server answered.
-    Answered,
+    /// The server responded with an error.
+    Responded,
 }
 
 /// One failed attempt.
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     pub(crate) error: ClientError,
-    pub(crate) reach: Reach,
-    /// The node that leads the tablet, if the server said so.
+    pub(crate) delivery: Delivery,
+    /// The address of the tablet's leader, if the server named one.
     pub(crate) leader: Option<String>,
 }
 
 impl Failure {
-    /// A failure that arose in the client before anything was sent.
+    /// A failure inside the client.
     pub(crate) fn local(error: ClientError) -> Failure {
         Failure {
             error,
-            reach: Reach::Local,
+            delivery: Delivery::Local,
             leader: None,
         }
     }
@@ -227,45 +230,45 @@ impl Failure {
             error: ClientError::new(
                 ErrorKind::DeadlineExceeded,
                 Reason::RpcTimeout,
-                format!("no answer within {} ms", after.as_millis()),
+                format!("no response within {} ms", after.as_millis()),
             ),
-            reach: Reach::Lost,
+            delivery: Delivery::Lost,
             leader: None,
         }
     }
 
-    /// The attempt was given up because its region was left; whether it arrived nobody knows.
-    pub(crate) fn region_left() -> Failure {
+    /// The attempt was abandoned on failover. The request may have arrived.
+    pub(crate) fn failed_over() -> Failure {
         Failure {
             error: ClientError::new(
                 ErrorKind::Unavailable,
                 Reason::FailedOver,
-                "the region was given up while the request was under way",
+                "the client failed over to another region while the request was in flight",
             ),
-            reach: Reach::Lost,
+            delivery: Delivery::Lost,
             leader: None,
         }
     }
 
-    /// The attempt was given up because the node that was asked has a successor; whether it arrived nobody knows.
+    /// The attempt was abandoned because the tablet has a new leader. The request may have arrived.
     pub(crate) fn leader_replaced() -> Failure {
         Failure {
             error: ClientError::new(
                 ErrorKind::Unavailable,
                 Reason::LeaderChanged,
-                "another node leads the tablet now, and the one that was asked did not answer",
+                "the tablet's leader changed, and the previous leader did not respond",
             ),
-            reach: Reach::Lost,
+            delivery: Delivery::Lost,
             leader: None,
         }
     }
 
-    /// True if the request may have had an effect.
+    /// Whether the request may have been applied.
     pub(crate) fn may_have_effect(&self) -> bool {
-        match self.reach {
-            Reach::Local | Reach::Unsent => false,
-            Reach::Lost => true,
-            Reach::Answered => matches!(
+        match self.delivery {
+            Delivery::Local | Delivery::Unsent => false,
+            Delivery::Lost => true,
+            Delivery::Responded => matches!(
                 self.error.kind(),
                 ErrorKind::UnknownOutcome | ErrorKind::DeadlineExceeded
             ),
@@ -281,31 +284,31 @@ impl From<Status> for Failure {
             let get = |key: &str| info.metadata.get(key).cloned().unwrap_or_default();
             let kind = ErrorKind::from_name(&get("kind")).unwrap_or(kind_of(status.code()));
             let mut error = ClientError::new(kind, Reason::from_name(&info.reason), status.message())
-                .object_named(get("object"))
-                .action_is(get("action"));
+                .with_object(get("object"))
+                .with_action(get("action"));
             error.0.retry_after = retry_after;
             let leader = Some(get("leader_address")).filter(|address| !address.is_empty());
             error.0.source = Some(Arc::new(status));
             return Failure {
                 error,
-                reach: Reach::Answered,
+                delivery: Delivery::Responded,
                 leader,
             };
         }
         let mut error = ClientError::new(ErrorKind::Unavailable, Reason::NodeUnreachable, describe(&status))
-            .action_is("check that the region's servers run and that the address is right");
+            .with_action("check that the region's servers are running and that the address is correct");
         error.0.retry_after = retry_after;
-        let reach = reach_of(&status);
+        let delivery = delivery_of(&status);
         error.0.source = Some(Arc::new(status));
         Failure {
             error,
-            reach,
+            delivery,
             leader: None,
         }
     }
 }
 
-/// The status and the innermost cause: "transport error" alone helps nobody.
+/// The status message and its root cause, because "transport error" alone is not actionable.
 fn describe(status: &Status) -> String {
     let mut innermost = None;
     let mut source = StdError::source(status);
@@ -320,21 +323,27 @@ fn describe(status: &Status) -> String {
     }
 }
 
-/// A status without our details was made by the transport, on either side, or by something between. Its code says nothing
-/// about how far the request got (HTTP/2's "calm down" arrives as ResourceExhausted): only a connection that was never
-/// made is proof that nothing was done.
-fn reach_of(status: &Status) -> Reach {
+/// Classifies a status without Tidemark's error details, which comes from the transport or a proxy. Its code does not
+/// show how far the request got (HTTP/2's `ENHANCE_YOUR_CALM` arrives as `ResourceExhausted`). Only a connect error
+/// proves that nothing was sent.
+fn delivery_of(status: &Status) -> Delivery {
     let mut source = StdError::source(status);
     while let Some(error) = source {
         if error.is::<tonic::ConnectError>() {
-            return Reach::Unsent;
+            return Delivery::Unsent;
         }
         source = error.source();
     }
-    Reach::Lost
+    Delivery::Lost
 }
 
-/// The kind by a code, for details that do not name one that we know.
+/// The fallback for a Tidemark status that names a kind unknown to this client. Transport errors never get here.
+///
+/// The server's table (server/services/src/rpc/errors.rs) differs in one arm: it maps `Unknown`, `Cancelled` and
+/// `Aborted` to `UnknownOutcome`, because a forwarding node must not tell its caller that a write was not applied. Here
+/// they map to `Internal`, which ends the call, whereas `UnknownOutcome` would retry an idempotent request until its
+/// deadline on an error that the client does not understand. No unknown outcome is lost this way: a server always names
+/// `UNKNOWN_OUTCOME` in the details, and a status without details counts as possibly applied (see `delivery_of`).
 fn kind_of(code: Code) -> ErrorKind {
     match code {
         Code::InvalidArgument | Code::OutOfRange => ErrorKind::InvalidArgument,
@@ -355,20 +364,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_our_own_word_makes_a_status_an_answer() {
+    fn only_a_status_with_tidemark_details_counts_as_a_response() {
         for code in (0..=16).map(Code::from_i32) {
             let failure = Failure::from(Status::new(code, "x"));
-            assert_eq!(failure.reach, Reach::Lost, "{code:?}");
+            assert_eq!(failure.delivery, Delivery::Lost, "{code:?}");
             assert!(failure.may_have_effect(), "{code:?}");
         }
         let mut details = tonic_types::ErrorDetails::new();
         details.set_error_info("CALM", "elsewhere", std::collections::HashMap::new());
         let foreign = Status::with_error_details(Code::ResourceExhausted, "x", details);
-        assert_eq!(Failure::from(foreign).reach, Reach::Lost);
+        assert_eq!(Failure::from(foreign).delivery, Delivery::Lost);
         let mut details = tonic_types::ErrorDetails::new();
         let kind = ("kind".to_owned(), "BUSY".to_owned());
         details.set_error_info("TOO_MANY", DOMAIN, std::collections::HashMap::from([kind]));
         let ours = Failure::from(Status::with_error_details(Code::ResourceExhausted, "x", details));
-        assert_eq!((ours.reach, ours.may_have_effect()), (Reach::Answered, false));
+        assert_eq!((ours.delivery, ours.may_have_effect()), (Delivery::Responded, false));
     }
 }

@@ -1,32 +1,12 @@
-//! # tidemark-client: the Rust client
+//! The Rust client for Tidemark, a replicated wide-column time-series store.
 //!
-//! Connects to one or several regions, prefers the first, moves to another when a whole region is lost and returns with
-//! hysteresis. Routes every request to the leader of the row's tablet, batches writes with bounded memory and order per
-//! row, retries what may be retried, and says plainly when an outcome is unknown.
-//!
-//! **May not know:** the server's insides; only `base` (the nouns) and `proto` (the wire), which stops in here: no public
-//! type of this crate is a wire type.
-//!
-//! ```text
-//!  Client ── Table ── put/get/scan/check_and_mutate/…        one call: `call` retries single attempts
-//!    │         └──── Writer: `writer::core` decides, `writer::run` carries bytes
-//!    ├── Admin: tables, replication, cluster
-//!    └── Shared: `failover` (which region; told by `probe` and `failback`), `routing` (which node), `connections` (which channel)
-//! ```
-//!
-//! | module | what it holds |
-//! |---|---|
-//! | [`options`] | settings with units, bounds and defaults |
-//! | [`error`] | [`ClientError`]: what to do, where it failed, after how many attempts |
-//! | [`mutation`], [`row`], [`filter`] | what is written, what comes back, what is asked |
-//! | [`table`], [`scan`], [`writer`], [`admin`] | the handles |
-//!
-//! When you change how an error is classified (`call::judge`), also look at `writer::core`: it follows the same rules
-//! for batches.
+//! The client routes each request to the leader of the row's tablet, and retries it when that is safe. If it cannot
+//! tell whether a write was applied, it returns [`ErrorKind::UnknownOutcome`]. With several regions configured, it
+//! fails over when the active region is lost, and fails back once the preferred region has recovered and caught up.
 //!
 //! ```no_run
+//! use futures::TryStreamExt;
 //! use tidemark_client::{Client, ClientOptions, RowMutation, ScanRequest, now_micros};
-//! use futures::StreamExt;
 //!
 //! # async fn example() -> Result<(), tidemark_client::ClientError> {
 //! let options = ClientOptions::builder()
@@ -37,54 +17,70 @@
 //! let table = client.table("telemetry");
 //! table.mutate_row(RowMutation::new("device-17").put("m", "temperature", now_micros(), "21.5")).await?;
 //! let mut rows = table.scan(ScanRequest::prefix("device-"));
-//! while let Some(row) = rows.next().await {
-//!     println!("{:?}", row?.key);
+//! while let Some(row) = rows.try_next().await? {
+//!     println!("{:?}", row.key);
 //! }
 //! # Ok(()) }
 //! ```
+//!
+//! | Task | Start with |
+//! |---|---|
+//! | Connect; configure timeouts, retries and failover | [`Client`], [`ClientOptions`] |
+//! | Read and write single rows | [`Table`], [`RowMutation`], [`Row`] |
+//! | Ingest at high throughput | [`Writer`] and `examples/ingest.rs` |
+//! | Scan and aggregate | [`ScanRequest`], [`Filter`], [`AggregateRequest`] and `examples/scan.rs` |
+//! | Manage tables and replication | [`Admin`] |
+//! | Handle errors | [`ClientError`] |
+//!
+//! # Internals
+//!
+//! The crate depends on `tidemark-base` and `tidemark-proto`, and on no other server crate. Protobuf messages stay
+//! inside it.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `client`, `options`, `error` | The entry point, its configuration and its errors |
+//! | `model` | Mutations, rows and filters |
+//! | `table` | Single-row operations, scans, aggregates and digests |
+//! | `writer` | Write batching with bounded memory and per-row ordering |
+//! | `admin` | Table, replication and cluster administration |
+//! | `rpc` | Retry loop, routing cache and connection pool |
+//! | `failover` | Region selection, health probes and failback |
+//!
+//! `rpc::retry` classifies failures for three retry loops: `rpc::call`, `table::scan` and `writer::batcher`. Check all
+//! three when you change it.
 
-pub mod admin;
-pub mod aggregate;
-mod call;
+mod admin;
 mod client;
-mod connections;
-mod digest;
-pub mod error;
-mod failback;
+mod error;
 mod failover;
-pub mod filter;
-pub mod mutation;
-pub mod options;
-mod probe;
-mod routing;
-pub mod row;
-pub mod scan;
-#[cfg(test)]
-mod silence_tests;
-pub mod table;
-pub mod writer;
+mod model;
+mod options;
+mod rpc;
+mod table;
+mod writer;
 
 pub use admin::{
     Admin, ClusterStatus, Compression, DisableOutcome, Discarded, EnableOutcome, Family, Layout, LinkStatus,
     NodeStatus, Peer, Quarantine, QuarantineEntry, StreamStatus, TableChange, TableInfo, TableSpec, TabletStatus,
 };
-pub use aggregate::{AggregateGroup, AggregateRequest};
 pub use client::Client;
-pub use digest::Digest;
 pub use error::{ClientError, Result};
-pub use filter::{CompareOp, Filter};
-pub use mutation::{RowMutation, SERVER_TIMESTAMP};
+pub use model::filter::{CompareOp, Filter};
+pub use model::mutation::{RowMutation, SERVER_TIMESTAMP, Written};
+pub use model::row::{Cell, Row};
 pub use options::{ClientOptions, ClientOptionsBuilder, RegionEndpoints, RetryPolicy};
-pub use row::{Cell, Row};
-pub use scan::{Consistency, Scan, ScanRequest};
+pub use table::aggregate::{AggregateGroup, AggregateRequest};
+pub use table::digest::Digest;
+pub use table::scan::{Consistency, Scan, ScanRequest};
 pub use table::{Count, Rule, Table};
 pub use tidemark_base::aggregate::{NumberForm, Stats};
 pub use tidemark_base::{ErrorKind, Reason, RowRange, TimestampRange};
 pub use tidemark_proto::{ByteStream, Dial, Dialer};
-pub use writer::{WriteTicket, Writer, WriterOptions, Written};
+pub use writer::{WriteTicket, Writer, WriterOptions};
 
-/// The wall clock in microseconds since 1970: a version for a reading taken now. Giving a version makes a put a fact that
-/// may be sent twice; [`SERVER_TIMESTAMP`] does not.
+/// The wall-clock time in microseconds since the Unix epoch, for use as a cell's timestamp. A put with an explicit
+/// timestamp is idempotent and can be retried, unlike one with [`SERVER_TIMESTAMP`].
 pub fn now_micros() -> i64 {
     std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)

@@ -1,35 +1,36 @@
-//! Settings of a client: what was given, checked once, with units, bounds and defaults.
+//! Client configuration: regions, timeouts, retries and failover, with their defaults and valid ranges.
 
 use crate::error::{ClientError, Result};
 use std::time::Duration;
 use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::Dialer;
 
-/// A region and some of its nodes. More nodes are learnt from the region itself.
+/// A region's name and seed addresses. The client discovers the other nodes from the seeds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegionEndpoints {
-    /// The region's name; it appears in errors and in [`crate::Written`].
+    /// The name that identifies the region in errors and in [`Written`](crate::Written).
     pub name: String,
-    /// `host:port` of one or more nodes. All of them are asked when the region seems lost, so give several.
+    /// Addresses (`host:port`) of one or more nodes. List several, so that one failed node is not mistaken for a lost
+    /// region.
     pub addresses: Vec<String>,
 }
 
-/// When and how long to retry.
+/// Exponential backoff and the overall deadline for retries.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RetryPolicy {
-    /// Pause before the first repeat; 20 ms. Every pause is shortened by a random part of up to a half.
+    /// The backoff before the first retry. Default: 20 ms. Jitter shortens every backoff by up to half.
     pub initial: Duration,
-    /// Greatest pause; 200 ms. A tablet gets its next leader in half a second to a second; a longer pause would add itself
-    /// to that gap. A server that is overloaded asks for more by its own hint.
+    /// The maximum backoff. Default: 200 ms. Electing a new leader takes 0.5 to 1 s, and a longer backoff would extend
+    /// that outage. An overloaded server can request a longer one.
     pub max: Duration,
-    /// Factor from one pause to the next; 2.
+    /// The factor by which the backoff grows. Default: 2.
     pub multiplier: f64,
-    /// From the call until the last attempt ends; 30 s, 10 ms to 24 h. A scan may take longer: for it the time runs from an
-    /// interruption until rows come again.
+    /// The total time allowed for a call, including retries. Default: 30 s; range: 10 ms to 24 h. For a scan, it limits
+    /// the time from an interruption until rows arrive again.
     ///
-    /// A conditional write ([`crate::Table::check_and_mutate`], [`crate::Table::read_modify_write`]) whose answer was lost
-    /// is repeated for five minutes at most, however late the deadline, and is an unknown outcome then: a region forgets
-    /// after ten minutes which of them it has applied, and would apply a later repeat once more.
+    /// Regardless of this setting, [`check_and_mutate`](crate::Table::check_and_mutate) and
+    /// [`read_modify_write`](crate::Table::read_modify_write) return an unknown outcome five minutes after a lost
+    /// response. Servers retain idempotency tokens for ten minutes, and would apply a later retry again.
     pub deadline: Duration,
 }
 
@@ -44,13 +45,13 @@ impl Default for RetryPolicy {
     }
 }
 
-/// Checked settings; made by [`ClientOptions::builder`].
+/// A validated client configuration. Create one with [`ClientOptions::builder`] or [`ClientOptions::single`].
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
     pub(crate) regions: Vec<RegionEndpoints>,
     pub(crate) request_timeout: Duration,
     pub(crate) connect_timeout: Duration,
-    pub(crate) first_answer_within: Option<Duration>,
+    pub(crate) startup_timeout: Option<Duration>,
     pub(crate) failover_after: Duration,
     pub(crate) failover_stalled_after: Duration,
     pub(crate) failback_after: Duration,
@@ -61,14 +62,14 @@ pub struct ClientOptions {
 }
 
 impl ClientOptions {
-    /// A builder with the defaults and no region.
+    /// Returns a builder with default settings and no regions.
     pub fn builder() -> ClientOptionsBuilder {
         ClientOptionsBuilder {
             options: ClientOptions {
                 regions: Vec::new(),
                 request_timeout: Duration::from_secs(5),
                 connect_timeout: Duration::from_secs(1),
-                first_answer_within: None,
+                startup_timeout: None,
                 failover_after: Duration::from_millis(500),
                 failover_stalled_after: Duration::from_secs(10),
                 failback_after: Duration::from_secs(10),
@@ -80,18 +81,18 @@ impl ClientOptions {
         }
     }
 
-    /// One region with those addresses (`host:port`) and the defaults for the rest.
+    /// Default settings for a single region with these addresses (`host:port`).
     pub fn single<A: Into<String>>(addresses: impl IntoIterator<Item = A>) -> Result<ClientOptions> {
         ClientOptions::builder().region("default", addresses).build()
     }
 
-    /// The regions, the preferred one first.
+    /// The regions, in order of preference.
     pub fn regions(&self) -> &[RegionEndpoints] {
         &self.regions
     }
 }
 
-/// Builds [`ClientOptions`]; [`ClientOptionsBuilder::build`] checks them.
+/// A builder for [`ClientOptions`].
 ///
 /// ```
 /// use std::time::Duration;
@@ -109,7 +110,7 @@ pub struct ClientOptionsBuilder {
 }
 
 impl ClientOptionsBuilder {
-    /// Adds a region; the first one added is preferred.
+    /// Adds a region. Regions are preferred in the order in which they are added.
     pub fn region<A: Into<String>>(self, name: impl Into<String>, addresses: impl IntoIterator<Item = A>) -> Self {
         self.endpoints(RegionEndpoints {
             name: name.into(),
@@ -117,92 +118,99 @@ impl ClientOptionsBuilder {
         })
     }
 
-    /// Adds a region; the first one added is preferred.
+    /// Like [`region`](Self::region), for a [`RegionEndpoints`] value.
     pub fn endpoints(mut self, region: RegionEndpoints) -> Self {
         self.options.regions.push(region);
         self
     }
 
-    /// How long one attempt may take; 5 s, 10 ms to 10 min.
+    /// The timeout of one attempt. Default: 5 s; range: 10 ms to 10 min.
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
         self.options.request_timeout = timeout;
         self
     }
 
-    /// How long a connection may take to open; 1 s, 10 ms to 1 min. Short, because a lost node is found by it.
+    /// The timeout for opening a connection, which also detects lost nodes. Default: 1 s; range: 10 ms to 1 min.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.options.connect_timeout = timeout;
         self
     }
 
-    /// How long [`crate::Client::connect`] waits for a first answer; as long as `request_timeout`, 10 ms to 10 min.
-    pub fn first_answer_within(mut self, duration: Duration) -> Self {
-        self.options.first_answer_within = Some(duration);
+    /// How long [`Client::connect`](crate::Client::connect) waits for a region to respond. Default: the request
+    /// timeout; range: 10 ms to 10 min.
+    pub fn startup_timeout(mut self, duration: Duration) -> Self {
+        self.options.startup_timeout = Some(duration);
         self
     }
 
-    /// How long no node of the active region may answer before another region is used; 500 ms, 50 ms to 1 h.
+    /// How long all nodes of the active region must be unresponsive before the client fails over. Default: 500 ms;
+    /// range: 50 ms to 1 h.
     pub fn failover_after(mut self, duration: Duration) -> Self {
         self.options.failover_after = duration;
         self
     }
 
-    /// How long the active region may answer, but only with "unavailable" (no quorum), before another region is used;
-    /// 10 s, at least `failover_after`. Longer than an election.
+    /// How long the active region must respond only with "unavailable" (no quorum) before the client fails over. It
+    /// should exceed the duration of an election. Default: 10 s; range: `failover_after` to 24 h.
     pub fn failover_stalled_after(mut self, duration: Duration) -> Self {
         self.options.failover_stalled_after = duration;
         self
     }
 
-    /// How long a better region must have been healthy without a break before it is used again; 10 s, 50 ms to 24 h.
-    /// A region without a table that is in use and that the active region has is not healthy: nobody returns to it. Nor to one
-    /// that lags, see [`ClientOptionsBuilder::failback_lag`].
+    /// How long a preferred region must be continuously healthy before the client fails back. Default: 10 s; range: 50
+    /// ms to 24 h.
+    ///
+    /// A region is unhealthy if it lacks a table that the client uses in the active region. Failback also waits for
+    /// replication; see [`failback_lag`](Self::failback_lag).
     pub fn failback_after(mut self, duration: Duration) -> Self {
         self.options.failback_after = duration;
         self
     }
 
-    /// How far a better region may be behind the active one when it is used again; 1 s, 10 ms to 24 h. So much of what was
-    /// written last may be missing there for a moment, and an increment made meanwhile does not count it.
+    /// The maximum replication lag at which the client fails back. Default: 1 s; range: 10 ms to 24 h.
     ///
-    /// The active region is asked for the lag of the tables that this client has used. One that it does not replicate with the
-    /// better region keeps nobody away, because there is nothing to wait for. What does is said in the log once a minute.
+    /// The most recent writes, up to this lag, may be missing just after failback. An increment made then does not
+    /// include them.
     ///
-    /// A client that starts goes to the first region that answers, however far it is behind: while a region catches up, name
+    /// Only tables that this client has used and that are replicated to the preferred region count. While lag delays
+    /// failback, the client logs a warning once a minute.
+    ///
+    /// A new client connects to the first reachable region regardless of lag. While a region is catching up, list
     /// another one first.
     pub fn failback_lag(mut self, duration: Duration) -> Self {
         self.options.failback_lag = duration;
         self
     }
 
-    /// When and how long to retry.
+    /// The retry policy.
     pub fn retry(mut self, retry: RetryPolicy) -> Self {
         self.options.retry = retry;
         self
     }
 
-    /// HTTP/2 connections to each node; 1, at most 8. More help a writer that fills a core.
+    /// The number of HTTP/2 connections per node. Default: 1; range: 1 to 8. More connections help a writer that
+    /// saturates a core.
     pub fn connections_per_node(mut self, connections: usize) -> Self {
         self.options.connections_per_node = connections;
         self
     }
 
-    /// How connections are made; through the operating system.
+    /// Overrides how connections are opened, for example in a simulated network. Default: the operating system's TCP.
     pub fn dialer(mut self, dialer: Dialer) -> Self {
         self.options.dialer = dialer;
         self
     }
 
-    /// The checked settings, or [`ErrorKind::InvalidArgument`] with the reason `OPTIONS_INVALID`.
+    /// Validates the settings. Fails with [`ErrorKind::InvalidArgument`] if one is invalid or no region was added.
     pub fn build(self) -> Result<ClientOptions> {
         let o = self.options;
         if o.regions.is_empty() {
-            return Err(invalid("no region is given"));
+            return Err(invalid("at least one region is required"));
         }
         for (at, region) in o.regions.iter().enumerate() {
             tidemark_base::names::check_name("region", &region.name)?;
             if o.regions[..at].iter().any(|r| r.name == region.name) {
-                return Err(invalid(format!("region {} is given twice", region.name)));
+                return Err(invalid(format!("region {} is configured twice", region.name)));
             }
             if region.addresses.is_empty() {
                 return Err(invalid(format!("region {} has no address", region.name)));
@@ -212,34 +220,34 @@ impl ClientOptionsBuilder {
             }
         }
         let ms = Duration::from_millis;
-        within("request_timeout", o.request_timeout, ms(10), ms(600_000))?;
-        within("connect_timeout", o.connect_timeout, ms(10), ms(60_000))?;
-        let first = o.first_answer_within.unwrap_or(o.request_timeout);
-        within("first_answer_within", first, ms(10), ms(600_000))?;
-        within("failover_after", o.failover_after, ms(50), ms(3_600_000))?;
-        within(
+        check_range("request_timeout", o.request_timeout, ms(10), ms(600_000))?;
+        check_range("connect_timeout", o.connect_timeout, ms(10), ms(60_000))?;
+        let first = o.startup_timeout.unwrap_or(o.request_timeout);
+        check_range("startup_timeout", first, ms(10), ms(600_000))?;
+        check_range("failover_after", o.failover_after, ms(50), ms(3_600_000))?;
+        check_range(
             "failover_stalled_after",
             o.failover_stalled_after,
             o.failover_after,
             ms(86_400_000),
         )?;
-        within("failback_after", o.failback_after, ms(50), ms(86_400_000))?;
-        within("failback_lag", o.failback_lag, ms(10), ms(86_400_000))?;
-        within("retry.initial", o.retry.initial, ms(1), ms(60_000))?;
-        within("retry.max", o.retry.max, o.retry.initial, ms(600_000))?;
-        within("retry.deadline", o.retry.deadline, ms(10), ms(86_400_000))?;
+        check_range("failback_after", o.failback_after, ms(50), ms(86_400_000))?;
+        check_range("failback_lag", o.failback_lag, ms(10), ms(86_400_000))?;
+        check_range("retry.initial", o.retry.initial, ms(1), ms(60_000))?;
+        check_range("retry.max", o.retry.max, o.retry.initial, ms(600_000))?;
+        check_range("retry.deadline", o.retry.deadline, ms(10), ms(86_400_000))?;
         if !(1.0..=10.0).contains(&o.retry.multiplier) {
-            return Err(invalid("retry.multiplier lies between 1 and 10"));
+            return Err(invalid("retry.multiplier must be between 1 and 10"));
         }
         if !(1..=8).contains(&o.connections_per_node) {
-            return Err(invalid("connections_per_node lies between 1 and 8"));
+            return Err(invalid("connections_per_node must be between 1 and 8"));
         }
         Ok(o)
     }
 }
 
-/// Checks `host:port`. A scheme is rejected, because an address that people copy from elsewhere should fail here and
-/// not as a connection that never opens.
+/// Validates `host:port`. A URL scheme is rejected here, so that a pasted URL gives a clear error instead of a
+/// connection failure.
 pub(crate) fn check_address(address: &str) -> Result<()> {
     let good = address.rsplit_once(':').is_some_and(|(host, port)| {
         !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok_and(|port| port != 0)
@@ -251,12 +259,12 @@ pub(crate) fn check_address(address: &str) -> Result<()> {
     }
 }
 
-fn within(what: &str, value: Duration, least: Duration, most: Duration) -> Result<()> {
-    if (least..=most).contains(&value) {
+fn check_range(name: &str, value: Duration, min: Duration, max: Duration) -> Result<()> {
+    if (min..=max).contains(&value) {
         Ok(())
     } else {
         Err(invalid(format!(
-            "{what} is {value:?}; it lies between {least:?} and {most:?}"
+            "{name} is {value:?}; it must be between {min:?} and {max:?}"
         )))
     }
 }

@@ -1,4 +1,4 @@
-//! Between the plain types of administration and the wire, by hand.
+//! Conversions between the public administration types and their protobuf messages.
 
 use super::{
     ClusterStatus, Compression, Family, Layout, LinkStatus, NodeStatus, Peer, StreamStatus, TableChange, TableInfo,
@@ -102,7 +102,7 @@ impl From<Peer> for v1::Peer {
     fn from(peer: Peer) -> v1::Peer {
         v1::Peer {
             name: peer.name,
-            region: peer.region,
+            region: peer.region_id,
             addresses: peer.addresses,
         }
     }
@@ -112,7 +112,7 @@ impl From<v1::Peer> for Peer {
     fn from(peer: v1::Peer) -> Peer {
         Peer {
             name: peer.name,
-            region: peer.region,
+            region_id: peer.region,
             addresses: peer.addresses,
         }
     }

@@ -1,59 +1,59 @@
-//! What waits in quarantine: shown, and given up.
+//! Lists and discards quarantined rows: replicated mutations that this region cannot apply yet.
 
 use super::Admin;
-use crate::call::Safety;
-use crate::client::Target;
 use crate::error::Result;
+use crate::rpc::retry::Idempotency;
+use crate::rpc::target::Target;
 use tidemark_proto::v1;
 
-/// Row mutations of one record of a peer that wait in one tablet (R17).
+/// The row mutations of one feed record from a peer that are quarantined in one tablet (R17).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuarantineEntry {
-    /// Names it for [`Admin::discard_quarantine`].
+    /// The entry ID, for [`Admin::discard_quarantine`].
     pub id: String,
-    /// The peer that they came from.
+    /// The peer region that sent the mutations.
     pub peer: String,
-    /// The tablet here.
+    /// The ID of the local tablet.
     pub tablet: u64,
-    /// Why they wait.
+    /// Why the mutations cannot be applied.
     pub cause: String,
-    /// What to do about it.
+    /// The suggested operator action.
     pub action: String,
-    /// When the oldest was written, by the peer's clock; microseconds. Of a record that cannot be read: not before; 0 = not
-    /// known, and then the age is 0 too.
+    /// When the oldest mutation was written, in microseconds by the peer's clock. For an unreadable record this is a
+    /// lower bound. It is 0 if unknown, and `age_ms` is then 0 too.
     pub oldest_micros: i64,
-    /// How long ago that is, by this region's clock.
+    /// The age of the oldest mutation, by this region's clock.
     pub age_ms: u64,
-    /// How many; 1 for a record that cannot be read.
+    /// The number of row mutations, or 1 for an unreadable record.
     pub rows: u64,
-    /// Their bytes.
+    /// The size of the mutations.
     pub bytes: u64,
-    /// Some row keys; none of a record that cannot be read.
+    /// A sample of the row keys. Empty for an unreadable record.
     pub sample_rows: Vec<Vec<u8>>,
 }
 
-/// A part of a table's quarantine.
+/// The result of [`Admin::list_quarantine`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Quarantine {
-    /// By tablet, oldest record first.
+    /// The entries, ordered by tablet and then oldest first.
     pub entries: Vec<QuarantineEntry>,
-    /// There are more.
+    /// Whether the list was truncated.
     pub more: bool,
 }
 
-/// What was given up.
+/// The result of [`Admin::discard_quarantine`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Discarded {
-    /// Entries.
+    /// The number of entries discarded.
     pub entries: u64,
-    /// Row mutations in them.
+    /// The number of row mutations in those entries.
     pub rows: u64,
-    /// Bytes that they counted against the quarantine's bound.
+    /// The bytes that those entries counted against the quarantine limit.
     pub bytes: u64,
 }
 
 impl Admin {
-    /// What came from peers (of one, if named) for a table and cannot be applied yet; at most `limit` entries, 0 = 100.
+    /// Lists a table's quarantined entries, from one peer or from all. Returns at most `limit` entries; 0 means 100.
     pub async fn list_quarantine(&self, table: &str, peer: Option<&str>, limit: u32) -> Result<Quarantine> {
         let request = v1::ListQuarantineRequest {
             table: table.to_owned(),
@@ -61,15 +61,17 @@ impl Admin {
             limit,
         };
         let list = |t: Target, r| async move { Ok(t.replication().list_quarantine(t.request(r)).await?.into_inner()) };
-        let answer = self.ask(Safety::Read, request, list).await?;
+        let response = self.execute(Idempotency::ReadOnly, request, list).await?;
         Ok(Quarantine {
-            entries: answer.entries.into_iter().map(QuarantineEntry::from).collect(),
-            more: answer.more,
+            entries: response.entries.into_iter().map(QuarantineEntry::from).collect(),
+            more: response.more,
         })
     }
 
-    /// Gives up the named entries, or with no id everything of that peer that waits now. The rows are lost to this region:
-    /// the peer does not send them again. `accept_loss` says that this is meant; without it the servers reject.
+    /// Discards the given entries, or all of the peer's current entries if `ids` is empty.
+    ///
+    /// The peer does not resend these rows, so this region loses them permanently. The server rejects the request
+    /// unless `accept_loss` is set.
     pub async fn discard_quarantine(
         &self,
         table: &str,
@@ -85,12 +87,12 @@ impl Admin {
         };
         let discard =
             |t: Target, r| async move { Ok(t.replication().discard_quarantine(t.request(r)).await?.into_inner()) };
-        // Not repeated by itself: what arrived meanwhile would go too.
-        let answer = self.ask(Safety::Once, request, discard).await?;
+        // Not idempotent: a retry would also discard entries that arrived after the first attempt.
+        let response = self.execute(Idempotency::None, request, discard).await?;
         Ok(Discarded {
-            entries: answer.entries,
-            rows: answer.rows,
-            bytes: answer.bytes,
+            entries: response.entries,
+            rows: response.rows,
+            bytes: response.bytes,
         })
     }
 }

@@ -1,21 +1,22 @@
-//! [`Writer`]: many writes, few requests.
+//! The batching [`Writer`], for high-throughput ingest.
 //!
 //! ```text
-//!  write() ── waits for memory ──▶ inbox ──▶ core: queue per tablet ──▶ batches ──▶ requests, several at once
-//!     ▲                                        │  a row that is under way holds back its later mutations
-//!     └── ticket: one result a write ◀─────────┘  failures: again after a pause, elsewhere, or an error
+//!  write() ── waits for buffer space ──▶ inbox ──▶ batcher: one queue per tablet ──▶ concurrent write RPCs
+//!     ▲                                              │  an in-flight row holds back its later mutations
+//!     └── ticket: one result per write ◀─────────────┘  failed writes are retried, failed over or reported
 //! ```
-//! The core decides and does no I/O; the task in `run` owns it and carries bytes.
+//! `batcher` is a state machine without I/O. `task` owns it and sends the RPCs.
 
-mod core;
+mod batcher;
 #[cfg(test)]
-mod core_tests;
-mod run;
+mod batcher_tests;
+mod pending;
+mod task;
 
-use self::core::{Flush, Flushed, Pending};
 use crate::error::{ClientError, Result};
-use crate::mutation::RowMutation;
+use crate::model::mutation::{RowMutation, Written};
 use crate::table::Table;
+use crate::writer::pending::{Flush, FlushResult, PendingWrite};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -26,22 +27,22 @@ use tidemark_base::{ErrorKind, Reason, limits};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
-/// Writes that wait between the callers and the writer's task; memory is bounded by bytes, this only bounds the hand-over.
+/// Capacity of the channel to the writer's task. Memory is bounded separately, by `buffer_bytes_max`.
 const INBOX_WRITES: usize = 4_096;
 
-/// How a writer batches. Values outside their bounds are moved to the nearest bound.
+/// The batching and buffering limits of a [`Writer`]. Out-of-range values are clamped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriterOptions {
-    /// Bytes of mutations that may wait or be under way; [`Writer::write`] waits beyond it. 64 MiB, 1 KiB to 4 GiB. The
-    /// encoded form of what is under way comes on top, at worst as much again.
+    /// The maximum size of queued and in-flight mutations, above which [`Writer::write`] waits. Default: 64 MiB; range:
+    /// 1 KiB to 4 GiB. Encoded in-flight batches can use as much memory again.
     pub buffer_bytes_max: usize,
-    /// A batch is sent when it has so many bytes; 256 KiB, at most 16 MiB. One greater row goes alone.
+    /// The target batch size. A larger row is sent alone. Default: 256 KiB; maximum: 16 MiB.
     pub batch_bytes: usize,
-    /// A batch is sent when it has so many rows; 1,000, at most 65,536.
+    /// The maximum number of rows per batch. Default: 1,000; maximum: 65,536.
     pub batch_rows: usize,
-    /// A smaller batch is sent when its oldest row has waited so long; 5 ms, at most 10 s.
+    /// How long a partial batch waits for more rows. Default: 5 ms; maximum: 10 s.
     pub linger: Duration,
-    /// Batches of one tablet under way at once; 4, 1 to 64. Never two with the same row.
+    /// The maximum number of in-flight batches per tablet. They never share a row. Default: 4; range: 1 to 64.
     pub in_flight_max: usize,
 }
 
@@ -69,26 +70,20 @@ impl WriterOptions {
     }
 }
 
-/// A write that a quorum has on disk.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Written {
-    /// The region that acknowledged it.
-    pub region: String,
-}
-
-/// Batches writes of one table. Cheap to clone; clones share buffer and order.
+/// Batches writes to one table. Clones are cheap and share the buffer and the ordering guarantee.
 ///
-/// **Order**: mutations of one row take effect in the order in which `write` was called for them. Rows are independent.
+/// **Ordering:** mutations of the same row are applied in the order of the [`write`](Self::write) calls. Different rows
+/// are independent.
 ///
-/// **Memory**: `write` waits while `buffer_bytes_max` is used up.
+/// **Backpressure:** `write` waits while the buffer ([`WriterOptions::buffer_bytes_max`]) is full.
 ///
-/// **Results**: each write has its own, by its [`WriteTicket`]. A dropped ticket loses only the result; that something went
-/// wrong is also said by [`Writer::flush`], to every clone.
+/// **Errors:** each write's [`WriteTicket`] resolves to its result. Tickets may be dropped, because
+/// [`flush`](Self::flush) and [`close`](Self::close) also report failed writes.
 ///
-/// **Lost answers**: a mutation of puts with their own versions is sent again, also to another region. Any other is an
-/// [`ErrorKind::UnknownOutcome`] as soon as it may have arrived.
+/// **Retries:** [idempotent](RowMutation::is_idempotent) mutations are retried after a lost response, in another region
+/// if necessary. Other mutations then fail with [`ErrorKind::UnknownOutcome`].
 ///
-/// Dropping the last clone lets what was written finish in the background.
+/// When the last clone is dropped, accepted writes complete in the background.
 ///
 /// ```no_run
 /// # async fn example(table: tidemark_client::Table) -> Result<(), tidemark_client::ClientError> {
@@ -107,46 +102,53 @@ pub struct Writer {
     memory: Arc<Semaphore>,
     bytes_max: usize,
     deadline: Duration,
-    told: Told,
+    acknowledged: FlushCursor,
 }
 
-/// The last flush whose outcome a clone of the writer knows: it is not told of the same error twice, and no other clone's
-/// flush takes the error away from it.
+/// The last flush whose result a clone of the writer has seen. Tracking it per clone reports an error to each clone
+/// exactly once.
 #[derive(Debug, Default)]
-struct Told {
-    here: AtomicU64,
-    /// The greatest of all clones.
-    anywhere: Arc<AtomicU64>,
+struct FlushCursor {
+    local: AtomicU64,
+    /// The maximum over all clones.
+    global: Arc<AtomicU64>,
 }
 
-impl Told {
-    fn note(&self, flush: u64) {
-        self.here.fetch_max(flush, Ordering::Relaxed);
-        self.anywhere.fetch_max(flush, Ordering::Relaxed);
+impl FlushCursor {
+    fn advance(&self, flush: u64) {
+        self.local.fetch_max(flush, Ordering::Relaxed);
+        self.global.fetch_max(flush, Ordering::Relaxed);
     }
 }
 
-impl Clone for Told {
-    /// A new clone hears of what nobody was told so far. Were it to hear of everything again, a writer that is cloned for
-    /// each request would report one old error for ever.
-    fn clone(&self) -> Told {
-        Told {
-            here: AtomicU64::new(self.anywhere.load(Ordering::Relaxed)),
-            anywhere: self.anywhere.clone(),
+impl Clone for FlushCursor {
+    /// A new clone sees only errors that no flush has reported yet. Otherwise, a writer that is cloned per request
+    /// would report one old error forever.
+    fn clone(&self) -> FlushCursor {
+        FlushCursor {
+            local: AtomicU64::new(self.global.load(Ordering::Relaxed)),
+            global: self.global.clone(),
         }
     }
 }
 
-/// What callers tell the writer's task.
+/// A message to the writer's task.
 #[derive(Debug)]
 pub(crate) enum Message {
-    Write(Pending),
+    Write(PendingWrite),
     Flush(Flush),
     Close(Flush),
 }
 
+impl Table {
+    /// Creates a batching [`Writer`] for this table. Must be called within a Tokio runtime.
+    pub fn writer(&self, options: WriterOptions) -> Writer {
+        Writer::start(self.clone(), options)
+    }
+}
+
 impl Writer {
-    pub(crate) fn start(table: Table, options: WriterOptions) -> Writer {
+    fn start(table: Table, options: WriterOptions) -> Writer {
         let options = options.bounded();
         let (inbox, messages) = mpsc::channel(INBOX_WRITES);
         let writer = Writer {
@@ -154,17 +156,21 @@ impl Writer {
             memory: Arc::new(Semaphore::new(options.buffer_bytes_max)),
             bytes_max: options.buffer_bytes_max,
             deadline: table.shared.options.retry.deadline,
-            told: Told::default(),
+            acknowledged: FlushCursor::default(),
         };
-        tokio::spawn(run::run(table, options, messages));
+        tokio::spawn(task::run(table, options, messages));
         writer
     }
 
-    /// Hands a mutation over, waiting for memory if need be. The ticket resolves when it is settled.
+    /// Queues a mutation, waiting for buffer space if necessary. Returns a ticket that resolves to the write's result.
     ///
-    /// The retry deadline counts from here. An error means that it was not accepted: `WRITER_CLOSED`.
+    /// The retry deadline starts when the mutation is queued.
+    ///
+    /// # Errors
+    ///
+    /// Fails with the reason `WRITER_CLOSED` if the writer has been closed. The mutation is then not written.
     pub async fn write(&self, mutation: RowMutation) -> Result<WriteTicket> {
-        // A mutation greater than the whole buffer waits for all of it.
+        // A mutation that is larger than the buffer reserves all of it.
         let bytes = mutation.bytes_len().min(self.bytes_max);
         let permits = u32::try_from(bytes).expect("the buffer is bounded at 4 GiB");
         let memory = self
@@ -174,43 +180,44 @@ impl Writer {
             .await
             .map_err(|_| closed())?;
         let (done, result) = oneshot::channel();
-        let pending = Pending::new(mutation, done, Some(memory), Instant::now() + self.deadline);
+        let pending = PendingWrite::new(mutation, done, Some(memory), Instant::now() + self.deadline);
         self.inbox.send(Message::Write(pending)).await.map_err(|_| closed())?;
         Ok(WriteTicket { result })
     }
 
-    /// Sends what waits and returns when every write accepted before, by any clone, is settled: `Ok` if all of them were
-    /// written, else one of the errors.
+    /// Sends all queued writes, and waits until every write accepted so far by any clone has completed.
     ///
-    /// An error is reported once to every clone that there was: by its first flush after the failed write, whatever the
-    /// other clones have been told. A clone that is made later hears only of errors that no flush has reported yet.
+    /// # Errors
+    ///
+    /// Returns one of the errors if any of those writes failed. Each existing clone sees the failure once, at its next
+    /// flush. A clone created later sees only errors that no flush has reported yet.
     pub async fn flush(&self) -> Result<()> {
-        self.settled(Message::Flush).await
+        self.flush_with(Message::Flush).await
     }
 
-    /// Flushes and stops the writer, its clones included.
+    /// Flushes, then closes the writer and all its clones.
     pub async fn close(self) -> Result<()> {
-        self.settled(Message::Close).await
+        self.flush_with(Message::Close).await
     }
 
-    async fn settled(&self, message: fn(Flush) -> Message) -> Result<()> {
+    async fn flush_with(&self, message: fn(Flush) -> Message) -> Result<()> {
         let (done, flushed) = oneshot::channel();
-        let told = self.told.here.load(Ordering::Relaxed);
-        let flush = message(Flush { told, done });
+        let acknowledged = self.acknowledged.local.load(Ordering::Relaxed);
+        let flush = message(Flush { acknowledged, done });
         self.inbox.send(flush).await.map_err(|_| closed())?;
-        let Flushed { number, result } = flushed.await.map_err(|_| stopped())?;
-        // Not before it is here: a caller that stops waiting has heard nothing.
-        self.told.note(number);
+        let FlushResult { number, result } = flushed.await.map_err(|_| stopped())?;
+        // Acknowledge only after receiving the result, so that a cancelled flush does not swallow an error.
+        self.acknowledged.advance(number);
         result
     }
 
-    /// Bytes that wait or are under way.
+    /// The size in bytes of the queued and in-flight mutations.
     pub fn buffered_bytes(&self) -> usize {
         self.bytes_max - self.memory.available_permits()
     }
 }
 
-/// The result of one write, when it is there. Dropping it does not take the write back.
+/// A future for the result of one write. Dropping it does not cancel the write.
 #[derive(Debug)]
 pub struct WriteTicket {
     result: oneshot::Receiver<Result<Written>>,
@@ -231,14 +238,14 @@ fn closed() -> ClientError {
         Reason::WriterClosed,
         "the writer is closed",
     )
-    .action_is("make another one")
+    .with_action("create a new writer")
 }
 
-/// The writer's task is gone, with the runtime or by a defect, and nobody knows what became of the write.
+/// The writer's task ended early, through runtime shutdown or a bug, so the write's outcome is unknown.
 fn stopped() -> ClientError {
     ClientError::new(
         ErrorKind::UnknownOutcome,
         Reason::WriterStopped,
-        "the writer stopped before the write was settled",
+        "the writer stopped before the write completed",
     )
 }

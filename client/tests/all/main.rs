@@ -1,6 +1,6 @@
-//! The client against regions that a test plays. One binary, so that linking happens once.
+//! Tests of the client against fake regions, in one binary so that it links once.
 
-#![allow(clippy::unwrap_used)] // These are tests, their short forms included.
+#![allow(clippy::unwrap_used)] // Fixture functions unwrap too.
 
 mod fake;
 mod regions;

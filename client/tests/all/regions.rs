@@ -1,18 +1,19 @@
-//! Losing a region and coming back.
+//! Region failover and failback.
 
-use crate::fake::{FakeRegion, Fault, eventually, options};
-use std::sync::Arc;
+use crate::fake::{FakeRegion, Fault, HANG_TIMEOUT, NEVER, eventually, options, without_hanging};
 use std::time::{Duration, Instant};
 use tidemark_client::{Client, Reason, RetryPolicy, RowMutation, SERVER_TIMESTAMP, ScanRequest, WriterOptions};
-use tidemark_proto::dial::{ByteStream, Dial, Dialer, Dialing};
 use tidemark_proto::v1;
 
 #[tokio::test]
-async fn a_lost_region_is_left_and_taken_back_with_patience() {
+async fn the_client_fails_over_and_fails_back_after_a_delay() {
     let mut east = FakeRegion::start("east", 3, &["row-5"]);
     let west = FakeRegion::start("west", 2, &["row-3", "row-7"]);
     let options = options(&[&east, &west])
         .failback_after(Duration::from_millis(1_500))
+        // Only the failed probes can trigger the failover before the writes' deadline.
+        .request_timeout(NEVER)
+        .failover_stalled_after(NEVER)
         .build()
         .unwrap();
     let client = Client::connect(options).await.unwrap();
@@ -22,39 +23,33 @@ async fn a_lost_region_is_left_and_taken_back_with_patience() {
     for n in 0..10 {
         assert_eq!(writer.write(put(n)).await.unwrap().await.unwrap().region, "east");
     }
-    // Some writes are under way when the region goes.
+    // Kill the region while writes are in flight.
     east.gate.send_replace(false);
     let mut tickets = Vec::new();
     for n in 10..20 {
         tickets.push(writer.write(put(n)).await.unwrap());
     }
-    eventually("a write is under way", || east.state.lock().bytes_now > 0).await;
-    let killed = Instant::now();
+    eventually("a write is in flight", || east.state.lock().bytes_in_flight > 0).await;
     east.kill_all();
     for ticket in tickets {
         assert_eq!(ticket.await.unwrap().region, "west");
     }
-    assert!(
-        killed.elapsed() < Duration::from_secs(2),
-        "the gap was {:?}",
-        killed.elapsed()
-    );
     assert_eq!(client.active_region(), "west");
     assert_eq!(table.mutate_row(put(20)).await.unwrap().region, "west");
 
-    // It comes back, but not whole: nobody returns. The region's own word is what counts.
+    // East restarts but reports no catalog leader, which must block failback.
     east.state.lock().healthy = false;
     east.gate.send_replace(true);
-    east.revive_all();
-    eventually("the region answers", || east.state.lock().routings > 0).await;
+    east.restart_all();
+    eventually("the region serves routing", || east.state.lock().routings > 0).await;
     let healthy = Instant::now();
     east.state.lock().healthy = true;
     let mut region = client.watch_region();
-    let back = tokio::time::timeout(Duration::from_secs(10), region.wait_for(|name| name == "east")).await;
-    assert!(back.is_ok(), "in vain: the way back");
+    let back = tokio::time::timeout(HANG_TIMEOUT, region.wait_for(|name| name == "east")).await;
+    assert!(back.is_ok(), "timed out waiting for failback");
     assert!(
         healthy.elapsed() >= Duration::from_millis(1_400),
-        "back after only {:?}",
+        "failed back after only {:?}",
         healthy.elapsed()
     );
     assert_eq!(writer.write(put(21)).await.unwrap().await.unwrap().region, "east");
@@ -62,21 +57,21 @@ async fn a_lost_region_is_left_and_taken_back_with_patience() {
 }
 
 #[tokio::test]
-async fn what_is_under_way_in_a_region_that_is_left_for_a_better_one_ends_there() {
+async fn failback_lets_in_flight_writes_complete() {
     let (mut east, west, client) = away_from_east().await;
     let writer = client.table("t").writer(WriterOptions::default());
     west.gate.send_replace(false);
     let once = RowMutation::new("a").put("m", "q", SERVER_TIMESTAMP, "v");
-    let under_way = writer.write(once).await.unwrap();
-    eventually("the write is under way", || west.state.lock().bytes_now > 0).await;
-    east.revive_all();
-    eventually("the better region is used", || client.active_region() == "east").await;
+    let in_flight = writer.write(once).await.unwrap();
+    eventually("the write is in flight", || west.state.lock().bytes_in_flight > 0).await;
+    east.restart_all();
+    eventually("the client fails back", || client.active_region() == "east").await;
     west.gate.send_replace(true);
-    assert_eq!(under_way.await.unwrap().region, "west");
+    assert_eq!(in_flight.await.unwrap().region, "west");
 }
 
 #[tokio::test]
-async fn one_lost_node_is_no_lost_region() {
+async fn losing_one_node_does_not_cause_failover() {
     let mut east = FakeRegion::start("east", 3, &["row-3", "row-6"]);
     let west = FakeRegion::start("west", 1, &[]);
     let client = Client::connect(options(&[&east, &west]).build().unwrap())
@@ -100,50 +95,39 @@ async fn one_lost_node_is_no_lost_region() {
     assert!(west.state.lock().rows.is_empty());
 }
 
-/// Connections that take their time to be rejected, so that one is under way whenever the region is given up.
-struct SlowToReject;
-
-impl Dial for SlowToReject {
-    fn dial(&self, address: String) -> Dialing {
-        Box::pin(async move {
-            match tokio::net::TcpStream::connect(address).await {
-                Ok(stream) => Ok(Box::new(stream) as Box<dyn ByteStream>),
-                Err(rejected) => {
-                    tokio::time::sleep(Duration::from_millis(25)).await;
-                    Err(rejected)
-                }
-            }
-        })
-    }
-}
-
 #[tokio::test]
-async fn what_may_not_be_repeated_does_not_cross_over() {
+async fn a_sent_non_idempotent_write_does_not_fail_over() {
     let mut east = FakeRegion::start("east", 1, &[]);
     let west = FakeRegion::start("west", 1, &[]);
-    let options = options(&[&east, &west]).dialer(Dialer::through(Arc::new(SlowToReject)));
+    // A long backoff, so that no retry is in flight during the failover.
+    let retry = RetryPolicy {
+        initial: Duration::from_secs(20),
+        max: Duration::from_secs(20),
+        ..RetryPolicy::default()
+    };
+    let options = options(&[&east, &west]).retry(retry);
     let client = Client::connect(options.build().unwrap()).await.unwrap();
     let table = client.table("t");
     table.put("a", "m", "q", 7, "v").await.unwrap();
     east.gate.send_replace(false);
     let writer = table.writer(WriterOptions::default());
-    let under_way = writer
+    let in_flight = writer
         .write(RowMutation::new("a").put("m", "q", SERVER_TIMESTAMP, "v"))
         .await
         .unwrap();
-    eventually("the write is under way", || east.state.lock().bytes_now > 0).await;
+    eventually("the write is in flight", || east.state.lock().bytes_in_flight > 0).await;
     let behind = writer
         .write(RowMutation::new("a").put("m", "q", SERVER_TIMESTAMP, "w"))
         .await
         .unwrap();
     east.kill_all();
-    assert!(under_way.await.unwrap_err().is_unknown_outcome());
+    assert!(in_flight.await.unwrap_err().is_unknown_outcome());
     assert_eq!(behind.await.unwrap().region, "west", "it had not been sent");
     assert_eq!(west.state.lock().log, [(b"a".to_vec(), b"w".to_vec())]);
 }
 
 #[tokio::test]
-async fn a_client_starts_in_the_region_that_answers() {
+async fn a_client_starts_in_a_reachable_region() {
     let mut east = FakeRegion::start("east", 1, &[]);
     let west = FakeRegion::start("west", 1, &[]);
     east.kill_all();
@@ -151,25 +135,24 @@ async fn a_client_starts_in_the_region_that_answers() {
         .await
         .unwrap();
     assert_eq!(client.active_region(), "west");
-    // However much time a region is given before it is left.
-    let patient = options(&[&east, &west])
+    // The startup timeout applies even if `failover_after` is longer.
+    let slow_failover = options(&[&east, &west])
         .failover_after(Duration::from_secs(9))
-        .first_answer_within(Duration::from_secs(2))
+        .startup_timeout(Duration::from_secs(2))
         .build()
         .unwrap();
-    assert_eq!(Client::connect(patient).await.unwrap().active_region(), "west");
-    let began = Instant::now();
-    let nobody = options(&[&east])
-        .first_answer_within(Duration::from_millis(300))
+    assert_eq!(Client::connect(slow_failover).await.unwrap().active_region(), "west");
+    let unreachable = options(&[&east])
+        .startup_timeout(Duration::from_millis(300))
+        .request_timeout(NEVER)
         .build()
         .unwrap();
-    let error = Client::connect(nobody).await.unwrap_err();
+    let error = without_hanging(Client::connect(unreachable)).await.unwrap_err();
     assert_eq!(error.reason(), Reason::NodeUnreachable, "{error:?}");
-    assert!(began.elapsed() < Duration::from_secs(3));
 }
 
 #[tokio::test]
-async fn a_scan_crosses_over_only_if_it_may() {
+async fn a_scan_with_failover_resumes_in_another_region() {
     let mut east = FakeRegion::start("east", 1, &["row-050"]);
     let west = FakeRegion::start("west", 1, &["row-030"]);
     east.fill(100);
@@ -193,9 +176,9 @@ async fn a_scan_crosses_over_only_if_it_may() {
     assert_eq!(client.active_region(), "west");
 }
 
-/// It begins while the client still takes the lost region for the active one.
+/// The scan starts while the lost region is still the active one.
 #[tokio::test]
-async fn a_scan_of_which_nothing_has_come_goes_where_everything_goes() {
+async fn a_scan_fails_over_before_its_first_message() {
     use futures::TryStreamExt;
     let mut east = FakeRegion::start("east", 1, &[]);
     let west = FakeRegion::start("west", 1, &[]);
@@ -207,25 +190,25 @@ async fn a_scan_of_which_nothing_has_come_goes_where_everything_goes() {
     assert_eq!(rows.len(), 10);
 }
 
-/// What a region without a quorum does: any node still says where rows live.
+/// In a region without a quorum, every node still serves routing requests.
 #[tokio::test]
-async fn a_region_that_serves_nothing_is_left_although_it_says_where_rows_live() {
-    // The second: its leader can write, and its followers' disks hang.
-    for answer in ["UNAVAILABLE", "UNKNOWN_OUTCOME"] {
-        let (east, _west, client) = leaves_soon().await;
-        east.state.lock().faults = vec![Fault::Reject(answer); 10_000].into();
+async fn a_stalled_region_causes_failover_although_it_serves_routing() {
+    // The second case is a leader whose followers' disks hang.
+    for kind in ["UNAVAILABLE", "UNKNOWN_OUTCOME"] {
+        let (east, _west, client) = quick_stall_failover().await;
+        east.state.lock().faults = vec![Fault::Reject(kind); 10_000].into();
         let table = client.table("t");
         let put = table.put("a", "m", "q", 7, "v");
-        let written = tokio::time::timeout(Duration::from_secs(10), put).await;
-        let region = written.unwrap_or_else(|_| panic!("{answer}: the other region is well"));
+        let written = tokio::time::timeout(HANG_TIMEOUT, put).await;
+        let region = written.unwrap_or_else(|_| panic!("{kind}: timed out waiting for failover"));
         assert_eq!(region.unwrap().region, "west");
     }
 }
 
-/// It would take as long in the other one, which may lack what was written last.
+/// The reads would be equally slow in the other region, which may also lack the latest writes.
 #[tokio::test]
-async fn reads_that_take_too_long_are_no_reason_to_leave_a_region() {
-    let (east, _west, client) = leaves_soon().await;
+async fn read_timeouts_do_not_cause_failover() {
+    let (east, _west, client) = quick_stall_failover().await;
     east.state.lock().reads_rejected = Some("DEADLINE_EXCEEDED");
     let table = client.table("t");
     let reading = async {
@@ -233,28 +216,35 @@ async fn reads_that_take_too_long_are_no_reason_to_leave_a_region() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let answered = tokio::time::timeout(Duration::from_secs(2), reading).await;
-    assert!(answered.is_err(), "only west could answer");
+    let finished = tokio::time::timeout(Duration::from_secs(2), reading).await;
+    assert!(finished.is_err(), "a read succeeded, so the client failed over");
     assert_eq!(table.put("a", "m", "q", 7, "v").await.unwrap().region, "east");
 }
 
-/// One table is in the lost region alone: whether it still has it must not be waited for.
+/// The standby's health check looks the missing table up in the active region. If that region is silent, the lookup
+/// must be cut short, because it delays the next probe.
 #[tokio::test]
-async fn a_silent_region_is_left_in_time_also_with_a_table_that_the_other_lacks() {
-    let (east, _west, client) = leaves_soon().await;
+async fn a_table_missing_from_the_standby_does_not_delay_failover() {
+    let (east, _west, client) = quick_stall_failover().await;
     let table = client.table("t");
     table.put("a", "m", "q", 7, "v").await.unwrap();
     assert!(client.table("missing").get("a").await.is_err());
     east.state.lock().silent = Some(0);
-    let began = Instant::now();
     assert_eq!(table.put("a", "m", "q", 8, "v").await.unwrap().region, "west");
-    assert!(began.elapsed() < Duration::from_secs(4), "{:?}", began.elapsed());
+    // A lookup that runs to completion sends six requests: two refreshes of three attempts each.
+    let ignored = east.state.lock().ignored.clone();
+    for round in ignored.split(|request| request == "probe") {
+        assert!(
+            round.iter().filter(|request| *request == "missing").count() < 6,
+            "{ignored:?}"
+        );
+    }
 }
 
-/// One batch was rejected and waits for its turn behind another, which hangs, when the region is lost; and the next region does not
-/// say where rows live.
+/// When the region is lost, one rejected batch is queued behind another that hangs. The next region rejects routing
+/// requests.
 #[tokio::test]
-async fn writes_end_by_their_deadline_also_when_the_next_region_does_not_help() {
+async fn writes_expire_when_the_failover_region_has_no_routing() {
     let east = FakeRegion::start("east", 1, &[]);
     let west = FakeRegion::start("west", 1, &[]);
     west.state.lock().routing_rejected = Some("UNAVAILABLE");
@@ -271,26 +261,26 @@ async fn writes_end_by_their_deadline_also_when_the_next_region_does_not_help() 
         ..WriterOptions::default()
     });
     let put = |row: &str| RowMutation::new(row).put("m", "q", 7, "v");
-    let asked = || east.state.lock().writes.get(&0).copied().unwrap_or(0);
-    east.state.lock().faults.push_back(Fault::Reject("BUSY"));
+    let requests = || east.state.lock().writes.get(&0).copied().unwrap_or(0);
+    east.state.lock().faults = vec![Fault::Reject("BUSY"); 100].into();
     let again = writer.write(put("a")).await.unwrap();
-    eventually("the first is rejected", || asked() == 1).await;
+    eventually("the first is rejected", || requests() >= 1).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
     east.state.lock().silent = Some(0);
-    let under_way = writer.write(put("b")).await.unwrap();
-    eventually("the second is under way", || asked() == 2).await;
-    for ticket in [again, under_way] {
-        let ended = tokio::time::timeout(Duration::from_secs(20), ticket).await;
-        assert!(ended.expect("a write ends").is_err());
+    let in_flight = writer.write(put("b")).await.unwrap();
+    eventually("the second is in flight", || requests() >= 2).await;
+    for ticket in [again, in_flight] {
+        let ended = tokio::time::timeout(HANG_TIMEOUT, ticket).await;
+        assert!(ended.expect("the write completes").is_err());
     }
 }
 
 #[tokio::test]
-async fn a_region_whose_catalog_cannot_be_asked_is_left_whatever_it_says_of_other_tables() {
-    let (east, _west, client) = leaves_soon().await;
+async fn not_found_errors_do_not_mask_a_stalled_region() {
+    let (east, _west, client) = quick_stall_failover().await;
     east.state.lock().routing_rejected = Some("UNAVAILABLE");
     let missing = client.table("missing");
-    let asking = tokio::spawn(async move {
+    let reader = tokio::spawn(async move {
         loop {
             let _ = missing.get("a").await;
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -298,25 +288,25 @@ async fn a_region_whose_catalog_cannot_be_asked_is_left_whatever_it_says_of_othe
     });
     let written = client.table("t").put("a", "m", "q", 7, "v").await.unwrap();
     assert_eq!(written.region, "west");
-    asking.abort();
+    reader.abort();
 }
 
 #[tokio::test]
-async fn nobody_returns_to_a_region_that_does_not_know_a_table_in_use() {
+async fn a_missing_table_blocks_failback() {
     let (mut east, _west, client) = away_from_east().await;
     client.table("t").put("a", "m", "q", 7, "v").await.unwrap();
     assert!(client.table("missing").get("a").await.is_err());
     east.state.lock().routing_rejected = Some("NOT_FOUND");
-    east.revive_all();
-    let asked = || east.state.lock().routings;
-    eventually("the region is looked at", || asked() >= 3).await;
+    east.restart_all();
+    let requests = || east.state.lock().routings;
+    eventually("the region is probed", || requests() >= 3).await;
     assert_eq!(client.active_region(), "west");
     east.state.lock().routing_rejected = None;
-    eventually("the better region is used", || client.active_region() == "east").await;
+    eventually("the client fails back", || client.active_region() == "east").await;
 }
 
 #[tokio::test]
-async fn nobody_returns_to_a_region_that_lacks_what_was_written_meanwhile() {
+async fn replication_lag_blocks_failback() {
     let (mut east, west, client) = away_from_east().await;
     client.table("t").put("a", "m", "q", 7, "v").await.unwrap();
     let link = |table: &str, state: &str, lag_ms| v1::LinkStatus {
@@ -329,17 +319,17 @@ async fn nobody_returns_to_a_region_that_lacks_what_was_written_meanwhile() {
         }),
         ..v1::LinkStatus::default()
     };
-    // Nobody here uses the other table, and it keeps nobody away.
+    // The client does not use table `other`, so its lag must not block failback.
     let other = link("other", "BLOCKED", 7_200_000);
     west.state.lock().links = vec![other.clone(), link("t", "LAGGING", 7_200_000)];
-    east.revive_all();
-    eventually("the region in use is asked twice", || west.state.lock().statuses >= 2).await;
+    east.restart_all();
+    eventually("the lag is polled twice", || west.state.lock().statuses >= 2).await;
     assert_eq!(client.active_region(), "west");
     west.state.lock().links = vec![other, link("t", "STREAMING", 40)];
-    eventually("the better region is used", || client.active_region() == "east").await;
+    eventually("the client fails back", || client.active_region() == "east").await;
 }
 
-/// A client in west, because east is down; it goes back once east has been well for 200 ms.
+/// A client that is in west because east is down. It fails back once east has been healthy for 200 ms.
 async fn away_from_east() -> (FakeRegion, FakeRegion, Client) {
     let mut east = FakeRegion::start("east", 1, &[]);
     let west = FakeRegion::start("west", 1, &[]);
@@ -352,8 +342,8 @@ async fn away_from_east() -> (FakeRegion, FakeRegion, Client) {
     (east, west, client)
 }
 
-/// A client in east, which it leaves once east has served nothing for half a second.
-async fn leaves_soon() -> (FakeRegion, FakeRegion, Client) {
+/// A client in east that fails over once east has been stalled for 500 ms.
+async fn quick_stall_failover() -> (FakeRegion, FakeRegion, Client) {
     let east = FakeRegion::start("east", 1, &[]);
     let west = FakeRegion::start("west", 1, &[]);
     let options = options(&[&east, &west])

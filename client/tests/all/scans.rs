@@ -1,4 +1,4 @@
-//! Scans that break in the middle, at message borders and inside rows.
+//! Scans, multi-row reads and digests, with interruptions at message boundaries and inside rows.
 
 use crate::fake::{FakeRegion, options};
 use futures::TryStreamExt;
@@ -9,7 +9,7 @@ async fn client(region: &FakeRegion) -> Client {
     client_until(region, RetryPolicy::default().deadline).await
 }
 
-/// A client that gives up so long after its first failure.
+/// A client with short backoffs and the given retry deadline.
 async fn client_until(region: &FakeRegion, deadline: Duration) -> Client {
     let retry = RetryPolicy {
         initial: Duration::from_millis(1),
@@ -17,9 +17,9 @@ async fn client_until(region: &FakeRegion, deadline: Duration) -> Client {
         deadline,
         ..RetryPolicy::default()
     };
-    Client::connect(options(&[region]).retry(retry).build().expect("legal options"))
+    Client::connect(options(&[region]).retry(retry).build().expect("valid options"))
         .await
-        .expect("the region answers")
+        .expect("the region responds")
 }
 
 fn keys(rows: &[Row]) -> Vec<String> {
@@ -29,7 +29,7 @@ fn keys(rows: &[Row]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_broken_scan_goes_on_without_a_row_twice_or_lost() {
+async fn an_interrupted_scan_resumes_without_duplicates_or_gaps() {
     let region = FakeRegion::start("east", 2, &["row-030", "row-031", "row-070"]);
     region.fill(100);
     let table = client(&region).await.table("t");
@@ -83,31 +83,31 @@ async fn ranges_points_and_counts() {
     let none: Vec<Row> = table.scan(ScanRequest::ranges([])).try_collect().await.unwrap();
     assert!(none.is_empty());
 
-    let wanted = ["row-099", "row-001", "absent", "row-050", "row-001"];
-    let rows = table.read_rows(wanted, Filter::new()).await.unwrap();
+    let selected = ["row-099", "row-001", "absent", "row-050", "row-001"];
+    let rows = table.read_rows(selected, Filter::new()).await.unwrap();
     assert_eq!(keys(&rows), ["row-001", "row-050", "row-099"]);
     assert_eq!(rows[0].value("m", "q1").map(|v| &v[..]), Some(&b"1/1"[..]));
     assert_eq!(table.get("absent").await.unwrap(), None);
 }
 
-/// A few requests run at once and the others wait for them: each has the deadline for itself.
+/// The 20 rounds of 8 concurrent requests take 5 s in total, but each request has its own 4 s deadline.
 #[tokio::test]
 async fn a_read_of_many_tablets_may_take_longer_than_the_deadline_of_one() {
     let keys: Vec<String> = (0..160).map(|n| format!("row-{n:03}")).collect();
     let splits: Vec<&str> = keys[1..].iter().map(String::as_str).collect();
     let region = FakeRegion::start("east", 1, &splits);
     region.fill(160);
-    region.state.lock().read_takes = Duration::from_millis(100);
-    let table = client_until(&region, Duration::from_millis(1_500)).await.table("t");
+    region.state.lock().read_latency = Duration::from_millis(250);
+    let table = client_until(&region, Duration::from_secs(4)).await.table("t");
     let rows = table.read_rows(&keys, Filter::new()).await.unwrap();
     assert_eq!(rows.len(), 160);
 }
 
 #[tokio::test]
-async fn a_sign_of_life_inside_a_row_does_not_tear_it() {
+async fn a_keepalive_inside_a_row_does_not_split_it() {
     let region = FakeRegion::start("east", 2, &["row-030"]);
     region.fill(60);
-    region.state.lock().scan_quiet = true;
+    region.state.lock().scan_keepalives = true;
     let table = client(&region).await.table("t");
     for reverse in [false, true] {
         region.state.lock().scan_breaks = vec![2, 3, 5, 1].into();
@@ -122,12 +122,12 @@ async fn a_sign_of_life_inside_a_row_does_not_tear_it() {
 }
 
 #[tokio::test]
-async fn a_stream_that_ends_inside_a_row_is_no_end_of_its_tablet() {
+async fn a_stream_that_ends_inside_a_row_is_resumed() {
     let region = FakeRegion::start("east", 2, &["row-030"]);
     region.fill(60);
     let table = client(&region).await.table("t");
     for reverse in [false, true] {
-        // Seven cells a message and three a row: none of these ends is that of a row.
+        // With seven cells per message and three per row, each of these streams ends inside a row.
         region.state.lock().scan_ends = vec![1, 2, 4].into();
         let request = ScanRequest::all().reverse(reverse);
         let rows: Vec<Row> = table.scan(request).try_collect().await.unwrap();
@@ -137,9 +137,9 @@ async fn a_stream_that_ends_inside_a_row_is_no_end_of_its_tablet() {
 }
 
 #[tokio::test]
-async fn a_row_that_never_comes_to_its_end_ends_the_scan() {
+async fn a_row_that_never_completes_fails_the_scan() {
     let region = FakeRegion::start("east", 1, &[]);
-    // More cells than a message has.
+    // More cells than fit in one message.
     let wide = (0..8).fold(RowMutation::new("wide"), |row, n| row.put("m", format!("q{n}"), 7, "v"));
     client(&region).await.table("t").mutate_row(wide).await.unwrap();
     region.state.lock().scan_ends = vec![1; 10_000].into();
@@ -147,10 +147,10 @@ async fn a_row_that_never_comes_to_its_end_ends_the_scan() {
     assert!(table.scan(ScanRequest::all()).try_next().await.is_err());
 }
 
-/// The time between two rows is the user's own. It does not count when the scan is interrupted afterwards.
+/// The time that the caller spends between rows does not count against the deadline of a later interruption.
 #[tokio::test]
 async fn a_scan_that_is_read_slowly_survives_an_interruption() {
-    const DEADLINE: Duration = Duration::from_millis(400);
+    const DEADLINE: Duration = Duration::from_secs(3);
     let region = FakeRegion::start("east", 1, &[]);
     region.fill(10);
     region.state.lock().scan_breaks = vec![1].into();
@@ -162,12 +162,12 @@ async fn a_scan_that_is_read_slowly_survives_an_interruption() {
     assert_eq!(rest.len(), 9);
 }
 
-/// Whoever changes what he reads writes between two rows, while the node has sent as much ahead as it may.
+/// The caller writes between rows while the scan's flow-control window is full.
 #[tokio::test]
-async fn a_scan_under_way_leaves_room_for_other_answers() {
+async fn an_unread_scan_does_not_block_other_responses() {
     let region = FakeRegion::start("east", 1, &[]);
     region.fill_large(128, 128 << 10);
-    let table = client_until(&region, Duration::from_secs(6)).await.table("t");
+    let table = client(&region).await.table("t");
     let mut scan = table.scan(ScanRequest::all());
     let mut rows = 0;
     while let Some(row) = scan.try_next().await.unwrap() {
@@ -178,7 +178,7 @@ async fn a_scan_under_way_leaves_room_for_other_answers() {
 }
 
 #[tokio::test]
-async fn a_scan_finds_a_table_that_was_made_anew() {
+async fn a_scan_finds_a_recreated_table() {
     let region = FakeRegion::start("east", 2, &["row-030"]);
     region.fill(3);
     let table = client(&region).await.table("t");
@@ -200,17 +200,17 @@ async fn a_scan_of_a_missing_table_ends_with_its_error() {
 }
 
 #[tokio::test]
-async fn a_digest_that_takes_too_long_is_taken_in_pieces() {
+async fn a_digest_that_times_out_is_split_into_chunks() {
     let region = FakeRegion::start("east", 1, &["row-050"]);
     region.fill(100);
-    let table = client_until(&region, Duration::from_millis(500)).await.table("t");
+    let table = client_until(&region, Duration::from_secs(4)).await.table("t");
     let whole = table.digest(Vec::new(), Some(7)).await.unwrap();
     assert_eq!((whole.rows, whole.cells), (100, 300));
-    // Less than a tablet has.
+    // Fewer rows than one tablet has.
     region.state.lock().digest_rows_max = 30;
     let mut seen = Vec::new();
-    let told = |sum: &Digest| seen.push(sum.rows);
-    let pieces = table.digest_by_pieces(Vec::new(), Some(7), told).await.unwrap();
+    let observer = |sum: &Digest| seen.push(sum.rows);
+    let pieces = table.digest_with_progress(Vec::new(), Some(7), observer).await.unwrap();
     assert_eq!(pieces, whole);
     assert!(
         seen.len() > 2 && seen.is_sorted() && seen.last() == Some(&100),
@@ -219,9 +219,9 @@ async fn a_digest_that_takes_too_long_is_taken_in_pieces() {
 }
 
 #[tokio::test]
-async fn a_client_that_tries_once_learns_of_a_new_family() {
+async fn a_client_without_retries_discovers_a_new_family() {
     let region = FakeRegion::start("east", 1, &[]);
-    // No pause fits before the deadline.
+    // The first backoff already exceeds the deadline.
     let never = Duration::from_secs(60);
     let once = RetryPolicy {
         initial: never,

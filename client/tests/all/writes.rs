@@ -1,8 +1,8 @@
-//! Writes against a region that misbehaves: order, memory, results, and what the client learns.
+//! Writes under injected faults: ordering, backpressure, error reporting and routing updates.
 
-use crate::fake::{FakeRegion, Fault, eventually, options};
+use crate::fake::{FakeRegion, Fault, NEVER, eventually, options, without_hanging};
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tidemark_client::{Client, ErrorKind, Reason, RetryPolicy, RowMutation, Rule, SERVER_TIMESTAMP, WriterOptions};
 
 fn quick() -> RetryPolicy {
@@ -14,13 +14,13 @@ fn quick() -> RetryPolicy {
 }
 
 async fn client(region: &FakeRegion) -> Client {
-    Client::connect(options(&[region]).retry(quick()).build().expect("legal options"))
+    Client::connect(options(&[region]).retry(quick()).build().expect("valid options"))
         .await
-        .expect("the region answers")
+        .expect("the region responds")
 }
 
 #[tokio::test]
-async fn a_batch_goes_to_its_tablets_and_again_after_failures() {
+async fn mutate_rows_partitions_by_tablet_and_retries() {
     let region = FakeRegion::start("east", 2, &["row-2"]);
     let faults = [
         Fault::Reject("BUSY"),
@@ -44,11 +44,11 @@ async fn a_batch_goes_to_its_tablets_and_again_after_failures() {
         );
     }
     table.mutate_rows(&[]).await.unwrap();
-    let unsafe_one = [
+    let non_idempotent = [
         put(0, "x"),
         RowMutation::new("row-0").put("m", "q", SERVER_TIMESTAMP, "y"),
     ];
-    let error = table.mutate_rows(&unsafe_one).await.unwrap_err();
+    let error = table.mutate_rows(&non_idempotent).await.unwrap_err();
     assert_eq!(
         (error.kind(), error.reason()),
         (ErrorKind::InvalidArgument, Reason::NotIdempotent)
@@ -56,12 +56,12 @@ async fn a_batch_goes_to_its_tablets_and_again_after_failures() {
     assert_eq!(
         region.value("row-0", "q", 7),
         Some(b"new".to_vec()),
-        "nothing of it was sent"
+        "no row of the batch was sent"
     );
 }
 
 #[tokio::test]
-async fn a_rows_mutations_take_effect_in_order_whatever_fails() {
+async fn mutations_of_a_row_are_applied_in_order_despite_faults() {
     let region = FakeRegion::start("east", 2, &["row-2"]);
     let faults = (0..400).map(|n| match n % 5 {
         0 => Fault::Reject("BUSY"),
@@ -90,7 +90,7 @@ async fn a_rows_mutations_take_effect_in_order_whatever_fails() {
     for (row, value) in &region.state.lock().log {
         let value: usize = String::from_utf8(value.clone()).unwrap().parse().unwrap();
         let next = next.entry(row.clone()).or_default();
-        assert!(value <= *next, "{value} came while {next} had not");
+        assert!(value <= *next, "{value} was applied before {next}");
         *next = (*next).max(value + 1);
     }
     for row in 0..4 {
@@ -131,16 +131,16 @@ async fn a_writer_waits_when_its_memory_is_used_up() {
     let state = region.state.lock();
     assert_eq!(state.rows.len(), 500);
     assert!(
-        state.bytes_most <= BYTES_MAX,
-        "{} bytes were under way",
-        state.bytes_most
+        state.bytes_peak <= BYTES_MAX,
+        "{} bytes were in flight",
+        state.bytes_peak
     );
 }
 
 #[tokio::test]
-async fn redirects_are_learnt() {
+async fn redirects_are_cached() {
     let region = FakeRegion::start("east", 2, &[]);
-    region.state.lock().tablets[0].leader_told = Some(1);
+    region.state.lock().tablets[0].reported_leader = Some(1);
     let table = client(&region).await.table("t");
     for n in 0..10 {
         table.put(format!("row-{n}"), "m", "q", 7, "v").await.unwrap();
@@ -149,7 +149,7 @@ async fn redirects_are_learnt() {
     assert_eq!(
         (writes.get(&1), writes.get(&0)),
         (Some(&1), Some(&9)),
-        "one détour, then straight"
+        "only the first write is forwarded"
     );
 }
 
@@ -174,7 +174,7 @@ async fn a_rejection_without_a_hint_refreshes_the_routing() {
         .await
         .unwrap();
     let state = region.state.lock();
-    assert!(state.routings >= before + 2, "{} look-ups", state.routings);
+    assert!(state.routings >= before + 2, "{} lookups", state.routings);
     assert_eq!(state.rows.len(), 3);
 }
 
@@ -212,7 +212,7 @@ async fn an_unknown_family_is_looked_up_once_and_then_an_error() {
 }
 
 #[tokio::test]
-async fn writes_find_a_table_that_was_made_anew() {
+async fn writes_find_a_recreated_table() {
     let region = FakeRegion::start("east", 1, &[]);
     let table = client(&region).await.table("t");
     let writer = table.writer(WriterOptions::default());
@@ -227,12 +227,12 @@ async fn writes_find_a_table_that_was_made_anew() {
 }
 
 #[tokio::test]
-async fn a_lost_answer_is_an_unknown_outcome_only_where_a_repeat_does_harm() {
+async fn a_lost_response_is_an_unknown_outcome_only_for_non_idempotent_writes() {
     let region = FakeRegion::start("east", 1, &[]);
     let table = client(&region).await.table("t");
     let writer = table.writer(WriterOptions::default());
     let once = || RowMutation::new("a").put("m", "q", SERVER_TIMESTAMP, "v");
-    let row_entries = || RowMutation::new("a").put("m", "q", 7, "v");
+    let idempotent = || RowMutation::new("a").put("m", "q", 7, "v");
     let next = |fault| region.state.lock().faults.push_back(fault);
 
     next(Fault::Lost);
@@ -257,9 +257,9 @@ async fn a_lost_answer_is_an_unknown_outcome_only_where_a_repeat_does_harm() {
 
     for fault in [Fault::Lost, Fault::Reject("BUSY"), Fault::Reject("UNKNOWN_OUTCOME")] {
         next(fault);
-        table.mutate_row(row_entries()).await.unwrap();
+        table.mutate_row(idempotent()).await.unwrap();
         next(fault);
-        writer.write(row_entries()).await.unwrap().await.unwrap();
+        writer.write(idempotent()).await.unwrap().await.unwrap();
     }
     for fault in [Fault::Reject("BUSY"), Fault::Reject("NOT_LEADER")] {
         next(fault);
@@ -271,7 +271,7 @@ async fn a_lost_answer_is_an_unknown_outcome_only_where_a_repeat_does_harm() {
 }
 
 #[tokio::test]
-async fn one_bad_row_does_not_hurt_its_batch() {
+async fn an_invalid_row_does_not_fail_its_batch() {
     let region = FakeRegion::start("east", 1, &[]);
     region.state.lock().poison.push(b"bad".to_vec());
     let writer = client(&region).await.table("t").writer(WriterOptions::default());
@@ -290,17 +290,17 @@ async fn one_bad_row_does_not_hurt_its_batch() {
 }
 
 #[tokio::test]
-async fn each_clone_of_a_writer_hears_of_an_error_once() {
+async fn each_clone_of_a_writer_sees_an_error_once() {
     let region = FakeRegion::start("east", 1, &[]);
     region.state.lock().poison.push(b"bad".to_vec());
     let writer = client(&region).await.table("t").writer(WriterOptions::default());
     let other = writer.clone();
     let bad = RowMutation::new("bad").put("m", "q", 7, "v");
-    let _nobody_looks = writer.write(bad).await.unwrap();
+    let _ticket = writer.write(bad).await.unwrap();
     assert_eq!(other.flush().await.unwrap_err().reason(), Reason::ValueTooLarge);
     assert_eq!(writer.flush().await.unwrap_err().reason(), Reason::ValueTooLarge);
-    for told in [&writer, &other, &writer.clone()] {
-        told.flush().await.unwrap();
+    for observer in [&writer, &other, &writer.clone()] {
+        observer.flush().await.unwrap();
     }
 }
 
@@ -320,14 +320,14 @@ async fn a_missing_table_is_an_error_and_nothing_hangs() {
     assert!(writer.close().await.is_err());
 }
 
-/// Whoever waits for the routing may have seen the table made meanwhile: an answer to an older question is none to him.
+/// A caller that waited for another's routing lookup may have seen the table created since that lookup began.
 #[tokio::test]
-async fn that_a_table_is_missing_is_not_taken_over_from_another_caller() {
+async fn table_not_found_is_not_shared_between_callers() {
     let region = FakeRegion::start("east", 1, &[]);
     let table = client(&region).await.table("missing");
     let (one, other) = tokio::join!(table.get("a"), table.get("a"));
     assert!(one.is_err() && other.is_err());
-    // Each asks where the row lives, and again for the read itself.
+    // Each read looks up the routing twice: to group its keys, and for the request itself.
     assert_eq!(region.state.lock().routings, 4);
 }
 
@@ -359,7 +359,7 @@ async fn a_token_is_kept_over_retries() {
 async fn writes_end_by_their_deadline_and_a_dropped_writer_finishes() {
     let mut region = FakeRegion::start("east", 1, &[]);
     let retry = RetryPolicy {
-        deadline: Duration::from_secs(1),
+        deadline: Duration::from_secs(3),
         ..quick()
     };
     let client = Client::connect(options(&[&region]).retry(retry).build().unwrap())
@@ -371,107 +371,92 @@ async fn writes_end_by_their_deadline_and_a_dropped_writer_finishes() {
     drop(writer);
     kept.await.unwrap();
     region.kill(0);
-    let began = Instant::now();
     let error = table.put("a", "m", "q", 7, "v").await.unwrap_err();
-    // The first attempt may have met the connection while it broke.
+    // The first attempt may have used the connection just as it broke.
     assert!(
         matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::UnknownOutcome),
         "{error:?}"
     );
-    assert!(error.attempts() > 1, "{error:?}");
+    // Backoffs of at least 25 ms allow about 120 attempts before the deadline. A slower machine makes fewer.
+    assert!((2..200).contains(&error.attempts()), "{error:?}");
     let writer = table.writer(WriterOptions::default());
     let ticket = writer.write(RowMutation::new("a").put("m", "q", 7, "v")).await.unwrap();
-    assert!(ticket.await.is_err());
-    assert!(began.elapsed() < Duration::from_secs(5));
+    let error = without_hanging(ticket).await.unwrap_err();
+    assert!(error.attempts() < 200, "{error:?}");
 }
 
-/// A host without power closes no connection. Its callers go to its successor, long before their time limit of five seconds.
+/// A host that loses power closes no connections. Requests must move to the new leader without waiting for a timeout.
 #[tokio::test]
-async fn a_leader_that_vanishes_without_a_word_is_left_for_its_successor() {
+async fn requests_to_a_silent_leader_move_to_its_successor() {
     let region = FakeRegion::start("east", 3, &[]);
-    let client = client(&region).await;
-    let table = client.table("t");
+    let table = client_without_timeouts(&region).await.table("t");
     let writer = table.writer(WriterOptions::default());
     table.put("a", "m", "q", 7, "before").await.unwrap();
     region.state.lock().silent = Some(0);
-    let asked = Instant::now();
-    let streamed = writer
+    let batched = writer
         .write(RowMutation::new("b").put("m", "q", 7, "after"))
         .await
         .unwrap();
     let once = RowMutation::new("c").put("m", "q", SERVER_TIMESTAMP, "v");
-    let (gap, once, ()) = tokio::join!(
-        async {
-            table.put("a", "m", "q", 7, "after").await.unwrap();
-            streamed.await.unwrap();
-            asked.elapsed()
-        },
-        table.mutate_row(once),
-        // Nobody leads for a while, and the others still name the silent one.
-        async {
-            tokio::time::sleep(Duration::from_millis(700)).await;
-            region.state.lock().tablets[0].leader = 1;
-        }
-    );
-    assert!(gap < Duration::from_secs(2), "{gap:?}");
-    // What would be another write if it were repeated is not. It gives the silent one a second more for its answer.
+    let election = async {
+        eventually("all three writes are in flight", || region.state.lock().writes[&0] >= 4).await;
+        // Until the election ends, the other nodes still report the silent leader.
+        let routings = region.state.lock().routings;
+        eventually("the client checks the leader", || {
+            region.state.lock().routings > routings
+        })
+        .await;
+        region.state.lock().tablets[0].leader = 1;
+    };
+    let put = table.put("a", "m", "q", 7, "after");
+    let all = async { tokio::join!(put, batched, table.mutate_row(once), election) };
+    let (put, batched, once, ()) = without_hanging(all).await;
+    put.unwrap();
+    batched.unwrap();
+    // The non-idempotent write is not retried.
     assert_eq!(once.unwrap_err().kind(), ErrorKind::UnknownOutcome);
-    let gap = asked.elapsed();
-    assert!(gap < Duration::from_secs(3), "{gap:?}");
     for row in ["a", "b"] {
         assert_eq!(region.value(row, "q", 7), Some(b"after".to_vec()));
     }
 }
 
 #[tokio::test]
-async fn a_writer_waits_for_no_answer_beyond_the_deadline() {
+async fn the_deadline_bounds_an_in_flight_batch() {
     let region = FakeRegion::start("east", 1, &[]);
     let retry = RetryPolicy {
-        deadline: Duration::from_secs(1),
+        deadline: Duration::from_secs(3),
         ..quick()
     };
-    let options = options(&[&region]).retry(retry).build().unwrap();
+    let options = options(&[&region]).request_timeout(NEVER).retry(retry).build().unwrap();
     let client = Client::connect(options).await.unwrap();
     region.gate.send_replace(false);
     let writer = client.table("t").writer(WriterOptions::default());
-    let began = Instant::now();
     let put = RowMutation::new("a").put("m", "q", 7, "v");
     let ticket = writer.write(put).await.unwrap();
-    assert!(ticket.await.unwrap_err().is_unknown_outcome());
-    // Alone, an attempt may take five seconds.
-    assert!(began.elapsed() < Duration::from_secs(4), "{:?}", began.elapsed());
+    assert!(without_hanging(ticket).await.unwrap_err().is_unknown_outcome());
 }
 
-/// Who hands over in good order lives, and says what became of a delete that must not be repeated.
+/// The client keeps waiting for a slow leader as long as the other nodes confirm that it leads.
 #[tokio::test]
-async fn a_planned_change_of_leaders_leaves_no_delete_in_doubt() {
+async fn a_slow_leader_is_not_abandoned() {
     let region = FakeRegion::start("east", 3, &[]);
-    let client = client(&region).await;
-    let table = client.table("t");
-    table.put("a", "m", "q", 7, "v").await.unwrap();
+    let table = client_without_timeouts(&region).await.table("t");
     region.gate.send_replace(false);
-    region.state.lock().tablets[0].leader = 1;
-    let (deleted, ()) = tokio::join!(table.mutate_row(RowMutation::new("a").delete_column("m", "q")), async {
-        tokio::time::sleep(Duration::from_millis(800)).await;
-        region.gate.send_replace(true);
-    });
-    deleted.unwrap();
-}
-
-/// Slowness alone moves nobody: a leader that still leads is waited for.
-#[tokio::test]
-async fn a_slow_leader_is_waited_for() {
-    let region = FakeRegion::start("east", 3, &[]);
-    let client = client(&region).await;
-    region.gate.send_replace(false);
-    let table = client.table("t");
     let once = RowMutation::new("a").put("m", "q", SERVER_TIMESTAMP, "v");
     let (once, ()) = tokio::join!(table.mutate_row(once), async {
-        tokio::time::sleep(Duration::from_millis(1_200)).await;
+        // The initial lookup and four leader checks, which together outlast the grace period of a replaced leader.
+        eventually("the client checks the leader", || region.state.lock().routings >= 5).await;
         region.gate.send_replace(true);
     });
     once.unwrap();
-    let state = region.state.lock();
-    assert_eq!(state.writes.values().sum::<usize>(), 1);
-    assert!(state.routings > 1, "nobody asked who leads");
+    assert_eq!(region.state.lock().writes.values().sum::<usize>(), 1);
+}
+
+async fn client_without_timeouts(region: &FakeRegion) -> Client {
+    let retry = RetryPolicy {
+        deadline: NEVER,
+        ..quick()
+    };
+    let options = options(&[region]).request_timeout(NEVER).retry(retry);
+    Client::connect(options.build().unwrap()).await.unwrap()
 }

@@ -1,7 +1,7 @@
-//! A region in memory behind real sockets: enough of the public API to see what a client does, and to do it harm.
+//! A fake region: in-memory gRPC servers on real sockets, with fault injection.
 //!
-//! Each node runs on a runtime of its own, so that killing one closes its sockets at once, as SIGKILL does.
-// Each test binary uses a part of it, and all of it is test code.
+//! Each node has its own runtime, so that killing it closes all its sockets, as SIGKILL would.
+// Test code; not every field is read.
 #![allow(dead_code, clippy::unwrap_used)]
 
 use parking_lot::Mutex;
@@ -20,14 +20,19 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-/// What happens to a request instead of being served.
+/// How long a test waits before it is considered hung.
+pub const HANG_TIMEOUT: Duration = Duration::from_secs(60);
+/// A client timeout far beyond [`HANG_TIMEOUT`], for tests that must not depend on it expiring.
+pub const NEVER: Duration = Duration::from_secs(600);
+
+/// A fault to inject into one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Rejected with that kind, nothing done.
+    /// Reject the request with this error kind, without applying it.
     Reject(&'static str),
-    /// Done, but the answer is lost.
+    /// Apply the request, but lose the response.
     Lost,
-    /// Served.
+    /// Serve the request normally.
     None,
 }
 
@@ -37,10 +42,10 @@ pub struct FakeTablet {
     pub id: u64,
     pub start: Vec<u8>,
     pub end: Option<Vec<u8>>,
-    /// Index of the node that leads.
+    /// The index of the leader's node.
     pub leader: usize,
-    /// What the routing says, if it is behind.
-    pub leader_told: Option<usize>,
+    /// A stale leader to report in routing responses.
+    pub reported_leader: Option<usize>,
 }
 
 type Columns = BTreeMap<(FamilyId, Vec<u8>, i64), Vec<u8>>;
@@ -51,53 +56,55 @@ pub struct State {
     pub region: String,
     pub tablets: Vec<FakeTablet>,
     pub families: Vec<String>,
-    /// How often the table was dropped and made anew: goes into the ids of its families.
-    pub era: u32,
-    /// The kind with which requests for the routing are rejected.
+    /// How often the table was recreated. Family IDs are derived from it.
+    pub generation: u32,
+    /// The error kind with which to reject routing requests.
     pub routing_rejected: Option<&'static str>,
-    /// Scans send a sign of life after each message.
-    pub scan_quiet: bool,
+    /// Whether scans send an empty keepalive after each message.
+    pub scan_keepalives: bool,
     pub addresses: Vec<String>,
     pub rows: BTreeMap<Vec<u8>, Columns>,
-    /// Every put as it was applied: row and value.
+    /// The row and value of every applied put, in order.
     pub log: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Faults of the next writes.
+    /// Faults for the next writes.
     pub faults: VecDeque<Fault>,
-    /// A node that hears everything and never answers: a host that has vanished, and closed no connection.
+    /// A node that accepts requests but never responds, like a host that lost power.
     pub silent: Option<usize>,
+    /// The requests that the silent node received: "write", "probe", or the table name of a routing request.
+    pub ignored: Vec<String>,
     /// Write requests by node.
     pub writes: HashMap<usize, usize>,
     pub routings: usize,
-    /// Bytes of batches under way, and the most there were.
-    pub bytes_now: usize,
-    pub bytes_most: usize,
-    /// How long a read takes.
-    pub read_takes: Duration,
-    /// Reads are rejected with that kind.
+    /// The current and the peak size of in-flight batches.
+    pub bytes_in_flight: usize,
+    pub bytes_peak: usize,
+    /// The latency of a read.
+    pub read_latency: Duration,
+    /// The error kind with which to reject reads.
     pub reads_rejected: Option<&'static str>,
-    /// After how many messages the next scans break, each once.
+    /// For each upcoming scan, the number of messages after which it fails.
     pub scan_breaks: VecDeque<usize>,
-    /// After how many messages the next scans end as if those were all, each once.
+    /// For each upcoming scan, the number of messages after which it ends cleanly.
     pub scan_ends: VecDeque<usize>,
-    /// A node that does not lead answers NOT_LEADER instead of forwarding.
+    /// Whether followers return NOT_LEADER instead of forwarding.
     pub reject_forwarding: bool,
     pub tokens: Vec<Vec<u8>>,
-    /// Faults of the next read-modify-writes.
+    /// Faults for the next read-modify-writes.
     pub token_faults: VecDeque<Fault>,
     pub healthy: bool,
-    /// What the region says of its replication, and how often it was asked.
+    /// The replication status to report. `statuses` counts the requests for it.
     pub links: Vec<v1::LinkStatus>,
     pub statuses: usize,
-    /// Rows of which a digest can be taken in time; a request for more is never answered. 0 = any number.
+    /// A digest request for more rows than this hangs. 0 means no limit.
     pub digest_rows_max: usize,
-    /// Row keys (exact) whose mutations fail for good.
+    /// Row keys whose mutations fail permanently.
     pub poison: Vec<Vec<u8>>,
 }
 
 /// A region of a few nodes.
 pub struct FakeRegion {
     pub state: Arc<Mutex<State>>,
-    /// Writes wait while it is false.
+    /// Writes block while this is false.
     pub gate: watch::Sender<bool>,
     nodes: Vec<Option<(Runtime, JoinHandle<()>)>>,
     addresses: Vec<SocketAddr>,
@@ -111,7 +118,7 @@ struct Node {
 }
 
 impl FakeRegion {
-    /// Nodes on free ports, one table with the family `m`, tablets cut at `splits` and led by the nodes in turn.
+    /// Starts nodes on free ports, with table `t` and family `m`. Tablet leaders are assigned round-robin.
     pub fn start(region: &str, nodes: usize, splits: &[&str]) -> FakeRegion {
         let mut starts: Vec<Vec<u8>> = vec![Vec::new()];
         starts.extend(splits.iter().map(|s| s.as_bytes().to_vec()));
@@ -120,7 +127,7 @@ impl FakeRegion {
             start: starts[at].clone(),
             end: starts.get(at + 1).cloned(),
             leader: at % nodes,
-            leader_told: None,
+            reported_leader: None,
         };
         let state = State {
             region: region.to_owned(),
@@ -136,7 +143,7 @@ impl FakeRegion {
             addresses: vec![SocketAddr::from(([127, 0, 0, 1], 0)); nodes],
         };
         for at in 0..nodes {
-            this.revive(at);
+            this.restart(at);
         }
         this.state.lock().addresses = this.addresses();
         this
@@ -147,7 +154,7 @@ impl FakeRegion {
     }
 
     /// Starts a node on its port.
-    pub fn revive(&mut self, at: usize) {
+    pub fn restart(&mut self, at: usize) {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -178,10 +185,10 @@ impl FakeRegion {
         self.nodes[at] = Some((runtime, accepting));
     }
 
-    /// The table is dropped and made anew: other tablets, other family ids, no rows.
+    /// Simulates dropping and recreating the table: new tablet IDs, new family IDs and no rows.
     pub fn recreate(&self) {
         let mut state = self.state.lock();
-        state.era += 1;
+        state.generation += 1;
         state.rows.clear();
         for tablet in &mut state.tablets {
             tablet.id += 1_000;
@@ -193,12 +200,12 @@ impl FakeRegion {
         let Some((runtime, accepting)) = self.nodes[at].take() else {
             return;
         };
-        // The listener goes before the connections, as in a process that dies all at once: otherwise a client could
-        // connect again to what is about to vanish, and a write would be sent that should find nobody.
+        // Close the listener before the connections. Otherwise a client could reconnect to the dying node and send a
+        // write that should have found the port closed.
         accepting.abort();
-        let until = Instant::now() + Duration::from_secs(10);
+        let until = Instant::now() + HANG_TIMEOUT;
         while !accepting.is_finished() {
-            assert!(Instant::now() < until, "in vain: the listener closes");
+            assert!(Instant::now() < until, "timed out waiting for the listener to close");
             std::thread::yield_now();
         }
         runtime.shutdown_background();
@@ -208,8 +215,8 @@ impl FakeRegion {
         (0..self.nodes.len()).for_each(|at| self.kill(at));
     }
 
-    pub fn revive_all(&mut self) {
-        (0..self.nodes.len()).for_each(|at| self.revive(at));
+    pub fn restart_all(&mut self) {
+        (0..self.nodes.len()).for_each(|at| self.restart(at));
     }
 
     pub fn value(&self, row: &str, qualifier: &str, timestamp: i64) -> Option<Vec<u8>> {
@@ -217,7 +224,7 @@ impl FakeRegion {
         let columns = state.rows.get(row.as_bytes())?;
         columns
             .get(&(
-                FamilyId::derive("m", state.era),
+                FamilyId::derive("m", state.generation),
                 qualifier.as_bytes().to_vec(),
                 timestamp,
             ))
@@ -227,7 +234,7 @@ impl FakeRegion {
     /// Fills rows `row-000`.. with three cells each.
     pub fn fill(&self, rows: usize) {
         let mut state = self.state.lock();
-        let family = FamilyId::derive("m", state.era);
+        let family = FamilyId::derive("m", state.generation);
         for row in 0..rows {
             let columns = state.rows.entry(format!("row-{row:03}").into_bytes()).or_default();
             for cell in 0..3 {
@@ -237,10 +244,10 @@ impl FakeRegion {
         }
     }
 
-    /// Fills rows `row-000`.. with one cell of so many bytes each.
+    /// Fills rows `row-000`.. with one cell of `bytes` bytes each.
     pub fn fill_large(&self, rows: usize, bytes: usize) {
         let mut state = self.state.lock();
-        let column = (FamilyId::derive("m", state.era), b"q".to_vec(), 7);
+        let column = (FamilyId::derive("m", state.generation), b"q".to_vec(), 7);
         for row in 0..rows {
             let columns = state.rows.entry(format!("row-{row:03}").into_bytes()).or_default();
             columns.insert(column.clone(), vec![b'x'; bytes]);
@@ -254,7 +261,7 @@ impl Drop for FakeRegion {
     }
 }
 
-/// Options of a client of those regions, quick enough for tests.
+/// Client options for these regions, in order of preference.
 pub fn options(regions: &[&FakeRegion]) -> ClientOptionsBuilder {
     let mut options = ClientOptions::builder();
     for region in regions {
@@ -264,22 +271,27 @@ pub fn options(regions: &[&FakeRegion]) -> ClientOptionsBuilder {
     options
 }
 
-/// Waits until the condition holds; fails after ten seconds.
+/// Waits until the condition holds; panics after [`HANG_TIMEOUT`].
 pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
+    let deadline = tokio::time::Instant::now() + HANG_TIMEOUT;
     while !condition() {
-        assert!(tokio::time::Instant::now() < deadline, "in vain: {what}");
+        assert!(tokio::time::Instant::now() < deadline, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// A rejection as the servers make it.
-pub fn rejection(kind: &str, leader: Option<&str>) -> Status {
-    rejection_because(kind, &format!("{kind}_HERE"), leader)
+/// Awaits the future; panics after [`HANG_TIMEOUT`].
+pub async fn without_hanging<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(HANG_TIMEOUT, future).await.expect("timed out")
 }
 
-/// The same with its reason.
-pub fn rejection_because(kind: &str, reason: &str, leader: Option<&str>) -> Status {
+/// An error status with the details that real servers attach.
+pub fn rejection(kind: &str, leader: Option<&str>) -> Status {
+    rejection_with_reason(kind, &format!("{kind}_HERE"), leader)
+}
+
+/// Like [`rejection`], with a specific reason.
+pub fn rejection_with_reason(kind: &str, reason: &str, leader: Option<&str>) -> Status {
     let mut metadata = HashMap::from([("kind".to_owned(), kind.to_owned())]);
     if let Some(leader) = leader {
         metadata.insert("leader_address".to_owned(), leader.to_owned());
@@ -296,15 +308,16 @@ pub fn rejection_because(kind: &str, reason: &str, leader: Option<&str>) -> Stat
 }
 
 impl Node {
-    /// Comes back unless the node is silent.
-    async fn speaks(&self) {
+    /// Never returns if this node is the silent one.
+    async fn hang_if_silent(&self, request: &str) {
         let silent = self.state.lock().silent == Some(self.at);
         if silent {
+            self.state.lock().ignored.push(request.to_owned());
             std::future::pending::<()>().await;
         }
     }
 
-    /// The tablet of a row, and a redirect if another node leads it.
+    /// Returns a redirect if another node leads the row's tablet.
     fn route(&self, row: &[u8]) -> Result<Option<v1::Redirect>, Status> {
         let state = self.state.lock();
         let tablet = state.tablets.iter().rev().find(|t| t.start[..] <= *row).unwrap();
@@ -340,7 +353,11 @@ impl Node {
                 });
                 continue;
             }
-            let known: Vec<FamilyId> = state.families.iter().map(|f| FamilyId::derive(f, state.era)).collect();
+            let known: Vec<FamilyId> = state
+                .families
+                .iter()
+                .map(|f| FamilyId::derive(f, state.generation))
+                .collect();
             let unknown = |mutation| matches!(mutation, MutationRef::Put { family, .. } if !known.contains(&family));
             if mutations.clone().any(unknown) {
                 failures.push(v1::RowFailure {
@@ -348,7 +365,7 @@ impl Node {
                     error: Some(v1::Error {
                         kind: "INVALID_ARGUMENT".into(),
                         reason: Reason::FamilyNotFound.to_string(),
-                        message: "the family is not known here".into(),
+                        message: "unknown family".into(),
                         ..v1::Error::default()
                     }),
                 });
@@ -380,15 +397,15 @@ impl v1::data_server::Data for Node {
         let fault = {
             let mut state = self.state.lock();
             *state.writes.entry(self.at).or_default() += 1;
-            state.bytes_now += batch.bytes().len();
-            state.bytes_most = state.bytes_most.max(state.bytes_now);
+            state.bytes_in_flight += batch.bytes().len();
+            state.bytes_peak = state.bytes_peak.max(state.bytes_in_flight);
             state.faults.pop_front().unwrap_or(Fault::None)
         };
-        self.speaks().await;
+        self.hang_if_silent("write").await;
         let first = batch.rows().next().map(|row| row.key().to_vec()).unwrap_or_default();
         let mut gate = self.gate.clone();
         let open = gate.wait_for(|open| *open).await.map(|_| ());
-        self.state.lock().bytes_now -= batch.bytes().len();
+        self.state.lock().bytes_in_flight -= batch.bytes().len();
         open.map_err(|_| Status::unavailable("gone"))?;
         let redirect = self.route(&first)?;
         if let Fault::Reject(kind) = fault {
@@ -411,14 +428,14 @@ impl v1::data_server::Data for Node {
         &self,
         _: Request<tonic::Streaming<v1::WriteStreamRequest>>,
     ) -> Result<Response<Self::WriteStreamStream>, Status> {
-        Err(Status::unimplemented("not here"))
+        Err(Status::unimplemented("not implemented by the fake"))
     }
 
     async fn read(&self, request: Request<v1::ReadRequest>) -> Result<Response<v1::ReadResponse>, Status> {
         let request = request.into_inner();
-        let takes = self.state.lock().read_takes;
-        if !takes.is_zero() {
-            tokio::time::sleep(takes).await;
+        let latency = self.state.lock().read_latency;
+        if !latency.is_zero() {
+            tokio::time::sleep(latency).await;
         }
         let state = self.state.lock();
         if let Some(kind) = state.reads_rejected {
@@ -449,7 +466,7 @@ impl v1::data_server::Data for Node {
         let request = request.into_inner();
         let mut state = self.state.lock();
         if !state.tablets.iter().any(|tablet| tablet.id == request.tablet) {
-            return Err(rejection_because("NOT_FOUND", Reason::TabletNotFound.name(), None));
+            return Err(rejection_with_reason("NOT_FOUND", Reason::TabletNotFound.name(), None));
         }
         let breaks_after = state.scan_breaks.pop_front();
         let mut messages: Vec<Result<v1::ScanResponse, Status>> =
@@ -468,7 +485,7 @@ impl v1::data_server::Data for Node {
         &self,
         _: Request<v1::CheckAndMutateRequest>,
     ) -> Result<Response<v1::CheckAndMutateResponse>, Status> {
-        Err(Status::unimplemented("not here"))
+        Err(Status::unimplemented("not implemented by the fake"))
     }
 
     async fn read_modify_write(
@@ -486,10 +503,10 @@ impl v1::data_server::Data for Node {
     }
 
     async fn aggregate(&self, _: Request<v1::AggregateRequest>) -> Result<Response<v1::AggregateResponse>, Status> {
-        Err(Status::unimplemented("not here"))
+        Err(Status::unimplemented("not implemented by the fake"))
     }
 
-    /// Not the servers' hashes, but sums over cells as theirs are.
+    /// Uses a simpler hash than real servers, but also sums over cells.
     async fn digest(&self, request: Request<v1::DigestRequest>) -> Result<Response<v1::DigestResponse>, Status> {
         let ranges = row_ranges(&request.into_inner().ranges);
         let (mut rows, mut cells, mut sum) = (0, 0, 0_u128);
@@ -527,7 +544,7 @@ fn row_ranges(ranges: &[v1::RowRange]) -> Vec<RowRange> {
     ranges.iter().map(range).collect()
 }
 
-/// Messages of a few cells each; rows are cut in the middle where it happens.
+/// Splits the result into messages of seven cells, regardless of row boundaries.
 fn scan_messages(state: &State, request: &v1::ScanRequest) -> Vec<v1::ScanResponse> {
     let tablet = state.tablets.iter().find(|t| t.id == request.tablet).unwrap();
     let tablet = RowRange {
@@ -535,8 +552,8 @@ fn scan_messages(state: &State, request: &v1::ScanRequest) -> Vec<v1::ScanRespon
         end: tablet.end.clone().map(Into::into),
     };
     let ranges = row_ranges(&request.ranges);
-    let wanted = |row: &[u8]| tablet.contains(row) && ranges.iter().any(|range| range.contains(row));
-    let mut keys: Vec<&Vec<u8>> = state.rows.keys().filter(|row| wanted(row)).collect();
+    let selected = |row: &[u8]| tablet.contains(row) && ranges.iter().any(|range| range.contains(row));
+    let mut keys: Vec<&Vec<u8>> = state.rows.keys().filter(|row| selected(row)).collect();
     if request.reverse {
         keys.reverse();
     }
@@ -576,7 +593,7 @@ fn scan_messages(state: &State, request: &v1::ScanRequest) -> Vec<v1::ScanRespon
             resume_after: complete.clone().into(),
             ..v1::ScanResponse::default()
         });
-        if state.scan_quiet {
+        if state.scan_keepalives {
             messages.push(v1::ScanResponse {
                 resume_after: complete.clone().into(),
                 ..v1::ScanResponse::default()
@@ -589,24 +606,24 @@ fn scan_messages(state: &State, request: &v1::ScanRequest) -> Vec<v1::ScanRespon
 #[tonic::async_trait]
 impl v1::tables_server::Tables for Node {
     async fn create_table(&self, _: Request<v1::CreateTableRequest>) -> Result<Response<v1::Table>, Status> {
-        Err(Status::unimplemented("not here"))
+        Err(Status::unimplemented("not implemented by the fake"))
     }
     async fn list_tables(&self, _: Request<v1::ListTablesRequest>) -> Result<Response<v1::ListTablesResponse>, Status> {
         Ok(Response::new(v1::ListTablesResponse::default()))
     }
     async fn get_table(&self, _: Request<v1::GetTableRequest>) -> Result<Response<v1::Table>, Status> {
-        Err(Status::unimplemented("not here"))
+        Err(Status::unimplemented("not implemented by the fake"))
     }
     async fn alter_table(&self, _: Request<v1::AlterTableRequest>) -> Result<Response<v1::Table>, Status> {
-        Err(Status::unimplemented("not here"))
+        Err(Status::unimplemented("not implemented by the fake"))
     }
     async fn drop_table(&self, _: Request<v1::DropTableRequest>) -> Result<Response<v1::DropTableResponse>, Status> {
-        Err(Status::unimplemented("not here"))
+        Err(Status::unimplemented("not implemented by the fake"))
     }
 
     async fn get_routing(&self, request: Request<v1::GetRoutingRequest>) -> Result<Response<v1::Routing>, Status> {
-        self.speaks().await;
         let table = request.into_inner().table;
+        self.hang_if_silent(&table).await;
         let mut state = self.state.lock();
         state.routings += 1;
         if let Some(kind) = state.routing_rejected.filter(|_| table == "t") {
@@ -617,7 +634,7 @@ impl v1::tables_server::Tables for Node {
         }
         let family = |name: &String| v1::Family {
             name: name.clone(),
-            id: FamilyId::derive(name, state.era).0,
+            id: FamilyId::derive(name, state.generation).0,
             ..v1::Family::default()
         };
         let tablet = |t: &FakeTablet| v1::TabletRoute {
@@ -627,7 +644,7 @@ impl v1::tables_server::Tables for Node {
                 end: t.end.clone().map(Into::into),
             }),
             replicas: (1..=state.addresses.len() as u64).collect(),
-            leader: t.leader_told.unwrap_or(t.leader) as u64 + 1,
+            leader: t.reported_leader.unwrap_or(t.leader) as u64 + 1,
         };
         let node = |(at, address): (usize, &String)| v1::Node {
             id: at as u64 + 1,
@@ -650,7 +667,7 @@ impl v1::cluster_server::Cluster for Node {
         &self,
         _: Request<v1::ClusterStatusRequest>,
     ) -> Result<Response<v1::ClusterStatusResponse>, Status> {
-        self.speaks().await;
+        self.hang_if_silent("probe").await;
         let state = self.state.lock();
         Ok(Response::new(v1::ClusterStatusResponse {
             region: state.region.clone(),
@@ -672,48 +689,48 @@ impl v1::replication_server::Replication for Node {
         Ok(Response::new(v1::ReplicationStatusResponse { links }))
     }
     async fn add_peer(&self, _: Request<v1::AddPeerRequest>) -> Result<Response<v1::Peer>, Status> {
-        Err(Status::unimplemented("not here"))
+        Err(Status::unimplemented("not implemented by the fake"))
     }
     async fn list_peers(&self, _: Request<v1::ListPeersRequest>) -> Result<Response<v1::ListPeersResponse>, Status> {
-        Err(Status::unimplemented("not here"))
+        Err(Status::unimplemented("not implemented by the fake"))
     }
     async fn remove_peer(&self, _: Request<v1::RemovePeerRequest>) -> Result<Response<v1::RemovePeerResponse>, Status> {
-        Err(Status::unimplemented("not here"))
+        Err(Status::unimplemented("not implemented by the fake"))
     }
     async fn enable_replication(
         &self,
         _: Request<v1::EnableReplicationRequest>,
     ) -> Result<Response<v1::EnableReplicationResponse>, Status> {
-        Err(Status::unimplemented("not here"))
+        Err(Status::unimplemented("not implemented by the fake"))
     }
     async fn disable_replication(
         &self,
         _: Request<v1::DisableReplicationRequest>,
     ) -> Result<Response<v1::DisableReplicationResponse>, Status> {
-        Err(Status::unimplemented("not here"))
+        Err(Status::unimplemented("not implemented by the fake"))
     }
     async fn pause_replication(
         &self,
         _: Request<v1::PauseReplicationRequest>,
     ) -> Result<Response<v1::PauseReplicationResponse>, Status> {
-        Err(Status::unimplemented("not here"))
+        Err(Status::unimplemented("not implemented by the fake"))
     }
     async fn resume_replication(
         &self,
         _: Request<v1::ResumeReplicationRequest>,
     ) -> Result<Response<v1::ResumeReplicationResponse>, Status> {
-        Err(Status::unimplemented("not here"))
+        Err(Status::unimplemented("not implemented by the fake"))
     }
     async fn list_quarantine(
         &self,
         _: Request<v1::ListQuarantineRequest>,
     ) -> Result<Response<v1::ListQuarantineResponse>, Status> {
-        Err(Status::unimplemented("not here"))
+        Err(Status::unimplemented("not implemented by the fake"))
     }
     async fn discard_quarantine(
         &self,
         _: Request<v1::DiscardQuarantineRequest>,
     ) -> Result<Response<v1::DiscardQuarantineResponse>, Status> {
-        Err(Status::unimplemented("not here"))
+        Err(Status::unimplemented("not implemented by the fake"))
     }
 }

@@ -1,35 +1,34 @@
-//! Channels to nodes: a few HTTP/2 connections for each address, opened when first used and reopened by themselves.
+//! The connection pool: a few HTTP/2 channels per node, which connect lazily and reconnect automatically.
 //!
-//! All settings are explicit. Connections open quickly or fail quickly, and a peer that is silent for two seconds is
-//! asked for a sign of life, so that a node that vanished without a word is found within four.
+//! A connection that is silent for two seconds gets a keepalive ping, so a dead host is detected within four.
 
-use crate::error::Failure;
+use crate::error::{ClientError, Failure};
 use crate::options::{ClientOptions, check_address};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tidemark_base::Reason;
+use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::Dialer;
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 
-/// Greatest message in either direction: the greatest batch (16 MiB) with room for what is around it.
+/// Maximum message size in either direction: the largest batch (16 MiB) plus overhead.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 24 << 20;
-/// HTTP/2 window of a stream: what a node may send ahead of a scan that is not read. Enough for full speed over 10 ms.
+/// The HTTP/2 stream window, which bounds what a node sends ahead of a slow scan. Allows full speed at 10 ms latency.
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
-/// HTTP/2 window of a connection: the greatest that there is, so that the streams' windows alone bound the memory. The bytes
-/// of a scan that nobody reads come out of this window too, and whoever writes between two rows of a scan would wait for
-/// an answer that has no room until the scan is read: for ever.
+/// The HTTP/2 connection window. It is the protocol maximum, so that only the stream windows bound memory. Unread scan
+/// data counts against this window too. If it filled up, a caller that writes between two rows of a scan would deadlock
+/// waiting for the write's response.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
-/// Addresses remembered; far more than a client meets, so that beyond it all are forgotten together.
+/// Capacity of the pool, in addresses. Far more than a client needs, so the pool is simply cleared when it is full.
 const NODES_MAX: usize = 4_096;
-/// How long a node that could not be reached is avoided where another will do.
-const AVOID: Duration = Duration::from_secs(1);
+/// How long other nodes are preferred over one that was unreachable.
+const UNREACHABLE_FOR: Duration = Duration::from_secs(1);
 
-/// One node's channels.
+/// The channels to one node.
 #[derive(Debug)]
 pub(crate) struct NodeChannels {
     channels: Vec<Channel>,
@@ -38,22 +37,22 @@ pub(crate) struct NodeChannels {
 }
 
 impl NodeChannels {
-    /// The channels in turn.
+    /// The next channel, round-robin.
     pub(crate) fn channel(&self) -> Channel {
         let at = self.next.fetch_add(1, Ordering::Relaxed) % self.channels.len();
         self.channels[at].clone()
     }
 
-    pub(crate) fn note_unreachable(&self) {
+    pub(crate) fn record_unreachable(&self) {
         *self.failed_at.lock() = Some(Instant::now());
     }
 
-    pub(crate) fn note_answer(&self) {
+    pub(crate) fn record_response(&self) {
         *self.failed_at.lock() = None;
     }
 
-    fn avoided(&self) -> bool {
-        self.failed_at.lock().is_some_and(|at| at.elapsed() < AVOID)
+    fn recently_unreachable(&self) -> bool {
+        self.failed_at.lock().is_some_and(|at| at.elapsed() < UNREACHABLE_FOR)
     }
 }
 
@@ -76,7 +75,7 @@ impl Connections {
         }
     }
 
-    /// The channels to that address. Does not wait: a connection opens with the first request.
+    /// Returns the channels to an address. Does not block: the first request opens the connection.
     pub(crate) fn node(&self, address: &str) -> Result<Arc<NodeChannels>, Failure> {
         let mut nodes = self.nodes.lock();
         if let Some(node) = nodes.get(address) {
@@ -96,16 +95,19 @@ impl Connections {
         Ok(node)
     }
 
-    /// True if the node could not be reached a moment ago.
-    pub(crate) fn avoided(&self, address: &str) -> bool {
-        self.nodes.lock().get(address).is_some_and(|node| node.avoided())
+    /// Whether the node was unreachable recently.
+    pub(crate) fn recently_unreachable(&self, address: &str) -> bool {
+        self.nodes
+            .lock()
+            .get(address)
+            .is_some_and(|node| node.recently_unreachable())
     }
 
     fn endpoint(&self, address: &str) -> Result<Endpoint, Failure> {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|e| {
             let message = format!("address {address:?}: {e}");
-            Failure::local(crate::ClientError::new(
-                crate::ErrorKind::InvalidArgument,
+            Failure::local(ClientError::new(
+                ErrorKind::InvalidArgument,
                 Reason::OptionsInvalid,
                 message,
             ))
@@ -122,6 +124,6 @@ impl Connections {
             .http2_max_header_list_size(16 << 10)
             .buffer_size(1_024)
             .user_agent(concat!("tidemark-client/", env!("CARGO_PKG_VERSION")))
-            .expect("a constant that is a legal header value"))
+            .expect("the user agent is a valid header value"))
     }
 }

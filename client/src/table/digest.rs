@@ -1,44 +1,47 @@
-//! [`Table::digest`]: is the content of two regions equal?
+//! Table digests, for comparing the contents of two regions: [`Table::digest`].
 //!
 //! ```text
-//! all ranges, one request ── in time ──▶ their sum
-//!                         └─ too long ─▶ up to 16 pieces: by tablets, one tablet by keys; each piece in the same way
+//! one request for all ranges ── completes ──▶ add to the total
+//!                            └─ times out ──▶ split into up to 16 chunks (by tablet, then by key) and recurse
 //! ```
-//! A digest is a sum over cells, so those of pieces add up to that of the whole, wherever the cuts are: two regions may cut
-//! differently. What takes too long is found by trying, because keys do not say how much lies between them.
+//! A digest is a sum over cells, so the chunks' digests add up to the same total wherever the splits are, and two
+//! regions may split differently. Chunk sizes are found by trial, because keys do not reveal how much data lies between
+//! them.
 
-use crate::call::{Call, Safety};
-use crate::client::Target;
 use crate::error::{ClientError, Result};
-use crate::filter::{Filter, wire_range};
-use crate::scan::ScanRequest;
+use crate::model::filter::{Filter, wire_range};
+use crate::rpc::call::Call;
+use crate::rpc::retry::Idempotency;
+use crate::rpc::target::Target;
 use crate::table::Table;
+use crate::table::scan::ScanRequest;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use std::time::Duration;
 use tidemark_base::{ErrorKind, Reason, RowRange};
 use tidemark_proto::v1;
 
-/// How long a piece may take, or half of the retry deadline if that is less. Servers give up after a minute.
-const PIECE_WITHIN: Duration = Duration::from_secs(20);
-/// Pieces that one which took too long is cut into: many, so that little of the time is spent in vain.
-const PIECES: usize = 16;
+/// The timeout for one chunk, unless half the retry deadline is shorter. Servers stop after a minute.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
+/// How many chunks replace one that timed out. A high fan-out wastes little time on further timeouts.
+const FAN_OUT: usize = 16;
 
-/// A digest of a table's visible cells, independent of their order: equal hashes, equal content.
+/// An order-independent digest of a table's visible cells. Equal hashes mean equal contents.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Digest {
-    /// Rows.
+    /// The number of rows.
     pub rows: u64,
-    /// Cells.
+    /// The number of cells.
     pub cells: u64,
-    /// Over the cells as readers see them.
+    /// A hash of the cells as readers see them.
     pub content_hash: [u8; 16],
-    /// Over the cells with their stamps: equal in two regions only if every winner is the same write.
+    /// A hash of the cells and their commit timestamps. It matches in two regions only if the same write won every
+    /// conflict.
     pub commit_ts_hash: [u8; 16],
 }
 
 impl Digest {
-    /// Of other rows.
+    /// Adds the digest of a disjoint set of rows.
     fn add(&mut self, other: &Digest) {
         let number = u128::from_le_bytes;
         let sum = |a, b| number(a).wrapping_add(number(b)).to_le_bytes();
@@ -50,23 +53,24 @@ impl Digest {
 }
 
 impl Table {
-    /// A digest of ranges, or of the whole table if there are none. `now_micros` decides what has expired: give the
-    /// same to both regions that are compared; `None` = this machine's clock.
+    /// Computes the digest of the given ranges, or of the whole table if `ranges` is empty.
     ///
-    /// A large table is read piece by piece, which takes as long as it takes; the retry deadline counts for each piece. What is
-    /// written meanwhile is in it or not: stop the writers if two regions are to be equal.
+    /// `now_micros` is the time at which TTLs are evaluated, and defaults to the local clock. To compare two regions,
+    /// pass the same value to both and stop all writers: concurrent writes may or may not be included.
+    ///
+    /// A large table is read in chunks. The retry deadline applies to each chunk, not to the whole call.
     pub async fn digest(&self, ranges: Vec<RowRange>, now_micros: Option<i64>) -> Result<Digest> {
-        self.digest_by_pieces(ranges, now_micros, |_| {}).await
+        self.digest_with_progress(ranges, now_micros, |_| {}).await
     }
 
-    /// The same; `seen` is told the sum so far after each piece.
-    pub async fn digest_by_pieces(
+    /// Like [`Table::digest`], but calls `progress` with the running total after each chunk.
+    pub async fn digest_with_progress(
         &self,
         ranges: Vec<RowRange>,
         now_micros: Option<i64>,
-        mut seen: impl FnMut(&Digest),
+        mut progress: impl FnMut(&Digest),
     ) -> Result<Digest> {
-        // Pieces of two regions would add up to the digest of neither.
+        // Pin the region: a sum of chunks from two regions would describe neither.
         let region = self.region.unwrap_or_else(|| self.shared.active());
         let table = Table {
             region: Some(region),
@@ -78,81 +82,82 @@ impl Table {
             false => ScanRequest::ranges(ranges).ranges,
         };
         let mut total = Digest::default();
-        let mut left = vec![whole];
-        while let Some(piece) = left.pop() {
-            // To a server no range is every row.
-            if piece.is_empty() {
+        let mut remaining = vec![whole];
+        while let Some(chunk) = remaining.pop() {
+            // A server treats an empty list of ranges as the whole table.
+            if chunk.is_empty() {
                 continue;
             }
-            match table.digest_in_time(&piece, now_micros).await? {
+            match table.try_digest(&chunk, now_micros).await? {
                 Some(digest) => {
                     total.add(&digest);
-                    seen(&total);
+                    progress(&total);
                 }
-                None => left.extend(table.smaller(&piece).await?.into_iter().rev()),
+                None => remaining.extend(table.split_chunk(&chunk).await?.into_iter().rev()),
             }
         }
         Ok(total)
     }
 
-    /// One request; `None` if it takes too long.
-    async fn digest_in_time(&self, piece: &[RowRange], now_micros: i64) -> Result<Option<Digest>> {
+    /// Requests the digest of one chunk. Returns `None` on timeout.
+    async fn try_digest(&self, chunk: &[RowRange], now_micros: i64) -> Result<Option<Digest>> {
         let wire = v1::DigestRequest {
             table: self.name.to_string(),
-            ranges: piece.iter().map(wire_range).collect(),
+            ranges: chunk.iter().map(wire_range).collect(),
             now_micros,
         };
         let deadline = self.shared.options.retry.deadline;
-        let within = PIECE_WITHIN.min(deadline / 2);
+        let timeout = CHUNK_TIMEOUT.min(deadline / 2);
         let call = Call {
             timeout: deadline,
-            ..self.call(None, Safety::Read)
+            ..self.call(None, Idempotency::ReadOnly)
         };
         let attempt = |target: Target| {
             let request = wire.clone();
             async move {
                 let mut data = target.data();
-                // No time limit in the request itself: if the server or the transport noticed first, it would be an error.
-                match tokio::time::timeout(within, data.digest(request)).await {
-                    Ok(answer) => Ok(Some(answer?.into_inner())),
+                // Do not send the timeout with the request: the server or transport would report it as an error.
+                match tokio::time::timeout(timeout, data.digest(request)).await {
+                    Ok(response) => Ok(Some(response?.into_inner())),
                     Err(_) => Ok(None),
                 }
             }
         };
-        let Some(answer) = self.shared.call(call, attempt).await? else {
+        let Some(response) = self.shared.call(call, attempt).await? else {
             return Ok(None);
         };
         Ok(Some(Digest {
-            rows: answer.rows,
-            cells: answer.cells,
-            content_hash: hash(&answer.content_hash)?,
-            commit_ts_hash: hash(&answer.commit_ts_hash)?,
+            rows: response.rows,
+            cells: response.cells,
+            content_hash: hash(&response.content_hash)?,
+            commit_ts_hash: hash(&response.commit_ts_hash)?,
         }))
     }
 
-    /// The same rows in smaller pieces.
-    async fn smaller(&self, piece: &[RowRange]) -> Result<Vec<Vec<RowRange>>> {
-        let view = self.known_view(self.shared.deadline()).await;
+    /// Splits a chunk into smaller ones that cover the same rows.
+    async fn split_chunk(&self, chunk: &[RowRange]) -> Result<Vec<Vec<RowRange>>> {
+        let view = self.try_routing(self.shared.deadline()).await;
         let tablets = view.iter().flat_map(|view| &view.tablets);
         let tablets: Vec<Bytes> = tablets.map(|tablet| tablet.range.start.clone()).collect();
-        let mut parts: Vec<RowRange> = piece.iter().flat_map(|range| cut(range, &tablets)).collect();
+        let mut parts: Vec<RowRange> = chunk.iter().flat_map(|range| split_range(range, &tablets)).collect();
         if let [range] = &parts[..] {
-            parts = cut(range, &self.keys_within(range).await?);
+            parts = split_range(range, &self.split_points(range).await?);
             if parts.len() == 1 {
                 let message = format!(
-                    "a part of table {} with one visible row or none takes too long to read",
+                    "timed out reading a range of table {} that has at most one visible row",
                     self.name
                 );
                 let error = ClientError::new(ErrorKind::DeadlineExceeded, Reason::DigestTooSlow, message);
-                return Err(error.action_is("repeat it with a time limit of 40 s, or later, when deleted and expired cells there have been collected"));
+                let action = "retry with a timeout of 40 s, or after deleted and expired cells have been collected";
+                return Err(error.with_action(action));
             }
         }
-        let size = parts.len().div_ceil(PIECES);
+        let size = parts.len().div_ceil(FAN_OUT);
         Ok(parts.chunks(size).map(<[RowRange]>::to_vec).collect())
     }
 
-    /// Keys that cut the rows which readers see in the range.
-    async fn keys_within(&self, range: &RowRange) -> Result<Vec<Bytes>> {
+    /// Split points between the first and last visible rows of the range.
+    async fn split_points(&self, range: &RowRange) -> Result<Vec<Bytes>> {
         let mut ends = Vec::new();
         for reverse in [false, true] {
             let one = ScanRequest::range(range.clone()).limit(1).reverse(reverse);
@@ -166,8 +171,8 @@ impl Table {
     }
 }
 
-/// The range, cut at those of the ascending keys that lie in it.
-fn cut(range: &RowRange, keys: &[Bytes]) -> Vec<RowRange> {
+/// Splits the range at those of the sorted `keys` that lie inside it.
+fn split_range(range: &RowRange, keys: &[Bytes]) -> Vec<RowRange> {
     let mut parts = Vec::new();
     let mut rest = range.clone();
     for key in keys.iter().filter(|key| **key > range.start && range.contains(key)) {
@@ -180,8 +185,8 @@ fn cut(range: &RowRange, keys: &[Bytes]) -> Vec<RowRange> {
     parts
 }
 
-/// Keys after `first` and up to `last`, ascending, evenly spread over the eight bytes from where the two differ; at least one if
-/// they do.
+/// Ascending keys in `(first, last]`, spread evenly over the eight bytes after the common prefix. Returns at least one
+/// key if `first < last`.
 fn keys_between(first: &Bytes, last: &Bytes) -> Vec<Bytes> {
     let common = first.iter().zip(last).take_while(|(a, b)| a == b).count();
     let number = |key: &Bytes| {
@@ -190,9 +195,9 @@ fn keys_between(first: &Bytes, last: &Bytes) -> Vec<Bytes> {
         u64::from_be_bytes(bytes)
     };
     let from = number(first);
-    let step = number(last).saturating_sub(from) / PIECES as u64;
+    let step = number(last).saturating_sub(from) / FAN_OUT as u64;
     let key = |n: u64| Bytes::from([&first[..common], &(from + n * step).to_be_bytes()].concat());
-    let mut keys: Vec<Bytes> = (1..PIECES as u64).map(key).collect();
+    let mut keys: Vec<Bytes> = (1..FAN_OUT as u64).map(key).collect();
     keys.retain(|key| first < key && key <= last);
     keys.dedup();
     if keys.is_empty() && first < last {
@@ -203,7 +208,7 @@ fn keys_between(first: &Bytes, last: &Bytes) -> Vec<Bytes> {
 
 fn hash(bytes: &[u8]) -> Result<[u8; 16]> {
     bytes.try_into().map_err(|_| {
-        let message = format!("a digest of {} bytes instead of 16", bytes.len());
+        let message = format!("the digest has {} bytes, expected 16", bytes.len());
         ClientError::new(ErrorKind::Internal, Reason::DigestMalformed, message)
     })
 }
@@ -213,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_between_two_rows_cut_them_apart() {
+    fn split_points_separate_the_first_and_last_row() {
         let pairs = [
             ("device-000000", "device-799999"),
             ("a", "a\0"),
@@ -223,10 +228,10 @@ mod tests {
         ];
         for (first, last) in pairs {
             let keys = keys_between(&first.into(), &last.into());
-            assert!(!keys.is_empty() && keys.len() < PIECES, "{first:?} {last:?}");
+            assert!(!keys.is_empty() && keys.len() < FAN_OUT, "{first:?} {last:?}");
             assert!(keys.windows(2).all(|pair| pair[0] < pair[1]), "{keys:?}");
             assert!(first.as_bytes() < &keys[0][..] && keys[keys.len() - 1][..] <= *last.as_bytes());
-            let parts = cut(&RowRange::all(), &keys);
+            let parts = split_range(&RowRange::all(), &keys);
             assert_eq!(parts.len(), keys.len() + 1);
             assert_eq!((&parts[0].start[..], &parts[keys.len()].end), (&b""[..], &None));
             let touch = |pair: &[RowRange]| pair[0].end.as_ref() == Some(&pair[1].start);

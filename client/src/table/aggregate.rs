@@ -1,77 +1,79 @@
-//! [`Table::aggregate`]: numbers in cells, counted and added up where the cells are.
+//! Server-side aggregation of numeric cells: [`Table::aggregate`].
 
-use crate::call::{Call, Safety};
-use crate::client::Target;
 use crate::error::Result;
-use crate::filter::wire_range;
-use crate::scan::{Consistency, ScanRequest};
+use crate::model::filter::wire_range;
+use crate::rpc::call::Call;
+use crate::rpc::retry::Idempotency;
+use crate::rpc::target::Target;
 use crate::table::Table;
+use crate::table::scan::{Consistency, ScanRequest};
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::aggregate::{NumberForm, Stats};
 use tidemark_proto::v1;
 
-/// What to count and add up.
+/// The cells to aggregate and how to group them, for [`Table::aggregate`].
 #[derive(Clone, Debug)]
 pub struct AggregateRequest {
-    select: ScanRequest,
+    scan: ScanRequest,
     form: NumberForm,
     bucket: Option<Duration>,
     by_row: bool,
 }
 
 impl AggregateRequest {
-    /// The numbers among the cells that this scan would return. Its row limit and direction do not count.
-    pub fn of(select: ScanRequest) -> AggregateRequest {
+    /// Aggregates the cells that this scan would return. The scan's row limit and direction are ignored.
+    pub fn of(scan: ScanRequest) -> AggregateRequest {
         AggregateRequest {
-            select,
+            scan,
             form: NumberForm::default(),
             bucket: None,
             by_row: false,
         }
     }
 
-    /// How values are read as numbers; as floats of eight bytes unless something else is said.
+    /// Sets how values are parsed as numbers. The default is 8-byte big-endian floats.
     pub fn numbers(mut self, form: NumberForm) -> AggregateRequest {
         self.form = form;
         self
     }
 
-    /// One group for each stretch of time of that length, at least a microsecond. Buckets begin at multiples of it since 1970.
+    /// Groups by time buckets of this length (at least one microsecond), aligned to the Unix epoch.
     pub fn every(mut self, bucket: Duration) -> AggregateRequest {
         self.bucket = Some(bucket);
         self
     }
 
-    /// One group for each row, instead of one for all.
+    /// Groups by row instead of aggregating across rows.
     pub fn by_row(mut self) -> AggregateRequest {
         self.by_row = true;
         self
     }
 }
 
-/// What is known of one column, in one bucket.
+/// The statistics of one column in one time bucket.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AggregateGroup {
-    /// The row; empty unless grouped by row.
+    /// The row key. Empty unless the request groups by row.
     pub row: Bytes,
-    /// The family.
+    /// The family name.
     pub family: String,
-    /// The qualifier.
+    /// The column qualifier.
     pub qualifier: Bytes,
-    /// Where the bucket begins, in microseconds since 1970; 0 without buckets.
+    /// The start of the bucket in microseconds since the Unix epoch, or 0 if the request has no buckets.
     pub bucket: i64,
-    /// Count, sum, least and greatest, mean.
+    /// Count, sum, minimum, maximum and mean.
     pub stats: Stats,
 }
 
 impl Table {
-    /// Groups in the order of row, family, qualifier and bucket; at most 100,000. Each family of a row is read at one moment of its
-    /// own.
-    /// May take as long as the retry deadline.
+    /// Computes statistics on the servers. Returns at most 100,000 groups, sorted by row, family, qualifier and bucket.
+    ///
+    /// Each family of a row is read atomically, but different families may be read at different times. A single attempt
+    /// may run until the retry deadline.
     pub async fn aggregate(&self, request: AggregateRequest) -> Result<Vec<AggregateGroup>> {
-        let select = request.select;
-        if select.ranges.is_empty() {
+        let scan = request.scan;
+        if scan.ranges.is_empty() {
             return Ok(Vec::new());
         }
         let bucket = request
@@ -79,8 +81,8 @@ impl Table {
             .map(|length| i64::try_from(length.as_micros()).unwrap_or(i64::MAX));
         let wire = v1::AggregateRequest {
             table: self.name.to_string(),
-            ranges: select.ranges.iter().map(wire_range).collect(),
-            filter: Some(select.filter.to_wire()),
+            ranges: scan.ranges.iter().map(wire_range).collect(),
+            filter: Some(scan.filter.to_wire()),
             form: match request.form {
                 NumberForm::Float => v1::NumberForm::Float,
                 NumberForm::Integer => v1::NumberForm::Integer,
@@ -89,21 +91,21 @@ impl Table {
             bucket_micros: bucket.map_or(0, |length| length.max(1)),
             by_row: request.by_row,
             now_micros: 0,
-            consistency: match select.consistency {
+            consistency: match scan.consistency {
                 Consistency::Linearizable => v1::Consistency::Linearizable,
                 Consistency::Local => v1::Consistency::Local,
             } as i32,
         };
         let call = Call {
             timeout: self.shared.options.retry.deadline,
-            ..self.call(None, Safety::Read)
+            ..self.call(None, Idempotency::ReadOnly)
         };
         let attempt = |target: Target| {
             let request = wire.clone();
             async move { Ok(target.data().aggregate(target.request(request)).await?.into_inner()) }
         };
-        let answer = self.shared.call(call, attempt).await?;
-        Ok(answer.groups.into_iter().map(group).collect())
+        let response = self.shared.call(call, attempt).await?;
+        Ok(response.groups.into_iter().map(group).collect())
     }
 }
 

@@ -1,11 +1,10 @@
-//! What a read asks for. The server applies the parts in a fixed order: families, qualifiers, visibility, versions, latest,
-//! value, cells per row, strip; rows are chosen by ranges, row regex and sample before.
+//! Server-side read filters.
 
 use bytes::Bytes;
 use tidemark_base::TimestampRange;
 use tidemark_proto::v1::{self, compare, qualifier_filter, value_filter};
 
-/// How a value is compared with an operand, byte by byte.
+/// A bytewise comparison between a cell's value and an operand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompareOp {
     /// `=`
@@ -22,7 +21,11 @@ pub enum CompareOp {
     GreaterOrEqual,
 }
 
-/// A filter; the default lets everything through. Regexes match the whole of raw bytes.
+/// A server-side filter for reads and scans. The default matches everything.
+///
+/// The server first selects rows by range, row regex and sample. It then applies the other conditions in a fixed order:
+/// families, qualifiers, visibility (deletes, TTL and version limit), timestamps, `latest`, value, `cells_per_row` and
+/// `strip_values`. Regular expressions operate on raw bytes and must match the entire input.
 ///
 /// ```
 /// use tidemark_client::{CompareOp, Filter};
@@ -34,18 +37,18 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Everything.
+    /// A filter that matches everything.
     pub fn new() -> Filter {
         Filter::default()
     }
 
-    /// Only those families.
+    /// Selects these families.
     pub fn families<S: Into<String>>(mut self, families: impl IntoIterator<Item = S>) -> Filter {
         self.wire.families = families.into_iter().map(Into::into).collect();
         self
     }
 
-    /// Only exactly those qualifiers.
+    /// Selects exactly these qualifiers.
     pub fn qualifiers<B: AsRef<[u8]>>(self, qualifiers: impl IntoIterator<Item = B>) -> Filter {
         let qualifiers = qualifiers
             .into_iter()
@@ -54,14 +57,14 @@ impl Filter {
         self.qualifier(qualifier_filter::Filter::Exact(v1::Qualifiers { qualifiers }))
     }
 
-    /// Only qualifiers with that prefix.
+    /// Selects qualifiers with this prefix.
     pub fn qualifier_prefix(self, prefix: impl AsRef<[u8]>) -> Filter {
         self.qualifier(qualifier_filter::Filter::Prefix(Bytes::copy_from_slice(
             prefix.as_ref(),
         )))
     }
 
-    /// Only qualifiers from `start` up to, not including, `end`; without an `end` to the last.
+    /// Selects qualifiers from `start` (inclusive) to `end` (exclusive; unbounded if `None`).
     pub fn qualifier_range(self, start: impl AsRef<[u8]>, end: Option<&[u8]>) -> Filter {
         self.qualifier(qualifier_filter::Filter::Range(v1::QualifierRange {
             start: Bytes::copy_from_slice(start.as_ref()),
@@ -69,24 +72,24 @@ impl Filter {
         }))
     }
 
-    /// Only qualifiers that match as a whole.
+    /// Selects qualifiers that fully match the regular expression.
     pub fn qualifier_regex(self, regex: impl Into<String>) -> Filter {
         self.qualifier(qualifier_filter::Filter::Regex(regex.into()))
     }
 
-    /// Only versions in that closed range, microseconds since 1970.
+    /// Selects cells whose timestamp is in this inclusive range, in microseconds since the Unix epoch.
     pub fn timestamps(mut self, timestamps: TimestampRange) -> Filter {
         self.wire.timestamps = wire_timestamps(timestamps);
         self
     }
 
-    /// The newest `n` versions of each column.
+    /// Selects the newest `n` versions of each column.
     pub fn latest(mut self, n: u32) -> Filter {
         self.wire.latest = Some(n);
         self
     }
 
-    /// Only cells whose value compares so with the operand.
+    /// Selects cells for which `value op operand` holds.
     pub fn value(mut self, op: CompareOp, operand: impl AsRef<[u8]>) -> Filter {
         let op = match op {
             CompareOp::Equal => compare::Op::Equal,
@@ -105,7 +108,7 @@ impl Filter {
         self
     }
 
-    /// Only cells whose value matches as a whole.
+    /// Selects cells whose value fully matches the regular expression.
     pub fn value_regex(mut self, regex: impl Into<String>) -> Filter {
         self.wire.value = Some(v1::ValueFilter {
             filter: Some(value_filter::Filter::Regex(regex.into())),
@@ -113,25 +116,25 @@ impl Filter {
         self
     }
 
-    /// Only rows whose key matches as a whole.
+    /// Selects rows whose key fully matches the regular expression.
     pub fn row_regex(mut self, regex: impl Into<String>) -> Filter {
         self.wire.row_regex = regex.into();
         self
     }
 
-    /// Of a million rows about that many, always the same ones.
+    /// Selects a deterministic sample of about `rows` out of every million rows.
     pub fn row_sample_per_million(mut self, rows: u32) -> Filter {
         self.wire.row_sample_per_million = Some(rows);
         self
     }
 
-    /// At most that many cells of each row.
+    /// Limits the number of cells returned per row.
     pub fn cells_per_row(mut self, cells: u32) -> Filter {
         self.wire.cells_per_row = Some(cells);
         self
     }
 
-    /// Leaves the values away: for counting and for looking at keys.
+    /// Returns cells with empty values, for counting or listing keys.
     pub fn strip_values(mut self) -> Filter {
         self.wire.strip_values = true;
         self
@@ -147,7 +150,7 @@ impl Filter {
     }
 }
 
-/// The wire's form: an end that is open is absent.
+/// Converts a timestamp range to protobuf, where an unbounded end is absent.
 pub(crate) fn wire_timestamps(timestamps: TimestampRange) -> Option<v1::TimestampRange> {
     (timestamps != TimestampRange::ALL).then(|| v1::TimestampRange {
         from: (timestamps.from != i64::MIN).then_some(timestamps.from),
@@ -155,7 +158,7 @@ pub(crate) fn wire_timestamps(timestamps: TimestampRange) -> Option<v1::Timestam
     })
 }
 
-/// The wire's form of a row range.
+/// Converts a row range to protobuf.
 pub(crate) fn wire_range(range: &tidemark_base::RowRange) -> v1::RowRange {
     v1::RowRange {
         start: range.start.clone(),

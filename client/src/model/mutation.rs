@@ -1,4 +1,4 @@
-//! What is written: mutations of one row, kept flat so that a row of ten cells costs a handful of allocations.
+//! Row mutations and their wire encodings. A flat representation keeps a row of ten cells to a few allocations.
 
 use crate::error::ClientError;
 use bytes::Bytes;
@@ -7,28 +7,41 @@ use tidemark_base::{BatchBuilder, FamilyId, MutationRef, Reason, Scope, Timestam
 
 pub use tidemark_base::batch::SERVER_TIMESTAMP;
 
-/// Mutations of one row, applied in order and atomically: either all or none, at the peer region too.
+/// Puts and deletes on one row, applied in order and atomically, in peer regions too.
 ///
-/// Versions are microseconds since 1970. A put with its own version is a fact, and is sent again when its answer is lost. That does no
-/// harm unless somebody puts another value at that very version meanwhile: the repeat, which the store takes for a later write, would
-/// win over it. To change a value in place use [`Table::check_and_mutate`](crate::Table::check_and_mutate), which counts once. With
-/// [`SERVER_TIMESTAMP`] a put may not be repeated, and neither may a delete (a write that came between would be deleted as well), so a
-/// lost answer to such a mutation is an unknown outcome.
+/// Timestamps are microseconds since the Unix epoch.
+///
+/// # Retries
+///
+/// A mutation that contains only puts with explicit timestamps is idempotent, and the client retries it after a lost
+/// response. The retry counts as a later write, so it overwrites any value that another client wrote at the same
+/// timestamp in between. To update a value in place, use [`Table::check_and_mutate`](crate::Table::check_and_mutate),
+/// which is applied at most once.
+///
+/// A put with [`SERVER_TIMESTAMP`] is not idempotent. Neither is a delete, because a retry would also delete writes
+/// made in between. For these, a lost response results in an unknown outcome.
 ///
 /// ```
 /// use tidemark_client::{RowMutation, SERVER_TIMESTAMP};
 /// let safe = RowMutation::new("device-17").put("m", "temperature", 1_700_000_000_000_000, "21.5");
-/// assert!(safe.may_repeat());
-/// assert!(!safe.put("m", "humidity", SERVER_TIMESTAMP, "40").may_repeat());
+/// assert!(safe.is_idempotent());
+/// assert!(!safe.put("m", "humidity", SERVER_TIMESTAMP, "40").is_idempotent());
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowMutation {
     row: Bytes,
     families: Vec<Box<str>>,
     ops: Vec<Op>,
-    /// Qualifiers and values, one after the other, in the order of `ops`.
+    /// The qualifiers and values, concatenated in the order of `ops`.
     data: Vec<u8>,
-    may_repeat: bool,
+    is_idempotent: bool,
+}
+
+/// The acknowledgement of a write that a quorum has on disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Written {
+    /// The name of the region that acknowledged the write.
+    pub region: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,32 +68,33 @@ enum Op {
 
 /// Why a row cannot be encoded.
 #[derive(Debug)]
-pub(crate) enum Unencodable {
-    /// The routing table knows no family of that name; a newer one may.
-    FamilyUnknown(String),
-    /// It breaks a limit.
-    Rejected(tidemark_base::Error),
+pub(crate) enum EncodeError {
+    /// The routing view has no family with this name. A newer view may.
+    FamilyNotFound(String),
+    /// The row violates a limit.
+    Invalid(tidemark_base::Error),
 }
 
 impl RowMutation {
-    /// No mutation yet; at least one is needed to write it.
+    /// An empty mutation of `row`. Add at least one put or delete before writing it.
     pub fn new(row: impl AsRef<[u8]>) -> RowMutation {
         RowMutation::with_capacity(row, 0, 0)
     }
 
-    /// The same, with room for so many mutations whose qualifiers and values have so many bytes together. Growing step by
-    /// step instead was more than half of what a client used that wrote ticks of ten cells as fast as it could.
+    /// Like [`RowMutation::new`], but preallocates for `mutations` operations with `bytes` bytes of qualifiers and
+    /// values in total. Without this, reallocation took more than half the CPU time of a client writing ten-cell rows
+    /// at full speed.
     pub fn with_capacity(row: impl AsRef<[u8]>, mutations: usize, bytes: usize) -> RowMutation {
         RowMutation {
             row: Bytes::copy_from_slice(row.as_ref()),
             families: Vec::new(),
             ops: Vec::with_capacity(mutations),
             data: Vec::with_capacity(bytes),
-            may_repeat: true,
+            is_idempotent: true,
         }
     }
 
-    /// Writes one cell. `timestamp` in microseconds since 1970, or [`SERVER_TIMESTAMP`].
+    /// Writes one cell. `timestamp` is in microseconds since the Unix epoch, or [`SERVER_TIMESTAMP`].
     pub fn put(mut self, family: &str, qualifier: impl AsRef<[u8]>, timestamp: i64, value: impl AsRef<[u8]>) -> Self {
         let op = Op::Put {
             family: self.family(family),
@@ -88,12 +102,12 @@ impl RowMutation {
             value_bytes: self.append(value.as_ref()),
             timestamp,
         };
-        self.may_repeat &= timestamp != SERVER_TIMESTAMP;
+        self.is_idempotent &= timestamp != SERVER_TIMESTAMP;
         self.ops.push(op);
         self
     }
 
-    /// Deletes one version of a column.
+    /// Deletes the cell of a column that has this timestamp.
     pub fn delete_cell(self, family: &str, qualifier: impl AsRef<[u8]>, timestamp: i64) -> Self {
         self.delete_column_timestamps(family, qualifier, TimestampRange::one(timestamp))
     }
@@ -103,7 +117,7 @@ impl RowMutation {
         self.delete_column_timestamps(family, qualifier, TimestampRange::ALL)
     }
 
-    /// Deletes those versions of a column.
+    /// Deletes a column's cells in a timestamp range.
     pub fn delete_column_timestamps(
         mut self,
         family: &str,
@@ -118,7 +132,7 @@ impl RowMutation {
         self.delete(op)
     }
 
-    /// Deletes a family of the row; [`TimestampRange::ALL`] for all of it.
+    /// Deletes a family's cells in a timestamp range. Pass [`TimestampRange::ALL`] to delete all of them.
     pub fn delete_family(mut self, family: &str, timestamps: TimestampRange) -> Self {
         let op = Op::DeleteFamily {
             family: self.family(family),
@@ -127,38 +141,38 @@ impl RowMutation {
         self.delete(op)
     }
 
-    /// Deletes the row; [`TimestampRange::ALL`] for all of it.
+    /// Deletes the row's cells in a timestamp range. Pass [`TimestampRange::ALL`] to delete all of them.
     pub fn delete_row(self, timestamps: TimestampRange) -> Self {
         self.delete(Op::DeleteRow { timestamps })
     }
 
-    /// The row's key.
+    /// The row key.
     pub fn row(&self) -> &Bytes {
         &self.row
     }
 
-    /// Number of mutations.
+    /// The number of puts and deletes.
     pub fn len(&self) -> usize {
         self.ops.len()
     }
 
-    /// True without a mutation.
+    /// Whether there are no puts or deletes.
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
 
-    /// True if a lost answer has it sent again: only puts with their own versions.
-    pub fn may_repeat(&self) -> bool {
-        self.may_repeat
+    /// Whether the mutation contains only puts with explicit timestamps, and so is retried after a lost response.
+    pub fn is_idempotent(&self) -> bool {
+        self.is_idempotent
     }
 
-    /// About what it takes in a batch and in the writer's buffer, in bytes.
+    /// The approximate size in bytes, as counted against the writer's batch and buffer limits.
     pub fn bytes_len(&self) -> usize {
         self.row.len() + self.data.len() + self.ops.len() * 24 + 16
     }
 
     fn delete(mut self, op: Op) -> Self {
-        self.may_repeat = false;
+        self.is_idempotent = false;
         self.ops.push(op);
         self
     }
@@ -171,24 +185,24 @@ impl RowMutation {
         at as u32
     }
 
-    /// Lengths beyond 32 bits are capped; the batch builder rejects them long before.
+    /// Saturates lengths that exceed 32 bits; the batch builder rejects far smaller ones.
     fn append(&mut self, bytes: &[u8]) -> u32 {
         self.data.extend_from_slice(bytes);
         u32::try_from(bytes.len()).unwrap_or(u32::MAX)
     }
 
-    /// Adds the row to a batch, family names looked up in `ids`. On an error the batch is as it was.
+    /// Appends the row to a batch, resolving family names through `ids`. On error, the batch is unchanged.
     pub(crate) fn encode(
         &self,
         ids: &HashMap<String, FamilyId>,
         batch: &mut BatchBuilder,
-    ) -> std::result::Result<(), Unencodable> {
+    ) -> std::result::Result<(), EncodeError> {
         let mut families = Vec::with_capacity(self.families.len());
         for name in &self.families {
             let id = ids.get(&**name).copied();
-            families.push(id.ok_or_else(|| Unencodable::FamilyUnknown(name.to_string()))?);
+            families.push(id.ok_or_else(|| EncodeError::FamilyNotFound(name.to_string()))?);
         }
-        let reject = Unencodable::Rejected;
+        let reject = EncodeError::Invalid;
         batch.begin_row(&self.row).map_err(reject)?;
         let mut rest = &self.data[..];
         for op in &self.ops {
@@ -236,7 +250,7 @@ impl RowMutation {
         batch.end_row().map_err(reject)
     }
 
-    /// The readable wire form, for the requests that do not take packed batches.
+    /// Converts to protobuf mutations, for requests that do not accept packed batches.
     pub(crate) fn to_wire(&self) -> Vec<tidemark_proto::v1::Mutation> {
         use tidemark_proto::v1::{self, mutation::Mutation as M};
         let mut rest = &self.data[..];
@@ -265,14 +279,14 @@ impl RowMutation {
             } => M::DeleteFromColumn(v1::DeleteFromColumn {
                 family: name(family),
                 qualifier: take(qualifier_bytes),
-                timestamps: crate::filter::wire_timestamps(timestamps),
+                timestamps: crate::model::filter::wire_timestamps(timestamps),
             }),
             Op::DeleteFamily { family, timestamps } => M::DeleteFromFamily(v1::DeleteFromFamily {
                 family: name(family),
-                timestamps: crate::filter::wire_timestamps(timestamps),
+                timestamps: crate::model::filter::wire_timestamps(timestamps),
             }),
             Op::DeleteRow { timestamps } => M::DeleteFromRow(v1::DeleteFromRow {
-                timestamps: crate::filter::wire_timestamps(timestamps),
+                timestamps: crate::model::filter::wire_timestamps(timestamps),
             }),
         };
         let wrap = |mutation| v1::Mutation {
@@ -282,15 +296,17 @@ impl RowMutation {
     }
 }
 
-/// The error for a family that even a fresh routing table does not know.
-pub(crate) fn family_unknown(table: &str, family: &str) -> ClientError {
+/// The error for a family that is missing from the routing view.
+pub(crate) fn family_not_found(table: &str, family: &str) -> ClientError {
     ClientError::new(
         tidemark_base::ErrorKind::InvalidArgument,
         Reason::FamilyNotFound,
         format!("table {table} has no family {family}"),
     )
-    .object_named(format!("table {table}"))
-    .action_is(format!("add it: tidemark table alter {table} --add-family {family}"))
+    .with_object(format!("table {table}"))
+    .with_action(format!(
+        "add it with: tidemark table alter {table} --add-family {family}"
+    ))
 }
 
 #[cfg(test)]
@@ -310,11 +326,11 @@ mod tests {
         row.encode(&ids, &mut batch).unwrap();
         assert!(matches!(
             RowMutation::new("r").put("n", "a", 5, "x").encode(&ids, &mut batch),
-            Err(Unencodable::FamilyUnknown(name)) if name == "n"
+            Err(EncodeError::FamilyNotFound(name)) if name == "n"
         ));
         assert!(matches!(
             RowMutation::new("").put("m", "a", 5, "x").encode(&ids, &mut batch),
-            Err(Unencodable::Rejected(_))
+            Err(EncodeError::Invalid(_))
         ));
         let packed = batch.finish().unwrap();
         let rows: Vec<RowRef<'_>> = packed.rows().collect();

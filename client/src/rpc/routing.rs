@@ -1,7 +1,7 @@
-//! Where a table's rows live: tablets, their leaders, and the families' names and ids, as a region told them last.
+//! Routing views: a cached snapshot of a table's tablets, leaders and family IDs in one region.
 //!
-//! A [`RoutingView`] is immutable except for its leaders, which redirects and failures correct in place. It is replaced
-//! whole by a refresh.
+//! A [`RoutingView`] is immutable except for its leaders, which redirects and failures update in place. A refresh
+//! replaces the whole view.
 
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -10,14 +10,14 @@ use std::sync::Arc;
 use tidemark_base::{FamilyId, RowRange};
 use tidemark_proto::v1;
 
-/// One tablet of a view.
+/// The key range and replicas of one tablet.
 #[derive(Debug)]
 pub(crate) struct TabletView {
     pub(crate) id: u64,
     pub(crate) range: RowRange,
-    /// Address of the leader; `None` = not known, any node will forward.
+    /// The leader's address. If it is unknown, any node can forward the request.
     leader: RwLock<Option<Arc<str>>>,
-    /// Addresses of all replicas: better places to ask than the other nodes.
+    /// The addresses of all replicas, which are preferred over other nodes when the leader is unknown.
     pub(crate) replicas: Vec<Arc<str>>,
 }
 
@@ -27,19 +27,19 @@ impl TabletView {
     }
 }
 
-/// One table as one region told it.
+/// The routing of one table in one region.
 #[derive(Debug)]
 pub(crate) struct RoutingView {
-    /// Index of the region.
+    /// The region's index.
     pub(crate) region: usize,
-    /// Counts this client's refreshes of the table, so that a caller can say which view failed it.
+    /// Increases with each refresh, so that a caller can identify the view that it found stale.
     pub(crate) generation: u64,
     pub(crate) table: String,
-    /// In the order of their ranges.
+    /// Sorted by start key.
     pub(crate) tablets: Vec<TabletView>,
     pub(crate) family_ids: HashMap<String, FamilyId>,
     pub(crate) family_names: HashMap<FamilyId, Arc<str>>,
-    /// Addresses of the region's nodes.
+    /// The addresses of the region's nodes.
     pub(crate) nodes: Vec<Arc<str>>,
 }
 
@@ -76,20 +76,20 @@ impl RoutingView {
         }
     }
 
-    /// Index of the tablet that holds the row; `None` only if the view has a hole there.
+    /// The index of the tablet that contains the row, or `None` if the view has a gap there.
     pub(crate) fn tablet_of(&self, row: &[u8]) -> Option<usize> {
         let after = self.tablets.partition_point(|t| t.range.start[..] <= *row);
         let at = after.checked_sub(1)?;
         self.tablets[at].range.contains(row).then_some(at)
     }
 
-    /// True if every tablet has a leader.
-    pub(crate) fn all_led(&self) -> bool {
+    /// Whether every tablet has a known leader.
+    pub(crate) fn all_tablets_have_leaders(&self) -> bool {
         self.tablets.iter().all(|t| t.leader().is_some())
     }
 
-    /// A node said who leads the tablet.
-    pub(crate) fn learn(&self, tablet: u64, address: &str) {
+    /// Records the tablet's leader from a redirect or an error hint.
+    pub(crate) fn set_leader(&self, tablet: u64, address: &str) {
         if address.is_empty() {
             return;
         }
@@ -101,8 +101,8 @@ impl RoutingView {
         }
     }
 
-    /// That node is not the leader, or cannot be reached.
-    pub(crate) fn forget(&self, tablet: usize, address: &str) {
+    /// Clears the cached leader if it is `address`, which is unreachable or no longer leads.
+    pub(crate) fn clear_leader(&self, tablet: usize, address: &str) {
         if let Some(tablet) = self.tablets.get(tablet) {
             let mut leader = tablet.leader.write();
             if leader.as_deref() == Some(address) {
@@ -111,15 +111,15 @@ impl RoutingView {
         }
     }
 
-    /// The parts of the ranges that lie in the tablet, in order.
-    pub(crate) fn cut(&self, tablet: usize, ranges: &[RowRange]) -> Vec<RowRange> {
+    /// Intersects the ranges with the tablet's key range, preserving their order.
+    pub(crate) fn ranges_in_tablet(&self, tablet: usize, ranges: &[RowRange]) -> Vec<RowRange> {
         let tablet = &self.tablets[tablet].range;
         let cut = ranges.iter().map(|range| range.intersect(tablet));
         cut.filter(|range| !range.is_empty()).collect()
     }
 }
 
-/// Takes away what a scan has behind it: every row up to and including `row`, in its direction.
+/// Removes from `ranges` every key up to and including `row`, in scan direction.
 pub(crate) fn ranges_after(ranges: &mut Vec<RowRange>, row: &[u8], reverse: bool) {
     let rest = if reverse {
         RowRange {
@@ -154,7 +154,7 @@ mod tests {
     fn view() -> RoutingView {
         let tablet = |tablet, start: &str, end: Option<&str>, leader| v1::TabletRoute {
             tablet,
-            range: Some(crate::filter::wire_range(&range(start, end))),
+            range: Some(crate::model::filter::wire_range(&range(start, end))),
             replicas: vec![1, 2],
             leader,
         };
@@ -176,25 +176,29 @@ mod tests {
     }
 
     #[test]
-    fn rows_find_their_tablets_and_redirects_are_learnt() {
+    fn rows_map_to_tablets_and_leaders_are_updated() {
         let view = view();
         let id = |row: &str| view.tablet_of(row.as_bytes()).map(|at| view.tablets[at].id);
         assert_eq!(["a", "g", "oz", "p", "z"].map(id), [7, 8, 8, 9, 9].map(Some));
         let leader = |at: usize| view.tablets[at].leader().map(|l| l.to_string());
         assert_eq!(leader(0).as_deref(), Some("a:1"));
         assert_eq!(leader(1), None);
-        assert!(!view.all_led());
-        view.learn(8, "b:1");
+        assert!(!view.all_tablets_have_leaders());
+        view.set_leader(8, "b:1");
         assert_eq!(leader(1).as_deref(), Some("b:1"));
-        assert!(view.all_led());
-        view.forget(1, "c:1");
-        assert_eq!(leader(1).as_deref(), Some("b:1"), "another node's failure says nothing");
-        view.forget(1, "b:1");
+        assert!(view.all_tablets_have_leaders());
+        view.clear_leader(1, "c:1");
+        assert_eq!(
+            leader(1).as_deref(),
+            Some("b:1"),
+            "another node's failure leaves the leader cached"
+        );
+        view.clear_leader(1, "b:1");
         assert_eq!(leader(1), None);
     }
 
     #[test]
-    fn a_scan_leaves_behind_what_it_has_seen() {
+    fn ranges_after_removes_scanned_keys() {
         let all = vec![range("a", Some("c")), range("m", None)];
         let mut ranges = all.clone();
         ranges_after(&mut ranges, b"b", false);

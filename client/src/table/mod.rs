@@ -1,14 +1,19 @@
-//! [`Table`]: reads and writes of one table, one request at a time. For many writes use [`Table::writer`].
+//! The [`Table`] handle: point reads, row mutations and conditional writes.
 
-use crate::call::{Call, Safety};
-use crate::client::{Shared, Target};
-use crate::error::{ClientError, Failure, Reach, Result};
-use crate::filter::Filter;
-use crate::mutation::{RowMutation, Unencodable, family_unknown};
-use crate::routing::RoutingView;
-use crate::row::Row;
-use crate::scan::{Scan, ScanRequest};
-use crate::writer::{Writer, WriterOptions, Written};
+pub(crate) mod aggregate;
+pub(crate) mod digest;
+pub(crate) mod scan;
+
+use crate::error::{ClientError, Delivery, Failure, Result};
+use crate::model::filter::Filter;
+use crate::model::mutation::{EncodeError, RowMutation, Written, family_not_found};
+use crate::model::row::Row;
+use crate::rpc::call::Call;
+use crate::rpc::retry::Idempotency;
+use crate::rpc::routing::RoutingView;
+use crate::rpc::shared::Shared;
+use crate::rpc::target::Target;
+use crate::table::scan::{Scan, ScanRequest};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use rand::RngCore;
@@ -18,48 +23,50 @@ use tidemark_base::{BatchBuilder, ErrorKind, PackedBatch, Reason, RowRange, Time
 use tidemark_proto::v1;
 use tokio::time::Instant;
 
-/// Row keys in one read request.
+/// Maximum row keys per read request.
 const READ_KEYS_MAX: usize = 1_000;
-/// Read requests under way at once.
-const READS_AT_ONCE: usize = 8;
+/// Maximum concurrent requests per multi-row read.
+const CONCURRENT_READS: usize = 8;
 
-/// A handle of a table. Cheap to clone; follows the client's active region.
+/// A handle for reading and writing one table in the active region. Cheap to clone.
+///
+/// For high write throughput, use [`Table::writer`].
 #[derive(Clone, Debug)]
 pub struct Table {
     pub(crate) shared: Arc<Shared>,
     pub(crate) name: Arc<str>,
-    /// A region by index; `None` = the active one.
+    /// The index of a pinned region, or `None` to follow the active region.
     pub(crate) region: Option<usize>,
 }
 
-/// How much a scan would return.
+/// The result of [`Table::count`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Count {
-    /// Rows with at least one visible cell that matches.
+    /// The number of rows with at least one matching cell.
     pub rows: u64,
-    /// Such cells.
+    /// The number of matching cells.
     pub cells: u64,
 }
 
-/// One step of [`Table::read_modify_write`].
+/// One operation of [`Table::read_modify_write`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// Appends to the newest value of a column; an absent one counts as empty.
+    /// Appends to the newest value of a column. A missing value counts as empty.
     Append {
-        /// The family's name.
+        /// The family name.
         family: String,
-        /// The column.
+        /// The column qualifier.
         qualifier: Bytes,
-        /// What is appended.
+        /// The bytes to append.
         value: Bytes,
     },
-    /// Adds to the newest value of a column, read as a 64-bit big-endian integer; an absent one counts as 0.
+    /// Adds to the newest value of a column, read as a 64-bit big-endian integer. A missing value counts as 0.
     Increment {
-        /// The family's name.
+        /// The family name.
         family: String,
-        /// The column.
+        /// The column qualifier.
         qualifier: Bytes,
-        /// What is added.
+        /// The amount to add, which may be negative.
         by: i64,
     },
 }
@@ -73,15 +80,15 @@ impl Table {
         }
     }
 
-    /// The same table in the region of that name, whichever region is active. Nothing fails over from there.
+    /// Returns a handle that is pinned to the named region and never fails over.
     pub fn in_region(&self, region: &str) -> Result<Table> {
         Ok(Table {
-            region: Some(self.shared.region_named(region)?),
+            region: Some(self.shared.region_index(region)?),
             ..self.clone()
         })
     }
 
-    /// The table's name.
+    /// The table name.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -99,14 +106,17 @@ impl Table {
             .await
     }
 
-    /// Applies mutations to one row, atomically; returns when a quorum has them on disk.
+    /// Applies a mutation atomically, and returns once a quorum has it on disk.
     ///
-    /// [`ErrorKind::UnknownOutcome`] if it was sent, no answer came, and it may not be repeated (or the deadline passed).
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::UnknownOutcome`] if a response was lost, and either the mutation is not
+    /// [idempotent](RowMutation::is_idempotent) or no retry succeeded.
     pub async fn mutate_row(&self, mutation: RowMutation) -> Result<Written> {
-        let safety = if mutation.may_repeat() {
-            Safety::Repeatable
+        let idempotency = if mutation.is_idempotent() {
+            Idempotency::Idempotent
         } else {
-            Safety::Once
+            Idempotency::None
         };
         let attempt = |target: Target| {
             let mutation = &mutation;
@@ -116,23 +126,24 @@ impl Table {
                 self.write_batch(&target, tablet, batch).await
             }
         };
-        self.shared.call(self.call(Some(mutation.row()), safety), attempt).await
+        self.shared
+            .call(self.call(Some(mutation.row()), idempotency), attempt)
+            .await
     }
 
-    /// Writes a batch that the caller has made, in one request a tablet: each row atomically, rows of one key in their
-    /// order. For loads that come in batches; a [`Writer`] makes batches of single writes.
+    /// Writes a batch of rows with one request per tablet. Each row mutation is atomic, and mutations of the same row
+    /// are applied in order. To batch individual writes automatically, use a [`Writer`](crate::Writer).
     ///
-    /// Every mutation must be one that may be repeated ([`RowMutation::may_repeat`]), because all of a tablet's are sent
-    /// again when some of them failed. After an error each row may or may not be written. Two calls at the same time
-    /// have no order between them.
+    /// Every mutation must be [idempotent](RowMutation::is_idempotent), because a retry resends all of a tablet's rows.
+    /// After an error, any subset of the rows may have been written. Concurrent calls are not ordered.
     pub async fn mutate_rows(&self, rows: &[RowMutation]) -> Result<()> {
-        if let Some(row) = rows.iter().find(|row| !row.may_repeat()) {
-            let message = format!("the mutation of {:?} may not be sent twice", row.row());
+        if let Some(row) = rows.iter().find(|row| !row.is_idempotent()) {
+            let message = format!("the mutation of row {:?} is not idempotent", row.row());
             let error = ClientError::new(ErrorKind::InvalidArgument, Reason::NotIdempotent, message);
-            return Err(error.action_is("give its puts versions, or write it by mutate_row or a writer"));
+            return Err(error.with_action("use only puts with explicit timestamps, or use mutate_row or a Writer"));
         }
         let deadline = self.shared.deadline();
-        let view = self.known_view(deadline).await;
+        let view = self.try_routing(deadline).await;
         let mut groups: BTreeMap<Option<usize>, Vec<&RowMutation>> = BTreeMap::new();
         for row in rows {
             let tablet = view.as_ref().and_then(|view| view.tablet_of(row.row()));
@@ -142,7 +153,7 @@ impl Table {
         futures::future::try_join_all(writes).await.map(|_| ())
     }
 
-    /// Rows that belong to one tablet, as far as that is known; should they not any more, the server cuts the batch.
+    /// Writes rows that the cached routing assigns to one tablet. If it is stale, the server partitions the batch.
     async fn mutate_group(&self, rows: &[&RowMutation], deadline: Instant) -> Result<Written> {
         let attempt = |target: Target| async move {
             let batch = self.encode(&target, rows.iter().copied())?;
@@ -152,37 +163,40 @@ impl Table {
         let first = rows.first().map(|row| &row.row()[..]);
         let call = Call {
             deadline,
-            ..self.call(first, Safety::Repeatable)
+            ..self.call(first, Idempotency::Idempotent)
         };
         self.shared.call(call, attempt).await
     }
 
-    /// Deletes those versions of every row of a range. Not atomic over rows, and not repeated if its outcome is unknown.
+    /// Deletes the cells in a timestamp range from every row of a key range. The delete is not atomic across rows, and
+    /// is not retried after a lost response.
     pub async fn delete_range(&self, range: RowRange, timestamps: TimestampRange) -> Result<Written> {
         let mut batch = BatchBuilder::default();
         batch.push_range_delete(&range, timestamps)?;
-        let batch = batch.finish().expect("one row was added just now");
+        let batch = batch.finish().expect("the batch has at least one row");
         let attempt = |target: Target| {
             let batch = batch.clone();
             async move { self.write_batch(&target, 0, batch).await }
         };
         self.shared
-            .call(self.call(Some(&range.start), Safety::Once), attempt)
+            .call(self.call(Some(&range.start), Idempotency::None), attempt)
             .await
     }
 
-    /// The whole row, or `None` if it has no visible cell.
+    /// Reads a whole row. Returns `None` if it has no visible cells.
     pub async fn get(&self, row: impl AsRef<[u8]>) -> Result<Option<Row>> {
         self.get_filtered(row, Filter::new()).await
     }
 
-    /// What the filter lets through of a row, or `None` if that is nothing.
+    /// Reads the cells of a row that match the filter. Returns `None` if there are none.
     pub async fn get_filtered(&self, row: impl AsRef<[u8]>, filter: Filter) -> Result<Option<Row>> {
         Ok(self.read_rows([row], filter).await?.pop())
     }
 
-    /// Those of the rows that have a cell which the filter lets through, in the order of their keys. For thousands of
-    /// rows at most; see [`Table::scan`] for more. The rows of each tablet are a request with a retry deadline of its own.
+    /// Reads several rows and returns those with matching cells, in key order.
+    ///
+    /// Each tablet's rows are a separate request with its own retry deadline. For more than a few thousand rows, use
+    /// [`Table::scan`].
     pub async fn read_rows<K: AsRef<[u8]>>(
         &self,
         rows: impl IntoIterator<Item = K>,
@@ -206,17 +220,17 @@ impl Table {
             async move {
                 let call = Call {
                     deadline,
-                    ..self.call(keys.first().map(|key| &key[..]), Safety::Read)
+                    ..self.call(keys.first().map(|key| &key[..]), Idempotency::ReadOnly)
                 };
                 let attempt = |target: Target| {
                     let mut request = request.clone();
                     async move {
-                        // Packed cells name families by the ids that the routing table knows.
+                        // Decoding packed cells requires the routing view's family IDs.
                         request.packed = target.view.is_some();
-                        let answer = target.data().read(target.request(request)).await?.into_inner();
-                        target.learn(answer.redirect);
-                        let mut rows: Vec<Row> = answer.rows.into_iter().map(Row::from).collect();
-                        for packed in &answer.packed {
+                        let response = target.data().read(target.request(request)).await?.into_inner();
+                        target.apply_redirect(response.redirect);
+                        let mut rows: Vec<Row> = response.rows.into_iter().map(Row::from).collect();
+                        for packed in &response.packed {
                             rows.extend(target.unpack(packed)?);
                         }
                         Ok(rows)
@@ -225,28 +239,28 @@ impl Table {
                 self.shared.call(call, attempt).await
             }
         };
-        // Rows of one tablet are one request, which needs no stream.
+        // Fast path for a single request.
         match <[_; 1]>::try_from(self.read_groups(keys, deadline).await) {
             Ok([one]) => read(one, deadline).await,
             Err(groups) => {
-                // Each from its own beginning: those that wait for others must not fail because there are many.
+                // Each deadline starts with its request, so that queued requests do not time out in a large read.
                 let requests = groups.into_iter().map(|keys| read(keys, self.shared.deadline()));
                 let requests = futures::stream::iter(requests);
-                let answers: Vec<Vec<Row>> = requests.buffered(READS_AT_ONCE).try_collect().await?;
-                Ok(answers.into_iter().flatten().collect())
+                let responses: Vec<Vec<Row>> = requests.buffered(CONCURRENT_READS).try_collect().await?;
+                Ok(responses.into_iter().flatten().collect())
             }
         }
     }
 
-    /// Where the table's rows live, if the region says so before the deadline.
-    pub(crate) async fn known_view(&self, deadline: Instant) -> Option<Arc<RoutingView>> {
+    /// The table's routing view, if it can be fetched before the deadline.
+    pub(crate) async fn try_routing(&self, deadline: Instant) -> Option<Arc<RoutingView>> {
         let region = self.region.unwrap_or_else(|| self.shared.active());
         self.shared.routing(region, &self.name, None, deadline).await.ok()
     }
 
-    /// Keys by tablet, as far as that is known, and not too many at once.
+    /// Groups sorted keys into requests, by tablet where the routing is known.
     async fn read_groups(&self, keys: Vec<Bytes>, deadline: Instant) -> Vec<Vec<Bytes>> {
-        let view = self.known_view(deadline).await;
+        let view = self.try_routing(deadline).await;
         let mut groups: Vec<(Option<usize>, Vec<Bytes>)> = Vec::new();
         for key in keys {
             let tablet = view.as_ref().and_then(|view| view.tablet_of(&key));
@@ -258,7 +272,7 @@ impl Table {
         groups.into_iter().map(|(_, group)| group).collect()
     }
 
-    /// Streams rows in key order. Nothing is asked before the stream is polled.
+    /// Streams rows in key order. No request is sent until the stream is polled.
     ///
     /// ```no_run
     /// # async fn example(table: tidemark_client::Table) -> Result<(), tidemark_client::ClientError> {
@@ -275,7 +289,7 @@ impl Table {
         Scan::start(self.clone(), request)
     }
 
-    /// How many rows and cells a scan would return. Values stay on the servers.
+    /// Counts the rows and cells that a scan would return, without transferring values.
     pub async fn count(&self, mut request: ScanRequest) -> Result<Count> {
         request.filter = request.filter.strip_values();
         let mut scan = self.scan(request);
@@ -287,9 +301,11 @@ impl Table {
         Ok(count)
     }
 
-    /// Applies `on_match` if the predicate lets a cell of the row through (without a predicate: if the row has any
-    /// cell), else `on_mismatch`; atomically and linearizably inside the region. True if it matched. Both mutations
-    /// must be of `row`; one without mutations does nothing. For repeats see [`Table::read_modify_write`].
+    /// Applies `on_match` if any cell of the row matches the predicate, and `on_mismatch` otherwise. Returns whether it
+    /// matched. Without a predicate, any cell matches.
+    ///
+    /// The operation is atomic and linearizable within the region. Both mutations must be for `row`, and either may be
+    /// empty. Retries work as for [`Table::read_modify_write`].
     pub async fn check_and_mutate(
         &self,
         row: impl AsRef<[u8]>,
@@ -299,7 +315,7 @@ impl Table {
     ) -> Result<bool> {
         let row = Bytes::copy_from_slice(row.as_ref());
         if on_match.row() != &row || on_mismatch.row() != &row {
-            let message = "check_and_mutate changes only the row that it checks";
+            let message = "check_and_mutate can only mutate the row that it checks";
             return Err(ClientError::new(
                 ErrorKind::InvalidArgument,
                 Reason::RowMismatch,
@@ -318,28 +334,32 @@ impl Table {
         let attempt = |target: Target| {
             let request = request.clone();
             async move {
-                let answer = target
+                let response = target
                     .data()
                     .check_and_mutate(target.request(request))
                     .await?
                     .into_inner();
-                target.learn(answer.redirect);
-                Ok(answer.matched)
+                target.apply_redirect(response.redirect);
+                Ok(response.matched)
             }
         };
-        self.shared.call(self.call(Some(&row), Safety::Token), attempt).await
+        self.shared
+            .call(self.call(Some(&row), Idempotency::Token), attempt)
+            .await
     }
 
-    /// Appends to or increments cells of one row, atomically and linearizably inside the region; returns the cells as
-    /// written.
+    /// Appends to or increments cells of one row, and returns the new cells. The operation is atomic and linearizable
+    /// within the region.
     ///
-    /// **Lost answers**: the write is sent again, and applied once, because its tablet remembers it. The outcome is unknown
-    /// after a move to another region, and five minutes after the first try whose answer was lost.
+    /// # Retries
     ///
-    /// A tablet remembers its last 100,000 conditional writes, and none for longer than ten minutes. So a tablet that takes
-    /// thousands of them a second may forget one before it is repeated, and then applies it twice: 100,000 divided by the
-    /// retry deadline (30 s: 3,300 a second) is what it can take without that. Give hot counters tablets of their own, or a
-    /// shorter deadline.
+    /// After a lost response, the client retries with the same idempotency token, so the write is applied once. It
+    /// returns an unknown outcome if it fails over in between, or five minutes after the first lost response.
+    ///
+    /// A tablet retains the tokens of its last 100,000 conditional writes, for at most ten minutes. If a token is
+    /// evicted before the retry arrives, the write is applied twice. The safe rate per tablet is therefore 100,000
+    /// divided by the retry deadline: 3,300 per second at 30 s. Give hot counters their own tablets, or use a shorter
+    /// deadline.
     pub async fn read_modify_write(&self, row: impl AsRef<[u8]>, rules: Vec<Rule>) -> Result<Row> {
         let row = Bytes::copy_from_slice(row.as_ref());
         let request = v1::ReadModifyWriteRequest {
@@ -352,48 +372,49 @@ impl Table {
         let attempt = |target: Target| {
             let request = request.clone();
             async move {
-                let answer = target
+                let response = target
                     .data()
                     .read_modify_write(target.request(request))
                     .await?
                     .into_inner();
-                target.learn(answer.redirect);
-                Ok(answer.row.unwrap_or_default())
+                target.apply_redirect(response.redirect);
+                Ok(response.row.unwrap_or_default())
             }
         };
-        let written = self.shared.call(self.call(Some(&row), Safety::Token), attempt).await?;
+        let written = self
+            .shared
+            .call(self.call(Some(&row), Idempotency::Token), attempt)
+            .await?;
         Ok(Row::from(written))
     }
 
-    /// A writer that batches; see [`Writer`].
-    pub fn writer(&self, options: WriterOptions) -> Writer {
-        Writer::start(self.clone(), options)
-    }
-
-    pub(crate) fn call<'a>(&'a self, row: Option<&'a [u8]>, safety: Safety) -> Call<'a> {
+    pub(crate) fn call<'a>(&'a self, row: Option<&'a [u8]>, idempotency: Idempotency) -> Call<'a> {
         Call {
             table: Some(&self.name),
             row,
-            safety,
+            idempotency,
             region: self.region,
             timeout: self.shared.options.request_timeout,
             deadline: self.shared.deadline(),
         }
     }
 
-    /// At least one row.
+    /// Encodes a packed batch. `rows` must not be empty.
     fn encode<'a>(
         &self,
         target: &Target,
         rows: impl IntoIterator<Item = &'a RowMutation>,
     ) -> std::result::Result<PackedBatch, Failure> {
-        let view = target.view.as_ref().ok_or_else(|| crate::call::no_tablet(&self.name))?;
+        let view = target
+            .view
+            .as_ref()
+            .ok_or_else(|| crate::rpc::call::no_tablet(&self.name))?;
         let mut batch = BatchBuilder::default();
         for row in rows {
             let encoded = row.encode(&view.family_ids, &mut batch);
-            encoded.map_err(|error| unencodable(&self.name, error))?;
+            encoded.map_err(|error| encode_failure(&self.name, error))?;
         }
-        Ok(batch.finish().expect("one row was added just now"))
+        Ok(batch.finish().expect("the batch has at least one row"))
     }
 
     async fn write_batch(
@@ -402,11 +423,11 @@ impl Table {
         tablet: u64,
         batch: PackedBatch,
     ) -> std::result::Result<Written, Failure> {
-        let answer = write(target, &self.name, tablet, &batch).await?;
-        match answer.failures.into_iter().next().and_then(|failure| failure.error) {
+        let response = write(target, &self.name, tablet, &batch).await?;
+        match response.failures.into_iter().next().and_then(|failure| failure.error) {
             Some(error) => Err(Failure {
                 error: ClientError::from_wire(error),
-                reach: Reach::Answered,
+                delivery: Delivery::Responded,
                 leader: None,
             }),
             None => Ok(Written {
@@ -416,15 +437,15 @@ impl Table {
     }
 }
 
-/// The failure of a row that cannot be encoded by the routing view at hand.
-pub(crate) fn unencodable(table: &str, error: Unencodable) -> Failure {
+/// The failure for a row that cannot be encoded with the current routing view.
+pub(crate) fn encode_failure(table: &str, error: EncodeError) -> Failure {
     Failure::local(match error {
-        Unencodable::Rejected(error) => error.into(),
-        Unencodable::FamilyUnknown(family) => family_unknown(table, &family),
+        EncodeError::Invalid(error) => error.into(),
+        EncodeError::FamilyNotFound(family) => family_not_found(table, &family),
     })
 }
 
-/// One write request of a packed batch.
+/// Sends a packed batch in one write RPC.
 pub(crate) async fn write(
     target: &Target,
     table: &str,
@@ -437,9 +458,9 @@ pub(crate) async fn write(
         tablet,
         ..v1::WriteRequest::default()
     };
-    let mut answer = target.data().write(target.request(request)).await?.into_inner();
-    target.learn(answer.redirect.take());
-    Ok(answer)
+    let mut response = target.data().write(target.request(request)).await?.into_inner();
+    target.apply_redirect(response.redirect.take());
+    Ok(response)
 }
 
 fn wire_rule(rule: Rule) -> v1::ReadModifyWriteRule {
@@ -459,7 +480,7 @@ fn wire_rule(rule: Rule) -> v1::ReadModifyWriteRule {
     }
 }
 
-/// An idempotency token, kept over the retries of one call.
+/// Generates an idempotency token, which all attempts of one call share.
 fn token() -> Bytes {
     let mut token = [0; limits::TOKEN_BYTES];
     rand::rng().fill_bytes(&mut token);

@@ -1,4 +1,4 @@
-//! What comes back: rows and cells, and their decoding from packed cells.
+//! Read results: rows and cells, and their decoding from the packed wire format.
 
 use crate::error::ClientError;
 use bytes::Bytes;
@@ -9,30 +9,30 @@ use tidemark_base::codec::same_name;
 use tidemark_base::{ErrorKind, FamilyId, Reason};
 use tidemark_proto::v1;
 
-/// A row as a read returned it: only the cells that the filter let through.
+/// A row returned by a read or scan, with the cells that matched the filter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// The row's key.
+    /// The row key.
     pub key: Bytes,
-    /// By family, then qualifier, then version descending.
+    /// The cells, ordered by family, then qualifier, then descending timestamp.
     pub cells: Vec<Cell>,
 }
 
-/// One cell.
+/// One version of a column.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cell {
-    /// The family's name.
+    /// The family name.
     pub family: Arc<str>,
-    /// The column's qualifier.
+    /// The column qualifier.
     pub qualifier: Bytes,
-    /// Microseconds since 1970.
+    /// The timestamp, in microseconds since the Unix epoch.
     pub timestamp: i64,
     /// The value.
     pub value: Bytes,
 }
 
 impl Row {
-    /// The newest value of a column that the row holds, if it holds one.
+    /// The newest value of a column among this row's cells.
     pub fn value(&self, family: &str, qualifier: impl AsRef<[u8]>) -> Option<&Bytes> {
         let qualifier = qualifier.as_ref();
         let cells = self
@@ -47,7 +47,7 @@ impl From<v1::Row> for Row {
     fn from(row: v1::Row) -> Row {
         let mut last: Arc<str> = "".into();
         let cell = |cell: v1::Cell| {
-            // Neighbours share their family's name.
+            // Consecutive cells of a family share one allocation for its name.
             if *last != *cell.family {
                 last = cell.family.into();
             }
@@ -65,14 +65,15 @@ impl From<v1::Row> for Row {
     }
 }
 
-/// The rows of packed cells, in order; neighbouring cells of one key form a row. Slices share the message's memory.
+/// Decodes packed cells, grouping consecutive cells with the same key into rows. The results share the message's
+/// buffer.
 ///
-/// An unknown family id means that the routing table is older than the data: [`ErrorKind::Unavailable`], so that the
-/// caller refreshes it and reads again.
+/// An unknown family ID means that the routing view is stale. It is reported as [`ErrorKind::Unavailable`], so that the
+/// caller refreshes the view and retries.
 pub(crate) fn unpack(packed: &Bytes, families: &HashMap<FamilyId, Arc<str>>) -> Result<Vec<Row>, ClientError> {
     let mut rows: Vec<Row> = Vec::new();
     let mut unknown = None;
-    // Neighbours are of one family, nearly always.
+    // Consecutive cells almost always belong to the same family.
     let mut last: Option<(FamilyId, &Arc<str>)> = None;
     let walked = for_each_cell(packed, |cell| {
         if last.is_none_or(|(id, _)| id != cell.family) {
@@ -83,7 +84,7 @@ pub(crate) fn unpack(packed: &Bytes, families: &HashMap<FamilyId, Arc<str>>) -> 
             return;
         };
         if rows.last().is_none_or(|row| !same_name(&row.key, cell.row)) {
-            // Rows of one answer are much alike.
+            // Rows of one response tend to have similar sizes.
             let cells = rows.last().map_or(0, |row| row.cells.len());
             rows.push(Row {
                 key: packed.slice_ref(cell.row),
@@ -104,7 +105,7 @@ pub(crate) fn unpack(packed: &Bytes, families: &HashMap<FamilyId, Arc<str>>) -> 
         Some(family) => Err(ClientError::new(
             ErrorKind::Unavailable,
             Reason::FamilyIdNotFound,
-            format!("the answer names family {family}, which the routing table does not know"),
+            format!("the response contains family {family}, which is not in the cached routing"),
         )),
         None => Ok(rows),
     }

@@ -1,186 +1,109 @@
-//! The writer's decisions: which rows go into which batch, when, and what becomes of a failed one. No I/O, no clock.
+//! The writer's batching state machine: forms batches, preserves per-row order and schedules retries. It has no clock
+//! or I/O.
 //!
 //! ```text
-//!  push ──▶ row busy? ── yes ──▶ waits behind it ◀──────────────────────────────┐
-//!             │ no                                                              │ released when nothing of
-//!             ▼                                                                 │ the row is ahead any more
-//!          queue of its tablet ── poll: full, old, or flushing ──▶ batch (its rows are busy) ──▶ settle
+//!  push ──▶ row busy? ── yes ──▶ waits behind the row ◀──────────────────────────┐
+//!             │ no                                                               │ released when the row's
+//!             ▼                                                                  │ earlier writes complete
+//!          tablet queue ── poll: full, lingered or flushing ──▶ batch (rows become busy) ──▶ complete_batch
 //!                                                  ▲                                              │
-//!                                                  └── due again ◀── retries ◀── may be repeated ─┘
+//!                                                  └── backoff ends ◀── retries ◀── retryable ────┘
 //! ```
-//! A row is *busy* from the moment a batch takes it until it is settled for good, retries included. So a later mutation
-//! of the row is never ahead of an earlier one; in one batch they stand in order, which the server keeps.
+//! A row is *busy* from the time a batch takes it until that write completes, including retries. So a later mutation
+//! never overtakes an earlier one. Within a batch, the server preserves the order.
 //!
-//! Every write has a number in the order of the calls, and whatever waits (in a queue, behind a row, without a tablet)
-//! stands in a [`Line`], sorted by it. So the order does not depend on the way by which a write came to its place.
+//! Every write has a sequence number, and waiting writes are held in a [`WriteQueue`] sorted by it. So their order does
+//! not depend on how they moved between queues.
 //!
-//! Every write also has the number of the flush that comes next after it, and an error is kept under that number: a flush
-//! answers for the writes before it, in whatever order they end, and not for those after it.
+//! Every write also carries the number of the next flush, and its error is stored under that number. So a flush reports
+//! on exactly the writes before it, regardless of their completion order.
 
-use super::{WriterOptions, Written};
-use crate::call::{Blame, Safety, Verdict, judge, pause_after};
+use super::WriterOptions;
 use crate::error::{ClientError, Failure, Result};
-use crate::mutation::RowMutation;
+use crate::model::mutation::Written;
 use crate::options::RetryPolicy;
-use crate::routing::RoutingView;
+use crate::rpc::retry::{Idempotency, RetryDecision, backoff_after, decide_retry, suggests_stale_routing};
+use crate::rpc::routing::RoutingView;
+use crate::writer::pending::{Batch, BatchResult, Flush, FlushResult, PendingWrite};
 use bytes::Bytes;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{ErrorKind, Reason};
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
-/// How often writes that have nowhere to go look for their deadline.
-const HOLD: Duration = Duration::from_millis(100);
+/// How often writes without a route are checked against their deadlines.
+const UNROUTED_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Writes that wait, by their numbers: the first is the one that was called first.
-type Line = BTreeMap<u64, Pending>;
+/// Waiting writes, keyed by sequence number.
+type WriteQueue = BTreeMap<u64, PendingWrite>;
 
-/// One write that is not settled.
-#[derive(Debug)]
-pub(crate) struct Pending {
-    /// Its place in the order of the calls.
-    number: u64,
-    pub(crate) mutation: RowMutation,
-    done: oneshot::Sender<Result<Written>>,
-    /// Given back when the write is settled.
-    _memory: Option<OwnedSemaphorePermit>,
-    pub(super) deadline: Instant,
-    flush: u64,
-    attempts: u32,
-    /// Some attempt may have taken effect.
-    uncertain: bool,
-    /// The routing view by which it was rejected.
-    blame: Blame,
-    last_error: Option<ClientError>,
-}
-
-impl Pending {
-    pub(crate) fn new(
-        mutation: RowMutation,
-        done: oneshot::Sender<Result<Written>>,
-        memory: Option<OwnedSemaphorePermit>,
-        deadline: Instant,
-    ) -> Pending {
-        Pending {
-            number: 0,
-            mutation,
-            done,
-            _memory: memory,
-            deadline,
-            flush: 0,
-            attempts: 0,
-            uncertain: false,
-            blame: Blame::default(),
-            last_error: None,
-        }
-    }
-}
-
-/// Somebody who wants to know when everything so far is settled.
-#[derive(Debug)]
-pub(crate) struct Flush {
-    /// The last flush of which the caller knows the outcome; 0 = none. It hears of no error from before that again.
-    pub(crate) told: u64,
-    pub(crate) done: oneshot::Sender<Flushed>,
-}
-
-/// Everything before a flush is settled.
-#[derive(Debug)]
-pub(crate) struct Flushed {
-    /// The flush's number, from 1.
-    pub(crate) number: u64,
-    /// An error among the writes since the caller was told last.
-    pub(crate) result: Result<()>,
-}
-
-/// Rows to send in one request.
-#[derive(Debug)]
-pub(crate) struct Batch {
-    pub(crate) view: Arc<RoutingView>,
-    /// Index of the tablet in the view.
-    pub(crate) tablet: usize,
-    pub(crate) rows: Vec<Pending>,
-}
-
-/// What became of a batch: one outcome a row, in its order.
-#[derive(Debug)]
-pub(crate) struct Settled {
-    pub(crate) region: usize,
-    pub(crate) tablet_id: u64,
-    /// Generation of the view by which it was sent.
-    pub(crate) generation: u64,
-    /// The name of the region that answered, or the failure of each row.
-    pub(crate) rows: Vec<(Pending, std::result::Result<Arc<str>, Failure>)>,
-}
-
-/// Rows of one tablet that wait for a batch.
+/// The writes that are waiting for a batch to one tablet.
 #[derive(Debug, Default)]
-struct Queue {
-    /// Batches that go again, before anything new.
-    again: VecDeque<Vec<Pending>>,
-    rows: Line,
+struct TabletQueue {
+    /// Retries that are due. They are sent before new writes.
+    to_retry: VecDeque<Vec<PendingWrite>>,
+    rows: WriteQueue,
     bytes: usize,
-    /// When the oldest of `rows` came.
+    /// When the linger time started.
     since: Option<Instant>,
 }
 
-/// A row that is under way.
+/// A row with writes in flight or awaiting a retry.
 #[derive(Debug, Default)]
-struct Busy {
-    /// The batch that took it first.
+struct BusyRow {
+    /// The batch that made the row busy.
     batch: u64,
-    /// Mutations of it that are under way or will go again.
-    ahead: usize,
-    waiting: Line,
+    /// How many of the row's writes are in flight or awaiting a retry.
+    incomplete: usize,
+    waiting: WriteQueue,
 }
 
 #[derive(Debug)]
 struct Retry {
     at: Instant,
-    rows: Vec<Pending>,
+    rows: Vec<PendingWrite>,
 }
 
-/// See the module.
+/// The queues, retries and pending flushes of one writer.
 #[derive(Debug)]
-pub(crate) struct Core {
+pub(crate) struct Batcher {
     options: WriterOptions,
     retry: RetryPolicy,
     view: Option<Arc<RoutingView>>,
-    /// The region to write to; a view of another one is not used.
+    /// The region to write to. A view of any other region is not used.
     region: usize,
-    /// Of the view's tablets.
-    queues: Vec<Queue>,
-    /// Rows for which no tablet is known.
-    unrouted: Line,
+    /// One queue per tablet of the view.
+    queues: Vec<TabletQueue>,
+    /// Writes for which no tablet is known.
+    unrouted: WriteQueue,
     retries: Vec<Retry>,
-    busy: HashMap<Bytes, Busy>,
-    /// Batches under way, by region and tablet.
+    busy: HashMap<Bytes, BusyRow>,
+    /// The number of in-flight batches, by region and tablet ID.
     in_flight: HashMap<(usize, u64), usize>,
     batches: u64,
-    /// Writes that came in so far.
+    /// The next sequence number.
     pushed: u64,
-    /// Writes not settled, by the flush that waits for them.
+    /// The number of incomplete writes, by flush number.
     outstanding: BTreeMap<u64, usize>,
     /// The number of the next flush.
     flush: u64,
     flushes: VecDeque<(u64, Flush)>,
-    /// The first error among the writes of each flush that is not answered, and one for all the others.
+    /// The first error of each pending flush, plus the most recent one among the completed flushes.
     errors: BTreeMap<u64, ClientError>,
-    /// The view failed someone: a newer one is wanted.
+    /// Whether the routing view needs a refresh.
     stale: bool,
 }
 
-impl Core {
-    pub(crate) fn new(options: WriterOptions, retry: RetryPolicy, region: usize) -> Core {
-        Core {
+impl Batcher {
+    pub(crate) fn new(options: WriterOptions, retry: RetryPolicy, region: usize) -> Batcher {
+        Batcher {
             options,
             retry,
             view: None,
             region,
             queues: Vec::new(),
-            unrouted: Line::new(),
+            unrouted: WriteQueue::new(),
             retries: Vec::new(),
             busy: HashMap::new(),
             in_flight: HashMap::new(),
@@ -194,30 +117,30 @@ impl Core {
         }
     }
 
-    /// A write comes in.
-    pub(crate) fn push(&mut self, mut pending: Pending, now: Instant) {
+    /// Accepts a write.
+    pub(crate) fn push(&mut self, mut pending: PendingWrite, now: Instant) {
         pending.number = self.pushed;
         self.pushed += 1;
         pending.flush = self.flush;
         *self.outstanding.entry(self.flush).or_default() += 1;
-        self.place(pending, now);
+        self.enqueue(pending, now);
     }
 
-    /// Somebody wants to know when everything so far is settled.
+    /// Accepts a flush, which completes when all earlier writes have.
     pub(crate) fn push_flush(&mut self, flush: Flush) {
         self.flushes.push_back((self.flush, flush));
         self.flush += 1;
-        self.answer_flushes();
+        self.complete_flushes();
     }
 
-    /// True if nothing waits and nothing is under way.
+    /// Whether all writes have completed.
     pub(crate) fn is_idle(&self) -> bool {
         self.outstanding.is_empty()
     }
 
-    /// The generation that a wanted view must exceed (`Some(None)`: any view of the region will do); `None` if the
-    /// present one is good.
-    pub(crate) fn wants_view(&self) -> Option<Option<u64>> {
+    /// Whether a routing lookup is needed: `None` if not, `Some(None)` for any view of the region, and `Some(Some(g))`
+    /// for a view newer than generation `g`.
+    pub(crate) fn needs_view(&self) -> Option<Option<u64>> {
         match self.usable_view() {
             None if self.outstanding.is_empty() => None,
             None => Some(None),
@@ -229,7 +152,7 @@ impl Core {
         self.region
     }
 
-    /// Another region is to be written to. What failed is sent there at once.
+    /// Switches to another region. Pending retries become due immediately.
     pub(crate) fn set_region(&mut self, region: usize, now: Instant) {
         self.region = region;
         for retry in &mut self.retries {
@@ -237,7 +160,7 @@ impl Core {
         }
     }
 
-    /// A routing view came. All waiting rows are placed anew.
+    /// Installs a routing view and reroutes all waiting writes.
     pub(crate) fn set_view(&mut self, view: Arc<RoutingView>, now: Instant) {
         self.stale = false;
         if self.view.as_ref().is_some_and(|old| Arc::ptr_eq(old, &view)) {
@@ -245,35 +168,35 @@ impl Core {
         }
         let queues = std::mem::take(&mut self.queues);
         let unrouted = std::mem::take(&mut self.unrouted);
-        self.queues = view.tablets.iter().map(|_| Queue::default()).collect();
+        self.queues = view.tablets.iter().map(|_| TabletQueue::default()).collect();
         self.view = Some(view);
         let mut waiting = unrouted;
         for queue in queues {
-            for rows in queue.again {
+            for rows in queue.to_retry {
                 self.retries.push(Retry { at: now, rows });
             }
             waiting.extend(queue.rows);
         }
         for pending in waiting.into_values() {
-            self.place(pending, now);
+            self.enqueue(pending, now);
         }
     }
 
-    /// There is no such table in the region, and no repeat will change that: every write that is not under way fails.
-    pub(crate) fn no_table(&mut self, error: &ClientError, now: Instant) {
+    /// Fails every write that is not in flight, because the table does not exist in the region.
+    pub(crate) fn fail_missing_table(&mut self, error: &ClientError, now: Instant) {
         let queues = std::mem::take(&mut self.queues);
         let retries = std::mem::take(&mut self.retries);
         self.view = None;
         self.stale = false;
-        let mut ahead: Vec<Pending> = retries.into_iter().flat_map(|retry| retry.rows).collect();
+        let mut incomplete: Vec<PendingWrite> = retries.into_iter().flat_map(|retry| retry.rows).collect();
         for queue in queues {
-            ahead.extend(queue.again.into_iter().flatten());
+            incomplete.extend(queue.to_retry.into_iter().flatten());
             self.unrouted.extend(queue.rows);
         }
-        for pending in ahead {
+        for pending in incomplete {
             let row = pending.mutation.row().clone();
             self.finish(pending, Err(error.clone()));
-            // Without a view, what waited behind it joins the unrouted.
+            // There is no view, so the released writes move to `unrouted` and fail below.
             self.release(&row, now);
         }
         while let Some((_, pending)) = self.unrouted.pop_first() {
@@ -281,18 +204,20 @@ impl Core {
         }
     }
 
-    /// What to send now.
+    /// Expires overdue writes and returns the batches to send now.
     pub(crate) fn poll(&mut self, now: Instant) -> Vec<Batch> {
         self.expire(now);
         let Some(view) = self.usable_view().cloned() else {
             return Vec::new();
         };
-        self.place_retries(&view, now);
+        self.enqueue_due_retries(&view, now);
         let mut batches = Vec::new();
         for tablet in 0..self.queues.len() {
             let slot = (view.region, view.tablets[tablet].id);
             while self.in_flight.get(&slot).copied().unwrap_or(0) < self.options.in_flight_max {
-                let Some(rows) = self.cut(tablet, now) else { break };
+                let Some(rows) = self.take_batch(tablet, now) else {
+                    break;
+                };
                 *self.in_flight.entry(slot).or_default() += 1;
                 batches.push(Batch {
                     view: view.clone(),
@@ -304,10 +229,10 @@ impl Core {
         batches
     }
 
-    /// When to poll again at the latest, events aside.
+    /// When to poll next if no event arrives first.
     pub(crate) fn wake_at(&self, now: Instant) -> Option<Instant> {
         let Some(view) = self.usable_view() else {
-            return (!self.outstanding.is_empty()).then(|| now + HOLD);
+            return (!self.outstanding.is_empty()).then(|| now + UNROUTED_POLL_INTERVAL);
         };
         let free = |at: usize| {
             let slot = (view.region, view.tablets[at].id);
@@ -317,27 +242,27 @@ impl Core {
         let lingering = queues
             .filter(|(at, _)| free(*at))
             .filter_map(|(_, queue)| queue.since.map(|since| since + self.options.linger));
-        let held = (!self.unrouted.is_empty()).then(|| now + HOLD);
+        let held = (!self.unrouted.is_empty()).then(|| now + UNROUTED_POLL_INTERVAL);
         lingering
             .chain(self.retries.iter().map(|retry| retry.at))
             .chain(held)
             .min()
     }
 
-    /// A batch came back. `chance` (`0.0..1.0`) shortens the pause before rows go again.
-    pub(crate) fn settle(&mut self, settled: Settled, now: Instant, chance: f64) {
-        let slot = (settled.region, settled.tablet_id);
+    /// Handles a batch's result. `jitter` (`0.0..1.0`) shortens the backoff of the rows to retry.
+    pub(crate) fn complete_batch(&mut self, result: BatchResult, now: Instant, jitter: f64) {
+        let slot = (result.region, result.tablet_id);
         if let Some(count) = self.in_flight.get_mut(&slot) {
             *count -= 1;
             if *count == 0 {
                 self.in_flight.remove(&slot);
             }
         }
-        let mut overtaken = overtaken(&settled);
-        let mut again = Vec::new();
-        let mut pause = Duration::ZERO;
+        let mut overtaken = overtaken(&result);
+        let mut to_retry = Vec::new();
+        let mut backoff = Duration::ZERO;
         let mut released = Vec::new();
-        for (at, (mut pending, outcome)) in settled.rows.into_iter().enumerate() {
+        for (at, (mut pending, outcome)) in result.rows.into_iter().enumerate() {
             let row = pending.mutation.row().clone();
             match outcome {
                 Ok(region) => {
@@ -347,14 +272,14 @@ impl Core {
                 }
                 Err(failure) => {
                     pending.attempts += 1;
-                    let view = (settled.region, settled.generation);
-                    let verdict = self.judge(&mut pending, &failure, view, overtaken.remove(&at));
-                    let error = failure.error.clone().after_attempts(pending.attempts);
-                    if verdict == Verdict::Retry {
+                    let view = (result.region, result.generation);
+                    let decision = self.decide_retry(&mut pending, &failure, view, overtaken.remove(&at));
+                    let error = failure.error.clone().with_attempts(pending.attempts);
+                    if decision == RetryDecision::Retry {
                         let hint = error.retry_after();
-                        pause = pause.max(pause_after(pending.attempts, &self.retry, hint, chance));
+                        backoff = backoff.max(backoff_after(pending.attempts, &self.retry, hint, jitter));
                         pending.last_error = Some(error);
-                        again.push(pending);
+                        to_retry.push(pending);
                     } else {
                         self.finish(pending, Err(error));
                         released.push(row);
@@ -365,37 +290,43 @@ impl Core {
         for row in released {
             self.release(&row, now);
         }
-        if !again.is_empty() {
-            let moved = settled.region != self.region;
-            let at = if moved { now } else { now + pause };
-            self.retries.push(Retry { at, rows: again });
+        if !to_retry.is_empty() {
+            let moved = result.region != self.region;
+            let at = if moved { now } else { now + backoff };
+            self.retries.push(Retry { at, rows: to_retry });
         }
     }
 
-    /// `view`: region and generation of the routing view by which it was sent.
-    fn judge(&mut self, pending: &mut Pending, failure: &Failure, view: (usize, u64), overtaken: bool) -> Verdict {
+    /// Decides what follows a row's failure. `view` is the region and generation of the routing view that it used.
+    fn decide_retry(
+        &mut self,
+        pending: &mut PendingWrite,
+        failure: &Failure,
+        view: (usize, u64),
+        overtaken: bool,
+    ) -> RetryDecision {
         pending.uncertain |= failure.may_have_effect();
         if overtaken {
-            // A repeat would put the earlier mutation on top of the later one.
-            return Verdict::Fail;
+            // A retry would apply the earlier mutation after the later one.
+            return RetryDecision::Fail;
         }
-        let safety = if pending.mutation.may_repeat() {
-            Safety::Repeatable
+        let idempotency = if pending.mutation.is_idempotent() {
+            Idempotency::Idempotent
         } else {
-            Safety::Once
+            Idempotency::None
         };
-        let verdict = judge(safety, failure, &mut pending.blame, Some(view));
-        self.stale |= verdict == Verdict::Retry && crate::call::blames_routing(failure);
-        verdict
+        let decision = decide_retry(idempotency, failure, &mut pending.rejected_view, Some(view));
+        self.stale |= decision == RetryDecision::Retry && suggests_stale_routing(failure);
+        decision
     }
 
-    /// The view, if it is one of the region that is written to.
+    /// The routing view, if it belongs to the current region.
     fn usable_view(&self) -> Option<&Arc<RoutingView>> {
         self.view.as_ref().filter(|view| view.region == self.region)
     }
 
-    /// Puts a row where it belongs: behind its busy row, into its tablet's queue, or aside.
-    fn place(&mut self, pending: Pending, now: Instant) {
+    /// Queues a write behind its busy row, in its tablet's queue, or as unrouted.
+    fn enqueue(&mut self, pending: PendingWrite, now: Instant) {
         if let Some(busy) = self.busy.get_mut(pending.mutation.row()) {
             busy.waiting.insert(pending.number, pending);
             return;
@@ -418,35 +349,35 @@ impl Core {
         }
     }
 
-    /// Sorts the retries that are due into their tablets' queues. Their rows stay busy.
-    fn place_retries(&mut self, view: &Arc<RoutingView>, now: Instant) {
+    /// Moves due retries to their tablets' queues. Their rows stay busy.
+    fn enqueue_due_retries(&mut self, view: &Arc<RoutingView>, now: Instant) {
         let (due, later) = std::mem::take(&mut self.retries)
             .into_iter()
             .partition(|retry: &Retry| retry.at <= now);
         self.retries = later;
         for retry in due {
-            let mut tablets: BTreeMap<usize, Vec<Pending>> = BTreeMap::new();
-            let mut homeless = Vec::new();
+            let mut tablets: BTreeMap<usize, Vec<PendingWrite>> = BTreeMap::new();
+            let mut unroutable = Vec::new();
             for pending in retry.rows {
                 match view.tablet_of(pending.mutation.row()) {
                     Some(tablet) => tablets.entry(tablet).or_default().push(pending),
-                    None => homeless.push(pending),
+                    None => unroutable.push(pending),
                 }
             }
             for (tablet, rows) in tablets {
-                self.queues[tablet].again.push_back(rows);
+                self.queues[tablet].to_retry.push_back(rows);
             }
-            if !homeless.is_empty() {
+            if !unroutable.is_empty() {
                 self.stale = true;
-                let at = now + HOLD;
-                self.retries.push(Retry { at, rows: homeless });
+                let at = now + UNROUTED_POLL_INTERVAL;
+                self.retries.push(Retry { at, rows: unroutable });
             }
         }
     }
 
-    /// The next batch of a tablet, if it is time. Its rows are busy from now on.
-    fn cut(&mut self, tablet: usize, now: Instant) -> Option<Vec<Pending>> {
-        if let Some(rows) = self.queues[tablet].again.pop_front() {
+    /// Takes a tablet's next batch, if one is due, and marks its rows busy.
+    fn take_batch(&mut self, tablet: usize, now: Instant) -> Option<Vec<PendingWrite>> {
+        if let Some(rows) = self.queues[tablet].to_retry.pop_front() {
             return Some(rows);
         }
         let flushing = !self.flushes.is_empty();
@@ -466,12 +397,12 @@ impl Core {
             let pending = first.remove();
             queue.bytes -= next;
             let busy = self.busy.entry(pending.mutation.row().clone()).or_default();
-            if busy.ahead > 0 && busy.batch != self.batches {
+            if busy.incomplete > 0 && busy.batch != self.batches {
                 busy.waiting.insert(pending.number, pending);
                 continue;
             }
             busy.batch = self.batches;
-            busy.ahead += 1;
+            busy.incomplete += 1;
             bytes += next;
             rows.push(pending);
         }
@@ -481,44 +412,44 @@ impl Core {
         (!rows.is_empty()).then_some(rows)
     }
 
-    /// One mutation of the row is settled for good.
+    /// Records that one write of the row has completed. After the last one, requeues the writes that waited.
     fn release(&mut self, row: &Bytes, now: Instant) {
         let Some(busy) = self.busy.get_mut(row) else { return };
-        busy.ahead -= 1;
-        if busy.ahead > 0 {
+        busy.incomplete -= 1;
+        if busy.incomplete > 0 {
             return;
         }
         let waiting = self.busy.remove(row).map(|busy| busy.waiting).unwrap_or_default();
         for pending in waiting.into_values() {
-            self.place(pending, now);
+            self.enqueue(pending, now);
         }
     }
 
-    /// Ends the writes whose deadline has passed while they were not under way.
+    /// Fails queued and retrying writes whose deadline has passed.
     fn expire(&mut self, now: Instant) {
         let mut ended = Vec::new();
         let retries = self.retries.iter_mut().map(|retry| &mut retry.rows);
-        let again = self.queues.iter_mut().flat_map(|queue| &mut queue.again);
-        for rows in retries.chain(again) {
-            let (late, rest): (Vec<_>, Vec<_>) = std::mem::take(rows).into_iter().partition(|p| p.deadline <= now);
+        let to_retry = self.queues.iter_mut().flat_map(|queue| &mut queue.to_retry);
+        for rows in retries.chain(to_retry) {
+            let (expired, rest): (Vec<_>, Vec<_>) = std::mem::take(rows).into_iter().partition(|p| p.deadline <= now);
             *rows = rest;
-            ended.extend(late);
+            ended.extend(expired);
         }
         self.retries.retain(|retry| !retry.rows.is_empty());
         for queue in &mut self.queues {
-            queue.again.retain(|rows| !rows.is_empty());
+            queue.to_retry.retain(|rows| !rows.is_empty());
         }
         for pending in ended {
             let row = pending.mutation.row().clone();
             self.time_out(pending);
             self.release(&row, now);
         }
-        // Writes come with deadlines in their order, so that only the fronts need a look.
-        while let Some(pending) = pop_late(&mut self.unrouted, now) {
+        // Deadlines increase with sequence numbers, so only the front of each queue needs checking.
+        while let Some(pending) = pop_expired(&mut self.unrouted, now) {
             self.time_out(pending);
         }
         for at in 0..self.queues.len() {
-            while let Some(pending) = pop_late(&mut self.queues[at].rows, now) {
+            while let Some(pending) = pop_expired(&mut self.queues[at].rows, now) {
                 let queue = &mut self.queues[at];
                 queue.bytes -= pending.mutation.bytes_len();
                 if queue.rows.is_empty() {
@@ -529,7 +460,7 @@ impl Core {
         }
     }
 
-    fn time_out(&mut self, mut pending: Pending) {
+    fn time_out(&mut self, mut pending: PendingWrite) {
         let error = pending.last_error.take().unwrap_or_else(|| {
             ClientError::new(
                 ErrorKind::Unavailable,
@@ -540,9 +471,9 @@ impl Core {
         self.finish(pending, Err(error));
     }
 
-    /// Tells the caller, gives the memory back, and answers flushes that waited for it. Whatever the error, a write of
-    /// which some attempt may have taken effect is an unknown outcome.
-    fn finish(&mut self, pending: Pending, result: Result<Written>) {
+    /// Completes a write: resolves its ticket, releases its memory and completes any flushes that waited for it. If an
+    /// attempt may have been applied, any error becomes an unknown outcome.
+    fn finish(&mut self, pending: PendingWrite, result: Result<Written>) {
         let result = result.map_err(|error| match pending.uncertain {
             true => error.into_unknown_outcome(),
             false => error,
@@ -550,18 +481,18 @@ impl Core {
         if let Err(error) = &result {
             self.errors.entry(pending.flush).or_insert_with(|| error.clone());
         }
-        // Nobody has to look at a ticket.
+        // The caller may have dropped the ticket.
         let _ = pending.done.send(result);
         if let Some(count) = self.outstanding.get_mut(&pending.flush) {
             *count -= 1;
             if *count == 0 {
                 self.outstanding.remove(&pending.flush);
-                self.answer_flushes();
+                self.complete_flushes();
             }
         }
     }
 
-    fn answer_flushes(&mut self) {
+    fn complete_flushes(&mut self) {
         while let Some((number, _)) = self.flushes.front() {
             if self.outstanding.keys().next().is_some_and(|first| first <= number) {
                 return;
@@ -570,13 +501,15 @@ impl Core {
                 return;
             };
             let mut before = self.errors.range(..=number);
-            let error = before.find(|(at, _)| **at > flush.told).map(|(_, error)| error.clone());
-            // Whoever asked may be gone.
-            let _ = flush.done.send(Flushed {
+            let error = before
+                .find(|(at, _)| **at > flush.acknowledged)
+                .map(|(_, error)| error.clone());
+            // The caller may have stopped waiting.
+            let _ = flush.done.send(FlushResult {
                 number,
                 result: error.map_or(Ok(()), Err),
             });
-            // Every later flush asks for all of these, up to where its caller knows them: the last one speaks for them.
+            // Keep only the newest of these errors: a later flush that covers any of them also covers that one.
             while self.errors.range(..=number).nth(1).is_some() {
                 self.errors.pop_first();
             }
@@ -584,20 +517,20 @@ impl Core {
     }
 }
 
-/// The first of the line, if its deadline has passed.
-fn pop_late(line: &mut Line, now: Instant) -> Option<Pending> {
-    let first = line.first_entry()?;
+/// Pops the first write if its deadline has passed.
+fn pop_expired(queue: &mut WriteQueue, now: Instant) -> Option<PendingWrite> {
+    let first = queue.first_entry()?;
     (first.get().deadline <= now).then(|| first.remove())
 }
 
-/// Indexes of failed rows of which a later mutation in the same batch was written.
-fn overtaken(settled: &Settled) -> HashSet<usize> {
+/// The indexes of failed writes for which a later write to the same row succeeded in the same batch.
+fn overtaken(result: &BatchResult) -> HashSet<usize> {
     let mut written: HashSet<&Bytes> = HashSet::new();
     let mut overtaken = HashSet::new();
-    if settled.rows.iter().all(|(_, outcome)| outcome.is_err()) || settled.rows.iter().all(|(_, o)| o.is_ok()) {
+    if result.rows.iter().all(|(_, outcome)| outcome.is_err()) || result.rows.iter().all(|(_, o)| o.is_ok()) {
         return overtaken;
     }
-    for (at, (pending, outcome)) in settled.rows.iter().enumerate().rev() {
+    for (at, (pending, outcome)) in result.rows.iter().enumerate().rev() {
         match outcome {
             Ok(_) => {
                 written.insert(pending.mutation.row());

@@ -1,0 +1,478 @@
+//! Administration API: [`Admin`] manages tables, peers and replication, and reports cluster status.
+
+use crate::error::{Failure, Result};
+use crate::rpc::call::Call;
+use crate::rpc::retry::Idempotency;
+use crate::rpc::shared::Shared;
+use crate::rpc::target::Target;
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::{Reason, RowRange};
+use tidemark_proto::v1;
+
+mod convert;
+mod quarantine;
+
+pub use quarantine::{Discarded, Quarantine, QuarantineEntry};
+
+/// The on-disk compression of a column family.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum Compression {
+    /// LZ4: fast. The default.
+    #[default]
+    Lz4,
+    /// No compression.
+    None,
+    /// Zstandard: smaller than LZ4, but slower.
+    Zstd,
+}
+
+/// The storage layout of a column family. It affects performance and size, never query results.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Layout {
+    /// One record per cell. The default.
+    Cells,
+    /// Columnar blocks, one per row and time interval. Intended for time series.
+    Series {
+        /// The time interval that a block covers, from 1 s to 31 days. `None` means one hour.
+        block: Option<Duration>,
+    },
+}
+
+/// The settings of a column family.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct Family {
+    /// The family name.
+    pub name: String,
+    /// Time to live, measured from a cell's timestamp and truncated to milliseconds. `None` means no expiry.
+    pub ttl: Option<Duration>,
+    /// How many versions of each column to keep. `None` keeps all.
+    pub max_versions: Option<u32>,
+    /// The on-disk compression.
+    pub compression: Compression,
+    /// The storage layout, fixed at creation. `None` means [`Layout::Cells`] for a new family, and no change for an
+    /// existing one.
+    pub layout: Option<Layout>,
+}
+
+impl Family {
+    /// A family with default settings: no TTL and no version limit.
+    pub fn new(name: impl Into<String>) -> Family {
+        Family {
+            name: name.into(),
+            ..Family::default()
+        }
+    }
+}
+
+/// The definition of a table, for [`Admin::create_table`].
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct TableSpec {
+    /// The table name.
+    pub name: String,
+    /// The column families; at least one.
+    pub families: Vec<Family>,
+    /// Split points: the start keys of the second and later tablets, in ascending order.
+    pub split_at: Vec<Vec<u8>>,
+    /// How far a cell's timestamp may be ahead of the server's clock. `None` means one day.
+    pub max_future: Option<Duration>,
+    /// Succeed if the table already exists with the same families.
+    pub if_not_exists: bool,
+}
+
+impl TableSpec {
+    /// A table with a single tablet and default settings.
+    pub fn new(name: impl Into<String>, families: impl IntoIterator<Item = Family>) -> TableSpec {
+        TableSpec {
+            name: name.into(),
+            families: families.into_iter().collect(),
+            ..TableSpec::default()
+        }
+    }
+}
+
+/// A schema change, for [`Admin::alter_table`].
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct TableChange {
+    /// Families to add.
+    pub add_families: Vec<Family>,
+    /// Families to update. The given settings replace all existing ones.
+    pub set_families: Vec<Family>,
+    /// Names of families to drop, with all their cells.
+    pub drop_families: Vec<String>,
+    /// A new limit on how far a cell's timestamp may be ahead of the server's clock.
+    pub max_future: Option<Duration>,
+}
+
+/// The schema and metadata of an existing table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TableInfo {
+    /// The table name.
+    pub name: String,
+    /// The table ID within its region. A table that is dropped and recreated gets a new ID.
+    pub id: u64,
+    /// The column families.
+    pub families: Vec<Family>,
+    /// How far a cell's timestamp may be ahead of the server's clock.
+    pub max_future: Duration,
+    /// The number of tablets.
+    pub tablets: u32,
+    /// The schema revision, which increases with every change.
+    pub revision: u64,
+    /// Names of the peer regions that the table is replicated with.
+    pub peers: Vec<String>,
+}
+
+/// A peer region.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Peer {
+    /// The name that the peer region is configured with.
+    pub name: String,
+    /// The ID that the peer region is configured with. Pass 0 to [`Admin::add_peer`] to fetch it from the peer.
+    pub region_id: u32,
+    /// Addresses (`host:port`) of one or more of the peer's nodes.
+    pub addresses: Vec<String>,
+}
+
+/// The schema changes that [`Admin::enable_replication`] made.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EnableOutcome {
+    /// Whether the table was created in the peer region.
+    pub created_at_peer: bool,
+    /// Families that were added in the peer region.
+    pub families_added: Vec<String>,
+    /// Families that were added in this region.
+    pub families_added_here: Vec<String>,
+}
+
+/// The result of [`Admin::disable_replication`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DisableOutcome;
+
+/// The status of a replication link (one table and one peer) in both directions, as seen by this region.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct LinkStatus {
+    /// The table name.
+    pub table: String,
+    /// The peer region's name.
+    pub peer: String,
+    /// The link state, such as `STREAMING`, `LAGGING`, `PAUSED` or `BLOCKED`.
+    pub state: String,
+    /// Why the link is in this state.
+    pub cause: String,
+    /// The suggested operator action.
+    pub action: String,
+    /// Replication lag: the age in milliseconds of the oldest local write that the peer has not applied (R23).
+    pub lag_ms: u64,
+    /// Whether `lag_ms` is exact. If false, it is an upper bound.
+    pub lag_exact: bool,
+    /// Feed records that the peer has not applied yet.
+    pub backlog_records: u64,
+    /// The size of those records.
+    pub backlog_bytes: u64,
+    /// Row mutations shipped since the node started.
+    pub rows_shipped: u64,
+    /// Bytes shipped since the node started.
+    pub bytes_shipped: u64,
+    /// The peer has applied all local writes up to this time, in microseconds by this region's clock.
+    pub acknowledged_micros: i64,
+    /// Recovery point: how many milliseconds of the peer's writes would be missing here if the peer were lost now.
+    pub rpo_ms: u64,
+    /// Whether `rpo_ms` is exact. If false, it is an upper bound.
+    pub rpo_exact: bool,
+    /// The peer's writes are applied here up to this time, possibly with gaps. In microseconds by the peer's clock.
+    pub applied_micros: i64,
+    /// Like `applied_micros`, but without gaps.
+    pub complete_micros: i64,
+    /// Row mutations from the peer that are quarantined here because they cannot be applied yet.
+    pub rows_quarantined: u64,
+    /// Row mutations from the peer applied here since the node started.
+    pub rows_applied: u64,
+    /// The status of each tablet's stream, if requested.
+    pub streams: Vec<StreamStatus>,
+}
+
+impl LinkStatus {
+    /// Whether the link is shipping and its lag is at most `lag_max`.
+    ///
+    /// A paused or blocked link never counts as caught up, because its lag can start to grow at any time. An inexact
+    /// lag is an upper bound, so it is safe to compare.
+    pub fn has_caught_up(&self, lag_max: Duration) -> bool {
+        let ships = matches!(self.state.as_str(), "STREAMING" | "LAGGING");
+        ships && u128::from(self.lag_ms) <= lag_max.as_millis()
+    }
+}
+
+/// The status of one tablet's replication stream to one peer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StreamStatus {
+    /// The tablet ID.
+    pub tablet: u64,
+    /// As in [`LinkStatus::state`].
+    pub state: String,
+    /// As in [`LinkStatus::lag_ms`].
+    pub lag_ms: u64,
+    /// As in [`LinkStatus::lag_exact`].
+    pub lag_exact: bool,
+    /// As in [`LinkStatus::backlog_records`].
+    pub backlog_records: u64,
+    /// As in [`LinkStatus::backlog_bytes`].
+    pub backlog_bytes: u64,
+    /// Why the stream is in this state.
+    pub cause: String,
+}
+
+/// The status of a region's nodes and tablets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterStatus {
+    /// The region name.
+    pub region: String,
+    /// The region ID.
+    pub region_id: u32,
+    /// The software version of the node that responded.
+    pub version: String,
+    /// The ID of the node that leads the catalog, or 0 if there is no leader.
+    pub catalog_leader: u64,
+    /// The region's nodes.
+    pub nodes: Vec<NodeStatus>,
+    /// The region's tablets, if requested.
+    pub tablets: Vec<TabletStatus>,
+}
+
+/// The status of one node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeStatus {
+    /// The node ID.
+    pub id: u64,
+    /// The node's address, as `host:port`.
+    pub address: String,
+    /// The node's zone.
+    pub zone: String,
+    /// Whether the node responds to other nodes.
+    pub alive: bool,
+    /// The number of tablet replicas on the node.
+    pub tablets: u32,
+    /// How many of those replicas are leaders.
+    pub leaders: u32,
+    /// Disk space used by data.
+    pub disk_used_bytes: u64,
+    /// Free disk space.
+    pub disk_free_bytes: u64,
+    /// The node's software version.
+    pub version: String,
+    /// The node's current error, or empty if it is healthy.
+    pub error: String,
+}
+
+/// The status of one tablet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TabletStatus {
+    /// The tablet ID.
+    pub tablet: u64,
+    /// The table name.
+    pub table: String,
+    /// The tablet's key range.
+    pub range: RowRange,
+    /// IDs of the nodes that hold a replica.
+    pub replicas: Vec<u64>,
+    /// The ID of the leader's node, or 0 if there is no leader.
+    pub leader: u64,
+    /// The tablet's size on the leader's disk.
+    pub disk_bytes: u64,
+    /// The tablet's current error, or empty if it is healthy.
+    pub error: String,
+}
+
+/// A handle for administrative requests. Any node of the region can serve them.
+#[derive(Clone, Debug)]
+pub struct Admin {
+    shared: Arc<Shared>,
+    region: Option<usize>,
+}
+
+impl Admin {
+    pub(crate) fn new(shared: Arc<Shared>) -> Admin {
+        Admin { shared, region: None }
+    }
+
+    /// Returns a handle that is pinned to the named region and never fails over.
+    pub fn in_region(&self, region: &str) -> Result<Admin> {
+        Ok(Admin {
+            region: Some(self.shared.region_index(region)?),
+            shared: self.shared.clone(),
+        })
+    }
+
+    /// Creates a table. The request is retried after a lost response only if [`TableSpec::if_not_exists`] is set;
+    /// otherwise the outcome is unknown.
+    pub async fn create_table(&self, spec: TableSpec) -> Result<TableInfo> {
+        let idempotency = if spec.if_not_exists {
+            Idempotency::Idempotent
+        } else {
+            Idempotency::None
+        };
+        let request = v1::CreateTableRequest::from(spec);
+        let create = |t: Target, r| async move { Ok(t.tables().create_table(t.request(r)).await?.into_inner()) };
+        self.execute(idempotency, request, create).await.map(TableInfo::from)
+    }
+
+    /// Lists all tables, sorted by name.
+    pub async fn list_tables(&self) -> Result<Vec<TableInfo>> {
+        let list = |t: Target, r| async move { Ok(t.tables().list_tables(t.request(r)).await?.into_inner()) };
+        let response = self
+            .execute(Idempotency::ReadOnly, v1::ListTablesRequest {}, list)
+            .await?;
+        Ok(response.tables.into_iter().map(TableInfo::from).collect())
+    }
+
+    /// Returns a table's schema and metadata.
+    pub async fn get_table(&self, name: &str) -> Result<TableInfo> {
+        let request = v1::GetTableRequest { name: name.to_owned() };
+        let get = |t: Target, r| async move { Ok(t.tables().get_table(t.request(r)).await?.into_inner()) };
+        self.execute(Idempotency::ReadOnly, request, get)
+            .await
+            .map(TableInfo::from)
+    }
+
+    /// Changes a table's schema.
+    pub async fn alter_table(&self, name: &str, change: TableChange) -> Result<TableInfo> {
+        let request = convert::alter(name, change);
+        let alter = |t: Target, r| async move { Ok(t.tables().alter_table(t.request(r)).await?.into_inner()) };
+        self.execute(Idempotency::None, request, alter)
+            .await
+            .map(TableInfo::from)
+    }
+
+    /// Drops a table and all its cells.
+    pub async fn drop_table(&self, name: &str) -> Result<()> {
+        let request = v1::DropTableRequest { name: name.to_owned() };
+        let drop = |t: Target, r| async move { Ok(t.tables().drop_table(t.request(r)).await?.into_inner()) };
+        self.execute(Idempotency::None, request, drop).await.map(|_| ())
+    }
+
+    /// Registers a peer region, or updates its addresses.
+    pub async fn add_peer(&self, peer: Peer) -> Result<Peer> {
+        let request = v1::AddPeerRequest {
+            peer: Some(peer.into()),
+        };
+        let add = |t: Target, r| async move { Ok(t.replication().add_peer(t.request(r)).await?.into_inner()) };
+        self.execute(Idempotency::Idempotent, request, add)
+            .await
+            .map(Peer::from)
+    }
+
+    /// Lists all peer regions.
+    pub async fn list_peers(&self) -> Result<Vec<Peer>> {
+        let list = |t: Target, r| async move { Ok(t.replication().list_peers(t.request(r)).await?.into_inner()) };
+        let response = self
+            .execute(Idempotency::ReadOnly, v1::ListPeersRequest {}, list)
+            .await?;
+        Ok(response.peers.into_iter().map(Peer::from).collect())
+    }
+
+    /// Removes a peer region. Fails while any table is replicated with it.
+    pub async fn remove_peer(&self, name: &str) -> Result<()> {
+        let request = v1::RemovePeerRequest { name: name.to_owned() };
+        let remove = |t: Target, r| async move { Ok(t.replication().remove_peer(t.request(r)).await?.into_inner()) };
+        self.execute(Idempotency::None, request, remove).await.map(|_| ())
+    }
+
+    /// Enables bidirectional replication of a table, in both regions.
+    pub async fn enable_replication(&self, table: &str, peer: &str) -> Result<EnableOutcome> {
+        let request = v1::EnableReplicationRequest {
+            table: table.to_owned(),
+            peer: peer.to_owned(),
+        };
+        let enable =
+            |t: Target, r| async move { Ok(t.replication().enable_replication(t.request(r)).await?.into_inner()) };
+        let response = self.execute(Idempotency::Idempotent, request, enable).await?;
+        Ok(EnableOutcome {
+            created_at_peer: response.created_at_peer,
+            families_added: response.families_added,
+            families_added_here: response.families_added_here,
+        })
+    }
+
+    /// Disables replication of a table in both regions. With `local_only`, disables it in this region even if the peer
+    /// is unreachable.
+    pub async fn disable_replication(&self, table: &str, peer: &str, local_only: bool) -> Result<DisableOutcome> {
+        let request = v1::DisableReplicationRequest {
+            table: table.to_owned(),
+            peer: peer.to_owned(),
+            local_only,
+        };
+        let disable =
+            |t: Target, r| async move { Ok(t.replication().disable_replication(t.request(r)).await?.into_inner()) };
+        self.execute(Idempotency::Idempotent, request, disable)
+            .await
+            .map(|_| DisableOutcome)
+    }
+
+    /// Pauses shipping a table from this region to the peer. New writes are retained until shipping resumes.
+    pub async fn pause_replication(&self, table: &str, peer: &str) -> Result<()> {
+        let request = v1::PauseReplicationRequest {
+            table: table.to_owned(),
+            peer: peer.to_owned(),
+        };
+        let pause =
+            |t: Target, r| async move { Ok(t.replication().pause_replication(t.request(r)).await?.into_inner()) };
+        self.execute(Idempotency::Idempotent, request, pause).await.map(|_| ())
+    }
+
+    /// Resumes shipping after [`Admin::pause_replication`].
+    pub async fn resume_replication(&self, table: &str, peer: &str) -> Result<()> {
+        let request = v1::ResumeReplicationRequest {
+            table: table.to_owned(),
+            peer: peer.to_owned(),
+        };
+        let resume =
+            |t: Target, r| async move { Ok(t.replication().resume_replication(t.request(r)).await?.into_inner()) };
+        self.execute(Idempotency::Idempotent, request, resume).await.map(|_| ())
+    }
+
+    /// Returns the replication status of one table, or of all tables. `tablets` adds the status of each tablet's
+    /// stream.
+    pub async fn replication_status(&self, table: Option<&str>, tablets: bool) -> Result<Vec<LinkStatus>> {
+        let request = v1::ReplicationStatusRequest {
+            table: table.unwrap_or_default().to_owned(),
+            tablets,
+        };
+        let status =
+            |t: Target, r| async move { Ok(t.replication().replication_status(t.request(r)).await?.into_inner()) };
+        let response = self.execute(Idempotency::ReadOnly, request, status).await?;
+        Ok(response.links.into_iter().map(LinkStatus::from).collect())
+    }
+
+    /// Returns the status of the region's nodes. `tablets` adds the status of each tablet.
+    pub async fn cluster_status(&self, tablets: bool) -> Result<ClusterStatus> {
+        let request = v1::ClusterStatusRequest { tablets };
+        let status = |t: Target, r| async move { Ok(t.cluster().cluster_status(t.request(r)).await?.into_inner()) };
+        self.execute(Idempotency::ReadOnly, request, status)
+            .await
+            .map(ClusterStatus::from)
+    }
+
+    /// Sends an administrative request to any node. The request timeout is doubled, because a schema change involves
+    /// several Raft groups and the peer region.
+    async fn execute<R, T, F, Fut>(&self, idempotency: Idempotency, request: R, rpc: F) -> Result<T>
+    where
+        R: Clone,
+        F: Fn(Target, R) -> Fut,
+        Fut: Future<Output = std::result::Result<T, Failure>>,
+    {
+        let call = Call {
+            table: None,
+            row: None,
+            idempotency,
+            region: self.region,
+            timeout: self.shared.options.request_timeout * 2,
+            deadline: self.shared.deadline(),
+        };
+        let response = self.shared.call(call, |target| rpc(target, request.clone())).await;
+        response.map_err(|error| match error.reason() == Reason::UnknownOutcome {
+            true => error.with_action("check whether the change was applied, and retry if it was not"),
+            false => error,
+        })
+    }
+}

@@ -1,0 +1,5 @@
+//! The data model of the public API: mutations, rows and filters, with their wire encodings.
+
+pub(crate) mod filter;
+pub(crate) mod mutation;
+pub(crate) mod row;

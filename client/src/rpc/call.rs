@@ -1,0 +1,258 @@
+//! The retry loop that runs a request as a series of attempts.
+//!
+//! ```text
+//! until the deadline:
+//!   region  := the active or the pinned region       a token write that may have been applied elsewhere stops here
+//!   routing := the table's cached view, refreshed if the last failure suggests that it is stale
+//!   node    := the tablet's leader, else a replica, else any node (which forwards and returns a redirect)
+//!   attempt := one RPC with its own timeout, abandoned on failover or when the leader changes
+//!   decide  := success | retry after backoff | fail | unknown outcome
+//! ```
+
+use crate::error::{ClientError, Failure, Result};
+use crate::rpc::retry::{
+    Idempotency, RejectedView, RetryDecision, backoff_after, decide_retry, jitter, suggests_stale_routing,
+};
+use crate::rpc::routing::TabletView;
+use crate::rpc::shared::Shared;
+use crate::rpc::target::Target;
+use std::future::Future;
+use std::time::Duration;
+use tidemark_base::{ErrorKind, Reason};
+use tokio::time::Instant;
+
+/// How long to wait for a leader's response before checking with the other nodes whether it still leads. Most calls
+/// finish much sooner, and an election completes about 750 ms after a leader stops responding.
+const LEADER_CHECK_AFTER: Duration = Duration::from_millis(400);
+/// Initial interval between leader checks. It doubles, to limit the cost of calls that are merely slow.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(150);
+const LEADER_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// How long an in-flight RPC may continue after its region is declared lost. A host whose server process is gone
+/// rejects the connection within one round trip. That proves that nothing was sent, so even a non-idempotent write can
+/// go to the next region. Without the grace period it would end as an unknown outcome.
+const FAILOVER_GRACE: Duration = Duration::from_millis(50);
+
+/// How long a non-idempotent RPC still waits for a leader that has been replaced. After a leader transfer, the old
+/// leader reports the request's outcome. Without the grace period, every delete that overlaps a leader transfer would
+/// end as an unknown outcome.
+const LEADER_CHANGE_GRACE: Duration = Duration::from_secs(1);
+
+/// How long a write with an idempotency token is retried after the first attempt that may have been applied. Servers
+/// retain tokens for ten minutes, and would apply a later retry as a new write. The remaining five minutes allow for
+/// delayed requests and clock skew.
+pub(crate) const TOKEN_RETRY_WINDOW: Duration = Duration::from_secs(5 * 60);
+
+/// The routing, retry and timeout parameters of one request.
+#[derive(Clone, Debug)]
+pub(crate) struct Call<'a> {
+    /// The table to route by, if any.
+    pub(crate) table: Option<&'a str>,
+    /// The row key that selects the tablet leader, if any.
+    pub(crate) row: Option<&'a [u8]>,
+    pub(crate) idempotency: Idempotency,
+    /// The index of a pinned region. With `None`, each attempt goes to the active region.
+    pub(crate) region: Option<usize>,
+    /// The timeout of one attempt.
+    pub(crate) timeout: Duration,
+    /// The deadline for all attempts; see [`Shared::deadline`].
+    pub(crate) deadline: Instant,
+}
+
+impl Shared {
+    /// Runs a call, with retries. `attempt` sends one RPC to the given target.
+    pub(crate) async fn call<T, F, Fut>(&self, call: Call<'_>, attempt: F) -> Result<T>
+    where
+        F: Fn(Target) -> Fut,
+        Fut: Future<Output = std::result::Result<T, Failure>>,
+    {
+        let mut deadline = call.deadline;
+        let mut attempts = 0;
+        let mut maybe_applied_in = None;
+        let mut stale = None;
+        let mut rejected_view = RejectedView::default();
+        loop {
+            let region = call.region.unwrap_or_else(|| self.active());
+            attempts += 1;
+            let started = Instant::now();
+            let failure = match self.attempt_once(&call, region, stale, deadline, &attempt).await {
+                Ok(response) => return Ok(response),
+                Err(failure) => failure,
+            };
+            stale = failure.view.filter(|_| suggests_stale_routing(&failure.failure));
+            let view = failure.view.map(|generation| (region, generation));
+            let error = failure.failure.error.clone().with_attempts(attempts);
+            if failure.failure.may_have_effect() {
+                maybe_applied_in = Some(region);
+                if call.idempotency == Idempotency::Token {
+                    deadline = deadline.min(started + TOKEN_RETRY_WINDOW);
+                }
+            }
+            let uncertain = maybe_applied_in.is_some() && call.idempotency != Idempotency::ReadOnly;
+            match decide_retry(call.idempotency, &failure.failure, &mut rejected_view, view) {
+                RetryDecision::UnknownOutcome => return Err(error.into_unknown_outcome()),
+                RetryDecision::Fail if uncertain => return Err(error.into_unknown_outcome()),
+                RetryDecision::Fail => return Err(error),
+                RetryDecision::Retry => {}
+            }
+            let pause = backoff_after(attempts, &self.options.retry, error.retry_after(), jitter());
+            if Instant::now() + pause >= deadline {
+                if let Some(table) = call.table {
+                    self.defer_refresh(table, view, &failure.failure);
+                }
+                return Err(if uncertain { error.into_unknown_outcome() } else { error });
+            }
+            self.sleep_while_active(pause, region).await;
+            let failed_over = maybe_applied_in.is_some_and(|sent| sent != call.region.unwrap_or_else(|| self.active()));
+            if call.idempotency == Idempotency::Token && failed_over {
+                return Err(error.into_unknown_outcome());
+            }
+        }
+    }
+
+    async fn attempt_once<T, F, Fut>(
+        &self,
+        call: &Call<'_>,
+        region: usize,
+        stale: Option<u64>,
+        deadline: Instant,
+        attempt: &F,
+    ) -> std::result::Result<T, FailedAttempt>
+    where
+        F: Fn(Target) -> Fut,
+        Fut: Future<Output = std::result::Result<T, Failure>>,
+    {
+        let without_view = |failure| FailedAttempt { failure, view: None };
+        let view = match call.table {
+            Some(table) => {
+                let view = self.routing(region, table, stale, deadline).await;
+                Some(view.map_err(without_view)?)
+            }
+            None => None,
+        };
+        let timeout = call.timeout.min(deadline.saturating_duration_since(Instant::now()));
+        let target = self.target(region, view, call.row, timeout).map_err(without_view)?;
+        let outcome = self
+            .run_rpc(
+                &target,
+                call.region.is_none(),
+                call.idempotency,
+                attempt(target.clone()),
+            )
+            .await;
+        outcome.map_err(|failure| {
+            let view = target.view.as_ref().map(|view| view.generation);
+            FailedAttempt { failure, view }
+        })
+    }
+
+    /// Runs one RPC with its timeout and records the outcome. The RPC is abandoned if the target is replaced as leader
+    /// or, with `may_fail_over`, if its region is lost.
+    pub(crate) async fn run_rpc<T, Fut>(
+        &self,
+        target: &Target,
+        may_fail_over: bool,
+        idempotency: Idempotency,
+        rpc: Fut,
+    ) -> std::result::Result<T, Failure>
+    where
+        Fut: Future<Output = std::result::Result<T, Failure>>,
+    {
+        let lost = async {
+            self.region_lost(target.region).await;
+            tokio::time::sleep(FAILOVER_GRACE).await;
+        };
+        let replaced = async {
+            self.leader_changed(target).await;
+            if idempotency == Idempotency::None {
+                tokio::time::sleep(LEADER_CHANGE_GRACE).await;
+            }
+        };
+        let outcome = tokio::select! {
+            biased;
+            outcome = target.with_timeout(rpc) => outcome,
+            () = lost, if may_fail_over => Err(Failure::failed_over()),
+            () = replaced, if target.is_leader => Err(Failure::leader_replaced()),
+        };
+        self.record_outcome(target, idempotency, outcome)
+    }
+
+    /// Updates region health, node health and routing from an attempt's outcome.
+    pub(crate) fn record_outcome<T>(
+        &self,
+        target: &Target,
+        idempotency: Idempotency,
+        outcome: std::result::Result<T, Failure>,
+    ) -> std::result::Result<T, Failure> {
+        match outcome {
+            Ok(response) => {
+                self.record_response(target);
+                Ok(response)
+            }
+            Err(failure) => Err(self.record_failure(target, idempotency, failure)),
+        }
+    }
+
+    /// Records a failure, and adds the region and node to its error.
+    pub(crate) fn record_failure(&self, target: &Target, idempotency: Idempotency, mut failure: Failure) -> Failure {
+        failure.error = failure.error.at(&self.regions[target.region].name, &target.address);
+        self.update_after_failure(target, idempotency, &failure);
+        failure
+    }
+
+    /// Resolves when a node other than the target leads the tablet.
+    ///
+    /// A host that loses power does not close its connections, so callers would wait for their full timeout while the
+    /// new leader is already serving. A shorter timeout is no alternative: it would keep cancelling requests that are
+    /// merely slow.
+    async fn leader_changed(&self, target: &Target) {
+        let (Some(view), Some(tablet)) = (&target.view, target.tablet) else {
+            return std::future::pending().await;
+        };
+        let tablet = view.tablets[tablet].id;
+        let mut generation = view.generation;
+        let mut pause = LEADER_CHECK_INTERVAL;
+        tokio::time::sleep(LEADER_CHECK_AFTER).await;
+        loop {
+            // Send the routing request to another node, if there is one.
+            target.node.record_unreachable();
+            let newer = self.routing(target.region, &view.table, Some(generation), self.deadline());
+            if let Ok(newer) = newer.await {
+                generation = newer.generation;
+                let leader = newer
+                    .tablets
+                    .iter()
+                    .find(|t| t.id == tablet)
+                    .and_then(TabletView::leader);
+                if leader.is_some_and(|leader| leader != target.address) {
+                    return;
+                }
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(LEADER_CHECK_INTERVAL_MAX);
+        }
+    }
+
+    /// Sleeps for `duration`, or until `region` is no longer active.
+    pub(crate) async fn sleep_while_active(&self, duration: Duration, region: usize) {
+        tokio::select! {
+            () = tokio::time::sleep(duration) => {}
+            () = self.deactivated(region) => {}
+        }
+    }
+}
+
+/// A failed attempt and the generation of the routing view that it used.
+struct FailedAttempt {
+    failure: Failure,
+    view: Option<u64>,
+}
+
+/// The failure for a row that no tablet in the routing view covers.
+pub(crate) fn no_tablet(table: &str) -> Failure {
+    Failure::local(ClientError::new(
+        ErrorKind::Unavailable,
+        Reason::RoutingIncomplete,
+        format!("the routing for table {table} has no tablet for this row"),
+    ))
+}

@@ -1,0 +1,10 @@
+//! Request execution: the retry loop, routing cache and connection pool that all handles share.
+
+pub(crate) mod call;
+pub(crate) mod connections;
+pub(crate) mod retry;
+pub(crate) mod routing;
+pub(crate) mod shared;
+pub(crate) mod target;
+#[cfg(test)]
+mod timeout_tests;

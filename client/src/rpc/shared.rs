@@ -1,0 +1,426 @@
+//! [`Shared`]: the state behind all handles of a client. It tracks the active region, caches and refreshes routing, and
+//! chooses the node for each attempt.
+
+use crate::error::{ClientError, Delivery, Failure, Result};
+use crate::failover::state::{Event, Failover, FailoverTimeouts};
+use crate::options::{ClientOptions, RegionEndpoints};
+use crate::rpc::connections::Connections;
+use crate::rpc::retry::{Idempotency, suggests_stale_schema, suggests_wrong_leader};
+use crate::rpc::routing::RoutingView;
+use crate::rpc::target::Target;
+use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+use tidemark_base::{ErrorKind, Reason};
+use tidemark_proto::v1;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+/// Capacity of a region's routing cache, in tables. The cache is cleared when it is full.
+const TABLES_MAX: usize = 4_096;
+/// How many nodes a routing refresh tries in turn before it fails.
+const ROUTING_NODES_MAX: usize = 3;
+/// The timeout of one routing request. It is short because writes wait for it.
+const ROUTING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// One region's seed addresses and routing cache.
+#[derive(Debug)]
+pub(crate) struct RegionState {
+    pub(crate) name: Arc<str>,
+    pub(crate) seeds: Vec<Arc<str>>,
+    /// The name that the region reports for itself, once a probe has succeeded. Replication links use this name.
+    pub(crate) reported_name: Mutex<String>,
+    tables: Mutex<HashMap<String, Arc<TableSlot>>>,
+    next_node: AtomicUsize,
+}
+
+/// The cached routing of one table in one region.
+#[derive(Debug, Default)]
+struct TableSlot {
+    view: ArcSwapOption<RoutingView>,
+    generations: AtomicU64,
+    /// A stale generation that the next caller must refresh; see [`Shared::defer_refresh`].
+    deferred_refresh: Mutex<Option<u64>>,
+    /// Held during a refresh, so that concurrent callers share one. Contains the time and error of the last failed
+    /// refresh.
+    refresh: tokio::sync::Mutex<Option<(Instant, Failure)>>,
+}
+
+impl TableSlot {
+    /// The cached view, if its generation is greater than `stale`.
+    fn newer_than(&self, stale: Option<u64>) -> Option<Arc<RoutingView>> {
+        let newer = |view: &Arc<RoutingView>| stale.is_none_or(|stale| view.generation > stale);
+        self.view.load_full().filter(newer)
+    }
+}
+
+/// The state that all handles of a client share.
+#[derive(Debug)]
+pub(crate) struct Shared {
+    pub(crate) options: ClientOptions,
+    pub(crate) connections: Connections,
+    pub(crate) regions: Vec<RegionState>,
+    failover: Mutex<Failover>,
+    active_name: watch::Sender<String>,
+    /// Triggers a health probe ahead of schedule.
+    pub(crate) probe_trigger: Notify,
+}
+
+impl Shared {
+    pub(crate) fn new(options: ClientOptions) -> Shared {
+        let region = |r: &RegionEndpoints| RegionState {
+            name: r.name.as_str().into(),
+            seeds: r.addresses.iter().map(|a| Arc::from(a.as_str())).collect(),
+            reported_name: Mutex::default(),
+            tables: Mutex::new(HashMap::new()),
+            next_node: AtomicUsize::new(0),
+        };
+        let timeouts = FailoverTimeouts {
+            failover_after: options.failover_after,
+            stalled_after: options.failover_stalled_after,
+            failback_after: options.failback_after,
+        };
+        Shared {
+            connections: Connections::new(&options),
+            regions: options.regions.iter().map(region).collect(),
+            failover: Mutex::new(Failover::new(options.regions.len(), timeouts)),
+            active_name: watch::Sender::new(options.regions[0].name.clone()),
+            probe_trigger: Notify::new(),
+            options,
+        }
+    }
+
+    /// The retry deadline of a call that starts now.
+    pub(crate) fn deadline(&self) -> Instant {
+        Instant::now() + self.options.retry.deadline
+    }
+
+    /// The index of the active region.
+    pub(crate) fn active(&self) -> usize {
+        self.failover.lock().active()
+    }
+
+    /// Subscribes to changes of the active region's name.
+    pub(crate) fn watch_active(&self) -> watch::Receiver<String> {
+        self.active_name.subscribe()
+    }
+
+    pub(crate) fn is_suspect(&self, region: usize) -> bool {
+        self.failover.lock().is_suspect(region)
+    }
+
+    /// The active region, and the more preferred regions that are healthy again.
+    pub(crate) fn failback_candidates(&self) -> (usize, Vec<usize>) {
+        let failover = self.failover.lock();
+        (failover.active(), failover.healthy_again(Instant::now()))
+    }
+
+    /// The index of the named region.
+    pub(crate) fn region_index(&self, name: &str) -> Result<usize> {
+        let at = self.regions.iter().position(|r| *r.name == *name);
+        at.ok_or_else(|| {
+            let message = format!("region {name} is not configured in this client");
+            ClientError::new(ErrorKind::InvalidArgument, Reason::RegionNotFound, message)
+        })
+    }
+
+    /// Resolves when the region is no longer active.
+    pub(crate) async fn deactivated(&self, region: usize) {
+        let mut name = self.active_name.subscribe();
+        let own = &self.regions[region].name;
+        // The sender lives as long as `self`, so this cannot fail. If it did, never report a region change.
+        if name.wait_for(|active| **active != **own).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Resolves when the client fails over because the region is unreachable. It does not resolve on failback, where
+    /// in-flight requests can still complete.
+    pub(crate) async fn region_lost(&self, region: usize) {
+        self.deactivated(region).await;
+        if !self.is_suspect(region) {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Feeds an event to the failover state machine and publishes any change of region.
+    pub(crate) fn record_event(&self, region: usize, event: Event) {
+        let moved = self.failover.lock().apply(region, event, Instant::now());
+        self.publish(moved);
+    }
+
+    /// Switches to any other reachable region, without the failover delay. For use at startup only.
+    pub(crate) fn switch_to_reachable(&self) -> bool {
+        let moved = self.failover.lock().switch_to_reachable(Instant::now());
+        self.publish(moved);
+        moved.is_some()
+    }
+
+    fn publish(&self, moved: Option<usize>) {
+        if let Some(next) = moved {
+            tracing::warn!(
+                from = %self.active_name.borrow().as_str(),
+                to = %self.regions[next].name,
+                "switching the active region"
+            );
+            self.active_name.send_replace(self.regions[next].name.to_string());
+        }
+    }
+
+    pub(crate) fn record_response(&self, target: &Target) {
+        target.node.record_response();
+        self.record_event(target.region, Event::Served);
+    }
+
+    pub(crate) fn update_after_failure(&self, target: &Target, idempotency: Idempotency, failure: &Failure) {
+        if let (Some(view), Some(tablet)) = (&target.view, target.tablet) {
+            match &failure.leader {
+                Some(leader) => view.set_leader(view.tablets[tablet].id, leader),
+                None if suggests_wrong_leader(failure) => view.clear_leader(tablet, &target.address),
+                None => {}
+            }
+        }
+        match failure.delivery {
+            Delivery::Local => {}
+            // The failover itself caused this failure, so it is no new evidence.
+            Delivery::Lost if failure.error.reason() == Reason::FailedOver => {}
+            Delivery::Unsent | Delivery::Lost => {
+                target.node.record_unreachable();
+                self.record_event(target.region, Event::Unreachable);
+                self.probe_trigger.notify_one();
+            }
+            Delivery::Responded => {
+                target.node.record_response();
+                match failure.error.kind() {
+                    ErrorKind::Unavailable | ErrorKind::NotLeader => self.record_event(target.region, Event::Stalled),
+                    // A leader that cannot commit fails writes this way, and stays leader if only its followers' disks
+                    // hang. A slow read is no evidence of a stall.
+                    ErrorKind::DeadlineExceeded | ErrorKind::UnknownOutcome
+                        if target.tablet.is_some() && idempotency != Idempotency::ReadOnly =>
+                    {
+                        self.record_event(target.region, Event::Stalled);
+                    }
+                    // These do not show that the region is serving. A node may report "not found" without reaching the
+                    // catalog, and "busy" because its queued requests are stuck.
+                    ErrorKind::NotFound | ErrorKind::Busy | ErrorKind::DeadlineExceeded | ErrorKind::UnknownOutcome => {
+                    }
+                    _ => self.record_event(target.region, Event::Served),
+                }
+            }
+        }
+    }
+
+    /// Replaces the cached routing of the view's table.
+    #[cfg(test)]
+    pub(super) fn set_routing(&self, view: RoutingView) {
+        self.slot(view.region, &view.table).view.store(Some(Arc::new(view)));
+    }
+
+    fn slot(&self, region: usize, table: &str) -> Arc<TableSlot> {
+        let mut tables = self.regions[region].tables.lock();
+        if let Some(slot) = tables.get(table) {
+            return slot.clone();
+        }
+        if tables.len() >= TABLES_MAX {
+            tables.clear();
+        }
+        tables.entry(table.to_owned()).or_default().clone()
+    }
+
+    /// Up to `limit` names of the tables that the client has used in the active region.
+    pub(crate) fn tables_in_use(&self, limit: usize) -> Vec<String> {
+        let tables = self.regions[self.active()].tables.lock();
+        tables.keys().take(limit).cloned().collect()
+    }
+
+    /// Whether the client has used the table in any region.
+    pub(crate) fn uses(&self, table: &str) -> bool {
+        self.regions
+            .iter()
+            .any(|region| region.tables.lock().contains_key(table))
+    }
+
+    /// Makes the next call refresh `view` (region, generation), if a call ran out of time with a stale schema.
+    ///
+    /// Otherwise a client whose deadline allows only one attempt would keep the stale view forever. A wrong leader
+    /// needs no refresh, because it is corrected in place. Only the next call refreshes, so that later calls do not all
+    /// block while routing is unavailable.
+    pub(crate) fn defer_refresh(&self, table: &str, view: Option<(usize, u64)>, failure: &Failure) {
+        if let Some((region, generation)) = view.filter(|_| suggests_stale_schema(failure)) {
+            *self.slot(region, table).deferred_refresh.lock() = Some(generation);
+        }
+    }
+
+    /// Returns the table's routing view, waiting until `deadline` at most. If the cached generation is no greater than
+    /// `stale`, the view is refreshed first. A failed refresh falls back to the cached view.
+    pub(crate) async fn routing(
+        &self,
+        region: usize,
+        table: &str,
+        stale: Option<u64>,
+        deadline: Instant,
+    ) -> std::result::Result<Arc<RoutingView>, Failure> {
+        let slot = self.slot(region, table);
+        let stale = stale.max(slot.deferred_refresh.lock().take());
+        if let Some(view) = slot.newer_than(stale) {
+            return Ok(view);
+        }
+        let requested_at = Instant::now();
+        let refreshed = tokio::time::timeout_at(deadline, self.refresh(&slot, region, table, stale)).await;
+        refreshed.unwrap_or_else(|_| {
+            let timed_out = Failure::timed_out(requested_at.elapsed());
+            Err(Failure {
+                error: timed_out.error.at(&self.regions[region].name, ""),
+                // The caller's own request has not been sent.
+                delivery: Delivery::Unsent,
+                leader: None,
+            })
+        })
+    }
+
+    /// Refreshes the routing, or waits for a concurrent refresh and shares its result.
+    ///
+    /// Failures are shared too. Otherwise each waiter would try in turn, and an unresponsive region would block the
+    /// last one for one timeout per waiter. "Table not found" is the exception: a waiter may have seen the table
+    /// created in the meantime, and that error is not retried.
+    async fn refresh(
+        &self,
+        slot: &TableSlot,
+        region: usize,
+        table: &str,
+        stale: Option<u64>,
+    ) -> std::result::Result<Arc<RoutingView>, Failure> {
+        let requested_at = Instant::now();
+        let mut failed = slot.refresh.lock().await;
+        if let Some(view) = slot.newer_than(stale) {
+            return Ok(view);
+        }
+        if let Some((_, failure)) = failed.as_ref().filter(|(at, _)| *at >= requested_at) {
+            return slot.view.load_full().ok_or_else(|| failure.clone());
+        }
+        match self.fetch_routing(region, table).await {
+            Ok(wire) => {
+                let generation = slot.generations.fetch_add(1, Ordering::Relaxed) + 1;
+                let view = Arc::new(RoutingView::new(region, generation, wire));
+                slot.view.store(Some(view.clone()));
+                Ok(view)
+            }
+            Err(failure) => {
+                if failure.error.kind() == ErrorKind::NotFound {
+                    slot.view.store(None);
+                } else {
+                    *failed = Some((Instant::now(), failure.clone()));
+                }
+                slot.view.load_full().ok_or(failure)
+            }
+        }
+    }
+
+    async fn fetch_routing(&self, region: usize, table: &str) -> std::result::Result<v1::Routing, Failure> {
+        let mut tried = 0;
+        loop {
+            tried += 1;
+            let timeout = self.options.request_timeout.min(ROUTING_TIMEOUT);
+            let target = self.target(region, None, None, timeout)?;
+            let request = v1::GetRoutingRequest {
+                table: table.to_owned(),
+            };
+            let mut tables = target.tables();
+            let rpc = async { Ok(tables.get_routing(target.request(request)).await?.into_inner()) };
+            let failure = match target.with_timeout(rpc).await {
+                Ok(routing) => {
+                    // Any node can serve routing without a quorum, so this does not show that the region is serving.
+                    target.node.record_response();
+                    return Ok(routing);
+                }
+                Err(failure) => self.record_failure(&target, Idempotency::ReadOnly, failure),
+            };
+            let try_next_node = matches!(failure.delivery, Delivery::Unsent | Delivery::Lost);
+            if !try_next_node || tried >= ROUTING_NODES_MAX {
+                // A lost routing request has no effect, so the caller may retry any kind of request.
+                let delivery = match failure.delivery {
+                    Delivery::Lost => Delivery::Unsent,
+                    delivery => delivery,
+                };
+                return Err(Failure { delivery, ..failure });
+            }
+        }
+    }
+
+    /// Chooses a node for a row: its tablet's leader, else a replica, else any node. When the leader is unknown,
+    /// recently unreachable nodes are a last resort.
+    pub(crate) fn target(
+        &self,
+        region: usize,
+        view: Option<Arc<RoutingView>>,
+        row: Option<&[u8]>,
+        timeout: Duration,
+    ) -> std::result::Result<Target, Failure> {
+        let tablet = match (&view, row) {
+            (Some(view), Some(row)) => view.tablet_of(row),
+            _ => None,
+        };
+        self.target_of(region, view, tablet, timeout)
+    }
+
+    /// Like [`Shared::target`], for a tablet's index in the view.
+    pub(crate) fn target_of(
+        &self,
+        region: usize,
+        view: Option<Arc<RoutingView>>,
+        tablet: Option<usize>,
+        timeout: Duration,
+    ) -> std::result::Result<Target, Failure> {
+        let leader = match (&view, tablet) {
+            (Some(view), Some(tablet)) => view.tablets[tablet].leader(),
+            _ => None,
+        };
+        let is_leader = leader.is_some();
+        let address = leader.unwrap_or_else(|| self.any_node(region, view.as_deref(), tablet));
+        Ok(Target {
+            region,
+            is_leader,
+            node: self.connections.node(&address)?,
+            address,
+            view,
+            tablet,
+            timeout,
+        })
+    }
+
+    fn any_node(&self, region: usize, view: Option<&RoutingView>, tablet: Option<usize>) -> Arc<str> {
+        let state = &self.regions[region];
+        let turn = state.next_node.fetch_add(1, Ordering::Relaxed);
+        let replicas = view
+            .zip(tablet)
+            .map_or(&[][..], |(view, at)| &view.tablets[at].replicas);
+        let nodes = view.map_or(&[][..], |view| &view.nodes);
+        for group in [replicas, nodes, &state.seeds] {
+            let reachable: Vec<&Arc<str>> = group
+                .iter()
+                .filter(|a| !self.connections.recently_unreachable(a))
+                .collect();
+            if !reachable.is_empty() {
+                return reachable[turn % reachable.len()].clone();
+            }
+        }
+        state.seeds[turn % state.seeds.len()].clone()
+    }
+
+    /// All known addresses of the region: the seeds and the nodes in cached routing views.
+    pub(crate) fn addresses(&self, region: usize) -> Vec<Arc<str>> {
+        let state = &self.regions[region];
+        let mut all = state.seeds.clone();
+        for slot in state.tables.lock().values() {
+            if let Some(view) = &*slot.view.load() {
+                all.extend(view.nodes.iter().cloned());
+            }
+        }
+        all.sort();
+        all.dedup();
+        all
+    }
+}

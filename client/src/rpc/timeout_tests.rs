@@ -1,0 +1,136 @@
+//! Tests of timeouts, deadlines and grace periods against unresponsive regions, with paused tokio time.
+
+use crate::error::Failure;
+use crate::failover::state::Event;
+use crate::options::{ClientOptions, RetryPolicy};
+use crate::rpc::call::{Call, TOKEN_RETRY_WINDOW};
+use crate::rpc::retry::Idempotency;
+use crate::rpc::routing::RoutingView;
+use crate::rpc::shared::Shared;
+use crate::rpc::target::Target;
+use crate::table::Table;
+use futures::future::join_all;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::Reason;
+use tidemark_proto::dial::Dialing;
+use tidemark_proto::v1;
+use tidemark_proto::{Dial, Dialer};
+use tokio::time::Instant;
+
+const CALLERS: usize = 100;
+
+/// A network in which connection attempts hang forever.
+struct BlackHole;
+
+impl Dial for BlackHole {
+    fn dial(&self, _address: String) -> Dialing {
+        Box::pin(std::future::pending())
+    }
+}
+
+fn silent_region(retry: RetryPolicy) -> Arc<Shared> {
+    let options = ClientOptions::builder()
+        .region("east", ["a:1", "b:1", "c:1"])
+        .dialer(Dialer::through(Arc::new(BlackHole)))
+        .retry(retry);
+    Arc::new(Shared::new(options.build().unwrap()))
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_callers_share_a_failed_refresh() {
+    let shared = silent_region(RetryPolicy::default());
+    let started = Instant::now();
+    let lookups = (0..CALLERS).map(|_| shared.routing(0, "t", None, shared.deadline()));
+    let found = join_all(lookups).await;
+    assert!(found.iter().all(Result::is_err));
+    // Three nodes, at most two seconds each.
+    assert!(started.elapsed() < Duration::from_secs(7), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_calls_all_end_by_their_deadline() {
+    let table = Table::new(silent_region(RetryPolicy::default()), "t");
+    let started = Instant::now();
+    let found = join_all((0..CALLERS).map(|_| table.get("a"))).await;
+    assert!(found.iter().all(Result::is_err));
+    assert!(started.elapsed() < Duration::from_secs(31), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn token_retries_stop_before_the_token_expires() {
+    let retry = RetryPolicy {
+        initial: Duration::from_secs(5),
+        max: Duration::from_secs(5),
+        deadline: Duration::from_secs(3_600),
+        ..RetryPolicy::default()
+    };
+    for (idempotency, until) in [
+        (Idempotency::Token, TOKEN_RETRY_WINDOW),
+        (Idempotency::Idempotent, retry.deadline),
+    ] {
+        let shared = silent_region(retry.clone());
+        let started = Instant::now();
+        let call = Call {
+            table: None,
+            row: None,
+            idempotency,
+            region: None,
+            timeout: Duration::from_secs(1),
+            deadline: shared.deadline(),
+        };
+        let lost = |_: Target| async { Err::<(), Failure>(Failure::timed_out(Duration::ZERO)) };
+        let error = shared.call(call, lost).await.unwrap_err();
+        assert!(error.is_unknown_outcome(), "{error:?}");
+        let took = started.elapsed();
+        assert!(took <= until && took + retry.max >= until, "{idempotency:?}: {took:?}");
+    }
+}
+
+/// Routing for a table with one tablet, led by `leader`.
+fn led_by(leader: &str, generation: u64) -> RoutingView {
+    let wire = v1::Routing {
+        table: "t".to_owned(),
+        tablets: vec![v1::TabletRoute::default()],
+        ..v1::Routing::default()
+    };
+    let view = RoutingView::new(0, generation, wire);
+    view.set_leader(0, leader);
+    view
+}
+
+/// Runs a non-idempotent RPC that ends after `ms` milliseconds unless it is abandoned first.
+async fn run_for(shared: &Shared, target: &Target, ms: u64) -> Result<(), Reason> {
+    let rpc = async {
+        tokio::time::sleep(Duration::from_millis(ms)).await;
+        Ok(())
+    };
+    let outcome = shared.run_rpc(target, true, Idempotency::None, rpc).await;
+    outcome.map_err(|failure| failure.error.reason())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_transfer_lets_the_old_leader_report_a_non_idempotent_write() {
+    let shared = silent_region(RetryPolicy::default());
+    let old_view = Some(Arc::new(led_by("a:1", 1)));
+    let target = shared.target_of(0, old_view, Some(0), Duration::from_secs(5)).unwrap();
+    shared.set_routing(led_by("b:1", 2));
+    assert_eq!(run_for(&shared, &target, 800).await, Ok(()));
+    assert_eq!(run_for(&shared, &target, 2_000).await, Err(Reason::LeaderChanged));
+}
+
+/// This grace period lets a rejected connection prove that a non-idempotent write was never sent.
+#[tokio::test(start_paused = true)]
+async fn failover_briefly_waits_for_the_outcome_of_an_in_flight_attempt() {
+    let options = ClientOptions::builder()
+        .region("east", ["a:1"])
+        .region("west", ["b:1"])
+        .dialer(Dialer::through(Arc::new(BlackHole)));
+    let shared = Shared::new(options.build().unwrap());
+    let target = shared.target(0, None, None, Duration::from_secs(5)).unwrap();
+    shared.record_event(1, Event::Probed { healthy: true });
+    shared.record_event(0, Event::ProbeLost);
+    assert!(shared.switch_to_reachable());
+    assert_eq!(run_for(&shared, &target, 100).await, Err(Reason::FailedOver));
+    assert_eq!(run_for(&shared, &target, 25).await, Ok(()));
+}

@@ -1,0 +1,87 @@
+//! The inputs and outputs of the batcher: pending writes, flushes, batches and their results.
+
+use crate::error::{ClientError, Failure, Result};
+use crate::model::mutation::{RowMutation, Written};
+use crate::rpc::retry::RejectedView;
+use crate::rpc::routing::RoutingView;
+use std::sync::Arc;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::time::Instant;
+
+/// A write that has not completed.
+#[derive(Debug)]
+pub(crate) struct PendingWrite {
+    /// The position in submission order.
+    pub(super) number: u64,
+    pub(crate) mutation: RowMutation,
+    pub(super) done: oneshot::Sender<Result<Written>>,
+    /// The write's share of the buffer, released on completion.
+    _memory: Option<OwnedSemaphorePermit>,
+    pub(super) deadline: Instant,
+    pub(super) flush: u64,
+    pub(super) attempts: u32,
+    /// Whether an attempt may have been applied.
+    pub(super) uncertain: bool,
+    /// The routing view with which the write was first rejected.
+    pub(super) rejected_view: RejectedView,
+    pub(super) last_error: Option<ClientError>,
+}
+
+impl PendingWrite {
+    pub(crate) fn new(
+        mutation: RowMutation,
+        done: oneshot::Sender<Result<Written>>,
+        memory: Option<OwnedSemaphorePermit>,
+        deadline: Instant,
+    ) -> PendingWrite {
+        PendingWrite {
+            number: 0,
+            mutation,
+            done,
+            _memory: memory,
+            deadline,
+            flush: 0,
+            attempts: 0,
+            uncertain: false,
+            rejected_view: RejectedView::default(),
+            last_error: None,
+        }
+    }
+}
+
+/// A request to be notified when all earlier writes have completed.
+#[derive(Debug)]
+pub(crate) struct Flush {
+    /// The last flush whose result this caller has seen, or 0. Errors up to that flush are not reported again.
+    pub(crate) acknowledged: u64,
+    pub(crate) done: oneshot::Sender<FlushResult>,
+}
+
+/// The result of a flush.
+#[derive(Debug)]
+pub(crate) struct FlushResult {
+    /// The flush number, starting at 1.
+    pub(crate) number: u64,
+    /// An error from the writes since the caller's last acknowledged flush, if any failed.
+    pub(crate) result: Result<()>,
+}
+
+/// Rows to send in one request.
+#[derive(Debug)]
+pub(crate) struct Batch {
+    pub(crate) view: Arc<RoutingView>,
+    /// The tablet's index in the view.
+    pub(crate) tablet: usize,
+    pub(crate) rows: Vec<PendingWrite>,
+}
+
+/// The result of a batch: one outcome per row, in batch order.
+#[derive(Debug)]
+pub(crate) struct BatchResult {
+    pub(crate) region: usize,
+    pub(crate) tablet_id: u64,
+    /// The generation of the routing view that the batch used.
+    pub(crate) generation: u64,
+    /// Each write with the name of the region that acknowledged it, or its failure.
+    pub(crate) rows: Vec<(PendingWrite, std::result::Result<Arc<str>, Failure>)>,
+}

@@ -1,0 +1,183 @@
+//! The writer's background task: drives the batcher, sends its batches and looks up routing.
+
+use super::batcher::Batcher;
+use super::{Message, WriterOptions};
+use crate::error::{ClientError, Delivery, Failure};
+use crate::rpc::retry::{Idempotency, jitter};
+use crate::rpc::routing::RoutingView;
+use crate::table::{Table, encode_failure, write};
+use crate::writer::pending::{Batch, BatchResult, PendingWrite};
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::{BatchBuilder, ErrorKind};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+/// Maximum messages received per wakeup.
+const MESSAGES_MAX: usize = 1_024;
+/// The delay after a routing lookup that did not produce a newer view.
+const ROUTING_BACKOFF: Duration = Duration::from_millis(50);
+
+/// Runs until the inbox is closed and all writes have completed.
+pub(super) async fn run(table: Table, options: WriterOptions, mut inbox: mpsc::Receiver<Message>) {
+    let shared = table.shared.clone();
+    let current_region = || table.region.unwrap_or_else(|| shared.active());
+    let mut batcher = Batcher::new(options, shared.options.retry.clone(), current_region());
+    let mut region = table.shared.watch_active();
+    let mut sends: JoinSet<BatchResult> = JoinSet::new();
+    let mut lookups: JoinSet<std::result::Result<Arc<RoutingView>, Failure>> = JoinSet::new();
+    let mut messages = Vec::new();
+    let mut open = true;
+    loop {
+        let now = Instant::now();
+        if current_region() != batcher.region() {
+            batcher.set_region(current_region(), now);
+        }
+        for batch in batcher.poll(now) {
+            sends.spawn(send(table.clone(), batch));
+        }
+        if let Some(stale) = batcher.needs_view().filter(|_| lookups.is_empty()) {
+            lookups.spawn(lookup_routing(table.clone(), batcher.region(), stale));
+        }
+        if !open && batcher.is_idle() {
+            return;
+        }
+        let wake_at = batcher.wake_at(now);
+        tokio::select! {
+            count = inbox.recv_many(&mut messages, MESSAGES_MAX), if open => {
+                open = count > 0;
+                for message in messages.drain(..) {
+                    handle_message(&mut batcher, &mut inbox, message);
+                }
+            }
+            Some(result) = sends.join_next() => {
+                let Ok(result) = result else {
+                    // Per-row order cannot be preserved without the batch's outcome, so stop. Tickets report it.
+                    tracing::error!(table = %table.name, "a batch task failed; stopping the writer");
+                    return;
+                };
+                batcher.complete_batch(result, Instant::now(), jitter());
+            }
+            Some(found) = lookups.join_next() => match found {
+                Ok(Ok(view)) => batcher.set_view(view, Instant::now()),
+                Ok(Err(failure)) if failure.error.kind() == ErrorKind::NotFound => {
+                    batcher.fail_missing_table(&failure.error, Instant::now());
+                }
+                // The lookup has already backed off. Waiting writes fail at their deadlines.
+                Ok(Err(_)) | Err(_) => {}
+            },
+            changed = region.changed() => {
+                if changed.is_err() {
+                    return;
+                }
+            }
+            () = sleep_until(wake_at) => {}
+        }
+    }
+}
+
+fn handle_message(batcher: &mut Batcher, inbox: &mut mpsc::Receiver<Message>, message: Message) {
+    match message {
+        Message::Write(pending) => batcher.push(pending, Instant::now()),
+        Message::Flush(flush) => batcher.push_flush(flush),
+        Message::Close(flush) => {
+            inbox.close();
+            batcher.push_flush(flush);
+        }
+    }
+}
+
+async fn sleep_until(moment: Option<Instant>) {
+    match moment {
+        Some(moment) => tokio::time::sleep_until(moment).await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn lookup_routing(
+    table: Table,
+    region: usize,
+    stale: Option<u64>,
+) -> std::result::Result<Arc<RoutingView>, Failure> {
+    let shared = &table.shared;
+    let found = shared.routing(region, &table.name, stale, shared.deadline()).await;
+    let no_newer = match &found {
+        Ok(view) => stale.is_some_and(|stale| view.generation <= stale),
+        Err(_) => true,
+    };
+    if no_newer {
+        shared.sleep_while_active(ROUTING_BACKOFF, region).await;
+    }
+    found
+}
+
+/// Encodes and sends one batch, and maps the response to per-row outcomes.
+async fn send(table: Table, batch: Batch) -> BatchResult {
+    let Batch { view, tablet, rows } = batch;
+    let (region, generation, tablet_id) = (view.region, view.generation, view.tablets[tablet].id);
+    let mut builder = BatchBuilder::default();
+    let mut outcomes: Vec<Option<Failure>> = Vec::with_capacity(rows.len());
+    let mut sent = Vec::with_capacity(rows.len());
+    for (at, pending) in rows.iter().enumerate() {
+        let encoded = pending.mutation.encode(&view.family_ids, &mut builder);
+        if encoded.is_ok() {
+            sent.push(at);
+        }
+        outcomes.push(encoded.err().map(|error| encode_failure(&table.name, error)));
+    }
+    let name = table.shared.regions[region].name.clone();
+    if let Some(packed) = builder.finish() {
+        // The request may run until the latest deadline of its rows.
+        let last = rows.iter().map(|pending| pending.deadline).max();
+        let remaining = last.map_or(Duration::ZERO, |last| last.saturating_duration_since(Instant::now()));
+        let timeout = table.shared.options.request_timeout.min(remaining);
+        let response = match table.shared.target_of(region, Some(view), Some(tablet), timeout) {
+            Ok(target) => {
+                let rpc = write(&target, &table.name, tablet_id, &packed);
+                let is_idempotent = sent.iter().all(|at| rows[*at].mutation.is_idempotent());
+                let idempotency = if is_idempotent {
+                    Idempotency::Idempotent
+                } else {
+                    Idempotency::None
+                };
+                table
+                    .shared
+                    .run_rpc(&target, table.region.is_none(), idempotency, rpc)
+                    .await
+            }
+            Err(failure) => Err(failure),
+        };
+        match response {
+            Ok(response) => {
+                for failure in response.failures {
+                    let at = sent.get(failure.index as usize);
+                    if let (Some(at), Some(error)) = (at, failure.error) {
+                        outcomes[*at] = Some(row_failure(error, &name));
+                    }
+                }
+            }
+            Err(failure) => {
+                for at in sent {
+                    outcomes[at] = Some(failure.clone());
+                }
+            }
+        }
+    }
+    let outcome =
+        |(pending, failure): (PendingWrite, Option<Failure>)| (pending, failure.map_or(Ok(name.clone()), Err));
+    BatchResult {
+        region,
+        tablet_id,
+        generation,
+        rows: rows.into_iter().zip(outcomes).map(outcome).collect(),
+    }
+}
+
+fn row_failure(error: tidemark_proto::v1::Error, region: &str) -> Failure {
+    Failure {
+        error: ClientError::from_wire(error).at(region, ""),
+        delivery: Delivery::Responded,
+        leader: None,
+    }
+}
