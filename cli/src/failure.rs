@@ -1,18 +1,12 @@
-//! How a command ends when it does not succeed: one text form, few exit codes.
-//!
-//! ```text
-//! 0 done   1 the server said no, or it is not there   2 usage   3 unavailable or too late   4 unknown outcome
-//! 5 partly done
-//! ```
+//! Command errors: their exit codes and their `error:` / `where:` / `hint:` report on stderr.
 
-use std::fmt;
-use std::io;
 use std::process::ExitCode;
+use std::{fmt, io};
 use tidemark_client::{ClientError, ErrorKind, Reason};
 
-/// Exit codes, documented in docs/operations/cli.md.
+/// Exit codes, documented in docs/reference/cli-conventions.md.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Code {
+pub(crate) enum ExitStatus {
     Rejected = 1,
     Usage = 2,
     Unavailable = 3,
@@ -23,74 +17,74 @@ pub(crate) enum Code {
 /// A failed command.
 #[derive(Debug)]
 pub(crate) struct Failure {
-    code: Code,
-    what: String,
-    place: String,
-    next: String,
-    /// What was asked for can never succeed as it is; what was not asked for with it is not concerned.
-    rejection: bool,
-    /// Nobody reads any more: nothing to say, and no failure either.
+    code: ExitStatus,
+    message: String,
+    location: String,
+    hint: String,
+    /// Whether the input itself is invalid, so that a retry cannot succeed but other inputs are unaffected.
+    invalid_input: bool,
+    /// Whether the output pipe was closed. The command then exits silently with code 0.
     quiet: bool,
 }
 
 impl Failure {
-    pub(crate) fn new(code: Code, what: impl Into<String>) -> Failure {
+    pub(crate) fn new(code: ExitStatus, message: impl Into<String>) -> Failure {
         Failure {
             code,
-            what: what.into(),
-            place: String::new(),
-            next: String::new(),
-            rejection: matches!(code, Code::Rejected | Code::Usage),
+            message: message.into(),
+            location: String::new(),
+            hint: String::new(),
+            invalid_input: matches!(code, ExitStatus::Rejected | ExitStatus::Usage),
             quiet: false,
         }
     }
 
-    pub(crate) fn usage(what: impl Into<String>) -> Failure {
-        Failure::new(Code::Usage, what)
+    pub(crate) fn usage(message: impl Into<String>) -> Failure {
+        Failure::new(ExitStatus::Usage, message)
     }
 
-    /// The next step, unless the server has named one.
-    pub(crate) fn next(mut self, next: impl Into<String>) -> Failure {
-        if self.next.is_empty() {
-            self.next = next.into();
+    /// Suggests a next step, unless one is already set.
+    pub(crate) fn hint(mut self, hint: impl Into<String>) -> Failure {
+        if self.hint.is_empty() {
+            self.hint = hint.into();
         }
         self
     }
 
-    /// The next step, whatever the client has named: the command knows more.
-    pub(crate) fn next_is(mut self, next: impl Into<String>) -> Failure {
-        self.next = next.into();
+    /// Replaces the suggested next step with a more specific one.
+    pub(crate) fn replace_hint(mut self, hint: impl Into<String>) -> Failure {
+        self.hint = hint.into();
         self
     }
 
-    /// Says what was being done: `scan of telemetry`.
-    pub(crate) fn doing(mut self, what: &str) -> Failure {
-        self.what = format!("{what}: {}", self.what);
+    /// Prefixes the message with the operation that failed, such as `scan of telemetry`.
+    pub(crate) fn context(mut self, operation: &str) -> Failure {
+        self.message = format!("{operation}: {}", self.message);
         self
     }
 
-    /// True if the fault is in what was asked for, and not in files, servers or the way to them.
+    /// Whether the input was invalid, as opposed to an I/O, network or server failure.
     pub(crate) fn is_rejection(&self) -> bool {
-        self.rejection
+        self.invalid_input
     }
 
-    /// Part of the work is done.
+    /// Marks the command as partially successful.
     pub(crate) fn partial(mut self) -> Failure {
-        self.code = Code::Partial;
+        self.code = ExitStatus::Partial;
         self
     }
 
-    /// Prints it to stderr and gives the exit code.
+    /// Prints the error to stderr and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
         if self.quiet {
             return ExitCode::SUCCESS;
         }
-        eprintln!("error: {}", self.what);
-        if !self.place.is_empty() {
-            eprintln!("where: {}", self.place);
+        eprintln!("error: {}", self.message);
+        if !self.location.is_empty() {
+            eprintln!("where: {}", self.location);
         }
-        if !self.next.is_empty() {
-            eprintln!("next:  {}", self.next);
+        if !self.hint.is_empty() {
+            eprintln!("next:  {}", self.hint);
         }
         ExitCode::from(self.code as u8)
     }
@@ -98,54 +92,54 @@ impl Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.what)
+        f.write_str(&self.message)
     }
 }
 
-/// A result of a command or a part of it.
+/// The result of a command or one of its steps.
 pub(crate) type Result<T> = std::result::Result<T, Failure>;
 
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Failure {
         let code = match error.kind() {
-            _ if error.reason() == Reason::OptionsInvalid => Code::Usage,
+            _ if error.reason() == Reason::OptionsInvalid => ExitStatus::Usage,
             ErrorKind::Unavailable | ErrorKind::Busy | ErrorKind::NotLeader | ErrorKind::DeadlineExceeded => {
-                Code::Unavailable
+                ExitStatus::Unavailable
             }
-            ErrorKind::UnknownOutcome => Code::UnknownOutcome,
-            _ => Code::Rejected,
+            ErrorKind::UnknownOutcome => ExitStatus::UnknownOutcome,
+            _ => ExitStatus::Rejected,
         };
-        let mut what = format!("{}: {}", error.reason(), error.message());
+        let mut message = format!("{}: {}", error.reason(), error.message());
         if !error.object().is_empty() && !error.message().contains(error.object()) {
-            what = format!("{what} ({})", error.object());
+            message = format!("{message} ({})", error.object());
         }
-        let mut place = Vec::new();
+        let mut location = Vec::new();
         if !error.region().is_empty() {
-            place.push(format!("region {}", error.region()));
+            location.push(format!("region {}", error.region()));
         }
         if !error.node().is_empty() {
-            place.push(format!("node {}", error.node()));
+            location.push(format!("node {}", error.node()));
         }
         if error.attempts() > 1 {
-            place.push(format!("{} attempts", error.attempts()));
+            location.push(format!("{} attempts", error.attempts()));
         }
-        let next = if error.action().is_empty() {
+        let hint = if error.action().is_empty() {
             suggestion(&error)
         } else {
             error.action().to_owned()
         };
         Failure {
             code,
-            what,
-            place: place.join(", "),
-            next,
-            rejection: error.kind() == ErrorKind::InvalidArgument,
+            message,
+            location: location.join(", "),
+            hint,
+            invalid_input: error.kind() == ErrorKind::InvalidArgument,
             quiet: false,
         }
     }
 }
 
-/// The next command where the server has named none.
+/// A default next step for errors that carry none.
 fn suggestion(error: &ClientError) -> String {
     let text = match error.kind() {
         ErrorKind::NotFound => "tidemark table list",
@@ -158,9 +152,9 @@ fn suggestion(error: &ClientError) -> String {
 
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
-        let mut failure = Failure::new(Code::Rejected, error.to_string());
-        failure.rejection = false;
-        // `tidemark scan … | head` is no error.
+        let mut failure = Failure::new(ExitStatus::Rejected, error.to_string());
+        failure.invalid_input = false;
+        // `tidemark scan … | head` is not an error.
         failure.quiet = error.kind() == io::ErrorKind::BrokenPipe;
         failure
     }
@@ -170,7 +164,7 @@ impl From<csv::Error> for Failure {
     fn from(error: csv::Error) -> Failure {
         match error.into_kind() {
             csv::ErrorKind::Io(error) => error.into(),
-            other => Failure::new(Code::Rejected, format!("CSV: {other:?}")),
+            other => Failure::new(ExitStatus::Rejected, format!("CSV: {other:?}")),
         }
     }
 }

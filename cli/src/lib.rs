@@ -1,31 +1,35 @@
-//! # tidemark-cli: the `tidemark` command
+//! The `tidemark` command-line client.
 //!
-//! One file a command in `commands`; each declares its arguments with their help and runs them. Around them: `args`
-//! (global flags), `connect` (a client from them), `text`, `times` and `schema` (what people type), `output` (what they
-//! get), `failure` (exit codes and error texts, documented in docs/operations/cli.md).
+//! | Module | Responsibility |
+//! |---|---|
+//! | `args` | The top-level clap definition |
+//! | `commands` | One module per command: arguments, help and implementation |
+//! | `context` | Global flags, and connecting the client |
+//! | `syntax` | Parsing and formatting of bytes, times, families, selections and split points |
+//! | `output` | Table, JSON and CSV output |
+//! | `failure` | Error reports and exit codes |
 //!
-//! **May not know:** gRPC; the client does.
+//! The crate reaches servers only through `tidemark-client`, never through gRPC directly. Data goes to stdout; progress
+//! and errors go to stderr.
 //!
-//! Data goes to stdout, talk to stderr. When you add a command: a file in `commands`, a line in `args::Command`, a
-//! paragraph in docs/operations/cli.md.
+//! To add a command, add a module to `commands` and a variant to `args::Command`. Then run `./x docs` to regenerate
+//! docs/reference/cli.md.
 
 mod args;
 mod commands;
-mod connect;
+mod context;
 mod failure;
 mod output;
-mod schema;
-mod select;
-mod splits;
-mod text;
-mod times;
+#[cfg(test)]
+mod reference;
+mod syntax;
 
 use clap::Parser;
 use std::process::ExitCode;
 
-/// Runs the command line of this process.
+/// Parses the process's arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
-    // clap prints help and usage errors by itself: exit codes 0 and 2.
+    // clap exits by itself after printing help (code 0) or a usage error (code 2).
     let cli = args::Cli::parse();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)

@@ -1,4 +1,4 @@
-//! The `tidemark` binary; everything is in the library, where tests reach it.
+//! The `tidemark` binary. The implementation is in the library, where it can be unit-tested.
 use std::process::ExitCode;
 
 #[global_allocator]

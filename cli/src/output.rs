@@ -1,50 +1,56 @@
-//! Answers in the form that was asked for: a table for people, JSON, JSON lines or CSV for programs.
+//! Prints records as an aligned table, JSON, JSON lines or CSV.
 //!
-//! Records have fixed columns. JSON lines and CSV stream; tables come in pieces of [`TABLE_ROWS`], each with its own
-//! widths; JSON is one array. `null` is an empty field in tables and CSV.
+//! All formats stream. Tables are printed in pages of [`TABLE_ROWS`] records, each with its own column widths. JSON is
+//! a single array. `null` is an empty field in tables and CSV.
 
 use crate::failure::Result;
+use crate::syntax::bytes::escape;
+use crate::syntax::time::format_time;
 use clap::ValueEnum;
 use serde_json::Value;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
+use tidemark_client::Row;
 
-/// Records of one piece of a table.
+/// Records per table page.
 const TABLE_ROWS: usize = 1_000;
 
-/// The form of an answer.
+/// The columns of cell listings, which `export` writes and `import` reads too.
+pub(crate) const CELL_COLUMNS: [&str; 5] = ["row", "family", "qualifier", "timestamp", "value"];
+
+/// The value of `--output`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Form {
-    /// Aligned columns for people
+pub(crate) enum OutputFormat {
+    /// Aligned columns
     Table,
-    /// One JSON document
+    /// A single JSON document
     Json,
-    /// One JSON object a line
+    /// One JSON object per line
     Jsonl,
     /// Comma-separated values with a header
     Csv,
 }
 
-impl Form {
-    /// The form asked for, else a table on a terminal and JSON lines on a pipe.
-    pub(crate) fn or_default(form: Option<Form>) -> Form {
-        let by_place = if io::stdout().is_terminal() {
-            Form::Table
+impl OutputFormat {
+    /// The requested format, or else a table on a terminal and JSON lines otherwise.
+    pub(crate) fn or_default(format: Option<OutputFormat>) -> OutputFormat {
+        let default = if io::stdout().is_terminal() {
+            OutputFormat::Table
         } else {
-            Form::Jsonl
+            OutputFormat::Jsonl
         };
-        form.unwrap_or(by_place)
+        format.unwrap_or(default)
     }
 }
 
-/// Where text goes; CSV through its writer, which knows the quoting.
+/// The output stream. CSV goes through a writer that handles quoting.
 enum Sink<W: Write> {
     Plain(W),
     Csv(Box<csv::Writer<W>>),
 }
 
-/// Prints records with the same columns.
+/// Prints a sequence of records with fixed columns.
 pub(crate) struct Printer<W: Write = BufWriter<Stdout>> {
-    form: Form,
+    format: OutputFormat,
     columns: Vec<String>,
     out: Sink<W>,
     held: Vec<Vec<Value>>,
@@ -52,18 +58,18 @@ pub(crate) struct Printer<W: Write = BufWriter<Stdout>> {
 }
 
 impl Printer {
-    /// To stdout.
-    pub(crate) fn stdout(form: Form, columns: &[&str]) -> Result<Printer> {
+    /// Creates a printer for stdout.
+    pub(crate) fn stdout(format: OutputFormat, columns: &[&str]) -> Result<Printer> {
         let columns = columns.iter().map(|c| (*c).to_owned()).collect();
-        Printer::new(form, columns, BufWriter::new(io::stdout()))
+        Printer::new(format, columns, BufWriter::new(io::stdout()))
     }
 }
 
 impl<W: Write> Printer<W> {
-    /// To anything; headers of CSV are written at once.
-    pub(crate) fn new(form: Form, columns: Vec<String>, out: W) -> Result<Printer<W>> {
-        let out = match form {
-            Form::Csv => {
+    /// Creates a printer for `out`. A CSV header is written immediately.
+    pub(crate) fn new(format: OutputFormat, columns: Vec<String>, out: W) -> Result<Printer<W>> {
+        let out = match format {
+            OutputFormat::Csv => {
                 let mut csv = csv::Writer::from_writer(out);
                 csv.write_record(&columns)?;
                 Sink::Csv(Box::new(csv))
@@ -71,7 +77,7 @@ impl<W: Write> Printer<W> {
             _ => Sink::Plain(out),
         };
         Ok(Printer {
-            form,
+            format,
             columns,
             out,
             held: Vec::new(),
@@ -79,12 +85,12 @@ impl<W: Write> Printer<W> {
         })
     }
 
-    /// One record, in the order of the columns.
+    /// Prints one record, whose values are in column order.
     pub(crate) fn push(&mut self, record: Vec<Value>) -> Result<()> {
         self.records += 1;
         match &mut self.out {
             Sink::Csv(csv) => csv.write_record(record.iter().map(text))?,
-            Sink::Plain(_) if self.form == Form::Table => {
+            Sink::Plain(_) if self.format == OutputFormat::Table => {
                 self.held.push(record);
                 if self.held.len() >= TABLE_ROWS {
                     self.print_table()?;
@@ -92,9 +98,9 @@ impl<W: Write> Printer<W> {
             }
             Sink::Plain(out) => {
                 let text = object(&self.columns, &record);
-                match (self.form, self.records) {
-                    (Form::Json, 1) => write!(out, "[\n  {text}")?,
-                    (Form::Json, _) => write!(out, ",\n  {text}")?,
+                match (self.format, self.records) {
+                    (OutputFormat::Json, 1) => write!(out, "[\n  {text}")?,
+                    (OutputFormat::Json, _) => write!(out, ",\n  {text}")?,
                     _ => writeln!(out, "{text}")?,
                 }
             }
@@ -102,17 +108,17 @@ impl<W: Write> Printer<W> {
         Ok(())
     }
 
-    /// Ends the answer.
+    /// Completes and flushes the output.
     pub(crate) fn finish(mut self) -> Result<()> {
-        if self.form == Form::Table && (!self.held.is_empty() || self.records == 0) {
+        if self.format == OutputFormat::Table && (!self.held.is_empty() || self.records == 0) {
             self.print_table()?;
         }
         match &mut self.out {
             Sink::Csv(csv) => csv.flush()?,
             Sink::Plain(out) => {
-                match (self.form, self.records) {
-                    (Form::Json, 0) => writeln!(out, "[]")?,
-                    (Form::Json, _) => writeln!(out, "\n]")?,
+                match (self.format, self.records) {
+                    (OutputFormat::Json, 0) => writeln!(out, "[]")?,
+                    (OutputFormat::Json, _) => writeln!(out, "\n]")?,
                     _ => {}
                 }
                 out.flush()?;
@@ -135,22 +141,37 @@ impl<W: Write> Printer<W> {
     }
 }
 
-/// Prints one thing: a two-column table, one object, or a header with one line.
-pub(crate) fn one(form: Form, fields: &[(&str, Value)]) -> Result<()> {
+/// Prints one record per cell.
+pub(crate) fn push_row<W: Write>(printer: &mut Printer<W>, row: &Row) -> Result<()> {
+    let key = escape(&row.key);
+    for cell in &row.cells {
+        printer.push(vec![
+            key.clone().into(),
+            (*cell.family).into(),
+            escape(&cell.qualifier).into(),
+            format_time(cell.timestamp).into(),
+            escape(&cell.value).into(),
+        ])?;
+    }
+    Ok(())
+}
+
+/// Prints a single record: as a name-value table, one JSON object, or CSV with one line.
+pub(crate) fn print_record(format: OutputFormat, fields: &[(&str, Value)]) -> Result<()> {
     let mut out = BufWriter::new(io::stdout());
     let columns: Vec<String> = fields.iter().map(|(name, _)| (*name).to_owned()).collect();
     let record: Vec<Value> = fields.iter().map(|(_, value)| value.clone()).collect();
-    match form {
-        Form::Table => {
+    match format {
+        OutputFormat::Table => {
             let mut table = bare_table();
             for (name, value) in fields {
                 table.add_row([(*name).to_owned(), text(value)]);
             }
             writeln!(out, "{table}")?;
         }
-        Form::Json | Form::Jsonl => writeln!(out, "{}", object(&columns, &record))?,
-        Form::Csv => {
-            let mut printer = Printer::new(form, columns, out)?;
+        OutputFormat::Json | OutputFormat::Jsonl => writeln!(out, "{}", object(&columns, &record))?,
+        OutputFormat::Csv => {
+            let mut printer = Printer::new(format, columns, out)?;
             printer.push(record)?;
             return printer.finish();
         }
@@ -165,7 +186,7 @@ fn bare_table() -> comfy_table::Table {
     table
 }
 
-/// Written by hand because JSON objects of the library are sorted by name, and people read them in the columns' order.
+/// Formats a JSON object in column order. `serde_json` would sort the keys.
 fn object(columns: &[String], record: &[Value]) -> String {
     let fields = columns.iter().zip(record);
     let fields: Vec<String> = fields
@@ -174,7 +195,7 @@ fn object(columns: &[String], record: &[Value]) -> String {
     format!("{{{}}}", fields.join(","))
 }
 
-/// A value in a table or in CSV.
+/// Formats a value for a table or CSV field.
 fn text(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -188,9 +209,9 @@ fn text(value: &Value) -> String {
 mod tests {
     use super::*;
 
-    fn print(form: Form, records: &[Vec<Value>]) -> String {
+    fn print(format: OutputFormat, records: &[Vec<Value>]) -> String {
         let mut out = Vec::new();
-        let mut printer = Printer::new(form, vec!["row".into(), "n".into()], &mut out).unwrap();
+        let mut printer = Printer::new(format, vec!["row".into(), "n".into()], &mut out).unwrap();
         for record in records {
             printer.push(record.clone()).unwrap();
         }
@@ -199,20 +220,20 @@ mod tests {
     }
 
     #[test]
-    fn every_form() {
+    fn every_format() {
         let records = [
             vec![Value::from("a,\"b\""), Value::from(1)],
             vec![Value::Null, Value::from(vec!["x", "y"])],
         ];
         assert_eq!(
-            print(Form::Jsonl, &records),
+            print(OutputFormat::Jsonl, &records),
             "{\"row\":\"a,\\\"b\\\"\",\"n\":1}\n{\"row\":null,\"n\":[\"x\",\"y\"]}\n"
         );
-        assert_eq!(print(Form::Csv, &records), "row,n\n\"a,\"\"b\"\"\",1\n,x y\n");
-        let json: Value = serde_json::from_str(&print(Form::Json, &records)).unwrap();
+        assert_eq!(print(OutputFormat::Csv, &records), "row,n\n\"a,\"\"b\"\"\",1\n,x y\n");
+        let json: Value = serde_json::from_str(&print(OutputFormat::Json, &records)).unwrap();
         assert_eq!(json.as_array().map(Vec::len), Some(2));
-        assert_eq!(print(Form::Json, &[]), "[]\n");
-        assert_eq!(print(Form::Csv, &[]), "row,n\n");
-        assert!(print(Form::Table, &records).contains("row"));
+        assert_eq!(print(OutputFormat::Json, &[]), "[]\n");
+        assert_eq!(print(OutputFormat::Csv, &[]), "row,n\n");
+        assert!(print(OutputFormat::Table, &records).contains("row"));
     }
 }

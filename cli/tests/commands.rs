@@ -1,10 +1,10 @@
-//! The binary without a server: help, usage errors, exit codes, what goes to which stream.
+//! Tests of the binary without a server: help, usage errors, exit codes, and the use of stdout and stderr.
 
 use assert_cmd::Command;
 use std::net::TcpListener;
 
-/// Nobody listens there: the port was free a moment ago.
-fn nobody() -> String {
+/// An address with no listener: the port was free a moment ago.
+fn unused_address() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     listener
         .local_addr()
@@ -21,10 +21,10 @@ fn tidemark(arguments: &[&str]) -> Command {
     command
 }
 
-/// Runs it and gives exit code, stdout and stderr.
+/// Runs the binary and returns its exit code, stdout and stderr.
 fn run(arguments: &[&str]) -> (i32, String, String) {
     let output = tidemark(arguments).output().expect("the binary runs");
-    let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("answers are UTF-8");
+    let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("the output is UTF-8");
     (
         output.status.code().unwrap_or(-1),
         text(output.stdout),
@@ -34,8 +34,8 @@ fn run(arguments: &[&str]) -> (i32, String, String) {
 
 #[test]
 fn help_begins_with_examples_and_names_every_command() {
-    let (code, help, talk) = run(&["--help"]);
-    assert_eq!((code, talk.as_str()), (0, ""));
+    let (code, help, stderr) = run(&["--help"]);
+    assert_eq!((code, stderr.as_str()), (0, ""));
     assert!(help.starts_with("Examples:\n  tidemark table create"), "{help}");
     let commands = [
         "table",
@@ -86,7 +86,7 @@ fn help_begins_with_examples_and_names_every_command() {
 }
 
 #[test]
-fn usage_errors_are_found_before_a_server_is_asked() {
+fn usage_errors_are_reported_before_connecting() {
     let cases: [(&[&str], &str); 17] = [
         (&["bogus"], "bogus"),
         (&["table", "create", "t"], "--family"),
@@ -149,16 +149,16 @@ fn usage_errors_are_found_before_a_server_is_asked() {
         (&["check-put", "t", "r", "m:q=1"], "--if"),
         (&["scan", "t", "--address", "http://x"], "host:port"),
     ];
-    for (arguments, said) in cases {
-        let (code, answer, talk) = run(arguments);
-        assert_eq!((code, answer.as_str()), (2, ""), "{arguments:?}: {talk}");
-        assert!(talk.contains(said), "{arguments:?}: {talk}");
+    for (arguments, expected_text) in cases {
+        let (code, stdout, stderr) = run(arguments);
+        assert_eq!((code, stdout.as_str()), (2, ""), "{arguments:?}: {stderr}");
+        assert!(stderr.contains(expected_text), "{arguments:?}: {stderr}");
     }
 }
 
 #[test]
-fn a_region_that_does_not_answer_is_exit_code_3_with_place_and_next_step() {
-    let address = nobody();
+fn an_unreachable_region_exits_with_code_3_a_location_and_a_hint() {
+    let address = unused_address();
     for arguments in [
         &["table", "list"][..],
         &["get", "t", "r"],
@@ -166,16 +166,16 @@ fn a_region_that_does_not_answer_is_exit_code_3_with_place_and_next_step() {
         &["replication", "wait", "t"],
         &["cluster", "status"],
     ] {
-        let (code, answer, talk) = run(&[arguments, &["--address", &address, "--timeout", "200ms"]].concat());
-        assert_eq!((code, answer.as_str()), (3, ""), "{arguments:?}: {talk}");
-        assert!(talk.starts_with("error: ") && talk.contains(&address), "{talk}");
-        assert!(talk.contains("\nwhere: ") && talk.contains("\nnext:  "), "{talk}");
+        let (code, stdout, stderr) = run(&[arguments, &["--address", &address, "--timeout", "200ms"]].concat());
+        assert_eq!((code, stdout.as_str()), (3, ""), "{arguments:?}: {stderr}");
+        assert!(stderr.starts_with("error: ") && stderr.contains(&address), "{stderr}");
+        assert!(stderr.contains("\nwhere: ") && stderr.contains("\nnext:  "), "{stderr}");
     }
 }
 
 #[test]
 fn the_address_comes_from_the_environment_too() {
-    let address = nobody();
+    let address = unused_address();
     let output = tidemark(&["table", "list", "--timeout", "100ms"])
         .env("TIDEMARK_ADDRESS", &address)
         .output();
@@ -185,30 +185,33 @@ fn the_address_comes_from_the_environment_too() {
 }
 
 #[test]
-fn imports_look_at_their_files_first() {
+fn import_validates_files_before_connecting() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let file = directory.path().join("f.csv");
     let path = file.to_str().expect("temporary paths are UTF-8");
     let import = |more: &[&str]| run(&[&["import", path, "--table", "t"], more].concat());
     assert_eq!(import(&[]).0, 1, "no such file");
     std::fs::write(&file, "when,value\n1,2\n").expect("a file can be written");
-    let (code, _, talk) = import(&["--family", "m"]);
+    let (code, _, stderr) = import(&["--family", "m"]);
     assert_eq!(code, 1);
-    assert!(talk.contains("when, value") && talk.contains("--time-column"), "{talk}");
-    let (code, _, talk) = import(&["--time-column", "when"]);
+    assert!(
+        stderr.contains("when, value") && stderr.contains("--time-column"),
+        "{stderr}"
+    );
+    let (code, _, stderr) = import(&["--time-column", "when"]);
     assert_eq!(code, 2);
-    assert!(talk.contains("--family"), "{talk}");
+    assert!(stderr.contains("--family"), "{stderr}");
     let flags = [
         "--time-column",
         "when",
         "--family",
         "m",
         "--address",
-        &nobody(),
+        &unused_address(),
         "--timeout",
         "100ms",
     ];
-    assert_eq!(import(&flags).0, 3, "the file is fine, the region is not there");
+    assert_eq!(import(&flags).0, 3, "the file is valid, but the region is unreachable");
 }
 
 #[test]

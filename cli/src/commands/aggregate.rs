@@ -1,29 +1,28 @@
-//! `tidemark aggregate`: numbers counted and added up where they are.
+//! `tidemark aggregate`: server-side statistics over numeric cells.
 
-use crate::args::a_duration;
-use crate::connect::Context;
+use crate::context::Context;
 use crate::failure::{Failure, Result};
 use crate::output::Printer;
-use crate::select::Selection;
-use crate::text::escape;
-use crate::times::show;
+use crate::syntax::bytes::escape;
+use crate::syntax::selection::Selection;
+use crate::syntax::time::{duration_arg, format_time};
 use clap::{Args, ValueEnum};
 use serde_json::Value;
 use std::time::Duration;
 use tidemark_client::{AggregateGroup, AggregateRequest, NumberForm};
 
-/// How values are read.
+/// How to parse values as numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Numbers {
-    /// Decimal text: -21.5
+    /// Decimal text, such as -21.5
     Text,
-    /// Eight bytes, a big-endian float
+    /// 8-byte big-endian float
     Float,
-    /// Eight bytes, a big-endian signed integer: what increment writes
+    /// 8-byte big-endian signed integer, as written by increment
     Integer,
 }
 
-/// Count, add up and compare the numbers in cells, by column and time
+/// Compute the count, minimum, maximum, mean and sum of each column
 #[derive(Debug, Args)]
 #[command(before_help = "\
 Examples:
@@ -31,26 +30,25 @@ Examples:
   tidemark aggregate telemetry --prefix device-7 --by-row --numbers float
   tidemark aggregate telemetry --every 15m --output csv")]
 pub(crate) struct Aggregate {
-    /// The table
+    /// Table name
     table: String,
-    /// One line for each stretch of time of that length; without it one for all time
-    #[arg(long, value_name = "DURATION", value_parser = a_duration)]
+    /// Group by time buckets of this length
+    #[arg(long, value_name = "DURATION", value_parser = duration_arg)]
     every: Option<Duration>,
-    /// One line for each row, instead of one for all rows
+    /// Group by row instead of aggregating across rows
     #[arg(long)]
     by_row: bool,
-    /// How values are read as numbers
+    /// How to parse values as numbers
     #[arg(long, value_enum, default_value_t = Numbers::Text)]
     numbers: Numbers,
     #[command(flatten)]
     selection: Selection,
 }
 
-/// Runs it.
 pub(crate) async fn run(aggregate: Aggregate, context: &Context) -> Result<()> {
     if aggregate.selection.limit.is_some() || aggregate.selection.reverse {
-        return Err(Failure::usage("--limit and --reverse mean nothing to an aggregate")
-            .next("choose rows by --prefix, --start and --end"));
+        return Err(Failure::usage("aggregate does not support --limit or --reverse")
+            .hint("select rows with --prefix, --start and --end"));
     }
     let mut request = AggregateRequest::of(aggregate.selection.request()?).numbers(match aggregate.numbers {
         Numbers::Text => NumberForm::Text,
@@ -73,12 +71,12 @@ pub(crate) async fn run(aggregate: Aggregate, context: &Context) -> Result<()> {
     if row {
         columns.insert(0, "row");
     }
-    let mut printer = Printer::stdout(context.form, &columns)?;
+    let mut printer = Printer::stdout(context.format, &columns)?;
     for group in &groups {
         printer.push(record(group, time, row))?;
     }
     printer.finish()?;
-    context.say(&format!("{} groups", groups.len()));
+    context.verbose(&format!("{} groups", groups.len()));
     Ok(())
 }
 
@@ -99,7 +97,7 @@ fn record(group: &AggregateGroup, time: bool, row: bool) -> Vec<Value> {
         stats.others.into(),
     ];
     if time {
-        record.insert(2, show(group.bucket).into());
+        record.insert(2, format_time(group.bucket).into());
     }
     if row {
         record.insert(0, escape(&group.row).into());

@@ -1,13 +1,13 @@
-//! `tidemark check-put`: a put on a condition.
+//! `tidemark check-put`: a conditional write.
 
 use super::put::mutation;
-use crate::connect::Context;
-use crate::failure::{Code, Failure, Result};
-use crate::text::{assignment, column, unescape};
+use crate::context::Context;
+use crate::failure::{ExitStatus, Failure, Result};
+use crate::syntax::bytes::{assignment, column, unescape};
 use clap::{ArgGroup, Args};
 use tidemark_client::{CompareOp, Filter, RowMutation, SERVER_TIMESTAMP};
 
-/// Write cells of a row if a condition holds, atomically; exit code 1 if it does not
+/// Atomically write cells to a row if a condition holds; exit with code 1 if it does not
 #[derive(Debug, Args)]
 #[command(
     group(ArgGroup::new("condition").required(true).args(["if_value", "if_present", "if_absent"])),
@@ -17,25 +17,24 @@ Examples:
   tidemark check-put telemetry device-17 --if-absent meta:owner meta:owner=alice"
 )]
 pub(crate) struct CheckPut {
-    /// The table
+    /// Table name
     table: String,
-    /// The row
+    /// Row key
     row: String,
-    /// What to write
+    /// Cells to write
     #[arg(value_name = "FAMILY:QUALIFIER=VALUE", required = true)]
     cells: Vec<String>,
-    /// The newest value of that column is this one
+    /// Require the column's newest value to equal this value
     #[arg(long = "if", value_name = "FAMILY:QUALIFIER=VALUE")]
     if_value: Option<String>,
-    /// That family or column has a cell
+    /// Require the family or column to have a cell
     #[arg(long, value_name = "FAMILY[:QUALIFIER]")]
     if_present: Option<String>,
-    /// That family or column has no cell
+    /// Require the family or column to have no cells
     #[arg(long, value_name = "FAMILY[:QUALIFIER]")]
     if_absent: Option<String>,
 }
 
-/// Runs it.
 pub(crate) async fn run(check: CheckPut, context: &Context) -> Result<()> {
     let put = new_cells(&check)?;
     let row = unescape(&check.row)?;
@@ -54,7 +53,7 @@ pub(crate) async fn run(check: CheckPut, context: &Context) -> Result<()> {
             (family, Some(qualifier)) => Filter::new().families([family]).qualifiers([qualifier]),
             (family, None) => Filter::new().families([family]),
         },
-        (None, None) => return Err(Failure::usage("no condition")),
+        (None, None) => return Err(Failure::usage("a condition is required")),
     };
     let (on_match, on_mismatch) = if absent { (nothing, put) } else { (put, nothing) };
     let table = context.table(&check.table).await?;
@@ -62,14 +61,14 @@ pub(crate) async fn run(check: CheckPut, context: &Context) -> Result<()> {
         .check_and_mutate(&row, Some(predicate), on_match, on_mismatch)
         .await?;
     if matched == absent {
-        let what = format!("nothing was written: the condition does not hold for row {}", check.row);
+        let message = format!("nothing was written: the condition does not hold for row {}", check.row);
         let next = format!("tidemark get {} {}", check.table, check.row);
-        return Err(Failure::new(Code::Rejected, what).next(next));
+        return Err(Failure::new(ExitStatus::Rejected, message).hint(next));
     }
     Ok(())
 }
 
-/// With versions by the servers: by a slow clock here, the cells would lie beneath what was checked.
+/// Uses server timestamps. With a slow local clock, the new cells would be older than the ones that were checked.
 fn new_cells(check: &CheckPut) -> Result<RowMutation> {
     mutation(&check.row, &check.cells, SERVER_TIMESTAMP)
 }
@@ -79,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_lies_above_what_was_checked() {
+    fn new_cells_use_server_timestamps() {
         let check = CheckPut {
             table: "t".into(),
             row: "lock".into(),

@@ -1,26 +1,25 @@
-//! `tidemark cluster status`: the region's servers and tablets.
+//! `tidemark cluster status`: the status of the region's nodes and tablets.
 
-use crate::connect::Context;
+use crate::context::Context;
 use crate::failure::Result;
 use crate::output::Printer;
-use crate::text::escape;
+use crate::syntax::bytes::escape;
 use clap::Subcommand;
 use serde_json::Value;
 use tidemark_client::ClusterStatus;
 
-/// See the module.
+/// The `cluster` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Show the servers, or with --tablets the tablets
+    /// Show the status of the region's nodes or tablets
     #[command(before_help = "Examples:\n  tidemark cluster status\n  tidemark cluster status --tablets")]
     Status {
-        /// One line a tablet
+        /// List tablets instead of nodes
         #[arg(long)]
         tablets: bool,
     },
 }
 
-/// Runs it.
 pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
     let Command::Status { tablets } = command;
     let status = context.client().await?.admin().cluster_status(tablets).await?;
@@ -50,7 +49,7 @@ fn print_nodes(status: &ClusterStatus, context: &Context) -> Result<()> {
         "version",
         "error",
     ];
-    let mut printer = Printer::stdout(context.form, &columns)?;
+    let mut printer = Printer::stdout(context.format, &columns)?;
     for node in &status.nodes {
         printer.push(vec![
             node.id.into(),
@@ -79,7 +78,7 @@ fn print_tablets(status: &ClusterStatus, context: &Context) -> Result<()> {
         "disk_bytes",
         "error",
     ];
-    let mut printer = Printer::stdout(context.form, &columns)?;
+    let mut printer = Printer::stdout(context.format, &columns)?;
     for tablet in &status.tablets {
         let end = tablet.range.end.as_ref().map_or(Value::Null, |end| escape(end).into());
         let leader = if tablet.leader == 0 {

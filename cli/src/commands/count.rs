@@ -1,9 +1,9 @@
-//! `tidemark count`: rows and cells, without their values.
+//! `tidemark count`: counts rows and cells without transferring their values.
 
-use crate::connect::Context;
+use crate::context::Context;
 use crate::failure::Result;
-use crate::output::one;
-use crate::select::Selection;
+use crate::output::print_record;
+use crate::syntax::selection::Selection;
 use clap::Args;
 
 /// Count rows and cells
@@ -13,19 +13,18 @@ Examples:
   tidemark count telemetry
   tidemark count telemetry --prefix device- --since -1h")]
 pub(crate) struct Count {
-    /// The table
+    /// Table name
     table: String,
     #[command(flatten)]
     selection: Selection,
 }
 
-/// Runs it.
 pub(crate) async fn run(count: Count, context: &Context) -> Result<()> {
     let request = count.selection.request()?;
     let table = context.table(&count.table).await?;
     let found = table.count(request).await?;
-    one(
-        context.form,
+    print_record(
+        context.format,
         &[("rows", found.rows.into()), ("cells", found.cells.into())],
     )
 }

@@ -1,56 +1,55 @@
-//! `tidemark delete`: cells, columns, families, rows, and ranges of rows.
+//! `tidemark delete`: deletes cells, columns, families, rows or key ranges.
 
-use crate::connect::Context;
+use crate::context::Context;
 use crate::failure::{Failure, Result};
-use crate::select::{CellSelection, Selection};
-use crate::text::{column, unescape};
-use crate::times;
+use crate::syntax::bytes::{column, unescape};
+use crate::syntax::selection::{CellSelection, Selection};
+use crate::syntax::time;
 use clap::Args;
 use tidemark_client::{RowMutation, TimestampRange, now_micros};
 
-/// Delete a row, parts of it, or a range of rows
+/// Delete a row, part of a row, or a range of rows
 #[derive(Debug, Args)]
 #[command(before_help = "\
 Examples:
-  tidemark delete telemetry device-17                                  the row
-  tidemark delete telemetry device-17 m                                a family of it
-  tidemark delete telemetry device-17 m:temperature                    a column
-  tidemark delete telemetry device-17 m:temperature --until -90d       its older versions
+  tidemark delete telemetry device-17                               # a row
+  tidemark delete telemetry device-17 m                             # a family
+  tidemark delete telemetry device-17 m:temperature                 # a column
+  tidemark delete telemetry device-17 m:temperature --until -90d    # a column's old cells
   tidemark delete telemetry device-17 m:temperature --timestamp 2013-12-02T21:15:00Z
-  tidemark delete telemetry --prefix test- --yes                       a range of rows")]
+  tidemark delete telemetry --prefix test- --yes                    # a range of rows")]
 pub(crate) struct Delete {
-    /// The table
+    /// Table name
     table: String,
-    /// The row
+    /// Row key
     #[arg(required_unless_present_any = ["prefix", "start", "end"])]
     row: Option<String>,
-    /// What of the row; all of it if nothing is named
+    /// Families or columns to delete [default: the whole row]
     #[arg(value_name = "FAMILY[:QUALIFIER]")]
     columns: Vec<String>,
-    /// Rows that begin with this
+    /// Delete all rows whose key starts with this prefix
     #[arg(long, conflicts_with_all = ["row", "start", "end"])]
     prefix: Option<String>,
-    /// First row of a range
+    /// Start key of the range to delete (inclusive)
     #[arg(long, conflicts_with = "row")]
     start: Option<String>,
-    /// First row after the range
+    /// End key of the range to delete (exclusive)
     #[arg(long, conflicts_with = "row")]
     end: Option<String>,
-    /// Only this version
+    /// Delete only cells with exactly this timestamp
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, conflicts_with_all = ["since", "until"])]
     timestamp: Option<String>,
-    /// Only versions from this time on
+    /// Delete only cells with a timestamp at or after this time
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     since: Option<String>,
-    /// Only versions up to and including this time
+    /// Delete only cells with a timestamp at or before this time
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     until: Option<String>,
-    /// It is meant: ranges ask for it
+    /// Confirm deleting a range of rows
     #[arg(long)]
     yes: bool,
 }
 
-/// Runs it.
 pub(crate) async fn run(delete: Delete, context: &Context) -> Result<()> {
     let timestamps = timestamps(&delete)?;
     let Some(row) = &delete.row else {
@@ -73,7 +72,7 @@ pub(crate) async fn run(delete: Delete, context: &Context) -> Result<()> {
 
 fn timestamps(delete: &Delete) -> Result<TimestampRange> {
     if let Some(text) = &delete.timestamp {
-        return Ok(TimestampRange::one(times::timestamp(text, now_micros())?));
+        return Ok(TimestampRange::one(time::timestamp(text, now_micros())?));
     }
     let cells = CellSelection {
         since: delete.since.clone(),
@@ -91,12 +90,13 @@ async fn delete_range(delete: Delete, timestamps: TimestampRange, context: &Cont
         ..Selection::default()
     };
     let range = selection.range()?;
-    debug_assert!(selection.names_rows(), "clap asks for a row or for a range");
+    debug_assert!(selection.has_key_range(), "clap requires a row or a range");
     if !delete.yes {
-        return Err(
-            Failure::usage(format!("this deletes every row of a range of {}", delete.table))
-                .next("repeat it with --yes; tidemark count with the same range says how many rows that is"),
-        );
+        return Err(Failure::usage(format!(
+            "deleting a range of rows from {} requires confirmation",
+            delete.table
+        ))
+        .hint("check the range with tidemark count, then rerun with --yes"));
     }
     let table = context.table(&delete.table).await?;
     table.delete_range(range, timestamps).await?;

@@ -1,15 +1,15 @@
-//! `tidemark digest`: is the content of two regions equal?
+//! `tidemark digest`: hashes a table's contents, for comparing two regions.
 
-use crate::connect::Context;
+use crate::context::Context;
 use crate::failure::Result;
-use crate::output::one;
-use crate::times::{moment, show};
+use crate::output::print_record;
+use crate::syntax::time::{format_time, parse_time};
 use clap::Args;
 use indicatif::ProgressBar;
 use std::fmt::Write;
 use tidemark_client::now_micros;
 
-/// Hash a table's visible cells: equal hashes, equal content
+/// Hash a table's visible cells, to compare regions
 #[derive(Debug, Args)]
 #[command(
     before_help = "\
@@ -17,36 +17,36 @@ Examples:
   tidemark digest telemetry --now 2026-01-01T00:00:00Z --address 127.0.0.1:7311
   tidemark digest telemetry --now 2026-01-01T00:00:00Z --address 127.0.0.1:8311",
     after_help = "\
-To compare two regions, stop the writers, wait until both have caught up (tidemark replication wait), and give both the
-same --now. A large table is read piece by piece, and takes as long as it takes."
+To compare two regions, stop all writers, run tidemark replication wait in both, and pass the same --now to both. \
+A large table is read in chunks, and --timeout applies to each chunk."
 )]
 pub(crate) struct Digest {
-    /// The table
+    /// Table name
     table: String,
-    /// The moment that decides what has expired; give the same to both regions [default: this machine's now]
+    /// Time at which TTLs are evaluated; use the same value in both regions [default: now]
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     now: Option<String>,
 }
 
-/// Runs it.
 pub(crate) async fn run(digest: Digest, context: &Context) -> Result<()> {
-    let now = moment(digest.now.as_deref().unwrap_or("now"), now_micros())?;
-    let table = context.own_table(&digest.table).await?;
-    // Hidden by itself where stderr is no terminal.
+    let now = parse_time(digest.now.as_deref().unwrap_or("now"), now_micros())?;
+    let table = context.pinned_table(&digest.table).await?;
+    // indicatif hides the spinner if stderr is not a terminal.
     let bar = ProgressBar::new_spinner();
-    let so_far = |sum: &tidemark_client::Digest| bar.set_message(format!("{} rows, {} cells", sum.rows, sum.cells));
-    let found = table.digest_by_pieces(Vec::new(), Some(now), so_far).await;
+    let on_progress =
+        |sum: &tidemark_client::Digest| bar.set_message(format!("{} rows, {} cells", sum.rows, sum.cells));
+    let found = table.digest_with_progress(Vec::new(), Some(now), on_progress).await;
     bar.finish_and_clear();
     let found = found?;
     let fields = [
         ("table", digest.table.into()),
-        ("now", show(now).into()),
+        ("now", format_time(now).into()),
         ("rows", found.rows.into()),
         ("cells", found.cells.into()),
         ("content_hash", hex(&found.content_hash).into()),
         ("commit_ts_hash", hex(&found.commit_ts_hash).into()),
     ];
-    one(context.form, &fields)
+    print_record(context.format, &fields)
 }
 
 fn hex(bytes: &[u8]) -> String {

@@ -1,13 +1,12 @@
-//! `tidemark export`: a table's cells as CSV or JSON lines, in the form that `import` reads.
+//! `tidemark export`: writes a table's cells as CSV or JSON lines, in formats that `import` reads.
 
-use super::import_state::beside;
-use super::scan::{COLUMNS, push_row};
-use crate::connect::Context;
-use crate::failure::{Code, Failure, Result};
-use crate::output::{Form, Printer};
-use crate::select::Selection;
-use crate::text::escape;
-use crate::times::show;
+use super::import::with_suffix;
+use crate::context::Context;
+use crate::failure::{ExitStatus, Failure, Result};
+use crate::output::{CELL_COLUMNS, OutputFormat, Printer, push_row};
+use crate::syntax::bytes::escape;
+use crate::syntax::selection::Selection;
+use crate::syntax::time::format_time;
 use clap::Args;
 use futures::TryStreamExt;
 use serde_json::Value;
@@ -18,7 +17,7 @@ use std::io::{BufWriter, Write, stdout};
 use std::path::{Path, PathBuf};
 use tidemark_client::{Filter, Row, ScanRequest, Table};
 
-/// Columns of a wide file.
+/// Maximum number of columns in a wide export.
 const WIDE_COLUMNS_MAX: usize = 4_096;
 
 /// Export cells as CSV or JSON lines
@@ -30,15 +29,15 @@ Examples:
   tidemark export telemetry --prefix device- --since -1d --output jsonl --to device.jsonl
   tidemark export telemetry --wide --column m:temperature --column m:humidity",
     after_help = "\
-By default one record a cell (row,family,qualifier,timestamp,value), which import reads back as it was. With --wide one
-record a row and version, with a column for each column of the table; the table is then read twice."
+By default, each record is one cell (row,family,qualifier,timestamp,value), which import reads back unchanged. \
+With --wide, each record is one row at one timestamp, with a field per column. A wide export scans the table twice."
 )]
 pub(crate) struct Export {
-    /// The table
+    /// Table name
     table: String,
     #[command(flatten)]
     selection: Selection,
-    /// One record a row and version
+    /// Write one record per row and timestamp
     #[arg(long)]
     wide: bool,
     /// Write to this file instead of stdout
@@ -46,85 +45,90 @@ pub(crate) struct Export {
     to: Option<PathBuf>,
 }
 
-/// Runs it.
 pub(crate) async fn run(export: Export, context: &Context) -> Result<()> {
-    let form = context.global.output.unwrap_or(Form::Csv);
+    let format = context.global.output.unwrap_or(OutputFormat::Csv);
     let request = export.selection.request()?;
     let client = context.client().await?;
     client.admin().get_table(&export.table).await?;
     let table = client.table(&export.table);
-    let mut target = export.to.as_deref().map(Target::new);
-    let out: Box<dyn Write> = match &mut target {
-        Some(target) => Box::new(target.create()?),
+    let mut output = export.to.as_deref().map(OutputFile::new);
+    let out: Box<dyn Write> = match &mut output {
+        Some(output) => Box::new(output.create()?),
         None => Box::new(stdout()),
     };
     let out = BufWriter::new(out);
     let rows = if export.wide {
-        wide(&table, request, export.selection.filter()?, form, out).await?
+        wide(&table, request, export.selection.filter()?, format, out).await?
     } else {
-        let columns = COLUMNS.map(str::to_owned).to_vec();
-        cells(&table, request, Printer::new(form, columns, out)?).await?
+        let columns = CELL_COLUMNS.map(str::to_owned).to_vec();
+        cells(&table, request, Printer::new(format, columns, out)?).await?
     };
-    target.map_or(Ok(()), Target::finish)?;
-    context.say(&format!("{rows} rows"));
+    output.map_or(Ok(()), OutputFile::finish)?;
+    context.verbose(&format!("{rows} rows"));
     Ok(())
 }
 
-/// The file of an export. What stands there stays until the new one is whole: half of it could not be told from all.
-struct Target {
+/// The output file. It is written under a temporary name and renamed when complete, because a truncated export would
+/// look like a complete one.
+struct OutputFile {
     path: PathBuf,
-    /// Taken away where it was not finished. None for what is no file, as a pipe.
-    draft: Option<PathBuf>,
+    /// The temporary file, removed on drop unless finished. `None` when writing directly, for example to a pipe.
+    temporary: Option<PathBuf>,
 }
 
-impl Target {
-    fn new(to: &Path) -> Target {
-        // Through a link, or the link would be replaced.
+impl OutputFile {
+    fn new(to: &Path) -> OutputFile {
+        // Resolve symlinks, or the rename would replace the link itself.
         let path = std::fs::canonicalize(to).unwrap_or_else(|_| to.to_owned());
         let is_file = !path.exists() || path.is_file();
-        let draft = is_file.then(|| beside(&path, ".tidemark-export-draft"));
-        Target { path, draft }
+        let temporary = is_file.then(|| with_suffix(&path, ".tidemark-export-draft"));
+        OutputFile { path, temporary }
     }
 
     fn create(&mut self) -> Result<File> {
         let old = std::fs::metadata(&self.path).ok();
-        if let Some(draft) = &self.draft {
-            match File::create(draft) {
+        if let Some(temporary) = &self.temporary {
+            match File::create(temporary) {
                 Ok(file) => {
                     if let Some(old) = old {
                         file.set_permissions(old.permissions())?;
                     }
                     return Ok(file);
                 }
-                // The file may be written although its directory may not: then there is no other way. Not so on a full disk, where
-                // the old export would be given up for one that fails.
+                // The file may be writable in a read-only directory; then overwrite it in place. Do not do so for other
+                // errors: on a full disk, that would destroy the previous export.
                 Err(error) if old.is_some() && matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem) => {
-                    self.draft = None;
+                    self.temporary = None;
                 }
-                Err(error) => return Err(Failure::from(error).doing(&draft.display().to_string())),
+                Err(error) => return Err(Failure::from(error).context(&temporary.display().to_string())),
             }
         }
-        File::create(&self.path).map_err(|e| Failure::from(e).doing(&self.path.display().to_string()))
+        File::create(&self.path).map_err(|e| Failure::from(e).context(&self.path.display().to_string()))
     }
 
-    /// Where this fails the draft stays: it is whole, and the file may no longer be.
+    /// Moves the temporary file into place. On failure it is kept, because it may be the only complete copy.
     fn finish(mut self) -> Result<()> {
-        let Some(draft) = self.draft.take() else { return Ok(()) };
-        // A file that is a mount of its own cannot be replaced.
-        let copy = |_| std::fs::copy(&draft, &self.path).and_then(|_| std::fs::remove_file(&draft));
-        std::fs::rename(&draft, &self.path).or_else(copy).map_err(|error| {
+        let Some(temporary) = self.temporary.take() else {
+            return Ok(());
+        };
+        // A bind-mounted file cannot be replaced by a rename.
+        let copy = |_| std::fs::copy(&temporary, &self.path).and_then(|_| std::fs::remove_file(&temporary));
+        std::fs::rename(&temporary, &self.path).or_else(copy).map_err(|error| {
             Failure::from(error)
-                .doing(&self.path.display().to_string())
-                .next_is(format!("the whole export is in {}: move it", draft.display()))
+                .context(&self.path.display().to_string())
+                .replace_hint(format!(
+                    "the complete export is in {}; move it into place",
+                    temporary.display()
+                ))
         })
     }
 }
 
-impl Drop for Target {
+impl Drop for OutputFile {
     fn drop(&mut self) {
-        if let Some(draft) = self.draft.take() {
-            // It may never have been made.
-            let _ = std::fs::remove_file(draft);
+        if let Some(temporary) = self.temporary.take() {
+            // The file may never have been created.
+            let _ = std::fs::remove_file(temporary);
         }
     }
 }
@@ -140,7 +144,13 @@ async fn cells<W: Write>(table: &Table, request: ScanRequest, mut printer: Print
     Ok(rows)
 }
 
-async fn wide<W: Write>(table: &Table, request: ScanRequest, filter: Filter, form: Form, out: W) -> Result<u64> {
+async fn wide<W: Write>(
+    table: &Table,
+    request: ScanRequest,
+    filter: Filter,
+    format: OutputFormat,
+    out: W,
+) -> Result<u64> {
     let mut columns: BTreeSet<String> = BTreeSet::new();
     let mut scan = table.scan(request.clone().filter(filter.strip_values()));
     while let Some(row) = scan.try_next().await? {
@@ -148,21 +158,21 @@ async fn wide<W: Write>(table: &Table, request: ScanRequest, filter: Filter, for
             columns.insert(column(cell));
         }
         if columns.len() > WIDE_COLUMNS_MAX {
-            let what = format!(
-                "{} has more than {WIDE_COLUMNS_MAX} columns, too many for one wide file",
+            let message = format!(
+                "{} has more than {WIDE_COLUMNS_MAX} columns, too many for a wide export",
                 table.name()
             );
-            return Err(Failure::usage(what).next("choose some with --column, or leave --wide away"));
+            return Err(Failure::usage(message).hint("select columns with --column, or omit --wide"));
         }
     }
     let header = ["row".to_owned(), "timestamp".to_owned()]
         .into_iter()
         .chain(columns.iter().cloned());
-    let mut printer = Printer::new(form, header.collect(), out)?;
+    let mut printer = Printer::new(format, header.collect(), out)?;
     let mut scan = table.scan(request);
     let mut rows = 0;
     while let Some(row) = scan.try_next().await? {
-        if form == Form::Csv {
+        if format == OutputFormat::Csv {
             check_wide(&row)?;
         }
         for record in wide_records(&row, &columns) {
@@ -174,23 +184,23 @@ async fn wide<W: Write>(table: &Table, request: ScanRequest, filter: Filter, for
     Ok(rows)
 }
 
-/// In a wide CSV file an empty value would look like no cell, and an import would lose it.
+/// Rejects empty values: wide CSV cannot distinguish them from missing cells, so an import would lose them.
 fn check_wide(row: &Row) -> Result<()> {
     if row.cells.iter().all(|cell| !cell.value.is_empty()) {
         return Ok(());
     }
-    let what = format!(
-        "row {} has an empty value, which a wide CSV file cannot show",
+    let message = format!(
+        "row {} has an empty value, which wide CSV cannot represent",
         escape(&row.key)
     );
-    Err(Failure::new(Code::Rejected, what).next("leave --wide away, or take --output jsonl"))
+    Err(Failure::new(ExitStatus::Rejected, message).hint("omit --wide, or use --output jsonl"))
 }
 
 fn column(cell: &tidemark_client::Cell) -> String {
     format!("{}:{}", cell.family, escape(&cell.qualifier))
 }
 
-/// One record a version, ascending. A column that came into being between the two readings of the table is left out.
+/// One record per timestamp, ascending. Columns that first appeared between the two scans are omitted.
 fn wide_records(row: &Row, columns: &BTreeSet<String>) -> Vec<Vec<Value>> {
     let key = escape(&row.key);
     let mut timestamps: BTreeMap<i64, BTreeMap<String, String>> = BTreeMap::new();
@@ -204,7 +214,7 @@ fn wide_records(row: &Row, columns: &BTreeSet<String>) -> Vec<Vec<Value>> {
         let fields = columns
             .iter()
             .map(|c| cells.get(c).map_or(Value::Null, |v| v.as_str().into()));
-        [key.as_str().into(), show(timestamp).into()]
+        [key.as_str().into(), format_time(timestamp).into()]
             .into_iter()
             .chain(fields)
             .collect()
@@ -218,30 +228,30 @@ mod tests {
     use tidemark_client::Cell;
 
     #[test]
-    fn the_last_export_stays_where_no_draft_can_be_made() {
+    fn the_previous_export_survives_a_failure_to_create_the_temporary_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("t.csv");
         std::fs::write(&path, "old").unwrap();
-        let mut target = Target::new(&path);
-        std::fs::create_dir(target.draft.as_ref().unwrap()).unwrap();
-        assert!(target.create().is_err());
+        let mut output = OutputFile::new(&path);
+        std::fs::create_dir(output.temporary.as_ref().unwrap()).unwrap();
+        assert!(output.create().is_err());
         assert_eq!(std::fs::read(&path).unwrap(), b"old");
     }
 
     #[test]
-    fn a_whole_draft_stays_where_it_cannot_become_the_export() {
+    fn the_temporary_file_is_kept_if_it_cannot_be_moved_into_place() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("t.csv");
-        let mut target = Target::new(&path);
-        let draft = target.draft.clone().unwrap();
-        target.create().unwrap().write_all(b"new").unwrap();
+        let mut output = OutputFile::new(&path);
+        let temporary = output.temporary.clone().unwrap();
+        output.create().unwrap().write_all(b"new").unwrap();
         std::fs::create_dir(&path).unwrap();
-        assert!(target.finish().is_err());
-        assert_eq!(std::fs::read(draft).unwrap(), b"new");
+        assert!(output.finish().is_err());
+        assert_eq!(std::fs::read(temporary).unwrap(), b"new");
     }
 
     #[test]
-    fn an_empty_value_is_not_taken_for_no_cell() {
+    fn wide_csv_rejects_empty_values() {
         let row = |value: &'static str| Row {
             key: "r".into(),
             cells: vec![Cell {

@@ -1,15 +1,14 @@
-//! `tidemark get`: one row.
+//! `tidemark get`: reads one row.
 
-use super::scan::{COLUMNS, push_row};
-use crate::connect::Context;
-use crate::failure::{Code, Failure, Result};
-use crate::output::Printer;
-use crate::select::CellSelection;
-use crate::text::unescape;
+use crate::context::Context;
+use crate::failure::{ExitStatus, Failure, Result};
+use crate::output::{CELL_COLUMNS, Printer, push_row};
+use crate::syntax::bytes::unescape;
+use crate::syntax::selection::CellSelection;
 use clap::Args;
 use std::io::Write;
 
-/// Show a row
+/// Read a row
 #[derive(Debug, Args)]
 #[command(before_help = "\
 Examples:
@@ -17,28 +16,27 @@ Examples:
   tidemark get telemetry device-17 --column m:temperature --latest 1
   tidemark get telemetry device-17 --column m:image --latest 1 --raw > image.png")]
 pub(crate) struct Get {
-    /// The table
+    /// Table name
     table: String,
-    /// The row
+    /// Row key
     row: String,
     #[command(flatten)]
     cells: CellSelection,
-    /// Print the values' bytes and nothing else
+    /// Print only the values, as raw bytes
     #[arg(long)]
     raw: bool,
 }
 
-/// Runs it.
 pub(crate) async fn run(get: Get, context: &Context) -> Result<()> {
     let filter = get.cells.filter()?;
     let key = unescape(&get.row)?;
     let table = context.table(&get.table).await?;
     let row = table.get_filtered(key, filter).await?.ok_or_else(|| {
         Failure::new(
-            Code::Rejected,
-            format!("row {} of {} has no cell that matches", get.row, get.table),
+            ExitStatus::Rejected,
+            format!("row {} of table {} has no matching cells", get.row, get.table),
         )
-        .next(format!("tidemark scan {} --limit 10", get.table))
+        .hint(format!("tidemark scan {} --limit 10", get.table))
     })?;
     if get.raw {
         let mut out = std::io::stdout().lock();
@@ -48,7 +46,7 @@ pub(crate) async fn run(get: Get, context: &Context) -> Result<()> {
         out.flush()?;
         return Ok(());
     }
-    let mut printer = Printer::stdout(context.form, &COLUMNS)?;
+    let mut printer = Printer::stdout(context.format, &CELL_COLUMNS)?;
     push_row(&mut printer, &row)?;
     printer.finish()
 }

@@ -1,33 +1,31 @@
-//! `tidemark increment`: counters.
+//! `tidemark increment`: atomically adds to a counter.
 
-use super::scan::{COLUMNS, push_row};
-use crate::connect::Context;
+use crate::context::Context;
 use crate::failure::{Failure, Result};
-use crate::output::one;
-use crate::text::{column, escape, unescape};
+use crate::output::{CELL_COLUMNS, print_record, push_row};
+use crate::syntax::bytes::{column, escape, unescape};
 use clap::Args;
 use tidemark_client::Rule;
 
-/// Add to a counter (a 64-bit big-endian integer) and show it
+/// Atomically add to a counter (a 64-bit big-endian integer) and print the new value
 #[derive(Debug, Args)]
 #[command(before_help = "\
 Examples:
   tidemark increment telemetry device-17 meta:restarts
   tidemark increment telemetry device-17 meta:credit -5")]
 pub(crate) struct Increment {
-    /// The table
+    /// Table name
     table: String,
-    /// The row
+    /// Row key
     row: String,
-    /// The column
+    /// Column that holds the counter
     #[arg(value_name = "FAMILY:QUALIFIER")]
     column: String,
-    /// What to add
+    /// Amount to add; may be negative
     #[arg(default_value_t = 1, allow_hyphen_values = true)]
     by: i64,
 }
 
-/// Runs it.
 pub(crate) async fn run(increment: Increment, context: &Context) -> Result<()> {
     let (family, Some(qualifier)) = column(&increment.column)? else {
         return Err(Failure::usage(format!(
@@ -43,8 +41,8 @@ pub(crate) async fn run(increment: Increment, context: &Context) -> Result<()> {
     let table = context.table(&increment.table).await?;
     let row = table.read_modify_write(unescape(&increment.row)?, vec![rule]).await?;
     match row.cells.first().map(|cell| <[u8; 8]>::try_from(&cell.value[..])) {
-        Some(Ok(bytes)) => one(
-            context.form,
+        Some(Ok(bytes)) => print_record(
+            context.format,
             &[
                 ("row", escape(&row.key).into()),
                 ("column", increment.column.into()),
@@ -52,7 +50,7 @@ pub(crate) async fn run(increment: Increment, context: &Context) -> Result<()> {
             ],
         ),
         _ => {
-            let mut printer = crate::output::Printer::stdout(context.form, &COLUMNS)?;
+            let mut printer = crate::output::Printer::stdout(context.format, &CELL_COLUMNS)?;
             push_row(&mut printer, &row)?;
             printer.finish()
         }

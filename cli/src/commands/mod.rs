@@ -1,4 +1,4 @@
-//! One file a command: its arguments with their help, and `run`.
+//! Command dispatch. Each submodule defines one command's arguments and help, and a `run` function.
 
 pub(crate) mod aggregate;
 pub(crate) mod bench;
@@ -11,21 +11,18 @@ pub(crate) mod digest;
 pub(crate) mod export;
 pub(crate) mod get;
 pub(crate) mod import;
-mod import_file;
-mod import_state;
 pub(crate) mod increment;
 pub(crate) mod peer;
 pub(crate) mod put;
-mod quarantine;
 pub(crate) mod replication;
 pub(crate) mod scan;
 pub(crate) mod table;
 
 use crate::args::{Cli, Command};
-use crate::connect::Context;
+use crate::context::Context;
 use crate::failure::Result;
 
-/// Runs the command that was typed.
+/// Runs the parsed command.
 pub(crate) async fn run(cli: Cli) -> Result<()> {
     let context = Context::new(cli.global);
     match cli.command {

@@ -1,68 +1,70 @@
-//! `tidemark peer …`: the other regions.
+//! `tidemark peer`: registers, lists and removes peer regions.
 
-use crate::connect::Context;
+use crate::context::Context;
 use crate::failure::Result;
-use crate::output::{Printer, one};
+use crate::output::{Printer, print_record};
 use clap::{Args, Subcommand};
 use tidemark_client::Peer;
 
-/// See the module.
+/// The `peer` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Add(Add),
-    /// List all peers
+    /// List all peer regions
+    #[command(before_help = "Examples:\n  tidemark peer list")]
     List,
-    /// Forget a peer that no table is replicated with
+    /// Remove a peer region that no table is replicated with
+    #[command(before_help = "Examples:\n  tidemark peer remove west")]
     Remove {
-        /// The peer
+        /// Peer region name
         name: String,
     },
 }
 
-/// Register a peer region, or change its addresses
+/// Register a peer region, or update its addresses
 #[derive(Debug, Args)]
-#[command(
-    before_help = "Examples:\n  tidemark peer add west --addresses 127.0.0.1:8311,127.0.0.1:8321,127.0.0.1:8331 --region 2"
-)]
+#[command(before_help = "\
+Examples:
+  tidemark peer add west --addresses west-1:7311,west-2:7311,west-3:7311
+  tidemark peer add west --addresses west-1:7311 --region-id 2")]
 pub(crate) struct Add {
-    /// The region's name, as it calls itself
+    /// Name that the peer region is configured with
     name: String,
-    /// Some of its nodes, host:port; several with commas
+    /// Comma-separated addresses (host:port) of any of its nodes
     #[arg(long, value_delimiter = ',', required = true)]
     addresses: Vec<String>,
-    /// The region's number, as it calls itself; 0 = ask it
-    #[arg(long, default_value_t = 0)]
-    region: u32,
+    /// ID that the peer region is configured with; 0 fetches it from the peer
+    #[arg(long, value_name = "ID", default_value_t = 0)]
+    region_id: u32,
 }
 
-/// Runs it.
 pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
     let admin = context.admin().await?;
     match command {
         Command::Add(add) => {
             let peer = Peer {
                 name: add.name,
-                region: add.region,
+                region_id: add.region_id,
                 addresses: add.addresses,
             };
             let peer = admin.add_peer(peer).await?;
             let fields = [
                 ("peer", peer.name.into()),
-                ("region", peer.region.into()),
+                ("region", peer.region_id.into()),
                 ("addresses", peer.addresses.into()),
             ];
-            one(context.form, &fields)
+            print_record(context.format, &fields)
         }
         Command::List => {
-            let mut printer = Printer::stdout(context.form, &["peer", "region", "addresses"])?;
+            let mut printer = Printer::stdout(context.format, &["peer", "region", "addresses"])?;
             for peer in admin.list_peers().await? {
-                printer.push(vec![peer.name.into(), peer.region.into(), peer.addresses.into()])?;
+                printer.push(vec![peer.name.into(), peer.region_id.into(), peer.addresses.into()])?;
             }
             printer.finish()
         }
         Command::Remove { name } => {
             admin.remove_peer(&name).await?;
-            eprintln!("forgot peer {name}");
+            eprintln!("removed peer {name}");
             Ok(())
         }
     }

@@ -1,13 +1,13 @@
-//! `tidemark put`: writes cells of one row.
+//! `tidemark put`: writes cells to one row.
 
-use crate::connect::Context;
+use crate::context::Context;
 use crate::failure::{Failure, Result};
-use crate::text::{assignment, unescape};
-use crate::times;
+use crate::syntax::bytes::{assignment, unescape};
+use crate::syntax::time;
 use clap::Args;
 use tidemark_client::{RowMutation, SERVER_TIMESTAMP, now_micros};
 
-/// Write cells of a row, atomically
+/// Atomically write cells to a row
 #[derive(Debug, Args)]
 #[command(before_help = "\
 Examples:
@@ -15,35 +15,34 @@ Examples:
   tidemark put telemetry device-17 m:temperature=20.9 --timestamp -15m
   tidemark put telemetry device-17 m:raw='\\x00\\xff'")]
 pub(crate) struct Put {
-    /// The table
+    /// Table name
     table: String,
-    /// The row
+    /// Row key
     row: String,
-    /// What to write
+    /// Cells to write
     #[arg(value_name = "FAMILY:QUALIFIER=VALUE", required = true)]
     cells: Vec<String>,
-    /// The version of the cells: a time, or `server` for the servers' clock [default: now]
+    /// Timestamp of the cells: a time, or `server` to use the leader's clock [default: now]
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     timestamp: Option<String>,
 }
 
-/// Runs it.
 pub(crate) async fn run(put: Put, context: &Context) -> Result<()> {
     let now = now_micros();
     let timestamp = match put.timestamp.as_deref() {
         None => now,
         Some("server") => SERVER_TIMESTAMP,
-        Some(text) => times::timestamp(text, now)?,
+        Some(text) => time::timestamp(text, now)?,
     };
     let row = mutation(&put.row, &put.cells, timestamp)?;
     let table = context.table(&put.table).await?;
     let written = table.mutate_row(row).await;
-    let written = written.map_err(|e| Failure::from(e).doing(&format!("put into {}", put.table)))?;
-    context.say(&format!("written in the {} region", written.region));
+    let written = written.map_err(|e| Failure::from(e).context(&format!("put into {}", put.table)))?;
+    context.verbose(&format!("written in the {} region", written.region));
     Ok(())
 }
 
-/// The mutation for texts of the form `FAMILY:QUALIFIER=VALUE`.
+/// Builds a mutation from `FAMILY:QUALIFIER=VALUE` arguments.
 pub(crate) fn mutation(row: &str, cells: &[String], timestamp: i64) -> Result<RowMutation> {
     let mut mutation = RowMutation::new(unescape(row)?);
     for cell in cells {

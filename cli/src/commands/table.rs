@@ -1,13 +1,12 @@
-//! `tidemark table …`: the tables themselves.
+//! `tidemark table`: creates, lists, describes, alters and drops tables.
 
-use crate::args::a_duration;
-use crate::connect::Context;
+use crate::context::Context;
 use crate::failure::{Failure, Result};
-use crate::output::{Printer, one};
-use crate::schema;
-use crate::splits::{SplitFormat, even, in_words};
-use crate::text::unescape;
-use crate::times::show_duration;
+use crate::output::{Printer, print_record};
+use crate::syntax::bytes::unescape;
+use crate::syntax::family;
+use crate::syntax::splits::{SplitFormat, describe_splits, even};
+use crate::syntax::time::{duration_arg, format_duration};
 use clap::{Args, Subcommand};
 use serde_json::Value;
 use std::time::Duration;
@@ -15,15 +14,17 @@ use tidemark_client::{Family, TableChange, TableInfo, TableSpec};
 
 const FAMILY: &str = "NAME[:ttl=30d,max-versions=3,compression=zstd,layout=series,block=1h]";
 
-/// See the module.
+/// The `table` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Create(Create),
     /// List all tables
+    #[command(before_help = "Examples:\n  tidemark table list")]
     List,
-    /// Show one table
+    /// Show a table's schema
+    #[command(before_help = "Examples:\n  tidemark table describe telemetry")]
     Describe {
-        /// The table
+        /// Table name
         table: String,
     },
     Alter(Alter),
@@ -39,36 +40,36 @@ Examples:
   tidemark table create telemetry --family m --splits 8 --split-prefix device- --split-format decimal
   tidemark table create telemetry --family m --split-at device-5 --split-at sensor-",
     after_help = "\
-A table keeps its tablets: they are not split, joined or moved later. Without --splits or --split-at it has one, which one
-node at a time serves."
+Tablets are fixed at creation: they are never split, merged or moved. Without --splits or --split-at, the table has \
+a single tablet, which one node serves at a time."
 )]
 pub(crate) struct Create {
-    /// The table: a letter or _, then letters, digits, _ . -
+    /// Table name: a letter or _, followed by letters, digits, _ . or -
     table: String,
-    /// A family and its settings; repeatable
+    /// Column family and its settings; repeatable
     #[arg(long = "family", value_name = FAMILY, required = true)]
     families: Vec<String>,
-    /// First row of a further tablet; repeatable
+    /// Split point: the start key of an additional tablet; repeatable
     #[arg(long, value_name = "KEY", conflicts_with = "splits")]
     split_at: Vec<String>,
-    /// Number of tablets, cut evenly
+    /// Split the key space evenly into this many tablets
     #[arg(long, value_name = "N")]
     splits: Option<u32>,
-    /// What all keys begin with, for --splits
+    /// Prefix that all keys share, for --splits
     #[arg(long, value_name = "TEXT", requires = "splits")]
     split_prefix: Option<String>,
-    /// What keys consist of after the prefix; --splits needs it
+    /// Characters that keys use after the prefix; required with --splits
     #[arg(long, value_enum, requires = "splits")]
     split_format: Option<SplitFormat>,
-    /// How far ahead of the servers' clocks a version may be [default: 1d]
-    #[arg(long, value_name = "DURATION", value_parser = a_duration)]
+    /// How far a cell's timestamp may be ahead of the server's clock [default: 1d]
+    #[arg(long, value_name = "DURATION", value_parser = duration_arg)]
     max_future: Option<Duration>,
-    /// Succeed if the table is there with the same families
+    /// Succeed if the table already exists with the same families
     #[arg(long)]
     if_not_exists: bool,
 }
 
-/// Add, change and drop families
+/// Add, change or drop column families
 #[derive(Debug, Args)]
 #[command(before_help = "\
 Examples:
@@ -76,19 +77,19 @@ Examples:
   tidemark table alter telemetry --set-family m:ttl=365d
   tidemark table alter telemetry --drop-family events")]
 pub(crate) struct Alter {
-    /// The table
+    /// Table name
     table: String,
-    /// A new family; repeatable
+    /// Add a family; repeatable
     #[arg(long, value_name = FAMILY)]
     add_family: Vec<String>,
-    /// A family whose settings are replaced by those given; repeatable
+    /// Replace all settings of a family; repeatable
     #[arg(long, value_name = FAMILY)]
     set_family: Vec<String>,
-    /// A family that goes with all its cells; repeatable
+    /// Drop a family and all its cells; repeatable
     #[arg(long, value_name = "NAME")]
     drop_family: Vec<String>,
-    /// How far ahead of the servers' clocks a version may be
-    #[arg(long, value_name = "DURATION", value_parser = a_duration)]
+    /// How far a cell's timestamp may be ahead of the server's clock
+    #[arg(long, value_name = "DURATION", value_parser = duration_arg)]
     max_future: Option<Duration>,
 }
 
@@ -96,27 +97,26 @@ pub(crate) struct Alter {
 #[derive(Debug, Args)]
 #[command(before_help = "Examples:\n  tidemark table drop telemetry --yes")]
 pub(crate) struct Drop {
-    /// The table
+    /// Table name
     table: String,
-    /// It is meant
+    /// Confirm dropping the table
     #[arg(long)]
     yes: bool,
 }
 
-/// Runs it.
 pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
     match command {
         Command::Create(create) => {
-            let doing = format!("creating table {}", create.table);
+            let operation = format!("creating table {}", create.table);
             let spec = spec(create)?;
             if !spec.split_at.is_empty() {
-                eprintln!("asking for {}", in_words(&spec.split_at));
+                eprintln!("requesting {}", describe_splits(&spec.split_at));
             }
             let admin = context.admin().await?;
             let info = admin
                 .create_table(spec)
                 .await
-                .map_err(|e| Failure::from(e).doing(&doing))?;
+                .map_err(|e| Failure::from(e).context(&operation))?;
             describe(context, &info)
         }
         Command::List => list(context).await,
@@ -132,7 +132,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
                 max_future: alter.max_future,
             };
             if change == TableChange::default() {
-                return Err(Failure::usage("nothing to change").next("tidemark table alter --help"));
+                return Err(Failure::usage("nothing to change").hint("tidemark table alter --help"));
             }
             let info = context.admin().await?.alter_table(&alter.table, change).await?;
             describe(context, &info)
@@ -140,7 +140,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
         Command::Drop(Drop { table, yes }) => {
             if !yes {
                 return Err(Failure::usage(format!("dropping {table} deletes all its cells"))
-                    .next(format!("tidemark table drop {table} --yes")));
+                    .hint(format!("tidemark table drop {table} --yes")));
             }
             context.admin().await?.drop_table(&table).await?;
             eprintln!("dropped {table}");
@@ -153,10 +153,10 @@ fn spec(create: Create) -> Result<TableSpec> {
     let split_at = match create.splits {
         Some(tablets) => {
             let prefix = unescape(create.split_prefix.as_deref().unwrap_or_default())?;
-            // No default: cut for other keys than it gets, a table has all of them in one tablet, for good.
+            // There is no default: with the wrong format, all rows would land in one tablet permanently.
             let format = create.split_format.ok_or_else(|| {
-                Failure::usage("--splits must know what keys consist of after the prefix")
-                    .next("--split-format decimal (numbers of fixed width), hex (hashes, UUIDs), printable or bytes")
+                Failure::usage("--splits requires the format of the keys after the prefix")
+                    .hint("add --split-format decimal (fixed-width numbers), hex (hashes, UUIDs), printable or bytes")
             })?;
             even(tablets, &prefix, format)?
         }
@@ -168,7 +168,7 @@ fn spec(create: Create) -> Result<TableSpec> {
     };
     if split_at.windows(2).any(|pair| pair[0] >= pair[1]) {
         return Err(Failure::usage(
-            "--split-at keys are given in ascending order, each once",
+            "--split-at keys must be distinct and in ascending order",
         ));
     }
     Ok(TableSpec {
@@ -181,14 +181,14 @@ fn spec(create: Create) -> Result<TableSpec> {
 }
 
 fn families(texts: &[String]) -> Result<Vec<Family>> {
-    texts.iter().map(|text| schema::family(text)).collect()
+    texts.iter().map(|text| family::parse(text)).collect()
 }
 
 async fn list(context: &Context) -> Result<()> {
     let tables = context.client().await?.admin().list_tables().await?;
-    let mut printer = Printer::stdout(context.form, &["table", "families", "tablets", "peers"])?;
+    let mut printer = Printer::stdout(context.format, &["table", "families", "tablets", "peers"])?;
     for table in tables {
-        let families: Vec<String> = table.families.iter().map(schema::show).collect();
+        let families: Vec<String> = table.families.iter().map(family::format).collect();
         printer.push(vec![
             table.name.into(),
             families.into(),
@@ -200,14 +200,14 @@ async fn list(context: &Context) -> Result<()> {
 }
 
 fn describe(context: &Context, table: &TableInfo) -> Result<()> {
-    let families: Vec<String> = table.families.iter().map(schema::show).collect();
+    let families: Vec<String> = table.families.iter().map(family::format).collect();
     let fields: [(&str, Value); 6] = [
         ("table", table.name.as_str().into()),
         ("families", families.into()),
         ("tablets", table.tablets.into()),
-        ("max_future", show_duration(table.max_future).into()),
+        ("max_future", format_duration(table.max_future).into()),
         ("revision", table.revision.into()),
         ("peers", table.peers.clone().into()),
     ];
-    one(context.form, &fields)
+    print_record(context.format, &fields)
 }

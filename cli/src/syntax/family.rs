@@ -1,11 +1,11 @@
-//! Families as people type them: `NAME[:ttl=30d,max-versions=3,compression=zstd,layout=series,block=1h]`.
+//! The column family syntax: `NAME[:ttl=30d,max-versions=3,compression=zstd,layout=series,block=1h]`.
 
 use crate::failure::{Failure, Result};
-use crate::times::{duration, show_duration};
+use crate::syntax::time::{duration, format_duration};
 use tidemark_client::{Compression, Family, Layout};
 
-/// Parses one family.
-pub(crate) fn family(text: &str) -> Result<Family> {
+/// Parses a family definition.
+pub(crate) fn parse(text: &str) -> Result<Family> {
     let (name, settings) = text.split_once(':').unwrap_or((text, ""));
     let mut family = Family::new(name);
     let mut block = None;
@@ -15,62 +15,59 @@ pub(crate) fn family(text: &str) -> Result<Family> {
         match key {
             "ttl" => family.ttl = Some(duration(value)?),
             "max-versions" => match value.parse() {
-                Ok(timestamps) if timestamps > 0 => family.max_versions = Some(timestamps),
-                _ => return Err(wrong(text, "max-versions is a positive number")),
+                Ok(versions) if versions > 0 => family.max_versions = Some(versions),
+                _ => return Err(invalid(text, "max-versions must be a positive integer")),
             },
             "compression" => {
                 family.compression = match value {
                     "lz4" => Compression::Lz4,
                     "zstd" => Compression::Zstd,
                     "none" => Compression::None,
-                    _ => return Err(wrong(text, "compression is lz4, zstd or none")),
+                    _ => return Err(invalid(text, "compression must be lz4, zstd or none")),
                 }
             }
             "layout" => {
                 family.layout = match value {
                     "cells" => Some(Layout::Cells),
                     "series" => Some(Layout::Series { block: None }),
-                    _ => return Err(wrong(text, "layout is cells or series")),
+                    _ => return Err(invalid(text, "layout must be cells or series")),
                 }
             }
             "block" => block = Some(duration(value)?),
             _ => {
-                let known = "the settings are ttl, max-versions, compression, layout and block";
-                return Err(wrong(text, known));
+                let expected = "unknown setting; expected one of ttl, max-versions, compression, layout, block";
+                return Err(invalid(text, expected));
             }
         }
     }
     match &mut family.layout {
         Some(Layout::Series { block: length }) => *length = block,
         _ if block.is_some() => {
-            return Err(wrong(
-                text,
-                "block is the length of time blocks: it needs layout=series",
-            ));
+            return Err(invalid(text, "block requires layout=series"));
         }
         _ => {}
     }
     Ok(family)
 }
 
-/// The same form back.
-pub(crate) fn show(family: &Family) -> String {
+/// Formats a family in the syntax that [`parse`] parses.
+pub(crate) fn format(family: &Family) -> String {
     let mut settings = Vec::new();
     if let Some(ttl) = family.ttl {
-        settings.push(format!("ttl={}", show_duration(ttl)));
+        settings.push(format!("ttl={}", format_duration(ttl)));
     }
-    if let Some(timestamps) = family.max_versions {
-        settings.push(format!("max-versions={timestamps}"));
+    if let Some(versions) = family.max_versions {
+        settings.push(format!("max-versions={versions}"));
     }
     match family.compression {
         Compression::Lz4 => {}
         Compression::None => settings.push("compression=none".to_owned()),
         Compression::Zstd => settings.push("compression=zstd".to_owned()),
     }
-    // Cells are what one gets without a word.
+    // Omit the default layout.
     if let Some(Layout::Series { block }) = family.layout {
         settings.push("layout=series".to_owned());
-        settings.extend(block.map(|block| format!("block={}", show_duration(block))));
+        settings.extend(block.map(|block| format!("block={}", format_duration(block))));
     }
     if settings.is_empty() {
         family.name.clone()
@@ -79,9 +76,9 @@ pub(crate) fn show(family: &Family) -> String {
     }
 }
 
-fn wrong(text: &str, why: &str) -> Failure {
+fn invalid(text: &str, why: &str) -> Failure {
     Failure::usage(format!("family {text:?}: {why}"))
-        .next("for example: --family m:ttl=30d,max-versions=3,compression=zstd")
+        .hint("for example: --family m:ttl=30d,max-versions=3,compression=zstd")
 }
 
 #[cfg(test)]
@@ -91,7 +88,7 @@ mod tests {
 
     #[test]
     fn families_are_parsed_and_shown_alike() {
-        let full = family("m:ttl=30d,max-versions=3,compression=zstd").unwrap();
+        let full = parse("m:ttl=30d,max-versions=3,compression=zstd").unwrap();
         assert_eq!(full.ttl, Some(Duration::from_secs(30 * 86_400)));
         assert_eq!((full.max_versions, full.compression), (Some(3), Compression::Zstd));
         for text in [
@@ -102,12 +99,12 @@ mod tests {
             "m:layout=series",
             "m:ttl=30d,layout=series,block=6h",
         ] {
-            let parsed = family(text).unwrap();
+            let parsed = parse(text).unwrap();
             assert_eq!(
-                family(&show(&parsed)).unwrap(),
+                parse(&format(&parsed)).unwrap(),
                 parsed,
                 "{text} shown as {}",
-                show(&parsed)
+                format(&parsed)
             );
         }
         for bad in [
@@ -122,7 +119,7 @@ mod tests {
             "m:layout=cells,block=1h",
             "a b",
         ] {
-            assert!(family(bad).is_err(), "{bad}");
+            assert!(parse(bad).is_err(), "{bad}");
         }
     }
 }

@@ -1,21 +1,20 @@
-//! Files that nobody has looked at: whatever is in them, each of the readers returns, and comes to an end. And what `export`
-//! writes is read as what it was.
+//! Property tests for untrusted import files: every parser terminates on any input, and `export` output round-trips.
 
-use super::super::import_state::{About, Notes, Position};
-use super::super::scan::push_row;
 use super::*;
-use crate::output::{Form, Printer};
-use crate::text::escape;
+use crate::commands::import::checkpoint::{ImportCheckpoint, ImportParams, Position};
+use crate::output::{OutputFormat, Printer, push_row};
+use crate::syntax::bytes::escape;
 use proptest::prelude::*;
 use std::path::PathBuf;
 use tempfile::TempDir;
 use tidemark_client::{Cell, Row};
 
-/// One file of each layout, and the state of an import of the second one, after its first record.
+/// One file per layout, and a checkpoint for the second file after its first record.
 const EXAMPLES: [(&str, &str); 4] = [
     (
         "cells.csv",
-        "row,family,qualifier,timestamp,value\nr\\x0a,m,\"a,\"\"b\",2013-12-02T21:15:00Z,\\x00x\nr,m,t,1386018900000000,\"2\n0\"\n",
+        "row,family,qualifier,timestamp,value\nr\\x0a,m,\"a,\"\"b\",2013-12-02T21:15:00Z,\\x00x\n\
+         r,m,t,1386018900000000,\"2\n0\"\n",
     ),
     (
         "wide.csv",
@@ -23,7 +22,8 @@ const EXAMPLES: [(&str, &str); 4] = [
     ),
     (
         "cells.jsonl",
-        "{\"row\":\"r\\\\x0a\",\"family\":\"m\",\"qualifier\":\"t\",\"timestamp\":\"2013-12-02T21:15:00Z\",\"value\":\"\\u00e9\"}\n\n{}\n",
+        "{\"row\":\"r\\\\x0a\",\"family\":\"m\",\"qualifier\":\"t\",\
+         \"timestamp\":\"2013-12-02T21:15:00Z\",\"value\":\"\\u00e9\"}\n\n{}\n",
     ),
     (
         "wide.csv.tidemark-import",
@@ -31,17 +31,17 @@ const EXAMPLES: [(&str, &str); 4] = [
     ),
 ];
 
-/// Where something is changed, and into what.
+/// An edit: the offset, the number of bytes to remove, and the bytes to insert.
 type Edit = (prop::sample::Index, u8, Vec<u8>);
 
 fn edits() -> impl Strategy<Value = Vec<Edit>> {
-    // Marks of the formats more often than chance would have them.
+    // Favor bytes that are significant in the formats.
     let byte = prop_oneof![prop::sample::select(&b"\",\n\r\\x{}:0-"[..]), any::<u8>()];
     let part = proptest::collection::vec(byte, 0..6);
     proptest::collection::vec((any::<prop::sample::Index>(), 0u8..4, part), 0..4)
 }
 
-/// Takes so many bytes away and puts others there.
+/// Applies the edits to `text`.
 fn edited(text: &str, edits: &[Edit]) -> Vec<u8> {
     let mut bytes = text.as_bytes().to_vec();
     for (at, gone, part) in edits {
@@ -59,10 +59,10 @@ fn written(name: &str, bytes: &[u8]) -> (TempDir, PathBuf) {
     (directory, path)
 }
 
-/// Reads a file to its end. Places between records rise, or an import could not go on from them.
+/// Reads a whole file, checking that positions never decrease, which `--resume` relies on.
 fn read(name: &str, bytes: &[u8], literal: bool) -> Vec<Result<Record>> {
     let (_directory, path) = written(name, bytes);
-    let reading = Reading {
+    let options = ParseOptions {
         family: Some("m".into()),
         time_column: None,
         time_unit: Some(TimeUnit::S),
@@ -70,7 +70,7 @@ fn read(name: &str, bytes: &[u8], literal: bool) -> Vec<Result<Record>> {
         columns: Vec::new(),
         literal,
     };
-    let Ok(mut source) = Source::open(&path, &reading) else {
+    let Ok(mut source) = Source::open(&path, &options) else {
         return Vec::new();
     };
     let mut records = Vec::new();
@@ -79,17 +79,20 @@ fn read(name: &str, bytes: &[u8], literal: bool) -> Vec<Result<Record>> {
         records.push(record);
         assert!(before <= source.position() && source.position() <= bytes.len() as u64);
         before = source.position();
-        assert!(records.len() <= bytes.len(), "more records than bytes: it does not end");
+        assert!(
+            records.len() <= bytes.len(),
+            "more records than bytes: the parser does not terminate"
+        );
     }
     records
 }
 
-/// Goes on with an import whose state is these bytes; a state that is taken speaks of a part of the file.
+/// Whether these bytes are accepted as a checkpoint whose position lies within the file.
 fn resume(state: &[u8]) -> bool {
     let (_directory, path) = written("wide.csv", EXAMPLES[1].1.as_bytes());
     std::fs::write(path.with_file_name(EXAMPLES[3].0), state).unwrap();
-    let about: About = [("table".to_owned(), "t".into())].into_iter().collect();
-    let resumed = Notes::resume(&path, about);
+    let params: ImportParams = [("table".to_owned(), "t".into())].into_iter().collect();
+    let resumed = ImportCheckpoint::resume(&path, params);
     resumed.is_ok_and(|(_, Position { bytes, .. })| bytes <= EXAMPLES[1].1.len() as u64)
 }
 
@@ -110,7 +113,7 @@ fn the_examples_are_read() {
 
 proptest! {
     #[test]
-    fn any_bytes_come_to_an_end(bytes in proptest::collection::vec(any::<u8>(), 0..200), literal: bool) {
+    fn parsers_terminate_on_arbitrary_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..200), literal: bool) {
         for (name, _) in &EXAMPLES[..3] {
             read(name, &bytes, literal);
         }
@@ -118,7 +121,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_files_come_to_an_end(edits in edits(), literal: bool) {
+    fn parsers_terminate_on_corrupt_files(edits in edits(), literal: bool) {
         for (name, text) in &EXAMPLES[..3] {
             read(name, &edited(text, &edits), literal);
         }
@@ -126,16 +129,16 @@ proptest! {
     }
 
     #[test]
-    fn escapes_come_back_as_they_went(bytes in proptest::collection::vec(any::<u8>(), 0..60), text in ".{0,60}") {
+    fn escaping_round_trips(bytes in proptest::collection::vec(any::<u8>(), 0..60), text in ".{0,60}") {
         prop_assert_eq!(unescape(&escape(&bytes)).unwrap(), bytes);
-        // What is typed may be no escape; then it is rejected.
+        // Arbitrary text may contain invalid escapes, which are rejected.
         if let Ok(read) = unescape(&text) {
             prop_assert_eq!(unescape(&escape(&read)).unwrap(), read);
         }
     }
 
     #[test]
-    fn what_export_writes_is_read_as_what_it_was(
+    fn exported_cells_round_trip(
         key in proptest::collection::vec(any::<u8>(), 1..20),
         qualifier in proptest::collection::vec(any::<u8>(), 0..20),
         value in proptest::collection::vec(any::<u8>(), 0..40),
@@ -149,9 +152,9 @@ proptest! {
         };
         let row = Row { key: key.clone().into(), cells: vec![cell] };
         let expected = RowMutation::new(&key).put("m", &qualifier, timestamp, &value);
-        for (form, name) in [(Form::Csv, "f.csv"), (Form::Jsonl, "f.jsonl")] {
+        for (format, name) in [(OutputFormat::Csv, "f.csv"), (OutputFormat::Jsonl, "f.jsonl")] {
             let mut out = Vec::new();
-            let mut printer = Printer::new(form, COLUMNS.map(str::to_owned).to_vec(), &mut out).unwrap();
+            let mut printer = Printer::new(format, CELL_COLUMNS.map(str::to_owned).to_vec(), &mut out).unwrap();
             push_row(&mut printer, &row).unwrap();
             printer.finish().unwrap();
             let records = read(name, &out, false);

@@ -1,72 +1,81 @@
-//! Times and durations as people type them, and versions as they are shown.
+//! Parsing and formatting of times and durations.
 //!
-//! A moment is RFC 3339 (`2013-12-02T21:15:00Z`), the same with a space and without a zone (then UTC), `now`, relative to
-//! now (`-15m`, `+1h`), or an integer: microseconds since 1970. Versions are shown as RFC 3339 in UTC.
+//! A time is RFC 3339 (`2013-12-02T21:15:00Z`), a date and time without a zone (read as UTC), `now`, an offset from now
+//! (`-15m`, `+1h`), or an integer number of microseconds since the Unix epoch. Timestamps are printed as RFC 3339 in
+//! UTC.
 
 use crate::failure::{Failure, Result};
 use jiff::Timestamp;
 use std::time::Duration;
 
-/// Microseconds since 1970.
-pub(crate) fn moment(text: &str, now_micros: i64) -> Result<i64> {
+/// Parses a time into microseconds since the Unix epoch.
+pub(crate) fn parse_time(text: &str, now_micros: i64) -> Result<i64> {
     let text = text.trim();
-    let wrong = || {
+    let invalid = || {
         Failure::usage(format!("{text:?} is not a time"))
-            .next("give RFC 3339 (2013-12-02T21:15:00Z), -15m, now, or microseconds since 1970")
+            .hint("use RFC 3339 (2013-12-02T21:15:00Z), -15m, now, or microseconds since 1970")
     };
     if text == "now" {
         return Ok(now_micros);
     }
     if let Ok(micros) = text.parse::<i64>() {
-        // `-15` without a unit is nearly always a forgotten unit, and no version is negative.
+        // `-15` is almost always a missing unit, and timestamps are never negative.
         return if micros >= 0 && !text.starts_with('+') {
             Ok(micros)
         } else {
-            Err(wrong())
+            Err(invalid())
         };
     }
     for (sign, factor) in [('-', -1), ('+', 1)] {
         if let Some(rest) = text.strip_prefix(sign) {
-            let micros = duration(rest).map_err(|_| wrong())?.as_micros();
-            let micros = i64::try_from(micros).map_err(|_| wrong())?;
+            let micros = duration(rest).map_err(|_| invalid())?.as_micros();
+            let micros = i64::try_from(micros).map_err(|_| invalid())?;
             return Ok(now_micros.saturating_add(factor * micros));
         }
     }
     if let Ok(timestamp) = text.parse::<Timestamp>() {
         return Ok(timestamp.as_microsecond());
     }
-    let civil = text.parse::<jiff::civil::DateTime>().map_err(|_| wrong())?;
-    let zoned = civil.to_zoned(jiff::tz::TimeZone::UTC).map_err(|_| wrong())?;
+    let civil = text.parse::<jiff::civil::DateTime>().map_err(|_| invalid())?;
+    let zoned = civil.to_zoned(jiff::tz::TimeZone::UTC).map_err(|_| invalid())?;
     Ok(zoned.timestamp().as_microsecond())
 }
 
-/// The version of a cell: a [`moment`] from 1970 on. Below that the wire has a mark of its own, "the server's time".
+/// Parses a cell's timestamp. It must not be negative, because the protocol reserves a negative value for
+/// server-assigned timestamps.
 pub(crate) fn timestamp(text: &str, now_micros: i64) -> Result<i64> {
-    let micros = moment(text, now_micros)?;
+    let micros = parse_time(text, now_micros)?;
     if micros < 0 {
-        return Err(Failure::usage(format!("{text:?} is before 1970, where versions begin"))
-            .next("give a time from 1970-01-01T00:00:00Z on"));
+        return Err(
+            Failure::usage(format!("{text:?} is before 1970; timestamps cannot be negative"))
+                .hint("use a time at or after 1970-01-01T00:00:00Z"),
+        );
     }
     Ok(micros)
 }
 
-/// A duration with its unit: `15m`, `1h30m`, `250ms`.
+/// Parses a duration with units: `15m`, `1h30m`, `250ms`.
 pub(crate) fn duration(text: &str) -> Result<Duration> {
     humantime::parse_duration(text.trim()).map_err(|_| {
-        Failure::usage(format!("{text:?} is not a duration")).next("give a number and its unit: 15m, 30d, 500ms")
+        Failure::usage(format!("{text:?} is not a duration")).hint("use a number and a unit: 15m, 30d, 500ms")
     })
 }
 
-/// A version as it is shown; one beyond the calendar as the integer that it is.
-pub(crate) fn show(timestamp: i64) -> String {
+/// [`duration`] as a clap value parser.
+pub(crate) fn duration_arg(text: &str) -> std::result::Result<Duration, String> {
+    duration(text).map_err(|_| format!("{text:?} is not a duration; use a number and a unit: 15m, 30d, 500ms"))
+}
+
+/// Formats a timestamp as RFC 3339, or as an integer if it is outside the calendar's range.
+pub(crate) fn format_time(timestamp: i64) -> String {
     match Timestamp::from_microsecond(timestamp) {
         Ok(time) => time.to_string(),
         Err(_) => timestamp.to_string(),
     }
 }
 
-/// A duration in the form that [`duration`] reads: days at most, because a month has no fixed length.
-pub(crate) fn show_duration(duration: Duration) -> String {
+/// Formats a duration in the syntax that [`duration`] parses. The largest unit is days, because months vary in length.
+pub(crate) fn format_duration(duration: Duration) -> String {
     let units = [
         ("d", 86_400_000),
         ("h", 3_600_000),
@@ -90,9 +99,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments() {
+    fn parses_times() {
         let now = 1_700_000_000_000_000;
-        let at = |text: &str| moment(text, now).ok();
+        let at = |text: &str| parse_time(text, now).ok();
         assert_eq!(at("2013-12-02T21:15:00Z"), Some(1_386_018_900_000_000));
         assert_eq!(at("2013-12-02 21:15:00"), Some(1_386_018_900_000_000));
         assert_eq!(at("2013-12-02 21:15:00.000000"), Some(1_386_018_900_000_000));
@@ -117,9 +126,14 @@ mod tests {
             1_386_018_900_123_000,
             i64::MAX,
         ] {
-            assert_eq!(moment(&show(timestamp), 0).unwrap(), timestamp, "{}", show(timestamp));
+            assert_eq!(
+                parse_time(&format_time(timestamp), 0).unwrap(),
+                timestamp,
+                "{}",
+                format_time(timestamp)
+            );
         }
-        assert_eq!(show(1_386_018_900_000_000), "2013-12-02T21:15:00Z");
+        assert_eq!(format_time(1_386_018_900_000_000), "2013-12-02T21:15:00Z");
     }
 
     #[test]
@@ -133,7 +147,7 @@ mod tests {
     #[test]
     fn durations_are_shown_as_they_are_typed() {
         for text in ["90d", "1d12h", "1h30m", "5s", "250ms", "365d", "0s"] {
-            assert_eq!(show_duration(duration(text).unwrap()), text);
+            assert_eq!(format_duration(duration(text).unwrap()), text);
         }
     }
 }

@@ -1,60 +1,60 @@
-//! Which rows and cells: the flags that scan, count and export share.
+//! The row and cell selection flags that `get`, `scan`, `count`, `aggregate` and `export` share.
 
 use crate::failure::{Failure, Result};
-use crate::text::{column, unescape};
-use crate::times::moment;
+use crate::syntax::bytes::{column, unescape};
+use crate::syntax::time::parse_time;
 use clap::Args;
 use tidemark_client::{CompareOp, Filter, RowRange, ScanRequest, TimestampRange, now_micros};
 
-/// Flags that choose rows and cells.
+/// Flags that select rows and cells.
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Selection")]
 pub(crate) struct Selection {
-    /// Rows that begin with this
+    /// Only rows whose key starts with this prefix
     #[arg(long, conflicts_with_all = ["start", "end"])]
     pub(crate) prefix: Option<String>,
-    /// First row
+    /// Start key (inclusive)
     #[arg(long)]
     pub(crate) start: Option<String>,
-    /// First row not included
+    /// End key (exclusive)
     #[arg(long)]
     pub(crate) end: Option<String>,
-    /// Rows whose key matches as a whole
+    /// Only rows whose key fully matches this regular expression
     #[arg(long, value_name = "REGEX")]
     pub(crate) row_regex: Option<String>,
     #[command(flatten)]
     pub(crate) cells: CellSelection,
-    /// At most so many rows
+    /// Maximum number of rows
     #[arg(long, value_name = "ROWS")]
     pub(crate) limit: Option<u64>,
-    /// In descending order of keys
+    /// Scan in descending key order
     #[arg(long)]
     pub(crate) reverse: bool,
 }
 
-/// Flags that choose cells of rows.
+/// Flags that select cells within a row.
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Selection")]
 pub(crate) struct CellSelection {
-    /// Only this family, or this column (FAMILY:QUALIFIER); repeatable
+    /// Only this family or column; repeatable
     #[arg(long = "column", alias = "family", value_name = "FAMILY[:QUALIFIER]")]
     pub(crate) columns: Vec<String>,
-    /// Only qualifiers that begin with this
+    /// Only qualifiers that start with this prefix
     #[arg(long, value_name = "PREFIX", conflicts_with = "qualifier_regex")]
     pub(crate) qualifier_prefix: Option<String>,
-    /// Only qualifiers that match as a whole
+    /// Only qualifiers that fully match this regular expression
     #[arg(long, value_name = "REGEX")]
     pub(crate) qualifier_regex: Option<String>,
-    /// Only versions from this time on
+    /// Only cells with a timestamp at or after this time
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     pub(crate) since: Option<String>,
-    /// Only versions up to and including this time
+    /// Only cells with a timestamp at or before this time
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     pub(crate) until: Option<String>,
     /// Only the newest N versions of each column
     #[arg(long, value_name = "N")]
     pub(crate) latest: Option<u32>,
-    /// Only values that compare so, byte by byte: '=x' '!=x' '<x' '<=x' '>x' '>=x'
+    /// Only values that satisfy a bytewise comparison: '=x' '!=x' '<x' '<=x' '>x' '>=x'
     #[arg(
         long,
         value_name = "OP VALUE",
@@ -62,13 +62,13 @@ pub(crate) struct CellSelection {
         allow_hyphen_values = true
     )]
     pub(crate) value: Option<String>,
-    /// Only values that match as a whole
+    /// Only values that fully match this regular expression
     #[arg(long, value_name = "REGEX")]
     pub(crate) value_regex: Option<String>,
 }
 
 impl Selection {
-    /// Of rows and cells.
+    /// The filter for the selected rows and cells.
     pub(crate) fn filter(&self) -> Result<Filter> {
         let filter = self.cells.filter()?;
         Ok(match &self.row_regex {
@@ -77,7 +77,7 @@ impl Selection {
         })
     }
 
-    /// The scan that was asked for.
+    /// The scan request for the selection.
     pub(crate) fn request(&self) -> Result<ScanRequest> {
         let request = ScanRequest::range(self.range()?);
         Ok(request
@@ -86,7 +86,7 @@ impl Selection {
             .reverse(self.reverse))
     }
 
-    /// The rows that were asked for.
+    /// The selected key range.
     pub(crate) fn range(&self) -> Result<RowRange> {
         if let Some(prefix) = &self.prefix {
             return Ok(RowRange::prefix(&unescape(prefix)?));
@@ -98,21 +98,19 @@ impl Selection {
             end: end.map(Into::into),
         };
         if range.is_empty() {
-            return Err(Failure::usage(
-                "--end is not after --start, so that no row lies between them",
-            ));
+            return Err(Failure::usage("the key range is empty: --end must be after --start"));
         }
         Ok(range)
     }
 
-    /// True if the rows are restricted.
-    pub(crate) fn names_rows(&self) -> bool {
+    /// Whether a key range or prefix was given.
+    pub(crate) fn has_key_range(&self) -> bool {
         self.prefix.is_some() || self.start.is_some() || self.end.is_some()
     }
 }
 
 impl CellSelection {
-    /// The filter that was asked for.
+    /// The filter for the selected cells.
     pub(crate) fn filter(&self) -> Result<Filter> {
         let mut filter = self.columns_filter()?;
         if let Some(prefix) = &self.qualifier_prefix {
@@ -135,8 +133,8 @@ impl CellSelection {
         Ok(filter)
     }
 
-    /// Families and exact qualifiers. The server filters families and qualifiers apart from each other, so that columns
-    /// of several families must agree in their qualifiers.
+    /// The filter for `--column`. The server filters families and qualifiers independently, so exact qualifiers can
+    /// only be combined with a single family.
     fn columns_filter(&self) -> Result<Filter> {
         let mut families: Vec<String> = Vec::new();
         let mut qualifiers: Vec<Vec<u8>> = Vec::new();
@@ -157,29 +155,27 @@ impl CellSelection {
         if families.len() > 1 || whole {
             return Err(
                 Failure::usage("--column FAMILY:QUALIFIER can be repeated within one family only")
-                    .next("ask for the families one after the other"),
+                    .hint("run one command per family"),
             );
         }
         if self.qualifier_prefix.is_some() || self.qualifier_regex.is_some() {
             return Err(Failure::usage(
-                "--column FAMILY:QUALIFIER goes with no other choice of qualifiers",
+                "--column FAMILY:QUALIFIER cannot be combined with --qualifier-prefix or --qualifier-regex",
             ));
         }
         Ok(Filter::new().families(families).qualifiers(qualifiers))
     }
 
-    /// The versions that were asked for.
+    /// The selected timestamp range.
     pub(crate) fn timestamps(&self) -> Result<TimestampRange> {
         let now = now_micros();
-        let at = |text: &Option<String>| text.as_deref().map(|text| moment(text, now)).transpose();
+        let at = |text: &Option<String>| text.as_deref().map(|text| parse_time(text, now)).transpose();
         let timestamps = TimestampRange {
             from: at(&self.since)?.unwrap_or(i64::MIN),
             to: at(&self.until)?.unwrap_or(i64::MAX),
         };
         if timestamps.from > timestamps.to {
-            return Err(Failure::usage(
-                "--until is before --since, so that no version lies between them",
-            ));
+            return Err(Failure::usage("the time range is empty: --until is before --since"));
         }
         Ok(timestamps)
     }
@@ -200,8 +196,8 @@ fn comparison(text: &str) -> Result<(CompareOp, Vec<u8>)> {
         }
     }
     Err(
-        Failure::usage(format!("--value {text:?} begins with none of = != < <= > >="))
-            .next("for example: --value '>=20'"),
+        Failure::usage(format!("--value {text:?} must start with one of = != < <= > >="))
+            .hint("for example: --value '>=20'"),
     )
 }
 

@@ -1,16 +1,16 @@
-//! Bytes as text, one form everywhere: keys, qualifiers and values, on arguments, in files and in answers.
+//! The escaped text form of keys, qualifiers and values, used in arguments, files and output.
 //!
 //! ```text
-//! printable UTF-8 stands for itself, except the backslash
+//! printable UTF-8 is literal, except for the backslash
 //! \\    a backslash
-//! \xNN  one byte, two hexadecimal digits
+//! \xNN  one byte, as two hexadecimal digits
 //! ```
-//! Control characters (line breaks included) and bytes that are no UTF-8 are escaped; nothing else is.
+//! Apart from the backslash, only control characters (including line breaks) and invalid UTF-8 are escaped.
 
 use crate::failure::{Failure, Result};
 use std::fmt::Write;
 
-/// Bytes as text.
+/// Formats bytes as escaped text.
 pub(crate) fn escape(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -35,7 +35,7 @@ fn push_hex(out: &mut String, bytes: &[u8]) {
     }
 }
 
-/// Text as bytes; the inverse of [`escape`].
+/// Parses escaped text; the inverse of [`escape`].
 pub(crate) fn unescape(text: &str) -> Result<Vec<u8>> {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -45,7 +45,7 @@ pub(crate) fn unescape(text: &str) -> Result<Vec<u8>> {
             rest = tail;
             continue;
         }
-        // The standard parser would take a sign for a digit.
+        // `from_str_radix` alone would accept a sign.
         let digits = tail.get(1..3).filter(|hex| hex.iter().all(u8::is_ascii_hexdigit));
         let hex = digits.and_then(|hex| std::str::from_utf8(hex).ok());
         match (tail.first(), hex.and_then(|hex| u8::from_str_radix(hex, 16).ok())) {
@@ -58,26 +58,26 @@ pub(crate) fn unescape(text: &str) -> Result<Vec<u8>> {
                 rest = &tail[3..];
             }
             _ => {
-                let what = format!("{text:?}: a backslash is followed by another one or by xNN");
-                return Err(Failure::usage(what).next("write a backslash as \\\\ and a byte as \\x0a"));
+                let message = format!("{text:?}: a backslash must be followed by another backslash or by xNN");
+                return Err(Failure::usage(message).hint("write a backslash as \\\\ and a byte as \\x0a"));
             }
         }
     }
     Ok(out)
 }
 
-/// `FAMILY:QUALIFIER=VALUE`, the last two escaped. A qualifier that holds `=` writes it as `\x3d`.
+/// Parses `FAMILY:QUALIFIER=VALUE`, unescaping the qualifier and value. A `=` in the qualifier must be written `\x3d`.
 pub(crate) fn assignment(text: &str) -> Result<(String, Vec<u8>, Vec<u8>)> {
-    let wrong = || Failure::usage(format!("{text:?} is not FAMILY:QUALIFIER=VALUE"));
-    let (column, value) = text.split_once('=').ok_or_else(wrong)?;
-    let (family, qualifier) = column.split_once(':').ok_or_else(wrong)?;
+    let invalid = || Failure::usage(format!("{text:?} is not FAMILY:QUALIFIER=VALUE"));
+    let (column, value) = text.split_once('=').ok_or_else(invalid)?;
+    let (family, qualifier) = column.split_once(':').ok_or_else(invalid)?;
     if family.is_empty() {
-        return Err(wrong());
+        return Err(invalid());
     }
     Ok((family.to_owned(), unescape(qualifier)?, unescape(value)?))
 }
 
-/// `FAMILY` or `FAMILY:QUALIFIER`, the qualifier escaped.
+/// Parses `FAMILY` or `FAMILY:QUALIFIER`, unescaping the qualifier.
 pub(crate) fn column(text: &str) -> Result<(String, Option<Vec<u8>>)> {
     let (family, qualifier) = match text.split_once(':') {
         Some((family, qualifier)) => (family, Some(unescape(qualifier)?)),

@@ -1,23 +1,23 @@
-//! Split points for `table create --splits N`: N tablets of about equal width, if keys spread evenly over the chosen
-//! alphabet after the prefix.
+//! Split points for `table create --splits N`. The tablets are about equal in size if the keys are uniformly
+//! distributed over the chosen alphabet after the prefix.
 
 use crate::failure::{Failure, Result};
-use crate::text::escape;
+use crate::syntax::bytes::escape;
 use clap::ValueEnum;
 
-/// Keys that [`in_words`] names.
+/// How many split points [`describe_splits`] lists.
 const KEYS_SHOWN: usize = 8;
 
-/// What keys consist of after their common prefix.
+/// The characters that keys use after their common prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum SplitFormat {
     /// Any printable ASCII
     Printable,
-    /// Digits 0-9 of fixed width (device-00017)
+    /// Fixed-width decimal digits (device-00017)
     Decimal,
-    /// Digits 0-9a-f (hashes, UUIDs)
+    /// Lowercase hexadecimal digits (hashes, UUIDs)
     Hex,
-    /// All bytes
+    /// Arbitrary bytes
     Bytes,
 }
 
@@ -32,17 +32,17 @@ impl SplitFormat {
     }
 }
 
-/// First rows of the second and later of `tablets` tablets.
+/// The start keys of all but the first of `tablets` evenly sized tablets.
 pub(crate) fn even(tablets: u32, prefix: &[u8], format: SplitFormat) -> Result<Vec<Vec<u8>>> {
     let most = tidemark_base::limits::TABLETS_AT_CREATE_MAX;
     if tablets == 0 || tablets as usize > most {
         return Err(Failure::usage(format!(
-            "--splits {tablets}: a table has 1 to {most} tablets at creation"
+            "--splits {tablets}: the number of tablets must be between 1 and {most}"
         )));
     }
     let alphabet = format.alphabet();
     let base = alphabet.len() as u64;
-    // Wide enough that neighbouring points differ by far more than the rounding.
+    // Use enough digits that the rounding error is small compared with a tablet's width.
     let mut width = 1;
     while base.pow(width) < u64::from(tablets) * 16 {
         width += 1;
@@ -55,7 +55,7 @@ pub(crate) fn even(tablets: u32, prefix: &[u8], format: SplitFormat) -> Result<V
             *digit = alphabet[(number % base) as usize];
             number /= base;
         }
-        // What follows from order anyway is left away: `50` and not `5000`.
+        // Trim trailing zero digits, which do not affect the split: `5` instead of `5000`.
         while digits.len() > 1 && digits.last() == Some(&alphabet[0]) {
             digits.pop();
         }
@@ -64,14 +64,14 @@ pub(crate) fn even(tablets: u32, prefix: &[u8], format: SplitFormat) -> Result<V
     Ok((1..u64::from(tablets)).map(point).collect())
 }
 
-/// Where a table is cut, for people: the first keys, and how many more there are.
-pub(crate) fn in_words(keys: &[Vec<u8>]) -> String {
+/// Summarizes split points for a message: the first few, and how many more there are.
+pub(crate) fn describe_splits(keys: &[Vec<u8>]) -> String {
     let shown: Vec<String> = keys.iter().take(KEYS_SHOWN).map(|key| escape(key)).collect();
     let more = match keys.len().saturating_sub(KEYS_SHOWN) {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    format!("{} tablets, cut at {}{more}", keys.len() + 1, shown.join(", "))
+    format!("{} tablets, split at {}{more}", keys.len() + 1, shown.join(", "))
 }
 
 #[cfg(test)]
@@ -80,7 +80,12 @@ mod tests {
 
     #[test]
     fn points_are_even_and_ascending() {
-        let text = |points: Vec<Vec<u8>>| points.iter().map(|p| crate::text::escape(p)).collect::<Vec<_>>();
+        let text = |points: Vec<Vec<u8>>| {
+            points
+                .iter()
+                .map(|p| crate::syntax::bytes::escape(p))
+                .collect::<Vec<_>>()
+        };
         assert_eq!(
             text(even(4, b"device-", SplitFormat::Decimal).unwrap()),
             ["device-25", "device-5", "device-75"]
@@ -101,8 +106,11 @@ mod tests {
             }
         }
         let few = even(4, b"device-", SplitFormat::Decimal).unwrap();
-        assert_eq!(in_words(&few), "4 tablets, cut at device-25, device-5, device-75");
-        assert!(in_words(&even(100, b"", SplitFormat::Hex).unwrap()).ends_with(" and 91 more"));
+        assert_eq!(
+            describe_splits(&few),
+            "4 tablets, split at device-25, device-5, device-75"
+        );
+        assert!(describe_splits(&even(100, b"", SplitFormat::Hex).unwrap()).ends_with(" and 91 more"));
         assert!(even(0, b"", SplitFormat::Hex).is_err());
         assert!(even(1_025, b"", SplitFormat::Hex).is_err());
     }

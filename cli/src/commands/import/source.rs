@@ -1,15 +1,15 @@
-//! Files that `import` reads: records become row mutations.
+//! Parses import files into row mutations.
 //!
-//! | layout | recognised by | a record is |
+//! | Layout | Detected by | One record is |
 //! |---|---|---|
 //! | cells | CSV with the header `row,family,qualifier,timestamp,value`, as `export` writes it | one cell |
-//! | cells | a file that ends in `.jsonl`, with the same fields | one cell |
-//! | wide | any other CSV: a time column, the rest columns of the table | a row's cells of one time |
+//! | cells | the extension `.jsonl` or `.ndjson`, with the same fields | one cell |
+//! | wide | any other CSV: a time column, and one field per table column | a row's cells at one timestamp |
 
-use super::scan::COLUMNS;
-use crate::failure::{Code, Failure, Result};
-use crate::text::{column, unescape};
-use crate::times;
+use crate::failure::{ExitStatus, Failure, Result};
+use crate::output::CELL_COLUMNS;
+use crate::syntax::bytes::{column, unescape};
+use crate::syntax::time;
 use clap::ValueEnum;
 use csv::StringRecord;
 use serde::{Deserialize, Serialize};
@@ -18,12 +18,12 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use tidemark_client::RowMutation;
 
-/// Names of time columns that need not be named.
+/// Column names that are recognized as the time column by default.
 const TIME_COLUMNS: [&str; 3] = ["timestamp", "time", "datetime"];
-/// The longest line of JSON: the greatest value, escaped byte by byte, and its coordinates.
+/// Maximum length of a JSON line: the largest value with every byte escaped, plus the other fields.
 const LINE_BYTES_MAX: usize = 48 << 20;
 
-/// What integers in a time column count.
+/// The unit of integers in a time column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum TimeUnit {
@@ -45,31 +45,31 @@ impl TimeUnit {
     }
 }
 
-/// How to read files; named in import states as the flags are.
+/// The flags that control parsing. Checkpoints store them under the flags' names.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) struct Reading {
-    /// The family of columns that do not name theirs.
+pub(crate) struct ParseOptions {
+    /// The family for columns that do not name one.
     pub(crate) family: Option<String>,
     pub(crate) time_column: Option<String>,
     pub(crate) time_unit: Option<TimeUnit>,
-    /// With `{file}` and `{column}`.
+    /// The row key template, with `{file}` and `{column}` placeholders.
     pub(crate) row: Option<String>,
-    /// Only these columns; empty = all others.
+    /// The columns to import. If empty, all that are not used for the time or the row key.
     pub(crate) columns: Vec<String>,
-    /// Fields hold no escapes.
+    /// Do not interpret escapes.
     pub(crate) literal: bool,
 }
 
-/// One record.
+/// A parsed record.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Record {
-    /// In the file, from 1.
+    /// The line number, starting at 1.
     pub(crate) line: u64,
     pub(crate) mutation: RowMutation,
 }
 
-/// A file being read.
+/// An open import file.
 pub(crate) struct Source {
     layout: Layout,
     literal: bool,
@@ -91,11 +91,11 @@ struct Wide {
     time: usize,
     unit: Option<TimeUnit>,
     row: Vec<Part>,
-    /// Position in the record, family, qualifier.
+    /// The field index, family and qualifier of each imported column.
     columns: Vec<(usize, String, Vec<u8>)>,
 }
 
-/// A part of a row template.
+/// A segment of a row key template.
 #[derive(Debug, PartialEq)]
 enum Part {
     Text(Vec<u8>),
@@ -113,11 +113,11 @@ struct Line {
 }
 
 impl Source {
-    /// Opens a file and finds out its layout.
-    pub(crate) fn open(path: &Path, reading: &Reading) -> Result<Source> {
+    /// Opens a file and detects its layout.
+    pub(crate) fn open(path: &Path, options: &ParseOptions) -> Result<Source> {
         let name = path.display().to_string();
-        let doing = |e: Failure| e.doing(&name);
-        let file = File::open(path).map_err(|e| doing(e.into()))?;
+        let with_name = |e: Failure| e.context(&name);
+        let file = File::open(path).map_err(|e| with_name(e.into()))?;
         let layout = if path.extension().is_some_and(|e| e == "jsonl" || e == "ndjson") {
             Layout::Lines {
                 file: BufReader::new(file),
@@ -126,25 +126,25 @@ impl Source {
             }
         } else {
             let mut csv = csv::Reader::from_reader(file);
-            let header = csv.headers().map_err(|e| doing(e.into()))?.clone();
-            if header.iter().eq(COLUMNS) {
+            let header = csv.headers().map_err(|e| with_name(e.into()))?.clone();
+            if header.iter().eq(CELL_COLUMNS) {
                 Layout::Cells(Box::new(csv))
             } else {
                 let stem = path
                     .file_stem()
                     .map(|s| s.to_string_lossy().into_owned())
                     .unwrap_or_default();
-                Layout::Wide(Box::new(wide(csv, &header, &stem, reading).map_err(doing)?))
+                Layout::Wide(Box::new(wide(csv, &header, &stem, options).map_err(with_name)?))
             }
         };
         Ok(Source {
             layout,
-            literal: reading.literal,
+            literal: options.literal,
             name,
         })
     }
 
-    /// Bytes of the file up to the end of the last record read, or of the header.
+    /// The byte offset of the end of the last record read, or of the header.
     pub(crate) fn position(&self) -> u64 {
         match &self.layout {
             Layout::Cells(csv) => csv.position().byte(),
@@ -153,7 +153,7 @@ impl Source {
         }
     }
 
-    /// The next record; an error names file and line, and the one after it can still be read.
+    /// Reads the next record. An error names the file and line, and reading can continue after it.
     pub(crate) fn next(&mut self) -> Option<Result<Record>> {
         let literal = self.literal;
         let (at, record) = match &mut self.layout {
@@ -174,7 +174,7 @@ impl Source {
             Layout::Lines { file, line, position } => next_line(file, line, position, literal)?,
         };
         let name = &self.name;
-        let located = |failure: Failure| failure.doing(&format!("{name}, line {at}"));
+        let located = |failure: Failure| failure.context(&format!("{name}, line {at}"));
         Some(record.map_err(located))
     }
 }
@@ -183,11 +183,11 @@ fn field_bytes(text: &str, literal: bool) -> Result<Vec<u8>> {
     if literal {
         return Ok(text.as_bytes().to_vec());
     }
-    unescape(text).map_err(|e| e.next("give --literal if the file holds no escapes"))
+    unescape(text).map_err(|e| e.hint("use --literal if the file does not use escapes"))
 }
 
 fn cell(row: &str, family: &str, qualifier: &str, timestamp: &str, value: &str, literal: bool) -> Result<RowMutation> {
-    let timestamp = times::timestamp(timestamp, 0)?;
+    let timestamp = time::timestamp(timestamp, 0)?;
     let row = RowMutation::new(field_bytes(row, literal)?);
     Ok(row.put(
         family,
@@ -236,68 +236,68 @@ fn next_line(
             continue;
         }
         let parsed = serde_json::from_slice::<Line>(&text)
-            .map_err(|e| Failure::new(Code::Rejected, format!("not a cell as JSON: {e}")));
+            .map_err(|e| Failure::new(ExitStatus::Rejected, format!("invalid JSON cell: {e}")));
         let mutation = parsed.and_then(|l| cell(&l.row, &l.family, &l.qualifier, &l.timestamp, &l.value, literal));
         let record = mutation.map(|mutation| Record { line: *line, mutation });
         return Some((*line, record));
     }
 }
 
-fn wide(csv: csv::Reader<File>, header: &StringRecord, stem: &str, reading: &Reading) -> Result<Wide> {
+fn wide(csv: csv::Reader<File>, header: &StringRecord, stem: &str, options: &ParseOptions) -> Result<Wide> {
     let names = || header.iter().collect::<Vec<_>>().join(", ");
     let find = |name: &str| {
         header.iter().position(|h| h == name).ok_or_else(|| {
             Failure::new(
-                Code::Rejected,
+                ExitStatus::Rejected,
                 format!("there is no column {name:?}; the columns are {}", names()),
             )
         })
     };
-    let time = match &reading.time_column {
+    let time = match &options.time_column {
         Some(name) => find(name)?,
         None => TIME_COLUMNS.iter().find_map(|name| find(name).ok()).ok_or_else(|| {
             Failure::new(
-                Code::Rejected,
-                format!("no time column is named; the columns are {}", names()),
+                ExitStatus::Rejected,
+                format!("no time column found; the columns are {}", names()),
             )
-            .next("say which with --time-column")
+            .hint("name it with --time-column")
         })?,
     };
-    let template = match &reading.row {
+    let template = match &options.row {
         Some(template) => template.as_str(),
         None if find("row").is_ok() => "{row}",
         None => "{file}",
     };
     let row = parts(template, stem, &find)?;
     let taken = |at: &usize| *at == time || row.contains(&Part::Column(*at));
-    let chosen: Vec<usize> = if reading.columns.is_empty() {
+    let chosen: Vec<usize> = if options.columns.is_empty() {
         (0..header.len()).filter(|at| !taken(at)).collect()
     } else {
-        reading.columns.iter().map(|name| find(name)).collect::<Result<_>>()?
+        options.columns.iter().map(|name| find(name)).collect::<Result<_>>()?
     };
     let named = |at: usize| {
         let name = header.get(at).unwrap_or_default();
-        match (name.contains(':'), &reading.family) {
+        match (name.contains(':'), &options.family) {
             (true, _) => {
                 let (family, qualifier) = column(name)?;
                 Ok((at, family, qualifier.unwrap_or_default()))
             }
-            (false, Some(family)) => Ok((at, family.clone(), field_bytes(name, reading.literal)?)),
+            (false, Some(family)) => Ok((at, family.clone(), field_bytes(name, options.literal)?)),
             (false, None) => {
-                Err(Failure::usage(format!("column {name:?} names no family")).next("give one with --family"))
+                Err(Failure::usage(format!("column {name:?} has no family")).hint("specify one with --family"))
             }
         }
     };
     Ok(Wide {
         csv,
         time,
-        unit: reading.time_unit,
+        unit: options.time_unit,
         columns: chosen.into_iter().map(named).collect::<Result<_>>()?,
         row,
     })
 }
 
-/// Cuts a row template into texts and columns. `{{` stands for a brace.
+/// Parses a row key template into literals and column references. `{{` is a literal brace.
 fn parts(template: &str, stem: &str, find: &impl Fn(&str) -> Result<usize>) -> Result<Vec<Part>> {
     let mut parts = Vec::new();
     let mut rest = template;
@@ -311,7 +311,7 @@ fn parts(template: &str, stem: &str, find: &impl Fn(&str) -> Result<usize>) -> R
         }
         let close = rest
             .find('}')
-            .ok_or_else(|| Failure::usage(format!("--row {template:?} lacks a closing brace")))?;
+            .ok_or_else(|| Failure::usage(format!("--row {template:?} is missing a closing brace")))?;
         parts.push(match &rest[..close] {
             "file" => Part::Text(stem.as_bytes().to_vec()),
             name => Part::Column(find(name)?),
@@ -322,17 +322,18 @@ fn parts(template: &str, stem: &str, find: &impl Fn(&str) -> Result<usize>) -> R
     Ok(parts)
 }
 
-/// What an integer counts if nobody says it: microseconds. Seconds or milliseconds of our time would then be some minute of 1970: where
-/// cells expire they would be gone as soon as they are written, and the import have succeeded.
-fn unsaid(number: i64) -> Result<TimeUnit> {
+/// The unit of an integer timestamp without `--time-unit`: microseconds. Values that look like present-day seconds or
+/// milliseconds are rejected. They would land in January 1970, so with a TTL the import would succeed and its cells
+/// would expire immediately.
+fn default_unit(number: i64) -> Result<TimeUnit> {
     const FROM_2001_SECONDS: std::ops::Range<i64> = 1_000_000_000..10_000_000_000;
     let looks_like = match number {
         _ if FROM_2001_SECONDS.contains(&number) => "s",
         _ if FROM_2001_SECONDS.contains(&(number / 1_000)) => "ms",
         _ => return Ok(TimeUnit::Us),
     };
-    let what = format!("the time {number} lies in 1970 if it counts microseconds: say --time-unit {looks_like}, or us");
-    Err(Failure::new(Code::Rejected, what))
+    let message = format!("time {number} is in 1970 if read as microseconds; use --time-unit {looks_like} (or us)");
+    Err(Failure::new(ExitStatus::Rejected, message))
 }
 
 fn wide_record(
@@ -346,10 +347,10 @@ fn wide_record(
     let field = |at: usize| record.get(at).unwrap_or_default();
     let timestamp = match field(time).trim().parse::<i64>() {
         Ok(number) => number
-            .checked_mul(unit.map_or_else(|| unsaid(number), Ok)?.micros())
+            .checked_mul(unit.map_or_else(|| default_unit(number), Ok)?.micros())
             .filter(|micros| *micros >= 0)
-            .ok_or_else(|| Failure::new(Code::Rejected, format!("{number} is not a time")))?,
-        Err(_) => times::timestamp(field(time), 0)?,
+            .ok_or_else(|| Failure::new(ExitStatus::Rejected, format!("{number} is not a time")))?,
+        Err(_) => time::timestamp(field(time), 0)?,
     };
     let mut key = Vec::new();
     for part in row {
@@ -360,7 +361,7 @@ fn wide_record(
     }
     let mut mutation = RowMutation::new(key);
     for (at, family, qualifier) in columns {
-        // An empty field is no reading.
+        // An empty field means that there is no cell.
         if !field(*at).is_empty() {
             mutation = mutation.put(family, qualifier, timestamp, field_bytes(field(*at), literal)?);
         }
@@ -369,7 +370,7 @@ fn wide_record(
 }
 
 #[cfg(test)]
-#[path = "import_input_tests.rs"]
+#[path = "input_tests.rs"]
 mod input_tests;
 
 #[cfg(test)]
@@ -378,8 +379,8 @@ mod tests {
 
     const MICROS: i64 = 1_386_018_900_000_000;
 
-    fn reading() -> Reading {
-        Reading {
+    fn options() -> ParseOptions {
+        ParseOptions {
             family: Some("m".into()),
             time_column: None,
             time_unit: None,
@@ -390,10 +391,10 @@ mod tests {
     }
 
     #[test]
-    fn integers_with_blanks_count_in_their_unit() {
-        let settings = Reading {
+    fn padded_integers_use_the_time_unit() {
+        let settings = ParseOptions {
             time_unit: Some(TimeUnit::S),
-            ..reading()
+            ..options()
         };
         for time in ["1386018900", " 1386018900", "1386018900 "] {
             let records = read("f.csv", &format!("time,v\n{time},1\n"), &settings);
@@ -403,29 +404,29 @@ mod tests {
     }
 
     #[test]
-    fn times_that_look_like_another_unit_are_asked_about() {
+    fn ambiguous_integer_times_require_a_unit() {
         for (time, unit) in [("1386018900", "s"), ("1386018900000", "ms")] {
             let text = format!("time,v\n{time},1\n");
-            let rejected = read("f.csv", &text, &reading()).remove(0).unwrap_err().to_string();
+            let rejected = read("f.csv", &text, &options()).remove(0).unwrap_err().to_string();
             assert!(rejected.contains(&format!("--time-unit {unit}")), "{rejected}");
-            let said = Reading {
+            let explicit = ParseOptions {
                 time_unit: Some(TimeUnit::Us),
-                ..reading()
+                ..options()
             };
-            assert!(read("f.csv", &text, &said)[0].is_ok());
+            assert!(read("f.csv", &text, &explicit)[0].is_ok());
         }
         assert!(
-            read("f.csv", "time,v\n7,1\n1386018900000000,1\n", &reading())
+            read("f.csv", "time,v\n7,1\n1386018900000000,1\n", &options())
                 .iter()
                 .all(Result::is_ok)
         );
     }
 
-    fn read(name: &str, text: &str, reading: &Reading) -> Vec<Result<RowMutation>> {
+    fn read(name: &str, text: &str, options: &ParseOptions) -> Vec<Result<RowMutation>> {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join(name);
         std::fs::write(&path, text).unwrap();
-        let mut source = Source::open(&path, reading).unwrap();
+        let mut source = Source::open(&path, options).unwrap();
         std::iter::from_fn(|| source.next())
             .map(|record| record.map(|r| r.mutation))
             .collect()
@@ -434,18 +435,18 @@ mod tests {
     #[test]
     fn a_sensor_file_is_one_row_named_after_the_file() {
         let text = "timestamp,value\n2013-12-02 21:15:00,73.9\n2013-12-02 21:20:00,\n";
-        let records = read("machine_temperature.csv", text, &reading());
+        let records = read("machine_temperature.csv", text, &options());
         let expected = RowMutation::new("machine_temperature").put("m", "value", MICROS, "73.9");
         assert_eq!(records[0].as_ref().unwrap(), &expected);
-        assert!(records[1].as_ref().unwrap().is_empty(), "an empty field is no reading");
+        assert!(records[1].as_ref().unwrap().is_empty(), "an empty field writes no cell");
     }
 
     #[test]
     fn rows_from_templates_and_times_in_units() {
-        let settings = Reading {
+        let settings = ParseOptions {
             row: Some("d-{id}/{file}{{".into()),
             time_unit: Some(TimeUnit::S),
-            ..reading()
+            ..options()
         };
         let records = read("f.csv", "id,time,n:t,h\n7,1386018900,1,2\n", &settings);
         let expected = RowMutation::new("d-7/f{")
@@ -458,10 +459,10 @@ mod tests {
     fn cells_as_exported_in_both_forms() {
         let expected = RowMutation::new("r\n").put("m", "a,\"b", MICROS, [0, b'x']);
         let csv = "row,family,qualifier,timestamp,value\nr\\x0a,m,\"a,\"\"b\",2013-12-02T21:15:00Z,\\x00x\n";
-        assert_eq!(read("c.csv", csv, &reading())[0].as_ref().unwrap(), &expected);
+        assert_eq!(read("c.csv", csv, &options())[0].as_ref().unwrap(), &expected);
         let json = "{\"row\":\"r\\\\x0a\",\"family\":\"m\",\"qualifier\":\"a,\\\"b\",\
                     \"timestamp\":\"2013-12-02T21:15:00Z\",\"value\":\"\\\\x00x\"}\n\n";
-        assert_eq!(read("c.jsonl", json, &reading())[0].as_ref().unwrap(), &expected);
+        assert_eq!(read("c.jsonl", json, &options())[0].as_ref().unwrap(), &expected);
     }
 
     #[test]
@@ -471,7 +472,7 @@ mod tests {
             format!("time,v\n{before},1\n-1,1\n"),
             format!("row,family,qualifier,timestamp,value\na,m,q,{before},1\n"),
         ] {
-            for record in read("f.csv", &text, &reading()) {
+            for record in read("f.csv", &text, &options()) {
                 let failure = record.unwrap_err();
                 assert!(failure.is_rejection(), "{failure}");
             }
@@ -479,7 +480,7 @@ mod tests {
         let line = format!(
             "{{\"row\":\"a\",\"family\":\"m\",\"qualifier\":\"q\",\"timestamp\":\"{before}\",\"value\":\"\"}}\n"
         );
-        assert!(read("f.jsonl", &line, &reading())[0].is_err());
+        assert!(read("f.jsonl", &line, &options())[0].is_err());
     }
 
     #[test]
@@ -491,7 +492,7 @@ mod tests {
         ] {
             let path = directory.path().join(name);
             std::fs::write(&path, text).unwrap();
-            let mut source = Source::open(&path, &reading()).unwrap();
+            let mut source = Source::open(&path, &options()).unwrap();
             let mut positions = vec![source.position()];
             while source.next().is_some() {
                 positions.push(source.position());
@@ -501,12 +502,12 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_record_is_named_and_the_next_one_read() {
-        let records = read("f.csv", "time,v\nyesterday,1\n2013-12-02 21:15:00,2\n", &reading());
+    fn parsing_continues_after_a_bad_record() {
+        let records = read("f.csv", "time,v\nyesterday,1\n2013-12-02 21:15:00,2\n", &options());
         assert!(records[0].is_err() && records[1].is_ok());
-        let none = Reading {
+        let none = ParseOptions {
             family: None,
-            ..reading()
+            ..options()
         };
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("f.csv");

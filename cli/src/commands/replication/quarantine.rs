@@ -1,51 +1,51 @@
-//! `tidemark replication quarantine …`: rows of a peer that cannot be applied here.
+//! `tidemark replication quarantine`: lists and discards replicated rows that this region cannot apply.
 
-use crate::connect::Context;
+use crate::context::Context;
 use crate::failure::{Failure, Result};
-use crate::output::{Form, Printer, one};
-use crate::text::escape;
-use crate::times::{show, show_duration};
+use crate::output::{OutputFormat, Printer, print_record};
+use crate::syntax::bytes::escape;
+use crate::syntax::time::{format_duration, format_time};
 use clap::{Args, Subcommand};
 use serde_json::Value;
 use std::time::Duration;
 
-/// See the module.
+/// The `replication quarantine` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     List(List),
     Discard(Discard),
 }
 
-/// Show what waits, why, and what to do
+/// List quarantined rows with their cause and the suggested action
 #[derive(Debug, Args)]
 #[command(before_help = "\
 Examples:
   tidemark replication quarantine list telemetry
   tidemark replication quarantine list telemetry --peer west --limit 1000 --output json")]
 pub(crate) struct List {
-    /// The table
+    /// Table name
     table: String,
-    /// Only what came from this peer [default: from all]
+    /// Show only entries from this peer [default: all peers]
     #[arg(long)]
     peer: Option<String>,
-    /// Entries to show, at most 1000
+    /// Maximum number of entries to show, up to 1000
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000))]
     limit: u32,
 }
 
-/// Give rows up for good: the peer does not send them again, and the regions differ by them
+/// Permanently discard quarantined rows; the peer does not resend them, so the regions diverge
 #[derive(Debug, Args)]
 #[command(before_help = "\
 Examples:
   tidemark replication quarantine discard telemetry --peer west --entry 5:2:9:258 --accept-loss
   tidemark replication quarantine discard telemetry --peer west --all --accept-loss")]
 pub(crate) struct Discard {
-    /// The table
+    /// Table name
     table: String,
-    /// The peer that the rows came from
+    /// Peer region that sent the rows
     #[arg(long)]
     peer: String,
-    /// An entry, by the id that `list` shows; repeatable
+    /// ID of an entry to discard, as shown by `list`; repeatable
     #[arg(
         long = "entry",
         value_name = "ID",
@@ -53,23 +53,22 @@ pub(crate) struct Discard {
         required_unless_present = "all"
     )]
     entries: Vec<String>,
-    /// Everything of that peer that waits now
+    /// Discard all current entries from this peer
     #[arg(long)]
     all: bool,
-    /// It is meant: the rows are lost to this region
+    /// Confirm that this region permanently loses the rows
     #[arg(long)]
     accept_loss: bool,
 }
 
-/// Runs it.
 pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
     match command {
-        Command::List(list) => show_entries(list, context).await,
-        Command::Discard(discard) => give_up(discard, context).await,
+        Command::List(list) => list_entries(list, context).await,
+        Command::Discard(discard) => discard_entries(discard, context).await,
     }
 }
 
-async fn show_entries(list: List, context: &Context) -> Result<()> {
+async fn list_entries(list: List, context: &Context) -> Result<()> {
     let admin = context.admin().await?;
     let quarantine = admin
         .list_quarantine(&list.table, list.peer.as_deref(), list.limit)
@@ -80,13 +79,13 @@ async fn show_entries(list: List, context: &Context) -> Result<()> {
         "tablet",
         "cause",
         "written",
-        age_column(context.form),
+        age_column(context.format),
         "rows",
         "bytes",
         "sample_rows",
         "action",
     ];
-    let mut printer = Printer::stdout(context.form, &columns)?;
+    let mut printer = Printer::stdout(context.format, &columns)?;
     for entry in quarantine.entries {
         let sample: Vec<String> = entry.sample_rows.iter().map(|row| escape(row)).collect();
         printer.push(vec![
@@ -96,9 +95,9 @@ async fn show_entries(list: List, context: &Context) -> Result<()> {
             entry.cause.into(),
             match entry.oldest_micros {
                 0 => Value::Null,
-                micros => show(micros).into(),
+                micros => format_time(micros).into(),
             },
-            shown_age(context.form, entry.age_ms),
+            age_value(context.format, entry.age_ms),
             entry.rows.into(),
             entry.bytes.into(),
             sample.into(),
@@ -107,27 +106,27 @@ async fn show_entries(list: List, context: &Context) -> Result<()> {
     }
     printer.finish()?;
     if quarantine.more {
-        eprintln!("there is more than is shown: --limit shows up to 1000 entries");
+        eprintln!("more entries exist; use --limit to show up to 1000");
     }
     Ok(())
 }
 
-fn age_column(form: Form) -> &'static str {
-    match form {
-        Form::Table => "age",
+fn age_column(format: OutputFormat) -> &'static str {
+    match format {
+        OutputFormat::Table => "age",
         _ => "age_ms",
     }
 }
 
-/// People get a duration in words, programs milliseconds.
-fn shown_age(form: Form, age_ms: u64) -> Value {
-    match form {
-        Form::Table => show_duration(Duration::from_secs(age_ms / 1_000)).into(),
+/// A readable duration in tables, and milliseconds in machine-readable formats.
+fn age_value(format: OutputFormat, age_ms: u64) -> Value {
+    match format {
+        OutputFormat::Table => format_duration(Duration::from_secs(age_ms / 1_000)).into(),
         _ => age_ms.into(),
     }
 }
 
-async fn give_up(discard: Discard, context: &Context) -> Result<()> {
+async fn discard_entries(discard: Discard, context: &Context) -> Result<()> {
     let Discard {
         table,
         peer,
@@ -136,21 +135,21 @@ async fn give_up(discard: Discard, context: &Context) -> Result<()> {
         accept_loss,
     } = discard;
     if !accept_loss {
-        let what = match all {
-            true => format!("everything that {peer} wrote to {table} and that waits here"),
-            false => format!("{} entries of {peer} in {table}", entries.len()),
+        let message = match all {
+            true => format!("all quarantined rows from {peer} in {table}"),
+            false => format!("{} entries from {peer} in {table}", entries.len()),
         };
         return Err(Failure::usage(format!(
-            "{what} would be lost to this region: the peer does not send it again, and the regions differ by it"
+            "this region would permanently lose {message}: the peer does not resend them, so the regions would diverge"
         ))
-        .next(format!(
-            "look first: tidemark replication quarantine list {table} --peer {peer}; then repeat with --accept-loss"
+        .hint(format!(
+            "check tidemark replication quarantine list {table} --peer {peer}, then rerun with --accept-loss"
         )));
     }
     let admin = context.admin().await?;
     let discarded = admin.discard_quarantine(&table, &peer, &entries, accept_loss).await?;
     eprintln!(
-        "{} rows of {peer} are lost to this region; the digests of {table} in the two regions may differ from now on",
+        "discarded {} rows from {peer}; the digests of {table} may now differ between the two regions",
         discarded.rows
     );
     let fields = [
@@ -160,5 +159,5 @@ async fn give_up(discard: Discard, context: &Context) -> Result<()> {
         ("rows", discarded.rows.into()),
         ("bytes", discarded.bytes.into()),
     ];
-    one(context.form, &fields)
+    print_record(context.format, &fields)
 }

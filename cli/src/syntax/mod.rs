@@ -1,0 +1,7 @@
+//! The text syntax of arguments and output: bytes, times, column families, selections and split points.
+
+pub(crate) mod bytes;
+pub(crate) mod family;
+pub(crate) mod selection;
+pub(crate) mod splits;
+pub(crate) mod time;
