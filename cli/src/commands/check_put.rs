@@ -10,6 +10,8 @@ use tidemark_client::{CompareOp, Filter, RowMutation, SERVER_TIMESTAMP};
 /// Atomically write cells to a row if a condition holds; exit with code 1 if it does not
 #[derive(Debug, Args)]
 #[command(
+    override_usage = "tidemark check-put <--if ...|--if-present ...|--if-absent ...> \
+        <TABLE> <ROW> <FAMILY:QUALIFIER=VALUE>...",
     group(ArgGroup::new("condition").required(true).args(["if_value", "if_present", "if_absent"])),
     before_help = "\
 Examples:

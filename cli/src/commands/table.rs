@@ -34,6 +34,7 @@ pub(crate) enum Command {
 /// Create a table
 #[derive(Debug, Args)]
 #[command(
+    override_usage = "tidemark table create [OPTIONS] --family <NAME[:SETTINGS]> <TABLE>",
     before_help = "\
 Examples:
   tidemark table create telemetry --family m:ttl=90d --family meta:max-versions=3
