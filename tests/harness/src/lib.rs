@@ -1,18 +1,29 @@
-//! # tidemark-harness: regions of real processes
+//! Test harness that runs regions of real `tidemarkd` processes.
 //!
-//! Starts `tidemarkd` processes on loopback addresses of their own, in directories of their own, and ends only what it
-//! started, by process id. Used by the integration tests and by `./x demo`.
+//! Every node gets its own loopback address and directory. The harness stops only processes that it started, by PID,
+//! and every wait has a deadline. The integration tests, the nemesis and `./x demo` use it.
 //!
 //! ```text
 //! World::start ─> Region east ─> Node 1..3 (tidemarkd, config file, log file, data directory)
 //!              └> Region west ─> Node 1..3
 //! ```
-//! Every wait has a deadline and says what it was waiting for.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`world`] | Starts, stops and restarts regions |
+//! | [`node`] | One server process with its configuration and log |
+//! | [`ready`] | Polling with a deadline, and a minimal HTTP client |
+//! | [`oracle`] | Records acknowledged cells and audits a scan against them |
+//! | `binaries` | Locates the workspace's binaries and rebuilds stale ones |
+//! | `skip` | Reports a test that cannot run on this machine |
 
+mod binaries;
 pub mod node;
 pub mod oracle;
 pub mod ready;
+mod skip;
 pub mod world;
 
 pub use node::{Launch, NodeProcess, NodeSpec};
-pub use world::{RegionHandle, RegionSpec, World, WorldOptions};
+pub use skip::skip;
+pub use world::{LoopbackNet, RegionHandle, RegionSpec, World, WorldOptions};

@@ -1,4 +1,4 @@
-//! One `tidemarkd` process: its configuration, its log file, its life and its several deaths.
+//! Controls one `tidemarkd` process: writes its configuration, starts it, signals it and reads its log.
 
 use anyhow::{Context, Result, bail, ensure};
 use std::fs::{self, File};
@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-/// What a node is told in its configuration file.
+/// The contents of a node's configuration file.
 #[derive(Clone, Debug)]
 pub struct NodeSpec {
     /// Region name.
     pub region: String,
-    /// Region number.
+    /// Region ID.
     pub region_id: u16,
-    /// Node number.
+    /// Node ID.
     pub id: u64,
     /// Zone name.
     pub zone: String,
@@ -21,21 +21,20 @@ pub struct NodeSpec {
     pub grpc: String,
     /// HTTP address.
     pub admin: String,
-    /// All founders: (id, address).
+    /// The seed nodes, as (ID, address).
     pub seeds: Vec<(u64, String)>,
-    /// More TOML, appended as it is.
+    /// Additional TOML, appended verbatim.
     pub extra: String,
 }
 
-/// How a node's process is started, where that is not plainly.
+/// Options for starting a node's process.
 #[derive(Clone, Debug, Default)]
 pub struct Launch {
-    /// Words before the command: a program that changes something about its own process and then becomes the command,
-    /// with the same process id.
+    /// A wrapper command, such as `ip netns exec NAME`. It must `exec` the server, so that the PID stays the same.
     pub prefix: Vec<String>,
-    /// Added to the environment.
+    /// Additional environment variables.
     pub environment: Vec<(String, String)>,
-    /// The data directory; `None` = `data` beside the configuration.
+    /// The data directory. Defaults to `data` next to the configuration file.
     pub data_dir: Option<PathBuf>,
 }
 
@@ -51,13 +50,13 @@ pub struct NodeProcess {
 }
 
 impl NodeProcess {
-    /// Writes the configuration into `dir` and starts nothing yet.
+    /// Writes the configuration into `dir` without starting the process.
     pub fn new(binary: &Path, dir: &Path, spec: NodeSpec) -> Result<NodeProcess> {
-        NodeProcess::launched(binary, dir, spec, Launch::default())
+        NodeProcess::with_launch(binary, dir, spec, Launch::default())
     }
 
-    /// The same, started in another way.
-    pub fn launched(binary: &Path, dir: &Path, spec: NodeSpec, launch: Launch) -> Result<NodeProcess> {
+    /// Like [`NodeProcess::new`], with launch options.
+    pub fn with_launch(binary: &Path, dir: &Path, spec: NodeSpec, launch: Launch) -> Result<NodeProcess> {
         fs::create_dir_all(dir)?;
         let node = NodeProcess {
             spec,
@@ -74,7 +73,7 @@ impl NodeProcess {
     fn config(&self) -> String {
         let s = &self.spec;
         let mut out = format!(
-            "[node]\nid = {}\nzone = \"{}\"\ndata_dir = {:?}\n\n[region]\nname = \"{}\"\nnumber = {}\n\n[listen]\ngrpc = \
+            "[node]\nid = {}\nzone = \"{}\"\ndata_dir = {:?}\n\n[region]\nname = \"{}\"\nid = {}\n\n[listen]\ngrpc = \
              \"{}\"\nadmin = \"{}\"\n\n",
             s.id,
             s.zone,
@@ -90,7 +89,7 @@ impl NodeProcess {
         out + &s.extra
     }
 
-    /// What the node was told.
+    /// The node's configuration.
     pub fn spec(&self) -> &NodeSpec {
         &self.spec
     }
@@ -105,17 +104,17 @@ impl NodeProcess {
         self.dir.join("tidemark.toml")
     }
 
-    /// The log file of all its starts.
+    /// The log file. Restarts append to it.
     pub fn log_path(&self) -> PathBuf {
         self.dir.join("tidemarkd.log")
     }
 
-    /// The process id while it runs.
+    /// The PID, if the process is running.
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
 
-    /// Starts the process; it ends by itself when this process is gone, because its standard input closes then.
+    /// Starts the process. It exits when its standard input closes, so it cannot outlive the harness.
     pub fn start(&mut self) -> Result<()> {
         ensure!(
             self.child.is_none(),
@@ -124,15 +123,15 @@ impl NodeProcess {
             self.spec.region
         );
         let log = File::options().create(true).append(true).open(self.log_path())?;
-        let mut words = self
+        let mut command = self
             .launch
             .prefix
             .iter()
             .map(PathBuf::from)
             .chain([self.binary.clone()]);
-        let first = words.next().context("there is a binary at least")?;
+        let first = command.next().context("the command line is empty")?;
         let child = Command::new(first)
-            .args(words)
+            .args(command)
             .envs(self.launch.environment.iter().cloned())
             .arg("--config")
             .arg(self.config_path())
@@ -147,7 +146,7 @@ impl NodeProcess {
         Ok(())
     }
 
-    /// `kill -9`, and waits until the process is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) -> Result<()> {
         if let Some(mut child) = self.child.take() {
             child.kill()?;
@@ -156,7 +155,7 @@ impl NodeProcess {
         Ok(())
     }
 
-    /// Sends a signal without waiting; the process stays this node's.
+    /// Sends a signal without waiting for its effect.
     pub fn signal(&self, signal: rustix::process::Signal) -> Result<()> {
         let pid = self.pid().context("the node is not running")?;
         let pid = rustix::process::Pid::from_raw(i32::try_from(pid)?).context("pid 0")?;
@@ -164,7 +163,7 @@ impl NodeProcess {
         Ok(())
     }
 
-    /// SIGTERM, then waits at most `limit`. An unclean or late end is an error.
+    /// Sends SIGTERM and waits up to `limit`. Fails unless the process exits successfully in time.
     pub fn stop(&mut self, limit: Duration) -> Result<()> {
         if self.child.is_none() {
             return Ok(());
@@ -173,14 +172,14 @@ impl NodeProcess {
         let status = self.wait_exit(limit)?;
         ensure!(
             status.success(),
-            "node {} ended with {status}:\n{}",
+            "node {} exited with {status}:\n{}",
             self.spec.id,
             self.log_tail(15)
         );
         Ok(())
     }
 
-    /// Waits until the process ends by itself.
+    /// Waits up to `limit` for the process to exit.
     pub fn wait_exit(&mut self, limit: Duration) -> Result<ExitStatus> {
         let child = self.child.as_mut().context("the node is not running")?;
         let deadline = Instant::now() + limit;
@@ -191,7 +190,7 @@ impl NodeProcess {
             }
             if Instant::now() > deadline {
                 bail!(
-                    "node {} of {} did not end within {limit:?}:\n{}",
+                    "node {} of {} did not exit within {limit:?}:\n{}",
                     self.spec.id,
                     self.spec.region,
                     self.log_tail(15)
@@ -201,14 +200,14 @@ impl NodeProcess {
         }
     }
 
-    /// An error if the process ended by itself.
+    /// Fails if the process has exited unexpectedly.
     pub fn check_alive(&mut self) -> Result<()> {
         if let Some(child) = self.child.as_mut()
             && let Some(status) = child.try_wait()?
         {
             self.child = None;
             bail!(
-                "node {} of {} ended by itself with {status}:\n{}",
+                "node {} of {} exited unexpectedly with {status}:\n{}",
                 self.spec.id,
                 self.spec.region,
                 self.log_tail(25)
@@ -229,7 +228,7 @@ impl NodeProcess {
 
 impl Drop for NodeProcess {
     fn drop(&mut self) {
-        // Best effort on the way out; the process would also end by itself when its standard input closes.
+        // Best effort: the process also exits when its standard input closes.
         let _ = self.kill();
     }
 }

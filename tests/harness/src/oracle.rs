@@ -1,12 +1,12 @@
-//! What was acknowledged: the truth that both regions must agree with (O5, O6).
+//! Records acknowledged cells and audits a region's contents against them (O5, O6).
 //!
-//! It knows single-value cells only: `(row, family, qualifier, version) -> value`, each written once with its own version,
-//! which is how a device fleet writes. Concurrent overwrites of one cell are checked by the tests that make them.
+//! The oracle assumes that each `(row, family, qualifier, timestamp)` is written once, as in a device fleet. Tests that
+//! overwrite cells concurrently need their own checker.
 
 use bytes::Bytes;
 use std::collections::HashMap;
 
-/// A cell's coordinate.
+/// A cell's row, family, qualifier and timestamp.
 pub type Coordinate = (Bytes, String, Bytes, i64);
 
 /// Acknowledged cells.
@@ -15,28 +15,28 @@ pub struct Acknowledged {
     cells: HashMap<Coordinate, Bytes>,
 }
 
-/// What an audit found.
+/// The result of an audit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Audit {
-    /// Acknowledged cells in all.
+    /// Total number of acknowledged cells.
     pub acknowledged: u64,
-    /// Acknowledged cells that a region does not show.
+    /// Acknowledged cells that the scan did not return.
     pub missing: u64,
-    /// Cells shown with another value than was acknowledged.
+    /// Cells whose value differs from the acknowledged one.
     pub different: u64,
-    /// Cells shown that were never acknowledged (a write whose answer was lost may be there: not an error by itself).
+    /// Cells that are present but were never acknowledged. This is legal if the write's response was lost.
     pub unacknowledged: u64,
-    /// The first few missing coordinates, for the message.
+    /// The first few missing coordinates, for error messages.
     pub examples: Vec<String>,
 }
 
 impl Acknowledged {
-    /// Notes one acknowledged cell.
-    pub fn note(&mut self, row: Bytes, family: &str, qualifier: Bytes, timestamp: i64, value: Bytes) {
+    /// Records an acknowledged cell.
+    pub fn record(&mut self, row: Bytes, family: &str, qualifier: Bytes, timestamp: i64, value: Bytes) {
         self.cells.insert((row, family.to_owned(), qualifier, timestamp), value);
     }
 
-    /// Takes what another one noted.
+    /// Adds the cells recorded by `other`.
     pub fn merge(&mut self, other: Acknowledged) {
         self.cells.extend(other.cells);
     }
@@ -51,15 +51,15 @@ impl Acknowledged {
         self.cells.is_empty()
     }
 
-    /// Compares with everything that a region shows.
-    pub fn audit(&self, shown: impl IntoIterator<Item = (Coordinate, Bytes)>) -> Audit {
+    /// Compares the acknowledged cells with a full scan of a region.
+    pub fn audit(&self, scanned: impl IntoIterator<Item = (Coordinate, Bytes)>) -> Audit {
         let mut audit = Audit {
             acknowledged: self.cells.len() as u64,
             ..Audit::default()
         };
         let mut found = 0u64;
         let mut seen = std::collections::HashSet::new();
-        for (coordinate, value) in shown {
+        for (coordinate, value) in scanned {
             match self.cells.get(&coordinate) {
                 Some(expected) if *expected == value => found += 1,
                 Some(_) => audit.different += 1,
@@ -87,7 +87,7 @@ mod tests {
     fn an_audit_finds_each_kind_of_difference() {
         let mut oracle = Acknowledged::default();
         for n in 0..3 {
-            oracle.note(
+            oracle.record(
                 Bytes::from_static(b"r"),
                 "m",
                 Bytes::from_static(b"q"),

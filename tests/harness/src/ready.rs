@@ -1,4 +1,4 @@
-//! Waiting for conditions, always with a deadline.
+//! Polling with a deadline, and a minimal HTTP client for the admin endpoints.
 
 use anyhow::{Context, Result, bail};
 use std::future::Future;
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Polls `check` until it says `Some`, at most `limit`. The last error or "not yet" is in the message.
+/// Polls `check` until it returns `Some`. After `limit`, fails with `what` and the result of the last attempt.
 pub async fn wait_for<T, F>(what: &str, limit: Duration, mut check: impl FnMut() -> F) -> Result<T>
 where
     F: Future<Output = Result<Option<T>>>,
@@ -29,7 +29,7 @@ where
     }
 }
 
-/// GET over HTTP/1.1 on loopback: status code and body.
+/// Sends an HTTP/1.1 GET and returns the status code and body.
 pub async fn http_get(address: &str, path: &str) -> Result<(u16, String)> {
     let work = async {
         let mut stream = TcpStream::connect(address).await?;
@@ -42,7 +42,7 @@ pub async fn http_get(address: &str, path: &str) -> Result<(u16, String)> {
             .split(' ')
             .nth(1)
             .and_then(|c| c.parse().ok())
-            .context("not an HTTP answer")?;
+            .context("not an HTTP response")?;
         let body = text
             .split_once("\r\n\r\n")
             .map(|(_, b)| b.to_owned())
@@ -51,5 +51,5 @@ pub async fn http_get(address: &str, path: &str) -> Result<(u16, String)> {
     };
     tokio::time::timeout(Duration::from_secs(5), work)
         .await
-        .context("no HTTP answer within 5 s")?
+        .context("no HTTP response within 5 s")?
 }

@@ -1,5 +1,6 @@
-//! Regions of nodes: starting, waiting until they serve, losing them, getting them back.
+//! Starts, stops and restarts regions of `tidemarkd` processes on a private loopback network.
 
+pub use crate::binaries::binary;
 use crate::node::{NodeProcess, NodeSpec};
 use crate::ready::{http_get, wait_for};
 use anyhow::{Context, Result, bail, ensure};
@@ -11,22 +12,22 @@ use std::time::Duration;
 /// One region to start.
 #[derive(Clone, Debug)]
 pub struct RegionSpec {
-    /// Its name.
+    /// Region name.
     pub name: String,
-    /// Its number.
-    pub number: u16,
-    /// How many nodes, each in a zone of its own.
+    /// Region ID.
+    pub id: u16,
+    /// Number of nodes. Each gets its own zone.
     pub nodes: u64,
 }
 
-/// What to start.
+/// Options for [`World::start`].
 #[derive(Clone, Debug)]
 pub struct WorldOptions {
     /// The regions.
     pub regions: Vec<RegionSpec>,
     /// Appended to every node's configuration.
     pub extra_config: String,
-    /// Where everything is kept; `None` = a temporary directory that goes with the world.
+    /// Directory for configurations, logs and data. Defaults to a temporary directory that is removed on drop.
     pub dir: Option<PathBuf>,
 }
 
@@ -36,7 +37,7 @@ impl WorldOptions {
         WorldOptions {
             regions: vec![RegionSpec {
                 name: "east".into(),
-                number: 1,
+                id: 1,
                 nodes,
             }],
             extra_config: String::new(),
@@ -49,67 +50,85 @@ impl WorldOptions {
         let mut options = WorldOptions::one(nodes);
         options.regions.push(RegionSpec {
             name: "west".into(),
-            number: 2,
+            id: 2,
             nodes,
         });
         options
     }
 }
 
-/// A started region.
+/// The processes of one region.
 #[derive(Debug)]
 pub struct RegionHandle {
-    /// Its name.
+    /// Region name.
     pub name: String,
-    /// Its number.
-    pub number: u16,
-    /// Its nodes, node `id` at index `id - 1`.
+    /// Region ID.
+    pub id: u16,
+    /// The nodes; node `id` is at index `id - 1`.
     pub nodes: Vec<NodeProcess>,
 }
 
-/// All regions of a run. Dropping it ends every process and removes the temporary directory.
+/// All regions of a run. Dropping it kills every process and removes the temporary directory.
 #[derive(Debug)]
 pub struct World {
-    // Before `_dir`: fields drop in order, and processes end before their directories go.
-    /// The regions, as in the options.
+    // Declared before `_dir`: fields drop in order, and the processes must exit before their directory is removed.
+    /// The regions, in the order of the options.
     pub regions: Vec<RegionHandle>,
     root: PathBuf,
     _dir: Option<tempfile::TempDir>,
-    _claim: UdpSocket,
+    _net: LoopbackNet,
 }
 
-/// Distinguishes worlds of one process; with the process id it says where the search for a loopback net begins.
-static WORLDS: AtomicU32 = AtomicU32::new(0);
-
-/// A net `127.a.b` that no other world of this machine gets while the socket lives. All of 127/8 is loopback on Linux.
+/// A network `127.a.b.0/24`, reserved machine-wide until this value is dropped. All of 127/8 is loopback on Linux.
 ///
-/// The nodes' own ports cannot be the claim: they are free whenever a node has been killed.
-fn claim_net(first: u32) -> Result<(String, UdpSocket)> {
-    for number in (0..1_000).map(|step| first.wrapping_add(step)) {
-        let net = format!("127.{}.{}", 16 + number / 250 % 200, 1 + number % 250);
-        match UdpSocket::bind(format!("{net}.1:7310")) {
-            Ok(claim) => return Ok((net, claim)),
-            Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {}
-            Err(error) => return Err(error).with_context(|| format!("claiming the loopback net {net}")),
-        }
+/// A bound UDP socket holds the reservation. The nodes' own ports cannot: they are free while a node is down.
+#[derive(Debug)]
+pub struct LoopbackNet {
+    prefix: String,
+    _socket: UdpSocket,
+}
+
+impl LoopbackNet {
+    /// Reserves a free network.
+    pub fn claim() -> Result<LoopbackNet> {
+        // Varies the start of the search between processes and between calls.
+        static CLAIMS: AtomicU32 = AtomicU32::new(0);
+        let claims = CLAIMS.fetch_add(1, Ordering::Relaxed);
+        LoopbackNet::claim_from(std::process::id().wrapping_mul(31).wrapping_add(claims))
     }
-    bail!("no loopback net is free; see who has UDP port 7310: ss -ulpn")
+
+    fn claim_from(first: u32) -> Result<LoopbackNet> {
+        for index in (0..1_000).map(|step| first.wrapping_add(step)) {
+            let prefix = format!("127.{}.{}", 16 + index / 250 % 200, 1 + index % 250);
+            match UdpSocket::bind(format!("{prefix}.1:7310")) {
+                Ok(_socket) => return Ok(LoopbackNet { prefix, _socket }),
+                Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {}
+                Err(error) => return Err(error).with_context(|| format!("cannot claim loopback network {prefix}")),
+            }
+        }
+        bail!("no loopback network is free; list the holders of UDP port 7310 with: ss -ulpn")
+    }
+
+    /// The IP address of a host in this network.
+    pub fn ip(&self, host: u64) -> String {
+        format!("{}.{host}", self.prefix)
+    }
 }
 
 impl World {
-    /// Starts all nodes and waits until each region serves.
+    /// Starts all nodes and waits until they are ready.
     pub async fn start(options: WorldOptions) -> Result<World> {
         let mut world = World::prepare(options)?;
         for index in 0..world.regions.len() {
             world.regions[index].start_all()?;
         }
         for index in 0..world.regions.len() {
-            world.regions[index].wait_ready(Duration::from_secs(60)).await?;
+            world.regions[index].wait_ready(Duration::from_secs(120)).await?;
         }
         Ok(world)
     }
 
-    /// Writes all configurations and starts nothing.
+    /// Writes all configuration files without starting any process.
     pub fn prepare(options: WorldOptions) -> Result<World> {
         let binary = binary("tidemarkd")?;
         let (root, dir) = match options.dir {
@@ -119,17 +138,16 @@ impl World {
                 (dir.path().to_owned(), Some(dir))
             }
         };
-        let worlds = WORLDS.fetch_add(1, Ordering::Relaxed);
-        let (net, claim) = claim_net(std::process::id().wrapping_mul(31).wrapping_add(worlds))?;
+        let net = LoopbackNet::claim()?;
         let mut regions = Vec::new();
         for region in &options.regions {
-            let address = |node: u64, port: u16| format!("{net}.{}:{port}", u64::from(region.number) * 20 + node);
+            let address = |node: u64, port: u16| format!("{}:{port}", net.ip(u64::from(region.id) * 20 + node));
             let seeds: Vec<(u64, String)> = (1..=region.nodes).map(|n| (n, address(n, 7311))).collect();
             let mut nodes = Vec::new();
             for id in 1..=region.nodes {
                 let spec = NodeSpec {
                     region: region.name.clone(),
-                    region_id: region.number,
+                    region_id: region.id,
                     id,
                     zone: format!("{}-{}", region.name, (b'a' + (id - 1) as u8) as char),
                     grpc: address(id, 7311),
@@ -145,7 +163,7 @@ impl World {
             }
             regions.push(RegionHandle {
                 name: region.name.clone(),
-                number: region.number,
+                id: region.id,
                 nodes,
             });
         }
@@ -153,16 +171,16 @@ impl World {
             regions,
             root,
             _dir: dir,
-            _claim: claim,
+            _net: net,
         })
     }
 
-    /// Where configurations, logs and data are.
+    /// The directory that contains configurations, logs and data.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// The region of that name.
+    /// Looks up a region by name.
     pub fn region(&mut self, name: &str) -> Result<&mut RegionHandle> {
         self.regions
             .iter_mut()
@@ -177,11 +195,11 @@ impl RegionHandle {
         self.nodes.iter().map(|n| n.spec().grpc.clone()).collect()
     }
 
-    /// Writes the configuration of one node more, which is no seed, and starts nothing: as when a cluster grows.
+    /// Configures an additional node that is not a seed, without starting it. Returns its ID.
     pub fn add_node(&mut self, dir: &Path) -> Result<u64> {
-        let last = self.nodes.last().context("a region has nodes")?.spec().clone();
+        let last = self.nodes.last().context("the region has no nodes")?.spec().clone();
         let id = last.id + 1;
-        let beside = |address: &str| -> Result<String> {
+        let next_address = |address: &str| -> Result<String> {
             let address: std::net::SocketAddrV4 = address.parse()?;
             let [a, b, c, d] = address.ip().octets();
             Ok(format!("{a}.{b}.{c}.{}:{}", d + 1, address.port()))
@@ -189,8 +207,8 @@ impl RegionHandle {
         let spec = NodeSpec {
             id,
             zone: format!("{}-{}", self.name, (b'a' + (id - 1) as u8) as char),
-            grpc: beside(&last.grpc)?,
-            admin: beside(&last.admin)?,
+            grpc: next_address(&last.grpc)?,
+            admin: next_address(&last.admin)?,
             ..last
         };
         let node = NodeProcess::new(
@@ -212,7 +230,7 @@ impl RegionHandle {
         Ok(())
     }
 
-    /// `kill -9` of every node: all are hit before the first one's end is awaited.
+    /// Sends SIGKILL to all nodes, then waits for each to exit.
     pub fn kill_all(&mut self) -> Result<()> {
         for node in &self.nodes {
             if node.pid().is_some() {
@@ -222,7 +240,7 @@ impl RegionHandle {
         self.nodes.iter_mut().try_for_each(NodeProcess::kill)
     }
 
-    /// SIGTERM to all at once, then waits for each.
+    /// Sends SIGTERM to all nodes, then waits for each to exit successfully.
     pub fn stop_all(&mut self, limit: Duration) -> Result<()> {
         for node in &self.nodes {
             if node.pid().is_some() {
@@ -234,7 +252,7 @@ impl RegionHandle {
                 let status = node.wait_exit(limit)?;
                 ensure!(
                     status.success(),
-                    "node {} ended with {status}:\n{}",
+                    "node {} exited with {status}:\n{}",
                     node.spec().id,
                     node.log_tail(15)
                 );
@@ -243,15 +261,13 @@ impl RegionHandle {
         Ok(())
     }
 
-    /// The node with that number.
+    /// Looks up a node by ID.
     pub fn node(&mut self, id: u64) -> Result<&mut NodeProcess> {
-        let index = usize::try_from(id)?
-            .checked_sub(1)
-            .context("nodes are numbered from 1")?;
+        let index = usize::try_from(id)?.checked_sub(1).context("node IDs start at 1")?;
         self.nodes.get_mut(index).with_context(|| format!("no node {id}"))
     }
 
-    /// Waits until every running node says that it is ready. A node that ended by itself is an error at once.
+    /// Waits until every running node reports ready. Fails immediately if the awaited node exits.
     pub async fn wait_ready(&mut self, limit: Duration) -> Result<()> {
         for node in &mut self.nodes {
             if node.pid().is_none() {
@@ -268,7 +284,7 @@ impl RegionHandle {
             loop {
                 tokio::select! {
                     done = &mut waiting => {
-                        done.with_context(|| format!("log of the node:\n{}", node.log_tail(25)))?;
+                        done.with_context(|| format!("node log:\n{}", node.log_tail(25)))?;
                         break;
                     }
                     () = tokio::time::sleep(Duration::from_millis(200)) => node.check_alive()?,
@@ -279,26 +295,13 @@ impl RegionHandle {
     }
 }
 
-/// Finds a binary of this workspace beside the running one.
-pub fn binary(name: &str) -> Result<PathBuf> {
-    let own = std::env::current_exe()?;
-    let candidates = own.ancestors().skip(1).take(2).map(|dir| dir.join(name));
-    let found = candidates.into_iter().find(|p| p.is_file());
-    found.with_context(|| {
-        format!(
-            "{name} is not built beside {}; run: cargo build -p tidemark-node -p tidemark-cli",
-            own.display()
-        )
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_net_that_is_claimed_is_passed_over() {
-        let (first, _claim) = claim_net(7).unwrap();
-        assert_ne!(claim_net(7).unwrap().0, first);
+    fn a_claimed_network_is_not_claimed_again() {
+        let first = LoopbackNet::claim_from(7).unwrap();
+        assert_ne!(LoopbackNet::claim_from(7).unwrap().prefix, first.prefix);
     }
 }
