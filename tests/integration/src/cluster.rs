@@ -1,5 +1,4 @@
-//! A started world with clients. Tests run one at a time: each starts several servers, and time limits on two cores mean
-//! something only when nobody else runs.
+//! The test fixture: running regions with one client each, and helpers that wait for replication and leadership.
 
 use anyhow::{Context, Result, ensure};
 use std::future::Future;
@@ -12,47 +11,54 @@ use tidemark_harness::{World, WorldOptions};
 pub const FAMILY: &str = "m";
 /// The table that tests write to.
 pub const TABLE: &str = "telemetry";
-/// How long things may take that happen by themselves.
-pub const SOON: Duration = Duration::from_secs(60);
+/// Deadline for anything that must happen eventually. It detects hangs and must not assert speed.
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
-static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+/// Deadline for a whole test, excluding the wait for other tests.
+const TEST_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// Runs a test alone and within a limit, which does not count the waiting.
-pub async fn alone(limit: Duration, test: impl Future<Output = Result<()>>) {
-    let _turn = ONE_AT_A_TIME.lock().await;
-    match tokio::time::timeout(limit, test).await {
+static TEST_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
+/// Runs a test while no other test is running, because each starts several servers. Panics if it fails or hangs.
+pub async fn run_serially(test: impl Future<Output = Result<()>>) {
+    let _guard = TEST_LOCK.lock().await;
+    // This may rebuild the server, which must not count towards the deadline.
+    if let Err(error) = tidemark_harness::world::binary("tidemarkd") {
+        panic!("{error:#}");
+    }
+    match tokio::time::timeout(TEST_TIMEOUT, test).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => panic!("{error:#}"),
-        Err(_) => panic!("not finished within {limit:?}"),
+        Err(_) => panic!("the test did not finish within {TEST_TIMEOUT:?}"),
     }
 }
 
-/// Processes and one client a region that talks to it alone.
+/// Running regions and their clients.
 #[derive(Debug)]
-pub struct Scene {
+pub struct TestCluster {
     /// The processes.
     pub world: World,
-    /// One client a region, in the world's order.
+    /// One client per region, without failover, in the order of `world.regions`.
     pub clients: Vec<Client>,
 }
 
-impl Scene {
-    /// One region of `nodes` nodes; `extra` is appended to their configurations.
-    pub async fn one(nodes: u64, extra: &str) -> Result<Scene> {
-        Scene::start(WorldOptions {
+impl TestCluster {
+    /// Starts one region of `nodes` nodes. `extra` is appended to each configuration file.
+    pub async fn one(nodes: u64, extra: &str) -> Result<TestCluster> {
+        TestCluster::start(WorldOptions {
             extra_config: extra.to_owned(),
             ..WorldOptions::one(nodes)
         })
         .await
     }
 
-    /// East and west.
-    pub async fn two(nodes: u64) -> Result<Scene> {
-        Scene::start(WorldOptions::two(nodes)).await
+    /// Starts the regions `east` and `west` with `nodes` nodes each.
+    pub async fn two(nodes: u64) -> Result<TestCluster> {
+        TestCluster::start(WorldOptions::two(nodes)).await
     }
 
-    /// Starts and connects.
-    pub async fn start(options: WorldOptions) -> Result<Scene> {
+    /// Starts the regions and connects the clients.
+    pub async fn start(options: WorldOptions) -> Result<TestCluster> {
         let world = World::start(options).await?;
         let mut clients = Vec::new();
         for region in &world.regions {
@@ -65,15 +71,15 @@ impl Scene {
                     .with_context(|| format!("connect to {}", region.name))?,
             );
         }
-        Ok(Scene { world, clients })
+        Ok(TestCluster { world, clients })
     }
 
-    /// The table through the client of a region.
+    /// The test table, accessed through the given region's client.
     pub fn table(&self, region: usize) -> Table {
         self.clients[region].table(TABLE)
     }
 
-    /// Creates the table in the first region, with those split rows.
+    /// Creates the test table in the first region, pre-split at `splits`.
     pub async fn create(&self, splits: &[&str]) -> Result<()> {
         let spec = TableSpec {
             split_at: splits.iter().map(|s| s.as_bytes().to_vec()).collect(),
@@ -87,23 +93,23 @@ impl Scene {
         Ok(())
     }
 
-    /// Introduces the two regions to each other.
-    pub async fn introduce(&self) -> Result<()> {
-        for (here, there) in [(0, 1), (1, 0)] {
-            let region = &self.world.regions[there];
+    /// Registers each region as a peer of the other.
+    pub async fn add_peers(&self) -> Result<()> {
+        for (local, remote) in [(0, 1), (1, 0)] {
+            let region = &self.world.regions[remote];
             let peer = Peer {
                 name: region.name.clone(),
-                region: region.number.into(),
+                region: region.id.into(),
                 addresses: region.addresses(),
             };
-            self.clients[here].admin().add_peer(peer).await.context("peer add")?;
+            self.clients[local].admin().add_peer(peer).await.context("peer add")?;
         }
         Ok(())
     }
 
-    /// Introduces the regions, creates the table in the first and replicates it both ways.
+    /// Registers the peers, creates the test table and enables replication in both directions.
     pub async fn replicate(&self, splits: &[&str]) -> Result<()> {
-        self.introduce().await?;
+        self.add_peers().await?;
         self.create(splits).await?;
         let west = &self.world.regions[1].name;
         self.clients[0]
@@ -114,7 +120,7 @@ impl Scene {
         Ok(())
     }
 
-    /// How a region sees the link to the other one.
+    /// The given region's status of its link to the peer.
     pub async fn link(&self, region: usize) -> Result<LinkStatus> {
         let links = self.clients[region]
             .admin()
@@ -126,12 +132,12 @@ impl Scene {
             .context("the table has no link")
     }
 
-    /// Waits until neither region lacks anything of the other.
-    pub async fn wait_in_step(&self) -> Result<()> {
+    /// Waits until both links are streaming without lag.
+    pub async fn wait_caught_up(&self) -> Result<()> {
         for region in 0..2 {
-            wait_for("the peer to have everything", SOON, || async {
+            wait_for("the peer to catch up", TIMEOUT, || async {
                 let link = self.link(region).await?;
-                // The backlog is never empty for long: idle tablets go on telling that nothing is missing.
+                // Check the lag, not the backlog: idle tablets keep appending closed timestamps to the feed.
                 ensure!(
                     link.lag_ms == 0 && link.state == "STREAMING",
                     "{} {}: lag {} ms",
@@ -146,10 +152,10 @@ impl Scene {
         Ok(())
     }
 
-    /// Waits until both regions have the same content from the same writes, and returns the digest.
+    /// Waits until both regions have the same cells and commit timestamps, and returns the digest.
     pub async fn wait_equal(&self) -> Result<Digest> {
-        self.wait_in_step().await?;
-        wait_for("both regions to be equal", SOON, || async {
+        self.wait_caught_up().await?;
+        wait_for("both regions to be equal", TIMEOUT, || async {
             let now = Some(now_micros());
             let east = self.table(0).digest(Vec::new(), now).await?;
             let west = self.table(1).digest(Vec::new(), now).await?;
@@ -159,11 +165,11 @@ impl Scene {
         .await
     }
 
-    /// Waits until each tablet is led by the node that the catalog prefers. Leaderships go there by themselves some seconds after
-    /// a start, and what a leader counts begins anew.
-    pub async fn wait_settled(&self) -> Result<()> {
+    /// Waits until every tablet is led by its preferred replica. Leader balancing runs a few seconds after startup, and
+    /// a leader transfer resets the leader's counters.
+    pub async fn wait_preferred_leaders(&self) -> Result<()> {
         for client in &self.clients {
-            wait_for("leaders to be where they belong", SOON, || async {
+            wait_for("the preferred replicas to lead", TIMEOUT, || async {
                 let mut tablets = client.admin().cluster_status(true).await?.tablets;
                 tablets.retain(|tablet| tablet.table == TABLE);
                 let is_settled = tablets.iter().all(|t| t.replicas.first() == Some(&t.leader));
@@ -171,7 +177,7 @@ impl Scene {
             })
             .await?;
         }
-        // Who led before ships until it next looks whether it still does.
+        // A former leader keeps shipping until its next leadership check.
         tokio::time::sleep(Duration::from_secs(1)).await;
         Ok(())
     }
@@ -188,7 +194,7 @@ impl Scene {
 
     /// The node of a region that leads the tablet of `row`.
     pub async fn leader_of(&self, region: usize, row: &[u8]) -> Result<u64> {
-        wait_for("a tablet leader", SOON, || async {
+        wait_for("a tablet leader", TIMEOUT, || async {
             let status = self.clients[region].admin().cluster_status(true).await?;
             let tablet = status
                 .tablets

@@ -1,4 +1,4 @@
-//! Running the command line and looking at what it says.
+//! Runs the `tidemark` CLI and captures its output.
 
 use anyhow::{Context, Result, ensure};
 use std::path::PathBuf;
@@ -6,29 +6,29 @@ use std::process::Stdio;
 use std::time::Duration;
 use tidemark_harness::world::binary;
 
-/// `tidemark`, aimed at a region.
+/// The `tidemark` CLI, configured with one region's addresses.
 #[derive(Clone, Debug)]
 pub struct Tidemark {
     binary: PathBuf,
     address: String,
 }
 
-/// What a command said.
+/// The result of a CLI command.
 #[derive(Clone, Debug)]
-pub struct Said {
+pub struct CommandOutput {
     /// Exit code.
     pub code: i32,
-    /// Data.
+    /// Standard output.
     pub stdout: String,
-    /// Talk.
+    /// Standard error.
     pub stderr: String,
 }
 
-/// A command ends within this.
-const COMMAND_MAX: Duration = Duration::from_secs(120);
+/// Guards against a hanging command.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl Tidemark {
-    /// The binary of this workspace, for the region with those nodes.
+    /// Uses this workspace's binary with the given node addresses.
     pub fn new(addresses: &[String]) -> Result<Tidemark> {
         Ok(Tidemark {
             binary: binary("tidemark")?,
@@ -36,8 +36,8 @@ impl Tidemark {
         })
     }
 
-    /// Runs a command and waits for its end.
-    pub async fn run<S: AsRef<str>>(&self, arguments: &[S]) -> Result<Said> {
+    /// Runs a command to completion.
+    pub async fn run<S: AsRef<str>>(&self, arguments: &[S]) -> Result<CommandOutput> {
         let output = tokio::process::Command::new(&self.binary)
             .arg("--address")
             .arg(&self.address)
@@ -45,49 +45,49 @@ impl Tidemark {
             .stdin(Stdio::null())
             .kill_on_drop(true)
             .output();
-        let output = tokio::time::timeout(COMMAND_MAX, output)
+        let output = tokio::time::timeout(COMMAND_TIMEOUT, output)
             .await
-            .context("the command did not end")??;
-        Ok(Said {
+            .context("the command timed out")??;
+        Ok(CommandOutput {
             code: output.status.code().unwrap_or(-1),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
         })
     }
 
-    /// Runs a command that must succeed, and returns its data.
+    /// Runs a command that must succeed, and returns its standard output.
     pub async fn ok<S: AsRef<str>>(&self, arguments: &[S]) -> Result<String> {
-        let said = self.run(arguments).await?;
+        let output = self.run(arguments).await?;
         let line: Vec<&str> = arguments.iter().map(AsRef::as_ref).collect();
         ensure!(
-            said.code == 0,
-            "tidemark {} ended with {}: {}",
+            output.code == 0,
+            "tidemark {} exited with {}: {}",
             line.join(" "),
-            said.code,
-            said.stderr
+            output.code,
+            output.stderr
         );
-        Ok(said.stdout)
+        Ok(output.stdout)
     }
 
-    /// Runs a command that must fail with that code and say each of those words on standard error.
-    pub async fn rejected<S: AsRef<str>>(&self, arguments: &[S], code: i32, words: &[&str]) -> Result<()> {
-        let said = self.run(arguments).await?;
-        let shown: Vec<&str> = arguments
+    /// Runs a command that must exit with `code` and print every fragment to standard error.
+    pub async fn rejected<S: AsRef<str>>(&self, arguments: &[S], code: i32, fragments: &[&str]) -> Result<()> {
+        let output = self.run(arguments).await?;
+        let truncated: Vec<&str> = arguments
             .iter()
             .map(|a| &a.as_ref()[..a.as_ref().len().min(80)])
             .collect();
-        let line = shown.join(" ");
+        let line = truncated.join(" ");
         ensure!(
-            said.code == code,
-            "tidemark {line} ended with {}, not {code}: {}",
-            said.code,
-            said.stderr
+            output.code == code,
+            "tidemark {line} exited with {}, not {code}: {}",
+            output.code,
+            output.stderr
         );
-        for word in words {
+        for fragment in fragments {
             ensure!(
-                said.stderr.contains(word),
-                "tidemark {line} does not say {word:?}: {}",
-                said.stderr
+                output.stderr.contains(fragment),
+                "tidemark {line} did not print {fragment:?}: {}",
+                output.stderr
             );
         }
         Ok(())

@@ -1,23 +1,22 @@
-//! # tidemark-integration: the product as its users meet it
+//! Support code for end-to-end tests with real servers, the client library and the CLI.
 //!
-//! Real processes on loopback, the real client, the real command line. This library holds what the tests share; the tests
-//! are one binary (`tests/all`), so that linking happens once, and they run one at a time, because each of them starts
-//! several servers.
+//! The tests are one binary (`tests/all`), so that they link once. They run one at a time, because each starts several
+//! servers.
 //!
-//! | module | what it holds |
+//! | Module | Responsibility |
 //! |---|---|
-//! | [`scene`] | a started world with clients, one test at a time, each with a time limit |
-//! | [`command`] | running `tidemark` and looking at what it says |
-//! | [`load`] | writers that note what was acknowledged |
-//! | [`shown`] | everything that a region shows, as a map |
-//! | [`history`] | writes with the times at which they ran: which of them may have won? |
-//! | [`mount`] | a small file system that can be full |
+//! | [`cluster`] | Running regions with clients; serial test execution |
+//! | [`command`] | Runs the `tidemark` CLI |
+//! | [`load`] | Background writers that record acknowledgements |
+//! | [`scan`] | Collects a table's cells |
+//! | [`history`] | Last-writer-wins checker |
+//! | [`mount`] | A small tmpfs for disk-full tests |
 //!
-//! **May not know:** the server's insides, except where a test damages them on purpose.
+//! **Must not depend on** server internals, except where a test corrupts files deliberately.
 
+pub mod cluster;
 pub mod command;
 pub mod history;
 pub mod load;
 pub mod mount;
-pub mod scene;
-pub mod shown;
+pub mod scan;

@@ -1,6 +1,6 @@
-//! Writers that note what was acknowledged, and how long the longest of them waited.
+//! Background writers that record acknowledged cells and the longest gap between acknowledgements.
 
-use crate::scene::FAMILY;
+use crate::cluster::FAMILY;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use std::time::{Duration, Instant};
@@ -9,19 +9,19 @@ use tidemark_harness::oracle::{Acknowledged, Coordinate};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// Several writers, each with its own rows, each sending one row after the other.
+/// Concurrent writers. Each writes its own rows, one at a time.
 #[derive(Debug)]
 pub struct Load {
     stop: watch::Sender<bool>,
-    writers: Vec<JoinHandle<Notes>>,
+    writers: Vec<JoinHandle<LoadResult>>,
 }
 
-/// What came of a load.
+/// The result of a [`Load`].
 #[derive(Debug, Default)]
-pub struct Notes {
+pub struct LoadResult {
     /// Acknowledged cells.
     pub acknowledged: Acknowledged,
-    /// Writes that ended with an error.
+    /// Error messages of failed writes.
     pub failed: Vec<String>,
     /// The longest time between two acknowledgements of one writer.
     pub gap: Duration,
@@ -30,8 +30,8 @@ pub struct Notes {
 const QUALIFIERS: [&str; 2] = ["a", "b"];
 
 impl Load {
-    /// Starts `writers` writers; every row is `prefix`, the writer's number and a count, and has two cells of about
-    /// `value_bytes`.
+    /// Starts `writers` writers. A row key consists of `prefix`, the writer's index and a counter. Each row has two
+    /// cells of about `value_bytes`.
     pub fn start(table: &Table, prefix: &str, writers: usize, value_bytes: usize) -> Load {
         let (stop, _) = watch::channel(false);
         let writer = table.writer(WriterOptions {
@@ -48,22 +48,22 @@ impl Load {
         }
     }
 
-    /// Ends the load and returns what was acknowledged.
-    pub async fn end(self) -> Result<Notes> {
+    /// Stops the writers and waits for their outstanding writes.
+    pub async fn end(self) -> Result<LoadResult> {
         self.stop.send_replace(true);
-        let mut all = Notes::default();
+        let mut all = LoadResult::default();
         for writer in self.writers {
-            let notes = writer.await?;
-            all.acknowledged.merge(notes.acknowledged);
-            all.failed.extend(notes.failed);
-            all.gap = all.gap.max(notes.gap);
+            let result = writer.await?;
+            all.acknowledged.merge(result.acknowledged);
+            all.failed.extend(result.failed);
+            all.gap = all.gap.max(result.gap);
         }
         Ok(all)
     }
 }
 
-async fn write_rows(writer: Writer, rows: String, value_bytes: usize, stop: watch::Receiver<bool>) -> Notes {
-    let mut notes = Notes::default();
+async fn write_rows(writer: Writer, rows: String, value_bytes: usize, stop: watch::Receiver<bool>) -> LoadResult {
+    let mut result = LoadResult::default();
     let mut last = Instant::now();
     let mut count = 0u64;
     while !*stop.borrow() {
@@ -81,19 +81,19 @@ async fn write_rows(writer: Writer, rows: String, value_bytes: usize, stop: watc
             Ok(_) => {
                 for q in QUALIFIERS {
                     let (row, q) = (Bytes::from(row.clone()), Bytes::from_static(q.as_bytes()));
-                    notes.acknowledged.note(row, FAMILY, q, timestamp, value.clone());
+                    result.acknowledged.record(row, FAMILY, q, timestamp, value.clone());
                 }
-                notes.gap = notes.gap.max(last.elapsed());
+                result.gap = result.gap.max(last.elapsed());
                 last = Instant::now();
             }
-            Err(error) => notes.failed.push(error.to_string()),
+            Err(error) => result.failed.push(error.to_string()),
         }
     }
-    notes.gap = notes.gap.max(last.elapsed());
-    notes
+    result.gap = result.gap.max(last.elapsed());
+    result
 }
 
-/// Not compressible by much, and different for each row.
+/// Derives an incompressible value from the row key.
 fn value_of(row: &str, bytes: usize) -> Bytes {
     use rand::{RngCore, SeedableRng};
     let seed = row.bytes().fold(0xcbf2_9ce4_8422_2325u64, |h, b| {
@@ -104,16 +104,13 @@ fn value_of(row: &str, bytes: usize) -> Bytes {
     value.into()
 }
 
-/// Fails unless every acknowledged cell is shown with its value.
-pub fn ensure_nothing_lost(acknowledged: &Acknowledged, shown: Vec<(Coordinate, Bytes)>) -> Result<()> {
-    ensure!(
-        !acknowledged.is_empty(),
-        "nothing was acknowledged, so nothing is proved"
-    );
-    let audit = acknowledged.audit(shown);
+/// Fails unless `actual` contains every acknowledged cell with its value.
+pub fn ensure_nothing_lost(acknowledged: &Acknowledged, actual: Vec<(Coordinate, Bytes)>) -> Result<()> {
+    ensure!(!acknowledged.is_empty(), "vacuous test: no write was acknowledged");
+    let audit = acknowledged.audit(actual);
     ensure!(
         audit.missing == 0 && audit.different == 0,
-        "acknowledged writes are lost: {audit:?}"
+        "acknowledged writes were lost: {audit:?}"
     );
     Ok(())
 }

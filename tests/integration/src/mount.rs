@@ -1,4 +1,4 @@
-//! A small file system in memory that can be full. Needs the right to mount.
+//! A small tmpfs for disk-full tests. Mounting it normally requires root.
 
 use anyhow::{Result, ensure};
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts a file system of that many MiB on an existing directory. `None` if this user may not mount.
+    /// Mounts a tmpfs of `mib` MiB on an existing directory. Returns `None` if the user is not allowed to mount.
     pub fn mount(path: &Path, mib: u32) -> Result<Option<SmallDisk>> {
         let size = format!("size={mib}m,mode=0700");
         let output = Command::new("mount")
@@ -21,16 +21,16 @@ impl SmallDisk {
         if output.status.success() {
             return Ok(Some(SmallDisk { path: path.to_owned() }));
         }
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         let denied = ["permission denied", "must be superuser", "only root", "not permitted"];
         ensure!(
-            denied.iter().any(|word| said.to_lowercase().contains(word)),
-            "mount failed: {said}"
+            denied.iter().any(|message| stderr.to_lowercase().contains(message)),
+            "mount failed: {stderr}"
         );
         Ok(None)
     }
 
-    /// Where it is.
+    /// The mount point.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -48,7 +48,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Lazily: a process that ends at the same time may still hold a file.
+        // Unmount lazily, because an exiting process may still have a file open.
         let _ = Command::new("umount").arg("--lazy").arg(&self.path).status();
     }
 }

@@ -1,4 +1,4 @@
-//! Everything that a region shows, cell by cell.
+//! Collects the cells of a scan for comparison.
 
 use anyhow::Result;
 use bytes::Bytes;
@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use tidemark_client::{ScanRequest, Table};
 use tidemark_harness::oracle::Coordinate;
 
-/// All cells of a table, in the order of the scan.
+/// All cells of a table, in scan order.
 pub async fn cells(table: &Table) -> Result<Vec<(Coordinate, Bytes)>> {
-    scanned(table, ScanRequest::all()).await
+    cells_matching(table, ScanRequest::all()).await
 }
 
-/// All cells of a scan, in its order.
-pub async fn scanned(table: &Table, request: ScanRequest) -> Result<Vec<(Coordinate, Bytes)>> {
+/// All cells that `request` selects, in scan order.
+pub async fn cells_matching(table: &Table, request: ScanRequest) -> Result<Vec<(Coordinate, Bytes)>> {
     let mut out = Vec::new();
     let mut rows = std::pin::pin!(table.scan(request));
     while let Some(row) = rows.next().await {
@@ -29,7 +29,7 @@ pub async fn scanned(table: &Table, request: ScanRequest) -> Result<Vec<(Coordin
     Ok(out)
 }
 
-/// All cells of a table, for comparing.
+/// All cells of a table, by coordinate.
 pub async fn map(table: &Table) -> Result<BTreeMap<Coordinate, Bytes>> {
     Ok(cells(table).await?.into_iter().collect())
 }

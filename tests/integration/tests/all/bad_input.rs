@@ -1,19 +1,18 @@
-//! Bad input gets a clear error, end to end, and nothing is written.
+//! Invalid input produces a clear error end to end and writes nothing.
 
 use anyhow::{Context, ensure};
-use std::time::Duration;
 use tidemark_base::limits::{QUALIFIER_BYTES_MAX, ROW_BYTES_MAX};
 use tidemark_client::{ErrorKind, Filter, RowMutation, ScanRequest, now_micros};
+use tidemark_integration::cluster::{FAMILY, TABLE, TestCluster, run_serially};
 use tidemark_integration::command::Tidemark;
-use tidemark_integration::scene::{FAMILY, Scene, TABLE, alone};
-use tidemark_integration::shown;
+use tidemark_integration::scan;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_command_line_says_what_is_wrong() {
-    alone(Duration::from_secs(180), async {
-        let scene = Scene::one(1, "").await?;
-        scene.create(&[]).await?;
-        let tidemark = Tidemark::new(&scene.world.regions[0].addresses())?;
+async fn the_cli_explains_invalid_input() {
+    run_serially(async {
+        let cluster = TestCluster::one(1, "").await?;
+        cluster.create(&[]).await?;
+        let tidemark = Tidemark::new(&cluster.world.regions[0].addresses())?;
         let long = "k".repeat(ROW_BYTES_MAX + 1);
         let cases: &[(&[&str], i32, &[&str])] = &[
             (&["put", "nowhere", "r", "m:q=v"], 1, &["nowhere", "table list"]),
@@ -45,39 +44,42 @@ async fn the_command_line_says_what_is_wrong() {
             (&["get", TABLE, "not-there"], 1, &["not-there"]),
             (&["frobnicate"], 2, &["frobnicate"]),
         ];
-        for (arguments, code, words) in cases {
-            tidemark.rejected(arguments, *code, words).await?;
+        for (arguments, code, fragments) in cases {
+            tidemark.rejected(arguments, *code, fragments).await?;
         }
-        let nobody = Tidemark::new(&["127.0.0.1:1".to_owned()])?;
-        nobody
+        let unreachable = Tidemark::new(&["127.0.0.1:1".to_owned()])?;
+        unreachable
             .rejected(&["--timeout", "2s", "scan", TABLE], 3, &["127.0.0.1:1"])
             .await?;
-        ensure!(shown::cells(&scene.table(0)).await?.is_empty(), "something was written");
+        ensure!(
+            scan::cells(&cluster.table(0)).await?.is_empty(),
+            "something was written"
+        );
         Ok(())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_for_a_lost_region_is_not_carried_out_in_the_other() {
-    alone(Duration::from_secs(120), async {
-        let scene = Scene::one(1, "").await?;
-        scene.create(&[]).await?;
-        let living = scene.world.regions[0].addresses().join(",");
+async fn admin_commands_do_not_fail_over() {
+    run_serially(async {
+        let cluster = TestCluster::one(1, "").await?;
+        cluster.create(&[]).await?;
+        let reachable = cluster.world.regions[0].addresses().join(",");
         let lost = Tidemark::new(&["127.0.0.1:1".to_owned()])?;
-        let other = ["--timeout", "2s", "--region-addresses", &living];
+        let other = ["--timeout", "2s", "--region-addresses", &reachable];
         lost.rejected(
             &[&other[..], &["table", "drop", TABLE, "--yes"]].concat(),
             3,
             &["127.0.0.1:1"],
         )
         .await?;
-        // What tells about one region is not answered by the other: its digest would prove that the two are equal.
-        for about in [&["digest", TABLE][..], &["replication", "status"]] {
-            lost.rejected(&[&other[..], about].concat(), 3, &["127.0.0.1:1"])
+        // Region-specific queries must not fail over: the peer's digest would falsely show that the regions are equal.
+        for command in [&["digest", TABLE][..], &["replication", "status"]] {
+            lost.rejected(&[&other[..], command].concat(), 3, &["127.0.0.1:1"])
                 .await?;
         }
-        // To read there is what the second region was named for.
+        // Ordinary reads do fail over.
         lost.ok(&[&other[..], &["table", "describe", TABLE]].concat()).await?;
         Ok(())
     })
@@ -85,27 +87,30 @@ async fn a_command_for_a_lost_region_is_not_carried_out_in_the_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_export_that_fails_leaves_the_file_of_the_last_one() {
-    alone(Duration::from_secs(120), async {
-        let scene = Scene::one(1, "").await?;
-        let tidemark = Tidemark::new(&scene.world.regions[0].addresses())?;
+async fn a_failed_export_preserves_the_existing_file() {
+    run_serially(async {
+        let cluster = TestCluster::one(1, "").await?;
+        let tidemark = Tidemark::new(&cluster.world.regions[0].addresses())?;
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("kept.csv");
         std::fs::write(&path, "kept")?;
-        let to = path.to_str().context("a path in UTF-8")?;
+        let to = path.to_str().context("the path is not UTF-8")?;
         tidemark
             .rejected(&["export", "nowhere", "--to", to], 1, &["nowhere"])
             .await?;
-        // The server finds out when the export has begun.
-        scene.create(&[]).await?;
+        // Here the server rejects the request only after the export has started.
+        cluster.create(&[]).await?;
         tidemark
             .rejected(&["export", TABLE, "--column", "typo", "--to", to], 1, &["typo"])
             .await?;
         ensure!(std::fs::read_to_string(&path)? == "kept");
-        ensure!(std::fs::read_dir(dir.path())?.count() == 1, "a draft was left");
-        // The columns of a wide file are those of the rows that are chosen, not of the first ones.
+        ensure!(
+            std::fs::read_dir(dir.path())?.count() == 1,
+            "a temporary file was left behind"
+        );
+        // A wide export takes its columns from the selected rows, not from the table's first rows.
         for (row, qualifier) in [("a", "x"), ("b", "y")] {
-            scene.table(0).put(row, FAMILY, qualifier, now_micros(), "1").await?;
+            cluster.table(0).put(row, FAMILY, qualifier, now_micros(), "1").await?;
         }
         let wide = [
             "export",
@@ -130,11 +135,11 @@ async fn an_export_that_fails_leaves_the_file_of_the_last_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn limits_hold_at_the_edge_and_beyond() {
-    alone(Duration::from_secs(120), async {
-        let scene = Scene::one(1, "").await?;
-        scene.create(&[]).await?;
-        let table = scene.table(0);
+async fn limits_are_enforced_at_the_boundary() {
+    run_serially(async {
+        let cluster = TestCluster::one(1, "").await?;
+        cluster.create(&[]).await?;
+        let table = cluster.table(0);
         let put = |row: &str, qualifier: &str| RowMutation::new(row).put(FAMILY, qualifier, now_micros(), "v");
         table.mutate_row(put(&"k".repeat(ROW_BYTES_MAX), "q")).await?;
         table.mutate_row(put("r", &"q".repeat(QUALIFIER_BYTES_MAX))).await?;
@@ -156,12 +161,12 @@ async fn limits_hold_at_the_edge_and_beyond() {
             ensure!(error.kind() == ErrorKind::InvalidArgument, "case {case}: {error:?}");
         }
         let broken = Filter::new().row_regex("(");
-        let error = shown::scanned(&table, ScanRequest::all().filter(broken))
+        let error = scan::cells_matching(&table, ScanRequest::all().filter(broken))
             .await
             .err()
-            .context("a broken regex")?;
+            .context("an invalid regex was accepted")?;
         ensure!(error.to_string().contains("regex"), "{error:?}");
-        ensure!(shown::cells(&table).await?.len() == 3);
+        ensure!(scan::cells(&table).await?.len() == 3);
         Ok(())
     })
     .await;

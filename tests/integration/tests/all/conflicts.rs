@@ -1,5 +1,5 @@
-//! Both regions write and delete the same cells at the same time; both end with the same winners (O5), and each winner is
-//! a write that nobody followed (O6).
+//! Both regions concurrently write and delete the same cells. They converge to the same winners (O5), and no winner was
+//! superseded by a later write (O6).
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
@@ -7,9 +7,9 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::time::{Duration, Instant};
 use tidemark_client::{RowMutation, Table, TimestampRange};
+use tidemark_integration::cluster::{FAMILY, TestCluster, run_serially};
 use tidemark_integration::history::{Effect, History};
-use tidemark_integration::scene::{FAMILY, Scene, alone};
-use tidemark_integration::shown;
+use tidemark_integration::scan;
 
 const ROWS: u32 = 6;
 const QUALIFIERS: u32 = 3;
@@ -17,41 +17,41 @@ const TIMESTAMPS: i64 = 3;
 const WRITERS: u64 = 4;
 const WRITES: u32 = 150;
 
-/// Row, qualifier, version.
+/// Row, qualifier, timestamp.
 type Coordinate = (String, String, i64);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_overwrites_and_deletes_converge_to_the_right_winners() {
-    alone(Duration::from_secs(240), async {
-        let scene = Scene::two(3).await?;
-        scene.replicate(&["c-2", "c-4"]).await?;
+    run_serially(async {
+        let cluster = TestCluster::two(3).await?;
+        cluster.replicate(&["c-2", "c-4"]).await?;
         let writers = (0..2 * WRITERS).map(|n| {
             let region = usize::from(n >= WRITERS);
-            tokio::spawn(write(scene.table(region), n))
+            tokio::spawn(write(cluster.table(region), n))
         });
         let mut history = History::new(Duration::from_millis(5));
         for writer in writers.collect::<Vec<_>>() {
             history.merge(writer.await??);
         }
-        scene.wait_equal().await?;
-        let east = shown::map(&scene.table(0)).await?;
-        let west = shown::map(&scene.table(1)).await?;
+        cluster.wait_equal().await?;
+        let east = scan::map(&cluster.table(0)).await?;
+        let west = scan::map(&cluster.table(1)).await?;
         ensure!(east == west, "the digests are equal and the contents are not");
         let mut puts = 0;
         for coordinate in all_coordinates() {
             let (row, qualifier, timestamp) = coordinate.clone();
             let cell = (Bytes::from(row), FAMILY.to_owned(), Bytes::from(qualifier), timestamp);
-            let shown = east.get(&cell);
-            puts += usize::from(shown.is_some());
+            let actual = east.get(&cell);
+            puts += usize::from(actual.is_some());
             ensure!(
-                history.allows(&coordinate, shown),
-                "{coordinate:?} shows {shown:?}, which was overwritten or deleted"
+                history.allows(&coordinate, actual),
+                "{coordinate:?} has {actual:?}, which was overwritten or deleted"
             );
         }
-        ensure!(puts == east.len(), "cells are shown that nobody wrote");
+        ensure!(puts == east.len(), "the table has cells that were never written");
         ensure!(
             puts > 0 && history.coordinates().count() > puts,
-            "{puts} puts won: nothing is proved"
+            "vacuous test: {puts} puts won"
         );
         Ok(())
     })
@@ -68,27 +68,27 @@ fn all_coordinates() -> impl Iterator<Item = Coordinate> {
     })
 }
 
-/// One writer: mutations of a few rows, one after the other, each awaited.
+/// Applies random mutations to a few rows, one at a time.
 async fn write(table: Table, writer: u64) -> Result<History<Coordinate>> {
     let mut rng = ChaCha8Rng::seed_from_u64(writer);
     let mut history = History::new(Duration::ZERO);
     for count in 0..WRITES {
         let (mutation, effects) = random_mutation(&mut rng, &format!("{writer}/{count}"));
         let began = Instant::now();
-        // A delete is not repeated: if its tablet changes its leader meanwhile, nobody may know what became of it.
+        // Deletes are not retried, so a leader change can leave the outcome unknown.
         let ended = match table.mutate_row(mutation).await {
             Ok(_) => Some(Instant::now()),
             Err(error) if error.is_unknown_outcome() => None,
             Err(error) => return Err(error.into()),
         };
         for (coordinate, effect) in effects {
-            history.note(coordinate, began, ended, effect);
+            history.record(coordinate, began, ended, effect);
         }
     }
     Ok(history)
 }
 
-/// A mutation and what it does to every coordinate that it touches.
+/// Generates a mutation and its effect on every coordinate that it touches.
 fn random_mutation(rng: &mut ChaCha8Rng, value: &str) -> (RowMutation, Vec<(Coordinate, Effect)>) {
     let row = format!("c-{}", rng.random_range(0..ROWS));
     let qualifier = format!("q{}", rng.random_range(0..QUALIFIERS));

@@ -1,4 +1,4 @@
-//! What a node rejects to start on or to read: another cluster's directory, a directory in use, a damaged file.
+//! A node rejects another cluster's data directory, a directory that is in use, and a corrupt SST file.
 
 use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
@@ -7,105 +7,107 @@ use tidemark_client::now_micros;
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::world::binary;
 use tidemark_harness::{NodeProcess, World, WorldOptions};
+use tidemark_integration::cluster::{FAMILY, TIMEOUT, TestCluster, run_serially};
 use tidemark_integration::load::Load;
-use tidemark_integration::scene::{FAMILY, SOON, Scene, alone};
-use tidemark_integration::shown;
+use tidemark_integration::scan;
 
-/// Starts a second node with the first one's data directory and an address of its own; it must end by itself, unhappy.
+/// Starts a server with an edited copy of `owner`'s configuration. It must exit with an error that contains every
+/// fragment.
 fn ensure_rejects(
     owner: &NodeProcess,
     scratch: &Path,
     change: impl Fn(String) -> String,
-    words: &[&str],
+    fragments: &[&str],
 ) -> Result<()> {
     let config = change(std::fs::read_to_string(owner.config_path())?);
     std::fs::create_dir_all(scratch)?;
     let path = scratch.join("other.toml");
     std::fs::write(&path, config)?;
     let output = std::process::Command::new("timeout")
-        .arg("30")
+        .arg(TIMEOUT.as_secs().to_string())
         .arg(binary("tidemarkd")?)
         .arg("--config")
         .arg(&path)
         .stdin(std::process::Stdio::null())
         .output()?;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned() + &String::from_utf8_lossy(&output.stdout);
+    let text = String::from_utf8_lossy(&output.stderr).into_owned() + &String::from_utf8_lossy(&output.stdout);
     let code = output.status.code();
     ensure!(
         code.is_some_and(|c| c != 0 && c != 124),
-        "it started, or hung, with exit code {code:?}: {said}"
+        "the server started or hung, with exit code {code:?}: {text}"
     );
-    for word in words {
-        ensure!(said.contains(word), "it does not say {word:?}: {said}");
+    for fragment in fragments {
+        ensure!(text.contains(fragment), "the output lacks {fragment:?}: {text}");
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_belongs_to_one_process_and_one_cluster() {
-    alone(Duration::from_secs(180), async {
+    run_serially(async {
         let mut world = World::start(WorldOptions::one(1)).await?;
         let scratch = world.root().join("scratch");
-        let elsewhere = |config: String, owner: &NodeProcess| {
+        let with_other_ip = |config: String, owner: &NodeProcess| {
             let ip = owner.spec().grpc.split(':').next().unwrap_or_default().to_owned();
             config.replace(&ip, "127.8.0.9")
         };
         let node = world.regions[0].node(1)?;
         let dir = node.data_dir().display().to_string();
-        ensure_rejects(node, &scratch, |c| elsewhere(c, node), &[&dir])?;
-        node.stop(Duration::from_secs(30))?;
-        let other = |c: String| elsewhere(c, node).replace("name = \"east\"", "name = \"east\"\ncluster = \"other\"");
+        ensure_rejects(node, &scratch, |c| with_other_ip(c, node), &[&dir])?;
+        node.stop(TIMEOUT)?;
+        let other =
+            |c: String| with_other_ip(c, node).replace("name = \"east\"", "name = \"east\"\ncluster = \"other\"");
         ensure_rejects(node, &scratch, other, &["other", "east"])?;
         let other = |c: String| {
             c.replace("[node]\nid = 1", "[node]\nid = 2")
                 .replace("[[seeds]]\nid = 1", "[[seeds]]\nid = 2")
         };
         ensure_rejects(node, &scratch, other, &["node"])?;
-        // And the rightful owner still starts.
+        // The directory's owner still starts.
         node.start()?;
-        world.regions[0].wait_ready(SOON).await
+        world.regions[0].wait_ready(TIMEOUT).await
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_file_is_named_and_nothing_is_dropped_silently() {
-    alone(Duration::from_secs(180), async {
-        let mut scene = Scene::one(1, SMALL).await?;
-        scene.create(&[]).await?;
-        let load = Load::start(&scene.table(0), "k", 4, 16 << 10);
-        let dir = scene.world.regions[0].nodes[0].data_dir();
-        wait_for("a flushed file", SOON, || async {
+async fn a_corrupt_sst_is_reported_and_no_cell_is_dropped_silently() {
+    run_serially(async {
+        let mut cluster = TestCluster::one(1, SMALL).await?;
+        cluster.create(&[]).await?;
+        let load = Load::start(&cluster.table(0), "k", 4, 16 << 10);
+        let dir = cluster.world.regions[0].nodes[0].data_dir();
+        wait_for("a flushed file", TIMEOUT, || async {
             let mut files = Vec::new();
-            // A file may go while the directory is read.
+            // Compaction may delete a file during the listing.
             let _ = collect(&dir, &mut files);
-            // Two: the last one may still be being written, and would go when the node stops.
+            // Wait for two: the newest may be incomplete, and would be deleted at shutdown.
             Ok((files.iter().filter(|(bytes, _)| *bytes > 1 << 20).count() > 1).then_some(()))
         })
         .await?;
-        let notes = load.end().await?;
-        scene.table(0).put("last", FAMILY, "q", now_micros(), "v").await?;
-        let node = scene.world.regions[0].node(1)?;
-        node.stop(Duration::from_secs(30))?;
-        let damaged = damage_greatest_sst(&node.data_dir())?;
-        let name = damaged
+        let result = load.end().await?;
+        cluster.table(0).put("last", FAMILY, "q", now_micros(), "v").await?;
+        let node = cluster.world.regions[0].node(1)?;
+        node.stop(TIMEOUT)?;
+        let corrupt = corrupt_largest_sst(&node.data_dir())?;
+        let name = corrupt
             .file_name()
             .and_then(|n| n.to_str())
-            .context("a name")?
+            .context("the file name is not UTF-8")?
             .to_owned();
         node.start()?;
-        // Either the node says so at once, or the first read of the tablet does; never an answer without the cells.
-        let shown = tokio::time::timeout(SOON, shown::cells(&scene.table(0))).await;
-        if let Ok(Ok(cells)) = &shown {
-            let found = notes.acknowledged.audit(cells.clone());
-            ensure!(found.missing == 0, "cells were dropped without a word: {found:?}");
+        // Either startup or the first read reports the corruption. A scan must never succeed with cells missing.
+        let actual = tokio::time::timeout(Duration::from_secs(60), scan::cells(&cluster.table(0))).await;
+        if let Ok(Ok(cells)) = &actual {
+            let found = result.acknowledged.audit(cells.clone());
+            ensure!(found.missing == 0, "cells were dropped silently: {found:?}");
         }
-        let node = scene.world.regions[0].node(1)?;
-        let said = format!("{:?}\n{}", shown.map(|s| s.map(|c| c.len())), node.log_tail(200));
-        ensure!(said.contains(&name), "nobody names {name}: {said}");
+        let node = cluster.world.regions[0].node(1)?;
+        let output = format!("{:?}\n{}", actual.map(|s| s.map(|c| c.len())), node.log_tail(200));
+        ensure!(output.contains(&name), "no error names {name}: {output}");
         ensure!(
-            said.to_lowercase().contains("tablet"),
-            "nobody names the tablet: {said}"
+            output.to_lowercase().contains("tablet"),
+            "no error names the tablet: {output}"
         );
         Ok(())
     })
@@ -115,8 +117,8 @@ async fn a_damaged_file_is_named_and_nothing_is_dropped_silently() {
 /// Small memtables, so that a few seconds of writes are flushed.
 const SMALL: &str = "[storage]\nmemtables = \"8MiB\"\n";
 
-/// Changes bytes in the middle of the greatest SST file.
-fn damage_greatest_sst(dir: &Path) -> Result<PathBuf> {
+/// Flips bytes in the middle of the largest SST file.
+fn corrupt_largest_sst(dir: &Path) -> Result<PathBuf> {
     let mut files = Vec::new();
     collect(dir, &mut files)?;
     let (length, path) = files

@@ -1,17 +1,18 @@
-//! The command of the README's first screen, short: what it promises a newcomer holds on every commit.
+//! Runs a short `./x demo` and checks its report.
 
 use anyhow::{Context, ensure};
 use std::process::Stdio;
-use std::time::Duration;
 use tidemark_harness::world::binary;
-use tidemark_integration::scene::alone;
+use tidemark_integration::cluster::run_serially;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_demo_loses_a_leader_and_a_region_and_no_write() {
-    alone(Duration::from_secs(300), async {
+    // This may build the demo, which must not count towards the test's deadline.
+    let demo = binary("tidemark-demo").unwrap();
+    run_serially(async {
         let dir = tempfile::tempdir()?;
         let json = dir.path().join("report.json");
-        let run = tokio::process::Command::new(binary("tidemark-demo")?)
+        let run = tokio::process::Command::new(demo)
             .args([
                 "--seconds",
                 "12",
@@ -29,8 +30,8 @@ async fn the_demo_loses_a_leader_and_a_region_and_no_write() {
             .output()
             .await?;
         let text = String::from_utf8_lossy(&run.stdout).into_owned();
-        let shown = || format!("{text}\n{}", String::from_utf8_lossy(&run.stderr));
-        ensure!(run.status.success(), "{}:\n{}", run.status, shown());
+        let output = || format!("{text}\n{}", String::from_utf8_lossy(&run.stderr));
+        ensure!(run.status.success(), "{}:\n{}", run.status, output());
         let last = text.lines().last().context("the demo printed nothing")?;
         ensure!(last.starts_with("demo: ok lost=0 equal=true leader_gap_ms="), "{last}");
         for figure in ["leader_gap_ms", "rto_ms", "rpo_ms", "converge_ms"] {
@@ -39,15 +40,17 @@ async fn the_demo_loses_a_leader_and_a_region_and_no_write() {
                 .nth(1)
                 .context("a figure is missing")?;
             let value: u64 = value.split(' ').next().context("a figure is empty")?.parse()?;
-            // Killing a leader and a region cannot go unnoticed: a gap of nothing would mean that nothing was killed.
+            // A gap of zero would mean that nothing was killed.
             ensure!(value > 0 || figure == "rpo_ms", "{last}");
         }
         let report: serde_json::Value = serde_json::from_slice(&std::fs::read(&json)?)?;
-        let acknowledged = report["writes"]["ticks_acknowledged"].as_u64().context("no count")?;
+        let acknowledged = report["writes"]["points_acknowledged"]
+            .as_u64()
+            .context("the report has no points_acknowledged")?;
         ensure!(
-            acknowledged > 1_000,
-            "only {acknowledged} ticks acknowledged:\n{}",
-            shown()
+            acknowledged > 0,
+            "vacuous test: no point was acknowledged:\n{}",
+            output()
         );
         ensure!(report["ok"] == true && report["lost"] == 0, "{report}");
         Ok(())

@@ -1,15 +1,15 @@
-//! Losing a leader: by `kill -9`, and by a graceful stop that hands leadership over first.
+//! Losing a leader to `kill -9`, and to a graceful stop that transfers leadership first.
 
 use anyhow::{Result, ensure};
 use std::time::Duration;
+use tidemark_integration::cluster::{TIMEOUT, TestCluster, run_serially};
 use tidemark_integration::load::{Load, ensure_nothing_lost};
-use tidemark_integration::scene::{SOON, Scene, alone};
-use tidemark_integration::shown;
+use tidemark_integration::scan;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_leader_loses_nothing_acknowledged() {
-    alone(Duration::from_secs(180), async {
-        let mut scene = Scene::one(3, "").await?;
+    run_serially(async {
+        let mut scene = TestCluster::one(3, "").await?;
         scene.create(&["k1-"]).await?;
         let load = Load::start(&scene.table(0), "k", 4, 200);
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -24,22 +24,22 @@ async fn a_killed_leader_loses_nothing_acknowledged() {
             "writes stood still for {:?}",
             notes.gap
         );
-        ensure_nothing_lost(&notes.acknowledged, shown::cells(&scene.table(0)).await?)?;
+        ensure_nothing_lost(&notes.acknowledged, scan::cells(&scene.table(0)).await?)?;
         scene.world.regions[0].node(leader)?.start()?;
-        scene.world.regions[0].wait_ready(SOON).await?;
-        ensure_nothing_lost(&notes.acknowledged, shown::cells(&scene.table(0)).await?)
+        scene.world.regions[0].wait_ready(TIMEOUT).await?;
+        ensure_nothing_lost(&notes.acknowledged, scan::cells(&scene.table(0)).await?)
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_graceful_stop_hands_leaders_over() {
-    alone(Duration::from_secs(180), async {
-        // An election would take so long that it cannot pass for a hand-over.
-        let slow = "[consensus]\nelection_min_ms = 10000\nelection_max_ms = 12000\n";
-        let mut scene = Scene::one(3, slow).await?;
+    run_serially(async {
+        // The election timeout is so long that an election cannot be mistaken for a leader transfer.
+        let slow = "[consensus]\nelection_timeout_min = \"10s\"\nelection_timeout_max = \"12s\"\n";
+        let mut scene = TestCluster::one(3, slow).await?;
         scene.create(&[]).await?;
-        // The tablet's first election may take as long, and is no part of the gap.
+        // The tablet's first election may take just as long and must not count towards the gap.
         scene.leader_of(0, b"k").await?;
         let load = Load::start(&scene.table(0), "k", 4, 100);
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -58,17 +58,18 @@ async fn a_graceful_stop_hands_leaders_over() {
             "writes stood still for {:?}",
             notes.gap
         );
-        ensure_nothing_lost(&notes.acknowledged, shown::cells(&scene.table(0)).await?)
+        ensure_nothing_lost(&notes.acknowledged, scan::cells(&scene.table(0)).await?)
     })
     .await;
 }
 
-/// Rejected connections say at once that a node is gone; a host without power says nothing. Four nodes, because from then on whose clock is
-/// right is asked of those that are left (R8): their clocks once seemed as wrong as the silence was long, and nobody gave stamps.
+/// A killed process resets connections, but a host without power stays silent. With four nodes, clock trust depends on
+/// the remaining nodes (R8). Regression test: their offsets once appeared to grow with the silence, so no node assigned
+/// commit timestamps.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_node_of_four_stops_nobody_else() {
-    alone(Duration::from_secs(180), async {
-        let mut scene = Scene::one(4, "").await?;
+    run_serially(async {
+        let mut scene = TestCluster::one(4, "").await?;
         scene.create(&[]).await?;
         let load = Load::start(&scene.table(0), "k", 4, 100);
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -82,14 +83,14 @@ async fn a_silent_node_of_four_stops_nobody_else() {
             "writes stood still for {:?}",
             notes.gap
         );
-        ensure_nothing_lost(&notes.acknowledged, shown::cells(&scene.table(0)).await?)
+        ensure_nothing_lost(&notes.acknowledged, scan::cells(&scene.table(0)).await?)
     })
     .await;
 }
 
 /// Waits until another node leads the tablet.
-async fn wait_for_another(scene: &Scene, leader: u64) -> Result<u64> {
-    tidemark_harness::ready::wait_for("another leader", SOON, || async {
+async fn wait_for_another(scene: &TestCluster, leader: u64) -> Result<u64> {
+    tidemark_harness::ready::wait_for("another leader", TIMEOUT, || async {
         let next = scene.leader_of(0, b"k0").await?;
         Ok((next != leader).then_some(next))
     })

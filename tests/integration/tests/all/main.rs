@@ -1,11 +1,12 @@
-//! Tests on real processes. One binary, so that linking happens once; one test at a time, see `scene::alone`.
+//! End-to-end tests with real processes. They share one binary to link once, and run one at a time.
 
 mod bad_input;
 mod bench;
 mod conflicts;
-mod damage;
+mod corruption;
 mod demo;
-mod disk;
+mod disk_full;
+mod disk_loss;
 mod joining;
 mod leaders;
 mod quarantine;
@@ -13,5 +14,5 @@ mod replication;
 mod restarts;
 mod sensors;
 mod series;
-mod single;
-mod wiped;
+mod single_node;
+mod tour;

@@ -1,38 +1,35 @@
-//! Coming back: a follower behind a purged log, and a region whose nodes were all killed.
+//! Recovery after crashes and restarts, snapshot catch-up, and the flushes that bound log replay.
 
 use anyhow::{Context, Result, ensure};
 use std::time::Duration;
 use tidemark_client::{ScanRequest, now_micros};
 use tidemark_harness::ready::{http_get, wait_for};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
 use tidemark_integration::load::{Load, ensure_nothing_lost};
-use tidemark_integration::scene::{FAMILY, SOON, Scene, TABLE, alone};
-use tidemark_integration::shown;
+use tidemark_integration::scan;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_nodes_killed_lose_nothing_acknowledged() {
-    alone(Duration::from_secs(180), async {
-        let mut scene = Scene::one(3, "").await?;
-        scene.create(&["k1-", "k2-"]).await?;
-        let load = Load::start(&scene.table(0), "k", 4, 300);
+    run_serially(async {
+        let mut cluster = TestCluster::one(3, "").await?;
+        cluster.create(&["k1-", "k2-"]).await?;
+        let load = Load::start(&cluster.table(0), "k", 4, 300);
         tokio::time::sleep(Duration::from_secs(3)).await;
-        let east = &mut scene.world.regions[0];
+        let east = &mut cluster.world.regions[0];
         east.kill_all()?;
         east.start_all()?;
-        east.wait_ready(SOON).await?;
+        east.wait_ready(TIMEOUT).await?;
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let notes = load.end().await?;
-        ensure_nothing_lost(&notes.acknowledged, shown::cells(&scene.table(0)).await?)?;
-        // And once more, with nothing under way.
-        let before = scene.table(0).digest(Vec::new(), Some(now_micros())).await?;
-        let east = &mut scene.world.regions[0];
+        let result = load.end().await?;
+        ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(0)).await?)?;
+        // Repeat without writes in flight.
+        let before = cluster.table(0).digest(Vec::new(), Some(now_micros())).await?;
+        let east = &mut cluster.world.regions[0];
         east.kill_all()?;
         east.start_all()?;
-        east.wait_ready(SOON).await?;
-        let after = scene.table(0).digest(Vec::new(), Some(now_micros())).await?;
-        ensure!(
-            before == after,
-            "a restart changed what is shown: {before:?}, {after:?}"
-        );
+        east.wait_ready(TIMEOUT).await?;
+        let after = cluster.table(0).digest(Vec::new(), Some(now_micros())).await?;
+        ensure!(before == after, "a restart changed the digest: {before:?}, {after:?}");
         Ok(())
     })
     .await;
@@ -43,22 +40,25 @@ const SMALL: &str = "[storage]\nlog_segment = \"1MiB\"\nmemtables = \"8MiB\"\n";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_behind_a_purged_log_catches_up_by_snapshot() {
-    alone(Duration::from_secs(240), async {
-        let mut scene = Scene::one(3, SMALL).await?;
-        scene.create(&[]).await?;
-        scene.table(0).put("a-row", FAMILY, "q", now_micros(), "before").await?;
-        let leader = scene.leader_of(0, b"k").await?;
+    run_serially(async {
+        let mut cluster = TestCluster::one(3, SMALL).await?;
+        cluster.create(&[]).await?;
+        cluster
+            .table(0)
+            .put("a-row", FAMILY, "q", now_micros(), "before")
+            .await?;
+        let leader = cluster.leader_of(0, b"k").await?;
         let follower = leader % 3 + 1;
-        // It may be the last to start its replica.
-        let known = wait_for("the follower's replica", SOON, || async {
-            position(&scene, follower, "last").await.map(Some)
+        // The follower may not have started its replica yet.
+        let known = wait_for("the follower's replica", TIMEOUT, || async {
+            position(&cluster, follower, "last").await.map(Some)
         })
         .await?;
-        scene.world.regions[0].node(follower)?.kill()?;
-        let load = Load::start(&scene.table(0), "k", 8, 16 << 10);
-        // From here on the leader does not have what the follower needs next: only a snapshot can help it.
-        let purged = wait_for("the leader to purge its log", Duration::from_secs(90), || async {
-            let purged = position(&scene, leader, "purged").await?;
+        cluster.world.regions[0].node(follower)?.kill()?;
+        let load = Load::start(&cluster.table(0), "k", 8, 16 << 10);
+        // Once the leader has purged the follower's next entry, only a snapshot can catch it up.
+        let purged = wait_for("the leader to purge its log", 3 * TIMEOUT, || async {
+            let purged = position(&cluster, leader, "purged").await?;
             ensure!(
                 purged > known + 1_000,
                 "purged up to {purged}, the follower has {known}"
@@ -66,13 +66,13 @@ async fn a_follower_behind_a_purged_log_catches_up_by_snapshot() {
             Ok(Some(purged))
         })
         .await?;
-        let notes = load.end().await?;
-        let east = &mut scene.world.regions[0];
+        let result = load.end().await?;
+        let east = &mut cluster.world.regions[0];
         east.node(follower)?.start()?;
-        east.wait_ready(SOON).await?;
-        let end = position(&scene, leader, "applied").await?;
-        wait_for("the follower to catch up", SOON, || async {
-            let applied = position(&scene, follower, "applied").await?;
+        east.wait_ready(TIMEOUT).await?;
+        let end = position(&cluster, leader, "applied").await?;
+        wait_for("the follower to catch up", TIMEOUT, || async {
+            let applied = position(&cluster, follower, "applied").await?;
             ensure!(
                 applied >= end,
                 "applied {applied} of {end}, the leader had purged {purged}"
@@ -80,38 +80,41 @@ async fn a_follower_behind_a_purged_log_catches_up_by_snapshot() {
             Ok(Some(()))
         })
         .await?;
-        // With the follower and one other node, and without the leader, nothing is missing.
-        scene.world.regions[0].node(leader)?.kill()?;
-        ensure!(scene.table(0).count(ScanRequest::prefix("a-")).await?.rows == 1);
-        ensure_nothing_lost(&notes.acknowledged, shown::cells(&scene.table(0)).await?)
+        // Without the old leader, the quorum needs the follower. Nothing may be missing.
+        cluster.world.regions[0].node(leader)?.kill()?;
+        ensure!(cluster.table(0).count(ScanRequest::prefix("a-")).await?.rows == 1);
+        ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(0)).await?)
     })
     .await;
 }
 
-/// Without it the store would flush the tablet that is written to, each time anew, because the other holds the memory.
+/// Otherwise the idle tablet would hold the shared memtable budget and force the busy tablet to flush repeatedly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tablet_at_rest_gives_its_memory_to_one_that_is_written_to() {
-    alone(Duration::from_secs(120), async {
-        let scene = Scene::one(1, SMALL).await?;
-        scene.create(&["m"]).await?;
+async fn an_idle_tablet_is_flushed_under_memtable_pressure() {
+    run_serially(async {
+        let cluster = TestCluster::one(1, SMALL).await?;
+        cluster.create(&["m"]).await?;
         let value = vec![7; 16 << 10];
         let fill = async |from: &str, rows: usize| {
             for row in 0..rows {
                 let row = format!("{from}{row:03}");
-                scene.table(0).put(&row, FAMILY, "q", now_micros(), &value).await?;
+                cluster.table(0).put(&row, FAMILY, "q", now_micros(), &value).await?;
             }
             anyhow::Ok(())
         };
         fill("a", 250).await?;
-        let applied = position(&scene, 1, "applied").await?;
+        let applied = position(&cluster, 1, "applied").await?;
         ensure!(
-            position(&scene, 1, "durable").await? < applied,
-            "it was flushed too early"
+            position(&cluster, 1, "durable").await? < applied,
+            "the tablet was flushed too early"
         );
         fill("z", 100).await?;
-        wait_for("the tablet at rest to be flushed", SOON, || async {
-            let durable = position(&scene, 1, "durable").await?;
-            ensure!(durable >= applied, "{durable} of {applied} is in files");
+        wait_for("the idle tablet to be flushed", TIMEOUT, || async {
+            let durable = position(&cluster, 1, "durable").await?;
+            ensure!(
+                durable >= applied,
+                "durable index {durable} is below applied index {applied}"
+            );
             Ok(Some(()))
         })
         .await
@@ -120,40 +123,41 @@ async fn a_tablet_at_rest_gives_its_memory_to_one_that_is_written_to() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_orderly_stop_leaves_nothing_to_apply_again() {
-    alone(Duration::from_secs(120), async {
-        let mut scene = Scene::one(1, "").await?;
-        scene.create(&[]).await?;
+async fn a_graceful_stop_leaves_nothing_to_replay() {
+    run_serially(async {
+        let mut cluster = TestCluster::one(1, "").await?;
+        cluster.create(&[]).await?;
         for row in 0..100 {
             let row = format!("k{row:03}");
-            scene.table(0).put(&row, FAMILY, "q", now_micros(), "v").await?;
+            cluster.table(0).put(&row, FAMILY, "q", now_micros(), "v").await?;
         }
-        let applied = position(&scene, 1, "applied").await?;
+        let applied = position(&cluster, 1, "applied").await?;
         ensure!(
-            position(&scene, 1, "durable").await? < applied,
-            "it was flushed before it had to be"
+            position(&cluster, 1, "durable").await? < applied,
+            "the tablet was flushed too early"
         );
-        let east = &mut scene.world.regions[0];
-        east.node(1)?.stop(Duration::from_secs(30))?;
+        let east = &mut cluster.world.regions[0];
+        east.node(1)?.stop(TIMEOUT)?;
         east.node(1)?.start()?;
-        east.wait_ready(SOON).await?;
-        let durable = position(&scene, 1, "durable").await?;
+        east.wait_ready(TIMEOUT).await?;
+        let durable = position(&cluster, 1, "durable").await?;
         ensure!(
             durable >= applied,
-            "{durable} is in files of {applied} that was applied"
+            "durable index {durable} is below applied index {applied}"
         );
-        ensure!(scene.table(0).count(ScanRequest::all()).await?.rows == 100);
+        ensure!(cluster.table(0).count(ScanRequest::all()).await?.rows == 100);
         Ok(())
     })
     .await;
 }
 
-/// A position in the Raft log of the test's tablet, from the status page of a node; 0 = none yet.
-async fn position(scene: &Scene, node: u64, name: &str) -> Result<u64> {
-    let spec = scene.world.regions[0].nodes[usize::try_from(node)? - 1].spec();
-    let (_, page) = http_get(&spec.admin, "/status").await?;
+/// Reads a Raft log index of the test tablet from a node's `/status` page; 0 if it is not set.
+async fn position(cluster: &TestCluster, node: u64, name: &str) -> Result<u64> {
+    let spec = cluster.world.regions[0].nodes[usize::try_from(node)? - 1].spec();
+    let get = || async { http_get(&spec.admin, "/status").await.map(Some) };
+    let (_, page) = wait_for("the status page", TIMEOUT, get).await?;
     let page: serde_json::Value = serde_json::from_str(&page)?;
-    let tablets = page["tablets"].as_array().context("the status page lists tablets")?;
+    let tablets = page["tablets"].as_array().context("the status page lists no tablets")?;
     let tablet = tablets
         .iter()
         .find(|t| t["table"] == TABLE)

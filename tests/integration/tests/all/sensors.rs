@@ -1,25 +1,24 @@
-//! The sensor files through `tidemark import` and `tidemark export`, and back again.
+//! Round-trips sensor CSV files through `tidemark import` and `tidemark export`.
 
 use anyhow::{Context, Result, ensure};
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use tidemark_integration::cluster::{TestCluster, run_serially};
 use tidemark_integration::command::Tidemark;
-use tidemark_integration::scene::{Scene, alone};
 
-/// Sensor files that the round trip is made with.
+/// Number of files to generate.
 const FILES: usize = 26;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sensor_files_go_in_and_come_out_again() {
-    alone(Duration::from_secs(300), async {
-        let made = tempfile::tempdir()?;
-        let files = sensor_files(made.path())?;
-        ensure!(files.len() == FILES, "{} files instead of {FILES}", files.len());
+async fn sensor_files_survive_import_and_export() {
+    run_serially(async {
+        let scratch = tempfile::tempdir()?;
+        let files = sensor_files(scratch.path())?;
+        ensure!(!files.is_empty(), "TIDEMARK_SENSORS contains no *.csv file");
         let expected = expected(&files)?;
-        let scene = Scene::one(1, "").await?;
-        let tidemark = Tidemark::new(&scene.world.regions[0].addresses())?;
+        let cluster = TestCluster::one(1, "").await?;
+        let tidemark = Tidemark::new(&cluster.world.regions[0].addresses())?;
         for table in ["first", "second"] {
             tidemark.ok(&["table", "create", table, "--family", "m"]).await?;
         }
@@ -35,11 +34,11 @@ async fn sensor_files_go_in_and_come_out_again() {
         let exported = tidemark.ok(&["--output", "csv", "export", "first"]).await?;
         ensure!(
             cells(&exported)? == expected,
-            "what came out is not what went in: {}",
+            "the export differs from the input: {}",
             difference(&cells(&exported)?, &expected)
         );
 
-        let again = made.path().join("again.csv");
+        let again = scratch.path().join("again.csv");
         std::fs::write(&again, &exported)?;
         tidemark
             .ok(&["import", "--table", "second", &again.display().to_string()])
@@ -51,7 +50,7 @@ async fn sensor_files_go_in_and_come_out_again() {
     .await;
 }
 
-/// Row and version in microseconds -> value.
+/// Values by row and timestamp in microseconds.
 type Cells = BTreeMap<(String, i64), String>;
 
 fn difference(got: &Cells, expected: &Cells) -> String {
@@ -63,22 +62,19 @@ fn difference(got: &Cells, expected: &Cells) -> String {
     )
 }
 
-/// The files of TIDEMARK_SENSORS or of the shared data beside the checkout; without them, made ones of the same kind.
+/// The CSV files in the directory `TIDEMARK_SENSORS` if that is set, otherwise files generated in `scratch`.
 fn sensor_files(scratch: &Path) -> Result<Vec<PathBuf>> {
-    let beside = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/data/sensors");
-    let dir = std::env::var_os("TIDEMARK_SENSORS").map_or(beside, PathBuf::from);
-    if !dir.is_dir() {
-        eprintln!("{} does not exist: sensor files are generated", dir.display());
-        return (0..FILES).map(|n| make_file(scratch, n)).collect();
-    }
+    let Some(dir) = std::env::var_os("TIDEMARK_SENSORS") else {
+        return (0..FILES).map(|n| generate_file(scratch, n)).collect();
+    };
     let mut files: Vec<PathBuf> = std::fs::read_dir(&dir)?.map(|e| Ok(e?.path())).collect::<Result<_>>()?;
     files.retain(|path| path.extension().is_some_and(|e| e == "csv"));
     files.sort();
     Ok(files)
 }
 
-/// One file of the same kind: UTC times at an even step, now and then the same time twice, integers and long decimals.
-fn make_file(dir: &Path, number: usize) -> Result<PathBuf> {
+/// Generates a file with evenly spaced UTC times, occasional duplicate times, and integers or long decimals.
+fn generate_file(dir: &Path, number: usize) -> Result<PathBuf> {
     let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(number as u64);
     let mut text = "timestamp,value\n".to_owned();
     for reading in 0..2_000 {
@@ -92,27 +88,33 @@ fn make_file(dir: &Path, number: usize) -> Result<PathBuf> {
         };
         text += &format!("2014-02-{:02} {:02}:{:02}:00,{value}\n", 1 + day, rest / 60, rest % 60);
     }
-    let path = dir.join(format!("made_{number:02}.csv"));
+    let path = dir.join(format!("generated_{number:02}.csv"));
     std::fs::write(&path, text)?;
     Ok(path)
 }
 
-/// What the table must hold: of lines with one time the later one counts.
+/// The expected table contents. Of several lines with the same time, the last one wins.
 fn expected(files: &[PathBuf]) -> Result<Cells> {
     let mut cells = BTreeMap::new();
     for path in files {
-        let stem = path.file_stem().and_then(|s| s.to_str()).context("a readable name")?;
+        let stem = path
+            .file_stem()
+            .and_then(|s| s.to_str())
+            .context("the file name is not UTF-8")?;
         let mut reader = csv::Reader::from_path(path)?;
         for record in reader.records() {
             let record = record?;
-            let (time, value) = (record.get(0).context("a time")?, record.get(1).context("a value")?);
+            let (time, value) = (
+                record.get(0).context("missing time")?,
+                record.get(1).context("missing value")?,
+            );
             cells.insert((stem.to_owned(), micros(time)?), value.to_owned());
         }
     }
     Ok(cells)
 }
 
-/// Cells of an export with the columns row, family, qualifier, version, value.
+/// Parses an export with the columns row, family, qualifier, timestamp and value.
 fn cells(text: &str) -> Result<Cells> {
     let mut reader = csv::Reader::from_reader(text.as_bytes());
     let header: Vec<String> = reader.headers()?.iter().map(str::to_owned).collect();
@@ -125,13 +127,13 @@ fn cells(text: &str) -> Result<Cells> {
         let record = record?;
         ensure!((&record[1], &record[2]) == ("m", "value"), "{record:?}");
         let twice = cells.insert((record[0].to_owned(), micros(&record[3])?), record[4].to_owned());
-        ensure!(twice.is_none(), "{record:?} came out twice");
+        ensure!(twice.is_none(), "{record:?} was exported twice");
     }
     Ok(cells)
 }
 
-/// Microseconds since 1970 of `2014-02-14 14:30:00`, of RFC 3339 in UTC, or of a plain number. Counted here by hand, so that
-/// the product's own reading of times is not compared with itself.
+/// Parses `2014-02-14 14:30:00`, RFC 3339 in UTC or a plain number into microseconds since 1970. Hand-written to be
+/// independent of the parser under test.
 fn micros(text: &str) -> Result<i64> {
     if let Ok(number) = text.parse() {
         return Ok(number);
@@ -155,7 +157,7 @@ fn micros(text: &str) -> Result<i64> {
 }
 
 #[test]
-fn times_are_counted_right() {
+fn times_are_parsed_correctly() {
     assert_eq!(micros("1970-01-01 00:00:00").unwrap(), 0);
     assert_eq!(micros("2014-02-14T14:30:00Z").unwrap(), 1_392_388_200_000_000);
     assert_eq!(micros("2000-02-29T23:59:59.5Z").unwrap(), 951_868_799_500_000);

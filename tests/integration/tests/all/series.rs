@@ -1,5 +1,7 @@
-//! Series families on real processes: the same answers as families of cells, whatever happens to the servers, and in both
-//! regions. Two tables get the same writes; their families have one name and so one id, and so one digest.
+//! A series family returns the same results as a cell family, across crashes and in both regions.
+//!
+//! Two tables receive the same writes. Their families share a name and therefore an ID, so their digests are
+//! comparable.
 
 use anyhow::{Context, Result, ensure};
 use std::time::Duration;
@@ -8,44 +10,45 @@ use tidemark_client::{
     WriterOptions, now_micros,
 };
 use tidemark_harness::ready::wait_for;
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
 use tidemark_integration::command::Tidemark;
-use tidemark_integration::scene::{FAMILY, SOON, Scene, TABLE, alone};
-use tidemark_integration::shown;
+use tidemark_integration::scan;
 
-/// Beside [`TABLE`], which keeps series.
+/// The reference table, with the cell layout. [`TABLE`] uses the series layout.
 const CELLS: &str = "cells";
 const DEVICES: i64 = 20;
-const TICKS: i64 = 300;
-/// Ten seconds, so that the ticks of a device fill several time blocks of five minutes.
+const POINTS: i64 = 300;
+/// Ten seconds, so that a device's points span several five-minute blocks.
 const PERIOD_MICROS: i64 = 10_000_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_series_family_answers_as_one_of_cells_does() {
-    alone(Duration::from_secs(300), async {
-        let mut scene = Scene::two(3).await?;
-        scene.introduce().await?;
-        create(&scene).await?;
-        let west = &scene.world.regions[1].name;
-        scene.clients[0].admin().enable_replication(TABLE, west).await?;
-        let told = scene.clients[1].admin().get_table(TABLE).await?;
+async fn a_series_family_matches_a_cell_family() {
+    run_serially(async {
+        let mut cluster = TestCluster::two(3).await?;
+        cluster.add_peers().await?;
+        create(&cluster).await?;
+        let west = &cluster.world.regions[1].name;
+        cluster.clients[0].admin().enable_replication(TABLE, west).await?;
+        let peer_table = cluster.clients[1].admin().get_table(TABLE).await?;
         ensure!(
-            told.families[0].layout == Some(series()),
-            "the peer made it as {told:?}"
+            peer_table.families[0].layout == Some(series()),
+            "the peer created the table as {peer_table:?}"
         );
-        let began = (now_micros() / PERIOD_MICROS - TICKS) * PERIOD_MICROS;
-        write(&scene, began, 0..TICKS * 2 / 3).await?;
-        same(&scene).await?;
-        // What was not flushed comes back from the log, and on both sides of it are blocks and ticks.
-        scene.world.regions[0].kill_all()?;
-        scene.world.regions[0].start_all()?;
-        scene.world.regions[0].wait_ready(SOON).await?;
-        write(&scene, began, TICKS / 2..TICKS).await?;
-        delete(&scene, began).await?;
-        same(&scene).await?;
-        let digest = scene.wait_equal().await?;
+        let began = (now_micros() / PERIOD_MICROS - POINTS) * PERIOD_MICROS;
+        write(&cluster, began, 0..POINTS * 2 / 3).await?;
+        ensure_same(&cluster).await?;
+        // Unflushed data is replayed from the Raft log. Blocks and unpacked points exist both before and after the
+        // crash.
+        cluster.world.regions[0].kill_all()?;
+        cluster.world.regions[0].start_all()?;
+        cluster.world.regions[0].wait_ready(TIMEOUT).await?;
+        write(&cluster, began, POINTS / 2..POINTS).await?;
+        delete(&cluster, began).await?;
+        ensure_same(&cluster).await?;
+        let digest = cluster.wait_equal().await?;
         ensure!(digest.rows == DEVICES as u64 - 1, "{digest:?}");
-        aggregates(&scene, began).await?;
-        commands(&scene).await
+        aggregates(&cluster, began).await?;
+        commands(&cluster).await
     })
     .await;
 }
@@ -56,7 +59,7 @@ fn series() -> Layout {
     }
 }
 
-async fn create(scene: &Scene) -> Result<()> {
+async fn create(cluster: &TestCluster) -> Result<()> {
     for (name, layout) in [(TABLE, Some(series())), (CELLS, None)] {
         let family = Family {
             layout,
@@ -66,24 +69,24 @@ async fn create(scene: &Scene) -> Result<()> {
             split_at: vec![b"d-10".to_vec()],
             ..TableSpec::new(name, [family])
         };
-        scene.clients[0].admin().create_table(spec).await?;
+        cluster.clients[0].admin().create_table(spec).await?;
     }
     Ok(())
 }
 
-fn tables(scene: &Scene) -> [Table; 2] {
-    [TABLE, CELLS].map(|name| scene.clients[0].table(name))
+fn tables(cluster: &TestCluster) -> [Table; 2] {
+    [TABLE, CELLS].map(|name| cluster.clients[0].table(name))
 }
 
-/// Ticks of all devices; those at the seams are written a second time, with other values.
-async fn write(scene: &Scene, began: i64, ticks: std::ops::Range<i64>) -> Result<()> {
-    for table in tables(scene) {
+/// Writes a range of points for all devices. Values depend on the range, so overlapping calls overwrite points.
+async fn write(cluster: &TestCluster, began: i64, points: std::ops::Range<i64>) -> Result<()> {
+    for table in tables(cluster) {
         let writer = table.writer(WriterOptions::default());
         let mut tickets = Vec::new();
-        for tick in ticks.clone() {
+        for point in points.clone() {
             for device in 0..DEVICES {
-                let number = |metric: i64| ((ticks.start + tick * 7 + device * 3 + metric) % 500) as f64 / 10.0;
-                let at = began + tick * PERIOD_MICROS + device;
+                let number = |metric: i64| ((points.start + point * 7 + device * 3 + metric) % 500) as f64 / 10.0;
+                let at = began + point * PERIOD_MICROS + device;
                 let row = RowMutation::new(format!("d-{device:02}"));
                 let row = (0..4).fold(row, |row, metric| {
                     row.put(FAMILY, format!("m{metric}"), at, number(metric).to_be_bytes())
@@ -98,12 +101,12 @@ async fn write(scene: &Scene, began: i64, ticks: std::ops::Range<i64>) -> Result
     Ok(())
 }
 
-async fn delete(scene: &Scene, began: i64) -> Result<()> {
+async fn delete(cluster: &TestCluster, began: i64) -> Result<()> {
     let some = TimestampRange {
         from: began + 40 * PERIOD_MICROS,
         to: began + 90 * PERIOD_MICROS,
     };
-    for table in tables(scene) {
+    for table in tables(cluster) {
         table
             .mutate_row(RowMutation::new("d-03").delete_column(FAMILY, "m1"))
             .await?;
@@ -119,10 +122,10 @@ async fn delete(scene: &Scene, began: i64) -> Result<()> {
     Ok(())
 }
 
-/// Cell by cell, and by digest.
-async fn same(scene: &Scene) -> Result<()> {
-    let [series, cells] = tables(scene);
-    let (here, there) = (shown::cells(&series).await?, shown::cells(&cells).await?);
+/// Compares the two tables cell by cell and by digest.
+async fn ensure_same(cluster: &TestCluster) -> Result<()> {
+    let [series, cells] = tables(cluster);
+    let (here, there) = (scan::cells(&series).await?, scan::cells(&cells).await?);
     ensure!(
         !here.is_empty() && here == there,
         "{} and {} cells",
@@ -134,8 +137,8 @@ async fn same(scene: &Scene) -> Result<()> {
         ScanRequest::prefix("d-0").filter(filter).reverse(true)
     };
     let (few, same) = (
-        shown::scanned(&series, narrow()).await?,
-        shown::scanned(&cells, narrow()).await?,
+        scan::cells_matching(&series, narrow()).await?,
+        scan::cells_matching(&cells, narrow()).await?,
     );
     ensure!(!few.is_empty() && few == same, "{few:?}\n{same:?}");
     let now = Some(now_micros());
@@ -147,8 +150,8 @@ async fn same(scene: &Scene) -> Result<()> {
     Ok(())
 }
 
-async fn aggregates(scene: &Scene, began: i64) -> Result<()> {
-    let [series, cells] = tables(scene);
+async fn aggregates(cluster: &TestCluster, began: i64) -> Result<()> {
+    let [series, cells] = tables(cluster);
     let part = TimestampRange {
         from: began + 13 * PERIOD_MICROS,
         to: began + 222 * PERIOD_MICROS,
@@ -186,7 +189,7 @@ async fn aggregates(scene: &Scene, began: i64) -> Result<()> {
             .all(|group| group.stats.count == 0 && group.stats.others > 0),
         "{found:?}"
     );
-    // In the other region as well, once it has everything.
+    // The peer region returns the same count once it has caught up.
     let all = || AggregateRequest::of(ScanRequest::all());
     let here: u64 = series
         .aggregate(all())
@@ -194,20 +197,20 @@ async fn aggregates(scene: &Scene, began: i64) -> Result<()> {
         .iter()
         .map(|group| group.stats.count)
         .sum();
-    let west = scene.table(1);
-    wait_for("the other region's aggregate", SOON, || async {
+    let west = cluster.table(1);
+    wait_for("the other region's aggregate", TIMEOUT, || async {
         let there: u64 = west.aggregate(all()).await?.iter().map(|group| group.stats.count).sum();
         Ok((here == there).then_some(()))
     })
     .await
 }
 
-/// What an operator and an analyst type.
-async fn commands(scene: &Scene) -> Result<()> {
-    let tidemark = Tidemark::new(&scene.world.regions[0].addresses())?;
-    let said = tidemark.ok(&["table", "describe", TABLE]).await?;
-    ensure!(said.contains("layout=series,block=5m"), "{said}");
-    let said = tidemark
+/// Checks the CLI commands that handle series families.
+async fn commands(cluster: &TestCluster) -> Result<()> {
+    let tidemark = Tidemark::new(&cluster.world.regions[0].addresses())?;
+    let output = tidemark.ok(&["table", "describe", TABLE]).await?;
+    ensure!(output.contains("layout=series,block=5m"), "{output}");
+    let output = tidemark
         .ok(&[
             "aggregate",
             TABLE,
@@ -220,10 +223,10 @@ async fn commands(scene: &Scene) -> Result<()> {
             "d-07",
         ])
         .await?;
-    let group: serde_json::Value = serde_json::from_str(said.trim()).context("one line of JSON")?;
+    let group: serde_json::Value = serde_json::from_str(output.trim()).context("expected one line of JSON")?;
     ensure!(
-        group["row"] == "d-07" && group["count"] == TICKS && group["others"] == 0,
-        "{said}"
+        group["row"] == "d-07" && group["count"] == POINTS && group["others"] == 0,
+        "{output}"
     );
     let set = ["table", "alter", CELLS, "--set-family", "m:layout=series"];
     tidemark.rejected(&set, 1, &["layout", "add another family"]).await

@@ -1,36 +1,35 @@
-//! One node: a put and a scan through every door, and `--dev` without any configuration.
+//! A single node: the CLI and the client library see each other's writes, and `--dev` needs no configuration.
 
 use anyhow::{Context, Result, ensure};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 use tidemark_client::{Client, ClientOptions, Family, RowMutation, ScanRequest, TableSpec, now_micros};
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_harness::world::binary;
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
 use tidemark_integration::command::Tidemark;
-use tidemark_integration::scene::{FAMILY, SOON, Scene, TABLE, alone};
-use tidemark_integration::shown;
+use tidemark_integration::scan;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_put_through_one_door_is_seen_through_the_other() {
-    alone(Duration::from_secs(120), async {
-        let scene = Scene::one(1, "").await?;
-        let tidemark = Tidemark::new(&scene.world.regions[0].addresses())?;
+async fn the_cli_and_the_client_see_each_others_writes() {
+    run_serially(async {
+        let cluster = TestCluster::one(1, "").await?;
+        let tidemark = Tidemark::new(&cluster.world.regions[0].addresses())?;
         tidemark.ok(&["table", "create", TABLE, "--family", FAMILY]).await?;
         tidemark
             .ok(&["put", TABLE, "device-17", "m:temperature=21.5", "m:humidity=40"])
             .await?;
-        let row = scene
+        let row = cluster
             .table(0)
             .get("device-17")
             .await?
-            .context("the row of the command line")?;
+            .context("the row written by the CLI is missing")?;
         ensure!(row.cells.len() == 2, "{row:?}");
         ensure!(row.value(FAMILY, "temperature").is_some_and(|v| v == "21.5"), "{row:?}");
 
         let timestamp = now_micros();
-        scene
+        cluster
             .table(0)
             .mutate_row(RowMutation::new("device-18").put(FAMILY, "temperature", timestamp, "-3"))
             .await?;
@@ -43,12 +42,12 @@ async fn a_put_through_one_door_is_seen_through_the_other() {
         );
         let one = tidemark.ok(&["--output", "jsonl", "get", TABLE, "device-18"]).await?;
         ensure!(one.contains("device-18") && !one.contains("device-17"), "{one}");
-        ensure!(shown::cells(&scene.table(0)).await?.len() == 3);
+        ensure!(scan::cells(&cluster.table(0)).await?.len() == 3);
 
         tidemark.ok(&["delete", TABLE, "device-17"]).await?;
         ensure!(
-            shown::cells(&scene.table(0)).await?.len() == 1,
-            "the deleted row is still shown"
+            scan::cells(&cluster.table(0)).await?.len() == 1,
+            "the deleted row is still visible"
         );
         Ok(())
     })
@@ -57,11 +56,12 @@ async fn a_put_through_one_door_is_seen_through_the_other() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dev_mode_serves_without_configuration() {
-    alone(Duration::from_secs(120), async {
+    run_serially(async {
         let dir = tempfile::tempdir()?;
-        // Addresses of its own: the default ones may be taken on the machine that runs this.
-        let net = format!("127.9.{}.1", std::process::id() % 250 + 1);
-        let (grpc, admin) = (format!("{net}:7311"), format!("{net}:7312"));
+        // The default addresses may be in use on this machine.
+        let net = tidemark_harness::LoopbackNet::claim()?;
+        let ip = net.ip(1);
+        let (grpc, admin) = (format!("{ip}:7311"), format!("{ip}:7312"));
         let mut server = Command::new(binary("tidemarkd")?)
             .args([
                 "--dev",
@@ -77,7 +77,7 @@ async fn dev_mode_serves_without_configuration() {
             .stderr(Stdio::null())
             .spawn()?;
         let checked = async {
-            wait_for("the server to be ready", SOON, || async {
+            wait_for("the server to be ready", TIMEOUT, || async {
                 Ok((http_get(&admin, "/readyz").await?.0 == 200).then_some(()))
             })
             .await?;
@@ -95,9 +95,9 @@ async fn dev_mode_serves_without_configuration() {
             ensure_private(&dir.path().join("tidemark-dev"))
         }
         .await;
-        // Closes its standard input, which ends it.
+        // Closing standard input stops the server.
         drop(server.stdin.take());
-        let ended = wait_for("the server to end", SOON, || {
+        let ended = wait_for("the server to exit", TIMEOUT, || {
             std::future::ready(Ok(server.try_wait().ok().flatten()))
         })
         .await;
@@ -105,18 +105,22 @@ async fn dev_mode_serves_without_configuration() {
             server.kill()?;
         }
         checked?;
-        ensure!(ended?.success(), "the server did not end cleanly");
+        ensure!(ended?.success(), "the server did not exit cleanly");
         Ok(())
     })
     .await;
 }
 
-/// Data is nobody else's: files 0600, directories 0700.
+/// Checks that only the owner can access the data: files have mode 0600 and directories 0700.
 fn ensure_private(path: &Path) -> Result<()> {
     let metadata = std::fs::symlink_metadata(path)?;
     let mode = metadata.permissions().mode() & 0o777;
-    let right = if metadata.is_dir() { 0o700 } else { 0o600 };
-    ensure!(mode == right, "{} has mode {mode:o}, not {right:o}", path.display());
+    let expected = if metadata.is_dir() { 0o700 } else { 0o600 };
+    ensure!(
+        mode == expected,
+        "{} has mode {mode:o}, not {expected:o}",
+        path.display()
+    );
     if metadata.is_dir() {
         for entry in std::fs::read_dir(path)? {
             ensure_private(&entry?.path())?;
