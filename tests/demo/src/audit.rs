@@ -1,51 +1,51 @@
-//! Comparing what a region shows with what was acknowledged: everything by a scan, cell by cell.
+//! Audits a full scan of a region against the acknowledged writes, cell by cell.
 
-use crate::load::{BEAT, FAMILY, Shared};
+use crate::cluster::TABLE;
+use crate::load::{FAMILY, LoadState, PROBE_QUALIFIER};
 use crate::report::RegionReport;
-use crate::stage::TABLE;
 use anyhow::{Context, Result};
 use futures::StreamExt;
 use std::collections::{HashMap, HashSet};
 use tidemark_client::{Client, Row, ScanRequest};
 use tidemark_harness::oracle::{Acknowledged, Coordinate};
 
-/// Rows that no fleet writes.
+/// Prefix of the rows loaded from sensor files.
 const SENSOR_ROWS: &[u8] = b"sensor/";
 
-/// What one scan of a region showed.
+/// The result of scanning one region.
 #[derive(Debug)]
-pub struct Shown {
-    /// The fleet's cells, compared while they were read.
+pub struct ScanResult {
+    /// The fleet's cells, compared with the ledger during the scan.
     pub check: crate::ledger::Check,
-    /// Versions of each probe row.
-    pub beats: HashMap<String, HashSet<i64>>,
+    /// The timestamps in each probe row.
+    pub probes: HashMap<String, HashSet<i64>>,
     /// Cells of sensor rows.
     pub sensors: Vec<(Coordinate, bytes::Bytes)>,
-    /// Probe cells whose value is not what was written.
-    pub beats_different: u64,
-    /// Cells of rows and columns that nobody writes.
-    pub strangers: u64,
+    /// Probe cells with a wrong value.
+    pub probes_different: u64,
+    /// Cells in columns that the demo never writes.
+    pub unexpected_cells: u64,
 }
 
 /// Scans the whole table in one region.
-pub async fn scan(client: &Client, shared: &Shared) -> Result<Shown> {
+pub async fn scan(client: &Client, shared: &LoadState) -> Result<ScanResult> {
     let check = shared.ledger.lock().check();
-    let mut shown = Shown {
+    let mut scanned = ScanResult {
         check,
-        beats: HashMap::new(),
+        probes: HashMap::new(),
         sensors: Vec::new(),
-        beats_different: 0,
-        strangers: 0,
+        probes_different: 0,
+        unexpected_cells: 0,
     };
     let mut rows = std::pin::pin!(client.table(TABLE).scan(ScanRequest::all()));
     while let Some(row) = rows.next().await {
-        shown.take(shared, &row.context("the audit's scan broke off")?);
+        scanned.add_row(shared, &row.context("the audit scan failed")?);
     }
-    Ok(shown)
+    Ok(scanned)
 }
 
-impl Shown {
-    fn take(&mut self, shared: &Shared, row: &Row) {
+impl ScanResult {
+    fn add_row(&mut self, shared: &LoadState, row: &Row) {
         if row.key.starts_with(SENSOR_ROWS) {
             let cells = row.cells.iter().map(|c| {
                 (
@@ -56,70 +56,70 @@ impl Shown {
             self.sensors.extend(cells);
             return;
         }
-        if row.key.ends_with(b"~beat") {
+        if row.key.ends_with(b"~probe") {
             let timestamps = self
-                .beats
+                .probes
                 .entry(String::from_utf8_lossy(&row.key).into_owned())
                 .or_default();
             for cell in &row.cells {
-                let ours = *cell.family == *FAMILY && cell.qualifier == BEAT.as_bytes();
-                self.strangers += u64::from(!ours);
-                self.beats_different += u64::from(ours && cell.value != cell.timestamp.to_string().as_bytes());
+                let is_probe = *cell.family == *FAMILY && cell.qualifier == PROBE_QUALIFIER.as_bytes();
+                self.unexpected_cells += u64::from(!is_probe);
+                self.probes_different += u64::from(is_probe && cell.value != cell.timestamp.to_string().as_bytes());
                 timestamps.insert(cell.timestamp);
             }
             return;
         }
         let ledger = shared.ledger.lock();
         for cell in &row.cells {
-            self.strangers += u64::from(*cell.family != *FAMILY);
-            ledger.see(&mut self.check, &row.key, &cell.qualifier, cell.timestamp, &cell.value);
+            self.unexpected_cells += u64::from(*cell.family != *FAMILY);
+            ledger.observe(&mut self.check, &row.key, &cell.qualifier, cell.timestamp, &cell.value);
         }
     }
 
     fn timestamps(&self, row: &str) -> HashSet<i64> {
-        self.beats.get(row).cloned().unwrap_or_default()
+        self.probes.get(row).cloned().unwrap_or_default()
     }
 }
 
-/// How much of what east acknowledged this region lacks: row mutations, and when the oldest of them was acknowledged (in
-/// microseconds of the run).
-pub fn missing_of_east(shared: &Shared, probe_rows: &[String], shown: &Shown) -> (u64, Option<u64>) {
-    let (mut count, mut oldest) = shared.ledger.lock().missing_of(0, &shown.check);
-    for (beats, row) in shared.beats.iter().zip(probe_rows) {
-        let (more, when) = beats.lock().missing(Some(0), &shown.timestamps(row));
+/// Counts the row mutations that east acknowledged but the scan lacks. Also returns when the oldest was acknowledged,
+/// in microseconds since the start of the run.
+pub fn missing_of_east(shared: &LoadState, probe_rows: &[String], scanned: &ScanResult) -> (u64, Option<u64>) {
+    let (mut count, mut oldest) = shared.ledger.lock().missing_of(0, &scanned.check);
+    for (probes, row) in shared.probes.iter().zip(probe_rows) {
+        let (more, when) = probes.lock().missing(Some(0), &scanned.timestamps(row));
         count += more;
         oldest = [oldest, when].into_iter().flatten().min();
     }
     (count, oldest)
 }
 
-/// Compares everything acknowledged with what a region shows.
-pub fn full(
-    shared: &Shared,
+/// Compares a scan with all acknowledged writes. Returns the counts and examples of missing or wrong cells.
+pub fn compare(
+    shared: &LoadState,
     probe_rows: &[String],
     sensors: &Acknowledged,
-    shown: Shown,
+    scanned: ScanResult,
 ) -> (RegionReport, Vec<String>) {
-    let verdict = shared.ledger.lock().verdict(&shown.check);
+    let summary = shared.ledger.lock().summary(&scanned.check);
     let mut report = RegionReport {
-        cells_missing: verdict.cells_missing,
-        cells_different: verdict.cells_different + shown.beats_different,
-        unacknowledged_shown: verdict.unacknowledged_shown,
-        strangers: verdict.strangers + shown.strangers,
+        cells_missing: summary.cells_missing,
+        cells_different: summary.cells_different + scanned.probes_different,
+        unacknowledged_present: summary.unacknowledged_present,
+        unexpected_cells: summary.unexpected_cells + scanned.unexpected_cells,
         ..RegionReport::default()
     };
-    let mut examples = verdict.examples;
-    for (beats, row) in shared.beats.iter().zip(probe_rows) {
-        let (missing, _) = beats.lock().missing(None, &shown.timestamps(row));
+    let mut examples = summary.examples;
+    for (probes, row) in shared.probes.iter().zip(probe_rows) {
+        let (missing, _) = probes.lock().missing(None, &scanned.timestamps(row));
         report.cells_missing += missing;
         if missing > 0 {
-            examples.push(format!("{missing} beats of {row}"));
+            examples.push(format!("{missing} probes of {row}"));
         }
     }
-    let audit = sensors.audit(shown.sensors);
+    let audit = sensors.audit(scanned.sensors);
     report.cells_missing += audit.missing;
     report.cells_different += audit.different;
-    report.strangers += audit.unacknowledged;
+    report.unexpected_cells += audit.unacknowledged;
     examples.extend(audit.examples);
     (report, examples)
 }

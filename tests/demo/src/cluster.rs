@@ -1,4 +1,4 @@
-//! The stage: two regions of real processes, their clients, and what an operator does to them.
+//! The demo's cluster: two regions of real processes, their clients and the table setup.
 
 use crate::fleet::split_rows;
 use crate::load::FAMILY;
@@ -10,35 +10,35 @@ use tidemark_harness::{World, WorldOptions};
 
 /// The table of the demo.
 pub const TABLE: &str = "telemetry";
-/// Tablets that it is split into.
+/// Number of tablets in the table.
 pub const TABLETS: u32 = 4;
 /// The regions, the preferred one first.
 pub const REGIONS: [&str; 2] = ["east", "west"];
 
-/// Servers of a region, one a zone.
+/// Nodes per region, each in its own zone.
 pub const NODES: u64 = 3;
 
-/// How long the active region may be silent before the application's client goes to the other one.
+/// How long the active region may be unresponsive before the client fails over.
 const FAILOVER_AFTER: Duration = Duration::from_millis(500);
-/// How long the preferred region must be healthy before the client returns; short, so that the demo shows it.
+/// How long the preferred region must be healthy before the client fails back. Short, so that the demo shows it.
 const FAILBACK_AFTER: Duration = Duration::from_secs(2);
 
-/// Everything that runs.
+/// The running regions and their clients.
 #[derive(Debug)]
-pub struct Stage {
+pub struct DemoCluster {
     /// The processes.
     pub world: World,
-    /// The application's client: prefers east, may go to west.
+    /// The application's client. It prefers east and fails over to west.
     pub app: Client,
-    /// One client a region that talks to it alone, in the order of [`REGIONS`].
-    pub only: Vec<Client>,
-    /// First rows of the second and later tablets.
+    /// One client per region, without failover, in the order of [`REGIONS`].
+    pub region_clients: Vec<Client>,
+    /// The table's split keys.
     pub splits: Vec<String>,
 }
 
-impl Stage {
+impl DemoCluster {
     /// Starts the processes under `dir` and connects. The table does not exist yet.
-    pub async fn start(dir: &Path, devices: u32) -> Result<Stage> {
+    pub async fn start(dir: &Path, devices: u32) -> Result<DemoCluster> {
         let options = WorldOptions {
             dir: Some(dir.to_owned()),
             ..WorldOptions::two(NODES)
@@ -47,44 +47,48 @@ impl Stage {
         let mut builder = ClientOptions::builder()
             .failover_after(FAILOVER_AFTER)
             .failback_after(FAILBACK_AFTER);
-        let mut only = Vec::new();
+        let mut region_clients = Vec::new();
         for name in REGIONS {
             let addresses = world.region(name)?.addresses();
             builder = builder.region(name, addresses.clone());
-            only.push(Client::connect(ClientOptions::builder().region(name, addresses).build()?).await?);
+            region_clients.push(Client::connect(ClientOptions::builder().region(name, addresses).build()?).await?);
         }
         let app = Client::connect(builder.build()?).await?;
-        Ok(Stage {
+        Ok(DemoCluster {
             world,
             app,
-            only,
+            region_clients,
             splits: split_rows(devices, TABLETS),
         })
     }
 
-    /// Introduces the regions to each other, creates the table and switches its replication on.
+    /// Registers the regions as peers, creates the table and enables replication.
     pub async fn set_up(&mut self) -> Result<()> {
-        for (here, there) in [(0, 1), (1, 0)] {
-            let region = self.world.region(REGIONS[there])?;
+        for (local, remote) in [(0, 1), (1, 0)] {
+            let region = self.world.region(REGIONS[remote])?;
             let peer = Peer {
                 name: region.name.clone(),
-                region: region.number.into(),
+                region: region.id.into(),
                 addresses: region.addresses(),
             };
-            self.only[here]
+            self.region_clients[local]
                 .admin()
                 .add_peer(peer)
                 .await
-                .with_context(|| format!("peer add in {}", REGIONS[here]))?;
+                .with_context(|| format!("peer add in {}", REGIONS[local]))?;
         }
         let spec = TableSpec {
             split_at: self.splits.iter().map(|s| s.clone().into_bytes()).collect(),
-            // So that a lost answer can be asked again.
+            // Makes the request safe to retry.
             if_not_exists: true,
             ..TableSpec::new(TABLE, [Family::new(FAMILY)])
         };
-        self.only[0].admin().create_table(spec).await.context("table create")?;
-        self.only[0]
+        self.region_clients[0]
+            .admin()
+            .create_table(spec)
+            .await
+            .context("table create")?;
+        self.region_clients[0]
             .admin()
             .enable_replication(TABLE, REGIONS[1])
             .await
@@ -92,14 +96,14 @@ impl Stage {
         Ok(())
     }
 
-    /// The table through the application's client.
+    /// The table, accessed through the application's client.
     pub fn table(&self) -> Table {
         self.app.table(TABLE)
     }
 
-    /// The node of east that leads the first tablet, and the indexes of all tablets that it leads.
-    pub async fn a_leader(&self) -> Result<(u64, Vec<usize>)> {
-        let status = self.only[0].admin().cluster_status(true).await?;
+    /// Returns the leader of east's first tablet and the indexes of all tablets that it leads.
+    pub async fn first_tablet_leader(&self) -> Result<(u64, Vec<usize>)> {
+        let status = self.region_clients[0].admin().cluster_status(true).await?;
         let mut tablets: Vec<_> = status.tablets.into_iter().filter(|t| t.table == TABLE).collect();
         tablets.sort_by(|a, b| a.range.start.cmp(&b.range.start));
         ensure!(
@@ -113,20 +117,20 @@ impl Stage {
         Ok((leader, led))
     }
 
-    /// What each region says about the link to the other, in the order of [`REGIONS`].
+    /// Each region's status of its link to the other, in the order of [`REGIONS`].
     pub async fn links(&self) -> Result<[LinkStatus; 2]> {
         let mut links = Vec::new();
-        for client in &self.only {
+        for client in &self.region_clients {
             let status = client.admin().replication_status(Some(TABLE), false).await?;
             links.push(status.into_iter().next().context("the table has no link")?);
         }
         links
             .try_into()
-            .map_err(|_| anyhow::anyhow!("two regions give two links"))
+            .map_err(|_| anyhow::anyhow!("expected one link per region"))
     }
 }
 
-/// The log files of all nodes under `dir`, with their last lines. Works also when the stage is gone.
+/// The path and last lines of each node's log under `dir`. Also works after the cluster is dropped.
 pub fn log_tails(dir: &Path, lines: usize) -> Vec<(PathBuf, String)> {
     let mut tails = Vec::new();
     for region in REGIONS {

@@ -1,16 +1,16 @@
-//! The device fleet: who measures what, decided by a seed alone.
+//! Generates the readings of a simulated device fleet, deterministically from a seed.
 //!
-//! Each device has ten metrics that walk at random inside bounds, one step a tick. Values are hundredths in an `i32` and
-//! are stored as decimal text (`21.37`): exact to compare, and readable with `tidemark scan`. A device's row is
-//! `dev-000123`, so that devices are ordered by number and the table splits into even tablets.
+//! Each device has ten metrics that follow a bounded random walk. Values are hundredths in an `i32`, stored as decimal
+//! text (`21.37`) so that they compare exactly and are readable in `tidemark scan`. Row keys such as `dev-000123` sort
+//! by device number, so the table splits evenly.
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-/// Metrics of one device, and cells of one tick.
+/// Metrics per device, and therefore cells per point.
 pub const METRICS: usize = 10;
 
-/// One kind of measurement; values in hundredths of its unit.
+/// A metric's name, bounds and step size, in hundredths of its unit.
 #[derive(Clone, Copy, Debug)]
 pub struct Metric {
     /// The qualifier.
@@ -24,7 +24,7 @@ const fn metric(name: &'static str, low: i32, high: i32, step: i32) -> Metric {
     Metric { name, low, high, step }
 }
 
-/// What every device measures, in the order of a tick's values and of the qualifiers' bytes.
+/// The metrics of every device, sorted by qualifier. [`Point::values`] uses the same order.
 pub const KINDS: [Metric; METRICS] = [
     metric("battery_percent", 0, 10_000, 3),
     metric("co2_ppm", 35_000, 200_000, 900),
@@ -38,10 +38,10 @@ pub const KINDS: [Metric; METRICS] = [
     metric("voltage_volt", 21_500, 24_500, 30),
 ];
 
-/// One device's reading of all its metrics.
+/// One device's readings of all its metrics at one time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tick {
-    /// Which device, from 0.
+pub struct Point {
+    /// Zero-based device number.
     pub device: u32,
     /// One value for each of [`KINDS`], in hundredths.
     pub values: [i32; METRICS],
@@ -55,7 +55,7 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// A fleet of `devices` (at least 1), each metric somewhere inside its bounds.
+    /// Creates at least one device, with random initial values.
     pub fn new(seed: u64, devices: u32) -> Fleet {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let devices = (0..devices.max(1))
@@ -64,27 +64,27 @@ impl Fleet {
         Fleet { rng, devices }
     }
 
-    /// The next tick: some device's metrics, one step on.
-    pub fn tick(&mut self) -> Tick {
+    /// Advances a random device by one step and returns its readings.
+    pub fn next_point(&mut self) -> Point {
         let device = self.rng.random_range(0..self.devices.len());
         let values = &mut self.devices[device];
         for (value, kind) in values.iter_mut().zip(KINDS) {
             let step = self.rng.random_range(-kind.step..=kind.step);
             *value = (*value + step).clamp(kind.low, kind.high);
         }
-        Tick {
+        Point {
             device: u32::try_from(device).expect("built from a u32 count"),
             values: *values,
         }
     }
 }
 
-/// The row of a device.
+/// The row key of a device.
 pub fn device_row(device: u32) -> String {
     format!("dev-{device:06}")
 }
 
-/// The device of a row, if the row is a device's.
+/// Parses a device's row key.
 pub fn device_of(row: &[u8]) -> Option<u32> {
     let digits = row.strip_prefix(b"dev-")?;
     if digits.len() != 6 || !digits.iter().all(u8::is_ascii_digit) {
@@ -93,14 +93,14 @@ pub fn device_of(row: &[u8]) -> Option<u32> {
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
-/// First rows of the second and later of `tablets` tablets, so that each has about as many devices.
+/// Split keys that divide the devices evenly among `tablets` tablets.
 pub fn split_rows(devices: u32, tablets: u32) -> Vec<String> {
     (1..tablets)
         .map(|n| device_row(u32::try_from(u64::from(devices) * u64::from(n) / u64::from(tablets)).unwrap_or(0)))
         .collect()
 }
 
-/// A value as it is stored: decimal text with two places.
+/// Formats a value as it is stored: decimal text with two places.
 pub fn value_text(hundredths: i32) -> String {
     let sign = if hundredths < 0 { "-" } else { "" };
     let size = hundredths.unsigned_abs();
@@ -112,10 +112,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_decides_everything() {
+    fn the_seed_determines_the_readings() {
         let run = |seed| {
             let mut fleet = Fleet::new(seed, 50);
-            (0..200).map(|_| fleet.tick()).collect::<Vec<_>>()
+            (0..200).map(|_| fleet.next_point()).collect::<Vec<_>>()
         };
         assert_eq!(run(1), run(1));
         assert_ne!(run(1), run(2));
@@ -125,8 +125,8 @@ mod tests {
     fn walks_stay_inside_their_bounds() {
         let mut fleet = Fleet::new(3, 4);
         for _ in 0..20_000 {
-            let tick = fleet.tick();
-            for (value, kind) in tick.values.iter().zip(KINDS) {
+            let point = fleet.next_point();
+            for (value, kind) in point.values.iter().zip(KINDS) {
                 assert!((kind.low..=kind.high).contains(value), "{}: {value}", kind.name);
             }
         }
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn rows_are_read_back_and_splits_are_even() {
         assert_eq!(device_of(device_row(123).as_bytes()), Some(123));
-        for other in ["dev-12", "dev-00012x", "dev-0000123", "sensor/a", "dev-000001~beat"] {
+        for other in ["dev-12", "dev-00012x", "dev-0000123", "sensor/a", "dev-000001~probe"] {
             assert_eq!(device_of(other.as_bytes()), None, "{other}");
         }
         assert_eq!(split_rows(10_000, 4), ["dev-002500", "dev-005000", "dev-007500"]);

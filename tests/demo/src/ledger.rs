@@ -1,87 +1,87 @@
-//! What was written and what became of it: the truth that both regions must agree with (O5, O6).
+//! Records every point written and its outcome, as the oracle for both regions (O5, O6).
 //!
-//! Every tick has a version of its own, rising, so the list of ticks is sorted and a version finds its tick by bisection.
-//! A tick takes 64 bytes; an hour at 1,500 a second is 350 MB.
+//! Timestamps are unique and increasing, so a cell's point is found by binary search. An entry takes 64 bytes: 350 MB
+//! for an hour at 1,500 points per second.
 //!
 //! ```text
-//! issue ──> pending ──┬─ acknowledge(region, when)  must be in both regions at the end
-//!                     ├─ reject                     was never applied, says the server
-//!                     └─ leave unknown              may be there or not: counted, not lost
+//! issue ──> pending ──┬─ acknowledged  must be in both regions at the end
+//!                     ├─ rejected      the server did not apply it
+//!                     └─ unknown       may or may not be present; does not count as lost
 //! ```
 
-use crate::fleet::{KINDS, METRICS, Tick, device_of, value_text};
+use crate::fleet::{KINDS, METRICS, Point, device_of, value_text};
 
 /// Index of a region in the demo's list; 0 is the preferred one.
 pub type RegionIndex = u8;
 
-/// What became of a write.
+/// The outcome of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// No answer yet.
+    /// No response yet.
     Pending,
-    /// Acknowledged by a region, at microseconds of the run.
+    /// Acknowledged by a region.
     Acknowledged {
-        /// Which region said so.
+        /// The region that acknowledged it.
         region: RegionIndex,
         /// When, in microseconds since the start of the run.
         at_micros: u64,
     },
-    /// Rejected for certain: not applied.
+    /// Definitely not applied.
     Rejected,
-    /// Sent, and nobody knows.
+    /// Sent, but the response was lost.
     Unknown,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     timestamp: i64,
-    tick: Tick,
+    point: Point,
     outcome: Outcome,
 }
 
-/// All ticks of a run.
+/// All points of a run.
 #[derive(Debug, Default)]
 pub struct Ledger {
     entries: Vec<Entry>,
 }
 
-/// Number of a tick in its ledger.
-pub type TickNumber = usize;
+/// Index of a point in the ledger.
+pub type PointIndex = usize;
 
 /// Totals of a ledger.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
-    /// Ticks handed to the writer.
+    /// Points submitted to the writer.
     pub issued: u64,
     /// Acknowledged by any region.
     pub acknowledged: u64,
-    /// Rejected for certain.
+    /// Definitely not applied.
     pub rejected: u64,
     /// Unknown or still pending.
     pub unknown: u64,
 }
 
 impl Ledger {
-    /// Notes a tick that is about to be written. Versions must rise.
-    pub fn issue(&mut self, timestamp: i64, tick: Tick) -> TickNumber {
+    /// Records a point before it is written. Timestamps must increase.
+    pub fn issue(&mut self, timestamp: i64, point: Point) -> PointIndex {
         assert!(
             self.entries.last().is_none_or(|last| last.timestamp < timestamp),
-            "versions of a run rise"
+            "timestamps must increase"
         );
         self.entries.push(Entry {
             timestamp,
-            tick,
+            point,
             outcome: Outcome::Pending,
         });
         self.entries.len() - 1
     }
 
-    /// Notes what became of a tick.
-    pub fn settle(&mut self, number: TickNumber, outcome: Outcome) {
-        self.entries[number].outcome = outcome;
+    /// Records a point's outcome.
+    pub fn settle(&mut self, index: PointIndex, outcome: Outcome) {
+        self.entries[index].outcome = outcome;
     }
 
-    /// Counts.
+    /// Counts the points by outcome.
     pub fn totals(&self) -> Totals {
         let mut totals = Totals {
             issued: self.entries.len() as u64,
@@ -97,72 +97,72 @@ impl Ledger {
         totals
     }
 
-    /// Starts a comparison with what a region shows.
+    /// Starts a comparison with a scan.
     pub fn check(&self) -> Check {
         Check {
-            right: vec![0; self.entries.len()],
+            correct: vec![0; self.entries.len()],
             wrong: vec![0; self.entries.len()],
-            strangers: 0,
+            unexpected_cells: 0,
         }
     }
 
-    /// Adds one shown cell of a device's row to a comparison.
-    pub fn see(&self, check: &mut Check, row: &[u8], qualifier: &[u8], timestamp: i64, value: &[u8]) {
-        let number = self.entries.binary_search_by_key(&timestamp, |e| e.timestamp).ok();
+    /// Adds a scanned cell of a device row to a comparison.
+    pub fn observe(&self, check: &mut Check, row: &[u8], qualifier: &[u8], timestamp: i64, value: &[u8]) {
+        let index = self.entries.binary_search_by_key(&timestamp, |e| e.timestamp).ok();
         let metric = KINDS.iter().position(|k| k.name.as_bytes() == qualifier);
-        let (Some(number), Some(metric)) = (number, metric) else {
-            // A tick that was issued after the comparison began is no stranger, and none of its business.
-            check.strangers += u64::from(number.is_none());
+        let (Some(index), Some(metric)) = (index, metric) else {
+            // Points issued after the comparison began are in the ledger, so they do not count as unexpected.
+            check.unexpected_cells += u64::from(index.is_none());
             return;
         };
-        if number >= check.right.len() {
+        if index >= check.correct.len() {
             return;
         }
-        let tick = &self.entries[number].tick;
-        if device_of(row) != Some(tick.device) {
-            check.strangers += 1;
-        } else if value_text(tick.values[metric]).as_bytes() == value {
-            check.right[number] |= 1 << metric;
+        let point = &self.entries[index].point;
+        if device_of(row) != Some(point.device) {
+            check.unexpected_cells += 1;
+        } else if value_text(point.values[metric]).as_bytes() == value {
+            check.correct[index] |= 1 << metric;
         } else {
-            check.wrong[number] |= 1 << metric;
+            check.wrong[index] |= 1 << metric;
         }
     }
 
-    /// What a comparison over a whole region found.
-    pub fn verdict(&self, check: &Check) -> Verdict {
-        let mut verdict = Verdict {
-            strangers: check.strangers,
-            ..Verdict::default()
+    /// Summarizes the comparison of a full scan.
+    pub fn summary(&self, check: &Check) -> CheckSummary {
+        let mut summary = CheckSummary {
+            unexpected_cells: check.unexpected_cells,
+            ..CheckSummary::default()
         };
-        for (entry, (right, wrong)) in self.entries.iter().zip(check.right.iter().zip(&check.wrong)) {
+        for (entry, (correct, wrong)) in self.entries.iter().zip(check.correct.iter().zip(&check.wrong)) {
             if !matches!(entry.outcome, Outcome::Acknowledged { .. }) {
-                verdict.unacknowledged_shown += u64::from(*right != 0);
+                summary.unacknowledged_present += u64::from(*correct != 0);
                 continue;
             }
-            verdict.cells_expected += METRICS as u64;
-            let different = u64::from((wrong & !right).count_ones());
-            let missing = METRICS as u64 - u64::from((right | wrong).count_ones());
-            verdict.cells_different += different;
-            verdict.cells_missing += missing;
-            if different + missing > 0 && verdict.examples.len() < 3 {
-                verdict
+            summary.cells_expected += METRICS as u64;
+            let different = u64::from((wrong & !correct).count_ones());
+            let missing = METRICS as u64 - u64::from((correct | wrong).count_ones());
+            summary.cells_different += different;
+            summary.cells_missing += missing;
+            if different + missing > 0 && summary.examples.len() < 3 {
+                summary
                     .examples
-                    .push(format!("device {} version {}", entry.tick.device, entry.timestamp));
+                    .push(format!("device {} timestamp {}", entry.point.device, entry.timestamp));
             }
         }
-        verdict
+        summary
     }
 
-    /// Ticks that `region` acknowledged and of which a comparison lacks a cell: how many, and the acknowledgement of the
-    /// oldest, in microseconds of the run.
+    /// Counts the points that `region` acknowledged but the scan did not fully return. Also returns when the oldest was
+    /// acknowledged, in microseconds since the start of the run.
     pub fn missing_of(&self, region: RegionIndex, check: &Check) -> (u64, Option<u64>) {
         let all = (1u16 << METRICS) - 1;
         let mut count = 0;
         let mut oldest: Option<u64> = None;
-        for (entry, right) in self.entries.iter().zip(&check.right) {
+        for (entry, correct) in self.entries.iter().zip(&check.correct) {
             if let Outcome::Acknowledged { region: by, at_micros } = entry.outcome
                 && by == region
-                && *right != all
+                && *correct != all
             {
                 count += 1;
                 oldest = Some(oldest.map_or(at_micros, |o| o.min(at_micros)));
@@ -172,28 +172,28 @@ impl Ledger {
     }
 }
 
-/// Which cells of which ticks a region showed, one bit a metric.
+/// The cells that a scan returned: for each point, one bit per metric.
 #[derive(Clone, Debug)]
 pub struct Check {
-    right: Vec<u16>,
+    correct: Vec<u16>,
     wrong: Vec<u16>,
-    strangers: u64,
+    unexpected_cells: u64,
 }
 
-/// What a comparison found.
+/// The result of a comparison.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Verdict {
+pub struct CheckSummary {
     /// Acknowledged cells.
     pub cells_expected: u64,
-    /// Acknowledged cells that are not shown.
+    /// Acknowledged cells that the scan did not return.
     pub cells_missing: u64,
-    /// Acknowledged cells shown with another value.
+    /// Acknowledged cells with a wrong value.
     pub cells_different: u64,
-    /// Ticks shown although nobody acknowledged them (their answer was lost): not an error.
-    pub unacknowledged_shown: u64,
-    /// Cells that nobody wrote.
-    pub strangers: u64,
-    /// The first few ticks with a missing or different cell.
+    /// Points that are present but were not acknowledged. This is legal if the response was lost.
+    pub unacknowledged_present: u64,
+    /// Cells that the demo never wrote.
+    pub unexpected_cells: u64,
+    /// The first few points with a missing or wrong cell.
     pub examples: Vec<String>,
 }
 
@@ -202,11 +202,11 @@ mod tests {
     use super::*;
     use crate::fleet::{Fleet, device_row};
 
-    fn shown(ledger: &Ledger, check: &mut Check, number: TickNumber, skip: usize) {
-        let entry = ledger.entries[number];
-        for (kind, value) in KINDS.iter().zip(entry.tick.values).skip(skip) {
-            let row = device_row(entry.tick.device);
-            ledger.see(
+    fn observe_point(ledger: &Ledger, check: &mut Check, index: PointIndex, skip: usize) {
+        let entry = ledger.entries[index];
+        for (kind, value) in KINDS.iter().zip(entry.point.values).skip(skip) {
+            let row = device_row(entry.point.device);
+            ledger.observe(
                 check,
                 row.as_bytes(),
                 kind.name.as_bytes(),
@@ -220,9 +220,9 @@ mod tests {
         let mut fleet = Fleet::new(1, 5);
         let mut ledger = Ledger::default();
         for n in 0..count {
-            let number = ledger.issue(n * 10, fleet.tick());
+            let index = ledger.issue(n * 10, fleet.next_point());
             ledger.settle(
-                number,
+                index,
                 Outcome::Acknowledged {
                     region: (n % 2) as u8,
                     at_micros: n as u64,
@@ -233,19 +233,19 @@ mod tests {
     }
 
     #[test]
-    fn a_region_that_shows_everything_lost_nothing() {
+    fn a_complete_scan_has_no_losses() {
         let mut ledger = filled(4);
         ledger.settle(3, Outcome::Unknown);
         let mut check = ledger.check();
-        for number in 0..4 {
-            shown(&ledger, &mut check, number, 0);
+        for index in 0..4 {
+            observe_point(&ledger, &mut check, index, 0);
         }
-        let verdict = ledger.verdict(&check);
+        let summary = ledger.summary(&check);
         assert_eq!(
-            (verdict.cells_expected, verdict.cells_missing, verdict.cells_different),
+            (summary.cells_expected, summary.cells_missing, summary.cells_different),
             (30, 0, 0)
         );
-        assert_eq!((verdict.unacknowledged_shown, verdict.strangers), (1, 0));
+        assert_eq!((summary.unacknowledged_present, summary.unexpected_cells), (1, 0));
         assert_eq!(
             ledger.totals(),
             Totals {
@@ -261,26 +261,26 @@ mod tests {
     fn each_kind_of_difference_is_found() {
         let ledger = filled(3);
         let mut check = ledger.check();
-        shown(&ledger, &mut check, 0, 3);
-        shown(&ledger, &mut check, 1, 1);
-        let row = device_row(ledger.entries[1].tick.device);
-        ledger.see(&mut check, row.as_bytes(), KINDS[0].name.as_bytes(), 10, b"x");
-        ledger.see(&mut check, row.as_bytes(), KINDS[0].name.as_bytes(), 11, b"x");
-        ledger.see(&mut check, b"dev-999999", KINDS[0].name.as_bytes(), 10, b"x");
-        let verdict = ledger.verdict(&check);
+        observe_point(&ledger, &mut check, 0, 3);
+        observe_point(&ledger, &mut check, 1, 1);
+        let row = device_row(ledger.entries[1].point.device);
+        ledger.observe(&mut check, row.as_bytes(), KINDS[0].name.as_bytes(), 10, b"x");
+        ledger.observe(&mut check, row.as_bytes(), KINDS[0].name.as_bytes(), 11, b"x");
+        ledger.observe(&mut check, b"dev-999999", KINDS[0].name.as_bytes(), 10, b"x");
+        let summary = ledger.summary(&check);
         assert_eq!(
-            (verdict.cells_missing, verdict.cells_different, verdict.strangers),
+            (summary.cells_missing, summary.cells_different, summary.unexpected_cells),
             (13, 1, 2)
         );
-        assert_eq!(verdict.examples.len(), 3);
+        assert_eq!(summary.examples.len(), 3);
     }
 
     #[test]
-    fn what_a_region_had_alone_is_counted_with_its_age() {
+    fn unreplicated_points_are_counted_with_their_age() {
         let ledger = filled(6);
         let mut check = ledger.check();
-        for number in [0, 1, 3, 5] {
-            shown(&ledger, &mut check, number, 0);
+        for index in [0, 1, 3, 5] {
+            observe_point(&ledger, &mut check, index, 0);
         }
         assert_eq!(ledger.missing_of(0, &check), (2, Some(2)));
         assert_eq!(ledger.missing_of(1, &check), (0, None));

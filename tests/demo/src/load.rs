@@ -1,15 +1,14 @@
-//! The load: ticks that become due by the clock whether or not earlier ones are answered, and probers that write one small
-//! row after another so that gaps are measured to about ten milliseconds.
+//! The demo's workload: an open-loop fleet writer, and closed-loop probers that measure gaps to about 10 ms.
 //!
 //! ```text
-//! fleet ─ due by the clock ─> ledger.issue ─> writer.write (waits while its memory is full)
-//!                                               └─ ticket ─> bounded channel ─> collector: ledger.settle
-//! prober (one a tablet): write, await, note the beat, 10 ms pause
+//! fleet ─ fixed rate ─> ledger.issue ─> writer.write (blocks while its buffer is full)
+//!                                         └─ ticket ─> bounded channel ─> collector: ledger.settle
+//! prober (one per tablet): write, await, record the acknowledgement; every 10 ms
 //! ```
 
-use crate::beats::{Beat, Beats};
-use crate::fleet::{Fleet, KINDS, Tick, device_row, value_text};
-use crate::ledger::{Ledger, Outcome, RegionIndex, TickNumber};
+use crate::fleet::{Fleet, KINDS, Point, device_row, value_text};
+use crate::ledger::{Ledger, Outcome, PointIndex, RegionIndex};
+use crate::probes::{ProbeAck, ProbeLog};
 use crate::sensors::Series;
 use anyhow::Result;
 use bytes::Bytes;
@@ -27,51 +26,51 @@ use tokio::sync::{mpsc, watch};
 pub const FAMILY: &str = "m";
 
 /// The qualifier of a prober's cells.
-pub const BEAT: &str = "beat";
+pub const PROBE_QUALIFIER: &str = "probe";
 
 /// The qualifier of a sensor file's readings.
 pub const READING: &str = "value";
 
-/// Readings of a sensor file that go into one row mutation.
+/// Sensor readings per row mutation.
 const READINGS_PER_MUTATION: usize = 250;
 
-/// Tickets that are waited for at one time; at 1,500 ticks a second that is over ten seconds without any answer.
+/// Maximum number of outstanding writes: more than ten seconds' worth at 1,500 points per second.
 const TICKETS_MAX: usize = 16 << 10;
 
-/// How far the load may run behind the clock before ticks are skipped instead of sent late.
+/// When the writer falls further behind schedule than this, it skips points instead of sending them late.
 const BEHIND_MAX: Duration = Duration::from_secs(2);
 
-/// What all parts of the load share.
+/// State shared by the workload's tasks.
 #[derive(Debug)]
-pub struct Shared {
-    /// Microseconds of the run are counted from here.
+pub struct LoadState {
+    /// The start of the run.
     pub started: Instant,
-    /// What was written.
+    /// Every point written.
     pub ledger: Mutex<Ledger>,
-    /// Ticks acknowledged so far.
+    /// Points acknowledged so far.
     pub acknowledged: AtomicU64,
-    /// Ticks that were due and not tried.
+    /// Points skipped because the writer was behind schedule.
     pub skipped: AtomicU64,
-    /// One a tablet.
-    pub beats: Vec<Mutex<Beats>>,
-    /// The greatest lag seen so far, in milliseconds.
+    /// One probe log per tablet.
+    pub probes: Vec<Mutex<ProbeLog>>,
+    /// The maximum replication lag so far, in milliseconds.
     pub lag_max_ms: AtomicU64,
-    /// The first error that a write ended with.
+    /// The first write error.
     pub first_error: Mutex<String>,
     /// Names of the regions, by [`RegionIndex`].
     pub regions: Vec<String>,
     last_timestamp: Mutex<i64>,
 }
 
-impl Shared {
-    /// Nothing written yet.
-    pub fn new(regions: Vec<String>, tablets: usize) -> Shared {
-        Shared {
+impl LoadState {
+    /// Creates the state and starts the run's clock.
+    pub fn new(regions: Vec<String>, tablets: usize) -> LoadState {
+        LoadState {
             started: Instant::now(),
             ledger: Mutex::default(),
             acknowledged: AtomicU64::new(0),
             skipped: AtomicU64::new(0),
-            beats: (0..tablets).map(|_| Mutex::default()).collect(),
+            probes: (0..tablets).map(|_| Mutex::default()).collect(),
             lag_max_ms: AtomicU64::new(0),
             first_error: Mutex::default(),
             regions,
@@ -79,12 +78,12 @@ impl Shared {
         }
     }
 
-    /// Now, in microseconds of the run.
+    /// Microseconds since the start of the run.
     pub fn at_micros(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// A version that no other write of this run has, near the wall clock.
+    /// Returns a unique, increasing timestamp close to the wall clock.
     pub fn next_timestamp(&self) -> i64 {
         let mut last = self.last_timestamp.lock();
         *last = now_micros().max(*last + 1);
@@ -96,7 +95,7 @@ impl Shared {
         RegionIndex::try_from(index).unwrap_or(RegionIndex::MAX)
     }
 
-    fn note_error(&self, error: &ClientError) {
+    fn record_error(&self, error: &ClientError) {
         let mut first = self.first_error.lock();
         if first.is_empty() {
             *first = error.to_string();
@@ -104,9 +103,9 @@ impl Shared {
     }
 }
 
-/// Writes ticks at `rate` a second until `stop` turns true; returns when every ticket is settled.
+/// Writes `rate` points per second until `stop` is set, then waits for the outstanding writes.
 pub async fn drive(
-    shared: Arc<Shared>,
+    shared: Arc<LoadState>,
     writer: Writer,
     mut fleet: Fleet,
     rate: u32,
@@ -116,10 +115,10 @@ pub async fn drive(
     let collector = tokio::spawn(collect(shared.clone(), receiver));
     let started = Instant::now();
     let mut done = 0u64;
-    let mut beat = tokio::time::interval(Duration::from_millis(5));
-    beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut interval = tokio::time::interval(Duration::from_millis(5));
+    interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while !*stop.borrow() {
-        beat.tick().await;
+        interval.tick().await;
         let due = (started.elapsed().as_secs_f64() * f64::from(rate)) as u64;
         let behind_max = u64::from(rate) * BEHIND_MAX.as_secs();
         let skip = (due - done.min(due)).saturating_sub(behind_max);
@@ -127,7 +126,7 @@ pub async fn drive(
         done += skip;
         while done < due && !*stop.borrow() {
             done += 1;
-            issue(&shared, &writer, fleet.tick(), &tickets).await?;
+            issue(&shared, &writer, fleet.next_point(), &tickets).await?;
         }
     }
     drop(tickets);
@@ -136,54 +135,54 @@ pub async fn drive(
 }
 
 async fn issue(
-    shared: &Shared,
+    shared: &LoadState,
     writer: &Writer,
-    tick: Tick,
-    tickets: &mpsc::Sender<(TickNumber, WriteTicket)>,
+    point: Point,
+    tickets: &mpsc::Sender<(PointIndex, WriteTicket)>,
 ) -> Result<()> {
-    let (number, timestamp) = {
-        // Both under the ledger's lock: versions rise in the ledger.
+    let (index, timestamp) = {
+        // Take the timestamp under the ledger's lock, so that the ledger stays sorted.
         let mut ledger = shared.ledger.lock();
         let timestamp = shared.next_timestamp();
-        (ledger.issue(timestamp, tick), timestamp)
+        (ledger.issue(timestamp, point), timestamp)
     };
-    match writer.write(mutation(&tick, timestamp)).await {
+    match writer.write(mutation(&point, timestamp)).await {
         Ok(ticket) => tickets
-            .send((number, ticket))
+            .send((index, ticket))
             .await
-            .map_err(|_| anyhow::anyhow!("the collector is gone"))?,
-        Err(error) => settle(shared, number, Err(error)),
+            .map_err(|_| anyhow::anyhow!("the collector task stopped"))?,
+        Err(error) => settle(shared, index, Err(error)),
     }
     Ok(())
 }
 
-/// One tick as one row mutation.
-fn mutation(tick: &Tick, timestamp: i64) -> RowMutation {
+/// Converts a point to a row mutation.
+fn mutation(point: &Point, timestamp: i64) -> RowMutation {
     KINDS
         .iter()
-        .zip(tick.values)
-        .fold(RowMutation::new(device_row(tick.device)), |row, (kind, value)| {
+        .zip(point.values)
+        .fold(RowMutation::new(device_row(point.device)), |row, (kind, value)| {
             row.put(FAMILY, kind.name, timestamp, value_text(value))
         })
 }
 
-async fn collect(shared: Arc<Shared>, mut receiver: mpsc::Receiver<(TickNumber, WriteTicket)>) {
+async fn collect(shared: Arc<LoadState>, mut receiver: mpsc::Receiver<(PointIndex, WriteTicket)>) {
     let mut waiting = FuturesUnordered::new();
     let mut open = true;
     while open || !waiting.is_empty() {
         tokio::select! {
             ticket = receiver.recv(), if open && waiting.len() < TICKETS_MAX => match ticket {
-                Some((number, ticket)) => waiting.push(async move { (number, ticket.await) }),
+                Some((index, ticket)) => waiting.push(async move { (index, ticket.await) }),
                 None => open = false,
             },
-            Some((number, result)) = waiting.next(), if !waiting.is_empty() => {
-                settle(&shared, number, result.map(|written| written.region));
+            Some((index, result)) = waiting.next(), if !waiting.is_empty() => {
+                settle(&shared, index, result.map(|written| written.region));
             }
         }
     }
 }
 
-fn settle(shared: &Shared, number: TickNumber, result: Result<String, ClientError>) {
+fn settle(shared: &LoadState, index: PointIndex, result: Result<String, ClientError>) {
     let outcome = match result {
         Ok(region) => {
             shared.acknowledged.fetch_add(1, Ordering::Relaxed);
@@ -193,7 +192,7 @@ fn settle(shared: &Shared, number: TickNumber, result: Result<String, ClientErro
             }
         }
         Err(error) => {
-            shared.note_error(&error);
+            shared.record_error(&error);
             if error.is_unknown_outcome() {
                 Outcome::Unknown
             } else {
@@ -201,18 +200,18 @@ fn settle(shared: &Shared, number: TickNumber, result: Result<String, ClientErro
             }
         }
     };
-    shared.ledger.lock().settle(number, outcome);
+    shared.ledger.lock().settle(index, outcome);
 }
 
-/// Writes the probe row of one tablet again and again until `stop` turns true. One write at a time, so that the time
-/// between two beats is the time without service.
-pub async fn probe(shared: Arc<Shared>, writer: Writer, tablet: usize, row: String, stop: watch::Receiver<bool>) {
-    let mut beat = tokio::time::interval(Duration::from_millis(10));
-    beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+/// Writes a tablet's probe row until `stop` is set. Only one write is in flight, so the interval between
+/// acknowledgements measures unavailability.
+pub async fn probe(shared: Arc<LoadState>, writer: Writer, tablet: usize, row: String, stop: watch::Receiver<bool>) {
+    let mut interval = tokio::time::interval(Duration::from_millis(10));
+    interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while !*stop.borrow() {
-        beat.tick().await;
+        interval.tick().await;
         let timestamp = shared.next_timestamp();
-        let mutation = RowMutation::new(&row).put(FAMILY, BEAT, timestamp, timestamp.to_string());
+        let mutation = RowMutation::new(&row).put(FAMILY, PROBE_QUALIFIER, timestamp, timestamp.to_string());
         let result = match writer.write(mutation).await {
             Ok(ticket) => ticket.await,
             Err(error) => Err(error),
@@ -220,20 +219,19 @@ pub async fn probe(shared: Arc<Shared>, writer: Writer, tablet: usize, row: Stri
         match result {
             Ok(written) => {
                 let region = shared.region_index(&written.region);
-                shared.beats[tablet].lock().note(Beat {
+                shared.probes[tablet].lock().record(ProbeAck {
                     at_micros: shared.at_micros(),
                     region,
                     timestamp,
                 });
             }
-            Err(error) => shared.note_error(&error),
+            Err(error) => shared.record_error(&error),
         }
     }
 }
 
-/// Writes the readings of sensor files, each file one row, and returns the cells that were acknowledged. The second number
-/// counts readings that were not.
-pub async fn load_series(shared: &Shared, writer: &Writer, series: &[Series]) -> (Acknowledged, u64) {
+/// Writes each sensor file to one row. Returns the acknowledged cells and the number of readings that failed.
+pub async fn load_series(shared: &LoadState, writer: &Writer, series: &[Series]) -> (Acknowledged, u64) {
     let mut oracle = Acknowledged::default();
     let mut failed = 0;
     for one in series {
@@ -253,22 +251,22 @@ pub async fn load_series(shared: &Shared, writer: &Writer, series: &[Series]) ->
                 Err(error) => Err(error),
             };
             if let Err(error) = result {
-                shared.note_error(&error);
+                shared.record_error(&error);
                 failed += readings.len() as u64;
                 continue;
             }
             for (timestamp, value) in readings {
                 let qualifier = Bytes::from_static(READING.as_bytes());
-                oracle.note(row.clone(), FAMILY, qualifier, *timestamp, Bytes::from(value.clone()));
+                oracle.record(row.clone(), FAMILY, qualifier, *timestamp, Bytes::from(value.clone()));
             }
         }
     }
     (oracle, failed)
 }
 
-/// The row of a tablet's prober: in the tablet that begins at the given split row (`None`: the first one), and no device's.
+/// The probe row of the tablet that starts at `split`, or of the first tablet. It is never a device's row.
 pub fn probe_row(split: Option<&String>) -> String {
-    format!("{}~beat", split.cloned().unwrap_or_else(|| device_row(0)))
+    format!("{}~probe", split.cloned().unwrap_or_else(|| device_row(0)))
 }
 
 #[cfg(test)]
@@ -277,8 +275,8 @@ mod tests {
     use crate::fleet::{device_of, split_rows};
 
     #[test]
-    fn a_tick_is_one_mutation_of_ten_puts_that_may_be_repeated() {
-        let row = mutation(&Fleet::new(1, 10).tick(), 7);
+    fn a_point_is_one_idempotent_mutation_of_ten_puts() {
+        let row = mutation(&Fleet::new(1, 10).next_point(), 7);
         assert_eq!(row.len(), KINDS.len());
         assert!(row.may_repeat());
     }
@@ -296,8 +294,8 @@ mod tests {
     }
 
     #[test]
-    fn timestamps_rise_and_are_never_given_twice() {
-        let shared = Shared::new(vec!["east".into()], 1);
+    fn timestamps_strictly_increase() {
+        let shared = LoadState::new(vec!["east".into()], 1);
         let timestamps: Vec<i64> = (0..1_000).map(|_| shared.next_timestamp()).collect();
         assert!(timestamps.windows(2).all(|w| w[0] < w[1]));
         assert_eq!(

@@ -1,23 +1,23 @@
-//! `tidemark-demo`: runs the demo, prints the report, keeps the logs when something went wrong.
+//! The `tidemark-demo` binary: runs the demo, prints the report, and keeps the logs after a failure.
 
 use anyhow::{Context, Result};
 use clap::Parser;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
+use tidemark_demo::cluster::log_tails;
 use tidemark_demo::options::Options;
 use tidemark_demo::progress::Progress;
 use tidemark_demo::report::Report;
 use tidemark_demo::run::run;
-use tidemark_demo::stage::log_tails;
 
-/// Lines of each node's log that are shown after a failure.
+/// Log lines to print per node after a failure.
 const TAIL_LINES: usize = 8;
 
 #[tokio::main]
 async fn main() -> ExitCode {
     let options = Options::parse();
-    match perform(&options).await {
+    match run_and_report(&options).await {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -27,27 +27,27 @@ async fn main() -> ExitCode {
     }
 }
 
-async fn perform(options: &Options) -> Result<bool> {
+async fn run_and_report(options: &Options) -> Result<bool> {
     let dir = tempfile::Builder::new().prefix("tidemark-demo-").tempdir()?;
     let progress = Arc::new(Progress::new());
     let outcome = tokio::select! {
         outcome = run(options, dir.path(), progress.clone()) => outcome,
-        // The processes end with their standard input, the directory with this function.
+        // Dropping the run kills the servers.
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
     };
     progress.finish();
-    let good = outcome.as_ref().is_ok_and(|report| report.ok);
-    if !good {
+    let passed = outcome.as_ref().is_ok_and(|report| report.ok);
+    if !passed {
         show_logs(dir.path());
     }
-    if options.keep || !good {
+    if options.keep || !passed {
         eprintln!("configurations, logs and data are kept in {}", dir.keep().display());
     }
-    publish(options, &outcome?)?;
-    Ok(good)
+    print_report(options, &outcome?)?;
+    Ok(passed)
 }
 
-fn publish(options: &Options, report: &Report) -> Result<()> {
+fn print_report(options: &Options, report: &Report) -> Result<()> {
     if let Some(path) = &options.json {
         let json = serde_json::to_string_pretty(report)?;
         std::fs::write(path, json + "\n").with_context(|| format!("cannot write {}", path.display()))?;

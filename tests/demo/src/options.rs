@@ -1,4 +1,4 @@
-//! The command line of the demo, and how the load's time is divided among its phases.
+//! The demo's command line and the duration of its phases.
 
 use clap::Parser;
 use std::path::PathBuf;
@@ -6,27 +6,29 @@ use std::time::Duration;
 
 const EXAMPLES: &str = "\
 Examples:
-  ./x demo                                  half a minute of load, two disasters, a report
-  ./x demo --seconds 120 --rate 2000        longer and harder
-  ./x demo --csv sensors --json report.json sensor files too, and the report for a machine
-  ./x demo --seed 7 --keep                  another fleet; logs and data stay for a look
+  ./x demo                                  30 seconds of load, two failures and a report
+  ./x demo --seconds 120 --rate 2000        a longer run with more load
+  ./x demo --csv sensors --json report.json also load sensor files; write the report as JSON
+  ./x demo --seed 7 --keep                  different readings; keep the logs and data
 
-The last line is `demo: ok lost=0 equal=true leader_gap_ms=... rto_ms=... rpo_ms=... converge_ms=...`. The exit code is 0
-only if no acknowledged write is lost and both regions are equal.";
+The last line of the report is:
+  demo: ok lost=0 equal=true leader_gap_ms=... rto_ms=... rpo_ms=... converge_ms=...
 
-/// Two regions of three servers each take a fleet's readings, lose a leader, lose a region, get it back, and end equal.
+The exit code is 0 only if no acknowledged write is lost and both regions are equal.";
+
+/// Run two regions of three servers under load, kill a leader and then a region, and audit the result.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "tidemark-demo", version, after_help = EXAMPLES)]
 pub struct Options {
-    /// Seconds of load in all phases together.
+    /// Total duration of the load, in seconds.
     #[arg(long, default_value_t = 30, value_name = "N", value_parser = clap::value_parser!(u64).range(12..=86_400))]
     pub seconds: u64,
 
-    /// Also load every *.csv of this directory (header `timestamp,value`, UTC times).
+    /// Also load every *.csv file in this directory (header `timestamp,value`, UTC times).
     #[arg(long, value_name = "DIR")]
     pub csv: Option<PathBuf>,
 
-    /// What the fleet measures is decided by this number alone.
+    /// Seed for the generated readings.
     #[arg(long, default_value_t = 1, value_name = "S")]
     pub seed: u64,
 
@@ -34,15 +36,17 @@ pub struct Options {
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
 
-    /// Devices of the fleet, ten metrics each.
-    #[arg(long, default_value_t = 10_000, value_name = "N", value_parser = clap::value_parser!(u32).range(8..=1_000_000))]
+    /// Number of devices, with ten metrics each.
+    #[arg(long, default_value_t = 10_000, value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u32).range(8..=1_000_000))]
     pub devices: u32,
 
-    /// Ticks a second; a tick is one device's ten metrics at one time.
-    #[arg(long, default_value_t = 1_500, value_name = "TICKS", value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    /// Points per second; a point is one device's ten metrics at one time.
+    #[arg(long, default_value_t = 1_500, value_name = "POINTS")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub rate: u32,
 
-    /// Keep the directory with configurations, logs and data (it is kept anyway when the demo fails).
+    /// Keep the configurations, logs and data (they are always kept after a failure).
     #[arg(long)]
     pub keep: bool,
 }
@@ -50,20 +54,20 @@ pub struct Options {
 /// How long each phase lasts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// Both regions whole.
+    /// Before any fault.
     pub steady: Duration,
-    /// From the leader's death on; its node comes back inside this phase.
+    /// After the leader is killed. Its node restarts during this phase.
     pub leader_lost: Duration,
-    /// From east's death on.
+    /// After east is killed.
     pub region_lost: Duration,
-    /// From the start of east's processes on.
+    /// After east is restarted.
     pub region_back: Duration,
-    /// Between a leader's death and the start of its node.
+    /// How long the killed leader's node stays down.
     pub node_pause: Duration,
 }
 
 impl Options {
-    /// Divides the load's time: 30 % whole, 25 % without a leader, 25 % without a region, 20 % after its return.
+    /// Divides the duration: 30% steady, 25% after the leader kill, 25% without east, and 20% after its restart.
     pub fn plan(&self) -> Plan {
         let part = |percent: u64| Duration::from_millis(self.seconds * 10 * percent);
         let leader_lost = part(25);
@@ -76,7 +80,7 @@ impl Options {
         }
     }
 
-    /// The run ends within this, whatever happens: the load's time plus starting, catching up and auditing.
+    /// Deadline for the whole run, including startup, catch-up and the audit.
     pub fn deadline(&self) -> Duration {
         Duration::from_secs(self.seconds * 2 + 300)
     }
@@ -99,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_is_sound_and_bounds_hold() {
+    fn arguments_are_validated() {
         Options::command().debug_assert();
         assert!(Options::try_parse_from(["demo", "--seconds", "11"]).is_err());
         assert!(Options::try_parse_from(["demo", "--rate", "0"]).is_err());

@@ -1,11 +1,11 @@
-//! Live progress on standard error: one bar that moves on a terminal, plain lines elsewhere.
+//! Reports progress on standard error: a status line on a terminal, and plain lines otherwise.
 
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-/// Shows what is going on.
+/// The progress display.
 #[derive(Debug)]
 pub struct Progress {
     bar: Option<ProgressBar>,
@@ -13,24 +13,24 @@ pub struct Progress {
     last_line: Mutex<Instant>,
 }
 
-/// Between two plain lines of numbers.
-const LINES_EVERY: Duration = Duration::from_secs(2);
+/// Interval between status lines when standard error is not a terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What a moment looks like.
+/// The current state of the workload.
 #[derive(Clone, Debug, Default)]
-pub struct Moment {
-    /// Ticks acknowledged so far.
+pub struct Status {
+    /// Points acknowledged so far.
     pub acknowledged: u64,
-    /// Ticks acknowledged a second, lately.
+    /// Points acknowledged per second, over the last interval.
     pub rate: u64,
-    /// Age of the oldest write that the other region lacks, as the active region sees it; `None` = not known.
+    /// Replication lag reported by the active region, if available.
     pub lag_ms: Option<u64>,
-    /// The region that takes the writes.
+    /// The region that the client is writing to.
     pub active: String,
 }
 
 impl Progress {
-    /// A bar if standard error is a terminal, lines otherwise.
+    /// Chooses the display according to whether standard error is a terminal.
     pub fn new() -> Progress {
         let bar = std::io::stderr().is_terminal().then(|| {
             let bar = ProgressBar::new_spinner();
@@ -47,8 +47,8 @@ impl Progress {
         }
     }
 
-    /// Something began or happened; it stays on the screen.
-    pub fn say(&self, text: &str) {
+    /// Prints an event with the elapsed time.
+    pub fn log(&self, text: &str) {
         let line = format!("[{:6.1} s] {text}", self.started.elapsed().as_secs_f64());
         match &self.bar {
             Some(bar) => bar.println(line),
@@ -56,34 +56,34 @@ impl Progress {
         }
     }
 
-    /// The name of the phase that goes on now.
+    /// Announces a new phase.
     pub fn phase(&self, name: &str) {
-        self.say(name);
+        self.log(name);
         if let Some(bar) = &self.bar {
             bar.set_prefix(name.to_owned());
         }
     }
 
-    /// Numbers of the moment; in plain lines only every two seconds.
-    pub fn show(&self, moment: &Moment) {
-        let lag = moment.lag_ms.map_or_else(|| "?".to_owned(), |ms| format!("{ms} ms"));
+    /// Updates the status line. Without a terminal, prints it at most every two seconds.
+    pub fn show(&self, status: &Status) {
+        let lag = status.lag_ms.map_or_else(|| "?".to_owned(), |ms| format!("{ms} ms"));
         let text = format!(
-            "active {:<5} {:>6} ticks/s {:>9} acknowledged, lag {lag}",
-            moment.active, moment.rate, moment.acknowledged
+            "active {:<5} {:>6} points/s {:>9} acknowledged, lag {lag}",
+            status.active, status.rate, status.acknowledged
         );
         match &self.bar {
             Some(bar) => bar.set_message(text),
             None => {
                 let mut last = self.last_line.lock();
-                if last.elapsed() >= LINES_EVERY {
+                if last.elapsed() >= LINE_INTERVAL {
                     *last = Instant::now();
-                    self.say(&text);
+                    self.log(&text);
                 }
             }
         }
     }
 
-    /// Takes the bar away.
+    /// Clears the status line.
     pub fn finish(&self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();

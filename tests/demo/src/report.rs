@@ -1,43 +1,44 @@
-//! The report: the same numbers as text for people, as JSON for machines, and as one last line for both.
+//! The demo's report, rendered as text, as JSON and as a one-line summary.
 
 use serde::Serialize;
 use std::fmt::Write;
 
-/// What the demo saw. Times are milliseconds.
+/// The results of a run.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
-    /// True only if nothing acknowledged is lost and both regions are equal.
+    /// Whether no acknowledged write was lost, both regions are equal, and no error occurred.
     pub ok: bool,
-    /// Acknowledged cells that one region or the other lacks, or shows with another value, after the return.
+    /// Acknowledged cells that are missing or wrong at the end, summed over both regions.
     pub lost: u64,
-    /// True if both regions have the same content hash and the same stamps hash.
+    /// Whether both regions have the same content hash and commit timestamp hash.
     pub equal: bool,
-    /// Longest pause between two acknowledgements of any tablet while nothing was broken.
+    /// Longest gap between acknowledgements on any tablet before the first fault.
     pub steady_gap_ms: u64,
-    /// Greatest lag that east reported before it died, looked at twice a second.
+    /// Maximum replication lag before east was killed, sampled twice per second.
     pub lag_max_ms: u64,
-    /// Longest pause between two acknowledgements of a tablet whose leader was killed.
+    /// Longest gap between acknowledgements on a tablet whose leader was killed.
     pub leader_gap_ms: u64,
-    /// From the kill of east to the first acknowledgement by west, the slowest tablet.
+    /// Time from killing east to west's first acknowledgement, for the slowest tablet.
     pub rto_ms: u64,
-    /// Age, when east died, of the oldest acknowledged write that west did not have.
+    /// Age of the oldest acknowledged write that west lacked when east was killed.
     pub rpo_ms: u64,
-    /// Row mutations acknowledged by east that west did not have when east died. They come back with east.
+    /// Row mutations that east had acknowledged but not replicated when it was killed. They replicate after its
+    /// restart.
     pub rpo_writes: u64,
-    /// From the start of east's processes, under load, until each region has applied everything that the other had at that
-    /// moment. That both are equal is looked at when the load has ended: [`Report::settle_ms`] and the hashes.
+    /// Time from east's restart, under load, until each region has applied all writes that the other had at the
+    /// restart. Equality is checked after the load stops; see [`Report::settle_ms`].
     pub converge_ms: u64,
-    /// From the start of east's processes until its nodes are ready.
+    /// Time from east's restart until its nodes are ready.
     pub region_ready_ms: u64,
-    /// From the end of the load until both regions are equal and nothing is in flight.
+    /// Time from the end of the load until both regions are equal and have no lag.
     pub settle_ms: u64,
-    /// What was given.
+    /// The options of the run.
     pub settings: SettingsReport,
-    /// What was written.
+    /// Write counts.
     pub writes: WritesReport,
-    /// What the audits found, one a region.
+    /// The audit result of each region.
     pub regions: Vec<RegionReport>,
-    /// What went wrong, in words; empty if nothing.
+    /// Failures found during the run.
     pub errors: Vec<String>,
 }
 
@@ -48,62 +49,62 @@ pub struct SettingsReport {
     pub seconds: u64,
     /// The fleet's seed.
     pub seed: u64,
-    /// Devices.
+    /// Number of devices.
     pub devices: u32,
-    /// Ticks a second that were due.
+    /// Target points per second.
     pub rate: u32,
-    /// Tablets of the table.
+    /// Number of tablets.
     pub tablets: u32,
 }
 
-/// What was written and what came of it.
+/// Write counts by outcome.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct WritesReport {
-    /// Fleet ticks (row mutations of ten cells) handed to the client.
-    pub ticks_issued: u64,
-    /// Acknowledged.
-    pub ticks_acknowledged: u64,
-    /// Rejected for certain.
-    pub ticks_rejected: u64,
-    /// Answer lost: applied or not, nobody knows. Counted, not lost.
-    pub ticks_unknown: u64,
-    /// Due, and not even tried, because the client was two seconds behind.
-    pub ticks_skipped: u64,
+    /// Points (row mutations of ten cells) submitted to the client.
+    pub points_issued: u64,
+    /// Points acknowledged.
+    pub points_acknowledged: u64,
+    /// Points that were definitely not applied.
+    pub points_rejected: u64,
+    /// Points with an unknown outcome. They do not count as lost.
+    pub points_unknown: u64,
+    /// Points skipped because the writer was more than two seconds behind schedule.
+    pub points_skipped: u64,
     /// Probes acknowledged.
     pub probes_acknowledged: u64,
     /// Cells of sensor files acknowledged.
     pub sensor_cells_acknowledged: u64,
-    /// Cells acknowledged in all.
+    /// Total cells acknowledged.
     pub cells_acknowledged: u64,
-    /// The first error that a write ended with, or empty.
+    /// The first write error, or empty.
     pub first_error: String,
 }
 
-/// One region at the end.
+/// The final state of one region.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct RegionReport {
-    /// Its name.
+    /// Region name.
     pub name: String,
-    /// Rows shown.
+    /// Visible rows.
     pub rows: u64,
-    /// Cells shown.
+    /// Visible cells.
     pub cells: u64,
     /// Hash of the visible cells, hexadecimal.
     pub content_hash: String,
-    /// The same with the cells' stamps.
+    /// Hash of the visible cells and their commit timestamps, hexadecimal.
     pub commit_ts_hash: String,
-    /// Acknowledged cells that it does not show.
+    /// Acknowledged cells that are missing.
     pub cells_missing: u64,
-    /// Acknowledged cells that it shows with another value.
+    /// Acknowledged cells with a wrong value.
     pub cells_different: u64,
-    /// Fleet ticks that it shows although their answer was lost.
-    pub unacknowledged_shown: u64,
-    /// Cells that nobody wrote.
-    pub strangers: u64,
+    /// Points that are present but were not acknowledged.
+    pub unacknowledged_present: u64,
+    /// Cells that the demo never wrote.
+    pub unexpected_cells: u64,
 }
 
 impl Report {
-    /// The last line of the demo.
+    /// The one-line summary, printed last.
     pub fn last_line(&self) -> String {
         format!(
             "demo: {} lost={} equal={} leader_gap_ms={} rto_ms={} rpo_ms={} converge_ms={}",
@@ -117,22 +118,22 @@ impl Report {
         )
     }
 
-    /// Decides `ok`, `lost` and `equal` from the regions' numbers.
-    pub fn judge(&mut self) {
+    /// Derives `ok`, `lost` and `equal` from the audit results.
+    pub fn evaluate(&mut self) {
         self.lost = self.regions.iter().map(|r| r.cells_missing + r.cells_different).sum();
         let hashes = |r: &RegionReport| (r.rows, r.cells, r.content_hash.clone(), r.commit_ts_hash.clone());
         self.equal = self.regions.len() == 2
             && !self.regions[0].content_hash.is_empty()
             && hashes(&self.regions[0]) == hashes(&self.regions[1]);
-        let strangers: u64 = self.regions.iter().map(|r| r.strangers).sum();
-        if strangers > 0 {
+        let unexpected_cells: u64 = self.regions.iter().map(|r| r.unexpected_cells).sum();
+        if unexpected_cells > 0 {
             self.errors
-                .push(format!("{strangers} cells are shown that nobody wrote"));
+                .push(format!("found {unexpected_cells} cells that were never written"));
         }
         self.ok = self.lost == 0 && self.equal && self.errors.is_empty();
     }
 
-    /// The report for people, without the last line.
+    /// The human-readable report, without the summary line.
     pub fn text(&self) -> String {
         let mut out = String::new();
         let mut line = |name: &str, value: String| {
@@ -144,35 +145,35 @@ impl Report {
         line(
             "load",
             format!(
-                "{} s, {} devices, {} ticks/s of 10 cells, seed {}",
+                "{} s, {} devices, {} points/s of 10 cells, seed {}",
                 s.seconds, s.devices, s.rate, s.seed
             ),
         );
         line(
             "writes acknowledged",
-            format!("{} ticks, {} cells", w.ticks_acknowledged, w.cells_acknowledged),
+            format!("{} points, {} cells", w.points_acknowledged, w.cells_acknowledged),
         );
         line(
             "writes not acknowledged",
             format!(
-                "{} unknown, {} rejected, {} not tried",
-                w.ticks_unknown, w.ticks_rejected, w.ticks_skipped
+                "{} unknown, {} rejected, {} skipped",
+                w.points_unknown, w.points_rejected, w.points_skipped
             ),
         );
         line("acknowledged cells lost", self.lost.to_string());
         line(
-            "before: longest gap, greatest lag",
+            "steady state: max gap, max lag",
             format!("{} ms, {} ms", self.steady_gap_ms, self.lag_max_ms),
         );
-        line("leader killed: gap", format!("{} ms", self.leader_gap_ms));
-        line("region killed: gap (RTO)", format!("{} ms", self.rto_ms));
+        line("leader killed: writes paused for", format!("{} ms", self.leader_gap_ms));
+        line("region killed: failover (RTO)", format!("{} ms", self.rto_ms));
         line(
-            "region killed: west lacked (RPO)",
+            "region killed: unreplicated (RPO)",
             format!("{} writes, the oldest {} ms old", self.rpo_writes, self.rpo_ms),
         );
-        line("region back: ready after", format!("{} ms", self.region_ready_ms));
+        line("region restarted: ready after", format!("{} ms", self.region_ready_ms));
         line(
-            "region back: caught up after",
+            "region restarted: caught up after",
             format!(
                 "{} ms under load; equal {} ms after the load ended",
                 self.converge_ms, self.settle_ms
@@ -183,20 +184,20 @@ impl Report {
                 &format!("{}: content hash", r.name),
                 format!("{} ({} rows, {} cells)", r.content_hash, r.rows, r.cells),
             );
-            line(&format!("{}: stamps hash", r.name), r.commit_ts_hash.clone());
+            line(&format!("{}: commit timestamp hash", r.name), r.commit_ts_hash.clone());
             line(
                 &format!("{}: audit", r.name),
                 format!(
-                    "{} missing, {} different, {} strangers",
-                    r.cells_missing, r.cells_different, r.strangers
+                    "{} missing, {} wrong, {} unexpected cells",
+                    r.cells_missing, r.cells_different, r.unexpected_cells
                 ),
             );
         }
         if !w.first_error.is_empty() {
-            line("first error of a write", w.first_error.clone());
+            line("first write error", w.first_error.clone());
         }
-        for trouble in &self.errors {
-            line("error", trouble.clone());
+        for error in &self.errors {
+            line("error", error.clone());
         }
         out
     }
@@ -215,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_line_is_as_promised() {
+    fn the_last_line_has_the_documented_format() {
         let mut report = Report {
             leader_gap_ms: 1,
             rto_ms: 2,
@@ -224,7 +225,7 @@ mod tests {
             ..Report::default()
         };
         report.regions = vec![region("aa", 0), region("aa", 0)];
-        report.judge();
+        report.evaluate();
         assert_eq!(
             report.last_line(),
             "demo: ok lost=0 equal=true leader_gap_ms=1 rto_ms=2 rpo_ms=3 converge_ms=4"
@@ -232,22 +233,22 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_cell_an_unequal_region_or_a_stranger_fails_the_demo() {
-        let mut stranger = region("aa", 0);
-        stranger.strangers = 1;
+    fn lost_cells_unequal_regions_and_unexpected_cells_fail_the_demo() {
+        let mut unexpected = region("aa", 0);
+        unexpected.unexpected_cells = 1;
         let cases = [
             vec![region("aa", 1), region("aa", 0)],
             vec![region("aa", 0), region("ab", 0)],
             vec![region("aa", 0)],
             vec![region("", 0), region("", 0)],
-            vec![region("aa", 0), stranger],
+            vec![region("aa", 0), unexpected],
         ];
         for regions in cases {
             let mut report = Report {
                 regions,
                 ..Report::default()
             };
-            report.judge();
+            report.evaluate();
             assert!(!report.ok, "{report:?}");
             assert!(
                 report.last_line().starts_with("demo: FAILED lost="),

@@ -1,21 +1,21 @@
-//! Reading sensor files: CSV with the header `timestamp,value` and UTC times such as `2013-12-02 21:15:00`.
+//! Parses sensor files: CSV with the header `timestamp,value` and UTC times such as `2013-12-02 21:15:00`.
 
 use anyhow::{Context, Result, bail, ensure};
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// One file's readings, as they go into one row.
+/// The readings of one file, stored in one row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Series {
     /// The row: `sensor/<file stem>`.
     pub row: String,
-    /// Version (microseconds since 1970) and value text, by version. Of lines with one time the later one counts.
+    /// Timestamps (microseconds since 1970) and values, sorted. Of several lines with the same time, the last one wins.
     pub readings: Vec<(i64, String)>,
     /// Lines that a later line with the same time replaced.
     pub replaced: u64,
 }
 
-/// Reads every `*.csv` of a directory, in the order of names. No file at all is an error.
+/// Reads every `*.csv` file in a directory, sorted by name. Fails if there is none.
 pub fn read_directory(dir: &Path) -> Result<Vec<Series>> {
     let listing = std::fs::read_dir(dir).with_context(|| format!("cannot list {}", dir.display()))?;
     let mut paths = Vec::new();
@@ -26,7 +26,7 @@ pub fn read_directory(dir: &Path) -> Result<Vec<Series>> {
         }
     }
     paths.sort();
-    ensure!(!paths.is_empty(), "{} holds no *.csv file", dir.display());
+    ensure!(!paths.is_empty(), "{} contains no *.csv file", dir.display());
     paths.iter().map(|path| read_file(path)).collect()
 }
 
@@ -35,7 +35,7 @@ pub fn read_file(path: &Path) -> Result<Series> {
     let stem = path
         .file_stem()
         .and_then(|s| s.to_str())
-        .with_context(|| format!("{} has no readable name", path.display()))?;
+        .with_context(|| format!("{} does not have a UTF-8 name", path.display()))?;
     let file = std::fs::File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
     read(stem, file).with_context(|| path.display().to_string())
 }
@@ -54,7 +54,7 @@ fn read(stem: &str, from: impl std::io::Read) -> Result<Series> {
         let record = record?;
         let line = record.position().map_or(0, csv::Position::line);
         let (Some(time), Some(value)) = (record.get(0), record.get(1)) else {
-            bail!("line {line} has no two columns")
+            bail!("line {line} has fewer than two columns")
         };
         let timestamp = timestamp_of(time)
             .with_context(|| format!("line {line}: {time:?} is not a time like 2013-12-02 21:15:00"))?;
@@ -67,7 +67,7 @@ fn read(stem: &str, from: impl std::io::Read) -> Result<Series> {
     })
 }
 
-/// Microseconds since 1970 of a UTC time without a zone.
+/// Parses a UTC time without a zone suffix into microseconds since 1970.
 pub fn timestamp_of(time: &str) -> Result<i64> {
     let civil: jiff::civil::DateTime = time.trim().parse()?;
     Ok(civil.to_zoned(jiff::tz::TimeZone::UTC)?.timestamp().as_microsecond())
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_later_of_two_lines_with_one_time_counts() {
+    fn the_last_line_with_a_duplicate_time_wins() {
         let text = "timestamp,value\n1970-01-01 00:00:01,1.5\n1970-01-01 00:00:00,2\n1970-01-01 00:00:01,3\n";
         let series = read("a", text.as_bytes()).unwrap();
         assert_eq!(series.row, "sensor/a");
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn fractions_are_kept_and_mistakes_name_the_line() {
+    fn fractions_are_kept_and_errors_name_the_line() {
         assert_eq!(timestamp_of("1970-01-01 00:00:00.000123").unwrap(), 123);
         let error = read("a", "timestamp,value\n2013-12-02 21:15:00,1\nnever,2\n".as_bytes()).unwrap_err();
         assert!(error.to_string().contains("line 3"), "{error:#}");
