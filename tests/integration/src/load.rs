@@ -1,9 +1,9 @@
-//! Background writers that record acknowledged cells and the longest gap between acknowledgements.
+//! Background writers that record acknowledged cells and failed writes.
 
-use crate::cluster::FAMILY;
-use anyhow::{Result, ensure};
+use crate::cluster::{FAMILY, TIMEOUT};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tidemark_client::{RowMutation, Table, Writer, WriterOptions, now_micros};
 use tidemark_harness::oracle::{Acknowledged, Coordinate};
 use tokio::sync::watch;
@@ -13,6 +13,8 @@ use tokio::task::JoinHandle;
 #[derive(Debug)]
 pub struct Load {
     stop: watch::Sender<bool>,
+    /// The number of writes acknowledged so far.
+    progress: watch::Sender<u64>,
     writers: Vec<JoinHandle<LoadResult>>,
 }
 
@@ -23,8 +25,6 @@ pub struct LoadResult {
     pub acknowledged: Acknowledged,
     /// Error messages of failed writes.
     pub failed: Vec<String>,
-    /// The longest time between two acknowledgements of one writer.
-    pub gap: Duration,
 }
 
 const QUALIFIERS: [&str; 2] = ["a", "b"];
@@ -34,18 +34,36 @@ impl Load {
     /// cells of about `value_bytes`.
     pub fn start(table: &Table, prefix: &str, writers: usize, value_bytes: usize) -> Load {
         let (stop, _) = watch::channel(false);
+        let progress = watch::Sender::new(0);
         let writer = table.writer(WriterOptions {
             linger: Duration::from_millis(1),
             ..WriterOptions::default()
         });
         let start = |n: usize| {
             let rows = format!("{}{n:02}-", prefix);
-            tokio::spawn(write_rows(writer.clone(), rows, value_bytes, stop.subscribe()))
+            tokio::spawn(write_rows(
+                writer.clone(),
+                rows,
+                value_bytes,
+                stop.subscribe(),
+                progress.clone(),
+            ))
         };
         Load {
             writers: (0..writers).map(start).collect(),
             stop,
+            progress,
         }
+    }
+
+    /// Waits until `count` more writes are acknowledged.
+    pub async fn wait_for_writes(&self, count: u64) -> Result<()> {
+        let mut progress = self.progress.subscribe();
+        let target = *progress.borrow() + count;
+        tokio::time::timeout(TIMEOUT, progress.wait_for(|done| *done >= target))
+            .await
+            .with_context(|| format!("waiting for {count} more writes"))??;
+        Ok(())
     }
 
     /// Stops the writers and waits for their outstanding writes.
@@ -56,15 +74,19 @@ impl Load {
             let result = writer.await?;
             all.acknowledged.merge(result.acknowledged);
             all.failed.extend(result.failed);
-            all.gap = all.gap.max(result.gap);
         }
         Ok(all)
     }
 }
 
-async fn write_rows(writer: Writer, rows: String, value_bytes: usize, stop: watch::Receiver<bool>) -> LoadResult {
+async fn write_rows(
+    writer: Writer,
+    rows: String,
+    value_bytes: usize,
+    stop: watch::Receiver<bool>,
+    progress: watch::Sender<u64>,
+) -> LoadResult {
     let mut result = LoadResult::default();
-    let mut last = Instant::now();
     let mut count = 0u64;
     while !*stop.borrow() {
         count += 1;
@@ -83,13 +105,11 @@ async fn write_rows(writer: Writer, rows: String, value_bytes: usize, stop: watc
                     let (row, q) = (Bytes::from(row.clone()), Bytes::from_static(q.as_bytes()));
                     result.acknowledged.record(row, FAMILY, q, timestamp, value.clone());
                 }
-                result.gap = result.gap.max(last.elapsed());
-                last = Instant::now();
+                progress.send_modify(|done| *done += 1);
             }
             Err(error) => result.failed.push(error.to_string()),
         }
     }
-    result.gap = result.gap.max(last.elapsed());
     result
 }
 

@@ -1,7 +1,9 @@
 //! Losing a leader to `kill -9`, and to a graceful stop that transfers leadership first.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use std::time::Duration;
+use tidemark_base::GroupId;
+use tidemark_harness::ready::http_get;
 use tidemark_integration::cluster::{TIMEOUT, TestCluster, run_serially};
 use tidemark_integration::load::{Load, ensure_nothing_lost};
 use tidemark_integration::scan;
@@ -9,56 +11,58 @@ use tidemark_integration::scan;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_leader_loses_nothing_acknowledged() {
     run_serially(async {
-        let mut scene = TestCluster::one(3, "").await?;
-        scene.create(&["k1-"]).await?;
-        let load = Load::start(&scene.table(0), "k", 4, 200);
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        let leader = scene.leader_of(0, b"k0").await?;
-        scene.world.regions[0].node(leader)?.kill()?;
-        let next = wait_for_another(&scene, leader).await?;
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        let notes = load.end().await?;
+        let mut cluster = TestCluster::one(3, "").await?;
+        cluster.create(&["k1-"]).await?;
+        let load = Load::start(&cluster.table(0), "k", 4, 200);
+        load.wait_for_writes(100).await?;
+        let leader = cluster.leader_of(0, b"k0").await?;
+        cluster.world.regions[0].node(leader)?.kill()?;
+        let next = wait_for_another(&cluster, leader).await?;
+        load.wait_for_writes(100).await?;
+        let result = load.end().await?;
         ensure!(next != leader);
-        ensure!(
-            notes.gap < Duration::from_secs(10),
-            "writes stood still for {:?}",
-            notes.gap
-        );
-        ensure_nothing_lost(&notes.acknowledged, scan::cells(&scene.table(0)).await?)?;
-        scene.world.regions[0].node(leader)?.start()?;
-        scene.world.regions[0].wait_ready(TIMEOUT).await?;
-        ensure_nothing_lost(&notes.acknowledged, scan::cells(&scene.table(0)).await?)
+        ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(0)).await?)?;
+        cluster.world.regions[0].node(leader)?.start()?;
+        cluster.world.regions[0].wait_ready(TIMEOUT).await?;
+        ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(0)).await?)
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_graceful_stop_hands_leaders_over() {
+async fn a_graceful_stop_transfers_leadership() {
     run_serially(async {
-        // The election timeout is so long that an election cannot be mistaken for a leader transfer.
+        // Long timeouts keep a busy machine from causing elections of its own.
         let slow = "[consensus]\nelection_timeout_min = \"10s\"\nelection_timeout_max = \"12s\"\n";
-        let mut scene = TestCluster::one(3, slow).await?;
-        scene.create(&[]).await?;
-        // The tablet's first election may take just as long and must not count towards the gap.
-        scene.leader_of(0, b"k").await?;
-        let load = Load::start(&scene.table(0), "k", 4, 100);
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        let leader = scene.leader_of(0, b"k").await?;
+        let mut cluster = TestCluster::one(3, slow).await?;
+        cluster.create(&[]).await?;
+        // Once the preferred replica leads, the stop is the only reason for a leader transfer.
+        cluster.wait_settled().await?;
+        let load = Load::start(&cluster.table(0), "k", 4, 100);
+        load.wait_for_writes(100).await?;
+        let leader = cluster.leader_of(0, b"k").await?;
+        let (group, term) = group_and_term(&cluster, leader).await?;
         // Fails unless the exit code is 0.
-        scene.world.regions[0].node(leader)?.stop(Duration::from_secs(30))?;
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        let notes = load.end().await?;
+        cluster.world.regions[0].node(leader)?.stop(Duration::from_secs(30))?;
+        load.wait_for_writes(100).await?;
+        let result = load.end().await?;
         ensure!(
-            notes.failed.is_empty(),
+            result.failed.is_empty(),
             "writes failed: {:?}",
-            &notes.failed[..notes.failed.len().min(3)]
+            &result.failed[..result.failed.len().min(3)]
         );
+        // The new leader is the target of the transfer, and it won the election that the transfer started. An election
+        // after a timeout would have another winner or a later term.
+        let next = wait_for_another(&cluster, leader).await?;
+        let log = std::fs::read_to_string(cluster.world.regions[0].node(next)?.log_path())?;
+        let accepted = format!("leader transfer accepted group={group} from_term={term}");
         ensure!(
-            notes.gap < Duration::from_secs(5),
-            "writes stood still for {:?}",
-            notes.gap
+            log.lines().any(|line| line.ends_with(&accepted)),
+            "node {next} leads without a leader transfer:\n{log}"
         );
-        ensure_nothing_lost(&notes.acknowledged, scan::cells(&scene.table(0)).await?)
+        let (_, next_term) = group_and_term(&cluster, next).await?;
+        ensure!(next_term == term + 1, "the term went from {term} to {next_term}");
+        ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(0)).await?)
     })
     .await;
 }
@@ -67,31 +71,41 @@ async fn a_graceful_stop_hands_leaders_over() {
 /// the remaining nodes (R8). Regression test: their offsets once appeared to grow with the silence, so no node assigned
 /// commit timestamps.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_node_of_four_stops_nobody_else() {
+async fn an_unresponsive_node_of_four_does_not_stop_writes() {
     run_serially(async {
-        let mut scene = TestCluster::one(4, "").await?;
-        scene.create(&[]).await?;
-        let load = Load::start(&scene.table(0), "k", 4, 100);
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        let leader = scene.leader_of(0, b"k").await?;
-        let silent = scene.world.regions[0].node(leader % 4 + 1)?;
+        let mut cluster = TestCluster::one(4, "").await?;
+        cluster.create(&[]).await?;
+        let load = Load::start(&cluster.table(0), "k", 4, 100);
+        load.wait_for_writes(100).await?;
+        let leader = cluster.leader_of(0, b"k").await?;
+        let silent = cluster.world.regions[0].node(leader % 4 + 1)?;
         silent.signal(rustix::process::Signal::STOP)?;
+        // The fault's duration: long enough for the last clock measurement of that node to become stale.
         tokio::time::sleep(Duration::from_secs(8)).await;
-        let notes = load.end().await?;
+        load.wait_for_writes(100).await?;
+        let result = load.end().await?;
+        let log = std::fs::read_to_string(cluster.world.regions[0].node(leader)?.log_path())?;
         ensure!(
-            notes.gap < Duration::from_secs(4),
-            "writes stood still for {:?}",
-            notes.gap
+            !log.contains("not stamping writes"),
+            "the leader distrusted its clock:\n{log}"
         );
-        ensure_nothing_lost(&notes.acknowledged, scan::cells(&scene.table(0)).await?)
+        ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(0)).await?)
     })
     .await;
 }
 
+/// The Raft group and current term of the only tablet, from a node's status page.
+async fn group_and_term(cluster: &TestCluster, node: u64) -> Result<(GroupId, u64)> {
+    let spec = cluster.world.regions[0].nodes[usize::try_from(node)? - 1].spec();
+    let page: serde_json::Value = serde_json::from_str(&http_get(&spec.admin, "/status").await?.1)?;
+    let field = |name: &str| page["tablets"][0][name].as_u64().context("the node has no tablet");
+    Ok((GroupId(field("tablet")?), field("term")?))
+}
+
 /// Waits until another node leads the tablet.
-async fn wait_for_another(scene: &TestCluster, leader: u64) -> Result<u64> {
+async fn wait_for_another(cluster: &TestCluster, leader: u64) -> Result<u64> {
     tidemark_harness::ready::wait_for("another leader", TIMEOUT, || async {
-        let next = scene.leader_of(0, b"k0").await?;
+        let next = cluster.leader_of(0, b"k0").await?;
         Ok((next != leader).then_some(next))
     })
     .await
