@@ -13,9 +13,15 @@ use tokio::task::JoinHandle;
 #[derive(Debug)]
 pub struct Load {
     stop: watch::Sender<bool>,
-    /// The number of writes acknowledged so far.
-    progress: watch::Sender<u64>,
+    progress: watch::Sender<Progress>,
     writers: Vec<JoinHandle<LoadResult>>,
+}
+
+/// The number of completed writes so far.
+#[derive(Debug, Default)]
+struct Progress {
+    acknowledged: u64,
+    failed: u64,
 }
 
 /// The result of a [`Load`].
@@ -34,7 +40,7 @@ impl Load {
     /// cells of about `value_bytes`.
     pub fn start(table: &Table, prefix: &str, writers: usize, value_bytes: usize) -> Load {
         let (stop, _) = watch::channel(false);
-        let progress = watch::Sender::new(0);
+        let progress = watch::Sender::new(Progress::default());
         let writer = table.writer(WriterOptions {
             linger: Duration::from_millis(1),
             ..WriterOptions::default()
@@ -59,11 +65,16 @@ impl Load {
     /// Waits until `count` more writes are acknowledged.
     pub async fn wait_for_writes(&self, count: u64) -> Result<()> {
         let mut progress = self.progress.subscribe();
-        let target = *progress.borrow() + count;
-        tokio::time::timeout(TIMEOUT, progress.wait_for(|done| *done >= target))
+        let target = progress.borrow().acknowledged + count;
+        tokio::time::timeout(TIMEOUT, progress.wait_for(|done| done.acknowledged >= target))
             .await
             .with_context(|| format!("waiting for {count} more writes"))??;
         Ok(())
+    }
+
+    /// The number of writes that have failed so far.
+    pub fn failures(&self) -> u64 {
+        self.progress.borrow().failed
     }
 
     /// Stops the writers and waits for their outstanding writes.
@@ -84,7 +95,7 @@ async fn write_rows(
     rows: String,
     value_bytes: usize,
     stop: watch::Receiver<bool>,
-    progress: watch::Sender<u64>,
+    progress: watch::Sender<Progress>,
 ) -> LoadResult {
     let mut result = LoadResult::default();
     let mut count = 0u64;
@@ -105,9 +116,12 @@ async fn write_rows(
                     let (row, q) = (Bytes::from(row.clone()), Bytes::from_static(q.as_bytes()));
                     result.acknowledged.record(row, FAMILY, q, timestamp, value.clone());
                 }
-                progress.send_modify(|done| *done += 1);
+                progress.send_modify(|done| done.acknowledged += 1);
             }
-            Err(error) => result.failed.push(error.to_string()),
+            Err(error) => {
+                result.failed.push(error.to_string());
+                progress.send_modify(|done| done.failed += 1);
+            }
         }
     }
     result

@@ -81,10 +81,11 @@ async fn enospc_under_load_loses_nothing() {
             Ok(table.put("during", FAMILY, "q", now_micros(), "v").await.err())
         })
         .await?;
-        for _ in 0..10 {
+        wait_for("the background load to hit the full disk", TIMEOUT, || async {
             ensure!(fill(&ballast, u64::MAX).is_err());
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
+            Ok((load.failures() > 0).then_some(()))
+        })
+        .await?;
         ensure!(
             cluster.table(0).count(ScanRequest::prefix("k00-")).await?.rows > 0,
             "a read on the full disk returned no rows"
@@ -96,10 +97,6 @@ async fn enospc_under_load_loses_nothing() {
         })
         .await?;
         let result = load.end().await?;
-        ensure!(
-            result.gap > Duration::from_secs(1),
-            "vacuous test: no write hit the full disk"
-        );
         ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(0)).await?)
     })
     .await;

@@ -17,7 +17,7 @@ async fn a_node_with_an_empty_disk_cannot_reuse_its_id() {
         let mut cluster = TestCluster::one(3, "").await?;
         cluster.create(&["k1-", "k2-"]).await?;
         let load = Load::start(&cluster.table(0), "k", 4, 300);
-        tokio::time::sleep(Duration::from_secs(2)).await;
+        load.wait_for_writes(100).await?;
         let node = cluster.world.regions[0].node(2)?;
         node.kill()?;
         std::fs::remove_dir_all(node.data_dir())?;
@@ -86,7 +86,7 @@ async fn a_lost_log_tail_is_reported_and_repaired() {
         cluster.world.regions[0].node(3)?.kill()?;
         ensure_healthy(&mut cluster, &[1, 2]).await?;
         let load = Load::start(&cluster.table(0), "k", 4, 300);
-        tokio::time::sleep(Duration::from_secs(2)).await;
+        load.wait_for_writes(100).await?;
         let result = load.end().await?;
         // Only a leader that received node 2's acknowledgements can detect the loss, and node 2 may have won every
         // election.

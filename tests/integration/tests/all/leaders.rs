@@ -37,7 +37,7 @@ async fn a_graceful_stop_transfers_leadership() {
         let mut cluster = TestCluster::one(3, slow).await?;
         cluster.create(&[]).await?;
         // Once the preferred replica leads, the stop is the only reason for a leader transfer.
-        cluster.wait_settled().await?;
+        cluster.wait_preferred_leaders().await?;
         let load = Load::start(&cluster.table(0), "k", 4, 100);
         load.wait_for_writes(100).await?;
         let leader = cluster.leader_of(0, b"k").await?;

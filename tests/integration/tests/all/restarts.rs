@@ -14,12 +14,12 @@ async fn all_nodes_killed_lose_nothing_acknowledged() {
         let mut cluster = TestCluster::one(3, "").await?;
         cluster.create(&["k1-", "k2-"]).await?;
         let load = Load::start(&cluster.table(0), "k", 4, 300);
-        tokio::time::sleep(Duration::from_secs(3)).await;
+        load.wait_for_writes(100).await?;
         let east = &mut cluster.world.regions[0];
         east.kill_all()?;
         east.start_all()?;
         east.wait_ready(TIMEOUT).await?;
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        load.wait_for_writes(100).await?;
         let result = load.end().await?;
         ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(0)).await?)?;
         // Repeat without writes in flight.
