@@ -7,7 +7,8 @@ use crate::report::FaultReport;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidemark_checkers::plan::{AllowedError, CONFLICT_SEEN};
-use tidemark_checkers::{History, Plan as Expected};
+use tidemark_checkers::writes::Writes;
+use tidemark_checkers::{Evidence, History, Plan as Expected, Report, checks};
 
 /// The mark that a tablet got another leader, as seen from outside: a leader that is killed can say nothing of it.
 pub(crate) const LEADER_CHANGED: &str = "leader changed while clients wrote";
@@ -64,6 +65,45 @@ const LOOKED_AT: &[(&str, u64)] = &[
     ("digests compared", 4),
     ("log lines", 30),
 ];
+
+/// The counts of [`LOOKED_AT`] that need the final states or the logs, and so are unknown while the load runs.
+const COUNTED_AT_END: &[&str] = &[
+    "coordinates of final states compared with acknowledged writes",
+    "rows compared with the oracle",
+    "row mutations that crossed a link",
+    "digests compared",
+    "log lines",
+];
+
+/// The minimums of client work that an unfinished history has not reached yet.
+///
+/// Uses the checkers' own counts. Their findings are ignored, because the history lacks the operations in flight.
+pub(crate) fn missing_work(history: &History, expected: &Expected) -> Vec<String> {
+    let evidence = Evidence {
+        history,
+        finals: &[],
+        logs: &[],
+        plan: expected,
+        writes: Writes::of(history, expected),
+    };
+    let mut report = Report::new(history.run());
+    checks::acknowledged::check(&evidence, &mut report);
+    checks::watermark::check(&evidence, &mut report);
+    checks::causality::check(&evidence, &mut report);
+    checks::atomic::check(&evidence, &mut report);
+    checks::conflicts::check(&evidence, &mut report);
+    checks::vacuity::check(&evidence, &mut report);
+    let operations = [
+        ("acknowledged writes", expected.writes_min),
+        ("answered reads", expected.reads_min),
+        (checks::conflicts::COUNTED, 1),
+    ];
+    let minimums = LOOKED_AT.iter().chain(&operations);
+    minimums
+        .filter(|(what, min)| !COUNTED_AT_END.contains(what) && report.counted(what) < *min)
+        .map(|(what, min)| format!("{} of {min} {what}", report.counted(what)))
+        .collect()
+}
 
 /// What the checkers hold the run to. `faults` are those that were done.
 pub(crate) fn of(plan: &Plan, faults: &[FaultReport], history: &History, equal_within: Duration) -> Expected {

@@ -33,6 +33,10 @@ const CALM: Duration = Duration::from_millis(1_200);
 /// More than a step may take beyond its plan: each wait in it has a bound of its own. A long run on a busy machine is not to
 /// be broken off for being long.
 const STEP_MAX: Duration = Duration::from_secs(90);
+/// How much longer the load may run to reach the checkers' minimums on a slow machine.
+const EXTRA_LOAD_MAX: Duration = Duration::from_secs(90);
+/// Interval between two checks of those minimums.
+const EXTRA_LOAD_POLL: Duration = Duration::from_secs(1);
 /// Between two probes of a tablet.
 const PULSE: Duration = Duration::from_millis(25);
 /// The same where the gap is what is measured.
@@ -57,7 +61,7 @@ pub async fn run(
     progress.say("preparing disks and configurations");
     let arena = Arc::new(Arena::build(options, plan, network, dir)?);
     let steps = u32::try_from(plan.steps.len()).unwrap_or(u32::MAX);
-    let limit = plan.length() + STEP_MAX * steps + Duration::from_secs(300);
+    let limit = plan.length() + STEP_MAX * steps + EXTRA_LOAD_MAX + Duration::from_secs(300);
     let mut run = Run::new(options, plan, arena, dir, progress)?;
     let told = tokio::time::timeout(limit, run.tell(&mut report)).await;
     let told = told.unwrap_or_else(|_| Err(anyhow::anyhow!("not finished within {} s", limit.as_secs())));
@@ -168,9 +172,29 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
+    /// Keeps the load running until the history has enough work for the checkers, at most [`EXTRA_LOAD_MAX`]. If it is still
+    /// too little then, the vacuity check fails the run.
+    async fn wait_for_enough_work(&self, faults: &[FaultReport]) -> Result<()> {
+        let deadline = Instant::now() + EXTRA_LOAD_MAX;
+        loop {
+            // Off the runtime, which the clients need: a long history takes seconds. Buffered records count next time.
+            let file = std::io::BufReader::new(File::open(&self.history)?);
+            let history = tokio::task::spawn_blocking(move || History::read(file)).await?;
+            let expected = expect::of(self.plan, faults, &history, self.options.equal_within());
+            let missing = tokio::task::spawn_blocking(move || expect::missing_work(&history, &expected)).await?;
+            if missing.is_empty() || Instant::now() >= deadline {
+                return Ok(());
+            }
+            let missing = missing.join(", ");
+            self.progress.say(&format!("the load continues: only {missing}"));
+            tokio::time::sleep(EXTRA_LOAD_POLL).await;
+        }
+    }
+
     /// Ends the load and reads what the regions show, also if they do not become equal.
     async fn audit(&mut self, stage: &Stage, mut load: Load, report: &mut Report) -> Result<()> {
         tokio::time::sleep(CALM).await;
+        self.wait_for_enough_work(&report.faults).await?;
         self.progress.say("the load ends");
         load.quiet().await?;
         self.phase(PhaseName::Quiet);
