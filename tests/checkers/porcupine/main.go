@@ -1,12 +1,11 @@
-// Judges rows' histories with porcupine, a published linearizability checker, so that ours is held to another one's
-// verdicts. Standard input: one JSON array of operations a line (docs/formats/history.md), all of one row. Standard output:
-// a line each, `true` or `false`.
+// Checks single-row histories with Porcupine, as a reference for the Rust linearizability checker. Each input line is a
+// JSON array of operations (docs/internals/formats/history.md). Each output line is `true` or `false`.
 //
-// The model is written for itself, from the meaning of the operations, not from the Rust one. An operation of unknown
-// outcome returns at the end of time with any answer: taking effect after everything else is the same as never.
+// The model is written independently of the Rust one. An operation with an unknown outcome returns at the end of time
+// with any response: taking effect last is equivalent to never taking effect.
 //
-// A column that is incremented or appended to has timestamps of the servers' own: of it only the newest value is known, and
-// nothing else may put there.
+// A column that is incremented or appended to has server timestamps. Only its newest value is known, and nothing else
+// may put there.
 package main
 
 import (
@@ -51,7 +50,7 @@ type cell struct {
 	Value   string `json:"value"`
 }
 
-// Either the word "exists" or what the newest value of a column must be.
+// Either the word "exists" or the expected newest value of a column.
 type predicate struct {
 	exists bool
 	Newest struct {
@@ -92,7 +91,7 @@ type operation struct {
 	counters map[string]bool
 }
 
-// A row: plain cells by column and timestamp; of a counter its bytes.
+// A row: plain cells by column and timestamp, and the bytes of each counter.
 type row struct {
 	cells    map[string]map[int64]string
 	counters map[string]string
@@ -182,7 +181,7 @@ func (r row) holds(p *predicate) bool {
 	return found && value == bytes(p.Newest.Value)
 }
 
-// What a read shows, as text: of one column or all, of each the newest so many timestamps or all.
+// The expected result of a read as text, restricted by its column and version limit.
 func (r row) text(only *column, latest *int) string {
 	var lines []string
 	for at, cells := range r.cells {
@@ -209,7 +208,7 @@ func (r row) text(only *column, latest *int) string {
 	return strings.Join(lines, "\n")
 }
 
-// What was shown, in the same form.
+// The actual result, in the same form.
 func shown(cells []cell, counters map[string]bool) string {
 	seen := empty()
 	newest := map[string]int64{}
@@ -225,7 +224,7 @@ func shown(cells []cell, counters map[string]bool) string {
 	return seen.text(nil, nil)
 }
 
-// The bytes behind the history's escapes.
+// Decodes the history's percent-encoding.
 func bytes(text string) string {
 	var out []byte
 	for i := 0; i < len(text); i++ {
@@ -243,7 +242,7 @@ func bytes(text string) string {
 	return string(out)
 }
 
-// What an increment or append makes of a value; false if the server refuses: a counter has eight bytes.
+// The result of an increment or append. False if the server rejects it because a counter is not eight bytes.
 func (op operation) changed(old string, found bool) (string, bool) {
 	if op.Action.Kind == "append" {
 		return old + bytes(op.Action.Value), true

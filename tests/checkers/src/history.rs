@@ -1,18 +1,18 @@
-//! The history of a run: what clients asked and saw, what was done to the servers, on one clock.
+//! The records of a run's history (client operations, faults, watermarks and phases) and their writer.
 //!
 //! ```text
-//! history  := line*            JSON, one record a line, in any order; docs/formats/history.md shows one of each
+//! history  := line*            one JSON record per line, in any order; see docs/internals/formats/history.md
 //! record   := run | op | decided | fault | watermark | mark | phase
-//! time     := nanoseconds of ONE clock for the whole run (simulated, or the machine's monotonic one), from its start
+//! time     := nanoseconds since the start, on one clock for the whole run (simulated or monotonic)
 //! ```
-//! What a workload must keep, so that the checkers can judge it:
-//! - a value is put at most once at a coordinate (put the operation's id into it): a value that is shown names its writer;
-//! - `call` is taken before the request leaves, `returned` after the answer has arrived: intervals may be too wide, never
-//!   too narrow;
-//! - `Fail` means that the server certainly did not and never will apply it; whatever is not certain is `Unknown`;
-//! - one attempt is one operation, unless repeating it does no harm (puts with their own versions).
+//! The checkers rely on these rules for workloads:
+//! - A value is put at most once at a coordinate, so that it identifies its write. Include the operation ID in it.
+//! - `call` is taken before sending the request and `returned` after receiving the response. An interval may be too
+//!   wide, but never too narrow.
+//! - `Fail` means that the server has not applied the operation and never will. Anything less certain is `Unknown`.
+//! - Each attempt is a separate operation, unless retrying is harmless (puts with client timestamps).
 //!
-//! Records are written when an operation ends; what is open when the recorder is closed is written as unknown.
+//! An operation is written when it ends. Operations still open when the recorder closes are written as unknown.
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -24,59 +24,59 @@ use std::sync::Arc;
 /// Nanoseconds of the run's clock.
 pub type Nanos = u64;
 
-/// The format that this code writes.
+/// The format version that this code writes.
 pub const FORMAT: u32 = 1;
 
-/// One line.
+/// One line of a history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "record", rename_all = "snake_case")]
 pub enum Record {
-    /// What ran; the first line.
+    /// The description of the run. Written first.
     Run(Run),
     /// A client's operation.
     Op(Operation),
-    /// What a region's log made of a row mutation.
+    /// A row mutation as committed in a region's Raft log.
     Decided(Decided),
-    /// A fault that was planned and what came of it.
+    /// An injected fault.
     Fault(Fault),
-    /// What a region said about a peer's lag.
+    /// A region's reported replication lag.
     Watermark(Watermark),
-    /// Something rare that the run wants to have met.
+    /// A coverage mark.
     Mark(Mark),
-    /// A phase began.
+    /// The start of a phase.
     Phase(Phase),
 }
 
-/// What ran.
+/// The description of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
     /// [`FORMAT`].
     pub format: u32,
-    /// Who made it (`simulation`, `nemesis power-loss`).
+    /// The producer, such as `simulation` or `nemesis power-loss`.
     pub name: String,
-    /// The seed that repeats it.
+    /// The seed that reproduces it.
     pub seed: u64,
-    /// Regions by name.
+    /// Region names.
     pub regions: Vec<String>,
     /// Tables.
     pub tables: Vec<Table>,
-    /// The command that repeats it.
+    /// The command that reproduces it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub command: String,
 }
 
-/// A table as the run made it.
+/// A table of the run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Table {
     /// Its name.
     pub name: String,
-    /// The regions that have it; more than one: they replicate it with each other.
+    /// The regions that have it. If there are several, they replicate it to each other.
     pub regions: Vec<String>,
     /// Its families.
     pub families: Vec<Family>,
 }
 
-/// A family's settings that decide what is shown.
+/// The settings of a family that affect visibility.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Family {
     /// Its name.
@@ -84,73 +84,75 @@ pub struct Family {
     /// Microseconds after which a cell expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_micros: Option<i64>,
-    /// Versions kept of a column.
+    /// The version limit per column.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_versions: Option<u32>,
 }
 
-/// What a client asked, when, and what came back.
+/// A client request, its timing and its result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
     /// Unique in the history.
     pub id: u64,
-    /// Who asked; a client has one operation at a time.
+    /// The client, which has one operation at a time.
     pub client: u64,
-    /// The region that was asked.
+    /// The region that received the request.
     pub region: String,
     /// The table.
     pub table: String,
-    /// The row; of a scan or range delete the first one.
+    /// The row, or the start row of a scan or range delete.
     pub row: Octets,
-    /// What was asked.
+    /// The request.
     pub action: Action,
-    /// Before the request left.
+    /// A time before the request was sent.
     pub call: Nanos,
-    /// After the answer came; absent if none did.
+    /// A time after the response arrived, if it did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub returned: Option<Nanos>,
-    /// What became of it.
+    /// Whether it took effect.
     pub outcome: Outcome,
-    /// What the answer showed.
+    /// The data in the response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seen: Option<Seen>,
-    /// The write's stamp, if the observer can know it.
+    /// The write's commit timestamp, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commit_ts: Option<CommitTs>,
-    /// The error's kind and reason, for people.
+    /// The error kind and reason, for diagnosis.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
 
-/// A row mutation as a region's log has it, with the stamp that it got there (R2). A table has the records of all that was ever
-/// made of it, in all regions, or none: then what it must show in the end is known to the cell (O5), whatever clients were told.
+/// A row mutation in a region's Raft log, with its commit timestamp (R2).
+///
+/// A table has these records for all of its mutations in all regions, or for none. With them, its final content is
+/// known exactly (O5), regardless of the outcomes the clients saw.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decided {
-    /// The region that made it.
+    /// The region where it originated.
     pub region: String,
     /// The table.
     pub table: String,
     /// The row.
     pub row: Octets,
-    /// Its stamp.
+    /// Its commit timestamp.
     pub commit_ts: CommitTs,
-    /// In their order.
+    /// Its mutations, in order.
     pub mutations: Vec<Mutation>,
 }
 
-/// What became of an operation.
+/// Whether an operation took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
     /// Acknowledged.
     Ok,
-    /// Certainly without effect, now and later.
+    /// It had no effect and never will.
     Fail,
     /// It may take effect at any time after its call, or never.
     Unknown,
 }
 
-/// What is asked of one row.
+/// A request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Action {
@@ -161,48 +163,48 @@ pub enum Action {
     },
     /// A linearizable read of the row.
     Read {
-        /// Only the newest so many versions of each column.
+        /// Return only this many of each column's newest versions.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         latest: Option<u32>,
-        /// Only that column.
+        /// Return only this column.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         column: Option<Column>,
     },
-    /// One of two writes, by what is there.
+    /// A conditional write.
     CheckAndMutate {
-        /// What is asked of the row.
+        /// The condition.
         predicate: Predicate,
-        /// If it holds.
+        /// Applied if the condition holds.
         on_match: Vec<Mutation>,
-        /// If not.
+        /// Applied otherwise.
         on_mismatch: Vec<Mutation>,
     },
-    /// Adds to the newest value of a column, a counter of eight bytes, big endian; the new cell is the column's newest.
+    /// Adds to a column's newest value, an eight-byte big-endian counter. The result becomes the newest cell.
     Increment {
         /// The column.
         column: Column,
-        /// What is added.
+        /// The amount.
         by: i64,
     },
-    /// Appends to the newest value of a column; the new cell is the column's newest.
+    /// Appends to a column's newest value. The result becomes the newest cell.
     Append {
         /// The column.
         column: Column,
-        /// What is appended.
+        /// The suffix.
         value: Octets,
     },
-    /// A scan of `[row, end)`; each row is from one moment, the rows are not.
+    /// A scan of `[row, end)`. Each row is read atomically, but the scan as a whole is not.
     Scan {
-        /// First row not included; absent = to the end of the table.
+        /// The exclusive end, or `None` for the end of the table.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         end: Option<Octets>,
     },
-    /// Deletes versions of the rows in `[row, end)`; not atomic over rows.
+    /// Deletes cells of the rows in `[row, end)`. Not atomic across rows.
     DeleteRange {
-        /// First row not included; absent = to the end of the table.
+        /// The exclusive end, or `None` for the end of the table.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         end: Option<Octets>,
-        /// Which versions.
+        /// The timestamps to delete.
         #[serde(default)]
         timestamps: Timestamps,
     },
@@ -221,7 +223,7 @@ pub struct Column {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 pub enum Mutation {
-    /// Puts a cell; with a version of the client's own.
+    /// Puts a cell with a client timestamp.
     Put {
         /// The family's name.
         family: String,
@@ -238,7 +240,7 @@ pub enum Mutation {
         family: String,
         /// The qualifier.
         qualifier: Octets,
-        /// Which versions.
+        /// The timestamps to delete.
         #[serde(default)]
         timestamps: Timestamps,
     },
@@ -246,35 +248,35 @@ pub enum Mutation {
     DeleteFamily {
         /// The family's name.
         family: String,
-        /// Which versions.
+        /// The timestamps to delete.
         #[serde(default)]
         timestamps: Timestamps,
     },
     /// Deletes versions of the row.
     DeleteRow {
-        /// Which versions.
+        /// The timestamps to delete.
         #[serde(default)]
         timestamps: Timestamps,
     },
 }
 
-/// A closed range of versions; the default is all.
+/// An inclusive timestamp range. The default covers all timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Timestamps {
-    /// First.
+    /// The lowest timestamp.
     pub from: i64,
-    /// Last.
+    /// The highest timestamp.
     pub to: i64,
 }
 
 impl Timestamps {
-    /// All.
+    /// All timestamps.
     pub const ALL: Timestamps = Timestamps {
         from: i64::MIN,
         to: i64::MAX,
     };
 
-    /// True if it is in the range.
+    /// Whether `timestamp` is in the range.
     pub fn contains(&self, timestamp: i64) -> bool {
         self.from <= timestamp && timestamp <= self.to
     }
@@ -286,26 +288,26 @@ impl Default for Timestamps {
     }
 }
 
-/// What [`Action::CheckAndMutate`] asks.
+/// The condition of [`Action::CheckAndMutate`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Predicate {
-    /// The row shows a cell.
+    /// The row has a visible cell.
     Exists,
-    /// The newest value of a column is that.
+    /// A column's newest value equals `value`.
     Newest {
         /// The column.
         column: Column,
-        /// Its value.
+        /// The expected value.
         value: Octets,
     },
 }
 
-/// What an answer showed.
+/// The data in a response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Seen {
-    /// The cells of a read; of an increment or append the cell as written.
+    /// The cells of a read, or the cell that an increment or append wrote.
     Cells(Vec<Cell>),
     /// Whether the predicate held.
     Matched(bool),
@@ -313,7 +315,7 @@ pub enum Seen {
     Rows(Vec<SeenRow>),
 }
 
-/// A row that a scan showed.
+/// A row returned by a scan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeenRow {
     /// The row.
@@ -322,7 +324,7 @@ pub struct SeenRow {
     pub cells: Vec<Cell>,
 }
 
-/// A cell as shown.
+/// A visible cell.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Cell {
     /// The family's name.
@@ -333,108 +335,109 @@ pub struct Cell {
     pub timestamp: i64,
     /// The value.
     pub value: Octets,
-    /// Its stamp, if the observer can see it.
+    /// Its commit timestamp, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commit_ts: Option<CommitTs>,
 }
 
-/// A stamp (R2), compared left to right.
+/// A commit timestamp (R2), ordered by its fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CommitTs {
     /// 0 for active-active tables.
     pub epoch: u32,
-    /// Milliseconds since 1970 in the upper 48 bits, a count in the lower 16.
+    /// Milliseconds since 1970 in the upper 48 bits, a logical counter in the lower 16.
     pub hlc: u64,
-    /// The region's number.
+    /// The region ID.
     pub region: u16,
 }
 
-/// A fault: planned, done, and seen to have had an effect.
+/// An injected fault and its observed effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
-    /// As in the plan.
+    /// Its ID in the plan.
     pub id: String,
-    /// What was done (`kill`, `partition`, `wan-cut`).
+    /// Its kind, such as `kill`, `partition` or `wan-cut`.
     pub kind: String,
-    /// To whom (`east/n2`, `east<->west`).
+    /// The affected node or link, such as `east/n2` or `east<->west`.
     pub target: String,
     /// When it began.
     pub began: Nanos,
-    /// When it ended; absent if it has no end (a kill) or never did.
+    /// When it ended, if it did. A kill has no end.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended: Option<Nanos>,
-    /// What shows that it had an effect (`17 packets dropped`); absent = nothing did.
+    /// Evidence of an effect, such as `17 packets dropped`, if any was observed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub effect: Option<String>,
 }
 
-/// What a region said: everything that `origin` acknowledged more than `lag_ms` before the answer is at `peer`.
+/// A reported guarantee: `peer` has every write that `origin` acknowledged more than `lag_ms` before the report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watermark {
     /// The table.
     pub table: String,
-    /// Where the writes were made.
+    /// The region where the writes originated.
     pub origin: String,
-    /// Where they must be.
+    /// The region that must have them.
     pub peer: String,
-    /// Before it was asked.
+    /// A time before the status request was sent.
     pub call: Nanos,
-    /// After it was answered.
+    /// A time after the response arrived.
     pub returned: Nanos,
-    /// The lag that was stated; absent = "unknown", or, beside a `complete_hlc`, not asked: the peer says that one.
+    /// The reported lag. `None` means unknown, or not requested if the record has a `complete_hlc`, which the peer
+    /// reports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_ms: Option<u64>,
-    /// The smallest `complete` of the table's streams, if the observer can see it: an HLC of the origin.
+    /// The lowest `complete` watermark of the table's streams, if known. It is an HLC of the origin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub complete_hlc: Option<u64>,
 }
 
-/// Something rare happened (`snapshot-installed`).
+/// A coverage mark: a rare event, such as a snapshot installation, occurred.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
     /// Its name.
     pub name: String,
-    /// When it was noticed.
+    /// When it was observed.
     pub at: Nanos,
-    /// How often.
+    /// How often it occurred.
     pub count: u64,
 }
 
-/// A phase of the run began, or a milestone was reached.
+/// The start of a phase of the run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Phase {
-    /// Which.
+    /// The phase.
     pub name: PhaseName,
-    /// When.
+    /// Its start time.
     pub at: Nanos,
 }
 
-/// The phases, in their order.
+/// The phases, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PhaseName {
-    /// Tables exist, links run, clients begin.
+    /// Tables and links exist, and clients start.
     Begin,
-    /// Faults from here on.
+    /// Fault injection starts.
     Faults,
-    /// All faults are healed from here on.
+    /// All faults are healed.
     Healed,
     /// Clients have stopped writing.
     Quiet,
-    /// All regions were seen equal.
+    /// All regions were observed to be equal.
     Converged,
     /// The run is over.
     End,
 }
 
-/// What a region shows at the end, and what it counted.
+/// A region's content and link counters at the end of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FinalState {
     /// The region.
     pub region: String,
-    /// The moment that decided expiry, microseconds since 1970; the same for all regions.
+    /// The time used for TTL expiry, in microseconds since 1970. The same for all regions.
     pub now_micros: i64,
-    /// Its tables, whole.
+    /// The full content of its tables.
     pub tables: Vec<TableState>,
     /// Its incoming links.
     #[serde(default)]
@@ -448,47 +451,47 @@ pub struct TableState {
     pub table: String,
     /// Every visible cell by row.
     pub rows: Vec<SeenRow>,
-    /// The digest of the content as the servers computed it, in hexadecimal, if asked.
+    /// The servers' content digest in hexadecimal, if requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub content_hash: Option<String>,
-    /// The same with stamps.
+    /// The digest that includes commit timestamps, if requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commit_ts_hash: Option<String>,
 }
 
-/// What crossed a directed link, in row mutations, counted when all was quiet.
+/// The row mutations that crossed a directed link, counted after quiescence.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkCount {
     /// The table.
     pub table: String,
-    /// Where they were made.
+    /// The sending region.
     pub origin: String,
-    /// Where they arrived.
+    /// The receiving region.
     pub peer: String,
-    /// Row mutations that entered the origin's feed for this peer, all of its own making.
+    /// Local row mutations that entered the origin's feed for this peer.
     pub originated: u64,
-    /// Row mutations that the peer applied from this origin, repeats not counted.
+    /// Row mutations that the peer applied from this origin, excluding duplicates.
     pub applied: u64,
-    /// Row mutations of another origin that came over this link: a loop.
+    /// Row mutations of another origin that came over this link, which indicates a loop.
     #[serde(default)]
     pub foreign: u64,
 }
 
-/// What a node logged.
+/// A node's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeLog {
-    /// Which node (`east/n2`).
+    /// The node's name, such as `east/n2`.
     pub node: String,
     /// Its lines.
     pub text: String,
 }
 
-/// Bytes that are mostly text: printable ASCII stands for itself, all else and `%` as `%` and two hexadecimal digits.
+/// A byte string that is serialized as text. `%` and bytes outside printable ASCII are percent-encoded.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Octets(pub Vec<u8>);
 
 impl Octets {
-    /// The readable form.
+    /// The percent-encoded form.
     pub fn text(&self) -> String {
         let mut out = String::with_capacity(self.0.len());
         for byte in &self.0 {
@@ -563,9 +566,9 @@ impl Mutation {
     }
 }
 
-/// Writes a history. Cheap to clone; all clones write to one place.
+/// Writes a history. Clones share one sink.
 ///
-/// The caller gives the times, so that a simulation's are simulated.
+/// The caller supplies all times, so that a simulation can use its own clock.
 #[derive(Clone)]
 pub struct Recorder {
     inner: Arc<Mutex<Inner>>,
@@ -585,7 +588,7 @@ impl fmt::Debug for Recorder {
 }
 
 impl Recorder {
-    /// Writes to a file, a buffer, a pipe.
+    /// Creates a recorder that writes to `sink`.
     pub fn new(sink: impl Write + Send + 'static) -> Recorder {
         Recorder {
             inner: Arc::new(Mutex::new(Inner {
@@ -597,20 +600,20 @@ impl Recorder {
         }
     }
 
-    /// A number for the next operation, so that its values can carry it.
+    /// Allocates an operation ID, so that the operation's values can include it.
     pub fn next_id(&self) -> u64 {
         let mut inner = self.inner.lock();
         inner.next_id += 1;
         inner.next_id - 1
     }
 
-    /// Notes that an operation is about to be sent. It is written when [`Recorder::end`] is called, or as unknown when the
-    /// recorder closes.
+    /// Registers an operation before it is sent. It is written by [`Recorder::end`], or as unknown when the recorder
+    /// closes.
     pub fn begin(&self, operation: Operation) {
         self.inner.lock().open.insert(operation.id, operation);
     }
 
-    /// Notes an operation's end. One that is not open is ignored: it was closed as unknown before its answer came.
+    /// Writes a completed operation. Does nothing if the recorder already closed it as unknown.
     pub fn end(&self, id: u64, returned: Nanos, outcome: Outcome, seen: Option<Seen>, error: Option<String>) {
         let mut inner = self.inner.lock();
         let Some(mut operation) = inner.open.remove(&id) else {
@@ -623,12 +626,12 @@ impl Recorder {
         inner.write(&Record::Op(operation));
     }
 
-    /// Writes any other record, or a whole operation.
+    /// Writes any record immediately.
     pub fn write(&self, record: &Record) {
         self.inner.lock().write(record);
     }
 
-    /// Writes what is open as unknown and says whether everything could be written.
+    /// Writes the open operations as unknown and flushes. Returns the first write error, if any.
     pub fn close(&self) -> Result<(), String> {
         let mut inner = self.inner.lock();
         for (_, mut operation) in std::mem::take(&mut inner.open) {
@@ -644,8 +647,8 @@ impl Recorder {
 }
 
 impl Inner {
-    /// A failed write is remembered, not raised: a history that is not whole must fail the run at its end, not break
-    /// clients in its middle.
+    /// Stores a write error instead of returning it. An incomplete history must fail the run at its end, without
+    /// disturbing the clients.
     fn write(&mut self, record: &Record) {
         let line = serde_json::to_string(record).map_err(|e| e.to_string());
         let written = line.and_then(|line| writeln!(self.sink, "{line}").map_err(|e| e.to_string()));
@@ -682,7 +685,7 @@ impl Operation {
         }
     }
 
-    /// When it must have taken effect, if it did: its return, or never-ending for one without an answer.
+    /// The latest time at which it can have taken effect: its return, or the end of time if its outcome is unknown.
     pub fn end(&self) -> Nanos {
         match self.outcome {
             Outcome::Unknown => Nanos::MAX,
@@ -690,7 +693,7 @@ impl Operation {
         }
     }
 
-    /// True if it may have changed something.
+    /// Whether it may have changed data.
     pub fn may_write(&self) -> bool {
         self.outcome != Outcome::Fail && !matches!(self.action, Action::Read { .. } | Action::Scan { .. })
     }

@@ -1,22 +1,23 @@
-//! # tidemark-checkers: what a run proves, and whether it proved anything
+//! # tidemark-checkers: verifies the history of a simulation or nemesis run
 //!
-//! Simulation and nemesis write a history (JSON lines, one clock), read each region's final state, and keep the logs. This
-//! crate judges them: one file a property, named by its number.
+//! A run produces a history (JSON lines on one clock), each region's final state, and the nodes' logs. This crate
+//! checks them, with one module per property.
 //!
 //! ```text
-//! history        the records of a run and their writer                           docs/formats/history.md
-//! read           lines in, records out; never panics, never skips silently
-//! plan, report   what the run had to do; what was found, for people and machines
-//! writes         who wrote what, and which of two writes certainly has the greater stamp: shared by the checkers
-//! checks/        linearizable, stamps (O4), acknowledged and decided (O6), converged (O5), watermark (O7), causality (O8),
-//!                atomic (O12), crossed (O13), liveness (O14), logs, conflicts, vacuity
+//! history        record types and their writer; see docs/internals/formats/history.md
+//! read           the parser, which never panics or silently skips a line
+//! plan, report   the expectations for a run; the findings, as text and JSON
+//! writes         an index of writes by row, and their known commit order
+//! checks/        well_formed, linearizable, commit_ts (O4), converged (O5), acknowledged and decided (O6),
+//!                watermark (O7), causality (O8), atomic (O12), exactly_once (O13), liveness (O14), logs,
+//!                conflicts, vacuity
 //! ```
-//! Every checker is sound: it speaks only of what no correct system can show, whatever the unknown outcomes did. What it
-//! looked at is counted, and [`checks::vacuity`] fails a run whose checkers had nothing to look at.
+//! Every checker is sound: it reports only behaviour that no correct system can show, however the unknown outcomes are
+//! resolved. Each counts what it checked, and [`checks::vacuity`] fails a run that gave them too little.
 //!
-//! When you add a checker: a correct history passes, several minimally wrong ones are caught, in its tests.
+//! A new checker needs tests in which a correct history passes and several minimally wrong ones fail.
 //!
-//! **May not know:** how the run was made: no network, no processes, no clock, nothing of the server.
+//! **May not know:** how a history was produced. It uses no network, processes, clock or server code.
 
 pub mod checks;
 pub mod history;
@@ -32,21 +33,21 @@ pub use report::{Finding, Report};
 
 use writes::Writes;
 
-/// What the checkers look at.
+/// The input of the checkers.
 pub struct Evidence<'a> {
-    /// What clients and the rig wrote down.
+    /// The recorded history.
     pub history: &'a History,
-    /// What each region shows after the run.
+    /// Each region's final state.
     pub finals: &'a [FinalState],
-    /// What the nodes logged.
+    /// The nodes' logs.
     pub logs: &'a [NodeLog],
-    /// What the run had to do.
+    /// The expectations for the run.
     pub plan: &'a Plan,
     /// The history's writes by row.
     pub writes: Writes<'a>,
 }
 
-/// Judges a run by every property.
+/// Runs every checker.
 pub fn check(history: &History, finals: &[FinalState], logs: &[NodeLog], plan: &Plan) -> Report {
     let mut report = Report::new(history.run());
     let evidence = Evidence {
@@ -56,7 +57,7 @@ pub fn check(history: &History, finals: &[FinalState], logs: &[NodeLog], plan: &
         plan,
         writes: Writes::of(history, plan),
     };
-    checks::readable::check(&evidence, &mut report);
+    checks::well_formed::check(&evidence, &mut report);
     checks::linearizable::check(&evidence, &mut report);
     checks::acknowledged::check(&evidence, &mut report);
     checks::decided::check(&evidence, &mut report);
@@ -65,7 +66,7 @@ pub fn check(history: &History, finals: &[FinalState], logs: &[NodeLog], plan: &
     checks::commit_ts::check(&evidence, &mut report);
     checks::causality::check(&evidence, &mut report);
     checks::atomic::check(&evidence, &mut report);
-    checks::crossed::check(&evidence, &mut report);
+    checks::exactly_once::check(&evidence, &mut report);
     checks::liveness::check(&evidence, &mut report);
     checks::logs::check(&evidence, &mut report);
     checks::conflicts::check(&evidence, &mut report);

@@ -1,4 +1,4 @@
-//! What a run had to do, so that a run which did not do it fails.
+//! The expectations for a run: minimum work, required coverage, time bounds and allowed errors.
 
 use crate::history::Nanos;
 use serde::{Deserialize, Serialize};
@@ -7,71 +7,72 @@ use std::collections::BTreeMap;
 /// A second, in the run's clock.
 pub const SECOND: Nanos = 1_000_000_000;
 
-/// The mark that two regions wrote one coordinate at the same time. The history has it, so nobody needs to set it.
+/// The coverage mark for concurrent writes to one coordinate in two regions. It is derived from the history, so a run
+/// does not record it.
 pub const CONFLICT_SEEN: &str = "conflict seen";
 
-/// What a run had to do and within which bounds.
+/// The minimums that a run must reach and the bounds that it must meet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Plan {
-    /// Writes of two regions that lie further apart than this on the run's clock have their stamps in that order: twice the
-    /// greatest clock offset that the run makes, and the two milliseconds that a stamp rounds away.
+    /// Writes in different regions that are further apart than this have their commit timestamps in real-time order. It
+    /// is twice the largest clock offset plus two milliseconds of rounding.
     pub clock_margin: Nanos,
-    /// Until this moment of the run's clock no clock is wrong yet, and the margin is only `clock_margin_calm`: a clock that jumps by an
-    /// hour would otherwise leave nothing in order in the whole run. `None` = `clock_margin` holds from the start.
+    /// The time of the first clock fault. Before it `clock_margin_calm` applies, so that a one-hour jump does not leave
+    /// the whole run unordered. With `None`, `clock_margin` always applies.
     pub clock_calm_until: Option<Nanos>,
-    /// The margin between writes that were both called before `clock_calm_until`.
+    /// The margin between writes that both ended before `clock_calm_until`.
     pub clock_margin_calm: Nanos,
-    /// By how much the run puts a clock ahead at most: while some node cannot ask both of its neighbours, such a clock may
-    /// stamp, and peers take what it stamped when its time has come, not before (R8).
+    /// The furthest that the run sets a clock ahead. A node that cannot reach both other nodes may assign commit
+    /// timestamps from such a clock, and peers accept them only once that time has come (R8).
     pub clock_ahead: Nanos,
-    /// Acknowledged writes that the run needs.
+    /// Minimum number of acknowledged writes.
     pub writes_min: u64,
-    /// Answered reads that the run needs.
+    /// Minimum number of successful reads.
     pub reads_min: u64,
-    /// Of a hundred operations so many must succeed.
+    /// Minimum percentage of successful operations.
     pub success_percent_min: u64,
-    /// Rows that must have been judged for linearizability.
+    /// Minimum number of rows checked for linearizability.
     pub linearizable_rows_min: u64,
-    /// Rows whose search may end undecided at its bound.
+    /// Maximum number of rows whose search may hit the step limit.
     pub undecided_rows_max: u64,
-    /// Steps of the search for one row.
+    /// Step limit of the search for one row.
     pub search_steps_max: u64,
-    /// Every fault that was planned, by id.
+    /// The IDs of all planned faults.
     pub faults: Vec<String>,
-    /// Marks that must have fired.
+    /// Coverage marks that must be hit.
     pub marks: Vec<String>,
-    /// How many final states are needed; 0 = as many as the run has regions.
+    /// Required number of final states. 0 means one per region.
     pub finals: usize,
-    /// True if a link count is needed for each directed link.
+    /// Whether every directed link must have a count.
     pub links_counted: bool,
-    /// After the heal each region serves a read and a write of each of its tables within this.
+    /// Each region must serve a read and a write of each table within this time after the heal.
     pub serve_within: Nanos,
-    /// After the heal (and after the clients stop, if that is later) regions are equal within this.
+    /// The regions must converge within this time after the heal or the end of the load, whichever is later.
     pub converge_within: Nanos,
-    /// From `serve_within` and `clock_ahead` after the heal on no stream is staler than this, milliseconds.
+    /// Maximum lag in milliseconds, from `serve_within` plus `clock_ahead` after the heal.
     pub lag_max_ms: u64,
-    /// ERROR lines that were to be expected of the faults of this run.
+    /// ERROR lines that the run's faults explain.
     pub errors_allowed: Vec<AllowedError>,
-    /// What may never stand in a log.
+    /// Strings that must not appear in any log.
     pub secrets: Vec<String>,
-    /// True if each node must have logged something.
+    /// Whether every node must have a non-empty log.
     pub logs_needed: bool,
-    /// What the checkers must have looked at, by the words under which they count it: a checker without work proves nothing.
+    /// Minimum values of the checkers' counters, by name.
     pub counted_min: BTreeMap<String, u64>,
 }
 
-/// An ERROR line that belongs to a fault.
+/// An ERROR line that a fault explains.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AllowedError {
-    /// The line contains this.
+    /// A substring of the line.
     pub text: String,
-    /// Only this node may say it, named as in [`crate::NodeLog`]; `None` = any.
+    /// The only node that may log it, named as in [`crate::NodeLog`], or `None` for any node.
     pub node: Option<String>,
 }
 
 impl AllowedError {
-    /// Allowed to every node.
+    /// Allows the line on every node.
     pub fn anywhere(text: impl Into<String>) -> AllowedError {
         AllowedError {
             text: text.into(),
@@ -79,7 +80,7 @@ impl AllowedError {
         }
     }
 
-    /// Allowed to one node.
+    /// Allows the line on one node.
     pub fn at(node: impl Into<String>, text: impl Into<String>) -> AllowedError {
         AllowedError {
             text: text.into(),
@@ -87,7 +88,7 @@ impl AllowedError {
         }
     }
 
-    /// True if that node may say that line.
+    /// Whether this allows `node` to log `line`.
     pub fn covers(&self, node: &str, line: &str) -> bool {
         self.node.as_deref().is_none_or(|only| only == node) && line.contains(&self.text)
     }

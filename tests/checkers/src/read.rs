@@ -1,4 +1,4 @@
-//! Reads a history. Whatever the bytes, it returns: a line that is no record is kept as such, and fails the run.
+//! Parses a history. Any input is accepted: an invalid line is recorded as a problem, which fails the run.
 
 use crate::history::{
     Action, CommitTs, Decided, FORMAT, Fault, Mark, Mutation, Octets, Operation, Outcome, Phase, PhaseName, Record,
@@ -7,36 +7,36 @@ use crate::history::{
 use std::collections::{HashMap, HashSet};
 use std::io::{BufRead, Read};
 
-/// A line, in bytes; longer ones are unreadable. A scan of a whole test table fits.
+/// Maximum line length in bytes. A scan of a whole test table fits.
 const LINE_BYTES_MAX: usize = 64 << 20;
-/// Unreadable lines that are kept with their text.
-const BAD_MAX: usize = 20;
+/// Maximum number of problems that are kept with their text.
+const PROBLEMS_MAX: usize = 20;
 
 /// A history in memory.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    /// Its first lines: one, if all is well.
+    /// The `run` records. A valid history has exactly one.
     pub runs: Vec<Run>,
     /// Operations by call time.
     pub operations: Vec<Operation>,
-    /// What the regions' logs made of row mutations, if the run could see them.
+    /// Row mutations from the Raft logs, if the run recorded them.
     pub decided: Vec<Decided>,
     /// Faults.
     pub faults: Vec<Fault>,
-    /// What was said about lag.
+    /// Reported lags.
     pub watermarks: Vec<Watermark>,
-    /// Marks.
+    /// Coverage marks.
     pub marks: Vec<Mark>,
     /// Phases by time.
     pub phases: Vec<Phase>,
-    /// What is wrong with the history itself: unreadable lines, ids twice, returns before calls.
+    /// Defects of the history itself, such as invalid lines, duplicate IDs and returns before calls.
     pub problems: Vec<String>,
-    /// Number of problems, also those that are not kept.
+    /// The number of problems, including those that were not kept.
     pub problems_found: u64,
 }
 
 impl History {
-    /// Reads lines. A torn last line is a problem too: the recorder closes what it has open.
+    /// Parses JSON lines. A truncated last line is a problem too, because a closed recorder never leaves one.
     pub fn read(mut source: impl BufRead) -> History {
         let mut history = History::default();
         let mut line = Vec::new();
@@ -55,7 +55,7 @@ impl History {
         history
     }
 
-    /// A history of records, as if they had been read.
+    /// Builds a history from records.
     pub fn of(records: impl IntoIterator<Item = Record>) -> History {
         let mut history = History::default();
         records.into_iter().for_each(|record| history.take(record));
@@ -63,17 +63,17 @@ impl History {
         history
     }
 
-    /// What ran.
+    /// The description of the run.
     pub fn run(&self) -> Option<&Run> {
         self.runs.first()
     }
 
-    /// The table of that name.
+    /// Looks up a table by name.
     pub fn table(&self, name: &str) -> Option<&Table> {
         self.run()?.tables.iter().find(|table| table.name == name)
     }
 
-    /// When a phase began first.
+    /// When a phase first began.
     pub fn phase(&self, name: PhaseName) -> Option<u64> {
         self.phases
             .iter()
@@ -89,7 +89,10 @@ impl History {
             Ok(record) => self.take(record),
             Err(error) => {
                 let start: String = String::from_utf8_lossy(&line[..line.len().min(80)]).into_owned();
-                self.problem(format!("line {number} is no record: {error}: {}", start.trim_end()));
+                self.problem(format!(
+                    "line {number} is not a valid record: {error}: {}",
+                    start.trim_end()
+                ));
             }
         }
     }
@@ -118,7 +121,7 @@ impl History {
         let mut problems = Vec::new();
         for operation in &self.operations {
             if !ids.insert(operation.id) {
-                problems.push(format!("operation {} stands there twice", operation.id));
+                problems.push(format!("operation {} appears twice", operation.id));
             }
             match operation.returned {
                 Some(returned) if returned < operation.call => {
@@ -136,18 +139,18 @@ impl History {
                 .any(|table| table.name == operation.table)
             {
                 problems.push(format!(
-                    "operation {} is of a table that `run` does not name",
+                    "operation {} uses a table that `run` does not declare",
                     operation.id
                 ));
             }
         }
         problems.into_iter().for_each(|problem| self.problem(problem));
-        self.commit_ts_operations();
+        self.assign_commit_timestamps();
     }
 
-    /// Gives operations the stamps that their region's log gave them. A value names its writer, so a put is found by it; what only
-    /// deletes stays without, and so does what was made twice.
-    fn commit_ts_operations(&mut self) {
+    /// Copies commit timestamps from `decided` records to operations, matching them by their unique put values.
+    /// Deletes, and writes that were committed twice, get none.
+    fn assign_commit_timestamps(&mut self) {
         type Value<'a> = (&'a str, &'a str, &'a Octets, &'a Octets);
         let mut commit_timestamps: HashMap<Value<'_>, Option<CommitTs>> = HashMap::new();
         for decided in &self.decided {
@@ -176,7 +179,7 @@ impl History {
 
     fn problem(&mut self, problem: String) {
         self.problems_found += 1;
-        if self.problems.len() < BAD_MAX {
+        if self.problems.len() < PROBLEMS_MAX {
             self.problems.push(problem);
         }
     }
@@ -223,11 +226,11 @@ mod tests {
         })
     }
 
-    /// The examples of docs/formats/history.md are this text.
-    const GOLDEN: &str = include_str!("../../../docs/formats/history.md");
+    /// The examples on the format page are the golden records.
+    const GOLDEN: &str = include_str!("../../../docs/internals/formats/history.md");
 
     #[test]
-    fn golden_the_pages_examples_are_records_and_are_written_so() {
+    fn golden_examples_round_trip() {
         let lines: Vec<&str> = GOLDEN.lines().filter(|line| line.starts_with("{\"record\"")).collect();
         assert!(lines.len() >= 10, "{}", lines.len());
         for line in &lines {
@@ -240,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_recorded_is_read_and_what_is_open_is_unknown() {
+    fn records_round_trip_and_open_operations_are_unknown() {
         let sink = Shared::default();
         let recorder = Recorder::new(sink.clone());
         recorder.write(&run());

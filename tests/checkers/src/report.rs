@@ -1,43 +1,43 @@
-//! What was found: for people, and as JSON.
+//! The checkers' findings and counters, as text and as JSON.
 
 use crate::history::Run;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Findings of one checker that are written out; the rest is counted.
+/// Findings kept per property. Further ones are only counted.
 const SHOWN_MAX: u64 = 10;
 
-/// Something that no correct run shows.
+/// A violation of a property.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
-    /// The property's number or name (`O6`).
+    /// The property's number and name, such as `O6 acknowledged`.
     pub property: &'static str,
-    /// What is wrong, with what was expected.
+    /// A description of the violation.
     pub what: String,
-    /// The operations that show it.
+    /// The IDs of the operations involved.
     pub operations: Vec<u64>,
 }
 
-/// The verdict over a run.
+/// The result of checking a run.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
-    /// Who ran.
+    /// The run's name and seed.
     pub run: String,
-    /// The command that repeats it.
+    /// The command that reproduces it.
     pub command: String,
-    /// What is wrong, at most ten of each property.
+    /// The findings, at most ten per property.
     pub findings: Vec<Finding>,
-    /// How many findings there are of each property.
+    /// The total number of findings per property.
     pub found: BTreeMap<&'static str, u64>,
-    /// What was looked at.
+    /// How much each checker examined, by counter name.
     pub counts: BTreeMap<&'static str, u64>,
-    /// What people should know although it is not wrong.
+    /// Remarks that are not violations.
     pub notes: Vec<String>,
 }
 
 impl Report {
-    /// Nothing found yet.
+    /// Creates an empty report.
     pub fn new(run: Option<&Run>) -> Report {
         Report {
             run: run.map_or_else(String::new, |run| format!("{}, seed {}", run.name, run.seed)),
@@ -46,13 +46,18 @@ impl Report {
         }
     }
 
-    /// True if nothing is wrong.
+    /// Whether there are no findings.
     pub fn passed(&self) -> bool {
         self.found.is_empty()
     }
 
-    /// Notes something wrong.
-    pub fn find(&mut self, property: &'static str, what: impl Into<String>, operations: impl IntoIterator<Item = u64>) {
+    /// Records a violation.
+    pub fn add_finding(
+        &mut self,
+        property: &'static str,
+        what: impl Into<String>,
+        operations: impl IntoIterator<Item = u64>,
+    ) {
         let found = self.found.entry(property).or_default();
         *found += 1;
         if *found <= SHOWN_MAX {
@@ -64,12 +69,12 @@ impl Report {
         }
     }
 
-    /// Counts what was looked at.
+    /// Adds `n` to a counter.
     pub fn count(&mut self, what: &'static str, n: u64) {
         *self.counts.entry(what).or_default() += n;
     }
 
-    /// How many were looked at.
+    /// The value of a counter.
     pub fn counted(&self, what: &str) -> u64 {
         self.counts.get(what).copied().unwrap_or(0)
     }
@@ -79,9 +84,9 @@ impl Report {
         self.notes.push(note.into());
     }
 
-    /// The machine's form.
+    /// The report as JSON.
     pub fn to_json(&self) -> String {
-        serde_json::to_string_pretty(self).expect("texts and numbers are always JSON")
+        serde_json::to_string_pretty(self).expect("strings and integers always serialize")
     }
 }
 
@@ -98,7 +103,7 @@ impl fmt::Display for Report {
                 writeln!(f)?;
             }
         }
-        writeln!(f, "  looked at:")?;
+        writeln!(f, "  checked:")?;
         for (what, n) in &self.counts {
             writeln!(f, "    {n:>9} {what}")?;
         }

@@ -1,39 +1,38 @@
-//! Who wrote what, and what a read may show of it.
+//! Indexes a history's writes by row and decides what a read may return.
 //!
-//! Stamps decide who wins (R2), but clients do not see them. Three things order two writes without seeing stamps:
+//! Commit timestamps decide conflicts (R2), but clients usually do not see them. Two writes are ordered in three cases:
 //!
 //! ```text
-//! both stamps are in the history             their order
-//! one region, a ended before b was called    a < b: stamps rise along a tablet's log (O4)
-//! two regions, a ended `margin` before b     a < b: their clocks differ by less than the margin (R8)
+//! both commit timestamps are in the history  their order
+//! one region, a ended before b was called    a < b: commit timestamps increase along a tablet's log (O4)
+//! two regions, a ended `margin` before b     a < b: the clocks differ by less than the margin (R8)
 //! ```
-//! Whatever else happened, the order of the two is open and each may win. So every judgement here says only what no
-//! correct system can show.
+//! Otherwise either write may win. An anomaly is reported only if no order allows the observation.
 
 use crate::history::{Action, Cell, Column, Mutation, Nanos, Octets, Operation, Outcome, Seen, Timestamps};
 use crate::plan::Plan;
 use crate::read::History;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// Where a cell stands in its row.
+/// A cell's family, qualifier and timestamp.
 pub type Coordinate<'a> = (&'a str, &'a Octets, i64);
 
-/// One write to one row, as far as it is known.
+/// The known effect of one write on one row.
 #[derive(Clone, Debug)]
 pub struct Write<'a> {
     /// The operation.
     pub operation: &'a Operation,
-    /// True if it was acknowledged and it is known which of its branches was taken.
+    /// Whether it was acknowledged and, if conditional, its branch is known.
     pub certain: bool,
     /// Cells that it puts, normalised (R5).
     pub puts: BTreeMap<Coordinate<'a>, &'a Octets>,
-    /// What it deletes.
+    /// Its deletes.
     pub deletes: Vec<Delete<'a>>,
-    /// Columns in which it puts a cell that nobody saw: an increment without an answer.
+    /// Columns in which it may have put an unknown cell: an increment or append without a response.
     pub unseen: Vec<&'a Column>,
 }
 
-/// What is deleted of a row.
+/// A delete within a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Delete<'a> {
     family: Option<&'a str>,
@@ -42,7 +41,7 @@ pub struct Delete<'a> {
 }
 
 impl Delete<'_> {
-    /// True if it covers that coordinate.
+    /// Whether it covers the coordinate.
     pub fn covers(&self, at: &Coordinate<'_>) -> bool {
         self.family.is_none_or(|family| family == at.0)
             && self.qualifier.is_none_or(|qualifier| qualifier == at.1)
@@ -51,12 +50,12 @@ impl Delete<'_> {
 }
 
 impl<'a> Write<'a> {
-    /// True if it puts or deletes that coordinate.
+    /// Whether it puts or deletes the coordinate.
     pub fn touches(&self, at: &Coordinate<'_>) -> bool {
         self.puts.contains_key(at) || self.deletes_at(at)
     }
 
-    /// True if it deletes that coordinate.
+    /// Whether it deletes the coordinate.
     pub fn deletes_at(&self, at: &Coordinate<'_>) -> bool {
         self.deletes.iter().any(|delete| delete.covers(at))
     }
@@ -78,11 +77,10 @@ impl<'a> Write<'a> {
     }
 }
 
-/// The cells that a row mutation puts, and what it deletes.
+/// The puts and deletes of a row mutation.
 pub type Normalised<'a> = (BTreeMap<Coordinate<'a>, &'a Octets>, Vec<Delete<'a>>);
 
-/// A row mutation in its normal form (R5): a later put replaces an earlier one, a later delete removes the puts that it covers, and a
-/// later put stays.
+/// Normalises a row mutation (R5): a put replaces an earlier put, and a delete removes the earlier puts that it covers.
 pub fn normalised(mutations: &[Mutation]) -> Normalised<'_> {
     let (mut puts, mut deletes) = (BTreeMap::new(), Vec::new());
     for mutation in mutations {
@@ -125,36 +123,37 @@ pub fn normalised(mutations: &[Mutation]) -> Normalised<'_> {
 /// The writes of one row.
 #[derive(Clone, Debug, Default)]
 pub struct RowWrites<'a> {
-    /// By call time.
+    /// Sorted by call time.
     pub writes: Vec<Write<'a>>,
-    /// Those that put at a coordinate: an index into `put_lists`, which a look-up by a shorter-lived key can hand out.
+    /// Maps a coordinate to its writes, as an index into `put_lists`. The indirection lets a lookup use a short-lived
+    /// key.
     puts: BTreeMap<Coordinate<'a>, usize>,
     put_lists: Vec<Vec<usize>>,
-    /// Those that delete anything.
+    /// Indexes of the writes with deletes.
     deletes: Vec<usize>,
-    /// Those with unseen cells.
+    /// Indexes of the writes with unknown cells.
     unseen: Vec<usize>,
 }
 
-/// How a coordinate that is shown, or is not, can be wrong.
+/// An impossible observation at a coordinate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wrong {
-    /// Nobody wrote that value there.
-    Stranger,
-    /// It was certainly overwritten or deleted: by the second operation.
+pub enum Anomaly {
+    /// No operation wrote the value there.
+    NeverWritten,
+    /// The first operation's value is visible although the second certainly overwrote or deleted it.
     Stale(u64, u64),
-    /// It must be shown, or what beat it, and nothing is.
+    /// Neither the operation's value nor a newer one is visible.
     Lost(u64),
 }
 
-/// By how much a write of one region must end before one of another begins, for its stamp to be certainly the smaller one.
+/// How long a write must end before a write in another region begins to certainly have the lower commit timestamp.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Margins {
-    /// Whenever.
+    /// The general margin.
     pub always: Nanos,
-    /// While all clocks are right: for what has ended before `calm_until`.
+    /// The margin for operations that ended before `calm_until`.
     pub calm: Nanos,
-    /// 0 = never.
+    /// The time of the first clock fault. With 0, `calm` never applies.
     pub calm_until: Nanos,
 }
 
@@ -178,7 +177,7 @@ impl From<&Plan> for Margins {
 }
 
 impl Margins {
-    /// What holds for things that have all ended at that time.
+    /// The margin for operations that had all ended by `ended`.
     pub fn at(&self, ended: Nanos) -> Nanos {
         if ended < self.calm_until {
             self.calm
@@ -197,7 +196,7 @@ pub struct Writes<'a> {
 }
 
 impl<'a> Writes<'a> {
-    /// Collects what may have been written.
+    /// Indexes every operation that may have written.
     pub fn of(history: &'a History, margins: impl Into<Margins>) -> Writes<'a> {
         let mut rows: BTreeMap<(&'a str, &'a Octets), RowWrites<'a>> = BTreeMap::new();
         let mut ranges = Vec::new();
@@ -250,7 +249,7 @@ impl<'a> Writes<'a> {
         self.margins
     }
 
-    /// True if `a` certainly has the smaller stamp.
+    /// Whether `a` certainly has a lower commit timestamp than `b`.
     pub fn before(&self, a: &Operation, b: &Operation) -> bool {
         if a.id == b.id {
             return false;
@@ -261,7 +260,7 @@ impl<'a> Writes<'a> {
         self.ended_before(a, b)
     }
 
-    /// True if `a` certainly has the smaller stamp, by when the two were asked and answered alone.
+    /// Like [`Writes::before`], but decided by call and return times alone.
     pub fn ended_before(&self, a: &Operation, b: &Operation) -> bool {
         let margin = match a.region == b.region {
             true => 0,
@@ -270,52 +269,52 @@ impl<'a> Writes<'a> {
         a.end().saturating_add(margin) < b.call
     }
 
-    /// Judges what is shown at a coordinate. `known` = writes that are certainly applied where it is shown, `possible` =
-    /// those that may be. Limits of versions and time are the caller's business.
-    pub fn judge(
+    /// Checks the value, or its absence, at a coordinate. `known` selects the writes that are certainly applied and
+    /// `possible` those that may be. The caller handles TTLs and version limits.
+    pub fn check_coordinate(
         &self,
         row: &RowWrites<'a>,
         at: &Coordinate<'_>,
         shown: Option<&Octets>,
         known: &dyn Fn(&Write<'a>) -> bool,
         possible: &dyn Fn(&Write<'a>) -> bool,
-    ) -> Option<Wrong> {
+    ) -> Option<Anomaly> {
         match shown {
-            Some(value) => self.judge_shown(row, at, value, known, possible),
+            Some(value) => self.check_value(row, at, value, known, possible),
             None => {
                 let lost = row.puts_at(at).find(|put| {
-                    known(put) && self.beaten(row, at, put, known).is_none() && {
+                    known(put) && self.superseded(row, at, put, known).is_none() && {
                         let mut deletes = row.deletes.iter().map(|index| &row.writes[*index]);
                         !deletes.any(|delete| {
                             possible(delete)
                                 && delete.deletes_at(at)
                                 && !self.before(delete.operation, put.operation)
-                                // One mutation's own delete does not kill its put (R5).
+                                // A mutation's delete does not remove its own put (R5).
                                 && delete.operation.id != put.operation.id
                         })
                     }
                 });
-                lost.map(|put| Wrong::Lost(put.operation.id))
+                lost.map(|put| Anomaly::Lost(put.operation.id))
             }
         }
     }
 
-    fn judge_shown(
+    fn check_value(
         &self,
         row: &RowWrites<'a>,
         at: &Coordinate<'_>,
         value: &Octets,
         known: &dyn Fn(&Write<'a>) -> bool,
         possible: &dyn Fn(&Write<'a>) -> bool,
-    ) -> Option<Wrong> {
+    ) -> Option<Anomaly> {
         let mut stale = None;
         for put in row
             .puts_at(at)
             .filter(|put| put.puts.get(at) == Some(&value) && possible(put))
         {
-            match self.beaten(row, at, put, known) {
+            match self.superseded(row, at, put, known) {
                 None => return None,
-                Some(by) => stale = Some(Wrong::Stale(put.operation.id, by)),
+                Some(by) => stale = Some(Anomaly::Stale(put.operation.id, by)),
             }
         }
         let unseen = row.unseen.iter().map(|index| &row.writes[*index]).any(|write| {
@@ -325,11 +324,15 @@ impl<'a> Writes<'a> {
                     .iter()
                     .any(|column| column.family == at.0 && column.qualifier == *at.1)
         });
-        if unseen { None } else { stale.or(Some(Wrong::Stranger)) }
+        if unseen {
+            None
+        } else {
+            stale.or(Some(Anomaly::NeverWritten))
+        }
     }
 
-    /// A write that is certainly there and certainly beats that put.
-    fn beaten(
+    /// Finds a known write that certainly supersedes `put`.
+    fn superseded(
         &self,
         row: &RowWrites<'a>,
         at: &Coordinate<'_>,
@@ -370,12 +373,12 @@ impl<'a> RowWrites<'a> {
         found.into_iter().map(|index| &self.writes[index])
     }
 
-    /// Every coordinate at which a put was asked for.
+    /// Every coordinate that some write puts.
     pub fn coordinates(&self) -> impl Iterator<Item = &Coordinate<'a>> {
         self.puts.keys()
     }
 
-    /// How many versions of that column above that one may ever have been written.
+    /// How many newer versions of the column may ever have been written.
     pub fn versions_above(&self, at: &Coordinate<'_>) -> usize {
         let above: BTreeSet<i64> = self
             .puts
@@ -386,7 +389,7 @@ impl<'a> RowWrites<'a> {
         above.len() + self.unseen.len()
     }
 
-    /// By the value that a put wrote at a coordinate, its operation; values that two operations put there are left out.
+    /// Maps each coordinate and value to the write that put it. Omits values that two operations put.
     pub fn authors(&self) -> HashMap<(Coordinate<'a>, &'a Octets), &Write<'a>> {
         let mut authors: HashMap<(Coordinate<'a>, &'a Octets), Option<&Write<'a>>> = HashMap::new();
         for write in &self.writes {
@@ -428,7 +431,7 @@ impl<'a> RowWrites<'a> {
     }
 }
 
-/// What an operation may have written to its row: of a conditional write without an answer either branch.
+/// What an operation may have written to its row. A conditional write without a response yields both branches.
 fn row_writes(operation: &Operation) -> Vec<Write<'_>> {
     let ok = operation.outcome == Outcome::Ok;
     match (&operation.action, &operation.seen) {
@@ -466,29 +469,29 @@ fn row_writes(operation: &Operation) -> Vec<Write<'_>> {
 }
 
 impl Cell {
-    /// Where it stands in its row.
+    /// The cell's coordinate.
     pub fn coordinate(&self) -> Coordinate<'_> {
         (&self.family, &self.qualifier, self.timestamp)
     }
 }
 
-/// What a read showed of one row, whole or in part.
+/// The result of reading all or part of one row.
 #[derive(Clone, Copy, Debug)]
 pub struct RowRead<'a> {
     /// The operation: a read or a scan.
     pub operation: &'a Operation,
     /// The row.
     pub row: &'a Octets,
-    /// What it showed.
+    /// The returned cells.
     pub cells: &'a [Cell],
-    /// Only so many versions of a column were asked for.
+    /// The requested version limit.
     pub latest: Option<u32>,
-    /// Only that column was asked for.
+    /// The requested column.
     pub column: Option<&'a Column>,
 }
 
 impl<'a> RowRead<'a> {
-    /// What is shown at a coordinate.
+    /// The returned value at a coordinate.
     pub fn shows(&self, at: &Coordinate<'_>) -> Option<&'a Octets> {
         self.cells
             .iter()
@@ -496,9 +499,9 @@ impl<'a> RowRead<'a> {
             .map(|cell| &cell.value)
     }
 
-    /// True if the read would show that coordinate if it were visible: it was asked for, and no newer versions fill the
-    /// place.
-    pub fn asks_for(&self, at: &Coordinate<'_>) -> bool {
+    /// Whether the read would return the coordinate if it were visible: it is in the requested column and within the
+    /// version limit.
+    pub fn selects(&self, at: &Coordinate<'_>) -> bool {
         let asked = self
             .column
             .is_none_or(|column| column.family == at.0 && column.qualifier == *at.1);
@@ -511,7 +514,7 @@ impl<'a> RowRead<'a> {
 }
 
 impl History {
-    /// Every answered read of every row that has writes, scans row by row.
+    /// Every successful row read. A scan yields one for each written or returned row in its range.
     pub fn row_reads<'a>(&'a self, writes: &Writes<'a>) -> Vec<RowRead<'a>> {
         let mut reads = Vec::new();
         for operation in self
@@ -534,11 +537,11 @@ impl History {
                         .rows()
                         .filter(|(table, row, _)| *table == operation.table && in_range(row))
                         .map(|(_, row, _)| row);
-                    let strangers = rows
+                    let unwritten = rows
                         .iter()
                         .map(|row| &row.row)
                         .filter(|row| writes.row(&operation.table, row).is_none());
-                    reads.extend(written.chain(strangers).map(|row| RowRead {
+                    reads.extend(written.chain(unwritten).map(|row| RowRead {
                         operation,
                         row,
                         cells: shown.get(row).map_or(&[], |cells| &cells[..]),

@@ -1,19 +1,19 @@
-//! O6: every acknowledged write is visible, or beaten by a greater stamp, or expired. Two places show it:
+//! O6: every acknowledged write is visible, superseded by a higher commit timestamp, or expired.
 //!
 //! ```text
-//! a read in region r      everything that r acknowledged before the read was called          (R-linearizable reads)
-//! a final state           everything that any region acknowledged
+//! a read in region r      reflects every write that r acknowledged before the read was called
+//! a final state           reflects every write that any region acknowledged
 //! ```
-//! And the other way round: what is shown was written by somebody, and was not certainly overwritten.
+//! Conversely, every visible value must come from a write that was not certainly overwritten.
 
 use crate::history::{Family, FinalState, Octets, Outcome, SeenRow};
-use crate::writes::{Coordinate, RowRead, RowWrites, Write, Wrong};
+use crate::writes::{Anomaly, Coordinate, RowRead, RowWrites, Write};
 use crate::{Evidence, Report};
 use std::collections::{BTreeSet, HashMap};
 
 const PROPERTY: &str = "O6 acknowledged";
 
-/// Reads while the run goes on, and every final state.
+/// Checks every read and every final state.
 pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
     for read in evidence.history.row_reads(&evidence.writes) {
         check_read(evidence, &read, report);
@@ -29,46 +29,53 @@ fn check_read(evidence: &Evidence<'_>, read: &RowRead<'_>, report: &mut Report) 
     let returned = read.operation.end();
     let known = |w: &Write<'_>| w.certain && w.operation.region == *here && w.operation.end() < call;
     let possible = |w: &Write<'_>| w.operation.call <= returned;
-    let wrong = judge_read(evidence, read, &known, &possible);
+    let anomaly = read_anomalies(evidence, read, &known, &possible);
     report.count("row reads compared with acknowledged writes", 1);
-    for (at, wrong) in wrong {
-        let what = describe(&read.operation.table, read.row, &at, &wrong);
-        report.find(
+    for (at, anomaly) in anomaly {
+        let what = describe(&read.operation.table, read.row, &at, &anomaly);
+        report.add_finding(
             PROPERTY,
             format!("operation {} in {here}: {what}", read.operation.id),
-            operations(&wrong).into_iter().chain([read.operation.id]),
+            operations(&anomaly).into_iter().chain([read.operation.id]),
         );
     }
 }
 
-/// Everything wrong in one read of one row, given what is certainly there and what may be.
-pub(crate) fn judge_read<'a>(
+/// The anomalies in one row read, given which writes are certainly applied (`known`) and which may be (`possible`).
+pub(crate) fn read_anomalies<'a>(
     evidence: &Evidence<'a>,
     read: &RowRead<'a>,
     known: &dyn Fn(&Write<'a>) -> bool,
     possible: &dyn Fn(&Write<'a>) -> bool,
-) -> Vec<(Coordinate<'a>, Wrong)> {
+) -> Vec<(Coordinate<'a>, Anomaly)> {
     let empty = RowWrites::default();
     let row = evidence.writes.row(&read.operation.table, read.row).unwrap_or(&empty);
-    let mut wrong = Vec::new();
+    let mut anomaly = Vec::new();
     for cell in read.cells {
         let at = cell.coordinate();
-        let judged = evidence.writes.judge(row, &at, Some(&cell.value), known, possible);
-        wrong.extend(judged.map(|w| (at, w)));
+        let found = evidence
+            .writes
+            .check_coordinate(row, &at, Some(&cell.value), known, possible);
+        anomaly.extend(found.map(|w| (at, w)));
     }
     for at in row
         .coordinates()
-        .filter(|at| read.asks_for(at) && read.shows(at).is_none())
+        .filter(|at| read.selects(at) && read.shows(at).is_none())
     {
         let family = family(evidence, &read.operation.table, at.0);
-        // Expiry needs the server's clock, which nobody knows here.
+        // Expiry depends on the server's clock, which the history does not record.
         let expires = family.is_some_and(|family| family.ttl_micros.is_some());
         if expires || beyond_limit(row, family, at) {
             continue;
         }
-        wrong.extend(evidence.writes.judge(row, at, None, known, possible).map(|w| (*at, w)));
+        anomaly.extend(
+            evidence
+                .writes
+                .check_coordinate(row, at, None, known, possible)
+                .map(|w| (*at, w)),
+        );
     }
-    wrong
+    anomaly
 }
 
 fn check_final(evidence: &Evidence<'_>, state: &FinalState, report: &mut Report) {
@@ -81,7 +88,7 @@ fn check_final(evidence: &Evidence<'_>, state: &FinalState, report: &mut Report)
             .map(|(_, row, _)| row)
             .chain(shown.keys().copied())
             .collect();
-        // A table of one region is not in the others.
+        // Skip tables that this region does not have.
         let settings = evidence.history.table(&table.table);
         if settings.is_some_and(|settings| !settings.regions.contains(&state.region)) {
             continue;
@@ -104,12 +111,12 @@ fn check_final_row(
     let possible = |w: &Write<'_>| w.operation.outcome != Outcome::Fail;
     let empty = RowWrites::default();
     let writes = evidence.writes.row(table, row).unwrap_or(&empty);
-    let mut find = |at: &Coordinate<'_>, wrong: Wrong| {
-        let what = describe(table, row, at, &wrong);
-        report.find(
+    let mut find = |at: &Coordinate<'_>, anomaly: Anomaly| {
+        let what = describe(table, row, at, &anomaly);
+        report.add_finding(
             PROPERTY,
             format!("at the end {}: {what}", state.region),
-            operations(&wrong),
+            operations(&anomaly),
         );
     };
     let cells = shown.map_or(&[][..], |row| &row.cells);
@@ -117,8 +124,11 @@ fn check_final_row(
     for cell in cells {
         let at = cell.coordinate();
         compared += 1;
-        if let Some(wrong) = evidence.writes.judge(writes, &at, Some(&cell.value), &known, &possible) {
-            find(&at, wrong);
+        if let Some(anomaly) = evidence
+            .writes
+            .check_coordinate(writes, &at, Some(&cell.value), &known, &possible)
+        {
+            find(&at, anomaly);
         }
     }
     let present: BTreeSet<Coordinate<'_>> = cells.iter().map(|cell| cell.coordinate()).collect();
@@ -131,17 +141,14 @@ fn check_final_row(
             continue;
         }
         compared += 1;
-        if let Some(wrong) = evidence.writes.judge(writes, at, None, &known, &possible) {
-            find(at, wrong);
+        if let Some(anomaly) = evidence.writes.check_coordinate(writes, at, None, &known, &possible) {
+            find(at, anomaly);
         }
     }
-    report.count(
-        "coordinates of final states compared with acknowledged writes",
-        compared,
-    );
+    report.count("final-state cells compared with acknowledged writes", compared);
 }
 
-/// R11 ranks over everything ever written: with so many greater versions it may be hidden.
+/// Whether the version limit may hide the cell. R11 ranks it among all versions ever written.
 fn beyond_limit(row: &RowWrites<'_>, family: Option<&Family>, at: &Coordinate<'_>) -> bool {
     family
         .and_then(|family| family.max_versions)
@@ -153,21 +160,21 @@ fn family<'a>(evidence: &Evidence<'a>, table: &str, family: &str) -> Option<&'a 
     table.families.iter().find(|f| f.name == family)
 }
 
-pub(crate) fn describe(table: &str, row: &Octets, at: &Coordinate<'_>, wrong: &Wrong) -> String {
+pub(crate) fn describe(table: &str, row: &Octets, at: &Coordinate<'_>, anomaly: &Anomaly) -> String {
     let place = format!("{table} {:?} {}:{:?}@{}", row, at.0, at.1, at.2);
-    match wrong {
-        Wrong::Stranger => format!("{place} shows a value that nobody wrote there"),
-        Wrong::Stale(put, by) => format!("{place} shows the value of {put}, which {by} certainly beats"),
-        Wrong::Lost(put) => {
+    match anomaly {
+        Anomaly::NeverWritten => format!("{place} shows a value that was never written there"),
+        Anomaly::Stale(put, by) => format!("{place} shows the value of {put}, which {by} certainly supersedes"),
+        Anomaly::Lost(put) => {
             format!("{place} shows nothing; {put} was acknowledged and nothing later can have hidden it")
         }
     }
 }
 
-pub(crate) fn operations(wrong: &Wrong) -> Vec<u64> {
-    match wrong {
-        Wrong::Stranger => Vec::new(),
-        Wrong::Stale(put, by) => vec![*put, *by],
-        Wrong::Lost(put) => vec![*put],
+pub(crate) fn operations(anomaly: &Anomaly) -> Vec<u64> {
+    match anomaly {
+        Anomaly::NeverWritten => Vec::new(),
+        Anomaly::Stale(put, by) => vec![*put, *by],
+        Anomaly::Lost(put) => vec![*put],
     }
 }

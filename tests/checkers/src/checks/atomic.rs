@@ -1,10 +1,10 @@
-//! O12: a row mutation is atomic, at the peer too. A read of the row shows all of a mutation or nothing of it, but for
-//! what other writes may have hidden.
+//! O12: a row mutation is atomic, at the peer too. A read shows all of it or none, except for the parts that other
+//! writes may have hidden.
 //!
 //! ```text
 //! w puts a=17 and b=17 and deletes c
-//! shown a=17, b=16    torn, unless somebody may have written b after w
-//! shown a=17, c=3     torn, if c=3 was certainly written before w
+//! read a=17, b=16    torn, unless another write may have put b after w
+//! read a=17, c=3     torn, if c=3 was certainly written before w
 //! ```
 
 use crate::history::Octets;
@@ -14,7 +14,7 @@ use std::collections::{BTreeSet, HashMap};
 
 const PROPERTY: &str = "O12 atomicity";
 
-/// Every read, scans row by row.
+/// Checks every read, and every row of every scan.
 pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
     let mut authors: HashMap<(&str, &Octets), HashMap<_, _>> = HashMap::new();
     for (table, name, row) in evidence.writes.rows() {
@@ -38,33 +38,33 @@ fn check_read<'a>(
     read: &RowRead<'a>,
     report: &mut Report,
 ) {
-    let mut judged = BTreeSet::new();
+    let mut checked = BTreeSet::new();
     for cell in read.cells {
         let Some(write) = authors.get(&(cell.coordinate(), &cell.value)) else {
             continue;
         };
-        if write.puts.len() + write.deletes.len() < 2 || !judged.insert(write.operation.id) {
+        if write.puts.len() + write.deletes.len() < 2 || !checked.insert(write.operation.id) {
             continue;
         }
-        report.count("mutations of several cells seen by a read", 1);
+        report.count("multi-cell mutations observed", 1);
         if let Some(at) = torn_put(evidence, row, write, read) {
             let what = format!(
                 "operation {} in {} shows {} but not its {}:{:?}@{}, which nothing can have hidden",
                 read.operation.id, read.operation.region, write.operation.id, at.0, at.1, at.2
             );
-            report.find(PROPERTY, what, [write.operation.id, read.operation.id]);
+            report.add_finding(PROPERTY, what, [write.operation.id, read.operation.id]);
         }
         if let Some((at, old)) = torn_delete(evidence, authors, write, read) {
             let what = format!(
                 "operation {} in {} shows {} and also {}:{:?}@{} of {old}, which it deletes",
                 read.operation.id, read.operation.region, write.operation.id, at.0, at.1, at.2
             );
-            report.find(PROPERTY, what, [write.operation.id, old, read.operation.id]);
+            report.add_finding(PROPERTY, what, [write.operation.id, old, read.operation.id]);
         }
     }
 }
 
-/// A put of the mutation that is not shown and that no other write can have hidden.
+/// Finds a put of the mutation that is missing although no other write can have hidden it.
 fn torn_put<'a>(
     evidence: &Evidence<'a>,
     row: &RowWrites<'a>,
@@ -80,7 +80,7 @@ fn torn_put<'a>(
         let limited = families
             .iter()
             .any(|f| f.name == at.0 && (f.ttl_micros.is_some() || f.max_versions.is_some()));
-        // An increment without an answer may have put at any version of its column.
+        // An increment with an unknown outcome may have written any timestamp of its column.
         let unseen = |w: &Write<'_>| {
             w.unseen
                 .iter()
@@ -97,11 +97,11 @@ fn torn_put<'a>(
     let missing = write
         .puts
         .iter()
-        .filter(|(at, value)| read.asks_for(at) && read.shows(at) != Some(value));
+        .filter(|(at, value)| read.selects(at) && read.shows(at) != Some(value));
     missing.map(|(at, _)| *at).find(|at| !hidden(at))
 }
 
-/// A cell that the mutation deletes, shown beside it although its author certainly came before.
+/// Finds a visible cell that the mutation deletes and that was certainly written before it.
 fn torn_delete<'a>(
     evidence: &Evidence<'a>,
     authors: &HashMap<(Coordinate<'a>, &'a Octets), &Write<'a>>,

@@ -1,15 +1,15 @@
-//! O8: read x at r, then write y at r: y beats x everywhere. It needs no clock: a region's stamps lie above everything that
-//! it has shown (R7).
+//! O8: if a client reads x in region r and then writes y there, y supersedes x everywhere. This needs no clock, because
+//! a region's commit timestamps exceed those of everything that it has returned (R7).
 //!
 //! ```text
-//! region r   |--- read shows x ---|
-//!                                    |--- y is written over x ---|        so x < y
-//! anywhere, at the end                                                    x must not be shown
-//! any one region                       a read shows y, a later one x      must not happen
-//! region r                             y is acknowledged, a later read x  must not happen
+//! region r   |--- read returns x ---|
+//!                                     |--- y overwrites x ---|                so x < y
+//! any final state                                                             must not contain x
+//! any one region                      a read returns y, a later one x         must not happen
+//! region r                            y is acknowledged, a later read x       must not happen
 //! ```
-//! A value names its writer, so a read names the writes that it saw. Values that two operations put are left out, and
-//! counted.
+//! Each value identifies its write, so a read identifies the writes that it observed. Values that two operations wrote
+//! are ignored.
 
 use crate::history::{Nanos, Octets, Operation};
 use crate::writes::{Coordinate, RowRead, RowWrites, Write};
@@ -20,24 +20,24 @@ const PROPERTY: &str = "O8 causality";
 
 type Authors<'a, 'w> = HashMap<(Coordinate<'a>, &'a Octets), &'w Write<'a>>;
 
-/// Who was seen when in which region at a coordinate: the region's reads in order of their return.
-struct Sighting<'a> {
+/// A read that observed a write at a coordinate.
+struct Observation<'a> {
     read: &'a Operation,
     author: u64,
 }
 
-/// Who certainly beats a write.
-struct Beaten<'w> {
+/// The writes that certainly supersede a write.
+struct Superseded<'w> {
     /// One of them.
     by: u64,
-    /// By region, from when on one of them hid the write there, and which.
+    /// For each region, the earliest time at which one of them was visible there, and its ID.
     hidden: BTreeMap<&'w str, (Nanos, u64)>,
 }
 
-/// By write and region: from when on it was there, because the region had acknowledged or shown it.
-type There<'w> = BTreeMap<u64, BTreeMap<&'w str, Nanos>>;
+/// For each write and region, the earliest time at which the region acknowledged or returned it.
+type VisibleSince<'w> = BTreeMap<u64, BTreeMap<&'w str, Nanos>>;
 
-/// Row by row.
+/// Checks every row.
 pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
     let mut reads: BTreeMap<(&str, &Octets), Vec<RowRead<'_>>> = BTreeMap::new();
     for read in evidence.history.row_reads(&evidence.writes) {
@@ -58,68 +58,69 @@ fn check_row<'a>(
     reads: &[RowRead<'a>],
     report: &mut Report,
 ) {
-    let mut sightings: BTreeMap<Coordinate<'a>, Vec<Sighting<'a>>> = BTreeMap::new();
+    let mut observations: BTreeMap<Coordinate<'a>, Vec<Observation<'a>>> = BTreeMap::new();
     for read in reads {
         for cell in read.cells {
             let at = cell.coordinate();
             if let Some(author) = authors.get(&(at, &cell.value)) {
                 let author = author.operation.id;
                 let read = read.operation;
-                sightings.entry(at).or_default().push(Sighting { read, author });
+                observations.entry(at).or_default().push(Observation { read, author });
             }
         }
     }
     for at in row.coordinates() {
-        let Some(seen) = sightings.get(at) else {
+        let Some(seen) = observations.get(at) else {
             continue;
         };
-        let beaten = beaten(row, at, seen, report);
-        if beaten.is_empty() {
+        let superseded = superseded(row, at, seen, report);
+        if superseded.is_empty() {
             continue;
         }
         let place = format!("{table} {name:?} {}:{:?}@{}", at.0, at.1, at.2);
-        check_finals(evidence, (table, name), at, authors, &beaten, &place, report);
-        check_reads(seen, &beaten, &place, report);
+        check_finals(evidence, (table, name), at, authors, &superseded, &place, report);
+        check_reads(seen, &superseded, &place, report);
     }
 }
 
-fn there<'w>(row: &'w RowWrites<'_>, at: &Coordinate<'_>, seen: &[Sighting<'w>]) -> There<'w> {
+fn visible_since<'w>(row: &'w RowWrites<'_>, at: &Coordinate<'_>, seen: &[Observation<'w>]) -> VisibleSince<'w> {
     let writes = row.writes.iter().filter(|w| w.certain && w.touches(at));
     let acknowledged = writes.map(|w| (w.operation.id, w.operation));
-    let shown = seen.iter().map(|sighting| (sighting.author, sighting.read));
-    let mut there = There::new();
+    let shown = seen.iter().map(|observation| (observation.author, observation.read));
+    let mut visible_since = VisibleSince::new();
     for (write, operation) in acknowledged.chain(shown) {
-        let since = there
+        let since = visible_since
             .entry(write)
             .or_default()
             .entry(&*operation.region)
             .or_insert(Nanos::MAX);
         *since = operation.end().min(*since);
     }
-    there
+    visible_since
 }
 
-/// For each write that was seen at a coordinate in a region before another one was called there: who certainly beats it.
-fn beaten<'w>(
+/// Maps each write that was read in a region before another was called there to the writes that supersede it.
+fn superseded<'w>(
     row: &'w RowWrites<'_>,
     at: &Coordinate<'_>,
-    seen: &[Sighting<'w>],
+    seen: &[Observation<'w>],
     report: &mut Report,
-) -> BTreeMap<u64, Beaten<'w>> {
-    let there = there(row, at, seen);
-    let mut all: BTreeMap<u64, Beaten<'w>> = BTreeMap::new();
+) -> BTreeMap<u64, Superseded<'w>> {
+    let visible_since = visible_since(row, at, seen);
+    let mut all: BTreeMap<u64, Superseded<'w>> = BTreeMap::new();
     for later in row.writes.iter().filter(|w| w.certain && w.touches(at)) {
         let by = later.operation.id;
-        for sighting in seen {
-            let first = sighting.read.region == later.operation.region && sighting.read.end() < later.operation.call;
-            if !first || sighting.author == by {
+        for observation in seen {
+            let first =
+                observation.read.region == later.operation.region && observation.read.end() < later.operation.call;
+            if !first || observation.author == by {
                 continue;
             }
-            report.count("writes after a read of what they overwrite", 1);
+            report.count("causally ordered writes", 1);
             let hidden = BTreeMap::new();
-            let beaten = all.entry(sighting.author).or_insert(Beaten { by, hidden });
-            for (region, since) in there.get(&by).into_iter().flatten() {
-                let first = beaten.hidden.entry(*region).or_insert((*since, by));
+            let superseded = all.entry(observation.author).or_insert(Superseded { by, hidden });
+            for (region, since) in visible_since.get(&by).into_iter().flatten() {
+                let first = superseded.hidden.entry(*region).or_insert((*since, by));
                 *first = (*first).min((*since, by));
             }
         }
@@ -132,7 +133,7 @@ fn check_finals(
     (table, name): (&str, &Octets),
     at: &Coordinate<'_>,
     authors: &Authors<'_, '_>,
-    beaten: &BTreeMap<u64, Beaten<'_>>,
+    superseded: &BTreeMap<u64, Superseded<'_>>,
     place: &str,
     report: &mut Report,
 ) {
@@ -141,25 +142,28 @@ fn check_finals(
         let cells = rows.filter(|row| row.row == *name).flat_map(|row| &row.cells);
         for cell in cells.filter(|cell| cell.coordinate() == *at) {
             let author = authors.get(&(cell.coordinate(), &cell.value)).map(|w| w.operation.id);
-            if let Some((x, y)) = author.and_then(|x| Some((x, beaten.get(&x)?.by))) {
+            if let Some((x, y)) = author.and_then(|x| Some((x, superseded.get(&x)?.by))) {
                 let what = format!(
                     "at the end {} shows at {place} the value of {x}, which {y} read before it wrote",
                     state.region
                 );
-                report.find(PROPERTY, what, [x, y]);
+                report.add_finding(PROPERTY, what, [x, y]);
             }
         }
     }
 }
 
-/// In one region nothing comes back that was beaten there: y was visible there, or acknowledged, so x is hidden for ever.
-fn check_reads(seen: &[Sighting<'_>], beaten: &BTreeMap<u64, Beaten<'_>>, place: &str, report: &mut Report) {
+/// Once y is visible or acknowledged in a region, x must never reappear there.
+fn check_reads(seen: &[Observation<'_>], superseded: &BTreeMap<u64, Superseded<'_>>, place: &str, report: &mut Report) {
     for back in seen {
         let (region, x) = (&back.read.region, back.author);
-        let hidden = beaten.get(&x).and_then(|beaten| beaten.hidden.get(&**region));
+        let hidden = superseded
+            .get(&x)
+            .and_then(|superseded| superseded.hidden.get(&**region));
         if let Some((_, y)) = hidden.filter(|(since, _)| *since < back.read.call) {
-            let what = format!("{region} shows at {place} the value of {x} again after that of {y}, which beats it");
-            report.find(PROPERTY, what, [x, *y, back.read.id]);
+            let what =
+                format!("{region} shows at {place} the value of {x} again after that of {y}, which supersedes it");
+            report.add_finding(PROPERTY, what, [x, *y, back.read.id]);
         }
     }
 }

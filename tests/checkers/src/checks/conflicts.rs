@@ -1,5 +1,5 @@
-//! Conflicts: coordinates that two regions wrote without either having seen the other's write. Nothing is wrong with them;
-//! a run that had none has not tried what decides them. So they are counted, and the mark [`CONFLICT_SEEN`] stands for them.
+//! Counts conflicts: coordinates that two regions wrote concurrently. Conflicts are legal, but a run without any has
+//! not tested conflict resolution. A plan requires them with the mark [`CONFLICT_SEEN`].
 //!
 //! ```text
 //! east   |--- x ---|
@@ -10,17 +10,17 @@ use crate::plan::CONFLICT_SEEN;
 use crate::writes::Write;
 use crate::{Evidence, Report};
 
-/// What is counted.
-pub const COUNTED: &str = "coordinates that two regions wrote at the same time";
+/// The name of the counter.
+pub const COUNTED: &str = "cross-region write conflicts";
 
-/// Coordinate by coordinate.
+/// Counts the conflicts, and reports a finding if the plan requires one and there is none.
 pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
     for (_, _, row) in evidence.writes.rows() {
         for at in row.coordinates() {
             let puts: Vec<&Write<'_>> = row.puts_at(at).filter(|put| put.certain).collect();
             let met = |a: &Write<'_>, b: &Write<'_>| {
                 let (a, b) = (a.operation, b.operation);
-                // Stamps say who wins; that there was something to decide is a matter of time.
+                // Concurrency is decided by real time. Commit timestamps would order every pair.
                 a.region != b.region && !evidence.writes.ended_before(a, b) && !evidence.writes.ended_before(b, a)
             };
             let is_conflict = puts
@@ -31,6 +31,6 @@ pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
         }
     }
     if report.counted(COUNTED) == 0 && evidence.plan.marks.iter().any(|name| name == CONFLICT_SEEN) {
-        report.find("vacuity", format!("it never happened: {CONFLICT_SEEN}"), []);
+        report.add_finding("vacuity", format!("coverage mark not hit: {CONFLICT_SEEN}"), []);
     }
 }

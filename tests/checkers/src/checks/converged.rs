@@ -1,13 +1,13 @@
-//! O5: after quiescence all regions show the same, and what the oracle shows.
+//! O5: after quiescence all regions have the same content, and it matches the oracle (`tests/oracle`).
 //!
-//! ```text
-//! equal       cell by cell (stamps too where they are in the states), and by the servers' own digests
-//! the oracle  the model of tests/oracle says exactly what must be shown of a row whose facts are known:
-//!               from the logs         every row of a table whose decisions are in the history, whatever clients were told
-//!               from what clients did rows whose every write was acknowledged, if its stamps are known, or if those that meet
-//!                                     at a coordinate followed each other, so that any rising stamps say the same
-//!             other rows are held to what O6 can say without stamps
-//! ```
+//! Regions are compared cell by cell, including commit timestamps where known, and by the servers' digests. The oracle
+//! predicts a row exactly if all of its entries are known, from one of two sources:
+//!
+//! - The Raft logs, for every row of a table that has `decided` records.
+//! - The clients' operations, for a row whose writes were all acknowledged. Their commit timestamps must be known, or
+//!   the writes to each coordinate must be sequential, so that any increasing timestamps give the same result.
+//!
+//! Other rows are covered only by O6.
 
 use crate::history::{Action, Cell, FinalState, Mutation, Octets, Operation, Seen, SeenRow, TableState};
 use crate::history::{CommitTs as HistoryCommitTs, Timestamps};
@@ -21,7 +21,7 @@ use tidemark_oracle::Oracle;
 
 const PROPERTY: &str = "O5 converged";
 
-/// All pairs with the first, then each with the oracle.
+/// Compares the regions with each other, and the first with the oracle.
 pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
     for table in evidence.history.run().iter().flat_map(|run| &run.tables) {
         let mut states: Vec<(&FinalState, &TableState)> = Vec::new();
@@ -32,7 +32,7 @@ pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
         {
             match state.tables.iter().find(|t| t.table == table.name) {
                 Some(shown) => states.push((state, shown)),
-                None => report.find(
+                None => report.add_finding(
                     PROPERTY,
                     format!("{} has no final state of {}", state.region, table.name),
                     [],
@@ -73,12 +73,12 @@ fn compare((east, a): (&FinalState, &TableState), (west, b): (&FinalState, &Tabl
                 names.1,
                 shown(other)
             );
-            report.find(PROPERTY, what, []);
+            report.add_finding(PROPERTY, what, []);
         }
     }
     for (name, a, b) in [
         ("content", &a.content_hash, &b.content_hash),
-        ("stamps", &a.commit_ts_hash, &b.commit_ts_hash),
+        ("commit timestamp", &a.commit_ts_hash, &b.commit_ts_hash),
     ] {
         if let (Some(left), Some(right)) = (a, b) {
             report.count("digests compared", 1);
@@ -87,7 +87,7 @@ fn compare((east, a): (&FinalState, &TableState), (west, b): (&FinalState, &Tabl
                     "{table}: the {name} digests of {} and {} differ: {left}, {right}",
                     names.0, names.1
                 );
-                report.find(PROPERTY, what, []);
+                report.add_finding(PROPERTY, what, []);
             }
         }
     }
@@ -146,12 +146,12 @@ fn compare_with_oracle(
             );
             let lost = expected.iter().find(|(at, value)| actual.get(at) != Some(value));
             let more = actual.iter().find(|(at, value)| expected.get(at) != Some(value));
-            report.find(PROPERTY, format!("{what}; expected {lost:?}, shown {more:?}"), []);
+            report.add_finding(PROPERTY, format!("{what}; expected {lost:?}, shown {more:?}"), []);
         }
     }
 }
 
-/// The facts of each row of which all are known.
+/// An oracle for each row whose entries are all known.
 fn oracles<'a>(
     evidence: &Evidence<'a>,
     table: &str,
@@ -164,7 +164,7 @@ fn oracles<'a>(
             .filter_map(|(_, name, row)| Some((name, row_entries(evidence, name, row)?)))
             .collect();
     }
-    // A row that is shown and was never made must be empty.
+    // A row that is in no log must be empty.
     let mut oracles: BTreeMap<&Octets, Oracle> = shown.keys().map(|name| (*name, Oracle::new())).collect();
     for decided in history.decided.iter().filter(|decided| decided.table == table) {
         let oracle = oracles.entry(&decided.row).or_default();
@@ -174,29 +174,28 @@ fn oracles<'a>(
     oracles
 }
 
-/// The row's facts, if every write that may have had an effect is known, with its stamp or with its place among the others.
+/// An oracle for the row, if every write was acknowledged and either its commit timestamp or its order is known.
 fn row_entries(evidence: &Evidence<'_>, name: &Octets, row: &RowWrites<'_>) -> Option<Oracle> {
-    let stamped = row.writes.iter().all(|write| write.operation.commit_ts.is_some());
-    if !row.writes.iter().all(|write| write.certain) || !(stamped || follow_each_other(evidence, row)) {
+    let with_commit_ts = row.writes.iter().all(|write| write.operation.commit_ts.is_some());
+    if !row.writes.iter().all(|write| write.certain) || !(with_commit_ts || totally_ordered(evidence, row)) {
         return None;
     }
     let mut oracle = Oracle::new();
-    // Writes stand by their call, and whoever ended before another's call was called before it.
+    // Writes are sorted by call time, which is consistent with their real-time order.
     for (place, write) in (1..).zip(&row.writes) {
         let by_place = HistoryCommitTs {
             epoch: 0,
             hlc: place,
             region: 1,
         };
-        let commit_ts = write.operation.commit_ts.filter(|_| stamped).unwrap_or(by_place);
+        let commit_ts = write.operation.commit_ts.filter(|_| with_commit_ts).unwrap_or(by_place);
         add(&mut oracle, name, mutations(write.operation)?, &write.puts, commit_ts);
     }
     Some(oracle)
 }
 
-/// True if of any two writes that meet at a coordinate one certainly came first. Neighbours suffice: what is before a neighbour is
-/// before all that come after it.
-fn follow_each_other(evidence: &Evidence<'_>, row: &RowWrites<'_>) -> bool {
+/// Whether the writes to each coordinate are totally ordered. The order is transitive, so adjacent pairs suffice.
+fn totally_ordered(evidence: &Evidence<'_>, row: &RowWrites<'_>) -> bool {
     row.coordinates().all(|at| {
         let meeting: Vec<_> = row.touching(at).collect();
         let before = |pair: &[&Write<'_>]| evidence.writes.before(pair[0].operation, pair[1].operation);
@@ -204,7 +203,7 @@ fn follow_each_other(evidence: &Evidence<'_>, row: &RowWrites<'_>) -> bool {
     })
 }
 
-/// One row mutation; its puts come normalised (R5).
+/// Adds one row mutation. `puts` must be normalised (R5).
 fn add(
     oracle: &mut Oracle,
     name: &Octets,
@@ -220,14 +219,14 @@ fn add(
         .for_each(|(at, value)| oracle.add(cell(name, at, value, commit_ts)));
 }
 
-/// The mutations that an acknowledged operation made, if its one stamp is that of all of them.
+/// The mutations that an acknowledged operation applied, if they share one commit timestamp.
 fn mutations(operation: &Operation) -> Option<&[Mutation]> {
     match (&operation.action, &operation.seen) {
         (Action::Write { mutations }, _) => Some(mutations),
         (Action::CheckAndMutate { on_match, .. }, Some(Seen::Matched(true))) => Some(on_match),
         (Action::CheckAndMutate { on_mismatch, .. }, Some(Seen::Matched(false))) => Some(on_mismatch),
         (Action::Increment { .. } | Action::Append { .. }, _) => Some(&[]),
-        // Each of its tablets gives a range delete a stamp of its own.
+        // A range delete gets a separate commit timestamp in each tablet.
         _ => None,
     }
 }

@@ -1,11 +1,12 @@
-//! O6 by the logs: what a client was told, and what its region's log made of it. Needs a run that saw the logs.
+//! O6, checked against the Raft logs: the outcome that a client saw must match its region's log. Applies only to
+//! histories with `decided` records.
 //!
 //! ```text
-//! acknowledged     stands in the log, as often as it was acknowledged
-//! rejected          does not stand there
+//! acknowledged     in the log, at least as often as it was acknowledged
+//! rejected         not in the log
 //! unknown          either
 //! ```
-//! The final states cannot say this of a write that a later one hides, and of a delete never.
+//! Final states cannot prove this for an overwritten put or for a delete.
 
 use crate::history::{Action, Mutation, Octets, Operation, Outcome};
 use crate::writes::{Normalised, normalised};
@@ -14,67 +15,67 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const PROPERTY: &str = "O6 decided";
 
-/// What was asked of a row of a region's table: equal ones cannot be told apart, so they are counted.
-type Asked<'a> = (&'a str, &'a str, &'a Octets, Normalised<'a>);
+/// Region, table, row and mutations. Identical requests are indistinguishable, so they are counted.
+type Request<'a> = (&'a str, &'a str, &'a Octets, Normalised<'a>);
 
 #[derive(Default)]
-struct Told {
+struct Outcomes {
     acknowledged: Vec<u64>,
     rejected: Vec<u64>,
     unknown: u64,
 }
 
-/// Every plain write of a table whose decisions are known.
+/// Checks every unconditional write to a table that has `decided` records.
 pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
     let history = evidence.history;
     let known: BTreeSet<&str> = history.decided.iter().map(|decided| &*decided.table).collect();
-    let mut made: BTreeMap<Asked<'_>, usize> = BTreeMap::new();
+    let mut committed: BTreeMap<Request<'_>, usize> = BTreeMap::new();
     for decided in &history.decided {
-        let asked = (
+        let request = (
             &*decided.region,
             &*decided.table,
             &decided.row,
             normalised(&decided.mutations),
         );
-        *made.entry(asked).or_default() += 1;
+        *committed.entry(request).or_default() += 1;
     }
     report.count("row mutations seen in the logs", history.decided.len() as u64);
-    let mut told: BTreeMap<Asked<'_>, Told> = BTreeMap::new();
+    let mut outcomes: BTreeMap<Request<'_>, Outcomes> = BTreeMap::new();
     for operation in history
         .operations
         .iter()
         .filter(|operation| known.contains(&*operation.table))
     {
         let Some(mutations) = plain(operation) else { continue };
-        let asked = (
+        let request = (
             &*operation.region,
             &*operation.table,
             &operation.row,
             normalised(mutations),
         );
-        let told = told.entry(asked).or_default();
+        let outcomes = outcomes.entry(request).or_default();
         match operation.outcome {
-            Outcome::Ok => told.acknowledged.push(operation.id),
-            Outcome::Fail => told.rejected.push(operation.id),
-            Outcome::Unknown => told.unknown += 1,
+            Outcome::Ok => outcomes.acknowledged.push(operation.id),
+            Outcome::Fail => outcomes.rejected.push(operation.id),
+            Outcome::Unknown => outcomes.unknown += 1,
         }
     }
-    for (asked, told) in told {
-        let made = made.get(&asked).copied().unwrap_or(0);
-        let (region, table, row, _) = asked;
+    for (request, outcomes) in outcomes {
+        let committed = committed.get(&request).copied().unwrap_or(0);
+        let (region, table, row, _) = request;
         report.count(
-            "acknowledged writes looked for in the logs",
-            told.acknowledged.len() as u64,
+            "acknowledged writes checked against the logs",
+            outcomes.acknowledged.len() as u64,
         );
-        if made < told.acknowledged.len() {
+        if committed < outcomes.acknowledged.len() {
             let what = format!(
-                "{table} {row:?}: {region} acknowledged {} writes and its log has {made} of them",
-                told.acknowledged.len()
+                "{table} {row:?}: {region} acknowledged {} writes and its log has {committed} of them",
+                outcomes.acknowledged.len()
             );
-            report.find(PROPERTY, what, told.acknowledged);
-        } else if made > 0 && told.acknowledged.is_empty() && told.unknown == 0 {
+            report.add_finding(PROPERTY, what, outcomes.acknowledged);
+        } else if committed > 0 && outcomes.acknowledged.is_empty() && outcomes.unknown == 0 {
             let what = format!("{table} {row:?}: {region} rejected a write and its log has it");
-            report.find(PROPERTY, what, told.rejected);
+            report.add_finding(PROPERTY, what, outcomes.rejected);
         }
     }
 }

@@ -1,12 +1,12 @@
-//! O14: once the faults are healed, every region serves within a bound, regions become equal within a bound, and no
-//! stream's oldest age grows.
+//! O14: after the faults are healed, every region serves requests and the regions converge within a time bound, and
+//! replication lag stays bounded.
 
 use crate::history::{Action, Nanos, Outcome, PhaseName};
 use crate::{Evidence, Report};
 
 const PROPERTY: &str = "O14 liveness";
 
-/// Only runs that say when they were healed.
+/// Applies only to histories with a `healed` phase.
 pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
     let Some(healed) = evidence.history.phase(PhaseName::Healed) else {
         return;
@@ -14,20 +14,20 @@ pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
     report.count("heals", 1);
     served(evidence, healed, report);
     converged(evidence, healed, report);
-    fresh(evidence, healed, report);
+    lag_bounded(evidence, healed, report);
 }
 
-/// A read and a write of each table, asked and answered in each of its regions.
+/// Each table must serve a read and a write in each of its regions.
 fn served(evidence: &Evidence<'_>, healed: Nanos, report: &mut Report) {
     let bound = healed.saturating_add(evidence.plan.serve_within);
     for table in evidence.history.run().iter().flat_map(|run| &run.tables) {
         for region in &table.regions {
             for (kind, is_write) in [("write", true), ("read", false)] {
-                let asked = evidence.history.operations.iter().filter(|o| {
+                let requests = evidence.history.operations.iter().filter(|o| {
                     let write = !matches!(o.action, Action::Read { .. } | Action::Scan { .. });
                     o.table == table.name && o.region == *region && o.call >= healed && write == is_write
                 });
-                let first = asked.filter(|o| o.outcome == Outcome::Ok).map(|o| o.end()).min();
+                let first = requests.filter(|o| o.outcome == Outcome::Ok).map(|o| o.end()).min();
                 if first.is_none_or(|first| first > bound) {
                     let when = first.map_or("never".to_owned(), |at| {
                         format!("{} ms after the heal", (at - healed) / 1_000_000)
@@ -36,9 +36,9 @@ fn served(evidence: &Evidence<'_>, healed: Nanos, report: &mut Report) {
                         "no {kind} of {} was served in {region} in time: first {when}",
                         table.name
                     );
-                    report.find(PROPERTY, what, []);
+                    report.add_finding(PROPERTY, what, []);
                 }
-                report.count("regions that had to serve after the heal", 1);
+                report.count("availability checks after the heal", 1);
             }
         }
     }
@@ -58,42 +58,42 @@ fn converged(evidence: &Evidence<'_>, healed: Nanos, report: &mut Report) {
         Some(at) if at <= bound => report.count("convergences in time", 1),
         Some(at) => {
             let late = at.saturating_sub(quiet) / 1_000_000;
-            report.find(
+            report.add_finding(
                 PROPERTY,
-                format!("regions were equal only {late} ms after the last write"),
+                format!("regions converged only {late} ms after the last write"),
                 [],
             );
         }
-        None => report.find(PROPERTY, "regions never became equal", []),
+        None => report.add_finding(PROPERTY, "regions never converged", []),
     }
 }
 
-/// Both ends and the link are healthy from the heal on: what is stated must stay below the bound, and be known.
-fn fresh(evidence: &Evidence<'_>, healed: Nanos, report: &mut Report) {
+/// After recovery, every reported lag must be known and within the bound.
+fn lag_bounded(evidence: &Evidence<'_>, healed: Nanos, report: &mut Report) {
     let plan = evidence.plan;
     let settled = healed.saturating_add(plan.serve_within);
-    // Once regions were seen equal nothing is under way, however soon that was.
+    // Convergence implies recovery, however early it happens.
     let converged = evidence.history.phase(PhaseName::Converged).unwrap_or(settled);
     let from = settled.min(converged).saturating_add(plan.clock_ahead);
-    // What a peer says of its `complete` is no lag.
+    // Skip records that carry only a peer's `complete` watermark.
     let lags = evidence
         .history
         .watermarks
         .iter()
         .filter(|w| w.lag_ms.is_some() || w.complete_hlc.is_none());
-    for stated in lags.filter(|w| w.call >= from) {
-        report.count("lags looked at after the heal", 1);
-        let (origin, peer) = (&stated.origin, &stated.peer);
-        match stated.lag_ms {
-            None => report.find(
+    for reported in lags.filter(|w| w.call >= from) {
+        report.count("lags checked after the heal", 1);
+        let (origin, peer) = (&reported.origin, &reported.peer);
+        match reported.lag_ms {
+            None => report.add_finding(
                 PROPERTY,
-                format!("{origin} -> {peer}: the lag is unknown although all is healed"),
+                format!("{origin} -> {peer}: the lag is unknown after all faults were healed"),
                 [],
             ),
             Some(lag) if lag > plan.lag_max_ms => {
-                report.find(
+                report.add_finding(
                     PROPERTY,
-                    format!("{origin} -> {peer}: a lag of {lag} ms although all is healed"),
+                    format!("{origin} -> {peer}: a lag of {lag} ms after all faults were healed"),
                     [],
                 );
             }

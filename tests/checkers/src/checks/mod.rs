@@ -1,4 +1,4 @@
-//! The checkers, one property each.
+//! The checkers, one per property.
 
 pub mod acknowledged;
 pub mod atomic;
@@ -6,11 +6,11 @@ pub mod causality;
 pub mod commit_ts;
 pub mod conflicts;
 pub mod converged;
-pub mod crossed;
 pub mod decided;
+pub mod exactly_once;
 pub mod linearizable;
 pub mod liveness;
 pub mod logs;
-pub mod readable;
 pub mod vacuity;
 pub mod watermark;
+pub mod well_formed;

@@ -1,5 +1,5 @@
-//! A run that did nothing proves nothing: too few operations succeeded, a planned fault had no effect that anybody saw, a
-//! mark never fired, a checker had nothing to look at.
+//! Fails a run that tested too little: too few successful operations, a fault without an observed effect, a coverage
+//! mark that was never hit, or a checker without input.
 
 use crate::history::{Action, Outcome};
 use crate::plan::CONFLICT_SEEN;
@@ -7,12 +7,12 @@ use crate::{Evidence, Report};
 
 const PROPERTY: &str = "vacuity";
 
-/// Runs last: it looks at what the other checkers counted.
+/// Must run last, because it reads the other checkers' counters.
 pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
     operations(evidence, report);
     faults(evidence, report);
     marks(evidence, report);
-    looked_at(evidence, report);
+    minimum_counts(evidence, report);
 }
 
 fn operations(evidence: &Evidence<'_>, report: &mut Report) {
@@ -28,15 +28,15 @@ fn operations(evidence: &Evidence<'_>, report: &mut Report) {
         }
     }
     report.count("acknowledged writes", writes);
-    report.count("answered reads", reads);
+    report.count("successful reads", reads);
     for (kind, count, min) in [("writes", writes, plan.writes_min), ("reads", reads, plan.reads_min)] {
         if count < min {
-            report.find(PROPERTY, format!("only {count} {kind} succeeded, {min} are needed"), []);
+            report.add_finding(PROPERTY, format!("only {count} {kind} succeeded, {min} are needed"), []);
         }
     }
     if (writes + reads) * 100 < all * plan.success_percent_min {
         let what = format!("only {} of {all} operations succeeded", writes + reads);
-        report.find(PROPERTY, what, []);
+        report.add_finding(PROPERTY, what, []);
     }
 }
 
@@ -44,23 +44,23 @@ fn faults(evidence: &Evidence<'_>, report: &mut Report) {
     for id in &evidence.plan.faults {
         let done: Vec<_> = evidence.history.faults.iter().filter(|fault| fault.id == *id).collect();
         if done.is_empty() {
-            report.find(PROPERTY, format!("the planned fault {id} was not made"), []);
+            report.add_finding(PROPERTY, format!("the planned fault {id} was not injected"), []);
         }
     }
     for fault in &evidence.history.faults {
         report.count("faults", 1);
         if fault.effect.as_ref().is_none_or(|effect| effect.trim().is_empty()) {
             let what = format!(
-                "{} of {} ({}) had no effect that anybody saw",
+                "{} of {} ({}) had no observed effect",
                 fault.kind, fault.target, fault.id
             );
-            report.find(PROPERTY, what, []);
+            report.add_finding(PROPERTY, what, []);
         }
     }
 }
 
 fn marks(evidence: &Evidence<'_>, report: &mut Report) {
-    // Conflicts are found in the history itself.
+    // The conflicts checker handles this mark.
     for name in evidence.plan.marks.iter().filter(|name| *name != CONFLICT_SEEN) {
         let fired = evidence
             .history
@@ -68,24 +68,24 @@ fn marks(evidence: &Evidence<'_>, report: &mut Report) {
             .iter()
             .any(|mark| mark.name == *name && mark.count > 0);
         if !fired {
-            report.find(PROPERTY, format!("it never happened: {name}"), []);
+            report.add_finding(PROPERTY, format!("coverage mark not hit: {name}"), []);
         }
     }
 }
 
-fn looked_at(evidence: &Evidence<'_>, report: &mut Report) {
+fn minimum_counts(evidence: &Evidence<'_>, report: &mut Report) {
     for (what, min) in &evidence.plan.counted_min {
         let counted = report.counted(what);
         if counted < *min {
-            report.find(PROPERTY, format!("only {counted} {what}, {min} are needed"), []);
+            report.add_finding(PROPERTY, format!("only {counted} {what}, {min} are needed"), []);
         }
     }
-    let rows = report.counted("rows searched for a linear order");
+    let rows = report.counted("rows checked for linearizability");
     if rows < evidence.plan.linearizable_rows_min {
         let min = evidence.plan.linearizable_rows_min;
-        report.find(
+        report.add_finding(
             PROPERTY,
-            format!("only {rows} rows were searched for a linear order, {min} are needed"),
+            format!("only {rows} rows were checked for linearizability, {min} are needed"),
             [],
         );
     }
@@ -97,6 +97,6 @@ fn looked_at(evidence: &Evidence<'_>, report: &mut Report) {
     };
     if evidence.finals.len() < needed {
         let what = format!("only {} final states, {needed} are needed", evidence.finals.len());
-        report.find(PROPERTY, what, []);
+        report.add_finding(PROPERTY, what, []);
     }
 }

@@ -1,15 +1,15 @@
-//! Linearizability, row by row: there is an order of a row's operations that keeps real time and explains every answer.
+//! Per-row linearizability: some order of a row's operations respects real time and explains every response.
 //!
-//! Rows are independent, so the history is cut by row, and each row is searched for itself (Wing and Gong 1993, with
-//! Lowe's memory of configurations, 2017; `search`). What a row does is in `model`.
+//! Rows are independent, so each is searched separately ([`mod@search`]) against a sequential specification
+//! ([`model`]).
 //!
 //! ```text
-//! a row is searched if   one region makes all its writes: between regions there is no such order, only O8
-//!                        its families have no limits: what time and number hide is not the order's business
-//! operations             that region's; a scan is a read of each of its rows; a read that failed says nothing
+//! a row is searched if   one region makes all its writes: across regions only O8 holds
+//!                        its families have no TTL or version limit: the model does not cover them
+//! operations             that region's; a scan is a read of each of its rows; failed reads are ignored
 //! unknown outcomes       may take effect at any time after their call, or never
 //! ```
-//! Rows that cannot be searched are counted with the reason, and the plan says how many must be.
+//! Skipped rows are counted by reason, and the plan sets a minimum number of searched rows.
 
 pub mod model;
 pub mod search;
@@ -23,46 +23,46 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const PROPERTY: &str = "linearizable";
 
-/// One row's operations, as the search takes them.
+/// The input of the search for one row.
 pub struct Problem<'a> {
     /// The table.
     pub table: &'a str,
     /// The row.
     pub row: &'a Octets,
-    /// By call time.
+    /// The operations, sorted by call time.
     pub inputs: Vec<Input<'a>>,
 }
 
-/// Every row that can be searched.
+/// Checks every row that can be searched.
 pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
     let mut undecided = 0;
     for problem in problems(evidence, report) {
         let steps_max = evidence.plan.search_steps_max;
-        report.count("rows searched for a linear order", 1);
-        report.count("operations put into a linear order", problem.inputs.len() as u64);
+        report.count("rows checked for linearizability", 1);
+        report.count("operations checked for linearizability", problem.inputs.len() as u64);
         let mut model = Model::new(&problem.inputs);
         match search(&mut model, &problem.inputs, steps_max) {
             Verdict::Linearizable => {}
             Verdict::Undecided => undecided += 1,
-            Verdict::Violated { stuck, beside } => {
+            Verdict::Violated { stuck, concurrent } => {
                 let (table, row) = (problem.table, problem.row);
-                let what = format!(
-                    "{table} {row:?}: nothing explains what {stuck} saw, whatever the order of those beside it"
-                );
-                report.find(PROPERTY, what, [stuck].into_iter().chain(beside));
+                let what =
+                    format!("{table} {row:?}: no order of the concurrent operations explains the result of {stuck}");
+                report.add_finding(PROPERTY, what, [stuck].into_iter().chain(concurrent));
             }
         }
     }
     if undecided > 0 {
-        report.count("rows without a decision", undecided);
+        report.count("rows that hit the search limit", undecided);
     }
     if undecided > evidence.plan.undecided_rows_max {
-        let what = format!("{undecided} rows were too long to search: fewer operations a row, or more steps");
-        report.find(PROPERTY, what, []);
+        let what =
+            format!("{undecided} rows were too long to search: use fewer operations per row or raise the step limit");
+        report.add_finding(PROPERTY, what, []);
     }
 }
 
-/// Cuts the history by row.
+/// Partitions the history by row.
 pub fn problems<'a>(evidence: &Evidence<'a>, report: &mut Report) -> Vec<Problem<'a>> {
     let mut reads: BTreeMap<(&str, &Octets), Vec<RowRead<'a>>> = BTreeMap::new();
     for read in evidence.history.row_reads(&evidence.writes) {
@@ -101,8 +101,8 @@ pub fn problems<'a>(evidence: &Evidence<'a>, report: &mut Report) -> Vec<Problem
             continue;
         }
         model::drop_unseen(&mut inputs);
-        if !inputs.iter().any(Input::answers) {
-            report.count("rows not searched: nothing that was answered depends on an order", 1);
+        if !inputs.iter().any(Input::depends_on_state) {
+            report.count("rows not searched: no response depends on the order", 1);
             continue;
         }
         let row = name;

@@ -1,37 +1,37 @@
-//! What a row does, one operation after the other: the sequential meaning that a linear order must have.
+//! The sequential specification of a row.
 //!
 //! ```text
-//! state    := the row's cells, by column, newest version first
-//! column   := plain: written with versions of the clients' own; reads show its versions
-//!           | counter: written by increments and appends; its cells' versions are the servers', so only the newest value is
-//!             compared, and nothing else may write there but deletes of all versions
+//! state    := the row's cells, by column, newest first
+//! column   := plain: written with client timestamps; reads return its versions
+//!           | counter: written by increments and appends with server timestamps, so only the newest value is
+//!             compared; the only other writes allowed are deletes of all versions
 //! ```
-//! Values are numbers into a table of byte strings. There is one state, which steps change and take back.
+//! Values are interned as integers. The search mutates a single state and undoes its steps when it backtracks.
 
 use crate::history::{Action, Cell, Column, Mutation, Nanos, Octets, Operation, Outcome, Predicate, Seen, Timestamps};
 use crate::writes::RowRead;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-/// An operation of a row.
+/// An operation on a row.
 #[derive(Clone, Copy, Debug)]
 pub struct Input<'a> {
     /// The operation's id.
     pub id: u64,
-    /// Its call.
+    /// Its call time.
     pub call: Nanos,
-    /// Its return; the end of time if its outcome is unknown.
+    /// Its return time, or the end of time if its outcome is unknown.
     pub returned: Nanos,
-    /// What it does and has seen.
-    pub what: What<'a>,
+    /// Its request and response.
+    pub kind: Kind<'a>,
 }
 
-/// What an operation does, and what was seen if it was answered.
+/// A read or a write, with its response if there was one.
 #[derive(Clone, Copy, Debug)]
-pub enum What<'a> {
+pub enum Kind<'a> {
     /// A read of the row.
     Read(RowRead<'a>),
-    /// Anything else.
+    /// Any other operation.
     Write(&'a Operation),
 }
 
@@ -42,63 +42,63 @@ impl<'a> Input<'a> {
             id: operation.id,
             call: operation.call,
             returned: operation.end(),
-            what: What::Write(operation),
+            kind: Kind::Write(operation),
         }
     }
 
-    /// An answered read.
+    /// A successful read.
     pub fn read(read: &RowRead<'a>) -> Input<'a> {
         Input {
             id: read.operation.id,
             call: read.operation.call,
             returned: read.operation.end(),
-            what: What::Read(*read),
+            kind: Kind::Read(*read),
         }
     }
 
-    /// True if it certainly took effect.
+    /// Whether it certainly took effect.
     pub fn is_certain(&self) -> bool {
-        match self.what {
-            What::Read(_) => true,
-            What::Write(operation) => operation.outcome == Outcome::Ok,
+        match self.kind {
+            Kind::Read(_) => true,
+            Kind::Write(operation) => operation.outcome == Outcome::Ok,
         }
     }
 
-    /// True if what was answered depends on what came before.
-    pub fn answers(&self) -> bool {
-        match self.what {
-            What::Read(_) => true,
-            What::Write(operation) => {
+    /// Whether its response depends on the state.
+    pub fn depends_on_state(&self) -> bool {
+        match self.kind {
+            Kind::Read(_) => true,
+            Kind::Write(operation) => {
                 operation.outcome == Outcome::Ok && !matches!(operation.action, Action::Write { .. })
             }
         }
     }
 
     fn mutation_lists(&self) -> Vec<&'a [Mutation]> {
-        match self.what {
-            What::Write(operation) => match &operation.action {
+        match self.kind {
+            Kind::Write(operation) => match &operation.action {
                 Action::Write { mutations } => vec![mutations],
                 Action::CheckAndMutate {
                     on_match, on_mismatch, ..
                 } => vec![on_match, on_mismatch],
                 _ => Vec::new(),
             },
-            What::Read(_) => Vec::new(),
+            Kind::Read(_) => Vec::new(),
         }
     }
 
     fn counter(&self) -> Option<&'a Column> {
-        match self.what {
-            What::Write(operation) => match &operation.action {
+        match self.kind {
+            Kind::Write(operation) => match &operation.action {
                 Action::Increment { column, .. } | Action::Append { column, .. } => Some(column),
                 _ => None,
             },
-            What::Read(_) => None,
+            Kind::Read(_) => None,
         }
     }
 
     fn is_conditional(&self) -> bool {
-        matches!(self.what, What::Write(operation) if matches!(operation.action, Action::CheckAndMutate { .. }))
+        matches!(self.kind, Kind::Write(operation) if matches!(operation.action, Action::CheckAndMutate { .. }))
     }
 }
 
@@ -106,18 +106,18 @@ fn counters<'a>(inputs: &[Input<'a>]) -> BTreeSet<&'a Column> {
     inputs.iter().filter_map(Input::counter).collect()
 }
 
-/// Why a row cannot be searched, if it cannot.
+/// Returns the reason if a row cannot be searched.
 pub fn check(inputs: &[Input<'_>]) -> Result<(), &'static str> {
     let counters = counters(inputs);
     for input in inputs {
-        if matches!(input.what, What::Write(operation) if matches!(operation.action, Action::DeleteRange { .. })) {
-            return Err("rows not searched: a range delete, which may be done in part");
+        if matches!(input.kind, Kind::Write(operation) if matches!(operation.action, Action::DeleteRange { .. })) {
+            return Err("rows not searched: a range delete may be partially applied");
         }
         if input.is_conditional()
             && input.is_certain()
-            && !matches!(input.what, What::Write(o) if matches!(o.seen, Some(Seen::Matched(_))))
+            && !matches!(input.kind, Kind::Write(o) if matches!(o.seen, Some(Seen::Matched(_))))
         {
-            return Err("rows not searched: a conditional write does not say whether it matched");
+            return Err("rows not searched: a conditional write has no match result");
         }
         for mutation in input.mutation_lists().into_iter().flatten() {
             let partial = |timestamps: &Timestamps| *timestamps != Timestamps::ALL && !counters.is_empty();
@@ -130,15 +130,15 @@ pub fn check(inputs: &[Input<'_>]) -> Result<(), &'static str> {
                 | Mutation::DeleteRow { timestamps } => partial(timestamps),
             };
             if mixed {
-                return Err("rows not searched: versions of clients and of servers in one column");
+                return Err("rows not searched: client and server timestamps in one column");
             }
         }
     }
     Ok(())
 }
 
-/// Leaves out writes of unknown outcome that only put, and whose values no read shows, in rows without conditional writes
-/// and counters: with or without them the same reads are explained, and the search is spared their every place.
+/// Drops puts with an unknown outcome whose values no read returned, unless the row has conditional writes or counters.
+/// They cannot affect the verdict, and the search would try them at every position.
 pub fn drop_unseen(inputs: &mut Vec<Input<'_>>) {
     if inputs
         .iter()
@@ -148,7 +148,7 @@ pub fn drop_unseen(inputs: &mut Vec<Input<'_>>) {
     }
     let mut shown: HashSet<(&str, &Octets, i64, &Octets)> = HashSet::new();
     for input in inputs.iter() {
-        if let What::Read(read) = input.what {
+        if let Kind::Read(read) = input.kind {
             shown.extend(
                 read.cells
                     .iter()
@@ -171,50 +171,50 @@ pub fn drop_unseen(inputs: &mut Vec<Input<'_>>) {
     });
 }
 
-/// A cell's place: its column, and its version, the newest first.
-type Place = (u16, Reverse<i64>);
+/// A cell's column and timestamp, ordered newest first.
+type CellKey = (u16, Reverse<i64>);
 
-/// A row's cells by place, with a fingerprint that follows every change: a search visits more states than it could keep.
+/// A row's cells, with an incrementally updated fingerprint. A search visits more states than it could store.
 #[derive(Clone, Debug, Default)]
 pub struct State {
-    cells: BTreeMap<Place, u32>,
+    cells: BTreeMap<CellKey, u32>,
     fingerprint: u128,
 }
 
-/// What an operation changed: places and what stood there.
+/// The previous values of the cells that an operation changed.
 #[derive(Debug)]
-pub struct Undo(Vec<(Place, Option<u32>)>);
+pub struct Undo(Vec<(CellKey, Option<u32>)>);
 
-/// The version under which a counter's one cell is kept.
+/// The timestamp under which a counter's single cell is stored.
 const COUNTER: i64 = i64::MAX;
 
 impl State {
-    /// Equal states have equal ones; two of the states of a search with equal ones that differ: once in 2^100 searches.
+    /// A 128-bit hash of the state. A collision occurs in about one of 2^100 searches.
     pub fn fingerprint(&self) -> u128 {
         self.fingerprint
     }
 
-    /// Takes back the last operation.
+    /// Reverts the last operation.
     pub fn undo(&mut self, undo: Undo) {
-        for (place, before) in undo.0.into_iter().rev() {
-            self.set(place, before, &mut Vec::new());
+        for (key, before) in undo.0.into_iter().rev() {
+            self.set(key, before, &mut Vec::new());
         }
     }
 
-    fn set(&mut self, place: Place, value: Option<u32>, undo: &mut Vec<(Place, Option<u32>)>) {
+    fn set(&mut self, key: CellKey, value: Option<u32>, undo: &mut Vec<(CellKey, Option<u32>)>) {
         let before = match value {
-            Some(value) => self.cells.insert(place, value),
-            None => self.cells.remove(&place),
+            Some(value) => self.cells.insert(key, value),
+            None => self.cells.remove(&key),
         };
         for cell in [before, value].into_iter().flatten() {
-            let (column, Reverse(timestamp)) = place;
+            let (column, Reverse(timestamp)) = key;
             self.fingerprint ^= fingerprint(&[u64::from(column), timestamp as u64, u64::from(cell)]);
         }
-        undo.push((place, before));
+        undo.push((key, before));
     }
 }
 
-/// 128 bits of a few numbers: two chains of splitmix64 steps.
+/// A 128-bit hash of a few integers: two splitmix64 chains.
 pub fn fingerprint(numbers: &[u64]) -> u128 {
     let chain = |salt: u64| {
         numbers.iter().fold(salt, |hash, number| {
@@ -227,22 +227,22 @@ pub fn fingerprint(numbers: &[u64]) -> u128 {
     u128::from(chain(1)) << 64 | u128::from(chain(0x7469_6465_6d61_726b))
 }
 
-/// What a read shows: column, version, value.
+/// The result of a read: column, timestamp and value of each cell.
 type Shown = Vec<(u16, i64, u32)>;
 
-/// The tables behind the numbers in states.
+/// The specification, with the tables that intern columns and values.
 pub struct Model<'a> {
     by_name: HashMap<(&'a str, &'a Octets), u16>,
     names: Vec<(&'a str, &'a Octets)>,
     counters: HashSet<u16>,
     values: HashMap<Octets, u32>,
     texts: Vec<Octets>,
-    /// By operation, what it shows.
+    /// The result of each read, by operation ID.
     reads: HashMap<u64, Option<Shown>>,
 }
 
 impl<'a> Model<'a> {
-    /// Numbers the columns of a row.
+    /// Interns the columns and read results of a row.
     pub fn new(inputs: &[Input<'a>]) -> Model<'a> {
         let mut model = Model {
             by_name: HashMap::new(),
@@ -264,7 +264,7 @@ impl<'a> Model<'a> {
             }
         }
         for input in inputs {
-            if let What::Read(read) = input.what {
+            if let Kind::Read(read) = input.kind {
                 let shown = model.shown(&read);
                 model.reads.insert(input.id, shown);
             }
@@ -272,13 +272,13 @@ impl<'a> Model<'a> {
         model
     }
 
-    /// What a read shows, as a state has it; `None` if it is in no state: a column that no write knows.
+    /// Interns a read's result. Returns `None` if it contains a column that was never written.
     fn shown(&mut self, read: &RowRead<'_>) -> Option<Shown> {
         let mut shown = Shown::with_capacity(read.cells.len());
         for cell in read.cells {
             let column = self.by_name.get(&(&*cell.family, &cell.qualifier)).copied()?;
             let counter = self.counters.contains(&column);
-            // Of a counter only the newest cell counts.
+            // Only the newest cell of a counter is compared.
             let newer = |c: &Cell| {
                 c.coordinate().0 == cell.family && c.qualifier == cell.qualifier && c.timestamp > cell.timestamp
             };
@@ -291,12 +291,11 @@ impl<'a> Model<'a> {
         Some(shown)
     }
 
-    /// Changes the state as an operation does, or leaves it and returns `None` if the operation cannot have been answered
-    /// so in that state.
+    /// Applies an operation. Returns `None` and leaves the state unchanged if its response is impossible in that state.
     pub fn step(&mut self, state: &mut State, input: &Input<'a>) -> Option<Undo> {
-        match input.what {
-            What::Read(read) => self.explains(state, &read).then(|| Undo(Vec::new())),
-            What::Write(operation) => self.write(state, operation),
+        match input.kind {
+            Kind::Read(read) => self.explains(state, &read).then(|| Undo(Vec::new())),
+            Kind::Write(operation) => self.write(state, operation),
         }
     }
 
@@ -318,7 +317,7 @@ impl<'a> Model<'a> {
             Action::Increment { column, by } => {
                 let old = match self.newest(state, column) {
                     None => 0,
-                    // A value that is no counter: the server rejects, so an acknowledged one is not explained.
+                    // The server rejects an increment of a non-counter value, so an acknowledged one is impossible.
                     Some(bytes) => match <[u8; 8]>::try_from(&bytes.0[..]) {
                         Ok(bytes) => i64::from_be_bytes(bytes),
                         Err(_) => return (!certain).then(|| Undo(Vec::new())),
@@ -336,7 +335,7 @@ impl<'a> Model<'a> {
         }
     }
 
-    /// Writes a counter's new value, if it is the one that was seen.
+    /// Writes a counter's new value, if it matches the response.
     fn count(&mut self, state: &mut State, operation: &Operation, column: &Column, new: Octets) -> Option<Undo> {
         if let (Outcome::Ok, Some(Seen::Cells(cells))) = (operation.outcome, &operation.seen) {
             let seen = cells
@@ -375,14 +374,14 @@ impl<'a> Model<'a> {
                 Mutation::DeleteFamily { family, timestamps } => (Some(family), None, timestamps),
                 Mutation::DeleteRow { timestamps } => (None, None, timestamps),
             };
-            let covered = |place: &&Place| {
-                let (of, name) = self.names[usize::from(place.0)];
+            let covered = |key: &&CellKey| {
+                let (of, name) = self.names[usize::from(key.0)];
                 family.is_none_or(|family| family == of)
                     && qualifier.is_none_or(|qualifier| qualifier == name)
-                    && timestamps.contains(place.1.0)
+                    && timestamps.contains(key.1.0)
             };
-            let places: Vec<Place> = state.cells.keys().filter(covered).copied().collect();
-            places.into_iter().for_each(|place| state.set(place, None, &mut undo));
+            let places: Vec<CellKey> = state.cells.keys().filter(covered).copied().collect();
+            places.into_iter().for_each(|key| state.set(key, None, &mut undo));
         }
         Undo(undo)
     }
@@ -396,16 +395,16 @@ impl<'a> Model<'a> {
 
     fn newest(&self, state: &State, column: &Column) -> Option<&Octets> {
         let number = self.by_name.get(&(&*column.family, &column.qualifier))?;
-        let (place, value) = state.cells.range((*number, Reverse(i64::MAX))..).next()?;
-        (place.0 == *number).then(|| &self.texts[*value as usize])
+        let (key, value) = state.cells.range((*number, Reverse(i64::MAX))..).next()?;
+        (key.0 == *number).then(|| &self.texts[*value as usize])
     }
 
-    /// True if the read's answer is what the state shows.
+    /// Whether the read's result matches the state.
     fn explains(&self, state: &State, read: &RowRead<'_>) -> bool {
         let Some(Some(shown)) = self.reads.get(&read.operation.id) else {
             return false;
         };
-        let asked = read
+        let requested = read
             .column
             .map(|column| self.by_name.get(&(&*column.family, &column.qualifier)).copied());
         let mut counts: HashMap<u16, u32> = HashMap::new();
@@ -413,7 +412,7 @@ impl<'a> Model<'a> {
             .cells
             .iter()
             .map(|((column, Reverse(timestamp)), value)| (*column, *timestamp, *value));
-        let expected = cells.filter(|(column, _, _)| asked.is_none_or(|asked| asked == Some(*column)));
+        let expected = cells.filter(|(column, _, _)| requested.is_none_or(|requested| requested == Some(*column)));
         let expected = expected.filter(|(column, _, _)| {
             let count = counts.entry(*column).or_default();
             *count += 1;

@@ -1,58 +1,58 @@
-//! The search for a linear order (Wing and Gong, "Testing and verifying concurrent objects", 1993), with the memory of
-//! configurations of Lowe, "Testing for linearizability" (2017).
+//! Backtracking search for a linearization (Wing and Gong, "Testing and verifying concurrent objects", 1993), with
+//! memoized configurations (Lowe, "Testing for linearizability", 2017).
 //!
 //! ```text
-//! events, by time:   call and return of every certain operation, call alone of every unknown one
+//! events, by time:   call and return of every certain operation, only the call of an unknown one
 //! at an event
-//!   call     the operation may come next: if the state allows its answer, and this set of done operations with the new
-//!            state is new, take its events out, remember the way, and begin again at the front
-//!   return   it must have come before here, and did not: take back the last step and try the next event
-//!   the end  every certain operation is done: a linear order exists
+//!   call     if the state allows the operation's response and the resulting configuration is new:
+//!            remove its events, push it on the stack, and restart at the first event
+//!   return   the operation had to be linearized by now: backtrack and try the next event
+//!   the end  every certain operation is linearized: success
 //! ```
-//! An unknown operation has no return, so it is never missed: it may come at any place, or none.
+//! An operation with an unknown outcome has no return event, so it may be linearized anywhere after its call, or not at
+//! all.
 
 use super::model::{Input, Model, State, Undo, fingerprint};
 use std::collections::HashSet;
 
-/// What a search found.
+/// The result of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// There is an order.
+    /// A linearization exists.
     Linearizable,
-    /// There is none. `stuck`: in the longest attempt this operation could not be placed before its return; `beside`: the
-    /// operations that were under way then.
+    /// No linearization exists.
     Violated {
-        /// An operation's id.
+        /// The operation that the deepest attempt could not linearize before its return.
         stuck: u64,
-        /// Operations' ids.
-        beside: Vec<u64>,
+        /// Some operations that overlap it.
+        concurrent: Vec<u64>,
     },
-    /// The bound was reached first.
+    /// The step limit was reached.
     Undecided,
 }
 
-/// One place in time. `u32::MAX` = none.
+/// A call or return in a doubly linked list. `u32::MAX` means none.
 #[derive(Clone, Copy)]
 struct Event {
     input: u32,
     is_call: bool,
-    /// Of a call: the place of its return.
+    /// For a call, the index of its return.
     partner: u32,
     previous: u32,
     next: u32,
 }
 
 const NONE: u32 = u32::MAX;
-/// The place before the first event.
+/// The index of the list's sentinel.
 const HEAD: u32 = 0;
 
-/// Looks for a linear order of a row's operations.
+/// Searches for a linearization of a row's operations.
 pub fn search<'a>(model: &mut Model<'a>, inputs: &[Input<'a>], steps_max: u64) -> Verdict {
     let mut events = events(inputs);
-    // Which operations are done, as a sum without carries of their fingerprints; and with which state that was tried.
+    // A configuration is the XOR of the linearized operations' fingerprints, paired with the state's fingerprint.
     let mut done = 0u128;
     let mut tried: HashSet<(u128, u128)> = HashSet::new();
-    let mut way: Vec<(u32, Undo)> = Vec::new();
+    let mut stack: Vec<(u32, Undo)> = Vec::new();
     let mut state = State::default();
     let mut at = events[HEAD as usize].next;
     let (mut deepest, mut stuck) = (0, NONE);
@@ -65,7 +65,7 @@ pub fn search<'a>(model: &mut Model<'a>, inputs: &[Input<'a>], steps_max: u64) -
             let with = done ^ fingerprint(&[event.input.into()]);
             match model.step(&mut state, &inputs[event.input as usize]) {
                 Some(undo) if tried.insert((with, state.fingerprint())) => {
-                    way.push((at, undo));
+                    stack.push((at, undo));
                     done = with;
                     lift(&mut events, at);
                     at = events[HEAD as usize].next;
@@ -78,10 +78,10 @@ pub fn search<'a>(model: &mut Model<'a>, inputs: &[Input<'a>], steps_max: u64) -
             }
             continue;
         }
-        if way.len() >= deepest || stuck == NONE {
-            (deepest, stuck) = (way.len(), event.input);
+        if stack.len() >= deepest || stuck == NONE {
+            (deepest, stuck) = (stack.len(), event.input);
         }
-        let Some((back, undo)) = way.pop() else {
+        let Some((back, undo)) = stack.pop() else {
             return violated(inputs, stuck);
         };
         state.undo(undo);
@@ -92,11 +92,11 @@ pub fn search<'a>(model: &mut Model<'a>, inputs: &[Input<'a>], steps_max: u64) -
     Verdict::Undecided
 }
 
-/// The events by time, behind a head. Calls come before returns of the same moment: then the two overlap.
+/// The events in time order, after the sentinel. At equal times calls come first, so the operations overlap.
 fn events(inputs: &[Input<'_>]) -> Vec<Event> {
     let mut order: Vec<(u64, bool, u32)> = Vec::new();
     for (number, input) in inputs.iter().enumerate() {
-        let number = u32::try_from(number).expect("a row of a test has fewer operations");
+        let number = u32::try_from(number).expect("a row's operations fit in u32");
         order.push((input.call, false, number));
         if input.is_certain() {
             order.push((input.returned, true, number));
@@ -138,7 +138,7 @@ fn lift(events: &mut [Event], call: u32) {
     }
 }
 
-/// In the reverse order of [`lift`], so that each finds its old neighbours.
+/// Reverses [`lift`], in the opposite order so that the events' links are still valid.
 fn unlift(events: &mut [Event], call: u32) {
     if events[call as usize].partner != NONE {
         put_back(events, events[call as usize].partner);
@@ -166,13 +166,13 @@ fn violated(inputs: &[Input<'_>], stuck: u32) -> Verdict {
     let Some(stuck) = inputs.get(stuck as usize) else {
         return Verdict::Violated {
             stuck: 0,
-            beside: Vec::new(),
+            concurrent: Vec::new(),
         };
     };
     let overlaps =
         |other: &&Input<'_>| other.id != stuck.id && other.call <= stuck.returned && stuck.call <= other.returned;
     Verdict::Violated {
         stuck: stuck.id,
-        beside: inputs.iter().filter(overlaps).map(|input| input.id).take(8).collect(),
+        concurrent: inputs.iter().filter(overlaps).map(|input| input.id).take(8).collect(),
     }
 }

@@ -1,4 +1,4 @@
-//! Histories by hand, and random ones against the definition itself: all orders tried.
+//! Tests the search on handwritten histories, and on random ones against a brute-force search.
 
 use super::model::{Input, Model};
 use super::search::{Verdict, search};
@@ -28,7 +28,7 @@ pub(super) fn history(operations: Vec<Operation>) -> History {
     history
 }
 
-/// The verdict over a history's rows: true if all are linearizable.
+/// Whether every row of the history is linearizable.
 fn linearizable(operations: Vec<Operation>) -> bool {
     let history = history(operations);
     let plan = Plan::default();
@@ -41,7 +41,7 @@ fn linearizable(operations: Vec<Operation>) -> bool {
     };
     let mut report = Report::default();
     check(&evidence, &mut report);
-    assert!(report.counted("rows searched for a linear order") > 0, "{report}");
+    assert!(report.counted("rows checked for linearizability") > 0, "{report}");
     report.passed()
 }
 
@@ -145,7 +145,7 @@ fn a_stale_read_is_caught() {
 }
 
 #[test]
-fn a_value_of_nowhere_and_a_lost_cell_are_caught() {
+fn an_unwritten_value_and_a_lost_cell_are_caught() {
     assert!(!linearizable(vec![
         put(1, "a", 1, (0, 10)),
         read(2, &[("a", 1, "v9")], (11, 12))
@@ -160,7 +160,7 @@ fn a_value_of_nowhere_and_a_lost_cell_are_caught() {
 }
 
 #[test]
-fn an_unknown_write_may_come_late_or_never_but_does_not_go_again() {
+fn an_unknown_write_may_apply_late_or_never_but_cannot_disappear() {
     let write = || unknown(put(1, "a", 1, (0, 1)));
     assert!(linearizable(vec![write(), read(2, &[], (10, 11))]));
     assert!(linearizable(vec![
@@ -171,7 +171,7 @@ fn an_unknown_write_may_come_late_or_never_but_does_not_go_again() {
     let gone = vec![write(), read(2, &[("a", 1, "v1")], (10, 11)), read(3, &[], (20, 21))];
     assert!(!linearizable(gone));
     let early = vec![unknown(put(1, "a", 1, (50, 51))), read(2, &[("a", 1, "v1")], (10, 11))];
-    assert!(!linearizable(early), "it was seen before it was asked for");
+    assert!(!linearizable(early), "the write was read before its call");
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn deletes_hide_and_a_put_after_them_shows() {
 }
 
 #[test]
-fn conditional_writes_say_what_was_there() {
+fn conditional_writes_reveal_the_state() {
     let check = |id, value: &str, matched, times| {
         let predicate = Predicate::Newest {
             column: column("a"),
@@ -230,7 +230,7 @@ fn conditional_writes_say_what_was_there() {
             check(2, "v1", true, (2, 9)),
             check(3, "v1", true, (2, 9))
         ]),
-        "one of them only"
+        "only one can match"
     );
     assert!(!linearizable(vec![first(), check(2, "v0", true, (2, 9))]));
 }
@@ -267,14 +267,14 @@ fn rows_that_cannot_be_searched_are_counted_not_passed() {
         report
             .findings
             .iter()
-            .any(|f| f.property == "vacuity" && f.what.contains("linear order")),
+            .any(|f| f.property == "vacuity" && f.what.contains("linearizability")),
         "{report}"
     );
 }
 
 #[test]
-fn the_bound_ends_a_search_and_says_so() {
-    // Unknown writes of one coordinate, and a read of a value that no order explains: every subset would be tried.
+fn hitting_the_step_limit_is_a_finding() {
+    // Many unknown writes and a read that no order explains, so the search would try every subset.
     let mut operations: Vec<Operation> = (1..=16)
         .map(|id| unknown(put(id, &format!("q{id}"), 1, (0, 1))))
         .collect();
@@ -290,7 +290,7 @@ fn the_bound_ends_a_search_and_says_so() {
     assert!(report.findings.iter().any(|f| f.property == "linearizable"), "{report}");
 }
 
-/// A few operations on one row, answered by a real execution and then perhaps spoilt.
+/// A few operations on one row, with responses from a real execution that are sometimes corrupted.
 pub(super) fn any_history() -> impl Strategy<Value = Vec<Operation>> {
     let kind = 0u8..8;
     let one = (
@@ -305,7 +305,8 @@ pub(super) fn any_history() -> impl Strategy<Value = Vec<Operation>> {
     );
     proptest::collection::vec(one, 1..7).prop_map(|specs| {
         let mut planned: Vec<(u64, Operation, u8)> = Vec::new();
-        for (index, (kind, q, timestamp, call, length, point, is_unknown, spoil)) in specs.into_iter().enumerate() {
+        for (index, (kind, q, timestamp, call, length, point, is_unknown, corruption)) in specs.into_iter().enumerate()
+        {
             let id = index as u64 + 1;
             let q = ["a", "b"][usize::from(q)];
             let times = (call, call + length);
@@ -342,26 +343,26 @@ pub(super) fn any_history() -> impl Strategy<Value = Vec<Operation>> {
                 5 => increment(id, timestamp, 0, times),
                 _ => read(id, &[], times),
             };
-            if is_unknown && spoil % 2 == 0 && kind < 6 {
+            if is_unknown && corruption % 2 == 0 && kind < 6 {
                 op = unknown(op);
             }
-            planned.push((call + point.min(length), op, spoil));
+            planned.push((call + point.min(length), op, corruption));
         }
-        answer(planned)
+        execute(planned)
     })
 }
 
-/// Runs the operations at their points in time, fills in what they saw, and spoils some answers.
-fn answer(mut planned: Vec<(u64, Operation, u8)>) -> Vec<Operation> {
+/// Executes the operations at their linearization points, records the responses and corrupts some of them.
+fn execute(mut planned: Vec<(u64, Operation, u8)>) -> Vec<Operation> {
     planned.sort_by_key(|(point, op, _)| (*point, op.id));
     let mut cells: std::collections::BTreeMap<(String, std::cmp::Reverse<i64>), Octets> = Default::default();
     let mut out = Vec::new();
-    for (_, mut op, spoil) in planned {
+    for (_, mut op, corruption) in planned {
         let newest = |cells: &std::collections::BTreeMap<(String, std::cmp::Reverse<i64>), Octets>, q: &Octets| {
             let q = q.text();
             cells.iter().find(|((c, _), _)| *c == q).map(|(_, v)| v.clone())
         };
-        let happens = op.outcome == Outcome::Ok || spoil > 5;
+        let happens = op.outcome == Outcome::Ok || corruption > 5;
         let mut run = |mutations: &[Mutation]| {
             for mutation in mutations {
                 match mutation {
@@ -401,12 +402,12 @@ fn answer(mut planned: Vec<(u64, Operation, u8)>) -> Vec<Operation> {
                     }
                 };
                 run(if matched { &on_match } else { &on_mismatch });
-                seen = Some(Seen::Matched(matched != (spoil == 1)));
+                seen = Some(Seen::Matched(matched != (corruption == 1)));
             }
             Action::Increment { column, by } if happens => {
                 let old = newest(&cells, &column.qualifier)
                     .map_or(0, |v| i64::from_be_bytes(v.0.try_into().unwrap_or_default()));
-                let new = old + by + i64::from(spoil == 1);
+                let new = old + by + i64::from(corruption == 1);
                 let mut shown = cell("n", op.id as i64, "");
                 shown.value = new.to_be_bytes().into();
                 cells.retain(|(q, _), _| q != "n");
@@ -422,7 +423,7 @@ fn answer(mut planned: Vec<(u64, Operation, u8)>) -> Vec<Operation> {
                         cell
                     })
                     .collect();
-                if spoil == 1 {
+                if corruption == 1 {
                     shown.pop();
                 }
                 seen = Some(Seen::Cells(shown));
@@ -437,7 +438,8 @@ fn answer(mut planned: Vec<(u64, Operation, u8)>) -> Vec<Operation> {
     out
 }
 
-/// The definition: some order of all certain and some unknown operations keeps real time and explains every answer.
+/// The definition: some order of all certain and some unknown operations respects real time and explains every
+/// response.
 fn by_definition(inputs: &[Input<'_>]) -> bool {
     fn place<'a>(model: &mut Model<'a>, state: &mut model::State, left: &[Input<'a>]) -> bool {
         if left.iter().all(|input| !input.is_certain()) {
@@ -465,9 +467,9 @@ fn by_definition(inputs: &[Input<'_>]) -> bool {
     place(&mut Model::new(inputs), &mut model::State::default(), inputs)
 }
 
-/// Long rows take memory for their operations, not for all the states on the way.
+/// Memory use must grow with the number of operations, not with the total size of the visited states.
 #[test]
-fn a_long_row_is_searched_quickly() {
+fn a_long_row_is_searched() {
     let timestamp = |id: u64| i64::try_from(id).unwrap();
     let mut operations: Vec<Operation> = (1..=4_000)
         .map(|id| put(id, "a", timestamp(id), (10 * id, 10 * id + 25)))
@@ -493,7 +495,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2_000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_search_finds_what_the_definition_says(operations in any_history()) {
+    fn the_search_matches_brute_force(operations in any_history()) {
         let history = history(operations);
         let plan = Plan::default();
         let evidence =

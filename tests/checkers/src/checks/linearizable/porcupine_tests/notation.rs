@@ -1,22 +1,22 @@
-//! A row's history as text, a line for each operation:
+//! A text notation for single-row histories, with one operation per line.
 //!
 //! ```text
-//! 1 0-12 write +m:a@1=v1 -m:b                puts a cell, deletes a column; `-m:b@2..4` some versions, `-m` a family, `-` the row
-//! 2 5-? increment m:n 3                      no answer came
+//! 1 0-12 write +m:a@1=v1 -m:b                put and column delete; also `-m:b@2..4`, `-m` (family), `-` (row)
+//! 2 5-? increment m:n 3                      no response
 //! 3 6-9 read -> m:a@1=v1                     also `read latest 1` and `read m:a`
 //! 4 7-9 check m:a=v1 ? +m:a@2=v4 : - -> yes  also `check exists`
 //! 5 8-9 append m:log x -> m:log@7=x
 //! ```
-//! Names and values stand as in histories.
+//! Names and values are escaped as in history files.
 
 use crate::history::{Action, Cell, Column, Mutation, Octets, Operation, Outcome, Predicate, Seen, Timestamps};
 
-/// The text of a row's operations.
+/// Formats a row's operations.
 pub fn write(operations: &[Operation]) -> String {
     operations.iter().map(|operation| line(operation) + "\n").collect()
 }
 
-/// The operations of a text.
+/// Parses a row's operations.
 pub fn read(text: &str) -> Vec<Operation> {
     text.lines().map(operation).collect()
 }
@@ -27,16 +27,16 @@ fn line(operation: &Operation) -> String {
         None => String::new(),
         Some(Seen::Cells(cells)) => cells.iter().fold(" ->".to_owned(), |text, cell| {
             let (family, qualifier, timestamp) = cell.coordinate();
-            format!("{text} {family}:{qualifier}@{timestamp}={}", word(&cell.value))
+            format!("{text} {family}:{qualifier}@{timestamp}={}", token(&cell.value))
         }),
         Some(Seen::Matched(matched)) => format!(" -> {}", if *matched { "yes" } else { "no" }),
         Some(Seen::Rows(_)) => panic!("a scan is a read of each of its rows"),
     };
-    let asked = asked(&operation.action);
-    format!("{} {}-{returned} {asked}{seen}", operation.id, operation.call)
+    let request = request(&operation.action);
+    format!("{} {}-{returned} {request}{seen}", operation.id, operation.call)
 }
 
-fn asked(action: &Action) -> String {
+fn request(action: &Action) -> String {
     let place = |column: &Column| format!("{}:{}", column.family, column.qualifier);
     match action {
         Action::Write { mutations } => format!("write{}", changes(mutations)),
@@ -54,18 +54,18 @@ fn asked(action: &Action) -> String {
         } => {
             let predicate = match predicate {
                 Predicate::Exists => "exists".to_owned(),
-                Predicate::Newest { column, value } => format!("{}={}", place(column), word(value)),
+                Predicate::Newest { column, value } => format!("{}={}", place(column), token(value)),
             };
             format!("check {predicate} ?{} :{}", changes(on_match), changes(on_mismatch))
         }
         Action::Increment { column, by } => format!("increment {} {by}", place(column)),
-        Action::Append { column, value } => format!("append {} {}", place(column), word(value)),
+        Action::Append { column, value } => format!("append {} {}", place(column), token(value)),
         Action::Scan { .. } | Action::DeleteRange { .. } => panic!("not of one row: {action:?}"),
     }
 }
 
-/// As in a history, but a blank ends a word here: a count of 32 has one.
-fn word(value: &Octets) -> String {
+/// Escapes spaces too, because they separate tokens. A counter value of 32 contains one.
+fn token(value: &Octets) -> String {
     value.text().replace(' ', "%20")
 }
 
@@ -80,7 +80,7 @@ fn changes(mutations: &[Mutation]) -> String {
             qualifier,
             timestamp,
             value,
-        } => format!(" +{family}:{qualifier}@{timestamp}={}", word(value)),
+        } => format!(" +{family}:{qualifier}@{timestamp}={}", token(value)),
         Mutation::DeleteColumn {
             family,
             qualifier,
@@ -93,19 +93,19 @@ fn changes(mutations: &[Mutation]) -> String {
 }
 
 fn operation(line: &str) -> Operation {
-    let (asked, seen) = line
+    let (request, seen) = line
         .split_once(" ->")
-        .map_or((line, None), |(asked, seen)| (asked, Some(seen)));
-    let words: Vec<&str> = asked.split(' ').collect();
-    let (call, returned) = words[1].split_once('-').unwrap();
-    let id = words[0].parse().unwrap();
+        .map_or((line, None), |(request, seen)| (request, Some(seen)));
+    let tokens: Vec<&str> = request.split(' ').collect();
+    let (call, returned) = tokens[1].split_once('-').unwrap();
+    let id = tokens[0].parse().unwrap();
     let mut operation = Operation::begun(
         id,
         id,
         "east",
         "t",
         "r",
-        action(words[2], &words[3..]),
+        action(tokens[2], &tokens[3..]),
         call.parse().unwrap(),
     );
     if returned != "?" {
@@ -120,22 +120,22 @@ fn operation(line: &str) -> Operation {
     operation
 }
 
-fn action(kind: &str, words: &[&str]) -> Action {
-    match (kind, words) {
+fn action(kind: &str, tokens: &[&str]) -> Action {
+    match (kind, tokens) {
         ("write", changes) => Action::Write {
             mutations: mutations(changes),
         },
-        ("read", words) => {
-            let (latest, rest) = match words {
+        ("read", tokens) => {
+            let (latest, rest) = match tokens {
                 ["latest", n, rest @ ..] => (Some(n.parse().unwrap()), rest),
                 rest => (None, rest),
             };
-            let column = rest.first().map(|word| column(word));
+            let column = rest.first().map(|token| column(token));
             Action::Read { latest, column }
         }
-        ("check", [asked, "?", branches @ ..]) => {
-            let between = branches.iter().position(|word| *word == ":").unwrap();
-            let predicate = match asked.split_once('=') {
+        ("check", [request, "?", branches @ ..]) => {
+            let between = branches.iter().position(|token| *token == ":").unwrap();
+            let predicate = match request.split_once('=') {
                 None => Predicate::Exists,
                 Some((place, value)) => Predicate::Newest {
                     column: column(place),
@@ -156,13 +156,13 @@ fn action(kind: &str, words: &[&str]) -> Action {
             column: column(place),
             value: octets(value),
         },
-        _ => panic!("no operation: {kind} {words:?}"),
+        _ => panic!("no operation: {kind} {tokens:?}"),
     }
 }
 
-fn mutations(words: &[&str]) -> Vec<Mutation> {
-    let mutation = |word: &&str| {
-        if let Some(put) = word.strip_prefix('+') {
+fn mutations(tokens: &[&str]) -> Vec<Mutation> {
+    let mutation = |token: &&str| {
+        if let Some(put) = token.strip_prefix('+') {
             let cell = cell(put);
             return Mutation::Put {
                 family: cell.family,
@@ -171,7 +171,7 @@ fn mutations(words: &[&str]) -> Vec<Mutation> {
                 value: cell.value,
             };
         }
-        let deleted = word.strip_prefix('-').unwrap();
+        let deleted = token.strip_prefix('-').unwrap();
         let (place, timestamps) = match deleted.split_once('@') {
             None => (deleted, Timestamps::ALL),
             Some((place, timestamps)) => {
@@ -193,11 +193,11 @@ fn mutations(words: &[&str]) -> Vec<Mutation> {
             },
         }
     };
-    words.iter().map(mutation).collect()
+    tokens.iter().map(mutation).collect()
 }
 
-fn cell(word: &str) -> Cell {
-    let (place, value) = word.split_once('=').unwrap();
+fn cell(token: &str) -> Cell {
+    let (place, value) = token.split_once('=').unwrap();
     let (place, timestamp) = place.split_once('@').unwrap();
     let Column { family, qualifier } = column(place);
     Cell {

@@ -1,62 +1,62 @@
-//! Random histories of one row: a few clients at a store that is right, or that makes one mistake of the kind that stores make.
+//! Generates random single-row histories from a store that is correct or has one typical bug.
 
 use super::super::model::fingerprint;
 use crate::history::{Action, Cell, Column, Mutation, Octets, Operation, Outcome, Predicate, Seen, Timestamps};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// What the store does wrong, once in a history.
+/// The bug, which occurs at most once per history.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Mistake {
+enum Bug {
     None,
     /// A read does not see the last change.
     StaleRead,
     /// An acknowledged write changes nothing.
     LostWrite,
-    /// A write is done again a little later, as a repeat that nobody recognises.
-    Repeated,
+    /// A write is applied again later, like an undetected retry.
+    Duplicated,
 }
 
-/// The history of that number: always the same.
+/// Generates the history for a seed, deterministically.
 pub fn history(seed: u64) -> Vec<Operation> {
-    let mut dice = Dice { seed, rolls: 0 };
-    let with_counters = dice.one_in(2);
-    let none = Mistake::None;
-    let mut mistake = dice.pick(&[none, none, Mistake::StaleRead, Mistake::LostWrite, Mistake::Repeated]);
-    let mut slots = slots(&mut dice);
+    let mut rng = SeededRng { seed, draws: 0 };
+    let with_counters = rng.one_in(2);
+    let none = Bug::None;
+    let mut bug = rng.pick(&[none, none, Bug::StaleRead, Bug::LostWrite, Bug::Duplicated]);
+    let mut slots = slots(&mut rng);
     slots.sort_by_key(|slot| (slot.happens, slot.id));
-    let not_before = dice.below(slots.len() as u64) as usize;
+    let not_before = rng.below(slots.len() as u64) as usize;
     let (mut row, mut before) = (Row::default(), Row::default());
     let mut again: Option<(usize, Action)> = None;
     let mut operations = Vec::new();
     for (place, slot) in slots.iter().enumerate() {
         let timestamp = 1_000 + 2 * place as i64;
         if let Some((_, action)) = again.take_if(|(at, _)| *at == place) {
-            row.apply(&row.answer(&action, timestamp).1);
+            row.apply(&row.respond(&action, timestamp).1);
         }
-        let action = any_action(&mut dice, &row, slot.id, with_counters);
-        let (mut seen, changes) = row.answer(&action, timestamp + 1);
+        let action = any_action(&mut rng, &row, slot.id, with_counters);
+        let (mut seen, changes) = row.respond(&action, timestamp + 1);
         let is_read = matches!(action, Action::Read { .. });
         let mut lost = slot.happens == u64::MAX;
-        if place >= not_before && slot.answered {
-            let done = match mistake {
-                Mistake::None => false,
-                Mistake::StaleRead if is_read => {
-                    let shown = std::mem::replace(&mut seen, before.answer(&action, 0).0);
+        if place >= not_before && slot.responded {
+            let done = match bug {
+                Bug::None => false,
+                Bug::StaleRead if is_read => {
+                    let shown = std::mem::replace(&mut seen, before.respond(&action, 0).0);
                     seen != shown
                 }
-                Mistake::LostWrite if !changes.is_empty() => {
+                Bug::LostWrite if !changes.is_empty() => {
                     lost = true;
                     true
                 }
-                Mistake::Repeated if !changes.is_empty() => {
+                Bug::Duplicated if !changes.is_empty() => {
                     again = Some((place + 2, action.clone()));
                     true
                 }
                 _ => false,
             };
             if done {
-                mistake = Mistake::None;
+                bug = Bug::None;
             }
         }
         if !lost && !changes.is_empty() {
@@ -64,7 +64,7 @@ pub fn history(seed: u64) -> Vec<Operation> {
             row.apply(&changes);
         }
         let mut operation = Operation::begun(slot.id, slot.id, "east", "t", "r", action, slot.call);
-        if slot.answered {
+        if slot.responded {
             (operation.outcome, operation.returned, operation.seen) = (Outcome::Ok, Some(slot.returned), seen);
         }
         operations.push(operation);
@@ -72,79 +72,79 @@ pub fn history(seed: u64) -> Vec<Operation> {
     operations
 }
 
-/// An operation's place in time.
+/// The timing of an operation.
 struct Slot {
     id: u64,
     call: u64,
     returned: u64,
-    answered: bool,
-    /// When it takes effect; the greatest number = never.
+    responded: bool,
+    /// When it takes effect, or `u64::MAX` for never.
     happens: u64,
 }
 
-/// Clients have one operation at a time; some answers never come, and what they would have told happens much later, or never.
-fn slots(dice: &mut Dice) -> Vec<Slot> {
-    let mut free = vec![0; 2 + dice.below(3) as usize];
-    let count = 8 + dice.below(13);
+/// Each client has one operation at a time. Some get no response and take effect much later or never.
+fn slots(rng: &mut SeededRng) -> Vec<Slot> {
+    let mut free = vec![0; 2 + rng.below(3) as usize];
+    let count = 8 + rng.below(13);
     let slot = |id| {
-        let client = dice.below(free.len() as u64) as usize;
-        let call = free[client] + dice.below(6);
-        let takes = if dice.one_in(6) {
-            10 + dice.below(20)
+        let client = rng.below(free.len() as u64) as usize;
+        let call = free[client] + rng.below(6);
+        let takes = if rng.one_in(6) {
+            10 + rng.below(20)
         } else {
-            1 + dice.below(8)
+            1 + rng.below(8)
         };
         free[client] = call + takes + 1;
-        let answered = !dice.one_in(8);
-        let happens = match (answered, dice.one_in(2)) {
-            (true, _) => call + dice.below(takes + 1),
-            (false, true) => call + dice.below(40),
+        let responded = !rng.one_in(8);
+        let happens = match (responded, rng.one_in(2)) {
+            (true, _) => call + rng.below(takes + 1),
+            (false, true) => call + rng.below(40),
             (false, false) => u64::MAX,
         };
         Slot {
             id,
             call,
             returned: call + takes,
-            answered,
+            responded,
             happens,
         }
     };
     (1..=count).map(slot).collect()
 }
 
-/// An operation that suits the row: what is compared often is there, and a column has versions of clients or of servers.
-fn any_action(dice: &mut Dice, row: &Row, id: u64, with_counters: bool) -> Action {
+/// A random operation. Predicates usually match, and no column mixes client and server timestamps.
+fn any_action(rng: &mut SeededRng, row: &Row, id: u64, with_counters: bool) -> Action {
     let column = |family: &str, qualifier: &str| Column {
         family: family.to_owned(),
         qualifier: qualifier.into(),
     };
     let plain = [("m", "a"), ("m", "b"), ("s", "a")];
-    let (family, qualifier) = dice.pick(&plain);
-    let put = |dice: &mut Dice, value: String| Mutation::put(family, qualifier, 1 + dice.below(3) as i64, value);
-    match dice.below(100) {
+    let (family, qualifier) = rng.pick(&plain);
+    let put = |rng: &mut SeededRng, value: String| Mutation::put(family, qualifier, 1 + rng.below(3) as i64, value);
+    match rng.below(100) {
         0..25 => Action::Write {
-            mutations: vec![put(dice, format!("v{id}"))],
+            mutations: vec![put(rng, format!("v{id}"))],
         },
         25..38 => {
-            let deletion = deletion(dice, column(family, qualifier), with_counters);
+            let deletion = deletion(rng, column(family, qualifier), with_counters);
             let mut mutations = vec![deletion];
-            if dice.one_in(3) {
-                mutations.push(put(dice, format!("v{id}")));
+            if rng.one_in(3) {
+                mutations.push(put(rng, format!("v{id}")));
             }
             Action::Write { mutations }
         }
         38..50 => {
-            let asked = column(family, qualifier);
-            let there = row.newest(&asked).filter(|_| !dice.one_in(4)).cloned();
+            let request = column(family, qualifier);
+            let there = row.newest(&request).filter(|_| !rng.one_in(4)).cloned();
             let predicate = match there {
-                Some(value) => Predicate::Newest { column: asked, value },
+                Some(value) => Predicate::Newest { column: request, value },
                 None => Predicate::Exists,
             };
-            let on_match = vec![put(dice, format!("v{id}"))];
-            let on_mismatch = if dice.one_in(2) {
+            let on_match = vec![put(rng, format!("v{id}"))];
+            let on_mismatch = if rng.one_in(2) {
                 Vec::new()
             } else {
-                vec![put(dice, format!("w{id}"))]
+                vec![put(rng, format!("w{id}"))]
             };
             Action::CheckAndMutate {
                 predicate,
@@ -154,26 +154,26 @@ fn any_action(dice: &mut Dice, row: &Row, id: u64, with_counters: bool) -> Actio
         }
         50..60 if with_counters => Action::Increment {
             column: column("m", "n"),
-            by: 1 + dice.below(3) as i64,
+            by: 1 + rng.below(3) as i64,
         },
         60..65 if with_counters => Action::Append {
             column: column("m", "log"),
             value: format!("{id}.").into(),
         },
         _ => Action::Read {
-            latest: dice.one_in(6).then_some(1),
-            column: dice.one_in(6).then(|| column(family, qualifier)),
+            latest: rng.one_in(6).then_some(1),
+            column: rng.one_in(6).then(|| column(family, qualifier)),
         },
     }
 }
 
-fn deletion(dice: &mut Dice, column: Column, all_timestamps: bool) -> Mutation {
-    let timestamps = match all_timestamps || dice.one_in(2) {
+fn deletion(rng: &mut SeededRng, column: Column, all_timestamps: bool) -> Mutation {
+    let timestamps = match all_timestamps || rng.one_in(2) {
         true => Timestamps::ALL,
         false => Timestamps { from: 1, to: 2 },
     };
     let Column { family, qualifier } = column;
-    match dice.below(4) {
+    match rng.below(4) {
         0 => Mutation::DeleteRow { timestamps },
         1 => Mutation::DeleteFamily { family, timestamps },
         _ => Mutation::DeleteColumn {
@@ -184,7 +184,7 @@ fn deletion(dice: &mut Dice, column: Column, all_timestamps: bool) -> Mutation {
     }
 }
 
-/// What the store holds.
+/// The store's state.
 #[derive(Clone, Default)]
 struct Row(BTreeMap<(String, Octets, Reverse<i64>), Octets>);
 
@@ -229,8 +229,8 @@ impl Row {
         for ((family, qualifier, timestamp), value) in &self.0 {
             let is_there = |cell: &&Cell| cell.family == *family && cell.qualifier == *qualifier;
             let newer = shown.iter().filter(is_there).count();
-            let asked = column.is_none_or(|column| column.family == *family && column.qualifier == *qualifier);
-            if asked && latest.is_none_or(|latest| newer < latest as usize) {
+            let request = column.is_none_or(|column| column.family == *family && column.qualifier == *qualifier);
+            if request && latest.is_none_or(|latest| newer < latest as usize) {
                 shown.push(Cell {
                     family: family.clone(),
                     qualifier: qualifier.clone(),
@@ -243,8 +243,8 @@ impl Row {
         shown
     }
 
-    /// What an operation is told, and what it changes. `timestamp` is for what the server gives one.
-    fn answer(&self, action: &Action, timestamp: i64) -> (Option<Seen>, Vec<Mutation>) {
+    /// An operation's response and its changes. `timestamp` is the server-assigned timestamp.
+    fn respond(&self, action: &Action, timestamp: i64) -> (Option<Seen>, Vec<Mutation>) {
         let written = |column: &Column, value: Octets| {
             let change = Mutation::put(&column.family, &column.qualifier.0, timestamp, &value.0);
             let cell = Cell {
@@ -290,20 +290,20 @@ impl Row {
     }
 }
 
-/// Numbers that depend on nothing but the seed.
-struct Dice {
+/// A deterministic random number generator.
+struct SeededRng {
     seed: u64,
-    rolls: u64,
+    draws: u64,
 }
 
-impl Dice {
-    fn below(&mut self, sides: u64) -> u64 {
-        self.rolls += 1;
-        fingerprint(&[self.seed, self.rolls]) as u64 % sides
+impl SeededRng {
+    fn below(&mut self, bound: u64) -> u64 {
+        self.draws += 1;
+        fingerprint(&[self.seed, self.draws]) as u64 % bound
     }
 
-    fn one_in(&mut self, sides: u64) -> bool {
-        self.below(sides) == 0
+    fn one_in(&mut self, bound: u64) -> bool {
+        self.below(bound) == 0
     }
 
     fn pick<T: Copy>(&mut self, from: &[T]) -> T {

@@ -1,11 +1,11 @@
-//! O13: each row mutation crosses each directed link once. When all is quiet, what the peer applied from an origin is what
-//! the origin made, and nothing of a third origin or of the peer itself came over the link.
+//! O13: each row mutation crosses each directed link exactly once. After quiescence the peer has applied as many
+//! mutations as the origin produced, and none from any other origin came over that link.
 
 use crate::{Evidence, Report};
 
-const PROPERTY: &str = "O13 crossed once";
+const PROPERTY: &str = "O13 exactly once";
 
-/// The counters of every directed link.
+/// Checks the counters of every directed link.
 pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
     for link in evidence.finals.iter().flat_map(|state| &state.links) {
         report.count("directed links counted", 1);
@@ -16,10 +16,10 @@ pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
                 "{name}: {} mutations were made and {} applied",
                 link.originated, link.applied
             );
-            report.find(PROPERTY, what, []);
+            report.add_finding(PROPERTY, what, []);
         }
         if link.foreign > 0 {
-            report.find(
+            report.add_finding(
                 PROPERTY,
                 format!("{name}: {} mutations of another origin: a loop", link.foreign),
                 [],
@@ -41,7 +41,7 @@ fn missing(evidence: &Evidence<'_>, report: &mut Report) {
                     .count();
                 if found != 1 {
                     let what = format!("{} {origin} -> {peer}: {found} counts instead of one", table.name);
-                    report.find(PROPERTY, what, []);
+                    report.add_finding(PROPERTY, what, []);
                 }
             }
         }

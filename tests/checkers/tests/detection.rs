@@ -1,4 +1,4 @@
-//! Each checker passes a correct run and catches every minimally wrong one. A checker that has caught nothing proves nothing.
+//! Checks that each checker accepts a correct run and detects minimally wrong ones.
 
 #![allow(clippy::unwrap_used)] // Everything here is a test.
 
@@ -8,7 +8,7 @@ use tidemark_checkers::{History, Report, check};
 
 const MS: u64 = 1_000_000;
 
-/// A run of two regions, in parts that a test can spoil.
+/// A two-region run, in parts that a test can corrupt.
 struct Parts {
     run: Run,
     operations: Vec<Operation>,
@@ -29,7 +29,7 @@ fn operation(id: u64, region: &str, table: &str, row: &str, action: Action, (cal
     operation
 }
 
-/// Puts `op<id>` at those qualifiers, all at version 1.
+/// Puts `op<id>` at each qualifier with timestamp 1.
 fn put(id: u64, region: &str, table: &str, row: &str, qualifiers: &[&str], times: (u64, u64)) -> Operation {
     let mutations = qualifiers
         .iter()
@@ -99,7 +99,7 @@ fn watermark(times: (u64, u64), lag_ms: Option<u64>) -> Watermark {
     }
 }
 
-/// What both regions show of `t` when all is done.
+/// The final content of `t` in both regions.
 fn final_rows() -> Vec<SeenRow> {
     let rows = [
         ("d", cells(&[("c", 6, "op8")])),
@@ -242,7 +242,7 @@ fn parts() -> Parts {
     }
 }
 
-fn judge(parts: Parts) -> Report {
+fn verify(parts: Parts) -> Report {
     let records = [Record::Run(parts.run)]
         .into_iter()
         .chain(parts.operations.into_iter().map(Record::Op))
@@ -254,16 +254,16 @@ fn judge(parts: Parts) -> Report {
     check(&History::of(records), &parts.finals, &parts.logs, &parts.plan)
 }
 
-/// Spoils one thing and expects that property to be found broken, with that in its words.
+/// Corrupts the run and expects a finding for `property` that contains `text`.
 #[track_caller]
-fn caught(property: &str, words: &str, spoil: impl FnOnce(&mut Parts)) {
+fn caught(property: &str, text: &str, corrupt: impl FnOnce(&mut Parts)) {
     let mut parts = parts();
-    spoil(&mut parts);
-    let report = judge(parts);
+    corrupt(&mut parts);
+    let report = verify(parts);
     let found = report
         .findings
         .iter()
-        .any(|f| f.property.starts_with(property) && f.what.contains(words));
+        .any(|f| f.property.starts_with(property) && f.what.contains(text));
     assert!(found, "not caught as {property}: {report}");
     assert!(!report.passed());
 }
@@ -272,7 +272,7 @@ fn caught(property: &str, words: &str, spoil: impl FnOnce(&mut Parts)) {
 fn passes(change: impl FnOnce(&mut Parts)) -> Report {
     let mut parts = parts();
     change(&mut parts);
-    let report = judge(parts);
+    let report = verify(parts);
     assert!(report.passed(), "{report}");
     report
 }
@@ -299,19 +299,19 @@ impl Parts {
 }
 
 #[test]
-fn a_correct_run_passes_and_every_checker_had_something_to_look_at() {
+fn a_correct_run_passes_and_exercises_every_checker() {
     let report = passes(|_| {});
     for counted in [
         "operations",
-        "rows searched for a linear order",
+        "rows checked for linearizability",
         "row reads compared with acknowledged writes",
-        "coordinates of final states compared with acknowledged writes",
+        "final-state cells compared with acknowledged writes",
         "rows compared between regions",
-        "promised writes looked for at a peer",
-        "writes after a read of what they overwrite",
-        "mutations of several cells seen by a read",
+        "writes checked against a watermark",
+        "causally ordered writes",
+        "multi-cell mutations observed",
         "directed links counted",
-        "lags looked at after the heal",
+        "lags checked after the heal",
         "log lines",
         "faults",
         "rows compared with the oracle",
@@ -326,7 +326,7 @@ fn a_correct_run_passes_and_every_checker_had_something_to_look_at() {
 fn a_failure_is_reported_with_the_command_that_repeats_it() {
     let mut parts = parts();
     parts.end_with("x", &[]);
-    let report = judge(parts);
+    let report = verify(parts);
     let text = report.to_string();
     assert!(
         text.contains("FAILED") && text.contains("again: ./x simulate --seed 7"),
@@ -336,20 +336,20 @@ fn a_failure_is_reported_with_the_command_that_repeats_it() {
 }
 
 #[test]
-fn what_was_acknowledged_and_is_not_there_o6() {
+fn lost_acknowledged_writes_o6() {
     caught("O6", "shows nothing", |p| p.end_with("x", &[]));
     caught("O6", "at the end west", |p| {
         p.finals[1].tables[0].rows.retain(|r| r.row != "x".into())
     });
-    caught("O6", "nobody wrote", |p| p.end_with("x", &[("a", 1, "op99")]));
-    caught("O6", "nobody wrote", |p| {
+    caught("O6", "never written", |p| p.end_with("x", &[("a", 1, "op99")]));
+    caught("O6", "never written", |p| {
         p.end_with("x", &[("a", 1, "op10"), ("z", 1, "op10")])
     });
-    caught("O6", "nobody wrote", |p| p.end_with("stranger", &[("a", 1, "op10")]));
-    caught("O6", "certainly beats", |p| {
+    caught("O6", "never written", |p| p.end_with("unwritten", &[("a", 1, "op10")]));
+    caught("O6", "certainly supersedes", |p| {
         p.end_with("r", &[("a", 1, "op1"), ("b", 1, "op1")])
     });
-    caught("O6", "certainly beats", |p| {
+    caught("O6", "certainly supersedes", |p| {
         p.end_with("d", &[("c", 6, "op8"), ("c", 5, "op7")])
     });
     caught("O6", "operation 9 in east", |p| p.sees(9, &[]));
@@ -359,13 +359,13 @@ fn what_was_acknowledged_and_is_not_there_o6() {
 }
 
 #[test]
-fn what_may_be_missing_or_there_is_not_reported_o6() {
-    // An unknown write may be there or not.
+fn legal_outcomes_are_not_reported_o6() {
+    // A write with an unknown outcome may be present or absent.
     for there in [true, false] {
         passes(|p| {
             p.op(10).outcome = Outcome::Unknown;
             p.op(10).returned = None;
-            // The region serves all the same.
+            // Another write keeps the liveness check satisfied.
             p.operations
                 .push(operation(43, "east", "t", "none", delete_row(), (110, 112)));
             if !there {
@@ -374,7 +374,7 @@ fn what_may_be_missing_or_there_is_not_reported_o6() {
             }
         });
     }
-    // What has expired or is beyond the limit of versions may be gone.
+    // Expired cells may be absent.
     passes(|p| {
         p.run.tables[0].families[0].ttl_micros = Some(500);
         ["r", "x", "y", "d"].into_iter().for_each(|row| p.end_with(row, &[]));
@@ -437,7 +437,7 @@ fn regions_that_agree_on_the_wrong_winner_o5() {
         concurrent(p);
         p.end_with("r", &[("a", 1, "op31")]);
     });
-    // One by its stamps; x, y and the other table's k because nobody else wrote them meanwhile.
+    // One row by its commit timestamps; x, y and the other table's k because their writes are sequential.
     assert_eq!(report.counted("rows compared with the oracle"), 4);
     caught("O5", "the oracle", |p| {
         concurrent(p);
@@ -445,7 +445,7 @@ fn regions_that_agree_on_the_wrong_winner_o5() {
     });
 }
 
-/// The logs of both regions: every plain write of `t` with a stamp that follows its call.
+/// Adds `decided` records for every unconditional write of `t`, with commit timestamps in ID order.
 fn decide(parts: &mut Parts) {
     let of_table = parts
         .operations
@@ -466,18 +466,18 @@ fn decide(parts: &mut Parts) {
 }
 
 #[test]
-fn what_the_logs_have_is_held_against_what_clients_were_told_o6() {
+fn client_outcomes_must_match_the_logs_o6() {
     let report = passes(decide);
     // Operations 1, 4, 6, 7, 8, 10 and 12; rows d, r, x and y, and k of the other table.
-    assert_eq!(report.counted("acknowledged writes looked for in the logs"), 7);
+    assert_eq!(report.counted("acknowledged writes checked against the logs"), 7);
     assert_eq!(report.counted("rows compared with the oracle"), 5);
     assert!(
-        report.counted("stamps compared") >= 7,
-        "stamps come from the logs: {report}"
+        report.counted("commit timestamps compared") >= 7,
+        "commit timestamps come from the logs: {report}"
     );
     caught("O6", "acknowledged 1 writes and its log has 0", |p| {
         decide(p);
-        // Operation 4: the final states cannot say so, because operation 6 hides it.
+        // Remove operation 4. The final states cannot reveal this, because operation 6 overwrites it.
         p.decided.remove(1);
     });
     caught("O6", "rejected a write and its log has it", |p| {
@@ -488,8 +488,8 @@ fn what_the_logs_have_is_held_against_what_clients_were_told_o6() {
 }
 
 #[test]
-fn the_end_is_what_the_logs_make_of_it_o5() {
-    // Nobody was told what became of it, so clients allow both ends; the log does not.
+fn final_states_must_match_the_logs_o5() {
+    // The outcome is unknown, so the clients' view allows both final states. The log allows only one.
     let unknown = |p: &mut Parts| {
         p.op(10).outcome = Outcome::Unknown;
         p.op(10).returned = None;
@@ -521,7 +521,7 @@ fn a_watermark_that_runs_ahead_o7() {
         p.end_with("r", &[("a", 1, "op1"), ("b", 1, "op1")]);
         p.sees(5, &[("a", 1, "op1")]);
     });
-    // By the watermark itself, where stamps are known; the lag alone would allow it.
+    // With commit timestamps, the `complete` watermark detects what the lag alone would allow.
     let by_commit_ts = |complete: u64, parts: &mut Parts| {
         parts.operations.retain(|o| ![4, 6].contains(&o.id));
         parts.end_with("r", &[("a", 1, "op1"), ("b", 1, "op1")]);
@@ -535,7 +535,7 @@ fn a_watermark_that_runs_ahead_o7() {
 }
 
 #[test]
-fn what_was_read_before_it_was_overwritten_comes_back_o8() {
+fn an_overwritten_value_reappears_o8() {
     caught("O8", "read before it wrote", |p| {
         p.end_with("r", &[("a", 1, "op4"), ("b", 1, "op4")])
     });
@@ -551,12 +551,12 @@ fn what_was_read_before_it_was_overwritten_comes_back_o8() {
             (122, 123),
         ));
     });
-    // Nobody needs to have read 6: it was acknowledged there.
+    // Operation 6 was acknowledged in that region, so it need not have been read.
     caught("O8", "again after that of 6", |p| {
         let four: &[_] = &[("a", 1, "op4"), ("b", 1, "op4")];
         p.operations.push(read(41, "west", "t", "r", four, (76, 77)));
     });
-    // A delete is a write, too; and no clock is asked: it holds however far the regions' clocks are apart.
+    // This also holds for a delete, and for any clock skew.
     caught("O8", "read before it wrote", |p| {
         p.plan.clock_margin = 10_000 * MS;
         p.op(6).action = Action::Write {
@@ -596,7 +596,7 @@ fn a_row_that_is_torn_o12() {
         }]));
         p.operations.push(scan);
     });
-    // Another write that overlaps it may have hidden a part.
+    // An overlapping write may have hidden part of it.
     passes(|p| {
         p.operations.push(put(42, "east", "t", "r", &["b"], (72, 78)));
         p.operations.push(read(
@@ -613,18 +613,18 @@ fn a_row_that_is_torn_o12() {
 
 #[test]
 fn commit_timestamps_that_fall_or_are_shared_o4() {
-    caught("O4", "the stamp fell", |p| {
+    caught("O4", "the commit timestamp decreased", |p| {
         p.op(20).commit_ts = commit_ts(9, 1);
         p.op(21).commit_ts = commit_ts(8, 1);
     });
-    caught("O4", "two writes have the stamp", |p| {
+    caught("O4", "two writes have the commit timestamp", |p| {
         p.op(4).commit_ts = commit_ts(9, 2);
         p.op(6).commit_ts = commit_ts(9, 2);
     });
 }
 
 #[test]
-fn a_link_that_is_crossed_twice_or_not_o13() {
+fn duplicated_or_missing_mutations_on_a_link_o13() {
     caught("O13", "4 mutations were made and 5 applied", |p| {
         p.finals[1].links[0].applied = 5
     });
@@ -648,8 +648,8 @@ fn a_region_that_does_not_come_back_o14() {
         p.operations.retain(|o| o.id != 13)
     });
     caught("O14", "75 ms after the heal", |p| p.op(11).returned = Some(175 * MS));
-    caught("O14", "regions were equal only", |p| p.phases[2].at = 300 * MS);
-    caught("O14", "never became equal", |p| {
+    caught("O14", "regions converged only", |p| p.phases[2].at = 300 * MS);
+    caught("O14", "never converged", |p| {
         p.phases.pop();
     });
     caught("O14", "the lag is unknown", |p| p.watermarks[1].lag_ms = None);
@@ -657,21 +657,21 @@ fn a_region_that_does_not_come_back_o14() {
 }
 
 #[test]
-fn lines_that_a_person_must_look_at() {
+fn panics_secrets_and_unexpected_errors_in_logs() {
     let line = |p: &mut Parts, line: &str| p.logs[0].text.push_str(line);
     caught("logs", "a panic", |p| {
         line(p, "thread 'main' panicked at src/x.rs:1:2:\n")
     });
-    caught("logs", "an unlisted error", |p| {
+    caught("logs", "an unexpected error", |p| {
         line(p, "2026-01-01T00:00:00Z ERROR tablet: it broke\n")
     });
-    caught("logs", "an unlisted error", |p| {
+    caught("logs", "an unexpected error", |p| {
         line(
             p,
             "\u{1b}[2m2026-01-01T00:00:00Z\u{1b}[0m \u{1b}[31mERROR\u{1b}[0m tablet: it broke\n",
         )
     });
-    caught("logs", "an unlisted error", |p| {
+    caught("logs", "an unexpected error", |p| {
         line(p, "{\"timestamp\":\"…\",\"level\":\"ERROR\",\"fields\":{}}\n")
     });
     caught("logs", "a secret", |p| {
@@ -679,8 +679,8 @@ fn lines_that_a_person_must_look_at() {
     });
     caught("logs", "there are no logs", |p| p.logs.clear());
     caught("logs", "east/n1 has logged nothing", |p| p.logs[0].text.clear());
-    // What a fault excuses at one node is a finding at another.
-    caught("logs", "an unlisted error", |p| {
+    // An error that is allowed on one node is a finding on another.
+    caught("logs", "an unexpected error", |p| {
         p.logs.push(NodeLog {
             node: "east/n2".to_owned(),
             text: "2026-01-01T00:00:00Z ERROR peer: n2 lost its connection\n".to_owned(),
@@ -696,27 +696,29 @@ fn lines_that_a_person_must_look_at() {
 
 #[test]
 fn a_stale_read_inside_a_region_is_not_linearizable() {
-    caught("linearizable", "nothing explains what 22 saw", |p| {
+    caught("linearizable", "explains the result of 22", |p| {
         p.sees(22, &[("a", 1, "op20")])
     });
 }
 
 #[test]
 fn a_run_that_did_nothing_fails() {
-    caught("vacuity", "the planned fault kill-1 was not made", |p| p.faults.clear());
-    caught("vacuity", "had no effect that anybody saw", |p| {
-        p.faults[0].effect = None
+    caught("vacuity", "the planned fault kill-1 was not injected", |p| {
+        p.faults.clear()
     });
-    caught("vacuity", "had no effect that anybody saw", |p| {
+    caught("vacuity", "had no observed effect", |p| p.faults[0].effect = None);
+    caught("vacuity", "had no observed effect", |p| {
         p.faults[0].effect = Some(" ".to_owned())
     });
-    caught("vacuity", "it never happened: leader-changed", |p| p.marks.clear());
-    caught("vacuity", "it never happened: leader-changed", |p| p.marks[0].count = 0);
+    caught("vacuity", "coverage mark not hit: leader-changed", |p| p.marks.clear());
+    caught("vacuity", "coverage mark not hit: leader-changed", |p| {
+        p.marks[0].count = 0
+    });
     let conflict = |p: &mut Parts| p.plan.marks.push(CONFLICT_SEEN.to_owned());
-    caught("vacuity", "it never happened: conflict seen", conflict);
+    caught("vacuity", "coverage mark not hit: conflict seen", conflict);
     passes(|p| {
         conflict(p);
-        // Operation 4 begins in the other region a millisecond later: within the clocks' margin.
+        // Operation 4 begins in the other region a millisecond later, which is within the clock margin.
         p.op(1).returned = Some(29 * MS);
     });
     caught("vacuity", "reads succeeded", |p| p.plan.reads_min = 100);
@@ -724,7 +726,7 @@ fn a_run_that_did_nothing_fails() {
     caught("vacuity", "operations succeeded", |p| {
         p.operations.iter_mut().for_each(|o| o.outcome = Outcome::Fail)
     });
-    caught("vacuity", "rows were searched", |p| p.plan.linearizable_rows_min = 5);
+    caught("vacuity", "rows were checked", |p| p.plan.linearizable_rows_min = 5);
     caught("vacuity", "only 0 pigs, 1 are needed", |p| {
         p.plan.counted_min.insert("pigs".to_owned(), 1);
     });
@@ -736,8 +738,8 @@ fn a_run_that_did_nothing_fails() {
 }
 
 #[test]
-fn a_history_that_is_not_whole_fails() {
-    caught("history", "stands there twice", |p| {
+fn a_malformed_history_fails() {
+    caught("history", "appears twice", |p| {
         let twice = p.operations[0].clone();
         p.operations.push(twice);
     });
