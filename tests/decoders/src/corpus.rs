@@ -1,27 +1,27 @@
-//! Puts examples into the committed corpus, and proves that they are there.
+//! Checks that encoder output is in the committed corpus, and adds it with `UPDATE=1`.
 //!
-//! Most encoders are their crate's own business, so the tests that call them stand in that crate, in `decoders_tests.rs`, and
-//! take this file in by its path: as a dependency it would close a circle. It knows the standard library and nothing else.
+//! Most encoders are private, so each crate's `decoders_tests.rs` includes this file by path. A dependency would create
+//! a cycle. The file may therefore use only the standard library.
 
 use std::path::{Path, PathBuf};
 
-/// A target, the example's name, and the bytes that an encoder of the product has written.
+/// A target, the example's name, and the encoded bytes.
 pub type Example = (&'static str, &'static str, Vec<u8>);
 
-/// The folder with one folder a target, looked for from whichever crate this is compiled into.
+/// The corpus directory, located from whichever crate includes this file.
 fn corpus() -> PathBuf {
     let folders = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
     folders
         .map(|folder| folder.join("tests/decoders/corpus"))
         .find(|corpus| corpus.is_dir())
-        .expect("every crate stands in the repository")
+        .expect("every crate is in the repository")
 }
 
-/// Each example is held as `good-NAME`, byte for byte. `UPDATE=1` writes those that are new, and never over an old one: what was
-/// written once must be read for ever.
+/// Asserts that each example is stored byte for byte as `good-NAME`. `UPDATE=1` writes new examples but never
+/// overwrites one, because old encodings must remain decodable.
 ///
 /// # Panics
-/// If an example is missing, or is not what the encoder writes today.
+/// If an example is missing or differs from the encoder's current output.
 pub fn holds(examples: &[Example]) {
     for (target, name, bytes) in examples {
         let path = corpus().join(target).join(format!("good-{name}"));
@@ -29,7 +29,7 @@ pub fn holds(examples: &[Example]) {
         match std::fs::read(&path) {
             Ok(held) if held == *bytes => {}
             Ok(_) => {
-                panic!("{shown} is not what is written today: leave it, and give the example in the test a new name")
+                panic!("{shown} differs from the current encoding: keep it, and rename the example in the test")
             }
             Err(_) if std::env::var_os("UPDATE").is_some() => {
                 let written =

@@ -1,15 +1,14 @@
-//! # tidemark-decoders: whatever the bytes, a decoder returns
+//! # tidemark-decoders: fuzz targets for every decoder of untrusted bytes
 //!
-//! Every decoder that reads bytes from outside (clients, peers, other nodes, disks), by name, in one list. Two things run
-//! them:
+//! Lists the decoders that read bytes from clients, peers, other nodes and disks.
 //!
 //! ```text
-//! tests/corpus/       in `cargo test`: the committed corpus and thousands of mutations of it, in seconds
-//! src/bin/fuzz.rs     libFuzzer, guided by coverage, for as long as one likes: `./x fuzz [TARGET] --seconds N`
-//! corpus/<target>/    examples, old ones for ever; `good-*` must decode, and each decoder has one that it reads
+//! tests/corpus/       `cargo test`: the committed corpus and thousands of mutations of it, in seconds
+//! src/bin/fuzz.rs     coverage-guided fuzzing with libFuzzer: `./x fuzz [TARGET] --seconds N`
+//! corpus/<target>/    examples, kept forever; each `good-*` must decode, and each decoder needs one
 //! ```
-//! A decoder may panic only if it is wrong: it panics itself, allocates without bound, or does not read back what it wrote.
-//! Crates with private decoders list them in their `decoders` module. tests/tidy knows who is missing in these lists.
+//! A decoder fails if it panics, allocates without bound, or does not round-trip. Crates list their private decoders in
+//! a `decoders` module, and tests/tidy reports any that are missing.
 
 pub mod corpus;
 mod requests;
@@ -21,11 +20,11 @@ use tidemark_engine::key;
 use tidemark_engine::series::{ByteOrder, DecodeScratch, Merger, TickRef, for_each_segment};
 use tidemark_replication::{NodeReport, ShipCodec, batch, receive::partition};
 
-/// A target, what is decoded, and a function that decodes it and says whether the bytes were that. A target's decoders get the
-/// same bytes; it has a corpus, and the fuzzer runs it.
+/// A target, a decoder name, and a function that returns whether the bytes were valid. The decoders of a target share
+/// its corpus and fuzz inputs.
 pub type Decoder = (&'static str, &'static str, fn(&[u8]) -> bool);
 
-const HERE: &[Decoder] = &[
+const PUBLIC_DECODERS: &[Decoder] = &[
     ("packed-batch", "batch", packed_batch),
     ("packed-cells", "cells", packed_cells),
     ("schema", "schema", schema),
@@ -34,16 +33,16 @@ const HERE: &[Decoder] = &[
     ("engine-key", "range", |b| key::RangeTombstone::decode(b).is_ok()),
     ("series-record", "tick", tick),
     ("series-record", "any", series_record),
-    ("region-run", "run", region_run),
-    ("region-run", "compressed run", compressed_run),
+    ("ship-batch", "batch", ship_batch),
+    ("ship-batch", "compressed batch", compressed_ship_batch),
     ("node-report", "report", node_report),
     ("catalog-file", "file", catalog_file),
 ];
 
-/// All of them.
+/// All decoders.
 pub fn decoders() -> Vec<Decoder> {
     let lists = [
-        HERE,
+        PUBLIC_DECODERS,
         requests::DECODERS,
         tidemark_consensus::decoders::DECODERS,
         tidemark_tablet::decoders::DECODERS,
@@ -52,17 +51,22 @@ pub fn decoders() -> Vec<Decoder> {
     lists.concat()
 }
 
-/// The bytes with the checksum that they ought to have, so that what lies behind the checksum is reached, too.
-fn with_sum(bytes: &[u8]) -> Bytes {
+/// Appends a valid checksum, so that the input reaches the code behind the checksum test.
+fn with_checksum(bytes: &[u8]) -> Bytes {
     let mut out = bytes.to_vec();
     out.extend_from_slice(&crc32c::crc32c(bytes).to_le_bytes());
     out.into()
 }
 
-/// What is read can be walked, cut and read again.
+/// A parsed batch must support iteration, subsetting and reparsing.
 fn packed_batch(bytes: &[u8]) -> bool {
     let content = &bytes[..bytes.len().saturating_sub(4)];
-    let parsed = [Bytes::copy_from_slice(bytes), with_sum(bytes), with_sum(content)].map(PackedBatch::parse);
+    let parsed = [
+        Bytes::copy_from_slice(bytes),
+        with_checksum(bytes),
+        with_checksum(content),
+    ]
+    .map(PackedBatch::parse);
     for batch in parsed.iter().flatten() {
         assert_eq!(batch.rows().count(), batch.rows_len());
         for row in batch.rows() {
@@ -84,7 +88,7 @@ fn packed_batch(bytes: &[u8]) -> bool {
 
 fn packed_cells(bytes: &[u8]) -> bool {
     let content = &bytes[..bytes.len().saturating_sub(4)];
-    for bytes in [with_sum(bytes), with_sum(content)] {
+    for bytes in [with_checksum(bytes), with_checksum(content)] {
         let _ = cells::for_each_cell(&bytes, |cell| {
             std::hint::black_box(cell);
         });
@@ -110,7 +114,7 @@ fn filter(bytes: &[u8]) -> bool {
     true
 }
 
-/// The key of a cell, or of a delete.
+/// The key of a cell or tombstone.
 fn cell_key(bytes: &[u8]) -> bool {
     let Ok(row_end) = key::escaped_len(bytes) else {
         return false;
@@ -120,17 +124,21 @@ fn cell_key(bytes: &[u8]) -> bool {
     key::parse_tail(&bytes[row_end..]).is_ok()
 }
 
-/// What one row mutation wrote.
+/// The record that one row mutation wrote.
 fn tick(bytes: &[u8]) -> bool {
     TickRef::parse(bytes).is_ok_and(|tick| tick.for_each(|_, _| {}).is_ok())
 }
 
-/// A tick, a block, or several behind each other: what is read has one form, and comes to the same however it is read.
+/// A point, a block, or a concatenation of them. The decoded entries must have one canonical encoding.
 fn series_record(bytes: &[u8]) -> bool {
     let content = &bytes[..bytes.len().saturating_sub(4)];
     let mut merger = Merger::new();
     let mut read = false;
-    for value in [Bytes::copy_from_slice(bytes), with_sum(bytes), with_sum(content)] {
+    for value in [
+        Bytes::copy_from_slice(bytes),
+        with_checksum(bytes),
+        with_checksum(content),
+    ] {
         numbers_of_columns(&value);
         let Ok(row_entries) = merger.union([&value[..]]) else {
             continue;
@@ -140,14 +148,14 @@ fn series_record(bytes: &[u8]) -> bool {
             continue;
         }
         let block = merger.encode(&row_entries);
-        let again = merger.union([&block[..]]).expect("what was encoded is read");
+        let again = merger.union([&block[..]]).expect("an encoded block decodes");
         assert_eq!(again.len(), row_entries.len());
-        assert_eq!(merger.encode(&again), block, "a set of facts has one block");
+        assert_eq!(merger.encode(&again), block, "a set of entries has one encoding");
     }
     read
 }
 
-/// The ways around cells, which aggregates take.
+/// The columnar decoders that aggregates use.
 fn numbers_of_columns(value: &[u8]) {
     let (mut scratch, mut floats, mut integers) = (DecodeScratch::default(), Vec::new(), Vec::new());
     let (mut timestamps, mut positions) = (Vec::new(), Vec::new());
@@ -164,15 +172,15 @@ fn numbers_of_columns(value: &[u8]) {
             column.positions(&mut positions, &mut scratch)?;
             assert!(
                 positions.iter().all(|at| (*at as usize) < timestamps.len()),
-                "a tick for each cell"
+                "a timestamp for each cell"
             );
         }
         Ok(())
     });
 }
 
-/// A run of feed records as a peer sends it, and each record in it.
-fn region_run(bytes: &[u8]) -> bool {
+/// A ship batch and each feed record in it.
+fn ship_batch(bytes: &[u8]) -> bool {
     let records = batch::decode_run(&Bytes::copy_from_slice(bytes));
     records.is_ok_and(|records| {
         let _ = partition::decode_records(records);
@@ -180,17 +188,18 @@ fn region_run(bytes: &[u8]) -> bool {
     })
 }
 
-/// The same, compressed. Its length comes with the message: here it is what the bytes before them say.
-fn compressed_run(bytes: &[u8]) -> bool {
+/// A compressed ship batch. A two-byte prefix stands in for the uncompressed length, which the message normally
+/// carries.
+fn compressed_ship_batch(bytes: &[u8]) -> bool {
     let Some((declared, packed)) = bytes.split_first_chunk() else {
         return false;
     };
     let declared = u64::from(u16::from_le_bytes(*declared));
     let unpacked = batch::decompress(ShipCodec::Zstd, &Bytes::copy_from_slice(packed), declared);
-    unpacked.is_ok_and(|run| region_run(&run))
+    unpacked.is_ok_and(|run| ship_batch(&run))
 }
 
-/// What is read is written back as the same report.
+/// A decoded report must round-trip.
 fn node_report(bytes: &[u8]) -> bool {
     let Ok(report) = NodeReport::decode(bytes) else {
         return false;
@@ -200,8 +209,8 @@ fn node_report(bytes: &[u8]) -> bool {
 }
 
 fn catalog_file(bytes: &[u8]) -> bool {
-    // In memory where there is such a place: on a busy disk it would take milliseconds.
+    // Prefer tmpfs, because a busy disk would take milliseconds per input.
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
-    let dir = dir.expect("the machine has room for a small file");
+    let dir = dir.expect("a temporary directory can be created");
     tidemark_catalog::decoders::is_catalog_file(dir.path(), bytes)
 }

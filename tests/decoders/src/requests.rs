@@ -1,5 +1,5 @@
-//! Messages over gRPC, from clients and from other regions: bytes become a message, and the message what the services make of
-//! it before anything is started. Translated by `tidemark_services::convert`, as there.
+//! Fuzz targets for gRPC messages from clients and other regions. Each decodes the protobuf and converts it with
+//! `tidemark_services::convert`, as the services do.
 
 use crate::Decoder;
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use tidemark_services::convert::{self, region as regions};
 use tidemark_services::data::partition::{Piece, RowMap, split_packed, split_readable};
 use tidemark_services::rpc::errors;
 
-/// Those of one target get the same bytes: protobuf reads nearly anything as something.
+/// Decoders of one target share their inputs, because protobuf parses most bytes as some message.
 pub(crate) const DECODERS: &[Decoder] = &[
     ("data-request", "write", |b| message(b, write)),
     ("data-request", "read", |b| message(b, read)),
@@ -42,9 +42,9 @@ static SCHEMA: LazyLock<TableSchema> = LazyLock::new(|| TableSchema {
 });
 
 /// A table of two tablets.
-struct Halves([(TabletId, RowRange); 2]);
+struct TwoTablets([(TabletId, RowRange); 2]);
 
-static TABLETS: Halves = Halves([
+static TABLETS: TwoTablets = TwoTablets([
     (
         TabletId(2),
         RowRange {
@@ -61,7 +61,7 @@ static TABLETS: Halves = Halves([
     ),
 ]);
 
-impl RowMap for Halves {
+impl RowMap for TwoTablets {
     fn route(&self, row: &[u8]) -> Option<(TabletId, &RowRange)> {
         let half = self.0.iter().find(|(_, range)| range.contains(row));
         half.map(|(tablet, range)| (*tablet, range))
@@ -73,12 +73,12 @@ impl RowMap for Halves {
     }
 }
 
-/// Whether the bytes are such a message, and one that a service takes.
+/// Whether the bytes decode to a message that the service accepts.
 fn message<M: Message + Default>(bytes: &[u8], take: fn(M) -> Result<()>) -> bool {
     M::decode(Bytes::copy_from_slice(bytes)).is_ok_and(|message| take(message).is_ok())
 }
 
-/// Whatever the batch, each of its rows goes somewhere or is rejected.
+/// Every row of a write must be routed or rejected.
 fn write(request: v1::WriteRequest) -> Result<()> {
     let split = match request.packed.is_empty() {
         true => split_readable(&request.rows, &SCHEMA, TABLE, &TABLETS),
@@ -86,7 +86,7 @@ fn write(request: v1::WriteRequest) -> Result<()> {
     };
     let placed = split.tablets.values().flatten().flat_map(Piece::request_rows);
     let rows: BTreeSet<u32> = placed.chain(split.failures.keys().copied()).collect();
-    assert_eq!(rows.len(), split.rows as usize, "a row went nowhere");
+    assert_eq!(rows.len(), split.rows as usize, "a row was neither routed nor rejected");
     split.failures.into_values().next().map_or(Ok(()), Err)
 }
 
@@ -178,7 +178,7 @@ fn release(request: region::ReleaseTableRequest) -> Result<()> {
     Ok(())
 }
 
-/// What the run holds is the target `region-run`.
+/// The records inside the request have their own target, `ship-batch`.
 fn ship(request: region::ShipRequest) -> Result<()> {
     let read = regions::ship(request)?;
     assert_eq!(regions::ship(regions::wire_ship(read.clone())), Ok(read));

@@ -1,6 +1,6 @@
-//! The decoders of one target under libFuzzer: the one that TIDEMARK_FUZZ_TARGET names. `./x fuzz TARGET --seconds N` builds and runs it.
+//! Runs the decoders of the target `TIDEMARK_FUZZ_TARGET` under libFuzzer. Use `./x fuzz TARGET --seconds N`.
 
-// libFuzzer has the main function, and calls this program through the C library's linkage.
+// libFuzzer provides `main` and calls this program through the C ABI.
 #![no_main]
 #![allow(unsafe_code)]
 
@@ -9,7 +9,7 @@ use tidemark_decoders::{Decoder, decoders};
 
 static DECODERS: OnceLock<Vec<Decoder>> = OnceLock::new();
 
-/// Those of the target: all of them get each input.
+/// The target's decoders. Each receives every input.
 fn chosen() -> Vec<Decoder> {
     let name = std::env::var("TIDEMARK_FUZZ_TARGET").unwrap_or_default();
     let (chosen, others): (Vec<Decoder>, Vec<Decoder>) = decoders().into_iter().partition(|d| d.0 == name);

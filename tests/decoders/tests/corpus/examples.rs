@@ -1,5 +1,4 @@
-//! Examples of what this crate can write by itself. Encoders that are their crate's own business write theirs in that crate's
-//! `decoders_tests.rs`.
+//! Corpus examples from public encoders. Private encoders write theirs in their crate's `decoders_tests.rs`.
 
 use bytes::Bytes;
 use tidemark_base::cells::{CellsBuilder, PackedCell};
@@ -39,8 +38,8 @@ fn the_corpus_holds_what_is_written_today() {
             key::cell_key(b"a\0b", family, b"q\0", 5, commit_ts(7), b"v"),
         ),
         ("engine-key", "range", range.key()),
-        ("region-run", "two-records-listed", region_run()),
-        ("region-run", "compressed", compressed_run()),
+        ("ship-batch", "two-records-listed", ship_batch()),
+        ("ship-batch", "compressed", compressed_ship_batch()),
         ("feed-entry", "write-listed", feed_entry()),
         ("remote-batch", "two-rows-listed", remote_batch()),
         ("node-report", "one-of-each", node_report()),
@@ -113,7 +112,7 @@ fn schema() -> Vec<u8> {
     schema.encode()
 }
 
-/// A tick; a block of floats, texts and a column with holes; what a reader gets of a tick beside a block.
+/// A point, a block with float, text and sparse columns, and a point concatenated with a block.
 fn series_records() -> Vec<Example> {
     let tick = |timestamp: i64, text: &str| {
         let mut tick = TickBuilder::new(Vec::new(), timestamp, commit_ts(timestamp as u64));
@@ -163,7 +162,7 @@ fn feed_entry() -> Vec<u8> {
     FeedEntry::Write { first, offsets, batch }.encode().to_vec()
 }
 
-fn region_run() -> Vec<u8> {
+fn ship_batch() -> Vec<u8> {
     let record = |seq, body: Vec<u8>, unreadable: Option<&str>| RunRecord {
         seq,
         body: body.into(),
@@ -198,8 +197,8 @@ fn remote_batch() -> Vec<u8> {
     batch.encode().to_vec()
 }
 
-/// Behind the length that it had, which travels beside it.
-fn compressed_run() -> Vec<u8> {
+/// Prefixed with the uncompressed length, which the message normally carries.
+fn compressed_ship_batch() -> Vec<u8> {
     let record = RunRecord {
         seq: 4,
         body: vec![b'x'; 400].into(),
@@ -268,7 +267,7 @@ fn node_report() -> Vec<u8> {
     report.encode()
 }
 
-/// As a node's data directory holds it.
+/// The identity file of a node's data directory.
 fn identity() -> Vec<u8> {
     let identity = Identity {
         format: 1,

@@ -1,7 +1,7 @@
-//! Each decoder over the committed corpus of its target and over mutations of it: none panics or asks for more memory than the
-//! bytes can need, and each reads its example. `UPDATE=1` writes new examples into the corpus (see `tidemark_decoders::corpus`).
+//! Runs each decoder on its target's corpus and on mutations of it. No decoder may panic or over-allocate, and each
+//! must accept an example. `UPDATE=1` adds new examples (see `tidemark_decoders::corpus`).
 
-#![allow(unsafe_code)] // An allocator that looks at requests: see `memory`.
+#![allow(unsafe_code)] // For the tracking allocator in `memory`.
 #![allow(clippy::unwrap_used)] // Everything here is a test.
 
 mod examples;
@@ -14,11 +14,11 @@ use std::path::{Path, PathBuf};
 use tidemark_decoders::Decoder;
 use tidemark_node::identity::Identity;
 
-/// Mutated inputs of one target: seconds for all of them.
+/// Mutated inputs per target. All targets together take seconds.
 const MUTATIONS: u64 = 20_000;
 const INPUT_BYTES_MAX: usize = 4_096;
-/// What a decoder may ask for at once: more than such an input needs, and far less than a length in it may say. The greatest by
-/// far is a compressed run's, which says in two bytes how long it was.
+/// The largest single allocation allowed: more than any such input needs, and far less than a length field can claim. A
+/// compressed ship batch needs the most, because its length prefix has two bytes.
 const REQUEST_BYTES_MAX: usize = 128 << 10;
 
 fn corpus() -> PathBuf {
@@ -37,19 +37,20 @@ fn files(target: &str) -> BTreeMap<String, Vec<u8>> {
     entries.map(|entry| file(entry.unwrap())).collect()
 }
 
-/// Runs a decoder; what goes wrong names the input, so that it can be put into the corpus.
+/// Runs a decoder. A failure prints the input, so that it can be added to the corpus.
 fn reads((target, name, decode): &Decoder, input: &[u8]) -> bool {
-    let (read, asked) = memory::watch(|| catch_unwind(AssertUnwindSafe(|| decode(input))));
-    let wrong = match read {
-        Ok(read) if asked <= REQUEST_BYTES_MAX => return read,
-        Ok(_) => format!("asks for {asked} bytes at once"),
+    let (read, allocated) = memory::watch(|| catch_unwind(AssertUnwindSafe(|| decode(input))));
+    let failure = match read {
+        Ok(read) if allocated <= REQUEST_BYTES_MAX => return read,
+        Ok(_) => format!("allocates {allocated} bytes in one request"),
         Err(_) => "panics".to_owned(),
     };
     let hex: String = input.iter().map(|byte| format!("{byte:02x}")).collect();
-    panic!("{target}, {name}, {wrong}; put this into tests/decoders/corpus/{target}/ when it is mended: {hex}");
+    panic!("{target}, {name}, {failure}; after the fix, add this input to tests/decoders/corpus/{target}/: {hex}");
 }
 
-/// All of the library's, and the identity file's, which is serde_json's: it would have the fuzzer compile the whole node.
+/// The library's decoders plus the identity file's. That one is plain serde_json and is not fuzzed, because the fuzzer
+/// would have to compile the whole node.
 fn decoders() -> Vec<Decoder> {
     let identity: Decoder = ("identity", "file", |b| serde_json::from_slice::<Identity>(b).is_ok());
     let mut all = tidemark_decoders::decoders();
@@ -115,7 +116,7 @@ fn mutations_of_the_corpus_never_panic() {
         for ((_, name, _), read) in decoders.iter().zip(read) {
             assert!(
                 read < MUTATIONS,
-                "{target}, {name}, reads whatever it is given: it checks nothing"
+                "{target}, {name}, accepts every input, so it validates nothing"
             );
         }
     }
@@ -133,7 +134,7 @@ impl Random {
     }
 }
 
-/// One to four changes of a file of the corpus.
+/// Applies one to four mutations to a corpus file.
 fn mutated(files: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
     let mut bytes = files[random.below(files.len())].clone();
     for _ in 0..=random.below(3) {
@@ -144,12 +145,12 @@ fn mutated(files: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
             2 => bytes.truncate(at),
             3 => bytes.insert(at, random.below(256) as u8),
             4 if !bytes.is_empty() => drop(bytes.remove(at)),
-            // A great number where a length may stand.
+            // A huge value where a length may be.
             5 => {
                 let end = (at + 4).min(bytes.len());
                 bytes[at..end].fill(0xff);
             }
-            // A part of the same file, or of another, once more.
+            // Splice in part of a corpus file.
             6 => {
                 let other = &files[random.below(files.len())];
                 let from = random.below(other.len());

@@ -1,4 +1,4 @@
-//! Examples of messages over gRPC, with something in each field that the services translate.
+//! Corpus examples of gRPC messages, with a value in every field that the services convert.
 
 use bytes::Bytes;
 use prost::Message;
@@ -35,7 +35,7 @@ fn filter() -> Option<v1::Filter> {
     })
 }
 
-/// The parts that the other one has not.
+/// The filter variants that `filter` does not use.
 fn other_filter() -> Option<v1::Filter> {
     use v1::{qualifier_filter, value_filter};
     let qualifiers = vec!["t".into(), "h".into()];
@@ -315,7 +315,7 @@ fn between_regions() {
         lag_exact: true,
         from_table: 4,
         to_table: 5,
-        // As releases before the field wrote it.
+        // Zero is not encoded, so the stored example stays valid.
         lag_at_ms: 0,
     };
     let error = v1::Error {
