@@ -1,18 +1,18 @@
-/* Slow and failing syncs, preloaded into tidemarkd. Compiled by the rig when a run needs it.
+/* Injects slow and failing fsyncs. The nemesis compiles this file and preloads it into tidemarkd.
  *
- * The file named by SYNC_SHIM_FILE is mapped and shared with the rig; all its numbers are 64 bits wide, in the
- * machine's byte order:
+ * SYNC_SHIM_FILE names a control file that is mapped and shared with the nemesis. It holds 64-bit words in native
+ * byte order:
  *
- *   0 calls      counted here: how often anything was synced
- *   1 fail_from  calls from this one on fail with EIO; 0 = none
- *   2 fail_count how many of them
- *   3 slow_from  calls from this one on are delayed; 0 = none
- *   4 slow_count how many of them
- *   5 slow_us    by how many microseconds
- *   6 failed     counted here
- *   7 slowed     counted here
+ *   0 calls      output: number of fsync and fdatasync calls
+ *   1 fail_from  the first call to fail with EIO; 0 = none
+ *   2 fail_count number of calls to fail
+ *   3 slow_from  the first call to delay; 0 = none
+ *   4 slow_count number of calls to delay
+ *   5 slow_us    the delay in microseconds
+ *   6 failed     output: calls failed
+ *   7 slowed     output: calls delayed
  *
- * A call that fails has synced nothing, and does not try: this is what the kernel does when the device refuses.
+ * A failed call syncs nothing, as when the device rejects the write.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -38,8 +38,8 @@ __attribute__((constructor)) static void attach(void) {
     if (map != MAP_FAILED) shared = map;
 }
 
-/* 1 if this call is to fail. */
-static int judge(void) {
+/* Counts and possibly delays a call. Returns 1 if it must fail. */
+static int inject(void) {
     if (!shared) return 0;
     uint64_t call = __atomic_add_fetch(&shared[CALLS], 1, __ATOMIC_RELAXED);
     uint64_t from = shared[SLOW_FROM];
@@ -60,7 +60,7 @@ static int judge(void) {
 typedef int (*sync_call)(int);
 
 static int forward(const char *name, int fd) {
-    if (judge()) {
+    if (inject()) {
         errno = EIO;
         return -1;
     }

@@ -1,17 +1,17 @@
-//! What this machine can do, asked before anything is built: a missing capability is named with what provides it.
+//! Detects missing privileges, tools and kernel features before a run starts, and reports how to get them.
 
+use crate::fake_clock;
 use crate::host::works;
 use crate::options::{Options, Profile};
-use crate::wrong_time;
 use anyhow::{Result, bail};
 use std::path::Path;
 
-/// What is missing, and what brings it.
+/// A capability that the machine lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Missing {
-    /// What cannot be done.
+    /// The capability.
     pub what: String,
-    /// What to do about it.
+    /// How to get it.
     pub remedy: String,
 }
 
@@ -24,11 +24,11 @@ impl Missing {
     }
 }
 
-/// Fails, naming everything that the run needs and the machine lacks.
+/// Fails with a list of the capabilities that the run needs and the machine lacks.
 pub fn check(options: &Options) -> Result<()> {
     if options.without_root && options.profile.needs_root() {
         bail!(
-            "the profile {} needs root; without it there are: {}",
+            "the profile {} needs root; profiles that do not: {}",
             options.profile.name(),
             rootless().join(", ")
         );
@@ -56,7 +56,7 @@ pub fn rootless() -> Vec<&'static str> {
     all.map(Profile::name).collect()
 }
 
-/// Fails, naming what namespaces and a link need and the machine lacks.
+/// Fails with a list of the capabilities that namespaces and the WAN link need and the machine lacks.
 pub fn check_network() -> Result<()> {
     let mut missing = Vec::new();
     if rustix::process::geteuid().is_root() {
@@ -75,13 +75,14 @@ pub fn check_network() -> Result<()> {
     bail!("this machine lacks what a link between regions needs:{text}")
 }
 
-fn missing(options: &Options) -> Vec<Missing> {
+/// The capabilities that the run needs and the machine lacks.
+pub fn missing(options: &Options) -> Vec<Missing> {
     let mut missing = Vec::new();
     let profile = options.profile;
     let mix = profile == Profile::Mix;
     if !options.without_root {
         if !rustix::process::geteuid().is_root() {
-            // Everything below would fail for this reason alone.
+            // Every check below would fail for the same reason.
             return vec![Missing::new(
                 "root",
                 "run it as root, in a virtual machine or a privileged container",
@@ -92,7 +93,7 @@ fn missing(options: &Options) -> Vec<Missing> {
     if (mix || matches!(profile, Profile::PowerLoss | Profile::Fsync)) && !options.without_root {
         disks(&mut missing);
     }
-    if (mix || profile == Profile::Clock) && wrong_time::library().is_none() {
+    if (mix || profile == Profile::Clock) && fake_clock::library().is_none() {
         missing.push(Missing::new("libfaketime", "apt-get install faketime"));
     }
     if (mix || profile == Profile::Fsync) && !works("cc", &["--version"]) {
@@ -123,7 +124,7 @@ fn network(missing: &mut Vec<Missing>) {
     if !works("ip", &["netns", "add", &probe]) {
         missing.push(Missing::new(
             "network namespaces",
-            "the right to make them (CAP_SYS_ADMIN), a kernel with CONFIG_NET_NS",
+            "CAP_SYS_ADMIN and a kernel with CONFIG_NET_NS",
         ));
         return;
     }

@@ -1,17 +1,17 @@
-//! The regions of a run: servers at their places, on their disks, with their clocks.
+//! The cluster under test: two regions of three servers, with their network, disks and clocks.
 //!
 //! ```text
-//! Arena ─┬─ Server × 6   process (harness), disk, sync shim, wrong time    each behind a lock: one fault at a time
-//!        ├─ Network      namespaces, cuts, the link                        absent without root: all on loopback
-//!        └─ directory    configurations, logs, data, history
+//! Cluster ─┬─ Server × 6   process, disk, sync shim, fake clock   one lock each, so one fault at a time
+//!          ├─ Network      namespaces, partitions, WAN link       absent without root: servers use loopback
+//!          └─ directory    configurations, logs, data, history
 //! ```
 
 use crate::disk::Disk;
+use crate::fake_clock::{self, FakeClock};
 use crate::network::{self, Network};
 use crate::options::{Options, Profile};
 use crate::plan::{NODES, Offsets, Plan, REGIONS, Timing};
 use crate::shim::{self, SyncShim};
-use crate::wrong_time::{self, WrongTime};
 use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,46 +20,46 @@ use tidemark_harness::ready::http_get;
 use tidemark_harness::{Launch, NodeProcess, NodeSpec, world::binary};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-/// Ports of every node; each has an address of its own.
+/// All nodes use the same ports, on different addresses.
 const GRPC_PORT: u16 = 7311;
 const ADMIN_PORT: u16 = 7312;
-/// A node is ready again within this, on a machine ten times slower too.
-const READY_MAX: Duration = Duration::from_secs(90);
-/// Of a disk that is to run full.
+/// Timeout for a node to become ready. Allows for a machine ten times slower.
+const READY_TIMEOUT: Duration = Duration::from_secs(90);
+/// Size of the disks in the disk-full profile.
 const SMALL_DISK_MIB: u32 = 160;
 
-/// Which server.
+/// Identifies a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct At {
-    /// Region by index.
+pub struct NodeRef {
+    /// Region index.
     pub region: usize,
-    /// Node number, from 1.
+    /// Node ID, from 1.
     pub node: u64,
 }
 
-impl std::fmt::Display for At {
+impl std::fmt::Display for NodeRef {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}/n{}", REGIONS[self.region], self.node)
     }
 }
 
-/// One server and everything around its process.
+/// A server process and its fault injectors.
 #[derive(Debug)]
 pub struct Server {
-    // First: fields drop in order, and a process ends before its disk goes.
-    /// Its process.
+    // Declared first: fields drop in order, and the process must exit before its disk is unmounted.
+    /// The process.
     pub process: NodeProcess,
-    /// Its file system, if it has one of its own.
+    /// Its private file system, if the profile needs one.
     pub disk: Option<Disk>,
-    /// Its syncs, if they can be made to fail.
+    /// Its fsync shim, if the profile needs one.
     pub syncs: Option<SyncShim>,
-    /// Its clock, if it can be made wrong.
-    pub clock: Option<WrongTime>,
+    /// Its fake clock, if the profile needs one.
+    pub clock: Option<FakeClock>,
 }
 
-/// Everything that runs.
+/// All servers of a run and their network.
 #[derive(Debug)]
-pub struct Arena {
+pub struct Cluster {
     servers: Vec<Vec<Arc<Mutex<Server>>>>,
     addresses: Vec<Vec<String>>,
     admins: Vec<Vec<String>>,
@@ -67,27 +67,30 @@ pub struct Arena {
     dir: PathBuf,
 }
 
-impl Arena {
-    /// Makes places, disks and configurations under `dir`; starts no server.
-    /// Without a network all servers are on loopback.
-    pub fn build(options: &Options, plan: &Plan, network: Option<Network>, dir: &Path) -> Result<Arena> {
-        Arena::of(Wants::of(options, plan), plan.timing, network, dir)
+impl Cluster {
+    /// Creates disks and configurations under `dir` without starting the servers. Without a network they use loopback.
+    pub fn build(options: &Options, plan: &Plan, network: Option<Network>, dir: &Path) -> Result<Cluster> {
+        Cluster::of(Requirements::of(options, plan), plan.timing, network, dir)
     }
 
-    /// As [`Arena::build`], for servers as a user has them: with their defaults, in plain directories.
-    pub fn plain(network: Network, dir: &Path) -> Result<Arena> {
-        let wants = Wants {
+    /// Like [`Cluster::build`], but with default settings, plain directories and no fault injectors.
+    pub fn plain(network: Network, dir: &Path) -> Result<Cluster> {
+        let requirements = Requirements {
             disk: DiskKind::Plain,
             shim: false,
             clocks: None,
             small: false,
         };
-        Arena::of(wants, Timing::DEFAULT, Some(network), dir)
+        Cluster::of(requirements, Timing::DEFAULT, Some(network), dir)
     }
 
-    fn of(wants: Wants, timing: Timing, network: Option<Network>, dir: &Path) -> Result<Arena> {
-        let shim = if wants.shim { Some(shim::compile(dir)?) } else { None };
-        let mut arena = Arena {
+    fn of(requirements: Requirements, timing: Timing, network: Option<Network>, dir: &Path) -> Result<Cluster> {
+        let shim = if requirements.shim {
+            Some(shim::compile(dir)?)
+        } else {
+            None
+        };
+        let mut cluster = Cluster {
             servers: Vec::new(),
             addresses: Vec::new(),
             admins: Vec::new(),
@@ -95,30 +98,30 @@ impl Arena {
             dir: dir.to_owned(),
         };
         for region in 0..REGIONS.len() {
-            let host = |node| arena.host(region, node);
+            let host = |node| cluster.host(region, node);
             let hosts: Vec<String> = (1..=NODES).map(host).collect();
-            arena
+            cluster
                 .addresses
                 .push(hosts.iter().map(|h| format!("{h}:{GRPC_PORT}")).collect());
-            arena
+            cluster
                 .admins
                 .push(hosts.iter().map(|h| format!("{h}:{ADMIN_PORT}")).collect());
             let servers = (1..=NODES)
                 .map(|node| {
-                    let server = arena.server(At { region, node }, &wants, shim.as_deref(), timing)?;
+                    let server = cluster.server(NodeRef { region, node }, &requirements, shim.as_deref(), timing)?;
                     Ok(Arc::new(Mutex::new(server)))
                 })
                 .collect::<Result<Vec<_>>>()?;
-            arena.servers.push(servers);
+            cluster.servers.push(servers);
         }
-        Ok(arena)
+        Ok(cluster)
     }
 
     fn host(&self, region: usize, node: u64) -> String {
         if self.network.is_some() {
             return network::node_address(region, node).to_string();
         }
-        // All of 127/8 is loopback; the process id keeps two runs apart.
+        // All of 127/8 is loopback. The process ID separates concurrent runs.
         let own = std::process::id();
         format!(
             "127.{}.{}.{}",
@@ -128,10 +131,16 @@ impl Arena {
         )
     }
 
-    fn server(&self, at: At, wants: &Wants, library: Option<&Path>, timing: Timing) -> Result<Server> {
+    fn server(
+        &self,
+        at: NodeRef,
+        requirements: &Requirements,
+        library: Option<&Path>,
+        timing: Timing,
+    ) -> Result<Server> {
         let dir = self.dir.join(REGIONS[at.region]).join(format!("node-{}", at.node));
         std::fs::create_dir_all(&dir)?;
-        let disk = match wants.disk {
+        let disk = match requirements.disk {
             DiskKind::Plain => None,
             DiskKind::Durable => Some(Disk::durable(&dir)?),
             DiskKind::Small => Some(Disk::small(&dir, SMALL_DISK_MIB)?),
@@ -140,10 +149,10 @@ impl Arena {
             Some(library) => Some(SyncShim::new(library, &dir.join("syncs"))?),
             None => None,
         };
-        let clock = match (wants.clocks, wrong_time::library()) {
+        let clock = match (requirements.clocks, fake_clock::library()) {
             (Some(offsets_ms), Some(library)) => {
-                let always_ms = offsets_ms[at.region][at.node as usize - 1];
-                Some(WrongTime::new(&library, &dir.join("clock"), always_ms)?)
+                let base_offset_ms = offsets_ms[at.region][at.node as usize - 1];
+                Some(FakeClock::new(&library, &dir.join("clock"), base_offset_ms)?)
             }
             _ => None,
         };
@@ -154,11 +163,11 @@ impl Arena {
                 .map(|n| n.launcher(at.region, at.node))
                 .unwrap_or_default(),
             environment: vec![("TIDEMARK_LISTEN__INSECURE".into(), "true".into())],
-            data_dir: disk.as_ref().map(|d| d.place().join("data")),
+            data_dir: disk.as_ref().map(|d| d.mount_point().join("data")),
         };
         let mut preloads = Vec::new();
         let added = syncs.iter().flat_map(SyncShim::environment);
-        for (name, value) in added.chain(clock.iter().flat_map(WrongTime::environment)) {
+        for (name, value) in added.chain(clock.iter().flat_map(FakeClock::environment)) {
             match name.as_str() {
                 "LD_PRELOAD" => preloads.push(value),
                 _ => launch.environment.push((name, value)),
@@ -167,7 +176,7 @@ impl Arena {
         if !preloads.is_empty() {
             launch.environment.push(("LD_PRELOAD".into(), preloads.join(":")));
         }
-        let process = NodeProcess::launched(&binary("tidemarkd")?, &dir, self.spec(at, wants, timing), launch)?;
+        let process = NodeProcess::launched(&binary("tidemarkd")?, &dir, self.spec(at, requirements, timing), launch)?;
         Ok(Server {
             process,
             disk,
@@ -176,10 +185,10 @@ impl Arena {
         })
     }
 
-    fn spec(&self, at: At, wants: &Wants, timing: Timing) -> NodeSpec {
-        // Small enough for a small disk, and for segments and flushes to come and go within a short run.
-        let small = "[storage]\nblock_cache = \"16MiB\"\nmemtables = \"16MiB\"\ndisk_reserve = \"24MiB\"\nlog_segment = \
-                     \"2MiB\"\n\n";
+    fn spec(&self, at: NodeRef, requirements: &Requirements, timing: Timing) -> NodeSpec {
+        // Fits a small disk, and makes log segments roll and memtables flush within a short run.
+        let small = "[storage]\nblock_cache = \"16MiB\"\nmemtables = \"16MiB\"\ndisk_reserve = \"24MiB\"\n\
+                     log_segment = \"2MiB\"\n\n";
         let addresses = &self.addresses[at.region];
         let index = at.node as usize - 1;
         NodeSpec {
@@ -191,8 +200,9 @@ impl Arena {
             admin: self.admins[at.region][index].clone(),
             seeds: (1..).zip(addresses.iter().cloned()).collect(),
             extra: format!(
-                "{}[consensus]\nheartbeat_ms = {}\nelection_min_ms = {}\nelection_max_ms = {}\n",
-                if wants.small { small } else { "" },
+                "{}[consensus]\nheartbeat_interval = \"{}ms\"\nelection_timeout_min = \"{}ms\"\n\
+                 election_timeout_max = \"{}ms\"\n",
+                if requirements.small { small } else { "" },
                 timing.heartbeat_ms,
                 timing.election_min_ms,
                 timing.election_max_ms
@@ -212,16 +222,16 @@ impl Arena {
         Ok(())
     }
 
-    /// Every server.
-    pub fn all(&self) -> Vec<At> {
+    /// All servers.
+    pub fn all(&self) -> Vec<NodeRef> {
         let regions = 0..self.servers.len();
         regions
-            .flat_map(|region| (1..=NODES).map(move |node| At { region, node }))
+            .flat_map(|region| (1..=NODES).map(move |node| NodeRef { region, node }))
             .collect()
     }
 
-    /// Takes a server for oneself: nobody else does anything to it until the guard goes.
-    pub async fn lock(&self, at: At) -> OwnedMutexGuard<Server> {
+    /// Locks a server, so that no other fault affects it until the guard is dropped.
+    pub async fn lock(&self, at: NodeRef) -> OwnedMutexGuard<Server> {
         self.servers[at.region][at.node as usize - 1].clone().lock_owned().await
     }
 
@@ -230,42 +240,39 @@ impl Arena {
         self.addresses[region].clone()
     }
 
-    /// HTTP address of a server.
-    pub fn admin(&self, at: At) -> &str {
+    /// HTTP admin address of a server.
+    pub fn admin(&self, at: NodeRef) -> &str {
         &self.admins[at.region][at.node as usize - 1]
     }
 
-    /// The namespaces and the link; an error without root.
+    /// The namespaces and the WAN link. Fails in a run without root.
     pub fn network(&self) -> Result<&Network> {
-        self.network
-            .as_ref()
-            .context("there is no network of our own without root")
+        self.network.as_ref().context("network faults need root")
     }
 
     /// Log file of a server.
-    pub fn log_path(&self, at: At) -> PathBuf {
+    pub fn log_path(&self, at: NodeRef) -> PathBuf {
         self.dir
             .join(REGIONS[at.region])
             .join(format!("node-{}", at.node))
             .join("tidemarkd.log")
     }
 
-    /// Waits until a running server says that it is ready, and says how long it took. One that ended by itself is an
-    /// error at once.
-    pub async fn wait_ready(&self, at: At, server: &mut Server) -> Result<Duration> {
+    /// Waits until a server reports ready and returns the elapsed time. Fails immediately if the process exits.
+    pub async fn wait_ready(&self, at: NodeRef, server: &mut Server) -> Result<Duration> {
         let began = Instant::now();
         loop {
             server.process.check_alive()?;
-            let asked = tokio::time::timeout(Duration::from_secs(2), http_get(self.admin(at), "/readyz")).await;
-            let said = match asked {
+            let response = tokio::time::timeout(Duration::from_secs(2), http_get(self.admin(at), "/readyz")).await;
+            let last_error = match response {
                 Ok(Ok((200, _))) => return Ok(began.elapsed()),
                 Ok(Ok((code, body))) => format!("{code} {}", body.trim()),
                 Ok(Err(error)) => format!("{error:#}"),
-                Err(_) => "no answer".into(),
+                Err(_) => "no response".into(),
             };
             ensure!(
-                began.elapsed() < READY_MAX,
-                "{at} was not ready within {READY_MAX:?}: {said}\n{}",
+                began.elapsed() < READY_TIMEOUT,
+                "{at} was not ready within {READY_TIMEOUT:?}: {last_error}\n{}",
                 server.process.log_tail(20)
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -273,7 +280,7 @@ impl Arena {
     }
 }
 
-/// The start of all names of a run.
+/// The prefix of a run's namespace names.
 pub fn run_name(process: u32) -> String {
     format!("tm{process}")
 }
@@ -285,28 +292,28 @@ enum DiskKind {
     Small,
 }
 
-/// What a profile needs around its processes.
+/// The fault injectors and settings that a profile needs.
 #[derive(Clone, Copy, Debug)]
-struct Wants {
+struct Requirements {
     disk: DiskKind,
     shim: bool,
-    /// Clocks that can be made wrong, and how wrong they are all the time.
+    /// Each node's constant clock offset, if clocks are faked.
     clocks: Option<Offsets>,
-    /// Caches, memtables and segments of a small server.
+    /// Use small caches, memtables and log segments.
     small: bool,
 }
 
-impl Wants {
-    fn of(options: &Options, plan: &Plan) -> Wants {
+impl Requirements {
+    fn of(options: &Options, plan: &Plan) -> Requirements {
         let profile = options.profile;
         let mix = profile == Profile::Mix;
         let disk = match profile {
             Profile::DiskFull => DiskKind::Small,
-            // A sync that failed and was trusted is seen only when the power goes.
+            // Ignoring a failed fsync loses data only after a power loss.
             Profile::PowerLoss | Profile::Mix | Profile::Fsync if !options.without_root => DiskKind::Durable,
             _ => DiskKind::Plain,
         };
-        Wants {
+        Requirements {
             disk,
             shim: mix || profile == Profile::Fsync,
             clocks: (mix || profile == Profile::Clock).then_some(plan.offsets_ms),

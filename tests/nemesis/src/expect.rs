@@ -1,74 +1,78 @@
-//! What a run must have done, met and looked at, so that one which did not fails; and which lines of which logs its faults excuse.
+//! Builds the checkers' expectations for a run: minimum work, required coverage marks, clock margins and the ERROR
+//! lines that its faults explain.
 
 use crate::fault::{SNAPSHOT_INSTALLED, STALE_LEADER_REJECTED};
 use crate::load::PRIVATE;
+use crate::operator::REPLICATED;
+use crate::options::Options;
 use crate::plan::{Fault, NODES, Plan, REGIONS, SKEW_ALLOWED_MS, Target};
 use crate::report::FaultReport;
 use std::collections::BTreeSet;
-use std::time::Duration;
+use tidemark_checkers::history::{Outcome, PhaseName};
 use tidemark_checkers::plan::{AllowedError, CONFLICT_SEEN};
 use tidemark_checkers::writes::Writes;
 use tidemark_checkers::{Evidence, History, Plan as Expected, Report, checks};
 
-/// The mark that a tablet got another leader, as seen from outside: a leader that is killed can say nothing of it.
+/// Coverage mark for a leader change. The monitor records it, because a killed leader cannot.
 pub(crate) const LEADER_CHANGED: &str = "leader changed while clients wrote";
-/// A stamp rounds to milliseconds, and so do two.
+/// Rounding error between two commit timestamps, which have millisecond resolution.
 const ROUNDED_MS: u64 = 2;
+/// Bound on recovery time and lag in a short run. It detects a hang and does not measure speed.
+const SHORT_RUN_LIVENESS_MS: u64 = 300_000;
 
-/// Which marks a run must have met: after so many faults of that kind in its plan. With 0 the load causes it in every run.
-type Demand = (&'static str, usize, fn(&Fault) -> bool);
+/// A coverage mark that is required once the plan has that many matching faults. With 0, every run requires it.
+type RequiredMark = (&'static str, usize, fn(&Fault) -> bool);
 
-/// What each profile demands comes from the faults that it has:
+/// The required marks follow from a profile's faults:
 ///
 /// ```text
-/// profile       demands, beside what every run does
+/// profile       required, in addition to the marks of every run
 /// kill          snapshot installed
 /// partition     stale leader rejected, leader changed under load
 /// power-loss    tail torn
-/// mix           all of it
+/// mix           all of them
 /// ```
-const DEMANDS: &[Demand] = &[
-    // Both regions write the rivals' rows all the time.
+const REQUIRED_MARKS: &[RequiredMark] = &[
+    // Both regions write the same rows throughout the run.
     (CONFLICT_SEEN, 0, |_| true),
-    // One region has a family first and writes to it; the other gets it when it holds something back.
+    // One region writes to a new family before the other has it.
     ("quarantine used", 0, |_| true),
     (LEADER_CHANGED, 1, |fault| fault.region().is_some()),
     (SNAPSHOT_INSTALLED, 1, |fault| matches!(fault, Fault::FallBehind { .. })),
-    // Clients still reach it, and nobody else does.
-    (STALE_LEADER_REJECTED, 1, left_alone),
-    ("leader changed under load", 1, left_alone),
-    // A region loses its power in the middle of a write.
+    // Only clients can still reach the old leader.
+    (STALE_LEADER_REJECTED, 1, isolates_leader),
+    ("leader changed under load", 1, isolates_leader),
+    // A region loses power during a write.
     ("tail torn", 1, |fault| matches!(fault, Fault::RegionPowerLoss { .. })),
 ];
 
-fn left_alone(fault: &Fault) -> bool {
+fn isolates_leader(fault: &Fault) -> bool {
     matches!(
         fault,
         Fault::Isolate {
             target: Target::Leader(_),
-            everybody: false,
+            total: false,
             ..
         }
     )
 }
 
-/// What the checkers must have looked at in any run, by the words under which they count it: a twentieth of what the shortest pass gives
-/// them on a busy machine.
-const LOOKED_AT: &[(&str, u64)] = &[
-    ("coordinates of final states compared with acknowledged writes", 100),
+/// Minimum values of the checkers' counters: a twentieth of what the shortest pass reaches on a busy machine.
+const MINIMUM_COUNTS: &[(&str, u64)] = &[
+    ("final-state cells compared with acknowledged writes", 100),
     ("row reads compared with acknowledged writes", 25),
     ("rows compared with the oracle", 4),
-    ("promised writes looked for at a peer", 30),
-    ("writes after a read of what they overwrite", 150),
-    ("mutations of several cells seen by a read", 15),
+    ("writes checked against a watermark", 30),
+    ("causally ordered writes", 150),
+    ("multi-cell mutations observed", 15),
     ("row mutations that crossed a link", 45),
     ("digests compared", 4),
     ("log lines", 30),
 ];
 
-/// The counts of [`LOOKED_AT`] that need the final states or the logs, and so are unknown while the load runs.
+/// The counters in [`MINIMUM_COUNTS`] that need the final states or the logs, and so are unknown while the load runs.
 const COUNTED_AT_END: &[&str] = &[
-    "coordinates of final states compared with acknowledged writes",
+    "final-state cells compared with acknowledged writes",
     "rows compared with the oracle",
     "row mutations that crossed a link",
     "digests compared",
@@ -95,25 +99,53 @@ pub(crate) fn missing_work(history: &History, expected: &Expected) -> Vec<String
     checks::vacuity::check(&evidence, &mut report);
     let operations = [
         ("acknowledged writes", expected.writes_min),
-        ("answered reads", expected.reads_min),
+        ("successful reads", expected.reads_min),
         (checks::conflicts::COUNTED, 1),
     ];
-    let minimums = LOOKED_AT.iter().chain(&operations);
-    minimums
+    let minimums = MINIMUM_COUNTS.iter().chain(&operations);
+    let mut missing: Vec<String> = minimums
         .filter(|(what, min)| !COUNTED_AT_END.contains(what) && report.counted(what) < *min)
         .map(|(what, min)| format!("{} of {min} {what}", report.counted(what)))
-        .collect()
+        .collect();
+    let all = history.operations.len() as u64;
+    let succeeded = history.operations.iter().filter(|o| o.outcome == Outcome::Ok).count() as u64;
+    if succeeded * 100 < all * expected.success_percent_min {
+        missing.push(format!("{succeeded} of {all} operations succeeded"));
+    }
+    // O14 needs a read and a write of each table in each region after the heal. The record of the heal may still be
+    // buffered.
+    let healed = history.phase(PhaseName::Healed).unwrap_or(u64::MAX);
+    let served = history
+        .operations
+        .iter()
+        .filter(|o| o.outcome == Outcome::Ok && o.call >= healed);
+    let served: BTreeSet<_> = served.map(|o| (&o.table, &o.region, o.may_write())).collect();
+    let needed = 2 * REPLICATED.len() * REGIONS.len();
+    if served.len() < needed {
+        missing.push(format!(
+            "{} of {needed} kinds of operation served after the heal",
+            served.len()
+        ));
+    }
+    missing
 }
 
-/// What the checkers hold the run to. `faults` are those that were done.
-pub(crate) fn of(plan: &Plan, faults: &[FaultReport], history: &History, equal_within: Duration) -> Expected {
+/// The expectations for a run. `faults` are the faults that were injected.
+///
+/// Only an explicit long run (`--minutes`, `--kills`) keeps the checkers' tighter default bounds on recovery time and
+/// lag.
+pub(crate) fn of(plan: &Plan, faults: &[FaultReport], history: &History, options: &Options) -> Expected {
     let seconds = plan.length().as_secs().max(1);
+    let (defaults, is_long) = (
+        Expected::default(),
+        options.minutes.is_some() || options.kills.is_some(),
+    );
     let jumped = history.faults.iter().filter(|fault| fault.kind == "clock");
     Expected {
         clock_margin: margin(plan),
         clock_calm_until: jumped.map(|fault| fault.began).min(),
         clock_margin_calm: nanos(2 * plan.offset_max_ms() + ROUNDED_MS),
-        // A tenth of what the load asks for: a run in which less succeeds was not under load.
+        // A tenth of the offered load. A run with fewer successes was not under load.
         writes_min: 10 * seconds,
         reads_min: 2 * seconds,
         success_percent_min: 30,
@@ -123,24 +155,38 @@ pub(crate) fn of(plan: &Plan, faults: &[FaultReport], history: &History, equal_w
         marks: marks(plan),
         finals: REGIONS.len(),
         links_counted: true,
-        converge_within: equal_within.as_nanos() as u64,
+        converge_within: options.equal_within().as_nanos() as u64,
+        serve_within: if is_long {
+            defaults.serve_within
+        } else {
+            nanos(SHORT_RUN_LIVENESS_MS)
+        },
+        lag_max_ms: if is_long {
+            defaults.lag_max_ms
+        } else {
+            SHORT_RUN_LIVENESS_MS
+        },
         errors_allowed: errors_allowed(faults),
         secrets: vec![PRIVATE.to_owned()],
         logs_needed: true,
-        counted_min: LOOKED_AT.iter().map(|(what, min)| ((*what).to_owned(), *min)).collect(),
-        ..Expected::default()
+        counted_min: MINIMUM_COUNTS
+            .iter()
+            .map(|(what, min)| ((*what).to_owned(), *min))
+            .collect(),
+        ..defaults
     }
 }
 
-/// By how much the clocks of two writes may differ: twice as much as one that stamps is wrong at most. A clock that is further off than
-/// allowed does not stamp, unless a neighbour cannot be asked, which faults of other kinds may do.
+/// The maximum clock difference between two writes: twice the largest offset of a node that assigns commit timestamps.
+///
+/// A node beyond the allowed skew stops assigning them, unless other faults keep it from reaching the other nodes.
 fn margin(plan: &Plan) -> u64 {
     let jumps = plan.faults().filter_map(|fault| match fault {
         Fault::Clock { offset_ms, .. } => Some(offset_ms.unsigned_abs()),
         _ => None,
     });
-    let noticed = plan.faults().all(|fault| matches!(fault, Fault::Clock { .. }));
-    let most = if noticed { SKEW_ALLOWED_MS } else { u64::MAX };
+    let detected = plan.faults().all(|fault| matches!(fault, Fault::Clock { .. }));
+    let most = if detected { SKEW_ALLOWED_MS } else { u64::MAX };
     nanos(2 * (jumps.max().unwrap_or(0).min(most) + plan.offset_max_ms()) + ROUNDED_MS)
 }
 
@@ -149,39 +195,39 @@ fn nanos(ms: u64) -> u64 {
 }
 
 fn marks(plan: &Plan) -> Vec<String> {
-    let due = DEMANDS
+    let due = REQUIRED_MARKS
         .iter()
         .filter(|(_, least, causes)| plan.faults().filter(|fault| causes(fault)).count() >= *least);
     due.map(|(mark, ..)| (*mark).to_owned()).collect()
 }
 
-/// ERROR lines that belong to what was done, of the nodes to which it was done.
+/// The ERROR lines that the injected faults explain. Only the affected nodes may log them.
 fn errors_allowed(faults: &[FaultReport]) -> Vec<AllowedError> {
-    // openraft says so where whoever asked has given up waiting: a heartbeat whose sender timed out.
+    // openraft logs this when the caller has stopped waiting, for example after a heartbeat timeout.
     let mut allowed = vec![AllowedError::anywhere("to-Raft tx send error")];
     let mut hit: BTreeSet<(&str, &str)> = BTreeSet::new();
     for fault in faults {
         let texts: &[&str] = match fault.kind {
-            "power-loss" | "region-power-loss" | "sync-fails" => &DISK_GONE,
+            "power-loss" | "region-power-loss" | "sync-fails" => &DISK_FAILURE_ERRORS,
             "disk-full" => &["no space for the log", "garbage collection failed"],
             _ => &[],
         };
-        hit.extend(texts.iter().map(|text| (&*fault.whom, *text)));
+        hit.extend(texts.iter().map(|text| (&*fault.victim, *text)));
     }
-    for (whom, text) in hit {
-        // A region's fault is one of each of its nodes.
-        let nodes = if REGIONS.contains(&whom) {
-            (1..=NODES).map(|node| format!("{whom}/n{node}")).collect()
+    for (victim, text) in hit {
+        // A fault of a region affects each of its nodes.
+        let nodes = if REGIONS.contains(&victim) {
+            (1..=NODES).map(|node| format!("{victim}/n{node}")).collect()
         } else {
-            vec![whom.to_owned()]
+            vec![victim.to_owned()]
         };
         allowed.extend(nodes.into_iter().map(|node| AllowedError::at(node, text)));
     }
     allowed
 }
 
-/// What a node says whose disk went while it ran.
-const DISK_GONE: [&str; 13] = [
+/// The errors that a node logs when its disk fails.
+const DISK_FAILURE_ERRORS: [&str; 13] = [
     "log store poisoned",
     "log store is poisoned",
     "failed to receive from RaftCore",
@@ -191,7 +237,7 @@ const DISK_GONE: [&str; 13] = [
     "RaftCore received Notification::StorageError",
     "takes no more writes",
     "replica poisoned",
-    // A disk that went under an apply; a fault of another kind, such as damage, is a finding.
+    // An I/O error during apply. Any other state machine fault, such as corruption, is a finding.
     "state machine fault: I/O: ",
     "state machine fault: poisoned: I/O: ",
     "a tablet of this node cannot start",
@@ -201,7 +247,6 @@ const DISK_GONE: [&str; 13] = [
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::options::Options;
     use clap::Parser;
 
     fn plan(line: &str) -> Plan {
@@ -209,7 +254,33 @@ mod tests {
     }
 
     #[test]
-    fn each_profile_demands_what_it_causes() {
+    fn work_is_missing_until_every_table_is_served_after_the_heal() {
+        use tidemark_checkers::history::{Action, Operation, Phase, Record};
+        let mut records = vec![Record::Phase(Phase {
+            name: PhaseName::Healed,
+            at: 10,
+        })];
+        let is_missing = |records: &[Record], text: &str| {
+            let missing = missing_work(&History::of(records.to_vec()), &Expected::default());
+            missing.iter().any(|what| what.contains(text))
+        };
+        assert!(is_missing(&records, "0 of 1 acknowledged writes"));
+        for (table, region) in REPLICATED
+            .iter()
+            .flat_map(|table| REGIONS.map(|region| (table, region)))
+        {
+            for action in [Action::Scan { end: None }, Action::Write { mutations: Vec::new() }] {
+                assert!(is_missing(&records, "after the heal"));
+                let mut operation = Operation::begun(records.len() as u64, 1, region, table, "r", action, 20);
+                (operation.outcome, operation.returned) = (Outcome::Ok, Some(21));
+                records.push(Record::Op(operation));
+            }
+        }
+        assert!(!is_missing(&records, "after the heal") && !is_missing(&records, "of 1 acknowledged writes"));
+    }
+
+    #[test]
+    fn each_profile_requires_the_marks_of_its_faults() {
         let always = [CONFLICT_SEEN, "quarantine used"];
         for (line, more) in [
             ("--profile wan-cut", &[][..]),
@@ -224,22 +295,22 @@ mod tests {
         ] {
             assert_eq!(marks(&plan(line)), [&always, more].concat(), "{line}");
         }
-        assert_eq!(marks(&plan("--profile mix")).len(), DEMANDS.len());
+        assert_eq!(marks(&plan("--profile mix")).len(), REQUIRED_MARKS.len());
     }
 
     #[test]
-    fn an_error_is_excused_where_its_fault_was() {
-        let fault = |kind, whom: &str| FaultReport {
+    fn an_error_is_allowed_only_on_the_affected_node() {
+        let fault = |kind, victim: &str| FaultReport {
             kind,
-            whom: whom.to_owned(),
+            victim: victim.to_owned(),
             ..FaultReport::default()
         };
         let allowed = errors_allowed(&[fault("power-loss", "east/n2"), fault("region-power-loss", "west")]);
-        let excused = |node: &str, line: &str| allowed.iter().any(|error| error.covers(node, line));
+        let is_allowed = |node: &str, line: &str| allowed.iter().any(|error| error.covers(node, line));
         let line = "ERROR tidemark: log store poisoned: EIO";
-        assert!(excused("east/n2", line) && excused("west/n1", line) && excused("west/n3", line));
-        assert!(!excused("east/n1", line) && !excused("east/n2", "ERROR no space for the log"));
-        assert!(excused("east/n1", "ERROR openraft: to-Raft tx send error"));
+        assert!(is_allowed("east/n2", line) && is_allowed("west/n1", line) && is_allowed("west/n3", line));
+        assert!(!is_allowed("east/n1", line) && !is_allowed("east/n2", "ERROR no space for the log"));
+        assert!(is_allowed("east/n1", "ERROR openraft: to-Raft tx send error"));
         assert!(
             !errors_allowed(&[fault("kill", "east/n2")])
                 .iter()
@@ -248,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_may_not_commit_ts_does_not_widen_the_margin() {
+    fn an_untrusted_clock_does_not_widen_the_margin() {
         assert_eq!(margin(&plan("--profile kill")), nanos(ROUNDED_MS));
         let clock = plan("--profile clock");
         let most = 2 * (SKEW_ALLOWED_MS + clock.offset_max_ms()) + ROUNDED_MS;

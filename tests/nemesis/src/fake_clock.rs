@@ -1,31 +1,31 @@
-//! A node's wall clock made wrong by libfaketime, which reads the offset from a file again and again.
+//! Offsets a node's wall clock with libfaketime, which rereads the offset from a file on every call.
 
 use anyhow::{Context, Result};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// One node's wrong time.
+/// One node's fake clock.
 #[derive(Debug)]
-pub struct WrongTime {
+pub struct FakeClock {
     library: PathBuf,
     file: PathBuf,
-    always_ms: i64,
+    base_offset_ms: i64,
 }
 
-impl WrongTime {
-    /// A clock that is ahead by so much when nobody touches it, steered by `file`.
-    pub fn new(library: &Path, file: &Path, always_ms: i64) -> Result<WrongTime> {
-        let clock = WrongTime {
+impl FakeClock {
+    /// Creates a clock with a constant offset of `base_offset_ms`, controlled through `file`.
+    pub fn new(library: &Path, file: &Path, base_offset_ms: i64) -> Result<FakeClock> {
+        let clock = FakeClock {
             library: library.to_owned(),
             file: file.to_owned(),
-            always_ms,
+            base_offset_ms,
         };
         clock.set(0)?;
         Ok(clock)
     }
 
-    /// What the node's process needs in its environment. The monotonic clock stays true: a wrong one is a broken
-    /// machine, not a wrong clock.
+    /// The environment variables that load libfaketime. The monotonic clock is unaffected, because Tidemark assumes
+    /// that it works.
     pub fn environment(&self) -> [(String, String); 4] {
         [
             ("LD_PRELOAD".into(), self.library.display().to_string()),
@@ -35,20 +35,20 @@ impl WrongTime {
         ]
     }
 
-    /// From now on the clock is that many milliseconds ahead of what it says when nobody touches it; negative = behind.
+    /// Sets an offset in addition to the constant one. A negative offset sets the clock back.
     pub fn set(&self, offset_ms: i64) -> Result<()> {
-        let offset_ms = self.always_ms + offset_ms;
-        // Written beside and renamed: the node reads at any moment.
-        let beside = self.file.with_extension("next");
-        fs::write(&beside, format!("{}\n", offset_text(offset_ms)))?;
-        fs::rename(&beside, &self.file).with_context(|| format!("cannot set {}", self.file.display()))
+        let offset_ms = self.base_offset_ms + offset_ms;
+        // Write and rename, because the node may read the file at any time.
+        let temporary = self.file.with_extension("next");
+        fs::write(&temporary, format!("{}\n", offset_text(offset_ms)))?;
+        fs::rename(&temporary, &self.file).with_context(|| format!("cannot set {}", self.file.display()))
     }
 }
 
-/// The library, if it is installed.
+/// The path of libfaketime, if it is installed.
 pub fn library() -> Option<PathBuf> {
-    let places = ["x86_64-linux-gnu", "aarch64-linux-gnu"];
-    places
+    let architectures = ["x86_64-linux-gnu", "aarch64-linux-gnu"];
+    architectures
         .iter()
         .map(|arch| PathBuf::from(format!("/usr/lib/{arch}/faketime/libfaketimeMT.so.1")))
         .find(|path| path.is_file())
@@ -65,16 +65,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_is_set_right_is_as_wrong_as_ever() {
+    fn resetting_keeps_the_base_offset() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("clock");
-        let clock = WrongTime::new(Path::new("library"), &file, -70).unwrap();
-        let said = || fs::read_to_string(&file).unwrap();
-        assert_eq!(said(), "-0.070\n");
+        let clock = FakeClock::new(Path::new("library"), &file, -70).unwrap();
+        let content = || fs::read_to_string(&file).unwrap();
+        assert_eq!(content(), "-0.070\n");
         clock.set(1_000).unwrap();
-        assert_eq!(said(), "+0.930\n");
+        assert_eq!(content(), "+0.930\n");
         clock.set(0).unwrap();
-        assert_eq!(said(), "-0.070\n");
+        assert_eq!(content(), "-0.070\n");
     }
 
     #[test]

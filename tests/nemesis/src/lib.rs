@@ -1,34 +1,37 @@
-//! # tidemark-nemesis: real servers, real faults, and a verdict
+//! # tidemark-nemesis: fault injection against real servers
 //!
-//! Two regions of three `tidemarkd` processes in network namespaces, clients that write down what they asked and saw, and
-//! faults from a plan that a seed decides. At the end both regions must be equal and every client must have seen what a
-//! correct store may show. `./x nemesis --profile P --seed S` runs it.
+//! Runs two regions of three `tidemarkd` processes in network namespaces, injects faults from a seeded plan, and
+//! records the clients' operations, in the style of Jepsen. At the end the regions must converge and the history must
+//! pass `tidemark-checkers`. Run it with `./x nemesis --profile P --seed S`.
 //!
 //! ```text
-//! options ─> plan ─> run ─┬─ arena    servers at their places        network, wan, tun · disk, shim, wrong_time
-//!                         ├─ stage    tables, links, final states  crossed: what went over the links
-//!                         ├─ load     clients, history               (client, checkers)
-//!                         ├─ fault    does the plan, sees effects    watch: what servers say of themselves
-//!                         ├─ expect   what it must have done and met, and what its faults excuse
-//!                         └─ report   with the checkers' verdict
-//! capability, orphans, host: what the machine can do, what is left over, its commands
+//! options ─> plan ─> run ─┬─ cluster    the servers            network, wan, tun, disk, shim, fake_clock
+//!                         ├─ operator   setup, final states    link_counts
+//!                         ├─ load       clients, history
+//!                         ├─ fault      fault injection        monitor: polls the status pages
+//!                         ├─ expect     minimum work, required coverage, allowed errors
+//!                         └─ report     results and the checkers' verdict
+//! capability, orphans, host: prerequisites, cleanup after killed runs, host commands
 //! ```
-//! Another program in this crate, `tidemark-link` (`./x link`), lets no faults happen: it puts any command of `tidemark` between two
-//! regions with a link of a given length.
+//! The second binary, `tidemark-link` (`./x link`), injects no faults. It runs any `tidemark` command against two
+//! regions joined by a WAN link with a given round-trip time.
 //!
-//! **May not know:** the server's insides. It sees what an application, an operator and the machine see.
+//! **May not know:** server internals. It observes only what an application, an operator and the operating system can.
 //!
-//! When you add a fault: it must show that it had an effect, or the run fails; and it heals itself before it returns.
+//! A new fault must return evidence of its effect, or the run fails, and must be healed before it returns.
 
-pub mod arena;
 pub mod capability;
-pub mod crossed;
+pub mod cluster;
 pub mod disk;
 pub mod expect;
+pub mod fake_clock;
 pub mod fault;
 pub mod host;
+pub mod link_counts;
 pub mod load;
+pub mod monitor;
 pub mod network;
+pub mod operator;
 pub mod options;
 pub mod orphans;
 pub mod plan;
@@ -36,8 +39,5 @@ pub mod progress;
 pub mod report;
 pub mod run;
 pub mod shim;
-pub mod stage;
 pub mod tun;
 pub mod wan;
-pub mod watch;
-pub mod wrong_time;

@@ -1,53 +1,53 @@
-//! What crossed each link, by the counts that replicas keep on their disks (O13).
+//! Counts the row mutations that crossed each replication link, from the replicas' durable counters (O13).
 //!
 //! ```text
-//! origin   rows_local            ──feed, link──>   peer   rows_from[origin]        of each tablet the replica that applied most
+//! origin: rows_local ──feed, link──> peer: rows_from[origin]     per tablet, from the most advanced replica
 //! ```
-//! What a node says of its links will not do: those counts begin anew with its process. Whether a row mutation of a third region
-//! came over a link cannot be seen from outside; with two regions it would be one that came back, and the counts would differ.
+//! A node's link metrics are unsuitable because they reset on restart. Mutations of a third region cannot be observed
+//! from outside. With two regions such a mutation would be an echo, which makes the counts differ.
 
-use crate::arena::{Arena, At};
+use crate::cluster::{Cluster, NodeRef};
+use crate::monitor::{Monitor, NodeStatus, ReplicaStatus};
+use crate::operator::REPLICATED;
 use crate::plan::REGIONS;
-use crate::stage::REPLICATED;
-use crate::watch::{Page, TabletPage, Watch};
 use anyhow::Result;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tidemark_checkers::history::{FinalState, LinkCount};
 
-/// After this, links that do not count alike are a finding: equal digests do not say that every replica has applied what came
-/// last, and what a client gave up may still arrive.
-const ALIKE_MAX: Duration = Duration::from_secs(10);
-/// All servers answer within this, on a machine ten times slower too.
-const ANSWER_MAX: Duration = Duration::from_secs(30);
+/// Timeout for collecting every server's status. Allows for a machine ten times slower.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Adds to each region's final state what came over its incoming links.
-pub async fn count(arena: &Arena, watch: &Watch, finals: &mut [FinalState]) -> Result<()> {
+/// Adds the counts of each region's incoming links to its final state.
+///
+/// Waits up to `limit` for the counts to match: equal digests do not imply that every replica has applied the last
+/// entry, and a write that its client abandoned may still arrive.
+pub async fn count(cluster: &Cluster, monitor: &Monitor, finals: &mut [FinalState], limit: Duration) -> Result<()> {
     let began = Instant::now();
     loop {
-        let pages = watch.fresh_pages(&arena.all(), ANSWER_MAX).await?;
+        let statuses = monitor.fresh_statuses(&cluster.all(), STATUS_TIMEOUT).await?;
         for (region, state) in finals.iter_mut().enumerate() {
-            state.links = links(region, &pages);
+            state.links = links(region, &statuses);
         }
         let mut all = finals.iter().flat_map(|state| &state.links);
-        if all.all(|link| link.applied == link.originated) || began.elapsed() >= ALIKE_MAX {
+        if all.all(|link| link.applied == link.originated) || began.elapsed() >= limit {
             return Ok(());
         }
     }
 }
 
 /// The incoming links of a region.
-fn links(region: usize, pages: &[(At, Page)]) -> Vec<LinkCount> {
+fn links(region: usize, statuses: &[(NodeRef, NodeStatus)]) -> Vec<LinkCount> {
     let origin = 1 - region;
     let count = |table: &&str| {
         let number = u16::try_from(origin + 1).expect("there are two regions");
-        let (made, here) = (replicas(origin, table, pages), replicas(region, table, pages));
-        let arrived = here.iter().filter_map(|tablet| tablet.rows_from.get(&number));
+        let (at_origin, local) = (replicas(origin, table, statuses), replicas(region, table, statuses));
+        let arrived = local.iter().filter_map(|tablet| tablet.rows_from.get(&number));
         LinkCount {
             table: (*table).to_owned(),
             origin: REGIONS[origin].to_owned(),
             peer: REGIONS[region].to_owned(),
-            originated: made.iter().map(|tablet| tablet.rows_local).sum(),
+            originated: at_origin.iter().map(|tablet| tablet.rows_local).sum(),
             applied: arrived.sum(),
             foreign: 0,
         }
@@ -55,11 +55,14 @@ fn links(region: usize, pages: &[(At, Page)]) -> Vec<LinkCount> {
     REPLICATED.iter().map(count).collect()
 }
 
-/// Of each tablet of a table the replica that has applied most.
-fn replicas<'a>(region: usize, table: &str, pages: &'a [(At, Page)]) -> Vec<&'a TabletPage> {
-    let mut most: BTreeMap<u64, &TabletPage> = BTreeMap::new();
-    let here = pages.iter().filter(|(at, _)| at.region == region);
-    for tablet in here.flat_map(|(_, page)| &page.tablets).filter(|t| t.table == table) {
+/// For each tablet of a table, the replica with the highest applied index.
+fn replicas<'a>(region: usize, table: &str, statuses: &'a [(NodeRef, NodeStatus)]) -> Vec<&'a ReplicaStatus> {
+    let mut most: BTreeMap<u64, &ReplicaStatus> = BTreeMap::new();
+    let local = statuses.iter().filter(|(at, _)| at.region == region);
+    for tablet in local
+        .flat_map(|(_, status)| &status.tablets)
+        .filter(|t| t.table == table)
+    {
         let known = most.entry(tablet.tablet).or_insert(tablet);
         if tablet.applied > known.applied {
             *known = tablet;
@@ -72,40 +75,42 @@ fn replicas<'a>(region: usize, table: &str, pages: &'a [(At, Page)]) -> Vec<&'a 
 mod tests {
     use super::*;
 
-    fn page(region: usize, node: u64, tablets: &[(u64, u64, u64, u64)]) -> (At, Page) {
-        let tablets = tablets.iter().map(|(tablet, applied, rows_local, came)| TabletPage {
-            tablet: *tablet,
-            table: REPLICATED[0].to_owned(),
-            applied: Some(*applied),
-            rows_local: *rows_local,
-            rows_from: BTreeMap::from([(2 - region as u16, *came)]),
-            ..TabletPage::default()
-        });
-        let page = Page {
+    fn status(region: usize, node: u64, tablets: &[(u64, u64, u64, u64)]) -> (NodeRef, NodeStatus) {
+        let tablets = tablets
+            .iter()
+            .map(|(tablet, applied, rows_local, rows_from)| ReplicaStatus {
+                tablet: *tablet,
+                table: REPLICATED[0].to_owned(),
+                applied: Some(*applied),
+                rows_local: *rows_local,
+                rows_from: BTreeMap::from([(2 - region as u16, *rows_from)]),
+                ..ReplicaStatus::default()
+            });
+        let status = NodeStatus {
             tablets: tablets.collect(),
-            ..Page::default()
+            ..NodeStatus::default()
         };
-        (At { region, node }, page)
+        (NodeRef { region, node }, status)
     }
 
     #[test]
     fn the_replica_that_is_ahead_counts_and_tablets_add_up() {
-        let pages = [
-            page(0, 1, &[(7, 90, 50, 8), (8, 10, 5, 1)]),
-            page(0, 2, &[(7, 80, 40, 7)]),
-            page(1, 1, &[(3, 30, 8, 44)]),
-            page(1, 2, &[(3, 31, 9, 55)]),
+        let statuses = [
+            status(0, 1, &[(7, 90, 50, 8), (8, 10, 5, 1)]),
+            status(0, 2, &[(7, 80, 40, 7)]),
+            status(1, 1, &[(3, 30, 8, 44)]),
+            status(1, 2, &[(3, 31, 9, 55)]),
         ];
-        let east = &links(0, &pages)[0];
+        let east = &links(0, &statuses)[0];
         assert_eq!((&*east.origin, east.originated, east.applied), ("west", 9, 9));
-        let west = &links(1, &pages)[0];
+        let west = &links(1, &statuses)[0];
         assert_eq!((&*west.origin, west.originated, west.applied), ("east", 55, 55));
     }
 
     #[test]
     fn what_did_not_cross_shows() {
-        let pages = [page(0, 1, &[(7, 90, 50, 8)]), page(1, 1, &[(3, 30, 8, 49)])];
-        let west = &links(1, &pages)[0];
+        let statuses = [status(0, 1, &[(7, 90, 50, 8)]), status(1, 1, &[(3, 30, 8, 49)])];
+        let west = &links(1, &statuses)[0];
         assert_eq!((west.originated, west.applied), (50, 49));
     }
 }

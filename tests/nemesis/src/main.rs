@@ -1,10 +1,10 @@
-//! `tidemark-nemesis`: checks what the machine can do, runs, prints the report, removes what it made.
+//! `tidemark-nemesis`: checks prerequisites, runs the plan, prints the report and cleans up.
 
 use anyhow::{Context, Result};
 use clap::Parser;
 use std::path::Path;
 use std::process::ExitCode;
-use tidemark_nemesis::arena::run_name;
+use tidemark_nemesis::cluster::run_name;
 use tidemark_nemesis::options::Options;
 use tidemark_nemesis::plan::Plan;
 use tidemark_nemesis::progress::Progress;
@@ -18,7 +18,7 @@ fn main() -> ExitCode {
         print!("{plan}");
         return ExitCode::SUCCESS;
     }
-    match perform(&options, &plan) {
+    match execute(&options, &plan) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -29,11 +29,11 @@ fn main() -> ExitCode {
     }
 }
 
-fn perform(options: &Options, plan: &Plan) -> Result<bool> {
+fn execute(options: &Options, plan: &Plan) -> Result<bool> {
     if options.without_root {
         eprintln!(
-            "without root: servers on loopback and in plain directories; left out: partitions, the link between the regions, \
-             power loss, full disks. Profiles: {}",
+            "without root: servers use loopback and plain directories, so there are no network, power-loss or \
+             disk-full faults. Profiles: {}",
             capability::rootless().join(", ")
         );
     } else {
@@ -43,11 +43,11 @@ fn perform(options: &Options, plan: &Plan) -> Result<bool> {
     eprint!("{plan}");
     let prefix = format!("tidemark-nemesis-{}-", std::process::id());
     let dir = tempfile::Builder::new().prefix(&prefix).tempdir()?;
-    let outcome = in_place(options, plan, dir.path());
+    let outcome = run_in_namespace(options, plan, dir.path());
     let good = outcome.as_ref().is_ok_and(|report| report.ok);
     if options.keep || !good {
         let kept = dir.keep();
-        // The disks are unmounted by now; their images hold what the nodes had.
+        // The disks are unmounted by now. Their images hold the nodes' data.
         eprintln!(
             "configurations, logs, data and history.jsonl are kept in {}",
             kept.display()
@@ -57,29 +57,29 @@ fn perform(options: &Options, plan: &Plan) -> Result<bool> {
     Ok(good)
 }
 
-/// Runs with all threads at the clients' place: this one moves there first, and threads stand where their parent stood.
-fn in_place(options: &Options, plan: &Plan, dir: &Path) -> Result<Report> {
+/// Enters the clients' network namespace and runs the plan. The runtime's threads inherit the namespace.
+fn run_in_namespace(options: &Options, plan: &Plan, dir: &Path) -> Result<Report> {
     let progress = Progress::new();
     let network = match options.without_root {
         true => None,
         false => Some(network::Network::build_for(options, &run_name(std::process::id()))?),
     };
-    let place = network.as_ref().map(|n| n.client_place()).transpose()?;
-    if let Some(place) = &place {
-        network::enter(place)?;
+    let namespace = network.as_ref().map(|n| n.client_namespace()).transpose()?;
+    if let Some(namespace) = &namespace {
+        network::enter(namespace)?;
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(4)
         .enable_all()
         .build()
-        .context("no runtime")?;
+        .context("cannot start the runtime")?;
     let outcome = runtime.block_on(async {
         tokio::select! {
             outcome = run::run(options, plan, network, dir, &progress) => outcome,
             _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
         }
     });
-    // Tasks that are left hold servers, disks and network; they go with the runtime.
+    // Remaining tasks hold the servers, disks and network. Shutting the runtime down releases them.
     runtime.shutdown_timeout(std::time::Duration::from_secs(10));
     outcome
 }

@@ -1,9 +1,8 @@
-//! What the servers say of themselves while the run goes on: who leads what, what troubles them, which marks they left.
+//! Polls the servers' status pages for leaders, errors and coverage marks.
 //!
-//! Status pages are asked several times a second. A mark that is left between the last question and a kill -9 is not
-//! seen; a run is long enough for that not to matter.
+//! A mark that is hit between the last poll and a kill -9 is missed. Runs are long enough for that not to matter.
 
-use crate::arena::{Arena, At};
+use crate::cluster::{Cluster, NodeRef};
 use crate::plan::{NODES, Target};
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
@@ -13,59 +12,59 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidemark_harness::ready::http_get;
 
-/// Between two questions to one server.
-const EVERY: Duration = Duration::from_millis(150);
-/// A page that takes longer is no answer.
-const ANSWER_MAX: Duration = Duration::from_millis(700);
+/// Polling interval per server.
+const POLL_INTERVAL: Duration = Duration::from_millis(150);
+/// Timeout of one poll.
+const POLL_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// A status page, as far as it matters here.
+/// The relevant fields of a node's status page.
 #[derive(Clone, Debug, Default, Deserialize)]
-pub struct Page {
-    /// What is wrong with the node; empty = nothing.
+pub struct NodeStatus {
+    /// The node's error, or empty if it is healthy.
     #[serde(default)]
     pub error: String,
-    /// Writes are rejected.
+    /// Whether the node rejects writes for lack of disk space.
     #[serde(default)]
     pub disk_low: bool,
     /// Replicas.
     #[serde(default)]
-    pub tablets: Vec<TabletPage>,
-    /// Marks of the process, by name.
+    pub tablets: Vec<ReplicaStatus>,
+    /// The process's coverage marks, by name.
     #[serde(default)]
     pub marks: BTreeMap<String, u64>,
 }
 
-/// A replica on a status page.
+/// The status of one replica.
 #[derive(Clone, Debug, Default, Deserialize)]
-pub struct TabletPage {
-    /// Its tablet.
+pub struct ReplicaStatus {
+    /// The tablet ID.
     pub tablet: u64,
-    /// The table that this is a part of.
+    /// The tablet's table.
     #[serde(default)]
     pub table: String,
-    /// `Leader`, `Follower`, ….
+    /// The Raft role, such as `Leader` or `Follower`.
     pub role: String,
-    /// In that term.
+    /// The Raft term.
     pub term: u64,
-    /// The last entry that it has applied.
+    /// The applied index.
     #[serde(default)]
     pub applied: Option<u64>,
-    /// The last entry of its log.
+    /// The last log index.
     #[serde(default)]
     pub last: Option<u64>,
-    /// The last entry that its log no longer has.
+    /// The last purged log index.
     #[serde(default)]
     pub purged: Option<u64>,
-    /// Row mutations that its region made of it.
+    /// Row mutations that originated in this region.
     #[serde(default)]
     pub rows_local: u64,
-    /// Row mutations that came from peers, by the number of their region.
+    /// Row mutations received from peers, by region ID.
     #[serde(default)]
     pub rows_from: BTreeMap<u16, u64>,
 }
 
-/// Who led a tablet, in which term. In order: elections that collide make two leaders in one term number, of which the later one has
-/// the greater id.
+/// A tablet's leader and term, ordered by recency. Colliding elections can produce two leaders with the same term
+/// number, and the later one has the higher node ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Leadership {
     /// The term.
@@ -78,97 +77,97 @@ pub struct Leadership {
 pub type Leaders = BTreeMap<u64, Leadership>;
 
 #[derive(Debug, Default)]
-struct Seen {
-    /// With the moment at which each was asked for.
-    pages: BTreeMap<At, (Instant, Page)>,
-    /// The newest leadership of each tablet of each region that its own leader reported.
+struct State {
+    /// Each server's latest status, with the time of its request.
+    statuses: BTreeMap<NodeRef, (Instant, NodeStatus)>,
+    /// The latest leadership that each tablet's leader reported, by region.
     leaders: BTreeMap<usize, Leaders>,
-    /// Marks of processes that ended, and of those that run.
+    /// Marks of exited processes, and of running ones.
     marks_before: BTreeMap<String, u64>,
-    marks_now: BTreeMap<At, BTreeMap<String, u64>>,
+    marks_now: BTreeMap<NodeRef, BTreeMap<String, u64>>,
     changes: u64,
 }
 
-/// The watcher.
+/// The latest observed state of all servers. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub struct Watch {
-    seen: Arc<Mutex<Seen>>,
+pub struct Monitor {
+    state: Arc<Mutex<State>>,
 }
 
-impl Watch {
-    /// Asks every server again and again. Ends when it is dropped.
-    pub async fn run(self, arena: Arc<Arena>) {
-        let asking = arena.all().into_iter().map(|at| {
-            let (arena, watch) = (arena.clone(), self.clone());
+impl Monitor {
+    /// Polls every server until the future is dropped.
+    pub async fn run(self, cluster: Arc<Cluster>) {
+        let pollers = cluster.all().into_iter().map(|at| {
+            let (cluster, monitor) = (cluster.clone(), self.clone());
             async move {
                 loop {
-                    let asked = Instant::now();
-                    let answer = http_get(arena.admin(at), "/status");
-                    if let Ok(Ok((200, body))) = tokio::time::timeout(ANSWER_MAX, answer).await
-                        && let Ok(page) = serde_json::from_str(&body)
+                    let requested = Instant::now();
+                    let response = http_get(cluster.admin(at), "/status");
+                    if let Ok(Ok((200, body))) = tokio::time::timeout(POLL_TIMEOUT, response).await
+                        && let Ok(status) = serde_json::from_str(&body)
                     {
-                        watch.note(at, asked, page);
+                        monitor.record(at, requested, status);
                     }
-                    tokio::time::sleep(EVERY).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             }
         });
-        futures::future::join_all(asking).await;
+        futures::future::join_all(pollers).await;
     }
 
-    fn note(&self, at: At, asked: Instant, page: Page) {
-        let mut guard = self.seen.lock();
-        let seen = &mut *guard;
-        for tablet in page.tablets.iter().filter(|t| t.role == "Leader") {
+    fn record(&self, at: NodeRef, requested: Instant, status: NodeStatus) {
+        let mut guard = self.state.lock();
+        let state = &mut *guard;
+        for tablet in status.tablets.iter().filter(|t| t.role == "Leader") {
             let new = Leadership {
                 term: tablet.term,
                 node: at.node,
             };
-            let old = seen
+            let old = state
                 .leaders
                 .entry(at.region)
                 .or_default()
                 .entry(tablet.tablet)
                 .or_insert(new);
             if new > *old {
-                seen.changes += u64::from(new.node != old.node);
+                state.changes += u64::from(new.node != old.node);
                 *old = new;
             }
         }
-        // Marks only rise, so fewer of one means another process.
-        let before = seen.marks_now.insert(at, page.marks.clone()).unwrap_or_default();
+        // Marks only increase, so a lower count means that the process restarted.
+        let before = state.marks_now.insert(at, status.marks.clone()).unwrap_or_default();
         if before
             .iter()
-            .any(|(name, count)| page.marks.get(name).unwrap_or(&0) < count)
+            .any(|(name, count)| status.marks.get(name).unwrap_or(&0) < count)
         {
             for (name, count) in before {
-                *seen.marks_before.entry(name).or_default() += count;
+                *state.marks_before.entry(name).or_default() += count;
             }
         }
-        seen.pages.insert(at, (asked, page));
+        state.statuses.insert(at, (requested, status));
     }
 
-    /// The last page of a server, if it is not older than `age`.
-    pub fn page(&self, at: At, age: Duration) -> Option<Page> {
-        let seen = self.seen.lock();
-        let (when, page) = seen.pages.get(&at)?;
-        (when.elapsed() <= age).then(|| page.clone())
+    /// A server's latest status, if it is not older than `age`.
+    pub fn status(&self, at: NodeRef, age: Duration) -> Option<NodeStatus> {
+        let state = self.state.lock();
+        let (when, status) = state.statuses.get(&at)?;
+        (when.elapsed() <= age).then(|| status.clone())
     }
 
-    /// A page that was asked for after this call.
-    pub fn page_since(&self, at: At, since: Instant) -> Option<Page> {
-        let seen = self.seen.lock();
-        let (when, page) = seen.pages.get(&at)?;
-        (*when > since).then(|| page.clone())
+    /// A server's latest status, if it was requested after `since`.
+    pub fn status_since(&self, at: NodeRef, since: Instant) -> Option<NodeStatus> {
+        let state = self.state.lock();
+        let (when, status) = state.statuses.get(&at)?;
+        (*when > since).then(|| status.clone())
     }
 
-    /// Pages of all of them that were asked for after this call; waits for them.
-    pub async fn fresh_pages(&self, of: &[At], limit: Duration) -> Result<Vec<(At, Page)>> {
+    /// Waits for a status from each server that was requested after this call.
+    pub async fn fresh_statuses(&self, of: &[NodeRef], limit: Duration) -> Result<Vec<(NodeRef, NodeStatus)>> {
         let since = Instant::now();
         loop {
-            let pages = of.iter().map(|at| Some((*at, self.page_since(*at, since)?)));
-            if let Some(pages) = pages.collect() {
-                return Ok(pages);
+            let statuses = of.iter().map(|at| Some((*at, self.status_since(*at, since)?)));
+            if let Some(statuses) = statuses.collect() {
+                return Ok(statuses);
             }
             ensure!(
                 since.elapsed() < limit,
@@ -178,28 +177,28 @@ impl Watch {
         }
     }
 
-    /// Leaders of a region's tablets, as last reported by themselves.
+    /// The self-reported leaders of a region's tablets.
     pub fn leaders(&self, region: usize) -> Leaders {
-        self.seen.lock().leaders.get(&region).cloned().unwrap_or_default()
+        self.state.lock().leaders.get(&region).cloned().unwrap_or_default()
     }
 
-    /// How often a tablet was seen to have another leader than before.
+    /// The number of observed leader changes.
     pub fn leader_changes(&self) -> u64 {
-        self.seen.lock().changes
+        self.state.lock().changes
     }
 
-    /// All marks of all processes, by name.
+    /// The coverage marks summed over all processes.
     pub fn marks(&self) -> BTreeMap<String, u64> {
-        let seen = self.seen.lock();
-        let mut all = seen.marks_before.clone();
-        for (name, count) in seen.marks_now.values().flatten() {
+        let state = self.state.lock();
+        let mut all = state.marks_before.clone();
+        for (name, count) in state.marks_now.values().flatten() {
             *all.entry(name.clone()).or_default() += count;
         }
         all
     }
 
-    /// The node that a target is now.
-    pub fn who(&self, target: Target) -> Result<At> {
+    /// Resolves a role to the node that has it now.
+    pub fn resolve(&self, target: Target) -> Result<NodeRef> {
         let region = target.region();
         let leaders = self.leaders(region);
         let led = |node: u64| leaders.values().filter(|l| l.node == node).count();
@@ -208,15 +207,15 @@ impl Watch {
             Target::Follower(_) => (1..=NODES).min_by_key(|n| led(*n)),
         };
         let node = node.context("a region has nodes")?;
-        Ok(At { region, node })
+        Ok(NodeRef { region, node })
     }
 
-    /// Waits until a tablet that `old` led has a later leader than in `before`; says which went where.
-    pub async fn successor(&self, old: At, before: &Leaders, limit: Duration) -> Option<String> {
+    /// Waits until a tablet that `old` led in `before` has a new leader, and describes the change.
+    pub async fn wait_for_leader_change(&self, old: NodeRef, before: &Leaders, limit: Duration) -> Option<String> {
         let began = Instant::now();
         loop {
-            if let Some(said) = self.succeeded(old, before) {
-                return Some(said);
+            if let Some(change) = self.leader_change(old, before) {
+                return Some(change);
             }
             if began.elapsed() >= limit {
                 return None;
@@ -225,8 +224,8 @@ impl Watch {
         }
     }
 
-    /// The same without waiting.
-    pub fn succeeded(&self, old: At, before: &Leaders) -> Option<String> {
+    /// Like [`Monitor::wait_for_leader_change`], without waiting.
+    pub fn leader_change(&self, old: NodeRef, before: &Leaders) -> Option<String> {
         let now = self.leaders(old.region);
         before
             .iter()
@@ -247,46 +246,50 @@ impl Watch {
 mod tests {
     use super::*;
 
-    fn page(tablet: u64, role: &str, term: u64, tails: u64) -> Page {
-        Page {
-            tablets: vec![TabletPage {
+    fn status(tablet: u64, role: &str, term: u64, tails: u64) -> NodeStatus {
+        NodeStatus {
+            tablets: vec![ReplicaStatus {
                 tablet,
                 role: role.into(),
                 term,
-                ..TabletPage::default()
+                ..ReplicaStatus::default()
             }],
             marks: BTreeMap::from([("tail torn".to_owned(), tails)]),
-            ..Page::default()
+            ..NodeStatus::default()
         }
     }
 
     #[test]
-    fn leaders_follow_terms_and_not_the_order_of_answers() {
-        let watch = Watch::default();
-        let at = |node| At { region: 0, node };
-        watch.note(at(1), Instant::now(), page(7, "Leader", 3, 0));
-        let before = watch.leaders(0);
-        assert_eq!(watch.who(Target::Leader(0)).unwrap(), at(1));
-        assert_ne!(watch.who(Target::Follower(0)).unwrap(), at(1));
-        watch.note(at(2), Instant::now(), page(7, "Leader", 5, 0));
-        watch.note(at(1), Instant::now(), page(7, "Leader", 3, 0));
-        assert_eq!(watch.who(Target::Leader(0)).unwrap(), at(2));
-        assert!(watch.succeeded(at(1), &before).is_some_and(|s| s.contains("term 5")));
-        assert!(watch.succeeded(at(3), &before).is_none());
-        assert_eq!(watch.leader_changes(), 1);
-        let before = watch.leaders(0);
-        watch.note(at(3), Instant::now(), page(7, "Leader", 5, 0));
-        watch.note(at(2), Instant::now(), page(7, "Leader", 5, 0));
-        assert!(watch.succeeded(at(2), &before).is_some(), "the election collided");
+    fn leaders_follow_terms_not_response_order() {
+        let monitor = Monitor::default();
+        let at = |node| NodeRef { region: 0, node };
+        monitor.record(at(1), Instant::now(), status(7, "Leader", 3, 0));
+        let before = monitor.leaders(0);
+        assert_eq!(monitor.resolve(Target::Leader(0)).unwrap(), at(1));
+        assert_ne!(monitor.resolve(Target::Follower(0)).unwrap(), at(1));
+        monitor.record(at(2), Instant::now(), status(7, "Leader", 5, 0));
+        monitor.record(at(1), Instant::now(), status(7, "Leader", 3, 0));
+        assert_eq!(monitor.resolve(Target::Leader(0)).unwrap(), at(2));
+        assert!(
+            monitor
+                .leader_change(at(1), &before)
+                .is_some_and(|s| s.contains("term 5"))
+        );
+        assert!(monitor.leader_change(at(3), &before).is_none());
+        assert_eq!(monitor.leader_changes(), 1);
+        let before = monitor.leaders(0);
+        monitor.record(at(3), Instant::now(), status(7, "Leader", 5, 0));
+        monitor.record(at(2), Instant::now(), status(7, "Leader", 5, 0));
+        assert!(monitor.leader_change(at(2), &before).is_some(), "the election collided");
     }
 
     #[test]
     fn marks_of_processes_that_ended_still_count() {
-        let watch = Watch::default();
-        let at = At { region: 0, node: 1 };
-        watch.note(at, Instant::now(), page(1, "Follower", 1, 2));
-        watch.note(at, Instant::now(), page(1, "Follower", 1, 3));
-        watch.note(at, Instant::now(), page(1, "Follower", 1, 1));
-        assert_eq!(watch.marks()["tail torn"], 4);
+        let monitor = Monitor::default();
+        let at = NodeRef { region: 0, node: 1 };
+        monitor.record(at, Instant::now(), status(1, "Follower", 1, 2));
+        monitor.record(at, Instant::now(), status(1, "Follower", 1, 3));
+        monitor.record(at, Instant::now(), status(1, "Follower", 1, 1));
+        assert_eq!(monitor.marks()["tail torn"], 4);
     }
 }

@@ -1,4 +1,4 @@
-//! Network namespaces of one run: a hub per region with its nodes around it, one place for clients, a link between hubs.
+//! The network namespaces of a run: one per node, one hub per region, and one for the clients.
 //!
 //! ```text
 //!  client ──eth0──┐                                        ┌──eth1── client
@@ -6,46 +6,46 @@
 //!  east 2 ──eth0──┼── bridge, east hub ─wan0═══wan0─ west hub, bridge ──┼── west 2
 //!  east 3 ──eth0──┘                  (wan.rs)              └──eth0── west 3
 //! ```
-//! Clients stand in both regions, not behind the link: while it is cut both regions take writes, which is the harder
-//! case for what comes together afterwards. All names carry the run's number, all devices live inside the namespaces,
-//! and removing the namespaces removes everything.
+//! Clients connect directly to both regions, not through the WAN link. Both regions therefore accept writes while the
+//! link is cut, which is the harder case for convergence. Every name carries the run's prefix and every device lives in
+//! a namespace, so deleting the namespaces removes everything.
 
 use crate::host::{attempt, run};
 use crate::options::Options;
 use crate::plan::NODES;
-use crate::wan::{self, Wan, Weather};
+use crate::wan::{self, Conditions, Wan};
 use anyhow::{Context, Result};
 use std::fs::File;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// In good weather the link is that long.
-const LINK: Weather = Weather {
+/// The WAN link's conditions when there is no fault.
+const LINK: Conditions = Conditions {
     delay: Duration::from_millis(5),
     jitter: Duration::from_millis(1),
     loss_per_million: 0,
     blackhole: false,
 };
-/// The regions' numbers of the third byte in 10.61.x.0/24; no address is seen outside the namespaces.
+/// Each region uses 10.61.x.0/24. No address is visible outside the namespaces.
 const NET: [u8; 2] = [10, 61];
-/// The hub's own number in each region's network.
+/// The hub's host number in each region's subnet.
 const HUB: u8 = 254;
-/// The clients' number in each region's network.
+/// The clients' host number in each region's subnet.
 const CLIENT: u8 = 100;
 /// Where iproute2 keeps namespaces.
 const NAMESPACES: &str = "/run/netns";
-/// The chain that holds all cuts of a node.
+/// Prefix of the iptables chains that hold a node's DROP rules.
 const CUTS: &str = "TIDEMARK";
 
-/// What of a node's traffic is cut.
+/// The directions of a node's traffic to drop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
     /// Both directions.
     Both,
-    /// Nothing arrives, everything leaves.
+    /// Incoming packets only.
     Incoming,
-    /// Everything arrives, nothing leaves.
+    /// Outgoing packets only.
     Outgoing,
 }
 
@@ -58,9 +58,9 @@ pub struct Network {
 }
 
 impl Network {
-    /// Makes everything for two regions of `nodes` nodes each. What a failure leaves half made is removed.
-    pub fn build(prefix: &str, nodes: usize, seed: u64, weather: Weather) -> Result<Network> {
-        let built = lay_out(prefix, nodes).and_then(|()| join(prefix, seed, weather));
+    /// Creates the network for two regions of `nodes` nodes each. Cleans up after a failure.
+    pub fn build(prefix: &str, nodes: usize, seed: u64, conditions: Conditions) -> Result<Network> {
+        let built = create_namespaces(prefix, nodes).and_then(|()| join(prefix, seed, conditions));
         match built {
             Ok(wan) => Ok(Network {
                 prefix: prefix.to_owned(),
@@ -74,14 +74,14 @@ impl Network {
         }
     }
 
-    /// The network of a run with those options.
+    /// Creates the network of a nemesis run.
     pub fn build_for(options: &Options, prefix: &str) -> Result<Network> {
-        Network::build(prefix, NODES as usize, options.seed, LINK).context("the network cannot be made")
+        Network::build(prefix, NODES as usize, options.seed, LINK).context("cannot create the network")
     }
 
-    /// A network whose link is as long as is said.
-    pub fn with_link(prefix: &str, seed: u64, weather: Weather) -> Result<Network> {
-        Network::build(prefix, NODES as usize, seed, weather).context("the network cannot be made")
+    /// Creates a network with the given WAN conditions.
+    pub fn with_link(prefix: &str, seed: u64, conditions: Conditions) -> Result<Network> {
+        Network::build(prefix, NODES as usize, seed, conditions).context("cannot create the network")
     }
 
     /// The link between the regions.
@@ -89,40 +89,40 @@ impl Network {
         &self.wan
     }
 
-    /// Words to put before a command so that it runs at that node's place, with the same process id.
+    /// A command prefix that runs a program in the node's namespace without changing its process ID.
     pub fn launcher(&self, region: usize, node: u64) -> Vec<String> {
-        let place = namespace_path(&node_name(&self.prefix, region, node));
-        vec!["nsenter".into(), format!("--net={}", place.display()), "--".into()]
+        let namespace = namespace_path(&node_name(&self.prefix, region, node));
+        vec!["nsenter".into(), format!("--net={}", namespace.display()), "--".into()]
     }
 
-    /// Opens the clients' place, for threads to move into.
-    pub fn client_place(&self) -> Result<File> {
+    /// Opens the clients' namespace, for use with [`enter`].
+    pub fn client_namespace(&self) -> Result<File> {
         let path = namespace_path(&client_name(&self.prefix));
         File::open(&path).with_context(|| format!("cannot open {}", path.display()))
     }
 
-    /// Cuts a node off from its neighbours in the region and, if `everybody`, from clients and the other region too.
-    pub fn cut(&self, region: usize, node: u64, cut: Cut, everybody: bool) -> Result<()> {
+    /// Partitions a node from the rest of its region and, if `total`, from clients and the other region too.
+    pub fn cut(&self, region: usize, node: u64, cut: Cut, total: bool) -> Result<()> {
         let name = node_name(&self.prefix, region, node);
         let others: Vec<String> = (1..=self.nodes as u64)
             .filter(|n| *n != node)
             .map(|n| node_address(region, n).to_string())
             .collect();
-        let others = if everybody {
+        let others = if total {
             "0.0.0.0/0".to_owned()
         } else {
             others.join(",")
         };
         let rules: &[(&str, &str, &str)] = &[("INPUT", "-i", "-s"), ("OUTPUT", "-o", "-d")];
         for (hook, device, side) in rules {
-            let wanted = match cut {
+            let applies = match cut {
                 Cut::Both => true,
                 Cut::Incoming => *hook == "INPUT",
                 Cut::Outgoing => *hook == "OUTPUT",
             };
-            if wanted {
+            if applies {
                 let chain = format!("{CUTS}-{hook}");
-                in_place(
+                in_namespace(
                     &name,
                     &[
                         "iptables", "-w", "-A", &chain, device, "eth0", side, &others, "-j", "DROP",
@@ -133,23 +133,26 @@ impl Network {
         Ok(())
     }
 
-    /// Takes all cuts of a node away and says how many packets they had dropped.
+    /// Removes a node's DROP rules and returns how many packets they dropped.
     pub fn heal(&self, region: usize, node: u64) -> Result<u64> {
         let name = node_name(&self.prefix, region, node);
         let mut dropped = 0;
         for hook in ["INPUT", "OUTPUT"] {
             let chain = format!("{CUTS}-{hook}");
-            dropped += dropped_packets(&in_place(&name, &["iptables", "-w", "-L", &chain, "-v", "-n", "-x"])?);
-            in_place(&name, &["iptables", "-w", "-F", &chain])?;
+            dropped += dropped_packets(&in_namespace(
+                &name,
+                &["iptables", "-w", "-L", &chain, "-v", "-n", "-x"],
+            )?);
+            in_namespace(&name, &["iptables", "-w", "-F", &chain])?;
         }
         Ok(dropped)
     }
 
-    /// Narrows the link to that many kilobits a second in both directions.
-    pub fn narrow(&self, kilobits: u32) -> Result<()> {
+    /// Limits the WAN link to `kilobits` per second in each direction.
+    pub fn throttle(&self, kilobits: u32) -> Result<()> {
         for region in 0..2 {
             let rate = format!("{kilobits}kbit");
-            in_place(
+            in_namespace(
                 &hub_name(&self.prefix, region),
                 &[
                     "tc", "qdisc", "replace", "dev", "wan0", "root", "tbf", "rate", &rate, "burst", "2kb", "latency",
@@ -160,21 +163,21 @@ impl Network {
         Ok(())
     }
 
-    /// How often a packet had to wait for the narrow link or was dropped.
-    pub fn held(&self) -> Result<u64> {
-        let mut held = 0;
+    /// The number of packets that the bandwidth limit delayed or dropped.
+    pub fn throttled(&self) -> Result<u64> {
+        let mut throttled = 0;
         for region in 0..2 {
             let hub = hub_name(&self.prefix, region);
-            let said = in_place(&hub, &["tc", "-s", "qdisc", "show", "dev", "wan0"])?;
-            held += number_after(&said, "overlimits ") + number_after(&said, "dropped ");
+            let output = in_namespace(&hub, &["tc", "-s", "qdisc", "show", "dev", "wan0"])?;
+            throttled += number_after(&output, "overlimits ") + number_after(&output, "dropped ");
         }
-        Ok(held)
+        Ok(throttled)
     }
 
-    /// Widens the link again.
-    pub fn widen(&self) -> Result<()> {
+    /// Removes the bandwidth limit.
+    pub fn unthrottle(&self) -> Result<()> {
         for region in 0..2 {
-            in_place(
+            in_namespace(
                 &hub_name(&self.prefix, region),
                 &["tc", "qdisc", "del", "dev", "wan0", "root"],
             )?;
@@ -201,13 +204,13 @@ fn in_net(region: usize, last: u8) -> Ipv4Addr {
     Ipv4Addr::new(NET[0], NET[1], third, last)
 }
 
-fn lay_out(prefix: &str, nodes: usize) -> Result<()> {
+fn create_namespaces(prefix: &str, nodes: usize) -> Result<()> {
     let client = client_name(prefix);
     add_namespace(&client)?;
     for region in 0..2 {
         let hub = hub_name(prefix, region);
         add_namespace(&hub)?;
-        in_place(&hub, &["sysctl", "-q", "-w", "net.ipv4.ip_forward=1"])?;
+        in_namespace(&hub, &["sysctl", "-q", "-w", "net.ipv4.ip_forward=1"])?;
         run("ip", &["-n", &hub, "link", "add", "bridge", "type", "bridge"])?;
         run("ip", &["-n", &hub, "link", "set", "bridge", "up"])?;
         address(&hub, "bridge", in_net(region, HUB))?;
@@ -219,8 +222,8 @@ fn lay_out(prefix: &str, nodes: usize) -> Result<()> {
             run("ip", &["-n", &name, "route", "add", "default", "via", &hub_address])?;
             for hook in ["INPUT", "OUTPUT"] {
                 let chain = format!("{CUTS}-{hook}");
-                in_place(&name, &["iptables", "-w", "-N", &chain])?;
-                in_place(&name, &["iptables", "-w", "-I", hook, "-j", &chain])?;
+                in_namespace(&name, &["iptables", "-w", "-N", &chain])?;
+                in_namespace(&name, &["iptables", "-w", "-I", hook, "-j", &chain])?;
             }
         }
         connect(&hub, "client", &client, &format!("eth{region}"), in_net(region, CLIENT))?;
@@ -228,17 +231,17 @@ fn lay_out(prefix: &str, nodes: usize) -> Result<()> {
     Ok(())
 }
 
-/// Makes the link's devices in the clients' place, attaches to them there, and moves them to the hubs: an attached device
-/// may be moved, and so nobody has to attach from two places.
-fn join(prefix: &str, seed: u64, weather: Weather) -> Result<Wan> {
+/// Creates the TUN devices in the clients' namespace, attaches to them, and then moves them to the hubs. An attached
+/// device can be moved, so only one namespace has to be entered.
+fn join(prefix: &str, seed: u64, conditions: Conditions) -> Result<Wan> {
     let client = client_name(prefix);
     for device in ["wan-first", "wan-second"] {
         run("ip", &["-n", &client, "tuntap", "add", "dev", device, "mode", "tun"])?;
     }
-    let place = File::open(namespace_path(&client))?;
-    // A thread of its own: whoever calls this stays where it is.
+    let namespace = File::open(namespace_path(&client))?;
+    // Use a separate thread, so that the caller stays in its namespace.
     let attached = std::thread::spawn(move || {
-        enter(&place)?;
+        enter(&namespace)?;
         wan::attach_both("wan-first", "wan-second")
     });
     let (first, second) = attached
@@ -252,14 +255,14 @@ fn join(prefix: &str, seed: u64, weather: Weather) -> Result<Wan> {
         let other = format!("{}/24", in_net(1 - region, 0));
         run("ip", &["-n", &hub, "route", "add", &other, "dev", "wan0"])?;
     }
-    Wan::start(first, second, seed, weather)
+    Wan::start(first, second, seed, conditions)
 }
 
-/// Moves the calling thread to a place: sockets that it opens from now on are there.
-pub fn enter(place: &File) -> Result<()> {
+/// Moves the calling thread into a network namespace. Sockets that it opens afterwards belong there.
+pub fn enter(namespace: &File) -> Result<()> {
     use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
     use std::os::fd::AsFd;
-    move_into_link_name_space(place.as_fd(), Some(LinkNameSpaceType::Network))
+    move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
         .context("cannot enter the network namespace")
 }
 
@@ -269,34 +272,34 @@ fn add_namespace(name: &str) -> Result<()> {
     Ok(())
 }
 
-/// A pair of devices: `port` on the hub's bridge, `device` with that address at the other place.
-fn connect(hub: &str, port: &str, place: &str, device: &str, at: Ipv4Addr) -> Result<()> {
+/// Creates a veth pair: `port` on the hub's bridge, and `device` with address `at` in the other namespace.
+fn connect(hub: &str, port: &str, namespace: &str, device: &str, at: Ipv4Addr) -> Result<()> {
     run(
         "ip",
         &[
-            "link", "add", port, "netns", hub, "type", "veth", "peer", "name", device, "netns", place,
+            "link", "add", port, "netns", hub, "type", "veth", "peer", "name", device, "netns", namespace,
         ],
     )?;
     run("ip", &["-n", hub, "link", "set", port, "master", "bridge"])?;
     run("ip", &["-n", hub, "link", "set", port, "up"])?;
-    address(place, device, at)?;
-    run("ip", &["-n", place, "link", "set", device, "up"])?;
+    address(namespace, device, at)?;
+    run("ip", &["-n", namespace, "link", "set", device, "up"])?;
     Ok(())
 }
 
-fn address(place: &str, device: &str, at: Ipv4Addr) -> Result<()> {
+fn address(namespace: &str, device: &str, at: Ipv4Addr) -> Result<()> {
     run(
         "ip",
-        &["-n", place, "address", "add", &format!("{at}/24"), "dev", device],
+        &["-n", namespace, "address", "add", &format!("{at}/24"), "dev", device],
     )?;
     Ok(())
 }
 
-fn in_place(name: &str, command: &[&str]) -> Result<String> {
+fn in_namespace(name: &str, command: &[&str]) -> Result<String> {
     run("ip", &[&["netns", "exec", name], command].concat())
 }
 
-/// Removes all namespaces of a run, whatever of them there is.
+/// Deletes whichever namespaces of a run exist.
 pub fn remove(prefix: &str, nodes: usize) {
     let mut names = vec![client_name(prefix)];
     for region in 0..2 {
@@ -347,9 +350,10 @@ mod tests {
 
     #[test]
     fn counters_are_read_from_what_the_tools_print() {
-        let listing = "Chain TIDEMARK-INPUT (1 references)\n    pkts      bytes target     prot opt in     out     source \
-                       destination\n      17     2040 DROP       0    --  eth0   *       10.61.1.2            0.0.0.0/0\n       3      \
-                       180 DROP       0    --  eth0   *       10.61.1.3            0.0.0.0/0\n";
+        let listing = "Chain TIDEMARK-INPUT (1 references)\n\
+                       pkts bytes target prot opt in   out source    destination\n  \
+                       17   2040  DROP   0    --  eth0 *   10.61.1.2 0.0.0.0/0\n  \
+                       3    180   DROP   0    --  eth0 *   10.61.1.3 0.0.0.0/0\n";
         assert_eq!(dropped_packets(listing), 20);
         assert_eq!(dropped_packets("Chain TIDEMARK-INPUT (1 references)\n"), 0);
         let qdisc = "qdisc tbf 8001: root refcnt 2 rate 1Mbit burst 16Kb lat 300ms\n Sent 100 bytes 2 pkt (dropped 5, \

@@ -1,7 +1,7 @@
-//! What an operator does before and after a run: tables, peers, replication; waiting until both regions are equal.
+//! Administrative steps around a run: creates peers and tables, waits for convergence and reads the final states.
 
 use crate::load::{
-    FAMILY, LATER_FAMILIES, PULSE, PULSE_SPLITS, Patience, REGISTERS, TELEMETRY, TELEMETRY_SPLIT, connect,
+    ADDED_FAMILIES, FAMILY, PROBE_SPLITS, PROBES, REGISTERS, RetryMode, TELEMETRY, TELEMETRY_SPLIT, connect,
 };
 use crate::plan::REGIONS;
 use anyhow::{Context, Result, ensure};
@@ -11,38 +11,38 @@ use tidemark_checkers::history::{self, FinalState, SeenRow, TableState};
 use tidemark_client::{Client, Digest, Family, Peer, Row, ScanRequest, TableSpec, now_micros};
 use tidemark_harness::ready::wait_for;
 
-/// Tables that both regions have.
+/// The replicated tables.
 pub const REPLICATED: [&str; 2] = [REGISTERS, TELEMETRY];
 
-/// Links run within this after they were made.
-const LINKED_MAX: Duration = Duration::from_secs(60);
+/// Timeout for new links to start streaming.
+const LINK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One client a region, for an operator.
+/// An admin client for each region.
 #[derive(Debug)]
-pub struct Stage {
+pub struct Operator {
     clients: Vec<Client>,
 }
 
-impl Stage {
-    /// Connects, introduces the regions to each other and makes the tables; returns when the links run.
-    pub async fn set_up(addresses: &[Vec<String>]) -> Result<Stage> {
+impl Operator {
+    /// Registers the regions as peers, creates the tables and waits until the links are streaming.
+    pub async fn set_up(addresses: &[Vec<String>]) -> Result<Operator> {
         let mut clients = Vec::new();
         for (region, of_region) in addresses.iter().enumerate() {
-            clients.push(connect(region, of_region, Patience::Steady).await?);
+            clients.push(connect(region, of_region, RetryMode::Idempotent).await?);
         }
-        let stage = Stage { clients };
+        let operator = Operator { clients };
         for (here, there) in [(0, 1), (1, 0)] {
             let peer = Peer {
                 name: REGIONS[there].to_owned(),
                 region: there as u32 + 1,
                 addresses: addresses[there].clone(),
             };
-            let added = stage.clients[here].admin().add_peer(peer).await;
+            let added = operator.clients[here].admin().add_peer(peer).await;
             added.with_context(|| format!("peer add in {}", REGIONS[here]))?;
         }
         for (name, splits) in [(REGISTERS, vec![]), (TELEMETRY, vec![TELEMETRY_SPLIT])] {
-            stage.create(0, name, &splits, Family::new(FAMILY)).await?;
-            let admin = stage.clients[0].admin();
+            operator.create(0, name, &splits, Family::new(FAMILY)).await?;
+            let admin = operator.clients[0].admin();
             admin
                 .enable_replication(name, REGIONS[1])
                 .await
@@ -53,16 +53,16 @@ impl Stage {
                 max_versions: Some(1),
                 ..Family::new(FAMILY)
             };
-            stage.create(region, PULSE, &PULSE_SPLITS, newest).await?;
+            operator.create(region, PROBES, &PROBE_SPLITS, newest).await?;
         }
-        wait_for("both links to run", LINKED_MAX, || stage.quiescent()).await?;
-        Ok(stage)
+        wait_for("both links to run", LINK_TIMEOUT, || operator.quiescent()).await?;
+        Ok(operator)
     }
 
     async fn create(&self, region: usize, name: &str, splits: &[&str], family: Family) -> Result<()> {
         let spec = TableSpec {
             split_at: splits.iter().map(|s| s.as_bytes().to_vec()).collect(),
-            // So that a lost answer can be asked again.
+            // Makes the request safe to retry.
             if_not_exists: true,
             ..TableSpec::new(name, [family])
         };
@@ -71,7 +71,7 @@ impl Stage {
         Ok(())
     }
 
-    /// `Some` if nothing is under way between the regions.
+    /// Succeeds if every link is streaming, without lag or quarantined rows.
     async fn quiescent(&self) -> Result<Option<()>> {
         for (client, name) in self.clients.iter().zip(REGIONS) {
             let links = client.admin().replication_status(None, false).await?;
@@ -91,9 +91,9 @@ impl Stage {
         Ok(Some(()))
     }
 
-    /// Waits until nothing is under way and both regions say that they have the same content (O14).
+    /// Waits until replication is quiescent and the regions' digests match (O14).
     pub async fn converge(&self, limit: Duration) -> Result<()> {
-        wait_for("both regions to be equal", limit, || async {
+        wait_for("the regions to converge", limit, || async {
             self.quiescent().await?;
             for table in REPLICATED {
                 let [east, west] = self.digests(table, now_micros()).await?;
@@ -120,7 +120,7 @@ impl Stage {
         Ok([east?, west?])
     }
 
-    /// Everything that each region shows.
+    /// Reads the full content of the replicated tables in each region.
     pub async fn final_states(&self) -> Result<Vec<FinalState>> {
         let now_micros = now_micros();
         let mut states: Vec<FinalState> = REGIONS
@@ -139,7 +139,7 @@ impl Stage {
                     .scan(ScanRequest::all())
                     .try_collect::<Vec<Row>>()
                     .await;
-                let rows = scanned.with_context(|| format!("the scan of {table} in {} broke off", state.region))?;
+                let rows = scanned.with_context(|| format!("the scan of {table} in {} failed", state.region))?;
                 state.tables.push(TableState {
                     table: table.to_owned(),
                     rows: rows.iter().map(seen).collect(),
@@ -151,14 +151,14 @@ impl Stage {
         Ok(states)
     }
 
-    /// The tables as the history names them.
+    /// The table definitions for the history.
     pub fn tables() -> Vec<history::Table> {
         let family = |name: &str| history::Family {
             name: name.to_owned(),
             ..history::Family::default()
         };
         let table = |name: &&str| {
-            let later = LATER_FAMILIES.iter().filter(|_| *name == TELEMETRY);
+            let later = ADDED_FAMILIES.iter().filter(|_| *name == TELEMETRY);
             history::Table {
                 name: (*name).to_owned(),
                 regions: REGIONS.map(str::to_owned).to_vec(),

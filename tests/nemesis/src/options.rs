@@ -1,4 +1,4 @@
-//! The command line of the rig.
+//! Command-line options and fault profiles.
 
 use clap::{Parser, ValueEnum};
 use std::path::PathBuf;
@@ -7,88 +7,90 @@ use std::time::Duration;
 const EXAMPLES: &str = "\
 Examples:
   ./x nemesis --profile kill                       one pass, about half a minute
-  ./x nemesis --profile mix --minutes 30 --seed 7  everything, for half an hour
-  ./x nemesis --profile kill --kills 100           how long a lost leader is missed: p50, p99
-  ./x nemesis --profile power-loss --count 200     that many power losses
-  ./x nemesis --profile partition --show-plan      what would be done, and nothing is done
+  ./x nemesis --profile mix --minutes 30 --seed 7  all faults, for half an hour
+  ./x nemesis --profile kill --kills 100           leader failover time: p50, p99
+  ./x nemesis --profile power-loss --count 200     200 power losses
+  ./x nemesis --profile partition --show-plan      print the plan without running it
 
 Needs root (namespaces, mounts) and the packages iproute2, iptables, xfsprogs, faketime, util-linux. With --without-root
-the servers listen on loopback and only these profiles exist: kill, pause, region-kill, fsync, clock.";
+the servers listen on loopback and only these profiles work: kill, pause, region-kill, fsync, clock.";
 
 const EQUAL_WITHIN_S: u64 = 90;
 
-/// Two regions of three real servers, clients, and faults; then a verdict on what the clients saw.
+/// Inject faults into two regions of three servers under load, then check the clients' history.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "tidemark-nemesis", version, after_help = EXAMPLES)]
 pub struct Options {
-    /// Which faults.
+    /// The faults to inject.
     #[arg(long, value_enum)]
     pub profile: Profile,
 
-    /// How long faults go on; without it (and without --kills, --count) one pass over the profile's faults.
+    /// Inject faults for this long. Without --minutes, --kills or --count, each of the profile's faults runs once.
     #[arg(long, value_name = "M", value_parser = minutes)]
     pub minutes: Option<Duration>,
 
-    /// Decides the plan and the load.
+    /// Seed for the plan and the load.
     #[arg(long, default_value_t = 1, value_name = "S")]
     pub seed: u64,
 
-    /// Kill a leader that often, and nothing else.
+    /// Kill a leader this many times and inject nothing else.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub kills: Option<u32>,
 
-    /// That many steps of the profile.
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000), conflicts_with_all = ["kills", "minutes"])]
+    /// Run this many steps of the profile.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(conflicts_with_all = ["kills", "minutes"])]
     pub count: Option<u32>,
 
-    /// How many seconds the regions may take to become equal after the load, on a machine ten times slower too.
-    #[arg(long, value_name = "N", default_value_t = EQUAL_WITHIN_S, value_parser = clap::value_parser!(u64).range(1..=3_600))]
+    /// Seconds that the regions may take to converge after the load stops.
+    #[arg(long, value_name = "N", default_value_t = EQUAL_WITHIN_S)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=3_600))]
     pub equal_within: u64,
 
     /// Write the report to this file as JSON.
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
 
-    /// Print the plan and end.
+    /// Print the plan and exit.
     #[arg(long)]
     pub show_plan: bool,
 
-    /// Leave out what needs root, and say so.
+    /// Run on loopback and in plain directories, without the faults that need root.
     #[arg(long)]
     pub without_root: bool,
 
-    /// Keep the directory with configurations, logs, data and history (it is kept anyway when the run fails).
+    /// Keep the directory with configurations, logs, data and history. A failed run always keeps it.
     #[arg(long)]
     pub keep: bool,
 }
 
-/// A family of faults.
+/// A group of related faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Profile {
-    /// kill -9 of leaders and others.
+    /// kill -9 of leaders and followers.
     Kill,
-    /// SIGSTOP for half, three and thirty election time-outs.
+    /// SIGSTOP for half, three and thirty election timeouts.
     Pause,
-    /// Nodes cut off, wholly or one way.
+    /// Full and one-way partitions of a node.
     Partition,
-    /// The link between the regions cut, lossy, slow, narrow.
+    /// Outages, loss, delay and throttling on the link between the regions.
     WanCut,
-    /// A whole region killed.
+    /// kill -9 of a whole region.
     RegionKill,
-    /// File systems lose what was not synced.
+    /// File systems lose their unsynced data.
     PowerLoss,
-    /// No space left.
+    /// Full disks.
     DiskFull,
-    /// Syncs that fail or take long.
+    /// Failing and slow fsyncs.
     Fsync,
-    /// Clocks that are wrong or jump.
+    /// Clock skew and jumps.
     Clock,
-    /// All of them.
+    /// All of the above.
     Mix,
 }
 
 impl Profile {
-    /// The profiles that one other profile does not contain.
+    /// Every profile except [`Profile::Mix`].
     pub const SINGLE: [Profile; 9] = [
         Profile::Kill,
         Profile::Pause,
@@ -101,7 +103,7 @@ impl Profile {
         Profile::Clock,
     ];
 
-    /// As on the command line.
+    /// The name on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Profile::Kill => "kill",
@@ -117,7 +119,7 @@ impl Profile {
         }
     }
 
-    /// True if it cannot be done on loopback and in plain directories.
+    /// Whether the profile needs network namespaces or mounts.
     pub fn needs_root(self) -> bool {
         match self {
             Profile::Kill | Profile::Pause | Profile::RegionKill | Profile::Fsync | Profile::Clock => false,
@@ -127,30 +129,30 @@ impl Profile {
 }
 
 impl Options {
-    /// How long the regions may take to become equal.
+    /// How long the regions may take to converge.
     pub fn equal_within(&self) -> Duration {
         Duration::from_secs(self.equal_within)
     }
 
-    /// The command that repeats the run.
+    /// The command that reproduces the run.
     pub fn command(&self) -> String {
-        let mut words = format!("./x nemesis --profile {} --seed {}", self.profile.name(), self.seed);
+        let mut command = format!("./x nemesis --profile {} --seed {}", self.profile.name(), self.seed);
         if let Some(minutes) = self.minutes {
-            words += &format!(" --minutes {}", minutes.as_secs_f64() / 60.0);
+            command += &format!(" --minutes {}", minutes.as_secs_f64() / 60.0);
         }
         if let Some(kills) = self.kills {
-            words += &format!(" --kills {kills}");
+            command += &format!(" --kills {kills}");
         }
         if let Some(count) = self.count {
-            words += &format!(" --count {count}");
+            command += &format!(" --count {count}");
         }
         if self.equal_within != EQUAL_WITHIN_S {
-            words += &format!(" --equal-within {}", self.equal_within);
+            command += &format!(" --equal-within {}", self.equal_within);
         }
         if self.without_root {
-            words += " --without-root";
+            command += " --without-root";
         }
-        words
+        command
     }
 }
 
@@ -159,7 +161,7 @@ fn minutes(text: &str) -> Result<Duration, String> {
     if (0.1..=10_000.0).contains(&minutes) {
         Ok(Duration::from_secs_f64(minutes * 60.0))
     } else {
-        Err("between 0.1 and 10000".to_owned())
+        Err("must be between 0.1 and 10000".to_owned())
     }
 }
 

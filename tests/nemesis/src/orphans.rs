@@ -1,10 +1,9 @@
-//! What runs left behind that were themselves killed: namespaces and mounts that carry the number of a process which is
-//! gone.
+//! Removes the namespaces and mounts of killed runs, identified by the process ID in their names.
 
 use crate::host::attempt;
 use std::path::Path;
 
-/// Removes them. Whatever cannot be removed stays, and disturbs nobody: every run has names of its own.
+/// Removes all orphans. Failures are harmless, because every run uses its own names.
 pub fn remove() {
     let namespaces = std::fs::read_dir("/run/netns").into_iter().flatten().flatten();
     for entry in namespaces {
@@ -14,9 +13,9 @@ pub fn remove() {
         }
     }
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap_or_default();
-    for place in mounts.lines().filter_map(|line| line.split(' ').nth(1)) {
-        if is_orphan(owner_of_mount(place)) {
-            attempt("umount", &["--lazy", place]);
+    for mount_point in mounts.lines().filter_map(|line| line.split(' ').nth(1)) {
+        if is_orphan(owner_of_mount(mount_point)) {
+            attempt("umount", &["--lazy", mount_point]);
         }
     }
 }
@@ -31,8 +30,8 @@ fn owner_of_namespace(name: &str) -> Option<u32> {
 }
 
 /// `…/tidemark-nemesis-123-abc/…` -> 123
-fn owner_of_mount(place: &str) -> Option<u32> {
-    let rest = place.split("/tidemark-nemesis-").nth(1)?;
+fn owner_of_mount(mount_point: &str) -> Option<u32> {
+    let rest = mount_point.split("/tidemark-nemesis-").nth(1)?;
     rest.split('-').next()?.parse().ok()
 }
 

@@ -1,58 +1,58 @@
-//! What will be done to whom, decided by profile and seed alone and readable before it happens.
+//! Generates the fault schedule from the profile and seed alone, so that it can be printed before the run.
 //!
 //! ```text
-//! plan := step*                 one after the other, with a pause of good weather between them
-//! step := fault, target, time   the mix also has steps of two faults that overlap
+//! plan := step*                 sequential, with a fault-free pause before each
+//! step := fault, target, time   the mix profile also has steps of two overlapping faults
 //! ```
-//! A target is a role (the leader of a tablet, a follower) and not a node, because who has the role is known only when
-//! the step begins; which node it was stands in the report.
+//! A target is a role (leader or follower), which is resolved to a node when the step begins. The report names the
+//! node.
 
 use crate::options::{Options, Profile};
-use crate::wan::Way;
+use crate::wan::Direction;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::time::Duration;
 
-mod words;
+mod describe;
 
-/// Regions by index, for people.
+/// Region names, by index.
 pub const REGIONS: [&str; 2] = ["east", "west"];
-/// Nodes of a region.
+/// Nodes per region.
 pub const NODES: u64 = 3;
-/// More than any run has time for.
+/// Upper bound on the length of a plan.
 const STEPS_MAX: usize = 10_000;
-/// How far a leader's clock may be from its neighbours' before it stops stamping: `MAX_SKEW_MS` of the product's limits.
+/// The clock skew beyond which a leader stops assigning commit timestamps: the server's `MAX_SKEW_MS`.
 pub const SKEW_ALLOWED_MS: u64 = 250;
-/// How wrong clocks are that nobody touches, where clocks are a subject: within what is allowed, so that every node stamps and the order
-/// of what they stamp is the product's business. One region is ahead and the other behind: what comes from the first is then of a time
-/// that the second has not reached, even when it was under way for as long as between two continents.
+/// Range of the constant clock offsets in the clock and mix profiles. They are within the allowed skew, so every node
+/// accepts writes. One region is ahead and the other behind, so the second receives commit timestamps from its future
+/// even after an intercontinental delay.
 const OFFSETS_MS: std::ops::RangeInclusive<i64> = 60..=100;
-/// About as many syncs a node makes before it is ready; the later ones are those of its work.
-const SYNCS_OF_A_START: u64 = 40;
-/// A clock that jumps by less need not be noticed: beyond what is allowed, two clocks of a region may be 40 ms apart, and an answer that
-/// says what time it is may have been under way for 125.
+/// The approximate number of fsyncs during a node's startup.
+const STARTUP_SYNCS: u64 = 40;
+/// The smallest clock jump that a node must detect. On top of the allowed skew, two clocks of a region may differ by 40
+/// ms, and a clock reading may be 125 ms old on arrival.
 const JUMP_MIN_MS: i64 = 450;
 
-/// When a node gives up waiting for its leader; part of every node's configuration.
+/// The Raft timing settings of every node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Between two signs of life of a leader.
+    /// Heartbeat interval.
     pub heartbeat_ms: u64,
-    /// A follower waits at least that long,
+    /// Minimum election timeout.
     pub election_min_ms: u64,
-    /// and at most that long.
+    /// Maximum election timeout.
     pub election_max_ms: u64,
 }
 
 impl Timing {
-    /// The product's defaults: what is measured with them may be reported.
+    /// The server's defaults. Use these for measurements that are published.
     pub const DEFAULT: Timing = Timing {
         heartbeat_ms: 150,
         election_min_ms: 500,
         election_max_ms: 750,
     };
-    /// Shorter, so that thirty election time-outs fit into a short run.
+    /// Shorter timeouts, so that thirty of them fit into a short run.
     pub const QUICK: Timing = Timing {
         heartbeat_ms: 60,
         election_min_ms: 250,
@@ -60,20 +60,20 @@ impl Timing {
     };
 }
 
-/// By how many milliseconds each node's clock is ahead all the time, by region and node.
+/// Each node's constant clock offset in milliseconds, by region and node.
 pub type Offsets = [[i64; NODES as usize]; REGIONS.len()];
 
-/// Who is hit.
+/// The role of the node that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// The node that leads most tablets of a region.
+    /// The node that leads the most tablets of a region.
     Leader(usize),
-    /// A node of the region that leads as few as any.
+    /// The node that leads the fewest tablets of a region.
     Follower(usize),
 }
 
 impl Target {
-    /// The region by index.
+    /// The region index.
     pub fn region(self) -> usize {
         match self {
             Target::Leader(region) | Target::Follower(region) => region,
@@ -81,96 +81,100 @@ impl Target {
     }
 }
 
-/// One fault. The fields say what their names say; a line above each would repeat the sentence of its fault.
+/// A fault and its parameters. Each variant's comment also describes its fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum Fault {
-    /// kill -9, and a start after that time.
+    /// kill -9, with a restart after `down`.
     Kill { target: Target, down: Duration },
-    /// kill -9, and a start when the others no longer have the log that it lacks.
+    /// kill -9, with a restart once the other nodes have purged the log entries that the node needs.
     FallBehind { target: Target },
-    /// SIGSTOP, and SIGCONT after that time, which is `tenths` tenths of an election time-out.
+    /// SIGSTOP, with SIGCONT after `stopped`, which is `tenths` tenths of an election timeout.
     Pause {
         target: Target,
         tenths: u32,
         stopped: Duration,
     },
-    /// Cut off from its neighbours, or from everybody.
+    /// A partition from the rest of the region or, if `total`, from everything.
     Isolate {
         target: Target,
-        everybody: bool,
-        lasting: Duration,
+        total: bool,
+        duration: Duration,
     },
-    /// Only one direction is cut.
+    /// A partition in one direction only.
     OneWay {
         target: Target,
         incoming: bool,
-        lasting: Duration,
+        duration: Duration,
     },
-    /// The link between the regions is cut; `None` = both ways.
-    WanCut { way: Option<Way>, lasting: Duration },
-    /// The link loses packets and is slow.
-    WanStorm {
+    /// An outage of the WAN link, in both directions if `direction` is `None`.
+    WanCut {
+        direction: Option<Direction>,
+        duration: Duration,
+    },
+    /// Packet loss, delay and jitter on the WAN link.
+    WanLoss {
         loss_per_million: u32,
         delay: Duration,
         jitter: Duration,
-        lasting: Duration,
+        duration: Duration,
     },
-    /// The link is narrow.
-    WanNarrow { kilobits: u32, lasting: Duration },
+    /// A bandwidth limit on the WAN link.
+    WanThrottle { kilobits: u32, duration: Duration },
     /// kill -9 of a whole region.
     RegionKill { region: usize, down: Duration },
-    /// The node's file system loses what was not synced; `stopped`: the process never sees an error of the disk.
+    /// The node's file system loses its unsynced data. With `stopped`, the process never sees an I/O error.
     PowerLoss {
         target: Target,
         stopped: bool,
         down: Duration,
     },
-    /// All nodes of a region lose power at one moment.
+    /// All nodes of a region lose power simultaneously.
     RegionPowerLoss { region: usize, down: Duration },
     /// The node's file system is full.
-    DiskFull { target: Target, lasting: Duration },
-    /// A sync fails, after `skip` that do not; the node is started again afterwards. `starting`: they are counted from a start on.
+    DiskFull { target: Target, duration: Duration },
+    /// One fsync fails after `skip` successful ones, and the node is then restarted. With `starting`, the count begins
+    /// at a restart.
     SyncFails { target: Target, skip: u64, starting: bool },
-    /// Syncs take that much longer.
+    /// The next `syncs` fsyncs are delayed by `by`.
     SyncSlow {
         target: Target,
         syncs: u64,
         by: Duration,
-        lasting: Duration,
+        duration: Duration,
     },
-    /// The clock is wrong from one moment to the next, and right again after a while.
+    /// The clock jumps by `offset_ms` and jumps back after `duration`.
     Clock {
         target: Target,
         offset_ms: i64,
-        lasting: Duration,
+        duration: Duration,
     },
 }
 
 /// Faults that begin together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// Good weather before it.
+    /// The fault-free time before the step.
     pub pause: Duration,
-    /// One or two.
+    /// One or two faults.
     pub faults: Vec<Fault>,
 }
 
-/// The whole plan.
+/// The fault schedule of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// How the nodes are configured.
+    /// The nodes' Raft timing.
     pub timing: Timing,
-    /// How wrong their clocks are all the time.
+    /// The nodes' constant clock offsets.
     pub offsets_ms: Offsets,
-    /// In order.
+    /// The steps, in order.
     pub steps: Vec<Step>,
 }
 
 impl Plan {
-    /// The plan of a run.
+    /// Generates the plan for `options`.
     pub fn of(options: &Options) -> Plan {
-        let mut draw = Draw {
+        let mut generator = Generator {
             rng: ChaCha8Rng::seed_from_u64(options.seed),
             timing: match options.profile {
                 Profile::Pause | Profile::Mix => Timing::QUICK,
@@ -178,20 +182,20 @@ impl Plan {
             },
         };
         let steps = if let Some(kills) = options.kills {
-            (0..kills).map(|n| draw.measured_kill(n)).collect()
+            (0..kills).map(|n| generator.measured_kill(n)).collect()
         } else if let Some(minutes) = options.minutes {
-            draw.steps_for(options.profile, |steps| total(steps) >= minutes)
+            generator.steps_for(options.profile, |steps| total(steps) >= minutes)
         } else if let Some(count) = options.count {
-            draw.steps_for(options.profile, |steps| steps.len() >= count as usize)
+            generator.steps_for(options.profile, |steps| steps.len() >= count as usize)
         } else {
-            draw.pass(options.profile)
+            generator.pass(options.profile)
         };
         let offsets_ms = match options.profile {
-            Profile::Clock | Profile::Mix => draw.offsets(),
+            Profile::Clock | Profile::Mix => generator.offsets(),
             _ => Offsets::default(),
         };
         let mut plan = Plan {
-            timing: draw.timing,
+            timing: generator.timing,
             offsets_ms,
             steps,
         };
@@ -201,28 +205,28 @@ impl Plan {
         plan
     }
 
-    /// How long all of it takes if nothing waits.
+    /// The planned duration, excluding waits for effects and recovery.
     pub fn length(&self) -> Duration {
         total(&self.steps)
     }
 
-    /// All faults in their order.
+    /// All faults, in order.
     pub fn faults(&self) -> impl Iterator<Item = &Fault> {
         self.steps.iter().flat_map(|step| &step.faults)
     }
 
-    /// The ids of all faults: a step's number, and `b` behind that of its second fault.
+    /// The IDs of all faults: the step number, followed by `b` for a step's second fault.
     pub fn ids(&self) -> impl Iterator<Item = String> {
         let steps = self.steps.iter().enumerate();
         steps.flat_map(|(number, step)| (0..step.faults.len()).map(move |which| Plan::id(number, which)))
     }
 
-    /// The id of one of a step's faults.
+    /// The ID of one of a step's faults.
     pub fn id(step: usize, which: usize) -> String {
         format!("{}{}", step + 1, if which == 0 { "" } else { "b" })
     }
 
-    /// By how much a clock that nobody touches is wrong at most.
+    /// The largest constant clock offset.
     pub fn offset_max_ms(&self) -> u64 {
         let offsets = self.offsets_ms.iter().flatten();
         offsets.map(|offset| offset.unsigned_abs()).max().unwrap_or(0)
@@ -239,13 +243,13 @@ impl Step {
     }
 }
 
-/// Draws faults by seed.
-struct Draw {
+/// Generates faults from a seeded RNG.
+struct Generator {
     rng: ChaCha8Rng,
     timing: Timing,
 }
 
-impl Draw {
+impl Generator {
     fn steps_for(&mut self, profile: Profile, enough: impl Fn(&[Step]) -> bool) -> Vec<Step> {
         let mut steps = Vec::new();
         while !enough(&steps) && steps.len() < STEPS_MAX {
@@ -254,16 +258,16 @@ impl Draw {
         steps
     }
 
-    /// Every fault of the profile once, in an order by chance.
+    /// Every fault of the profile once, in random order.
     fn pass(&mut self, profile: Profile) -> Vec<Step> {
         let mut faults = self.faults(profile);
         faults.shuffle(&mut self.rng);
         let mut steps: Vec<Step> = Vec::new();
         for fault in faults {
-            // In the mix every third step gets a second fault: faults that meet are worse than their sum.
+            // In the mix profile about every third fault overlaps the previous one, to test their interaction.
             let joins = profile == Profile::Mix && self.rng.random_ratio(1, 3);
             match steps.last_mut() {
-                Some(last) if joins && last.faults.len() == 1 && last.faults[0].overlaps_well(&fault) => {
+                Some(last) if joins && last.faults.len() == 1 && last.faults[0].may_overlap(&fault) => {
                     last.faults.push(fault);
                 }
                 _ => steps.push(Step {
@@ -275,8 +279,8 @@ impl Draw {
         steps
     }
 
-    /// The regions by turns: while one is hit, the replicas of the other catch up and its leaders settle. The node is
-    /// started again when its successors have answered, however long that takes.
+    /// A leader kill for `--kills`. The regions alternate, so that each recovers while the other is hit. The node
+    /// restarts only after the new leaders have responded.
     fn measured_kill(&mut self, number: u32) -> Step {
         Step {
             pause: self.between(700, 1_300),
@@ -304,8 +308,8 @@ impl Draw {
                 self.pause(other_leader, 30),
                 self.pause(leader, 300),
             ],
-            Profile::Partition => self.cuts(leader, other_leader, follower),
-            Profile::WanCut => self.weather(),
+            Profile::Partition => self.partitions(leader, other_leader, follower),
+            Profile::WanCut => self.wan_faults(),
             Profile::RegionKill => vec![Fault::RegionKill {
                 region: leader.region(),
                 down: self.between(3_000, 5_000),
@@ -345,54 +349,54 @@ impl Draw {
         }
     }
 
-    fn cuts(&mut self, leader: Target, other_leader: Target, follower: Target) -> Vec<Fault> {
+    fn partitions(&mut self, leader: Target, other_leader: Target, follower: Target) -> Vec<Fault> {
         vec![
-            // Clients still reach it: whoever asks the old leader must not get an old answer.
+            // Clients still reach the old leader, which must not serve stale reads.
             Fault::Isolate {
                 target: leader,
-                everybody: false,
-                lasting: self.between(2_500, 4_000),
+                total: false,
+                duration: self.between(2_500, 4_000),
             },
             Fault::Isolate {
                 target: follower,
-                everybody: true,
-                lasting: self.between(1_000, 3_000),
+                total: true,
+                duration: self.between(1_000, 3_000),
             },
             Fault::OneWay {
                 target: other_leader,
                 incoming: true,
-                lasting: self.between(2_500, 4_000),
+                duration: self.between(2_500, 4_000),
             },
             Fault::OneWay {
                 target: leader,
                 incoming: false,
-                lasting: self.between(2_500, 4_000),
+                duration: self.between(2_500, 4_000),
             },
         ]
     }
 
-    fn weather(&mut self) -> Vec<Fault> {
-        let way = *[Way::There, Way::Back]
+    fn wan_faults(&mut self) -> Vec<Fault> {
+        let direction = *[Direction::EastToWest, Direction::WestToEast]
             .choose(&mut self.rng)
-            .expect("there are two ways");
+            .expect("there are two directions");
         vec![
             Fault::WanCut {
-                way: None,
-                lasting: self.between(4_000, 6_000),
+                direction: None,
+                duration: self.between(4_000, 6_000),
             },
             Fault::WanCut {
-                way: Some(way),
-                lasting: self.between(2_500, 4_000),
+                direction: Some(direction),
+                duration: self.between(2_500, 4_000),
             },
-            Fault::WanStorm {
+            Fault::WanLoss {
                 loss_per_million: self.rng.random_range(20_000..150_000),
                 delay: self.between(20, 120),
                 jitter: self.between(0, 60),
-                lasting: self.between(2_500, 4_000),
+                duration: self.between(2_500, 4_000),
             },
-            Fault::WanNarrow {
+            Fault::WanThrottle {
                 kilobits: self.rng.random_range(30..90),
-                lasting: self.between(2_000, 3_000),
+                duration: self.between(2_000, 3_000),
             },
         ]
     }
@@ -408,12 +412,12 @@ impl Draw {
     fn disk_full(&mut self, target: Target) -> Fault {
         Fault::DiskFull {
             target,
-            lasting: self.between(3_000, 5_000),
+            duration: self.between(3_000, 5_000),
         }
     }
 
     fn sync_fails(&mut self, target: Target, starting: bool) -> Fault {
-        let within = if starting { SYNCS_OF_A_START } else { 200 };
+        let within = if starting { STARTUP_SYNCS } else { 200 };
         Fault::SyncFails {
             target,
             skip: self.rng.random_range(0..within),
@@ -427,28 +431,28 @@ impl Draw {
             target,
             syncs: self.rng.random_range(5..20),
             by,
-            lasting: self.between(2_500, 3_500),
+            duration: self.between(2_500, 3_500),
         }
     }
 
     fn clocks(&mut self, leader: Target, other_leader: Target) -> Vec<Fault> {
         let sign = if self.rng.random_ratio(1, 2) { 1 } else { -1 };
         vec![
-            // Within the allowed skew nothing needs to be noticed; just outside it must be.
+            // A jump just beyond the allowed skew must be detected.
             Fault::Clock {
                 target: leader,
                 offset_ms: sign * self.rng.random_range(JUMP_MIN_MS..2_000),
-                lasting: self.between(3_000, 4_000),
+                duration: self.between(3_000, 4_000),
             },
             Fault::Clock {
                 target: other_leader,
                 offset_ms: -3_600_000,
-                lasting: self.between(3_000, 4_000),
+                duration: self.between(3_000, 4_000),
             },
             Fault::Clock {
                 target: leader,
                 offset_ms: 3_600_000,
-                lasting: self.between(3_000, 4_000),
+                duration: self.between(3_000, 4_000),
             },
         ]
     }

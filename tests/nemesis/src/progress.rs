@@ -1,23 +1,23 @@
-//! What is going on, on standard error.
+//! Progress messages on standard error.
 
 use std::time::Instant;
 
-/// Lines with the time since the start.
+/// Prints lines prefixed with the elapsed time.
 #[derive(Debug)]
 pub struct Progress {
     started: Instant,
 }
 
 impl Progress {
-    /// The clock starts now.
+    /// Starts the clock.
     pub fn new() -> Progress {
         Progress {
             started: Instant::now(),
         }
     }
 
-    /// Something began or happened.
-    pub fn say(&self, text: &str) {
+    /// Prints one line.
+    pub fn log(&self, text: &str) {
         eprintln!("[{:7.1} s] {text}", self.started.elapsed().as_secs_f64());
     }
 }

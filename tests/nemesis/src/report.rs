@@ -1,4 +1,4 @@
-//! What came of a run: for people, and as JSON.
+//! The result of a run, as text and as JSON.
 
 use hdrhistogram::Histogram;
 use serde::Serialize;
@@ -6,72 +6,74 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
 
-/// One fault of the plan, as it was done.
+/// An injected fault.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct FaultReport {
-    /// Its number in the plan.
+    /// Its ID in the plan.
     pub id: String,
     /// Its kind.
     pub kind: &'static str,
-    /// As in the plan.
+    /// Its description in the plan.
     pub planned: String,
-    /// Who was hit.
-    pub whom: String,
-    /// What shows that it had an effect; absent = nothing does.
+    /// The affected node, region or link.
+    #[serde(rename = "whom")]
+    pub victim: String,
+    /// Evidence of an effect, if any was observed.
     pub effect: Option<String>,
-    /// Milliseconds without service that belong to it.
+    /// The unavailability that it caused, in milliseconds.
     pub gap_ms: Option<u64>,
-    /// Among which gaps it counts: its kind, and for a pause its length.
+    /// The group under which its gap is reported: its kind and, for a pause, its length.
     pub measured_as: String,
 }
 
-/// Times without service of one kind of fault, milliseconds.
+/// The distribution of unavailability for one kind of fault.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Gaps {
-    /// How many.
+    /// Number of samples.
     pub count: u64,
-    /// Half of them were no longer.
+    /// Median.
     pub p50_ms: u64,
-    /// 99 of 100 were no longer.
+    /// 99th percentile.
     pub p99_ms: u64,
-    /// The longest.
+    /// Maximum.
     pub max_ms: u64,
 }
 
-/// The whole report.
+/// The report of a run.
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
     /// The profile.
     pub profile: &'static str,
     /// The seed.
     pub seed: u64,
-    /// The command that repeats the run.
+    /// The command that reproduces the run.
     pub command: String,
-    /// True if nothing is wrong.
+    /// Whether the run passed.
     pub ok: bool,
-    /// What broke the run off, if something did.
-    pub broken: Option<String>,
-    /// Faults in their order.
+    /// The error that aborted the run, if any.
+    #[serde(rename = "broken")]
+    pub aborted: Option<String>,
+    /// The faults, in order.
     pub faults: Vec<FaultReport>,
-    /// Times without service by kind of fault.
+    /// Unavailability by kind of fault.
     pub gaps: BTreeMap<String, Gaps>,
-    /// Operations of clients, and those that succeeded.
+    /// Completed client operations.
     pub operations: u64,
-    /// Of these.
+    /// Successful client operations.
     pub succeeded: u64,
-    /// Failures by kind, with one example of each.
+    /// Failures by error kind.
     pub rejections: BTreeMap<String, u64>,
-    /// One example each.
+    /// One example message per error kind and reason.
     pub examples: BTreeMap<String, String>,
-    /// How often a tablet got another leader.
+    /// Observed leader changes.
     pub leader_changes: u64,
-    /// Marks by name.
+    /// Coverage marks by name.
     pub marks: BTreeMap<String, u64>,
-    /// Milliseconds from the end of the load until both regions were equal.
+    /// Milliseconds from the end of the load until the regions converged.
     pub converged_ms: Option<u64>,
-    /// Seconds in all.
+    /// Total duration in seconds.
     pub seconds: u64,
-    /// What the checkers say.
+    /// The checkers' report.
     pub verdict: Option<tidemark_checkers::Report>,
 }
 
@@ -83,12 +85,12 @@ impl Report {
             if let Some(gap_ms) = fault.gap_ms {
                 let histogram = kinds
                     .entry(fault.measured_as.clone())
-                    .or_insert_with(|| Histogram::new(3).expect("three digits are allowed"));
-                // Not the saturating form: it does not let the histogram grow, and a gap of three seconds counts as one of two
+                    .or_insert_with(|| Histogram::new(3).expect("three significant digits are valid"));
+                // `saturating_record` would not grow the histogram, and would count a three-second gap as two
                 // milliseconds.
                 histogram
                     .record(gap_ms)
-                    .expect("a histogram that grows takes any number");
+                    .expect("an auto-resizing histogram accepts any value");
             }
         }
         self.gaps = kinds
@@ -105,7 +107,7 @@ impl Report {
             .collect();
     }
 
-    /// For people.
+    /// The human-readable report.
     pub fn text(&self) -> String {
         let mut out = String::new();
         for fault in &self.faults {
@@ -114,19 +116,19 @@ impl Report {
             let _ = writeln!(
                 out,
                 "  {:>5} {:<17} {:<10} {effect}{gap}",
-                fault.id, fault.kind, fault.whom
+                fault.id, fault.kind, fault.victim
             );
         }
         for (kind, g) in &self.gaps {
             let _ = writeln!(
                 out,
-                "  without service, {kind}: p50 {} ms, p99 {} ms, longest {} ms of {}",
+                "  unavailability, {kind}: p50 {} ms, p99 {} ms, max {} ms, {} samples",
                 g.p50_ms, g.p99_ms, g.max_ms, g.count
             );
         }
         let _ = writeln!(
             out,
-            "  {} operations, {} succeeded; {} leader changes; equal {} after the load",
+            "  {} operations, {} succeeded; {} leader changes; converged {} after the load",
             self.operations,
             self.succeeded,
             self.leader_changes,
@@ -145,13 +147,13 @@ impl Report {
         if let Some(verdict) = &self.verdict {
             let _ = writeln!(out, "{verdict}");
         }
-        if let Some(broken) = &self.broken {
-            let _ = writeln!(out, "  broken off: {broken}");
+        if let Some(aborted) = &self.aborted {
+            let _ = writeln!(out, "  aborted: {aborted}");
         }
         out
     }
 
-    /// The last line.
+    /// The one-line summary, which `tests/mutants` and the profile tests parse.
     pub fn last_line(&self) -> String {
         if self.ok {
             return format!(
@@ -170,7 +172,7 @@ impl Report {
     }
 }
 
-/// Whole milliseconds, rounded up: nothing that was measured reads as nothing.
+/// Milliseconds, rounded up so that a nonzero duration is never shown as zero.
 pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
 }
@@ -196,10 +198,7 @@ mod tests {
         assert!(!report.gaps.contains_key("pause"));
         report.faults.push(fault("kill", Some(5_600)));
         report.summarise();
-        assert!(
-            report.gaps["kill"].max_ms >= 5_600,
-            "a long gap is the one that matters"
-        );
+        assert!(report.gaps["kill"].max_ms >= 5_600, "a long gap must not be clamped");
         assert!(report.text().contains("NO EFFECT SEEN"));
         assert!(report.last_line().contains("FAILED"));
     }

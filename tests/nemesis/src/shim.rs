@@ -1,4 +1,4 @@
-//! Syncs that fail or take long: `shim/sync.c`, compiled here and preloaded into a node, steered through a shared file.
+//! Injects failing and slow fsyncs by preloading `shim/sync.c` into a node. A memory-mapped file controls the shim.
 
 use crate::host::run;
 use anyhow::{Context, Result};
@@ -7,9 +7,9 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The source, so that a built rig needs no checkout.
+/// Embedded, so that the binary needs no source checkout.
 const SOURCE: &str = include_str!("../shim/sync.c");
-/// Numbers of the shared file, as in the source.
+/// Layout of the control file, in 64-bit words. Must match `sync.c`.
 const NUMBERS: usize = 8;
 const CALLS: usize = 0;
 const FAIL_FROM: usize = 1;
@@ -20,14 +20,14 @@ const SLOW_US: usize = 5;
 const FAILED: usize = 6;
 const SLOWED: usize = 7;
 
-/// What the shim counted.
+/// The shim's counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Syncs {
-    /// Syncs asked for.
+    /// All fsync calls.
     pub calls: u64,
-    /// Of these, failed on purpose.
+    /// Calls that the shim failed.
     pub failed: u64,
-    /// Of these, delayed on purpose.
+    /// Calls that the shim delayed.
     pub slowed: u64,
 }
 
@@ -44,7 +44,7 @@ pub fn compile(dir: &Path) -> Result<PathBuf> {
     Ok(library)
 }
 
-/// One node's steering file.
+/// One node's control file.
 #[derive(Debug)]
 pub struct SyncShim {
     file: File,
@@ -53,7 +53,7 @@ pub struct SyncShim {
 }
 
 impl SyncShim {
-    /// A steering file that asks for nothing.
+    /// Creates a control file with no faults enabled.
     pub fn new(library: &Path, path: &Path) -> Result<SyncShim> {
         let file = File::options()
             .create(true)
@@ -69,7 +69,7 @@ impl SyncShim {
         })
     }
 
-    /// What the node's process needs in its environment.
+    /// The environment variables that load the shim.
     pub fn environment(&self) -> [(String, String); 2] {
         [
             ("LD_PRELOAD".into(), self.library.display().to_string()),
@@ -77,26 +77,26 @@ impl SyncShim {
         ]
     }
 
-    /// The sync that comes after `skip` others fails, and so do the `count - 1` after it.
+    /// Fails `count` fsyncs after the next `skip` have succeeded.
     pub fn fail(&self, skip: u64, count: u64) -> Result<()> {
         self.write(FAIL_COUNT, count)?;
         self.write(FAIL_FROM, self.read(CALLS)? + 1 + skip)
     }
 
-    /// The next `count` syncs take that much longer.
+    /// Delays each of the next `count` fsyncs.
     pub fn slow(&self, count: u64, by: Duration) -> Result<()> {
         self.write(SLOW_US, u64::try_from(by.as_micros())?)?;
         self.write(SLOW_COUNT, count)?;
         self.write(SLOW_FROM, self.read(CALLS)? + 1)
     }
 
-    /// Nothing fails or is delayed any more.
-    pub fn calm(&self) -> Result<()> {
+    /// Disables all failures and delays.
+    pub fn reset(&self) -> Result<()> {
         self.write(FAIL_FROM, 0)?;
         self.write(SLOW_FROM, 0)
     }
 
-    /// What was counted so far.
+    /// The current counters.
     pub fn syncs(&self) -> Result<Syncs> {
         Ok(Syncs {
             calls: self.read(CALLS)?,
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
     use std::process::Command;
 
-    /// `sync FILE` is fsync and its exit code: enough to see the shim at work, without a server and without root.
+    /// `sync FILE` calls fsync and reports the result in its exit code, so the test needs no server and no root.
     fn sync(shim: &SyncShim, file: &Path) -> bool {
         let mut command = Command::new("sync");
         command.arg(file).envs(shim.environment());

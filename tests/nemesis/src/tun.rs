@@ -1,4 +1,4 @@
-//! Attaching to a TUN device: the one place of the rig with a system call that has no safe form.
+//! Attaches to a TUN device. This is the crate's only unsafe code.
 
 use anyhow::{Context, Result, ensure};
 use rustix::ioctl::{Updater, ioctl};
@@ -6,7 +6,7 @@ use std::fs::File;
 
 /// `TUNSETIFF` of linux/if_tun.h.
 const ATTACH: rustix::ioctl::Opcode = 0x4004_54ca;
-/// A device of IP packets (`IFF_TUN`), without a header before each (`IFF_NO_PI`).
+/// Raw IP packets (`IFF_TUN`) without a packet information header (`IFF_NO_PI`).
 const PLAIN_PACKETS: u16 = 0x0001 | 0x1000;
 
 /// Linux's `struct ifreq`, of which only name and flags matter here.
@@ -17,8 +17,8 @@ struct InterfaceRequest {
     rest: [u8; 22],
 }
 
-/// Attaches to the device of that name in this thread's network namespace; it must exist. Each read gives a packet that
-/// was routed into the device, each write makes one come out of it.
+/// Attaches to an existing device in this thread's network namespace. Each read returns a packet that was routed to the
+/// device, and each write injects one.
 pub fn attach(name: &str) -> Result<File> {
     let mut request = InterfaceRequest {
         name: [0; 16],

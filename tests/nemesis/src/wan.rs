@@ -1,13 +1,13 @@
-//! The link between the regions: packets are taken from one region's TUN device and put into the other's, later, or never.
-//! In place of the kernel's own emulation, which many kernels lack.
+//! A user-space WAN emulator that forwards packets between two TUN devices with delay, jitter and loss. It replaces
+//! netem, which many kernels lack.
 //!
 //! ```text
-//! east hub                                                     west hub
-//!   wan0 ──read──> loss? blackhole? ──> line (due times rise) ──write──> wan0
-//!   wan0 <─write── line <── loss? blackhole? <────────────────read────── wan0
+//! east hub                                                      west hub
+//!   wan0 ──read──> loss? blackhole? ──> queue (by due time) ──write──> wan0
+//!   wan0 <─write── queue <── loss? blackhole? <───────────────read──── wan0
 //! ```
-//! A line keeps the order of packets: reordering is a fault of its own, and what jitter alone does to TCP would be
-//! mostly that. A line is bounded; what does not fit is dropped, as in a router.
+//! The queue preserves packet order. Reordering is a separate fault, and would otherwise dominate the effect of jitter
+//! on TCP. The queue is bounded and drops on overflow, like a router.
 
 use crate::tun;
 use anyhow::{Context, Result};
@@ -21,131 +21,136 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Packets under way in one direction; some 100 ms of a fast link.
-const LINE_PACKETS_MAX: usize = 8 << 10;
-/// Larger than any packet of the devices.
+/// Packets in flight per direction: about 100 ms of a fast link.
+const QUEUE_PACKETS_MAX: usize = 8 << 10;
+/// Larger than the devices' MTU.
 const PACKET_BYTES_MAX: usize = 64 << 10;
-/// How often an idle thread looks whether the link is being taken down.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// How often an idle thread checks for shutdown.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// One way over the link.
+/// A direction of the link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum Direction {
     /// From the first region to the second.
-    There = 0,
+    EastToWest = 0,
     /// From the second region to the first.
-    Back = 1,
+    WestToEast = 1,
 }
 
-/// What one way does to packets.
+/// The impairments of one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Weather {
-    /// How long each packet is under way.
+pub struct Conditions {
+    /// One-way delay.
     pub delay: Duration,
-    /// Up to that much more, by chance.
+    /// Maximum random extra delay.
     pub jitter: Duration,
-    /// Of a million packets, that many are lost.
+    /// Packets lost per million.
     pub loss_per_million: u32,
-    /// Nothing arrives.
+    /// Drop all packets.
     pub blackhole: bool,
 }
 
-/// What one way did so far.
+/// Packet counters of one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     /// Packets delivered.
     pub delivered: u64,
-    /// Bytes of those, IP headers included.
+    /// Bytes delivered, including IP headers.
     pub bytes: u64,
-    /// Packets lost by chance.
+    /// Packets dropped by random loss.
     pub lost: u64,
-    /// Packets that fell into the blackhole.
-    pub swallowed: u64,
-    /// Packets for which the line was too long.
+    /// Packets dropped during an outage.
+    pub blackholed: u64,
+    /// Packets dropped because the queue was full.
     pub overflowed: u64,
 }
 
 #[derive(Debug, Default)]
-struct Direction {
-    weather: Mutex<Weather>,
-    line: Mutex<VecDeque<(Instant, Vec<u8>)>>,
+struct Channel {
+    conditions: Mutex<Conditions>,
+    queue: Mutex<VecDeque<(Instant, Vec<u8>)>>,
     arrived: Condvar,
     delivered: AtomicU64,
     bytes: AtomicU64,
     lost: AtomicU64,
-    swallowed: AtomicU64,
+    blackholed: AtomicU64,
     overflowed: AtomicU64,
 }
 
-/// The running link. Dropping it lets its threads end.
+/// The running link. Dropping it signals its threads to exit.
 #[derive(Debug)]
 pub struct Wan {
-    ways: [Arc<Direction>; 2],
+    directions: [Arc<Channel>; 2],
     stop: Arc<AtomicBool>,
 }
 
 impl Wan {
-    /// Forwards between two attached devices from now on.
-    pub fn start(first: File, second: File, seed: u64, weather: Weather) -> Result<Wan> {
+    /// Starts forwarding between two attached devices.
+    pub fn start(first: File, second: File, seed: u64, conditions: Conditions) -> Result<Wan> {
         let wan = Wan {
-            ways: [Arc::default(), Arc::default()],
+            directions: [Arc::default(), Arc::default()],
             stop: Arc::default(),
         };
-        for (way, from, to) in [(Way::There, &first, &second), (Way::Back, &second, &first)] {
-            wan.set(way, weather);
+        for (direction, from, to) in [
+            (Direction::EastToWest, &first, &second),
+            (Direction::WestToEast, &second, &first),
+        ] {
+            wan.set(direction, conditions);
             let (from, to) = (from.try_clone()?, to.try_clone()?);
-            let chance = ChaCha8Rng::seed_from_u64(seed ^ way as u64);
-            wan.spawn(way, "take", move |direction, stop| take(from, direction, stop, chance))?;
-            wan.spawn(way, "give", move |direction, stop| give(to, direction, stop))?;
+            let rng = ChaCha8Rng::seed_from_u64(seed ^ direction as u64);
+            wan.spawn(direction, "receive", move |channel, stop| {
+                receive(from, channel, stop, rng)
+            })?;
+            wan.spawn(direction, "deliver", move |channel, stop| deliver(to, channel, stop))?;
         }
         Ok(wan)
     }
 
     fn spawn(
         &self,
-        way: Way,
+        direction: Direction,
         role: &str,
-        work: impl FnOnce(&Direction, &AtomicBool) -> std::io::Result<()> + Send + 'static,
+        work: impl FnOnce(&Channel, &AtomicBool) -> std::io::Result<()> + Send + 'static,
     ) -> Result<()> {
-        let (direction, stop) = (self.ways[way as usize].clone(), self.stop.clone());
+        let (channel, stop) = (self.directions[direction as usize].clone(), self.stop.clone());
         std::thread::Builder::new()
-            .name(format!("wan-{role}-{}", way as usize))
+            .name(format!("wan-{role}-{}", direction as usize))
             .spawn(move || {
-                let ended = work(&direction, &stop);
-                // A device that goes away while the run goes on would look like a cut that nobody planned.
+                let ended = work(&channel, &stop);
+                // Report this, because a failed device would otherwise look like an unplanned outage.
                 if let Err(error) = ended
                     && !stop.load(Ordering::Relaxed)
                 {
-                    eprintln!("the link between the regions broke: {error}");
+                    eprintln!("the link between the regions failed: {error}");
                 }
             })
             .context("cannot start a thread of the link")?;
         Ok(())
     }
 
-    /// Lets the threads end; the devices may go from now on.
+    /// Signals the threads to exit. The devices may be deleted afterwards.
     pub fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Changes the weather of one way.
-    pub fn set(&self, way: Way, weather: Weather) {
-        *self.ways[way as usize].weather.lock() = weather;
+    /// Sets the conditions of one direction.
+    pub fn set(&self, direction: Direction, conditions: Conditions) {
+        *self.directions[direction as usize].conditions.lock() = conditions;
     }
 
-    /// The weather of one way.
-    pub fn weather(&self, way: Way) -> Weather {
-        *self.ways[way as usize].weather.lock()
+    /// The conditions of one direction.
+    pub fn conditions(&self, direction: Direction) -> Conditions {
+        *self.directions[direction as usize].conditions.lock()
     }
 
-    /// What one way did so far.
-    pub fn traffic(&self, way: Way) -> Traffic {
-        let d = &self.ways[way as usize];
+    /// The counters of one direction.
+    pub fn traffic(&self, direction: Direction) -> Traffic {
+        let d = &self.directions[direction as usize];
         Traffic {
             delivered: d.delivered.load(Ordering::Relaxed),
             bytes: d.bytes.load(Ordering::Relaxed),
             lost: d.lost.load(Ordering::Relaxed),
-            swallowed: d.swallowed.load(Ordering::Relaxed),
+            blackholed: d.blackholed.load(Ordering::Relaxed),
             overflowed: d.overflowed.load(Ordering::Relaxed),
         }
     }
@@ -157,62 +162,62 @@ impl Drop for Wan {
     }
 }
 
-/// Takes packets from a device into the line.
-fn take(mut device: File, direction: &Direction, stop: &AtomicBool, mut chance: ChaCha8Rng) -> std::io::Result<()> {
+/// Reads packets from a device into the queue.
+fn receive(mut device: File, channel: &Channel, stop: &AtomicBool, mut rng: ChaCha8Rng) -> std::io::Result<()> {
     let mut buffer = vec![0; PACKET_BYTES_MAX];
     let mut last_due = Instant::now();
     while !stop.load(Ordering::Relaxed) {
         let bytes = device.read(&mut buffer)?;
-        let weather = *direction.weather.lock();
-        if weather.blackhole {
-            direction.swallowed.fetch_add(1, Ordering::Relaxed);
+        let conditions = *channel.conditions.lock();
+        if conditions.blackhole {
+            channel.blackholed.fetch_add(1, Ordering::Relaxed);
             continue;
         }
-        if weather.loss_per_million > 0 && chance.random_range(0..1_000_000) < weather.loss_per_million {
-            direction.lost.fetch_add(1, Ordering::Relaxed);
+        if conditions.loss_per_million > 0 && rng.random_range(0..1_000_000) < conditions.loss_per_million {
+            channel.lost.fetch_add(1, Ordering::Relaxed);
             continue;
         }
-        let jitter = weather.jitter.mul_f64(chance.random_range(0.0..1.0));
-        last_due = last_due.max(Instant::now() + weather.delay + jitter);
-        let mut line = direction.line.lock();
-        if line.len() >= LINE_PACKETS_MAX {
-            direction.overflowed.fetch_add(1, Ordering::Relaxed);
+        let jitter = conditions.jitter.mul_f64(rng.random_range(0.0..1.0));
+        last_due = last_due.max(Instant::now() + conditions.delay + jitter);
+        let mut queue = channel.queue.lock();
+        if queue.len() >= QUEUE_PACKETS_MAX {
+            channel.overflowed.fetch_add(1, Ordering::Relaxed);
             continue;
         }
-        line.push_back((last_due, buffer[..bytes].to_vec()));
-        direction.arrived.notify_one();
+        queue.push_back((last_due, buffer[..bytes].to_vec()));
+        channel.arrived.notify_one();
     }
     Ok(())
 }
 
-/// Puts packets from the line into a device when they are due.
-fn give(mut device: File, direction: &Direction, stop: &AtomicBool) -> std::io::Result<()> {
+/// Writes queued packets to a device when they are due.
+fn deliver(mut device: File, channel: &Channel, stop: &AtomicBool) -> std::io::Result<()> {
     while !stop.load(Ordering::Relaxed) {
         let packet = {
-            let mut line = direction.line.lock();
+            let mut queue = channel.queue.lock();
             let now = Instant::now();
-            match line.front() {
-                Some((due, _)) if *due <= now => line.pop_front().map(|(_, packet)| packet),
+            match queue.front() {
+                Some((due, _)) if *due <= now => queue.pop_front().map(|(_, packet)| packet),
                 Some((due, _)) => {
                     let due = *due;
-                    direction.arrived.wait_until(&mut line, due);
+                    channel.arrived.wait_until(&mut queue, due);
                     None
                 }
                 None => {
-                    direction.arrived.wait_for(&mut line, LOOK_EVERY);
+                    channel.arrived.wait_for(&mut queue, STOP_POLL_INTERVAL);
                     None
                 }
             }
         };
         let Some(packet) = packet else { continue };
-        if direction.weather.lock().blackhole {
-            // A cut link loses what is under way, too.
-            direction.swallowed.fetch_add(1, Ordering::Relaxed);
+        if channel.conditions.lock().blackhole {
+            // An outage also drops the packets in flight.
+            channel.blackholed.fetch_add(1, Ordering::Relaxed);
             continue;
         }
         device.write_all(&packet)?;
-        direction.delivered.fetch_add(1, Ordering::Relaxed);
-        direction.bytes.fetch_add(packet.len() as u64, Ordering::Relaxed);
+        channel.delivered.fetch_add(1, Ordering::Relaxed);
+        channel.bytes.fetch_add(packet.len() as u64, Ordering::Relaxed);
     }
     Ok(())
 }
@@ -228,7 +233,7 @@ mod tests {
     use std::os::fd::OwnedFd;
     use std::os::unix::net::UnixDatagram;
 
-    /// A socket keeps packets apart as a device does, and needs no root: the near end is the link's.
+    /// A datagram socket preserves packet boundaries like a TUN device, and needs no root. The file is the link's end.
     fn device() -> (UnixDatagram, File) {
         let (far, near) = UnixDatagram::pair().unwrap();
         far.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
@@ -242,46 +247,54 @@ mod tests {
     }
 
     #[test]
-    fn packets_keep_their_order_and_take_their_time() {
+    fn packets_are_delayed_in_order() {
         let ((east, first), (west, second)) = (device(), device());
-        let weather = Weather {
+        let conditions = Conditions {
             delay: Duration::from_millis(30),
             jitter: Duration::from_millis(20),
-            ..Weather::default()
+            ..Conditions::default()
         };
-        let wan = Wan::start(first, second, 1, weather).unwrap();
+        let wan = Wan::start(first, second, 1, conditions).unwrap();
         let began = Instant::now();
         for n in 0..20u8 {
             east.send(&[n]).unwrap();
         }
         let order: Vec<Vec<u8>> = (0..20).map(|_| arrives(&west)).collect();
-        assert!(began.elapsed() >= weather.delay);
+        assert!(began.elapsed() >= conditions.delay);
         assert!(order.iter().enumerate().all(|(n, packet)| packet[..] == [n as u8]));
         west.send(b"back").unwrap();
         assert_eq!(arrives(&east), b"back");
         assert_eq!(
-            (wan.traffic(Way::There).delivered, wan.traffic(Way::There).bytes),
+            (
+                wan.traffic(Direction::EastToWest).delivered,
+                wan.traffic(Direction::EastToWest).bytes
+            ),
             (20, 20)
         );
     }
 
     #[test]
-    fn a_cut_way_swallows_and_the_other_does_not() {
+    fn an_outage_affects_only_its_direction() {
         let ((east, first), (west, second)) = (device(), device());
-        let wan = Wan::start(first, second, 1, Weather::default()).unwrap();
-        let cut = Weather {
+        let wan = Wan::start(first, second, 1, Conditions::default()).unwrap();
+        let cut = Conditions {
             blackhole: true,
-            ..Weather::default()
+            ..Conditions::default()
         };
-        let lossy = Weather {
+        let lossy = Conditions {
             loss_per_million: 1_000_000,
-            ..Weather::default()
+            ..Conditions::default()
         };
-        for (weather, counted) in [(cut, (1, 0)), (lossy, (1, 1))] {
-            wan.set(Way::There, weather);
+        for (conditions, counted) in [(cut, (1, 0)), (lossy, (1, 1))] {
+            wan.set(Direction::EastToWest, conditions);
             east.send(b"lost").unwrap();
             let deadline = Instant::now() + Duration::from_secs(20);
-            let seen = || (wan.traffic(Way::There).swallowed, wan.traffic(Way::There).lost);
+            let seen = || {
+                (
+                    wan.traffic(Direction::EastToWest).blackholed,
+                    wan.traffic(Direction::EastToWest).lost,
+                )
+            };
             while seen() != counted && Instant::now() < deadline {
                 std::thread::sleep(Duration::from_millis(1));
             }
@@ -289,8 +302,8 @@ mod tests {
         }
         west.send(b"back").unwrap();
         assert_eq!(arrives(&east), b"back");
-        wan.set(Way::There, Weather::default());
+        wan.set(Direction::EastToWest, Conditions::default());
         east.send(b"again").unwrap();
-        assert_eq!(arrives(&west), b"again", "what was lost never comes");
+        assert_eq!(arrives(&west), b"again", "dropped packets are never delivered");
     }
 }

@@ -1,53 +1,62 @@
-//! Clocks that jump.
+//! Clock faults: steps a node's wall clock forward or back.
 
-use super::{Done, Ground, NOTICED_MAX};
-use crate::arena::At;
+use super::{EFFECT_TIMEOUT, FaultContext, Injected};
+use crate::cluster::NodeRef;
 use crate::plan::Target;
 use anyhow::{Context, Result};
 use std::io::{Read, Seek, SeekFrom};
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// What a node logs when its clock is not to be trusted (R8).
-const NOTICED: &str = "not stamping writes";
+/// What a node logs when it stops trusting its clock (R8).
+const CLOCK_UNTRUSTED: &str = "not stamping writes";
 
-/// The wall clock of a node jumps, stays wrong for a while, and jumps back.
-pub(super) async fn wrong(ground: &Ground<'_>, target: Target, offset_ms: i64, lasting: Duration) -> Result<Done> {
-    let at = ground.watch.who(target)?;
-    let server = ground.arena.lock(at).await;
+/// Offsets a node's wall clock for `duration`, then restores it.
+pub(super) async fn jump(
+    ctx: &FaultContext<'_>,
+    target: Target,
+    offset_ms: i64,
+    duration: Duration,
+) -> Result<Injected> {
+    let at = ctx.monitor.resolve(target)?;
+    let server = ctx.cluster.lock(at).await;
     let clock = server.clock.as_ref().context("this profile fakes the time")?;
-    let log = ground.arena.log_path(at);
+    let log = ctx.cluster.log_path(at);
     let read_from = std::fs::metadata(&log).map_or(0, |m| m.len());
-    let before = ground.watch.leaders(at.region);
-    let from = ground.seen.now();
+    let before = ctx.monitor.leaders(at.region);
+    let from = ctx.clients.now();
     clock.set(offset_ms)?;
-    sleep(lasting).await;
-    let noticed = super::noticed(NOTICED_MAX, || since(&log, read_from).contains(NOTICED).then_some(())).await;
-    let moved = ground.watch.succeeded(at, &before);
+    sleep(duration).await;
+    let detected = super::poll_until(EFFECT_TIMEOUT, || {
+        read_from_offset(&log, read_from)
+            .contains(CLOCK_UNTRUSTED)
+            .then_some(())
+    })
+    .await;
+    let moved = ctx.monitor.leader_change(at, &before);
     clock.set(0)?;
-    // Trust comes back by itself, or the next fault would find a region with one clock less.
-    let mended = super::noticed(NOTICED_MAX, || well(ground, at)).await;
-    let gap = ground.seen.longest_gap(at.region, from, ground.seen.now());
-    let effect = noticed
-        .zip(mended)
-        .and_then(|((), ())| super::joined([Some(format!("it gave no stamps while {offset_ms} ms off")), moved]));
-    Ok(Done {
+    // Wait until the clock is trusted again, so that the next fault starts with a healthy region.
+    let recovered = super::poll_until(EFFECT_TIMEOUT, || healthy(ctx, at)).await;
+    let gap = ctx.clients.longest_gap(at.region, from, ctx.clients.now());
+    let effect = detected
+        .zip(recovered)
+        .and_then(|((), ())| super::joined([Some(format!("it rejected writes while {offset_ms} ms off")), moved]));
+    Ok(Injected {
         gap: Some(gap),
-        ..Done::to(at, effect)
+        ..Injected::to(at, effect)
     })
 }
 
-fn well(ground: &Ground<'_>, at: At) -> Option<()> {
-    ground
-        .watch
-        .page(at, Duration::from_secs(1))?
+fn healthy(ctx: &FaultContext<'_>, at: NodeRef) -> Option<()> {
+    ctx.monitor
+        .status(at, Duration::from_secs(1))?
         .error
         .is_empty()
         .then_some(())
 }
 
-/// What a file got since it had that length.
-fn since(path: &std::path::Path, from: u64) -> String {
+/// The content of a file from offset `from`.
+fn read_from_offset(path: &std::path::Path, from: u64) -> String {
     let read = || -> std::io::Result<Vec<u8>> {
         let mut file = std::fs::File::open(path)?;
         file.seek(SeekFrom::Start(from))?;

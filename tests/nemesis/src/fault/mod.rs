@@ -1,119 +1,119 @@
-//! Doing what the plan says, and looking whether it had an effect.
+//! Injects the planned faults and collects evidence that each had an effect.
 //!
 //! ```text
-//! inflict(fault) ─┬─ process   kill, pause, region kill
-//!                 ├─ behind    down until a snapshot is needed
-//!                 ├─ cuts      partitions, one-way cuts, the link between the regions
-//!                 ├─ storage   power loss, full disks, failing and slow syncs
-//!                 └─ clock     wrong clocks
+//! inject(fault) ─┬─ process          kill, pause, region kill
+//!                ├─ lagging_replica  downtime that forces a snapshot
+//!                ├─ network          partitions, WAN faults
+//!                ├─ storage          power loss, full disks, failing and slow fsyncs
+//!                └─ clock            clock jumps
 //! ```
-//! Each fault heals what it did before it returns, also when it had no effect. A fault without an effect is not an error
-//! here: the verdict counts it against the run. An error means that the rig could not do its work.
+//! Each fault is healed before its function returns. A fault without an effect is not an error here; the vacuity check
+//! fails the run for it. An error means that the fault could not be injected or healed.
 
-mod behind;
 mod clock;
-mod cuts;
+mod lagging_replica;
+mod network;
 mod process;
 mod storage;
 
-pub(crate) use behind::SNAPSHOT_INSTALLED;
-pub(crate) use cuts::STALE_LEADER_REJECTED;
+pub(crate) use lagging_replica::SNAPSHOT_INSTALLED;
+pub(crate) use network::STALE_LEADER_REJECTED;
 
-use crate::arena::{Arena, At};
+use crate::cluster::{Cluster, NodeRef};
 use crate::load::Shared;
+use crate::monitor::Monitor;
 use crate::plan::Fault;
-use crate::watch::Watch;
 use anyhow::Result;
 use std::time::{Duration, Instant};
 
-/// How long an effect may take to show on a machine ten times slower.
-const NOTICED_MAX: Duration = Duration::from_secs(30);
+/// Timeout for an effect to become visible. Allows for a machine ten times slower.
+const EFFECT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What faults are done to, and by whom their effects are seen.
+/// The cluster that a fault acts on, and the observers of its effect.
 #[derive(Clone, Copy, Debug)]
-pub struct Ground<'a> {
+pub struct FaultContext<'a> {
     /// The servers.
-    pub arena: &'a Arena,
-    /// What they say of themselves.
-    pub watch: &'a Watch,
-    /// What clients see.
-    pub seen: &'a Shared,
+    pub cluster: &'a Cluster,
+    /// The servers' status pages.
+    pub monitor: &'a Monitor,
+    /// The clients' observations.
+    pub clients: &'a Shared,
 }
 
-/// What came of a fault.
+/// The result of injecting a fault.
 #[derive(Clone, Debug, Default)]
-pub struct Done {
-    /// Who was hit.
-    pub whom: String,
-    /// What shows that it had an effect; `None` = nothing does.
+pub struct Injected {
+    /// The affected node, region or link.
+    pub victim: String,
+    /// Evidence of an effect, if any was observed.
     pub effect: Option<String>,
-    /// The longest time that a prober of the region waited, where that is a measure of the fault.
+    /// The longest unavailability that the region's probes saw, for faults where that is meaningful.
     pub gap: Option<Duration>,
 }
 
-impl Done {
-    fn to(at: At, effect: Option<String>) -> Done {
-        Done {
-            whom: at.to_string(),
+impl Injected {
+    fn to(at: NodeRef, effect: Option<String>) -> Injected {
+        Injected {
+            victim: at.to_string(),
             effect,
             gap: None,
         }
     }
 }
 
-/// Does one fault, heals it, and says what it did.
-pub async fn inflict(ground: &Ground<'_>, fault: &Fault) -> Result<Done> {
+/// Injects one fault and heals it.
+pub async fn inject(ctx: &FaultContext<'_>, fault: &Fault) -> Result<Injected> {
     match *fault {
-        Fault::Kill { target, down } => process::kill(ground, target, down).await,
-        Fault::FallBehind { target } => behind::fall_behind(ground, target).await,
+        Fault::Kill { target, down } => process::kill(ctx, target, down).await,
+        Fault::FallBehind { target } => lagging_replica::fall_behind(ctx, target).await,
         Fault::Pause {
             target,
             tenths,
             stopped,
-        } => process::pause(ground, target, tenths, stopped).await,
-        Fault::RegionKill { region, down } => process::kill_region(ground, region, down).await,
+        } => process::pause(ctx, target, tenths, stopped).await,
+        Fault::RegionKill { region, down } => process::kill_region(ctx, region, down).await,
         Fault::Isolate {
             target,
-            everybody,
-            lasting,
-        } => cuts::isolate(ground, target, everybody, lasting).await,
+            total,
+            duration,
+        } => network::isolate(ctx, target, total, duration).await,
         Fault::OneWay {
             target,
             incoming,
-            lasting,
-        } => cuts::one_way(ground, target, incoming, lasting).await,
-        Fault::WanCut { way, lasting } => cuts::wan_cut(ground, way, lasting).await,
-        Fault::WanStorm {
+            duration,
+        } => network::one_way(ctx, target, incoming, duration).await,
+        Fault::WanCut { direction, duration } => network::wan_cut(ctx, direction, duration).await,
+        Fault::WanLoss {
             loss_per_million,
             delay,
             jitter,
-            lasting,
-        } => cuts::wan_storm(ground, loss_per_million, delay, jitter, lasting).await,
-        Fault::WanNarrow { kilobits, lasting } => cuts::wan_narrow(ground, kilobits, lasting).await,
-        Fault::PowerLoss { target, stopped, down } => storage::power_loss(ground, target, stopped, down).await,
-        Fault::RegionPowerLoss { region, down } => storage::region_power_loss(ground, region, down).await,
-        Fault::DiskFull { target, lasting } => storage::disk_full(ground, target, lasting).await,
-        Fault::SyncFails { target, skip, starting } => storage::sync_fails(ground, target, skip, starting).await,
+            duration,
+        } => network::wan_loss(ctx, loss_per_million, delay, jitter, duration).await,
+        Fault::WanThrottle { kilobits, duration } => network::wan_throttle(ctx, kilobits, duration).await,
+        Fault::PowerLoss { target, stopped, down } => storage::power_loss(ctx, target, stopped, down).await,
+        Fault::RegionPowerLoss { region, down } => storage::region_power_loss(ctx, region, down).await,
+        Fault::DiskFull { target, duration } => storage::disk_full(ctx, target, duration).await,
+        Fault::SyncFails { target, skip, starting } => storage::sync_fails(ctx, target, skip, starting).await,
         Fault::SyncSlow {
             target,
             syncs,
             by,
-            lasting,
-        } => storage::sync_slow(ground, target, syncs, by, lasting).await,
+            duration,
+        } => storage::sync_slow(ctx, target, syncs, by, duration).await,
         Fault::Clock {
             target,
             offset_ms,
-            lasting,
-        } => clock::wrong(ground, target, offset_ms, lasting).await,
+            duration,
+        } => clock::jump(ctx, target, offset_ms, duration).await,
     }
 }
 
-/// Asks `check` until it says something or `limit` is over.
-async fn noticed<T>(limit: Duration, mut check: impl FnMut() -> Option<T>) -> Option<T> {
+/// Polls `check` until it returns a value or `limit` elapses.
+async fn poll_until<T>(limit: Duration, mut check: impl FnMut() -> Option<T>) -> Option<T> {
     let began = Instant::now();
     loop {
-        if let Some(seen) = check() {
-            return Some(seen);
+        if let Some(value) = check() {
+            return Some(value);
         }
         if began.elapsed() >= limit {
             return None;
@@ -122,7 +122,7 @@ async fn noticed<T>(limit: Duration, mut check: impl FnMut() -> Option<T>) -> Op
     }
 }
 
-/// Joins what was seen; `None` if nothing was.
+/// Joins the parts that are present. Returns `None` if there are none.
 fn joined(parts: impl IntoIterator<Item = Option<String>>) -> Option<String> {
     let all: Vec<String> = parts.into_iter().flatten().collect();
     (!all.is_empty()).then(|| all.join("; "))

@@ -1,174 +1,203 @@
-//! Traffic that does not arrive, arrives late, or in one direction only.
+//! Network faults: partitions within a region, and outages, loss, delay and throttling on the WAN link.
 
-use super::{Done, Ground, NOTICED_MAX};
+use super::{EFFECT_TIMEOUT, FaultContext, Injected};
 use crate::network::Cut;
 use crate::plan::Target;
-use crate::wan::{Traffic, Wan, Way, Weather};
+use crate::wan::{Conditions, Direction, Traffic, Wan};
 use anyhow::Result;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// A cut node that leads must be replaced within the cut's time and this.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// What a node says when it took itself for the leader, was asked, and found that no quorum agrees.
+/// How long a partition may be extended while waiting for an isolated leader to be replaced.
+const EXTENSION_MAX: Duration = EFFECT_TIMEOUT;
+/// Coverage mark of a deposed leader that rejected a request because no quorum confirmed its leadership.
 pub(crate) const STALE_LEADER_REJECTED: &str = "stale leader rejected";
 
-/// A node without its neighbours, or without anybody.
-pub(super) async fn isolate(ground: &Ground<'_>, target: Target, everybody: bool, lasting: Duration) -> Result<Done> {
-    let at = ground.watch.who(target)?;
-    // Nobody else does anything to it meanwhile.
-    let _server = ground.arena.lock(at).await;
-    let network = ground.arena.network()?;
-    let before = ground.watch.leaders(at.region);
+/// Isolates a node from the other nodes of its region and, if `total`, from clients and the other region too.
+pub(super) async fn isolate(
+    ctx: &FaultContext<'_>,
+    target: Target,
+    total: bool,
+    duration: Duration,
+) -> Result<Injected> {
+    let at = ctx.monitor.resolve(target)?;
+    // Holding the lock keeps other faults away from this node.
+    let _server = ctx.cluster.lock(at).await;
+    let network = ctx.cluster.network()?;
+    let before = ctx.monitor.leaders(at.region);
     let rejections = || {
-        let page = ground.watch.page(at, PATIENCE)?;
-        Some(page.marks.get(STALE_LEADER_REJECTED).copied().unwrap_or(0))
+        let status = ctx.monitor.status(at, EXTENSION_MAX)?;
+        Some(status.marks.get(STALE_LEADER_REJECTED).copied().unwrap_or(0))
     };
     let rejected = rejections();
-    let from = ground.seen.now();
-    network.cut(at.region, at.node, Cut::Both, everybody)?;
-    sleep(lasting).await;
+    let from = ctx.clients.now();
+    network.cut(at.region, at.node, Cut::Both, total)?;
+    sleep(duration).await;
     let led = before.values().any(|l| l.node == at.node);
-    if led && !everybody {
-        // It rejects when it has waited for a quorum for two seconds, and would learn who leads if the cut ended before.
-        super::noticed(PATIENCE, || (rejections() > rejected).then_some(())).await;
+    if led && !total {
+        // The leader rejects a read after waiting two seconds for a quorum. If the partition healed earlier, it would
+        // learn of the new leader instead.
+        super::poll_until(EXTENSION_MAX, || (rejections() > rejected).then_some(())).await;
     }
     let moved = if led {
-        ground.watch.successor(at, &before, PATIENCE).await
+        ctx.monitor.wait_for_leader_change(at, &before, EXTENSION_MAX).await
     } else {
         None
     };
     let dropped = network.heal(at.region, at.node)?;
-    let gap = led.then(|| ground.seen.longest_gap(at.region, from, ground.seen.now()));
+    let gap = led.then(|| ctx.clients.longest_gap(at.region, from, ctx.clients.now()));
     let packets = format!("{dropped} packets dropped");
     let effect = match (dropped > 0, led, moved) {
         (true, false, _) => Some(packets),
         (true, true, Some(moved)) => Some(format!("{packets}; {moved}")),
         _ => None,
     };
-    Ok(Done {
+    Ok(Injected {
         gap,
-        ..Done::to(at, effect)
+        ..Injected::to(at, effect)
     })
 }
 
-/// A node that hears its neighbours and is not heard, or the other way about.
-pub(super) async fn one_way(ground: &Ground<'_>, target: Target, incoming: bool, lasting: Duration) -> Result<Done> {
-    let at = ground.watch.who(target)?;
-    let _server = ground.arena.lock(at).await;
-    let network = ground.arena.network()?;
-    let before = ground.watch.leaders(at.region);
-    let from = ground.seen.now();
+/// Drops either the incoming or the outgoing traffic between a node and the rest of its region.
+pub(super) async fn one_way(
+    ctx: &FaultContext<'_>,
+    target: Target,
+    incoming: bool,
+    duration: Duration,
+) -> Result<Injected> {
+    let at = ctx.monitor.resolve(target)?;
+    let _server = ctx.cluster.lock(at).await;
+    let network = ctx.cluster.network()?;
+    let before = ctx.monitor.leaders(at.region);
+    let from = ctx.clients.now();
     let cut = if incoming { Cut::Incoming } else { Cut::Outgoing };
     network.cut(at.region, at.node, cut, false)?;
-    sleep(lasting).await;
-    let moved = ground.watch.succeeded(at, &before);
+    sleep(duration).await;
+    let moved = ctx.monitor.leader_change(at, &before);
     let dropped = network.heal(at.region, at.node)?;
-    let gap = ground.seen.longest_gap(at.region, from, ground.seen.now());
-    // Not every one-way cut needs another leader; what was lost needs to be something.
+    let gap = ctx.clients.longest_gap(at.region, from, ctx.clients.now());
+    // A one-way partition need not cause an election, but it must drop packets.
     let packets = (dropped > 0).then(|| format!("{dropped} packets dropped"));
     let effect = packets.and_then(|packets| super::joined([Some(packets), moved]));
-    Ok(Done {
+    Ok(Injected {
         gap: Some(gap),
-        ..Done::to(at, effect)
+        ..Injected::to(at, effect)
     })
 }
 
-/// Nothing crosses the link, or nothing in one direction.
-pub(super) async fn wan_cut(ground: &Ground<'_>, way: Option<Way>, lasting: Duration) -> Result<Done> {
-    let wan = ground.arena.network()?.wan();
-    let ways = way.map_or(vec![Way::There, Way::Back], |way| vec![way]);
+/// Drops all traffic on the WAN link, in one direction or both.
+pub(super) async fn wan_cut(
+    ctx: &FaultContext<'_>,
+    direction: Option<Direction>,
+    duration: Duration,
+) -> Result<Injected> {
+    let wan = ctx.cluster.network()?.wan();
+    let directions = direction.map_or(vec![Direction::EastToWest, Direction::WestToEast], |direction| {
+        vec![direction]
+    });
     let old = traffic(wan);
-    let from = ground.seen.now();
-    let restore = change(wan, &ways, |weather| Weather {
+    let from = ctx.clients.now();
+    let restore = change(wan, &directions, |conditions| Conditions {
         blackhole: true,
-        ..weather
+        ..conditions
     });
-    sleep(lasting).await;
-    let lag = ground.seen.lag_max_ms(from);
+    sleep(duration).await;
+    // On a slow machine the outage lasts until a status response shows the lag.
+    let is_stale = |lag: Option<u64>| lag.is_none_or(|lag| u128::from(lag) >= duration.as_millis() / 4);
+    super::poll_until(EFFECT_TIMEOUT, || is_stale(ctx.clients.lag_max_ms(from)).then_some(())).await;
+    let lag = ctx.clients.lag_max_ms(from);
     restore(wan);
-    let swallowed: u64 = ways
+    let blackholed: u64 = directions
         .iter()
-        .map(|w| wan.traffic(*w).swallowed - old[*w as usize].swallowed)
+        .map(|w| wan.traffic(*w).blackholed - old[*w as usize].blackholed)
         .sum();
-    // TCP needs both directions: whichever is cut, what one region wrote must have grown old at the other.
-    let stale = lag.is_none_or(|lag| u128::from(lag) >= lasting.as_millis() / 4);
-    let effect = (swallowed > 0 && stale).then(|| {
-        let lag = lag.map_or_else(|| "lag not known".to_owned(), |lag| format!("lag up to {lag} ms"));
-        format!("{swallowed} packets swallowed; {lag}")
+    // TCP needs both directions, so replication lag must grow whichever one is cut.
+    let stale = is_stale(lag);
+    let effect = (blackholed > 0 && stale).then(|| {
+        let lag = lag.map_or_else(|| "lag unknown".to_owned(), |lag| format!("lag up to {lag} ms"));
+        format!("{blackholed} packets dropped; {lag}")
     });
-    Ok(Done {
-        whom: words(way).to_owned(),
+    Ok(Injected {
+        victim: link_name(direction).to_owned(),
         effect,
         gap: None,
     })
 }
 
-/// The link loses packets and is slow.
-pub(super) async fn wan_storm(
-    ground: &Ground<'_>,
+/// Adds packet loss, delay and jitter to the WAN link.
+pub(super) async fn wan_loss(
+    ctx: &FaultContext<'_>,
     loss_per_million: u32,
     delay: Duration,
     jitter: Duration,
-    lasting: Duration,
-) -> Result<Done> {
-    let wan = ground.arena.network()?.wan();
+    duration: Duration,
+) -> Result<Injected> {
+    let wan = ctx.cluster.network()?.wan();
     let old = traffic(wan);
-    let restore = change(wan, &[Way::There, Way::Back], |_| Weather {
+    let restore = change(wan, &[Direction::EastToWest, Direction::WestToEast], |_| Conditions {
         delay,
         jitter,
         loss_per_million,
         blackhole: false,
     });
-    sleep(lasting).await;
+    sleep(duration).await;
     let lost = || {
-        [Way::There, Way::Back]
+        [Direction::EastToWest, Direction::WestToEast]
             .map(|w| wan.traffic(w).lost - old[w as usize].lost)
             .iter()
             .sum::<u64>()
     };
-    // A quiet link loses its first packet a little later.
-    let seen = super::noticed(NOTICED_MAX, || (lost() > 0).then(lost)).await;
+    // On a quiet link the first loss may take a while.
+    let lost = super::poll_until(EFFECT_TIMEOUT, || (lost() > 0).then(lost)).await;
     restore(wan);
-    Ok(Done {
-        whom: words(None).to_owned(),
-        effect: seen.map(|lost| format!("{lost} packets lost")),
+    Ok(Injected {
+        victim: link_name(None).to_owned(),
+        effect: lost.map(|lost| format!("{lost} packets lost")),
         gap: None,
     })
 }
 
-/// The link is narrow.
-pub(super) async fn wan_narrow(ground: &Ground<'_>, kilobits: u32, lasting: Duration) -> Result<Done> {
-    let network = ground.arena.network()?;
-    network.narrow(kilobits)?;
-    sleep(lasting).await;
-    // A quiet link has something to hold a little later.
-    let held = super::noticed(NOTICED_MAX, || network.held().ok().filter(|held| *held > 0)).await;
-    network.widen()?;
-    Ok(Done {
-        whom: words(None).to_owned(),
-        effect: held.map(|held| format!("{held} times a packet waited or was dropped")),
+/// Limits the bandwidth of the WAN link.
+pub(super) async fn wan_throttle(ctx: &FaultContext<'_>, kilobits: u32, duration: Duration) -> Result<Injected> {
+    let network = ctx.cluster.network()?;
+    network.throttle(kilobits)?;
+    sleep(duration).await;
+    // On a quiet link the first throttled packet may take a while.
+    let throttled = super::poll_until(EFFECT_TIMEOUT, || {
+        network.throttled().ok().filter(|throttled| *throttled > 0)
+    })
+    .await;
+    network.unthrottle()?;
+    Ok(Injected {
+        victim: link_name(None).to_owned(),
+        effect: throttled.map(|throttled| format!("{throttled} packets delayed or dropped")),
         gap: None,
     })
 }
 
 fn traffic(wan: &Wan) -> [Traffic; 2] {
-    [Way::There, Way::Back].map(|way| wan.traffic(way))
+    [Direction::EastToWest, Direction::WestToEast].map(|direction| wan.traffic(direction))
 }
 
-/// Changes the weather of some ways and returns what changes it back.
-fn change<F: Fn(Weather) -> Weather>(wan: &Wan, ways: &[Way], new: F) -> impl FnOnce(&Wan) + use<F> {
-    let old: Vec<(Way, Weather)> = ways.iter().map(|way| (*way, wan.weather(*way))).collect();
-    for (way, weather) in &old {
-        wan.set(*way, new(*weather));
+/// Changes the conditions of the given directions and returns a function that restores them.
+fn change<F: Fn(Conditions) -> Conditions>(wan: &Wan, directions: &[Direction], new: F) -> impl FnOnce(&Wan) + use<F> {
+    let old: Vec<(Direction, Conditions)> = directions
+        .iter()
+        .map(|direction| (*direction, wan.conditions(*direction)))
+        .collect();
+    for (direction, conditions) in &old {
+        wan.set(*direction, new(*conditions));
     }
-    move |wan| old.into_iter().for_each(|(way, weather)| wan.set(way, weather))
+    move |wan| {
+        old.into_iter()
+            .for_each(|(direction, conditions)| wan.set(direction, conditions))
+    }
 }
 
-fn words(way: Option<Way>) -> &'static str {
-    match way {
+fn link_name(direction: Option<Direction>) -> &'static str {
+    match direction {
         None => "east<->west",
-        Some(Way::There) => "east->west",
-        Some(Way::Back) => "west->east",
+        Some(Direction::EastToWest) => "east->west",
+        Some(Direction::WestToEast) => "west->east",
     }
 }

@@ -1,153 +1,156 @@
-//! Processes that end or stand still.
+//! Process faults: SIGKILL of a node or a region, and SIGSTOP pauses.
 
-use super::{Done, Ground, NOTICED_MAX};
-use crate::arena::{At, Server};
+use super::{EFFECT_TIMEOUT, FaultContext, Injected};
+use crate::cluster::{NodeRef, Server};
 use crate::plan::{NODES, REGIONS, Target};
 use anyhow::{Context, Result};
 use rustix::process::Signal;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// A pause from this many tenths of an election time-out on makes another leader.
+/// A pause of at least this many tenths of an election timeout must cause an election.
 const ELECTS_TENTHS: u32 = 20;
 
-/// kill -9, and a start after a while. Of a leader: how long its tablets were not served.
-pub(super) async fn kill(ground: &Ground<'_>, target: Target, down: Duration) -> Result<Done> {
-    let at = ground.watch.who(target)?;
-    let mut server = ground.arena.lock(at).await;
-    let before = ground.watch.leaders(at.region);
-    let from = ground.seen.now();
-    let old = server.process.pid().context("it runs")?;
+/// Kills a node and restarts it after `down`. For a leader, measures how long its tablets were unavailable.
+pub(super) async fn kill(ctx: &FaultContext<'_>, target: Target, down: Duration) -> Result<Injected> {
+    let at = ctx.monitor.resolve(target)?;
+    let mut server = ctx.cluster.lock(at).await;
+    let before = ctx.monitor.leaders(at.region);
+    let from = ctx.clients.now();
+    let old = server.process.pid().context("the server is not running")?;
     server.process.kill()?;
     let gone = !alive(old);
     sleep(down).await;
     let led = before.values().any(|l| l.node == at.node);
     let moved = if led {
-        // Before the node comes back, so that it is not simply elected again, and that the whole gap is measured.
-        let moved = ground.watch.successor(at, &before, NOTICED_MAX).await;
-        served_again(ground, at.region).await;
+        // Wait before restarting, so that the node is not simply re-elected and the whole gap is measured.
+        let moved = ctx.monitor.wait_for_leader_change(at, &before, EFFECT_TIMEOUT).await;
+        served_again(ctx, at.region).await;
         moved
     } else {
         None
     };
     server.process.start()?;
-    let ready = ground.arena.wait_ready(at, &mut server).await?;
-    let new = server.process.pid().context("it runs again")?;
-    let gap = led.then(|| ground.seen.longest_gap(at.region, from, ground.seen.now()));
+    let ready = ctx.cluster.wait_ready(at, &mut server).await?;
+    let new = server.process.pid().context("the server did not restart")?;
+    let gap = led.then(|| ctx.clients.longest_gap(at.region, from, ctx.clients.now()));
     let restarted = format!("process {old} gone, {new} ready after {} ms", ready.as_millis());
     let effect = match (gone, led, moved) {
         (true, false, _) => Some(restarted),
         (true, true, Some(moved)) => Some(format!("{restarted}; {moved}")),
         _ => None,
     };
-    Ok(Done {
+    Ok(Injected {
         gap,
-        ..Done::to(at, effect)
+        ..Injected::to(at, effect)
     })
 }
 
 /// SIGSTOP and SIGCONT.
-pub(super) async fn pause(ground: &Ground<'_>, target: Target, tenths: u32, stopped: Duration) -> Result<Done> {
-    let at = ground.watch.who(target)?;
-    let server = ground.arena.lock(at).await;
-    let before = ground.watch.leaders(at.region);
-    let from = ground.seen.now();
-    let pid = server.process.pid().context("it runs")?;
+pub(super) async fn pause(ctx: &FaultContext<'_>, target: Target, tenths: u32, stopped: Duration) -> Result<Injected> {
+    let at = ctx.monitor.resolve(target)?;
+    let server = ctx.cluster.lock(at).await;
+    let before = ctx.monitor.leaders(at.region);
+    let from = ctx.clients.now();
+    let pid = server.process.pid().context("the server is not running")?;
     server.process.signal(Signal::STOP)?;
-    let stood = super::noticed(NOTICED_MAX, || (state(pid) == Some('T')).then_some(()))
+    let paused = super::poll_until(EFFECT_TIMEOUT, || (state(pid) == Some('T')).then_some(()))
         .await
         .is_some();
     let began = Instant::now();
     sleep(stopped).await;
     let led = before.values().any(|l| l.node == at.node);
     let elects = led && tenths >= ELECTS_TENTHS;
-    // On a busy machine the others may need longer than planned; the pause then lasts until they have elected.
-    let patience = if elects { NOTICED_MAX } else { Duration::ZERO };
-    let moved = ground.watch.successor(at, &before, patience).await;
+    // On a busy machine the election may take longer than planned. The pause then lasts until it completes.
+    let timeout = if elects { EFFECT_TIMEOUT } else { Duration::ZERO };
+    let moved = ctx.monitor.wait_for_leader_change(at, &before, timeout).await;
     if elects {
-        served_again(ground, at.region).await;
+        served_again(ctx, at.region).await;
     }
-    let stood_for = format!("state T for {} ms", began.elapsed().as_millis());
+    let paused_for = format!("state T for {} ms", began.elapsed().as_millis());
     server.process.signal(Signal::CONT)?;
     drop(server);
     if led && !elects {
-        served_again(ground, at.region).await;
+        served_again(ctx, at.region).await;
     }
-    let gap = led.then(|| ground.seen.longest_gap(at.region, from, ground.seen.now()));
-    let effect = match (stood, elects, moved) {
-        (true, true, Some(moved)) => Some(format!("{stood_for}; {moved}")),
-        (true, false, moved) => super::joined([Some(stood_for), moved]),
+    let gap = led.then(|| ctx.clients.longest_gap(at.region, from, ctx.clients.now()));
+    let effect = match (paused, elects, moved) {
+        (true, true, Some(moved)) => Some(format!("{paused_for}; {moved}")),
+        (true, false, moved) => super::joined([Some(paused_for), moved]),
         _ => None,
     };
-    Ok(Done {
+    Ok(Injected {
         gap,
-        ..Done::to(at, effect)
+        ..Injected::to(at, effect)
     })
 }
 
-/// kill -9 of a whole region. The gap is that of clients who may go to the other region.
-pub(super) async fn kill_region(ground: &Ground<'_>, region: usize, down: Duration) -> Result<Done> {
+/// Kills every node of a region. The gap is the time that clients take to fail over.
+pub(super) async fn kill_region(ctx: &FaultContext<'_>, region: usize, down: Duration) -> Result<Injected> {
     let mut servers = Vec::new();
     for node in 1..=NODES {
-        servers.push((At { region, node }, ground.arena.lock(At { region, node }).await));
+        servers.push((
+            NodeRef { region, node },
+            ctx.cluster.lock(NodeRef { region, node }).await,
+        ));
     }
-    let from = ground.seen.now();
+    let from = ctx.clients.now();
     kill_together(&mut servers)?;
     let other = 1 - region;
-    let before = ground.seen.acknowledged_by(other);
-    let own = ground.seen.acknowledged_by(region);
+    let before = ctx.clients.acknowledged_by(other);
+    let own = ctx.clients.acknowledged_by(region);
     sleep(down).await;
-    // The other region must have taken the roaming clients' writes before this one is back.
-    let took_over = super::noticed(NOTICED_MAX, || ground.seen.roamed_to(other, from)).await;
-    let meanwhile = ground.seen.acknowledged_by(other) - before;
-    let own_meanwhile = ground.seen.acknowledged_by(region) - own;
+    // The other region must accept a failover client's write before this one restarts.
+    let took_over = super::poll_until(EFFECT_TIMEOUT, || ctx.clients.failover_time(other, from)).await;
+    let meanwhile = ctx.clients.acknowledged_by(other) - before;
+    let own_meanwhile = ctx.clients.acknowledged_by(region) - own;
     let (mut pids, mut ready) = (Vec::new(), Duration::ZERO);
     for (_, server) in &mut servers {
         server.process.start()?;
         pids.extend(server.process.pid());
     }
     for (at, server) in &mut servers {
-        ready = ready.max(ground.arena.wait_ready(*at, server).await?);
+        ready = ready.max(ctx.cluster.wait_ready(*at, server).await?);
     }
     let effect = took_over.map(|rto| {
         format!(
-            "{} acknowledged {meanwhile} writes meanwhile, {own_meanwhile} more answers came of {}; clients moved after {} \
-             ms; ready {} ms after its start",
+            "{} acknowledged {meanwhile} writes meanwhile and {own_meanwhile} late responses came from {}; clients \
+             failed over after {} ms; ready {} ms after the restart",
             REGIONS[other],
             REGIONS[region],
             rto.as_millis(),
             ready.as_millis()
         )
     });
-    Ok(Done {
-        whom: REGIONS[region].to_owned(),
+    Ok(Injected {
+        victim: REGIONS[region].to_owned(),
         effect,
         gap: took_over,
     })
 }
 
-/// Waits until each tablet of the region has answered from now on: a gap that is still open would be measured too short.
-async fn served_again(ground: &Ground<'_>, region: usize) {
-    let since = ground.seen.now();
-    let answered = || ground.seen.answered_since(region, since).then_some(());
-    // Longer than that, and the gap is what it is; the verdict asks for readiness at the end.
-    super::noticed(NOTICED_MAX, answered).await;
+/// Waits until every tablet of the region responds again. A gap that is still open would be measured too short.
+async fn served_again(ctx: &FaultContext<'_>, region: usize) {
+    let since = ctx.clients.now();
+    let responded = || ctx.clients.responded_since(region, since).then_some(());
+    // A timeout is not an error here: the run checks readiness at its end.
+    super::poll_until(EFFECT_TIMEOUT, responded).await;
 }
 
-/// Kills every server of the list at one moment, so that none notices the others' end.
-pub(super) fn kill_together(servers: &mut [(At, tokio::sync::OwnedMutexGuard<Server>)]) -> Result<()> {
+/// Kills the servers simultaneously, so that none observes the failure of another.
+pub(super) fn kill_together(servers: &mut [(NodeRef, tokio::sync::OwnedMutexGuard<Server>)]) -> Result<()> {
     for (_, server) in servers.iter().filter(|(_, server)| server.process.pid().is_some()) {
         server.process.signal(Signal::KILL)?;
     }
     servers.iter_mut().try_for_each(|(_, server)| server.process.kill())
 }
 
-/// True while a process of that number exists.
+/// Whether the process exists.
 fn alive(pid: u32) -> bool {
     std::path::Path::new(&format!("/proc/{pid}")).exists()
 }
 
-/// The state of a process as the kernel shows it; `T` = stopped.
+/// The process state from /proc. `T` means stopped.
 fn state(pid: u32) -> Option<char> {
     state_in(&format!("/proc/{pid}/stat"))
 }
@@ -158,8 +161,8 @@ fn state_in(stat: &str) -> Option<char> {
     stat.rsplit_once(") ")?.1.chars().next()
 }
 
-/// True if every thread is stopped: one that was in the kernel when it was told to stop gets on until it would leave it.
-pub(super) fn stands_still(pid: u32) -> bool {
+/// Whether every thread is stopped. A thread in a system call keeps running until the call returns.
+pub(super) fn is_stopped(pid: u32) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten();
     let mut states = threads
         .flatten()
@@ -173,17 +176,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_stands_still_when_all_of_it_does() {
-        assert!(!stands_still(std::process::id()) && !stands_still(u32::MAX));
+    fn a_process_is_stopped_when_all_threads_are() {
+        assert!(!is_stopped(std::process::id()) && !is_stopped(u32::MAX));
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let pid = rustix::process::Pid::from_child(&child);
-        assert!(!stands_still(child.id()));
+        assert!(!is_stopped(child.id()));
         rustix::process::kill_process(pid, Signal::STOP).unwrap();
         let began = Instant::now();
-        while !stands_still(child.id()) && began.elapsed() < Duration::from_secs(60) {}
-        let stood = stands_still(child.id());
+        while !is_stopped(child.id()) && began.elapsed() < Duration::from_secs(60) {}
+        let paused = is_stopped(child.id());
         child.kill().unwrap();
         child.wait().unwrap();
-        assert!(stood);
+        assert!(paused);
     }
 }

@@ -1,8 +1,8 @@
-//! Disks that lose power, run full, fail or dawdle.
+//! Storage faults: power loss, full disks, and failing or slow fsyncs.
 
-use super::process::{kill_together, stands_still};
-use super::{Done, Ground, NOTICED_MAX, noticed};
-use crate::arena::{At, Server};
+use super::process::{is_stopped, kill_together};
+use super::{EFFECT_TIMEOUT, FaultContext, Injected, poll_until};
+use crate::cluster::{NodeRef, Server};
 use crate::disk::{Disk, Recovered};
 use crate::plan::{NODES, REGIONS, Target};
 use anyhow::{Context, Result, ensure};
@@ -11,98 +11,114 @@ use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::sleep;
 
-/// So long one region must have written under the same leaders before it loses its power,
-const REIGN: Duration = Duration::from_millis(600);
-/// and so many writes; but it does not wait longer than that.
-const REIGN_WRITES: u64 = 10;
-const REIGN_PATIENCE: Duration = Duration::from_secs(5);
-/// How much of a write that was interrupted is missing: a sector, the least that disks write.
+/// Before a region loses power, its leaders must be stable for this long.
+const STABLE_PERIOD: Duration = Duration::from_millis(600);
+/// The writes that the region must acknowledge in that period.
+const STABLE_WRITES: u64 = 10;
+/// Timeout for finding such a period.
+const STABLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The size of a torn write: one sector.
 const TORN_BYTES: u64 = 512;
 
-type Held = (At, OwnedMutexGuard<Server>);
+type LockedServer = (NodeRef, OwnedMutexGuard<Server>);
 
-/// How long a process goes on with a disk that is gone.
-const ZOMBIE: Duration = Duration::from_millis(300);
+/// How long a process keeps running after its disk has failed.
+const RUN_AFTER_DISK_FAILURE: Duration = Duration::from_millis(300);
 
-/// One node loses power. `stopped`: the process stands still first, so that it never hears of it; otherwise it meets the
-/// errors of a disk that went, and must not acknowledge anything on their strength.
-pub(super) async fn power_loss(ground: &Ground<'_>, target: Target, stopped: bool, down: Duration) -> Result<Done> {
-    let at = ground.watch.who(target)?;
-    let mut held = vec![(at, ground.arena.lock(at).await)];
-    lose_power(&mut held, stopped).await?;
+/// Simulates a power loss on one node.
+///
+/// With `stopped`, the process never sees the failure. Otherwise it briefly gets I/O errors and must not acknowledge
+/// the affected writes.
+pub(super) async fn power_loss(
+    ctx: &FaultContext<'_>,
+    target: Target,
+    stopped: bool,
+    down: Duration,
+) -> Result<Injected> {
+    let at = ctx.monitor.resolve(target)?;
+    let mut locked = vec![(at, ctx.cluster.lock(at).await)];
+    lose_power(&mut locked, stopped).await?;
     sleep(down).await;
-    let effect = regain_power(ground, &mut held, false).await?;
-    Ok(Done::to(at, effect))
+    let effect = regain_power(ctx, &mut locked, false).await?;
+    Ok(Injected::to(at, effect))
 }
 
-/// A whole region loses power at one moment, while it writes: what it acknowledged must be on its disks, because it is nowhere else yet.
-pub(super) async fn region_power_loss(ground: &Ground<'_>, region: usize, down: Duration) -> Result<Done> {
-    let mut held = Vec::new();
+/// Simulates a simultaneous power loss of a whole region under load. Its latest acknowledged writes exist nowhere else,
+/// so they must be on its disks.
+pub(super) async fn region_power_loss(ctx: &FaultContext<'_>, region: usize, down: Duration) -> Result<Injected> {
+    let mut locked = Vec::new();
     for node in 1..=NODES {
-        held.push((At { region, node }, ground.arena.lock(At { region, node }).await));
+        locked.push((
+            NodeRef { region, node },
+            ctx.cluster.lock(NodeRef { region, node }).await,
+        ));
     }
-    reign(ground, region).await;
-    lose_power(&mut held, true).await?;
+    wait_for_stable_leaders(ctx, region).await;
+    lose_power(&mut locked, true).await?;
     sleep(down).await;
-    let effect = regain_power(ground, &mut held, true).await?;
-    Ok(Done {
-        whom: REGIONS[region].to_owned(),
+    let effect = regain_power(ctx, &mut locked, true).await?;
+    Ok(Injected {
+        victim: REGIONS[region].to_owned(),
         effect,
         gap: None,
     })
 }
 
-/// Waits until a region has acknowledged some writes without an election. Votes are synced, and with them all that stands before them in
-/// the log: right after an election a store that does not sync its entries would lose nothing that anybody misses.
-async fn reign(ground: &Ground<'_>, region: usize) {
+/// Waits until a region has acknowledged some writes without an election.
+///
+/// Syncing a vote also syncs the log before it. Right after an election, a store that fails to sync its entries would
+/// therefore lose nothing.
+async fn wait_for_stable_leaders(ctx: &FaultContext<'_>, region: usize) {
     let began = Instant::now();
-    while began.elapsed() < REIGN_PATIENCE {
-        let (leaders, written) = (ground.watch.leaders(region), ground.seen.acknowledged_by(region));
-        sleep(REIGN).await;
-        if ground.watch.leaders(region) == leaders && ground.seen.acknowledged_by(region) >= written + REIGN_WRITES {
+    while began.elapsed() < STABLE_TIMEOUT {
+        let (leaders, written) = (ctx.monitor.leaders(region), ctx.clients.acknowledged_by(region));
+        sleep(STABLE_PERIOD).await;
+        if ctx.monitor.leaders(region) == leaders && ctx.clients.acknowledged_by(region) >= written + STABLE_WRITES {
             return;
         }
     }
 }
 
-/// Every process stands still while its disk goes, in both cases. XFS looks whether it was shut down and then whether the log
-/// must be forced; a shutdown between the two looks has dropped what was to be forced, and the sync reports success for what
-/// is gone. No power loss does that: a process that loses its power hears of nothing. A process that stands has no sync
-/// under way.
-async fn lose_power(held: &mut [Held], stopped: bool) -> Result<()> {
-    for (_, server) in held.iter() {
+/// Shuts down the servers' file systems and kills the processes.
+///
+/// The processes are always stopped during the shutdown, so that no fsync is in flight. XFS first checks for a shutdown
+/// and then whether the journal needs forcing. A shutdown between the two checks discards the data, yet the fsync
+/// succeeds. A real power loss cannot do that.
+async fn lose_power(locked: &mut [LockedServer], stopped: bool) -> Result<()> {
+    for (_, server) in locked.iter() {
         disk(server)?.set_canaries()?;
     }
-    // One that ended by itself has no sync under way either.
-    for (at, server) in held.iter() {
+    // A process that has already exited has no fsync in flight either.
+    for (at, server) in locked.iter() {
         let Some(pid) = server.process.pid() else { continue };
         server.process.signal(Signal::STOP)?;
-        let stands = noticed(NOTICED_MAX, || stands_still(pid).then_some(())).await;
-        ensure!(stands.is_some(), "{at} did not stop within {NOTICED_MAX:?}");
+        let paused = poll_until(EFFECT_TIMEOUT, || is_stopped(pid).then_some(())).await;
+        ensure!(paused.is_some(), "{at} did not stop within {EFFECT_TIMEOUT:?}");
     }
-    for (_, server) in held.iter() {
+    for (_, server) in locked.iter() {
         disk(server)?.lose_power()?;
     }
     if !stopped {
-        for (_, server) in held.iter().filter(|(_, server)| server.process.pid().is_some()) {
+        for (_, server) in locked.iter().filter(|(_, server)| server.process.pid().is_some()) {
             server.process.signal(Signal::CONT)?;
         }
-        sleep(ZOMBIE).await;
+        sleep(RUN_AFTER_DISK_FAILURE).await;
     }
-    kill_together(held)
+    kill_together(locked)
 }
 
-/// The power is back; every server is ready. Says what shows that it was a power loss. `torn`: it went in the middle of a write.
-async fn regain_power(ground: &Ground<'_>, held: &mut [Held], torn: bool) -> Result<Option<String>> {
+/// Remounts the disks, restarts the servers and returns evidence of the power loss. `torn` adds a torn write to each
+/// log.
+async fn regain_power(ctx: &FaultContext<'_>, locked: &mut [LockedServer], torn: bool) -> Result<Option<String>> {
     let mut lost = true;
-    for (at, server) in held.iter_mut() {
+    for (at, server) in locked.iter_mut() {
         let Recovered {
             unsynced_gone,
             synced_kept,
         } = disk(server)?.regain_power()?;
         ensure!(
             synced_kept,
-            "the disk of {at} lost what was synced: not a fault of the store"
+            "the disk of {at} lost synced data, which is not the store's fault"
         );
         lost &= unsynced_gone;
         if torn {
@@ -111,20 +127,20 @@ async fn regain_power(ground: &Ground<'_>, held: &mut [Held], torn: bool) -> Res
         server.process.start()?;
     }
     let mut ready = Duration::ZERO;
-    for (at, server) in held.iter_mut() {
-        ready = ready.max(ground.arena.wait_ready(*at, server).await?);
+    for (at, server) in locked.iter_mut() {
+        ready = ready.max(ctx.cluster.wait_ready(*at, server).await?);
     }
     Ok(lost.then(|| {
         format!(
-            "{} file system(s) came back without what was not synced; ready {} ms after the start",
-            held.len(),
+            "{} file system(s) lost their unsynced data; ready {} ms after the restart",
+            locked.len(),
             ready.as_millis()
         )
     }))
 }
 
-/// Leaves behind what a file system may leave of a write that was interrupted: the file has its new length and old content, which is
-/// none. The shutdown of an XFS does so too rarely to wait for.
+/// Simulates a torn write: the last log segment has its new length but not the new content. An XFS shutdown produces
+/// this too rarely to rely on.
 fn tear_log(server: &Server) -> Result<()> {
     let files = std::fs::read_dir(server.process.data_dir().join("log"))?;
     let paths: Vec<_> = files.map(|file| Ok(file?.path())).collect::<std::io::Result<_>>()?;
@@ -145,42 +161,44 @@ fn disk(server: &Server) -> Result<&Disk> {
         .context("this profile gives every node a disk of its own")
 }
 
-/// No space is left for a while.
-pub(super) async fn disk_full(ground: &Ground<'_>, target: Target, lasting: Duration) -> Result<Done> {
-    let at = ground.watch.who(target)?;
-    let server = ground.arena.lock(at).await;
+/// Fills a node's disk for `duration`.
+pub(super) async fn disk_full(ctx: &FaultContext<'_>, target: Target, duration: Duration) -> Result<Injected> {
+    let at = ctx.monitor.resolve(target)?;
+    let server = ctx.cluster.lock(at).await;
     let disk = disk(&server)?;
-    let rejected = ground.seen.rejections("STORAGE_FULL");
+    let rejected = ctx.clients.rejections("STORAGE_FULL");
     let began = Instant::now();
     let taken = disk.fill()?;
-    let low = noticed(NOTICED_MAX, || {
-        let page = ground.watch.page_since(at, began)?;
-        (page.disk_low || page.error.contains("disk")).then_some(page.error)
+    let low = poll_until(EFFECT_TIMEOUT, || {
+        let status = ctx.monitor.status_since(at, began)?;
+        (status.disk_low || status.error.contains("disk")).then_some(status.error)
     })
     .await;
-    sleep(lasting).await;
-    disk.relieve()?;
+    sleep(duration).await;
+    disk.free_ballast()?;
     let relieved = Instant::now();
-    let back = noticed(NOTICED_MAX, || {
-        let page = ground.watch.page_since(at, relieved)?;
-        page.error.is_empty().then_some(())
+    let back = poll_until(EFFECT_TIMEOUT, || {
+        let status = ctx.monitor.status_since(at, relieved)?;
+        status.error.is_empty().then_some(())
     })
     .await;
-    let rejected = ground.seen.rejections("STORAGE_FULL") - rejected;
-    let effect = low.zip(back).map(|(trouble, ())| {
+    let rejected = ctx.clients.rejections("STORAGE_FULL") - rejected;
+    let effect = low.zip(back).map(|(error, ())| {
         format!(
-            "{} MiB taken; it said: {trouble}; {rejected} writes rejected; well again without a restart",
+            "{} MiB filled; node reported: {error}; {rejected} writes rejected; recovered without a restart",
             taken >> 20
         )
     });
-    Ok(Done::to(at, effect))
+    Ok(Injected::to(at, effect))
 }
 
-/// A sync fails, of a node that serves or of one that starts. The node must not go on as if nothing had been; it is started again,
-/// with the power of its disk lost in between if it has a disk of its own, so that whatever it trusted is gone.
-pub(super) async fn sync_fails(ground: &Ground<'_>, target: Target, skip: u64, starting: bool) -> Result<Done> {
-    let at = ground.watch.who(target)?;
-    let mut server = ground.arena.lock(at).await;
+/// Fails one fsync of a running or starting node, which must report the failure.
+///
+/// The node is then restarted. If it has a private file system, that also loses power, which discards any data that the
+/// node wrongly considered durable.
+pub(super) async fn sync_fails(ctx: &FaultContext<'_>, target: Target, skip: u64, starting: bool) -> Result<Injected> {
+    let at = ctx.monitor.resolve(target)?;
+    let mut server = ctx.cluster.lock(at).await;
     if starting {
         server.process.kill()?;
     }
@@ -192,57 +210,57 @@ pub(super) async fn sync_fails(ground: &Ground<'_>, target: Target, skip: u64, s
         process.start()?;
     }
     let failed = || shim.syncs().ok().filter(|now| now.failed > old.failed);
-    let hit = noticed(NOTICED_MAX, failed).await;
+    let hit = poll_until(EFFECT_TIMEOUT, failed).await;
     let since = Instant::now();
-    let said = noticed(NOTICED_MAX, || {
-        // One that serves has no reason to end: it must say what is wrong.
+    let reported = poll_until(EFFECT_TIMEOUT, || {
+        // Only a starting node may exit. A running one must report the error.
         if starting && process.check_alive().is_err() {
-            return Some("nothing, it ended".to_owned());
+            return Some("nothing, it exited".to_owned());
         }
-        let page = ground.watch.page_since(at, since)?;
-        (!page.error.is_empty()).then_some(page.error)
+        let status = ctx.monitor.status_since(at, since)?;
+        (!status.error.is_empty()).then_some(status.error)
     })
     .await;
-    shim.calm()?;
-    let mut held = vec![(at, server)];
-    let lost = if held[0].1.disk.is_some() {
-        lose_power(&mut held, true).await?;
-        regain_power(ground, &mut held, false).await?
+    shim.reset()?;
+    let mut locked = vec![(at, server)];
+    let lost = if locked[0].1.disk.is_some() {
+        lose_power(&mut locked, true).await?;
+        regain_power(ctx, &mut locked, false).await?
     } else {
-        server = held.pop().context("it was put there")?.1;
+        server = locked.pop().context("the server was just added")?.1;
         server.process.kill()?;
         server.process.start()?;
-        ground.arena.wait_ready(at, &mut server).await?;
+        ctx.cluster.wait_ready(at, &mut server).await?;
         Some("restarted".to_owned())
     };
-    let effect = match (hit, said, lost) {
-        (Some(_), Some(said), Some(lost)) => {
-            Some(format!("a sync failed after {skip} others; it said: {said}; {lost}"))
-        }
+    let effect = match (hit, reported, lost) {
+        (Some(_), Some(reported), Some(lost)) => Some(format!(
+            "a sync failed after {skip} others; node reported: {reported}; {lost}"
+        )),
         _ => None,
     };
-    Ok(Done::to(at, effect))
+    Ok(Injected::to(at, effect))
 }
 
-/// Syncs take long.
+/// Delays a node's next fsyncs.
 pub(super) async fn sync_slow(
-    ground: &Ground<'_>,
+    ctx: &FaultContext<'_>,
     target: Target,
     syncs: u64,
     by: Duration,
-    lasting: Duration,
-) -> Result<Done> {
-    let at = ground.watch.who(target)?;
-    let server = ground.arena.lock(at).await;
+    duration: Duration,
+) -> Result<Injected> {
+    let at = ctx.monitor.resolve(target)?;
+    let server = ctx.cluster.lock(at).await;
     let shim = server.syncs.as_ref().context("this profile preloads the shim")?;
-    let (old, from) = (shim.syncs()?, ground.seen.now());
+    let (old, from) = (shim.syncs()?, ctx.clients.now());
     shim.slow(syncs, by)?;
-    sleep(lasting).await;
-    shim.calm()?;
+    sleep(duration).await;
+    shim.reset()?;
     let slowed = shim.syncs()?.slowed - old.slowed;
-    Ok(Done {
-        gap: Some(ground.seen.longest_gap(at.region, from, ground.seen.now())),
-        ..Done::to(
+    Ok(Injected {
+        gap: Some(ctx.clients.longest_gap(at.region, from, ctx.clients.now())),
+        ..Injected::to(
             at,
             (slowed > 0).then(|| format!("{slowed} syncs took {} ms longer", by.as_millis())),
         )

@@ -1,61 +1,63 @@
-//! Both regions write the same coordinates: who wins is decided by stamps alone, and alike everywhere.
+//! Conflict workload: both regions write the same cells. Commit timestamps must pick the same winner everywhere.
 
-use super::pace::Pace;
-use super::{FAMILY, Shared, TELEMETRY, Who, cells, put, shown, value};
+use super::pacer::Pacer;
+use super::{Caller, FAMILY, Shared, TELEMETRY, cells, put, seen_row, value};
 use futures::TryStreamExt;
 use rand::Rng;
 use std::sync::Arc;
 use tidemark_checkers::history::{Action, Mutation, Nanos, Seen, SeenRow};
 use tidemark_client::{Client, Row, RowMutation, RowRange, ScanRequest, Table, TimestampRange};
 
-/// Rows at a time, in both tablets.
-const ROWS: [&str; 3] = ["both-0", "both-1", "rival-2"];
+/// Prefixes of the rows in use, spread over both tablets.
+const ROWS: [&str; 3] = ["both-0", "both-1", "shared-2"];
 /// Columns that are written together.
 const COLUMNS: [&str; 2] = ["a", "b"];
-/// The one version.
+/// All puts use this timestamp.
 const TIMESTAMP: i64 = 1;
-/// A row is used that long.
+/// How long a row is used.
 const ROW_NANOS: Nanos = 5_000_000_000;
 
 fn row(which: usize, now: Nanos) -> String {
     format!("{}-{:04}", ROWS[which], now / ROW_NANOS)
 }
 
-/// Reads and then overwrites or deletes (O8: what was read is beaten everywhere), or writes without looking. One attempt
-/// each: a repeat would be a second write with a greater stamp.
-pub(super) async fn write(shared: Arc<Shared>, client: Client, region: usize, mut pace: Pace) {
+/// Overwrites or deletes a row, half of the time after reading it (O8). There are no retries, because a retry would be
+/// a second write with a higher commit timestamp.
+pub(super) async fn write(shared: Arc<Shared>, client: Client, region: usize, mut pacer: Pacer) {
     let table = client.table(TELEMETRY);
-    let who = Who {
-        client: pace.client,
+    let caller = Caller {
+        client: pacer.client,
         region,
         table: TELEMETRY,
     };
-    while pace.turn().await {
-        let row = row(pace.chance.random_range(0..ROWS.len()), shared.now());
-        if pace.chance.random_ratio(1, 2) {
-            read(&shared, &who, &table, &row).await;
+    while pacer.tick().await {
+        let row = row(pacer.rng.random_range(0..ROWS.len()), shared.now());
+        if pacer.rng.random_ratio(1, 2) {
+            read(&shared, &caller, &table, &row).await;
         }
         let id = shared.recorder().next_id();
-        let (mutations, mutation) = if pace.chance.random_ratio(1, 10) {
+        let (mutations, mutation) = if pacer.rng.random_ratio(1, 10) {
             delete(&row)
         } else {
             overwrite(&row, id)
         };
         let action = Action::Write { mutations };
         shared
-            .operate(&who, row.as_bytes(), id, action, table.mutate_row(mutation), |_| None)
+            .record(&caller, row.as_bytes(), id, action, table.mutate_row(mutation), |_| {
+                None
+            })
             .await;
     }
 }
 
-async fn read(shared: &Shared, who: &Who, table: &Table, row: &str) {
+async fn read(shared: &Shared, caller: &Caller, table: &Table, row: &str) {
     let id = shared.recorder().next_id();
     let action = Action::Read {
         latest: None,
         column: None,
     };
     shared
-        .operate(who, row.as_bytes(), id, action, table.get(row), shown)
+        .record(caller, row.as_bytes(), id, action, table.get(row), seen_row)
         .await;
 }
 
@@ -75,15 +77,15 @@ fn delete(row: &str) -> (Vec<Mutation>, RowMutation) {
     (mutations, RowMutation::new(row).delete_row(TimestampRange::ALL))
 }
 
-/// Scans the rows that are fought over: each of them must be whole.
-pub(super) async fn scan(shared: Arc<Shared>, client: Client, region: usize, mut pace: Pace) {
+/// Scans a contended row, which must reflect whole mutations only.
+pub(super) async fn scan(shared: Arc<Shared>, client: Client, region: usize, mut pacer: Pacer) {
     let table = client.table(TELEMETRY);
-    let who = Who {
-        client: pace.client,
+    let caller = Caller {
+        client: pacer.client,
         region,
         table: TELEMETRY,
     };
-    while pace.turn().await {
+    while pacer.tick().await {
         let start = row(0, shared.now());
         let end = format!("{start}~");
         let id = shared.recorder().next_id();
@@ -94,7 +96,7 @@ pub(super) async fn scan(shared: Arc<Shared>, client: Client, region: usize, mut
             start: start.clone().into(),
             end: Some(end.into()),
         };
-        let ask = table.scan(ScanRequest::range(range)).try_collect::<Vec<Row>>();
+        let request = table.scan(ScanRequest::range(range)).try_collect::<Vec<Row>>();
         let rows = |rows: &Vec<Row>| {
             let seen = rows.iter().map(|row| SeenRow {
                 row: (&row.key).into(),
@@ -102,6 +104,8 @@ pub(super) async fn scan(shared: Arc<Shared>, client: Client, region: usize, mut
             });
             Some(Seen::Rows(seen.collect()))
         };
-        shared.operate(&who, start.as_bytes(), id, action, ask, rows).await;
+        shared
+            .record(&caller, start.as_bytes(), id, action, request, rows)
+            .await;
     }
 }

@@ -1,7 +1,7 @@
-//! Clients that know both regions: they prefer one, and go to the other while it is lost.
+//! Failover workload: clients that prefer one region and use the other while it is unavailable.
 
-use super::pace::Pace;
-use super::{FAMILY, Shared, TELEMETRY, outcome_of, put, value, words};
+use super::pacer::Pacer;
+use super::{FAMILY, Shared, TELEMETRY, error_label, outcome_of, put, value};
 use crate::plan::REGIONS;
 use anyhow::{Context, Result};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use tidemark_checkers::history::{Action, Operation, Outcome, Record};
 use tidemark_client::{Client, ClientOptions, RetryPolicy};
 
-/// A client whose first region is `home`.
+/// Connects a client that prefers the region `home`.
 pub(super) async fn connect(home: usize, addresses: &[Vec<String>]) -> Result<Client> {
     let other = 1 - home;
     let options = ClientOptions::builder()
@@ -25,35 +25,37 @@ pub(super) async fn connect(home: usize, addresses: &[Vec<String>]) -> Result<Cl
             ..RetryPolicy::default()
         })
         .build()?;
-    Client::connect(options).await.context("no client of both regions")
+    Client::connect(options)
+        .await
+        .context("cannot connect a failover client")
 }
 
-/// Writes cells of their own versions, which may be repeated anywhere.
-pub(super) async fn write(shared: Arc<Shared>, client: Client, home: usize, mut pace: Pace) {
+/// Writes cells with unique timestamps, which are safe to retry in either region.
+pub(super) async fn write(shared: Arc<Shared>, client: Client, home: usize, mut pacer: Pacer) {
     let table = client.table(TELEMETRY);
-    let row = format!("roam-{}", REGIONS[home]);
-    while pace.turn().await {
+    let row = format!("region-failover-{}", REGIONS[home]);
+    while pacer.tick().await {
         let id = shared.recorder().next_id();
-        let timestamp = i64::try_from(id).expect("a run has fewer operations");
+        let timestamp = i64::try_from(id).expect("operation IDs fit in i64");
         let value = value('m', id);
         let action = Action::Write {
             mutations: vec![put("m", timestamp, &value)],
         };
-        let mut operation = Operation::begun(id, pace.client, REGIONS[home], TELEMETRY, &row, action, shared.now());
-        let answer = table.put(&row, FAMILY, "m", timestamp, &value).await;
+        let mut operation = Operation::begun(id, pacer.client, REGIONS[home], TELEMETRY, &row, action, shared.now());
+        let response = table.put(&row, FAMILY, "m", timestamp, &value).await;
         operation.returned = Some(shared.now());
-        match answer {
+        match response {
             Ok(written) => {
-                // Which region it was is known only now, and so the operation is written only now.
+                // The serving region is known only now, so the operation is recorded only now.
                 operation.region = written.region;
                 operation.outcome = Outcome::Ok;
                 let by = REGIONS.iter().position(|r| *r == operation.region).unwrap_or(home);
-                shared.note_roam(home, by);
+                shared.record_failover_write(home, by);
             }
             Err(error) => {
                 operation.outcome = outcome_of(&error);
-                operation.error = Some(words(&error));
-                shared.note_error(&error);
+                operation.error = Some(error_label(&error));
+                shared.record_error(&error);
             }
         }
         shared.recorder().write(&Record::Op(operation));
@@ -61,12 +63,12 @@ pub(super) async fn write(shared: Arc<Shared>, client: Client, home: usize, mut 
 }
 
 impl Shared {
-    fn note_roam(&self, home: usize, by: usize) {
+    fn record_failover_write(&self, home: usize, by: usize) {
         let now = self.now();
         let mut seen = self.seen.lock();
         seen.ended += 1;
         seen.succeeded += 1;
         seen.acknowledged[by] += 1;
-        seen.roams.push((now, home, by));
+        seen.failover_writes.push((now, home, by));
     }
 }

@@ -1,29 +1,28 @@
-//! What clients do while faults happen, and what they saw.
+//! The client workloads that run during the faults, and their observations.
 //!
 //! ```text
-//! in each region             table      what it is for
-//!   registers, counters      registers  linearizability: rows of one region; one attempt is one operation
-//!   fleet                    telemetry  every acknowledged cell in both regions, whole rows (O6, O12)
-//!   rivals                   telemetry  both regions write one coordinate: convergence, causality (O5, O8)
-//!   readers                  telemetry  what the other region wrote, as it arrives (O7, O12)
-//!   watermarks                          what each region says of its lag (O7, O14)
-//!   probes                   pulse      the time without service; not judged, not replicated
+//! per region         table      purpose
+//!   registers        registers  linearizability of single-region rows and counters
+//!   devices          telemetry  every acknowledged cell reaches both regions, rows are atomic (O6, O7, O12)
+//!   conflicts        telemetry  both regions write the same cells: convergence, causality (O5, O8)
+//!   watermarks                  each region's reported lag (O7, O14)
+//!   probes           probes     unavailability; neither checked nor replicated
 //! across regions
-//!   roamers                  telemetry  clients that may go to the other region
-//!   later                    telemetry  families that one region has first: quarantine (O7)
+//!   failover         telemetry  clients that fail over to the other region
+//!   schema_changes   telemetry  families that one region has first: quarantine (O7)
 //! ```
-//! Everything but the probes is written down in the history. Loads are modest: two cores carry six servers.
+//! Everything except the probes is recorded in the history. The load is light, so that two cores can run six servers.
 
-mod fleet;
-mod later;
-mod pace;
+mod conflicts;
+mod devices;
+mod failover;
+mod pacer;
 mod probes;
 mod registers;
-mod rivals;
-mod roamers;
+mod schema_changes;
 mod watermarks;
 
-pub use later::LATER_FAMILIES;
+pub use schema_changes::ADDED_FAMILIES;
 
 use crate::plan::REGIONS;
 use anyhow::{Context, Result};
@@ -38,62 +37,62 @@ use tidemark_client::{Client, ClientError, ClientOptions, ErrorKind, RetryPolicy
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// Replicated; its rows belong to one region each.
+/// A replicated table in which each row is written by only one region.
 pub const REGISTERS: &str = "registers";
-/// Replicated; everything else that is judged.
+/// A replicated table for all other checked workloads.
 pub const TELEMETRY: &str = "telemetry";
-/// Local to each region, for the probes.
-pub const PULSE: &str = "pulse";
-/// The family of all tables.
+/// An unreplicated table in each region, for the probes.
+pub const PROBES: &str = "probes";
+/// The column family of every table.
 pub const FAMILY: &str = "m";
-/// Part of every value that a client puts: what clients store stands in no log.
+/// Part of every written value, so that the checkers can detect user data in logs.
 pub const PRIVATE: &str = "private";
 /// First row of the second tablet of [`TELEMETRY`].
 pub const TELEMETRY_SPLIT: &str = "n";
-/// First rows of the later tablets of [`PULSE`].
-pub const PULSE_SPLITS: [&str; 2] = ["pulse-1", "pulse-2"];
+/// Split points of [`PROBES`].
+pub const PROBE_SPLITS: [&str; 2] = ["probe-1", "probe-2"];
 
-/// Clients have ended within this after they were told to: longer than their own deadlines.
-const END_MAX: Duration = Duration::from_secs(45);
+/// Timeout for clients to stop. Longer than their own deadlines.
+const STOP_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// What all clients share and faults look at.
+/// The clock, history recorder and statistics that all clients share. Faults read the statistics.
 #[derive(Debug)]
 pub struct Shared {
     started: Instant,
     recorder: Recorder,
-    seen: Mutex<SeenByClients>,
+    seen: Mutex<ClientStats>,
 }
 
 #[derive(Debug, Default)]
-struct SeenByClients {
+struct ClientStats {
     /// Acknowledged writes, by region.
     acknowledged: [u64; 2],
-    /// Ended operations, and those that succeeded.
+    /// Completed operations, and those that succeeded.
     ended: u64,
     succeeded: u64,
     /// Failures by error kind.
     rejections: BTreeMap<&'static str, u64>,
-    /// An example of each kind and reason.
+    /// One example message per error kind and reason.
     examples: BTreeMap<String, String>,
-    /// When each prober was answered, by region and tablet.
-    pulses: BTreeMap<(usize, usize), Vec<Nanos>>,
-    /// When a roamer that prefers the first region was answered by the second.
-    roams: Vec<(Nanos, usize, usize)>,
-    /// What was said about the lag of [`REGISTERS`], and when: of that table nothing waits in quarantine.
+    /// Times of successful probes, by region and tablet.
+    probe_times: BTreeMap<(usize, usize), Vec<Nanos>>,
+    /// Successful writes of failover clients: time, home region, serving region.
+    failover_writes: Vec<(Nanos, usize, usize)>,
+    /// Reported lags of [`REGISTERS`], with their times. That table never has quarantined rows.
     lags: Vec<(Nanos, Option<u64>)>,
 }
 
-/// How clients behave.
+/// A client's retry behaviour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Patience {
-    /// One attempt is one operation.
-    Once,
-    /// Repeats what may be repeated.
-    Steady,
+pub(crate) enum RetryMode {
+    /// No retries, so each attempt is one operation in the history.
+    Never,
+    /// Retries idempotent requests.
+    Idempotent,
 }
 
 impl Shared {
-    /// Nothing done yet; the run's clock starts now.
+    /// Starts the run's clock.
     pub fn new(recorder: Recorder) -> Shared {
         Shared {
             started: Instant::now(),
@@ -102,12 +101,12 @@ impl Shared {
         }
     }
 
-    /// Nanoseconds of the run's clock.
+    /// Nanoseconds on the run's clock.
     pub fn now(&self) -> Nanos {
         u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// The history.
+    /// The history recorder.
     pub fn recorder(&self) -> &Recorder {
         &self.recorder
     }
@@ -117,13 +116,13 @@ impl Shared {
         self.seen.lock().acknowledged[region]
     }
 
-    /// Operations that ended, and those of them that succeeded.
+    /// The numbers of completed and of successful operations.
     pub fn totals(&self) -> (u64, u64) {
         let seen = self.seen.lock();
         (seen.ended, seen.succeeded)
     }
 
-    /// Failures of that kind.
+    /// The number of failures of one error kind.
     pub fn rejections(&self, kind: &str) -> u64 {
         self.seen.lock().rejections.get(kind).copied().unwrap_or(0)
     }
@@ -142,89 +141,99 @@ impl Shared {
         self.seen.lock().examples.clone()
     }
 
-    /// The longest time within `from..to` in which some tablet of a region's probes was not answered.
+    /// The longest interval in `from..to` during which some probe tablet of the region did not respond.
     pub fn longest_gap(&self, region: usize, from: Nanos, to: Nanos) -> Duration {
         let seen = self.seen.lock();
-        let of_region = seen.pulses.iter().filter(|((r, _), _)| *r == region);
-        let gaps = of_region.map(|(_, pulses)| gap(pulses, from, to));
+        let of_region = seen.probe_times.iter().filter(|((r, _), _)| *r == region);
+        let gaps = of_region.map(|(_, probe_times)| gap(probe_times, from, to));
         Duration::from_nanos(gaps.max().unwrap_or(0))
     }
 
-    /// True if the probes of all tablets of a region were answered after that moment.
-    pub fn answered_since(&self, region: usize, since: Nanos) -> bool {
+    /// Whether every probe tablet of the region has responded after `since`.
+    pub fn responded_since(&self, region: usize, since: Nanos) -> bool {
         let seen = self.seen.lock();
-        let last = |tablet| seen.pulses.get(&(region, tablet)).and_then(|pulses| pulses.last());
-        (0..=PULSE_SPLITS.len()).all(|tablet| last(tablet).is_some_and(|at| *at > since))
+        let last = |tablet| {
+            seen.probe_times
+                .get(&(region, tablet))
+                .and_then(|probe_times| probe_times.last())
+        };
+        (0..=PROBE_SPLITS.len()).all(|tablet| last(tablet).is_some_and(|at| *at > since))
     }
 
-    /// How long after `from` the client that prefers the other region was answered by `region`; `None` until it was.
-    pub fn roamed_to(&self, region: usize, from: Nanos) -> Option<Duration> {
+    /// How long after `from` the other region's client was first served by `region`, if it has been.
+    pub fn failover_time(&self, region: usize, from: Nanos) -> Option<Duration> {
         let seen = self.seen.lock();
         let first = seen
-            .roams
+            .failover_writes
             .iter()
             .find(|(at, home, by)| *at > from && *by == region && *home != region)?;
         Some(Duration::from_nanos(first.0 - from))
     }
 
-    /// The greatest lag stated since then by any region; `None` if one said that it does not know.
+    /// The highest lag that any region reported since `from`, or `None` if one reported an unknown lag.
     pub fn lag_max_ms(&self, from: Nanos) -> Option<u64> {
         let seen = self.seen.lock();
         let since = seen.lags.iter().filter(|(at, _)| *at >= from);
         since.map(|(_, lag)| *lag).try_fold(0, |most, lag| Some(most.max(lag?)))
     }
 
-    fn note_pulse(&self, region: usize, tablet: usize) {
+    fn record_probe(&self, region: usize, tablet: usize) {
         let now = self.now();
-        self.seen.lock().pulses.entry((region, tablet)).or_default().push(now);
+        self.seen
+            .lock()
+            .probe_times
+            .entry((region, tablet))
+            .or_default()
+            .push(now);
     }
 
-    fn note_error(&self, error: &ClientError) {
+    fn record_error(&self, error: &ClientError) {
         let mut seen = self.seen.lock();
         *seen.rejections.entry(error.kind().name()).or_default() += 1;
         let key = format!("{} {}", error.kind().name(), error.reason());
         seen.examples.entry(key).or_insert_with(|| error.to_string());
     }
 
-    /// One recorded operation of a client: begun before `ask` runs, ended after it.
-    pub(crate) async fn operate<T, F>(
+    /// Runs `request` and records it as one operation in the history.
+    pub(crate) async fn record<T, F>(
         &self,
-        who: &Who,
+        caller: &Caller,
         row: &[u8],
         id: u64,
         action: Action,
-        ask: F,
+        request: F,
         seen: impl FnOnce(&T) -> Option<Seen>,
     ) -> Option<T>
     where
         F: Future<Output = Result<T, ClientError>>,
     {
         let reads = matches!(action, Action::Read { .. } | Action::Scan { .. });
-        let region = REGIONS[who.region];
+        let region = REGIONS[caller.region];
         self.recorder.begin(Operation::begun(
             id,
-            who.client,
+            caller.client,
             region,
-            who.table,
+            caller.table,
             row,
             action,
             self.now(),
         ));
-        let answer = ask.await;
+        let response = request.await;
         let returned = self.now();
-        match answer {
-            Ok(answer) => {
-                self.recorder.end(id, returned, Outcome::Ok, seen(&answer), None);
+        match response {
+            Ok(response) => {
+                self.recorder.end(id, returned, Outcome::Ok, seen(&response), None);
                 let mut counts = self.seen.lock();
                 counts.ended += 1;
                 counts.succeeded += 1;
-                counts.acknowledged[who.region] += u64::from(!reads);
-                Some(answer)
+                counts.acknowledged[caller.region] += u64::from(!reads);
+                Some(response)
             }
             Err(error) => {
-                self.note_error(&error);
+                self.record_error(&error);
                 let outcome = if reads { Outcome::Fail } else { outcome_of(&error) };
-                self.recorder.end(id, returned, outcome, None, Some(words(&error)));
+                self.recorder
+                    .end(id, returned, outcome, None, Some(error_label(&error)));
                 self.seen.lock().ended += 1;
                 None
             }
@@ -232,15 +241,15 @@ impl Shared {
     }
 }
 
-/// Who asks where.
+/// The client, region and table of an operation.
 #[derive(Clone, Debug)]
-pub(crate) struct Who {
+pub(crate) struct Caller {
     pub(crate) client: u64,
     pub(crate) region: usize,
     pub(crate) table: &'static str,
 }
 
-/// What a failed write leaves behind: only where the client is certain that nothing happened is it a failure.
+/// The outcome of a failed write. It is `Fail` only if the write certainly had no effect.
 pub(crate) fn outcome_of(error: &ClientError) -> Outcome {
     match error.kind() {
         ErrorKind::UnknownOutcome | ErrorKind::DeadlineExceeded | ErrorKind::Internal | ErrorKind::Corruption => {
@@ -250,11 +259,11 @@ pub(crate) fn outcome_of(error: &ClientError) -> Outcome {
     }
 }
 
-pub(crate) fn words(error: &ClientError) -> String {
+pub(crate) fn error_label(error: &ClientError) -> String {
     format!("{} {}", error.kind().name(), error.reason())
 }
 
-/// The cells of a row as the history has them.
+/// Converts a row's cells to their history form.
 pub(crate) fn cells(row: &Row) -> Vec<Cell> {
     let cell = |c: &tidemark_client::Cell| Cell {
         family: c.family.to_string(),
@@ -266,36 +275,36 @@ pub(crate) fn cells(row: &Row) -> Vec<Cell> {
     row.cells.iter().map(cell).collect()
 }
 
-/// What a read of one row showed.
-pub(crate) fn shown(row: &Option<Row>) -> Option<Seen> {
+/// Converts the result of a row read to its history form.
+pub(crate) fn seen_row(row: &Option<Row>) -> Option<Seen> {
     Some(Seen::Cells(row.as_ref().map(cells).unwrap_or_default()))
 }
 
-/// A value that names its writer, whose kind is one letter.
+/// A unique value that identifies its write. `kind` identifies the workload.
 pub(crate) fn value(kind: char, id: u64) -> String {
     format!("{PRIVATE}-{kind}{id}")
 }
 
-/// A put of the history and of the client in one.
+/// A put to [`FAMILY`] in its history form.
 pub(crate) fn put(qualifier: &str, timestamp: i64, value: &str) -> Mutation {
     Mutation::put(FAMILY, qualifier, timestamp, value)
 }
 
-/// A client of one region.
-pub(crate) async fn connect(region: usize, addresses: &[String], patience: Patience) -> Result<Client> {
+/// Connects a client to one region.
+pub(crate) async fn connect(region: usize, addresses: &[String], retry_mode: RetryMode) -> Result<Client> {
     let builder = ClientOptions::builder()
         .region(REGIONS[region], addresses.to_vec())
         .connect_timeout(Duration::from_millis(500))
         .request_timeout(Duration::from_millis(1_500));
-    let retry = match patience {
-        // The pause before a repeat is longer than the time for all attempts together: there is no second one.
-        Patience::Once => RetryPolicy {
+    let retry = match retry_mode {
+        // The first backoff exceeds the deadline, so there is no second attempt.
+        RetryMode::Never => RetryPolicy {
             initial: Duration::from_secs(60),
             max: Duration::from_secs(60),
             multiplier: 1.0,
             deadline: Duration::from_secs(2),
         },
-        Patience::Steady => RetryPolicy {
+        RetryMode::Idempotent => RetryPolicy {
             max: Duration::from_millis(100),
             deadline: Duration::from_secs(25),
             ..RetryPolicy::default()
@@ -307,7 +316,7 @@ pub(crate) async fn connect(region: usize, addresses: &[String], patience: Patie
         .build()?;
     Client::connect(options)
         .await
-        .with_context(|| format!("no client of {}", REGIONS[region]))
+        .with_context(|| format!("cannot connect to {}", REGIONS[region]))
 }
 
 /// The running load.
@@ -315,115 +324,120 @@ pub(crate) async fn connect(region: usize, addresses: &[String], patience: Patie
 pub struct Load {
     stop: watch::Sender<bool>,
     tasks: Vec<JoinHandle<()>>,
-    listening: Vec<JoinHandle<()>>,
+    pollers: Vec<JoinHandle<()>>,
 }
 
 impl Load {
-    /// Connects all clients and starts them. `pulse` is the time between two probes of a tablet.
-    pub async fn start(shared: &Arc<Shared>, addresses: &[Vec<String>], seed: u64, pulse: Duration) -> Result<Load> {
+    /// Connects and starts all clients. `probe_interval` is the time between two probes of a tablet.
+    pub async fn start(
+        shared: &Arc<Shared>,
+        addresses: &[Vec<String>],
+        seed: u64,
+        probe_interval: Duration,
+    ) -> Result<Load> {
         let (stop, stopped) = watch::channel(false);
         let mut tasks = Vec::new();
-        let mut listening = Vec::new();
+        let mut pollers = Vec::new();
         let mut clients = 1..;
-        let mut number = || clients.next().expect("numbers do not run out");
+        let mut number = || clients.next().expect("the range is unbounded");
         for (region, of_region) in addresses.iter().enumerate() {
-            let once = connect(region, of_region, Patience::Once).await?;
-            let steady = connect(region, of_region, Patience::Steady).await?;
-            let pace = |client: u64, every_ms| pace::Pace::new(seed, client, every_ms, stopped.clone());
+            let once = connect(region, of_region, RetryMode::Never).await?;
+            let retrying = connect(region, of_region, RetryMode::Idempotent).await?;
+            let pacer = |client: u64, interval_ms| pacer::Pacer::new(seed, client, interval_ms, stopped.clone());
             for _ in 0..2 {
                 let client = number();
                 tasks.push(tokio::spawn(registers::registers(
                     shared.clone(),
                     once.clone(),
                     region,
-                    pace(client, 40),
+                    pacer(client, 40),
                 )));
             }
             let client = number();
             tasks.push(tokio::spawn(registers::counters(
                 shared.clone(),
-                steady.clone(),
+                retrying.clone(),
                 region,
-                pace(client, 80),
+                pacer(client, 80),
             )));
-            let writer = steady
+            let writer = retrying
                 .table(TELEMETRY)
                 .writer(tidemark_client::WriterOptions::default());
             for _ in 0..2 {
                 let client = number();
-                tasks.push(tokio::spawn(fleet::write(
+                tasks.push(tokio::spawn(devices::write(
                     shared.clone(),
                     writer.clone(),
                     region,
-                    pace(client, 60),
+                    pacer(client, 60),
                 )));
             }
             let client = number();
-            tasks.push(tokio::spawn(fleet::read(
+            tasks.push(tokio::spawn(devices::read(
                 shared.clone(),
-                steady.clone(),
+                retrying.clone(),
                 region,
-                pace(client, 150),
+                pacer(client, 150),
             )));
             for _ in 0..2 {
                 let client = number();
-                tasks.push(tokio::spawn(rivals::write(
+                tasks.push(tokio::spawn(conflicts::write(
                     shared.clone(),
                     once.clone(),
                     region,
-                    pace(client, 70),
+                    pacer(client, 70),
                 )));
             }
             let client = number();
-            tasks.push(tokio::spawn(rivals::scan(
+            tasks.push(tokio::spawn(conflicts::scan(
                 shared.clone(),
-                steady.clone(),
+                retrying.clone(),
                 region,
-                pace(client, 400),
+                pacer(client, 400),
             )));
-            for tablet in 0..=PULSE_SPLITS.len() {
-                let beat = pace::Pace::new(seed, 0, pulse.as_millis() as u64, stopped.clone());
+            for tablet in 0..=PROBE_SPLITS.len() {
+                let probe_pacer = pacer::Pacer::new(seed, 0, probe_interval.as_millis() as u64, stopped.clone());
                 tasks.push(tokio::spawn(probes::probe(
                     shared.clone(),
-                    steady.clone(),
+                    retrying.clone(),
                     region,
                     tablet,
-                    beat,
+                    probe_pacer,
                 )));
             }
-            let roamer = roamers::connect(region, addresses).await?;
+            let failover_client = failover::connect(region, addresses).await?;
             let client = number();
-            tasks.push(tokio::spawn(roamers::write(
+            tasks.push(tokio::spawn(failover::write(
                 shared.clone(),
-                roamer,
+                failover_client,
                 region,
-                pace(client, 40),
+                pacer(client, 40),
             )));
-            listening.push(tokio::spawn(watermarks::listen(shared.clone(), once.clone(), region)));
-            let onlooker = connect(region, of_region, Patience::Once).await?;
-            tasks.push(tokio::spawn(registers::look(
+            pollers.push(tokio::spawn(watermarks::poll(shared.clone(), once.clone(), region)));
+            let reader = connect(region, of_region, RetryMode::Never).await?;
+            tasks.push(tokio::spawn(registers::read_only(
                 shared.clone(),
-                onlooker,
+                reader,
                 region,
-                pace(number(), 50),
+                pacer(number(), 50),
             )));
         }
-        let changers = [
-            connect(0, &addresses[0], Patience::Steady).await?,
-            connect(1, &addresses[1], Patience::Steady).await?,
+        let admins = [
+            connect(0, &addresses[0], RetryMode::Idempotent).await?,
+            connect(1, &addresses[1], RetryMode::Idempotent).await?,
         ];
-        let pace = pace::Pace::new(seed, number(), 1_500, stopped.clone());
-        tasks.push(tokio::spawn(later::change(shared.clone(), changers, pace)));
-        Ok(Load { stop, tasks, listening })
+        let pacer = pacer::Pacer::new(seed, number(), 1_500, stopped.clone());
+        tasks.push(tokio::spawn(schema_changes::change(shared.clone(), admins, pacer)));
+        Ok(Load { stop, tasks, pollers })
     }
 
-    /// Ends the clients and waits until each has its last answer; watermarks are still listened to.
+    /// Stops the clients and waits for their last responses. Watermark polling continues.
     pub async fn quiet(&mut self) -> Result<()> {
         self.stop.send_replace(true);
         for task in self.tasks.drain(..) {
-            tokio::time::timeout(END_MAX, task)
+            tokio::time::timeout(STOP_TIMEOUT, task)
                 .await
-                .context("a client did not end")??;
+                .context("a client did not stop")??;
         }
         Ok(())
     }
@@ -431,16 +445,16 @@ impl Load {
 
 impl Drop for Load {
     fn drop(&mut self) {
-        self.tasks.iter().chain(&self.listening).for_each(JoinHandle::abort);
+        self.tasks.iter().chain(&self.pollers).for_each(JoinHandle::abort);
     }
 }
 
-/// The longest time between two answers that overlaps `from..to`, silence before `to` included.
-fn gap(pulses: &[Nanos], from: Nanos, to: Nanos) -> Nanos {
-    let first = pulses.partition_point(|at| *at < from).saturating_sub(1);
+/// The longest interval between two responses that overlaps `from..to`, including an interval still open at `to`.
+fn gap(probe_times: &[Nanos], from: Nanos, to: Nanos) -> Nanos {
+    let first = probe_times.partition_point(|at| *at < from).saturating_sub(1);
     let mut longest = 0;
-    let mut last = pulses.get(first).map_or(from, |at| (*at).min(to));
-    for at in pulses.iter().skip(first).take_while(|at| **at <= to) {
+    let mut last = probe_times.get(first).map_or(from, |at| (*at).min(to));
+    for at in probe_times.iter().skip(first).take_while(|at| **at <= to) {
         longest = longest.max(at.saturating_sub(last));
         last = *at;
     }
@@ -453,26 +467,28 @@ mod tests {
 
     #[test]
     fn a_gap_spans_the_fault_and_silence_counts() {
-        let pulses = [10, 20, 95, 100];
-        assert_eq!(gap(&pulses, 25, 99), 75);
-        assert_eq!(gap(&pulses, 15, 18), 8);
-        assert_eq!(gap(&pulses, 96, 500), 400);
+        let probe_times = [10, 20, 95, 100];
+        assert_eq!(gap(&probe_times, 25, 99), 75);
+        assert_eq!(gap(&probe_times, 15, 18), 8);
+        assert_eq!(gap(&probe_times, 96, 500), 400);
         assert_eq!(gap(&[], 5, 50), 45);
     }
 
     #[test]
-    fn a_region_has_answered_when_each_of_its_tablets_has() {
+    fn a_region_has_responded_when_all_its_tablets_have() {
         let shared = Shared::new(Recorder::new(Vec::new()));
-        let tablets = 0..=PULSE_SPLITS.len();
-        let answer = |region, tablet, at| {
+        let tablets = 0..=PROBE_SPLITS.len();
+        let response = |region, tablet, at| {
             let mut seen = shared.seen.lock();
-            seen.pulses.entry((region, tablet)).or_default().push(at);
+            seen.probe_times.entry((region, tablet)).or_default().push(at);
         };
-        assert!(!shared.answered_since(0, 5));
-        tablets.clone().for_each(|tablet| answer(0, tablet, 5 + tablet as u64));
-        assert!(!shared.answered_since(0, 5), "the first tablet is silent");
-        answer(0, 0, 9);
-        assert!(shared.answered_since(0, 5) && !shared.answered_since(1, 5));
+        assert!(!shared.responded_since(0, 5));
+        tablets
+            .clone()
+            .for_each(|tablet| response(0, tablet, 5 + tablet as u64));
+        assert!(!shared.responded_since(0, 5), "the first tablet has not responded");
+        response(0, 0, 9);
+        assert!(shared.responded_since(0, 5) && !shared.responded_since(1, 5));
     }
 
     #[test]

@@ -1,35 +1,35 @@
-//! One client's rhythm and chance.
+//! Paces a client's operations and provides its random numbers.
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// When a client does its next operation, and what chance says.
+/// A client's operation interval, RNG and stop signal.
 #[derive(Debug)]
-pub(crate) struct Pace {
-    /// The client's number in the history.
+pub(crate) struct Pacer {
+    /// The client's ID in the history.
     pub(crate) client: u64,
-    /// Chance, by seed and client.
-    pub(crate) chance: ChaCha8Rng,
-    every: Duration,
+    /// Seeded by the run's seed and the client ID.
+    pub(crate) rng: ChaCha8Rng,
+    interval: Duration,
     stop: watch::Receiver<bool>,
 }
 
-impl Pace {
-    pub(crate) fn new(seed: u64, client: u64, every_ms: u64, stop: watch::Receiver<bool>) -> Pace {
-        Pace {
+impl Pacer {
+    pub(crate) fn new(seed: u64, client: u64, interval_ms: u64, stop: watch::Receiver<bool>) -> Pacer {
+        Pacer {
             client,
-            chance: ChaCha8Rng::seed_from_u64(seed.wrapping_mul(1_000_003).wrapping_add(client)),
-            every: Duration::from_millis(every_ms),
+            rng: ChaCha8Rng::seed_from_u64(seed.wrapping_mul(1_000_003).wrapping_add(client)),
+            interval: Duration::from_millis(interval_ms),
             stop,
         }
     }
 
-    /// Waits for the next turn, give or take a half; false when the load ends.
-    pub(crate) async fn turn(&mut self) -> bool {
-        let wait = self.every.mul_f64(self.chance.random_range(0.5..1.5));
-        // Told to stop, or the load is gone: both end the wait before its time.
+    /// Waits for the interval ±50%. Returns false when the load stops.
+    pub(crate) async fn tick(&mut self) -> bool {
+        let wait = self.interval.mul_f64(self.rng.random_range(0.5..1.5));
+        // Both a stop signal and a dropped sender end the wait early.
         let stopped = self.stop.wait_for(|stop| *stop);
         tokio::time::timeout(wait, stopped).await.is_err()
     }

@@ -1,10 +1,9 @@
-//! Rows that one region alone reads and writes: what clients see of each must fit one order (linearizability).
+//! Linearizability workload: registers and counters whose rows are read and written in only one region.
 //!
-//! Every few seconds the clients go on to new rows, so that the search over a row's operations stays small however many
-//! of them ended without an answer.
+//! Clients move to new rows every few seconds. That bounds the search per row, however many outcomes are unknown.
 
-use super::pace::Pace;
-use super::{FAMILY, REGISTERS, Shared, Who, put, shown, value};
+use super::pacer::Pacer;
+use super::{Caller, FAMILY, REGISTERS, Shared, put, seen_row, value};
 use crate::plan::REGIONS;
 use rand::Rng;
 use std::sync::Arc;
@@ -13,13 +12,13 @@ use tidemark_client::{Client, CompareOp, Filter, Row, RowMutation, Rule, Table, 
 
 /// The column of a register.
 const VALUE: &str = "v";
-/// Every put of a register is of this version: later ones replace earlier ones.
+/// All puts use this timestamp, so a later put replaces an earlier one.
 const TIMESTAMP: i64 = 1;
 /// The column of a counter.
 const COUNT: &str = "n";
-/// Rows at a time.
+/// Rows in use at a time.
 const ROWS: u64 = 2;
-/// A row is used that long.
+/// How long a row is used.
 const ROW_NANOS: Nanos = 2_500_000_000;
 
 fn row(kind: &str, region: usize, now: Nanos, which: u64) -> String {
@@ -39,66 +38,68 @@ fn newest(row: &Option<Row>) -> Option<String> {
 }
 
 /// Puts, reads, conditional puts and deletes, one attempt each.
-pub(super) async fn registers(shared: Arc<Shared>, client: Client, region: usize, mut pace: Pace) {
+pub(super) async fn registers(shared: Arc<Shared>, client: Client, region: usize, mut pacer: Pacer) {
     let table = client.table(REGISTERS);
-    let who = Who {
-        client: pace.client,
+    let caller = Caller {
+        client: pacer.client,
         region,
         table: REGISTERS,
     };
     let mut last: Option<String> = None;
-    while pace.turn().await {
-        let which = pace.chance.random_range(0..ROWS);
+    while pacer.tick().await {
+        let which = pacer.rng.random_range(0..ROWS);
         let row = row("reg", region, shared.now(), which);
         let id = shared.recorder().next_id();
-        match pace.chance.random_range(0..100) {
-            0..40 => last = read(&shared, &who, &table, &row, id).await,
-            40..70 => write(&shared, &who, &table, &row, id).await,
-            70..93 => swap(&shared, &who, &table, &row, id, last.clone()).await,
-            _ => delete(&shared, &who, &table, &row, id).await,
+        match pacer.rng.random_range(0..100) {
+            0..40 => last = read(&shared, &caller, &table, &row, id).await,
+            40..70 => write(&shared, &caller, &table, &row, id).await,
+            70..93 => swap(&shared, &caller, &table, &row, id, last.clone()).await,
+            _ => delete(&shared, &caller, &table, &row, id).await,
         }
     }
 }
 
-/// Only reads, over a connection of its own: whoever writes, too, soon learns that a leader was replaced, and would never be
-/// answered by one that does not know it.
-pub(super) async fn look(shared: Arc<Shared>, client: Client, region: usize, mut pace: Pace) {
+/// Reads over a separate connection. A client that also writes soon learns of a new leader and would never reach a
+/// stale one.
+pub(super) async fn read_only(shared: Arc<Shared>, client: Client, region: usize, mut pacer: Pacer) {
     let table = client.table(REGISTERS);
-    let who = Who {
-        client: pace.client,
+    let caller = Caller {
+        client: pacer.client,
         region,
         table: REGISTERS,
     };
-    while pace.turn().await {
-        let which = pace.chance.random_range(0..ROWS);
+    while pacer.tick().await {
+        let which = pacer.rng.random_range(0..ROWS);
         let row = row("reg", region, shared.now(), which);
         let id = shared.recorder().next_id();
-        read(&shared, &who, &table, &row, id).await;
+        read(&shared, &caller, &table, &row, id).await;
     }
 }
 
-async fn read(shared: &Shared, who: &Who, table: &Table, row: &str, id: u64) -> Option<String> {
+async fn read(shared: &Shared, caller: &Caller, table: &Table, row: &str, id: u64) -> Option<String> {
     let action = Action::Read {
         latest: None,
         column: None,
     };
-    let answer = shared
-        .operate(who, row.as_bytes(), id, action, table.get(row), shown)
+    let response = shared
+        .record(caller, row.as_bytes(), id, action, table.get(row), seen_row)
         .await;
-    newest(&answer?)
+    newest(&response?)
 }
 
-async fn write(shared: &Shared, who: &Who, table: &Table, row: &str, id: u64) {
+async fn write(shared: &Shared, caller: &Caller, table: &Table, row: &str, id: u64) {
     let value = value('w', id);
     let action = Action::Write {
         mutations: vec![put(VALUE, TIMESTAMP, &value)],
     };
-    let ask = table.put(row, FAMILY, VALUE, TIMESTAMP, &value);
-    shared.operate(who, row.as_bytes(), id, action, ask, |_| None).await;
+    let request = table.put(row, FAMILY, VALUE, TIMESTAMP, &value);
+    shared
+        .record(caller, row.as_bytes(), id, action, request, |_| None)
+        .await;
 }
 
-/// Puts if the newest value is still the one that was read; else changes nothing.
-async fn swap(shared: &Shared, who: &Who, table: &Table, row: &str, id: u64, expected: Option<String>) {
+/// Compare-and-set: puts only if the newest value is still `expected`.
+async fn swap(shared: &Shared, caller: &Caller, table: &Table, row: &str, id: u64, expected: Option<String>) {
     let value = value('c', id);
     let expected = expected.unwrap_or_else(|| "nothing".to_owned());
     let action = Action::CheckAndMutate {
@@ -115,37 +116,41 @@ async fn swap(shared: &Shared, who: &Who, table: &Table, row: &str, id: u64, exp
         .latest(1)
         .value(CompareOp::Equal, &expected);
     let on_match = RowMutation::new(row).put(FAMILY, VALUE, TIMESTAMP, &value);
-    let ask = table.check_and_mutate(row, Some(filter), on_match, RowMutation::new(row));
+    let request = table.check_and_mutate(row, Some(filter), on_match, RowMutation::new(row));
     let matched = |matched: &bool| Some(Seen::Matched(*matched));
-    shared.operate(who, row.as_bytes(), id, action, ask, matched).await;
+    shared
+        .record(caller, row.as_bytes(), id, action, request, matched)
+        .await;
 }
 
-async fn delete(shared: &Shared, who: &Who, table: &Table, row: &str, id: u64) {
+async fn delete(shared: &Shared, caller: &Caller, table: &Table, row: &str, id: u64) {
     let action = Action::Write {
         mutations: vec![Mutation::DeleteRow {
             timestamps: Default::default(),
         }],
     };
-    let ask = table.mutate_row(RowMutation::new(row).delete_row(TimestampRange::ALL));
-    shared.operate(who, row.as_bytes(), id, action, ask, |_| None).await;
+    let request = table.mutate_row(RowMutation::new(row).delete_row(TimestampRange::ALL));
+    shared
+        .record(caller, row.as_bytes(), id, action, request, |_| None)
+        .await;
 }
 
-/// Increments, repeated by the client under one token: each must count once.
-pub(super) async fn counters(shared: Arc<Shared>, client: Client, region: usize, mut pace: Pace) {
+/// Increments counters. The client retries with the same idempotency token, so each increment must apply once.
+pub(super) async fn counters(shared: Arc<Shared>, client: Client, region: usize, mut pacer: Pacer) {
     let table = client.table(REGISTERS);
-    let who = Who {
-        client: pace.client,
+    let caller = Caller {
+        client: pacer.client,
         region,
         table: REGISTERS,
     };
-    while pace.turn().await {
+    while pacer.tick().await {
         let row = row("cnt", region, shared.now(), 0);
         let id = shared.recorder().next_id();
-        if pace.chance.random_ratio(1, 3) {
-            read(&shared, &who, &table, &row, id).await;
+        if pacer.rng.random_ratio(1, 3) {
+            read(&shared, &caller, &table, &row, id).await;
             continue;
         }
-        let by = pace.chance.random_range(1..10);
+        let by = pacer.rng.random_range(1..10);
         let action = Action::Increment {
             column: column(COUNT),
             by,
@@ -155,8 +160,10 @@ pub(super) async fn counters(shared: Arc<Shared>, client: Client, region: usize,
             qualifier: COUNT.into(),
             by,
         };
-        let ask = table.read_modify_write(&row, vec![rule]);
+        let request = table.read_modify_write(&row, vec![rule]);
         let written = |row: &Row| Some(Seen::Cells(super::cells(row)));
-        shared.operate(&who, row.as_bytes(), id, action, ask, written).await;
+        shared
+            .record(&caller, row.as_bytes(), id, action, request, written)
+            .await;
     }
 }

@@ -1,4 +1,4 @@
-//! What each region says of the lag of its links, while it happens (O7, O14).
+//! Polls and records each region's reported replication lag (O7, O14).
 
 use super::{REGISTERS, Shared, TELEMETRY};
 use crate::plan::REGIONS;
@@ -7,25 +7,25 @@ use std::time::Duration;
 use tidemark_checkers::history::{Record, Watermark};
 use tidemark_client::{Client, LinkStatus};
 
-/// Between two questions.
-const EVERY: Duration = Duration::from_millis(400);
-/// A region that needs longer says nothing.
-const ANSWER_MAX: Duration = Duration::from_millis(1_500);
+/// Polling interval.
+const POLL_INTERVAL: Duration = Duration::from_millis(400);
+/// Timeout of one poll.
+const POLL_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// Asks until it is aborted.
-pub(super) async fn listen(shared: Arc<Shared>, client: Client, region: usize) {
+/// Polls until the task is aborted.
+pub(super) async fn poll(shared: Arc<Shared>, client: Client, region: usize) {
     let admin = client.admin();
     loop {
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let call = shared.now();
-        let asked = tokio::time::timeout(ANSWER_MAX, admin.replication_status(None, false)).await;
-        let Ok(Ok(links)) = asked else { continue };
+        let result = tokio::time::timeout(POLL_TIMEOUT, admin.replication_status(None, false)).await;
+        let Ok(Ok(links)) = result else { continue };
         let returned = shared.now();
         for link in links {
             let Some(table) = [REGISTERS, TELEMETRY].into_iter().find(|t| *t == link.table) else {
                 continue;
             };
-            let lag_ms = stated(&link);
+            let lag_ms = reported_lag(&link);
             if table == REGISTERS {
                 shared.seen.lock().lags.push((returned, lag_ms));
             }
@@ -42,7 +42,7 @@ pub(super) async fn listen(shared: Arc<Shared>, client: Client, region: usize) {
     }
 }
 
-/// The lag, unless the region does not know it: then the number is a lower bound and no promise.
-fn stated(link: &LinkStatus) -> Option<u64> {
+/// The lag, unless the link is blocked. The number is then only a lower bound.
+fn reported_lag(link: &LinkStatus) -> Option<u64> {
     (link.state != "BLOCKED").then_some(link.lag_ms)
 }

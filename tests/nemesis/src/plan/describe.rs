@@ -1,12 +1,12 @@
-//! Faults in words, for the plan and the report.
+//! Properties and descriptions of faults, for the printed plan and the report.
 
 use super::{Fault, Plan, REGIONS, Target};
-use crate::wan::Way;
+use crate::wan::Direction;
 use std::fmt;
 use std::time::Duration;
 
 impl Fault {
-    /// How long it lasts by plan.
+    /// The planned duration.
     pub fn length(&self) -> Duration {
         match *self {
             Fault::Kill { down, .. }
@@ -14,22 +14,22 @@ impl Fault {
             | Fault::PowerLoss { down, .. }
             | Fault::RegionPowerLoss { down, .. } => down,
             Fault::Pause { stopped, .. } => stopped,
-            Fault::Isolate { lasting, .. }
-            | Fault::OneWay { lasting, .. }
-            | Fault::WanCut { lasting, .. }
-            | Fault::WanStorm { lasting, .. }
-            | Fault::WanNarrow { lasting, .. }
-            | Fault::DiskFull { lasting, .. }
-            | Fault::SyncSlow { lasting, .. }
-            | Fault::Clock { lasting, .. } => lasting,
-            // Until the others have written and forgotten enough, and a start.
+            Fault::Isolate { duration, .. }
+            | Fault::OneWay { duration, .. }
+            | Fault::WanCut { duration, .. }
+            | Fault::WanLoss { duration, .. }
+            | Fault::WanThrottle { duration, .. }
+            | Fault::DiskFull { duration, .. }
+            | Fault::SyncSlow { duration, .. }
+            | Fault::Clock { duration, .. } => duration,
+            // Estimated time for the log purge and a restart.
             Fault::FallBehind { .. } => Duration::from_secs(5),
-            // Until that many syncs have been made, and a restart.
+            // Estimated time for the skipped fsyncs and a restart.
             Fault::SyncFails { .. } => Duration::from_secs(3),
         }
     }
 
-    /// Its kind in one word.
+    /// The name of the fault's kind.
     pub fn kind(&self) -> &'static str {
         match self {
             Fault::Kill { .. } => "kill",
@@ -38,8 +38,8 @@ impl Fault {
             Fault::Isolate { .. } => "isolate",
             Fault::OneWay { .. } => "one-way",
             Fault::WanCut { .. } => "wan-cut",
-            Fault::WanStorm { .. } => "wan-storm",
-            Fault::WanNarrow { .. } => "wan-narrow",
+            Fault::WanLoss { .. } => "wan-storm",
+            Fault::WanThrottle { .. } => "wan-narrow",
             Fault::RegionKill { .. } => "region-kill",
             Fault::PowerLoss { .. } => "power-loss",
             Fault::RegionPowerLoss { .. } => "region-power-loss",
@@ -50,20 +50,20 @@ impl Fault {
         }
     }
 
-    /// Among which gaps its own counts: pauses of different lengths have nothing in common.
+    /// The group under which its gap is reported. Pauses are grouped by length.
     pub fn measured_as(&self) -> String {
         match self {
             Fault::Pause { tenths, .. } => {
-                format!("pause of {} election time-outs", f64::from(*tenths) / 10.0)
+                format!("pause of {} election timeouts", f64::from(*tenths) / 10.0)
             }
             _ => self.kind().to_owned(),
         }
     }
 
-    /// The region that it hits; `None` = the link.
+    /// The affected region, or `None` for the WAN link.
     pub fn region(&self) -> Option<usize> {
         match *self {
-            Fault::WanCut { .. } | Fault::WanStorm { .. } | Fault::WanNarrow { .. } => None,
+            Fault::WanCut { .. } | Fault::WanLoss { .. } | Fault::WanThrottle { .. } => None,
             Fault::RegionKill { region, .. } | Fault::RegionPowerLoss { region, .. } => Some(region),
             Fault::Kill { target, .. }
             | Fault::FallBehind { target }
@@ -78,16 +78,18 @@ impl Fault {
         }
     }
 
-    /// Who is hit, as far as the plan knows.
-    pub fn whom(&self) -> String {
+    /// The affected role, region or link.
+    pub fn victim(&self) -> String {
         match *self {
             Fault::WanCut {
-                way: Some(Way::There), ..
+                direction: Some(Direction::EastToWest),
+                ..
             } => "east->west".into(),
             Fault::WanCut {
-                way: Some(Way::Back), ..
+                direction: Some(Direction::WestToEast),
+                ..
             } => "west->east".into(),
-            Fault::WanCut { .. } | Fault::WanStorm { .. } | Fault::WanNarrow { .. } => "east<->west".into(),
+            Fault::WanCut { .. } | Fault::WanLoss { .. } | Fault::WanThrottle { .. } => "east<->west".into(),
             Fault::RegionKill { region, .. } | Fault::RegionPowerLoss { region, .. } => REGIONS[region].into(),
             Fault::Kill { target, .. }
             | Fault::FallBehind { target }
@@ -102,9 +104,9 @@ impl Fault {
         }
     }
 
-    /// True if the two may overlap: in different regions, or one of them on the link. Two in one region would mostly be
-    /// one region without a quorum, which the region's own faults are for.
-    pub fn overlaps_well(&self, other: &Fault) -> bool {
+    /// Whether two faults may overlap: they must affect different regions, or a region and the link. Two faults in one
+    /// region would usually cost its quorum, which the region faults already cover.
+    pub fn may_overlap(&self, other: &Fault) -> bool {
         self.region() != other.region()
     }
 }
@@ -120,58 +122,60 @@ impl fmt::Display for Target {
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (whom, ms) = (self.whom(), self.length().as_millis());
+        let (victim, ms) = (self.victim(), self.length().as_millis());
         match self {
-            Fault::Kill { .. } => write!(f, "kill -9 {whom}, start it after {ms} ms"),
-            Fault::FallBehind { .. } => write!(
-                f,
-                "kill -9 {whom}, start it when nobody has the log any more that it lacks"
-            ),
+            Fault::Kill { .. } => write!(f, "kill -9 {victim}, restart it after {ms} ms"),
+            Fault::FallBehind { .. } => write!(f, "kill -9 {victim}, restart it once the log that it needs is purged"),
             Fault::Pause { tenths, .. } => {
                 write!(
                     f,
-                    "stop {whom} for {ms} ms, {}.{} election time-outs",
+                    "stop {victim} for {ms} ms, {}.{} election timeouts",
                     tenths / 10,
                     tenths % 10
                 )
             }
-            Fault::Isolate { everybody: true, .. } => write!(f, "cut {whom} off from everybody for {ms} ms"),
-            Fault::Isolate { .. } => write!(f, "cut {whom} off from its neighbours for {ms} ms; clients reach it"),
-            Fault::OneWay { incoming: true, .. } => write!(f, "{whom} hears no neighbour for {ms} ms"),
-            Fault::OneWay { .. } => write!(f, "no neighbour hears {whom} for {ms} ms"),
-            Fault::WanCut { .. } => write!(f, "cut the link {whom} for {ms} ms"),
-            Fault::WanStorm {
+            Fault::Isolate { total: true, .. } => write!(f, "isolate {victim} completely for {ms} ms"),
+            Fault::Isolate { .. } => write!(
+                f,
+                "isolate {victim} from its region for {ms} ms; clients still reach it"
+            ),
+            Fault::OneWay { incoming: true, .. } => write!(f, "drop region traffic to {victim} for {ms} ms"),
+            Fault::OneWay { .. } => write!(f, "drop region traffic from {victim} for {ms} ms"),
+            Fault::WanCut { .. } => write!(f, "cut the link {victim} for {ms} ms"),
+            Fault::WanLoss {
                 loss_per_million,
                 delay,
                 jitter,
                 ..
             } => write!(
                 f,
-                "the link {whom} loses {}.{} %, takes {} to {} ms, for {ms} ms",
+                "the link {victim} loses {}.{} % of packets and delays them by {} to {} ms for {ms} ms",
                 loss_per_million / 10_000,
                 loss_per_million / 1_000 % 10,
                 delay.as_millis(),
                 (*delay + *jitter).as_millis()
             ),
-            Fault::WanNarrow { kilobits, .. } => write!(f, "the link {whom} has {kilobits} kbit/s for {ms} ms"),
-            Fault::RegionKill { .. } => write!(f, "kill -9 all of {whom}, start it after {ms} ms"),
-            Fault::PowerLoss { stopped: true, .. } => write!(f, "{whom} loses power, back after {ms} ms"),
+            Fault::WanThrottle { kilobits, .. } => {
+                write!(f, "limit the link {victim} to {kilobits} kbit/s for {ms} ms")
+            }
+            Fault::RegionKill { .. } => write!(f, "kill -9 all of {victim}, restart it after {ms} ms"),
+            Fault::PowerLoss { stopped: true, .. } => write!(f, "{victim} loses power, back after {ms} ms"),
             Fault::PowerLoss { .. } => {
                 write!(
                     f,
-                    "the disk of {whom} goes while it runs, then its power; back after {ms} ms"
+                    "the disk of {victim} fails, then the node loses power; back after {ms} ms"
                 )
             }
-            Fault::RegionPowerLoss { .. } => write!(f, "all of {whom} loses power at once, back after {ms} ms"),
-            Fault::DiskFull { .. } => write!(f, "the disk of {whom} is full for {ms} ms"),
+            Fault::RegionPowerLoss { .. } => write!(f, "all of {victim} loses power, back after {ms} ms"),
+            Fault::DiskFull { .. } => write!(f, "the disk of {victim} is full for {ms} ms"),
             Fault::SyncFails {
                 skip, starting: true, ..
-            } => write!(f, "kill -9 {whom}, and sync {} from its next start on fails", skip + 1),
-            Fault::SyncFails { skip, .. } => write!(f, "sync {} of {whom} from then on fails", skip + 1),
+            } => write!(f, "kill -9 {victim}, then fail sync {} after its restart", skip + 1),
+            Fault::SyncFails { skip, .. } => write!(f, "fail sync {} of {victim}, counted from now", skip + 1),
             Fault::SyncSlow { syncs, by, .. } => {
-                write!(f, "{syncs} syncs of {whom} take {} ms longer", by.as_millis())
+                write!(f, "{syncs} syncs of {victim} take {} ms longer", by.as_millis())
             }
-            Fault::Clock { offset_ms, .. } => write!(f, "the clock of {whom} jumps by {offset_ms} ms for {ms} ms"),
+            Fault::Clock { offset_ms, .. } => write!(f, "the clock of {victim} jumps by {offset_ms} ms for {ms} ms"),
         }
     }
 }
@@ -180,7 +184,7 @@ impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "plan: {} steps, about {} s of faults; election time-out {} to {} ms",
+            "plan: {} steps, about {} s of faults; election timeout {} to {} ms",
             self.steps.len(),
             self.length().as_secs(),
             self.timing.election_min_ms,
@@ -269,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn where_clocks_are_a_subject_no_two_agree_and_all_commit_ts() {
+    fn clock_profile_skews_regions_within_the_allowed_offset() {
         for seed in 0..20 {
             let wrong = plan(&format!("--profile clock --seed {seed}"));
             assert!(wrong.offset_max_ms() <= 100, "{:?}", wrong.offsets_ms);
@@ -281,7 +285,10 @@ mod tests {
         }
         let limits = include_str!("../../../../server/base/src/limits.rs");
         let allowed = format!("pub const MAX_SKEW_MS: u64 = {};", super::super::SKEW_ALLOWED_MS);
-        assert!(limits.contains(&allowed), "the product allows another skew now");
+        assert!(
+            limits.contains(&allowed),
+            "SKEW_ALLOWED_MS differs from the server's MAX_SKEW_MS"
+        );
     }
 
     #[test]
