@@ -1,4 +1,4 @@
-//! Between the plain types of administration and the wire, by hand.
+//! Conversions between the public administration types and their protobuf messages.
 
 use super::{
     ClusterStatus, Compression, Family, Layout, LinkStatus, NodeStatus, Peer, StreamStatus, TableChange, TableInfo,
@@ -102,7 +102,7 @@ impl From<Peer> for v1::Peer {
     fn from(peer: Peer) -> v1::Peer {
         v1::Peer {
             name: peer.name,
-            region: peer.region,
+            region_id: peer.region_id,
             addresses: peer.addresses,
         }
     }
@@ -112,7 +112,7 @@ impl From<v1::Peer> for Peer {
     fn from(peer: v1::Peer) -> Peer {
         Peer {
             name: peer.name,
-            region: peer.region,
+            region_id: peer.region_id,
             addresses: peer.addresses,
         }
     }
@@ -134,11 +134,11 @@ impl From<v1::LinkStatus> for LinkStatus {
             backlog_bytes: outgoing.backlog_bytes,
             rows_shipped: outgoing.rows_shipped,
             bytes_shipped: outgoing.bytes_shipped,
-            acknowledged_micros: outgoing.acknowledged_micros,
+            acknowledged_micros: outgoing.acknowledged_through_micros,
             rpo_ms: incoming.rpo_ms,
             rpo_exact: incoming.rpo_exact,
-            applied_micros: incoming.applied_micros,
-            complete_micros: incoming.complete_micros,
+            applied_micros: incoming.applied_through_micros,
+            complete_micros: incoming.complete_through_micros,
             rows_quarantined: incoming.rows_quarantined,
             rows_applied: incoming.rows_applied,
             streams: link.streams.into_iter().map(StreamStatus::from).collect(),

@@ -200,14 +200,14 @@ fn consensus_tests(mutant: Mutant) -> Vec<Evidence> {
         Mutant::LogNotSynced => vec![
             rules(
                 CONSENSUS,
-                "log::file_tests::an_entry_is_reported_only_behind_a_sync",
+                "log::file_tests::an_entry_completes_only_after_a_sync",
                 &["was reported durable without a sync"],
             ),
             // The usual symptom is a gap in the log, where a crash lost a frame that later frames follow.
             seeds(
                 2,
                 &[
-                    "log damaged",
+                    "log corrupt",
                     "the Raft log of this node is gone",
                     "committed on a quorum",
                     "O6",
@@ -218,35 +218,35 @@ fn consensus_tests(mutant: Mutant) -> Vec<Evidence> {
         Mutant::VoteNotSynced => vec![
             rules(
                 CONSENSUS,
-                "log::file_tests::a_vote_is_reported_only_behind_a_sync",
+                "log::file_tests::a_vote_completes_only_after_a_sync",
                 &["was reported durable without a sync"],
             ),
             // Frames written after the lost vote survive, which leaves a gap in the log.
-            seeds(14, &["log damaged", "election safety"]),
+            seeds(14, &["log corrupt", "election safety"]),
         ],
         Mutant::FailedSyncTrusted => vec![
             rules(
                 CONSENSUS,
-                "log::file_tests::a_failed_sync_poisons_the_store_for_ever",
+                "log::file_tests::a_failed_sync_poisons_the_store_permanently",
                 &["Err(LogError::Poisoned(_))"],
             ),
-            seeds(14, &["log damaged", "committed on a quorum", "O6"]),
+            seeds(14, &["log corrupt", "committed on a quorum", "O6"]),
         ],
         Mutant::TornTailTrusted => vec![rules(
             CONSENSUS,
-            "log::file_tests::a_write_interrupted_anywhere_is_cut_off",
+            "log::file_tests::a_write_torn_anywhere_is_truncated",
             &["cut at"],
         )],
         Mutant::ReadNotConfirmed => vec![file(
             Layer::Groups,
             CONSENSUS,
             "all",
-            "cluster::a_partitioned_old_leader_answers_no_linearizable_read",
+            "cluster::a_partitioned_old_leader_serves_no_linearizable_read",
             &["unwrap_err"],
         )],
         Mutant::OldLeaderConfirmed => vec![rules(
             CONSENSUS,
-            "confirm::tests::a_voter_that_has_promised_itself_to_somebody_newer_says_no",
+            "read::vote_check::tests::a_voter_with_a_newer_vote_rejects_the_claim",
             &["an old leadership was confirmed"],
         )],
         Mutant::AckBeforeQuorum => vec![
@@ -302,10 +302,10 @@ fn storage_tests(mutant: Mutant) -> Vec<Evidence> {
         Mutant::RowNotNormalised => vec![
             rules(
                 TABLET,
-                "admit::tests::two_values_at_one_coordinate_of_a_row_mutation_become_the_later_one",
-                &["one stamp cannot order two values (R5)"],
+                "propose::validate::tests::two_values_at_one_coordinate_of_a_row_mutation_become_the_later_one",
+                &["one commit timestamp cannot order two values (R5)"],
             ),
-            seeds(1, &["two values with one stamp"]),
+            seeds(1, &["two values with the same commit timestamp"]),
         ],
         Mutant::DroppedFamilyReturns => vec![rules(
             CATALOG,
@@ -335,7 +335,7 @@ fn stream_tests(mutant: Mutant) -> Vec<Evidence> {
             rules(
                 TABLET,
                 "tests::remote::a_full_quarantine_parks_the_stream",
-                &["nothing was taken, so nothing is lost"],
+                &["a rejected batch does not advance the cursor"],
             ),
             seeds(5, &[WATERMARK, "O5", "O6"]),
         ],
@@ -345,8 +345,8 @@ fn stream_tests(mutant: Mutant) -> Vec<Evidence> {
                 Layer::Groups,
                 TABLET,
                 "cluster",
-                "an_idle_tablet_with_peers_closes_and_a_peers_row_entries_come_in",
-                &["a write after a peer's fact beats it (R7)"],
+                "an_idle_tablet_closes_timestamps_and_applies_remote_rows",
+                &["a local write supersedes an earlier remote one (R7)"],
             ),
         ],
         Mutant::OriginShippedBack => vec![
@@ -364,14 +364,14 @@ fn stream_tests(mutant: Mutant) -> Vec<Evidence> {
             rules(
                 TABLET,
                 "tests::remote::unknown_families_wait_whole_and_hold_the_complete_watermark",
-                &["what waits is not complete"],
+                &["quarantined rows are not complete"],
             ),
             seeds(1, &[WATERMARK]),
         ],
         Mutant::RowCutInTheMiddle => vec![
             rules(
                 TABLET,
-                "tests::operations::a_row_mutation_stands_whole_in_one_feed_record",
+                "tests::operations::a_row_mutation_never_spans_feed_records",
                 &["a record for each batch"],
             ),
             seeds(1, &[FEED, "O12"]),
@@ -385,8 +385,8 @@ fn stream_tests(mutant: Mutant) -> Vec<Evidence> {
             Layer::Groups,
             REPLICATION,
             "all",
-            "receiving::a_record_that_cannot_be_read_is_kept_aside_once_and_the_rest_flows",
-            &["a record of it cannot be read"],
+            "receiving::an_unreadable_record_is_quarantined_once_and_the_rest_is_applied",
+            &["one of its records is unreadable"],
         )],
         Mutant::RetriesFlood => vec![rules(
             REPLICATION,
@@ -395,8 +395,8 @@ fn stream_tests(mutant: Mutant) -> Vec<Evidence> {
         )],
         Mutant::QuarantineNotPinned => vec![rules(
             TABLET,
-            "replication_state::tests::the_cut_is_the_least_of_all_that_may_still_arrive",
-            &["what waits holds the cut"],
+            "peer::status::tests::the_safe_point_is_below_everything_that_may_still_arrive",
+            &["quarantined rows hold back the safe point"],
         )],
         Mutant::FeedTrimmedByFastest => vec![rules(
             TABLET,
@@ -413,27 +413,27 @@ fn multi_region_tests(mutant: Mutant) -> Vec<Evidence> {
     let (name, expected): (_, &[&str]) = match mutant {
         Mutant::StalledAfterSchemaChange => (
             "tests::remote::unknown_families_wait_whole_and_hold_the_complete_watermark",
-            &["what waited for it still waits"],
+            &["adding the family did not drain its rows"],
         ),
         Mutant::StuckBehindFilledHole => (
-            "stream::tests::the_watermark_waits_for_the_hole",
-            &["what waited behind it counts"],
+            "peer::cursor::tests::the_watermark_waits_for_the_hole",
+            &["filling the gap advances the watermark"],
         ),
         Mutant::LaterDeleteForgotten => (
             "tests::remote::of_two_deletes_the_later_one_counts_against_a_third_regions_put",
             &["a put came back from between two deletes"],
         ),
         Mutant::CutAsksOnePeer => (
-            "replication_state::tests::the_cut_waits_for_the_slowest_of_two_peers",
-            &["may still send what is newer"],
+            "peer::status::tests::the_safe_point_waits_for_the_slowest_of_two_peers",
+            &["may still send newer rows"],
         ),
         Mutant::DeleteShippedBack => (
             "tests::remote::a_peers_delete_stays_out_of_the_feed",
             &["a peer's delete would go back to it (R14)"],
         ),
         Mutant::BootstrapSkipped => (
-            "tests::links::rows_of_an_earlier_peer_count_when_the_next_link_asks_for_an_empty_table",
-            &["a link began over rows that nobody ships"],
+            "tests::links::rows_from_an_earlier_peer_make_a_table_non_empty",
+            &["a link was added over rows that are not in the feed"],
         ),
         Mutant::FencedWriterAccepted => (
             "tests::operations::a_write_of_another_epoch_is_fenced",

@@ -87,7 +87,7 @@ pub fn from_nemesis(termination: &Termination, output: &str) -> Verdict {
 fn findings(output: &str) -> String {
     let of_report = output.lines().filter_map(|line| line.strip_prefix("  "));
     let headings = of_report.filter(|line| !line.starts_with(' '));
-    let found = headings.filter(|line| line.ends_with(" found") || line.starts_with("broken off: "));
+    let found = headings.filter(|line| line.ends_with(" found") || line.starts_with("aborted: "));
     found.collect::<Vec<_>>().join("; ")
 }
 
@@ -191,9 +191,9 @@ mod tests {
     #[test]
     fn a_run_of_servers_has_a_verdict_only_if_it_could_run() {
         assert_eq!(from_nemesis(&exit(0), "x\nnemesis: ok profile=kill\n"), Verdict::Passed);
-        let failed = "plan: 3 steps\n  O6: 1 found\n    w7 is not found\n  broken off: late\n\
+        let failed = "plan: 3 steps\n  O6: 1 found\n    w7 is not found\n  aborted: late\n\
             nemesis: FAILED profile=kill seed=1\n";
-        let found = "O6: 1 found; broken off: late".to_owned();
+        let found = "O6: 1 found; aborted: late".to_owned();
         assert_eq!(from_nemesis(&exit(1), failed), Verdict::Failed(found));
         for (code, output) in [
             (1, "nemesis: FAILED could not run; again: x"),

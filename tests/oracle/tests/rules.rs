@@ -11,7 +11,7 @@ use tidemark_base::codec::Reader;
 use tidemark_base::normalize::normalize;
 use tidemark_base::read::{CompareOp, QualifierFilter, ReadFilter, ValueFilter};
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
-use tidemark_base::schema::{Compression, Eras, NO_LIMIT, PreviousLimit, VersionRank};
+use tidemark_base::schema::{Compression, LimitPeriods, NO_LIMIT, PreviousLimit, VersionRank};
 use tidemark_base::{
     BatchBuilder, CellRef, CommitTs, FamilyId, FamilySettings, MutationRef, PackedBatch, ReadSpec, RegionId, RowRange,
     RowRef, TableSchema, TimestampRange, TombstoneRef,
@@ -271,7 +271,7 @@ proptest! {
         let shown = oracle_of(&[cell]).alive();
         if let RowEntry::Tombstone { row, scope, timestamps, commit_ts } = &tombstone {
             let tombstone = TombstoneRef { row, scope: scope.borrow(), timestamps: *timestamps, commit_ts: *commit_ts };
-            prop_assert_eq!(visible, !tombstone.kills(&shown[0].borrow()));
+            prop_assert_eq!(visible, !tombstone.shadows(&shown[0].borrow()));
         }
     }
 
@@ -298,7 +298,7 @@ proptest! {
         let at = |cell: &CellRef<'_>| (cell.row.to_vec(), cell.family, cell.qualifier.to_vec(), -cell.timestamp);
         for cell in &cells {
             let beaten = cells.iter().any(|other| at(other) == at(cell) && other.commit_ts > cell.commit_ts);
-            let dead = tombstones().any(|tombstone| tombstone.kills(cell));
+            let dead = tombstones().any(|tombstone| tombstone.shadows(cell));
             let shown = visible.iter().any(|shown| shown.borrow() == *cell);
             prop_assert_eq!(shown, !beaten && !dead, "{:?}", cell);
         }
@@ -356,9 +356,9 @@ prop_assert!(visible.windows(2).all(|pair| at(&pair[0].borrow()) < at(&pair[1].b
         let mut rank = VersionRank::new();
         let mut expected = Vec::new();
         for timestamp in (0..8).rev() {
-            let mut eras = Eras::default();
+            let mut eras = LimitPeriods::default();
             let here: Vec<_> = entries.iter().filter(|(v, _)| *v == timestamp).collect();
-            here.iter().for_each(|(_, hlc)| eras.insert(settings.era(commit_ts(*hlc, 1))));
+            here.iter().for_each(|(_, hlc)| eras.insert(settings.limit_period(commit_ts(*hlc, 1))));
             if !here.is_empty() && !rank.count(&settings, eras) && !settings.expired(timestamp, NOW) {
                 expected.push(timestamp);
             }
@@ -433,7 +433,7 @@ prop_assert!(visible.windows(2).all(|pair| at(&pair[0].borrow()) < at(&pair[1].b
         schema.peers = peers.into_iter().map(RegionId).collect();
         for (at, family) in schema.families.iter_mut().enumerate() {
             family.compression = [Compression::None, Compression::Lz4, Compression::Zstd][at % 3];
-            family.previous_limits.truncate(FamilySettings::PAST_LIMITS_MAX - 1);
+            family.previous_limits.truncate(FamilySettings::PREVIOUS_LIMITS_MAX - 1);
             family.previous_limits.push(PreviousLimit { until: u64::MAX, max_versions: NO_LIMIT });
         }
         prop_assert_eq!(TableSchema::decode(&schema.encode()), Ok(schema));

@@ -50,7 +50,7 @@ pub async fn setup(regions: usize, control: Control) -> turmoil::Result {
         for other in (0..regions).filter(|other| *other != region) {
             let peer = Peer {
                 name: REGIONS[other].to_owned(),
-                region: other as u32 + 1,
+                region_id: other as u32 + 1,
                 addresses: (1..=NODES).map(|node| address(other, node)).collect(),
             };
             until_done("peer add", || admin.add_peer(peer.clone())).await?;
@@ -293,7 +293,7 @@ fn links(region: usize, sites: &[Arc<Site>]) -> Vec<LinkCount> {
         peer: REGIONS[region].to_owned(),
         originated: states(origin, sites)
             .iter()
-            .map(|state| state.row_entries.saturating_sub(remote(state, None)))
+            .map(|state| state.rows_applied.saturating_sub(remote(state, None)))
             .sum(),
         applied: here.iter().map(|state| remote(state, Some(origin))).sum(),
         foreign: 0,

@@ -360,7 +360,7 @@ impl LogDisk for SimulatedDisk {
         Ok(())
     }
 
-    fn sync_takes(&self) -> Duration {
+    fn sync_latency(&self) -> Duration {
         let mut inner = self.inner.lock();
         let micros = inner.rng.random_range(SYNC_MICROS);
         let slow = inner.slow;

@@ -78,7 +78,7 @@ fn here(args: &Args) -> ExitCode {
         .with(scan_all.with_writer(std::io::stderr).with_filter(filter))
         .init();
     panics::watch();
-    tidemark_runtime::blocking::stay_on_one_thread();
+    tidemark_runtime::blocking::use_single_thread();
     let options = Options {
         seed: args.seed,
         faults: Duration::from_secs(args.fault_seconds),

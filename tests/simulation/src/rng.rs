@@ -2,7 +2,7 @@
 
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use tidemark_runtime::SeededRng;
+use tidemark_runtime::RngSource;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The stream of the named component.
@@ -11,8 +11,8 @@ pub fn stream(seed: u64, part: &str) -> ChaCha8Rng {
 }
 
 /// The same stream as the RNG type that nodes use.
-pub fn rng_source(seed: u64, part: &str) -> SeededRng {
-    SeededRng::from_seed(stream(seed, part).next_u64())
+pub fn rng_source(seed: u64, part: &str) -> RngSource {
+    RngSource::from_seed(stream(seed, part).next_u64())
 }
 
 #[cfg(test)]

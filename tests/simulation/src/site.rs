@@ -17,11 +17,10 @@ use std::time::Duration;
 use tidemark_base::NodeId;
 use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_catalog::Catalog;
-use tidemark_node::env::{Bounds, Env};
+use tidemark_control::TabletRegistry;
+use tidemark_node::env::{Env, LayerSettings};
 use tidemark_node::serve::Node;
 use tidemark_node::settings::{self, RawSettings, SeedSection, Settings};
-use tidemark_node::tablets::registry::TabletRegistry;
-use tidemark_services::TabletDirectory;
 use tidemark_tablet::Tablet;
 
 /// Region names; a run uses the first two or all three. A node's name is its region's initial and its ID.
@@ -247,7 +246,7 @@ impl Site {
         raw.node.zone = format!("zone-{}", self.node.0);
         raw.node.data_dir.clone_from(&self.data_dir);
         raw.region.name = REGIONS[self.region].to_owned();
-        raw.region.number = self.region as u16 + 1;
+        raw.region.id = self.region as u16 + 1;
         raw.listen.grpc = format!("0.0.0.0:{PORT}");
         raw.listen.admin = format!("0.0.0.0:{}", PORT + 1);
         raw.listen.advertise = address(self.region, self.node.0);
@@ -259,12 +258,12 @@ impl Site {
             })
             .collect();
         raw.storage.disk_reserve = ByteSize::kib(256);
-        raw.storage.gc_interval = format!("{}ms", self.shape.gc_interval_ms);
+        raw.storage.gc_interval = Duration::from_millis(self.shape.gc_interval_ms);
         settings::check(raw, Default::default())
     }
 
     fn env(&self, settings: &Settings, incarnation: u64) -> Env {
-        let mut bounds = Bounds::of(settings);
+        let mut bounds = LayerSettings::of(settings);
         bounds.tablet.flush_bytes = self.shape.flush_bytes;
         bounds.consensus.snapshot_lag_entries = self.shape.lag_entries;
         bounds.consensus.snapshot_lag_bytes = self.shape.lag_entries * 512;
@@ -284,7 +283,7 @@ impl Site {
             rng_source: rng::rng_source(self.shape.seed, &format!("{} life {incarnation}", self.name)),
             network: Arc::new(SimulatedNetwork::of(&self.name)),
             storage: Arc::new(self.storage.clone()),
-            bounds,
+            layer_settings: bounds,
         }
     }
 }

@@ -136,7 +136,7 @@ impl EngineFactory for SimulatedEngines {
         self.memory.install(tablet, checkpoint)
     }
 
-    fn has_room(&self, _tablet: TabletId) -> bool {
+    fn has_free_space(&self, _tablet: TabletId) -> bool {
         !self.inner.lock().full
     }
 
@@ -164,7 +164,7 @@ mod tests {
         let old = engines.open(TabletId(1)).unwrap();
         engines.set_full(true);
         let new = engines.open(TabletId(2)).unwrap();
-        assert!(!engines.has_room(TabletId(1)));
+        assert!(!engines.has_free_space(TabletId(1)));
         for engine in [&old, &new] {
             assert!(matches!(commit(&**engine), Err(EngineError::NoSpace(_))));
         }

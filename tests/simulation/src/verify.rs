@@ -13,14 +13,14 @@ use tidemark_checkers::{AllowedError, History, Plan};
 
 /// The minimum of each checker counter, regardless of the faults.
 const NEEDED: [(&str, u64); 8] = [
-    ("acknowledged writes looked for in the logs", 50),
+    ("acknowledged writes checked against the logs", 50),
     ("rows compared with the oracle", 8),
     ("rows compared between regions", 8),
     ("digests compared", 2),
-    ("stamps compared", 50),
-    ("promised writes looked for at a peer", 1),
-    ("writes after a read of what they overwrite", 1),
-    ("mutations of several cells seen by a read", 1),
+    ("commit timestamps compared", 50),
+    ("writes checked against a watermark", 1),
+    ("causally ordered writes", 1),
+    ("multi-cell mutations observed", 1),
 ];
 
 /// How many reads a client may fail after the heal because of an unknown family: one to discover it, and a few more if

@@ -79,7 +79,7 @@ async fn connect_with(
     let options = ClientOptions::builder()
         .region(REGIONS[region], (1..=NODES).map(|node| address(region, node)))
         .request_timeout(Duration::from_secs(2))
-        .first_answer_within(connect_timeout)
+        .startup_timeout(connect_timeout)
         .retry(retry)
         .dialer(network::dialer(who))
         .build()?;

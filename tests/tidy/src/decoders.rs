@@ -38,11 +38,11 @@ pub const UNLISTED: &[(&str, &str)] = &[
     ),
     ("Stamp::decode", "any 14 bytes are a stamp"),
     (
-        "RecordPlace::parse",
+        "RecordKey::parse",
         "a key that `key::escaped_len`, in tests/decoders, has measured",
     ),
     (
-        "discard::decode_answer",
+        "discard::decode_response",
         "what apply has answered in the same process, never stored",
     ),
     (

@@ -1,5 +1,4 @@
-//! Examples of what this crate can write by itself. Encoders that are their crate's own business write theirs in that crate's
-//! `decoders_tests.rs`.
+//! Corpus examples from public encoders. Private encoders write theirs in their crate's `decoders_tests.rs`.
 
 use bytes::Bytes;
 use tidemark_base::cells::{CellsBuilder, PackedCell};
@@ -11,12 +10,10 @@ use tidemark_base::{
 };
 use tidemark_decoders::corpus::{self, Example};
 use tidemark_engine::key;
-use tidemark_engine::series::{Merger, TickBuilder};
+use tidemark_engine::series::{Merger, PointBuilder};
 use tidemark_node::identity::Identity;
-use tidemark_replication::batch::{self, RunRecord};
-use tidemark_replication::{
-    HeardReport, IncomingReport, LinkCounters, NodeReport, ShipCodec, StreamReport, StreamState,
-};
+use tidemark_replication::batch::{self, BatchRecord};
+use tidemark_replication::{IncomingReport, LinkCounters, NodeReport, RpoReport, ShipCodec, StreamReport, StreamState};
 use tidemark_tablet::{FeedEntry, RemoteBatch, RemotePart, StreamId};
 
 #[test]
@@ -39,8 +36,9 @@ fn the_corpus_holds_what_is_written_today() {
             key::cell_key(b"a\0b", family, b"q\0", 5, commit_ts(7), b"v"),
         ),
         ("engine-key", "range", range.key()),
-        ("region-run", "two-records-listed", region_run()),
-        ("region-run", "compressed", compressed_run()),
+        ("ship-batch", "two-records-listed", ship_batch()),
+        ("ship-batch", "lz4", compressed_ship_batch(ShipCodec::Lz4, 400)),
+        ("ship-batch", "zstd", compressed_ship_batch(ShipCodec::Zstd, 1_200)),
         ("feed-entry", "write-listed", feed_entry()),
         ("remote-batch", "two-rows-listed", remote_batch()),
         ("node-report", "one-of-each", node_report()),
@@ -113,10 +111,10 @@ fn schema() -> Vec<u8> {
     schema.encode()
 }
 
-/// A tick; a block of floats, texts and a column with holes; what a reader gets of a tick beside a block.
+/// A point, a block with float, text and sparse columns, and a point concatenated with a block.
 fn series_records() -> Vec<Example> {
     let tick = |timestamp: i64, text: &str| {
-        let mut tick = TickBuilder::new(Vec::new(), timestamp, commit_ts(timestamp as u64));
+        let mut tick = PointBuilder::new(Vec::new(), timestamp, commit_ts(timestamp as u64));
         tick.push(b"f", &(timestamp as f64 / 10.0).to_be_bytes());
         tick.push(b"text", text.as_bytes());
         if timestamp % 3 == 0 {
@@ -163,13 +161,13 @@ fn feed_entry() -> Vec<u8> {
     FeedEntry::Write { first, offsets, batch }.encode().to_vec()
 }
 
-fn region_run() -> Vec<u8> {
-    let record = |seq, body: Vec<u8>, unreadable: Option<&str>| RunRecord {
+fn ship_batch() -> Vec<u8> {
+    let record = |seq, body: Vec<u8>, unreadable: Option<&str>| BatchRecord {
         seq,
         body: body.into(),
         unreadable: unreadable.map(str::to_owned),
     };
-    batch::encode_run(&[
+    batch::encode_batch(&[
         record(4, feed_entry(), None),
         record(6, b"??".to_vec(), Some("its checksum")),
     ])
@@ -198,17 +196,17 @@ fn remote_batch() -> Vec<u8> {
     batch.encode().to_vec()
 }
 
-/// Behind the length that it had, which travels beside it.
-fn compressed_run() -> Vec<u8> {
-    let record = RunRecord {
+/// Prefixed with the uncompressed length, which the message normally carries.
+fn compressed_ship_batch(expected: ShipCodec, body_bytes: usize) -> Vec<u8> {
+    let record = BatchRecord {
         seq: 4,
-        body: vec![b'x'; 400].into(),
+        body: vec![b'x'; body_bytes].into(),
         unreadable: None,
     };
-    let run = batch::encode_run(&[record]);
+    let run = batch::encode_batch(&[record]);
     let declared = u16::try_from(run.len()).unwrap();
     let (codec, packed) = batch::compress(run);
-    assert_eq!(codec, ShipCodec::Zstd);
+    assert_eq!(codec, expected);
     [&declared.to_le_bytes()[..], &packed].concat()
 }
 
@@ -249,7 +247,7 @@ fn node_report() -> Vec<u8> {
         rows_quarantined: 1,
         rows_applied: 6,
     };
-    let heard = HeardReport {
+    let heard = RpoReport {
         table: table(),
         peer: peer(),
         tablet: 9,
@@ -263,12 +261,12 @@ fn node_report() -> Vec<u8> {
         streams: vec![stream],
         links: vec![link],
         incoming: vec![incoming],
-        heard: vec![heard],
+        rpo: vec![heard],
     };
     report.encode()
 }
 
-/// As a node's data directory holds it.
+/// The identity file of a node's data directory.
 fn identity() -> Vec<u8> {
     let identity = Identity {
         format: 1,

@@ -1,4 +1,4 @@
-//! Examples of messages over gRPC, with something in each field that the services translate.
+//! Corpus examples of gRPC messages, with a value in every field that the services convert.
 
 use bytes::Bytes;
 use prost::Message;
@@ -35,7 +35,7 @@ fn filter() -> Option<v1::Filter> {
     })
 }
 
-/// The parts that the other one has not.
+/// The filter variants that `filter` does not use.
 fn other_filter() -> Option<v1::Filter> {
     use v1::{qualifier_filter, value_filter};
     let qualifiers = vec!["t".into(), "h".into()];
@@ -227,7 +227,7 @@ fn administration() {
     };
     let peer = v1::Peer {
         name: "west".into(),
-        region: 2,
+        region_id: 2,
         addresses: vec!["127.0.0.1:7401".into(), "[::1]:7401".into()],
     };
     corpus::holds(&[
@@ -242,7 +242,7 @@ fn between_regions() {
     let from = || {
         Some(region::RegionId {
             name: "east".into(),
-            number: 1,
+            id: 1,
         })
     };
     let family = region::FamilySpec {
@@ -258,7 +258,7 @@ fn between_regions() {
     let identity = region::IdentifyResponse {
         region: from(),
         version: "0.1".into(),
-        knows_asker: true,
+        caller_registered: true,
     };
     let prepare = region::PrepareTableRequest {
         from: from(),
@@ -315,7 +315,7 @@ fn between_regions() {
         lag_exact: true,
         from_table: 4,
         to_table: 5,
-        // As releases before the field wrote it.
+        // Zero is not encoded, so the stored example stays valid.
         lag_at_ms: 0,
     };
     let error = v1::Error {

@@ -18,7 +18,7 @@ use tidemark_base::{CommitTs, TabletId};
 use tidemark_runtime::Clock;
 
 /// What a node logs when it does not trust its clock.
-const CLOCK_WARNING: &str = "not stamping writes";
+const CLOCK_WARNING: &str = "clock not trusted, rejecting writes";
 /// The error that network latency can add to an offset measurement.
 const MEASURED_WITHIN_MS: u64 = MAX_SKEW_MS / 2;
 /// Nodes compare clocks twice a second, and reconnect to an unreachable node within seconds.
@@ -99,7 +99,7 @@ impl OffsetObserver {
         for tablet in self.site.tablets() {
             let descriptor = tablet.descriptor();
             let id = descriptor.tablet;
-            if !tablet.group().leadership().is_own() {
+            if !tablet.group().leadership().is_leader() {
                 self.led.remove(&id);
                 continue;
             }

@@ -47,13 +47,13 @@ impl Invariant for CommitTsMonotonic {
             let group_key = replica.group_key();
             let key = (replica.site.name.clone(), group_key, replica.site.incarnations());
             let from = self.next.get(&key).copied().unwrap_or(1);
-            let records = tablet.engine().feed(from, CHECK_BYTES).map_err(|e| anyhow!("{e}"))?;
+            let records = tablet.engine()?.feed(from, CHECK_BYTES).map_err(|e| anyhow!("{e}"))?;
             for record in records {
                 let entry = FeedEntry::decode(&record.bytes).map_err(|e| anyhow!("record {}: {e}", record.seq))?;
                 let last = entry.last_commit_ts();
                 let first = match &entry {
                     FeedEntry::Write { first, .. } => *first,
-                    FeedEntry::Close { commit_ts } => *commit_ts,
+                    FeedEntry::ClosedTimestamp { commit_ts } => *commit_ts,
                 };
                 let seen = self.seen.entry(group_key).or_default();
                 let before = seen.range(..record.seq).next_back();

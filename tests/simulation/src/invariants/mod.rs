@@ -20,7 +20,6 @@ use tidemark_base::{GroupId, NodeId};
 use tidemark_catalog::CatalogView;
 use tidemark_checkers::Recorder;
 use tidemark_consensus::{AppliedState, LogPosition, LogStore};
-use tidemark_services::TabletDirectory;
 use tidemark_tablet::{GroupStatus, Tablet};
 
 /// A group of a region.
@@ -186,7 +185,7 @@ fn replicas(sites: &[Arc<Site>]) -> Result<Vec<Replica>> {
 }
 
 fn applied(tablet: &Tablet) -> Result<Option<LogPosition>> {
-    let Some(bytes) = tablet.engine().state(APPLIED).map_err(|e| anyhow!("{e}"))? else {
+    let Some(bytes) = tablet.engine()?.state(APPLIED).map_err(|e| anyhow!("{e}"))? else {
         return Ok(None);
     };
     Ok(AppliedState::decode(&bytes).map_err(|e| anyhow!("{e}"))?.position)

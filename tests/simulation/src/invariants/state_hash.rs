@@ -58,7 +58,7 @@ impl StateHash {
 }
 
 fn hash(tablet: &Tablet) -> Result<u64> {
-    let engine = tablet.engine();
+    let engine = tablet.engine()?;
     // Simulated tables have no TTL, so the read time does not matter.
     let digest = engine
         .digest(&RowRange::all(), 0, &|| true)

@@ -59,7 +59,7 @@ impl Invariant for WatermarkTruth {
                 range: tablet.descriptor().range.clone(),
                 applied: replica.applied.map(|applied| applied.index),
                 state: tablet.replication_state(),
-                row_entries: tablet.engine().row_entries().map_err(|e| anyhow!("{e}"))?,
+                row_entries: tablet.engine()?.entries().map_err(|e| anyhow!("{e}"))?,
             });
         }
         self.check_all(all)

@@ -1,0 +1,236 @@
+//! The row and cell selection flags that `get`, `scan`, `count`, `aggregate` and `export` share.
+
+use crate::failure::{Failure, Result};
+use crate::syntax::bytes::{column, unescape};
+use crate::syntax::time::parse_time;
+use clap::Args;
+use tidemark_client::{CompareOp, Filter, RowRange, ScanRequest, TimestampRange, now_micros};
+
+/// Flags that select rows and cells.
+#[derive(Clone, Debug, Default, Args)]
+#[command(next_help_heading = "Selection")]
+pub(crate) struct Selection {
+    /// Only rows whose key starts with this prefix
+    #[arg(long, conflicts_with_all = ["start", "end"])]
+    pub(crate) prefix: Option<String>,
+    /// Start key (inclusive)
+    #[arg(long)]
+    pub(crate) start: Option<String>,
+    /// End key (exclusive)
+    #[arg(long)]
+    pub(crate) end: Option<String>,
+    /// Only rows whose key fully matches this regular expression
+    #[arg(long, value_name = "REGEX")]
+    pub(crate) row_regex: Option<String>,
+    #[command(flatten)]
+    pub(crate) cells: CellSelection,
+    /// Maximum number of rows
+    #[arg(long, value_name = "ROWS")]
+    pub(crate) limit: Option<u64>,
+    /// Scan in descending key order
+    #[arg(long)]
+    pub(crate) reverse: bool,
+}
+
+/// Flags that select cells within a row.
+#[derive(Clone, Debug, Default, Args)]
+#[command(next_help_heading = "Selection")]
+pub(crate) struct CellSelection {
+    /// Only this family or column; repeatable
+    #[arg(long = "column", alias = "family", value_name = "FAMILY[:QUALIFIER]")]
+    pub(crate) columns: Vec<String>,
+    /// Only qualifiers that start with this prefix
+    #[arg(long, value_name = "PREFIX", conflicts_with = "qualifier_regex")]
+    pub(crate) qualifier_prefix: Option<String>,
+    /// Only qualifiers that fully match this regular expression
+    #[arg(long, value_name = "REGEX")]
+    pub(crate) qualifier_regex: Option<String>,
+    /// Only cells with a timestamp at or after this time
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    pub(crate) since: Option<String>,
+    /// Only cells with a timestamp at or before this time
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    pub(crate) until: Option<String>,
+    /// Only the newest N versions of each column
+    #[arg(long, value_name = "N")]
+    pub(crate) latest: Option<u32>,
+    /// Only values that satisfy a bytewise comparison: '=x' '!=x' '<x' '<=x' '>x' '>=x'
+    #[arg(
+        long,
+        value_name = "OP VALUE",
+        conflicts_with = "value_regex",
+        allow_hyphen_values = true
+    )]
+    pub(crate) value: Option<String>,
+    /// Only values that fully match this regular expression
+    #[arg(long, value_name = "REGEX")]
+    pub(crate) value_regex: Option<String>,
+}
+
+impl Selection {
+    /// The filter for the selected rows and cells.
+    pub(crate) fn filter(&self) -> Result<Filter> {
+        let filter = self.cells.filter()?;
+        Ok(match &self.row_regex {
+            Some(regex) => filter.row_regex(regex),
+            None => filter,
+        })
+    }
+
+    /// The scan request for the selection.
+    pub(crate) fn request(&self) -> Result<ScanRequest> {
+        let request = ScanRequest::range(self.range()?);
+        Ok(request
+            .filter(self.filter()?)
+            .limit(self.limit.unwrap_or(0))
+            .reverse(self.reverse))
+    }
+
+    /// The selected key range.
+    pub(crate) fn range(&self) -> Result<RowRange> {
+        if let Some(prefix) = &self.prefix {
+            return Ok(RowRange::prefix(&unescape(prefix)?));
+        }
+        let start = self.start.as_deref().map(unescape).transpose()?.unwrap_or_default();
+        let end = self.end.as_deref().map(unescape).transpose()?;
+        let range = RowRange {
+            start: start.into(),
+            end: end.map(Into::into),
+        };
+        if range.is_empty() {
+            return Err(Failure::usage("the key range is empty: --end must be after --start"));
+        }
+        Ok(range)
+    }
+
+    /// Whether a key range or prefix was given.
+    pub(crate) fn has_key_range(&self) -> bool {
+        self.prefix.is_some() || self.start.is_some() || self.end.is_some()
+    }
+}
+
+impl CellSelection {
+    /// The filter for the selected cells.
+    pub(crate) fn filter(&self) -> Result<Filter> {
+        let mut filter = self.columns_filter()?;
+        if let Some(prefix) = &self.qualifier_prefix {
+            filter = filter.qualifier_prefix(unescape(prefix)?);
+        }
+        if let Some(regex) = &self.qualifier_regex {
+            filter = filter.qualifier_regex(regex);
+        }
+        filter = filter.timestamps(self.timestamps()?);
+        if let Some(latest) = self.latest {
+            filter = filter.latest(latest);
+        }
+        if let Some(compare) = &self.value {
+            let (op, operand) = comparison(compare)?;
+            filter = filter.value(op, operand);
+        }
+        if let Some(regex) = &self.value_regex {
+            filter = filter.value_regex(regex);
+        }
+        Ok(filter)
+    }
+
+    /// The filter for `--column`. The server filters families and qualifiers independently, so exact qualifiers can
+    /// only be combined with a single family.
+    fn columns_filter(&self) -> Result<Filter> {
+        let mut families: Vec<String> = Vec::new();
+        let mut qualifiers: Vec<Vec<u8>> = Vec::new();
+        let mut whole = false;
+        for text in &self.columns {
+            let (family, qualifier) = column(text)?;
+            if !families.contains(&family) {
+                families.push(family);
+            }
+            match qualifier {
+                Some(qualifier) => qualifiers.push(qualifier),
+                None => whole = true,
+            }
+        }
+        if qualifiers.is_empty() {
+            return Ok(Filter::new().families(families));
+        }
+        if families.len() > 1 || whole {
+            return Err(
+                Failure::usage("--column FAMILY:QUALIFIER can be repeated within one family only")
+                    .hint("run one command per family"),
+            );
+        }
+        if self.qualifier_prefix.is_some() || self.qualifier_regex.is_some() {
+            return Err(Failure::usage(
+                "--column FAMILY:QUALIFIER cannot be combined with --qualifier-prefix or --qualifier-regex",
+            ));
+        }
+        Ok(Filter::new().families(families).qualifiers(qualifiers))
+    }
+
+    /// The selected timestamp range.
+    pub(crate) fn timestamps(&self) -> Result<TimestampRange> {
+        let now = now_micros();
+        let at = |text: &Option<String>| text.as_deref().map(|text| parse_time(text, now)).transpose();
+        let timestamps = TimestampRange {
+            from: at(&self.since)?.unwrap_or(i64::MIN),
+            to: at(&self.until)?.unwrap_or(i64::MAX),
+        };
+        if timestamps.from > timestamps.to {
+            return Err(Failure::usage("the time range is empty: --until is before --since"));
+        }
+        Ok(timestamps)
+    }
+}
+
+fn comparison(text: &str) -> Result<(CompareOp, Vec<u8>)> {
+    let ops = [
+        ("!=", CompareOp::NotEqual),
+        ("<=", CompareOp::LessOrEqual),
+        (">=", CompareOp::GreaterOrEqual),
+        ("=", CompareOp::Equal),
+        ("<", CompareOp::Less),
+        (">", CompareOp::Greater),
+    ];
+    for (sign, op) in ops {
+        if let Some(operand) = text.strip_prefix(sign) {
+            return Ok((op, unescape(operand)?));
+        }
+    }
+    Err(
+        Failure::usage(format!("--value {text:?} must start with one of = != < <= > >="))
+            .hint("for example: --value '>=20'"),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn comparisons() {
+        assert_eq!(comparison("<=20").unwrap(), (CompareOp::LessOrEqual, b"20".to_vec()));
+        assert_eq!(comparison("=").unwrap(), (CompareOp::Equal, Vec::new()));
+        assert_eq!(comparison("!=\\x00").unwrap(), (CompareOp::NotEqual, vec![0]));
+        assert!(comparison("20").is_err());
+    }
+
+    #[test]
+    fn empty_selections_are_rejected_before_they_are_sent() {
+        let rows = Selection {
+            start: Some("b".into()),
+            end: Some("a".into()),
+            ..Selection::default()
+        };
+        assert!(rows.request().is_err());
+        let timestamps = CellSelection {
+            since: Some("now".into()),
+            until: Some("-1h".into()),
+            ..CellSelection::default()
+        };
+        assert!(timestamps.filter().is_err());
+        let columns = CellSelection {
+            columns: vec!["m:a".into(), "n:b".into()],
+            ..CellSelection::default()
+        };
+        assert!(columns.filter().is_err());
+    }
+}

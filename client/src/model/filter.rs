@@ -1,0 +1,167 @@
+//! Server-side read filters.
+
+use bytes::Bytes;
+use tidemark_base::TimestampRange;
+use tidemark_proto::v1::{self, compare, qualifier_filter, value_filter};
+
+/// A bytewise comparison between a cell's value and an operand.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CompareOp {
+    /// `=`
+    Equal,
+    /// `!=`
+    NotEqual,
+    /// `<`
+    Less,
+    /// `<=`
+    LessOrEqual,
+    /// `>`
+    Greater,
+    /// `>=`
+    GreaterOrEqual,
+}
+
+/// A server-side filter for reads and scans. The default matches everything.
+///
+/// The server first selects rows by range, row regex and sample. It then applies the other conditions in a fixed order:
+/// families, qualifiers, visibility (deletes, TTL and version limit), timestamps, `latest`, value, `cells_per_row` and
+/// `strip_values`. Regular expressions operate on raw bytes and must match the entire input.
+///
+/// ```
+/// use tidemark_client::{CompareOp, Filter};
+/// let filter = Filter::new().families(["m"]).qualifier_prefix("temp").latest(1).value(CompareOp::NotEqual, "");
+/// ```
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Filter {
+    wire: v1::Filter,
+}
+
+impl Filter {
+    /// A filter that matches everything.
+    pub fn new() -> Filter {
+        Filter::default()
+    }
+
+    /// Selects these families.
+    pub fn families<S: Into<String>>(mut self, families: impl IntoIterator<Item = S>) -> Filter {
+        self.wire.families = families.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Selects exactly these qualifiers.
+    pub fn qualifiers<B: AsRef<[u8]>>(self, qualifiers: impl IntoIterator<Item = B>) -> Filter {
+        let qualifiers = qualifiers
+            .into_iter()
+            .map(|q| Bytes::copy_from_slice(q.as_ref()))
+            .collect();
+        self.qualifier(qualifier_filter::Filter::Exact(v1::Qualifiers { qualifiers }))
+    }
+
+    /// Selects qualifiers with this prefix.
+    pub fn qualifier_prefix(self, prefix: impl AsRef<[u8]>) -> Filter {
+        self.qualifier(qualifier_filter::Filter::Prefix(Bytes::copy_from_slice(
+            prefix.as_ref(),
+        )))
+    }
+
+    /// Selects qualifiers from `start` (inclusive) to `end` (exclusive; unbounded if `None`).
+    pub fn qualifier_range(self, start: impl AsRef<[u8]>, end: Option<&[u8]>) -> Filter {
+        self.qualifier(qualifier_filter::Filter::Range(v1::QualifierRange {
+            start: Bytes::copy_from_slice(start.as_ref()),
+            end: end.map(Bytes::copy_from_slice),
+        }))
+    }
+
+    /// Selects qualifiers that fully match the regular expression.
+    pub fn qualifier_regex(self, regex: impl Into<String>) -> Filter {
+        self.qualifier(qualifier_filter::Filter::Regex(regex.into()))
+    }
+
+    /// Selects cells whose timestamp is in this inclusive range, in microseconds since the Unix epoch.
+    pub fn timestamps(mut self, timestamps: TimestampRange) -> Filter {
+        self.wire.timestamps = wire_timestamps(timestamps);
+        self
+    }
+
+    /// Selects the newest `n` versions of each column.
+    pub fn latest(mut self, n: u32) -> Filter {
+        self.wire.latest = Some(n);
+        self
+    }
+
+    /// Selects cells for which `value op operand` holds.
+    pub fn value(mut self, op: CompareOp, operand: impl AsRef<[u8]>) -> Filter {
+        let op = match op {
+            CompareOp::Equal => compare::Op::Equal,
+            CompareOp::NotEqual => compare::Op::NotEqual,
+            CompareOp::Less => compare::Op::Less,
+            CompareOp::LessOrEqual => compare::Op::LessOrEqual,
+            CompareOp::Greater => compare::Op::Greater,
+            CompareOp::GreaterOrEqual => compare::Op::GreaterOrEqual,
+        };
+        self.wire.value = Some(v1::ValueFilter {
+            filter: Some(value_filter::Filter::Compare(v1::Compare {
+                op: op.into(),
+                operand: Bytes::copy_from_slice(operand.as_ref()),
+            })),
+        });
+        self
+    }
+
+    /// Selects cells whose value fully matches the regular expression.
+    pub fn value_regex(mut self, regex: impl Into<String>) -> Filter {
+        self.wire.value = Some(v1::ValueFilter {
+            filter: Some(value_filter::Filter::Regex(regex.into())),
+        });
+        self
+    }
+
+    /// Selects rows whose key fully matches the regular expression.
+    pub fn row_regex(mut self, regex: impl Into<String>) -> Filter {
+        self.wire.row_regex = regex.into();
+        self
+    }
+
+    /// Selects a deterministic sample of about `rows` out of every million rows.
+    pub fn row_sample_per_million(mut self, rows: u32) -> Filter {
+        self.wire.row_sample_per_million = Some(rows);
+        self
+    }
+
+    /// Limits the number of cells returned per row.
+    pub fn cells_per_row(mut self, cells: u32) -> Filter {
+        self.wire.cells_per_row = Some(cells);
+        self
+    }
+
+    /// Returns cells with empty values, for counting or listing keys.
+    pub fn strip_values(mut self) -> Filter {
+        self.wire.strip_values = true;
+        self
+    }
+
+    pub(crate) fn to_wire(&self) -> v1::Filter {
+        self.wire.clone()
+    }
+
+    fn qualifier(mut self, filter: qualifier_filter::Filter) -> Filter {
+        self.wire.qualifier = Some(v1::QualifierFilter { filter: Some(filter) });
+        self
+    }
+}
+
+/// Converts a timestamp range to protobuf, where an unbounded end is absent.
+pub(crate) fn wire_timestamps(timestamps: TimestampRange) -> Option<v1::TimestampRange> {
+    (timestamps != TimestampRange::ALL).then(|| v1::TimestampRange {
+        from: (timestamps.from != i64::MIN).then_some(timestamps.from),
+        to: (timestamps.to != i64::MAX).then_some(timestamps.to),
+    })
+}
+
+/// Converts a row range to protobuf.
+pub(crate) fn wire_range(range: &tidemark_base::RowRange) -> v1::RowRange {
+    v1::RowRange {
+        start: range.start.clone(),
+        end: range.end.clone(),
+    }
+}

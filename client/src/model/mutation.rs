@@ -1,0 +1,352 @@
+//! Row mutations and their wire encodings. A flat representation keeps a row of ten cells to a few allocations.
+
+use crate::error::ClientError;
+use bytes::Bytes;
+use std::collections::HashMap;
+use tidemark_base::{BatchBuilder, FamilyId, MutationRef, Reason, Scope, TimestampRange};
+
+pub use tidemark_base::batch::SERVER_TIMESTAMP;
+
+/// Puts and deletes on one row, applied in order and atomically, in peer regions too.
+///
+/// Timestamps are microseconds since the Unix epoch.
+///
+/// # Retries
+///
+/// A mutation that contains only puts with explicit timestamps is idempotent, and the client retries it after a lost
+/// response. The retry counts as a later write, so it overwrites any value that another client wrote at the same
+/// timestamp in between. To update a value in place, use [`Table::check_and_mutate`](crate::Table::check_and_mutate),
+/// which is applied at most once.
+///
+/// A put with [`SERVER_TIMESTAMP`] is not idempotent. Neither is a delete, because a retry would also delete writes
+/// made in between. For these, a lost response results in an unknown outcome.
+///
+/// ```
+/// use tidemark_client::{RowMutation, SERVER_TIMESTAMP};
+/// let safe = RowMutation::new("device-17").put("m", "temperature", 1_700_000_000_000_000, "21.5");
+/// assert!(safe.is_idempotent());
+/// assert!(!safe.put("m", "humidity", SERVER_TIMESTAMP, "40").is_idempotent());
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RowMutation {
+    row: Bytes,
+    families: Vec<Box<str>>,
+    ops: Vec<Op>,
+    /// The qualifiers and values, concatenated in the order of `ops`.
+    data: Vec<u8>,
+    is_idempotent: bool,
+}
+
+/// The acknowledgement of a write that a quorum has on disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Written {
+    /// The name of the region that acknowledged the write.
+    pub region: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Op {
+    Put {
+        family: u32,
+        qualifier_bytes: u32,
+        value_bytes: u32,
+        timestamp: i64,
+    },
+    DeleteColumn {
+        family: u32,
+        qualifier_bytes: u32,
+        timestamps: TimestampRange,
+    },
+    DeleteFamily {
+        family: u32,
+        timestamps: TimestampRange,
+    },
+    DeleteRow {
+        timestamps: TimestampRange,
+    },
+}
+
+/// Why a row cannot be encoded.
+#[derive(Debug)]
+pub(crate) enum EncodeError {
+    /// The routing view has no family with this name. A newer view may.
+    FamilyNotFound(String),
+    /// The row violates a limit.
+    Invalid(tidemark_base::Error),
+}
+
+impl RowMutation {
+    /// An empty mutation of `row`. Add at least one put or delete before writing it.
+    pub fn new(row: impl AsRef<[u8]>) -> RowMutation {
+        RowMutation::with_capacity(row, 0, 0)
+    }
+
+    /// Like [`RowMutation::new`], but preallocates for `mutations` operations with `bytes` bytes of qualifiers and
+    /// values in total. Without this, reallocation took more than half the CPU time of a client writing ten-cell rows
+    /// at full speed.
+    pub fn with_capacity(row: impl AsRef<[u8]>, mutations: usize, bytes: usize) -> RowMutation {
+        RowMutation {
+            row: Bytes::copy_from_slice(row.as_ref()),
+            families: Vec::new(),
+            ops: Vec::with_capacity(mutations),
+            data: Vec::with_capacity(bytes),
+            is_idempotent: true,
+        }
+    }
+
+    /// Writes one cell. `timestamp` is in microseconds since the Unix epoch, or [`SERVER_TIMESTAMP`].
+    pub fn put(mut self, family: &str, qualifier: impl AsRef<[u8]>, timestamp: i64, value: impl AsRef<[u8]>) -> Self {
+        let op = Op::Put {
+            family: self.family(family),
+            qualifier_bytes: self.append(qualifier.as_ref()),
+            value_bytes: self.append(value.as_ref()),
+            timestamp,
+        };
+        self.is_idempotent &= timestamp != SERVER_TIMESTAMP;
+        self.ops.push(op);
+        self
+    }
+
+    /// Deletes the cell of a column that has this timestamp.
+    pub fn delete_cell(self, family: &str, qualifier: impl AsRef<[u8]>, timestamp: i64) -> Self {
+        self.delete_column_timestamps(family, qualifier, TimestampRange::one(timestamp))
+    }
+
+    /// Deletes all versions of a column.
+    pub fn delete_column(self, family: &str, qualifier: impl AsRef<[u8]>) -> Self {
+        self.delete_column_timestamps(family, qualifier, TimestampRange::ALL)
+    }
+
+    /// Deletes a column's cells in a timestamp range.
+    pub fn delete_column_timestamps(
+        mut self,
+        family: &str,
+        qualifier: impl AsRef<[u8]>,
+        timestamps: TimestampRange,
+    ) -> Self {
+        let op = Op::DeleteColumn {
+            family: self.family(family),
+            qualifier_bytes: self.append(qualifier.as_ref()),
+            timestamps,
+        };
+        self.delete(op)
+    }
+
+    /// Deletes a family's cells in a timestamp range. Pass [`TimestampRange::ALL`] to delete all of them.
+    pub fn delete_family(mut self, family: &str, timestamps: TimestampRange) -> Self {
+        let op = Op::DeleteFamily {
+            family: self.family(family),
+            timestamps,
+        };
+        self.delete(op)
+    }
+
+    /// Deletes the row's cells in a timestamp range. Pass [`TimestampRange::ALL`] to delete all of them.
+    pub fn delete_row(self, timestamps: TimestampRange) -> Self {
+        self.delete(Op::DeleteRow { timestamps })
+    }
+
+    /// The row key.
+    pub fn row(&self) -> &Bytes {
+        &self.row
+    }
+
+    /// The number of puts and deletes.
+    pub fn len(&self) -> usize {
+        self.ops.len()
+    }
+
+    /// Whether there are no puts or deletes.
+    pub fn is_empty(&self) -> bool {
+        self.ops.is_empty()
+    }
+
+    /// Whether the mutation contains only puts with explicit timestamps, and so is retried after a lost response.
+    pub fn is_idempotent(&self) -> bool {
+        self.is_idempotent
+    }
+
+    /// The approximate size in bytes, as counted against the writer's batch and buffer limits.
+    pub fn bytes_len(&self) -> usize {
+        self.row.len() + self.data.len() + self.ops.len() * 24 + 16
+    }
+
+    fn delete(mut self, op: Op) -> Self {
+        self.is_idempotent = false;
+        self.ops.push(op);
+        self
+    }
+
+    fn family(&mut self, name: &str) -> u32 {
+        let at = self.families.iter().position(|f| **f == *name).unwrap_or_else(|| {
+            self.families.push(name.into());
+            self.families.len() - 1
+        });
+        at as u32
+    }
+
+    /// Saturates lengths that exceed 32 bits; the batch builder rejects far smaller ones.
+    fn append(&mut self, bytes: &[u8]) -> u32 {
+        self.data.extend_from_slice(bytes);
+        u32::try_from(bytes.len()).unwrap_or(u32::MAX)
+    }
+
+    /// Appends the row to a batch, resolving family names through `ids`. On error, the batch is unchanged.
+    pub(crate) fn encode(
+        &self,
+        ids: &HashMap<String, FamilyId>,
+        batch: &mut BatchBuilder,
+    ) -> std::result::Result<(), EncodeError> {
+        let mut families = Vec::with_capacity(self.families.len());
+        for name in &self.families {
+            let id = ids.get(&**name).copied();
+            families.push(id.ok_or_else(|| EncodeError::FamilyNotFound(name.to_string()))?);
+        }
+        let reject = EncodeError::Invalid;
+        batch.begin_row(&self.row).map_err(reject)?;
+        let mut rest = &self.data[..];
+        for op in &self.ops {
+            let mut take = |len: u32| {
+                let (head, tail) = rest.split_at((len as usize).min(rest.len()));
+                rest = tail;
+                head
+            };
+            let mutation = match *op {
+                Op::Put {
+                    family,
+                    qualifier_bytes,
+                    value_bytes,
+                    timestamp,
+                } => MutationRef::Put {
+                    family: families[family as usize],
+                    qualifier: take(qualifier_bytes),
+                    timestamp,
+                    value: take(value_bytes),
+                },
+                Op::DeleteColumn {
+                    family,
+                    qualifier_bytes,
+                    timestamps,
+                } => MutationRef::Delete {
+                    scope: Scope::Column {
+                        family: families[family as usize],
+                        qualifier: take(qualifier_bytes),
+                    },
+                    timestamps,
+                },
+                Op::DeleteFamily { family, timestamps } => MutationRef::Delete {
+                    scope: Scope::Family {
+                        family: families[family as usize],
+                    },
+                    timestamps,
+                },
+                Op::DeleteRow { timestamps } => MutationRef::Delete {
+                    scope: Scope::Row,
+                    timestamps,
+                },
+            };
+            batch.push(mutation).map_err(reject)?;
+        }
+        batch.end_row().map_err(reject)
+    }
+
+    /// Converts to protobuf mutations, for requests that do not accept packed batches.
+    pub(crate) fn to_wire(&self) -> Vec<tidemark_proto::v1::Mutation> {
+        use tidemark_proto::v1::{self, mutation::Mutation as M};
+        let mut rest = &self.data[..];
+        let mut take = |len: u32| {
+            let (head, tail) = rest.split_at((len as usize).min(rest.len()));
+            rest = tail;
+            Bytes::copy_from_slice(head)
+        };
+        let name = |family: u32| self.families[family as usize].to_string();
+        let wire = |op: &Op| match *op {
+            Op::Put {
+                family,
+                qualifier_bytes,
+                value_bytes,
+                timestamp,
+            } => M::Put(v1::Put {
+                family: name(family),
+                qualifier: take(qualifier_bytes),
+                timestamp: Some(timestamp),
+                value: take(value_bytes),
+            }),
+            Op::DeleteColumn {
+                family,
+                qualifier_bytes,
+                timestamps,
+            } => M::DeleteFromColumn(v1::DeleteFromColumn {
+                family: name(family),
+                qualifier: take(qualifier_bytes),
+                timestamps: crate::model::filter::wire_timestamps(timestamps),
+            }),
+            Op::DeleteFamily { family, timestamps } => M::DeleteFromFamily(v1::DeleteFromFamily {
+                family: name(family),
+                timestamps: crate::model::filter::wire_timestamps(timestamps),
+            }),
+            Op::DeleteRow { timestamps } => M::DeleteFromRow(v1::DeleteFromRow {
+                timestamps: crate::model::filter::wire_timestamps(timestamps),
+            }),
+        };
+        let wrap = |mutation| v1::Mutation {
+            mutation: Some(mutation),
+        };
+        self.ops.iter().map(wire).map(wrap).collect()
+    }
+}
+
+/// The error for a family that is missing from the routing view.
+pub(crate) fn family_not_found(table: &str, family: &str) -> ClientError {
+    ClientError::new(
+        tidemark_base::ErrorKind::InvalidArgument,
+        Reason::FamilyNotFound,
+        format!("table {table} has no family {family}"),
+    )
+    .with_object(format!("table {table}"))
+    .with_action(format!(
+        "add it with: tidemark table alter {table} --add-family {family}"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidemark_base::RowRef;
+
+    #[test]
+    fn a_row_is_encoded_in_order_and_a_rejected_one_leaves_no_trace() {
+        let ids = HashMap::from([("m".to_owned(), FamilyId(7))]);
+        let mut batch = BatchBuilder::default();
+        let row = RowMutation::new("r")
+            .delete_row(TimestampRange::ALL)
+            .put("m", "a", 5, "x")
+            .delete_column("m", "b")
+            .put("m", "c", 6, "yz");
+        row.encode(&ids, &mut batch).unwrap();
+        assert!(matches!(
+            RowMutation::new("r").put("n", "a", 5, "x").encode(&ids, &mut batch),
+            Err(EncodeError::FamilyNotFound(name)) if name == "n"
+        ));
+        assert!(matches!(
+            RowMutation::new("").put("m", "a", 5, "x").encode(&ids, &mut batch),
+            Err(EncodeError::Invalid(_))
+        ));
+        let packed = batch.finish().unwrap();
+        let rows: Vec<RowRef<'_>> = packed.rows().collect();
+        assert_eq!(rows.len(), 1);
+        let RowRef::Mutation { row, mutations } = &rows[0] else {
+            panic!("a row mutation");
+        };
+        assert_eq!(*row, b"r");
+        let last = mutations.clone().last();
+        let expected = MutationRef::Put {
+            family: FamilyId(7),
+            qualifier: b"c",
+            timestamp: 6,
+            value: b"yz",
+        };
+        assert_eq!(last, Some(expected));
+        assert_eq!(mutations.clone().count(), 4);
+    }
+}

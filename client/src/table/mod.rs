@@ -1,0 +1,488 @@
+//! The [`Table`] handle: point reads, row mutations and conditional writes.
+
+pub(crate) mod aggregate;
+pub(crate) mod digest;
+pub(crate) mod scan;
+
+use crate::error::{ClientError, Delivery, Failure, Result};
+use crate::model::filter::Filter;
+use crate::model::mutation::{EncodeError, RowMutation, Written, family_not_found};
+use crate::model::row::Row;
+use crate::rpc::call::Call;
+use crate::rpc::retry::Idempotency;
+use crate::rpc::routing::RoutingView;
+use crate::rpc::shared::Shared;
+use crate::rpc::target::Target;
+use crate::table::scan::{Scan, ScanRequest};
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt};
+use rand::RngCore;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tidemark_base::{BatchBuilder, ErrorKind, PackedBatch, Reason, RowRange, TimestampRange, limits};
+use tidemark_proto::v1;
+use tokio::time::Instant;
+
+/// Maximum row keys per read request.
+const READ_KEYS_MAX: usize = 1_000;
+/// Maximum concurrent requests per multi-row read.
+const CONCURRENT_READS: usize = 8;
+
+/// A handle for reading and writing one table in the active region. Cheap to clone.
+///
+/// For high write throughput, use [`Table::writer`].
+#[derive(Clone, Debug)]
+pub struct Table {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) name: Arc<str>,
+    /// The index of a pinned region, or `None` to follow the active region.
+    pub(crate) region: Option<usize>,
+}
+
+/// The result of [`Table::count`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct Count {
+    /// The number of rows with at least one matching cell.
+    pub rows: u64,
+    /// The number of matching cells.
+    pub cells: u64,
+}
+
+/// One operation of [`Table::read_modify_write`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Rule {
+    /// Appends to the newest value of a column. A missing value counts as empty.
+    Append {
+        /// The family name.
+        family: String,
+        /// The column qualifier.
+        qualifier: Bytes,
+        /// The bytes to append.
+        value: Bytes,
+    },
+    /// Adds to the newest value of a column, read as a 64-bit big-endian integer. A missing value counts as 0.
+    Increment {
+        /// The family name.
+        family: String,
+        /// The column qualifier.
+        qualifier: Bytes,
+        /// The amount to add, which may be negative.
+        by: i64,
+    },
+}
+
+impl Table {
+    pub(crate) fn new(shared: Arc<Shared>, name: &str) -> Table {
+        Table {
+            shared,
+            name: name.into(),
+            region: None,
+        }
+    }
+
+    /// Returns a handle that is pinned to the named region and never fails over.
+    pub fn in_region(&self, region: &str) -> Result<Table> {
+        Ok(Table {
+            region: Some(self.shared.region_index(region)?),
+            ..self.clone()
+        })
+    }
+
+    /// The table name.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Writes one cell; see [`Table::mutate_row`].
+    pub async fn put(
+        &self,
+        row: impl AsRef<[u8]>,
+        family: &str,
+        qualifier: impl AsRef<[u8]>,
+        timestamp: i64,
+        value: impl AsRef<[u8]>,
+    ) -> Result<Written> {
+        self.mutate_row(RowMutation::new(row).put(family, qualifier, timestamp, value))
+            .await
+    }
+
+    /// Applies a mutation atomically, and returns once a quorum has it on disk.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::UnknownOutcome`] if a response was lost, and either the mutation is not
+    /// [idempotent](RowMutation::is_idempotent) or no retry succeeded.
+    pub async fn mutate_row(&self, mutation: RowMutation) -> Result<Written> {
+        let idempotency = if mutation.is_idempotent() {
+            Idempotency::Idempotent
+        } else {
+            Idempotency::None
+        };
+        let attempt = |target: Target| {
+            let mutation = &mutation;
+            async move {
+                let batch = self.encode(&target, [mutation])?;
+                let tablet = target.tablet_id();
+                self.write_batch(&target, tablet, batch).await
+            }
+        };
+        self.shared
+            .call(self.call(Some(mutation.row()), idempotency), attempt)
+            .await
+    }
+
+    /// Writes a batch of rows with one request per tablet. Each row mutation is atomic, and mutations of the same row
+    /// are applied in order. To batch individual writes automatically, use a [`Writer`](crate::Writer).
+    ///
+    /// Every mutation must be [idempotent](RowMutation::is_idempotent), because a retry resends all of a tablet's rows.
+    /// After an error, any subset of the rows may have been written. Concurrent calls are not ordered.
+    pub async fn mutate_rows(&self, rows: &[RowMutation]) -> Result<()> {
+        if let Some(row) = rows.iter().find(|row| !row.is_idempotent()) {
+            let message = format!("the mutation of row {:?} is not idempotent", row.row());
+            let error = ClientError::new(ErrorKind::InvalidArgument, Reason::NotIdempotent, message);
+            return Err(error.with_action("use only puts with explicit timestamps, or use mutate_row or a Writer"));
+        }
+        let deadline = self.shared.deadline();
+        let view = self.try_routing(deadline).await;
+        let mut groups: BTreeMap<Option<usize>, Vec<&RowMutation>> = BTreeMap::new();
+        for row in rows {
+            let tablet = view.as_ref().and_then(|view| view.tablet_of(row.row()));
+            groups.entry(tablet).or_default().push(row);
+        }
+        let writes = groups.values().map(|group| self.mutate_group(group, deadline));
+        futures::future::try_join_all(writes).await.map(|_| ())
+    }
+
+    /// Writes rows that the cached routing assigns to one tablet. If it is stale, the server partitions the batch.
+    async fn mutate_group(&self, rows: &[&RowMutation], deadline: Instant) -> Result<Written> {
+        let attempt = |target: Target| async move {
+            let batch = self.encode(&target, rows.iter().copied())?;
+            let tablet = target.tablet_id();
+            self.write_batch(&target, tablet, batch).await
+        };
+        let first = rows.first().map(|row| &row.row()[..]);
+        let call = Call {
+            deadline,
+            ..self.call(first, Idempotency::Idempotent)
+        };
+        self.shared.call(call, attempt).await
+    }
+
+    /// Deletes the cells in a timestamp range from every row of a key range. The delete is not atomic across rows, and
+    /// is not retried after a lost response.
+    pub async fn delete_range(&self, range: RowRange, timestamps: TimestampRange) -> Result<Written> {
+        let mut batch = BatchBuilder::default();
+        batch.push_range_delete(&range, timestamps)?;
+        let batch = batch.finish().expect("the batch has at least one row");
+        let attempt = |target: Target| {
+            let batch = batch.clone();
+            async move { self.write_batch(&target, 0, batch).await }
+        };
+        self.shared
+            .call(self.call(Some(&range.start), Idempotency::None), attempt)
+            .await
+    }
+
+    /// Reads a whole row. Returns `None` if it has no visible cells.
+    pub async fn get(&self, row: impl AsRef<[u8]>) -> Result<Option<Row>> {
+        self.get_filtered(row, Filter::new()).await
+    }
+
+    /// Reads the cells of a row that match the filter. Returns `None` if there are none.
+    pub async fn get_filtered(&self, row: impl AsRef<[u8]>, filter: Filter) -> Result<Option<Row>> {
+        Ok(self.read_rows([row], filter).await?.pop())
+    }
+
+    /// Reads several rows and returns those with matching cells, in key order.
+    ///
+    /// Each tablet's rows are a separate request with its own retry deadline. For more than a few thousand rows, use
+    /// [`Table::scan`].
+    pub async fn read_rows<K: AsRef<[u8]>>(
+        &self,
+        rows: impl IntoIterator<Item = K>,
+        filter: Filter,
+    ) -> Result<Vec<Row>> {
+        let mut keys: Vec<Bytes> = rows
+            .into_iter()
+            .map(|row| Bytes::copy_from_slice(row.as_ref()))
+            .collect();
+        keys.sort();
+        keys.dedup();
+        let deadline = self.shared.deadline();
+        let read = |keys: Vec<Bytes>, deadline: Instant| {
+            let request = v1::ReadRequest {
+                table: self.name.to_string(),
+                rows: keys.clone(),
+                filter: Some(filter.to_wire()),
+                consistency: v1::Consistency::Linearizable.into(),
+                packed: false,
+            };
+            async move {
+                let call = Call {
+                    deadline,
+                    ..self.call(keys.first().map(|key| &key[..]), Idempotency::ReadOnly)
+                };
+                let attempt = |target: Target| {
+                    let mut request = request.clone();
+                    async move {
+                        // Decoding packed cells requires the routing view's family IDs.
+                        request.packed = target.view.is_some();
+                        let response = target.data().read(target.request(request)).await?.into_inner();
+                        target.apply_redirect(response.redirect);
+                        let mut rows: Vec<Row> = response.rows.into_iter().map(Row::from).collect();
+                        for packed in &response.packed {
+                            rows.extend(target.unpack(packed)?);
+                        }
+                        Ok(rows)
+                    }
+                };
+                self.shared.call(call, attempt).await
+            }
+        };
+        // Fast path for a single request.
+        match <[_; 1]>::try_from(self.read_groups(keys, deadline).await) {
+            Ok([one]) => read(one, deadline).await,
+            Err(groups) => {
+                // Each deadline starts with its request, so that queued requests do not time out in a large read.
+                let requests = groups.into_iter().map(|keys| read(keys, self.shared.deadline()));
+                let requests = futures::stream::iter(requests);
+                let responses: Vec<Vec<Row>> = requests.buffered(CONCURRENT_READS).try_collect().await?;
+                Ok(responses.into_iter().flatten().collect())
+            }
+        }
+    }
+
+    /// The table's routing view, if it can be fetched before the deadline.
+    pub(crate) async fn try_routing(&self, deadline: Instant) -> Option<Arc<RoutingView>> {
+        let region = self.region.unwrap_or_else(|| self.shared.active());
+        self.shared.routing(region, &self.name, None, deadline).await.ok()
+    }
+
+    /// Groups sorted keys into requests, by tablet where the routing is known.
+    async fn read_groups(&self, keys: Vec<Bytes>, deadline: Instant) -> Vec<Vec<Bytes>> {
+        let view = self.try_routing(deadline).await;
+        let mut groups: Vec<(Option<usize>, Vec<Bytes>)> = Vec::new();
+        for key in keys {
+            let tablet = view.as_ref().and_then(|view| view.tablet_of(&key));
+            match groups.last_mut() {
+                Some((of, group)) if *of == tablet && group.len() < READ_KEYS_MAX => group.push(key),
+                _ => groups.push((tablet, vec![key])),
+            }
+        }
+        groups.into_iter().map(|(_, group)| group).collect()
+    }
+
+    /// Streams rows in key order. No request is sent until the stream is polled.
+    ///
+    /// ```no_run
+    /// # async fn example(table: tidemark_client::Table) -> Result<(), tidemark_client::ClientError> {
+    /// use futures::TryStreamExt;
+    /// use tidemark_client::{Filter, ScanRequest};
+    /// let newest = Filter::new().families(["m"]).latest(1);
+    /// let mut rows = table.scan(ScanRequest::prefix("device-").filter(newest).limit(100));
+    /// while let Some(row) = rows.try_next().await? {
+    ///     println!("{:?} has {} cells", row.key, row.cells.len());
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn scan(&self, request: ScanRequest) -> Scan {
+        Scan::start(self.clone(), request)
+    }
+
+    /// Counts the rows and cells that a scan would return, without transferring values.
+    pub async fn count(&self, mut request: ScanRequest) -> Result<Count> {
+        request.filter = request.filter.strip_values();
+        let mut scan = self.scan(request);
+        let mut count = Count::default();
+        while let Some(row) = scan.try_next().await? {
+            count.rows += 1;
+            count.cells += row.cells.len() as u64;
+        }
+        Ok(count)
+    }
+
+    /// Applies `on_match` if any cell of the row matches the predicate, and `on_mismatch` otherwise. Returns whether it
+    /// matched. Without a predicate, any cell matches.
+    ///
+    /// The operation is atomic and linearizable within the region. Both mutations must be for `row`, and either may be
+    /// empty. Retries work as for [`Table::read_modify_write`].
+    pub async fn check_and_mutate(
+        &self,
+        row: impl AsRef<[u8]>,
+        predicate: Option<Filter>,
+        on_match: RowMutation,
+        on_mismatch: RowMutation,
+    ) -> Result<bool> {
+        let row = Bytes::copy_from_slice(row.as_ref());
+        if on_match.row() != &row || on_mismatch.row() != &row {
+            let message = "check_and_mutate can only mutate the row that it checks";
+            return Err(ClientError::new(
+                ErrorKind::InvalidArgument,
+                Reason::RowMismatch,
+                message,
+            ));
+        }
+        let request = v1::CheckAndMutateRequest {
+            table: self.name.to_string(),
+            row: row.clone(),
+            predicate: predicate.map(|filter| filter.to_wire()),
+            on_match: on_match.to_wire(),
+            on_mismatch: on_mismatch.to_wire(),
+            token: token(),
+            epoch: 0,
+        };
+        let attempt = |target: Target| {
+            let request = request.clone();
+            async move {
+                let response = target
+                    .data()
+                    .check_and_mutate(target.request(request))
+                    .await?
+                    .into_inner();
+                target.apply_redirect(response.redirect);
+                Ok(response.matched)
+            }
+        };
+        self.shared
+            .call(self.call(Some(&row), Idempotency::Token), attempt)
+            .await
+    }
+
+    /// Appends to or increments cells of one row, and returns the new cells. The operation is atomic and linearizable
+    /// within the region.
+    ///
+    /// # Retries
+    ///
+    /// After a lost response, the client retries with the same idempotency token, so the write is applied once. It
+    /// returns an unknown outcome if it fails over in between, or five minutes after the first lost response.
+    ///
+    /// A tablet retains the tokens of its last 100,000 conditional writes, for at most ten minutes. If a token is
+    /// evicted before the retry arrives, the write is applied twice. The safe rate per tablet is therefore 100,000
+    /// divided by the retry deadline: 3,300 per second at 30 s. Give hot counters their own tablets, or use a shorter
+    /// deadline.
+    pub async fn read_modify_write(&self, row: impl AsRef<[u8]>, rules: Vec<Rule>) -> Result<Row> {
+        let row = Bytes::copy_from_slice(row.as_ref());
+        let request = v1::ReadModifyWriteRequest {
+            table: self.name.to_string(),
+            row: row.clone(),
+            rules: rules.into_iter().map(wire_rule).collect(),
+            token: token(),
+            epoch: 0,
+        };
+        let attempt = |target: Target| {
+            let request = request.clone();
+            async move {
+                let response = target
+                    .data()
+                    .read_modify_write(target.request(request))
+                    .await?
+                    .into_inner();
+                target.apply_redirect(response.redirect);
+                Ok(response.row.unwrap_or_default())
+            }
+        };
+        let written = self
+            .shared
+            .call(self.call(Some(&row), Idempotency::Token), attempt)
+            .await?;
+        Ok(Row::from(written))
+    }
+
+    pub(crate) fn call<'a>(&'a self, row: Option<&'a [u8]>, idempotency: Idempotency) -> Call<'a> {
+        Call {
+            table: Some(&self.name),
+            row,
+            idempotency,
+            region: self.region,
+            timeout: self.shared.options.request_timeout,
+            deadline: self.shared.deadline(),
+        }
+    }
+
+    /// Encodes a packed batch. `rows` must not be empty.
+    fn encode<'a>(
+        &self,
+        target: &Target,
+        rows: impl IntoIterator<Item = &'a RowMutation>,
+    ) -> std::result::Result<PackedBatch, Failure> {
+        let view = target
+            .view
+            .as_ref()
+            .ok_or_else(|| crate::rpc::call::no_tablet(&self.name))?;
+        let mut batch = BatchBuilder::default();
+        for row in rows {
+            let encoded = row.encode(&view.family_ids, &mut batch);
+            encoded.map_err(|error| encode_failure(&self.name, error))?;
+        }
+        Ok(batch.finish().expect("the batch has at least one row"))
+    }
+
+    async fn write_batch(
+        &self,
+        target: &Target,
+        tablet: u64,
+        batch: PackedBatch,
+    ) -> std::result::Result<Written, Failure> {
+        let response = write(target, &self.name, tablet, &batch).await?;
+        match response.failures.into_iter().next().and_then(|failure| failure.error) {
+            Some(error) => Err(Failure {
+                error: ClientError::from_wire(error),
+                delivery: Delivery::Responded,
+                leader: None,
+            }),
+            None => Ok(Written {
+                region: self.shared.regions[target.region].name.to_string(),
+            }),
+        }
+    }
+}
+
+/// The failure for a row that cannot be encoded with the current routing view.
+pub(crate) fn encode_failure(table: &str, error: EncodeError) -> Failure {
+    Failure::local(match error {
+        EncodeError::Invalid(error) => error.into(),
+        EncodeError::FamilyNotFound(family) => family_not_found(table, &family),
+    })
+}
+
+/// Sends a packed batch in one write RPC.
+pub(crate) async fn write(
+    target: &Target,
+    table: &str,
+    tablet: u64,
+    batch: &PackedBatch,
+) -> std::result::Result<v1::WriteResponse, Failure> {
+    let request = v1::WriteRequest {
+        table: table.to_owned(),
+        packed: batch.bytes().clone(),
+        tablet,
+        ..v1::WriteRequest::default()
+    };
+    let mut response = target.data().write(target.request(request)).await?.into_inner();
+    target.apply_redirect(response.redirect.take());
+    Ok(response)
+}
+
+fn wire_rule(rule: Rule) -> v1::ReadModifyWriteRule {
+    use v1::read_modify_write_rule::Rule as R;
+    let (family, qualifier, rule) = match rule {
+        Rule::Append {
+            family,
+            qualifier,
+            value,
+        } => (family, qualifier, R::Append(value)),
+        Rule::Increment { family, qualifier, by } => (family, qualifier, R::Increment(by)),
+    };
+    v1::ReadModifyWriteRule {
+        family,
+        qualifier,
+        rule: Some(rule),
+    }
+}
+
+/// Generates an idempotency token, which all attempts of one call share.
+fn token() -> Bytes {
+    let mut token = [0; limits::TOKEN_BYTES];
+    rand::rng().fill_bytes(&mut token);
+    Bytes::copy_from_slice(&token)
+}

@@ -1,0 +1,148 @@
+//! Iterates over the entry column families of a tablet in key order.
+//!
+//! If all families use the default compression, one column family holds all entries and this is a thin wrapper around
+//! one RocksDB iterator. Otherwise it merges several: row tombstones are in the first column family, and cells are in
+//! the one for their family's codec.
+//!
+//! ```text
+//! entries       r1/tomb   r1/a/x      r2/a/x          entry() = the smallest key over all iterators
+//! entries.zstd       r1/b/x   r1/b/y       r2/b/x     next()  = advances every iterator positioned at that key
+//! ```
+//! An entry that was written again after a compression change is temporarily in two column families. The copies have
+//! the same key and meaning, so only the one in the lowest column family is returned.
+
+use super::db::RocksEngine;
+use crate::api::EngineError;
+use crate::read::iterator::EntryIterator;
+use rocksdb::DBRawIterator;
+
+/// A merging iterator over one snapshot of the entry column families.
+pub(super) struct CellIterator<'a> {
+    engine: &'a RocksEngine,
+    /// At least one, in column family order.
+    iterators: Vec<DBRawIterator<'a>>,
+    /// The column family index of each iterator.
+    cf_indexes: Vec<usize>,
+    /// The iterator positioned at the current entry; `None` at the end or after an error.
+    at: Option<usize>,
+    /// Bit `n` is set if iterator `n` is exhausted without error. Caching this saves an FFI call per step.
+    ended: u8,
+    /// The last move was backwards, so the other iterators must be repositioned before the next step.
+    needs_reseek: bool,
+}
+
+impl<'a> CellIterator<'a> {
+    /// Takes (column family index, iterator) pairs in ascending order.
+    pub(super) fn new(
+        engine: &'a RocksEngine,
+        iterators: impl Iterator<Item = (usize, DBRawIterator<'a>)>,
+    ) -> CellIterator<'a> {
+        let (cf_indexes, iterators) = iterators.unzip();
+        CellIterator {
+            engine,
+            iterators,
+            cf_indexes,
+            at: None,
+            ended: 0,
+            needs_reseek: false,
+        }
+    }
+
+    fn select(&mut self, better: fn(&[u8], &[u8]) -> bool) {
+        self.at = None;
+        let mut best: Option<&[u8]> = None;
+        for (index, iterator) in self.iterators.iter().enumerate() {
+            if self.ended >> index & 1 == 1 {
+                continue;
+            }
+            match iterator.key() {
+                Some(key) if best.is_none_or(|best| better(key, best)) => {
+                    best = Some(key);
+                    self.at = Some(index);
+                }
+                Some(_) => {}
+                // A failed iterator may hide a smaller key, so the iteration ends.
+                None if iterator.status().is_err() => {
+                    self.at = None;
+                    return;
+                }
+                None => self.ended |= 1 << index,
+            }
+        }
+    }
+
+    fn select_least(&mut self) {
+        self.needs_reseek = false;
+        self.select(|key, best| key < best);
+    }
+
+    fn select_greatest(&mut self) {
+        self.ended = 0;
+        self.needs_reseek = self.iterators.len() > 1;
+        self.select(|key, best| key > best);
+    }
+}
+
+impl EntryIterator for CellIterator<'_> {
+    fn seek(&mut self, key: &[u8]) {
+        self.iterators.iter_mut().for_each(|iterator| iterator.seek(key));
+        self.ended = 0;
+        self.select_least();
+    }
+
+    fn seek_before(&mut self, key: &[u8]) {
+        // This seeks to at or before `key`, but a row prefix is never a complete key.
+        self.iterators
+            .iter_mut()
+            .for_each(|iterator| iterator.seek_for_prev(key));
+        self.select_greatest();
+    }
+
+    fn seek_last(&mut self) {
+        self.iterators.iter_mut().for_each(|iterator| iterator.seek_to_last());
+        self.select_greatest();
+    }
+
+    fn next(&mut self) {
+        let Some(at) = self.at else { return };
+        if let [only] = &mut self.iterators[..] {
+            only.next();
+            self.at = only.valid().then_some(0);
+            return;
+        }
+        if self.needs_reseek {
+            let key = self.iterators[at].key().map(<[u8]>::to_vec).unwrap_or_default();
+            self.ended = 0;
+            let others = self.iterators.iter_mut().enumerate().filter(|(index, _)| *index != at);
+            others.for_each(|(_, iterator)| iterator.seek(&key));
+        }
+        for index in (0..self.iterators.len()).filter(|index| *index != at) {
+            if self.iterators[index].key() == self.iterators[at].key() {
+                self.iterators[index].next();
+            }
+        }
+        self.iterators[at].next();
+        self.select_least();
+    }
+
+    fn entry(&self) -> Option<(&[u8], &[u8])> {
+        self.iterators[self.at?].item()
+    }
+
+    fn status(&self) -> Result<(), EngineError> {
+        let failed = self.iterators.iter().find_map(|iterator| iterator.status().err());
+        failed.map_or(Ok(()), |e| Err(self.engine.error(&e)))
+    }
+
+    fn corruption(&self, message: String) -> EngineError {
+        self.engine.corruption(message)
+    }
+
+    fn misplaced(&self, family: tidemark_base::FamilyId) -> bool {
+        let Some(at) = self.at else { return false };
+        // A duplicate in another column family is shadowed, but uses space until GC merges the copies.
+        let key = self.iterators[at].key();
+        let copies = self.iterators.iter().filter(|iterator| iterator.key() == key).count();
+        copies > 1 || self.cf_indexes[at] != self.engine.cf_index_of(family)
+    }
+}

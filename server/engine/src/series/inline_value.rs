@@ -1,0 +1,115 @@
+//! A 16-byte cell value: up to 8 bytes are stored inline, and longer values in an arena.
+
+use std::cmp::Ordering;
+
+/// The [`InlineValue::len`] of a dead marker, whose `word` holds the digest of the removed value.
+const DEAD: u32 = u32::MAX;
+
+/// One value of a column, or a dead marker.
+#[derive(Clone, Copy, Debug)]
+pub struct InlineValue {
+    /// Up to eight bytes, zero-padded and read as big endian; for longer values, the offset in the arena.
+    word: u64,
+    len: u32,
+}
+
+/// Backing storage for values longer than 8 bytes.
+#[derive(Clone, Debug, Default)]
+pub struct Arena {
+    bytes: Vec<u8>,
+}
+
+impl Arena {
+    /// Stores a value, inline if it fits.
+    #[inline]
+    pub fn store(&mut self, value: &[u8]) -> InlineValue {
+        if let Some(eight) = value.first_chunk::<8>().filter(|_| value.len() == 8) {
+            return InlineValue::word(u64::from_be_bytes(*eight));
+        }
+        if value.len() < 8 {
+            let mut bytes = [0; 8];
+            bytes[..value.len()].copy_from_slice(value);
+            return InlineValue {
+                word: u64::from_be_bytes(bytes),
+                len: value.len() as u32,
+            };
+        }
+        let word = self.bytes.len() as u64;
+        self.bytes.extend_from_slice(value);
+        InlineValue {
+            word,
+            len: value.len() as u32,
+        }
+    }
+
+    /// The allocated size in bytes.
+    pub(super) fn capacity(&self) -> usize {
+        self.bytes.capacity()
+    }
+
+    /// Removes all values.
+    pub fn clear(&mut self) {
+        self.bytes.clear();
+    }
+}
+
+impl InlineValue {
+    /// A value of eight bytes.
+    #[inline]
+    pub fn word(word: u64) -> InlineValue {
+        InlineValue { word, len: 8 }
+    }
+
+    /// A dead marker.
+    pub fn dead(digest: u16) -> InlineValue {
+        InlineValue {
+            word: u64::from(digest),
+            len: DEAD,
+        }
+    }
+
+    /// The digest of a dead marker; `None` for a value.
+    #[inline]
+    pub fn dead_digest(self) -> Option<u16> {
+        (self.len == DEAD).then_some(self.word as u16)
+    }
+
+    /// The word of a value of eight bytes.
+    #[inline]
+    pub fn as_word(self) -> Option<u64> {
+        (self.len == 8).then_some(self.word)
+    }
+
+    /// The length of the value; 0 for a dead marker.
+    #[inline]
+    pub fn len(self) -> usize {
+        if self.len == DEAD { 0 } else { self.len as usize }
+    }
+
+    /// True for an empty value and a dead marker.
+    pub fn is_empty(self) -> bool {
+        self.len() == 0
+    }
+
+    /// Calls `visit` with the value's bytes, which are empty for a dead marker.
+    #[inline]
+    pub fn with_bytes<T>(self, arena: &Arena, visit: impl FnOnce(&[u8]) -> T) -> T {
+        match self.len {
+            DEAD => visit(&[]),
+            0..=8 => visit(&self.word.to_be_bytes()[..self.len as usize]),
+            _ => visit(&arena.bytes[self.word as usize..self.word as usize + self.len as usize]),
+        }
+    }
+
+    /// Orders dead markers first, then values by their bytes.
+    pub fn compare(self, other: InlineValue, arena: &Arena) -> Ordering {
+        match (self.dead_digest(), other.dead_digest()) {
+            (Some(a), Some(b)) => a.cmp(&b),
+            (Some(_), None) => Ordering::Less,
+            (None, Some(_)) => Ordering::Greater,
+            // Zero-padded words compare like their bytes; the length breaks ties between trailing zeros.
+            (None, None) if self.len <= 8 && other.len <= 8 => (self.word, self.len).cmp(&(other.word, other.len)),
+            (None, None) => self.with_bytes(arena, |a| other.with_bytes(arena, |b| a.cmp(b))),
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! The demo's cluster: two regions of real processes, their clients and the table setup.
+
+use crate::fleet::split_rows;
+use crate::load::FAMILY;
+use anyhow::{Context, Result, ensure};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tidemark_client::{Client, ClientOptions, Family, LinkStatus, Peer, Table, TableSpec};
+use tidemark_harness::{World, WorldOptions};
+
+/// The table of the demo.
+pub const TABLE: &str = "telemetry";
+/// Number of tablets in the table.
+pub const TABLETS: u32 = 4;
+/// The regions, the preferred one first.
+pub const REGIONS: [&str; 2] = ["east", "west"];
+
+/// Nodes per region, each in its own zone.
+pub const NODES: u64 = 3;
+
+/// How long the active region may be unresponsive before the client fails over.
+const FAILOVER_AFTER: Duration = Duration::from_millis(500);
+/// How long the preferred region must be healthy before the client fails back. Short, so that the demo shows it.
+const FAILBACK_AFTER: Duration = Duration::from_secs(2);
+
+/// The running regions and their clients.
+#[derive(Debug)]
+pub struct DemoCluster {
+    /// The processes.
+    pub world: World,
+    /// The application's client. It prefers east and fails over to west.
+    pub app: Client,
+    /// One client per region, without failover, in the order of [`REGIONS`].
+    pub region_clients: Vec<Client>,
+    /// The table's split keys.
+    pub splits: Vec<String>,
+}
+
+impl DemoCluster {
+    /// Starts the processes under `dir` and connects. The table does not exist yet.
+    pub async fn start(dir: &Path, devices: u32) -> Result<DemoCluster> {
+        let options = WorldOptions {
+            dir: Some(dir.to_owned()),
+            ..WorldOptions::two(NODES)
+        };
+        let mut world = World::start(options).await.context("the servers did not start")?;
+        let mut builder = ClientOptions::builder()
+            .failover_after(FAILOVER_AFTER)
+            .failback_after(FAILBACK_AFTER);
+        let mut region_clients = Vec::new();
+        for name in REGIONS {
+            let addresses = world.region(name)?.addresses();
+            builder = builder.region(name, addresses.clone());
+            region_clients.push(Client::connect(ClientOptions::builder().region(name, addresses).build()?).await?);
+        }
+        let app = Client::connect(builder.build()?).await?;
+        Ok(DemoCluster {
+            world,
+            app,
+            region_clients,
+            splits: split_rows(devices, TABLETS),
+        })
+    }
+
+    /// Registers the regions as peers, creates the table and enables replication.
+    pub async fn set_up(&mut self) -> Result<()> {
+        for (local, remote) in [(0, 1), (1, 0)] {
+            let region = self.world.region(REGIONS[remote])?;
+            let peer = Peer {
+                name: region.name.clone(),
+                region_id: region.id.into(),
+                addresses: region.addresses(),
+            };
+            self.region_clients[local]
+                .admin()
+                .add_peer(peer)
+                .await
+                .with_context(|| format!("peer add in {}", REGIONS[local]))?;
+        }
+        let spec = TableSpec {
+            split_at: self.splits.iter().map(|s| s.clone().into_bytes()).collect(),
+            // Makes the request safe to retry.
+            if_not_exists: true,
+            ..TableSpec::new(TABLE, [Family::new(FAMILY)])
+        };
+        self.region_clients[0]
+            .admin()
+            .create_table(spec)
+            .await
+            .context("table create")?;
+        self.region_clients[0]
+            .admin()
+            .enable_replication(TABLE, REGIONS[1])
+            .await
+            .context("replication enable")?;
+        Ok(())
+    }
+
+    /// The table, accessed through the application's client.
+    pub fn table(&self) -> Table {
+        self.app.table(TABLE)
+    }
+
+    /// Returns the leader of east's first tablet and the indexes of all tablets that it leads.
+    pub async fn first_tablet_leader(&self) -> Result<(u64, Vec<usize>)> {
+        let status = self.region_clients[0].admin().cluster_status(true).await?;
+        let mut tablets: Vec<_> = status.tablets.into_iter().filter(|t| t.table == TABLE).collect();
+        tablets.sort_by(|a, b| a.range.start.cmp(&b.range.start));
+        ensure!(
+            tablets.len() == TABLETS as usize,
+            "{TABLE} has {} tablets, not {TABLETS}",
+            tablets.len()
+        );
+        let leader = tablets[0].leader;
+        ensure!(leader != 0, "the first tablet has no leader");
+        let led = (0..tablets.len()).filter(|n| tablets[*n].leader == leader).collect();
+        Ok((leader, led))
+    }
+
+    /// Each region's status of its link to the other, in the order of [`REGIONS`].
+    pub async fn links(&self) -> Result<[LinkStatus; 2]> {
+        let mut links = Vec::new();
+        for client in &self.region_clients {
+            let status = client.admin().replication_status(Some(TABLE), false).await?;
+            links.push(status.into_iter().next().context("the table has no link")?);
+        }
+        links
+            .try_into()
+            .map_err(|_| anyhow::anyhow!("expected one link per region"))
+    }
+}
+
+/// The path and last lines of each node's log under `dir`. Also works after the cluster is dropped.
+pub fn log_tails(dir: &Path, lines: usize) -> Vec<(PathBuf, String)> {
+    let mut tails = Vec::new();
+    for region in REGIONS {
+        for node in 1..=NODES {
+            let path = dir.join(region).join(format!("node-{node}")).join("tidemarkd.log");
+            let text = std::fs::read(&path)
+                .map(|b| String::from_utf8_lossy(&b).into_owned())
+                .unwrap_or_default();
+            let all: Vec<&str> = text.lines().collect();
+            tails.push((path, all[all.len().saturating_sub(lines)..].join("\n")));
+        }
+    }
+    tails
+}

@@ -1,0 +1,181 @@
+//! Administrative steps around a run: creates peers and tables, waits for convergence and reads the final states.
+
+use crate::load::{
+    ADDED_FAMILIES, FAMILY, PROBE_SPLITS, PROBES, REGISTERS, RetryMode, TELEMETRY, TELEMETRY_SPLIT, connect,
+};
+use crate::plan::REGIONS;
+use anyhow::{Context, Result, ensure};
+use futures::TryStreamExt;
+use std::time::Duration;
+use tidemark_checkers::history::{self, FinalState, SeenRow, TableState};
+use tidemark_client::{Client, Digest, Family, Peer, Row, ScanRequest, TableSpec, now_micros};
+use tidemark_harness::ready::wait_for;
+
+/// The replicated tables.
+pub const REPLICATED: [&str; 2] = [REGISTERS, TELEMETRY];
+
+/// Timeout for new links to start streaming.
+const LINK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// An admin client for each region.
+#[derive(Debug)]
+pub struct Operator {
+    clients: Vec<Client>,
+}
+
+impl Operator {
+    /// Registers the regions as peers, creates the tables and waits until the links are streaming.
+    pub async fn set_up(addresses: &[Vec<String>]) -> Result<Operator> {
+        let mut clients = Vec::new();
+        for (region, of_region) in addresses.iter().enumerate() {
+            clients.push(connect(region, of_region, RetryMode::Idempotent).await?);
+        }
+        let operator = Operator { clients };
+        for (here, there) in [(0, 1), (1, 0)] {
+            let peer = Peer {
+                name: REGIONS[there].to_owned(),
+                region_id: there as u32 + 1,
+                addresses: addresses[there].clone(),
+            };
+            let added = operator.clients[here].admin().add_peer(peer).await;
+            added.with_context(|| format!("peer add in {}", REGIONS[here]))?;
+        }
+        for (name, splits) in [(REGISTERS, vec![]), (TELEMETRY, vec![TELEMETRY_SPLIT])] {
+            operator.create(0, name, &splits, Family::new(FAMILY)).await?;
+            let admin = operator.clients[0].admin();
+            admin
+                .enable_replication(name, REGIONS[1])
+                .await
+                .context("replication enable")?;
+        }
+        for region in 0..REGIONS.len() {
+            let newest = Family {
+                max_versions: Some(1),
+                ..Family::new(FAMILY)
+            };
+            operator.create(region, PROBES, &PROBE_SPLITS, newest).await?;
+        }
+        wait_for("both links to run", LINK_TIMEOUT, || operator.quiescent()).await?;
+        Ok(operator)
+    }
+
+    async fn create(&self, region: usize, name: &str, splits: &[&str], family: Family) -> Result<()> {
+        let spec = TableSpec {
+            split_at: splits.iter().map(|s| s.as_bytes().to_vec()).collect(),
+            // Makes the request safe to retry.
+            if_not_exists: true,
+            ..TableSpec::new(name, [family])
+        };
+        let created = self.clients[region].admin().create_table(spec).await;
+        created.with_context(|| format!("table create {name} in {}", REGIONS[region]))?;
+        Ok(())
+    }
+
+    /// Succeeds if every link is streaming, without lag or quarantined rows.
+    async fn quiescent(&self) -> Result<Option<()>> {
+        for (client, name) in self.clients.iter().zip(REGIONS) {
+            let links = client.admin().replication_status(None, false).await?;
+            ensure!(links.len() == REPLICATED.len(), "{name} has {} links", links.len());
+            for link in links {
+                ensure!(
+                    link.lag_ms == 0 && link.state == "STREAMING" && link.rows_quarantined == 0,
+                    "{name}'s {} is {} {}: lag {} ms, {} rows in quarantine",
+                    link.table,
+                    link.state,
+                    link.cause,
+                    link.lag_ms,
+                    link.rows_quarantined
+                );
+            }
+        }
+        Ok(Some(()))
+    }
+
+    /// Waits until replication is quiescent and the regions' digests match (O14).
+    pub async fn converge(&self, limit: Duration) -> Result<()> {
+        wait_for("the regions to converge", limit, || async {
+            self.quiescent().await?;
+            for table in REPLICATED {
+                let [east, west] = self.digests(table, now_micros()).await?;
+                ensure!(
+                    east == west,
+                    "digests of {table} differ: east {} rows {} cells, west {} rows {} cells",
+                    east.rows,
+                    east.cells,
+                    west.rows,
+                    west.cells
+                );
+            }
+            Ok(Some(()))
+        })
+        .await
+    }
+
+    async fn digests(&self, table: &str, now_micros: i64) -> Result<[Digest; 2]> {
+        let [east, west] = [0, 1].map(|region| self.clients[region].table(table));
+        let (east, west) = tokio::join!(
+            east.digest(Vec::new(), Some(now_micros)),
+            west.digest(Vec::new(), Some(now_micros))
+        );
+        Ok([east?, west?])
+    }
+
+    /// Reads the full content of the replicated tables in each region.
+    pub async fn final_states(&self) -> Result<Vec<FinalState>> {
+        let now_micros = now_micros();
+        let mut states: Vec<FinalState> = REGIONS
+            .iter()
+            .map(|region| FinalState {
+                region: (*region).to_owned(),
+                now_micros,
+                ..FinalState::default()
+            })
+            .collect();
+        for table in REPLICATED {
+            let digests = self.digests(table, now_micros).await?;
+            for ((state, client), digest) in states.iter_mut().zip(&self.clients).zip(digests) {
+                let scanned = client
+                    .table(table)
+                    .scan(ScanRequest::all())
+                    .try_collect::<Vec<Row>>()
+                    .await;
+                let rows = scanned.with_context(|| format!("the scan of {table} in {} failed", state.region))?;
+                state.tables.push(TableState {
+                    table: table.to_owned(),
+                    rows: rows.iter().map(seen).collect(),
+                    content_hash: Some(hex(&digest.content_hash)),
+                    commit_ts_hash: Some(hex(&digest.commit_ts_hash)),
+                });
+            }
+        }
+        Ok(states)
+    }
+
+    /// The table definitions for the history.
+    pub fn tables() -> Vec<history::Table> {
+        let family = |name: &str| history::Family {
+            name: name.to_owned(),
+            ..history::Family::default()
+        };
+        let table = |name: &&str| {
+            let later = ADDED_FAMILIES.iter().filter(|_| *name == TELEMETRY);
+            history::Table {
+                name: (*name).to_owned(),
+                regions: REGIONS.map(str::to_owned).to_vec(),
+                families: later.copied().chain([FAMILY]).map(family).collect(),
+            }
+        };
+        REPLICATED.iter().map(table).collect()
+    }
+}
+
+fn seen(row: &Row) -> SeenRow {
+    SeenRow {
+        row: (&row.key).into(),
+        cells: crate::load::cells(row),
+    }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|b| format!("{b:02x}")).collect()
+}
