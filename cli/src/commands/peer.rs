@@ -50,13 +50,13 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
             let peer = admin.add_peer(peer).await?;
             let fields = [
                 ("peer", peer.name.into()),
-                ("region", peer.region_id.into()),
+                ("region_id", peer.region_id.into()),
                 ("addresses", peer.addresses.into()),
             ];
             print_record(context.format, &fields)
         }
         Command::List => {
-            let mut printer = Printer::stdout(context.format, &["peer", "region", "addresses"])?;
+            let mut printer = Printer::stdout(context.format, &["peer", "region_id", "addresses"])?;
             for peer in admin.list_peers().await? {
                 printer.push(vec![peer.name.into(), peer.region_id.into(), peer.addresses.into()])?;
             }

@@ -131,7 +131,7 @@ async fn snapshot_messages() {
     assert_eq!(examples.len(), 3);
     let mut response = Vec::new();
     codec::put_vote(&mut response, &VOTE);
-    examples.push(example("raft-snapshot", "answer-to-end", response));
+    examples.push(example("raft-snapshot", "end-response", response));
     corpus::holds(&examples);
 }
 
@@ -150,7 +150,7 @@ async fn vote_check_request() {
     };
     assert!(vote_checker.check(claim, &voters).await);
     let (_, body) = recorder.0.lock()[0].clone();
-    corpus::holds(&[message(8, "confirm", body)]);
+    corpus::holds(&[message(8, "vote-check", body)]);
 }
 
 /// Prefixes the byte by which `is_kind` selects the decoder.
@@ -191,8 +191,8 @@ fn messages_between_replicas() {
             wire::encode_transfer(&TransferLeaderRequest::new(vote, 1, last)),
         ),
         message(5, "transfer-ack", wire::encode_transfer_ack(&not_flushed)),
-        message(6, "beat-of-n3", heartbeat),
-        message(7, "rest-of-n3", quiesce.into()),
+        message(6, "coalesced-heartbeat", heartbeat),
+        message(7, "quiesce", quiesce.into()),
     ]);
 }
 

@@ -128,7 +128,7 @@ fn commands() {
         command("rmw-of-both-kinds", read_modify_write::encode(&rmw)),
         command("remote-with-unreadable", remote::encode(1_024, &remote().encode())),
         command("schema-of-one-family", set_schema::encode(&schema, true)),
-        command("close", closed_timestamp::encode(FIRST)),
+        command("closed-timestamp", closed_timestamp::encode(FIRST)),
         command("acknowledge", acknowledge_feed::encode(&acknowledged)),
         command("drain", drain::encode(0x0102)),
         command("discard", discard::encode(RegionId(2), &[(STREAM, 258)])),
@@ -154,7 +154,7 @@ fn replication_messages() {
         example("feed-entry", "write-with-offsets", written.encode()),
         example(
             "feed-entry",
-            "close-of-r1",
+            "closed-timestamp",
             FeedEntry::ClosedTimestamp { commit_ts: FIRST }.encode(),
         ),
         example("remote-batch", "with-unreadable", remote().encode()),
@@ -205,7 +205,7 @@ fn state_records() {
     };
     let state = |name, bytes: Vec<u8>| example("tablet-state", name, bytes);
     corpus::holds(&[
-        state("marks", apply_state.encode()),
+        state("apply-state", apply_state.encode()),
         state("acknowledgement", ack.encode()),
         state("cursor", cursor.encode()),
         state("quarantine", unreadable.encode()),

@@ -31,7 +31,7 @@ const PUBLIC_DECODERS: &[Decoder] = &[
     ("filter", "filter", filter),
     ("engine-key", "cell", cell_key),
     ("engine-key", "range", |b| key::RangeTombstone::decode(b).is_ok()),
-    ("series-record", "tick", tick),
+    ("series-record", "point", point),
     ("series-record", "any", series_record),
     ("ship-batch", "batch", ship_batch),
     ("ship-batch", "zstd batch", |bytes| {
@@ -130,8 +130,8 @@ fn cell_key(bytes: &[u8]) -> bool {
 }
 
 /// The record that one row mutation wrote.
-fn tick(bytes: &[u8]) -> bool {
-    PointRef::parse(bytes).is_ok_and(|tick| tick.for_each(|_, _| {}).is_ok())
+fn point(bytes: &[u8]) -> bool {
+    PointRef::parse(bytes).is_ok_and(|point| point.for_each(|_, _| {}).is_ok())
 }
 
 /// A point, a block, or a concatenation of them. The decoded entries must have one canonical encoding.

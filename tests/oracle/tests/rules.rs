@@ -356,10 +356,10 @@ prop_assert!(visible.windows(2).all(|pair| at(&pair[0].borrow()) < at(&pair[1].b
         let mut rank = VersionRank::new();
         let mut expected = Vec::new();
         for timestamp in (0..8).rev() {
-            let mut eras = LimitPeriods::default();
+            let mut periods = LimitPeriods::default();
             let here: Vec<_> = entries.iter().filter(|(v, _)| *v == timestamp).collect();
-            here.iter().for_each(|(_, hlc)| eras.insert(settings.limit_period(commit_ts(*hlc, 1))));
-            if !here.is_empty() && !rank.count(&settings, eras) && !settings.expired(timestamp, NOW) {
+            here.iter().for_each(|(_, hlc)| periods.insert(settings.limit_period(commit_ts(*hlc, 1))));
+            if !here.is_empty() && !rank.count(&settings, periods) && !settings.expired(timestamp, NOW) {
                 expected.push(timestamp);
             }
         }

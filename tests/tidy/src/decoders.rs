@@ -12,44 +12,37 @@ const VERBS: &[&str] = &["decode", "parse", "unpack", "decompress", "checked"];
 
 /// Decoders that are not registered, each with the reason.
 pub const UNLISTED: &[(&str, &str)] = &[
-    ("Ack::decode", "run by `State::load`, in the tablet's list"),
-    ("store::checked", "run by `store::load`, in the catalog's list"),
+    ("Ack::decode", "called by the tablet's registered state decoder"),
+    ("store::checked", "called by the catalog's registered `store::load`"),
+    ("snapshot::decode_begin", "called by the registered snapshot decoders"),
+    ("snapshot::decode_chunk", "called by the registered snapshot decoders"),
+    ("Segment::parse", "called by `for_each_segment` in tests/decoders"),
+    ("text::parse", "called by `ColumnRef::texts` in tests/decoders"),
     (
-        "snapshot::decode_begin",
-        "run by `Receiver::begin`, in the list of consensus",
+        "batch::decompress_lz4",
+        "called by `batch::decompress` in tests/decoders",
     ),
+    ("row::unpack", "wraps `cells::for_each_cell`, which is registered"),
+    ("Target::unpack", "wraps `row::unpack`"),
     (
-        "snapshot::decode_chunk",
-        "run by `snapshot::is_message`, in the list of consensus",
+        "ImportCheckpoint::parse",
+        "has its own property test with arbitrary bytes",
     ),
-    ("Segment::parse", "run by `for_each_segment`, in tests/decoders"),
-    (
-        "text::parse",
-        "run by `ColumnRef::texts`, in tests/decoders; takes any text",
-    ),
-    (
-        "row::unpack",
-        "the client's; run over `cells::for_each_cell`, in tests/decoders",
-    ),
-    ("Target::unpack", "the client's; it calls `row::unpack`"),
-    (
-        "Notes::parse",
-        "the command line's; its own tests give it any bytes (import_input_tests.rs)",
-    ),
-    ("Stamp::decode", "any 14 bytes are a stamp"),
+    ("CommitTs::decode", "any 14 bytes are valid"),
+    ("PersistedGc::decode", "any 16 bytes are valid"),
     (
         "RecordKey::parse",
-        "a key that `key::escaped_len`, in tests/decoders, has measured",
+        "its key was validated by the registered `key::escaped_len`",
     ),
-    (
-        "discard::decode_response",
-        "what apply has answered in the same process, never stored",
-    ),
+    ("discard::decode_response", "decodes a response from the same process"),
     (
         "Content::decode",
-        "the checkpoints of the twin in memory, which tests alone write",
+        "decodes checkpoints of the in-memory engine, which only tests use",
     ),
-    ("testing::decode_content", "the same of the state machine for tests"),
+    (
+        "testing::decode_content",
+        "decodes checkpoints of the test state machine",
+    ),
 ];
 
 /// Every decoder is registered or exempt, and no exemption is stale.

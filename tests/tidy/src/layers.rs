@@ -83,8 +83,10 @@ pub fn edges(repository: &Repository) -> Vec<Violation> {
             let Some(used) = dependency.strip_prefix(PREFIX) else {
                 continue;
             };
-            let allowed =
-                row.uses.iter().any(|u| u == used) || (*kind == Kind::Tests && row.tests_use.iter().any(|u| u == used));
+            // A dev-dependency on the crate itself only enables a feature for its tests.
+            let allowed = used == short
+                || row.uses.iter().any(|u| u == used)
+                || (*kind == Kind::Tests && row.tests_use.iter().any(|u| u == used));
             if !allowed {
                 let message = format!(
                     "`{short}` may not use `{used}`: move the code to the layer that may, pass it in through a trait, \

@@ -235,9 +235,9 @@ async fn checkpoints(
         let name = file.file_name().map(|name| name.to_string_lossy());
         params.insert("file".into(), name.into());
         params.insert("table".into(), table.name.as_str().into());
-        params.insert("table number".into(), table.id.into());
+        params.insert("table ID".into(), table.id.into());
         params.insert("region".into(), region.region.as_str().into());
-        params.insert("region number".into(), region.region_id.into());
+        params.insert("region ID".into(), region.region_id.into());
         match import.resume {
             true => ImportCheckpoint::resume(file, params),
             false => Ok((ImportCheckpoint::begin(file, params)?, Position::default())),

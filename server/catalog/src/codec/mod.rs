@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! command  := {"v":1, "request":"<32 hex digits>", "now_ms":N, "command":{"<name>":{…}},
-//!              "founding":{"cluster":"…", "region":{"name":"…", "number":N}, "seeds":[N…]}?}
+//!              "bootstrap":{"cluster":"…", "region":{"name":"…", "number":N}, "seeds":[N…]}?}
 //! response := {"v":1, "revision":N, "ok":"done" | {"table":N} | {"cluster":"…"}}
 //!           | {"v":1, "revision":N, "error":{"kind":"NOT_FOUND", "reason":"…", "object":"…", "message":"…",
 //!              "action":"…", "retry_after_ms":N?}}
@@ -51,7 +51,7 @@ struct EnvelopeJson {
     v: u32,
     request: RequestId,
     now_ms: u64,
-    #[serde(rename = "founding", default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     bootstrap: Option<BootstrapJson>,
     command: Command,
 }

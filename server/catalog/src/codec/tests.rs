@@ -143,7 +143,7 @@ fn envelope(command: Command) -> Envelope {
 
 #[test]
 fn commands_have_the_documented_text() {
-    let bootstrap = r#""founding":{"cluster":"tides","region":{"name":"east","number":1},"seeds":[1,2]},"#;
+    let bootstrap = r#""bootstrap":{"cluster":"tides","region":{"name":"east","number":1},"seeds":[1,2]},"#;
     for (command, text) in golden() {
         let bootstrap = if matches!(command, Command::Bootstrap { .. }) {
             bootstrap

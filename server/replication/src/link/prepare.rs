@@ -272,7 +272,7 @@ fn check_same_settings(table: &str, local: &PeerFamily, region: &str, remote: &P
     let compression = |family: &PeerFamily| format!("{:?}", family.compression).to_lowercase();
     let settings: [(&str, String, String); 3] = [
         ("ttl", ttl(local), ttl(remote)),
-        ("max_versions", max_versions(local), max_versions(remote)),
+        ("max-versions", max_versions(local), max_versions(remote)),
         ("compression", compression(local), compression(remote)),
     ];
     let Some((what, ours, theirs)) = settings.into_iter().find(|(_, ours, theirs)| ours != theirs) else {
@@ -311,7 +311,7 @@ pub(crate) fn check_no_hidden_history(table: &TableRecord, region: &str, now_ms:
     Err(Error::new(ErrorKind::FailedPrecondition, Reason::FamilyHasHistory, why)
         .object(format!("table {} family {name}", table.name))
         .action(format!(
-            "after changing max_versions, wait 10 s and retry; after raising the ttl, recreate the family while the \
+            "after changing max-versions, wait 10 s and retry; after raising the ttl, recreate the family while the \
              table is empty: tidemark table alter {} --drop-family {name}, then --add-family {name}:…",
             table.name
         )))
@@ -442,7 +442,7 @@ mod tests {
         );
         assert_eq!(
             differs(&|family| family.max_versions = Some(3)),
-            "family m: max_versions is no limit in region west and 3 in region east"
+            "family m: max-versions is no limit in region west and 3 in region east"
         );
         assert_eq!(
             differs(&|family| family.compression = Compression::Zstd),

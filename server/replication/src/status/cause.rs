@@ -201,7 +201,7 @@ impl Cause {
             Cause::Rejected(_) => format!("check {peer}'s node logs, and that both regions run compatible releases"),
             Cause::FeedTrimmed { .. } | Cause::PeerBehind { .. } | Cause::PeerAhead { .. } => format!(
                 "do not rely on {peer}'s copy of this table until it is rebuilt: disable replication, and see \
-                 docs/operations/replication.md"
+                 docs/operations/rebuild-a-table.md"
             ),
             Cause::FeedUnreadable(_) => {
                 "check the leader node's disk and log; restart that node to transfer leadership".to_owned()

@@ -149,7 +149,6 @@ pub struct NodeReport {
     /// Watermarks of the tablets that it leads.
     pub incoming: Vec<IncomingReport>,
     /// RPO of the streams that it has received messages from.
-    #[serde(rename = "heard")]
     pub rpo: Vec<RpoReport>,
 }
 

@@ -113,24 +113,24 @@ fn schema() -> Vec<u8> {
 
 /// A point, a block with float, text and sparse columns, and a point concatenated with a block.
 fn series_records() -> Vec<Example> {
-    let tick = |timestamp: i64, text: &str| {
-        let mut tick = PointBuilder::new(Vec::new(), timestamp, commit_ts(timestamp as u64));
-        tick.push(b"f", &(timestamp as f64 / 10.0).to_be_bytes());
-        tick.push(b"text", text.as_bytes());
+    let point = |timestamp: i64, text: &str| {
+        let mut point = PointBuilder::new(Vec::new(), timestamp, commit_ts(timestamp as u64));
+        point.push(b"f", &(timestamp as f64 / 10.0).to_be_bytes());
+        point.push(b"text", text.as_bytes());
         if timestamp % 3 == 0 {
-            tick.push(b"holes", b"some value");
+            point.push(b"holes", b"some value");
         }
-        tick.finish()
+        point.finish()
     };
-    let ticks: Vec<Vec<u8>> = (1..12).map(|n| tick(n * 1_000, &format!("2{}.5", n % 4))).collect();
+    let ticks: Vec<Vec<u8>> = (1..12).map(|n| point(n * 1_000, &format!("2{}.5", n % 4))).collect();
     let block = Merger::new().merge(ticks.iter().map(Vec::as_slice)).unwrap();
     let mut joined = vec![3];
-    for value in [&block, &tick(99_000, "on")] {
+    for value in [&block, &point(99_000, "on")] {
         joined.extend_from_slice(&(value.len() as u32).to_le_bytes());
         joined.extend_from_slice(value);
     }
     vec![
-        ("series-record", "tick", tick(5_000, "20.5")),
+        ("series-record", "point", point(5_000, "20.5")),
         ("series-record", "block", block),
         ("series-record", "joined", joined),
     ]

@@ -131,7 +131,8 @@ async fn an_operator_lists_and_discards_quarantined_rows() {
 
         let mut discard = vec!["replication", "quarantine", "discard", TABLE, "--peer", &peer];
         let rejected = [&discard[..], &["--all"]].concat();
-        west.rejected(&rejected, 2, &["--accept-loss", "lost"]).await?;
+        west.rejected(&rejected, 2, &["--accept-loss", "permanently lose"])
+            .await?;
         let unknown_entry = [&discard[..], &["--entry", "1:9:1:1", "--accept-loss"]].concat();
         west.rejected(&unknown_entry, 1, &["ENTRY_INVALID"]).await?;
         ensure!(

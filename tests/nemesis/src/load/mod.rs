@@ -342,55 +342,49 @@ impl Load {
             let retrying = connect(region, of_region, RetryMode::Idempotent).await?;
             let pacer = |client: u64, interval_ms| pacer::Pacer::new(seed, client, interval_ms, stopped.clone());
             for _ in 0..2 {
-                let client = number();
                 tasks.push(tokio::spawn(registers::registers(
                     shared.clone(),
                     once.clone(),
                     region,
-                    pacer(client, 40),
+                    pacer(number(), 40),
                 )));
             }
-            let client = number();
             tasks.push(tokio::spawn(registers::counters(
                 shared.clone(),
                 retrying.clone(),
                 region,
-                pacer(client, 80),
+                pacer(number(), 80),
             )));
             let writer = retrying
                 .table(TELEMETRY)
                 .writer(tidemark_client::WriterOptions::default());
             for _ in 0..2 {
-                let client = number();
                 tasks.push(tokio::spawn(devices::write(
                     shared.clone(),
                     writer.clone(),
                     region,
-                    pacer(client, 60),
+                    pacer(number(), 60),
                 )));
             }
-            let client = number();
             tasks.push(tokio::spawn(devices::read(
                 shared.clone(),
                 retrying.clone(),
                 region,
-                pacer(client, 150),
+                pacer(number(), 150),
             )));
             for _ in 0..2 {
-                let client = number();
                 tasks.push(tokio::spawn(conflicts::write(
                     shared.clone(),
                     once.clone(),
                     region,
-                    pacer(client, 70),
+                    pacer(number(), 70),
                 )));
             }
-            let client = number();
             tasks.push(tokio::spawn(conflicts::scan(
                 shared.clone(),
                 retrying.clone(),
                 region,
-                pacer(client, 400),
+                pacer(number(), 400),
             )));
             for tablet in 0..=PROBE_SPLITS.len() {
                 let probe_pacer = pacer::Pacer::new(seed, 0, probe_interval.as_millis() as u64, stopped.clone());
@@ -403,12 +397,11 @@ impl Load {
                 )));
             }
             let failover_client = failover::connect(region, addresses).await?;
-            let client = number();
             tasks.push(tokio::spawn(failover::write(
                 shared.clone(),
                 failover_client,
                 region,
-                pacer(client, 40),
+                pacer(number(), 40),
             )));
             pollers.push(tokio::spawn(watermarks::poll(shared.clone(), once.clone(), region)));
             let reader = connect(region, of_region, RetryMode::Never).await?;

@@ -128,12 +128,8 @@ impl Node {
         listener: TcpListener,
     ) -> Node {
         let dir = tempfile::tempdir().unwrap();
-        let (clock, rng_source, metrics, tasks) = (
-            SystemClock::shared(),
-            RngSource::from_os(),
-            Metrics::new(),
-            Tasks::new(),
-        );
+        let (clock, rng_source) = (SystemClock::shared(), RngSource::from_os());
+        let (metrics, tasks) = (Metrics::new(), Tasks::new());
         let shutdown = CancellationToken::new();
         let identity = NodeIdentity {
             cluster: CLUSTER.into(),
