@@ -1,8 +1,9 @@
 //! Sets up structured logging to standard error, as text or JSON lines.
 
 use crate::settings::Settings;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::LevelFilter;
 
 /// Installs the process's subscriber. Called once, before anything logs.
 pub fn start(settings: &Settings) -> Result<()> {
@@ -20,7 +21,14 @@ pub fn start(settings: &Settings) -> Result<()> {
 
 /// Limits openraft to errors. It logs every step of every group at info, and every heartbeat to an unreachable node at
 /// warn, which fills a disk in a day with a few hundred tablets. The liveness loop logs an unreachable node once.
-fn filter(level: &str) -> Result<EnvFilter> {
+pub(crate) fn filter(level: &str) -> Result<EnvFilter> {
+    // `EnvFilter` reads any other bare word as a module name, so a typo such as `warning` would turn all logging off.
+    for word in level.split(',').filter(|directive| !directive.contains('=')) {
+        ensure!(
+            !word.is_empty() && word.parse::<LevelFilter>().is_ok(),
+            "log.level: {word:?} is not a level; use error, warn, info, debug, trace, off or MODULE=LEVEL"
+        );
+    }
     let quiet = format!("openraft=error,{level}");
     EnvFilter::try_new(&quiet).with_context(|| format!("log.level {level:?} is not a level or filter"))
 }
@@ -29,6 +37,16 @@ fn filter(level: &str) -> Result<EnvFilter> {
 mod tests {
     use super::*;
     use tracing::Level;
+
+    #[test]
+    fn a_misspelled_level_is_rejected() {
+        for bad in ["warning", "info,verbose", ""] {
+            assert!(filter(bad).is_err(), "{bad}");
+        }
+        for good in ["WARN", "info,tidemark_replication=debug"] {
+            assert!(filter(good).is_ok(), "{good}");
+        }
+    }
 
     #[test]
     fn openraft_logs_only_errors() {

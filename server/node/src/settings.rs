@@ -100,7 +100,7 @@ sections! {
         gc_interval: Duration = Duration::from_secs(3_600),
     }
     limits: LimitsSection {
-        /// Total size of admitted writes that have not completed. Further writes fail with `BUSY`.
+        /// Total size of admitted writes that have not completed. Further writes fail with `WRITES_BUSY`.
         write_bytes_in_flight: ByteSize = ByteSize::mib(256),
         /// Concurrent scans; at least 1.
         scans: usize = 256,
@@ -328,6 +328,15 @@ pub fn check(raw: RawSettings, origins: BTreeMap<String, String>) -> Result<Sett
         raw.storage.log_segment.as_u64() >= 1 << 20,
         "storage.log_segment must be at least 1 MiB"
     );
+    ensure!(
+        raw.limits.write_bytes_in_flight.as_u64() > 0,
+        "limits.write_bytes_in_flight must not be 0"
+    );
+    ensure!(
+        !raw.node.data_dir.as_os_str().is_empty(),
+        "node.data_dir must not be empty"
+    );
+    crate::logging::filter(&raw.log.level)?;
     ensure!(raw.limits.scans >= 1, "limits.scans must be at least 1");
     let region = RegionId(raw.region.id);
     Ok(Settings {
