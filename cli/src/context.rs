@@ -106,10 +106,14 @@ impl Context {
                 false => failure,
             }
         })?;
+        let addresses = match client.active_region() == REGIONS[0] {
+            true => &self.global.address,
+            false => &self.global.region_addresses,
+        };
         self.verbose(&format!(
             "connected to the {} region ({}) in {} ms",
             client.active_region(),
-            self.global.address.join(","),
+            addresses.join(","),
             started.elapsed().as_millis()
         ));
         Ok(client)
