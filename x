@@ -94,15 +94,18 @@ install_packages() {
     "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >&2
 }
 
+# Resolves a path that the user typed against the directory in which ./x was called.
+absolute() { (cd "$CALLER_DIR" && realpath -ms -- "${1/#\~/$HOME}"); }
+
 has_rocksdb() { compgen -G "$1/librocksdb.*$ROCKSDB_VERSION*" >/dev/null; }
 
 # Prints the directory of a prebuilt RocksDB, downloading it if necessary. Prints nothing if there is none.
 find_rocksdb() {
     local prefix="${XDG_CACHE_HOME:-$HOME/.cache}/tidemark/rocksdb-$ROCKSDB_VERSION" dir conda
     if [[ -n "${ROCKSDB_LIB_DIR:-}" ]]; then
-        has_rocksdb "$ROCKSDB_LIB_DIR" ||
-            die "$ROCKSDB_LIB_DIR has no shared RocksDB $ROCKSDB_VERSION; correct or unset ROCKSDB_LIB_DIR"
-        (cd "$ROCKSDB_LIB_DIR" && pwd)
+        dir="$(absolute "$ROCKSDB_LIB_DIR")"
+        has_rocksdb "$dir" || die "$dir has no shared RocksDB $ROCKSDB_VERSION; correct or unset ROCKSDB_LIB_DIR"
+        echo "$dir"
         return
     fi
     # The previous choice comes first, because another directory would rebuild everything.
@@ -139,23 +142,28 @@ select_rocksdb() {
     export ROCKSDB_LIB_DIR="$dir"
     # Installed binaries find the library in the first directory; see run_install.
     local rpath="-Clink-arg=-Wl,-rpath,\$ORIGIN/../lib/tidemark:$dir"
-    if is_our_cargo_config; then
-        mkdir -p .cargo
-        cat >"$CARGO_CONFIG" <<TOML
-$CARGO_CONFIG_HEADER
+    local config="$CARGO_CONFIG_HEADER
 [env]
-ROCKSDB_LIB_DIR = "$dir"
+ROCKSDB_LIB_DIR = \"$dir\"
 
 [build]
 rustdocflags = ['$rpath']
 
 [target.'cfg(unix)']
-rustflags = ['$rpath']
-TOML
+rustflags = ['$rpath']"
+    if is_our_cargo_config; then
+        mkdir -p .cargo
+        echo "$config" >"$CARGO_CONFIG"
+    elif ! grep -qF -- "$rpath" "$CARGO_CONFIG"; then
+        die "$CARGO_CONFIG is your own; merge these settings into it:"$'\n'"${config#*$'\n'}"
     fi
-    # Cargo ignores the configured flags when the variable is set.
-    if [[ -n "${RUSTFLAGS+set}" ]] || ! is_our_cargo_config; then export RUSTFLAGS="${RUSTFLAGS:-} $rpath"; fi
-    if [[ -n "${RUSTDOCFLAGS+set}" ]] || ! is_our_cargo_config; then export RUSTDOCFLAGS="${RUSTDOCFLAGS:-} $rpath"; fi
+    # Cargo ignores the configured flags when these variables are set, and it splits them at spaces.
+    local flags
+    for flags in RUSTFLAGS RUSTDOCFLAGS; do
+        [[ -n "${!flags+set}" && "${!flags}" != *"$rpath"* ]] || continue
+        [[ $dir != *" "* ]] || die "unset $flags, or move RocksDB to a path without spaces"
+        export "$flags=${!flags} $rpath"
+    done
 }
 
 find_cargo() {
@@ -218,7 +226,7 @@ run_install() {
         2:--prefix) prefix="${2:?the prefix is empty}" ;;
         *) die "usage: ./x install [--prefix DIR]" ;;
     esac
-    [[ $prefix == /* ]] || prefix="$CALLER_DIR/$prefix"
+    prefix="$(absolute "$prefix")"
     mkdir -p "$prefix/bin" && [[ -w "$prefix/bin" ]] || die "cannot write to $prefix/bin; choose another --prefix"
     setup
     build_crates --release node cli
@@ -257,13 +265,12 @@ run_check() {
 }
 
 run_tests() {
-    (($# == 0)) || die "./x test takes no arguments; to test one crate, run ./x check CRATE"
     setup_for_faults
     check_formatting
     say "clippy"
     cargo clippy "${TEST_BUILD[@]}" --all-targets -- --deny warnings
     say "rustdoc"
-    cargo doc "${TEST_BUILD[@]}" --no-deps --lib
+    RUSTDOCFLAGS="--deny warnings" cargo doc "${TEST_BUILD[@]}" --no-deps --lib
     build_tests
     local failed=0 seeds
     LOG_DIR="$(mktemp -d)"
@@ -400,6 +407,7 @@ fuzz_one() {
 
 command="${1:-help}"
 [[ $# -eq 0 ]] || shift
+if (($#)) && [[ $command =~ ^(build|test|fmt|docs)$ ]]; then die "./x $command takes no arguments; see ./x help"; fi
 case "$command" in
     demo) run_demo "$@" ;;
     build) setup; build_crates node cli ;;
