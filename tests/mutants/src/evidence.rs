@@ -378,7 +378,7 @@ fn stream_tests(mutant: Mutant) -> Vec<Evidence> {
         ],
         Mutant::PausedStreamRetried => vec![rules(
             REPLICATION,
-            "stream_core::tests::a_paused_stream_retries_nothing_until_it_is_resumed",
+            "ship::stream_core::tests::a_paused_stream_retries_nothing_until_it_is_resumed",
             &["sent again while paused"],
         )],
         Mutant::QueueStuckOnBadRecord => vec![file(
@@ -390,7 +390,7 @@ fn stream_tests(mutant: Mutant) -> Vec<Evidence> {
         )],
         Mutant::RetriesFlood => vec![rules(
             REPLICATION,
-            "window::tests::after_a_failure_one_message_at_a_time_goes_until_one_succeeds",
+            "ship::window::tests::after_a_failure_one_message_at_a_time_goes_until_one_succeeds",
             &["take_retry"],
         )],
         Mutant::QuarantineNotPinned => vec![rules(
