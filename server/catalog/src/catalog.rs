@@ -6,7 +6,7 @@ use crate::command::{Command, CommandOutput, RequestId};
 use crate::executor::{Executor, stopped};
 use crate::forward::CatalogForward;
 use crate::machine::Machine;
-use crate::state::Identity;
+use crate::record::Identity;
 use crate::view::CatalogView;
 use bytes::Bytes;
 use std::collections::BTreeSet;

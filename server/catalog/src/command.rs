@@ -5,9 +5,8 @@
 //!
 //! The serde attributes define the format in the Raft log; see the `codec` module before changing a name.
 
-use crate::record::PeerRecord;
+use crate::record::{Identity, PeerRecord};
 use crate::serde_adapter;
-use crate::state::Identity;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -18,7 +18,7 @@ use crate::codec;
 use crate::command::{BootstrapConfig, Command, CommandOutput, Envelope, RequestId, Response};
 use crate::forward::CatalogForward;
 use crate::machine::Published;
-use crate::state::Identity;
+use crate::record::Identity;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;

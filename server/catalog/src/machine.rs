@@ -7,7 +7,8 @@
 use crate::codec;
 use crate::command::Response;
 use crate::operation::bootstrap;
-use crate::state::{CatalogState, Identity};
+use crate::record::Identity;
+use crate::state::CatalogState;
 use crate::store;
 use crate::view::CatalogView;
 use arc_swap::ArcSwap;

@@ -10,6 +10,14 @@ use tidemark_base::{
     Error, ErrorKind, FamilyId, NodeId, Reason, RegionId, Result, RowRange, TableId, TableSchema, TabletId,
 };
 
+/// The cluster and region that a catalog belongs to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Identity {
+    pub(crate) cluster: String,
+    pub(crate) region_name: String,
+    pub(crate) region: RegionId,
+}
+
 /// One table server process of this region.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {

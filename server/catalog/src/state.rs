@@ -1,36 +1,13 @@
-//! The replicated catalog state, and the dispatch and deduplication of commands.
-//!
-//! ```text
-//! execute(envelope):
-//!     request id cached?                -> return the cached response
-//!     not bootstrapped, other command?  -> CATALOG_NOT_READY
-//!     operation::<command>::apply       -> changes records, or rejects and changes nothing
-//!     changed?                          -> revision + 1, rebuild the indexes, cache the response
-//! ```
-//!
-//! There is no clock, randomness or I/O here, so equal states and commands give equal states on every replica.
+//! The replicated catalog state. Commands change it through `operation::dispatch`.
 
-use crate::command::{Command, CommandOutput, Envelope, RequestId, Response};
-use crate::limits::REQUESTS_MAX;
-use crate::operation::{
-    alter_table, bootstrap, create_table, drop_table, put_peer, register_node, remove_peer, set_link,
-};
-use crate::record::NodeRecord;
+use crate::command::{CommandOutput, RequestId, Response};
+use crate::record::{Identity, TableRecord};
 use crate::view::CatalogView;
 use std::collections::VecDeque;
-use std::time::Duration;
-use tidemark_base::{Error, NodeId, Reason, RegionId, Result};
+use tidemark_base::{NodeId, Result};
 
 /// The first tablet id. A tablet's Raft group has the tablet's id, and group 1 is the catalog.
 pub(crate) const TABLET_FIRST: u64 = 2;
-
-/// The cluster and region that a catalog belongs to.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Identity {
-    pub(crate) cluster: String,
-    pub(crate) region_name: String,
-    pub(crate) region: RegionId,
-}
 
 /// Everything that is replicated.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +17,7 @@ pub(crate) struct CatalogState {
     pub(crate) cluster: String,
     pub(crate) seeds: Vec<NodeId>,
     pub(crate) next_table: u64,
-    /// Responses to the latest state-changing requests, oldest first; at most [`REQUESTS_MAX`].
+    /// Responses to the latest state-changing requests, oldest first; at most [`REQUESTS_MAX`](crate::limits::REQUESTS_MAX).
     pub(crate) requests: VecDeque<(RequestId, Response)>,
 }
 
@@ -80,128 +57,10 @@ impl CatalogState {
             region: self.view.region,
         }
     }
-
-    /// Applies one command, at most once per request id.
-    pub(crate) fn execute(&mut self, envelope: &Envelope) -> Response {
-        // INV-31: a retry returns the original response and changes nothing.
-        if let Some((_, response)) = self.requests.iter().rev().find(|(id, _)| *id == envelope.request) {
-            return response.clone();
-        }
-        let outcome = match self.dispatch(envelope) {
-            Ok(outcome) => outcome,
-            Err(error) => {
-                return Response {
-                    revision: self.view.revision,
-                    outcome: Err(error),
-                };
-            }
-        };
-        if outcome.changed {
-            self.view.revision += 1;
-            self.view.index();
-        }
-        let response = Response {
-            revision: self.view.revision,
-            outcome: Ok(outcome.output),
-        };
-        // Retrying a command that changed nothing is harmless, so only the others are cached.
-        if outcome.changed {
-            self.requests.push_back((envelope.request, response.clone()));
-            while self.requests.len() > REQUESTS_MAX {
-                self.requests.pop_front();
-            }
-        }
-        response
-    }
-
-    fn dispatch(&mut self, envelope: &Envelope) -> Result<Outcome> {
-        let command = &envelope.command;
-        if self.view.cluster_id.is_none() && !matches!(command, Command::Bootstrap { .. } | Command::Barrier) {
-            return Err(not_ready());
-        }
-        match command {
-            Command::Bootstrap { cluster_id } => bootstrap::apply(self, cluster_id, envelope.bootstrap.as_ref()),
-            Command::RegisterNode {
-                id,
-                address,
-                zone,
-                version,
-                now_ms,
-                incarnation,
-            } => {
-                let record = NodeRecord {
-                    id: *id,
-                    address: address.clone(),
-                    zone: zone.clone(),
-                    version: version.clone(),
-                    registered_ms: *now_ms,
-                    incarnation: incarnation.clone(),
-                };
-                register_node::apply(self, record)
-            }
-            Command::CreateTable {
-                name,
-                families,
-                split_at,
-                max_future_micros,
-                if_not_exists,
-                generations,
-                ..
-            } => {
-                let request = create_table::Request {
-                    name,
-                    families,
-                    split_at,
-                    max_future_micros: *max_future_micros,
-                    if_not_exists: *if_not_exists,
-                    generations: generations.as_ref(),
-                };
-                create_table::apply(self, &request)
-            }
-            Command::AlterTable {
-                name,
-                add,
-                set,
-                drop,
-                max_future_micros,
-                generations,
-                used,
-                now_micros,
-                hlc,
-                ..
-            } => {
-                let request = alter_table::Request {
-                    name,
-                    add,
-                    set,
-                    drop,
-                    max_future_micros: *max_future_micros,
-                    generations: generations.as_ref(),
-                    used,
-                    now_micros: *now_micros,
-                    hlc: *hlc,
-                };
-                alter_table::apply(self, &request)
-            }
-            Command::DropTable { name } => drop_table::apply(self, name),
-            Command::PutPeer(record) => put_peer::apply(self, record),
-            Command::RemovePeer { name } => remove_peer::apply(self, name),
-            Command::SetLink { table, peer, change } => set_link::apply(self, table, peer, *change, envelope.now_ms),
-            Command::Barrier => Ok(Outcome::unchanged(CommandOutput::Done)),
-        }
-    }
-}
-
-fn not_ready() -> Error {
-    Error::unavailable(
-        Reason::CatalogNotReady,
-        "the cluster is not bootstrapped yet",
-        Duration::from_millis(200),
-    )
 }
 
 /// A mutable table by name, or `TABLE_NOT_FOUND`.
-pub(crate) fn table_mut<'a>(state: &'a mut CatalogState, name: &str) -> Result<&'a mut crate::record::TableRecord> {
+pub(crate) fn table_mut<'a>(state: &'a mut CatalogState, name: &str) -> Result<&'a mut TableRecord> {
     let id = state.view.table_or_error(name)?.id;
     Ok(state
         .view

@@ -126,7 +126,7 @@ fn io_error(path: &Path, what: &str, error: &io::Error) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::Identity;
+    use crate::record::Identity;
     use std::os::unix::fs::PermissionsExt;
     use tidemark_base::RegionId;
 

@@ -24,8 +24,8 @@ pub(crate) use state::Stored;
 
 use crate::command::{BootstrapConfig, Command, CommandOutput, Envelope, RequestId, Response};
 use crate::limits::COMMAND_BYTES_MAX;
+use crate::record::Identity;
 use crate::serde_adapter;
-use crate::state::Identity;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,8 @@
 //! The `Bootstrap` command: permanently sets the cluster's id, name and region.
 
 use crate::command::{BootstrapConfig, CommandOutput};
-use crate::state::{CatalogState, Identity, Outcome};
+use crate::record::Identity;
+use crate::state::{CatalogState, Outcome};
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 
 /// Bootstraps the cluster, or returns the existing cluster's id. Rejected if that cluster has another identity.

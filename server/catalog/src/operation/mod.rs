@@ -3,6 +3,7 @@
 pub(crate) mod alter_table;
 pub(crate) mod bootstrap;
 pub(crate) mod create_table;
+mod dispatch;
 pub(crate) mod drop_table;
 pub(crate) mod family;
 pub(crate) mod put_peer;

@@ -2,8 +2,9 @@
 
 use crate::command::{BootstrapConfig, Command, CommandOutput, Envelope, FamilySpec, LinkChange, RequestId};
 use crate::limits;
+use crate::record::Identity;
 use crate::record::{LinkState, PeerRecord};
-use crate::state::{CatalogState, Identity};
+use crate::state::CatalogState;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use tidemark_base::limits::{FAMILIES_MAX, ROW_BYTES_MAX, TABLETS_AT_CREATE_MAX};

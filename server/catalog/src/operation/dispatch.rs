@@ -1,0 +1,139 @@
+//! Deduplicates catalog commands by request id and dispatches them to their operations.
+//!
+//! ```text
+//! execute(envelope):
+//!     request id cached?                -> return the cached response
+//!     not bootstrapped, other command?  -> CATALOG_NOT_READY
+//!     operation::<command>::apply       -> changes records, or rejects and changes nothing
+//!     changed?                          -> revision + 1, rebuild the indexes, cache the response
+//! ```
+//!
+//! There is no clock, randomness or I/O here, so equal states and commands give equal states on every replica.
+
+use super::{alter_table, bootstrap, create_table, drop_table, put_peer, register_node, remove_peer, set_link};
+use crate::command::{Command, CommandOutput, Envelope, Response};
+use crate::limits::REQUESTS_MAX;
+use crate::record::NodeRecord;
+use crate::state::{CatalogState, Outcome};
+use std::time::Duration;
+use tidemark_base::{Error, Reason, Result};
+
+impl CatalogState {
+    /// Applies one command, at most once per request id.
+    pub(crate) fn execute(&mut self, envelope: &Envelope) -> Response {
+        // INV-31: a retry returns the original response and changes nothing.
+        if let Some((_, response)) = self.requests.iter().rev().find(|(id, _)| *id == envelope.request) {
+            return response.clone();
+        }
+        let outcome = match self.dispatch(envelope) {
+            Ok(outcome) => outcome,
+            Err(error) => {
+                return Response {
+                    revision: self.view.revision,
+                    outcome: Err(error),
+                };
+            }
+        };
+        if outcome.changed {
+            self.view.revision += 1;
+            self.view.index();
+        }
+        let response = Response {
+            revision: self.view.revision,
+            outcome: Ok(outcome.output),
+        };
+        // Retrying a command that changed nothing is harmless, so only the others are cached.
+        if outcome.changed {
+            self.requests.push_back((envelope.request, response.clone()));
+            while self.requests.len() > REQUESTS_MAX {
+                self.requests.pop_front();
+            }
+        }
+        response
+    }
+
+    fn dispatch(&mut self, envelope: &Envelope) -> Result<Outcome> {
+        let command = &envelope.command;
+        if self.view.cluster_id.is_none() && !matches!(command, Command::Bootstrap { .. } | Command::Barrier) {
+            return Err(not_ready());
+        }
+        match command {
+            Command::Bootstrap { cluster_id } => bootstrap::apply(self, cluster_id, envelope.bootstrap.as_ref()),
+            Command::RegisterNode {
+                id,
+                address,
+                zone,
+                version,
+                now_ms,
+                incarnation,
+            } => {
+                let record = NodeRecord {
+                    id: *id,
+                    address: address.clone(),
+                    zone: zone.clone(),
+                    version: version.clone(),
+                    registered_ms: *now_ms,
+                    incarnation: incarnation.clone(),
+                };
+                register_node::apply(self, record)
+            }
+            Command::CreateTable {
+                name,
+                families,
+                split_at,
+                max_future_micros,
+                if_not_exists,
+                generations,
+                ..
+            } => {
+                let request = create_table::Request {
+                    name,
+                    families,
+                    split_at,
+                    max_future_micros: *max_future_micros,
+                    if_not_exists: *if_not_exists,
+                    generations: generations.as_ref(),
+                };
+                create_table::apply(self, &request)
+            }
+            Command::AlterTable {
+                name,
+                add,
+                set,
+                drop,
+                max_future_micros,
+                generations,
+                used,
+                now_micros,
+                hlc,
+                ..
+            } => {
+                let request = alter_table::Request {
+                    name,
+                    add,
+                    set,
+                    drop,
+                    max_future_micros: *max_future_micros,
+                    generations: generations.as_ref(),
+                    used,
+                    now_micros: *now_micros,
+                    hlc: *hlc,
+                };
+                alter_table::apply(self, &request)
+            }
+            Command::DropTable { name } => drop_table::apply(self, name),
+            Command::PutPeer(record) => put_peer::apply(self, record),
+            Command::RemovePeer { name } => remove_peer::apply(self, name),
+            Command::SetLink { table, peer, change } => set_link::apply(self, table, peer, *change, envelope.now_ms),
+            Command::Barrier => Ok(Outcome::unchanged(CommandOutput::Done)),
+        }
+    }
+}
+
+fn not_ready() -> Error {
+    Error::unavailable(
+        Reason::CatalogNotReady,
+        "the cluster is not bootstrapped yet",
+        Duration::from_millis(200),
+    )
+}
