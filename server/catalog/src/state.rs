@@ -17,7 +17,7 @@ pub(crate) struct CatalogState {
     pub(crate) cluster: String,
     pub(crate) seeds: Vec<NodeId>,
     pub(crate) next_table: u64,
-    /// Responses to the latest state-changing requests, oldest first; at most [`REQUESTS_MAX`](crate::limits::REQUESTS_MAX).
+    /// Responses to the latest state-changing requests, oldest first; at most `limits::REQUESTS_MAX`.
     pub(crate) requests: VecDeque<(RequestId, Response)>,
 }
 
