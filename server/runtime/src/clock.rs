@@ -108,6 +108,11 @@ impl ClockVerdict {
         })
     }
 
+    /// The physical time of new commit timestamps, in milliseconds since the Unix epoch.
+    pub fn commit_ms(&self) -> u64 {
+        self.clock.now_ms()
+    }
+
     /// Records that the clock is correct now.
     pub fn trust(&self) {
         *self.state.lock() = (Some(ClockAnchor::now(&self.clock)), None);
