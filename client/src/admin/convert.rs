@@ -128,6 +128,7 @@ impl From<v1::LinkStatus> for LinkStatus {
             state: link.state,
             cause: link.cause,
             action: link.action,
+            warning: link.warning,
             lag_ms: outgoing.lag_ms,
             lag_exact: outgoing.lag_exact,
             backlog_records: outgoing.backlog_records,

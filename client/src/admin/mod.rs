@@ -163,6 +163,8 @@ pub struct LinkStatus {
     pub cause: String,
     /// The suggested operator action.
     pub action: String,
+    /// A problem that does not stop the link, such as an incomplete mesh, with its remedy. Empty if there is none.
+    pub warning: String,
     /// Replication lag: the age in milliseconds of the oldest local write that the peer has not applied (R23).
     pub lag_ms: u64,
     /// Whether `lag_ms` is exact. If false, it is an upper bound.

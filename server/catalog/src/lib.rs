@@ -48,7 +48,7 @@ pub use command::{Command, CommandOutput, FamilySpec, LinkChange, RequestId};
 pub use forward::CatalogForward;
 pub use leader_cache::LeaderCache;
 pub use placement::{Candidate, place, replica_count};
-pub use record::{FamilyRecord, LinkRecord, LinkState, NodeRecord, PeerRecord, TableRecord, TabletRecord};
+pub use record::{FamilyRecord, LinkRecord, LinkState, NodeRecord, PeerRecord, RolledBack, TableRecord, TabletRecord};
 pub use view::CatalogView;
 
 use tidemark_base::limits::MAX_OFFSET_MS;

@@ -105,6 +105,20 @@ pub struct LinkRecord {
     /// The table's id at the peer, known once the link is enabled. A table re-created there has another id.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
     pub peer_table: Option<TableId>,
+    /// Set for good once either side is known to have lost data that the other has seen. Such a link ships and accepts
+    /// nothing, and keeps its feed (INV-46).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rolled_back: Option<RolledBack>,
+}
+
+/// The side of a link that was rolled back, for example by restoring an old copy of its disks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RolledBack {
+    /// This region.
+    Here,
+    /// The peer.
+    Peer,
 }
 
 /// One table.

@@ -208,6 +208,7 @@ fn fields(format: OutputFormat, link: &LinkStatus) -> Vec<(&'static str, Value)>
         ("rows_quarantined", link.rows_quarantined.into()),
         ("cause", link.cause.as_str().into()),
         ("action", link.action.as_str().into()),
+        ("warning", link.warning.as_str().into()),
     ];
     if format == OutputFormat::Table {
         fields.retain(|(name, _)| !["acknowledged_through", "applied_through"].contains(name));

@@ -46,6 +46,7 @@ pub(crate) fn apply(
                 linked_at_ms: now_ms,
                 link: record.revision,
                 peer_table: None,
+                rolled_back: None,
             };
             record.links.insert(peer.to_owned(), link);
             true

@@ -184,6 +184,7 @@ fn merge_link(
         state,
         cause,
         action,
+        warning: String::new(),
         outgoing,
         incoming: merge_incoming(link, reports, duplicates, now),
         streams: if with_tablets { streams } else { Vec::new() },

@@ -222,12 +222,24 @@ pub struct LinkReport {
     pub cause: String,
     /// The operator's next step; empty if none is needed.
     pub action: String,
+    /// Problems that do not stop the link, with their remedies; empty if there are none.
+    pub warning: String,
     /// To the peer.
     pub outgoing: OutgoingReport,
     /// From the peer.
     pub incoming: IncomingTotals,
     /// Per-tablet status, if requested.
     pub streams: Vec<StreamReport>,
+}
+
+impl LinkReport {
+    /// Appends a warning.
+    pub fn warn(&mut self, warning: &str) {
+        if !self.warning.is_empty() {
+            self.warning.push_str("; ");
+        }
+        self.warning.push_str(warning);
+    }
 }
 
 #[cfg(test)]

@@ -256,6 +256,7 @@ fn wire_link(link: LinkReport) -> v1::LinkStatus {
         state: link.state.name().to_owned(),
         cause: link.cause,
         action: link.action,
+        warning: link.warning,
         outgoing: Some(v1::Outgoing {
             lag_ms: link.outgoing.lag_ms,
             backlog_records: link.outgoing.backlog_records,
