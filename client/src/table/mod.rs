@@ -328,7 +328,7 @@ impl Table {
             predicate: predicate.map(|filter| filter.to_wire()),
             on_match: on_match.to_wire(),
             on_mismatch: on_mismatch.to_wire(),
-            token: token(),
+            token: Bytes::copy_from_slice(&new_token()),
             epoch: 0,
         };
         let attempt = |target: Target| {
@@ -366,7 +366,7 @@ impl Table {
             table: self.name.to_string(),
             row: row.clone(),
             rules: rules.into_iter().map(wire_rule).collect(),
-            token: token(),
+            token: Bytes::copy_from_slice(&new_token()),
             epoch: 0,
         };
         let attempt = |target: Target| {
@@ -423,7 +423,7 @@ impl Table {
         tablet: u64,
         batch: PackedBatch,
     ) -> std::result::Result<Written, Failure> {
-        let response = write(target, &self.name, tablet, &batch).await?;
+        let response = write(target, &self.name, tablet, &batch, None).await?;
         match response.failures.into_iter().next().and_then(|failure| failure.error) {
             Some(error) => Err(Failure {
                 error: ClientError::from_wire(error),
@@ -451,6 +451,7 @@ pub(crate) async fn write(
     table: &str,
     tablet: u64,
     batch: &PackedBatch,
+    _token: Option<[u8; limits::TOKEN_BYTES]>,
 ) -> std::result::Result<v1::WriteResponse, Failure> {
     let request = v1::WriteRequest {
         table: table.to_owned(),
@@ -481,8 +482,8 @@ fn wire_rule(rule: Rule) -> v1::ReadModifyWriteRule {
 }
 
 /// Generates an idempotency token, which all attempts of one call share.
-fn token() -> Bytes {
+pub(crate) fn new_token() -> [u8; limits::TOKEN_BYTES] {
     let mut token = [0; limits::TOKEN_BYTES];
     rand::rng().fill_bytes(&mut token);
-    Bytes::copy_from_slice(&token)
+    token
 }

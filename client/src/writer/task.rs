@@ -134,7 +134,7 @@ async fn send(table: Table, batch: Batch) -> BatchResult {
         let timeout = table.shared.options.request_timeout.min(remaining);
         let response = match table.shared.target_of(region, Some(view), Some(tablet), timeout) {
             Ok(target) => {
-                let rpc = write(&target, &table.name, tablet_id, &packed);
+                let rpc = write(&target, &table.name, tablet_id, &packed, None);
                 let is_idempotent = sent.iter().all(|at| rows[*at].mutation.is_idempotent());
                 let idempotency = if is_idempotent {
                     Idempotency::Idempotent
