@@ -12,12 +12,14 @@
 //! |---|---|
 //! | [`world`] | Starts, stops and restarts regions |
 //! | [`node`] | One server process with its configuration and log |
+//! | [`fake_clock`] | Offsets the wall clock of server processes |
 //! | [`ready`] | Polling with a deadline, and a minimal HTTP client |
 //! | [`oracle`] | Records acknowledged cells and audits a scan against them |
 //! | `binaries` | Locates the workspace's binaries and rebuilds stale ones |
 //! | `skip` | Reports a test that cannot run on this machine |
 
 mod binaries;
+pub mod fake_clock;
 pub mod node;
 pub mod oracle;
 pub mod ready;

@@ -1,6 +1,7 @@
 //! Controls one `tidemarkd` process: writes its configuration, starts it, signals it and reads its log.
 
 use anyhow::{Context, Result, bail, ensure};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, waitid};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -114,6 +115,11 @@ impl NodeProcess {
         self.child.as_ref().map(Child::id)
     }
 
+    /// Adds environment variables, from the next start on.
+    pub fn add_environment(&mut self, variables: impl IntoIterator<Item = (String, String)>) {
+        self.launch.environment.extend(variables);
+    }
+
     /// Starts the process. It exits when its standard input closes, so it cannot outlive the harness.
     pub fn start(&mut self) -> Result<()> {
         ensure!(
@@ -156,11 +162,39 @@ impl NodeProcess {
     }
 
     /// Sends a signal without waiting for its effect.
-    pub fn signal(&self, signal: rustix::process::Signal) -> Result<()> {
+    pub fn signal(&self, signal: Signal) -> Result<()> {
         let pid = self.pid().context("the node is not running")?;
-        let pid = rustix::process::Pid::from_raw(i32::try_from(pid)?).context("pid 0")?;
+        let pid = Pid::from_raw(i32::try_from(pid)?).context("pid 0")?;
         rustix::process::kill_process(pid, signal)?;
         Ok(())
+    }
+
+    /// Sends SIGSTOP and waits until all threads have stopped.
+    pub fn freeze(&self) -> Result<()> {
+        self.signal(Signal::STOP)?;
+        let child = self.child.as_ref().context("the node is not running")?;
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(Pid::from_child(child)), options)?;
+        Ok(())
+    }
+
+    /// Resumes a frozen process.
+    pub fn thaw(&self) -> Result<()> {
+        self.signal(Signal::CONT)
+    }
+
+    /// Replaces the data directory with a copy of `source`. No process may be changing either.
+    pub fn restore_from(&self, source: &Path) -> Result<()> {
+        ensure!(self.child.is_none(), "node {} is running", self.spec.id);
+        if self.data_dir().exists() {
+            fs::remove_dir_all(self.data_dir())?;
+        }
+        copy_directory(source, &self.data_dir())
+    }
+
+    /// Copies the data directory to `target`, which must not exist. The process must be stopped or frozen.
+    pub fn back_up_to(&self, target: &Path) -> Result<()> {
+        copy_directory(&self.data_dir(), target)
     }
 
     /// Sends SIGTERM and waits up to `limit`. Fails unless the process exits successfully in time.
@@ -168,7 +202,7 @@ impl NodeProcess {
         if self.child.is_none() {
             return Ok(());
         }
-        self.signal(rustix::process::Signal::TERM)?;
+        self.signal(Signal::TERM)?;
         let status = self.wait_exit(limit)?;
         ensure!(
             status.success(),
@@ -224,6 +258,12 @@ impl NodeProcess {
         let all: Vec<&str> = text.lines().collect();
         all[all.len().saturating_sub(lines)..].join("\n")
     }
+}
+
+fn copy_directory(source: &Path, target: &Path) -> Result<()> {
+    let status = Command::new("cp").arg("-aT").arg(source).arg(target).status()?;
+    ensure!(status.success(), "cannot copy {}: {status}", source.display());
+    Ok(())
 }
 
 impl Drop for NodeProcess {

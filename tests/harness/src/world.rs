@@ -119,13 +119,17 @@ impl World {
     /// Starts all nodes and waits until they are ready.
     pub async fn start(options: WorldOptions) -> Result<World> {
         let mut world = World::prepare(options)?;
-        for index in 0..world.regions.len() {
-            world.regions[index].start_all()?;
-        }
-        for index in 0..world.regions.len() {
-            world.regions[index].wait_ready(Duration::from_secs(120)).await?;
-        }
+        world.start_all().await?;
         Ok(world)
+    }
+
+    /// Starts every node that is not running, and waits until all are ready.
+    pub async fn start_all(&mut self) -> Result<()> {
+        self.regions.iter_mut().try_for_each(RegionHandle::start_all)?;
+        for region in &mut self.regions {
+            region.wait_ready(Duration::from_secs(120)).await?;
+        }
+        Ok(())
     }
 
     /// Writes all configuration files without starting any process.

@@ -1,10 +1,10 @@
 //! Detects missing privileges, tools and kernel features before a run starts, and reports how to get them.
 
-use crate::fake_clock;
 use crate::host::works;
 use crate::options::{Options, Profile};
 use anyhow::{Result, bail};
 use std::path::Path;
+use tidemark_harness::fake_clock;
 
 /// A capability that the machine lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,7 +7,6 @@
 //! ```
 
 use crate::disk::Disk;
-use crate::fake_clock::{self, FakeClock};
 use crate::network::{self, Network};
 use crate::options::{Options, Profile};
 use crate::plan::{NODES, Offsets, Plan, REGIONS, Timing};
@@ -16,6 +15,7 @@ use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tidemark_harness::fake_clock::{self, FakeClock};
 use tidemark_harness::ready::http_get;
 use tidemark_harness::{Launch, NodeProcess, NodeSpec, world::binary};
 use tokio::sync::{Mutex, OwnedMutexGuard};

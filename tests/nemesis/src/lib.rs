@@ -5,7 +5,7 @@
 //! pass `tidemark-checkers`. Run it with `./x nemesis --profile P --seed S`.
 //!
 //! ```text
-//! options ─> plan ─> run ─┬─ cluster    the servers            network, wan, tun, disk, shim, fake_clock
+//! options ─> plan ─> run ─┬─ cluster    the servers            network, wan, tun, disk, shim
 //!                         ├─ operator   setup, final states    link_counts
 //!                         ├─ load       clients, history
 //!                         ├─ fault      fault injection        monitor: polls the status pages
@@ -24,7 +24,6 @@ pub mod capability;
 pub mod cluster;
 pub mod disk;
 pub mod expect;
-pub mod fake_clock;
 pub mod fault;
 pub mod host;
 pub mod link_counts;

@@ -9,9 +9,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+use tidemark_harness::fake_clock;
 use tidemark_harness::skip;
+use tidemark_nemesis::capability;
 use tidemark_nemesis::options::Options;
-use tidemark_nemesis::{capability, fake_clock};
 
 const NEMESIS: &str = env!("CARGO_BIN_EXE_tidemark-nemesis");
 /// Guards against a hang. A pass takes half a minute, and the nemesis's own timeout is shorter than this one.

@@ -16,7 +16,6 @@ pub(super) async fn connect(home: usize, addresses: &[Vec<String>]) -> Result<Cl
         .region(REGIONS[home], addresses[home].clone())
         .region(REGIONS[other], addresses[other].clone())
         .connect_timeout(Duration::from_millis(500))
-        .failover_after(Duration::from_millis(500))
         .failback_after(Duration::from_secs(2))
         .startup_timeout(Duration::from_secs(30))
         .retry(RetryPolicy {

@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// One node's fake clock.
+/// A fake clock, shared by the processes that are started with its environment.
 #[derive(Debug)]
 pub struct FakeClock {
     library: PathBuf,
