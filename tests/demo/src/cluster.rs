@@ -18,9 +18,8 @@ pub const REGIONS: [&str; 2] = ["east", "west"];
 /// Nodes per region, each in its own zone.
 pub const NODES: u64 = 3;
 
-/// How long the active region may be unresponsive before the client fails over.
-const FAILOVER_AFTER: Duration = Duration::from_millis(500);
-/// How long the preferred region must be healthy before the client fails back. Short, so that the demo shows it.
+/// How long the preferred region must be healthy before the client fails back. It only shortens the pauses between
+/// the faults; the settings that determine the measured times are the defaults.
 const FAILBACK_AFTER: Duration = Duration::from_secs(2);
 
 /// The running regions and their clients.
@@ -44,9 +43,7 @@ impl DemoCluster {
             ..WorldOptions::two(NODES)
         };
         let mut world = World::start(options).await.context("the servers did not start")?;
-        let mut builder = ClientOptions::builder()
-            .failover_after(FAILOVER_AFTER)
-            .failback_after(FAILBACK_AFTER);
+        let mut builder = ClientOptions::builder().failback_after(FAILBACK_AFTER);
         let mut region_clients = Vec::new();
         for name in REGIONS {
             let addresses = world.region(name)?.addresses();

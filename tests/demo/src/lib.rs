@@ -1,8 +1,8 @@
 //! The failover demo behind `./x demo`.
 //!
 //! Starts two regions of three servers each and writes a simulated fleet's readings through the Rust client. Kills a
-//! tablet leader, then kills and restarts a whole region. Finally compares both regions with each other and with every
-//! acknowledged write.
+//! tablet leader, then two zones of a region, then the whole region, and restarts them each time. Finally compares both
+//! regions with each other and with every acknowledged write.
 //!
 //! ```text
 //! options ─> run ─┬─ cluster  processes, clients, table setup

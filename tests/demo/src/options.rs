@@ -6,21 +6,21 @@ use std::time::Duration;
 
 const EXAMPLES: &str = "\
 Examples:
-  ./x demo                                  30 seconds of load, two failures and a report
+  ./x demo                                  30 seconds of load, three failures and a report
   ./x demo --seconds 120 --rate 2000        a longer run with more load
   ./x demo --csv sensors --json report.json also load sensor files; write the report as JSON
   ./x demo --seed 7 --keep                  different readings; keep the logs and data
 
 The last line of the report is:
-  demo: ok lost=0 equal=true leader_gap_ms=... rto_ms=... rpo_ms=... converge_ms=...
+  demo: ok lost=0 equal=true leader_gap_ms=... quorum_rto_ms=... rto_ms=... rpo_ms=... converge_ms=...
 
 The exit code is 0 only if no acknowledged write is lost and both regions are equal.";
 
-/// Run two regions of three servers under load, kill a leader and then a region, and audit the result.
+/// Run two regions of three servers under load, kill a leader, two zones and a region, and audit the result.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "tidemark-demo", version, after_help = EXAMPLES)]
 pub struct Options {
-    /// Total duration of the load, in seconds.
+    /// Minimum duration of the load, in seconds; waiting for recovery can extend it.
     #[arg(long, default_value_t = 30, value_name = "N", value_parser = clap::value_parser!(u64).range(12..=86_400))]
     pub seconds: u64,
 
@@ -58,6 +58,8 @@ pub struct Plan {
     pub steady: Duration,
     /// After the leader is killed. Its node restarts during this phase.
     pub leader_lost: Duration,
+    /// While two zones of east are down.
+    pub quorum_lost: Duration,
     /// After east is killed.
     pub region_lost: Duration,
     /// After east is restarted.
@@ -67,14 +69,15 @@ pub struct Plan {
 }
 
 impl Options {
-    /// Divides the duration: 30% steady, 25% after the leader kill, 25% without east, and 20% after its restart.
+    /// Divides the duration: 15% without a quorum, 25% after the leader kill, and 20% for each other phase.
     pub fn plan(&self) -> Plan {
         let part = |percent: u64| Duration::from_millis(self.seconds * 10 * percent);
         let leader_lost = part(25);
         Plan {
-            steady: part(30),
+            steady: part(20),
             leader_lost,
-            region_lost: part(25),
+            quorum_lost: part(15),
+            region_lost: part(20),
             region_back: part(20),
             node_pause: Duration::from_secs(3).min(leader_lost / 2),
         }
@@ -96,7 +99,7 @@ mod tests {
         for seconds in ["12", "30", "600"] {
             let options = Options::try_parse_from(["demo", "--seconds", seconds]).unwrap();
             let plan = options.plan();
-            let sum = plan.steady + plan.leader_lost + plan.region_lost + plan.region_back;
+            let sum = plan.steady + plan.leader_lost + plan.quorum_lost + plan.region_lost + plan.region_back;
             assert_eq!(sum.as_secs(), options.seconds);
             assert!(plan.node_pause < plan.leader_lost);
         }

@@ -14,10 +14,12 @@ pub struct Report {
     pub equal: bool,
     /// Longest gap between acknowledgements on any tablet before the first fault.
     pub steady_gap_ms: u64,
-    /// Maximum replication lag before east was killed, sampled twice per second.
+    /// Maximum replication lag before east lost its quorum, sampled twice per second.
     pub lag_max_ms: u64,
     /// Longest gap between acknowledgements on a tablet whose leader was killed.
     pub leader_gap_ms: u64,
+    /// Time from killing two zones of east to west's first acknowledgement, for the slowest tablet.
+    pub quorum_rto_ms: u64,
     /// Time from killing east to west's first acknowledgement, for the slowest tablet.
     pub rto_ms: u64,
     /// Age of the oldest acknowledged write that west lacked when east was killed.
@@ -107,11 +109,12 @@ impl Report {
     /// The one-line summary, printed last.
     pub fn last_line(&self) -> String {
         format!(
-            "demo: {} lost={} equal={} leader_gap_ms={} rto_ms={} rpo_ms={} converge_ms={}",
+            "demo: {} lost={} equal={} leader_gap_ms={} quorum_rto_ms={} rto_ms={} rpo_ms={} converge_ms={}",
             if self.ok { "ok" } else { "FAILED" },
             self.lost,
             self.equal,
             self.leader_gap_ms,
+            self.quorum_rto_ms,
             self.rto_ms,
             self.rpo_ms,
             self.converge_ms
@@ -166,6 +169,7 @@ impl Report {
             format!("{} ms, {} ms", self.steady_gap_ms, self.lag_max_ms),
         );
         line("leader killed: writes paused for", format!("{} ms", self.leader_gap_ms));
+        line("two zones killed: failover (RTO)", format!("{} ms", self.quorum_rto_ms));
         line("region killed: failover (RTO)", format!("{} ms", self.rto_ms));
         line(
             "region killed: unreplicated (RPO)",
@@ -219,6 +223,7 @@ mod tests {
     fn the_last_line_has_the_documented_format() {
         let mut report = Report {
             leader_gap_ms: 1,
+            quorum_rto_ms: 5,
             rto_ms: 2,
             rpo_ms: 3,
             converge_ms: 4,
@@ -228,7 +233,7 @@ mod tests {
         report.evaluate();
         assert_eq!(
             report.last_line(),
-            "demo: ok lost=0 equal=true leader_gap_ms=1 rto_ms=2 rpo_ms=3 converge_ms=4"
+            "demo: ok lost=0 equal=true leader_gap_ms=1 quorum_rto_ms=5 rto_ms=2 rpo_ms=3 converge_ms=4"
         );
     }
 

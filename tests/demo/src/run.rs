@@ -3,6 +3,7 @@
 //! ```text
 //! steady   load, probers, sensor files
 //! leader   kill -9 of a tablet leader ── leader_gap_ms: longest probe gap on its tablets
+//! quorum   kill -9 of two zones ──────── quorum_rto_ms: first probe acknowledged by west; restart and failback
 //! region   kill -9 of all of east ────── rpo_ms: immediate scan of west; rto_ms: first probe acknowledged by west
 //! restart  east restarts ─────────────── converge_ms: until both regions have all writes from before the restart
 //! audit    scan both regions and compare them with every acknowledged cell
@@ -59,6 +60,7 @@ pub async fn run(options: &Options, dir: &Path, progress: Arc<Progress>) -> Resu
         let mut run = Run::start(options, dir, progress).await?;
         run.steady(options).await?;
         run.kill_leader().await?;
+        run.kill_zones().await?;
         run.kill_region().await?;
         run.restart_region().await?;
         run.audit().await?;
@@ -204,13 +206,37 @@ impl Run {
         Ok(())
     }
 
+    /// Kills two of east's three zones under load and measures the failover, then restarts them.
+    async fn kill_zones(&mut self) -> Result<()> {
+        self.report.lag_max_ms = self.shared.lag_max_ms.load(Ordering::Relaxed);
+        self.wait_for_writes_to_east().await?;
+        self.progress.phase("killing two of the three zones in east (kill -9)");
+        let end = Instant::now() + self.plan.quorum_lost;
+        let killed_at = self.shared.at_micros();
+        // The surviving node keeps responding, but no tablet has a quorum.
+        for node in &mut self.cluster.world.region(REGIONS[EAST])?.nodes[1..] {
+            node.kill()?;
+        }
+        self.report.quorum_rto_ms = (self.wait_for_failover(killed_at).await? - killed_at).div_ceil(1_000);
+        self.progress
+            .log(&format!("failed over to west in {} ms", self.report.quorum_rto_ms));
+        tokio::time::sleep_until(end.into()).await;
+
+        self.progress.phase("restarting the two zones");
+        let returned_micros = now_micros();
+        self.cluster.world.start_all().await?;
+        // A remaining backlog would count towards the next phase's RPO.
+        self.wait_caught_up(returned_micros).await?;
+        self.wait_for_writes_to_east().await?;
+        self.progress.log("east has caught up, and the client has failed back");
+        Ok(())
+    }
+
     /// Kills all of east under load and measures RPO and RTO.
     async fn kill_region(&mut self) -> Result<()> {
+        self.wait_for_writes_to_east().await?;
         self.progress.phase("killing all nodes in east (kill -9)");
         let end = Instant::now() + self.plan.region_lost;
-        self.report.lag_max_ms = self.shared.lag_max_ms.load(Ordering::Relaxed);
-        // The measurement is meaningless unless the client is writing to east.
-        self.wait_for_writes_to_east().await?;
         let killed_at = self.shared.at_micros();
         self.cluster.world.region(REGIONS[EAST])?.kill_all()?;
         // All processes have exited, so east acknowledges nothing after this time.
@@ -230,7 +256,7 @@ impl Run {
         Ok(())
     }
 
-    /// Waits until east acknowledged the latest probe of every tablet.
+    /// Waits until east acknowledged the latest probe of every tablet. Only then can a failover be measured.
     async fn wait_for_writes_to_east(&self) -> Result<()> {
         let in_east = || async {
             let last =

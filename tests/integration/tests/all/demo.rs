@@ -6,7 +6,7 @@ use tidemark_harness::world::binary;
 use tidemark_integration::cluster::run_serially;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_demo_loses_a_leader_and_a_region_and_no_write() {
+async fn the_demo_loses_a_leader_a_quorum_and_a_region_and_no_write() {
     // This may build the demo, which must not count towards the test's deadline.
     let demo = binary("tidemark-demo").unwrap();
     run_serially(async {
@@ -34,7 +34,7 @@ async fn the_demo_loses_a_leader_and_a_region_and_no_write() {
         ensure!(run.status.success(), "{}:\n{}", run.status, output());
         let last = text.lines().last().context("the demo printed nothing")?;
         ensure!(last.starts_with("demo: ok lost=0 equal=true leader_gap_ms="), "{last}");
-        for figure in ["leader_gap_ms", "rto_ms", "rpo_ms", "converge_ms"] {
+        for figure in ["leader_gap_ms", "quorum_rto_ms", "rto_ms", "rpo_ms", "converge_ms"] {
             let value = last
                 .split(&format!(" {figure}="))
                 .nth(1)
