@@ -16,8 +16,8 @@ CARGO_CONFIG=.cargo/config.toml
 CARGO_CONFIG_HEADER="# Written by ./x so that plain cargo links the same prebuilt RocksDB."
 # For bindgen and the compression libraries.
 BUILD_PACKAGES=(clang libclang-dev g++ make pkg-config)
-# For fault injection: network namespaces, partitions, power loss and clock skew.
-NEMESIS_PACKAGES=(iproute2 iptables xfsprogs faketime util-linux procps)
+# For fault injection: network namespaces, partitions and power loss.
+NEMESIS_PACKAGES=(iproute2 iptables xfsprogs util-linux procps)
 # One build serves all tests and all mutants: TIDEMARK_MUTANT selects a mutant at run time.
 # tests/mutants passes the same arguments.
 TEST_BUILD=(--locked --workspace --features mutants)
@@ -29,7 +29,7 @@ die() { printf 'x: %s\n' "$*" >&2; exit 1; }
 help() {
     cat <<'TEXT'
 Examples:
-  ./x demo                     see two regions survive a lost leader and a lost region
+  ./x demo                     see two regions survive the loss of a leader, two zones and a region
   ./x check engine             format, lint and test one crate
   ./x test                     run the gate that CI runs
   ./x install --prefix ~/opt   install tidemarkd and tidemark
@@ -52,7 +52,8 @@ Develop
 
 Test for longer
   soak --minutes N
-           all mutants, then about N minutes of new simulation seeds, fault injection and fuzzing
+           all mutants and the region tests at full size, then about N minutes of new simulation seeds, fault
+           injection and fuzzing
   simulate [--release] [--seed S] [--seeds N] [--minutes M]
            deterministic simulation of two or three regions under faults; prints how to replay a failed seed
   nemesis --profile P [--minutes M] [--seed S] [--kills N] [--count N] [--json FILE] [--show-plan] [--without-root]
@@ -178,9 +179,9 @@ setup() {
     select_rocksdb
 }
 
-# Only root can use the fault injection tools, so other users are not asked to install them.
+# Only root can use the nemesis's tools, so other users are not asked to install them. Anyone can fake a clock.
 setup_for_faults() {
-    if [[ $EUID -eq 0 ]]; then setup "${NEMESIS_PACKAGES[@]}"; else setup; fi
+    if [[ $EUID -eq 0 ]]; then setup faketime "${NEMESIS_PACKAGES[@]}"; else setup faketime; fi
 }
 
 # rustup's minimal profile has neither rustfmt nor clippy.
@@ -314,6 +315,9 @@ run_soak() {
     build_tests
     say "all mutants"
     "$TARGET/debug/tidemark-mutants" || failed+=(mutants)
+    say "region tests at full size, with time limits; keep other load off this machine"
+    TIDEMARK_TEST_SOAK=1 cargo test "${TEST_BUILD[@]}" --test all regions:: -- --nocapture --test-threads 1 ||
+        failed+=(regions)
     say "simulation: $third min from seed $seed"
     "$TARGET/debug/tidemark-simulate" --seed "$seed" --minutes "$third" || failed+=(simulation)
     local faults=(--profile mix)

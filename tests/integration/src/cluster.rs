@@ -1,5 +1,6 @@
 //! The test fixture: running regions with one client each, and helpers that wait for replication and leadership.
 
+use crate::command::Tidemark;
 use anyhow::{Context, Result, ensure};
 use std::future::Future;
 use std::time::Duration;
@@ -17,11 +18,30 @@ pub const TIMEOUT: Duration = Duration::from_secs(120);
 /// Deadline for a whole test, excluding the wait for other tests.
 const TEST_TIMEOUT: Duration = Duration::from_secs(900);
 
-static TEST_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+static TEST_LOCK: tokio::sync::RwLock<()> = tokio::sync::RwLock::const_new(());
+
+/// Whether `./x soak` runs the tests. They then run at full size, one at a time, and check time limits.
+pub fn is_soak() -> bool {
+    std::env::var_os("TIDEMARK_TEST_SOAK").is_some()
+}
 
 /// Runs a test while no other test is running, because each starts several servers. Panics if it fails or hangs.
 pub async fn run_serially(test: impl Future<Output = Result<()>>) {
-    let _guard = TEST_LOCK.lock().await;
+    let _guard = TEST_LOCK.write().await;
+    run(test).await;
+}
+
+/// Like [`run_serially`], but beside other such tests. For tests that mostly wait and whose regions have one node, so
+/// that load cannot cause elections.
+pub async fn run_concurrently(test: impl Future<Output = Result<()>>) {
+    if is_soak() {
+        return run_serially(test).await;
+    }
+    let _guard = TEST_LOCK.read().await;
+    run(test).await;
+}
+
+async fn run(test: impl Future<Output = Result<()>>) {
     // This may rebuild the server, which must not count towards the deadline.
     if let Err(error) = tidemark_harness::world::binary("tidemarkd") {
         panic!("{error:#}");
@@ -59,7 +79,12 @@ impl TestCluster {
 
     /// Starts the regions and connects the clients.
     pub async fn start(options: WorldOptions) -> Result<TestCluster> {
-        let world = World::start(options).await?;
+        TestCluster::start_prepared(World::prepare(options)?).await
+    }
+
+    /// Like [`TestCluster::start`], for regions whose environment or data the test has prepared.
+    pub async fn start_prepared(mut world: World) -> Result<TestCluster> {
+        world.start_all().await?;
         let mut clients = Vec::new();
         for region in &world.regions {
             let options = ClientOptions::builder()
@@ -96,15 +121,27 @@ impl TestCluster {
     /// Registers each region as a peer of the other.
     pub async fn add_peers(&self) -> Result<()> {
         for (local, remote) in [(0, 1), (1, 0)] {
-            let region = &self.world.regions[remote];
-            let peer = Peer {
-                name: region.name.clone(),
-                region_id: region.id.into(),
-                addresses: region.addresses(),
-            };
-            self.clients[local].admin().add_peer(peer).await.context("peer add")?;
+            self.add_peer(local, remote, self.world.regions[remote].addresses())
+                .await?;
         }
         Ok(())
+    }
+
+    /// Tells the region `local` that its peer `remote` is at `addresses`.
+    pub async fn add_peer(&self, local: usize, remote: usize, addresses: Vec<String>) -> Result<()> {
+        let region = &self.world.regions[remote];
+        let peer = Peer {
+            name: region.name.clone(),
+            region_id: region.id.into(),
+            addresses,
+        };
+        self.clients[local].admin().add_peer(peer).await.context("peer add")?;
+        Ok(())
+    }
+
+    /// The CLI, configured with the given region's addresses.
+    pub fn cli(&self, region: usize) -> Result<Tidemark> {
+        Tidemark::new(&self.world.regions[region].addresses())
     }
 
     /// Registers the peers, creates the test table and enables replication in both directions.

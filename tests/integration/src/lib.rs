@@ -1,6 +1,6 @@
 //! Support code for end-to-end tests with real servers, the client library and the CLI.
 //!
-//! The tests are one binary (`tests/all`), so that they link once. They run one at a time, because each starts several
+//! The tests are one binary (`tests/all`), so that they link once. Most run one at a time, because each starts several
 //! servers.
 //!
 //! | Module | Responsibility |
@@ -10,6 +10,7 @@
 //! | [`load`] | Background writers that record acknowledgements |
 //! | [`scan`] | Collects a table's cells |
 //! | [`history`] | Last-writer-wins checker |
+//! | [`proxy`] | A TCP proxy that limits bandwidth and can be redirected |
 //! | [`mount`] | A small tmpfs for disk-full tests |
 //!
 //! **Must not depend on** server internals, except where a test corrupts files deliberately.
@@ -19,4 +20,5 @@ pub mod command;
 pub mod history;
 pub mod load;
 pub mod mount;
+pub mod proxy;
 pub mod scan;

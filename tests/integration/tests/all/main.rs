@@ -1,4 +1,4 @@
-//! End-to-end tests with real processes. They share one binary to link once, and run one at a time.
+//! End-to-end tests with real processes. They share one binary to link once.
 
 mod bad_input;
 mod bench;
@@ -10,6 +10,7 @@ mod disk_loss;
 mod joining;
 mod leaders;
 mod quarantine;
+mod regions;
 mod replication;
 mod restarts;
 mod sensors;

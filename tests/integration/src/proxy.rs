@@ -1,0 +1,114 @@
+//! A TCP proxy for the path from one region to another. It limits bandwidth, counts bytes and can be redirected.
+
+use anyhow::Result;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Mutex, watch};
+use tokio::task::{JoinHandle, JoinSet};
+
+/// A running proxy. Dropping it closes its connections.
+#[derive(Debug)]
+pub struct Proxy {
+    address: String,
+    target: watch::Sender<String>,
+    wire: Arc<Wire>,
+    task: JoinHandle<()>,
+}
+
+/// The path towards the target, which all connections share. Responses are not limited.
+#[derive(Debug)]
+struct Wire {
+    bytes_per_second: u32,
+    in_use: Mutex<()>,
+    bytes: AtomicU64,
+}
+
+impl Proxy {
+    /// Starts forwarding to `target`.
+    pub async fn start(target: &str, bytes_per_second: u32) -> Result<Proxy> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let (target, targets) = watch::channel(target.to_owned());
+        let wire = Arc::new(Wire {
+            bytes_per_second,
+            in_use: Mutex::new(()),
+            bytes: AtomicU64::new(0),
+        });
+        Ok(Proxy {
+            address: listener.local_addr()?.to_string(),
+            task: tokio::spawn(serve(listener, targets, wire.clone())),
+            target,
+            wire,
+        })
+    }
+
+    /// The address that the proxy listens on.
+    pub fn address(&self) -> String {
+        self.address.clone()
+    }
+
+    /// Closes all connections and forwards new ones to `target`.
+    pub fn redirect(&self, target: &str) {
+        self.target.send_replace(target.to_owned());
+    }
+
+    /// The bytes forwarded towards the target so far.
+    pub fn bytes(&self) -> u64 {
+        self.wire.bytes.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn serve(listener: TcpListener, mut targets: watch::Receiver<String>, wire: Arc<Wire>) {
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => {
+                let Ok((near, _)) = accepted else { return };
+                connections.spawn(forward(near, targets.borrow().clone(), wire.clone()));
+            }
+            Ok(()) = targets.changed() => connections.abort_all(),
+            Some(_) = connections.join_next() => {}
+        }
+    }
+}
+
+/// Forwards one connection until either end closes it.
+async fn forward(mut near: TcpStream, target: String, wire: Arc<Wire>) -> Result<()> {
+    let mut far = TcpStream::connect(target).await?;
+    near.set_nodelay(true)?;
+    far.set_nodelay(true)?;
+    let ((mut from_near, mut to_near), (mut from_far, mut to_far)) = (near.split(), far.split());
+    let requests = async {
+        let mut buffer = [0; 8 << 10];
+        loop {
+            let length = from_near.read(&mut buffer).await?;
+            if length == 0 {
+                return std::io::Result::Ok(0);
+            }
+            wire.transmit(length as u64).await;
+            to_far.write_all(&buffer[..length]).await?;
+        }
+    };
+    tokio::select! {
+        ended = requests => ended?,
+        ended = tokio::io::copy(&mut from_far, &mut to_near) => ended?,
+    };
+    Ok(())
+}
+
+impl Wire {
+    async fn transmit(&self, bytes: u64) {
+        // The lock is fair, so connections take turns.
+        let _turn = self.in_use.lock().await;
+        tokio::time::sleep(Duration::from_secs(bytes) / self.bytes_per_second).await;
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+}

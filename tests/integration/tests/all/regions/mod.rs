@@ -1,0 +1,86 @@
+//! Partial failures of a region: clients leave it, and it does not damage its peer. This module has the shared helpers.
+
+mod clocks;
+mod failover;
+mod freeze;
+mod identity;
+mod slow_link;
+mod status;
+
+use anyhow::{Result, ensure};
+use std::time::Duration;
+use tidemark_client::{ClientOptions, ClientOptionsBuilder, RowMutation, ScanRequest, Table, now_micros};
+use tidemark_harness::ready::wait_for;
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, is_soak};
+
+const EAST: usize = 0;
+const WEST: usize = 1;
+
+/// The promised time for a failover with default settings.
+const FAILOVER_LIMIT: Duration = Duration::from_secs(5);
+
+/// Default options for a client that prefers east and fails over to west.
+fn both_regions(cluster: &TestCluster) -> ClientOptionsBuilder {
+    let regions = cluster.world.regions.iter();
+    regions.fold(ClientOptions::builder(), |options, region| {
+        options.region(&region.name, region.addresses())
+    })
+}
+
+/// Prints the duration of a failover. Only a soak run, which has the machine to itself, checks it.
+fn report_failover(what: &str, took: Duration) -> Result<()> {
+    println!("{what}: failed over in {} ms", took.as_millis());
+    ensure!(
+        !is_soak() || took <= FAILOVER_LIMIT,
+        "{what}: the failover took {took:?}"
+    );
+    Ok(())
+}
+
+fn row(key: &str) -> RowMutation {
+    RowMutation::new(key).put(FAMILY, "q", now_micros(), "v")
+}
+
+/// Writes rows with separate requests, so that each is a record of the feed.
+async fn put_rows(table: &Table, prefix: &str, rows: u64) -> Result<()> {
+    for n in 0..rows {
+        table.mutate_row(row(&format!("{prefix}{n:04}"))).await?;
+    }
+    Ok(())
+}
+
+async fn expect_rows(table: &Table, prefix: &str, expected: u64) -> Result<()> {
+    let rows = table.count(ScanRequest::prefix(prefix)).await?.rows;
+    ensure!(rows == expected, "{rows} rows start with {prefix:?}, not {expected}");
+    Ok(())
+}
+
+/// Repeats a write until `region` acknowledges it.
+async fn wait_write_in(table: &Table, region: &str) -> Result<()> {
+    wait_for(&format!("{region} to acknowledge a write"), TIMEOUT, || async {
+        Ok((table.mutate_row(row("probe")).await?.region == region).then_some(()))
+    })
+    .await
+}
+
+/// Waits until a region's link is BLOCKED with a cause that contains `cause`.
+async fn wait_blocked(cluster: &TestCluster, region: usize, cause: &str) -> Result<()> {
+    let what = format!(
+        "the link of {} to be blocked by {cause:?}",
+        cluster.world.regions[region].name
+    );
+    wait_for(&what, TIMEOUT, || async {
+        let link = cluster.link(region).await?;
+        ensure!(link.state == "BLOCKED" && link.cause.contains(cause), "{link:?}");
+        Ok(Some(()))
+    })
+    .await
+}
+
+/// Fails if `replication wait` claims that the region's peer has caught up.
+async fn expect_wait_fails(cluster: &TestCluster, region: usize) -> Result<()> {
+    let wait = ["replication", "wait", TABLE, "--max-lag", "0ms", "--timeout", "1s"];
+    let output = cluster.cli(region)?.run(&wait).await?;
+    ensure!(matches!(output.code, 1 | 3), "replication wait: {output:?}");
+    Ok(())
+}
