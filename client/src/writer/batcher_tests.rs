@@ -1,14 +1,13 @@
-//! Deterministic tests of the batcher, driven by scripted and random event sequences.
+//! Deterministic tests of the batcher, driven by scripted event sequences.
 
 use super::WriterOptions;
 use super::batcher::Batcher;
+use super::task::encode;
 use crate::error::{ClientError, Delivery, Failure, Result};
-use crate::model::mutation::{RowMutation, Written};
+use crate::model::mutation::{RowMutation, family_not_found};
 use crate::options::RetryPolicy;
 use crate::rpc::routing::RoutingView;
 use crate::writer::pending::{Batch, BatchResult, Flush, FlushResult, PendingWrite};
-use bytes::Bytes;
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{ErrorKind, Reason};
@@ -21,10 +20,10 @@ struct Harness {
     batcher: Batcher,
     start: Instant,
     now_ms: u64,
-    tickets: Vec<oneshot::Receiver<Result<Written>>>,
+    tickets: Vec<oneshot::Receiver<Result<Arc<str>>>>,
 }
 
-fn view(region: usize, generation: u64, starts: &[&str]) -> Arc<RoutingView> {
+pub(super) fn view(region: usize, generation: u64, starts: &[&str]) -> Arc<RoutingView> {
     let tablet = |at: usize| v1::TabletRoute {
         tablet: at as u64 + 2,
         range: Some(v1::RowRange {
@@ -35,14 +34,24 @@ fn view(region: usize, generation: u64, starts: &[&str]) -> Arc<RoutingView> {
     };
     let wire = v1::Routing {
         tablets: (0..starts.len()).map(tablet).collect(),
+        families: vec![v1::Family {
+            name: "m".into(),
+            id: 1,
+            ..v1::Family::default()
+        }],
         ..v1::Routing::default()
     };
     Arc::new(RoutingView::new(region, generation, wire))
 }
 
-fn failure(delivery: Delivery, kind: ErrorKind) -> Failure {
+pub(super) fn failure(delivery: Delivery, kind: ErrorKind) -> Failure {
+    let reason = if kind == ErrorKind::Unavailable {
+        Reason::FailedOver
+    } else {
+        Reason::Internal
+    };
     Failure {
-        error: ClientError::new(kind, Reason::Internal, "x"),
+        error: ClientError::new(kind, reason, "x"),
         delivery,
         leader: None,
     }
@@ -88,7 +97,7 @@ impl Harness {
     /// Flushes as a caller that has seen the result of flush number `acknowledged` (0 for none).
     fn flush(&mut self, acknowledged: u64) -> oneshot::Receiver<FlushResult> {
         let (done, flushed) = oneshot::channel();
-        self.batcher.push_flush(Flush { acknowledged, done });
+        self.batcher.push_flush(Flush { acknowledged, done }, self.now());
         flushed
     }
 
@@ -98,12 +107,13 @@ impl Harness {
         self.batcher.poll(now)
     }
 
-    /// Completes a batch with one outcome per row: `+` written, `?` lost, `~` busy, `-` rejected.
+    /// Completes a batch with one outcome per row: `+` written, `?` lost, `~` busy, `!` not encoded, `-` rejected.
     fn complete_batch(&mut self, batch: Batch, outcomes: &str) {
         let outcome = |c: char| match c {
             '+' => Ok("east".into()),
             '?' => Err(failure(Delivery::Lost, ErrorKind::Unavailable)),
             '~' => Err(failure(Delivery::Responded, ErrorKind::Busy)),
+            '!' => Err(Failure::local(family_not_found("t", "n"))),
             _ => Err(failure(Delivery::Responded, ErrorKind::InvalidArgument)),
         };
         assert_eq!(batch.rows.len(), outcomes.len());
@@ -111,6 +121,7 @@ impl Harness {
             region: batch.view.region,
             tablet_id: batch.view.tablets[batch.tablet].id,
             generation: batch.view.generation,
+            token: batch.token,
             rows: batch.rows.into_iter().zip(outcomes.chars().map(outcome)).collect(),
         };
         let now = self.now();
@@ -156,7 +167,7 @@ fn full_batches_are_sent_immediately_and_others_linger() {
     harness.write("a1 b1 z1 c1 d1");
     assert_eq!(rows(&harness.poll_at(0)), ["abc"]);
     assert_eq!(
-        harness.batcher.wake_at(harness.now()),
+        harness.batcher.wake_at(),
         Some(harness.start + Duration::from_millis(5))
     );
     assert!(harness.poll_at(4).is_empty());
@@ -166,11 +177,11 @@ fn full_batches_are_sent_immediately_and_others_linger() {
 #[test]
 fn an_in_flight_row_blocks_only_its_own_later_mutations() {
     let mut harness = Harness::new();
-    harness.write("a1 a2 b1 a3 c1 d1 e1");
+    harness.write("a1 b1 a2 c1 a3 a4 d1");
     let mut first = harness.poll_at(0);
-    // The third write to `a` waits, because it did not fit in the batch with the first two.
-    assert_eq!(rows(&first), ["aab", "cde"]);
-    harness.write("a4");
+    // The fourth write to `a` waits, because it did not fit in the batch with the first three.
+    assert_eq!(rows(&first), ["aaa", "bcd"]);
+    harness.write("a5");
     assert!(harness.poll_at(10).is_empty(), "the in-flight limit is reached");
     harness.complete_batch(first.pop().unwrap(), "+++");
     assert!(harness.poll_at(20).is_empty(), "`a` is in flight");
@@ -298,208 +309,104 @@ fn a_dropped_table_fails_all_queued_writes() {
     assert!(harness.batcher.is_idle());
 }
 
-/// SplitMix64, inlined so that a seed always produces the same schedule.
-struct SplitMix(u64);
-
-impl SplitMix {
-    fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut x = self.0;
-        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((x ^ (x >> 31)) % bound as u64) as usize
-    }
-}
-
-/// The history of one row's mutations, which are numbered from 0 in submission order.
-#[derive(Debug, Default)]
-struct RowLog {
-    pushed: usize,
-    /// Mutations that were sent at least once.
-    sent: usize,
-    /// One more than the highest number that was applied.
-    written: usize,
-    in_flight: bool,
-}
-
-/// A batcher under random load, and the history that the region observed.
-struct RandomLoad {
-    batcher: Batcher,
-    rng: SplitMix,
-    rows: HashMap<Bytes, RowLog>,
-    in_flight: Vec<Batch>,
-    tickets: Vec<oneshot::Receiver<Result<Written>>>,
-    generation: u64,
-    start: Instant,
-    now_ms: u64,
-}
-
-impl RandomLoad {
-    fn new(seed: u64) -> RandomLoad {
-        let mut rng = SplitMix(seed);
-        let options = WriterOptions {
-            batch_rows: 1 + rng.below(5),
-            batch_bytes: 1 + rng.below(60),
-            linger: Duration::from_millis(rng.below(4) as u64),
-            in_flight_max: 1 + rng.below(3),
-            ..WriterOptions::default()
-        };
-        let start = Instant::now();
-        let mut load = RandomLoad {
-            batcher: Batcher::new(options, RetryPolicy::default(), 0),
-            rng,
-            rows: HashMap::new(),
-            in_flight: Vec::new(),
-            tickets: Vec::new(),
-            generation: 0,
-            start,
-            now_ms: 0,
-        };
-        load.new_view();
-        load
-    }
-
-    fn now(&self) -> Instant {
-        self.start + Duration::from_millis(self.now_ms)
-    }
-
-    fn new_view(&mut self) {
-        self.generation += 1;
-        let cuts: [&[&str]; 4] = [&[""], &["", "c"], &["", "b", "d"], &["b", "d"]];
-        let starts = cuts[self.rng.below(cuts.len())];
-        let now = self.now();
-        self.batcher.set_view(view(0, self.generation, starts), now);
-    }
-
-    fn push(&mut self) {
-        let row = Bytes::from_static([&b"a"[..], b"b", b"c", b"d"][self.rng.below(4)]);
-        let log = self.rows.entry(row.clone()).or_default();
-        let (done, ticket) = oneshot::channel();
-        let put = RowMutation::new(&row).put("m", "q", log.pushed as i64, "value");
-        log.pushed += 1;
-        let now = self.now();
-        let deadline = now + Duration::from_secs(1_000_000);
-        self.batcher.push(PendingWrite::new(put, done, None, deadline), now);
-        self.tickets.push(ticket);
-    }
-
-    fn poll(&mut self, seed: u64) {
-        let now = self.now();
-        for batch in self.batcher.poll(now) {
-            let mut within: HashMap<&Bytes, usize> = HashMap::new();
-            for pending in &batch.rows {
-                let row = pending.mutation.row();
-                let log = self.rows.get_mut(row).unwrap();
-                let number = number(pending);
-                assert!(number <= log.sent, "seed {seed}: {row:?} {number} before {}", log.sent);
-                assert!(
-                    number >= log.written,
-                    "seed {seed}: {row:?} {number} over {}",
-                    log.written
-                );
-                let before = within.insert(row, number);
-                assert!(
-                    before.is_none_or(|before| before < number),
-                    "seed {seed}: {row:?} reordered"
-                );
-                assert!(
-                    before.is_some() || !log.in_flight,
-                    "seed {seed}: {row:?} is in two batches"
-                );
-                log.in_flight = true;
-                log.sent = log.sent.max(number + 1);
-            }
-            self.in_flight.push(batch);
-        }
-    }
-
-    /// Completes a random in-flight batch, with random outcomes unless `succeed` is set.
-    fn respond(&mut self, succeed: bool) {
-        if self.in_flight.is_empty() {
-            return;
-        }
-        let batch = self.in_flight.swap_remove(self.rng.below(self.in_flight.len()));
-        let whole = self.rng.below(2) == 0;
-        let fault = self.rng.below(6);
-        let mut rows = Vec::new();
-        for pending in batch.rows {
-            let fault = if whole { fault } else { self.rng.below(6) };
-            let log = self.rows.get_mut(pending.mutation.row()).unwrap();
-            log.in_flight = false;
-            let outcome = match fault {
-                _ if succeed => Ok("east".into()),
-                0 => Err(failure(Delivery::Lost, ErrorKind::Unavailable)),
-                1 => Err(failure(Delivery::Responded, ErrorKind::Busy)),
-                2 => Err(failure(Delivery::Responded, ErrorKind::InvalidArgument)),
-                _ => Ok("east".into()),
-            };
-            if outcome.is_ok() {
-                log.written = log.written.max(number(&pending) + 1);
-            }
-            rows.push((pending, outcome));
-        }
-        let result = BatchResult {
-            region: 0,
-            tablet_id: batch.view.tablets[batch.tablet].id,
-            generation: batch.view.generation,
-            rows,
-        };
-        let now = self.now();
-        self.batcher.complete_batch(result, now, 0.5);
-    }
-}
-
-/// The mutation's number within its row, which is stored as the timestamp.
-fn number(pending: &PendingWrite) -> usize {
-    match &pending.mutation.to_wire()[0].mutation {
-        Some(v1::mutation::Mutation::Put(put)) => put.timestamp.unwrap() as usize,
-        other => panic!("expected a put, got {other:?}"),
-    }
-}
-
-#[test]
-fn per_row_order_holds_under_random_limits_and_faults() {
-    for seed in 0..2_000 {
-        let mut load = RandomLoad::new(seed);
-        for _ in 0..200 {
-            match load.rng.below(10) {
-                0..=4 => load.push(),
-                5 | 6 => load.poll(seed),
-                7 => load.respond(false),
-                8 if load.rng.below(8) == 0 => load.new_view(),
-                _ => load.now_ms += load.rng.below(30) as u64,
-            }
-        }
-        // Without further faults, every write must complete.
-        load.generation += 1;
-        let (now, whole) = (load.now(), view(0, load.generation, &["", "c"]));
-        load.batcher.set_view(whole, now);
-        for _ in 0..10_000 {
-            load.now_ms += 1_000;
-            load.poll(seed);
-            load.respond(true);
-            if load.batcher.is_idle() {
-                break;
-            }
-        }
-        assert!(load.batcher.is_idle(), "seed {seed}: a write never completed");
-        assert!(load.tickets.iter_mut().all(|ticket| ticket.try_recv().is_ok()));
-        assert!(load.rows.values().all(|log| log.sent == log.pushed), "seed {seed}");
-    }
-}
-
 #[test]
 fn overflow_from_a_full_batch_stays_ahead_of_later_writes() {
     let mut harness = Harness::new();
-    harness.write("a1 b1 c1 a2 d1");
+    harness.write("b1 c1 a1 a2 d1");
     let first = harness.poll_at(0).pop().unwrap();
     harness.write("a3 e1");
-    // That batch moves `a2` out of the queue. It must wait behind `a1` and ahead of `a3`.
-    let second = harness.poll_at(1).pop().unwrap();
-    assert_eq!(rows(std::slice::from_ref(&second)), ["de"]);
+    assert_eq!(rows(&harness.poll_at(5)), ["de"], "`a2` waits behind `a1`");
     harness.complete_batch(first, "+++");
     let values: Vec<String> = harness.poll_at(20).iter().flat_map(values).collect();
     assert_eq!(values, ["2", "3"]);
+}
+
+#[test]
+fn a_backlog_of_few_rows_gives_full_concurrent_batches_in_turn() {
+    let mut harness = Harness::new();
+    harness.write(&"a1 b1 c1 ".repeat(6));
+    for expected in [["aaa", "bbb"], ["ccc", "aaa"], ["bbb", "ccc"]] {
+        let batches = harness.poll_at(0);
+        assert_eq!(rows(&batches), expected);
+        for batch in batches {
+            harness.complete_batch(batch, "+++");
+        }
+    }
+    assert!(harness.batcher.is_idle());
+    assert_eq!(harness.batcher.wake_at(), None);
+}
+
+#[test]
+fn writes_expire_without_a_view_and_are_never_sent_late() {
+    let mut harness = Harness::new();
+    harness.batcher.set_region(1, harness.now());
+    harness.write("a1");
+    harness.now_ms = 10;
+    harness.write("a2 b1 c1");
+    assert!(harness.poll_at(10).is_empty());
+    assert_eq!(harness.batcher.wake_at(), Some(harness.start + Duration::from_secs(30)));
+    assert!(harness.poll_at(30_000).is_empty());
+    assert!(!harness.batcher.is_idle());
+    // The other deadlines pass before the next scan.
+    harness.batcher.set_view(view(1, 1, &[""]), harness.now());
+    assert!(harness.poll_at(30_010).is_empty());
+    assert_eq!(harness.results(), "----");
+}
+
+#[test]
+fn writes_keep_their_token_across_retries_regions_and_tablets() {
+    let mut harness = Harness::new();
+    harness.write("a1 c1 b1");
+    let batch = harness.poll_at(0).pop().unwrap();
+    let token = batch.token;
+    harness.complete_batch(batch, "???");
+    let batch = harness.poll_at(50).pop().unwrap();
+    assert_eq!(encode("t", &batch).request_token, Some(token));
+    harness.complete_batch(batch, "~~~");
+    harness.write("d1");
+    harness.batcher.set_region(1, harness.now());
+    harness.batcher.set_view(view(1, 1, &["", "c"]), harness.now());
+    let batches = harness.poll_at(60);
+    assert_eq!(rows(&batches), ["ab", "c", "d"], "a new write does not join a retry");
+    let kept: Vec<bool> = batches.iter().map(|batch| batch.token == token).collect();
+    assert_eq!(kept, [true, true, false]);
+}
+
+#[test]
+fn a_retry_gets_a_new_token_if_the_server_may_have_applied_only_other_rows() {
+    for (outcomes, kept) in [("+~+", false), ("?~?", false), ("?!?", true), ("+!+", true)] {
+        let mut harness = Harness::new();
+        harness.write("a1 b1 c1");
+        let batch = harness.poll_at(0).pop().unwrap();
+        let token = batch.token;
+        harness.complete_batch(batch, outcomes);
+        assert_eq!(harness.poll_at(50)[0].token == token, kept, "{outcomes}");
+    }
+}
+
+#[test]
+fn a_request_that_omits_a_row_has_no_token() {
+    let mut harness = Harness::new();
+    harness.write("a1 b1 c1");
+    let mut batch = harness.poll_at(0).pop().unwrap();
+    batch.rows[1].mutation = RowMutation::new("b").put("unknown", "q", 7, "1");
+    assert_eq!(encode("t", &batch).request_token, None);
+}
+
+#[test]
+fn a_retry_is_not_divided_by_gaps_in_the_routing() {
+    let mut harness = Harness::new();
+    harness.write("a1 c1 e1");
+    let batch = harness.poll_at(0).pop().unwrap();
+    harness.complete_batch(batch, "???");
+    // Only `c` has a tablet. A later request with `a` and `e` would span it.
+    let mut gaps = Arc::into_inner(view(0, 2, &["b", "d"])).unwrap();
+    gaps.tablets.pop();
+    harness.batcher.set_view(Arc::new(gaps), harness.now());
+    assert!(harness.poll_at(50).is_empty());
+    assert_eq!(harness.batcher.needs_view(), Some(Some(2)));
+    harness.batcher.set_view(view(0, 3, &[""]), harness.now());
+    assert_eq!(rows(&harness.poll_at(50)), ["ace"]);
 }
 
 fn values(batch: &Batch) -> Vec<String> {
@@ -539,6 +446,7 @@ fn a_stale_view_rejection_is_retried_once_with_a_newer_view() {
                 region: 0,
                 tablet_id: 2,
                 generation,
+                token: batch.token,
                 rows: batch.rows.into_iter().map(|row| (row, Err(outdated.clone()))).collect(),
             };
             let now = harness.now();

@@ -1,16 +1,20 @@
 //! The batching [`Writer`], for high-throughput ingest.
 //!
 //! ```text
-//!  write() ── waits for buffer space ──▶ inbox ──▶ batcher: one queue per tablet ──▶ concurrent write RPCs
+//!  write() ── waits for buffer space ──▶ inbox ──▶ batcher: one queue per row ─────▶ concurrent write RPCs
 //!     ▲                                              │  an in-flight row holds back its later mutations
 //!     └── ticket: one result per write ◀─────────────┘  failed writes are retried, failed over or reported
 //! ```
-//! `batcher` is a state machine without I/O. `task` owns it and sends the RPCs.
+//! `batcher`, with `rows` and `flushes`, is a state machine without I/O. `task` owns it and sends the RPCs.
 
 mod batcher;
 #[cfg(test)]
 mod batcher_tests;
+mod flushes;
 mod pending;
+#[cfg(test)]
+mod random_tests;
+mod rows;
 mod task;
 
 use crate::error::{ClientError, Result};
@@ -73,7 +77,7 @@ impl WriterOptions {
 /// Batches writes to one table. Clones are cheap and share the buffer and the ordering guarantee.
 ///
 /// **Ordering:** mutations of the same row are applied in the order of the [`write`](Self::write) calls. Different rows
-/// are independent.
+/// are independent. Consecutive mutations of a row share a batch, so batches stay full even if there are few rows.
 ///
 /// **Backpressure:** `write` waits while the buffer ([`WriterOptions::buffer_bytes_max`]) is full.
 ///
@@ -220,7 +224,7 @@ impl Writer {
 /// A future for the result of one write. Dropping it does not cancel the write.
 #[derive(Debug)]
 pub struct WriteTicket {
-    result: oneshot::Receiver<Result<Written>>,
+    result: oneshot::Receiver<Result<Arc<str>>>,
 }
 
 impl Future for WriteTicket {
@@ -228,7 +232,8 @@ impl Future for WriteTicket {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<Written>> {
         let result = ready!(Pin::new(&mut self.result).poll(cx));
-        Poll::Ready(result.unwrap_or_else(|_| Err(stopped())))
+        let region = result.unwrap_or_else(|_| Err(stopped()))?.to_string();
+        Poll::Ready(Ok(Written { region }))
     }
 }
 

@@ -1,22 +1,27 @@
 //! The inputs and outputs of the batcher: pending writes, flushes, batches and their results.
 
 use crate::error::{ClientError, Failure, Result};
-use crate::model::mutation::{RowMutation, Written};
+use crate::model::mutation::RowMutation;
 use crate::rpc::retry::RejectedView;
 use crate::rpc::routing::RoutingView;
 use std::sync::Arc;
+use tidemark_base::limits;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
+
+/// The idempotency token of a batch.
+pub(crate) type Token = [u8; limits::TOKEN_BYTES];
 
 /// A write that has not completed.
 #[derive(Debug)]
 pub(crate) struct PendingWrite {
-    /// The position in submission order.
-    pub(super) number: u64,
+    /// Identifies the write's row among the rows with incomplete writes.
+    pub(super) slot: usize,
     pub(crate) mutation: RowMutation,
-    pub(super) done: oneshot::Sender<Result<Written>>,
+    /// Receives the name of the region that acknowledged the write.
+    pub(super) done: oneshot::Sender<Result<Arc<str>>>,
     /// The write's share of the buffer, released on completion.
-    _memory: Option<OwnedSemaphorePermit>,
+    pub(super) memory: Option<OwnedSemaphorePermit>,
     pub(super) deadline: Instant,
     pub(super) flush: u64,
     pub(super) attempts: u32,
@@ -30,15 +35,15 @@ pub(crate) struct PendingWrite {
 impl PendingWrite {
     pub(crate) fn new(
         mutation: RowMutation,
-        done: oneshot::Sender<Result<Written>>,
+        done: oneshot::Sender<Result<Arc<str>>>,
         memory: Option<OwnedSemaphorePermit>,
         deadline: Instant,
     ) -> PendingWrite {
         PendingWrite {
-            number: 0,
+            slot: 0,
             mutation,
             done,
-            _memory: memory,
+            memory,
             deadline,
             flush: 0,
             attempts: 0,
@@ -72,6 +77,7 @@ pub(crate) struct Batch {
     pub(crate) view: Arc<RoutingView>,
     /// The tablet's index in the view.
     pub(crate) tablet: usize,
+    pub(crate) token: Token,
     pub(crate) rows: Vec<PendingWrite>,
 }
 
@@ -82,6 +88,8 @@ pub(crate) struct BatchResult {
     pub(crate) tablet_id: u64,
     /// The generation of the routing view that the batch used.
     pub(crate) generation: u64,
+    /// The batch's token, even if the request did not carry it.
+    pub(crate) token: Token,
     /// Each write with the name of the region that acknowledged it, or its failure.
     pub(crate) rows: Vec<(PendingWrite, std::result::Result<Arc<str>, Failure>)>,
 }

@@ -6,10 +6,10 @@ use crate::error::{ClientError, Delivery, Failure};
 use crate::rpc::retry::{Idempotency, jitter};
 use crate::rpc::routing::RoutingView;
 use crate::table::{Table, encode_failure, write};
-use crate::writer::pending::{Batch, BatchResult, PendingWrite};
+use crate::writer::pending::{Batch, BatchResult, PendingWrite, Token};
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{BatchBuilder, ErrorKind};
+use tidemark_base::{BatchBuilder, ErrorKind, PackedBatch};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -29,10 +29,14 @@ pub(super) async fn run(table: Table, options: WriterOptions, mut inbox: mpsc::R
     let mut lookups: JoinSet<std::result::Result<Arc<RoutingView>, Failure>> = JoinSet::new();
     let mut messages = Vec::new();
     let mut open = true;
+    let mut timer = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
     loop {
         let now = Instant::now();
-        if current_region() != batcher.region() {
-            batcher.set_region(current_region(), now);
+        let current = current_region();
+        if current != batcher.region() {
+            batcher.set_region(current, now);
+            // Cancel the old region's lookup: it may hang, and its result says nothing about the new region.
+            lookups = JoinSet::new();
         }
         for batch in batcher.poll(now) {
             sends.spawn(send(table.clone(), batch));
@@ -43,12 +47,16 @@ pub(super) async fn run(table: Table, options: WriterOptions, mut inbox: mpsc::R
         if !open && batcher.is_idle() {
             return;
         }
-        let wake_at = batcher.wake_at(now);
+        let wake_at = batcher.wake_at();
+        if let Some(at) = wake_at.filter(|at| *at != timer.deadline()) {
+            timer.as_mut().reset(at);
+        }
         tokio::select! {
             count = inbox.recv_many(&mut messages, MESSAGES_MAX), if open => {
                 open = count > 0;
+                let now = Instant::now();
                 for message in messages.drain(..) {
-                    handle_message(&mut batcher, &mut inbox, message);
+                    handle_message(&mut batcher, &mut inbox, message, now);
                 }
             }
             Some(result) = sends.join_next() => {
@@ -72,26 +80,19 @@ pub(super) async fn run(table: Table, options: WriterOptions, mut inbox: mpsc::R
                     return;
                 }
             }
-            () = sleep_until(wake_at) => {}
+            () = &mut timer, if wake_at.is_some() => {}
         }
     }
 }
 
-fn handle_message(batcher: &mut Batcher, inbox: &mut mpsc::Receiver<Message>, message: Message) {
+fn handle_message(batcher: &mut Batcher, inbox: &mut mpsc::Receiver<Message>, message: Message, now: Instant) {
     match message {
-        Message::Write(pending) => batcher.push(pending, Instant::now()),
-        Message::Flush(flush) => batcher.push_flush(flush),
+        Message::Write(pending) => batcher.push(pending, now),
+        Message::Flush(flush) => batcher.push_flush(flush, now),
         Message::Close(flush) => {
             inbox.close();
-            batcher.push_flush(flush);
+            batcher.push_flush(flush, now);
         }
-    }
-}
-
-async fn sleep_until(moment: Option<Instant>) {
-    match moment {
-        Some(moment) => tokio::time::sleep_until(moment).await,
-        None => std::future::pending().await,
     }
 }
 
@@ -112,29 +113,61 @@ async fn lookup_routing(
     found
 }
 
-/// Encodes and sends one batch, and maps the response to per-row outcomes.
-async fn send(table: Table, batch: Batch) -> BatchResult {
-    let Batch { view, tablet, rows } = batch;
-    let (region, generation, tablet_id) = (view.region, view.generation, view.tablets[tablet].id);
+/// A batch in its wire format.
+pub(super) struct Encoded {
+    /// `None` if no row could be encoded.
+    packed: Option<PackedBatch>,
+    /// The indexes of the rows in `packed`.
+    sent: Vec<usize>,
+    /// For each row of the batch, why it could not be encoded.
+    outcomes: Vec<Option<Failure>>,
+    /// The token to send. `None` if a row is missing, because a server would skip that row's retry.
+    pub(super) request_token: Option<Token>,
+}
+
+pub(super) fn encode(table: &str, batch: &Batch) -> Encoded {
     let mut builder = BatchBuilder::default();
-    let mut outcomes: Vec<Option<Failure>> = Vec::with_capacity(rows.len());
-    let mut sent = Vec::with_capacity(rows.len());
-    for (at, pending) in rows.iter().enumerate() {
-        let encoded = pending.mutation.encode(&view.family_ids, &mut builder);
+    let mut outcomes = Vec::with_capacity(batch.rows.len());
+    let mut sent = Vec::with_capacity(batch.rows.len());
+    for (at, pending) in batch.rows.iter().enumerate() {
+        let encoded = pending.mutation.encode(&batch.view.family_ids, &mut builder);
         if encoded.is_ok() {
             sent.push(at);
         }
-        outcomes.push(encoded.err().map(|error| encode_failure(&table.name, error)));
+        outcomes.push(encoded.err().map(|error| encode_failure(table, error)));
     }
+    Encoded {
+        packed: builder.finish(),
+        request_token: (sent.len() == batch.rows.len()).then_some(batch.token),
+        sent,
+        outcomes,
+    }
+}
+
+/// Encodes and sends one batch, and maps the response to per-row outcomes.
+async fn send(table: Table, batch: Batch) -> BatchResult {
+    let Encoded {
+        packed,
+        sent,
+        mut outcomes,
+        request_token,
+    } = encode(&table.name, &batch);
+    let Batch {
+        view,
+        tablet,
+        token,
+        rows,
+    } = batch;
+    let (region, generation, tablet_id) = (view.region, view.generation, view.tablets[tablet].id);
     let name = table.shared.regions[region].name.clone();
-    if let Some(packed) = builder.finish() {
+    if let Some(packed) = packed {
         // The request may run until the latest deadline of its rows.
         let last = rows.iter().map(|pending| pending.deadline).max();
         let remaining = last.map_or(Duration::ZERO, |last| last.saturating_duration_since(Instant::now()));
         let timeout = table.shared.options.request_timeout.min(remaining);
         let response = match table.shared.target_of(region, Some(view), Some(tablet), timeout) {
             Ok(target) => {
-                let rpc = write(&target, &table.name, tablet_id, &packed, None);
+                let rpc = write(&target, &table.name, tablet_id, &packed, request_token);
                 let is_idempotent = sent.iter().all(|at| rows[*at].mutation.is_idempotent());
                 let idempotency = if is_idempotent {
                     Idempotency::Idempotent
@@ -170,6 +203,7 @@ async fn send(table: Table, batch: Batch) -> BatchResult {
         region,
         tablet_id,
         generation,
+        token,
         rows: rows.into_iter().zip(outcomes).map(outcome).collect(),
     }
 }
