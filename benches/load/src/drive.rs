@@ -11,11 +11,13 @@
 use crate::latency::Latencies;
 use crate::schedule::{Pacer, Rate, Schedule};
 use anyhow::{Result, bail};
+use futures::future::BoxFuture;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tidemark_client::ClientError;
+use tokio::task::JoinSet;
 
 /// How long overdue ops may still be sent after the time limit.
 const GRACE: Duration = Duration::from_secs(10);
@@ -37,7 +39,10 @@ pub struct OpResult {
     pub wrong: bool,
 }
 
-/// One client, which runs its ops sequentially.
+/// Resolves when the cluster has acknowledged an op.
+pub type Acknowledgement = BoxFuture<'static, std::result::Result<(), ClientError>>;
+
+/// One client, which starts its ops sequentially.
 pub trait Worker: Send + 'static {
     /// False when it has nothing left to do.
     fn has_more(&self) -> bool {
@@ -46,6 +51,12 @@ pub trait Worker: Send + 'static {
 
     /// Runs the next op.
     fn run(&mut self) -> impl Future<Output = std::result::Result<OpResult, ClientError>> + Send;
+
+    /// If the last `run` only queued its op, the op's acknowledgement. The next op does not wait for it, but the op's
+    /// latency and the run's duration include it. The worker must bound the number of queued ops.
+    fn take_acknowledgement(&mut self) -> Option<Acknowledgement> {
+        None
+    }
 }
 
 /// The rate and the limits of a run.
@@ -113,6 +124,26 @@ struct Tally {
     wrong: u64,
 }
 
+/// An op's result and latency.
+type Outcome = (std::result::Result<OpResult, ClientError>, Duration);
+
+impl Tally {
+    fn add(&mut self, (result, latency): Outcome) {
+        match result {
+            Ok(done) => {
+                self.kinds[done.kind].record(latency);
+                self.rows += done.rows;
+                self.samples += done.samples;
+                self.wrong += u64::from(done.wrong);
+            }
+            Err(error) => {
+                self.errors += 1;
+                self.first_error.get_or_insert(error);
+            }
+        }
+    }
+}
+
 /// Runs each worker in its own task. `name` labels the progress lines, and `kinds` names the kinds of ops.
 pub async fn drive<W: Worker>(
     name: &'static str,
@@ -148,14 +179,13 @@ pub async fn drive<W: Worker>(
     let progress = tokio::spawn(print_progress(run.clone(), name));
     let mut tallies = Vec::new();
     for task in tasks {
-        tallies.push(task.await?);
+        tallies.push(task.await??);
     }
-    run.stopped.store(true, Ordering::Relaxed);
     progress.abort();
     let mut measured = sum(kinds, tallies);
     measured.elapsed = started.elapsed();
     if schedule.is_some() {
-        // With a fixed rate, the number of ops that were due is known.
+        // With a fixed rate, the number of ops that were due is known. If the workers ran out of ops, none is unsent.
         let due = schedule.map_or(0, |s| s.due_by(Instant::now())).min(ops_max);
         let sent = run.next.load(Ordering::Relaxed).min(ops_max);
         measured.unsent = if run.has_ended() { due - sent.min(due) } else { 0 };
@@ -180,6 +210,20 @@ fn op_limit(limits: RunLimits) -> Result<u64> {
 impl Run {
     fn has_ended(&self) -> bool {
         self.stopped.load(Ordering::Relaxed) || self.end.is_some_and(|end| Instant::now() >= end)
+    }
+
+    /// Counts an op that has just completed.
+    fn complete(&self, result: std::result::Result<OpResult, ClientError>, due: Instant) -> Outcome {
+        if let Ok(done) = &result {
+            self.done.fetch_add(1, Ordering::Relaxed);
+            self.samples.fetch_add(done.samples, Ordering::Relaxed);
+        } else {
+            let failed = self.errors.fetch_add(1, Ordering::Relaxed) + 1;
+            if failed >= INITIAL_FAILURES_MAX && self.done.load(Ordering::Relaxed) == 0 {
+                self.stopped.store(true, Ordering::Relaxed);
+            }
+        }
+        (result, due.elapsed())
     }
 
     /// Waits until the next op is due and returns its due time; `None` if the run is over.
@@ -214,35 +258,32 @@ async fn work<W: Worker>(
     mut worker: W,
     kinds: usize,
     permits: Option<Arc<tokio::sync::Semaphore>>,
-) -> Tally {
+) -> Result<Tally> {
     let mut tally = Tally {
         kinds: vec![Latencies::default(); kinds],
         ..Tally::default()
     };
+    let mut queued = JoinSet::new();
     while worker.has_more() && !run.has_ended() {
         let Some(due) = run.next_due(permits.as_deref()).await else {
             break;
         };
-        match worker.run().await {
-            Ok(done) => {
-                tally.kinds[done.kind].record(due.elapsed());
-                tally.rows += done.rows;
-                tally.samples += done.samples;
-                tally.wrong += u64::from(done.wrong);
-                run.done.fetch_add(1, Ordering::Relaxed);
-                run.samples.fetch_add(done.samples, Ordering::Relaxed);
+        let result = worker.run().await;
+        match (result, worker.take_acknowledgement()) {
+            (Ok(done), Some(acknowledged)) => {
+                let run = run.clone();
+                queued.spawn(async move { run.complete(acknowledged.await.map(|()| done), due) });
             }
-            Err(error) => {
-                tally.errors += 1;
-                tally.first_error.get_or_insert(error);
-                let failed = run.errors.fetch_add(1, Ordering::Relaxed) + 1;
-                if failed >= INITIAL_FAILURES_MAX && run.done.load(Ordering::Relaxed) == 0 {
-                    run.stopped.store(true, Ordering::Relaxed);
-                }
-            }
+            (result, _) => tally.add(run.complete(result, due)),
+        }
+        while let Some(outcome) = queued.try_join_next() {
+            tally.add(outcome?);
         }
     }
-    tally
+    while let Some(outcome) = queued.join_next().await {
+        tally.add(outcome?);
+    }
+    Ok(tally)
 }
 
 fn sum(kinds: &[&'static str], tallies: Vec<Tally>) -> Measured {
@@ -349,6 +390,41 @@ mod tests {
         assert!(closed.all().summary().p90 < 200.0, "{:?}", closed.all().summary());
         assert!(closed.all().summary().max >= 400.0);
         assert_eq!((open.samples, open.rows, open.unsent), (5_000, 500, 0));
+    }
+
+    #[tokio::test]
+    async fn workers_that_run_out_of_ops_leave_none_unsent() {
+        // Hundreds of further ops fall due while the last one stalls.
+        let limits = limits(Rate::PerSecond(1_000.0), u64::MAX);
+        let done = drive("few", &["op"], vec![stalls(50)], limits).await.unwrap();
+        assert_eq!((done.all().count(), done.unsent), (50, 0));
+    }
+
+    /// A worker whose ops are acknowledged only once all of them are queued.
+    struct Queues(Arc<tokio::sync::Barrier>);
+
+    impl Worker for Queues {
+        async fn run(&mut self) -> std::result::Result<OpResult, ClientError> {
+            Ok(OpResult::default())
+        }
+
+        fn take_acknowledgement(&mut self) -> Option<Acknowledgement> {
+            let barrier = self.0.clone();
+            Some(Box::pin(async move {
+                barrier.wait().await;
+                tokio::time::sleep(Duration::from_millis(50)).await;
+                Ok(())
+            }))
+        }
+    }
+
+    #[tokio::test]
+    async fn queued_ops_overlap_and_count_until_acknowledged() {
+        let worker = Queues(Arc::new(tokio::sync::Barrier::new(5)));
+        let done = drive("queued", &["op"], vec![worker], limits(Rate::Max, 5));
+        let done = done.await.unwrap();
+        assert_eq!(done.all().count(), 5);
+        assert!(done.all().summary().p50 >= 49.0 && done.elapsed >= Duration::from_millis(50));
     }
 
     #[tokio::test]

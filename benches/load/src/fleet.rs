@@ -107,7 +107,8 @@ impl Fleet {
             fleet: self.clone(),
             first,
             end,
-            device: first,
+            step: 1,
+            position: first,
             point: 0,
             levels: levels.cycle().take((end - first) as usize * metrics).collect(),
             values: vec![0.0; metrics],
@@ -120,6 +121,17 @@ impl Fleet {
         (0..parts).map(|n| self.part(bound(n), bound(n + 1))).collect()
     }
 
+    /// Divides the fleet evenly into `parts` sets. Each visits its devices in an order that is spread over all tablets,
+    /// like the messages of a broker.
+    pub fn mixed_parts(&self, parts: u64) -> Vec<Generator> {
+        // Steps of the golden ratio spread any run of positions evenly. A coprime step reaches every device once.
+        let golden = (self.devices as f64 * 0.618_034) as u64;
+        let coprime = (golden..self.devices).find(|step| gcd(*step, self.devices) == 1);
+        let step = coprime.unwrap_or(1);
+        let parts = self.parts(parts).into_iter();
+        parts.map(|part| Generator { step, ..part }).collect()
+    }
+
     /// Split keys for `tablets` tablets of equal size.
     pub fn splits(&self, tablets: u64) -> Vec<Vec<u8>> {
         let first = (1..tablets).map(|n| self.devices * n / tablets);
@@ -127,6 +139,10 @@ impl Fleet {
         splits.dedup();
         splits
     }
+}
+
+fn gcd(a: u64, b: u64) -> u64 {
+    if b == 0 { a } else { gcd(b, a % b) }
 }
 
 /// A device's row key.
@@ -145,14 +161,16 @@ pub struct Point<'a> {
     pub values: &'a [f64],
 }
 
-/// Generates the points of a range of devices: point 0 of every device, then point 1, and so on. It keeps four bytes of
+/// Generates the points of a set of devices: point 0 of every device, then point 1, and so on. It keeps four bytes of
 /// state per device and metric.
 #[derive(Debug)]
 pub struct Generator {
     fleet: Fleet,
+    /// The range of positions. Position `n` is device `n * step`, modulo the size of the fleet.
     first: u64,
     end: u64,
-    device: u64,
+    step: u64,
+    position: u64,
     point: u64,
     levels: Vec<i32>,
     values: Vec<f64>,
@@ -162,7 +180,7 @@ impl Generator {
     /// Number of points remaining.
     pub fn left(&self) -> u64 {
         let devices = self.end - self.first;
-        (self.fleet.points - self.point) * devices - (self.device - self.first)
+        (self.fleet.points - self.point) * devices - (self.position - self.first)
     }
 
     /// The next point, or `None` after the last.
@@ -170,15 +188,16 @@ impl Generator {
         if self.left() == 0 {
             return None;
         }
-        let (device, point) = (self.device, self.point);
-        self.device += 1;
-        if self.device == self.end {
-            self.device = self.first;
+        let (position, point) = (self.position, self.point);
+        let device = position * self.step % self.fleet.devices;
+        self.position += 1;
+        if self.position == self.end {
+            self.position = self.first;
             self.point += 1;
         }
         let mut rng = SplitMix64::at(&[self.fleet.seed, device, point]);
         let jitter = rng.below(self.fleet.jitter_ms + 1) as i64 * 1_000;
-        let at = (device - self.first) as usize * self.values.len();
+        let at = (position - self.first) as usize * self.values.len();
         let levels = &mut self.levels[at..at + self.values.len()];
         let mut bits = 0;
         for (m, (level, value)) in levels.iter_mut().zip(&mut self.values).enumerate() {
@@ -222,11 +241,25 @@ mod tests {
         let cut = sorted(fleet.parts(3).into_iter().flat_map(all).collect());
         assert_eq!(whole.len() as u64 * fleet.metrics, fleet.samples());
         assert_eq!(whole, cut);
+        assert_eq!(whole, sorted(fleet.mixed_parts(3).into_iter().flat_map(all).collect()));
         let other = Fleet {
             seed: 2,
             ..fleet.clone()
         };
         assert_ne!(whole, sorted(all(other.part(0, 10))));
+    }
+
+    #[test]
+    fn a_mixed_part_touches_every_tablet_in_every_batch() {
+        for devices in [100, 1_000, 1_000_000] {
+            for mut part in Fleet::of(devices, 100).mixed_parts(8) {
+                let mut rows_by_tablet = [0; 4];
+                for _ in 0..1_000 {
+                    rows_by_tablet[(part.point().unwrap().device * 4 / devices) as usize] += 1;
+                }
+                assert!(rows_by_tablet.iter().all(|rows| *rows > 100), "{rows_by_tablet:?}");
+            }
+        }
     }
 
     /// Golden test: benchmark results stay comparable only while the readings do not change.

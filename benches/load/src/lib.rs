@@ -15,7 +15,8 @@
 //!
 //! **Open loop.** With a fixed rate, op n is due at `start + n / rate` and its latency counts from then, so time spent
 //! queued behind a slow op is measured (no coordinated omission). With `--rate max` each client sends its next op when
-//! the previous one completes. That measures throughput, and its latencies are service times only.
+//! the previous one completes. That measures throughput, and its latencies are service times only. A `Writer` accepts
+//! ops until its buffer is full, so its latencies include the time in the buffer.
 //!
 //! | module | contents |
 //! |---|---|

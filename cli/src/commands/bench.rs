@@ -12,11 +12,12 @@ use tidemark_client::ClientError;
 ///
 /// With a numeric --rate the load is open-loop: each operation has a scheduled start time, and its latency is measured
 /// from that time. With --rate max the load is closed-loop: each client sends its next operation when the previous one
-/// completes. Progress goes to stderr.
+/// completes or, with a Writer, has been queued. Progress goes to stderr.
 #[derive(Debug, Args)]
 #[command(before_help = "\
 Examples:
   tidemark bench ingest --fresh --devices 2000 --points 100
+  tidemark bench ingest --fresh --layout series --api both --devices 1000 --seconds 10
   tidemark bench latest --devices 2000 --points 100 --rate 5000 --seconds 30
   tidemark bench ycsb --mix a --server-pids $(pidof -s tidemarkd) --json a.json")]
 pub(crate) struct Bench {

@@ -1,20 +1,20 @@
 //! The `ingest` workload: writes a fleet's readings in batches of points.
 //!
-//! Like a real collector, each client owns a range of adjacent devices and writes their points in time order. An op is
-//! one batch, and its latency is that of the slowest row.
+//! Like a consumer of a message broker, each client owns devices from all over the key range and writes their points in
+//! time order. An op is one batch, and its latency lasts until its slowest row is acknowledged.
 
 use super::{Load, Target, metered, options_of};
-use crate::drive::{OpResult, RunLimits, Worker};
+use crate::drive::{Acknowledgement, OpResult, RunLimits, Worker};
 use crate::fleet::{self, Fleet, Generator, Point};
 use crate::report::{Report, round};
 use crate::schedule::Rate;
 use crate::table::{self, FAMILY, Layout};
-use anyhow::Result;
-use clap::Args;
+use anyhow::{Result, ensure};
+use clap::{Args, ValueEnum};
 use serde::Serialize;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tidemark_client::{ClientError, RowMutation, Table, Writer, WriterOptions};
+use std::time::Instant;
+use tidemark_client::{ClientError, RowMutation, Table, WriteTicket, Writer, WriterOptions};
 
 const CLIENTS: u64 = 8;
 /// Samples generated before a run to measure the generator's own cost.
@@ -44,14 +44,48 @@ pub struct Ingest {
     /// Points per batch
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..=65_536))]
     pub batch: u64,
-    /// Let the client's buffered writer form the batches from single points
-    #[arg(long)]
-    pub writer: bool,
+    /// The client API to write with
+    #[arg(long, value_enum, default_value_t = Api::Writer)]
+    pub api: Api,
+}
+
+/// The client API that sends the rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum Api {
+    /// One Writer with default options, shared by all clients and never flushed
+    Writer,
+    /// One mutate_rows call per batch
+    MutateRows,
+    /// mutate-rows, then writer, each on a new table; reports the ratio of their rates. Requires --fresh
+    Both,
 }
 
 impl Ingest {
     pub(super) async fn run(&self, target: &Target) -> Result<Report> {
         self.fleet.check()?;
+        if self.api != Api::Both {
+            return self.measure(target, self.api).await;
+        }
+        ensure!(self.fresh, "--api both drops the table before each run: pass --fresh");
+        let baseline = self.measure(target, Api::MutateRows).await?;
+        let mut report = self.measure(target, Api::Writer).await?;
+        report.figure("mutate_rows_samples_per_s", round(baseline.samples_per_s, 0));
+        if let Some(micros) = baseline.cpu_us_per_sample {
+            report.figure("mutate_rows_cpu_us_per_sample", round(micros, 3));
+        }
+        if report.samples > 0 {
+            let ratio = baseline.samples_per_s / report.samples_per_s;
+            report.figure("mutate_rows_to_writer_ratio", round(ratio, 2));
+        }
+        report.errors += baseline.errors;
+        report.unsent += baseline.unsent;
+        report.first_error = baseline.first_error.or(report.first_error);
+        report.note("errors and unsent cover both runs; other figures without the prefix mutate_rows are the Writer's");
+        Ok(report)
+    }
+
+    async fn measure(&self, target: &Target, api: Api) -> Result<Report> {
         let table = table::create(
             &target.client,
             &self.table,
@@ -65,7 +99,7 @@ impl Ingest {
             target,
             "ingest",
             &["batch"],
-            self.workers(&table),
+            self.workers(&table, api),
             self.limits(),
             options_of(self),
         )
@@ -81,10 +115,19 @@ impl Ingest {
     }
 
     /// One worker per client, each with its own devices.
-    pub(super) fn workers(&self, table: &Table) -> Vec<Collector> {
+    pub(super) fn workers(&self, table: &Table, api: Api) -> Vec<Collector> {
         let clients = self.load.clients.unwrap_or(CLIENTS).min(self.fleet.devices);
-        let parts = self.fleet.parts(clients).into_iter();
-        parts.map(|part| Collector::new(table, part, self)).collect()
+        let writer = (api == Api::Writer).then(|| table.writer(WriterOptions::default()));
+        let collector = |part| Collector {
+            path: match &writer {
+                Some(writer) => WritePath::Writer(writer.clone(), Vec::new()),
+                None => WritePath::Batches(table.clone(), Vec::new()),
+            },
+            part,
+            names: self.fleet.metric_names().into(),
+            batch: self.batch as usize,
+        };
+        self.fleet.mixed_parts(clients).into_iter().map(collector).collect()
     }
 
     /// Converts the rate from samples to batches.
@@ -97,7 +140,7 @@ impl Ingest {
     }
 }
 
-/// Writes the readings of a range of devices.
+/// Writes the readings of a set of devices.
 pub(super) struct Collector {
     path: WritePath,
     part: Generator,
@@ -105,34 +148,13 @@ pub(super) struct Collector {
     batch: usize,
 }
 
-/// The client API that sends the rows.
+/// A client API, with the rows or the tickets of the current op.
 enum WritePath {
     Batches(Table, Vec<RowMutation>),
-    Writer(Writer),
+    Writer(Writer, Vec<WriteTicket>),
 }
 
 impl Collector {
-    fn new(table: &Table, part: Generator, ingest: &Ingest) -> Collector {
-        let batch = ingest.batch as usize;
-        let options = WriterOptions {
-            // End a batch by row count only.
-            batch_bytes: usize::MAX,
-            batch_rows: batch,
-            linger: Duration::from_secs(1),
-            ..WriterOptions::default()
-        };
-        let path = match ingest.writer {
-            true => WritePath::Writer(table.writer(options)),
-            false => WritePath::Batches(table.clone(), Vec::with_capacity(batch)),
-        };
-        Collector {
-            path,
-            part,
-            names: ingest.fleet.metric_names().into(),
-            batch,
-        }
-    }
-
     /// The next point as a mutation.
     fn point(&mut self) -> Option<RowMutation> {
         self.part.point().map(|point| mutation(&point, &self.names))
@@ -162,20 +184,30 @@ impl Worker for Collector {
             done.samples += mutation.len() as u64;
             match &mut self.path {
                 WritePath::Batches(_, rows) => rows.push(mutation),
-                // Drop the per-row result: `flush` returns the batch's first error, which is enough to count it as
-                // failed.
-                WritePath::Writer(writer) => drop(writer.write(mutation).await?),
+                WritePath::Writer(writer, tickets) => tickets.push(writer.write(mutation).await?),
             }
         }
-        match &mut self.path {
-            WritePath::Batches(table, rows) => {
-                let written = table.mutate_rows(rows).await;
-                rows.clear();
-                written?;
-            }
-            WritePath::Writer(writer) => writer.flush().await?,
+        if let WritePath::Batches(table, rows) = &mut self.path {
+            let written = table.mutate_rows(rows).await;
+            rows.clear();
+            written?;
         }
         Ok(done)
+    }
+
+    fn take_acknowledgement(&mut self) -> Option<Acknowledgement> {
+        let WritePath::Writer(_, tickets) = &mut self.path else {
+            return None;
+        };
+        let tickets = std::mem::replace(tickets, Vec::with_capacity(self.batch));
+        Some(Box::pin(async move {
+            let mut result = Ok(());
+            // Later writes tend to complete last, so this order needs the fewest wakeups.
+            for ticket in tickets.into_iter().rev() {
+                result = ticket.await.and(result);
+            }
+            result
+        }))
     }
 }
 

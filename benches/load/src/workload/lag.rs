@@ -7,7 +7,7 @@
 //! A probe's latency runs from its due time to the first read that sees it, and includes the commit in the first
 //! region. It overestimates the lag by about one read. The tool adds no network delay; shape the link externally.
 
-use super::ingest::Ingest;
+use super::ingest::{Api, Ingest};
 use super::{Load, Target, metered, options_of};
 use crate::drive::{OpResult, RunLimits, Worker, drive};
 use crate::fleet::Fleet;
@@ -78,7 +78,12 @@ impl Lag {
             seconds_max: Some(seconds),
         };
         let ingest = self.ingest();
-        let load = drive("lag load", &["batch"], ingest.workers(&table), ingest.limits());
+        let load = drive(
+            "lag load",
+            &["batch"],
+            ingest.workers(&table, ingest.api),
+            ingest.limits(),
+        );
         let probes = metered(target, "lag", &["seen"], probers.collect(), limits, options_of(self));
         let (load, probes) = tokio::join!(load, probes);
         let (load, (mut report, _)) = (load?, probes?);
@@ -111,7 +116,7 @@ impl Lag {
             layout: self.layout,
             tablets: self.tablets,
             batch: self.batch,
-            writer: false,
+            api: Api::MutateRows,
         }
     }
 

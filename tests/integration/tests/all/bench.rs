@@ -31,7 +31,15 @@ async fn ingested_data_is_read_back_completely() {
             .context("the node is not running")?
             .to_string();
         let loading = ["--batch", "100", "--clients", "3", "--fresh", "--server-pids", &pid];
-        let loaded = report(&tidemark, &[&["ingest"], &FLEET[..], &loading[..]].concat()).await?;
+        let ingest = [&["ingest"], &FLEET[..], &loading[..]].concat();
+        let batched = report(&tidemark, &[&ingest[..], &["--api", "mutate-rows"]].concat()).await?;
+        ensure!(batched["samples"] == 24_000, "{batched}");
+        let both = report(&tidemark, &[&ingest[..], &["--api", "both"]].concat()).await?;
+        ensure!(
+            both["samples"] == 24_000 && both["mutate_rows_to_writer_ratio"].is_number(),
+            "{both}"
+        );
+        let loaded = report(&tidemark, &ingest).await?;
         ensure!(
             loaded["samples"] == 24_000 && loaded["rows_per_s"].as_u64() > Some(0),
             "{loaded}"
