@@ -63,74 +63,59 @@ impl Clock for SystemClock {
     }
 }
 
-/// A pair of wall and monotonic readings, taken when the wall clock was known to be correct. The monotonic clock cannot
-/// be set, so comparing against the anchor reveals later wall clock jumps.
-#[derive(Debug, Clone, Copy)]
+/// A wall time tied to a monotonic reading. The monotonic clock cannot be set, so the anchor tells what the wall clock
+/// should read later, and reveals its jumps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClockAnchor {
-    wall_ms: u64,
-    monotonic: Duration,
+    /// The wall time at monotonic zero.
+    origin_micros: i64,
 }
 
 impl ClockAnchor {
     /// Anchors `clock` at its current readings.
     pub fn now(clock: &SharedClock) -> ClockAnchor {
+        // A pause of the process between the two readings would look like a jump, so take the tighter of two pairs.
+        let pair = || {
+            let (before, wall_micros, after) = (clock.monotonic(), clock.now_micros(), clock.monotonic());
+            (after.saturating_sub(before), ClockAnchor::at(wall_micros, after))
+        };
+        let (first, second) = (pair(), pair());
+        if first.0 <= second.0 { first.1 } else { second.1 }
+    }
+
+    /// The anchor of a clock that read `wall_micros` at `monotonic`.
+    pub fn at(wall_micros: i64, monotonic: Duration) -> ClockAnchor {
         ClockAnchor {
-            wall_ms: clock.now_ms(),
-            monotonic: clock.monotonic(),
+            origin_micros: wall_micros.saturating_sub(micros(monotonic)),
+        }
+    }
+
+    /// The anchor of a remote clock that read `wall_ms` during a request, assuming that it did so halfway through.
+    pub fn remote(wall_ms: u64, sent: Duration, received: Duration) -> ClockAnchor {
+        let wall_micros = i64::try_from(wall_ms.saturating_mul(1_000)).unwrap_or(i64::MAX);
+        ClockAnchor::at(wall_micros, (sent + received) / 2)
+    }
+
+    /// The wall time that the anchor predicts for `monotonic`, in microseconds.
+    pub fn micros_at(&self, monotonic: Duration) -> i64 {
+        self.origin_micros.saturating_add(micros(monotonic))
+    }
+
+    /// Milliseconds by which this anchor's time is ahead of `other`'s; negative if it is behind.
+    pub fn ahead_of_ms(&self, other: ClockAnchor) -> i64 {
+        self.origin_micros.saturating_sub(other.origin_micros) / 1_000
+    }
+
+    /// The anchor of a clock that is `ms` behind this one.
+    pub fn behind_by(&self, ms: i64) -> ClockAnchor {
+        ClockAnchor {
+            origin_micros: self.origin_micros.saturating_sub(ms.saturating_mul(1_000)),
         }
     }
 
     /// Milliseconds by which the wall clock has jumped since the anchor, in either direction.
     pub fn jumped_ms(&self, clock: &SharedClock) -> u64 {
-        let passed = clock.monotonic().saturating_sub(self.monotonic);
-        let passed_ms = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
-        clock.now_ms().abs_diff(self.wall_ms.saturating_add(passed_ms))
-    }
-}
-
-/// Whether this process's wall clock is trusted. Shared by every component that assigns commit timestamps, including
-/// tablets that start later.
-///
-/// The clock monitor updates it periodically. If the wall clock jumps between two updates, the anchor reveals the jump
-/// and trust ends immediately.
-pub struct ClockVerdict {
-    clock: SharedClock,
-    /// The last anchor, and the reason for distrust, if any.
-    state: Mutex<(Option<ClockAnchor>, Option<String>)>,
-}
-
-impl ClockVerdict {
-    /// Creates a verdict that trusts the clock until the first comparison with other nodes.
-    pub fn new(clock: SharedClock) -> Arc<ClockVerdict> {
-        Arc::new(ClockVerdict {
-            clock,
-            state: Mutex::default(),
-        })
-    }
-
-    /// The physical time of new commit timestamps, in milliseconds since the Unix epoch.
-    pub fn commit_ms(&self) -> u64 {
-        self.clock.now_ms()
-    }
-
-    /// Records that the clock is correct now.
-    pub fn trust(&self) {
-        *self.state.lock() = (Some(ClockAnchor::now(&self.clock)), None);
-    }
-
-    /// Records that the clock is wrong, with a reason for the operator.
-    pub fn distrust(&self, reason: &str) {
-        self.state.lock().1 = Some(reason.to_owned());
-    }
-
-    /// Why the clock is not trusted, if so: the recorded reason, or a jump of more than `jump_ms_max` since it was last
-    /// trusted.
-    pub fn distrust_reason(&self, jump_ms_max: u64) -> Option<String> {
-        let state = self.state.lock();
-        state.1.clone().or_else(|| {
-            let jumped_ms = state.0?.jumped_ms(&self.clock);
-            (jumped_ms > jump_ms_max).then(|| format!("it jumped by {jumped_ms} ms since it was last verified"))
-        })
+        ClockAnchor::now(clock).ahead_of_ms(*self).unsigned_abs()
     }
 }
 
@@ -210,23 +195,6 @@ mod tests {
         assert_eq!(anchor.jumped_ms(&clock), 7_200_000);
         manual.set_micros(1_700_003_601_000_000);
         assert_eq!(anchor.jumped_ms(&clock), 1_000);
-    }
-
-    #[test]
-    fn a_jump_ends_trust() {
-        let manual = ManualClock::new(1_700_000_000_000_000);
-        let verdict = ClockVerdict::new(manual.shared());
-        manual.set_back(Duration::from_secs(60));
-        assert_eq!(verdict.distrust_reason(250), None, "trusted until the first comparison");
-        verdict.trust();
-        manual.set_back(Duration::from_millis(250));
-        assert_eq!(verdict.distrust_reason(250), None);
-        manual.set_back(Duration::from_millis(1));
-        assert!(verdict.distrust_reason(250).is_some_and(|why| why.contains("251 ms")));
-        verdict.distrust("an hour off");
-        assert_eq!(verdict.distrust_reason(250).as_deref(), Some("an hour off"));
-        verdict.trust();
-        assert_eq!(verdict.distrust_reason(250), None);
     }
 
     #[test]

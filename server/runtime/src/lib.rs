@@ -4,6 +4,7 @@
 //!
 //! ```text
 //! clock     wall and monotonic time, a manual clock for tests, detection of clock jumps
+//! clock_verdict  whether the wall clock is trusted, and the checked times that replace it
 //! hlc       hybrid logical clock (R7): strictly increasing commit timestamps
 //! rng       the only source of randomness; one seed reproduces a run
 //! tasks     named tasks with panic reporting
@@ -21,6 +22,7 @@
 pub mod blocking;
 pub mod budget;
 pub mod clock;
+pub mod clock_verdict;
 pub mod coverage;
 pub mod fs;
 pub mod hlc;
@@ -31,7 +33,8 @@ pub mod tasks;
 
 pub use blocking::spawn_blocking;
 pub use budget::{ByteBudget, OverCapacity, Permit};
-pub use clock::{Clock, ClockAnchor, ClockVerdict, ManualClock, SharedClock, SystemClock};
+pub use clock::{Clock, ClockAnchor, ManualClock, SharedClock, SystemClock};
+pub use clock_verdict::{ClockState, ClockVerdict, Holdback, PeerClock, TimeKind};
 pub use coverage::{CoverageMark, mark};
 pub use hlc::{HlcClock, TooFarAhead, hlc_from_ms, hlc_ms};
 pub use metrics::{BUCKETS_SECONDS, Counter, CounterFamily, Gauge, GaugeFamily, Histogram, HistogramFamily, Metrics};
