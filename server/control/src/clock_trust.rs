@@ -1,6 +1,7 @@
 //! Clock trust (R8): decides from the measured clock offsets which nodes may assign commit timestamps.
 //!
-//! The decision is repeated about twice a second, after each round of pings.
+//! The decision is repeated about twice a second, after each round of pings. A step beyond the maximum offset must
+//! first be accepted by `clock_step`; until then the clock is neither trusted nor counted in other nodes' medians.
 //!
 //! | clocks measured | trusted |
 //! |---|---|
@@ -18,65 +19,115 @@
 //! node that restarts next to a wrong clock would then reject every write, so in such a region it trusts its unverified
 //! clock. The cost: it also does so if its own clock is the wrong one. It logs a warning that the clocks differ.
 
+use crate::clock_step::{StepMonitor, Witnesses};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 use tidemark_base::NodeId;
 use tidemark_base::limits::MAX_SKEW_MS;
-use tidemark_runtime::{ClockAnchor, ClockVerdict, SharedClock};
+use tidemark_runtime::{ClockAnchor, ClockState, ClockVerdict};
 use tracing::warn;
 
 /// With fewer clocks the median is no better than the local clock, and with fewer nodes a tablet has one replica.
 const CLOCKS_FOR_A_MEDIAN: usize = 3;
+/// The minimum interval between two warnings about the same period of distrust.
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Estimates how far a remote clock is ahead of the local one, from a ping whose response arrived at `now_ms`.
-/// Returns `None` if the round trip was too slow for the estimate to be within half of the maximum skew.
-pub(crate) fn estimate_offset_ms(remote_ms: u64, now_ms: u64, round_trip_ms: u64) -> Option<i64> {
-    (round_trip_ms <= MAX_SKEW_MS / 2).then(|| remote_ms as i64 - now_ms.saturating_sub(round_trip_ms / 2) as i64)
+/// A reading of another node's wall clock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NodeClock {
+    pub(crate) node: NodeId,
+    pub(crate) time: ClockAnchor,
+    pub(crate) state: ClockState,
+    pub(crate) round_trip: Duration,
+}
+
+/// The catalog's part of a round's inputs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Region {
+    /// Nodes of the region, this one included.
+    pub(crate) nodes: usize,
+    pub(crate) has_peers: bool,
 }
 
 /// Keeps this node's [`ClockVerdict`] up to date.
 pub(crate) struct ClockMonitor {
     node: NodeId,
-    clock: SharedClock,
     verdict: Arc<ClockVerdict>,
+    steps: StepMonitor,
     /// When this node's clock was last verified.
     verified_at: Option<ClockAnchor>,
+    /// Monotonic time of the last warning, while the cause lasts.
+    warned_at: Option<Duration>,
 }
 
 impl ClockMonitor {
-    pub(crate) fn new(node: NodeId, clock: SharedClock, verdict: Arc<ClockVerdict>) -> ClockMonitor {
+    pub(crate) fn new(node: NodeId, verdict: Arc<ClockVerdict>) -> ClockMonitor {
         ClockMonitor {
             node,
-            clock,
+            steps: StepMonitor::new(verdict.clone()),
             verdict,
             verified_at: None,
+            warned_at: None,
         }
     }
 
-    /// Updates the verdict from one round of offsets, and returns the nodes whose clocks are trusted. `offsets_ms`
-    /// holds this node's offset, 0, and those that were measured.
-    pub(crate) fn update(&mut self, region_nodes: usize, offsets_ms: &BTreeMap<NodeId, i64>) -> BTreeSet<NodeId> {
+    /// Updates the verdict from one round of readings, and returns the nodes whose clocks are trusted.
+    pub(crate) fn update(&mut self, region: Region, readings: &[NodeClock]) -> BTreeSet<NodeId> {
+        // The whole decision uses one reading, so that a jump in the middle of it cannot become trusted.
+        let wall = ClockAnchor::now(self.verdict.wall());
+        let witnesses = Witnesses {
+            nodes: readings.iter().map(|other| (other.time, other.state)).collect(),
+            is_majority: (readings.len() + 1) * 2 > region.nodes,
+            peers: self.verdict.peers().into_iter().collect(),
+            has_peers: region.has_peers,
+        };
+        let steady = readings.iter().filter(|other| other.state != ClockState::Stepped);
+        if let Some(reason) = self.steps.update(wall, &witnesses) {
+            self.distrust(&reason);
+            return steady.map(|other| other.node).collect();
+        }
+        // A slower round trip cannot measure an offset to within half of the maximum skew.
+        let precise = steady.filter(|other| other.round_trip <= Duration::from_millis(MAX_SKEW_MS / 2));
+        let offsets = precise.map(|other| (other.node, other.time.ahead_of_ms(wall)));
+        let offsets_ms: BTreeMap<NodeId, i64> = offsets.chain([(self.node, 0)]).collect();
         let own = OwnClock {
             node: self.node,
-            jumped_ms: self.verified_at.map(|anchor| anchor.jumped_ms(&self.clock)),
-            region_nodes,
+            jumped_ms: self.verified_at.map(|anchor| wall.ahead_of_ms(anchor).unsigned_abs()),
+            region_nodes: region.nodes,
         };
-        let Comparison { trusted, verified } = compare(&own, offsets_ms);
+        let Comparison { trusted, verified } = compare(&own, &offsets_ms);
         if verified {
-            self.verified_at = Some(ClockAnchor::now(&self.clock));
+            self.verified_at = Some(wall);
         }
-        if trusted.contains(&self.node) {
-            self.verdict.trust();
-            if own.jumped_ms.is_none() && !verified && offsets_ms.len() > 1 {
-                let reason = explain_distrust(&own, offsets_ms);
-                warn!(%reason, "accepting writes because no other node can; fix the wrong clock (is NTP running?)");
-            }
-        } else {
-            let reason = explain_distrust(&own, offsets_ms);
-            warn!(%reason, "clock not trusted, rejecting writes; fix the clock (is NTP running?)");
-            self.verdict.distrust(&reason);
+        if !trusted.contains(&self.node) {
+            self.distrust(&explain_distrust(&own, &offsets_ms));
+            return trusted;
+        }
+        self.verdict.trust_at(wall);
+        if own.jumped_ms.is_some() || verified || offsets_ms.len() == 1 {
+            self.warned_at = None;
+        } else if self.is_warning_due() {
+            let reason = explain_distrust(&own, &offsets_ms);
+            warn!(%reason, "accepting writes because no other node can; fix the wrong clock (is NTP running?)");
         }
         trusted
+    }
+
+    fn distrust(&mut self, reason: &str) {
+        if self.is_warning_due() {
+            warn!(%reason, "clock not trusted, rejecting writes; fix the clock if this persists (is NTP running?)");
+        }
+        self.verdict.distrust(reason);
+    }
+
+    fn is_warning_due(&mut self) -> bool {
+        let now = self.verdict.wall().monotonic();
+        let is_due = self.warned_at.is_none_or(|at| now >= at + WARN_INTERVAL);
+        if is_due {
+            self.warned_at = Some(now);
+        }
+        is_due
     }
 }
 

@@ -6,17 +6,20 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `liveness` | pings the other nodes, and feeds the results to the two modules below and to the leader cache |
+//! | `liveness` | pings the other nodes, and feeds the results to the three modules below and to the leader cache |
 //! | `clock_trust` | which nodes' clocks may assign commit timestamps (R8) |
+//! | `clock_step` | whether a large step of this node's clock is accepted |
 //! | `leader_balance` | when to transfer a tablet's leadership, and to which node |
 //! | `registry` | starts, reopens and destroys this node's replicas to match the catalog |
 //! | [`schema_delivery`] | proposes the catalog's schemas to the tablets that this node leads |
 
+mod clock_step;
 mod clock_trust;
 mod leader_balance;
 mod liveness;
 mod registry;
 pub mod schema_delivery;
 
+pub use clock_step::SavedTime;
 pub use liveness::{Liveness, PingReport};
 pub use registry::{TabletDeps, TabletRegistry};

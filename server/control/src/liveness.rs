@@ -8,17 +8,17 @@
 //!     own clock not trusted  -> transfer all leaderships away
 //! ```
 
-use crate::clock_trust::{ClockMonitor, estimate_offset_ms};
+use crate::clock_trust::{ClockMonitor, NodeClock, Region};
 use crate::leader_balance::{LeaderBalancer, evacuation_target, is_caught_up};
 use crate::registry::TabletRegistry;
 use futures::future::join_all;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
 use tidemark_catalog::{Catalog, LeaderCache};
 use tidemark_consensus::Group;
-use tidemark_runtime::{CancellationToken, ClockVerdict, SharedClock};
+use tidemark_runtime::{CancellationToken, ClockAnchor, ClockState, ClockVerdict, SharedClock};
 use tracing::{info, warn};
 
 /// Delay between two rounds of pings.
@@ -29,6 +29,8 @@ const PING_INTERVAL: Duration = Duration::from_millis(500);
 pub struct PingReport {
     /// The node's wall clock, in milliseconds since the Unix epoch.
     pub now_ms: u64,
+    /// How that clock relates to its own past.
+    pub clock_state: ClockState,
     /// The node reports no error.
     pub healthy: bool,
     /// The groups that it leads, each with its term.
@@ -57,19 +59,19 @@ impl Liveness {
     where
         F: Future<Output = Option<PingReport>>,
     {
-        let mut monitor = ClockMonitor::new(self.node, self.clock.clone(), self.clock_verdict.clone());
+        let mut monitor = ClockMonitor::new(self.node, self.clock_verdict.clone());
         let mut balancer = LeaderBalancer::default();
         loop {
             self.cache_local_leaders();
             let mut others: Vec<NodeId> = self.catalog.view().nodes.keys().copied().collect();
             others.retain(|node| *node != self.node);
             let probes = join_all(others.iter().map(|node| probe(&self.clock, *node, ping(*node)))).await;
-            let mut offsets_ms = BTreeMap::from([(self.node, 0)]);
+            let mut clocks = Vec::new();
             for probe in probes {
                 self.record(&probe, &mut balancer);
-                offsets_ms.extend(probe.offset_ms.map(|offset| (probe.node, offset)));
+                clocks.extend(probe.clock);
             }
-            let trusted = monitor.update(1 + others.len(), &offsets_ms);
+            let trusted = self.check_clock(&mut monitor, &others, &clocks);
             if trusted.contains(&self.node) {
                 self.return_one_leadership(&balancer, &trusted).await;
             } else {
@@ -80,6 +82,20 @@ impl Liveness {
                 () = tokio::time::sleep(PING_INTERVAL) => {}
             }
         }
+    }
+
+    /// Updates the verdict on this node's clock, and returns the nodes whose clocks are trusted.
+    fn check_clock(&self, monitor: &mut ClockMonitor, others: &[NodeId], clocks: &[NodeClock]) -> BTreeSet<NodeId> {
+        // A node that is still joining would find itself alone, and confirm its own clock for the whole region.
+        let view = self.catalog.view();
+        if others.is_empty() && !view.nodes.keys().eq([&self.node]) {
+            return BTreeSet::from([self.node]);
+        }
+        let region = Region {
+            nodes: 1 + others.len(),
+            has_peers: !view.peers.is_empty(),
+        };
+        monitor.update(region, clocks)
     }
 
     /// Adds the leaders that this node's own replicas know to the cache.
@@ -158,25 +174,22 @@ struct Probe {
     node: NodeId,
     /// `None` if the node did not respond in time.
     report: Option<PingReport>,
-    /// How far its clock is ahead of this node's, if that could be measured.
-    offset_ms: Option<i64>,
+    clock: Option<NodeClock>,
 }
 
-/// Awaits one ping and compares the clocks immediately. Another ping of the round may take a second to time out, and
-/// comparing after that would make every node seem a second behind.
+/// Awaits one ping and dates its response immediately. Another ping of the round may take a second to time out, and
+/// dating it after that would make every node seem a second behind.
 async fn probe(clock: &SharedClock, node: NodeId, ping: impl Future<Output = Option<PingReport>>) -> Probe {
     let sent = clock.monotonic();
     let report = ping.await;
-    let round_trip_ms = clock.monotonic().saturating_sub(sent).as_millis() as u64;
-    let now_ms = clock.now_ms();
-    let offset_ms = report
-        .as_ref()
-        .and_then(|report| estimate_offset_ms(report.now_ms, now_ms, round_trip_ms));
-    Probe {
+    let received = clock.monotonic();
+    let clock = report.as_ref().map(|report| NodeClock {
         node,
-        report,
-        offset_ms,
-    }
+        time: ClockAnchor::remote(report.now_ms, sent, received),
+        state: report.clock_state,
+        round_trip: received.saturating_sub(sent),
+    });
+    Probe { node, report, clock }
 }
 
 #[cfg(test)]
@@ -204,7 +217,12 @@ mod tests {
                 None
             })
         });
-        let offsets: Vec<_> = join_all(probes).await.iter().map(|probe| probe.offset_ms).collect();
+        let offset = |probe: &Probe| {
+            probe
+                .clock
+                .map(|other| other.time.ahead_of_ms(ClockAnchor::now(&clock)))
+        };
+        let offsets: Vec<_> = join_all(probes).await.iter().map(offset).collect();
         assert_eq!(offsets, [Some(0), Some(0), None]);
     }
 }
