@@ -85,6 +85,7 @@ fn commands() {
         tokens_max: 3,
     };
     let check = check_and_mutate::CheckAndMutateCommand {
+        now_micros: 0,
         commit_ts: FIRST,
         token_params,
         row: Bytes::from_static(b"device/7"),

@@ -102,6 +102,13 @@ pub(crate) fn queue_full(descriptor: &TabletDescriptor) -> Error {
         .retry_after(Duration::from_millis(50))
 }
 
+/// This node's clock is not trusted (R8). The request had no effect.
+pub(crate) fn clock_skew(reason: &str) -> Error {
+    let text = format!("this node's clock is not trusted: {reason}");
+    Error::unavailable(Reason::ClockSkew, text, Duration::from_millis(500))
+        .action("correct the clock (is NTP running?); writes resume automatically")
+}
+
 /// The tablet has not applied its first schema yet, so it cannot accept writes.
 pub(crate) fn schema_pending() -> Error {
     Error::unavailable(

@@ -8,6 +8,7 @@ use crate::tablet::Tablet;
 use std::sync::atomic::Ordering;
 use tidemark_base::{CommitTs, TabletId, limits};
 use tidemark_engine::{EngineError, GcSafePoint};
+use tidemark_runtime::TimeKind;
 
 /// The size charged to the queue budget for a command without a payload.
 const SMALL_COMMAND_BYTES: usize = 64;
@@ -100,11 +101,11 @@ impl Tablet {
     pub async fn collect_garbage(&self) {
         let shared = self.shared().clone();
         let safe_point = self.gc_safe_point();
-        let wall = shared.clock.now_micros();
+        let expiry_micros = shared.clock_verdict.now_micros(TimeKind::Expiry);
         let collect = move || -> Result<_, EngineError> {
             shared.flush()?;
             let engine = shared.engine()?;
-            let now_micros = durable_log_micros(&*engine).unwrap_or(i64::MIN).min(wall);
+            let now_micros = durable_log_micros(&*engine).unwrap_or(i64::MIN).min(expiry_micros);
             let report = engine.collect_garbage(GcSafePoint {
                 safe_commit_ts: safe_point,
                 now_micros,

@@ -29,7 +29,7 @@ pub(crate) struct Shared {
     /// Wakes the flusher task.
     pub(crate) flush_requested: Notify,
     /// Whether this node's clock may be used to assign commit timestamps (R8).
-    clock_verdict: Arc<ClockVerdict>,
+    pub(crate) clock_verdict: Arc<ClockVerdict>,
     /// The fault that stopped apply, if any.
     pub(crate) fault: Mutex<Option<String>>,
     /// True while apply is blocked by a full disk.
@@ -81,6 +81,12 @@ impl Shared {
     /// hour.
     pub(crate) fn clock_distrust(&self) -> Option<String> {
         self.clock_verdict.distrust_reason(MAX_SKEW_MS)
+    }
+
+    /// Fails while the clock is untrusted (R8).
+    pub(crate) fn check_clock(&self) -> tidemark_base::Result<()> {
+        self.clock_distrust()
+            .map_or(Ok(()), |reason| Err(crate::error::clock_skew(&reason)))
     }
 
     pub(crate) fn new(

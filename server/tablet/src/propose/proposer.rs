@@ -31,7 +31,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidemark_base::{CommitTs, Error, ErrorKind, PackedBatch, Reason, Result, TableSchema};
 use tidemark_consensus::{Group, GroupStatus, LogStore, Pending, ProposeError, Role};
-use tidemark_runtime::{CancellationToken, Permit, mutant};
+use tidemark_runtime::{CancellationToken, Permit, TimeKind, mutant};
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Maximum number of queued requests. Their total size is limited separately.
@@ -301,6 +301,7 @@ impl Proposer {
         }
         command.commit_ts = self.timestamps.commit_ts(1)?;
         command.token_params.expiry_ms = self.expiry_ms(command.commit_ts);
+        command.now_micros = self.shared.clock.now_micros();
         check_conditional_size(check_and_mutate::encode(&command))
     }
 
@@ -335,7 +336,7 @@ impl Proposer {
                 &mut schema,
                 &applied,
                 self.timestamps.last_hlc(),
-                self.shared.clock.now_micros(),
+                self.shared.clock_verdict.now_micros(TimeKind::Expiry),
             );
         }
         let schema = Arc::new(schema);

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::normalize::normalize;
 use tidemark_base::{CommitTs, Error, PackedBatch, Reason, Result, limits};
-use tidemark_runtime::{HlcClock, hlc_from_ms};
+use tidemark_runtime::{HlcClock, TimeKind, hlc_from_ms, hlc_ms};
 
 /// Assigns the timestamps of one tablet. Owned by its proposer.
 pub(crate) struct TimestampAllocator {
@@ -27,7 +27,7 @@ pub(crate) struct TimestampAllocator {
 impl TimestampAllocator {
     pub(crate) fn new(shared: Arc<Shared>) -> TimestampAllocator {
         TimestampAllocator {
-            hlc: HlcClock::new(shared.clock.clone(), 0),
+            hlc: HlcClock::new(shared.clock_verdict.clock(TimeKind::Commit), 0),
             timestamp_last: 0,
             assigned_at: shared.clock.monotonic(),
             shared,
@@ -82,31 +82,25 @@ impl TimestampAllocator {
 
     /// The next server-assigned timestamp: the current time, but above every timestamp assigned before.
     pub(crate) fn next_timestamp(&mut self) -> Result<i64> {
-        self.check_clock()?;
+        self.shared.check_clock()?;
         let now = self.shared.clock.now_micros();
         let next = self.timestamp_last.saturating_add(1);
         // A log that is further ahead stems from a badly wrong clock. Following it would delay expiry.
         let follows = next.saturating_sub(now) <= limits::MAX_FUTURE_MICROS_DEFAULT;
         self.timestamp_last = if follows { next.max(now) } else { now.max(0) };
         // The next leader can infer assigned timestamps only from commit timestamps, so advance the HLC as well.
-        self.hlc
-            .observe(hlc_from_ms(self.timestamp_last.unsigned_abs() / 1_000));
+        // INV-24: but not to a time that commit timestamps hold back from.
+        let assigned_ms = self.timestamp_last.unsigned_abs() / 1_000;
+        if assigned_ms <= hlc_ms(self.hlc.last()).max(self.shared.clock_verdict.commit_ms()) + 1 {
+            self.hlc.observe(hlc_from_ms(assigned_ms));
+        }
         Ok(self.timestamp_last)
-    }
-
-    /// Fails while the clock is untrusted (R8).
-    fn check_clock(&self) -> Result<()> {
-        let Some(reason) = self.shared.clock_distrust() else {
-            return Ok(());
-        };
-        let text = format!("this node's clock is not trusted: {reason}");
-        Err(Error::unavailable(Reason::ClockSkew, text, Duration::from_millis(500)))
     }
 
     /// Reserves `count` consecutive commit timestamps above all assigned or observed so far, and returns the first.
     pub(crate) fn commit_ts(&mut self, count: usize) -> Result<CommitTs> {
         let schema = self.shared.schema().ok_or_else(error::schema_pending)?;
-        self.check_clock()?;
+        self.shared.check_clock()?;
         self.assigned_at = self.shared.clock.monotonic();
         let count = u32::try_from(count).map_err(|_| Error::internal("the batch's row count is out of range"))?;
         Ok(CommitTs {

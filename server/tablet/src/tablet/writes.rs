@@ -13,6 +13,7 @@ use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::{CommitTs, Error, PackedBatch, ReadFilter, Reason, Result};
 use tidemark_consensus::Role;
+use tidemark_runtime::TimeKind;
 use tokio::sync::oneshot;
 
 /// The result of [`Tablet::write`].
@@ -106,6 +107,7 @@ impl Tablet {
         let command = CheckAndMutateCommand {
             commit_ts: CommitTs::MIN,
             token_params: self.token_params(op.token),
+            now_micros: 0,
             on_match: validate(op.on_match)?,
             on_mismatch: validate(op.on_mismatch)?,
             predicate: op.predicate,
@@ -154,10 +156,13 @@ impl Tablet {
             return Err(error::not_leader(&shared.descriptor, status.leader));
         }
         let schema = shared.schema().ok_or_else(error::schema_pending)?;
+        // Checked first: against a time that is in doubt, a correct cell timestamp could be rejected for good.
+        shared.check_clock()?;
+        let commit_micros = shared.clock_verdict.now_micros(TimeKind::Commit);
         Ok(Validator {
             descriptor: &shared.descriptor,
             schema,
-            now_micros: shared.clock.now_micros(),
+            now_micros: shared.clock.now_micros().max(commit_micros),
             range_tombstones: shared.range_tombstones(),
         })
     }

@@ -62,6 +62,7 @@ fn write_has_the_documented_bytes() {
 #[test]
 fn check_and_mutate_has_the_documented_bytes() {
     let command = CheckAndMutateCommand {
+        now_micros: 0,
         commit_ts: FIRST,
         token_params: token_params(),
         row: Bytes::from_static(b"a"),
@@ -75,6 +76,7 @@ fn check_and_mutate_has_the_documented_bytes() {
         &[2][..],
         &FIRST_BYTES,
         &token_params_bytes(),
+        &0i64.to_le_bytes(),
         &[1, b'a'],
         &filter,
         &[2],

@@ -192,6 +192,7 @@ fn tokens_are_evicted_by_log_time_and_count() {
         token_params.expiry_ms = commit_ts(step).ms() + 10;
         token_params.tokens_max = tokens_max;
         check_and_mutate::encode(&CheckAndMutateCommand {
+            now_micros: 0,
             commit_ts: commit_ts(step),
             token_params,
             row: Bytes::from_static(b"a"),
@@ -228,6 +229,7 @@ fn tokens_are_evicted_by_log_time_and_count() {
 fn a_bad_filter_or_family_stores_neither_rows_nor_token() {
     let mut replica = Replica::with(&[], &["f"]);
     let bad = check_and_mutate::encode(&CheckAndMutateCommand {
+        now_micros: 0,
         commit_ts: commit_ts(1),
         token_params: token_params(1),
         row: Bytes::from_static(b"a"),

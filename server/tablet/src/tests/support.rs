@@ -68,6 +68,7 @@ pub fn token_params(n: u8) -> TokenParams {
 
 pub fn check(step: u64, n: u8, row: &str, on_match: Option<PackedBatch>, on_mismatch: Option<PackedBatch>) -> Bytes {
     check_and_mutate::encode(&CheckAndMutateCommand {
+        now_micros: 0,
         commit_ts: commit_ts(step),
         token_params: token_params(n),
         row: Bytes::copy_from_slice(row.as_bytes()),

@@ -2,14 +2,14 @@
 //! the row. The predicate is evaluated at apply (ADR 6).
 //!
 //! ```text
-//! check and mutate := 0x02 | commit_ts(14) | token(16) | expiry_ms u64 | tokens_max u32 | row slice
+//! check and mutate := 0x02 | commit_ts(14) | token(16) | expiry_ms u64 | tokens_max u32 | now i64 | row slice
 //!                     | filter (tidemark_base::read) | flags u8 (1 on match, 2 on mismatch)
 //!                     | [batch slice] | [batch slice]
 //! response body    := matched u8
 //! ```
-//! Every replica evaluates the predicate against the same row entries and schema, at the time in the commit timestamp.
-//! All therefore reach the same result, however far each has compacted (O15). The chosen mutation gets the command's
-//! commit timestamp and enters the feed as an ordinary row.
+//! Every replica evaluates the predicate against the same row entries and schema, at the later of `now` and the commit
+//! timestamp. All therefore reach the same result, however far each has compacted (O15). The chosen mutation gets the
+//! command's commit timestamp and enters the feed as an ordinary row.
 
 use crate::apply::context::ApplyContext;
 use crate::apply::idempotency::TokenParams;
@@ -34,6 +34,8 @@ const ON_MISMATCH: u8 = 2;
 pub(crate) struct CheckAndMutateCommand {
     pub(crate) commit_ts: CommitTs,
     pub(crate) token_params: TokenParams,
+    /// The leader's current time. It is later than the commit timestamp while a clock step is held back (R8).
+    pub(crate) now_micros: i64,
     pub(crate) row: Bytes,
     pub(crate) predicate: ReadFilter,
     pub(crate) on_match: Option<PackedBatch>,
@@ -44,6 +46,7 @@ pub(crate) fn encode(command: &CheckAndMutateCommand) -> Bytes {
     let mut out = vec![KIND];
     put_commit_ts(&mut out, command.commit_ts);
     command.token_params.put(&mut out);
+    out.extend_from_slice(&command.now_micros.to_le_bytes());
     put_slice(&mut out, &command.row);
     command.predicate.encode(&mut out);
     let flag = |batch: &Option<PackedBatch>, flag| if batch.is_some() { flag } else { 0 };
@@ -57,6 +60,7 @@ pub(crate) fn encode(command: &CheckAndMutateCommand) -> Bytes {
 pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<CheckAndMutateCommand, Malformed> {
     let commit_ts = get_commit_ts(r)?;
     let token_params = TokenParams::get(r)?;
+    let now_micros = r.i64()?;
     let row = whole.slice_ref(r.slice(limits::ROW_BYTES_MAX, "row key too long")?);
     let predicate = ReadFilter::decode(r)?;
     let flags = r.u8()?;
@@ -76,6 +80,7 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<CheckAndMutate
     Ok(CheckAndMutateCommand {
         commit_ts,
         token_params,
+        now_micros,
         row,
         predicate,
         on_match: batch(ON_MATCH)?,
@@ -143,6 +148,7 @@ fn evaluate(command: &CheckAndMutateCommand, ctx: &ApplyContext<'_>) -> Result<b
         rows_limit: Some(1),
         ..ReadSpec::row(&command.row)
     };
-    let mut cursor = ctx.engine.read(&spec, evaluation_micros(command.commit_ts))?;
+    let now_micros = evaluation_micros(command.commit_ts).max(command.now_micros);
+    let mut cursor = ctx.engine.read(&spec, now_micros)?;
     cursor.advance()
 }

@@ -10,7 +10,8 @@
 //! bytes, big endian, and wraps. The new cell's timestamp is the server time, or the column's latest timestamp if that
 //! is greater. If any rule fails, nothing is written.
 //!
-//! `now` (microseconds) is only the timestamp that the leader assigned. Expiry is evaluated at the commit timestamp.
+//! `now` (microseconds) is the timestamp that the leader assigned. Expiry is evaluated at the later of it and the
+//! commit timestamp.
 
 use crate::apply::context::ApplyContext;
 use crate::apply::idempotency::TokenParams;
@@ -203,7 +204,7 @@ fn latest(
     };
     let mut cursor = ctx
         .engine
-        .read(&spec, evaluation_micros(command.commit_ts))
+        .read(&spec, evaluation_micros(command.commit_ts).max(command.now_micros))
         .map_err(fault)?;
     let mut cell = OwnedCell {
         family: rule.family,
