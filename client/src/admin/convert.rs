@@ -129,6 +129,7 @@ impl From<v1::LinkStatus> for LinkStatus {
             cause: link.cause,
             action: link.action,
             warning: link.warning,
+            clock_offset_ms: link.clock_offset_ms,
             lag_ms: outgoing.lag_ms,
             lag_exact: outgoing.lag_exact,
             backlog_records: outgoing.backlog_records,

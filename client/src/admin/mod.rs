@@ -165,6 +165,8 @@ pub struct LinkStatus {
     pub action: String,
     /// A problem that does not stop the link, such as an incomplete mesh, with its remedy. Empty if there is none.
     pub warning: String,
+    /// How far the peer's clock is ahead of this region's, in milliseconds; `None` while the peer is unreachable.
+    pub clock_offset_ms: Option<i64>,
     /// Replication lag: the age in milliseconds of the oldest local write that the peer has not applied (R23).
     pub lag_ms: u64,
     /// Whether `lag_ms` is exact. If false, it is an upper bound.

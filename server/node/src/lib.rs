@@ -23,6 +23,7 @@ pub mod identity;
 pub mod logging;
 mod open_files;
 mod registration;
+mod saved_time;
 pub mod serve;
 pub mod settings;
 mod tablets;

@@ -12,6 +12,7 @@ use crate::health::status::NodeStatus;
 use crate::identity::{DataDir, Identity};
 use crate::logging;
 use crate::open_files;
+use crate::saved_time;
 use crate::settings::Settings;
 use crate::wiring::{Layers, SharedDeps, spawn_tasks};
 use anyhow::{Context, Result, anyhow};
@@ -21,7 +22,7 @@ use tidemark_catalog::Catalog;
 use tidemark_consensus::{FileLog, Host};
 use tidemark_control::TabletRegistry;
 use tidemark_replication::Replicator;
-use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, RngSource, Tasks};
+use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, RngSource, SharedClock, Tasks, TimeKind};
 use tidemark_services::NodeClients;
 use tracing::{error, info};
 
@@ -114,11 +115,12 @@ impl Node {
         )?;
         let data = Arc::new(data);
         log_start(&settings);
+        let clock_verdict = check_clock(clock, &data);
         let fatal = CancellationToken::new();
         let fatal_hook = fatal.clone();
         let shared = SharedDeps {
-            clock_verdict: ClockVerdict::new(clock.clone()),
-            clock,
+            clock: clock_verdict.clock(TimeKind::Current),
+            clock_verdict,
             rng_source,
             storage,
             layer_settings,
@@ -249,6 +251,15 @@ impl Node {
             Ok(())
         }
     }
+}
+
+/// Wraps the wall clock, continuing from the time that the previous run saved.
+fn check_clock(wall: SharedClock, data: &DataDir) -> Arc<ClockVerdict> {
+    let verdict = ClockVerdict::new(wall);
+    if let Some(saved) = saved_time::load(&data.join(saved_time::FILE)) {
+        saved.resume(&verdict);
+    }
+    verdict
 }
 
 /// The identity of a new data directory.

@@ -4,6 +4,7 @@ use crate::env::{LayerSettings, Listener, Storage};
 use crate::health::status::NodeStatus;
 use crate::identity::DataDir;
 use crate::registration;
+use crate::saved_time;
 use crate::settings::Settings;
 use crate::tablets::maintenance;
 use crate::tablets::router::TabletRouter;
@@ -19,7 +20,7 @@ use tidemark_control::{Liveness, PingReport, TabletDeps, TabletRegistry, schema_
 use tidemark_ops::Ops;
 use tidemark_proto::Dialer;
 use tidemark_replication::{Replicator, ReplicatorOptions};
-use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, RngSource, SharedClock, Tasks};
+use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, RngSource, SharedClock, Tasks, TimeKind};
 use tidemark_services::{Admission, NodeClients, NodeIdentity, RegionClients, ServiceContext};
 use tidemark_services::{CallMetrics, ReadIndexWaiters};
 use tokio::net::TcpListener;
@@ -80,13 +81,16 @@ impl Layers {
         })
         .await
         .map_err(|e| anyhow!("cannot start consensus: {e}"))?;
-        let catalog = start_catalog(settings, data, &host, &shared.clock, &shared.rng_source, &peers).await?;
+        // Link ages and lag are compared with commit timestamps, so they use the same time.
+        let commit_clock = shared.clock_verdict.clock(TimeKind::Commit);
+        let expiry_clock = shared.clock_verdict.clock(TimeKind::Expiry);
+        let catalog = start_catalog(settings, data, &host, &commit_clock, &shared.rng_source, &peers).await?;
         peers.follow(catalog.clone());
         let leaders = LeaderCache::default();
         let deps = TabletDeps {
             node: settings.node,
             host: host.clone(),
-            factory: shared.storage.engines(settings, data, &shared.clock)?,
+            factory: shared.storage.engines(settings, data, &expiry_clock)?,
             clock: shared.clock.clone(),
             clock_verdict: shared.clock_verdict.clone(),
             tasks: shared.tasks.clone(),
@@ -105,7 +109,7 @@ impl Layers {
             catalog: catalog.clone(),
             tablets: router.clone(),
             peers: RegionClients::new(identity.clone(), shared.dialer.clone()),
-            clock: shared.clock.clone(),
+            clock: commit_clock,
             rng_source: shared.rng_source.fork(),
             tasks: shared.tasks.clone(),
             metrics: shared.metrics.clone(),
@@ -165,6 +169,7 @@ pub(crate) fn spawn_tasks(
     let pages = status.clone();
     let ops = Ops::new(shared.metrics.clone(), status.clone(), move || pages.status());
     let (tasks, stop) = (&shared.tasks, || shared.shutdown.child_token());
+    spawn_clock_tasks(settings, shared, &context);
     match grpc {
         Listener::Socket(socket) => tasks.spawn("grpc", tidemark_services::serve(socket, context, stop())),
         Listener::Connections(accepted) => {
@@ -200,6 +205,16 @@ pub(crate) fn spawn_tasks(
     tasks.spawn("registration", registering);
 }
 
+/// Spawns the tasks that supply the clock monitor's evidence: the peers' clocks and the saved time.
+fn spawn_clock_tasks(settings: &Settings, shared: &SharedDeps, context: &ServiceContext) {
+    let (metrics, stop) = (|| shared.metrics.clone(), || shared.shutdown.child_token());
+    let polling = tidemark_services::monitor_peer_clocks(context.clone(), metrics(), stop());
+    shared.tasks.spawn("peer-clocks", polling);
+    let path = settings.raw.node.data_dir.join(saved_time::FILE);
+    let saving = saved_time::run(path, shared.clock_verdict.clone(), metrics(), stop());
+    shared.tasks.spawn("saved-time", saving);
+}
+
 /// Adapts the ping RPC to the liveness loop.
 fn pinger(clients: Arc<NodeClients>) -> impl Fn(NodeId) -> BoxFuture<'static, Option<PingReport>> {
     move |node| {
@@ -208,6 +223,7 @@ fn pinger(clients: Arc<NodeClients>) -> impl Fn(NodeId) -> BoxFuture<'static, Op
             let pong = clients.ping(node).await.ok()?;
             Some(PingReport {
                 now_ms: pong.now_ms,
+                clock_state: pong.clock_state,
                 healthy: pong.error.is_empty(),
                 leading: pong.leading.iter().map(|led| (led.group, led.term)).collect(),
             })

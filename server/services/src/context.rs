@@ -43,7 +43,7 @@ pub struct ServiceContext {
     pub leaders: LeaderCache,
     /// Clients for the other nodes of this region.
     pub nodes: Arc<NodeClients>,
-    /// The wall clock and the monotonic clock.
+    /// The current time, which ignores unaccepted jumps of the wall clock, and the monotonic clock.
     pub clock: SharedClock,
     /// Whether the wall clock is trusted (R8).
     pub clock_verdict: Arc<ClockVerdict>,

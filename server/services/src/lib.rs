@@ -40,6 +40,7 @@ pub use context::{ServiceContext, TabletDirectory};
 pub use internode::client::NodeClients;
 pub use node_info::{LeadingGroup, NodeIdentity, NodeInfo, Pong};
 pub use region::client::RegionClients;
+pub use region::clock::monitor_peer_clocks;
 pub use rpc::admission::{Admission, DiskGuard, ReadIndexWaiters};
 pub use rpc::errors::{Failure, LeaderHint};
 pub use rpc::metrics::CallMetrics;

@@ -2,6 +2,7 @@
 
 use tidemark_base::{GroupId, NodeId, RegionId};
 use tidemark_replication::RegionIdentity;
+use tidemark_runtime::ClockState;
 
 /// Identifies this node, its cluster and its region.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,6 +53,8 @@ pub struct Pong {
     pub version: String,
     /// The node's wall clock, in milliseconds since the Unix epoch.
     pub now_ms: u64,
+    /// How that clock relates to its own past.
+    pub clock_state: ClockState,
     /// Number of replicas on the node.
     pub tablets: u32,
     /// Used space on the file system of the data directory.

@@ -206,6 +206,7 @@ fn fields(format: OutputFormat, link: &LinkStatus) -> Vec<(&'static str, Value)>
         ("rows_shipped", link.rows_shipped.into()),
         ("rows_applied", link.rows_applied.into()),
         ("rows_quarantined", link.rows_quarantined.into()),
+        ("clock_offset_ms", link.clock_offset_ms.into()),
         ("cause", link.cause.as_str().into()),
         ("action", link.action.as_str().into()),
         ("warning", link.warning.as_str().into()),

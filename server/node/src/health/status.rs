@@ -281,9 +281,11 @@ impl NodeInfo for NodeStatus {
             })
             .collect();
         drop(bytes);
+        let (now_ms, clock_state) = self.clock_verdict.report();
         Pong {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            now_ms: self.clock.now_ms(),
+            now_ms,
+            clock_state,
             tablets: all.len() as u32,
             disk_used_bytes: self.disk.used_bytes(),
             disk_free_bytes: self.disk.free_bytes(),

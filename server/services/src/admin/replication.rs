@@ -4,6 +4,7 @@ use crate::admin::quarantine;
 use crate::context::ServiceContext;
 use crate::convert;
 use crate::region::client::RegionClients;
+use crate::region::clock::link_clock_status;
 use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, handle};
 use tidemark_base::{Error, ErrorKind, Reason, RegionId};
 use tidemark_catalog::{Command, PeerRecord};
@@ -160,7 +161,7 @@ impl Replication for ReplicationService {
             if let (Some(table), true) = (table, links.is_empty()) {
                 return Err(not_replicated(table).into());
             }
-            let links = links.into_iter().map(wire_link).collect();
+            let links = links.into_iter().map(|link| wire_link(&self.context, link)).collect();
             Ok(v1::ReplicationStatusResponse { links })
         };
         handle(
@@ -249,14 +250,17 @@ fn not_replicated(table: &str) -> Error {
         .action(format!("tidemark replication enable {table} --peer NAME"))
 }
 
-fn wire_link(link: LinkReport) -> v1::LinkStatus {
+fn wire_link(context: &ServiceContext, link: LinkReport) -> v1::LinkStatus {
+    let (clock_offset_ms, mut warnings) = link_clock_status(&context.clock_verdict, &link.peer);
+    warnings.extend(Some(link.warning).filter(|warning| !warning.is_empty()));
     v1::LinkStatus {
         table: link.table,
         peer: link.peer,
         state: link.state.name().to_owned(),
         cause: link.cause,
         action: link.action,
-        warning: link.warning,
+        warning: warnings.join("; "),
+        clock_offset_ms,
         outgoing: Some(v1::Outgoing {
             lag_ms: link.outgoing.lag_ms,
             backlog_records: link.outgoing.backlog_records,

@@ -5,7 +5,7 @@
 //! forwarded public requests each use their own connection, so that a heartbeat never queues behind a snapshot or a
 //! large batch.
 
-use crate::convert::quarantine;
+use crate::convert::{clock, quarantine};
 use crate::internode::raft_stream::{RaftStream, SendError, is_snapshot};
 use crate::node_info::{LeadingGroup, NodeIdentity, Pong};
 use crate::rpc::channel::{CONNECT_TIMEOUT, MESSAGE_BYTES_MAX, channel};
@@ -180,6 +180,7 @@ impl NodeClients {
         Ok(Pong {
             version: pong.version,
             now_ms: pong.now_ms,
+            clock_state: clock::state(pong.clock_state),
             tablets: pong.tablets,
             disk_used_bytes: pong.disk_used_bytes,
             disk_free_bytes: pong.disk_free_bytes,

@@ -157,6 +157,7 @@ impl Internode for InternodeService {
         Ok(Response::new(wire::PingResponse {
             version: pong.version,
             now_ms: pong.now_ms,
+            clock_state: crate::convert::clock::wire_state(pong.clock_state),
             tablets: pong.tablets,
             disk_used_bytes: pong.disk_used_bytes,
             disk_free_bytes: pong.disk_free_bytes,

@@ -31,6 +31,7 @@ use tidemark_proto::region::region_client::RegionClient;
 use tidemark_replication::{
     PeerConnector, PeerIdentity, PeerLink, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship, Shipped,
 };
+use tidemark_runtime::{ClockAnchor, PeerClock, SharedClock};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
@@ -64,6 +65,35 @@ impl RegionClients {
 
 impl PeerConnector for RegionClients {
     fn link(&self, peer: &PeerRecord) -> Arc<dyn PeerLink> {
+        self.region_link(peer)
+    }
+}
+
+impl RegionClients {
+    /// Reads the wall clock of one of the peer's nodes. `timeout` applies to each address.
+    pub(crate) async fn read_clock(
+        &self,
+        peer: &PeerRecord,
+        clock: &SharedClock,
+        timeout: Duration,
+    ) -> Result<PeerClock> {
+        let link = self.region_link(peer);
+        let exchange = |mut client: RegionClient<Channel>| {
+            let request = link.addressed(tidemark_proto::region::ClockRequest {}, timeout);
+            async move {
+                let sent = clock.monotonic();
+                let (response, received) = (client.clock(request).await?, clock.monotonic());
+                Ok(response.map(|response| PeerClock {
+                    time: ClockAnchor::remote(response.now_ms, sent, received),
+                    error_ms: (received.saturating_sub(sent) / 2).as_millis() as u64,
+                    confirmed: response.confirmed,
+                }))
+            }
+        };
+        link.call(0, timeout, exchange, |reading| !reading.confirmed).await
+    }
+
+    fn region_link(&self, peer: &PeerRecord) -> Arc<RegionLink> {
         let mut links = self.links.lock();
         match links.get(&peer.name) {
             Some(link) if link.addresses == peer.addresses && link.region == peer.region => link.clone(),
@@ -346,6 +376,13 @@ mod tests {
         ) -> std::result::Result<Response<wire::IdentifyResponse>, Status> {
             Err(Status::unimplemented(""))
         }
+        async fn clock(
+            &self,
+            _: Request<wire::ClockRequest>,
+        ) -> std::result::Result<Response<wire::ClockResponse>, Status> {
+            Err(Status::unimplemented("not used by these tests"))
+        }
+
         async fn prepare_table(
             &self,
             _: Request<wire::PrepareTableRequest>,

@@ -1,4 +1,5 @@
 //! The cross-region `Region` service: the server and the clients for peer regions.
 
 pub mod client;
+pub mod clock;
 pub mod service;

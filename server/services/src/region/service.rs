@@ -9,6 +9,7 @@ use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason};
 use tidemark_proto::region::{self as wire, region_server::Region};
 use tidemark_replication::Ship;
+use tidemark_runtime::ClockState;
 use tokio::sync::Mutex;
 use tonic::Request;
 use tonic::metadata::MetadataMap;
@@ -97,6 +98,18 @@ impl Region for RegionService {
                 Ok(convert::wire_identity(identity))
             },
         )
+        .await
+    }
+
+    async fn clock(&self, request: Request<wire::ClockRequest>) -> RpcResult<wire::ClockResponse> {
+        let (metadata, verdict) = (request.metadata(), &self.context.clock_verdict);
+        let target = self.check_target(metadata);
+        handle(&self.context, "Region.Clock", metadata, ADMIN_TIMEOUT, |_| async move {
+            target?;
+            let (now_ms, state) = verdict.report();
+            let confirmed = state == ClockState::CONFIRMED && self.context.check_clock().is_ok();
+            Ok(wire::ClockResponse { now_ms, confirmed })
+        })
         .await
     }
 
