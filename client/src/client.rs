@@ -33,11 +33,13 @@ impl Client {
     /// ```
     pub async fn connect(options: ClientOptions) -> Result<Client> {
         let shared = Arc::new(Shared::new(options));
-        crate::failover::probe::wait_for_region(&shared).await?;
         if shared.regions.len() > 1 {
-            tokio::spawn(crate::failover::probe::run(Arc::downgrade(&shared)));
+            for region in 0..shared.regions.len() {
+                tokio::spawn(crate::failover::probe::run(Arc::downgrade(&shared), region));
+            }
             tokio::spawn(crate::failover::failback::run(Arc::downgrade(&shared)));
         }
+        crate::failover::probe::wait_for_region(&shared).await?;
         Ok(Client { shared })
     }
 

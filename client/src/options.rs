@@ -52,6 +52,7 @@ pub struct ClientOptions {
     pub(crate) request_timeout: Duration,
     pub(crate) connect_timeout: Duration,
     pub(crate) startup_timeout: Option<Duration>,
+    pub(crate) probe_timeout: Duration,
     pub(crate) failover_after: Duration,
     pub(crate) failover_stalled_after: Duration,
     pub(crate) failback_after: Duration,
@@ -70,8 +71,9 @@ impl ClientOptions {
                 request_timeout: Duration::from_secs(5),
                 connect_timeout: Duration::from_secs(1),
                 startup_timeout: None,
-                failover_after: Duration::from_millis(500),
-                failover_stalled_after: Duration::from_secs(10),
+                probe_timeout: Duration::from_millis(750),
+                failover_after: Duration::from_millis(200),
+                failover_stalled_after: Duration::from_secs(4),
                 failback_after: Duration::from_secs(10),
                 failback_lag: Duration::from_secs(1),
                 retry: RetryPolicy::default(),
@@ -143,15 +145,23 @@ impl ClientOptionsBuilder {
         self
     }
 
-    /// How long all nodes of the active region must be unresponsive before the client fails over. Default: 500 ms;
-    /// range: 50 ms to 1 h.
+    /// How long a health probe waits for a node. It must exceed the round-trip time to every region. A frozen region is
+    /// left after two such timeouts. Default: 750 ms; range: 10 ms to 1 min.
+    pub fn probe_timeout(mut self, timeout: Duration) -> Self {
+        self.options.probe_timeout = timeout;
+        self
+    }
+
+    /// How long probes must show that the active region cannot serve before the client fails over: no node responds, or
+    /// a tablet in use lacks a quorum, disk space or a trusted clock. Default: 200 ms; range: 50 ms to 1 h.
     pub fn failover_after(mut self, duration: Duration) -> Self {
         self.options.failover_after = duration;
         self
     }
 
-    /// How long the active region must respond only with "unavailable" (no quorum) before the client fails over. It
-    /// should exceed the duration of an election. Default: 10 s; range: `failover_after` to 24 h.
+    /// How long a tablet that has a quorum may be without a working leader, or the active region may reject every
+    /// request, before the client fails over. It should exceed the duration of an election, and `failover_after`
+    /// applies if that is longer. Default: 4 s; range: 50 ms to 24 h.
     pub fn failover_stalled_after(mut self, duration: Duration) -> Self {
         self.options.failover_stalled_after = duration;
         self
@@ -169,8 +179,9 @@ impl ClientOptionsBuilder {
 
     /// The maximum replication lag at which the client fails back. Default: 1 s; range: 10 ms to 24 h.
     ///
-    /// The most recent writes, up to this lag, may be missing just after failback. An increment made then does not
-    /// include them.
+    /// Before it fails back, the client pauses its writes for up to about two seconds until they have all been
+    /// replicated, so it reads its own writes. Other clients' most recent writes, up to this lag, may be missing just
+    /// after failback. An increment made then does not include them.
     ///
     /// Only tables that this client has used and that are replicated to the preferred region count. While lag delays
     /// failback, the client logs a warning once a minute.
@@ -224,11 +235,12 @@ impl ClientOptionsBuilder {
         check_range("connect_timeout", o.connect_timeout, ms(10), ms(60_000))?;
         let first = o.startup_timeout.unwrap_or(o.request_timeout);
         check_range("startup_timeout", first, ms(10), ms(600_000))?;
+        check_range("probe_timeout", o.probe_timeout, ms(10), ms(60_000))?;
         check_range("failover_after", o.failover_after, ms(50), ms(3_600_000))?;
         check_range(
             "failover_stalled_after",
             o.failover_stalled_after,
-            o.failover_after,
+            ms(50),
             ms(86_400_000),
         )?;
         check_range("failback_after", o.failback_after, ms(50), ms(86_400_000))?;

@@ -5,6 +5,9 @@
 //! increment of a stale value would get a newer commit timestamp, and overwrite the missing increments in both regions.
 //! So this task polls the active region for the replication lag, which is never underestimated.
 //!
+//! Once the lag is small, it pauses this client's writes until the last of them has been replicated, so that the client
+//! reads its own writes after the switch (INV-50).
+//!
 //! It is separate from the prober because a status request takes as long as the region's slowest node, and must not
 //! delay failure detection.
 
@@ -24,6 +27,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// The timeout of a status request. The region itself waits two seconds for an unresponsive node.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long writes may be paused, in addition to the time that a status request takes.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The polling interval while writes are paused.
+const PAUSED_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The minimum interval between warnings about what blocks failback.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -50,38 +57,85 @@ pub(crate) async fn run(client: Weak<Shared>) {
 /// Fails back if a preferred region is healthy and has caught up. Returns the reason if healthy candidates exist but
 /// none has caught up.
 async fn try_failback(shared: &Shared) -> Option<String> {
-    let (active, candidates) = shared.failback_candidates();
+    let (active, candidates) = shared.read_failover(|failover, now| (failover.active(), failover.healthy_again(now)));
     if candidates.is_empty() {
         return None;
     }
+    let requested_at = Instant::now();
     let links = match links(shared, active).await {
         Ok(links) => links,
-        Err(failure) => return Some(format!("its replication lag is unknown: {}", failure.error)),
+        Err(blocker) => return Some(blocker),
     };
     let mut blocker = None;
     for region in candidates {
-        let name = shared.regions[region].reported_name.lock().clone();
-        let behind = |link: &&LinkStatus| {
-            link.peer == name && shared.uses(&link.table) && !link.has_caught_up(shared.options.failback_lag)
-        };
-        let Some(link) = links.iter().find(behind) else {
-            shared.record_event(region, Event::CaughtUp { with: active });
-            return None;
-        };
-        let (table, state, lag_ms, cause) = (&link.table, &link.state, link.lag_ms, &link.cause);
-        blocker = Some(format!(
-            "replication of table {table} to {name} is {state} with a lag of {lag_ms} ms; {cause}"
-        ));
+        match lag(shared, &links, region) {
+            Ok(lag) => {
+                let until = Instant::now() + PAUSE_MAX + requested_at.elapsed();
+                shared.update_failover(|failover, _| failover.pause_writes(Some(until)));
+                let switched = tokio::time::timeout_at(until, switch(shared, active, region, lag)).await;
+                shared.update_failover(|failover, _| failover.pause_writes(None));
+                let too_slow = "this client's last writes were not replicated while it paused writing";
+                return switched.unwrap_or_else(|_| Err(too_slow.to_owned())).err();
+            }
+            Err(behind) => blocker = Some(behind),
+        }
     }
     blocker
 }
 
+/// With writes paused, waits until `region` has those that were sent to `active`, and fails back to it. The caller
+/// applies the timeout.
+async fn switch(shared: &Shared, active: usize, region: usize, mut last_lag: Duration) -> Result<(), String> {
+    let through = loop {
+        match shared.read_failover(|failover, _| failover.last_write(active)) {
+            Some(through) => break through,
+            None => tokio::time::sleep(PAUSED_POLL_INTERVAL).await,
+        }
+    };
+    if let Some(written_at) = through {
+        loop {
+            // A status request is expensive, so wait until it is likely to succeed.
+            let likely = written_at + last_lag.min(PAUSE_MAX / 2);
+            tokio::time::sleep_until(likely.max(Instant::now()) + PAUSED_POLL_INTERVAL).await;
+            let age = written_at.elapsed();
+            last_lag = lag(shared, &links(shared, active).await?, region)?;
+            // The lag is the age of the oldest write that has not been replicated, in whole milliseconds.
+            if last_lag.as_millis() < age.as_millis() {
+                break;
+            }
+        }
+    }
+    shared.record_event(region, Event::CaughtUp { with: active, through });
+    Ok(())
+}
+
+/// The highest lag of the tables in use towards `region`, or a description of a link that has not caught up.
+fn lag(shared: &Shared, links: &[LinkStatus], region: usize) -> Result<Duration, String> {
+    let name = shared.regions[region].reported_name.lock().clone();
+    let tables = shared.tables_in_use();
+    let mut highest_ms = 0;
+    for link in links
+        .iter()
+        .filter(|link| link.peer == name && tables.contains(&link.table))
+    {
+        let (table, state, lag_ms, cause) = (&link.table, &link.state, link.lag_ms, &link.cause);
+        if !link.has_caught_up(shared.options.failback_lag) {
+            return Err(format!(
+                "replication of table {table} to {name} is {state} with a lag of {lag_ms} ms; {cause}"
+            ));
+        }
+        highest_ms = highest_ms.max(lag_ms);
+    }
+    Ok(Duration::from_millis(highest_ms))
+}
+
 /// Fetches a region's replication status. The result is no health signal: a region without a quorum responds too.
-async fn links(shared: &Shared, region: usize) -> Result<Vec<LinkStatus>, Failure> {
-    let target = shared.target(region, None, None, STATUS_TIMEOUT)?;
+async fn links(shared: &Shared, region: usize) -> Result<Vec<LinkStatus>, String> {
+    let unknown = |failure: Failure| format!("its replication lag is unknown: {}", failure.error);
+    let target = shared.target(region, None, None, STATUS_TIMEOUT).map_err(unknown)?;
     let request = target.request(v1::ReplicationStatusRequest::default());
     let mut replication = target.replication();
     let rpc = async { Ok(replication.replication_status(request).await?.into_inner()) };
-    let response = target.with_timeout(rpc).await?;
+    let response = target.with_timeout(rpc).await.map_err(unknown)?;
     Ok(response.links.into_iter().map(LinkStatus::from).collect())
 }

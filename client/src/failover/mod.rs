@@ -1,5 +1,9 @@
-//! Region failover and failback. `state` selects the active region; the `probe` and `failback` tasks feed it events.
+//! Region failover and failback. `state` selects the active region; the `probe` and `failback` tasks feed it events,
+//! and `health` interprets the responses to a probe.
 
 pub(crate) mod failback;
+pub(crate) mod health;
 pub(crate) mod probe;
 pub(crate) mod state;
+#[cfg(test)]
+mod state_tests;

@@ -102,7 +102,10 @@ impl Shared {
                 }
                 return Err(if uncertain { error.into_unknown_outcome() } else { error });
             }
-            self.sleep_while_active(pause, region).await;
+            match call.region {
+                Some(_) => tokio::time::sleep(pause).await,
+                None => self.sleep_while_active(pause, region).await,
+            }
             let failed_over = maybe_applied_in.is_some_and(|sent| sent != call.region.unwrap_or_else(|| self.active()));
             if call.idempotency == Idempotency::Token && failed_over {
                 return Err(error.into_unknown_outcome());
@@ -125,8 +128,8 @@ impl Shared {
         let without_view = |failure| FailedAttempt { failure, view: None };
         let view = match call.table {
             Some(table) => {
-                let view = self.routing(region, table, stale, deadline).await;
-                Some(view.map_err(without_view)?)
+                let view = self.request_routing(region, call.region.is_none(), table, stale, deadline);
+                Some(view.await.map_err(without_view)?)
             }
             None => None,
         };
@@ -158,8 +161,12 @@ impl Shared {
     where
         Fut: Future<Output = std::result::Result<T, Failure>>,
     {
+        let _permit = match may_fail_over {
+            true => self.admit(target, idempotency)?,
+            false => None,
+        };
         let lost = async {
-            self.region_lost(target.region).await;
+            self.watch_attempt(target.region).await;
             tokio::time::sleep(FAILOVER_GRACE).await;
         };
         let replaced = async {
@@ -174,6 +181,10 @@ impl Shared {
             () = lost, if may_fail_over => Err(Failure::failed_over()),
             () = replaced, if target.is_leader => Err(Failure::leader_replaced()),
         };
+        let outcome = outcome.map_err(|failure| match may_fail_over {
+            true => self.retry_full_disk(failure),
+            false => failure,
+        });
         self.record_outcome(target, idempotency, outcome)
     }
 

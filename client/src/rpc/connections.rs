@@ -34,6 +34,7 @@ pub(crate) struct NodeChannels {
     channels: Vec<Channel>,
     next: AtomicUsize,
     failed_at: Mutex<Option<Instant>>,
+    responded_at: Mutex<Option<Instant>>,
 }
 
 impl NodeChannels {
@@ -49,6 +50,11 @@ impl NodeChannels {
 
     pub(crate) fn record_response(&self) {
         *self.failed_at.lock() = None;
+        *self.responded_at.lock() = Some(Instant::now());
+    }
+
+    pub(crate) fn responded_since(&self, moment: Instant) -> bool {
+        self.responded_at.lock().is_some_and(|at| at > moment)
     }
 
     fn recently_unreachable(&self) -> bool {
@@ -90,6 +96,7 @@ impl Connections {
             channels: (0..self.per_node).map(|_| self.dialer.channel(&endpoint)).collect(),
             next: AtomicUsize::new(0),
             failed_at: Mutex::new(None),
+            responded_at: Mutex::new(None),
         });
         nodes.insert(address.to_owned(), node.clone());
         Ok(node)

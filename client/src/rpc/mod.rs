@@ -1,5 +1,6 @@
 //! Request execution: the retry loop, routing cache and connection pool that all handles share.
 
+pub(crate) mod admission;
 pub(crate) mod call;
 pub(crate) mod connections;
 pub(crate) mod retry;

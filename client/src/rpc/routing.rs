@@ -83,11 +83,6 @@ impl RoutingView {
         self.tablets[at].range.contains(row).then_some(at)
     }
 
-    /// Whether every tablet has a known leader.
-    pub(crate) fn all_tablets_have_leaders(&self) -> bool {
-        self.tablets.iter().all(|t| t.leader().is_some())
-    }
-
     /// Records the tablet's leader from a redirect or an error hint.
     pub(crate) fn set_leader(&self, tablet: u64, address: &str) {
         if address.is_empty() {
@@ -183,10 +178,8 @@ mod tests {
         let leader = |at: usize| view.tablets[at].leader().map(|l| l.to_string());
         assert_eq!(leader(0).as_deref(), Some("a:1"));
         assert_eq!(leader(1), None);
-        assert!(!view.all_tablets_have_leaders());
         view.set_leader(8, "b:1");
         assert_eq!(leader(1).as_deref(), Some("b:1"));
-        assert!(view.all_tablets_have_leaders());
         view.clear_leader(1, "c:1");
         assert_eq!(
             leader(1).as_deref(),

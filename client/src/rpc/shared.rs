@@ -10,7 +10,7 @@ use crate::rpc::routing::RoutingView;
 use crate::rpc::target::Target;
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -19,7 +19,7 @@ use tidemark_proto::v1;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-/// Capacity of a region's routing cache, in tables. The cache is cleared when it is full.
+/// Capacity of a region's routing cache and of the set of tables in use. Each is cleared when it is full.
 const TABLES_MAX: usize = 4_096;
 /// How many nodes a routing refresh tries in turn before it fails.
 const ROUTING_NODES_MAX: usize = 3;
@@ -33,6 +33,12 @@ pub(crate) struct RegionState {
     pub(crate) seeds: Vec<Arc<str>>,
     /// The name that the region reports for itself, once a probe has succeeded. Replication links use this name.
     pub(crate) reported_name: Mutex<String>,
+    /// The addresses of all nodes, according to the latest probe.
+    pub(crate) nodes: Mutex<Vec<Arc<str>>>,
+    /// Requests a probe ahead of schedule, after a failed or slow request.
+    pub(crate) trouble: Notify,
+    /// Requests a probe immediately, because a request is waiting for one that covers its table.
+    pub(crate) new_table: Notify,
     tables: Mutex<HashMap<String, Arc<TableSlot>>>,
     next_node: AtomicUsize,
 }
@@ -65,8 +71,10 @@ pub(crate) struct Shared {
     pub(crate) regions: Vec<RegionState>,
     failover: Mutex<Failover>,
     active_name: watch::Sender<String>,
-    /// Triggers a health probe ahead of schedule.
-    pub(crate) probe_trigger: Notify,
+    /// Signals the end of each probe.
+    probes: watch::Sender<()>,
+    /// The tables that requests have used without being pinned to a region.
+    in_use: Mutex<BTreeSet<String>>,
 }
 
 impl Shared {
@@ -75,12 +83,15 @@ impl Shared {
             name: r.name.as_str().into(),
             seeds: r.addresses.iter().map(|a| Arc::from(a.as_str())).collect(),
             reported_name: Mutex::default(),
+            nodes: Mutex::default(),
+            trouble: Notify::new(),
+            new_table: Notify::new(),
             tables: Mutex::new(HashMap::new()),
             next_node: AtomicUsize::new(0),
         };
         let timeouts = FailoverTimeouts {
             failover_after: options.failover_after,
-            stalled_after: options.failover_stalled_after,
+            stalled_after: options.failover_stalled_after.max(options.failover_after),
             failback_after: options.failback_after,
         };
         Shared {
@@ -88,7 +99,8 @@ impl Shared {
             regions: options.regions.iter().map(region).collect(),
             failover: Mutex::new(Failover::new(options.regions.len(), timeouts)),
             active_name: watch::Sender::new(options.regions[0].name.clone()),
-            probe_trigger: Notify::new(),
+            probes: watch::Sender::new(()),
+            in_use: Mutex::default(),
             options,
         }
     }
@@ -106,16 +118,6 @@ impl Shared {
     /// Subscribes to changes of the active region's name.
     pub(crate) fn watch_active(&self) -> watch::Receiver<String> {
         self.active_name.subscribe()
-    }
-
-    pub(crate) fn is_suspect(&self, region: usize) -> bool {
-        self.failover.lock().is_suspect(region)
-    }
-
-    /// The active region, and the more preferred regions that are healthy again.
-    pub(crate) fn failback_candidates(&self) -> (usize, Vec<usize>) {
-        let failover = self.failover.lock();
-        (failover.active(), failover.healthy_again(Instant::now()))
     }
 
     /// The index of the named region.
@@ -137,37 +139,59 @@ impl Shared {
         }
     }
 
-    /// Resolves when the client fails over because the region is unreachable. It does not resolve on failback, where
+    /// Resolves when the client has left the region because of a failure. It does not resolve on failback, where
     /// in-flight requests can still complete.
     pub(crate) async fn region_lost(&self, region: usize) {
-        self.deactivated(region).await;
-        if !self.is_suspect(region) {
-            std::future::pending::<()>().await;
-        }
+        let mut changes = self.active_name.subscribe();
+        // The sender lives as long as `self`, so this cannot fail.
+        let _ = changes.wait_for(|_| self.failover.lock().is_abandoned(region)).await;
     }
 
-    /// Feeds an event to the failover state machine and publishes any change of region.
+    /// Resolves when a probe of the region has covered the table.
+    pub(crate) async fn probed(&self, region: usize, table: &str) {
+        let mut probes = self.probes.subscribe();
+        let _ = probes
+            .wait_for(|()| self.failover.lock().has_probed(region, table))
+            .await;
+    }
+
+    /// Queries the failover state machine at the current time.
+    pub(crate) fn read_failover<T>(&self, read: impl FnOnce(&Failover, Instant) -> T) -> T {
+        read(&self.failover.lock(), Instant::now())
+    }
+
+    /// Updates the failover state machine at the current time, and publishes any change of region.
+    pub(crate) fn update_failover<T>(&self, update: impl FnOnce(&mut Failover, Instant) -> T) -> T {
+        let mut failover = self.failover.lock();
+        let from = failover.active();
+        let result = update(&mut failover, Instant::now());
+        let to = failover.active();
+        // Subscribers take the channel's lock before this one.
+        drop(failover);
+        if from != to {
+            let name = |region: usize| &self.regions[region].name;
+            tracing::warn!(from = %name(from), to = %name(to), "switching the active region");
+            // Read the region again, so that concurrent changes cannot be published out of order.
+            self.active_name
+                .send_modify(|active| *active = name(self.active()).to_string());
+        }
+        result
+    }
+
+    /// Feeds an event to the failover state machine.
     pub(crate) fn record_event(&self, region: usize, event: Event) {
-        let moved = self.failover.lock().apply(region, event, Instant::now());
-        self.publish(moved);
+        self.update_failover(|failover, now| failover.apply(region, event, now));
     }
 
-    /// Switches to any other reachable region, without the failover delay. For use at startup only.
-    pub(crate) fn switch_to_reachable(&self) -> bool {
-        let moved = self.failover.lock().switch_to_reachable(Instant::now());
-        self.publish(moved);
-        moved.is_some()
+    /// Like [`Shared::record_event`], and wakes the requests that wait for a probe.
+    pub(crate) fn record_probe(&self, region: usize, probe: Event) {
+        self.record_event(region, probe);
+        self.probes.send_replace(());
     }
 
-    fn publish(&self, moved: Option<usize>) {
-        if let Some(next) = moved {
-            tracing::warn!(
-                from = %self.active_name.borrow().as_str(),
-                to = %self.regions[next].name,
-                "switching the active region"
-            );
-            self.active_name.send_replace(self.regions[next].name.to_string());
-        }
+    fn record_stall(&self, region: usize) {
+        self.record_event(region, Event::Stalled);
+        self.regions[region].trouble.notify_one();
     }
 
     pub(crate) fn record_response(&self, target: &Target) {
@@ -189,19 +213,20 @@ impl Shared {
             Delivery::Lost if failure.error.reason() == Reason::FailedOver => {}
             Delivery::Unsent | Delivery::Lost => {
                 target.node.record_unreachable();
-                self.record_event(target.region, Event::Unreachable);
-                self.probe_trigger.notify_one();
+                self.regions[target.region].trouble.notify_one();
             }
             Delivery::Responded => {
                 target.node.record_response();
                 match failure.error.kind() {
-                    ErrorKind::Unavailable | ErrorKind::NotLeader => self.record_event(target.region, Event::Stalled),
+                    ErrorKind::Unavailable | ErrorKind::NotLeader | ErrorKind::StorageFull => {
+                        self.record_stall(target.region)
+                    }
                     // A leader that cannot commit fails writes this way, and stays leader if only its followers' disks
                     // hang. A slow read is no evidence of a stall.
                     ErrorKind::DeadlineExceeded | ErrorKind::UnknownOutcome
                         if target.tablet.is_some() && idempotency != Idempotency::ReadOnly =>
                     {
-                        self.record_event(target.region, Event::Stalled);
+                        self.record_stall(target.region);
                     }
                     // These do not show that the region is serving. A node may report "not found" without reaching the
                     // catalog, and "busy" because its queued requests are stuck.
@@ -230,17 +255,22 @@ impl Shared {
         tables.entry(table.to_owned()).or_default().clone()
     }
 
-    /// Up to `limit` names of the tables that the client has used in the active region.
-    pub(crate) fn tables_in_use(&self, limit: usize) -> Vec<String> {
-        let tables = self.regions[self.active()].tables.lock();
-        tables.keys().take(limit).cloned().collect()
+    /// Includes the table in probes and in the failback condition.
+    pub(crate) fn use_table(&self, table: &str) {
+        let mut in_use = self.in_use.lock();
+        if in_use.contains(table) {
+            return;
+        }
+        if in_use.len() >= TABLES_MAX {
+            in_use.clear();
+        }
+        in_use.insert(table.to_owned());
+        self.regions.iter().for_each(|region| region.new_table.notify_one());
     }
 
-    /// Whether the client has used the table in any region.
-    pub(crate) fn uses(&self, table: &str) -> bool {
-        self.regions
-            .iter()
-            .any(|region| region.tables.lock().contains_key(table))
+    /// The names of the tables in use, sorted.
+    pub(crate) fn tables_in_use(&self) -> Vec<String> {
+        self.in_use.lock().iter().cloned().collect()
     }
 
     /// Makes the next call refresh `view` (region, generation), if a call ran out of time with a stale schema.
@@ -408,19 +438,5 @@ impl Shared {
             }
         }
         state.seeds[turn % state.seeds.len()].clone()
-    }
-
-    /// All known addresses of the region: the seeds and the nodes in cached routing views.
-    pub(crate) fn addresses(&self, region: usize) -> Vec<Arc<str>> {
-        let state = &self.regions[region];
-        let mut all = state.seeds.clone();
-        for slot in state.tables.lock().values() {
-            if let Some(view) = &*slot.view.load() {
-                all.extend(view.nodes.iter().cloned());
-            }
-        }
-        all.sort();
-        all.dedup();
-        all
     }
 }

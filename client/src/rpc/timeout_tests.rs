@@ -1,6 +1,7 @@
 //! Tests of timeouts, deadlines and grace periods against unresponsive regions, with paused tokio time.
 
 use crate::error::Failure;
+use crate::failover::health::{Health, Report};
 use crate::failover::state::Event;
 use crate::options::{ClientOptions, RetryPolicy};
 use crate::rpc::call::{Call, TOKEN_RETRY_WINDOW};
@@ -128,9 +129,9 @@ async fn failover_briefly_waits_for_the_outcome_of_an_in_flight_attempt() {
         .dialer(Dialer::through(Arc::new(BlackHole)));
     let shared = Shared::new(options.build().unwrap());
     let target = shared.target(0, None, None, Duration::from_secs(5)).unwrap();
-    shared.record_event(1, Event::Probed { healthy: true });
-    shared.record_event(0, Event::ProbeLost);
-    assert!(shared.switch_to_reachable());
+    let (started, report) = (Instant::now(), Report::of(Health::Serving, &[]));
+    shared.record_event(1, Event::Probed { started, report });
+    shared.update_failover(|failover, now| failover.fail_over(false, now));
     assert_eq!(run_for(&shared, &target, 100).await, Err(Reason::FailedOver));
     assert_eq!(run_for(&shared, &target, 25).await, Ok(()));
 }

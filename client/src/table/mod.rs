@@ -254,8 +254,16 @@ impl Table {
 
     /// The table's routing view, if it can be fetched before the deadline.
     pub(crate) async fn try_routing(&self, deadline: Instant) -> Option<Arc<RoutingView>> {
-        let region = self.region.unwrap_or_else(|| self.shared.active());
-        self.shared.routing(region, &self.name, None, deadline).await.ok()
+        loop {
+            let region = self.region.unwrap_or_else(|| self.shared.active());
+            let view = self
+                .shared
+                .request_routing(region, self.region.is_none(), &self.name, None, deadline);
+            match view.await {
+                Err(failure) if failure.error.reason() == Reason::FailedOver => {}
+                view => return view.ok(),
+            }
+        }
     }
 
     /// Groups sorted keys into requests, by tablet where the routing is known.

@@ -286,7 +286,9 @@ impl Scanner {
         let shared = &self.table.shared;
         let region = self.region.unwrap_or_else(|| shared.active());
         let deadline = self.deadline.unwrap_or_else(|| shared.deadline());
-        let view = shared.routing(region, &self.table.name, self.stale, deadline).await?;
+        let view = shared
+            .request_routing(region, self.region.is_none(), &self.table.name, self.stale, deadline)
+            .await?;
         self.generation = Some((region, view.generation));
         let overlaps = |at: &usize| !view.ranges_in_tablet(*at, &self.ranges).is_empty();
         let tablets = 0..view.tablets.len();

@@ -102,7 +102,9 @@ async fn lookup_routing(
     stale: Option<u64>,
 ) -> std::result::Result<Arc<RoutingView>, Failure> {
     let shared = &table.shared;
-    let found = shared.routing(region, &table.name, stale, shared.deadline()).await;
+    let found = shared
+        .request_routing(region, table.region.is_none(), &table.name, stale, shared.deadline())
+        .await;
     let no_newer = match &found {
         Ok(view) => stale.is_some_and(|stale| view.generation <= stale),
         Err(_) => true,

@@ -1,8 +1,10 @@
 //! Region failover and failback.
 
-use crate::fake::{FakeRegion, Fault, HANG_TIMEOUT, NEVER, eventually, options, without_hanging};
+use crate::fake::{FakeRegion, Fault, HANG_TIMEOUT, NEVER, State, eventually, options, without_hanging};
 use std::time::{Duration, Instant};
-use tidemark_client::{Client, Reason, RetryPolicy, RowMutation, SERVER_TIMESTAMP, ScanRequest, WriterOptions};
+use tidemark_client::{
+    Client, ClientOptions, ErrorKind, Reason, RetryPolicy, RowMutation, SERVER_TIMESTAMP, ScanRequest, WriterOptions,
+};
 use tidemark_proto::v1;
 
 #[tokio::test]
@@ -37,11 +39,12 @@ async fn the_client_fails_over_and_fails_back_after_a_delay() {
     assert_eq!(client.active_region(), "west");
     assert_eq!(table.mutate_row(put(20)).await.unwrap().region, "west");
 
-    // East restarts but reports no catalog leader, which must block failback.
+    // East restarts but reports no leaders, which must block failback.
     east.state.lock().healthy = false;
     east.gate.send_replace(true);
     east.restart_all();
-    eventually("the region serves routing", || east.state.lock().routings > 0).await;
+    let probes = east.state.lock().probes;
+    eventually("the region is probed", || east.state.lock().probes > probes).await;
     let healthy = Instant::now();
     east.state.lock().healthy = true;
     let mut region = client.watch_region();
@@ -65,9 +68,115 @@ async fn failback_lets_in_flight_writes_complete() {
     let in_flight = writer.write(once).await.unwrap();
     eventually("the write is in flight", || west.state.lock().bytes_in_flight > 0).await;
     east.restart_all();
-    eventually("the client fails back", || client.active_region() == "east").await;
+    eventually("a failback is abandoned", || west.state.lock().statuses >= 2).await;
+    assert_eq!(client.active_region(), "west");
     west.gate.send_replace(true);
     assert_eq!(in_flight.await.unwrap().region, "west");
+    eventually("the client fails back", || client.active_region() == "east").await;
+}
+
+/// INV-50: with a constant lag, a write has been replicated once it is older than the lag.
+#[tokio::test]
+async fn failback_waits_for_the_last_write_of_a_busy_client() {
+    const LAG: Duration = Duration::from_millis(400);
+    let (mut east, west, client) = away_from_east().await;
+    west.state.lock().links = vec![link("t", "STREAMING", LAG.as_millis() as u64)];
+    let writer = client.table("t").writer(WriterOptions::default());
+    let write = async || {
+        let put = RowMutation::new("a").put("m", "q", 7, "v");
+        writer.write(put).await.unwrap().await.unwrap().region
+    };
+    let mut last_in_west = Instant::now();
+    assert_eq!(write().await, "west");
+    east.restart_all();
+    without_hanging(async {
+        loop {
+            let sent = Instant::now();
+            if write().await == "east" {
+                break;
+            }
+            last_in_west = sent;
+        }
+    })
+    .await;
+    assert!(last_in_west.elapsed() >= LAG);
+}
+
+/// The write is not idempotent, so it could not fail over once it had been sent.
+#[tokio::test]
+async fn a_new_client_does_not_write_to_a_region_that_cannot_serve() {
+    let faults: [fn(&mut FakeRegion); 5] = [
+        |east| (1..3).for_each(|follower| east.kill(follower)),
+        |east| (0..2).for_each(|with_leader| east.kill(with_leader)),
+        |east| east.state.lock().disks_low = true,
+        |east| east.state.lock().clocks_untrusted = true,
+        |east| east.state.lock().rolled_back = true,
+    ];
+    for (at, fault) in faults.into_iter().enumerate() {
+        let mut east = FakeRegion::start("east", 3, &[]);
+        let west = FakeRegion::start("west", 1, &[]);
+        fault(&mut east);
+        let options = options(&[&east, &west]).probe_timeout(HANG_TIMEOUT);
+        let options = options.failover_stalled_after(NEVER).build().unwrap();
+        let table = Client::connect(options).await.unwrap().table("t");
+        let written = table.put("a", "m", "q", SERVER_TIMESTAMP, "v").await;
+        assert_eq!(written.unwrap().region, "west", "fault {at}");
+        assert!(east.state.lock().writes.is_empty(), "fault {at}");
+    }
+}
+
+#[tokio::test]
+async fn a_running_writer_leaves_a_region_that_still_responds() {
+    let faults: [fn(&mut State); 2] = [
+        |east| east.healthy = false,
+        |east| {
+            east.disks_low = true;
+            east.faults = vec![Fault::Reject("STORAGE_FULL"); 10_000].into();
+        },
+    ];
+    for fault in faults {
+        let (east, _west, client) = quick_stall_failover().await;
+        let writer = client.table("t").writer(WriterOptions::default());
+        let write = async || {
+            let put = RowMutation::new("a").put("m", "q", 7, "v");
+            writer.write(put).await.unwrap().await.unwrap().region
+        };
+        assert_eq!(write().await, "east");
+        fault(&mut east.state.lock());
+        // Without leaders, writes hang.
+        let healthy = east.state.lock().healthy;
+        east.gate.send_replace(healthy);
+        assert_eq!(without_hanging(write()).await, "west");
+    }
+}
+
+#[tokio::test]
+async fn a_pinned_write_reports_a_full_disk() {
+    let (east, _west, client) = quick_stall_failover().await;
+    east.state.lock().faults = [Fault::Reject("STORAGE_FULL")].into();
+    let table = client.table("t").in_region("east").unwrap();
+    let error = table.put("a", "m", "q", 7, "v").await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::StorageFull);
+}
+
+/// Any wait for a silent node would outlast the test.
+#[tokio::test]
+async fn a_silent_follower_and_a_silent_standby_delay_nothing() {
+    let east = FakeRegion::start("east", 3, &[]);
+    let west = FakeRegion::start("west", 1, &[]);
+    east.state.lock().silent = Some(2);
+    west.state.lock().silent = Some(0);
+    // The client has one seed, and must find the other nodes to see a quorum.
+    let options = ClientOptions::builder()
+        .region("east", east.addresses().into_iter().skip(1).take(1))
+        .region("west", west.addresses())
+        .probe_timeout(HANG_TIMEOUT)
+        .request_timeout(NEVER);
+    let written = without_hanging(async {
+        let table = Client::connect(options.build().unwrap()).await.unwrap().table("t");
+        table.put("a", "m", "q", SERVER_TIMESTAMP, "v").await
+    });
+    assert_eq!(written.await.unwrap().region, "east");
 }
 
 #[tokio::test]
@@ -221,24 +330,14 @@ async fn read_timeouts_do_not_cause_failover() {
     assert_eq!(table.put("a", "m", "q", 7, "v").await.unwrap().region, "east");
 }
 
-/// The standby's health check looks the missing table up in the active region. If that region is silent, the lookup
-/// must be cut short, because it delays the next probe.
 #[tokio::test]
-async fn a_table_missing_from_the_standby_does_not_delay_failover() {
+async fn a_table_missing_from_both_regions_does_not_prevent_failover() {
     let (east, _west, client) = quick_stall_failover().await;
     let table = client.table("t");
     table.put("a", "m", "q", 7, "v").await.unwrap();
     assert!(client.table("missing").get("a").await.is_err());
     east.state.lock().silent = Some(0);
     assert_eq!(table.put("a", "m", "q", 8, "v").await.unwrap().region, "west");
-    // A lookup that runs to completion sends six requests: two refreshes of three attempts each.
-    let ignored = east.state.lock().ignored.clone();
-    for round in ignored.split(|request| request == "probe") {
-        assert!(
-            round.iter().filter(|request| *request == "missing").count() < 6,
-            "{ignored:?}"
-        );
-    }
 }
 
 /// When the region is lost, one rejected batch is queued behind another that hangs. The next region rejects routing
@@ -298,8 +397,7 @@ async fn a_missing_table_blocks_failback() {
     assert!(client.table("missing").get("a").await.is_err());
     east.state.lock().routing_rejected = Some("NOT_FOUND");
     east.restart_all();
-    let requests = || east.state.lock().routings;
-    eventually("the region is probed", || requests() >= 3).await;
+    eventually("the region is probed", || east.state.lock().probes >= 5).await;
     assert_eq!(client.active_region(), "west");
     east.state.lock().routing_rejected = None;
     eventually("the client fails back", || client.active_region() == "east").await;
@@ -309,16 +407,6 @@ async fn a_missing_table_blocks_failback() {
 async fn replication_lag_blocks_failback() {
     let (mut east, west, client) = away_from_east().await;
     client.table("t").put("a", "m", "q", 7, "v").await.unwrap();
-    let link = |table: &str, state: &str, lag_ms| v1::LinkStatus {
-        table: table.into(),
-        peer: "east".into(),
-        state: state.into(),
-        outgoing: Some(v1::Outgoing {
-            lag_ms,
-            ..v1::Outgoing::default()
-        }),
-        ..v1::LinkStatus::default()
-    };
     // The client does not use table `other`, so its lag must not block failback.
     let other = link("other", "BLOCKED", 7_200_000);
     west.state.lock().links = vec![other.clone(), link("t", "LAGGING", 7_200_000)];
@@ -327,6 +415,20 @@ async fn replication_lag_blocks_failback() {
     assert_eq!(client.active_region(), "west");
     west.state.lock().links = vec![other, link("t", "STREAMING", 40)];
     eventually("the client fails back", || client.active_region() == "east").await;
+}
+
+/// The status of a link to east.
+fn link(table: &str, state: &str, lag_ms: u64) -> v1::LinkStatus {
+    v1::LinkStatus {
+        table: table.into(),
+        peer: "east".into(),
+        state: state.into(),
+        outgoing: Some(v1::Outgoing {
+            lag_ms,
+            ..v1::Outgoing::default()
+        }),
+        ..v1::LinkStatus::default()
+    }
 }
 
 /// A client that is in west because east is down. It fails back once east has been healthy for 200 ms.

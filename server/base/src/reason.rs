@@ -437,11 +437,14 @@ pub enum Reason {
     DigestTooSlow,
     /// The client failed over to another region while the request was in flight. Retry.
     FailedOver,
+    /// The client paused writes to return to a preferred region, and the deadline passed. Nothing was written. Retry.
+    FailingBack,
+    /// The client did not send the request, because the active region cannot serve it, and the deadline passed before
+    /// an election or a failover. Retry, or allow a longer deadline.
+    RegionNotServing,
     /// A response refers to a family that the client's cached routing lacks. The client refreshes it; retry if the
     /// error persists.
     FamilyIdNotFound,
-    /// The client has no address for a region. Configure at least one.
-    NoAddress,
     /// No configured region responded before the connect timeout. Check the addresses and that the servers are running.
     NoRegion,
     /// The client cannot connect to a node. Check the address and that the server is running.

@@ -2,7 +2,7 @@
 //!
 //! The catalog spreads leaders by naming a preferred replica for each tablet. After a failover, leadership returns to
 //! that replica once its node has been healthy for a while and the replica has caught up. A node whose clock is not
-//! trusted cannot accept writes (R8), so it transfers all its leaderships away.
+//! trusted cannot accept writes (R8), so it transfers all its leaderships away. So does a node whose disk is low.
 
 use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::NodeId;
@@ -37,6 +37,15 @@ impl LeaderBalancer {
         let since_ms = self.healthy_since_ms.get(&node);
         trusted.contains(&node) && since_ms.is_some_and(|since_ms| now_ms.saturating_sub(*since_ms) >= HEALTHY_FOR_MS)
     }
+
+    /// The replica to take over from a leader whose disk is low: the most up-to-date healthy one. There is none unless
+    /// a majority of the voters is healthy, because further writes would use up the reserve of a disk that the quorum
+    /// needs.
+    pub(crate) fn low_disk_target(&self, voters: &[NodeId], matched: &BTreeMap<NodeId, u64>) -> Option<NodeId> {
+        let healthy = voters.iter().filter(|node| self.healthy_since_ms.contains_key(node));
+        let healthy: BTreeSet<NodeId> = healthy.copied().collect();
+        evacuation_target(matched, &healthy).filter(|_| healthy.len() > voters.len() / 2)
+    }
 }
 
 /// Whether a follower whose log matches up to `matched` is close enough to the leader's `last_index` to take over.
@@ -69,6 +78,18 @@ mod tests {
         assert!(!balancer.is_eligible(NODE, &trusted, u64::MAX));
         assert!(!balancer.observe(NODE, true, 4));
         assert!(!balancer.is_eligible(NODE, &trusted, HEALTHY_FOR_MS + 3));
+    }
+
+    #[test]
+    fn a_leader_with_a_low_disk_hands_over_only_to_a_healthy_majority() {
+        let voters = [1, 2, 3].map(NodeId);
+        let matched = BTreeMap::from([(NodeId(1), 9), (NodeId(2), 7), (NodeId(3), 8)]);
+        let mut balancer = LeaderBalancer::default();
+        balancer.observe(NodeId(2), true, 0);
+        balancer.observe(NodeId(4), true, 0);
+        assert_eq!(balancer.low_disk_target(&voters, &matched), None);
+        balancer.observe(NodeId(3), true, 0);
+        assert_eq!(balancer.low_disk_target(&voters, &matched), Some(NodeId(3)));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! each round:
 //!     ping all nodes concurrently
 //!     update the leader cache, the nodes' health (leader_balance) and this node's clock verdict (clock_trust)
+//!     own disk low           -> transfer leaderships away where a majority is healthy
 //!     own clock trusted      -> return at most one leadership to its preferred replica
 //!     own clock not trusted  -> transfer all leaderships away
 //! ```
@@ -51,6 +52,8 @@ pub struct Liveness {
     pub clock: SharedClock,
     /// The verdict on that clock to update.
     pub clock_verdict: Arc<ClockVerdict>,
+    /// Whether this node rejects writes for lack of disk space.
+    pub is_disk_low: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl Liveness {
@@ -72,10 +75,12 @@ impl Liveness {
                 clocks.extend(probe.clock);
             }
             let trusted = self.check_clock(&mut monitor, &others, &clocks);
-            if trusted.contains(&self.node) {
-                self.return_one_leadership(&balancer, &trusted).await;
-            } else {
+            if !trusted.contains(&self.node) {
                 self.evacuate_leaderships(&trusted).await;
+            } else if (self.is_disk_low)() {
+                self.leave_low_disk(&balancer).await;
+            } else {
+                self.return_one_leadership(&balancer, &trusted).await;
             }
             tokio::select! {
                 () = shutdown.cancelled() => return,
@@ -137,6 +142,22 @@ impl Liveness {
                 warn!(group = %group.id(), %to, %error, "leader transfer failed");
             }
         }
+    }
+
+    /// Transfers every leadership that a healthy majority can take over. The transfers run concurrently, because
+    /// clients leave the region if a tablet rejects writes for a few seconds.
+    async fn leave_low_disk(&self, balancer: &LeaderBalancer) {
+        let tablets = self.tablets.all();
+        let led = tablets.iter().filter(|tablet| tablet.is_leader());
+        let transfers = led.map(|tablet| async move {
+            let (group, status) = (tablet.group(), tablet.group().status());
+            if let Some(to) = balancer.low_disk_target(&status.voters, &status.matched)
+                && let Err(error) = group.transfer_leader(to).await
+            {
+                warn!(group = %group.id(), %to, %error, "leader transfer failed");
+            }
+        });
+        join_all(transfers.collect::<Vec<_>>()).await;
     }
 
     /// Transfers at most one leadership to its preferred replica, so that a recovered node is not flooded.

@@ -158,7 +158,9 @@ pub(crate) fn spawn_tasks(
         host: layers.host.clone(),
         node_info: status.clone(),
     };
+    let admission = context.admission.clone();
     let liveness = Liveness {
+        is_disk_low: Box::new(move || admission.check_disk().is_err()),
         node: settings.node,
         catalog: layers.catalog.clone(),
         tablets: layers.registry.clone(),

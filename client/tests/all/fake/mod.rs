@@ -4,6 +4,8 @@
 // Test code; not every field is read.
 #![allow(dead_code, clippy::unwrap_used)]
 
+mod cluster;
+
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -91,7 +93,13 @@ pub struct State {
     pub tokens: Vec<Vec<u8>>,
     /// Faults for the next read-modify-writes.
     pub token_faults: VecDeque<Fault>,
+    /// Whether probes report leaders.
     pub healthy: bool,
+    /// Conditions that all nodes report in probes.
+    pub disks_low: bool,
+    pub clocks_untrusted: bool,
+    pub rolled_back: bool,
+    pub probes: usize,
     /// The replication status to report. `statuses` counts the requests for it.
     pub links: Vec<v1::LinkStatus>,
     pub statuses: usize,
@@ -657,22 +665,6 @@ impl v1::tables_server::Tables for Node {
             families: state.families.iter().map(family).collect(),
             tablets: state.tablets.iter().map(tablet).collect(),
             nodes: state.addresses.iter().enumerate().map(node).collect(),
-        }))
-    }
-}
-
-#[tonic::async_trait]
-impl v1::cluster_server::Cluster for Node {
-    async fn cluster_status(
-        &self,
-        _: Request<v1::ClusterStatusRequest>,
-    ) -> Result<Response<v1::ClusterStatusResponse>, Status> {
-        self.hang_if_silent("probe").await;
-        let state = self.state.lock();
-        Ok(Response::new(v1::ClusterStatusResponse {
-            region: state.region.clone(),
-            catalog_leader: u64::from(state.healthy),
-            ..v1::ClusterStatusResponse::default()
         }))
     }
 }

@@ -1,7 +1,8 @@
-//! The `Cluster` service: pings every node of the region and reports node and tablet status.
+//! The `Cluster` service: reports node and tablet status, and responds to health probes.
 //!
-//! A node that does not respond within the timeout is reported as not alive.
+//! A status request pings every node. One that does not respond in time is reported as not alive.
 
+use crate::admin::probe;
 use crate::context::ServiceContext;
 use crate::convert;
 use crate::node_info::{LeadingGroup, Pong};
@@ -100,14 +101,19 @@ impl Cluster for ClusterService {
         request: Request<v1::ClusterStatusRequest>,
     ) -> Result<Response<v1::ClusterStatusResponse>, Status> {
         let (metadata, _, message) = request.into_parts();
-        // Clients use this RPC as a region health check and wait 500 ms for it. Pings get at most half of the remaining
-        // time: otherwise one powered-off host would make the whole region look unreachable.
+        // Pings get at most half of the remaining time: otherwise one powered-off host would fail the whole request.
         let work = |call: Call| async move {
             Ok(self
                 .status(message.tablets, PING_TIMEOUT.min(call.remaining() / 2))
                 .await)
         };
         handle(&self.context, "Cluster.ClusterStatus", &metadata, ADMIN_TIMEOUT, work).await
+    }
+
+    async fn probe(&self, request: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeResponse>, Status> {
+        let (metadata, _, message) = request.into_parts();
+        let work = |_| async move { Ok(probe::respond(&self.context, &message.tables)) };
+        handle(&self.context, "Cluster.Probe", &metadata, ADMIN_TIMEOUT, work).await
     }
 }
 

@@ -566,7 +566,16 @@ async fn bad_requests_get_clear_errors() {
         "{late}"
     );
 
+    let probe = async || {
+        let tables = ["telemetry", "missing", "telemetry"].map(String::from).into();
+        let response = node.cluster().probe(v1::ProbeRequest { tables }).await;
+        let response = response.unwrap().into_inner();
+        assert_eq!(response.tables.len(), 1);
+        (response.disk_low, response.tables[0].writable.is_empty())
+    };
+    assert_eq!(probe().await, (false, false));
     node.info.disk_low.store(true, Ordering::Relaxed);
+    assert_eq!(probe().await, (true, true));
     let full = data
         .write(write("telemetry", vec![put("a", "m", "q", 1, "x")]))
         .await

@@ -27,8 +27,7 @@ fn to_the_leader(idempotency: Idempotency) -> Forwarding {
     }
 }
 
-/// Clients use this RPC as a region health check with a 500 ms timeout. A powered-off host does not even reset
-/// connections.
+/// A powered-off host does not even reset connections.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_status_responds_in_time_despite_an_unresponsive_node() {
     let world = World::start(1).await;

@@ -176,6 +176,16 @@ impl Tablet {
         self.inner.group.leadership().is_leader()
     }
 
+    /// True if this replica leads, has applied the entries of earlier terms, and is neither blocked nor faulty.
+    pub fn accepts_writes(&self) -> bool {
+        let leadership = self.inner.group.leadership();
+        leadership.is_leader()
+            && leadership.leader.is_some()
+            && leadership.ready
+            && !self.inner.shared.no_space.load(Ordering::Relaxed)
+            && self.error().is_none()
+    }
+
     /// Proposes a schema if it is newer than the applied one.
     ///
     /// With `require_empty`, a schema that adds a peer after rows were written fails with `TABLE_NOT_EMPTY`. The check

@@ -1,0 +1,190 @@
+//! Tests of the failover state machine.
+
+use crate::failover::health::Health::{self, Electing, Inconclusive, Lost, Serving, Unable};
+use crate::failover::health::Report;
+use crate::failover::state::{Access, Event, Failover, FailoverTimeouts, Refusal};
+use std::time::Duration;
+use tokio::time::Instant;
+
+const EAST: usize = 0;
+const WEST: usize = 1;
+const UNSERVED_TABLET: u64 = 7;
+
+/// A state machine whose times are milliseconds since its start.
+struct Rig {
+    failover: Failover,
+    start: Instant,
+}
+
+impl Rig {
+    fn new() -> Rig {
+        let timeouts = FailoverTimeouts {
+            failover_after: Duration::from_millis(200),
+            stalled_after: Duration::from_secs(4),
+            failback_after: Duration::from_secs(10),
+        };
+        Rig {
+            failover: Failover::new(2, timeouts),
+            start: Instant::now(),
+        }
+    }
+
+    /// A client that failed over to west. East has been serving again since 1 s.
+    fn in_west() -> Rig {
+        let mut rig = Rig::new();
+        rig.probe(0, WEST, Serving);
+        assert_eq!(
+            rig.probes(&[(0, Lost), (200, Lost), (1_000, Serving)]),
+            [EAST, WEST, WEST]
+        );
+        rig
+    }
+
+    fn at(&self, ms: u64) -> Instant {
+        self.start + Duration::from_millis(ms)
+    }
+
+    /// Applies the event and returns the active region.
+    fn apply(&mut self, ms: u64, region: usize, event: Event) -> usize {
+        self.failover.apply(region, event, self.at(ms));
+        self.failover.active()
+    }
+
+    fn report(&mut self, ms: u64, region: usize, report: Report) -> usize {
+        let started = self.at(ms);
+        self.apply(ms, region, Event::Probed { started, report })
+    }
+
+    fn probe(&mut self, ms: u64, region: usize, health: Health) -> usize {
+        let mut report = Report::of(health, &[]);
+        report.tables.insert("t".into(), true);
+        report.unserved.extend((health != Serving).then_some(UNSERVED_TABLET));
+        self.report(ms, region, report)
+    }
+
+    /// Applies probes of east.
+    fn probes(&mut self, probes: &[(u64, Health)]) -> Vec<usize> {
+        probes
+            .iter()
+            .map(|(ms, health)| self.probe(*ms, EAST, *health))
+            .collect()
+    }
+
+    fn admit(&mut self, ms: u64, region: usize, access: Access) -> Result<(), Refusal> {
+        self.failover.admit(region, access, self.at(ms))
+    }
+
+    fn pause_until(&mut self, ms: u64) {
+        self.failover.pause_writes(Some(self.at(ms)));
+    }
+
+    fn caught_up(&mut self, ms: u64, through: Option<u64>) -> usize {
+        let through = through.map(|ms| self.at(ms));
+        self.apply(ms, EAST, Event::CaughtUp { with: WEST, through })
+    }
+}
+
+/// The active region after each probe of east, given the health of west.
+fn replay(west: Health, probes: &[(u64, Health)]) -> Vec<usize> {
+    let mut rig = Rig::new();
+    rig.probe(0, WEST, west);
+    rig.probes(probes)
+}
+
+#[test]
+fn an_unable_region_is_left_after_failover_after() {
+    let probes = [(100, Unable), (299, Lost), (300, Unable)];
+    assert_eq!(replay(Serving, &probes), [EAST, EAST, WEST]);
+    for interruption in [Serving, Electing, Inconclusive] {
+        let probes = [(100, Unable), (200, interruption), (300, Unable), (499, Unable)];
+        assert_eq!(replay(Serving, &probes), [EAST; 4]);
+    }
+}
+
+#[test]
+fn one_slow_probe_does_not_cause_failover() {
+    let mut rig = Rig::new();
+    rig.probe(60_000, WEST, Serving);
+    let (started, report) = (rig.at(0), Report::of(Lost, &[]));
+    assert_eq!(rig.apply(60_000, EAST, Event::Probed { started, report }), EAST);
+}
+
+#[test]
+fn an_election_gets_stalled_after_to_finish() {
+    let probes = [(100, Electing), (4_099, Electing), (4_100, Electing)];
+    assert_eq!(replay(Serving, &probes), [EAST, EAST, WEST]);
+    let probes = [(100, Electing), (2_000, Serving), (2_100, Electing), (4_100, Electing)];
+    assert_eq!(replay(Serving, &probes), [EAST; 4]);
+}
+
+#[test]
+fn only_a_lost_region_is_left_for_one_that_cannot_serve() {
+    assert_eq!(replay(Unable, &[(0, Unable), (900, Unable)]), [EAST; 2]);
+    assert_eq!(replay(Unable, &[(0, Lost), (900, Lost)]), [EAST, WEST]);
+    assert_eq!(replay(Lost, &[(0, Lost), (900, Lost)]), [EAST; 2]);
+    let mut rig = Rig::new();
+    rig.report(0, WEST, Report::of(Serving, &["t".into()]));
+    assert_eq!(rig.probes(&[(0, Unable), (900, Unable)]), [EAST; 2], "west lacks t");
+}
+
+#[test]
+fn only_an_uninterrupted_stall_causes_failover() {
+    let mut rig = Rig::new();
+    let mut apply = |ms, event| {
+        rig.probe(ms, WEST, Serving);
+        rig.apply(ms, EAST, event)
+    };
+    assert_eq!(apply(0, Event::Stalled), EAST);
+    assert_eq!(apply(2_000, Event::Served), EAST);
+    assert_eq!(apply(3_000, Event::Stalled), EAST);
+    assert_eq!(apply(5_000, Event::Stalled), EAST);
+    // Requests are rare, and each one hits a brief election.
+    assert_eq!(apply(60_000, Event::Stalled), EAST);
+    assert_eq!(apply(63_999, Event::Stalled), EAST);
+    assert_eq!(apply(64_000, Event::Stalled), WEST);
+    assert!(rig.failover.is_abandoned(EAST));
+}
+
+#[test]
+fn a_write_that_cannot_be_repeated_is_held_back_while_there_is_an_alternative() {
+    let mut rig = Rig::new();
+    let doomed = Access::SingleWrite(UNSERVED_TABLET);
+    rig.probe(0, WEST, Serving);
+    rig.probe(0, EAST, Electing);
+    assert_eq!(rig.admit(1, EAST, doomed), Err(Refusal::NotServing));
+    for access in [Access::Read, Access::RepeatableWrite, Access::SingleWrite(8)] {
+        assert_eq!(rig.admit(1, EAST, access), Ok(()));
+    }
+    rig.probe(2, WEST, Lost);
+    assert_eq!(rig.admit(3, EAST, doomed), Ok(()));
+}
+
+#[test]
+fn failback_requires_continuous_health() {
+    let mut rig = Rig::in_west();
+    rig.probes(&[(9_000, Electing), (10_000, Serving), (19_000, Serving)]);
+    rig.pause_until(21_000);
+    assert_eq!(rig.caught_up(19_999, None), WEST);
+    assert_eq!(rig.caught_up(20_000, None), EAST);
+    assert!(!rig.failover.is_abandoned(EAST) && !rig.failover.is_abandoned(WEST));
+}
+
+/// INV-50.
+#[test]
+fn failback_waits_until_the_last_write_is_replicated() {
+    let mut rig = Rig::in_west();
+    rig.probe(20_000, EAST, Serving);
+    assert_eq!(rig.caught_up(20_000, None), WEST, "writes are not paused");
+    assert_eq!(rig.admit(20_000, WEST, Access::RepeatableWrite), Ok(()));
+    rig.pause_until(22_000);
+    assert_eq!(rig.admit(20_001, WEST, Access::RepeatableWrite), Err(Refusal::Paused));
+    assert_eq!(rig.admit(20_001, WEST, Access::Read), Ok(()));
+    assert_eq!(rig.caught_up(20_002, None), WEST, "a write is in flight");
+    rig.failover.end_write(WEST, rig.at(20_003));
+    assert_eq!(rig.caught_up(20_004, None), WEST, "the status predates the write");
+    assert_eq!(rig.caught_up(22_000, Some(20_003)), WEST, "the pause has expired");
+    rig.pause_until(24_000);
+    assert_eq!(rig.caught_up(22_001, Some(20_003)), EAST);
+    assert_eq!(rig.admit(22_002, WEST, Access::RepeatableWrite), Err(Refusal::Inactive));
+    assert_eq!(rig.admit(22_002, EAST, Access::RepeatableWrite), Ok(()));
+}

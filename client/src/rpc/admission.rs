@@ -1,0 +1,128 @@
+//! Connects requests that may fail over to the failover state: their waits end on failover, and they are sent only if
+//! the state machine admits them.
+
+use crate::error::{ClientError, Delivery, Failure};
+use crate::failover::state::{Access, Refusal};
+use crate::rpc::retry::Idempotency;
+use crate::rpc::routing::RoutingView;
+use crate::rpc::shared::Shared;
+use crate::rpc::target::Target;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::{ErrorKind, Reason};
+use tokio::time::Instant;
+
+/// How long a request may take before its region is probed. A frozen region causes no errors until a timeout.
+const SLOW_REQUEST: Duration = Duration::from_millis(250);
+
+/// Counts a write as in flight until it is dropped (INV-50).
+pub(crate) struct WritePermit<'a> {
+    shared: &'a Shared,
+    region: usize,
+}
+
+impl Drop for WritePermit<'_> {
+    fn drop(&mut self) {
+        self.shared
+            .update_failover(|failover, now| failover.end_write(self.region, now));
+    }
+}
+
+impl Shared {
+    /// Like [`Shared::routing`]. With `may_fail_over`, the table counts as in use, its first request waits for a probe
+    /// that covers it, and the wait ends when the client fails over.
+    pub(crate) async fn request_routing(
+        &self,
+        region: usize,
+        may_fail_over: bool,
+        table: &str,
+        stale: Option<u64>,
+        deadline: Instant,
+    ) -> Result<Arc<RoutingView>, Failure> {
+        if !may_fail_over || self.regions.len() == 1 {
+            return self.routing(region, table, stale, deadline).await;
+        }
+        self.use_table(table);
+        let lookup = async {
+            if !self.read_failover(|failover, _| failover.has_probed(region, table)) {
+                // A probe without the table may have to finish first.
+                let until = deadline.min(Instant::now() + 2 * self.options.probe_timeout);
+                let _ = tokio::time::timeout_at(until, self.probed(region, table)).await;
+            }
+            self.routing(region, table, stale, deadline).await
+        };
+        tokio::select! {
+            biased;
+            view = lookup => view,
+            () = self.region_lost(region) => Err(self.refused(region, Refusal::Inactive)),
+        }
+    }
+
+    /// Admits an attempt that may fail over. A refusal has no effect and is retryable.
+    pub(crate) fn admit(&self, target: &Target, idempotency: Idempotency) -> Result<Option<WritePermit<'_>>, Failure> {
+        if self.regions.len() == 1 || target.view.is_none() {
+            return Ok(None);
+        }
+        let access = match idempotency {
+            Idempotency::ReadOnly => Access::Read,
+            Idempotency::Idempotent => Access::RepeatableWrite,
+            Idempotency::Token | Idempotency::None => Access::SingleWrite(target.tablet_id()),
+        };
+        let region = target.region;
+        let admitted = self.update_failover(|failover, now| failover.admit(region, access, now));
+        admitted.map_err(|refusal| self.refused(region, refusal))?;
+        Ok((access != Access::Read).then(|| WritePermit { shared: self, region }))
+    }
+
+    fn refused(&self, region: usize, refusal: Refusal) -> Failure {
+        let (kind, reason, message) = match refusal {
+            Refusal::Inactive => (
+                ErrorKind::Unavailable,
+                Reason::FailedOver,
+                "the client moved to another region before the request was sent",
+            ),
+            Refusal::Paused => (
+                ErrorKind::Busy,
+                Reason::FailingBack,
+                "writes are paused while the client returns to a preferred region",
+            ),
+            Refusal::NotServing => (
+                ErrorKind::Unavailable,
+                Reason::RegionNotServing,
+                "the request was not sent, because the region cannot serve it",
+            ),
+        };
+        let error = ClientError::new(kind, reason, message).with_action("retry, or allow a longer deadline");
+        Failure::local(error.at(&self.regions[region].name, ""))
+    }
+
+    /// Runs alongside an attempt that may fail over. Has the region probed if the attempt is slow, and resolves when
+    /// the client fails over.
+    pub(crate) async fn watch_attempt(&self, region: usize) {
+        if tokio::time::timeout(SLOW_REQUEST, self.region_lost(region))
+            .await
+            .is_ok()
+        {
+            return;
+        }
+        // All requests to a busy region are slow, and must not add much to its load.
+        if !self.read_failover(|failover, now| failover.probed_within(region, SLOW_REQUEST, now)) {
+            self.regions[region].trouble.notify_one();
+        }
+        self.region_lost(region).await;
+    }
+
+    /// Makes a rejection by a full disk retryable if another region can take the write: either the leadership or the
+    /// client is about to move.
+    pub(crate) fn retry_full_disk(&self, failure: Failure) -> Failure {
+        let error = &failure.error;
+        let is_full = failure.delivery == Delivery::Responded && error.kind() == ErrorKind::StorageFull;
+        if !is_full || !self.read_failover(|failover, now| failover.has_alternative(now)) {
+            return failure;
+        }
+        let error = ClientError::new(ErrorKind::Unavailable, error.reason(), error.message())
+            .with_object(error.object())
+            .with_action(error.action());
+        Failure { error, ..failure }
+    }
+}

@@ -1,0 +1,48 @@
+//! The fake `Cluster` service, which responds to health probes.
+
+use super::Node;
+use tidemark_proto::v1;
+use tonic::{Request, Response, Status};
+
+#[tonic::async_trait]
+impl v1::cluster_server::Cluster for Node {
+    async fn cluster_status(
+        &self,
+        _: Request<v1::ClusterStatusRequest>,
+    ) -> Result<Response<v1::ClusterStatusResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+
+    /// Like an idle leader, a node reports its tablets as writable even if the other nodes are down.
+    async fn probe(&self, request: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeResponse>, Status> {
+        self.hang_if_silent("probe").await;
+        let mut state = self.state.lock();
+        state.probes += 1;
+        let can_write = state.healthy && !state.disks_low && !state.clocks_untrusted;
+        let led = state.tablets.iter().filter(|t| can_write && t.leader == self.at);
+        let table = v1::TableProbe {
+            name: "t".into(),
+            rolled_back: state.rolled_back,
+            replica_sets: vec![v1::ReplicaSet {
+                nodes: (1..=state.addresses.len() as u64).collect(),
+                tablets: state.tablets.iter().map(|t| t.id).collect(),
+            }],
+            writable: led.map(|t| t.id).collect(),
+        };
+        let exists = state.routing_rejected != Some("NOT_FOUND") && request.get_ref().tables.contains(&table.name);
+        let node = |(at, address): (usize, &String)| v1::Node {
+            id: at as u64 + 1,
+            address: address.clone(),
+            zone: String::new(),
+        };
+        Ok(Response::new(v1::ProbeResponse {
+            region: state.region.clone(),
+            node: self.at as u64 + 1,
+            catalog_revision: 1,
+            nodes: state.addresses.iter().enumerate().map(node).collect(),
+            disk_low: state.disks_low,
+            clock_untrusted: state.clocks_untrusted,
+            tables: exists.then_some(table).into_iter().collect(),
+        }))
+    }
+}

@@ -1,0 +1,54 @@
+//! Builds the response to a client's health probe. It uses only this node's memory, so no other node can delay it.
+
+use crate::context::ServiceContext;
+use crate::convert;
+use std::collections::{BTreeMap, BTreeSet};
+use tidemark_base::{NodeId, TabletId};
+use tidemark_catalog::{CatalogView, RolledBack, TableRecord};
+use tidemark_proto::v1;
+
+/// Reports this node's state and its part in serving `tables`.
+pub(super) fn respond(context: &ServiceContext, tables: &[String]) -> v1::ProbeResponse {
+    let view = context.catalog.view();
+    let disk_low = context.admission.check_disk().is_err();
+    let clock_untrusted = context.check_clock().is_err();
+    let is_writable = |id: TabletId| {
+        let replica = context.tablets.get(id);
+        !disk_low && !clock_untrusted && replica.is_some_and(|replica| replica.accepts_writes())
+    };
+    // Repeated names must not multiply the size of the response.
+    let names: BTreeSet<&String> = tables.iter().collect();
+    let tables = names.into_iter().filter_map(|name| view.table(name));
+    v1::ProbeResponse {
+        region: context.identity.region_name.clone(),
+        node: context.identity.node.0,
+        catalog_revision: view.revision,
+        nodes: view.nodes.values().map(convert::node).collect(),
+        disk_low,
+        clock_untrusted,
+        tables: tables.map(|table| table_probe(&view, table, is_writable)).collect(),
+    }
+}
+
+fn table_probe(view: &CatalogView, table: &TableRecord, is_writable: impl Fn(TabletId) -> bool) -> v1::TableProbe {
+    let mut by_replicas: BTreeMap<BTreeSet<NodeId>, Vec<u64>> = BTreeMap::new();
+    let mut writable = Vec::new();
+    for tablet in view.tablets_of(table.id) {
+        let replicas = tablet.replicas.iter().copied().collect();
+        by_replicas.entry(replicas).or_default().push(tablet.id.0);
+        if is_writable(tablet.id) {
+            writable.push(tablet.id.0);
+        }
+    }
+    let replica_sets = by_replicas.into_iter().map(|(nodes, tablets)| v1::ReplicaSet {
+        nodes: nodes.iter().map(|node| node.0).collect(),
+        tablets,
+    });
+    let mut links = table.links.values();
+    v1::TableProbe {
+        name: table.name.clone(),
+        rolled_back: links.any(|link| link.rolled_back == Some(RolledBack::Here)),
+        replica_sets: replica_sets.collect(),
+        writable,
+    }
+}
