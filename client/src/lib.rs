@@ -2,7 +2,7 @@
 //!
 //! The client routes each request to the leader of the row's tablet, and retries it when that is safe. If it cannot
 //! tell whether a write was applied, it returns [`ErrorKind::UnknownOutcome`]. With several regions configured, it
-//! fails over when the active region is lost, and fails back once the preferred region has recovered and caught up.
+//! fails over when the active region cannot serve, and fails back once the preferred region has caught up.
 //!
 //! ```no_run
 //! use futures::TryStreamExt;
