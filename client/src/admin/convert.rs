@@ -137,6 +137,7 @@ impl From<v1::LinkStatus> for LinkStatus {
             rows_shipped: outgoing.rows_shipped,
             bytes_shipped: outgoing.bytes_shipped,
             acknowledged_micros: outgoing.acknowledged_through_micros,
+            peer_rows_quarantined: outgoing.rows_quarantined,
             rpo_ms: incoming.rpo_ms,
             rpo_exact: incoming.rpo_exact,
             applied_micros: incoming.applied_through_micros,

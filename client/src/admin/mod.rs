@@ -157,7 +157,7 @@ pub struct LinkStatus {
     pub table: String,
     /// The peer region's name.
     pub peer: String,
-    /// The link state, such as `STREAMING`, `LAGGING`, `PAUSED` or `BLOCKED`.
+    /// The link state, such as `STREAMING`, `LAGGING`, `CONNECTING`, `PAUSED` or `BLOCKED`.
     pub state: String,
     /// Why the link is in this state.
     pub cause: String,
@@ -179,13 +179,15 @@ pub struct LinkStatus {
     pub rows_shipped: u64,
     /// Bytes shipped since the node started.
     pub bytes_shipped: u64,
-    /// The peer has applied all local writes up to this time, in microseconds by this region's clock.
+    /// The peer has applied all local writes before this time, in microseconds by this region's clock.
     pub acknowledged_micros: i64,
+    /// Row mutations of this region that wait in the peer's quarantine.
+    pub peer_rows_quarantined: u64,
     /// Recovery point: how many milliseconds of the peer's writes would be missing here if the peer were lost now.
     pub rpo_ms: u64,
     /// Whether `rpo_ms` is exact. If false, it is an upper bound.
     pub rpo_exact: bool,
-    /// The peer's writes are applied here up to this time, possibly with gaps. In microseconds by the peer's clock.
+    /// The peer's writes before this time are applied here, possibly with gaps. In microseconds by the peer's clock.
     pub applied_micros: i64,
     /// Like `applied_micros`, but without gaps.
     pub complete_micros: i64,
@@ -200,11 +202,11 @@ pub struct LinkStatus {
 impl LinkStatus {
     /// Whether the link is shipping and its lag is at most `lag_max`.
     ///
-    /// A paused or blocked link never counts as caught up, because its lag can start to grow at any time. An inexact
-    /// lag is an upper bound, so it is safe to compare.
+    /// A link never counts as caught up while it is paused or blocked, before the peer has responded (`CONNECTING`), or
+    /// while rows wait in the peer's quarantine. An inexact lag is an upper bound, so it is safe to compare.
     pub fn has_caught_up(&self, lag_max: Duration) -> bool {
         let ships = matches!(self.state.as_str(), "STREAMING" | "LAGGING");
-        ships && u128::from(self.lag_ms) <= lag_max.as_millis()
+        ships && self.peer_rows_quarantined == 0 && u128::from(self.lag_ms) <= lag_max.as_millis()
     }
 }
 

@@ -118,7 +118,7 @@ pub enum Reason {
     /// Check what remains before retrying: a retried range delete also removes rows written since.
     PartiallyApplied,
     /// The tablet holds the maximum of 1,024 row-range tombstones. Wait for garbage collection, or delete rows
-    /// individually.
+    /// individually. If the message names a peer, restore replication with it first.
     RangeTombstonesFull,
     /// The row is outside the key range of the tablet that received it. Refresh the table's routing and retry.
     RowNotInTablet,
@@ -407,8 +407,8 @@ pub enum Reason {
     /// The receiving tablet has not applied the link yet, or the link was replaced. The shipper retries. If it
     /// persists, check `tidemark replication status`.
     PeerNotLinked,
-    /// No connection could be made to a peer region or to another node. Check that it is running, the network, and the
-    /// registered addresses.
+    /// No connection could be made to the peer region, or the node of the same region, that the message names. Check
+    /// that it is running, the network, and the registered addresses.
     PeerUnreachable,
     /// The receiving tablet's quarantine is full, so the stream is paused. Add the missing families, or discard
     /// entries.

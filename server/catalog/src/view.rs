@@ -48,6 +48,12 @@ impl CatalogView {
         self.tables.get(self.names.get(name)?)
     }
 
+    /// The name of the peer with that region ID, or the ID itself if the peer is no longer registered.
+    pub fn peer_name(&self, region: RegionId) -> String {
+        let peer = self.peers.values().find(|peer| peer.region == region);
+        peer.map_or_else(|| region.to_string(), |peer| peer.name.clone())
+    }
+
     /// The table with that id.
     pub fn table_by_id(&self, table: TableId) -> Option<&TableRecord> {
         self.tables.get(&table)

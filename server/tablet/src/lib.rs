@@ -38,6 +38,7 @@
 //! - A state record: update the grammar in `apply/state.rs`. Existing data directories must still open.
 
 mod apply;
+mod clock_lead;
 mod command;
 #[cfg(any(test, feature = "testing"))]
 pub mod decoders;

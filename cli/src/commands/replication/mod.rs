@@ -9,11 +9,13 @@ use crate::syntax::time::{duration_arg, format_time};
 use clap::{Args, Subcommand};
 use serde_json::Value;
 use std::time::{Duration, Instant};
-use tidemark_client::{Admin, LinkStatus};
+use tidemark_client::{Admin, ClientError, ErrorKind, LinkStatus};
 
 /// The default timeout of `wait`.
 const WAIT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(200);
+/// The least time that `wait` gives a status request, which takes a second or more while a node is down.
+const LAST_POLL: Duration = Duration::from_secs(3);
 
 /// The `replication` subcommands.
 #[derive(Debug, Subcommand)]
@@ -70,7 +72,7 @@ pub(crate) struct Status {
     tablets: bool,
 }
 
-/// Wait until the peers have caught up; exit with code 3 on timeout
+/// Wait until the peers have every earlier write and have caught up; exit with code 3 on timeout
 #[derive(Debug, Args)]
 #[command(before_help = "\
 Examples:
@@ -273,12 +275,34 @@ fn describe_lag(ms: u64, exact: bool) -> String {
     }
 }
 
+fn is_transient(error: &ClientError) -> bool {
+    error.kind().is_retryable() || matches!(error.kind(), ErrorKind::DeadlineExceeded | ErrorKind::UnknownOutcome)
+}
+
+/// Whether the peer is within `max_lag` and has every write made before the wait began, `waited` before the request.
+fn has_arrived(link: &LinkStatus, max_lag: Duration, waited: Duration) -> bool {
+    link.has_caught_up(max_lag.min(waited))
+}
+
 async fn wait_for(wait: Wait, context: &Context) -> Result<()> {
     let timeout = context.timeout_or(WAIT);
     let started = Instant::now();
     let admin = context.admin_with_timeout(timeout).await?;
     loop {
-        let mut links = admin.replication_status(Some(&wait.table), false).await?;
+        let waited = started.elapsed();
+        let status = admin.replication_status(Some(&wait.table), false);
+        let mut links = match tokio::time::timeout(timeout.saturating_sub(waited).max(LAST_POLL), status).await {
+            Ok(Ok(links)) => links,
+            Ok(Err(error)) if is_transient(&error) && started.elapsed() + POLL <= timeout => {
+                tokio::time::sleep(POLL).await;
+                continue;
+            }
+            Ok(Err(error)) => return Err(error.into()),
+            Err(_) => {
+                let message = format!("timed out: the replication status of {} is unavailable", wait.table);
+                return Err(Failure::new(ExitStatus::Unavailable, message).hint("tidemark cluster status"));
+            }
+        };
         links.retain(|link| wait.peer.as_ref().is_none_or(|peer| *peer == link.peer));
         if links.is_empty() {
             let with = wait
@@ -291,7 +315,7 @@ async fn wait_for(wait: Wait, context: &Context) -> Result<()> {
                     .hint(format!("tidemark replication enable {} --peer NAME", wait.table)),
             );
         }
-        let behind = links.iter().find(|link| !link.has_caught_up(wait.max_lag));
+        let behind = links.iter().find(|link| !has_arrived(link, wait.max_lag, waited));
         let Some(behind) = behind else {
             let lag_ms = links.iter().map(|link| link.lag_ms).max().unwrap_or(0);
             let exact = links.iter().all(|link| link.lag_exact);
@@ -336,6 +360,24 @@ async fn wait_for(wait: Wait, context: &Context) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wait_ends_only_when_the_peer_has_the_earlier_writes() {
+        let link = |state: &str, lag_ms, peer_rows_quarantined| LinkStatus {
+            state: state.into(),
+            lag_ms,
+            peer_rows_quarantined,
+            ..LinkStatus::default()
+        };
+        let arrived = |link, waited_ms| has_arrived(&link, Duration::from_secs(1), Duration::from_millis(waited_ms));
+        assert!(arrived(link("STREAMING", 0, 0), 0) && arrived(link("STREAMING", 300, 0), 400));
+        assert!(
+            !arrived(link("STREAMING", 300, 0), 200),
+            "a write is older than the wait"
+        );
+        assert!(!arrived(link("STREAMING", 1_001, 0), 9_000));
+        assert!(!arrived(link("STREAMING", 5, 1), 9_000) && !arrived(link("CONNECTING", 0, 0), 9_000));
+    }
 
     #[test]
     fn every_format_shows_complete_through() {

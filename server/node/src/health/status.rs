@@ -34,6 +34,8 @@ pub struct NodeStatus {
     quiescent: GaugeFamily,
     /// Each tablet's last measured size on disk. Cached because other nodes ping several times a second.
     tablet_bytes: Mutex<BTreeMap<TabletId, u64>>,
+    /// The last result of [`describe_backlog`]. Cached because every write that a full disk rejects includes it.
+    backlog: Mutex<String>,
 }
 
 impl NodeStatus {
@@ -70,6 +72,7 @@ impl NodeStatus {
                 &[],
             ),
             tablet_bytes: Mutex::default(),
+            backlog: Mutex::default(),
         }
     }
 
@@ -109,8 +112,16 @@ impl NodeStatus {
         let quiescent = all.iter().filter(|t| t.group().is_quiescent()).count();
         self.quiescent.unlabelled().set(quiescent as f64);
         self.tablets.with(&["follower"]).set((all.len() - leaders) as f64);
-        let bytes = all.iter().map(|t| (t.descriptor().tablet, t.disk_bytes()));
-        *self.tablet_bytes.lock() = bytes.collect();
+        let bytes: BTreeMap<TabletId, u64> = all.iter().map(|t| (t.descriptor().tablet, t.disk_bytes())).collect();
+        let (view, mut backlog) = (self.catalog.view(), BTreeMap::new());
+        for tablet in &all {
+            let state = tablet.replication_state();
+            if let Some(peer) = tablet.schema().and_then(|schema| state.slowest_peer(&schema)) {
+                *backlog.entry(view.peer_name(peer)).or_default() += state.feed_bytes;
+            }
+        }
+        *self.backlog.lock() = describe_backlog(&backlog, bytes.values().sum());
+        *self.tablet_bytes.lock() = bytes;
     }
 
     /// The disk gauge.
@@ -173,7 +184,11 @@ impl NodeStatus {
             parts.push("the Raft log is waiting for disk space".into());
         }
         if self.disk.is_low() {
-            parts.push(format!("disk low: {} bytes free", self.disk.free_bytes()));
+            parts.push(format!(
+                "disk low: {} bytes free{}",
+                self.disk.free_bytes(),
+                self.backlog.lock()
+            ));
         }
         if let Some(why) = self.clock_verdict.distrust_reason(MAX_SKEW_MS) {
             parts.push(format!(
@@ -190,6 +205,25 @@ impl NodeStatus {
                 .map(|(id, why)| format!("{id}: {why}")),
         );
         parts.join("; ")
+    }
+}
+
+/// A smaller replication backlog is not worth naming as a cause of a full disk.
+const BACKLOG_BYTES_MIN: u64 = 1 << 20;
+
+/// A suffix for a full-disk error that names each peer whose backlog is at least a tenth of the tablets' disk use.
+fn describe_backlog(bytes_by_peer: &BTreeMap<String, u64>, tablet_bytes: u64) -> String {
+    let threshold = (tablet_bytes / 10).max(BACKLOG_BYTES_MIN);
+    let large = bytes_by_peer.iter().filter(|(_, bytes)| **bytes >= threshold);
+    let parts: Vec<String> = large
+        .map(|(peer, bytes)| format!("{bytes} bytes for peer {peer}"))
+        .collect();
+    match parts.is_empty() {
+        true => String::new(),
+        false => format!(
+            "; the replication backlog holds {} (see tidemark replication status)",
+            parts.join(" and ")
+        ),
     }
 }
 
@@ -307,11 +341,12 @@ impl DiskGuard for NodeStatus {
     fn explain(&self) -> String {
         // Name the node, because the message may be read in another region.
         format!(
-            "{} bytes are free on {}, and the reserve is {} ({})",
+            "{} bytes are free on {}, and the reserve is {} ({}){}",
             self.disk.free_bytes(),
             self.settings.node,
             self.disk.reserve_bytes(),
-            self.settings.raw.node.data_dir.display()
+            self.settings.raw.node.data_dir.display(),
+            self.backlog.lock()
         )
     }
 }
@@ -323,6 +358,17 @@ mod tests {
     use crate::settings;
     use tidemark_base::{RegionId, RowRange};
     use tidemark_tablet::{StreamId, StreamState};
+
+    #[test]
+    fn only_a_substantial_backlog_is_blamed_for_a_full_disk() {
+        let backlog = BTreeMap::from([("north".to_owned(), 5_000), ("west".to_owned(), 30_000_000)]);
+        let text = describe_backlog(&backlog, 100_000_000);
+        assert!(
+            text.contains("30000000 bytes for peer west") && !text.contains("north"),
+            "{text}"
+        );
+        assert_eq!(describe_backlog(&backlog, 1_000_000_000), "");
+    }
 
     #[test]
     fn lagging_followers_are_named() {

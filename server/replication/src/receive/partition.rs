@@ -59,16 +59,20 @@ pub struct DecodedBatch {
     /// The origin's closed timestamp as of the last record. If the last records are unreadable it is too low, which is
     /// safe: closed timestamps only increase along a feed.
     pub closed_hlc: u64,
+    /// When the last readable record was written, on the origin's clock; 0 if there is none.
+    pub closed_ms: u64,
     /// Row mutations.
     pub rows: u64,
-    /// HLC time of the first record that carries rows.
-    pub oldest_rows_hlc: Option<u64>,
+    /// When the first record that carries rows was written, on the origin's clock.
+    pub oldest_rows_ms: Option<u64>,
 }
 
 /// Decodes the records of a batch. Never fails: a bad record becomes [`Decoded::Unreadable`].
 pub fn decode_records(records: Vec<BatchRecord>) -> DecodedBatch {
     let mut shipped = DecodedBatch::default();
     for record in records {
+        let lead_ms = FeedEntry::lead_ms(&record.body);
+        let written_ms = |hlc: u64| (hlc >> 16).saturating_sub(lead_ms);
         let decoded = decode_record(record);
         match &decoded {
             Decoded::Write {
@@ -80,15 +84,17 @@ pub fn decode_records(records: Vec<BatchRecord>) -> DecodedBatch {
                 shipped.hlc_max = shipped.hlc_max.max(last);
                 shipped.closed_hlc = shipped.closed_hlc.max(last);
                 shipped.rows += batch.rows_len() as u64;
-                shipped.oldest_rows_hlc.get_or_insert(first.hlc);
+                shipped.oldest_rows_ms.get_or_insert(written_ms(first.hlc));
+                shipped.closed_ms = written_ms(last);
             }
             Decoded::Close { commit_ts, .. } => {
                 shipped.hlc_max = shipped.hlc_max.max(commit_ts.hlc);
                 shipped.closed_hlc = shipped.closed_hlc.max(commit_ts.hlc);
+                shipped.closed_ms = written_ms(commit_ts.hlc);
             }
             // It may be a write of unknown time, so count it as one at the preceding closed timestamp.
             Decoded::Unreadable(_) => {
-                shipped.oldest_rows_hlc.get_or_insert(shipped.closed_hlc);
+                shipped.oldest_rows_ms.get_or_insert(shipped.closed_ms);
             }
         }
         shipped.records.push(decoded);

@@ -240,7 +240,7 @@ fn an_undecodable_record_counts_as_a_write_and_closes_no_timestamp() {
     };
     let shipped = decode_records(vec![garbage]);
     assert!(matches!(shipped.records[0], Decoded::Unreadable(_)));
-    assert_eq!((shipped.closed_hlc, shipped.oldest_rows_hlc), (0, Some(0)));
+    assert_eq!((shipped.closed_hlc, shipped.oldest_rows_ms), (0, Some(0)));
 }
 
 fn key() -> impl Strategy<Value = Vec<u8>> {

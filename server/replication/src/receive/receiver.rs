@@ -15,7 +15,7 @@ use crate::batch::{corrupt, decode_batch, decompress};
 use crate::protocol::{RegionIdentity, Ship, Shipped, TabletAccess};
 use crate::receive::partition::{ShipBatch, decode_records, partition_batch};
 use crate::settings::ReplicationSettings;
-use crate::status::lag::millis;
+use crate::status::lag::millis_up;
 use crate::status::metrics::ReplicationMetrics;
 use crate::status::report::RpoReport;
 use futures::future::join_all;
@@ -51,6 +51,10 @@ struct ReportedLag {
     lag_ms: u64,
     lag_exact: bool,
     at: Duration,
+    /// See [`RpoReport::applied_ms`].
+    applied_ms: u64,
+    /// See [`RpoReport::complete_ms`].
+    complete_ms: u64,
 }
 
 /// Local table, peer name and link ID. Lag reported over an earlier link, or for an earlier table of the same name,
@@ -91,7 +95,7 @@ impl Receiver {
         let (link, tablets) = validate(&view, &ship)?;
         let link_number = link.2;
         let _memory = self.reserve(&ship)?;
-        self.record_lag(link, &ship);
+        self.record_lag(link.clone(), &ship);
         let shipped = unpack(&ship, link_number).await?;
         mutant!(QueueStuckOnBadRecord => crate::mutants::reject_unreadable(&shipped)?);
         if let Some(cause) = self.check_clock_offset(shipped.decoded.hlc_max) {
@@ -101,9 +105,11 @@ impl Receiver {
                 ..Shipped::default()
             });
         }
+        let closed_ms = shipped.decoded.closed_ms;
         let batches = partition_batch(shipped, &tablets);
         let outcomes = join_all(batches.into_iter().map(|(tablet, batch)| self.apply(tablet, batch))).await;
         let outcomes: Vec<RemoteOutcome> = outcomes.into_iter().collect::<Result<_>>()?;
+        self.record_progress(&link, &ship, closed_ms, &outcomes);
         let duplicate = outcomes.iter().any(|outcome| outcome.duplicate);
         self.metrics.record_received(&ship.table, &ship.from.name, duplicate);
         let rows_quarantined = outcomes.iter().map(|outcome| outcome.rows_quarantined_now).sum();
@@ -166,21 +172,37 @@ impl Receiver {
         }
         // INV-43: writes made while the message was in flight are missing too. Both times are on the local clock.
         let transit_ms = self.clock.now_ms().saturating_sub(ship.lag_at_ms);
+        let mut all = self.reported.lock();
+        let streams = all.entry(link).or_default();
+        let known = streams.get(&ship.tablet.0);
         let reported = ReportedLag {
             range: ship.range.clone(),
             last_seq: ship.last_seq,
             lag_ms: ship.lag_ms.saturating_add(transit_ms),
             lag_exact: ship.lag_exact && transit_ms <= EXACT_LAG_TRANSIT_MS_MAX,
             at: self.clock.monotonic(),
+            applied_ms: known.map_or(0, |known| known.applied_ms),
+            complete_ms: known.map_or(0, |known| known.complete_ms),
         };
-        let mut all = self.reported.lock();
-        let streams = all.entry(link).or_default();
         // A reordered message describes an earlier state and must not lower the RPO.
-        let reordered = streams
-            .get(&ship.tablet.0)
-            .is_some_and(|known| known.last_seq > reported.last_seq);
+        let reordered = known.is_some_and(|known| known.last_seq > reported.last_seq);
         if !reordered && (streams.len() < TRACKED_STREAMS_MAX || streams.contains_key(&ship.tablet.0)) {
             streams.insert(ship.tablet.0, reported);
+        }
+    }
+
+    /// Advances the stream's watermarks to `closed_ms`, when the message's last record was written, if no earlier
+    /// record is missing.
+    fn record_progress(&self, link: &LinkKey, ship: &Ship, closed_ms: u64, outcomes: &[RemoteOutcome]) {
+        let mut all = self.reported.lock();
+        let Some(stream) = all.get_mut(link).and_then(|streams| streams.get_mut(&ship.tablet.0)) else {
+            return;
+        };
+        if outcomes.iter().all(|outcome| outcome.contiguous_seq >= ship.last_seq) {
+            stream.applied_ms = stream.applied_ms.max(closed_ms);
+            if outcomes.iter().all(|outcome| outcome.rows_quarantined_now == 0) {
+                stream.complete_ms = stream.complete_ms.max(closed_ms);
+            }
         }
     }
 
@@ -199,8 +221,12 @@ impl Receiver {
                 tablet: *tablet,
                 start: reported.range.start.to_vec(),
                 end: reported.range.end.as_ref().map(|end| end.to_vec()),
-                rpo_ms: reported.lag_ms.saturating_add(millis(now.saturating_sub(reported.at))),
+                rpo_ms: reported
+                    .lag_ms
+                    .saturating_add(millis_up(now.saturating_sub(reported.at))),
                 rpo_exact: reported.lag_exact,
+                applied_ms: reported.applied_ms,
+                complete_ms: reported.complete_ms,
             })
         });
         reports.collect()

@@ -26,10 +26,12 @@ pub struct EncodedBatch {
     pub records_bytes: u64,
     /// Number of row mutations.
     pub rows: u64,
-    /// HLC time of the oldest record that carries rows.
-    pub oldest_rows_hlc: Option<u64>,
+    /// When the oldest record that carries rows was written.
+    pub oldest_rows_ms: Option<u64>,
     /// HLC time of the last readable record.
     pub closed_hlc: u64,
+    /// When that record was written.
+    pub closed_ms: u64,
     /// The batch is near the size limit, so the feed probably has more.
     pub full: bool,
 }
@@ -97,8 +99,9 @@ pub fn read_batch(tablet: &Tablet, from_seq: u64, fresh: bool, bytes_max: usize)
         records,
         records_bytes,
         rows: decoded.rows,
-        oldest_rows_hlc: decoded.oldest_rows_hlc,
+        oldest_rows_ms: decoded.oldest_rows_ms,
         closed_hlc: decoded.closed_hlc,
+        closed_ms: decoded.closed_ms,
         full,
     })))
 }
@@ -106,7 +109,7 @@ pub fn read_batch(tablet: &Tablet, from_seq: u64, fresh: bool, bytes_max: usize)
 /// The result of [`peek`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peeked {
-    /// Sequence number and HLC time of the first record that carries rows.
+    /// The first record that carries rows: its sequence number, and when it was written.
     pub found: Option<(u64, u64)>,
     /// Last sequence number scanned.
     pub to_seq: u64,
@@ -126,9 +129,9 @@ pub fn peek(tablet: &Tablet, from_seq: u64) -> Result<Peeked, String> {
             body: record.bytes,
             unreadable: None,
         }]);
-        if let Some(hlc) = decoded.oldest_rows_hlc {
+        if let Some(written_ms) = decoded.oldest_rows_ms {
             return Ok(Peeked {
-                found: Some((seq, hlc)),
+                found: Some((seq, written_ms)),
                 to_seq: seq,
             });
         }

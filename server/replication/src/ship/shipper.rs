@@ -105,7 +105,11 @@ impl Shipper {
     /// The status of every running stream.
     pub(crate) fn views(&self) -> Vec<StreamView> {
         let running = self.running.lock();
-        running.values().map(|stream| stream.view.lock().clone()).collect()
+        let current = |stream: &RunningStream| {
+            let view = stream.view.lock().clone();
+            view.with_feed(&stream.feed.borrow())
+        };
+        running.values().map(current).collect()
     }
 
     /// The status of each link without a stream, for the tablets led here. While a link is PREPARING its feed is

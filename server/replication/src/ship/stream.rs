@@ -177,10 +177,11 @@ fn refresh_inputs(
     feed: &mut watch::Receiver<Arc<ReplicationState>>,
     paused: &mut watch::Receiver<bool>,
 ) {
+    let now = deps.clock.monotonic();
     let state = feed.borrow_and_update().clone();
     core.set_schema_known(schema_has_link(&deps.tablet, deps.peer_region, deps.link_number));
     core.set_paused(*paused.borrow_and_update());
-    core.on_feed_end(feed_end(&state, deps.peer_region), deps.clock.monotonic());
+    core.on_feed_end(feed_end(&state, deps.peer_region), now);
 }
 
 /// Starts every step that is due. Returns the time until the next one.
@@ -271,8 +272,9 @@ fn on_read_finished(deps: &StreamDeps, core: &mut StreamCore, running: &mut Runn
             let message = Message {
                 ship,
                 rows: batch.rows,
-                oldest_rows_hlc: batch.oldest_rows_hlc,
+                oldest_rows_ms: batch.oldest_rows_ms,
                 closed_hlc: batch.closed_hlc,
+                closed_ms: batch.closed_ms,
                 read_at,
                 seen_at: read_at,
                 memory,
@@ -377,14 +379,15 @@ fn on_send_finished(deps: &StreamDeps, core: &mut StreamCore, first_seq: u64, re
 fn publish_view(deps: &StreamDeps, core: &StreamCore, feed: &watch::Receiver<Arc<ReplicationState>>) {
     let state = feed.borrow().clone();
     let acked_seq = core.window().acked_seq();
-    let acknowledged_hlc = core.acknowledged_hlc(state.feed_last_seq, state.closed_hlc);
+
     let mut view = deps.view.lock();
     view.paused = core.paused();
     view.cause = core.cause();
     view.lag_state = core.lag_state();
     view.acked_seq = acked_seq;
     view.last_seq = core.last_seq();
-    view.acknowledged_hlc = acknowledged_hlc;
+    view.acknowledged_ms = core.acknowledged_ms();
+    view.has_response = core.has_response();
     view.feed_bytes = state.feed_bytes;
     view.updated_at = deps.clock.monotonic();
 }

@@ -5,6 +5,7 @@ use crate::status::cause::Cause;
 use crate::status::lag::{Lag, LagState, millis};
 use crate::status::report::{StreamReport, StreamState};
 use std::time::Duration;
+use tidemark_tablet::ReplicationState;
 
 /// A stream whose status is older than this is reported as stalled.
 const STALLED_MS: u64 = 5_000;
@@ -30,8 +31,10 @@ pub struct StreamView {
     pub acked_seq: u64,
     /// Last sequence number in the feed.
     pub last_seq: u64,
-    /// HLC time through which the peer has applied all of the tablet's writes; 0 if unknown.
-    pub acknowledged_hlc: u64,
+    /// The peer has applied all of the tablet's writes before this time; 0 if unknown.
+    pub acknowledged_ms: u64,
+    /// The peer has responded since the stream started.
+    pub has_response: bool,
     /// Bytes in the feed.
     pub feed_bytes: u64,
     /// When the stream last published its status, on the monotonic clock.
@@ -57,9 +60,21 @@ impl StreamView {
             lag_state: first.lag_state(),
             acked_seq: first.window().acked_seq(),
             last_seq: first.last_seq(),
-            acknowledged_hlc: 0,
+            acknowledged_ms: 0,
+            has_response: false,
             feed_bytes: 0,
             updated_at: now,
+        }
+    }
+
+    /// Accounts for records that the tablet has applied since the view was published. The tablet publishes a write
+    /// before it acknowledges it, so the result includes every acknowledged write (INV-43).
+    pub fn with_feed(self, feed: &ReplicationState) -> StreamView {
+        StreamView {
+            lag_state: self.lag_state.with_feed(feed.last_rows_seq),
+            last_seq: self.last_seq.max(feed.feed_last_seq),
+            feed_bytes: feed.feed_bytes,
+            ..self
         }
     }
 
@@ -79,16 +94,20 @@ impl StreamView {
     /// The current report. `unconfirmed` is how long a quorum has not confirmed this leader.
     pub fn report(&self, now_ms: u64, now: Duration, unconfirmed: Duration, lag_warn_ms: u64) -> StreamReport {
         let link_age_ms = now_ms.saturating_sub(self.lag_state.linked_at_ms);
-        let lag = self.lag(now_ms, now).confirmed(unconfirmed, link_age_ms);
+        let lag = self.lag(now_ms, now).confirmed(unconfirmed, link_age_ms).rounded_up();
         let stale_ms = millis(now.saturating_sub(self.updated_at));
         let cause = match (self.paused, stale_ms > STALLED_MS) {
             (true, _) => Some(Cause::Paused),
             (false, true) => Some(Cause::Stalled(stale_ms)),
-            (false, false) => self.cause.clone(),
+            (false, false) => self
+                .cause
+                .clone()
+                .or((!self.has_response).then_some(Cause::AwaitingResponse)),
         };
         let state = match &cause {
             Some(Cause::Paused) => StreamState::Paused,
             Some(cause) if cause.blocks() => StreamState::Blocked,
+            _ if !self.has_response => StreamState::Connecting,
             _ if lag.ms > lag_warn_ms => StreamState::Lagging,
             _ => StreamState::Streaming,
         };
@@ -103,7 +122,7 @@ impl StreamView {
             cause: message,
             action,
             lag_ms: lag.ms,
-            lag_exact: lag.exact,
+            lag_exact: lag.exact && state != StreamState::Connecting,
             backlog_records: self.last_seq.saturating_sub(self.acked_seq),
             backlog_bytes: if self.last_seq > self.acked_seq {
                 self.feed_bytes
@@ -112,8 +131,8 @@ impl StreamView {
             },
             acked_seq: self.acked_seq,
             last_seq: self.last_seq,
-            acknowledged_micros: ((self.acknowledged_hlc >> 16) * 1_000) as i64,
-            rows_quarantined: self.lag_state.quarantine.rows,
+            acknowledged_micros: (self.acknowledged_ms * 1_000) as i64,
+            rows_quarantined: self.lag_state.rows_quarantined,
         }
     }
 }

@@ -12,6 +12,7 @@
 //! Synchronous; the caller passes in the time.
 
 use crate::protocol::Ship;
+use crate::status::lag::OldestWrite;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,10 +26,12 @@ pub struct Message {
     pub ship: Ship,
     /// Number of row mutations.
     pub rows: u64,
-    /// HLC time of its oldest row mutation; `None` if it has only closed timestamps.
-    pub oldest_rows_hlc: Option<u64>,
+    /// When its oldest row mutation was written; `None` if it has only closed timestamps.
+    pub oldest_rows_ms: Option<u64>,
     /// HLC time of its last record.
     pub closed_hlc: u64,
+    /// When that record was written.
+    pub closed_ms: u64,
     /// When it was read from the feed, by the monotonic clock.
     pub read_at: Duration,
     /// When its rows were first seen. Earlier than `read_at` if they were read before and discarded.
@@ -70,6 +73,7 @@ pub struct Advance {
 pub struct Window {
     acked_seq: u64,
     acked_hlc: u64,
+    acked_ms: u64,
     next_seq: u64,
     limit: usize,
     limit_max: usize,
@@ -83,6 +87,7 @@ impl Window {
         Window {
             acked_seq,
             acked_hlc,
+            acked_ms: 0,
             next_seq: acked_seq + 1,
             limit: limit_max,
             limit_max,
@@ -98,6 +103,11 @@ impl Window {
     /// HLC time of the last acknowledged record; 0 before the first.
     pub fn acked_hlc(&self) -> u64 {
         self.acked_hlc
+    }
+
+    /// When the last acknowledged record was written; 0 until a message of this window is acknowledged.
+    pub fn acked_ms(&self) -> u64 {
+        self.acked_ms
     }
 
     /// The next sequence number to read from the feed.
@@ -162,6 +172,7 @@ impl Window {
             }
             advance.rows += message.rows;
             advance.messages += 1;
+            self.acked_ms = self.acked_ms.max(message.closed_ms);
             self.acked_seq = message.ship.last_seq;
             self.acked_hlc = self.acked_hlc.max(message.closed_hlc);
             slot.remove();
@@ -208,12 +219,16 @@ impl Window {
         self.limit = 1;
     }
 
-    /// The oldest unapplied row mutation in the window: its HLC time, and when it was first seen (monotonic).
-    pub fn oldest_rows(&self) -> Option<(u64, Duration)> {
+    /// The oldest unapplied row mutation in the window.
+    pub fn oldest_rows(&self) -> Option<OldestWrite> {
         self.slots
             .values()
             .filter(|slot| slot.progress != Progress::Done)
-            .find_map(|slot| Some((slot.message.oldest_rows_hlc?, slot.message.seen_at)))
+            .find(|slot| slot.message.oldest_rows_ms.is_some())
+            .map(|slot| OldestWrite {
+                written_ms: slot.message.oldest_rows_ms,
+                seen_at: slot.message.seen_at,
+            })
     }
 
     /// Number of in-flight messages.
@@ -275,7 +290,8 @@ mod tests {
                 lag_at_ms: 0,
             },
             rows,
-            oldest_rows_hlc: (rows > 0).then_some(first_seq * 10),
+            oldest_rows_ms: (rows > 0).then_some(first_seq * 10),
+            closed_ms: last_seq * 10,
             closed_hlc: last_seq * 10,
             read_at: Duration::from_secs(first_seq),
             seen_at: Duration::from_secs(first_seq),
@@ -291,10 +307,14 @@ mod tests {
         window.push(message(8, 9, 1));
         assert!(!window.has_capacity());
         assert_eq!(window.succeeded(7, 4), Advance::default());
-        assert_eq!((window.acked_seq(), window.oldest_rows().unwrap().0), (4, 50));
+        assert_eq!(
+            (window.acked_seq(), window.oldest_rows().unwrap().written_ms),
+            (4, Some(50))
+        );
         assert_eq!(window.succeeded(5, 4), Advance { rows: 2, messages: 2 });
         assert_eq!((window.acked_seq(), window.acked_hlc()), (7, 70));
-        assert_eq!(window.oldest_rows(), Some((80, Duration::from_secs(8))));
+        let oldest = window.oldest_rows().unwrap();
+        assert_eq!((oldest.written_ms, oldest.seen_at), (Some(80), Duration::from_secs(8)));
         assert!(window.has_capacity());
         window.succeeded(8, 9);
         assert_eq!(

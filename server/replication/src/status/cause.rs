@@ -27,6 +27,8 @@ pub enum Cause {
     Rejected(String),
     /// The tablet has not yet applied the schema that names the peer.
     SchemaPending,
+    /// The peer has not responded since the stream started.
+    AwaitingResponse,
     /// Records that the peer needs are no longer in the feed.
     FeedTrimmed {
         /// The next record that the peer needs.
@@ -133,7 +135,11 @@ impl Cause {
     pub fn blocks(&self) -> bool {
         !matches!(
             self,
-            Cause::PeerBusy(_) | Cause::Quarantined(_) | Cause::SchemaPending | Cause::PeerBehind { .. }
+            Cause::PeerBusy(_)
+                | Cause::Quarantined(_)
+                | Cause::AwaitingResponse
+                | Cause::SchemaPending
+                | Cause::PeerBehind { .. }
         )
     }
 
@@ -153,6 +159,7 @@ impl Cause {
             Cause::QuarantineFull(why) => format!("the quarantine at {peer} is full: {why}"),
             Cause::Quarantined(rows) => format!("{rows} row mutations are in quarantine at {peer}"),
             Cause::Rejected(why) => format!("{peer} rejected a batch: {why}"),
+            Cause::AwaitingResponse => format!("{peer} has not responded since the stream started"),
             Cause::SchemaPending => format!("the tablet has not yet applied the schema that links it to {peer}"),
             Cause::FeedTrimmed { needed_seq, first_seq } => {
                 format!("{peer} needs feed record {needed_seq}, but the feed was trimmed and starts at {first_seq}")
@@ -178,6 +185,9 @@ impl Cause {
                 format!("check the network and {peer}'s nodes; writes are retained and shipping resumes automatically")
             }
             Cause::PeerBusy(_) | Cause::SchemaPending => String::new(),
+            Cause::AwaitingResponse => {
+                format!("if this persists, check the network, {peer}'s nodes and this region: tidemark cluster status")
+            }
             Cause::TableMismatch(_) => format!(
                 "the table was recreated in one region; run in both regions: tidemark replication disable {table} \
                  --peer NAME --local-only; then enable replication again with both tables empty"

@@ -13,7 +13,7 @@ pub mod metrics;
 pub mod report;
 
 use crate::status::cause::Cause;
-use crate::status::lag::{Lag, millis};
+use crate::status::lag::{Lag, earliest_ms, millis_up};
 use crate::status::report::{
     IncomingReport, IncomingTotals, LinkReport, NodeReport, OutgoingReport, RpoReport, StreamReport, StreamState,
 };
@@ -75,7 +75,7 @@ impl LagCache {
         let of_link = now_ms.saturating_sub(link.linked_at_ms);
         match self.streams.get(&key) {
             // The cached value may be from an earlier link and exceed this link's age.
-            Some((lag_ms, at)) => lag_ms.saturating_add(millis(now.saturating_sub(*at))).min(of_link),
+            Some((lag_ms, at)) => lag_ms.saturating_add(millis_up(now.saturating_sub(*at))).min(of_link),
             None => of_link,
         }
     }
@@ -169,6 +169,7 @@ fn merge_link(
         rows_shipped: counters().map(|counters| counters.rows_shipped).sum(),
         bytes_shipped: counters().map(|counters| counters.bytes_shipped).sum(),
         acknowledged_micros: streams.iter().map(|s| s.acknowledged_micros).min().unwrap_or(0),
+        rows_quarantined: streams.iter().map(|stream| stream.rows_quarantined).sum(),
     };
     let describe = |cause: Cause| (cause.message(&link.peer), cause.action(&link.table, &link.peer));
     let (state, (cause, action)) = match (link.state, link.paused, worst) {
@@ -257,12 +258,17 @@ fn merge_incoming(link: &LinkInputs, reports: &[NodeReport], duplicates: u64, no
         .tablets
         .iter()
         .all(|tablet| newest.get(&tablet.0).is_some_and(|report| report.covered));
-    let least = |pick: fn(&IncomingReport) -> u64| {
-        let hlc = newest.values().map(|report| pick(report)).min().unwrap_or(0);
-        if covered { micros(hlc) } else { 0 }
+    let received = reports.iter().flat_map(|report| &report.rpo);
+    let received = || received.clone().filter(|stream| of_link(&stream.table, &stream.peer));
+    let least = |hlc: fn(&IncomingReport) -> u64, written_ms: fn(&RpoReport) -> u64| {
+        let hlc = newest.values().map(|report| hlc(report)).min().unwrap_or(0);
+        if covered {
+            watermark_micros(hlc, received(), written_ms)
+        } else {
+            0
+        }
     };
-    let rpo_reports = reports.iter().flat_map(|report| &report.rpo);
-    let rpo = rpo(rpo_reports.filter(|rpo_reports| of_link(&rpo_reports.table, &rpo_reports.peer)));
+    let rpo = rpo(received());
     let rpo = rpo.unwrap_or_else(|| Lag {
         ms: now.ms.saturating_sub(link.linked_at_ms),
         exact: false,
@@ -270,17 +276,37 @@ fn merge_incoming(link: &LinkInputs, reports: &[NodeReport], duplicates: u64, no
     IncomingTotals {
         rpo_ms: rpo.ms,
         rpo_exact: rpo.exact,
-        applied_micros: least(|report| report.applied_hlc),
-        complete_micros: least(|report| report.complete_hlc),
+        applied_micros: least(|report| report.applied_hlc, |stream| stream.applied_ms),
+        complete_micros: least(|report| report.complete_hlc, |stream| stream.complete_ms),
         rows_quarantined: newest.values().map(|report| report.rows_quarantined).sum(),
         rows_applied: newest.values().map(|report| report.rows_applied).sum(),
         duplicates,
     }
 }
 
-/// The physical part of an HLC time, in microseconds.
-fn micros(hlc: u64) -> i64 {
-    i64::try_from((hlc >> 16).saturating_mul(1_000)).unwrap_or(i64::MAX)
+/// Converts a watermark to the peer's clock, which its `hlc` may be ahead of (INV-43). The receivers know when each
+/// stream's records were written, but only in memory. Without them the greatest possible lead is assumed.
+fn watermark_micros<'a>(
+    hlc: u64,
+    received: impl Iterator<Item = &'a RpoReport>,
+    written_ms: fn(&RpoReport) -> u64,
+) -> i64 {
+    let mut received: Vec<&RpoReport> = received.collect();
+    received.sort_by_key(|stream| written_ms(stream));
+    let latest: BTreeMap<u64, &RpoReport> = received.into_iter().map(|stream| (stream.tablet, stream)).collect();
+    let least = latest.values().map(|stream| written_ms(stream)).min();
+    let known_ms = least.filter(|_| cover_the_table(&latest)).unwrap_or(0);
+    let ms = known_ms.clamp(earliest_ms(hlc), hlc >> 16);
+    i64::try_from(ms.saturating_mul(1_000)).unwrap_or(i64::MAX)
+}
+
+fn cover_the_table(streams: &BTreeMap<u64, &RpoReport>) -> bool {
+    let mut ranges: Vec<(&[u8], Option<&[u8]>)> = streams
+        .values()
+        .map(|stream| (&stream.start[..], stream.end.as_deref()))
+        .collect();
+    ranges.sort();
+    covers(&ranges, b"", None)
 }
 
 /// The RPO of a link: the maximum over its streams, using the best value that any node has for each. `None` unless the
@@ -295,12 +321,7 @@ fn rpo<'a>(rpo_reports: impl Iterator<Item = &'a RpoReport>) -> Option<Lag> {
             latest.insert(stream.tablet, stream);
         }
     }
-    let mut ranges: Vec<(&[u8], Option<&[u8]>)> = latest
-        .values()
-        .map(|stream| (&stream.start[..], stream.end.as_deref()))
-        .collect();
-    ranges.sort();
-    covers(&ranges, b"", None).then(|| Lag {
+    cover_the_table(&latest).then(|| Lag {
         ms: latest.values().map(|stream| stream.rpo_ms).max().unwrap_or(0),
         exact: latest.values().all(|stream| stream.rpo_exact),
     })

@@ -17,6 +17,8 @@ pub enum StreamState {
     Streaming,
     /// Records are being shipped, but the lag exceeds the warning threshold.
     Lagging,
+    /// The peer has not responded since the stream started, so what it has is unconfirmed.
+    Connecting,
     /// An operator paused shipping; the feed is retained.
     Paused,
     /// Nothing can be shipped; the report gives the cause and the next step.
@@ -29,6 +31,7 @@ impl StreamState {
         match self {
             StreamState::Streaming => "STREAMING",
             StreamState::Lagging => "LAGGING",
+            StreamState::Connecting => "CONNECTING",
             StreamState::Paused => "PAUSED",
             StreamState::Blocked => "BLOCKED",
         }
@@ -70,7 +73,7 @@ pub struct StreamReport {
     pub acked_seq: u64,
     /// Last record in the feed.
     pub last_seq: u64,
-    /// The peer has applied all of this tablet's writes through this time, in microseconds on the local clock.
+    /// The peer has applied all of this tablet's writes before this time, in microseconds on the local clock.
     pub acknowledged_micros: i64,
     /// Row mutations that the peer holds in quarantine.
     pub rows_quarantined: u64,
@@ -135,6 +138,10 @@ pub struct RpoReport {
     pub rpo_ms: u64,
     /// False if `rpo_ms` is only an upper bound.
     pub rpo_exact: bool,
+    /// The stream's writes before this time, on the peer's clock, are applied or quarantined; 0 if unknown.
+    pub applied_ms: u64,
+    /// Like `applied_ms`, but none of them is quarantined.
+    pub complete_ms: u64,
 }
 
 /// A snapshot of one node's replication state.
@@ -184,8 +191,10 @@ pub struct OutgoingReport {
     pub rows_shipped: u64,
     /// Compressed bytes sent since the nodes started.
     pub bytes_shipped: u64,
-    /// The peer has applied all local writes through this time, in microseconds on the local clock; 0 if unknown.
+    /// The peer has applied all local writes before this time, in microseconds on the local clock; 0 if unknown.
     pub acknowledged_micros: i64,
+    /// Row mutations that the peer holds in quarantine.
+    pub rows_quarantined: u64,
 }
 
 /// The incoming direction of a link.
@@ -196,7 +205,7 @@ pub struct IncomingTotals {
     pub rpo_ms: u64,
     /// False if `rpo_ms` is an upper bound: the known streams do not cover the table, or the peer's lag was inexact.
     pub rpo_exact: bool,
-    /// The peer's writes are applied through this time, possibly with gaps, in microseconds on the peer's clock; 0 if
+    /// The peer's writes before this time are applied, possibly with gaps, in microseconds on the peer's clock; 0 if
     /// unknown.
     pub applied_micros: i64,
     /// Like `applied_micros`, but without gaps.

@@ -196,6 +196,8 @@ fn rpo_report(tablet: u64, start: &str, end: Option<&str>, rpo_ms: u64) -> RpoRe
         end: end.map(|end| end.as_bytes().to_vec()),
         rpo_ms,
         rpo_exact: true,
+        applied_ms: 0,
+        complete_ms: 0,
     }
 }
 
@@ -242,6 +244,11 @@ fn watermarks_are_the_least_over_all_tablets_and_unknown_without_one() {
     let with = |incoming: Vec<IncomingReport>| {
         let report = NodeReport {
             incoming,
+            rpo: vec![RpoReport {
+                applied_ms: 99,
+                complete_ms: 99,
+                ..rpo_report(7, "", None, 0)
+            }],
             ..NodeReport::default()
         };
         merged(&[link()], &[report], &mut LagCache::default(), NOW).incoming
@@ -253,5 +260,38 @@ fn watermarks_are_the_least_over_all_tablets_and_unknown_without_one() {
     assert_eq!(
         with(vec![incoming(2, true, 70), incoming(3, false, 0)]).complete_micros,
         0
+    );
+}
+
+/// INV-43: the peer's HLC may be ahead of its clock.
+#[test]
+fn a_watermark_is_never_later_than_the_peers_clock_was() {
+    let stream = |tablet, start, end, applied_ms| RpoReport {
+        applied_ms,
+        ..rpo_report(tablet, start, end, 0)
+    };
+    let hlc = 108_000 << 16;
+    let ms = |streams: &[RpoReport]| watermark_micros(hlc, streams.iter(), |stream| stream.applied_ms) as u64 / 1_000;
+    let streams = [
+        stream(7, "", Some("m"), 100_000),
+        stream(7, "", Some("m"), 99_000),
+        stream(8, "m", None, 100_200),
+    ];
+    assert_eq!(ms(&streams), 100_000);
+    assert_eq!(ms(&streams[..2]), earliest_ms(hlc), "a stream is missing");
+    assert_eq!(ms(&[]), earliest_ms(hlc), "after a restart");
+}
+
+#[test]
+fn an_unconfirmed_stream_or_a_quarantine_is_not_hidden_by_other_streams() {
+    let quarantined = StreamReport {
+        rows_quarantined: 3,
+        ..stream(2, 1, StreamState::Lagging, 20_000)
+    };
+    let reports = [node(vec![quarantined, stream(3, 1, StreamState::Connecting, 0)])];
+    let merged = merged(&[link()], &reports, &mut LagCache::default(), NOW);
+    assert_eq!(
+        (merged.state, merged.outgoing.rows_quarantined),
+        (StreamState::Connecting, 3)
     );
 }

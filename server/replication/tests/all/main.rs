@@ -6,4 +6,5 @@ mod admin;
 mod convergence;
 mod links;
 mod receiving;
+mod status;
 mod support;

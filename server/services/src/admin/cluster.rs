@@ -84,10 +84,7 @@ impl ClusterService {
                 replicas: tablet.replicas.iter().map(|node| node.0).collect(),
                 leader: leading.map_or(0, |(node, _)| node.0),
                 disk_bytes: leading.map_or(0, |(_, leading)| leading.disk_bytes),
-                error: match leading {
-                    Some((_, leading)) => leading.error.clone(),
-                    None => "no node reports itself as the leader of this tablet".to_owned(),
-                },
+                error: tablet_error(leading.map(|(_, leading)| &leading.error[..]), &tablet.replicas, pongs),
             }
         });
         all.collect()
@@ -115,6 +112,20 @@ impl Cluster for ClusterService {
         let work = |_| async move { Ok(probe::respond(&self.context, &message.tables)) };
         handle(&self.context, "Cluster.Probe", &metadata, ADMIN_TIMEOUT, work).await
     }
+}
+
+/// A tablet's problems: the error of its leader (`None` if it has no leader), and replicas whose nodes are down.
+fn tablet_error(leader_error: Option<&str>, replicas: &[NodeId], pongs: &BTreeMap<NodeId, Pong>) -> String {
+    let error = leader_error.unwrap_or("no node reports itself as the leader of this tablet");
+    let reachable = replicas.iter().filter(|node| pongs.contains_key(node)).count();
+    if reachable == replicas.len() {
+        return error.to_owned();
+    }
+    let separator = if error.is_empty() { "" } else { "; " };
+    format!(
+        "{error}{separator}{reachable} of {} replicas are reachable",
+        replicas.len()
+    )
 }
 
 /// The leader of each group. If two nodes claim a group, the higher term wins, then the higher node ID.
@@ -171,6 +182,18 @@ mod tests {
             }],
             ..Pong::default()
         }
+    }
+
+    #[test]
+    fn a_tablet_reports_replicas_whose_nodes_are_down() {
+        let replicas = [1, 2, 3].map(NodeId);
+        let pongs = BTreeMap::from([1, 2].map(|node| (NodeId(node), Pong::default())));
+        assert_eq!(tablet_error(Some(""), &replicas[..2], &pongs), "");
+        assert_eq!(
+            tablet_error(Some(""), &replicas, &pongs),
+            "2 of 3 replicas are reachable"
+        );
+        assert!(tablet_error(None, &replicas, &pongs).ends_with("tablet; 2 of 3 replicas are reachable"));
     }
 
     #[test]

@@ -269,6 +269,7 @@ fn wire_link(context: &ServiceContext, link: LinkReport) -> v1::LinkStatus {
             bytes_shipped: link.outgoing.bytes_shipped,
             acknowledged_through_micros: link.outgoing.acknowledged_micros,
             lag_exact: link.outgoing.lag_exact,
+            rows_quarantined: link.outgoing.rows_quarantined,
         }),
         incoming: Some(v1::Incoming {
             rpo_ms: link.incoming.rpo_ms,

@@ -12,6 +12,7 @@
 
 use crate::context::{ServiceContext, TableView, may_be_stale_view};
 use crate::data::partition::{Partitioned, SubBatch, partition_packed, partition_rows};
+use crate::rpc::absent_peer::name_peers;
 use crate::rpc::call::Call;
 use crate::rpc::errors::{Failure, from_wire, to_wire};
 use crate::rpc::forward::{Forwarding, Idempotency, ReplicaChoice, at_leader, forwarded_request};
@@ -267,7 +268,10 @@ impl TabletWrite<'_> {
             let signal = signal.and_then(|signal| signal.lock().take());
             async move {
                 self.context.admission.check_disk()?;
-                submit(tablet, batch, self.epoch, signal).await
+                let failures = submit(tablet.clone(), batch, self.epoch, signal).await?.into_iter();
+                Ok(failures
+                    .map(|(row, error)| (row, name_peers(self.context, &tablet, error)))
+                    .collect())
             }
         };
         let remote = |mut client: v1::data_client::DataClient<_>, timeout| {

@@ -9,7 +9,7 @@ use crate::convert::{clock, quarantine};
 use crate::internode::raft_stream::{RaftStream, SendError, is_snapshot};
 use crate::node_info::{LeadingGroup, NodeIdentity, Pong};
 use crate::rpc::channel::{CONNECT_TIMEOUT, MESSAGE_BYTES_MAX, channel};
-use crate::rpc::errors::{deadline_exceeded, from_status, from_wire, is_ours, never_sent};
+use crate::rpc::errors::{deadline_exceeded, from_status, from_wire, is_ours, name_node, never_sent};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -168,7 +168,7 @@ impl NodeClients {
             header: self.header(node),
         };
         let mut client = with_size_limits(InternodeClient::new(channel));
-        let response = call_with_timeout(PING_TIMEOUT, client.ping(request)).await;
+        let response = call_with_timeout(node, PING_TIMEOUT, client.ping(request)).await;
         self.record_ping(node, alternative, response.is_ok());
         let pong = response?;
         let leading = pong.leading.into_iter().map(|leading| LeadingGroup {
@@ -195,7 +195,7 @@ impl NodeClients {
             header: self.header(node),
         };
         let mut client = self.client(node, |channels| channels.bulk.clone())?;
-        let response = call_with_timeout(REPORT_TIMEOUT, client.replication_report(request)).await?;
+        let response = call_with_timeout(node, REPORT_TIMEOUT, client.replication_report(request)).await?;
         NodeReport::decode(&response.report)
     }
 
@@ -207,7 +207,7 @@ impl NodeClients {
             command,
         };
         let mut client = self.client(node, |channels| channels.bulk.clone())?;
-        Ok(call_with_timeout(PROPOSE_TIMEOUT, client.apply_remote(request))
+        Ok(call_with_timeout(node, PROPOSE_TIMEOUT, client.apply_remote(request))
             .await?
             .response)
     }
@@ -227,7 +227,7 @@ impl NodeClients {
             require_empty,
         };
         let mut client = self.client(node, |channels| channels.bulk.clone())?;
-        call_with_timeout(PROPOSE_TIMEOUT, client.set_schema(request))
+        call_with_timeout(node, PROPOSE_TIMEOUT, client.set_schema(request))
             .await
             .map(|_| ())
     }
@@ -247,7 +247,7 @@ impl NodeClients {
             limit: u32::try_from(limit).unwrap_or(u32::MAX),
         };
         let mut client = self.client(node, |channels| channels.bulk.clone())?;
-        quarantine::page_from(call_with_timeout(REPORT_TIMEOUT, client.quarantine(request)).await?)
+        quarantine::page_from(call_with_timeout(node, REPORT_TIMEOUT, client.quarantine(request)).await?)
     }
 
     /// Discards quarantined records at a tablet's presumed leader. An empty `record_ids` discards all records from
@@ -269,7 +269,7 @@ impl NodeClients {
             record_ids: record_ids.collect(),
         };
         let mut client = self.client(node, |channels| channels.bulk.clone())?;
-        let done = call_with_timeout(PROPOSE_TIMEOUT, client.discard_quarantine(request)).await?;
+        let done = call_with_timeout(node, PROPOSE_TIMEOUT, client.discard_quarantine(request)).await?;
         Ok(Discarded {
             entries: done.entries,
             rows: done.rows,
@@ -431,7 +431,7 @@ impl CatalogForward for NodeClients {
         let fatal_rejection = self.fatal_rejection.clone();
         Box::pin(async move {
             let mut client = client?;
-            let response = call_with_timeout(CATALOG_TIMEOUT, client.propose_catalog(request)).await;
+            let response = call_with_timeout(leader, CATALOG_TIMEOUT, client.propose_catalog(request)).await;
             let _ = response
                 .as_ref()
                 .inspect_err(|error| note_rejection(&fatal_rejection, error));
@@ -461,7 +461,7 @@ impl CatalogForward for NodeClients {
         let fatal_rejection = self.fatal_rejection.clone();
         Box::pin(async move {
             let mut client = client?;
-            let pong = call_with_timeout(VOTERS_TIMEOUT, client.ping(request))
+            let pong = call_with_timeout(node, VOTERS_TIMEOUT, client.ping(request))
                 .await
                 .inspect_err(|error| note_rejection(&fatal_rejection, error))?;
             // An empty list from a node that has the catalog would count towards bootstrapping a second one.
@@ -476,13 +476,14 @@ impl CatalogForward for NodeClients {
 
 /// Awaits an RPC with a timeout and converts its error.
 async fn call_with_timeout<T>(
+    node: NodeId,
     limit: Duration,
     rpc: impl Future<Output = std::result::Result<Response<T>, Status>>,
 ) -> Result<T> {
     // Allow at least the connect timeout, so that a failure to connect is reported as such.
     match tokio::time::timeout(limit.max(CONNECT_TIMEOUT), rpc).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(from_status(&status).error),
+        Ok(Err(status)) => Err(name_node(from_status(&status).error, node)),
         Err(_) => Err(deadline_exceeded(limit)),
     }
 }

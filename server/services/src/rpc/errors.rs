@@ -212,6 +212,17 @@ pub(crate) fn is_ours(status: &Status) -> bool {
     info.is_some_and(|info| info.domain == DOMAIN)
 }
 
+/// Names the node in a failure to connect within the region, which would otherwise read as a peer region's fault.
+pub(crate) fn name_node(error: Error, node: NodeId) -> Error {
+    if error.reason() != Reason::PeerUnreachable {
+        return error;
+    }
+    let message = format!("{node} of the same region is unreachable: {}", error.message());
+    Error::unavailable(Reason::PeerUnreachable, message, error.delay().unwrap_or_default())
+        .object(node.to_string())
+        .action("check that node and its address: tidemark cluster status")
+}
+
 fn connection_lost(status: &Status) -> Error {
     let message = format!("{:?}: {}", status.code(), truncate(status.message()));
     Error::new(ErrorKind::UnknownOutcome, Reason::ConnectionLost, message)

@@ -15,9 +15,10 @@
 //! ```
 
 use crate::context::ServiceContext;
+use crate::rpc::absent_peer::name_peers;
 use crate::rpc::call::{CLUSTER_ID, Call, FORWARDED};
 use crate::rpc::channel::CONNECT_TIMEOUT;
-use crate::rpc::errors::{Failure, LeaderHint, from_status, from_write_status};
+use crate::rpc::errors::{Failure, LeaderHint, from_status, from_write_status, name_node};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, Result, TabletId};
@@ -195,7 +196,10 @@ where
     let mut last = None;
     let here = context.tablets.get(tablet.id);
     if let Some(replica) = here.filter(|replica| policy.replicas == ReplicaChoice::Any || leads(context, replica)) {
-        match local(replica).await {
+        match local(replica.clone())
+            .await
+            .map_err(|error| name_peers(context, &replica, error))
+        {
             Ok(response) => return Ok(Round::Served(response, None)),
             Err(error) if error.kind() != ErrorKind::NotLeader || !policy.retry_elsewhere => {
                 return Err(with_hint(context, tablet, error));
@@ -232,7 +236,7 @@ where
             _ => return Err(failure),
         }
         tracing::debug!(tablet = %tablet.id, node = %target.node, error = %failure.error, "trying the next node");
-        last = Some(failure.error);
+        last = Some(name_node(failure.error, target.node));
     }
     Ok(Round::NoLeader(last))
 }

@@ -1,6 +1,7 @@
 //! Infrastructure shared by all RPCs: deadlines, metrics, admission control, leader forwarding, error mapping and
 //! channels.
 
+pub(crate) mod absent_peer;
 pub mod admission;
 pub mod call;
 pub mod channel;

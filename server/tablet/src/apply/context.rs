@@ -13,7 +13,7 @@ use crate::apply::idempotency::{self, StoredResponse, Token, TokenParams};
 use crate::apply::state::{KEY_APPLIED, KEY_APPLY_STATE, TabletState, fault};
 use crate::peer::feed::{at_offset, encode_closed_timestamp, encode_write};
 use crate::peer::quarantine::family_of;
-use crate::{error, mutants};
+use crate::{clock_lead, error, mutants};
 use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::{CellRef, Reason, TombstoneRef};
@@ -31,6 +31,8 @@ const BATCH_BYTES_MAX: usize = 4 << 20;
 pub(crate) struct ApplyContext<'a> {
     pub(crate) state: &'a mut TabletState,
     pub(crate) engine: &'a dyn Engine,
+    /// The clock lead of the command being applied.
+    pub(crate) lead_ms: u64,
     batch: Box<dyn WriteBatch + 'a>,
     /// True if the state in memory is ahead of what was committed.
     dirty: bool,
@@ -44,6 +46,7 @@ impl<'a> ApplyContext<'a> {
         ApplyContext {
             state,
             engine,
+            lead_ms: 0,
             batch,
             dirty: false,
             no_space: false,
@@ -123,7 +126,12 @@ impl<'a> ApplyContext<'a> {
     /// Appends a record to the feed and returns its sequence number.
     pub(crate) fn append_feed(&mut self, bytes: &[u8]) -> u64 {
         let seq = self.state.apply_state.feed_next;
-        self.batch.put_feed(seq, bytes);
+        match self.lead_ms {
+            0 => self.batch.put_feed(seq, bytes),
+            lead_ms => self
+                .batch
+                .put_feed(seq, &clock_lead::prefix(lead_ms, Bytes::copy_from_slice(bytes))),
+        }
         self.state.apply_state.feed_next = seq + 1;
         seq
     }

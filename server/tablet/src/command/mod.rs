@@ -6,6 +6,8 @@
 //!            1 write · 2 check and mutate · 3 read-modify-write · 4 remote · 5 set schema · 6 closed timestamp
 //!            7 acknowledge feed · 8 drain · 9 discard
 //! ```
+//! Kind 10 is a prefix, described in [`crate::clock_lead`].
+//!
 //! Kind numbers never change meaning. A command that does not decode means that the log is corrupt, and stops the
 //! replica. It is never skipped, because the replica would then diverge from the others.
 
@@ -15,6 +17,7 @@ pub(crate) mod response;
 
 use crate::apply::context::ApplyContext;
 use crate::apply::state::fault;
+use crate::clock_lead;
 use crate::command::operation::{
     acknowledge_feed, check_and_mutate, closed_timestamp, discard, drain, read_modify_write, remote, set_schema, write,
 };
@@ -39,7 +42,7 @@ pub(crate) enum Command {
 impl Command {
     /// Decodes a complete command. Its packed batches are validated and share the memory of `bytes`.
     pub(crate) fn decode(bytes: &Bytes) -> Result<Command, Malformed> {
-        let mut r = Reader::new(bytes);
+        let mut r = Reader::new(clock_lead::split(bytes)?.1);
         let kind = r.u8()?;
         let command = match kind {
             write::KIND => Command::Write(write::decode(bytes, &mut r)?),
@@ -65,6 +68,7 @@ impl Command {
                 e.0
             ))
         })?;
+        ctx.lead_ms = clock_lead::split(bytes).map_or(0, |(lead_ms, _)| lead_ms);
         match command {
             Command::Write(command) => write::apply(command, ctx),
             Command::CheckAndMutate(command) => check_and_mutate::apply(*command, ctx),
@@ -81,6 +85,7 @@ impl Command {
 
 /// True if applying the command may read from disk. The other commands only write.
 pub(crate) fn reads(command: &[u8]) -> bool {
+    let command = clock_lead::split(command).map_or(command, |(_, command)| command);
     !matches!(
         command.first(),
         Some(&(write::KIND | remote::KIND | closed_timestamp::KIND))

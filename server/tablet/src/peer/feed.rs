@@ -8,7 +8,10 @@
 //! Without offsets, row `i` has offset `i`. The batch is the client's packed batch, byte for byte. A closed timestamp
 //! promises that no further write will commit here at or below it. A record with rows makes the same promise for its
 //! last commit timestamp. The worked example is the golden test below, explained in docs/internals/formats/feed.md.
+//!
+//! A record may be prefixed with its clock lead (`clock_lead.rs`).
 
+use crate::clock_lead;
 use crate::command::codec::{expect_end, get_batch, get_commit_ts, put_commit_ts};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
@@ -48,7 +51,7 @@ impl FeedEntry {
 
     /// Decodes and validates a record, including the batch's checksum, without copying.
     pub fn decode(bytes: &Bytes) -> Result<FeedEntry, Malformed> {
-        let mut r = Reader::new(bytes);
+        let mut r = Reader::new(clock_lead::split(bytes)?.1);
         let entry = match r.u8()? {
             KIND_WRITE => {
                 let first = get_commit_ts(&mut r)?;
@@ -66,6 +69,11 @@ impl FeedEntry {
         };
         expect_end(&r)?;
         Ok(entry)
+    }
+
+    /// How many milliseconds an encoded record's commit timestamps were ahead of the clock when it was written.
+    pub fn lead_ms(bytes: &[u8]) -> u64 {
+        clock_lead::split(bytes).map_or(0, |(lead_ms, _)| lead_ms)
     }
 
     /// The greatest commit timestamp in the record. A peer that has applied the record is complete through it.

@@ -6,6 +6,9 @@ use std::collections::BTreeMap;
 use tidemark_base::{CommitTs, RegionId, RowRange, TableSchema};
 use tidemark_runtime::mutant;
 
+/// A healthy link keeps the GC safe point closer than this to the tablet's latest commit timestamp.
+const GC_HELD_MS: u64 = 5_000;
+
 /// How much of the acknowledged feed is in a peer's quarantine, as the peer last reported. It may have drained since,
 /// but cannot have grown, because rows enter quarantine only on arrival.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -66,15 +69,7 @@ impl ReplicationState {
         let peers = mutant!(CutAsksOnePeer => &schema.peers[..schema.peers.len().min(1)], else &schema.peers[..]);
         let mut hlc = self.hlc_max;
         for peer in peers {
-            let streams = self.streams.iter().filter(|(id, _)| id.region == *peer);
-            let relevant: Vec<&StreamState> = streams.map(|(_, s)| s).filter(|s| s.range.overlaps(range)).collect();
-            if !covers(range, relevant.iter().map(|s| &s.range)) {
-                return CommitTs::MIN;
-            }
-            let through = |s: &&StreamState| mutant!(QuarantineNotPinned => s.applied_hlc, else s.complete_hlc);
-            let complete = relevant.iter().map(through).min().unwrap_or(0);
-            let acked = self.acked_hlc.get(peer).copied().unwrap_or(0);
-            hlc = hlc.min(complete).min(acked);
+            hlc = hlc.min(self.safe_hlc(*peer, range));
         }
         if hlc == 0 {
             return CommitTs::MIN;
@@ -84,6 +79,29 @@ impl ReplicationState {
             hlc,
             region: RegionId(u16::MAX),
         }
+    }
+
+    /// The hlc through which this tablet and `peer` have each other's writes; 0 if unknown.
+    fn safe_hlc(&self, peer: RegionId, range: &RowRange) -> u64 {
+        let streams = self.streams.iter().filter(|(id, _)| id.region == peer);
+        let relevant: Vec<&StreamState> = streams.map(|(_, s)| s).filter(|s| s.range.overlaps(range)).collect();
+        if !covers(range, relevant.iter().map(|s| &s.range)) {
+            return 0;
+        }
+        let through = |s: &&StreamState| mutant!(QuarantineNotPinned => s.applied_hlc, else s.complete_hlc);
+        let complete = relevant.iter().map(through).min().unwrap_or(0);
+        complete.min(self.acked_hlc.get(&peer).copied().unwrap_or(0))
+    }
+
+    /// The peers that hold the GC safe point back by more than a healthy link does.
+    pub fn peers_holding_gc(&self, schema: &TableSchema, range: &RowRange) -> Vec<RegionId> {
+        let holds = |peer: &RegionId| self.hlc_max.saturating_sub(self.safe_hlc(*peer, range)) >> 16 > GC_HELD_MS;
+        schema.peers.iter().copied().filter(holds).collect()
+    }
+
+    /// The peer that has acknowledged the least, for which the whole feed is kept.
+    pub fn slowest_peer(&self, schema: &TableSchema) -> Option<RegionId> {
+        schema.peers.iter().copied().min_by_key(|peer| self.acked.get(peer))
     }
 }
 
@@ -165,6 +183,23 @@ mod tests {
         state.streams.get_mut(&id(2, 6)).unwrap().quarantined_rows = 1;
         let pinned = state.gc_safe_point(&schema, &RowRange::all());
         assert_eq!(pinned, CommitTs::MIN, "quarantined rows hold back the safe point");
+    }
+
+    #[test]
+    fn only_the_absent_peer_is_blamed() {
+        let mut schema = TableSchema::new(RegionId(1));
+        schema.peers = vec![RegionId(2), RegionId(3)];
+        let mut state = ReplicationState {
+            hlc_max: 100_000 << 16,
+            ..ReplicationState::default()
+        };
+        for (peer, ms) in [(2, 99_000), (3, 40_000)] {
+            state.streams.insert(id(peer, 5), stream(RowRange::all(), ms << 16));
+            state.acked_hlc.insert(RegionId(peer), ms << 16);
+            state.acked.insert(RegionId(peer), ms);
+        }
+        assert_eq!(state.peers_holding_gc(&schema, &RowRange::all()), [RegionId(3)]);
+        assert_eq!(state.slowest_peer(&schema), Some(RegionId(3)));
     }
 
     /// Two regions may both have a delete, while the third can still send a put that it covers.

@@ -23,7 +23,7 @@ use crate::command::response::{self, Failures};
 use crate::propose::proposal::{Proposal, Request, Responder, reject, reply};
 use crate::propose::timestamps::TimestampAllocator;
 use crate::shared::Shared;
-use crate::{error, mutants};
+use crate::{clock_lead, error, mutants};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -393,6 +393,8 @@ impl Proposer {
         done: impl FnOnce(Result<Bytes>) + Send + 'static,
     ) {
         let early = mutant!(AckBeforeQuorum => mutants::early_write_response(&command), else None);
+        let lead_ms = if has_commit_ts { self.timestamps.lead_ms() } else { 0 };
+        let command = clock_lead::prefix(lead_ms, command);
         let submitted = tokio::select! {
             submitted = self.group.submit_in_term(term, command) => submitted,
             _ = self.shutdown.cancelled() => {

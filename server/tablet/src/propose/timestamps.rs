@@ -50,6 +50,14 @@ impl TimestampAllocator {
         self.hlc.last()
     }
 
+    /// How far the last commit timestamp is ahead of the clock, in milliseconds; 0 if no peer needs to know.
+    pub(crate) fn lead_ms(&self) -> u64 {
+        if self.shared.schema().is_none_or(|schema| schema.peers.is_empty()) {
+            return 0;
+        }
+        (self.hlc.last() >> 16).saturating_sub(self.shared.clock.now_ms())
+    }
+
     /// Advances past a peer's hlc (R7), unless it exceeds the maximum clock offset (R8): a peer whose clock runs ahead
     /// must not drag the local clock along.
     pub(crate) fn observe_remote(&mut self, hlc: u64) -> Result<()> {

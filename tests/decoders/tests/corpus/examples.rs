@@ -255,6 +255,8 @@ fn node_report() -> Vec<u8> {
         end: None,
         rpo_ms: 5,
         rpo_exact: false,
+        applied_ms: 7,
+        complete_ms: 6,
     };
     let report = NodeReport {
         node: 3,

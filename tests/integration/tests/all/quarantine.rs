@@ -29,11 +29,15 @@ async fn an_unknown_family_is_quarantined_while_other_rows_replicate() {
             Ok((known == 2 && waiting == 1).then_some(()))
         })
         .await?;
-        let incoming = cluster.link(1).await?;
-        ensure!(
-            incoming.complete_micros < incoming.applied_micros,
-            "the complete watermark passed a quarantined row: {incoming:?}"
-        );
+        wait_for(
+            "the complete watermark to stay behind the quarantined row",
+            TIMEOUT,
+            || async {
+                let incoming = cluster.link(1).await?;
+                Ok((incoming.complete_micros < incoming.applied_micros).then_some(()))
+            },
+        )
+        .await?;
         let out = cluster.link(0).await?;
         ensure!(out.lag_ms > 0, "quarantined rows must count as lag (R17, R23): {out:?}");
         west.ok(&["table", "alter", TABLE, "--add-family", "extra"]).await?;

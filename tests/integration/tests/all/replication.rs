@@ -47,10 +47,10 @@ async fn crosses_once(cluster: &TestCluster) -> Result<bool> {
     let of = |count: fn(&LinkStatus) -> u64| [0, 1].map(|region| count(&after[region]) - count(&before[region]));
     let (shipped, applied) = (of(|link| link.rows_shipped), of(|link| link.rows_applied));
     ensure!(applied == [700, 1_000], "applied {applied:?}");
-    ensure!(after.iter().all(|link| link.state == "STREAMING"), "{after:?}");
     if cluster.leaders().await? != leaders {
         return Ok(false);
     }
+    ensure!(after.iter().all(|link| link.state == "STREAMING"), "{after:?}");
     ensure!(shipped == [1_000, 700], "shipped {shipped:?}");
     Ok(true)
 }

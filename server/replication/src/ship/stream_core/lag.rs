@@ -3,16 +3,15 @@
 
 use super::StreamCore;
 use crate::protocol::{Ship, Shipped};
-use crate::status::lag::{Lag, LagState, OldestWrite, millis};
+use crate::status::lag::{Lag, LagState, OldestWrite, earliest_ms, millis, millis_up};
 use std::time::Duration;
 use tidemark_tablet::PeerQuarantine;
 
 impl StreamCore {
     /// The oldest row mutation that the peer has not acknowledged.
     pub fn oldest(&self) -> Option<OldestWrite> {
-        if let Some((hlc, seen_at)) = self.window.oldest_rows() {
-            let hlc = Some(hlc);
-            return Some(OldestWrite { hlc, seen_at });
+        if let Some(oldest) = self.window.oldest_rows() {
+            return Some(oldest);
         }
         if let Some(found) = self.peek_found() {
             return Some(found);
@@ -27,24 +26,34 @@ impl StreamCore {
         let lost = self.halted.is_some() || self.behind;
         LagState {
             oldest: self.oldest(),
-            quarantine: self.quarantine,
-            quarantine_confirmed: self.quarantine_confirmed,
+            rows_quarantined: self.quarantine.rows,
+            quarantined_from_ms: self.quarantined_from_ms(),
+            seen_seq: self.last_rows_seq.max(self.window.next_seq() - 1),
+            feed_seen_at: self.feed_seen_at.unwrap_or_default(),
             bound: self.unread_age_unknown && !dated,
             unknown: lost || !self.schema_known || (self.unread_age_unknown && !dated && self.read_hlc == 0),
             linked_at_ms: self.linked_at_ms,
         }
     }
 
-    /// HLC time through which the peer has applied all of the tablet's writes; 0 if unknown. If the peer has
-    /// acknowledged the feed through `end_seq`, this is the tablet's closed timestamp, `closed`.
-    pub fn acknowledged_hlc(&self, end_seq: u64, closed: u64) -> u64 {
-        let all = self.window.acked_seq() >= end_seq;
-        let acked = self.window.acked_hlc().max(if all { closed } else { 0 });
+    /// The peer has applied all of the tablet's writes before this time, on the local clock; 0 if unknown.
+    pub fn acknowledged_ms(&self) -> u64 {
+        let acked_ms = self.window.acked_ms().max(earliest_ms(self.window.acked_hlc()));
         match (self.lag_state().unknown, self.quarantine.rows) {
             (true, _) => 0,
-            (false, 0) => acked,
-            (false, _) => acked.min(self.quarantine.complete_hlc),
+            (false, 0) => acked_ms,
+            (false, _) => acked_ms.min(self.quarantined_from_ms()),
         }
+    }
+
+    /// No row in the peer's quarantine was written before this time; 0 if unknown.
+    fn quarantined_from_ms(&self) -> u64 {
+        self.complete_ms.max(earliest_ms(self.quarantine.complete_hlc))
+    }
+
+    /// True once the peer has accepted a message of this stream. Until then it may be down, or have lost data.
+    pub fn has_response(&self) -> bool {
+        self.peer_clock.is_some()
     }
 
     /// The current lag.
@@ -57,8 +66,10 @@ impl StreamCore {
     /// INV-43: before the first response the peer's clock is unknown, so the peer cannot add the transit time and the
     /// lag is not exact.
     pub fn set_lag(&self, ship: &mut Ship, now_ms: u64, now: Duration) {
-        let lag = self.lag(now_ms, now);
-        (ship.lag_ms, ship.lag_exact) = (lag.ms, lag.exact && self.peer_clock.is_some());
+        let lag = self.lag(now_ms, now).rounded_up();
+        // Rows may have been written since the stream last looked at the feed.
+        let unseen_ms = millis_up(now.saturating_sub(self.feed_seen_at.unwrap_or(now)));
+        (ship.lag_ms, ship.lag_exact) = (lag.ms.max(unseen_ms), lag.exact && self.has_response());
         ship.lag_at_ms = self.peer_clock.map_or(0, |(peer_ms, at)| {
             peer_ms.saturating_add(millis(now.saturating_sub(at)))
         });
@@ -83,27 +94,31 @@ impl StreamCore {
         if !self.rows_unread() {
             (self.unread, self.unread_age_unknown) = (None, false);
         } else if self.unread.is_none() {
-            // Rows that appear while the stream runs were just written. Rows that predate it may be old, but are newer
-            // than the acknowledged position.
-            self.unread_age_unknown = !self.feed_observed;
+            // Rows that appear while the stream runs were applied since it last looked at the feed. Rows that predate
+            // it may be old, but are newer than the acknowledged position.
+            self.unread_age_unknown = self.feed_seen_at.is_none();
             self.unread = Some(OldestWrite {
-                hlc: Some(self.read_hlc).filter(|hlc| *hlc > 0 && self.unread_age_unknown),
-                seen_at: now,
+                written_ms: self.unread_age_unknown.then(|| self.unread_from_ms()),
+                seen_at: self.feed_seen_at.unwrap_or(now),
             });
         }
     }
 
     /// Advances the read position. Rows after a batch are newer than its last record.
-    pub(super) fn advance_read_position(&mut self, closed_hlc: u64, now: Duration) {
+    pub(super) fn advance_read_position(&mut self, closed_hlc: u64, closed_ms: u64, now: Duration) {
         self.read_hlc = self.read_hlc.max(closed_hlc);
-        let hlc = Some(self.read_hlc).filter(|hlc| *hlc > 0);
-        self.unread = self.rows_unread().then_some(OldestWrite { hlc, seen_at: now });
-        self.unread_age_unknown = self.unread.is_some() && hlc.is_none();
+        self.read_ms = self.read_ms.max(closed_ms);
+        let written_ms = Some(self.unread_from_ms());
+        self.unread = self.rows_unread().then_some(OldestWrite {
+            written_ms,
+            seen_at: now,
+        });
+        self.unread_age_unknown = self.unread.is_some() && self.read_ms == 0;
     }
 
-    /// A lower bound for the HLC time of unread records, used for records whose time is unknown.
-    pub(super) fn unread_hlc_min(&self) -> u64 {
-        self.read_hlc.max(self.linked_at_ms << 16)
+    /// No unread record was written before this time. Used for records whose own time is unknown.
+    pub(super) fn unread_from_ms(&self) -> u64 {
+        self.read_ms.max(earliest_ms(self.read_hlc)).max(self.linked_at_ms)
     }
 
     /// Updates the known state of the peer's quarantine from a response.
@@ -111,6 +126,9 @@ impl StreamCore {
     /// Responses can be reordered. Each covers the records through its `applied_seq` and those of its own message. One
     /// that covers every possibly quarantined record replaces the state; any other can only add to it.
     pub(super) fn update_quarantine(&mut self, first_seq: u64, response: &Shipped) {
+        if self.quarantine.rows == 0 {
+            self.complete_ms = self.window.acked_ms();
+        }
         let last_seq = self.window.message(first_seq).map_or(0, |(m, _)| m.ship.last_seq);
         let reported = PeerQuarantine {
             rows: response.rows_quarantined,
@@ -122,7 +140,6 @@ impl StreamCore {
             } else {
                 PeerQuarantine::default()
             };
-            self.quarantine_confirmed = true;
         } else if reported.rows > 0 {
             let first = self.quarantine.rows == 0;
             self.quarantine.rows = self.quarantine.rows.max(reported.rows);

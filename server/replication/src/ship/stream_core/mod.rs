@@ -113,10 +113,12 @@ pub struct StreamCore {
     unread: Option<OldestWrite>,
     /// The unread rows predate this stream, and their age is not known yet.
     unread_age_unknown: bool,
-    /// The stream has observed the end of the feed at least once.
-    feed_observed: bool,
+    /// When the stream last looked at the end of the feed.
+    feed_seen_at: Option<Duration>,
     /// HLC time through which the feed has been read.
     read_hlc: u64,
+    /// When the last record that was read was written; 0 if this stream has read none.
+    read_ms: u64,
     /// First sequence number of the read in progress.
     reading: Option<u64>,
     /// Current batch size limit.
@@ -134,8 +136,8 @@ pub struct StreamCore {
     quarantine: PeerQuarantine,
     /// Records through this one may be quarantined. A response that covers them all replaces `quarantine`.
     quarantine_seq: u64,
-    /// The peer has reported its quarantine to this stream. Until then, some of it may have drained.
-    quarantine_confirmed: bool,
+    /// When the last record was written that the peer acknowledged with an empty quarantine; 0 if unknown.
+    complete_ms: u64,
     /// The peer's clock in its last response, and when that response arrived.
     peer_clock: Option<(u64, Duration)>,
     linked_at_ms: u64,
@@ -159,8 +161,9 @@ impl StreamCore {
             last_rows_seq: 0,
             unread: None,
             unread_age_unknown: false,
-            feed_observed: false,
+            feed_seen_at: None,
             read_hlc: start.acked_hlc,
+            read_ms: 0,
             reading: None,
             linger_until: Duration::ZERO,
             read_retry_at: None,
@@ -172,7 +175,7 @@ impl StreamCore {
             halted: None,
             quarantine: start.quarantine,
             quarantine_seq: if holds { acked } else { 0 },
-            quarantine_confirmed: !holds,
+            complete_ms: 0,
             peer_clock: None,
             linked_at_ms: start.linked_at_ms,
         }
@@ -270,13 +273,13 @@ impl StreamCore {
         self.persisted_seq > self.window.acked_seq()
     }
 
-    /// Records the current end of the feed.
+    /// Records the end of the feed, which the caller has read at `now` or later.
     pub fn on_feed_end(&mut self, end: FeedEnd, now: Duration) {
         self.last_seq = self.last_seq.max(end.last_seq);
         self.last_rows_seq = self.last_rows_seq.max(end.last_rows_seq);
         self.persisted_seq = self.persisted_seq.max(end.persisted_seq.unwrap_or(0));
         self.update_unread(now);
-        self.feed_observed = true;
+        self.feed_seen_at = Some(now);
     }
 
     /// Called when a read returns. Gives the first sequence number of its batch, or `None` if the read is obsolete and
@@ -305,20 +308,20 @@ impl StreamCore {
             self.cause = None;
         }
         // A record that the origin cannot decode has no time.
-        if message.oldest_rows_hlc == Some(0) {
-            message.oldest_rows_hlc = Some(self.unread_hlc_min());
+        if message.oldest_rows_ms == Some(0) {
+            message.oldest_rows_ms = Some(self.unread_from_ms());
         }
         // Keep the time when re-read rows were first seen. After a backward clock jump they would otherwise look new.
         let covers = message.ship.first_seq..=message.ship.last_seq;
         if let Some((_, oldest)) = self.peek.found.as_ref().filter(|(seq, _)| covers.contains(seq)) {
             message.seen_at = message.seen_at.min(oldest.seen_at);
         }
-        let closed_hlc = message.closed_hlc;
+        let (closed_hlc, closed_ms) = (message.closed_hlc, message.closed_ms);
         let (first_seq, mut ship) = (message.ship.first_seq, message.ship.clone());
         // A read sees committed records slightly before the tablet publishes them.
         self.last_seq = self.last_seq.max(ship.last_seq);
         self.window.push(message);
-        self.advance_read_position(closed_hlc, now);
+        self.advance_read_position(closed_hlc, closed_ms, now);
         self.set_lag(&mut ship, now_ms, now);
         debug_assert_eq!(ship.first_seq, first_seq, "the message sent is the one that was read");
         ship
@@ -421,13 +424,13 @@ impl StreamCore {
     /// Discards the unacknowledged messages and frees their memory. They will be read again.
     fn reset_window(&mut self) {
         // The discarded rows are still unapplied, so remember their age.
-        if let Some((hlc, seen_at)) = self.window.oldest_rows() {
-            let hlc = Some(hlc);
-            self.peek.found = Some((self.window.acked_seq() + 1, OldestWrite { hlc, seen_at }));
+        if let Some(oldest) = self.window.oldest_rows() {
+            self.peek.found = Some((self.window.acked_seq() + 1, oldest));
         }
         self.window.restart();
         // The next batch may end earlier than the discarded ones, leaving older rows unread (INV-43).
         self.read_hlc = self.window.acked_hlc();
+        self.read_ms = self.window.acked_ms();
     }
 
     /// Maps an error to a cause and a retry delay, before jitter.
@@ -450,11 +453,11 @@ impl StreamCore {
     pub fn on_peek_done(&mut self, found: Option<(u64, u64)>, to_seq: u64, now: Duration) {
         self.peek.running = false;
         match found {
-            Some((seq, hlc)) => {
+            Some((seq, ms)) => {
                 let seen_at = self.unread.map_or(now, |unread| unread.seen_at);
                 // An unreadable record has no time.
-                let hlc = Some(if hlc == 0 { self.unread_hlc_min() } else { hlc });
-                self.peek.found = Some((seq, OldestWrite { hlc, seen_at }));
+                let written_ms = Some(if ms == 0 { self.unread_from_ms() } else { ms });
+                self.peek.found = Some((seq, OldestWrite { written_ms, seen_at }));
             }
             None => self.peek.from_seq = self.peek.from_seq.max(to_seq + 1),
         }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::protocol::{RegionIdentity, ShipCodec};
+use crate::status::lag::earliest_ms;
 use bytes::Bytes;
 use tidemark_base::{ErrorKind, Reason, RegionId, RowRange, TableId, TabletId};
 
@@ -13,6 +14,11 @@ fn secs(secs: u64) -> Duration {
 
 fn hlc(ms: u64) -> u64 {
     ms << 16
+}
+
+/// The age of a write that is known only by an HLC of `ms_ago` before now.
+fn bound(ms_ago: u64) -> (u64, bool) {
+    (NOW_MS - earliest_ms(hlc(NOW_MS - ms_ago)), false)
 }
 
 fn core(acked: Option<u64>) -> StreamCore {
@@ -80,7 +86,8 @@ fn message(first_seq: u64, last_seq: u64, rows: u64, now: Duration) -> Message {
             lag_at_ms: 0,
         },
         rows,
-        oldest_rows_hlc: (rows > 0).then_some(hlc(NOW_MS)),
+        oldest_rows_ms: (rows > 0).then_some(NOW_MS),
+        closed_ms: NOW_MS,
         closed_hlc: hlc(NOW_MS),
         read_at: now,
         seen_at: now,
@@ -159,7 +166,7 @@ fn the_lag_of_a_stuck_stream_grows_and_no_clock_makes_it_small() {
     let mut core = core(Some(0));
     feed(&mut core, 1, 1, secs(1));
     let ship = read(&mut core, 1, 1, secs(1));
-    assert_eq!(ship.lag_ms, 0);
+    assert_eq!(ship.lag_ms, 2, "at least 1 ms, rounded up");
     for failure in 0..5 {
         core.on_send_failed(1, unreachable(), secs(2 + failure));
         assert_eq!(lag(&core, NOW_MS + 30_000, secs(31)), (30_000, true));
@@ -186,14 +193,14 @@ fn a_paused_stream_ships_nothing_and_peeks_for_its_lag() {
     feed(&mut core, 9, 8, secs(1));
     assert_eq!(
         lag(&core, NOW_MS, secs(4)),
-        (3_000, true),
-        "the rows appeared three seconds ago"
+        (4_000, true),
+        "the rows were not there four seconds ago"
     );
     assert!(matches!(core.next(secs(4)), Step::Peek { from_seq: 1 }));
     core.on_peek_done(None, 5, secs(4));
     assert!(waits(&mut core, secs(4)), "peeks are rate limited");
     assert!(matches!(core.next(secs(5)), Step::Peek { from_seq: 6 }));
-    core.on_peek_done(Some((7, hlc(NOW_MS - 7_000))), 7, secs(5));
+    core.on_peek_done(Some((7, NOW_MS - 7_000)), 7, secs(5));
     assert_eq!(lag(&core, NOW_MS, secs(5)), (7_000, true));
     assert!(waits(&mut core, secs(50)));
     core.set_paused(false);
@@ -495,7 +502,7 @@ fn quarantined_rows_count_as_lag() {
         ..Shipped::default()
     };
     core.on_response(1, &response, secs(0));
-    assert_eq!(lag(&core, NOW_MS, secs(0)), (4_000, true));
+    assert_eq!(lag(&core, NOW_MS, secs(0)), bound(4_000));
     assert_eq!(core.cause(), Some(Cause::Quarantined(3)));
     feed(&mut core, 2, 1, secs(1));
     read(&mut core, 2, 0, secs(1));
@@ -516,10 +523,10 @@ fn a_quarantine_of_unknown_age_makes_the_lag_unknown_and_not_zero() {
     };
     core.on_response(1, &response, secs(0));
     assert_eq!(lag(&core, NOW_MS, secs(0)), (600_000, false), "not older than the link");
-    assert_eq!(core.acknowledged_hlc(1, hlc(NOW_MS)), 0);
+    assert_eq!(core.acknowledged_ms(), 0);
 }
 
-/// INV-43: a new leader reads the peer's quarantine from the log. Until the peer responds, that is a bound.
+/// INV-43: a new leader reads the peer's quarantine from the log.
 #[test]
 fn the_quarantine_state_survives_a_leader_change() {
     let mut old = core(Some(0));
@@ -543,7 +550,7 @@ fn the_quarantine_state_survives_a_leader_change() {
         linked_at_ms: NOW_MS - 600_000,
     };
     let mut new = started(ReplicationSettings::default(), start);
-    assert_eq!(lag(&new, NOW_MS, secs(0)), (4_000, false));
+    assert_eq!(lag(&new, NOW_MS, secs(0)), bound(4_000));
     assert_eq!(new.cause(), Some(Cause::Quarantined(3)));
     feed(&mut new, 2, 1, secs(1));
     read(&mut new, 2, 0, secs(1));
@@ -555,8 +562,8 @@ fn the_quarantine_state_survives_a_leader_change() {
         },
         secs(1),
     );
-    assert_eq!(lag(&new, NOW_MS, secs(1)), (4_000, true), "the peer has confirmed it");
-    assert_eq!(new.acknowledged_hlc(2, hlc(NOW_MS)), hlc(NOW_MS - 4_000));
+    assert_eq!(lag(&new, NOW_MS, secs(1)), bound(4_000));
+    assert_eq!(new.acknowledged_ms(), earliest_ms(hlc(NOW_MS - 4_000)));
     let nothing = StreamStart {
         quarantine: PeerQuarantine::default(),
         ..start
@@ -593,11 +600,11 @@ fn rows_that_predate_the_stream_have_only_a_bound_until_peeked() {
     feed(&mut bounded, 90, 80, secs(0));
     assert_eq!(
         lag(&bounded, NOW_MS, secs(0)),
-        (800, false),
+        bound(800),
         "not older than the acknowledged position"
     );
     assert!(matches!(core.next(secs(0)), Step::Peek { from_seq: 11 }));
-    core.on_peek_done(Some((70, hlc(NOW_MS - 9_000))), 70, secs(0));
+    core.on_peek_done(Some((70, NOW_MS - 9_000)), 70, secs(0));
     assert_eq!(lag(&core, NOW_MS, secs(0)), (9_000, true));
     // An unreadable record has no time. It is no older than the read position or the link.
     core.on_peek_done(Some((70, 0)), 70, secs(0));
@@ -610,13 +617,26 @@ fn a_backlog_stays_as_old_as_it_is_while_it_is_shipped() {
     let mut core = core(Some(0));
     feed(&mut core, 50, 50, secs(1));
     let mut first = message(1, 5, 5, secs(1));
-    first.oldest_rows_hlc = Some(hlc(NOW_MS - 60_000));
-    first.closed_hlc = hlc(NOW_MS - 59_000);
+    first.oldest_rows_ms = Some(NOW_MS - 60_000);
+    first.closed_ms = NOW_MS - 59_000;
+    // The HLC follows a peer that is eight seconds ahead.
+    first.closed_hlc = hlc(NOW_MS - 51_000);
     assert!(matches!(core.next(secs(1)), Step::Read { .. }));
     let ship = core.on_read_batch(first, true, NOW_MS, secs(1));
-    assert_eq!((ship.lag_ms, lag(&core, NOW_MS, secs(1))), (60_000, (60_000, true)));
+    assert_eq!((ship.lag_ms, lag(&core, NOW_MS, secs(1))), (60_001, (60_000, true)));
     core.on_response(1, &applied(5), secs(2));
     assert_eq!(lag(&core, NOW_MS, secs(2)), (59_000, true));
+    assert_eq!(core.acknowledged_ms(), NOW_MS - 59_000);
+    // Rows that are quarantined from now on are no older either.
+    read(&mut core, 50, 5, secs(2));
+    let holds = Shipped {
+        rows_quarantined: 1,
+        complete_hlc: hlc(NOW_MS - 51_000),
+        ..applied(50)
+    };
+    core.on_response(6, &holds, secs(2));
+    assert_eq!(lag(&core, NOW_MS, secs(2)), (59_000, false));
+    assert_eq!(core.acknowledged_ms(), NOW_MS - 59_000);
 }
 
 /// A reordered response that covers fewer records must not hide the quarantine that another reported.
@@ -636,7 +656,7 @@ fn a_reordered_response_does_not_clear_the_quarantine_state() {
     core.on_response(5, &holds(0, 2, NOW_MS - 3_000), secs(0));
     core.on_response(1, &holds(4, 0, NOW_MS), secs(0));
     assert_eq!(core.window().acked_seq(), 9);
-    assert_eq!(lag(&core, NOW_MS, secs(0)), (3_000, true));
+    assert_eq!(lag(&core, NOW_MS, secs(0)), bound(3_000));
     assert!(matches!(core.next(secs(9)), Step::Ack(9, held) if held.rows == 2));
     core.on_ack_done(Some(9), secs(9));
     // A response that covers all records clears it.

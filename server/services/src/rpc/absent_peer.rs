@@ -1,0 +1,36 @@
+//! Names the responsible peer region in errors that replication causes. A tablet knows its peers only by ID.
+
+use crate::context::ServiceContext;
+use tidemark_base::{Error, Reason};
+use tidemark_tablet::Tablet;
+
+/// Adds the peers that caused an error of the local replica, and the matching next step. Other errors are unchanged.
+pub(crate) fn name_peers(context: &ServiceContext, tablet: &Tablet, error: Error) -> Error {
+    let relevant = matches!(error.reason(), Reason::RangeTombstonesFull | Reason::FeedFull);
+    let Some(schema) = tablet.schema().filter(|_| relevant) else {
+        return error;
+    };
+    let (state, descriptor) = (tablet.replication_state(), tablet.descriptor());
+    let (peers, effect) = match error.reason() {
+        Reason::RangeTombstonesFull => (
+            state.peers_holding_gc(&schema, &descriptor.range),
+            "garbage collection keeps them until replication catches up with",
+        ),
+        _ => (Vec::from_iter(state.slowest_peer(&schema)), "the feed is kept for"),
+    };
+    let view = context.catalog.view();
+    let names: Vec<String> = peers.iter().map(|peer| view.peer_name(*peer)).collect();
+    let Some(first) = names.first() else { return error };
+    let table = &descriptor.table_name;
+    let message = format!("{}; {effect} peer {}", error.message(), names.join(" and peer "));
+    let named = Error::new(error.kind(), error.reason(), message)
+        .object(error.object_name())
+        .action(format!(
+            "restore replication (tidemark replication status {table}); if {first} is lost for good: tidemark \
+             replication disable {table} --peer {first} --local-only"
+        ));
+    match error.delay() {
+        Some(delay) => named.retry_after(delay),
+        None => named,
+    }
+}
