@@ -32,8 +32,7 @@ pub struct Leadership {
     /// other candidates. Otherwise the time since that acknowledgement, during which another leader may have
     /// acknowledged writes unknown to this node.
     ///
-    /// Known gap: the target of a leader transfer may be elected within the old leader's lease. An old leader that is
-    /// partitioned at that moment counts as confirmed for the rest of the lease.
+    /// A leader transfer ends the lease, because its target can be elected immediately.
     pub unconfirmed: Duration,
 }
 
@@ -64,7 +63,12 @@ impl Group {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let faulty = self.inner.machine.fault().is_some() || running_fault(&metrics).is_some();
-        let mut leadership = Leadership::of(self.inner.node, &metrics, faulty, self.inner.settings.lease());
+        let transfer = *self.inner.last_transfer.lock();
+        let lease = match transfer {
+            Some((term, _)) if term == metrics.current_term => Duration::ZERO,
+            _ => self.inner.settings.lease(),
+        };
+        let mut leadership = Leadership::of(self.inner.node, &metrics, faulty, lease);
         mutant!(ReadNotConfirmed => return leadership);
         // A quiescent leader sends no heartbeats, and has no acknowledgements right after it wakes. A newly elected
         // leader has none either, and reports `Duration::MAX`.

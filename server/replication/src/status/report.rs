@@ -284,6 +284,8 @@ mod tests {
                 end: None,
                 rpo_ms: 5,
                 rpo_exact: false,
+                applied_ms: 7,
+                complete_ms: 6,
             }],
             ..NodeReport::default()
         };
