@@ -95,6 +95,22 @@ async fn all_nodes_stopped_keep_every_acknowledged_entry() {
     cluster.stop().await;
 }
 
+/// INV-43: the target of a transfer does not wait for the lease, and a partitioned leader cannot see it win.
+#[tokio::test(start_paused = true)]
+async fn a_leader_transfer_ends_the_lease() {
+    let cluster = Cluster::start(3, no_elections()).await;
+    cluster.start_group(G).await;
+    let leader = cluster.leader(G).await;
+    leader.propose(numbered(0)).await.unwrap();
+    let node = leader.status().node;
+    let target = cluster.nodes().into_iter().find(|other| *other != node).unwrap();
+    cluster.network.isolate(node, cluster.nodes());
+    let transfer = tokio::time::timeout(Duration::from_millis(5), leader.transfer_leader(target)).await;
+    assert!(transfer.is_err() && !leader.leadership().unconfirmed.is_zero());
+    cluster.network.heal();
+    cluster.stop().await;
+}
+
 /// A leader counts as confirmed while its lease holds. After that it reports the time since the last quorum
 /// acknowledgement.
 #[tokio::test(start_paused = true)]
