@@ -3,9 +3,9 @@
 use crate::control::{Control, Stage};
 use crate::site::{NODES, REGIONS, Site, address, pairs};
 use crate::workload::{FAMILY, LATER_FAMILY, SHARED, connect, own_table, rows};
-use crate::{rng, time};
+use crate::{failover, rng, time};
 use rand::Rng;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_checkers::history::{
@@ -13,10 +13,10 @@ use tidemark_checkers::history::{
     TableState,
 };
 use tidemark_client::{Client, ClientError, Digest, ErrorKind, Family, LinkStatus, Peer, TableChange, TableSpec};
-use tidemark_tablet::{ReplicationState, Tablet};
+use tidemark_tablet::ReplicationState;
 
 /// Delay between retries.
-const PAUSE: Duration = Duration::from_millis(200);
+pub(crate) const PAUSE: Duration = Duration::from_millis(200);
 /// Split keys of the shared table. They differ by region, as they do for tables that were created independently.
 const SPLITS: [&[&str]; 3] = [&["r-06"], &["r-04"], &["gone", "r-08"]];
 /// Number of polls after which unequal link counts or digests are reported to the checkers.
@@ -63,19 +63,24 @@ pub async fn setup(regions: usize, control: Control) -> turmoil::Result {
             };
             until_done("table create", || admin.create_table(spec.clone())).await?;
         }
+        let spec = TableSpec {
+            if_not_exists: true,
+            ..failover::table_spec()
+        };
+        until_done("table create", || admin.create_table(spec.clone())).await?;
     }
     for (here, there) in pairs(regions) {
         let admin = clients[here].admin();
-        until_done("replication enable", || {
-            admin.enable_replication(SHARED, REGIONS[there])
-        })
-        .await?;
+        for table in [SHARED, failover::TABLE] {
+            until_done("replication enable", || admin.enable_replication(table, REGIONS[there])).await?;
+        }
     }
     control.enter(Stage::Begin);
     Ok(())
 }
 
-async fn connect_all(who: &str, regions: usize) -> Vec<Client> {
+/// Connects one client to each region.
+pub(crate) async fn connect_all(who: &str, regions: usize) -> Vec<Client> {
     let mut clients = Vec::new();
     for region in 0..regions {
         loop {
@@ -90,7 +95,7 @@ async fn connect_all(who: &str, regions: usize) -> Vec<Client> {
 }
 
 /// Retries an operation that can fail during elections. The driver enforces the overall timeout.
-async fn until_done<T, F>(what: &str, attempt: impl Fn() -> F) -> turmoil::Result
+pub(crate) async fn until_done<T, F>(what: &str, attempt: impl Fn() -> F) -> turmoil::Result
 where
     F: Future<Output = Result<T, ClientError>>,
 {
@@ -170,7 +175,18 @@ pub async fn audit(regions: usize, control: Control, sites: Vec<Arc<Site>>) -> t
         tokio::time::sleep(PAUSE).await;
     }
     let clients = connect_all("audit", regions).await;
+    // Checked first, so that lost rows are reported as such and not as regions that never converge.
+    failover_rows(&clients, &control).await?;
     let digests = settle(&clients, &control, &sites).await;
+    let rows = loop {
+        let mut all = failover_rows(&clients, &control).await?;
+        let Some(pair) = all.windows(2).find(|pair| pair[0] != pair[1]) else {
+            break all.swap_remove(0);
+        };
+        let differing: Vec<_> = pair[0].symmetric_difference(&pair[1]).collect();
+        control.awaits(format!("regions differ in the failover client's rows {differing:?}"));
+        tokio::time::sleep(PAUSE).await;
+    };
     let mut finals = Vec::new();
     for ((region, client), digest) in clients.iter().enumerate().zip(digests) {
         let mut tables = Vec::new();
@@ -193,9 +209,26 @@ pub async fn audit(regions: usize, control: Control, sites: Vec<Arc<Site>>) -> t
     }
     count_links(&mut finals, &sites).await;
     control.trace.event("audit", format!("{finals:?}").as_bytes());
-    control.finish(finals);
+    control.finish(finals, rows);
     control.enter(Stage::End);
     Ok(())
+}
+
+/// Reads the failover client's rows in each region, and fails if a region has lost one that it acknowledged.
+async fn failover_rows(clients: &[Client], control: &Control) -> turmoil::Result<Vec<BTreeSet<String>>> {
+    let mut all = Vec::new();
+    for (region, client) in clients.iter().enumerate() {
+        let rows = loop {
+            match failover::row_keys(client).await {
+                Ok(rows) => break rows,
+                Err(error) => control.awaits(format!("{} has not completed a scan: {error}", REGIONS[region])),
+            }
+            tokio::time::sleep(PAUSE).await;
+        };
+        failover::check::durability(&control.puts(), region, &rows)?;
+        all.push(rows);
+    }
+    Ok(all)
 }
 
 /// Returns each region's digest once they are equal. Also returns if they still differ some time after every write was
@@ -308,15 +341,14 @@ fn remote(state: &ReplicationState, origin: Option<usize>) -> u64 {
     of_origin.map(|(_, at)| at.rows_applied).sum()
 }
 
-/// The state of each replicated tablet of a region, from the replica that has applied the most.
+/// The state of each tablet of the shared table in a region, from the replica that has applied the most.
 fn states(region: usize, sites: &[Arc<Site>]) -> Vec<Arc<ReplicationState>> {
     let mut most: BTreeMap<u64, (Option<u64>, Arc<ReplicationState>)> = BTreeMap::new();
     let tablets = sites
         .iter()
         .filter(|site| site.region == region)
         .flat_map(|site| site.tablets());
-    let replicated = |tablet: &Tablet| tablet.schema().is_some_and(|schema| !schema.peers.is_empty());
-    for tablet in tablets.filter(replicated) {
+    for tablet in tablets.filter(|tablet| tablet.descriptor().table_name == SHARED) {
         let applied = tablet.group().status().applied_index;
         let known = most.get(&tablet.descriptor().tablet.0);
         if known.is_none_or(|(known, _)| applied > *known) {

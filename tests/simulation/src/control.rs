@@ -1,5 +1,6 @@
 //! State shared between the driver and the clients: the run's stage, operation counts and the final state.
 
+use crate::failover::check::Put;
 use crate::trace::Trace;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,10 @@ pub struct Control {
     counts: Arc<Mutex<Counts>>,
     finals: Arc<Mutex<Vec<FinalState>>>,
     awaited: Arc<Mutex<String>>,
+    /// The failover client's puts, by row.
+    puts: Arc<Mutex<BTreeMap<String, Put>>>,
+    /// The rows of the failover client's table after convergence.
+    final_rows: Arc<Mutex<BTreeSet<String>>>,
     /// The history.
     pub recorder: Recorder,
     /// The trace.
@@ -78,6 +83,8 @@ impl Control {
             counts: Arc::default(),
             finals: Arc::default(),
             awaited: Arc::default(),
+            puts: Arc::default(),
+            final_rows: Arc::default(),
             recorder,
             trace,
         }
@@ -113,8 +120,25 @@ impl Control {
         }
     }
 
-    /// Stores each region's final state.
-    pub fn finish(&self, finals: Vec<FinalState>) {
+    /// Records or updates a put of the failover client.
+    pub fn record_put(&self, put: &Put) {
+        self.trace.event("failover client", format!("{put:?}").as_bytes());
+        self.puts.lock().insert(put.row.clone(), put.clone());
+    }
+
+    /// The failover client's puts.
+    pub fn puts(&self) -> Vec<Put> {
+        self.puts.lock().values().cloned().collect()
+    }
+
+    /// The rows of the failover client's table after convergence.
+    pub fn final_rows(&self) -> BTreeSet<String> {
+        self.final_rows.lock().clone()
+    }
+
+    /// Stores each region's final state, and the rows of the failover client's table.
+    pub fn finish(&self, finals: Vec<FinalState>, rows: BTreeSet<String>) {
+        *self.final_rows.lock() = rows;
         *self.finals.lock() = finals;
     }
 

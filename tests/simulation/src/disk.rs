@@ -69,7 +69,7 @@ pub struct Counts {
     pub flipped: u64,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Content {
     /// The content as reads see it.
     bytes: Vec<u8>,
@@ -113,6 +113,17 @@ impl SimulatedDisk {
                 counts: Counts::default(),
             })),
         }
+    }
+
+    /// Replaces the files with those of `other`, which has just crashed and so has nothing unsynced.
+    pub fn copy_from(&self, other: &SimulatedDisk) {
+        let (mut inner, other) = (self.inner.lock(), other.inner.lock());
+        // Each node's data directory is named after its owner.
+        let moved = |path: &PathBuf| Path::new(&inner.owner).join(path.strip_prefix(&other.owner).unwrap_or(path));
+        inner.names = other.names.iter().map(|(path, id)| (moved(path), *id)).collect();
+        inner.contents.clone_from(&other.contents);
+        inner.contents_ever = inner.contents_ever.max(other.contents_ever);
+        inner.changes.clear();
     }
 
     /// The effects of the faults so far.

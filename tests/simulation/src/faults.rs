@@ -5,13 +5,16 @@
 //! link, would test nothing. Both waits are bounded, and a fault without an observed effect fails the run.
 
 mod clock;
+mod disaster;
 
+use crate::failover::check::Outage;
 use crate::network;
 use crate::plan::{Failing, Kind, Planned};
 use crate::rng;
 use crate::site::{Shape, Site, names};
 use crate::trace::Trace;
 use clock::OffsetObserver;
+use disaster::ActiveDisaster;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,6 +61,7 @@ struct ActiveFault {
     until: Duration,
     /// Observes the node of a clock fault.
     clock: Option<OffsetObserver>,
+    disaster: Option<ActiveDisaster>,
     /// Whether the Raft log is also out of space.
     log_is_full: bool,
 }
@@ -115,6 +119,9 @@ impl Faults {
                 continue;
             };
             self.advance(n, &mut on, now);
+            if let Some(disaster) = &mut on.disaster {
+                self.advance_disaster(sim, disaster, now);
+            }
             let is_over = on.until + EFFECT_TIMEOUT <= now || (on.until <= now && self.effect_of(n, &on).is_some());
             self.on.insert(n, on);
             if is_over {
@@ -161,6 +168,20 @@ impl Faults {
         lines
     }
 
+    /// When each region had a fault.
+    pub fn outages(&self) -> Vec<Outage> {
+        let outage = |(n, (from, ended)): (&usize, &(Duration, Option<Duration>))| {
+            let kind = &self.plan[*n].kind;
+            let ended = ended.filter(|_| !matches!(kind, Kind::FlippedBit(_)));
+            Some(Outage {
+                region: kind.region()?,
+                from: *from,
+                until: ended.unwrap_or(Duration::MAX),
+            })
+        };
+        self.times.iter().filter_map(outage).collect()
+    }
+
     /// How often each kind had an effect.
     pub fn kinds(&self) -> BTreeMap<String, u64> {
         let mut kinds = BTreeMap::new();
@@ -175,11 +196,14 @@ impl Faults {
         let kind = &self.plan[n].kind;
         let (needs, pairs) = (kind.needs(), kind.pairs());
         let is_free = || self.on.keys().all(|on| self.plan[*on].kind.pairs().is_disjoint(&pairs));
-        // A start that must fail may not be masked by a restart from another fault.
-        let fails_a_start = |kind: &Kind| matches!(kind, Kind::FlippedBit(_) | Kind::FailedRead(_));
+        // A start that must fail, or a disaster, may not be masked by a restart or a clock change from another fault.
+        let runs_alone = |kind: &Kind| match kind {
+            Kind::Disaster(disaster) => disaster.is_exclusive(),
+            _ => matches!(kind, Kind::FlippedBit(_) | Kind::FailedRead(_)),
+        };
         let disturbs = |on: &usize| {
             let other = &self.plan[*on].kind;
-            (fails_a_start(kind) || fails_a_start(other)) && other.needs().iter().any(|site| needs.contains(site))
+            (runs_alone(kind) || runs_alone(other)) && other.needs().iter().any(|site| needs.contains(site))
         };
         let is_ready = match kind {
             Kind::FlippedBit(site) | Kind::FailedRead(site) => self.sites[site].storage.disk.has_sealed(),
@@ -198,6 +222,7 @@ impl Faults {
         match &planned.kind {
             Kind::FlippedBit(site) | Kind::FailedRead(site) => return self.sites[site].rejected(),
             Kind::ClockOffset(..) => return on.clock.as_ref()?.effect(),
+            Kind::Disaster(_) => return self.disaster_effect(on.disaster.as_ref()?),
             _ => {}
         }
         let counts = self.counts(planned).into_iter().zip(&on.before);
@@ -216,6 +241,7 @@ impl Faults {
             before: self.counts(&planned).into_iter().map(|(count, _)| count).collect(),
             until: now + (planned.until - planned.from),
             clock: None,
+            disaster: None,
             log_is_full: false,
         };
         let storage = |site: &String| &self.sites[site].storage;
@@ -242,6 +268,7 @@ impl Faults {
                 Failing::Tablet => storage(site).engines.fail_a_write(),
                 failing => storage(site).disk.fail(failing),
             },
+            Kind::Disaster(disaster) => on.disaster = Some(self.begin_disaster(sim, disaster, now)),
             _ => apply_network_fault(sim, &planned.kind),
         }
         self.on.insert(n, on);
@@ -307,6 +334,11 @@ impl Faults {
                 sim.bounce(site.as_str());
             }
             Kind::SlowDisk(site) => self.sites[site].storage.disk.set_slow(false),
+            Kind::Disaster(_) => {
+                if let Some(disaster) = on.as_ref().and_then(|on| on.disaster.as_ref()) {
+                    self.end_disaster(sim, disaster);
+                }
+            }
             _ => self.restore_links(sim, &planned.kind),
         }
         if let Some((_, ended)) = self.times.get_mut(&n) {
@@ -363,7 +395,7 @@ impl Faults {
                 (routes(network::sent), "messages sent into the cut")
             }
             // These effects are observed in `effect_of`.
-            Kind::ClockOffset(..) | Kind::FailedRead(_) | Kind::FlippedBit(_) => return Vec::new(),
+            Kind::ClockOffset(..) | Kind::FailedRead(_) | Kind::FlippedBit(_) | Kind::Disaster(_) => return Vec::new(),
         }]
     }
 

@@ -28,7 +28,10 @@ pub async fn listen(region: usize, control: Control) -> turmoil::Result {
         };
         let call = time::nanos();
         let response = tokio::time::timeout(STATUS_TIMEOUT, asked.admin().replication_status(None, false)).await;
-        let Ok(Ok(links)) = response else { continue };
+        // An epilogue follows the end, and is not part of the history.
+        let (Ok(Ok(links)), true) = (response, control.stage() < Stage::End) else {
+            continue;
+        };
         let returned = time::nanos();
         for link in links.into_iter().filter(|link| link.table == SHARED) {
             if link.complete_micros >= written_micros {

@@ -7,6 +7,8 @@
 //! run         the driver: setup, faults, heal, liveness, audit
 //! plan        derives the faults from the seed; `faults` injects them
 //! workload    client operations, recorded as a history; `conflicts` adds colliding writes, `lag` polls watermarks
+//! failover    a client of all regions, with its own liveness and durability checks
+//! epilogue    rollback and cloning of a region, after the audit
 //! site        a simulated node, which can crash, restart from its durable state and be inspected
 //! time, rng   simulated clocks and random number streams
 //! network     turmoil connections with latency, partitions and held messages
@@ -26,6 +28,8 @@ pub mod audit;
 pub mod conflicts;
 pub mod control;
 pub mod disk;
+pub mod epilogue;
+pub mod failover;
 pub mod faults;
 pub mod invariants;
 pub mod lag;

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tidemark_simulation::run::{Options, Outcome, marks, run};
 use tidemark_simulation::watchdog::Watchdog;
-use tidemark_simulation::{logs, panics, plan, rng};
+use tidemark_simulation::{epilogue, logs, panics, plan, rng};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, fmt};
@@ -264,7 +264,11 @@ impl Runner {
         for failure in &totals.failures {
             println!("FAILED {failure}");
         }
-        let kinds = missing("fault", plan::KIND_NAMES, &totals.kinds);
+        let kinds = missing(
+            "fault",
+            plan::KIND_NAMES.into_iter().chain(epilogue::NAMES),
+            &totals.kinds,
+        );
         let marks = missing("mark", marks(), &totals.marks);
         if totals.seeds >= ALL_FROM_SEEDS && !self.args.calm && !(kinds.is_empty() && marks.is_empty()) {
             println!("FAILED: marks that never fired: {marks:?}; faults that had no effect anywhere: {kinds:?}");

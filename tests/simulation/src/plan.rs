@@ -3,9 +3,13 @@
 //! A plan gives each fault's earliest start and minimum duration. The target may be down or idle at that time, so
 //! `faults` delays the start until it is up and the end until an effect has been observed.
 
+mod disaster;
+
+pub use disaster::{Disaster, DisasterKind};
+
 use crate::rng;
 use crate::site::{self, NODES, REGIONS, name, names, region_of};
-use crate::workload::clients;
+use crate::workload::{ADMIN_HOST, clients};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeSet;
@@ -49,6 +53,8 @@ pub enum Kind {
     FailedRead(String),
     /// Kills the node and flips a bit in its log. The node must never start again.
     FlippedBit(String),
+    /// A lasting quorum loss, a freeze or a clock jump of a region.
+    Disaster(Disaster),
 }
 
 /// The operation that [`Kind::FailedSync`] fails. It is separate from the kind because all variants allow the same
@@ -82,7 +88,7 @@ pub struct Planned {
 }
 
 /// The names of all kinds. A large batch of seeds must cover each.
-pub const KIND_NAMES: [&str; 17] = [
+pub const KIND_NAMES: [&str; 23] = [
     "crash",
     "crash-region",
     "cut",
@@ -100,6 +106,12 @@ pub const KIND_NAMES: [&str; 17] = [
     "failed-sync",
     "failed-read",
     "flipped-bit",
+    "quorum-loss-leader-left",
+    "quorum-loss-follower-left",
+    "freeze-node",
+    "freeze-region",
+    "clock-jump",
+    "clock-jump-restart",
 ];
 
 impl Kind {
@@ -123,6 +135,7 @@ impl Kind {
             Kind::FailedSync(_) => "failed-sync",
             Kind::FailedRead(_) => "failed-read",
             Kind::FlippedBit(_) => "flipped-bit",
+            Kind::Disaster(disaster) => disaster.name(),
         }
     }
 
@@ -138,6 +151,7 @@ impl Kind {
             | Kind::FailedSync(site)
             | Kind::FailedRead(site)
             | Kind::FlippedBit(site) => site.clone(),
+            Kind::Disaster(disaster) => disaster.target(),
             Kind::CrashRegion(region) => REGIONS[*region].to_owned(),
             Kind::Cut(a, b) | Kind::Hold(a, b) => format!("{a}<->{b}"),
             Kind::CutOneWay(a, b) => format!("{a}->{b}"),
@@ -155,8 +169,14 @@ impl Kind {
             Kind::Cut(a, b) | Kind::Hold(a, b) | Kind::CutOneWay(a, b) => vec![a.clone(), b.clone()],
             Kind::CutWan(..) | Kind::CutWanOneWay(..) | Kind::HoldWan(..) | Kind::SlowWan(..) => Vec::new(),
             Kind::CrashRegion(region) => names(*region).collect(),
+            Kind::Disaster(disaster) => disaster.nodes(),
             other => vec![other.target()],
         }
+    }
+
+    /// The affected region, or `None` for a fault between regions.
+    pub fn region(&self) -> Option<usize> {
+        self.needs().first().map(|site| region_of(site))
     }
 
     /// The affected directions, as (sender, receiver).
@@ -177,7 +197,11 @@ impl Kind {
                 let others = names(region_of(site)).filter(|other| other != site);
                 both(others.map(|other| (site.clone(), other)).collect())
             }
-            Kind::LostResponses(site) => vec![(site.clone(), clients(region_of(site)))],
+            Kind::LostResponses(site) => {
+                let hosts = [clients(region_of(site)), ADMIN_HOST.to_owned()];
+                hosts.map(|host| (site.clone(), host)).into()
+            }
+            Kind::Disaster(disaster) => both(disaster.links()),
             Kind::CutWan(a, b) | Kind::HoldWan(a, b) | Kind::SlowWan(a, b, _) => both(between(*a, *b)),
             Kind::CutWanOneWay(a, b) => between(*a, *b),
             _ => Vec::new(),
@@ -201,6 +225,9 @@ impl Kind {
 
     /// Whether the target nodes are down or degraded during the fault.
     fn is_exclusive(&self) -> bool {
+        if let Kind::Disaster(disaster) = self {
+            return disaster.is_exclusive();
+        }
         matches!(
             self,
             Kind::Crash(_)
@@ -225,6 +252,7 @@ impl Kind {
             Kind::LostResponses(_) => 700..3_000,
             Kind::ClockOffset(..) | Kind::SlowWan(..) => 1_000..8_000,
             Kind::SlowDisk(_) | Kind::FullDisk(_) => 1_000..4_000,
+            Kind::Disaster(disaster) => disaster.lasts.as_millis() as u64..disaster.lasts.as_millis() as u64 + 1,
         }
     }
 }
@@ -232,11 +260,20 @@ impl Kind {
 /// The time a node needs to recover after a fault.
 const MARGIN: Duration = Duration::from_millis(1_500);
 
-/// Derives a plan of the given length.
+/// Derives a plan of the given length. Only a disaster may last longer.
 pub fn plan(seed: u64, lasting: Duration) -> Vec<Planned> {
     let mut rng = rng::stream(seed, "plan");
     let wanted = rng.random_range(4..=10);
     let mut plan: Vec<Planned> = Vec::new();
+    let disaster = Disaster::of(seed);
+    let spared = disaster.as_ref().and_then(|disaster| disaster.spared);
+    plan.extend(disaster.map(|disaster| Planned {
+        id: format!("f1 {} {}", disaster.name(), disaster.target()),
+        failing: Failing::Sync,
+        from: disaster.from,
+        until: disaster.from + disaster.lasts,
+        kind: Kind::Disaster(disaster),
+    }));
     // Limits the attempts to fit another fault between the existing ones.
     for _ in 0..wanted * 4 {
         if plan.len() >= wanted {
@@ -246,7 +283,8 @@ pub fn plan(seed: u64, lasting: Duration) -> Vec<Planned> {
         let failing = FAILING[rng.random_range(0..FAILING.len())];
         let from = Duration::from_millis(rng.random_range(0..lasting.as_millis() as u64 * 3 / 4));
         let until = (from + Duration::from_millis(rng.random_range(kind.lasts()))).min(lasting);
-        if until < from + Duration::from_millis(200) || !fits(&plan, &kind, from, until) {
+        let is_spared = spared.is_some() && kind.region() == spared;
+        if until < from + Duration::from_millis(200) || is_spared || !fits(&plan, &kind, from, until) {
             continue;
         }
         let id = format!("f{} {} {}", plan.len() + 1, kind.name(), kind.target());
@@ -262,10 +300,11 @@ pub fn plan(seed: u64, lasting: Duration) -> Vec<Planned> {
     plan
 }
 
-/// The largest clock offset in the plan.
+/// The furthest that the plan may move commit timestamps from true time.
 pub fn greatest_offset(plan: &[Planned]) -> Duration {
     let offsets = plan.iter().filter_map(|planned| match planned.kind {
         Kind::ClockOffset(_, ms) => Some(ms.unsigned_abs()),
+        Kind::Disaster(ref disaster) => Some(disaster.commit_ts_delay().as_millis() as u64),
         _ => None,
     });
     Duration::from_millis(offsets.max().unwrap_or(0))
@@ -360,7 +399,7 @@ mod tests {
         let mut words = BTreeSet::new();
         for seed in 0..200 {
             let plan = plan(seed, LASTING);
-            assert!(plan.len() >= 3, "seed {seed}: {plan:?}");
+            assert!(plan.len() >= 3 || Disaster::of(seed).is_some(), "seed {seed}: {plan:?}");
             words.extend(plan.iter().map(|planned| planned.kind.name()));
             assert!(plan.iter().all(|planned| planned.until <= LASTING));
         }

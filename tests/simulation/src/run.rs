@@ -1,12 +1,13 @@
 //! Drives one run through setup, faults, heal, liveness check and audit, checking the invariants between steps.
 
 use crate::control::{Control, Stage};
+use crate::failover::check::{FAILED_OVER, STAYED_DELETED};
 use crate::faults::{EFFECT_TIMEOUT, Faults};
 use crate::invariants::Invariants;
 use crate::plan::{self, Planned};
 use crate::site::{self, NODES, REGIONS, Shape, Site};
 use crate::trace::Trace;
-use crate::{audit, conflicts, lag, rng, verify, workload};
+use crate::{audit, conflicts, epilogue, failover, lag, logs, rng, verify, workload};
 use anyhow::{Context, Result, anyhow, ensure};
 use parking_lot::Mutex;
 use rand::Rng;
@@ -17,9 +18,9 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_checkers::Recorder;
 use tidemark_checkers::history::{Mark as MarkRecord, Record, Run};
 use tidemark_checkers::plan::CONFLICT_SEEN;
+use tidemark_checkers::{NodeLog, Recorder};
 use tidemark_runtime::CoverageMark;
 use turmoil::Sim;
 
@@ -89,9 +90,21 @@ pub struct Outcome {
     pub cpu_ms: u64,
 }
 
+impl Outcome {
+    /// Records a coverage mark, if it was hit.
+    pub(crate) fn add_mark(&mut self, name: &str, count: u64) {
+        if count > 0 {
+            self.marks.insert(name.to_owned(), count);
+        }
+    }
+}
+
 /// The coverage marks that a large batch of seeds must hit.
 pub fn marks() -> impl Iterator<Item = &'static str> {
-    CoverageMark::ALL.iter().map(|mark| mark.name()).chain([CONFLICT_SEEN])
+    CoverageMark::ALL
+        .iter()
+        .map(|mark| mark.name())
+        .chain([CONFLICT_SEEN, FAILED_OVER, STAYED_DELETED])
 }
 
 /// The in-memory buffer of the history.
@@ -125,7 +138,7 @@ pub fn run(options: &Options) -> Outcome {
         regions: shape.regions,
         ..Outcome::default()
     };
-    let mut driven = drive(options, &shape, &plan, &control, &mut outcome);
+    let driven = drive(options, &shape, &plan, &control, &mut outcome);
     outcome.simulated_ms = crate::time::elapsed().as_millis() as u64;
     (outcome.asked, outcome.succeeded) = control.totals();
     for mark in CoverageMark::ALL {
@@ -137,11 +150,11 @@ pub fn run(options: &Options) -> Outcome {
             control.recorder.write(&Record::Mark(MarkRecord { name, at, count }));
         }
     }
-    if driven.is_ok() {
-        let closed = verify::close(&control);
+    let driven = driven.and_then(|logs| {
+        verify::close(&control)?;
         let history = buffer.0.lock().clone();
-        driven = closed.and_then(|()| verify::verify(&shape, &plan, &history, &control, &mut outcome));
-    }
+        verify::verify(&shape, &plan, &history, &logs, &control, &mut outcome)
+    });
     let (hash, events) = trace.sum();
     (outcome.trace, outcome.events) = (format!("{hash:016x}"), events);
     if let Err(error) = driven {
@@ -203,7 +216,7 @@ fn clients(options: &Options, region: usize, regions: usize, control: &Control) 
     tasks
 }
 
-/// The administrative tasks: setup, the schema change and the audit.
+/// The tasks that use all regions: setup, the schema change, the failover client and the audit.
 async fn admin_tasks(seed: u64, regions: usize, control: Control, sites: Vec<Arc<Site>>) -> turmoil::Result {
     audit::setup(regions, control.clone()).await?;
     let end = control.clone();
@@ -211,11 +224,19 @@ async fn admin_tasks(seed: u64, regions: usize, control: Control, sites: Vec<Arc
         end.reached(Stage::Quiet).await;
         audit::audit(regions, end, sites).await
     };
+    let client = failover::run(seed, regions, control.clone());
     let schema = audit::change_schema(seed, regions, control);
-    join_tasks(vec![Box::pin(schema), Box::pin(audit)]).await
+    join_tasks(vec![Box::pin(schema), Box::pin(client), Box::pin(audit)]).await
 }
 
-fn drive(options: &Options, shape: &Shape, plan: &[Planned], control: &Control, outcome: &mut Outcome) -> Result<()> {
+/// Returns the logs up to the end of the audit.
+fn drive(
+    options: &Options,
+    shape: &Shape,
+    plan: &[Planned],
+    control: &Control,
+    outcome: &mut Outcome,
+) -> Result<Vec<NodeLog>> {
     let (seed, regions) = (options.seed, shape.regions);
     // The random part of the directory name is the same in every process. The PID prevents collisions, which would draw
     // another name and change the run. Nodes use relative paths so that they never see the PID.
@@ -225,7 +246,7 @@ fn drive(options: &Options, shape: &Shape, plan: &[Planned], control: &Control, 
     std::env::set_current_dir(root.path())?;
     let places = (0..regions).flat_map(|region| (1..=NODES).map(move |node| (region, node)));
     let sites: Vec<Arc<Site>> = places
-        .map(|(region, node)| Site::new(shape, region, node, Path::new(""), &control.trace))
+        .map(|(region, node)| Site::new(shape, region, node, &control.trace))
         .collect();
     control.recorder.write(&Record::Run(Run {
         format: tidemark_checkers::history::FORMAT,
@@ -236,7 +257,10 @@ fn drive(options: &Options, shape: &Shape, plan: &[Planned], control: &Control, 
         command: format!("./x simulate --seed {seed}"),
     }));
     let mut sim = build_simulation(shape, &sites);
-    sim.client("once", admin_tasks(seed, regions, control.clone(), sites.clone()));
+    sim.client(
+        workload::ADMIN_HOST,
+        admin_tasks(seed, regions, control.clone(), sites.clone()),
+    );
     for region in 0..regions {
         let tasks = clients(options, region, regions, control);
         sim.client(workload::clients(region), join_tasks(tasks));
@@ -254,8 +278,32 @@ fn drive(options: &Options, shape: &Shape, plan: &[Planned], control: &Control, 
     outcome.invariant_counts = driver.invariants.counts();
     outcome.faults = driver.faults.report(&control.recorder);
     outcome.kinds = driver.faults.kinds();
+    let (outages, preferred) = (driver.faults.outages(), failover::preferred_region(seed));
+    let live = failover::check::liveness(&control.puts(), &outages, regions, preferred, driver.sim.elapsed());
+    if let (Err(first), Err(second)) = (&driven, &live) {
+        return Err(anyhow!("{first:#}; also {second:#}"));
+    }
     driven?;
-    check_effects(plan, &driver.faults)
+    outcome.add_mark(FAILED_OVER, live?);
+    check_effects(plan, &driver.faults)?;
+    let logs = logs::captured();
+    let played = epilogue::play(seed, plan, &mut driver.sim, &driver.sites)?;
+    outcome.kinds.extend(played.map(|name| (name.to_owned(), 1)));
+    Ok(logs)
+}
+
+/// Runs all hosts for one tick.
+pub(crate) fn step_hosts(sim: &mut Sim<'_>) -> Result<()> {
+    let now = sim.elapsed();
+    let sim = std::cell::RefCell::new(sim);
+    crate::time::step(|| sim.borrow_mut().step(), || sim.borrow().elapsed())
+        .map_err(|error| anyhow!("{error}"))
+        .with_context(|| format!("at {now:?}"))?;
+    ensure!(
+        !crate::panics::any(),
+        "something panicked at {now:?}; see standard error"
+    );
+    Ok(())
 }
 
 /// The directory for the few real files (catalog and identity). It is in memory if possible, because crashes do not
@@ -344,10 +392,7 @@ impl Driver<'_> {
     fn step(&mut self) -> Result<()> {
         self.steps += 1;
         let now = self.sim.elapsed();
-        let sim = std::cell::RefCell::new(&mut self.sim);
-        crate::time::step(|| sim.borrow_mut().step(), || sim.borrow().elapsed())
-            .map_err(|error| anyhow!("{error}"))
-            .with_context(|| format!("at {now:?}"))?;
+        step_hosts(&mut self.sim)?;
         self.faults.step(&mut self.sim);
         if self.steps.is_multiple_of(CHECK_INTERVAL) {
             for site in &self.sites {
@@ -363,10 +408,6 @@ impl Driver<'_> {
                 .check(self.steps / CHECK_INTERVAL)
                 .with_context(|| format!("at {now:?}"))?;
         }
-        ensure!(
-            !crate::panics::any(),
-            "something panicked at {now:?}; see standard error"
-        );
         Ok(())
     }
 }

@@ -3,6 +3,7 @@
 use crate::disk::SimulatedDisk;
 use crate::logs;
 use crate::network::{PORT, SimulatedNetwork};
+use crate::plan::{Disaster, DisasterKind};
 use crate::rng;
 use crate::storage::{SimulatedEngines, SimulatedStorage};
 use crate::time::SiteClock;
@@ -10,7 +11,7 @@ use crate::trace::Trace;
 use bytesize::ByteSize;
 use parking_lot::Mutex;
 use rand::Rng;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -74,7 +75,7 @@ impl Shape {
         let mut rng = rng::stream(seed, "shape");
         // Often keep few entries, so that logs are purged constantly and lagging followers need snapshots.
         let lag_entries_below = if rng.random_bool(0.5) { 40 } else { 200 };
-        Shape {
+        let mut shape = Shape {
             seed,
             regions: regions(seed),
             flush_bytes: rng.random_range(2..40) << 10,
@@ -89,7 +90,12 @@ impl Shape {
             small_quarantine: rng.random_bool(0.25),
             quiesces_quickly: rng::stream(seed, "rest").random_bool(0.5),
             skew: Duration::from_millis(if rng.random_bool(0.4) { SKEW_MAX_MS } else { 0 }),
+        };
+        // A wrong clock purges rows only if GC runs while it is wrong.
+        if Disaster::of(seed).is_some_and(|disaster| matches!(disaster.kind, DisasterKind::ClockJump { .. })) {
+            shape.gc_interval_ms = shape.gc_interval_ms.min(3_000);
         }
+        shape
     }
 
     /// The one-way latency of the healthy link between two regions.
@@ -125,7 +131,10 @@ pub struct Site {
     /// Its disk and engines.
     pub storage: SimulatedStorage,
     shape: Shape,
+    /// Ends the host names of all nodes of its cluster. It is empty except in a copy.
+    suffix: &'static str,
     data_dir: PathBuf,
+    trace: Trace,
     incarnations: AtomicU64,
     running: Mutex<Option<Running>>,
     rejected: Mutex<Option<String>>,
@@ -168,10 +177,45 @@ pub fn address(region: usize, node: u64) -> String {
     format!("{}:{PORT}", name(region, node))
 }
 
+fn copy_dir(from: &Path, to: &Path) -> std::io::Result<()> {
+    std::fs::create_dir(to)?;
+    for entry in std::fs::read_dir(from)? {
+        let entry = entry?;
+        let target = to.join(entry.file_name());
+        if entry.file_type()?.is_dir() {
+            copy_dir(&entry.path(), &target)?;
+        } else {
+            std::fs::copy(entry.path(), target)?;
+        }
+    }
+    Ok(())
+}
+
 impl Site {
     /// A node that has never run.
-    pub fn new(shape: &Shape, region: usize, node: u64, root: &std::path::Path, trace: &Trace) -> Arc<Site> {
-        let name = name(region, node);
+    pub fn new(shape: &Shape, region: usize, node: u64, trace: &Trace) -> Arc<Site> {
+        Site::with_suffix(shape, region, node, "", trace)
+    }
+
+    /// Copies this stopped node to another host, whose seeds are the copies of the region's other nodes.
+    pub fn copy(&self) -> anyhow::Result<Arc<Site>> {
+        let copy = Site::with_suffix(&self.shape, self.region, self.node.0, "-copy", &self.trace);
+        copy.copy_from(self)?;
+        Ok(copy)
+    }
+
+    /// Replaces all persistent state with that of `other`. Both nodes must be stopped.
+    pub fn copy_from(&self, other: &Site) -> anyhow::Result<()> {
+        self.storage.disk.copy_from(&other.storage.disk);
+        self.storage.engines.copy_from(&other.storage.engines)?;
+        if self.data_dir.exists() {
+            std::fs::remove_dir_all(&self.data_dir)?;
+        }
+        Ok(copy_dir(&other.data_dir, &self.data_dir)?)
+    }
+
+    fn with_suffix(shape: &Shape, region: usize, node: u64, suffix: &'static str, trace: &Trace) -> Arc<Site> {
+        let name = name(region, node) + suffix;
         let rng = rng::stream(shape.seed, &format!("disk {name}"));
         Arc::new(Site {
             region,
@@ -183,7 +227,9 @@ impl Site {
                 segment_bytes: shape.segment_bytes,
             },
             shape: shape.clone(),
-            data_dir: root.join(&name),
+            suffix,
+            data_dir: PathBuf::from(&name),
+            trace: trace.clone(),
             incarnations: AtomicU64::new(0),
             running: Mutex::new(None),
             rejected: Mutex::new(None),
@@ -241,6 +287,7 @@ impl Site {
     }
 
     fn settings(&self) -> anyhow::Result<Settings> {
+        let address = |node| format!("{}{}:{PORT}", name(self.region, node), self.suffix);
         let mut raw = RawSettings::default();
         raw.node.id = self.node.0;
         raw.node.zone = format!("zone-{}", self.node.0);
@@ -249,12 +296,12 @@ impl Site {
         raw.region.id = self.region as u16 + 1;
         raw.listen.grpc = format!("0.0.0.0:{PORT}");
         raw.listen.admin = format!("0.0.0.0:{}", PORT + 1);
-        raw.listen.advertise = address(self.region, self.node.0);
+        raw.listen.advertise = address(self.node.0);
         raw.listen.insecure = true;
         raw.seeds = (1..=NODES)
             .map(|id| SeedSection {
                 id,
-                address: address(self.region, id),
+                address: address(id),
             })
             .collect();
         raw.storage.disk_reserve = ByteSize::kib(256);

@@ -74,6 +74,21 @@ struct Engines {
 const ALL: u64 = u64::MAX;
 
 impl SimulatedEngines {
+    /// Replaces the tablets with the flushed state of those of `other`. Neither node may be running.
+    pub fn copy_from(&self, other: &SimulatedEngines) -> Result<()> {
+        let old = self.inner.lock().open.clone();
+        old.into_iter().try_for_each(|tablet| self.destroy(tablet))?;
+        let tablets = other.inner.lock().open.clone();
+        let checkpoints = tempfile::tempdir_in(".")?;
+        for tablet in &tablets {
+            let checkpoint = checkpoints.path().join(tablet.0.to_string());
+            other.memory.open(*tablet)?.checkpoint(&checkpoint)?;
+            self.memory.install(*tablet, &checkpoint)?;
+        }
+        self.inner.lock().open = tablets;
+        Ok(())
+    }
+
     /// Fills the disk, or frees it.
     pub fn set_full(&self, full: bool) {
         let mut inner = self.inner.lock();

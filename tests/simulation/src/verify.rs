@@ -4,12 +4,13 @@ use crate::control::Control;
 use crate::plan::{self, Kind, Planned};
 use crate::run::{AUDIT_LIMIT, Outcome, SERVE_LIMIT};
 use crate::site::Shape;
-use crate::{logs, workload};
+use crate::{failover, workload};
 use anyhow::{Result, anyhow, ensure};
 use std::collections::BTreeMap;
+use std::time::Duration;
 use tidemark_checkers::history::PhaseName;
 use tidemark_checkers::plan::CONFLICT_SEEN;
-use tidemark_checkers::{AllowedError, History, Plan};
+use tidemark_checkers::{AllowedError, History, NodeLog, Plan};
 
 /// The minimum of each checker counter, regardless of the faults.
 const NEEDED: [(&str, u64); 8] = [
@@ -32,12 +33,14 @@ pub(crate) fn verify(
     shape: &Shape,
     faults: &[Planned],
     history: &[u8],
+    logs: &[NodeLog],
     control: &Control,
     outcome: &mut Outcome,
 ) -> Result<()> {
     let history = History::read(history);
+    let clock_margin = 2 * (plan::greatest_offset(faults) + shape.skew) + Duration::from_millis(2);
     let plan = Plan {
-        clock_margin: 2 * (plan::greatest_offset(faults) + shape.skew).as_nanos() as u64 + 2_000_000,
+        clock_margin: clock_margin.as_nanos() as u64,
         clock_ahead: (plan::greatest_lead(faults) + shape.skew).as_nanos() as u64,
         writes_min: 100,
         reads_min: 30,
@@ -55,13 +58,14 @@ pub(crate) fn verify(
         counted_min: NEEDED.map(|(what, min)| (what.to_owned(), min)).into(),
         ..Plan::default()
     };
-    let report = tidemark_checkers::check(&history, &control.finals(), &logs::captured(), &plan);
+    let report = tidemark_checkers::check(&history, &control.finals(), logs, &plan);
     outcome.checker_counts = report.counts.iter().map(|(what, n)| ((*what).to_owned(), *n)).collect();
     let conflicts = report.counted(tidemark_checkers::checks::conflicts::COUNTED);
-    if conflicts > 0 {
-        outcome.marks.insert(CONFLICT_SEEN.to_owned(), conflicts);
-    }
+    outcome.add_mark(CONFLICT_SEEN, conflicts);
     ensure!(report.passed(), "{report}");
+    let preferred = failover::preferred_region(shape.seed);
+    let deleted = failover::check::once(&control.puts(), &control.final_rows(), preferred, clock_margin)?;
+    outcome.add_mark(failover::check::STAYED_DELETED, deleted);
     clients_learn(&history)
 }
 

@@ -37,6 +37,9 @@ const PAUSE_MS_MIN: u64 = 5;
 /// Clients of each region.
 pub const CLIENTS: u64 = 3;
 
+/// The host of the administrative tasks and the failover client.
+pub const ADMIN_HOST: &str = "admin";
+
 /// The host of a region's clients. They share one host because turmoil's cost grows with hosts and links.
 pub fn clients(region: usize) -> String {
     format!("clients-{}", REGIONS[region])

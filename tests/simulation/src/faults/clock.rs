@@ -123,7 +123,8 @@ impl OffsetObserver {
     }
 }
 
-fn warnings(node: &str) -> usize {
+/// How often the node has logged that it does not trust its clock.
+pub(super) fn warnings(node: &str) -> usize {
     let logs = logs::captured();
     let own = logs.iter().find(|log| log.node == node);
     own.map_or(0, |log| log.text.matches(CLOCK_WARNING).count())

@@ -1,9 +1,11 @@
 //! INV-20: a tablet's commit timestamps increase along its log, across leader changes. This is checked in the feed,
 //! which holds every local write in log order; replicas must also agree on each feed record.
 //!
-//! Each record is also written to the history as [`Decided`], so that the checkers know every committed row entry.
+//! Each record of the history's tables is also written to it as [`Decided`], so that the checkers know every committed
+//! row entry.
 
 use super::{GroupKey, Invariant, Replica};
+use crate::failover;
 use crate::site::REGIONS;
 use crate::workload::{FAMILY, LATER_FAMILY};
 use anyhow::{Context, Result, anyhow, ensure};
@@ -84,8 +86,10 @@ impl Invariant for CommitTsMonotonic {
                         );
                         seen.insert(record.seq, last);
                         let table = &tablet.descriptor().table_name;
-                        for decided in decided(REGIONS[group_key.0], table, &entry)? {
-                            self.recorder.write(&Record::Decided(decided));
+                        if table != failover::TABLE {
+                            for decided in decided(REGIONS[group_key.0], table, &entry)? {
+                                self.recorder.write(&Record::Decided(decided));
+                            }
                         }
                     }
                 }

@@ -4,7 +4,6 @@ use super::Replica;
 use crate::site::{NODES, Shape, Site};
 use crate::trace::Trace;
 use std::collections::BTreeMap;
-use std::path::Path;
 use tidemark_base::{GroupId, NodeId};
 use tidemark_consensus::{Entry, GroupStatus, LogPosition, MemoryLog, Payload, Role, Vote};
 
@@ -26,7 +25,7 @@ pub(super) fn replicas() -> Vec<Replica> {
 }
 
 fn replica(node: u64) -> Replica {
-    let site = Site::new(&Shape::of(1), 0, node, Path::new(""), &Trace::new());
+    let site = Site::new(&Shape::of(1), 0, node, &Trace::new());
     let status = GroupStatus {
         group: GROUP,
         node: site.node,

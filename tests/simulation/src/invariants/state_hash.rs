@@ -59,7 +59,7 @@ impl StateHash {
 
 fn hash(tablet: &Tablet) -> Result<u64> {
     let engine = tablet.engine()?;
-    // Simulated tables have no TTL, so the read time does not matter.
+    // Nothing expires during a run, so the read time does not matter.
     let digest = engine
         .digest(&RowRange::all(), 0, &|| true)
         .map_err(|e| anyhow!("{e}"))?;

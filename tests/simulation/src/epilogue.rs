@@ -1,0 +1,348 @@
+//! Operator mistakes with copies of a region's disks, played after the audit of some seeds.
+//!
+//! A rollback loses acknowledged writes and a clone has two leaders per group. Both break the other invariants by
+//! design, so an epilogue runs without them and outside the checked history.
+
+use crate::audit::{PAUSE, connect_all, until_done};
+use crate::failover::{TABLE, put, row_keys};
+use crate::network::{self, PORT};
+use crate::plan::{Kind, Planned};
+use crate::site::{REGIONS, Site};
+use crate::{rng, time};
+use anyhow::{Context, Result, bail, ensure};
+use rand::Rng;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_client::{Client, ClientOptions, LinkStatus, RowMutation, TimestampRange};
+use turmoil::Sim;
+
+/// The names of the epilogues. A large batch of seeds must cover each.
+pub const NAMES: [&str; 2] = ["rollback", "clone"];
+/// The time limit of each step.
+const STEP_LIMIT: Duration = Duration::from_secs(40);
+/// The rows that a rollback loses.
+const LOST_ROWS: usize = 10;
+/// How long a clone gets to do damage, after its writes and again after it disables replication.
+const DAMAGE_TIME: Duration = Duration::from_millis(1_500);
+
+/// Plays the seed's epilogue, if it has one, and returns its name.
+pub(crate) fn play(
+    seed: u64,
+    plan: &[Planned],
+    sim: &mut Sim<'static>,
+    sites: &[Arc<Site>],
+) -> Result<Option<&'static str>> {
+    // An epilogue restarts nodes, and a node with a corrupt log never starts again.
+    if plan.iter().any(|planned| matches!(planned.kind, Kind::FlippedBit(_))) {
+        return Ok(None);
+    }
+    let mut rng = rng::stream(seed, "epilogue");
+    let regions = crate::site::regions(seed);
+    let mut epilogue = Epilogue {
+        sim,
+        sites,
+        copies: Vec::new(),
+        regions,
+        region: rng.random_range(0..regions),
+        steps: 0,
+    };
+    // The modulus is coprime to that of the disasters, so every combination occurs.
+    let (name, played) = match seed % 7 {
+        0 => (NAMES[0], epilogue.rollback(rng.random_bool(0.5))),
+        4 => (NAMES[1], epilogue.start_clone()),
+        _ => return Ok(None),
+    };
+    played.with_context(|| format!("{name} of {}", REGIONS[epilogue.region]))?;
+    Ok(Some(name))
+}
+
+struct Epilogue<'a> {
+    sim: &'a mut Sim<'static>,
+    sites: &'a [Arc<Site>],
+    copies: Vec<Arc<Site>>,
+    regions: usize,
+    /// The region whose disks are copied.
+    region: usize,
+    steps: u64,
+}
+
+/// The client host of one step.
+#[derive(Clone)]
+struct Operator {
+    host: String,
+    regions: usize,
+    region: usize,
+    /// What it last saw while waiting, for the timeout message.
+    seen: Rc<RefCell<String>>,
+}
+
+impl Epilogue<'_> {
+    /// Restores the region from a copy that lacks rows which its peers have. If `cut_off`, the region first writes more
+    /// rows than it lost without reaching a peer, so that its sequence numbers no longer reveal the rollback.
+    fn rollback(&mut self, cut_off: bool) -> Result<()> {
+        self.copy_region()?;
+        self.step("writing rows that reach the peers", &[], async |operator| {
+            operator.replicate("lost", LOST_ROWS).await
+        })?;
+        for (site, copy) in self.originals().iter().zip(&self.copies.clone()) {
+            self.stop(site);
+            site.copy_from(copy)?;
+            self.sim.bounce(site.name.as_str());
+        }
+        if cut_off {
+            self.wan().into_iter().for_each(|(a, b)| self.sim.partition(a, b));
+        }
+        self.step("writing after the restore", &[], async move |operator| {
+            let table = operator.connect().await[operator.region].table(TABLE);
+            for n in 0..3 * LOST_ROWS {
+                let write = || table.mutate_row(put(&format!("restored-{n}")));
+                if cut_off {
+                    until_done("put", write).await?;
+                } else if write().await.is_err() {
+                    break;
+                }
+            }
+            Ok(())
+        })?;
+        self.wan().into_iter().for_each(|(a, b)| self.sim.release(a, b));
+        self.step("detecting the rollback", &[], async |operator| {
+            operator.await_rolled_back(false).await
+        })?;
+        for site in self.sites {
+            self.stop(site);
+            self.sim.bounce(site.name.as_str());
+        }
+        self.step("remembering the rollback after a restart", &[], async |operator| {
+            operator.await_rolled_back(true).await
+        })
+    }
+
+    /// Starts a copy of the region under other addresses, next to the original.
+    fn start_clone(&mut self) -> Result<()> {
+        self.step("writing before the copy", &[], async |operator| {
+            operator.replicate("kept", 1).await
+        })?;
+        self.copy_region()?;
+        for copy in &self.copies {
+            let own = copy.clone();
+            self.sim.host(copy.name.as_str(), move || own.clone().live());
+        }
+        let addresses = self.copies.iter().map(|copy| format!("{}:{PORT}", copy.name)).collect();
+        let links = Rc::new(RefCell::new(Vec::new()));
+        let reported = links.clone();
+        // The clone's catalog may still name the original's nodes, and its client must not end up there.
+        self.step("using the clone", self.sites, async move |operator| {
+            reported.replace(operator.use_clone(addresses).await?);
+            Ok(())
+        })?;
+        self.step("checking the original and its peers", &[], async |operator| {
+            operator.check_undisturbed().await
+        })?;
+        let links = links.take();
+        let is_held = |link: &LinkStatus| link.state == "BLOCKED" && link.cause.contains("changed address");
+        ensure!(
+            links.len() == self.regions - 1 && links.iter().all(is_held),
+            "the clone does not report its links as held: {links:?}"
+        );
+        Ok(())
+    }
+
+    fn originals(&self) -> Vec<Arc<Site>> {
+        let own = self.sites.iter().filter(|site| site.region == self.region);
+        own.cloned().collect()
+    }
+
+    /// The links between the region and its peers.
+    fn wan(&self) -> Vec<(String, String)> {
+        let mut links = Vec::new();
+        for here in self.originals() {
+            let peers = self.sites.iter().filter(|site| site.region != self.region);
+            links.extend(peers.map(|there| (here.name.clone(), there.name.clone())));
+        }
+        links
+    }
+
+    /// Stops the region, copies its nodes and starts it again.
+    fn copy_region(&mut self) -> Result<()> {
+        for site in self.originals() {
+            self.stop(&site);
+            self.copies.push(site.copy()?);
+            self.sim.bounce(site.name.as_str());
+        }
+        Ok(())
+    }
+
+    fn stop(&mut self, site: &Site) {
+        site.detach();
+        self.sim.crash(site.name.as_str());
+        site.storage.disk.crash();
+    }
+
+    /// Runs `task` to its end on a new client host that cannot reach `unreachable`.
+    fn step(
+        &mut self,
+        what: &str,
+        unreachable: &[Arc<Site>],
+        task: impl AsyncFnOnce(Operator) -> turmoil::Result + 'static,
+    ) -> Result<()> {
+        self.steps += 1;
+        let operator = Operator {
+            host: format!("operator-{}", self.steps),
+            regions: self.regions,
+            region: self.region,
+            seen: Rc::default(),
+        };
+        let done = Rc::new(Cell::new(false));
+        let (own, finished) = (operator.clone(), done.clone());
+        self.sim.client(operator.host.as_str(), async move {
+            task(own).await?;
+            finished.set(true);
+            Ok(())
+        });
+        for site in unreachable {
+            self.sim.partition(operator.host.as_str(), site.name.as_str());
+        }
+        let until = self.sim.elapsed() + STEP_LIMIT;
+        while !done.get() {
+            ensure!(
+                self.sim.elapsed() < until,
+                "{what} took more than {STEP_LIMIT:?}; {}",
+                operator.seen.borrow()
+            );
+            crate::run::step_hosts(self.sim).with_context(|| what.to_owned())?;
+            for site in self.sites.iter().chain(&self.copies) {
+                if let Some(why) = site.rejected() {
+                    bail!("{} does not start: {why}", site.name);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Operator {
+    async fn connect(&self) -> Vec<Client> {
+        connect_all(&self.host, self.regions).await
+    }
+
+    fn peers(&self) -> impl Iterator<Item = usize> {
+        (0..self.regions).filter(|other| *other != self.region)
+    }
+
+    async fn pause(&self, seen: String) {
+        self.seen.replace(seen);
+        tokio::time::sleep(PAUSE).await;
+    }
+
+    /// Writes rows in the region and waits until every region has them.
+    async fn replicate(&self, prefix: &str, count: usize) -> turmoil::Result {
+        self.replicate_from(&self.connect().await, self.region, prefix, count)
+            .await
+    }
+
+    async fn replicate_from(&self, clients: &[Client], origin: usize, prefix: &str, count: usize) -> turmoil::Result {
+        let rows: Vec<String> = (0..count).map(|n| format!("{prefix}-{n}")).collect();
+        let table = clients[origin].table(TABLE);
+        for row in &rows {
+            until_done("put", || table.mutate_row(put(row))).await?;
+        }
+        for (client, name) in clients.iter().zip(REGIONS) {
+            let has_all = async || {
+                row_keys(client)
+                    .await
+                    .is_ok_and(|keys| rows.iter().all(|row| keys.contains(row)))
+            };
+            while !has_all().await {
+                let links = self.links(&clients[origin]).await;
+                self.pause(format!("{name} lacks the {prefix} rows; {links:?}")).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// The table's links as a region reports them.
+    async fn links(&self, client: &Client) -> Vec<LinkStatus> {
+        loop {
+            match client.admin().replication_status(Some(TABLE), false).await {
+                Ok(links) => return links,
+                Err(error) => self.pause(error.to_string()).await,
+            }
+        }
+    }
+
+    /// Waits until both sides of each link name the rolled-back region. That region never counts as caught up, and once
+    /// the rollback is `known`, neither do its peers.
+    async fn await_rolled_back(&self, known: bool) -> turmoil::Result {
+        let (clients, name) = (self.connect().await, REGIONS[self.region]);
+        let cause = format!("{name} was rolled back");
+        let lag_max = if known { Duration::MAX } else { Duration::ZERO };
+        loop {
+            let mut links = self.links(&clients[self.region]).await;
+            let own = links.len();
+            for peer in self.peers() {
+                let all = self.links(&clients[peer]).await;
+                links.extend(all.into_iter().filter(|link| link.peer == name));
+            }
+            let informed = if known { &links[..] } else { &links[..own] };
+            if let Some(link) = informed.iter().find(|link| link.has_caught_up(lag_max)) {
+                return Err(format!("a link counts as caught up: {link:?}").into());
+            }
+            let is_blocked = |link: &&LinkStatus| link.state == "BLOCKED" && link.cause.contains(&cause);
+            if links.iter().filter(is_blocked).count() == 2 * (self.regions - 1) {
+                return Ok(());
+            }
+            self.pause(format!("{links:?}")).await;
+        }
+    }
+
+    /// Writes, deletes and disables replication in the clone. Returns its links as they were before the last step.
+    async fn use_clone(&self, addresses: Vec<String>) -> turmoil::Result<Vec<LinkStatus>> {
+        let options = ClientOptions::builder()
+            .region(REGIONS[self.region], addresses)
+            .dialer(network::dialer(&self.host))
+            .build()?;
+        let client = loop {
+            match Client::connect(options.clone()).await {
+                Ok(client) => break client,
+                Err(error) => self.pause(error.to_string()).await,
+            }
+        };
+        let delete = RowMutation::new("kept-0").delete_row(TimestampRange::ALL);
+        for mutation in [put("cloned"), delete] {
+            while let Err(error) = client.table(TABLE).mutate_row(mutation.clone()).await {
+                self.pause(error.to_string()).await;
+            }
+        }
+        tokio::time::sleep(DAMAGE_TIME).await;
+        let (links, admin) = (self.links(&client).await, client.admin());
+        let began = time::elapsed();
+        // Whether this succeeds in the clone does not matter, only what it does to the peers.
+        let disables = self
+            .peers()
+            .map(|peer| admin.disable_replication(TABLE, REGIONS[peer], false));
+        let _ = tokio::time::timeout(DAMAGE_TIME, futures::future::join_all(disables)).await;
+        tokio::time::sleep(DAMAGE_TIME.saturating_sub(time::elapsed() - began)).await;
+        Ok(links)
+    }
+
+    /// Checks that nothing of the clone has arrived, and that writes still flow in every direction.
+    async fn check_undisturbed(&self) -> turmoil::Result {
+        let clients = self.connect().await;
+        for (region, client) in clients.iter().enumerate() {
+            let name = REGIONS[region];
+            let keys = loop {
+                match row_keys(client).await {
+                    Ok(keys) => break keys,
+                    Err(error) => self.pause(error.to_string()).await,
+                }
+            };
+            if keys.contains("cloned") || !keys.contains("kept-0") {
+                return Err(format!("a write or a delete of the clone has reached {name}").into());
+            }
+            self.replicate_from(&clients, region, name, 1).await?;
+        }
+        Ok(())
+    }
+}
