@@ -1,7 +1,7 @@
-//! `tidemark cluster status`: the status of the region's nodes and tablets.
+//! `tidemark cluster`: the status of the region's nodes and tablets, and the commands for a moved or copied cluster.
 
 use crate::context::Context;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::output::Printer;
 use crate::syntax::bytes::escape;
 use clap::Subcommand;
@@ -18,10 +18,47 @@ pub(crate) enum Command {
         #[arg(long)]
         tablets: bool,
     },
+    /// Confirm that the cluster has moved to new addresses, which releases its replication links
+    #[command(before_help = "Examples:\n  tidemark cluster confirm-move --yes")]
+    ConfirmMove {
+        /// Confirm that the cluster no longer runs at its old addresses
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Make a copy of a cluster independent: remove its links and peers without contacting them
+    #[command(before_help = "Examples:\n  tidemark cluster detach --yes")]
+    Detach {
+        /// Confirm that replication ends for good
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
-    let Command::Status { tablets } = command;
+    match command {
+        Command::Status { tablets } => show(tablets, context).await,
+        Command::ConfirmMove { yes: false } => Err(Failure::usage(
+            "this lets the cluster write to its peers; a copy would overwrite the original's data there",
+        )
+        .hint("if it no longer runs at its old addresses: tidemark cluster confirm-move --yes")),
+        Command::ConfirmMove { yes: true } => {
+            context.admin().await?.confirm_move().await?;
+            eprintln!("confirmed the move; in each peer region, run: tidemark peer add NAME --addresses HOST:PORT");
+            Ok(())
+        }
+        Command::Detach { yes: false } => Err(Failure::usage(
+            "this ends all replication of the cluster for good; unshipped writes are never shipped",
+        )
+        .hint("check with tidemark cluster status that this is the copy, then: tidemark cluster detach --yes")),
+        Command::Detach { yes: true } => {
+            context.admin().await?.detach().await?;
+            eprintln!("detached the cluster; it has a new ID and no peers");
+            Ok(())
+        }
+    }
+}
+
+async fn show(tablets: bool, context: &Context) -> Result<()> {
     let status = context.client().await?.admin().cluster_status(tablets).await?;
     let catalog = match status.catalog_leader {
         0 => "the catalog has no leader".to_owned(),

@@ -144,6 +144,8 @@ pub struct EnableOutcome {
     pub families_added: Vec<String>,
     /// Families that were added in this region.
     pub families_added_here: Vec<String>,
+    /// The links that the table's mesh still lacks, each with the command that adds it.
+    pub warnings: Vec<String>,
 }
 
 /// The result of [`Admin::disable_replication`].
@@ -397,6 +399,7 @@ impl Admin {
             created_at_peer: response.created_at_peer,
             families_added: response.families_added,
             families_added_here: response.families_added_here,
+            warnings: response.warnings,
         })
     }
 
@@ -457,6 +460,34 @@ impl Admin {
         self.execute(Idempotency::ReadOnly, request, status)
             .await
             .map(ClusterStatus::from)
+    }
+
+    /// Confirms that the region's cluster has moved to new addresses, which releases its links. Never call it on a copy
+    /// whose original still runs: both would write to the peers. An unpinned handle uses the first region.
+    pub async fn confirm_move(&self) -> Result<()> {
+        let confirm = |t: Target, r| async move { Ok(t.cluster().confirm_move(t.request(r)).await?.into_inner()) };
+        self.pinned()
+            .execute(Idempotency::Idempotent, v1::ConfirmMoveRequest {}, confirm)
+            .await
+            .map(|_| ())
+    }
+
+    /// Makes a copy of a cluster independent: removes its links and peers without contacting them, and gives it a new
+    /// ID. Its tables remain. This cannot be undone. An unpinned handle uses the first region.
+    pub async fn detach(&self) -> Result<()> {
+        let detach = |t: Target, r| async move { Ok(t.cluster().detach(t.request(r)).await?.into_inner()) };
+        self.pinned()
+            .execute(Idempotency::None, v1::DetachRequest {}, detach)
+            .await
+            .map(|_| ())
+    }
+
+    /// This handle, pinned to the first region unless it is pinned already. For requests that must never fail over.
+    fn pinned(&self) -> Admin {
+        Admin {
+            shared: self.shared.clone(),
+            region: self.region.or(Some(0)),
+        }
     }
 
     /// Sends an administrative request to any node. The request timeout is doubled, because a schema change involves

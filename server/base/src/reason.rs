@@ -350,12 +350,22 @@ pub enum Reason {
     /// The link refers to a table or link that no longer exists in the other region. Remove it with `tidemark
     /// replication disable TABLE --peer PEER --local-only`.
     LinkStale,
+    /// The node has changed address, and no node that kept its address has confirmed it, so it may belong to a copy of
+    /// the cluster. Run `tidemark cluster confirm-move` if the cluster has moved, or `tidemark cluster detach` in a
+    /// copy.
+    MoveUnconfirmed,
+    /// The sending region has lost writes that it had shipped, usually because an old copy of its disks was restored.
+    /// The link stays blocked; rebuild the table from the other region.
+    OriginRolledBack,
+    /// The receiving region has lost writes that it had acknowledged, usually because an old copy of its disks was
+    /// restored. The link stays blocked; rebuild the table from the other region.
+    TargetRolledBack,
     /// The other region has not registered this one as a peer. Run `tidemark peer add` there.
     NotRegisteredAtPeer,
     /// The table is not replicated, or not with this peer. See `tidemark replication status`.
     NotReplicated,
-    /// A peer cannot be removed, or its region ID changed, while a table is replicated with it. Run `tidemark
-    /// replication disable` first.
+    /// A peer cannot be removed, or replaced by another region or cluster, while a table is replicated with it. Run
+    /// `tidemark replication disable` first.
     PeerInUse,
     /// The request has no peer, or an invalid address list. Give a name, a region ID and at least one address.
     PeerInvalid,

@@ -5,7 +5,7 @@
 //!
 //! The serde attributes define the format in the Raft log; see the `codec` module before changing a name.
 
-use crate::record::{Identity, PeerRecord};
+use crate::record::{Identity, PeerRecord, RolledBack};
 use crate::serde_adapter;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -113,6 +113,13 @@ pub enum LinkChange {
     Pause,
     /// Resumes shipping.
     Resume,
+    /// Records a rollback for good. No effect if one is recorded already, or if the link has been replaced.
+    MarkRolledBack {
+        /// The link on which it was detected; see [`crate::LinkRecord::link`].
+        link: u64,
+        /// The side that lost data.
+        side: RolledBack,
+    },
     /// Removes the link. No effect if there is none.
     Remove,
 }
@@ -209,6 +216,20 @@ pub enum Command {
     },
     /// Registers a peer or changes its addresses.
     PutPeer(PeerRecord),
+    /// Binds a registered peer to a cluster. Rejected if it is bound to another one.
+    BindPeer {
+        /// The peer.
+        name: String,
+        /// Its cluster's id.
+        cluster_id: String,
+    },
+    /// Confirms the registered address of every node; see [`crate::NodeRecord::home`].
+    ConfirmMove,
+    /// Makes a copy of a cluster independent: removes all links and peers, and confirms the nodes' addresses.
+    Detach {
+        /// The cluster's new random id.
+        cluster_id: String,
+    },
     /// Removes a peer. Rejected while a link uses it.
     RemovePeer {
         /// The peer.
@@ -245,6 +266,9 @@ impl Command {
             Command::AlterTable { .. } => "alter_table",
             Command::DropTable { .. } => "drop_table",
             Command::PutPeer(_) => "put_peer",
+            Command::BindPeer { .. } => "bind_peer",
+            Command::ConfirmMove => "confirm_move",
+            Command::Detach { .. } => "detach",
             Command::RemovePeer { .. } => "remove_peer",
             Command::SetLink { .. } => "set_link",
             Command::Barrier => "barrier",

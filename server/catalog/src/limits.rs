@@ -33,3 +33,5 @@ pub const SERIES_BLOCK_MICROS_MIN: i64 = 1_000_000;
 pub const SERIES_BLOCK_MICROS_MAX: i64 = 31 * 24 * 3600 * 1_000_000;
 /// The greatest `max_future_micros` (a hundred years), so that adding it to a clock never overflows.
 pub const MAX_FUTURE_MICROS_MAX: i64 = 100 * 366 * 24 * 3600 * 1_000_000;
+/// Bytes of a peer's cluster id.
+pub const CLUSTER_ID_BYTES_MAX: usize = 64;

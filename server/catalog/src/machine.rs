@@ -1,8 +1,8 @@
 //! The catalog's Raft state machine: applies commands, publishes views, flushes, and creates and installs snapshots.
 //!
 //! The state file is rewritten after every [`FLUSH_COMMANDS`] changes, when consensus requests it, and when a new
-//! incarnation registers, because incarnations decide whose votes count before the log is replayed. Between flushes the
-//! Raft log provides durability: a restart loads the file and replays the rest of the log.
+//! incarnation registers or a link is marked as rolled back, because both must be known before the log is replayed.
+//! Between flushes the Raft log provides durability: a restart loads the file and replays the rest of the log.
 
 use crate::codec;
 use crate::command::Response;
@@ -145,9 +145,13 @@ impl Machine {
     }
 }
 
-/// The number of registered incarnations. A registered incarnation never changes.
-fn incarnations(view: &CatalogView) -> usize {
-    view.nodes.values().filter(|node| !node.incarnation.is_empty()).count()
+/// Counts the facts that must hold from the first instant after a restart: incarnations and rollback marks.
+fn urgent_facts(view: &CatalogView) -> (usize, usize) {
+    let links = view.tables.values().flat_map(|table| table.links.values());
+    (
+        view.nodes.values().filter(|node| !node.incarnation.is_empty()).count(),
+        links.filter(|link| link.rolled_back.is_some()).count(),
+    )
 }
 
 impl StateMachine for Machine {
@@ -158,7 +162,7 @@ impl StateMachine for Machine {
     fn apply(&mut self, entries: Vec<Entry>) -> std::result::Result<Vec<Bytes>, ApplyError> {
         self.check_poison()?;
         let before = self.state.view.revision;
-        let known = incarnations(&self.state.view);
+        let known = urgent_facts(&self.state.view);
         let mut responses = Vec::with_capacity(entries.len());
         for entry in entries {
             let response = match entry.payload {
@@ -181,7 +185,7 @@ impl StateMachine for Machine {
         if self.state.view.revision != before {
             self.published.publish(self.state.view.clone());
         }
-        if self.commands_unflushed >= FLUSH_COMMANDS || incarnations(&self.state.view) != known {
+        if self.commands_unflushed >= FLUSH_COMMANDS || urgent_facts(&self.state.view) != known {
             self.flush();
             self.check_poison()?;
         }

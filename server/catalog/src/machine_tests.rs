@@ -143,10 +143,16 @@ fn command() -> impl Strategy<Value = Command> {
             name,
             region: RegionId(region),
             addresses: vec!["h:1".into()],
+            cluster_id: None,
         })),
         1 => peer().prop_map(|name| Command::RemovePeer { name }),
         4 => (table(), peer(), change).prop_map(|(table, peer, change)| Command::SetLink { table, peer, change }),
-        1 => Just(Command::Barrier),
+        1 => (peer(), "[xy]").prop_map(|(name, cluster_id)| Command::BindPeer { name, cluster_id }),
+        1 => prop_oneof![
+            Just(Command::Barrier),
+            Just(Command::ConfirmMove),
+            "[xy]".prop_map(|cluster_id| Command::Detach { cluster_id }),
+        ],
     ]
 }
 

@@ -24,8 +24,11 @@ pub struct NodeRecord {
     /// The node's id; never reused.
     #[serde(with = "serde_adapter")]
     pub id: NodeId,
-    /// `host:port` of its gRPC listener.
+    /// `host:port` of its gRPC listener. Empty from the detaching of a copy until the node registers there.
     pub address: String,
+    /// Its last confirmed address. A copy of the node's disks runs elsewhere, which keeps it off the links (INV-45).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub home: Option<String>,
     /// Its availability zone. Replicas of a tablet go to distinct zones if there are enough.
     pub zone: String,
     /// The release that it runs.
@@ -39,6 +42,16 @@ pub struct NodeRecord {
 }
 
 impl NodeRecord {
+    /// True if `address` is the node's confirmed address.
+    pub fn is_home(&self, address: &str) -> bool {
+        self.home.as_deref() == Some(address)
+    }
+
+    /// True if the node has registered an address that is not confirmed yet.
+    pub fn is_moved(&self) -> bool {
+        !self.address.is_empty() && !self.is_home(&self.address)
+    }
+
     /// Rejects (`NODE_ID_IN_USE`) another incarnation of this node id.
     pub fn check_incarnation(&self, incarnation: &str) -> Result<()> {
         if self.incarnation == incarnation {
@@ -119,6 +132,16 @@ pub enum RolledBack {
     Here,
     /// The peer.
     Peer,
+}
+
+impl RolledBack {
+    /// The same side, as the peer sees it.
+    pub fn opposite(self) -> RolledBack {
+        match self {
+            RolledBack::Here => RolledBack::Peer,
+            RolledBack::Peer => RolledBack::Here,
+        }
+    }
 }
 
 /// One table.
@@ -205,4 +228,24 @@ pub struct PeerRecord {
     pub region: RegionId,
     /// `host:port` of some of its nodes, tried in turn.
     pub addresses: Vec<String>,
+    /// The cluster that the peer is bound to (INV-45). `None` until the regions have been in contact.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_id: Option<String>,
+}
+
+impl PeerRecord {
+    /// Rejects (`PEER_MISMATCH`) a cluster other than the one that the peer is bound to.
+    pub fn check_cluster(&self, cluster_id: &str) -> Result<()> {
+        let Some(bound) = self.cluster_id.as_ref().filter(|bound| *bound != cluster_id) else {
+            return Ok(());
+        };
+        let name = &self.name;
+        let message = format!("peer {name} is bound to cluster {bound}; cluster {cluster_id} only has the same name");
+        Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeerMismatch, message)
+            .object(format!("peer {name}"))
+            .action(format!(
+                "check the peer addresses in both regions; if {name} was rebuilt, disable its links with \
+                 --local-only and register it again: tidemark peer add {name} --addresses HOST:PORT"
+            )))
+    }
 }

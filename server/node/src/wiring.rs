@@ -106,6 +106,7 @@ impl Layers {
             node: settings.node,
         });
         let replicator = Replicator::start(ReplicatorOptions {
+            address: identity.address.clone(),
             catalog: catalog.clone(),
             tablets: router.clone(),
             peers: RegionClients::new(identity.clone(), shared.dialer.clone()),

@@ -21,7 +21,7 @@
 //! | [`batch`] | encoding and compression of shipped records |
 //! | [`ship`] | the sending side: one stream task per tablet and peer |
 //! | [`receive`] | the receiving side: validation, partitioning by tablet, apply |
-//! | [`link`] | enabling, disabling, pausing and resuming replication of a table |
+//! | [`link`] | enabling, disabling, pausing and resuming links; moves, rollbacks and the mesh |
 //! | [`status`] | lag, RPO, causes and metrics |
 //! | [`settings`] | limits and timeouts |
 //!
@@ -43,8 +43,8 @@ pub mod status;
 
 pub use link::admin::Enabled;
 pub use protocol::{
-    PeerConnector, PeerFamily, PeerIdentity, PeerLink, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship,
-    ShipCodec, Shipped, TabletAccess,
+    LinkNote, PeerConnector, PeerFamily, PeerIdentity, PeerLink, PrepareTable, Prepared, RegionIdentity, ReleaseTable,
+    Ship, ShipCodec, Shipped, TabletAccess,
 };
 pub use replicator::{Replicator, ReplicatorOptions};
 pub use settings::ReplicationSettings;

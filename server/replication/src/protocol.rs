@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidemark_base::schema::{Compression, Layout, LimitsHistory};
 use tidemark_base::{FamilyId, RegionId, Result, RowRange, TableId, TableSchema, TabletId};
-use tidemark_catalog::PeerRecord;
+use tidemark_catalog::{CatalogView, PeerRecord, RolledBack};
 use tidemark_tablet::Tablet;
 
 /// A region's name and ID. Both must match the peer's registration, so that two regions that were given the same ID by
@@ -21,6 +21,19 @@ pub struct RegionIdentity {
     pub name: String,
     /// Region ID, which is part of every commit timestamp that the region issues.
     pub region: RegionId,
+    /// The cluster's random ID. Two deployments may use the same names and region IDs (INV-45).
+    pub cluster_id: String,
+}
+
+impl RegionIdentity {
+    /// The identity of the region that `view` describes.
+    pub fn of(view: &CatalogView) -> RegionIdentity {
+        RegionIdentity {
+            name: view.region_name.clone(),
+            region: view.region,
+            cluster_id: view.cluster_id.clone().unwrap_or_default(),
+        }
+    }
 }
 
 /// The response to [`PeerLink::identify`].
@@ -30,8 +43,21 @@ pub struct PeerIdentity {
     pub region: RegionIdentity,
     /// Its software version, for display.
     pub version: String,
-    /// True if the caller is registered there as a peer with exactly this name and ID.
+    /// True if the caller is registered there as a peer with exactly this identity.
     pub knows_caller: bool,
+    /// Its links with the caller that are rolled back or whose table has further peers.
+    pub links: Vec<LinkNote>,
+}
+
+/// What a peer reports about one of its links with the caller.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LinkNote {
+    /// The table's ID in the responding region.
+    pub table_id: TableId,
+    /// The side that was rolled back, as the responding region sees it.
+    pub rolled_back: Option<RolledBack>,
+    /// The other regions that it replicates the table with.
+    pub other_peers: Vec<String>,
 }
 
 /// A family definition that both regions must share. The same name and generation give the same ID. The limits must
@@ -153,6 +179,10 @@ pub struct Ship {
     pub first_seq: u64,
     /// Last sequence number covered, which is that of the last record.
     pub last_seq: u64,
+    /// The target has acknowledged every record through this one. If it lacks any, it was rolled back (INV-46).
+    pub acked_seq: u64,
+    /// A lower bound for the HLC time of the record before `first_seq`; 0 if unknown.
+    pub prev_hlc: u64,
     /// How `records` is compressed.
     pub codec: ShipCodec,
     /// The encoded and compressed batch (docs/internals/formats/ship.md).

@@ -1,7 +1,9 @@
 //! [`Replicator`], the crate's entry point: starts the background tasks, handles requests from peers and operators, and
 //! reports status.
 
-use crate::link::admin::{Enabled, LinkAdmin, identity};
+use crate::link::admin::{Enabled, LinkAdmin};
+use crate::link::home::Location;
+use crate::link::monitor::{Monitor, notes_for};
 use crate::protocol::TabletAccess;
 use crate::protocol::{
     PeerConnector, PeerIdentity, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship, Shipped,
@@ -29,6 +31,8 @@ const LEADER_TRANSFER_GRACE: Duration = Duration::from_millis(500);
 pub struct ReplicatorOptions {
     /// Tables, tablets, peers, links.
     pub catalog: Catalog,
+    /// The address that this node advertises.
+    pub address: String,
     /// Access to the region's tablets.
     pub tablets: Arc<dyn TabletAccess>,
     /// Connections to peers.
@@ -60,6 +64,8 @@ struct Inner {
     shipper: Arc<Shipper>,
     receiver: Receiver,
     admin: LinkAdmin,
+    location: Location,
+    monitor: Arc<Monitor>,
     lag_cache: Mutex<LagCache>,
     /// Links whose gauges are currently exported.
     exported: Mutex<BTreeSet<(String, String)>>,
@@ -67,12 +73,26 @@ struct Inner {
 }
 
 impl Replicator {
-    /// Starts this node's shipper and schema sync. Must be called inside a Tokio runtime.
+    /// Starts this node's shipper and link monitor. Must be called inside a Tokio runtime.
     pub fn start(options: ReplicatorOptions) -> Replicator {
         let settings = Arc::new(options.settings.clamped());
         let metrics = Arc::new(ReplicationMetrics::new(&options.metrics));
         let stop = CancellationToken::new();
+        let location = Location {
+            node: options.catalog.group().status().node,
+            address: options.address,
+        };
+        let monitor = Arc::new(Monitor::new(
+            options.catalog.clone(),
+            options.peers.clone(),
+            location.clone(),
+        ));
+        let (monitoring, stopped) = (monitor.clone(), stop.clone());
+        options.tasks.spawn("link-monitor", async move {
+            stopped.run_until_cancelled(monitoring.run()).await;
+        });
         let shipper = Arc::new(Shipper::new(ShipperDeps {
+            location: location.clone(),
             catalog: options.catalog.clone(),
             tablets: options.tablets.clone(),
             peers: options.peers.clone(),
@@ -107,6 +127,8 @@ impl Replicator {
             shipper: shipper.clone(),
             receiver,
             admin,
+            location,
+            monitor,
             lag_cache: Mutex::default(),
             exported: Mutex::default(),
             stop,
@@ -161,16 +183,31 @@ impl Replicator {
             requested_at,
         };
         let mut lag_cache = inner.lag_cache.lock();
-        Ok(status::merge(&all, table, &reports, &mut lag_cache, now, with_tablets))
+        let mut links = status::merge(&all, table, &reports, &mut lag_cache, now, with_tablets);
+        links.iter_mut().for_each(|link| inner.monitor.annotate(link));
+        Ok(links)
+    }
+
+    /// Fails with `MOVE_UNCONFIRMED` if this node may belong to a copy of the cluster. Such a node must neither call
+    /// nor answer a peer (INV-45).
+    pub fn check_home(&self) -> Result<()> {
+        self.inner.location.check(&self.inner.catalog.view())
     }
 
     /// Handles [`crate::PeerLink::identify`].
     pub async fn on_identify(&self, caller: RegionIdentity) -> Result<PeerIdentity> {
+        self.check_home()?;
         let view = self.inner.catalog.view();
+        let knows_caller = check_peer(&view, &caller).is_ok();
         Ok(PeerIdentity {
-            region: identity(&view),
+            region: RegionIdentity::of(&view),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            knows_caller: check_peer(&view, &caller).is_ok(),
+            knows_caller,
+            links: if knows_caller {
+                notes_for(&view, &caller.name)
+            } else {
+                Vec::new()
+            },
         })
     }
 
@@ -179,29 +216,39 @@ impl Replicator {
     ///
     /// Errors: FAILED_PRECONDITION (PEER_NOT_FOUND, PEER_MISMATCH, TABLE_NOT_EMPTY, FAMILY_MISMATCH, LINK_STALE).
     pub async fn on_prepare_table(&self, request: PrepareTable) -> Result<Prepared> {
+        self.check_home()?;
         self.inner.admin.on_prepare_table(request).await
     }
 
     /// Handles [`crate::PeerLink::release_table`].
     pub async fn on_release_table(&self, request: ReleaseTable) -> Result<()> {
+        self.check_home()?;
         self.inner.admin.on_release_table(request).await
     }
 
     /// Handles [`crate::PeerLink::ship`]. Returns when every affected tablet has committed its part. Safe to retry.
     ///
-    /// Errors: FAILED_PRECONDITION (LINK_MISSING, PEER_NOT_FOUND, PEER_MISMATCH), BUSY, UNAVAILABLE (QUARANTINE_FULL,
+    /// Errors: FAILED_PRECONDITION (LINK_MISSING, PEER_NOT_FOUND, PEER_MISMATCH, MOVE_UNCONFIRMED,
+    /// ORIGIN_ROLLED_BACK, TARGET_ROLLED_BACK), BUSY, UNAVAILABLE (QUARANTINE_FULL,
     /// STREAM_WINDOW, NO_LEADER), INVALID_ARGUMENT (SHIP_BATCH_CORRUPT, SHIP_BATCH_TOO_LARGE).
     pub async fn on_ship(&self, ship: Ship) -> Result<Shipped> {
+        self.check_home()?;
         self.inner.receiver.on_ship(ship).await
     }
 
     /// Enables replication of a table with a peer, in both regions. Idempotent.
     pub async fn enable(&self, table: &str, peer: &str) -> Result<Enabled> {
-        self.inner.admin.enable(table, peer).await
+        self.check_home()?;
+        let enabled = self.inner.admin.enable(table, peer).await?;
+        let warnings = self.inner.monitor.check_mesh(table).await;
+        Ok(Enabled { warnings, ..enabled })
     }
 
     /// Disables replication in both regions, or only here if `local_only`. Unshipped writes are never shipped.
     pub async fn disable(&self, table: &str, peer: &str, local_only: bool) -> Result<()> {
+        if !local_only {
+            self.check_home()?;
+        }
         self.inner.admin.disable(table, peer, local_only).await
     }
 

@@ -1,7 +1,6 @@
 //! This node's identity, and the status that nodes report to each other in ping responses.
 
 use tidemark_base::{GroupId, NodeId, RegionId};
-use tidemark_replication::RegionIdentity;
 use tidemark_runtime::ClockState;
 
 /// Identifies this node, its cluster and its region.
@@ -21,16 +20,6 @@ pub struct NodeIdentity {
     pub version: String,
     /// Distinguishes data directories that have used the same node ID; see `NodeRecord::incarnation`.
     pub incarnation: String,
-}
-
-impl NodeIdentity {
-    /// The identity that this region presents to its peers.
-    pub fn region_identity(&self) -> RegionIdentity {
-        RegionIdentity {
-            name: self.region_name.clone(),
-            region: self.region,
-        }
-    }
 }
 
 /// A tablet's Raft group that a node reports itself as leading.

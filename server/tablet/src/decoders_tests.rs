@@ -63,6 +63,7 @@ fn remote() -> RemoteBatch {
         first_seq: 1,
         last_seq: 3,
         closed_hlc: 0x0200,
+        history: Default::default(),
         parts: vec![RemotePart {
             first: FIRST,
             offsets: vec![0, 3],

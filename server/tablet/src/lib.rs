@@ -65,6 +65,7 @@ pub use error::engine_error;
 pub use peer::batch::{RemoteBatch, RemoteOutcome, RemotePart, UnreadableRecord};
 pub use peer::cursor::{AHEAD_MAX, StreamId, StreamState};
 pub use peer::feed::FeedEntry;
+pub use peer::history::StreamHistory;
 pub use peer::quarantine::{Discarded, QuarantineEntry, QuarantinePage};
 pub use peer::status::{PeerQuarantine, ReplicationState};
 pub use read::ReadEnd;

@@ -357,6 +357,7 @@ async fn an_idle_tablet_closes_timestamps_and_applies_remote_rows() {
         first_seq: seq,
         last_seq: seq,
         closed_hlc: hlc,
+        history: Default::default(),
         parts: vec![RemotePart {
             first: CommitTs {
                 epoch: 0,
@@ -435,6 +436,7 @@ async fn remote_range_deletes_are_exempt_from_the_limit() {
         first_seq: seq,
         last_seq: seq,
         closed_hlc,
+        history: Default::default(),
         parts,
         unreadable: Vec::new(),
     };
@@ -496,6 +498,7 @@ async fn a_closed_timestamp_does_not_wait_for_remote_batches() {
         first_seq: 1,
         last_seq: 1,
         closed_hlc: 1,
+        history: Default::default(),
         parts: Vec::new(),
         unreadable: Vec::new(),
     };
@@ -546,6 +549,7 @@ async fn a_tablet_that_only_receives_still_closes_timestamps() {
                     first_seq: seq,
                     last_seq: seq,
                     closed_hlc: seq,
+                    history: Default::default(),
                     parts: Vec::new(),
                     unreadable: Vec::new(),
                 };

@@ -8,6 +8,7 @@ use crate::output::{OutputFormat, Printer, print_record};
 use crate::syntax::time::{duration_arg, format_time};
 use clap::{Args, Subcommand};
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tidemark_client::{Admin, ClientError, ErrorKind, LinkStatus};
 
@@ -102,6 +103,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
         Command::Enable(link) => {
             let peer = resolve_peer(&admin, &link, false).await?;
             let outcome = admin.enable_replication(&link.table, &peer).await?;
+            print_warnings(&outcome.warnings);
             let fields = [
                 ("table", link.table.into()),
                 ("peer", peer.into()),
@@ -140,6 +142,14 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
             Ok(())
         }
         Command::Status(_) | Command::Wait(_) | Command::Quarantine(_) => Ok(()),
+    }
+}
+
+/// Prints each distinct warning on stderr.
+fn print_warnings<'a>(warnings: impl IntoIterator<Item = &'a String>) {
+    let distinct: BTreeSet<&String> = warnings.into_iter().filter(|warning| !warning.is_empty()).collect();
+    for warning in distinct {
+        eprintln!("warning: {warning}");
     }
 }
 
@@ -316,6 +326,9 @@ async fn wait_for(wait: Wait, context: &Context) -> Result<()> {
             );
         }
         let behind = links.iter().find(|link| !has_arrived(link, wait.max_lag, waited));
+        if behind.is_none() || started.elapsed() + POLL > timeout {
+            print_warnings(links.iter().map(|link| &link.warning));
+        }
         let Some(behind) = behind else {
             let lag_ms = links.iter().map(|link| link.lag_ms).max().unwrap_or(0);
             let exact = links.iter().all(|link| link.lag_exact);

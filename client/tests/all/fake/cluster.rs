@@ -6,6 +6,17 @@ use tonic::{Request, Response, Status};
 
 #[tonic::async_trait]
 impl v1::cluster_server::Cluster for Node {
+    async fn confirm_move(
+        &self,
+        _: Request<v1::ConfirmMoveRequest>,
+    ) -> Result<Response<v1::ConfirmMoveResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+
+    async fn detach(&self, _: Request<v1::DetachRequest>) -> Result<Response<v1::DetachResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+
     async fn cluster_status(
         &self,
         _: Request<v1::ClusterStatusRequest>,

@@ -109,6 +109,7 @@ fn golden() -> Vec<(Command, &'static str)> {
                 name: "west".into(),
                 region: RegionId(2),
                 addresses: vec!["w:1".into()],
+                cluster_id: None,
             }),
             r#"{"put_peer":{"name":"west","region":2,"addresses":["w:1"]}}"#,
         ),
@@ -123,6 +124,31 @@ fn golden() -> Vec<(Command, &'static str)> {
                 change: LinkChange::Prepare,
             },
             r#"{"set_link":{"table":"t","peer":"west","change":"prepare"}}"#,
+        ),
+        (
+            Command::SetLink {
+                table: "t".into(),
+                peer: "west".into(),
+                change: LinkChange::MarkRolledBack {
+                    link: 3,
+                    side: crate::RolledBack::Here,
+                },
+            },
+            r#"{"set_link":{"table":"t","peer":"west","change":{"mark_rolled_back":{"link":3,"side":"here"}}}}"#,
+        ),
+        (
+            Command::BindPeer {
+                name: "west".into(),
+                cluster_id: "c2".into(),
+            },
+            r#"{"bind_peer":{"name":"west","cluster_id":"c2"}}"#,
+        ),
+        (Command::ConfirmMove, r#""confirm_move""#),
+        (
+            Command::Detach {
+                cluster_id: "c3".into(),
+            },
+            r#"{"detach":{"cluster_id":"c3"}}"#,
         ),
         (Command::Barrier, r#""barrier""#),
     ]
@@ -232,6 +258,7 @@ pub(crate) fn rich_state() -> CatalogState {
         name: "west".into(),
         region: RegionId(2),
         addresses: vec!["w:1".into()],
+        cluster_id: None,
     }));
     run(create());
     run(alter());

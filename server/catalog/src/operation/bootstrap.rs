@@ -1,4 +1,4 @@
-//! The `Bootstrap` command: permanently sets the cluster's id, name and region.
+//! The `Bootstrap` command: sets the cluster's id, name and region.
 
 use crate::command::{BootstrapConfig, CommandOutput};
 use crate::record::Identity;

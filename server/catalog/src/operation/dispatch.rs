@@ -10,7 +10,9 @@
 //!
 //! There is no clock, randomness or I/O here, so equal states and commands give equal states on every replica.
 
-use super::{alter_table, bootstrap, create_table, drop_table, put_peer, register_node, remove_peer, set_link};
+use super::{
+    alter_table, bootstrap, create_table, drop_table, put_peer, register_node, relocate, remove_peer, set_link,
+};
 use crate::command::{Command, CommandOutput, Envelope, Response};
 use crate::limits::REQUESTS_MAX;
 use crate::record::NodeRecord;
@@ -70,6 +72,7 @@ impl CatalogState {
                 let record = NodeRecord {
                     id: *id,
                     address: address.clone(),
+                    home: None,
                     zone: zone.clone(),
                     version: version.clone(),
                     registered_ms: *now_ms,
@@ -123,6 +126,9 @@ impl CatalogState {
             }
             Command::DropTable { name } => drop_table::apply(self, name),
             Command::PutPeer(record) => put_peer::apply(self, record),
+            Command::BindPeer { name, cluster_id } => put_peer::bind(self, name, cluster_id),
+            Command::ConfirmMove => Ok(relocate::confirm(self)),
+            Command::Detach { cluster_id } => Ok(relocate::detach(self, cluster_id)),
             Command::RemovePeer { name } => remove_peer::apply(self, name),
             Command::SetLink { table, peer, change } => set_link::apply(self, table, peer, *change, envelope.now_ms),
             Command::Barrier => Ok(Outcome::unchanged(CommandOutput::Done)),

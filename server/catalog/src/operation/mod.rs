@@ -8,6 +8,7 @@ pub(crate) mod drop_table;
 pub(crate) mod family;
 pub(crate) mod put_peer;
 pub(crate) mod register_node;
+pub(crate) mod relocate;
 pub(crate) mod remove_peer;
 pub(crate) mod set_link;
 

@@ -1,8 +1,8 @@
-//! The `PutPeer` command: registers another region or changes its addresses.
+//! The `PutPeer` and `BindPeer` commands: register another region, change its addresses, or bind it to a cluster.
 
 use super::register_node::check_address;
 use crate::command::CommandOutput;
-use crate::limits::{PEER_ADDRESSES_MAX, PEERS_MAX};
+use crate::limits::{CLUSTER_ID_BYTES_MAX, PEER_ADDRESSES_MAX, PEERS_MAX};
 use crate::record::PeerRecord;
 use crate::state::{CatalogState, Outcome};
 use tidemark_base::names::check_name;
@@ -12,6 +12,10 @@ use tidemark_base::{Error, ErrorKind, Reason, Result};
 /// while a link uses it.
 pub(crate) fn apply(state: &mut CatalogState, record: &PeerRecord) -> Result<Outcome> {
     check(state, record)?;
+    let record = &PeerRecord {
+        cluster_id: binding(state, record)?,
+        ..record.clone()
+    };
     let peers = &mut state.view.peers;
     let old = peers.get(&record.name);
     if old == Some(record) {
@@ -23,6 +27,43 @@ pub(crate) fn apply(state: &mut CatalogState, record: &PeerRecord) -> Result<Out
     }
     peers.insert(record.name.clone(), record.clone());
     Ok(Outcome::changed(CommandOutput::Done))
+}
+
+/// Binds a peer that has no binding yet. Only an operator's `PutPeer` replaces one.
+pub(crate) fn bind(state: &mut CatalogState, name: &str, cluster_id: &str) -> Result<Outcome> {
+    let mut record = state.view.peer_or_error(name)?.clone();
+    record.check_cluster(cluster_id)?;
+    record.cluster_id = Some(cluster_id.to_owned());
+    apply(state, &record)
+}
+
+/// The cluster that the peer is bound to after the command. INV-45: it does not change while a link exists.
+fn binding(state: &CatalogState, record: &PeerRecord) -> Result<Option<String>> {
+    let name = &record.name;
+    if record
+        .cluster_id
+        .as_ref()
+        .is_some_and(|id| id.len() > CLUSTER_ID_BYTES_MAX)
+    {
+        let message = format!("a cluster ID has at most {CLUSTER_ID_BYTES_MAX} bytes");
+        return Err(Error::invalid(Reason::PeerInvalid, message));
+    }
+    let bound = state.view.peers.get(name).and_then(|old| old.cluster_id.as_ref());
+    let linked = state.view.tables.values().find(|table| table.links.contains_key(name));
+    let (Some(bound), Some(table)) = (bound, linked) else {
+        return Ok(record.cluster_id.clone());
+    };
+    if record.cluster_id.as_ref().is_none_or(|id| id == bound) {
+        return Ok(Some(bound.clone()));
+    }
+    let table = &table.name;
+    let message = format!("these addresses belong to another cluster than the {name} that replicates table {table}");
+    Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeerInUse, message)
+        .object(format!("peer {name}"))
+        .action(format!(
+            "correct the addresses; if {name} was rebuilt, first run: tidemark replication disable {table} --peer \
+             {name} --local-only"
+        )))
 }
 
 fn check(state: &CatalogState, record: &PeerRecord) -> Result<()> {

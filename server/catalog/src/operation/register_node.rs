@@ -5,11 +5,12 @@ use crate::command::CommandOutput;
 use crate::limits::{ADDRESS_BYTES_MAX, INCARNATION_BYTES_MAX, NODES_MAX, VERSION_BYTES_MAX};
 use crate::record::NodeRecord;
 use crate::state::{CatalogState, Outcome};
+use crate::view::CatalogView;
 use tidemark_base::names::check_name;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 
 /// Adds or replaces the record. An unchanged registration keeps its original time.
-pub(crate) fn apply(state: &mut CatalogState, record: NodeRecord) -> Result<Outcome> {
+pub(crate) fn apply(state: &mut CatalogState, mut record: NodeRecord) -> Result<Outcome> {
     if record.id.0 == 0 {
         return Err(Error::invalid(Reason::NodeIdInvalid, "node ID 0 is reserved").object("node 0"));
     }
@@ -25,6 +26,7 @@ pub(crate) fn apply(state: &mut CatalogState, record: NodeRecord) -> Result<Outc
         let message = format!("an incarnation has at most {INCARNATION_BYTES_MAX} bytes");
         return Err(Error::invalid(Reason::IncarnationTooLong, message));
     }
+    record.home = home(&state.view, &record);
     let nodes = &mut state.view.nodes;
     if let Some(old) = nodes.get(&record.id) {
         old.check_incarnation(&record.incarnation)?;
@@ -41,6 +43,17 @@ pub(crate) fn apply(state: &mut CatalogState, record: NodeRecord) -> Result<Outc
     }
     nodes.insert(record.id, record);
     Ok(Outcome::changed(CommandOutput::Done))
+}
+
+/// INV-45: a node cannot confirm its own move, and a new node in a copy must not confirm the others. Without peers
+/// there is nothing to protect.
+fn home(view: &CatalogView, record: &NodeRecord) -> Option<String> {
+    match view.nodes.get(&record.id) {
+        _ if view.peers.is_empty() => Some(record.address.clone()),
+        Some(old) => old.home.clone(),
+        None if view.nodes.values().any(NodeRecord::is_moved) => None,
+        None => Some(record.address.clone()),
+    }
 }
 
 /// Checks the form `host:port`; `[::1]:7400` for IPv6.

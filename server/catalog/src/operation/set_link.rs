@@ -86,6 +86,10 @@ pub(crate) fn apply(
             }
             differs
         }
+        (LinkChange::MarkRolledBack { link: number, side }, _, link) => {
+            let unmarked = link.filter(|link| link.link == number && link.rolled_back.is_none());
+            unmarked.map(|link| link.rolled_back = Some(side)).is_some()
+        }
         (LinkChange::Remove, _, Some(_)) => {
             record.links.remove(peer);
             record.revision += 1;

@@ -1,5 +1,7 @@
 //! Tests of each command: its effect, its rejections, and that a rejection changes nothing.
 
+mod identity;
+
 use crate::command::{BootstrapConfig, Command, CommandOutput, Envelope, FamilySpec, LinkChange, RequestId};
 use crate::limits;
 use crate::record::Identity;
@@ -107,6 +109,7 @@ fn peer(name: &str, region: u16) -> Command {
         name: name.into(),
         region: RegionId(region),
         addresses: vec!["10.1.0.1:7400".into()],
+        cluster_id: None,
     })
 }
 
@@ -687,6 +690,7 @@ fn peer_names_and_region_ids_are_unique() {
             name: "west".into(),
             region: RegionId(2),
             addresses,
+            cluster_id: None,
         })
     };
     fixture.rejected(with(vec![]), Reason::AddressesInvalid);

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! this region                                       peer region
-//! 0  peer registered? ───────── identify ─────────> is the caller registered under this name and region ID?
+//! 0  peer registered? ───────── identify ─────────> is the caller registered, and not bound to another cluster?
 //! 1  no link yet ────────────── dry run ──────────> validates and compares families; changes nothing
 //! 2  link PREPARING: the schema names the peer.
 //!    Each tablet accepts it only while empty,
@@ -39,6 +39,8 @@ pub struct Enabled {
     pub families_added: Vec<String>,
     /// Families that were added here, because the peer has them.
     pub families_added_here: Vec<String>,
+    /// The links that the table's mesh still lacks, each with the command that adds it.
+    pub warnings: Vec<String>,
 }
 
 /// Dependencies of the link operations, on both the calling and the called side.
@@ -57,8 +59,9 @@ impl LinkAdmin {
         let view = self.catalog.view();
         let record = view.table_or_error(table)?;
         let peer = known_peer(&view, peer)?;
+        let cluster_id = check_identity(&view, peer, &*self.peers.link(peer)).await?;
+        let peer = &self.bind(peer, &cluster_id).await?;
         let link = self.peers.link(peer);
-        check_identity(&view, peer, &*link).await?;
         let prepare = |dry_run| prepare_request(&view, record, dry_run);
         let state = record.links.get(&peer.name).map(|link| link.state);
         let mut result = Prepared::default();
@@ -104,6 +107,20 @@ impl LinkAdmin {
             created_at_peer: result.created,
             families_added: result.families_added,
             families_added_here,
+            warnings: Vec::new(),
+        })
+    }
+
+    /// INV-45: binds the peer to its cluster before the first link is created. Returns the bound record.
+    pub(crate) async fn bind(&self, peer: &PeerRecord, cluster_id: &str) -> Result<PeerRecord> {
+        if peer.cluster_id.is_none() {
+            let (name, cluster_id) = (peer.name.clone(), cluster_id.to_owned());
+            self.catalog.execute(Command::BindPeer { name, cluster_id }).await?;
+        }
+        let cluster_id = Some(cluster_id.to_owned());
+        Ok(PeerRecord {
+            cluster_id,
+            ..peer.clone()
         })
     }
 
@@ -239,7 +256,7 @@ impl LinkAdmin {
         let record = view.table_or_error(table)?;
         let peer = known_peer(&view, peer)?;
         if !local_only {
-            let from = identity(&view);
+            let from = RegionIdentity::of(&view);
             let request = ReleaseTable {
                 from,
                 table: table.to_owned(),
@@ -269,14 +286,6 @@ impl LinkAdmin {
     }
 }
 
-/// This region's name and ID.
-pub(crate) fn identity(view: &CatalogView) -> RegionIdentity {
-    RegionIdentity {
-        name: view.region_name.clone(),
-        region: view.region,
-    }
-}
-
 fn known_peer<'a>(view: &'a CatalogView, peer: &str) -> Result<&'a PeerRecord> {
     view.peers.get(peer).ok_or_else(|| {
         Error::new(
@@ -291,9 +300,9 @@ fn known_peer<'a>(view: &'a CatalogView, peer: &str) -> Result<&'a PeerRecord> {
     })
 }
 
-/// Checks that the peer has the registered name and region ID, and that it has registered this region.
-async fn check_identity(view: &CatalogView, peer: &PeerRecord, link: &dyn PeerLink) -> Result<()> {
-    let us = identity(view);
+/// Checks that the peer is the registered one, and that it has registered this region. Returns its cluster ID.
+async fn check_identity(view: &CatalogView, peer: &PeerRecord, link: &dyn PeerLink) -> Result<String> {
+    let us = RegionIdentity::of(view);
     let response = link.identify(us.clone()).await?;
     let reject = |reason: Reason, why: String, action: String| {
         Err(Error::new(ErrorKind::FailedPrecondition, reason, why)
@@ -318,6 +327,7 @@ async fn check_identity(view: &CatalogView, peer: &PeerRecord, link: &dyn PeerLi
         );
         return reject(Reason::PeerMismatch, why, action);
     }
+    peer.check_cluster(&response.region.cluster_id)?;
     if !response.knows_caller {
         let addresses: Vec<&str> = view.nodes.values().map(|node| node.address.as_str()).collect();
         let addresses = match addresses.is_empty() {
@@ -325,7 +335,7 @@ async fn check_identity(view: &CatalogView, peer: &PeerRecord, link: &dyn PeerLi
             false => addresses.join(","),
         };
         let why = format!(
-            "{} has not registered region {} (ID {})",
+            "{} has not registered region {} (ID {}), or knows another cluster by that name",
             peer.name, us.name, us.region.0
         );
         let action = format!(
@@ -334,13 +344,13 @@ async fn check_identity(view: &CatalogView, peer: &PeerRecord, link: &dyn PeerLi
         );
         return reject(Reason::NotRegisteredAtPeer, why, action);
     }
-    Ok(())
+    Ok(response.region.cluster_id)
 }
 
 fn prepare_request(view: &CatalogView, table: &TableRecord, dry_run: bool) -> PrepareTable {
     let families = table.families.iter().map(peer_family);
     PrepareTable {
-        from: identity(view),
+        from: RegionIdentity::of(view),
         table: table.name.clone(),
         table_id: table.id,
         families: families.collect(),

@@ -3,5 +3,9 @@
 //! `admin` runs in the region that received the operator's command, and `prepare` handles its requests in the peer.
 
 pub(crate) mod admin;
+pub(crate) mod home;
+pub(crate) mod mesh;
+pub(crate) mod monitor;
 pub(crate) mod prepare;
+pub(crate) mod rollback;
 pub mod schema_sync;

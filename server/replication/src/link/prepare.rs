@@ -38,6 +38,8 @@ impl LinkAdmin {
         if request.dry_run {
             return Ok(plan.prepared(table.map(|table| table.id)));
         }
+        self.bind(view.peer_or_error(&request.from.name)?, &request.from.cluster_id)
+            .await?;
         self.execute_plan(&request, &plan).await?;
         let id = self.catalog.view().table_or_error(&request.table)?.id;
         if linked != Some(LinkState::Enabled) {
@@ -248,6 +250,7 @@ pub(crate) fn plan_local_families(
         from: RegionIdentity {
             name: peer.to_owned(),
             region,
+            cluster_id: String::new(),
         },
         table: table.name.clone(),
         table_id: table.id,
@@ -351,6 +354,7 @@ mod tests {
             from: RegionIdentity {
                 name: "east".into(),
                 region: RegionId(1),
+                cluster_id: "c1".into(),
             },
             table: "t".into(),
             table_id: TableId(9),

@@ -20,7 +20,7 @@
 use crate::batch::BatchRecord;
 use bytes::Bytes;
 use tidemark_base::{BatchBuilder, CommitTs, PackedBatch, Result, RowRange, RowRef, TabletId};
-use tidemark_tablet::{FeedEntry, RemoteBatch, RemotePart, StreamId, UnreadableRecord};
+use tidemark_tablet::{FeedEntry, RemoteBatch, RemotePart, StreamHistory, StreamId, UnreadableRecord};
 
 /// A decoded feed record.
 #[derive(Clone, Debug)]
@@ -61,6 +61,8 @@ pub struct DecodedBatch {
     pub closed_hlc: u64,
     /// When the last readable record was written, on the origin's clock; 0 if there is none.
     pub closed_ms: u64,
+    /// The greatest HLC time of each record; 0 for an unreadable one.
+    pub record_hlcs: Vec<u64>,
     /// Row mutations.
     pub rows: u64,
     /// When the first record that carries rows was written, on the origin's clock.
@@ -83,6 +85,7 @@ pub fn decode_records(records: Vec<BatchRecord>) -> DecodedBatch {
                     .saturating_add(offsets.iter().copied().max().unwrap_or(0).into());
                 shipped.hlc_max = shipped.hlc_max.max(last);
                 shipped.closed_hlc = shipped.closed_hlc.max(last);
+                shipped.record_hlcs.push(last);
                 shipped.rows += batch.rows_len() as u64;
                 shipped.oldest_rows_ms.get_or_insert(written_ms(first.hlc));
                 shipped.closed_ms = written_ms(last);
@@ -90,11 +93,13 @@ pub fn decode_records(records: Vec<BatchRecord>) -> DecodedBatch {
             Decoded::Close { commit_ts, .. } => {
                 shipped.hlc_max = shipped.hlc_max.max(commit_ts.hlc);
                 shipped.closed_hlc = shipped.closed_hlc.max(commit_ts.hlc);
+                shipped.record_hlcs.push(commit_ts.hlc);
                 shipped.closed_ms = written_ms(commit_ts.hlc);
             }
             // It may be a write of unknown time, so count it as one at the preceding closed timestamp.
             Decoded::Unreadable(_) => {
                 shipped.oldest_rows_ms.get_or_insert(shipped.closed_ms);
+                shipped.record_hlcs.push(0);
             }
         }
         shipped.records.push(decoded);
@@ -150,6 +155,10 @@ pub struct ShipBatch {
     pub first_seq: u64,
     /// Last sequence covered.
     pub last_seq: u64,
+    /// See [`crate::Ship::acked_seq`].
+    pub acked_seq: u64,
+    /// See [`crate::Ship::prev_hlc`].
+    pub prev_hlc: u64,
     /// The records.
     pub decoded: DecodedBatch,
 }
@@ -167,6 +176,11 @@ pub fn partition_batch(shipped: ShipBatch, tablets: &[(TabletId, RowRange)]) -> 
                 first_seq: shipped.first_seq,
                 last_seq: shipped.last_seq,
                 closed_hlc: shipped.decoded.closed_hlc,
+                history: StreamHistory {
+                    acked_seq: shipped.acked_seq,
+                    prev_hlc: shipped.prev_hlc,
+                    record_hlcs: shipped.decoded.record_hlcs.clone(),
+                },
                 parts: Vec::new(),
                 unreadable: Vec::new(),
             };

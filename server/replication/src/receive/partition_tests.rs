@@ -60,6 +60,8 @@ fn ship_batch(range: RowRange, records: Vec<Decoded>) -> ShipBatch {
         range,
         first_seq: 1,
         last_seq: 9,
+        acked_seq: 0,
+        prev_hlc: 0,
         decoded: DecodedBatch {
             closed_hlc: 500,
             records,

@@ -12,6 +12,7 @@
 //! tablet still needs.
 
 use crate::batch::{corrupt, decode_batch, decompress};
+use crate::link::rollback::check_not_rolled_back;
 use crate::protocol::{RegionIdentity, Ship, Shipped, TabletAccess};
 use crate::receive::partition::{ShipBatch, decode_records, partition_batch};
 use crate::settings::ReplicationSettings;
@@ -286,6 +287,7 @@ fn validate(view: &CatalogView, ship: &Ship) -> Result<(LinkKey, Vec<(TabletId, 
             .object(format!("table {}", ship.table)));
     }
     check_table_ids(view, table, link, ship)?;
+    check_not_rolled_back(view, link, &ship.from.name)?;
     if ship.first_seq == 0 || ship.first_seq > ship.last_seq || ship.range.is_empty() {
         return Err(corrupt("empty sequence range or row range"));
     }
@@ -315,11 +317,11 @@ fn check_table_ids(view: &CatalogView, table: &TableRecord, link: &LinkRecord, s
     Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, why).object(format!("table {}", ship.table)))
 }
 
-/// Checks that the calling region is registered as a peer with exactly this name and ID.
+/// Checks that the calling region is registered as a peer with exactly this name, ID and cluster (INV-45).
 pub(crate) fn check_peer(view: &CatalogView, from: &RegionIdentity) -> Result<()> {
     let known = view.peers.get(&from.name);
-    if known.is_some_and(|peer| peer.region == from.region) {
-        return Ok(());
+    if let Some(peer) = known.filter(|peer| peer.region == from.region) {
+        return peer.check_cluster(&from.cluster_id);
     }
     let number = known.map(|peer| peer.region);
     Err(unknown_peer(view, from, number))
@@ -379,6 +381,8 @@ async fn unpack(ship: &Ship, link: u64) -> Result<ShipBatch> {
         range: ship.range.clone(),
         first_seq: ship.first_seq,
         last_seq: ship.last_seq,
+        acked_seq: ship.acked_seq,
+        prev_hlc: ship.prev_hlc,
         decoded,
     })
 }

@@ -5,12 +5,14 @@
 //! desired = tablets led here x enabled links of their tables        (catalog view, group status)
 //! running = current tasks; a stream is restarted if its term, tablet handle, peer or table name changed
 //! ```
-//! A paused link keeps its streams. They ship nothing but still measure lag.
+//! A paused, held or rolled-back link keeps its streams. They ship nothing but still measure lag.
 
+use crate::link::home::Location;
 use crate::protocol::{PeerConnector, RegionIdentity, TabletAccess};
 use crate::settings::ReplicationSettings;
 use crate::ship::stream::{self, LinkStart, StreamDeps};
 use crate::ship::stream_view::StreamView;
+use crate::status::cause::Cause;
 use crate::status::metrics::ReplicationMetrics;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -26,6 +28,7 @@ use tokio::sync::watch;
 /// The shipper's dependencies.
 pub(crate) struct ShipperDeps {
     pub(crate) catalog: Catalog,
+    pub(crate) location: Location,
     pub(crate) tablets: Arc<dyn TabletAccess>,
     pub(crate) peers: Arc<dyn PeerConnector>,
     pub(crate) clock: SharedClock,
@@ -48,6 +51,8 @@ struct Identity {
     link: u64,
     peer_table: TableId,
     linked_at_ms: u64,
+    /// Why the stream must not ship.
+    halted: Option<Cause>,
 }
 
 struct RunningStream {
@@ -178,12 +183,17 @@ impl Shipper {
         if view.peers.is_empty() {
             return desired;
         }
+        let moved = self.deps.location.check(view).err();
+        let moved = moved.map(|error| Cause::Moved(error.message().to_owned()));
         for (tablet, table, term) in self.led(view) {
             for (name, link) in &table.links {
                 let Some(peer) = view.peers.get(name) else { continue };
                 let (LinkState::Enabled, Some(peer_table)) = (link.state, link.peer_table) else {
                     continue;
                 };
+                let rolled_back = link
+                    .rolled_back
+                    .map(|side| Cause::rolled_back(side, &view.region_name, name));
                 let identity = Identity {
                     term,
                     table: table.name.clone(),
@@ -191,6 +201,7 @@ impl Shipper {
                     link: link.link,
                     peer_table,
                     linked_at_ms: link.linked_at_ms,
+                    halted: rolled_back.or_else(|| moved.clone()),
                 };
                 let key = (tablet.descriptor().tablet, name.clone());
                 let (tablet, paused) = (tablet.clone(), link.paused);
@@ -250,10 +261,9 @@ impl Shipper {
         let stream = stream::run(StreamDeps {
             tablet,
             term: identity.term,
-            from: RegionIdentity {
-                name: view.region_name.clone(),
-                region: view.region,
-            },
+            from: RegionIdentity::of(view),
+            catalog: deps.catalog.clone(),
+            halted: identity.halted.clone(),
             table: identity.table.clone(),
             peer: identity.peer.name.clone(),
             peer_region: identity.peer.region,

@@ -3,6 +3,7 @@
 //! One `select!` holds everything that can wake it: a response, a finished feed read or peek, a persisted position, a
 //! feed change, pause or stop, and a timer.
 
+use crate::link::rollback;
 use crate::protocol::{PeerLink, RegionIdentity, Ship, Shipped};
 use crate::settings::ReplicationSettings;
 use crate::settings::SHIP_BATCH_MEMORY_BYTES_MAX;
@@ -18,6 +19,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, Reason, RegionId, Result, TableId};
+use tidemark_catalog::{Catalog, RolledBack};
 use tidemark_runtime::{ByteBudget, CancellationToken, Permit, RngSource, SharedClock};
 use tidemark_tablet::{ReplicationState, Tablet};
 use tokio::sync::watch;
@@ -30,6 +32,10 @@ pub struct StreamDeps {
     pub term: u64,
     /// This region.
     pub from: RegionIdentity,
+    /// Where a rollback is recorded.
+    pub catalog: Catalog,
+    /// Why the stream must not ship, if it must not.
+    pub halted: Option<Cause>,
     /// Name of the table.
     pub table: String,
     /// Name of the peer.
@@ -83,6 +89,9 @@ pub async fn run(deps: StreamDeps) {
         linked_at_ms: deps.linked_at_ms,
     };
     let mut core = initial_core(&deps.tablet, link, deps.settings.clone(), deps.clock.monotonic());
+    if let Some(cause) = &deps.halted {
+        core.halt(cause.clone());
+    }
     let acked_seq = core.window().acked_seq();
     let mut running = Running {
         sends: FuturesUnordered::new(),
@@ -104,6 +113,11 @@ pub async fn run(deps: StreamDeps) {
         tokio::select! {
             _ = deps.stop.cancelled() => return,
             Some((first_seq, response)) = running.sends.next(), if !running.sends.is_empty() => {
+                if let Some(side) = rollback::detect(&deps.tablet, core.last_seq(), &response).await {
+                    core.halt(Cause::rolled_back(side, &deps.from.name, &deps.peer));
+                    publish_view(&deps, &core, &feed);
+                    return record_rollback(&deps, side).await;
+                }
                 on_send_finished(&deps, &mut core, first_seq, response);
             }
             read = pending(&mut running.read) => on_read_finished(&deps, &mut core, &mut running, read),
@@ -117,6 +131,16 @@ pub async fn run(deps: StreamDeps) {
             _ = tokio::time::sleep(sleep) => {}
         }
     }
+}
+
+/// Marks the link, retrying until the stream is stopped. The shipper then replaces the stream with a halted one.
+async fn record_rollback(deps: &StreamDeps, side: RolledBack) {
+    let marking = async {
+        while !rollback::mark(&deps.catalog, &deps.table, &deps.peer, deps.link_number, side).await {
+            tokio::time::sleep(Duration::from_millis(deps.settings.retry_delay_max_ms)).await;
+        }
+    };
+    deps.stop.run_until_cancelled(marking).await;
 }
 
 /// The link on which a stream starts.
@@ -258,6 +282,8 @@ fn on_read_finished(deps: &StreamDeps, core: &mut StreamCore, running: &mut Runn
                 range: deps.tablet.descriptor().range.clone(),
                 first_seq,
                 last_seq: batch.last_seq,
+                acked_seq: core.window().acked_seq(),
+                prev_hlc: core.window().last_hlc(),
                 codec: batch.codec,
                 records: batch.records,
                 records_bytes: batch.records_bytes,

@@ -55,8 +55,6 @@ struct Slot {
     sends: u32,
     /// When it was last sent.
     sent_at: Duration,
-    /// The acknowledged position at that time.
-    acked_at_send: u64,
 }
 
 /// How far a response advanced the window.
@@ -110,6 +108,17 @@ impl Window {
         self.acked_ms
     }
 
+    /// A lower bound for the HLC time of the record before [`Window::next_seq`].
+    pub fn last_hlc(&self) -> u64 {
+        let last = self.slots.last_key_value();
+        last.map_or(self.acked_hlc, |(_, slot)| slot.message.closed_hlc)
+    }
+
+    /// True if every message has been acknowledged.
+    pub fn is_empty(&self) -> bool {
+        self.slots.is_empty()
+    }
+
     /// The next sequence number to read from the feed.
     pub fn next_seq(&self) -> u64 {
         self.next_seq
@@ -128,7 +137,6 @@ impl Window {
             message.ship.first_seq,
             Slot {
                 sent_at: message.read_at,
-                acked_at_send: self.acked_seq,
                 message,
                 progress: Progress::InFlight,
                 sends: 1,
@@ -155,19 +163,21 @@ impl Window {
         slot.progress = Progress::InFlight;
         slot.sends += 1;
         slot.sent_at = now;
-        slot.acked_at_send = self.acked_seq;
         Some(slot.message.ship.clone())
     }
 
-    /// Marks the message at `first_seq` as applied, along with every record through `applied_seq`.
-    pub fn succeeded(&mut self, first_seq: u64, applied_seq: u64) -> Advance {
+    /// Marks the message at `first_seq` as applied.
+    ///
+    /// INV-46: only its own response completes a message. After a rollback, the peer has other records under the same
+    /// sequence numbers.
+    pub fn succeeded(&mut self, first_seq: u64) -> Advance {
         if let Some(slot) = self.slots.get_mut(&first_seq) {
             slot.progress = Progress::Done;
         }
         let mut advance = Advance::default();
         while let Some(slot) = self.slots.first_entry() {
             let message = &slot.get().message;
-            if slot.get().progress != Progress::Done && message.ship.last_seq > applied_seq {
+            if slot.get().progress != Progress::Done {
                 break;
             }
             advance.rows += message.rows;
@@ -176,11 +186,6 @@ impl Window {
             self.acked_seq = message.ship.last_seq;
             self.acked_hlc = self.acked_hlc.max(message.closed_hlc);
             slot.remove();
-        }
-        if self.slots.is_empty() && applied_seq > self.acked_seq {
-            // A previous leader shipped more than it persisted. Skip what the peer already has.
-            self.acked_seq = applied_seq;
-            self.next_seq = applied_seq + 1;
         }
         advance
     }
@@ -249,11 +254,6 @@ impl Window {
         self.slots.get(&first_seq).map(|slot| slot.sent_at)
     }
 
-    /// The acknowledged position when the message at `first_seq` was last sent.
-    pub fn acked_at_send(&self, first_seq: u64) -> Option<u64> {
-        self.slots.get(&first_seq).map(|slot| slot.acked_at_send)
-    }
-
     /// The message at `first_seq`, if it is still in the window, and how often it was sent.
     pub fn message(&self, first_seq: u64) -> Option<(&Message, u32)> {
         self.slots.get(&first_seq).map(|slot| (&slot.message, slot.sends))
@@ -274,6 +274,7 @@ mod tests {
                 from: RegionIdentity {
                     name: "east".into(),
                     region: RegionId(1),
+                    cluster_id: "c1".into(),
                 },
                 table: "t".into(),
                 from_table: TableId(1),
@@ -282,6 +283,8 @@ mod tests {
                 range: RowRange::all(),
                 first_seq,
                 last_seq,
+                acked_seq: 0,
+                prev_hlc: 0,
                 codec: ShipCodec::None,
                 records: Bytes::new(),
                 records_bytes: 0,
@@ -306,17 +309,17 @@ mod tests {
         window.push(message(7, 7, 0));
         window.push(message(8, 9, 1));
         assert!(!window.has_capacity());
-        assert_eq!(window.succeeded(7, 4), Advance::default());
+        assert_eq!(window.succeeded(7), Advance::default());
         assert_eq!(
             (window.acked_seq(), window.oldest_rows().unwrap().written_ms),
             (4, Some(50))
         );
-        assert_eq!(window.succeeded(5, 4), Advance { rows: 2, messages: 2 });
+        assert_eq!(window.succeeded(5), Advance { rows: 2, messages: 2 });
         assert_eq!((window.acked_seq(), window.acked_hlc()), (7, 70));
         let oldest = window.oldest_rows().unwrap();
         assert_eq!((oldest.written_ms, oldest.seen_at), (Some(80), Duration::from_secs(8)));
         assert!(window.has_capacity());
-        window.succeeded(8, 9);
+        window.succeeded(8);
         assert_eq!(
             (window.acked_seq(), window.next_seq(), window.oldest_rows()),
             (9, 10, None)
@@ -334,19 +337,11 @@ mod tests {
         assert!(window.take_retry(Duration::from_secs(8)).is_none());
         assert_eq!(window.take_retry(at).unwrap().first_seq, 1);
         assert!(window.take_retry(at).is_none() && !window.has_capacity());
-        window.succeeded(1, 1);
+        window.succeeded(1);
         assert_eq!(window.take_retry(at).unwrap().first_seq, 2);
         assert_eq!(window.message(2).unwrap().1, 2);
-        window.succeeded(2, 2);
+        window.succeeded(2);
         assert!(window.has_capacity());
-    }
-
-    #[test]
-    fn records_that_the_peer_has_are_skipped() {
-        let mut window = Window::new(0, 0, 4);
-        window.push(message(1, 1, 1));
-        window.succeeded(1, 7);
-        assert_eq!((window.acked_seq(), window.next_seq()), (7, 8));
     }
 
     #[test]
@@ -354,7 +349,7 @@ mod tests {
         let mut window = Window::new(0, 0, 4);
         window.push(message(1, 3, 1));
         window.push(message(4, 5, 1));
-        window.succeeded(1, 3);
+        window.succeeded(1);
         window.restart();
         assert_eq!((window.acked_seq(), window.next_seq(), window.in_flight()), (3, 4, 0));
     }
@@ -376,7 +371,7 @@ mod tests {
                 if success {
                     window.retry_now();
                     applied.insert(seq);
-                    rows += window.succeeded(seq, 0).rows;
+                    rows += window.succeeded(seq).rows;
                 } else if !applied.contains(&seq) {
                     window.failed(seq, Duration::ZERO);
                 }

@@ -2,7 +2,9 @@
 //!
 //! When you add a cause, also document it under docs/operations.
 
+use crate::link::home::MOVE_ACTION;
 use tidemark_base::{Error, ErrorKind, Reason};
+use tidemark_catalog::RolledBack;
 
 /// Why a stream is blocked or degraded. String payloads hold the underlying error.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,20 +40,15 @@ pub enum Cause {
     },
     /// The feed cannot be read.
     FeedUnreadable(String),
-    /// The peer reports more records than were written here: this region lost data, or an ID was reused.
-    PeerAhead {
-        /// The peer's position.
-        applied_seq: u64,
-        /// The last record in the feed.
-        last_seq: u64,
+    /// One side has lost data that the other has seen (INV-46).
+    RolledBack {
+        /// The region that was rolled back.
+        region: String,
+        /// The other region of the link.
+        intact: String,
     },
-    /// The peer has lost records that it acknowledged.
-    PeerBehind {
-        /// The peer's position.
-        applied_seq: u64,
-        /// The position that it acknowledged earlier.
-        acked_seq: u64,
-    },
+    /// The node that leads the tablet may belong to a copy of the cluster (INV-45).
+    Moved(String),
     /// No node reports that it leads the tablet.
     NoLeader,
     /// The link is still PREPARING in this region.
@@ -74,6 +71,15 @@ pub enum Backoff {
 }
 
 impl Cause {
+    /// The cause of a link between the regions `here` and `peer` on which `side` was rolled back.
+    pub fn rolled_back(side: RolledBack, here: &str, peer: &str) -> Cause {
+        let (region, intact) = match side {
+            RolledBack::Here => (here.to_owned(), peer.to_owned()),
+            RolledBack::Peer => (peer.to_owned(), here.to_owned()),
+        };
+        Cause::RolledBack { region, intact }
+    }
+
     /// Classifies the error of a failed message.
     pub fn from_error(error: &Error) -> Cause {
         let message = error.to_string();
@@ -135,11 +141,7 @@ impl Cause {
     pub fn blocks(&self) -> bool {
         !matches!(
             self,
-            Cause::PeerBusy(_)
-                | Cause::Quarantined(_)
-                | Cause::AwaitingResponse
-                | Cause::SchemaPending
-                | Cause::PeerBehind { .. }
+            Cause::PeerBusy(_) | Cause::Quarantined(_) | Cause::AwaitingResponse | Cause::SchemaPending
         )
     }
 
@@ -165,12 +167,10 @@ impl Cause {
                 format!("{peer} needs feed record {needed_seq}, but the feed was trimmed and starts at {first_seq}")
             }
             Cause::FeedUnreadable(why) => format!("the feed of this tablet cannot be read: {why}"),
-            Cause::PeerAhead { applied_seq, last_seq } => {
-                format!("{peer} has applied record {applied_seq} of this stream, but the feed here ends at {last_seq}")
+            Cause::RolledBack { region, intact } => {
+                format!("{region} was rolled back: it has lost data that it had exchanged with {intact}")
             }
-            Cause::PeerBehind { applied_seq, acked_seq } => {
-                format!("{peer} lost data: it acknowledged record {acked_seq} but now has only {applied_seq}")
-            }
+            Cause::Moved(why) => format!("the link is held: {why}"),
             Cause::NoLeader => "no reachable node leads the tablet".to_owned(),
             Cause::EnableUnfinished => "enabling replication was started but has not finished".to_owned(),
             Cause::Paused => format!("an operator paused shipping to {peer}; writes are retained in the feed"),
@@ -209,7 +209,12 @@ impl Cause {
                  quarantined rows are then applied automatically"
             ),
             Cause::Rejected(_) => format!("check {peer}'s node logs, and that both regions run compatible releases"),
-            Cause::FeedTrimmed { .. } | Cause::PeerBehind { .. } | Cause::PeerAhead { .. } => format!(
+            Cause::RolledBack { region, intact } => format!(
+                "move the clients of {table} to {intact}, save the rows written in {region} since the rollback, and \
+                 rebuild the table from {intact}: see docs/operations/rebuild-a-table.md"
+            ),
+            Cause::Moved(_) => MOVE_ACTION.to_owned(),
+            Cause::FeedTrimmed { .. } => format!(
                 "do not rely on {peer}'s copy of this table until it is rebuilt: disable replication, and see \
                  docs/operations/rebuild-a-table.md"
             ),

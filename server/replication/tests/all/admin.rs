@@ -103,6 +103,7 @@ async fn rejections_name_the_next_command_and_change_nothing() {
         name: "west".into(),
         region: tidemark_base::RegionId(7),
         addresses: vec!["west.example:7311".into()],
+        cluster_id: None,
     };
     east.catalog
         .execute(Command::RemovePeer { name: "west".into() })

@@ -29,10 +29,7 @@ fn delayed_message(east: &Region, from_table: TableId, to_table: TableId) -> Shi
         unreadable: None,
     }]);
     Ship {
-        from: RegionIdentity {
-            name: "east".into(),
-            region: RegionId(1),
-        },
+        from: RegionIdentity::of(&east.view()),
         table: "t".into(),
         from_table,
         to_table,
@@ -40,6 +37,8 @@ fn delayed_message(east: &Region, from_table: TableId, to_table: TableId) -> Shi
         range: RowRange::all(),
         first_seq: 1,
         last_seq: 1,
+        acked_seq: 0,
+        prev_hlc: 0,
         codec: ShipCodec::None,
         records_bytes: encoded.len() as u64,
         records: encoded.into(),
@@ -305,6 +304,7 @@ async fn a_position_persisted_late_does_not_halt_the_stream() {
         name: "west".into(),
         region: west.id,
         addresses: vec!["elsewhere.example:7311".into()],
+        cluster_id: None,
     };
     east.catalog.execute(Command::PutPeer(moved)).await.unwrap();
     until("the next stream has begun", || acked() == 1).await;

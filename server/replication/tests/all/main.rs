@@ -4,6 +4,7 @@
 
 mod admin;
 mod convergence;
+mod identity;
 mod links;
 mod receiving;
 mod status;

@@ -41,6 +41,7 @@ fn ship(west: &Region, records: &[BatchRecord]) -> Ship {
         from: RegionIdentity {
             name: "east".into(),
             region: RegionId(1),
+            cluster_id: view.peers["east"].cluster_id.clone().unwrap(),
         },
         table: "t".into(),
         from_table: table.links["east"].peer_table.unwrap(),
@@ -49,6 +50,8 @@ fn ship(west: &Region, records: &[BatchRecord]) -> Ship {
         range: RowRange::all(),
         first_seq: 1,
         last_seq: records.last().unwrap().seq,
+        acked_seq: 0,
+        prev_hlc: 0,
         codec: ShipCodec::None,
         records_bytes: encoded.len() as u64,
         records: encoded.into(),
@@ -83,6 +86,10 @@ async fn unknown_peers_and_corrupt_messages_are_rejected() {
     );
     assert_eq!(
         reason(&|ship| ship.from.region = RegionId(3)).await,
+        Reason::PeerMismatch
+    );
+    assert_eq!(
+        reason(&|ship| ship.from.cluster_id = "twin".into()).await,
         Reason::PeerMismatch
     );
     assert_eq!(reason(&|ship| ship.table = "u".into()).await, Reason::LinkMissing);

@@ -1,4 +1,5 @@
-//! The `Cluster` service: reports node and tablet status, and responds to health probes.
+//! The `Cluster` service: reports node and tablet status, responds to health probes, and confirms or detaches a cluster
+//! that has changed address.
 //!
 //! A status request pings every node. One that does not respond in time is reported as not alive.
 
@@ -6,12 +7,12 @@ use crate::admin::probe;
 use crate::context::ServiceContext;
 use crate::convert;
 use crate::node_info::{LeadingGroup, Pong};
-use crate::rpc::call::{ADMIN_TIMEOUT, Call, handle};
+use crate::rpc::call::{ADMIN_TIMEOUT, Call, RpcResult, handle};
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidemark_base::{GroupId, NodeId};
-use tidemark_catalog::CatalogView;
+use tidemark_base::{Error, GroupId, NodeId, Reason};
+use tidemark_catalog::{CatalogView, Command, RequestId};
 use tidemark_proto::v1::{self, cluster_server::Cluster};
 use tonic::{Request, Response, Status};
 
@@ -28,6 +29,24 @@ impl ClusterService {
     /// Creates the service.
     pub fn new(context: ServiceContext) -> ClusterService {
         ClusterService { context }
+    }
+
+    /// The catalog confirms the addresses that it has, so this node's must be among them.
+    fn check_registered(&self) -> tidemark_base::Result<()> {
+        let (view, identity) = (self.context.catalog.view(), &self.context.identity);
+        if view
+            .nodes
+            .get(&identity.node)
+            .is_some_and(|node| node.address == identity.address)
+        {
+            return Ok(());
+        }
+        let message = format!("{} has not registered its address yet", identity.node);
+        Err(Error::unavailable(
+            Reason::CatalogNotReady,
+            message,
+            Duration::from_millis(300),
+        ))
     }
 
     async fn status(&self, tablets: bool, timeout: Duration) -> v1::ClusterStatusResponse {
@@ -105,6 +124,29 @@ impl Cluster for ClusterService {
                 .await)
         };
         handle(&self.context, "Cluster.ClusterStatus", &metadata, ADMIN_TIMEOUT, work).await
+    }
+
+    async fn confirm_move(&self, request: Request<v1::ConfirmMoveRequest>) -> RpcResult<v1::ConfirmMoveResponse> {
+        let (metadata, _, _) = request.into_parts();
+        let work = |_| async move {
+            self.check_registered()?;
+            self.context.catalog.execute(Command::ConfirmMove).await?;
+            tracing::info!("an operator confirmed the cluster's addresses");
+            Ok(v1::ConfirmMoveResponse {})
+        };
+        handle(&self.context, "Cluster.ConfirmMove", &metadata, ADMIN_TIMEOUT, work).await
+    }
+
+    async fn detach(&self, request: Request<v1::DetachRequest>) -> RpcResult<v1::DetachResponse> {
+        let (metadata, _, _) = request.into_parts();
+        let work = |_| async move {
+            self.check_registered()?;
+            let cluster_id = RequestId::random(&self.context.rng_source).to_string();
+            self.context.catalog.execute(Command::Detach { cluster_id }).await?;
+            tracing::warn!("an operator detached the cluster from all its peers");
+            Ok(v1::DetachResponse {})
+        };
+        handle(&self.context, "Cluster.Detach", &metadata, ADMIN_TIMEOUT, work).await
     }
 
     async fn probe(&self, request: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeResponse>, Status> {
@@ -201,6 +243,7 @@ mod tests {
         let mut view = CatalogView::default();
         for id in [1, 2, 3] {
             let record = NodeRecord {
+                home: None,
                 id: NodeId(id),
                 address: format!("h:{id}"),
                 zone: "z".into(),

@@ -9,7 +9,7 @@ use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, handle};
 use tidemark_base::{Error, ErrorKind, Reason, RegionId};
 use tidemark_catalog::{Command, PeerRecord};
 use tidemark_proto::v1::{self, replication_server::Replication};
-use tidemark_replication::{LinkReport, PeerConnector, StreamReport};
+use tidemark_replication::{LinkReport, PeerConnector, RegionIdentity, StreamReport};
 use tonic::Request;
 
 /// Implements the `Replication` gRPC service.
@@ -32,7 +32,8 @@ impl Replication for ReplicationService {
         let work = |_| async move {
             let mut record = convert::peer_record(message.peer.as_ref())?;
             if record.region == REGION_ID_UNSET {
-                record.region = fetch_region_id(&self.context, &record).await?;
+                let identity = fetch_identity(&self.context, &record).await?;
+                (record.region, record.cluster_id) = (identity.region, Some(identity.cluster_id));
             }
             let peer = convert::peer(&record);
             self.context.catalog.execute(Command::PutPeer(record)).await?;
@@ -78,6 +79,7 @@ impl Replication for ReplicationService {
                 created_at_peer: enabled.created_at_peer,
                 families_added: enabled.families_added,
                 families_added_here: enabled.families_added_here,
+                warnings: enabled.warnings,
             })
         };
         handle(
@@ -210,12 +212,12 @@ impl Replication for ReplicationService {
 /// The region ID in an `AddPeer` request that leaves it to the server to fetch the ID from the peer.
 const REGION_ID_UNSET: RegionId = RegionId(0);
 
-/// Fetches a peer's region ID. Uses temporary connections, because the peer is not registered yet and may never be.
-async fn fetch_region_id(context: &ServiceContext, record: &PeerRecord) -> tidemark_base::Result<RegionId> {
+/// Fetches a peer's identity. Uses temporary connections, because the peer is not registered yet and may never be.
+async fn fetch_identity(context: &ServiceContext, record: &PeerRecord) -> tidemark_base::Result<RegionIdentity> {
     let connector = RegionClients::new(context.identity.clone(), context.nodes.dialer().clone());
     let link = connector.link(record);
     let identity = link
-        .identify(context.identity.region_identity())
+        .identify(RegionIdentity::of(&context.catalog.view()))
         .await
         .map_err(|error| {
             let message = format!("cannot fetch the ID of region {}: {}", record.name, error.message());
@@ -240,7 +242,7 @@ async fn fetch_region_id(context: &ServiceContext, record: &PeerRecord) -> tidem
                 identity.region.name
             )));
     }
-    Ok(identity.region.region)
+    Ok(identity.region)
 }
 
 fn not_replicated(table: &str) -> Error {

@@ -5,9 +5,10 @@ use super::{at_most, row_range};
 use std::collections::{BTreeMap, HashMap};
 use tidemark_base::schema::{FamilySettings, Layout, LimitsHistory, PreviousLimit};
 use tidemark_base::{Error, FamilyId, Reason, Result, TableId, TabletId, limits};
+use tidemark_catalog::RolledBack;
 use tidemark_proto::{region as wire, v1};
 use tidemark_replication::{
-    PeerFamily, PeerIdentity, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship, ShipCodec, Shipped,
+    LinkNote, PeerFamily, PeerIdentity, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship, ShipCodec, Shipped,
 };
 
 /// Encodes a region's identity.
@@ -15,6 +16,7 @@ pub fn wire_region(region: &RegionIdentity) -> wire::RegionId {
     wire::RegionId {
         name: region.name.clone(),
         id: u32::from(region.region.0),
+        cluster_id: region.cluster_id.clone(),
     }
 }
 
@@ -25,24 +27,38 @@ pub fn region(region: Option<wire::RegionId>) -> Result<RegionIdentity> {
     Ok(RegionIdentity {
         region: region_id(region.id)?,
         name: region.name,
+        cluster_id: region.cluster_id,
     })
 }
 
 /// Encodes the response to `Identify`.
 pub fn wire_identity(identity: PeerIdentity) -> wire::IdentifyResponse {
+    let note = |note: LinkNote| wire::LinkNote {
+        table_id: note.table_id.0,
+        responder_rolled_back: note.rolled_back.map(|side| side == RolledBack::Here),
+        other_peers: note.other_peers,
+    };
     wire::IdentifyResponse {
         region: Some(wire_region(&identity.region)),
         version: identity.version,
         caller_registered: identity.knows_caller,
+        links: identity.links.into_iter().map(note).collect(),
     }
 }
 
 /// The inverse of [`wire_identity`].
 pub fn identity(response: wire::IdentifyResponse) -> Result<PeerIdentity> {
+    let side = |responder| if responder { RolledBack::Here } else { RolledBack::Peer };
+    let note = |note: wire::LinkNote| LinkNote {
+        table_id: TableId(note.table_id),
+        rolled_back: note.responder_rolled_back.map(side),
+        other_peers: note.other_peers,
+    };
     Ok(PeerIdentity {
         region: region(response.region)?,
         version: response.version,
         knows_caller: response.caller_registered,
+        links: response.links.into_iter().map(note).collect(),
     })
 }
 
@@ -204,6 +220,8 @@ pub fn wire_ship(ship: Ship) -> wire::ShipRequest {
         range_end: ship.range.end,
         first_seq: ship.first_seq,
         last_seq: ship.last_seq,
+        acked_seq: ship.acked_seq,
+        prev_hlc: ship.prev_hlc,
         codec: ship.codec.code(),
         records: ship.records,
         records_bytes: ship.records_bytes,
@@ -235,6 +253,8 @@ pub fn ship(request: wire::ShipRequest) -> Result<Ship> {
         range,
         first_seq: request.first_seq,
         last_seq: request.last_seq,
+        acked_seq: request.acked_seq,
+        prev_hlc: request.prev_hlc,
         codec,
         records: request.records,
         records_bytes: request.records_bytes,
@@ -280,6 +300,7 @@ mod tests {
         RegionIdentity {
             name: "east".into(),
             region: RegionId(1),
+            cluster_id: "c1".into(),
         }
     }
 
@@ -332,6 +353,8 @@ mod tests {
             },
             first_seq: 3,
             last_seq: 9,
+            acked_seq: 1,
+            prev_hlc: 2,
             codec: ShipCodec::Zstd,
             records: "bytes".into(),
             records_bytes: 100,
@@ -348,6 +371,11 @@ mod tests {
             region: east(),
             version: "1".into(),
             knows_caller: true,
+            links: vec![LinkNote {
+                table_id: TableId(3),
+                rolled_back: Some(RolledBack::Peer),
+                other_peers: vec!["north".into()],
+            }],
         };
         assert_eq!(identity(wire_identity(peer.clone())).unwrap(), peer);
         let done = Prepared {

@@ -184,6 +184,7 @@ pub fn peer_record(peer: Option<&v1::Peer>) -> Result<PeerRecord> {
             id => region_id(id)?,
         },
         addresses: peer.addresses.clone(),
+        cluster_id: None,
     })
 }
 

@@ -69,6 +69,8 @@ struct AddressState {
     /// A catalog address that is ignored because the node responded at its seed address instead. The catalog takes
     /// precedence again once it has a different address.
     stale_address: Option<String>,
+    /// The address that the node advertises, for as long as it answers pings.
+    live_at: Option<String>,
 }
 
 #[derive(Clone)]
@@ -169,7 +171,7 @@ impl NodeClients {
         };
         let mut client = with_size_limits(InternodeClient::new(channel));
         let response = call_with_timeout(node, PING_TIMEOUT, client.ping(request)).await;
-        self.record_ping(node, alternative, response.is_ok());
+        self.record_ping(node, alternative, response.as_ref().map(|pong| &pong.address[..]));
         let pong = response?;
         let leading = pong.leading.into_iter().map(|leading| LeadingGroup {
             group: GroupId(leading.group),
@@ -285,6 +287,7 @@ impl NodeClients {
             from_incarnation: self.identity.incarnation.clone(),
             to_incarnation: self.record(to, |record| record.incarnation.clone()).unwrap_or_default(),
             region: self.identity.region.0.into(),
+            from_address: self.identity.address.clone(),
         })
     }
 
@@ -310,11 +313,32 @@ impl NodeClients {
 
     /// The address currently in use for a node.
     fn address(&self, node: NodeId) -> Option<String> {
-        let registered = self.record(node, |record| record.address.clone());
-        match registered {
+        match self.registered(node) {
             Some(address) if !self.is_stale(node, &address) => Some(address),
             _ => self.seeds.get(&node).cloned(),
         }
+    }
+
+    /// A node's address in the catalog, if it may be used. INV-45: a node that has moved may belong to a copy of the
+    /// cluster, whose catalog has the original's addresses. Until its move is confirmed, it uses only the seeds and the
+    /// addresses of nodes that have moved too.
+    fn registered(&self, node: NodeId) -> Option<String> {
+        let moved = self.record(self.identity.node, |own| !own.is_home(&self.identity.address));
+        let usable = |record: &NodeRecord| !record.address.is_empty() && (moved != Some(true) || record.is_moved());
+        self.record(node, |record| usable(record).then(|| record.address.clone()))?
+    }
+
+    /// Rejects a request from `address` while the node with that ID still answers pings at another one. The sender is
+    /// then a copy, whose votes and log must not mix with the original's (INV-45).
+    pub fn check_sender(&self, node: NodeId, address: &str) -> Result<()> {
+        let address_states = self.address_states.lock();
+        let live_at = address_states.get(&node).and_then(|state| state.live_at.as_deref());
+        let Some(live_at) = live_at.filter(|live_at| *live_at != address) else {
+            return Ok(());
+        };
+        let message = format!("{node} is running at {live_at}, so the sender at {address} is a copy of it");
+        Err(Error::new(ErrorKind::FailedPrecondition, Reason::WrongNode, message)
+            .action("give a copy of the cluster seeds that name only its own nodes"))
     }
 
     fn is_stale(&self, node: NodeId, address: &str) -> bool {
@@ -331,8 +355,7 @@ impl NodeClients {
             return None;
         }
         let current = self.address(node);
-        let registered = self.record(node, |record| record.address.clone());
-        let known = [registered, self.seeds.get(&node).cloned()];
+        let known = [self.registered(node), self.seeds.get(&node).cloned()];
         known
             .into_iter()
             .flatten()
@@ -340,14 +363,20 @@ impl NodeClients {
     }
 
     /// Records the result of a ping to the address in use or, if `alternative` is set, to that address.
-    fn record_ping(&self, node: NodeId, alternative: Option<String>, succeeded: bool) {
-        let registered = self.record(node, |record| record.address.clone());
+    fn record_ping(&self, node: NodeId, alternative: Option<String>, advertised: std::result::Result<&str, &Error>) {
+        let (registered, succeeded) = (self.registered(node), advertised.is_ok());
         let mut address_states = self.address_states.lock();
         let state = address_states.entry(node).or_default();
         state.missed = match succeeded || alternative.is_some() {
             true => 0,
             false => state.missed + 1,
         };
+        match advertised {
+            Ok(address) => state.live_at = Some(address.to_owned()),
+            // One timeout may just mean a busy machine.
+            Err(error) if error.kind() == ErrorKind::DeadlineExceeded && state.missed < MISSED_PINGS => {}
+            Err(_) => state.live_at = None,
+        }
         if let Some(address) = alternative.filter(|_| succeeded) {
             tracing::info!(%node, %address, "a node has moved to another address");
             state.stale_address = registered.filter(|registered| *registered != address);

@@ -103,7 +103,8 @@ impl InternodeService {
             }
             let view = self.context.catalog.view();
             let known = view.nodes.get(&from);
-            return Ok(known.map_or(Ok(()), |record| record.check_incarnation(&header.from_incarnation))?);
+            known.map_or(Ok(()), |record| record.check_incarnation(&header.from_incarnation))?;
+            return Ok(self.context.nodes.check_sender(from, &header.from_address)?);
         }
         let message = format!(
             "this is n{} of cluster {:?}, region {region}; the message is from n{} to n{} of cluster {:?}, region {}",
@@ -163,6 +164,7 @@ impl Internode for InternodeService {
             disk_free_bytes: pong.disk_free_bytes,
             error: pong.error,
             leading: leading.collect(),
+            address: self.context.identity.address.clone(),
             catalog_loading: voters.is_empty() && self.context.catalog.view().cluster_id.is_some(),
             catalog_voters: voters.into_iter().map(|node| node.0).collect(),
         }))

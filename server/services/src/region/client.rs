@@ -5,7 +5,7 @@
 //! that one slow node of the peer does not receive all traffic.
 //!
 //! ```text
-//! unreachable or timed out              retry immediately at the next address
+//! unreachable, timed out or moved       retry immediately at the next address
 //! an error that may be node-specific    return it; the next request starts at the next address
 //! any other response                    the lane keeps its address
 //! ```
@@ -15,6 +15,7 @@
 use crate::convert::region as convert;
 use crate::node_info::NodeIdentity;
 use crate::region::service::TARGET_REGION;
+use crate::rpc::call::CLUSTER_ID;
 use crate::rpc::channel::{MESSAGE_BYTES_MAX, channel, request_with_timeout};
 use crate::rpc::errors::{deadline_exceeded, from_status};
 use async_trait::async_trait;
@@ -96,7 +97,13 @@ impl RegionClients {
     fn region_link(&self, peer: &PeerRecord) -> Arc<RegionLink> {
         let mut links = self.links.lock();
         match links.get(&peer.name) {
-            Some(link) if link.addresses == peer.addresses && link.region == peer.region => link.clone(),
+            Some(link)
+                if link.addresses == peer.addresses
+                    && link.region == peer.region
+                    && link.cluster_id == peer.cluster_id =>
+            {
+                link.clone()
+            }
             _ => {
                 let link = Arc::new(RegionLink::new(
                     peer,
@@ -114,6 +121,7 @@ struct RegionLink {
     dialer: Dialer,
     peer: String,
     region: RegionId,
+    cluster_id: Option<String>,
     addresses: Vec<String>,
     lanes: Vec<Lane>,
 }
@@ -168,6 +176,7 @@ impl RegionLink {
             dialer,
             peer: peer.name.clone(),
             region: peer.region,
+            cluster_id: peer.cluster_id.clone(),
             addresses: peer.addresses.clone(),
             lanes: (0..LANES).map(lane).collect(),
         }
@@ -225,7 +234,7 @@ impl RegionLink {
             };
             if !matches!(
                 error.reason(),
-                Reason::PeerUnreachable | Reason::ConnectionLost | Reason::DeadlineExceeded
+                Reason::PeerUnreachable | Reason::ConnectionLost | Reason::DeadlineExceeded | Reason::MoveUnconfirmed
             ) {
                 if is_region_wide(&error) {
                     guard.disarm();
@@ -237,10 +246,13 @@ impl RegionLink {
         Err(self.unreachable(last))
     }
 
-    /// Builds a request that names the target region, so that any other region rejects it.
+    /// Builds a request that names the target region and cluster, so that any other rejects it (INV-45).
     fn addressed<T>(&self, message: T, limit: Duration) -> tonic::Request<T> {
         let mut request = request_with_timeout(message, limit);
         request.metadata_mut().insert(TARGET_REGION, self.region.0.into());
+        if let Some(Ok(id)) = self.cluster_id.as_deref().map(str::parse) {
+            request.metadata_mut().insert(CLUSTER_ID, id);
+        }
         request
     }
 
@@ -325,6 +337,14 @@ mod tests {
     use tokio_stream::wrappers::TcpListenerStream;
     use tonic::Request;
 
+    fn east() -> RegionIdentity {
+        RegionIdentity {
+            name: "east".into(),
+            region: RegionId(1),
+            cluster_id: "c1".into(),
+        }
+    }
+
     fn identity() -> NodeIdentity {
         NodeIdentity {
             cluster: "c".into(),
@@ -351,13 +371,10 @@ mod tests {
             name: "west".into(),
             region: RegionId(2),
             addresses: vec![gone(), gone()],
+            cluster_id: None,
         };
         let clients = RegionClients::new(identity(), Dialer::system());
-        let error = clients
-            .link(&peer)
-            .identify(identity().region_identity())
-            .await
-            .unwrap_err();
+        let error = clients.link(&peer).identify(east()).await.unwrap_err();
         assert_eq!(
             (error.kind(), error.reason()),
             (ErrorKind::Unavailable, Reason::PeerUnreachable)
@@ -405,7 +422,7 @@ mod tests {
 
     fn message() -> Ship {
         let request = wire::ShipRequest {
-            from: Some(convert::wire_region(&identity().region_identity())),
+            from: Some(convert::wire_region(&east())),
             tablet: 2,
             ..wire::ShipRequest::default()
         };
@@ -437,6 +454,7 @@ mod tests {
                 region: RegionId(2),
                 // The second address is never contacted.
                 addresses: vec![listener.local_addr().unwrap().to_string(), "127.0.0.1:1".into()],
+                cluster_id: None,
             };
             let server = tonic::transport::Server::builder().add_service(RegionServer::new(Node(response.clone())));
             let serving = tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
@@ -473,11 +491,12 @@ mod tests {
                 .iter()
                 .map(|l| l.local_addr().unwrap().to_string())
                 .collect(),
+            cluster_id: None,
         };
         let link = RegionLink::new(&peer, 0, tidemark_proto::Dialer::system());
         let current = || link.lanes[0].current.load(Ordering::Relaxed);
         for next in [1, 0] {
-            let request = link.identify(identity().region_identity());
+            let request = link.identify(east());
             assert!(tokio::time::timeout(Duration::from_millis(200), request).await.is_err());
             assert_eq!(current(), next);
         }

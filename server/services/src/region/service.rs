@@ -106,6 +106,7 @@ impl Region for RegionService {
         let target = self.check_target(metadata);
         handle(&self.context, "Region.Clock", metadata, ADMIN_TIMEOUT, |_| async move {
             target?;
+            self.context.replicator.check_home()?;
             let (now_ms, state) = verdict.report();
             let confirmed = state == ClockState::CONFIRMED && self.context.check_clock().is_ok();
             Ok(wire::ClockResponse { now_ms, confirmed })

@@ -102,11 +102,11 @@ fn check_cluster(context: &ServiceContext, metadata: &MetadataMap) -> Result<(),
     }
     let identity = &context.identity;
     let message = format!(
-        "this address belongs to {} of cluster {:?}, region {}, which does not share the sender's catalog",
+        "this address belongs to {} of cluster {:?}, region {}, not to the cluster that the sender expects",
         identity.node, identity.cluster, identity.region_name
     );
     Err(Error::new(ErrorKind::Unavailable, Reason::PeerUnreachable, message)
-        .action("check the node addresses: tidemark cluster status"))
+        .action("check the addresses: tidemark cluster status, tidemark peer list"))
 }
 
 /// Runs the handler `work` under the request's deadline, records metrics and converts the result to a gRPC response.

@@ -217,6 +217,7 @@ async fn a_missing_link_is_not_reported_while_the_catalog_is_unavailable() {
     world.nodes[1].kill().await;
     world.nodes[2].kill().await;
     let from = Some(RegionId {
+        cluster_id: "c2".into(),
         name: "west".into(),
         id: 2,
     });

@@ -299,6 +299,7 @@ async fn another_incarnation_of_a_node_is_rejected_both_ways() {
             to: one.id.0,
             from_incarnation: from_incarnation.into(),
             to_incarnation: to_incarnation.into(),
+            from_address: two.address.clone(),
             region: 1,
         }),
     };
@@ -308,6 +309,11 @@ async fn another_incarnation_of_a_node_is_rejected_both_ways() {
         client.ping(header(&mine, "")).await.is_ok(),
         "the sender may not know the receiver's incarnation yet"
     );
+    // INV-45: a copy has the right incarnation, but the original still answers.
+    let mut from_copy = header(&mine, &yours);
+    from_copy.header.as_mut().unwrap().from_address = "copy.example:7311".into();
+    let rejected = client.ping(from_copy).await.unwrap_err();
+    assert_eq!(from_status(&rejected).error.reason(), Reason::WrongNode);
     for (wiped, reason) in [
         (header(&mine, "new incarnation"), Reason::WrongNode),
         (header("new incarnation", &yours), Reason::NodeIdInUse),

@@ -172,6 +172,7 @@ async fn a_voter_of_another_catalog_is_rejected_fatally() {
             cluster: "test".into(),
             from: from.0,
             to: one.id.0,
+            from_address: two.address.clone(),
             region: 1,
             ..RequestHeader::default()
         }),

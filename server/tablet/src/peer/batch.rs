@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! remote batch := 0x01 | stream id | link u64 | range | first_seq u64 | last_seq u64 | closed_hlc u64
-//!                 | parts varint, n x part | unreadable varint, n x unreadable
+//!                 | history (peer/history.rs) | parts varint, n x part | unreadable varint, n x unreadable
 //! part         := seq u64 | first commit_ts(14) | offsets varint n (0 = identity), n varints | batch slice
 //! unreadable   := seq u64 | cause slice | stored u8 (0, 1) | [bytes slice]      0: another tablet stores the bytes
 //! outcome      := 0x01 | contiguous_seq u64 | complete_hlc u64 | rows_applied u64 | rows_quarantined u64
@@ -20,6 +20,7 @@ use crate::command::codec::{
 };
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::{at_offset, get_offset_list};
+use crate::peer::history::StreamHistory;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, PackedBatch, RowRange, limits};
@@ -42,6 +43,8 @@ pub struct RemoteBatch {
     pub last_seq: u64,
     /// The origin's closed timestamp as of `last_seq`.
     pub closed_hlc: u64,
+    /// The evidence for detecting a rollback.
+    pub history: StreamHistory,
     /// Rows of this tablet, by record.
     pub parts: Vec<RemotePart>,
     /// Records that could not be read; they go to quarantine.
@@ -120,6 +123,7 @@ impl RemoteBatch {
         for value in [self.first_seq, self.last_seq, self.closed_hlc] {
             out.extend_from_slice(&value.to_le_bytes());
         }
+        self.history.put(&mut out);
         put_varint(&mut out, self.parts.len() as u64);
         for part in &self.parts {
             out.extend_from_slice(&part.seq.to_le_bytes());
@@ -156,6 +160,7 @@ impl RemoteBatch {
             first_seq: r.u64()?,
             last_seq: r.u64()?,
             closed_hlc: r.u64()?,
+            history: StreamHistory::read(&mut r)?,
             parts: Vec::new(),
             unreadable: Vec::new(),
         };
@@ -274,6 +279,11 @@ mod tests {
             first_seq: 1,
             last_seq: 3,
             closed_hlc: 0x50,
+            history: StreamHistory {
+                acked_seq: 0,
+                prev_hlc: 0x10,
+                record_hlcs: vec![0x30, 0x44, 0x50],
+            },
             parts: vec![RemotePart {
                 first: CommitTs {
                     epoch: 0,
@@ -299,6 +309,7 @@ mod tests {
         for value in [1u64, 3, 0x50] {
             golden.extend_from_slice(&value.to_le_bytes());
         }
+        golden.extend_from_slice(&[0, 0x10, 3, 0x20, 0x14, 0x0c]);
         golden.push(1);
         golden.extend_from_slice(&2u64.to_le_bytes());
         golden.extend_from_slice(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x40, 0, 2, 1, 4]);

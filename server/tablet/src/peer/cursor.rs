@@ -4,7 +4,7 @@
 //! ```text
 //! seq:   1 2 3 4 5 6 7 8 9 …                contiguous_seq = 4: everything up to 4 is applied
 //!        # # # # . # # . .                  ahead = [(6, 7)]: applied too, but 5 is missing
-//! cursor := 0x01 | range | contiguous_seq u64 | applied_hlc u64 | rows_applied u64
+//! cursor := 0x01 | range | contiguous_seq u64 | applied_hlc u64 | rows_applied u64 | unreadable_seq u64
 //!           | ahead: n u8, n x (first u64, last u64, closed_hlc u64)
 //! stream id := region u16 big endian | tablet u64 big endian            (in keys, so that bytes order as ids do)
 //! ```
@@ -87,6 +87,8 @@ pub(crate) struct Cursor {
     pub(crate) contiguous_seq: u64,
     pub(crate) applied_hlc: u64,
     pub(crate) rows_applied: u64,
+    /// The last record that arrived unreadable, so that its hlc is unknown; 0 if there is none.
+    pub(crate) unreadable_seq: u64,
     /// Ascending, with a gap before each range.
     ahead: Vec<ReceivedRange>,
 }
@@ -98,6 +100,7 @@ impl Cursor {
             contiguous_seq: 0,
             applied_hlc: 0,
             rows_applied: 0,
+            unreadable_seq: 0,
             ahead: Vec::new(),
         }
     }
@@ -111,6 +114,13 @@ impl Cursor {
     pub(crate) fn has_all(&self, first: u64, last: u64) -> bool {
         let from = first.max(self.contiguous_seq.saturating_add(1));
         last <= self.contiguous_seq || self.ahead.iter().any(|t| t.first <= from && last <= t.last)
+    }
+
+    /// The sequence number and exact hlc of the last record of each received range.
+    pub(crate) fn known_records(&self) -> impl Iterator<Item = (u64, u64)> {
+        let ahead = self.ahead.iter().map(|range| (range.last, range.closed_hlc));
+        let ends = ahead.chain([(self.contiguous_seq, self.applied_hlc)]);
+        ends.filter(|(seq, _)| *seq > self.unreadable_seq)
     }
 
     pub(crate) fn ahead_len(&self) -> usize {
@@ -150,7 +160,12 @@ impl Cursor {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = vec![1];
         put_range(&mut out, &self.range);
-        for value in [self.contiguous_seq, self.applied_hlc, self.rows_applied] {
+        for value in [
+            self.contiguous_seq,
+            self.applied_hlc,
+            self.rows_applied,
+            self.unreadable_seq,
+        ] {
             out.extend_from_slice(&value.to_le_bytes());
         }
         out.push(u8::try_from(self.ahead.len()).expect("bounded by AHEAD_MAX"));
@@ -171,6 +186,7 @@ impl Cursor {
         cursor.contiguous_seq = r.u64()?;
         cursor.applied_hlc = r.u64()?;
         cursor.rows_applied = r.u64()?;
+        cursor.unreadable_seq = r.u64()?;
         for _ in 0..r.u8()? {
             cursor.ahead.push(ReceivedRange {
                 first: r.u64()?,
@@ -222,7 +238,7 @@ mod tests {
         receive(&mut cursor, 1, 2);
         receive(&mut cursor, 4, 4);
         let mut golden = vec![1, 1, b'a', 1, 2, b'a', 0];
-        for value in [2u64, 20, 0] {
+        for value in [2u64, 20, 0, 0] {
             golden.extend_from_slice(&value.to_le_bytes());
         }
         golden.push(1);

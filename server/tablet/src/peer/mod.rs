@@ -3,5 +3,6 @@
 pub mod batch;
 pub(crate) mod cursor;
 pub mod feed;
+pub(crate) mod history;
 pub mod quarantine;
 pub(crate) mod status;

@@ -190,6 +190,7 @@ fn remote_batch() -> Vec<u8> {
         first_seq: 1,
         last_seq: 3,
         closed_hlc: 7,
+        history: Default::default(),
         parts: vec![part],
         unreadable: Vec::new(),
     };

@@ -243,6 +243,7 @@ fn between_regions() {
         Some(region::RegionId {
             name: "east".into(),
             id: 1,
+            cluster_id: "c1".into(),
         })
     };
     let family = region::FamilySpec {
@@ -259,6 +260,11 @@ fn between_regions() {
         region: from(),
         version: "0.1".into(),
         caller_registered: true,
+        links: vec![region::LinkNote {
+            table_id: 4,
+            responder_rolled_back: Some(true),
+            other_peers: vec!["north".into()],
+        }],
     };
     let prepare = region::PrepareTableRequest {
         from: from(),
@@ -308,6 +314,8 @@ fn between_regions() {
         range_end: Some("k".into()),
         first_seq: 3,
         last_seq: 9,
+        acked_seq: 2,
+        prev_hlc: 6,
         codec: 1,
         records: "a run".into(),
         records_bytes: 100,

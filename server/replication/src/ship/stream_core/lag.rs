@@ -23,7 +23,7 @@ impl StreamCore {
     /// The inputs of the lag calculation (R23). Rows in the peer's quarantine count as unapplied (R17).
     pub fn lag_state(&self) -> LagState {
         let dated = self.window.oldest_rows().is_some() || self.peek_found().is_some();
-        let lost = self.halted.is_some() || self.behind;
+        let lost = self.halted.is_some();
         LagState {
             oldest: self.oldest(),
             rows_quarantined: self.quarantine.rows,

@@ -101,8 +101,9 @@ pub struct StreamCore {
     fresh: bool,
     /// The acknowledged position that the tablet has persisted.
     persisted_seq: u64,
-    /// The peer has lost records that it acknowledged. They will not be shipped again.
-    behind: bool,
+    /// A response has shown that the peer has nothing beyond what this stream sent. Until then only one message is in
+    /// flight: a later one could move the peer's cursor past the evidence of a rollback (INV-46).
+    matched: bool,
     acking: bool,
     acked_at: Duration,
     /// Last record in the feed.
@@ -154,7 +155,7 @@ impl StreamCore {
             settings,
             fresh: start.acked_seq.is_none(),
             persisted_seq: acked,
-            behind: false,
+            matched: false,
             acking: false,
             acked_at: now,
             last_seq: acked,
@@ -218,10 +219,14 @@ impl StreamCore {
         !self.paused && self.schema_known && self.halted.is_none()
     }
 
+    fn has_capacity(&self) -> bool {
+        self.window.has_capacity() && (self.matched || self.window.is_empty())
+    }
+
     fn may_read(&self, now: Duration) -> bool {
         self.reading.is_none()
             && self.window.next_seq() <= self.last_seq
-            && self.window.has_capacity()
+            && self.has_capacity()
             && self.linger_until <= now
             && self.read_retry_at.is_none_or(|at| at <= now)
     }
@@ -237,7 +242,7 @@ impl StreamCore {
     fn peek_due(&self, now: Duration) -> bool {
         let unread = self.rows_unread();
         let dated = self.window.oldest_rows().is_some() || self.peek_found().is_some();
-        let soon = self.may_ship() && self.window.has_capacity() && self.read_retry_at.is_none();
+        let soon = self.may_ship() && self.has_capacity() && self.read_retry_at.is_none();
         let interval_elapsed = self.peek.last_at.is_none_or(|at| now >= at + PEEK_INTERVAL);
         let further = self.peek.from_seq.max(self.window.next_seq()) <= self.last_rows_seq;
         unread && !dated && !soon && interval_elapsed && further && !self.peek.running
@@ -257,7 +262,7 @@ impl StreamCore {
         }
         if self.may_ship() {
             moments.extend(self.window.earliest_retry());
-            if self.window.next_seq() <= self.last_seq && self.window.has_capacity() && self.reading.is_none() {
+            if self.window.next_seq() <= self.last_seq && self.has_capacity() && self.reading.is_none() {
                 moments.push(
                     self.read_retry_at
                         .map_or(self.linger_until, |at| at.max(self.linger_until)),
@@ -285,9 +290,8 @@ impl StreamCore {
     /// Called when a read returns. Gives the first sequence number of its batch, or `None` if the read is obsolete and
     /// must be discarded.
     ///
-    /// INV-44: a read may wait long for memory. Meanwhile the window can be reset, or the peer can report a later
-    /// position. Sent under the new next sequence number, the batch would claim records that it lacks, and the peer
-    /// would never receive them.
+    /// INV-44: a read may wait long for memory. Meanwhile the window can be reset. Sent under the new next sequence
+    /// number, the batch would claim records that it lacks, and the peer would never receive them.
     pub fn on_read_returned(&mut self) -> Option<u64> {
         let next_seq = self.window.next_seq();
         self.reading = self.reading.filter(|from_seq| *from_seq == next_seq && self.may_ship());
@@ -347,29 +351,34 @@ impl StreamCore {
         self.halted = Some(Cause::FeedTrimmed { needed_seq, first_seq });
     }
 
+    /// Stops shipping for good. The lag is unknown from then on.
+    pub fn halt(&mut self, cause: Cause) {
+        self.halted = Some(cause);
+    }
+
     /// Handles the peer's response to the message that starts at `first_seq`.
     pub fn on_response(&mut self, first_seq: u64, response: &Shipped, now: Duration) -> Advance {
         if response.applied_seq > self.last_seq {
-            self.halted = Some(Cause::PeerAhead {
-                applied_seq: response.applied_seq,
-                last_seq: self.last_seq,
-            });
-            // Mark the message as failed, so that it is discarded with the rest of the window.
-            self.window.failed(first_seq, now);
+            // This leader is deposed, or this region was rolled back. The response acknowledges nothing either way.
+            let why = format!(
+                "it has record {}, but the feed here ends at {}",
+                response.applied_seq, self.last_seq
+            );
+            self.on_send_failed(
+                first_seq,
+                Cause::Rejected(why),
+                now + self.settings.retry_delay(self.failures + 1),
+            );
             return Advance::default();
         }
         self.failures = 0;
         self.peer_clock = Some((response.responded_at_ms, now));
         self.grow_after_fast_response(first_seq, now);
         self.update_quarantine(first_seq, response);
-        // Compare with the position at send time: a reordered response reports an older state, not a loss.
-        let acked_at_send = self.window.acked_at_send(first_seq).unwrap_or(0);
-        self.behind = !self.fresh && response.applied_seq < acked_at_send;
-        self.cause = self.behind.then(|| Cause::PeerBehind {
-            applied_seq: response.applied_seq,
-            acked_seq: self.window.acked_seq(),
-        });
-        let advance = self.window.succeeded(first_seq, response.applied_seq);
+        self.cause = None;
+        let sent = self.window.message(first_seq);
+        self.matched |= sent.is_some_and(|(message, _)| response.applied_seq <= message.ship.last_seq);
+        let advance = self.window.succeeded(first_seq);
         self.fresh &= self.window.acked_seq() == 0;
         self.update_unread(now);
         advance

@@ -38,6 +38,8 @@ fn core(acked: Option<u64>) -> StreamCore {
 fn started(settings: ReplicationSettings, start: StreamStart) -> StreamCore {
     let mut core = StreamCore::new(Arc::new(settings), start, Duration::ZERO);
     core.set_schema_known(true);
+    // Most tests concern a stream that has heard from the peer.
+    core.matched = true;
     // The stream first observes an empty feed.
     feed(&mut core, start.acked_seq.unwrap_or(0), 0, Duration::ZERO);
     core
@@ -70,6 +72,7 @@ fn message(first_seq: u64, last_seq: u64, rows: u64, now: Duration) -> Message {
             from: RegionIdentity {
                 name: "east".into(),
                 region: RegionId(1),
+                cluster_id: "c1".into(),
             },
             table: "t".into(),
             from_table: TableId(1),
@@ -78,6 +81,8 @@ fn message(first_seq: u64, last_seq: u64, rows: u64, now: Duration) -> Message {
             range: RowRange::all(),
             first_seq,
             last_seq,
+            acked_seq: 0,
+            prev_hlc: 0,
             codec: ShipCodec::None,
             records: Bytes::new(),
             records_bytes: 0,
@@ -258,7 +263,8 @@ fn a_stopped_stream_frees_its_window_once_nothing_is_in_flight() {
     assert_eq!(read(&mut core, 9, 2, secs(2)).first_seq, 1);
     // Halted.
     let mut core = two_in_flight();
-    core.on_response(1, &applied(900), secs(1));
+    core.halt(Cause::Moved("m".into()));
+    core.on_send_failed(1, unreachable(), secs(1));
     core.on_send_failed(5, unreachable(), secs(1));
     assert!(waits(&mut core, secs(1)) && held(&core) == [false, false]);
 }
@@ -285,11 +291,6 @@ fn an_obsolete_read_is_discarded() {
     assert_eq!(core.on_read_returned(), None);
     assert!(matches!(core.next(secs(3)), Step::Read { from_seq: 51, .. }));
     assert_eq!(core.on_read_returned(), Some(51));
-    // The peer reports a later position. A feed trimmed up to it is not a loss either.
-    let mut core = reading_from_101();
-    core.on_response(51, &applied(120), secs(0));
-    assert_eq!(core.on_read_returned(), None);
-    assert!(matches!(core.next(secs(0)), Step::Read { from_seq: 121, .. }));
     // The stream is paused.
     let mut core = reading_from_101();
     core.set_paused(true);
@@ -416,21 +417,16 @@ fn concurrent_failures_count_once_and_three_reset_the_window() {
 }
 
 #[test]
-fn a_peer_that_has_more_than_was_written_stops_the_stream() {
+fn a_peer_that_has_more_than_was_written_acknowledges_nothing() {
     let mut core = core(Some(5));
     feed(&mut core, 6, 6, secs(0));
     read(&mut core, 6, 1, secs(0));
     assert_eq!(core.on_response(6, &applied(900), secs(0)), Advance::default());
-    assert!(matches!(
-        core.cause(),
-        Some(Cause::PeerAhead {
-            applied_seq: 900,
-            last_seq: 6
-        })
-    ));
-    assert!(core.window().acked_seq() == 5 && waits(&mut core, secs(9)));
-    assert!(
-        lag(&core, NOW_MS + 1_000, secs(9)) == (601_000, false),
+    assert!(core.window().acked_seq() == 5 && core.cause().is_some_and(|cause| cause.blocks()));
+    core.halt(Cause::rolled_back(tidemark_catalog::RolledBack::Here, "east", "west"));
+    assert_eq!(
+        lag(&core, NOW_MS + 1_000, secs(9)),
+        (601_000, false),
         "the lag is only a bound"
     );
 }
@@ -445,20 +441,20 @@ fn a_peer_that_applied_unpublished_records_is_not_ahead() {
     assert_eq!((core.cause(), core.last_seq()), (None, 9));
 }
 
+/// INV-46: the peer must see every record that it claims to have.
 #[test]
-fn a_peer_that_lost_acknowledged_records_is_reported() {
+fn a_new_stream_resends_one_message_at_a_time_until_it_has_passed_the_peer() {
     let mut core = core(Some(5));
-    feed(&mut core, 6, 6, secs(0));
-    read(&mut core, 6, 1, secs(0));
-    core.on_response(6, &applied(0), secs(0));
-    assert!(matches!(
-        core.cause(),
-        Some(Cause::PeerBehind {
-            applied_seq: 0,
-            acked_seq: 5
-        })
-    ));
-    assert_eq!(lag(&core, NOW_MS, secs(0)), (600_000, false));
+    core.matched = false;
+    feed(&mut core, 30, 0, secs(0));
+    for (first_seq, last_seq) in [(6, 8), (9, 20)] {
+        assert_eq!(read(&mut core, last_seq, 0, secs(0)).first_seq, first_seq);
+        assert!(waits(&mut core, secs(0)));
+        core.on_response(first_seq, &applied(20), secs(0));
+        assert_eq!(core.window().acked_seq(), last_seq);
+    }
+    read(&mut core, 21, 0, secs(0));
+    assert_eq!(read(&mut core, 22, 0, secs(0)).first_seq, 22);
 }
 
 /// The receiver responds to each message once it is applied, so responses can be reordered.

@@ -325,6 +325,7 @@ impl Region {
             tidemark_control::schema_delivery::run(catalog.clone(), move || replicas.local(), Default::default());
         tasks.spawn("schema-delivery", delivery);
         let replicator = Replicator::start(ReplicatorOptions {
+            address: format!("{name}.example:7311"),
             catalog: catalog.clone(),
             tablets: local.clone(),
             peers: Arc::new(Connector {
@@ -380,6 +381,7 @@ impl Region {
             name: peer.name.clone(),
             region: peer.id,
             addresses: vec![format!("{}.example:7311", peer.name)],
+            cluster_id: None,
         };
         self.catalog.execute(Command::PutPeer(record)).await.unwrap();
     }
@@ -543,6 +545,26 @@ impl Region {
             tablet.stop().await;
             self.local.stopped.lock().insert(tablet.descriptor().tablet);
         }
+    }
+
+    /// Replaces the replicator, as if the node had restarted at `address`.
+    pub fn restart_replicator(&mut self, wires: &Arc<Wires>, address: &str) {
+        self.replicator.stop();
+        self.replicator = Replicator::start(ReplicatorOptions {
+            address: address.to_owned(),
+            catalog: self.catalog.clone(),
+            tablets: self.local.clone(),
+            peers: Arc::new(Connector {
+                from: self.name.clone(),
+                wires: wires.clone(),
+            }),
+            clock: self.clock.clone(),
+            rng_source: self.rng_source.fork(),
+            tasks: self.tasks.clone(),
+            metrics: Metrics::new(),
+            settings: replication(),
+        });
+        wires.regions.write().insert(self.name.clone(), self.replicator.clone());
     }
 
     pub fn skew(&self, by: Duration) {

@@ -166,6 +166,7 @@ impl Node {
             leaders: LeaderCache::new(),
         });
         let replicator = Replicator::start(ReplicatorOptions {
+            address: identity.address.clone(),
             catalog: catalog.clone(),
             tablets: tablets.clone(),
             peers: RegionClients::new(identity.clone(), Dialer::system()),

@@ -65,6 +65,11 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
     let stream = batch.stream;
     let before = ctx.state.cursors.get(&stream).cloned();
     let before = before.unwrap_or_else(|| Cursor::new(batch.range.clone()));
+    // INV-46: before the test for a duplicate, because an origin that was rolled back reuses sequence numbers.
+    let checked = batch.history.check(batch.first_seq, batch.last_seq, &before);
+    if let Err(error) = mutant!(OriginShippedBack => checked.or(Ok(())), else checked) {
+        return Ok(response::failed(&error));
+    }
     if before.has_all(batch.first_seq, batch.last_seq) {
         let outcome = outcome(ctx, stream, &before, 0, true);
         return Ok(response::ok(&outcome.encode()));
@@ -72,6 +77,8 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
     let quarantined = to_quarantine(&schema, &batch, &before);
     let mut cursor = before.clone();
     cursor.range = batch.range.clone();
+    let unreadable_seq = batch.unreadable.last().map_or(0, |record| record.seq);
+    cursor.unreadable_seq = cursor.unreadable_seq.max(unreadable_seq);
     cursor.record(ReceivedRange {
         first: batch.first_seq,
         last: batch.last_seq,

@@ -1,0 +1,35 @@
+//! The `ConfirmMove` and `Detach` commands: the two ways out for a cluster whose nodes have changed address.
+
+use crate::command::CommandOutput;
+use crate::record::NodeRecord;
+use crate::state::{CatalogState, Outcome};
+
+/// Makes every registered address the node's home.
+pub(crate) fn confirm(state: &mut CatalogState) -> Outcome {
+    let mut changed = false;
+    for node in state.view.nodes.values_mut().filter(|node| node.is_moved()) {
+        node.home = Some(node.address.clone());
+        changed = true;
+    }
+    let output = CommandOutput::Done;
+    Outcome { changed, output }
+}
+
+/// Turns the cluster into a new one that keeps its tables but has no peers.
+pub(crate) fn detach(state: &mut CatalogState, cluster_id: &str) -> Outcome {
+    let view = &mut state.view;
+    // In a copy, a node that has not registered yet still has the address of the original's node.
+    if view.nodes.values().any(NodeRecord::is_moved) {
+        for node in view.nodes.values_mut().filter(|node| !node.is_moved()) {
+            (node.address, node.home) = (String::new(), None);
+        }
+    }
+    for table in view.tables.values_mut().filter(|table| !table.links.is_empty()) {
+        table.links.clear();
+        table.revision += 1;
+    }
+    view.peers.clear();
+    view.cluster_id = Some(cluster_id.to_owned());
+    confirm(state);
+    Outcome::changed(CommandOutput::Done)
+}

@@ -1,0 +1,55 @@
+//! Turns the evidence of a rollback into a permanent mark on the link (INV-46).
+//!
+//! The target's tablets find the evidence (`tidemark_tablet::StreamHistory`), but only the sender of the message marks
+//! its link. The target does not, because the message may come from a copy of the origin or from an earlier link, and
+//! neither may block the real one. It learns of the mark by asking the peer's registered addresses (`link::monitor`).
+
+use crate::protocol::Shipped;
+use std::time::Duration;
+use tidemark_base::{Error, ErrorKind, Reason, Result};
+use tidemark_catalog::{Catalog, CatalogView, Command, LinkChange, LinkRecord, RolledBack};
+use tidemark_tablet::Tablet;
+
+/// How long a stream waits to learn the true end of its feed. Without it, the message is retried.
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The side that a response proves to be rolled back. `last_seq` is the end of the feed as the stream knows it.
+pub(crate) async fn detect(tablet: &Tablet, last_seq: u64, response: &Result<Shipped>) -> Option<RolledBack> {
+    match response {
+        Err(error) if error.reason() == Reason::OriginRolledBack => Some(RolledBack::Here),
+        Err(error) if error.reason() == Reason::TargetRolledBack => Some(RolledBack::Peer),
+        Ok(shipped) if shipped.applied_seq > last_seq => {
+            // A deposed leader does not know the records that its successor has shipped.
+            let confirmed = tokio::time::timeout(READ_INDEX_TIMEOUT, tablet.group().read_index()).await;
+            confirmed.ok()?.ok()?;
+            (shipped.applied_seq > tablet.replication_state().feed_last_seq).then_some(RolledBack::Here)
+        }
+        _ => None,
+    }
+}
+
+/// Records the rollback in the catalog. Returns false if that failed.
+pub(crate) async fn mark(catalog: &Catalog, table: &str, peer: &str, link: u64, side: RolledBack) -> bool {
+    let command = Command::SetLink {
+        table: table.to_owned(),
+        peer: peer.to_owned(),
+        change: LinkChange::MarkRolledBack { link, side },
+    };
+    let marked = catalog.execute(command).await;
+    match &marked {
+        Ok(_) => tracing::error!(table, peer, ?side, "a region was rolled back; the link is blocked"),
+        Err(error) => tracing::warn!(table, peer, ?side, %error, "cannot record a rollback yet"),
+    }
+    marked.is_ok()
+}
+
+/// Rejects a message from `peer` over a marked link.
+pub(crate) fn check_not_rolled_back(view: &CatalogView, link: &LinkRecord, peer: &str) -> Result<()> {
+    let (reason, region) = match link.rolled_back {
+        None => return Ok(()),
+        Some(RolledBack::Here) => (Reason::TargetRolledBack, &view.region_name[..]),
+        Some(RolledBack::Peer) => (Reason::OriginRolledBack, peer),
+    };
+    let message = format!("{region} was rolled back");
+    Err(Error::new(ErrorKind::FailedPrecondition, reason, message))
+}
