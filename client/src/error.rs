@@ -268,12 +268,14 @@ impl Failure {
         match self.delivery {
             Delivery::Local | Delivery::Unsent => false,
             Delivery::Lost => true,
-            Delivery::Responded => matches!(
-                self.error.kind(),
-                ErrorKind::UnknownOutcome | ErrorKind::DeadlineExceeded
-            ),
+            Delivery::Responded => leaves_outcome_unknown(self.error.kind()),
         }
     }
+}
+
+/// Whether a write that the server failed with this kind may have been applied.
+pub(crate) fn leaves_outcome_unknown(kind: ErrorKind) -> bool {
+    matches!(kind, ErrorKind::UnknownOutcome | ErrorKind::DeadlineExceeded)
 }
 
 impl From<Status> for Failure {

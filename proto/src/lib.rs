@@ -18,6 +18,9 @@ pub mod dial;
 
 pub use dial::{Accepted, ByteStream, Dial, Dialer};
 
+/// The response header with the time from which clients compute commit deadlines, in milliseconds since the Unix epoch.
+pub const TIME_HEADER: &str = "tidemark-time";
+
 /// The public API: `tidemark.v1`.
 pub mod v1 {
     tonic::include_proto!("tidemark.v1");

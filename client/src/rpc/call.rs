@@ -6,6 +6,7 @@
 //!   routing := the table's cached view, refreshed if the last failure suggests that it is stale
 //!   node    := the tablet's leader, else a replica, else any node (which forwards and returns a redirect)
 //!   attempt := one RPC with its own timeout, abandoned on failover or when the leader changes
+//!              a write with an unknown outcome then waits until its commit deadline has passed
 //!   decide  := success | retry after backoff | fail | unknown outcome
 //! ```
 
@@ -185,7 +186,10 @@ impl Shared {
             true => self.retry_full_disk(failure),
             false => failure,
         });
-        self.record_outcome(target, idempotency, outcome)
+        // Record first, so that a failover proceeds during the wait (INV-22).
+        let outcome = self.record_outcome(target, idempotency, outcome);
+        target.commit_deadline.wait_if_pending().await;
+        outcome
     }
 
     /// Updates region health, node health and routing from an attempt's outcome.

@@ -4,6 +4,7 @@
 
 use crate::error::{ClientError, Failure};
 use crate::options::{ClientOptions, check_address};
+use crate::rpc::commit_deadline::NodeTiming;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -35,6 +36,7 @@ pub(crate) struct NodeChannels {
     next: AtomicUsize,
     failed_at: Mutex<Option<Instant>>,
     responded_at: Mutex<Option<Instant>>,
+    pub(crate) timing: Arc<NodeTiming>,
 }
 
 impl NodeChannels {
@@ -97,6 +99,7 @@ impl Connections {
             next: AtomicUsize::new(0),
             failed_at: Mutex::new(None),
             responded_at: Mutex::new(None),
+            timing: Arc::default(),
         });
         nodes.insert(address.to_owned(), node.clone());
         Ok(node)

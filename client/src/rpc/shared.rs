@@ -4,6 +4,7 @@
 use crate::error::{ClientError, Delivery, Failure, Result};
 use crate::failover::state::{Event, Failover, FailoverTimeouts};
 use crate::options::{ClientOptions, RegionEndpoints};
+use crate::rpc::commit_deadline::{CommitDeadline, ServerTime};
 use crate::rpc::connections::Connections;
 use crate::rpc::retry::{Idempotency, suggests_stale_schema, suggests_wrong_leader};
 use crate::rpc::routing::RoutingView;
@@ -41,6 +42,7 @@ pub(crate) struct RegionState {
     pub(crate) new_table: Notify,
     tables: Mutex<HashMap<String, Arc<TableSlot>>>,
     next_node: AtomicUsize,
+    time: Arc<ServerTime>,
 }
 
 /// The cached routing of one table in one region.
@@ -88,6 +90,7 @@ impl Shared {
             new_table: Notify::new(),
             tables: Mutex::new(HashMap::new()),
             next_node: AtomicUsize::new(0),
+            time: Arc::default(),
         };
         let timeouts = FailoverTimeouts {
             failover_after: options.failover_after,
@@ -359,7 +362,11 @@ impl Shared {
                 table: table.to_owned(),
             };
             let mut tables = target.tables();
-            let rpc = async { Ok(tables.get_routing(target.request(request)).await?.into_inner()) };
+            let rpc = async {
+                target
+                    .commit_deadline
+                    .receive(tables.get_routing(target.request(request)).await)
+            };
             let failure = match target.with_timeout(rpc).await {
                 Ok(routing) => {
                     // Any node can serve routing without a quorum, so this does not show that the region is serving.
@@ -410,10 +417,12 @@ impl Shared {
         };
         let is_leader = leader.is_some();
         let address = leader.unwrap_or_else(|| self.any_node(region, view.as_deref(), tablet));
+        let node = self.connections.node(&address)?;
         Ok(Target {
             region,
             is_leader,
-            node: self.connections.node(&address)?,
+            commit_deadline: CommitDeadline::new(node.timing.clone(), self.regions[region].time.clone()),
+            node,
             address,
             view,
             tablet,

@@ -2,6 +2,7 @@
 
 use crate::error::{ClientError, Failure};
 use crate::model::row::{Row, unpack};
+use crate::rpc::commit_deadline::CommitDeadline;
 use crate::rpc::connections::{MESSAGE_BYTES_MAX, NodeChannels};
 use crate::rpc::routing::RoutingView;
 use bytes::Bytes;
@@ -25,6 +26,7 @@ pub(crate) struct Target {
     /// Whether the node was chosen because it leads the tablet.
     pub(crate) is_leader: bool,
     pub(crate) timeout: Duration,
+    pub(crate) commit_deadline: CommitDeadline,
 }
 
 impl Target {

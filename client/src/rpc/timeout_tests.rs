@@ -135,3 +135,23 @@ async fn failover_briefly_waits_for_the_outcome_of_an_in_flight_attempt() {
     assert_eq!(run_for(&shared, &target, 100).await, Err(Reason::FailedOver));
     assert_eq!(run_for(&shared, &target, 25).await, Ok(()));
 }
+
+/// INV-22: whatever the caller does next is ordered after the abandoned attempt.
+#[tokio::test(start_paused = true)]
+async fn a_lost_write_is_not_reported_before_its_commit_deadline() {
+    let shared = silent_region(RetryPolicy::default());
+    let target = shared.target(0, None, None, Duration::from_secs(5)).unwrap();
+    let mut routing = tonic::Response::new(());
+    routing
+        .metadata_mut()
+        .insert(tidemark_proto::TIME_HEADER, 1_000u64.into());
+    target.commit_deadline.receive(Ok(routing)).unwrap();
+    let (started, mut window_ms) = (Instant::now(), 0);
+    let lost = |deadline_ms: u64| {
+        window_ms = deadline_ms - 1_000;
+        std::future::ready(Err(tonic::Status::unavailable("the connection broke")))
+    };
+    let rpc = target.commit_deadline.send(target.timeout, lost, |()| true);
+    assert!(shared.run_rpc(&target, false, Idempotency::None, rpc).await.is_err());
+    assert!(window_ms > 0 && started.elapsed() > Duration::from_millis(window_ms));
+}

@@ -4,7 +4,7 @@ pub(crate) mod aggregate;
 pub(crate) mod digest;
 pub(crate) mod scan;
 
-use crate::error::{ClientError, Delivery, Failure, Result};
+use crate::error::{ClientError, Delivery, Failure, Result, leaves_outcome_unknown};
 use crate::model::filter::Filter;
 use crate::model::mutation::{EncodeError, RowMutation, Written, family_not_found};
 use crate::model::row::Row;
@@ -113,17 +113,17 @@ impl Table {
     /// Returns [`ErrorKind::UnknownOutcome`] if a response was lost, and either the mutation is not
     /// [idempotent](RowMutation::is_idempotent) or no retry succeeded.
     pub async fn mutate_row(&self, mutation: RowMutation) -> Result<Written> {
-        let idempotency = if mutation.is_idempotent() {
-            Idempotency::Idempotent
+        let (idempotency, token) = if mutation.is_idempotent() {
+            (Idempotency::Idempotent, Some(new_token()))
         } else {
-            Idempotency::None
+            (Idempotency::None, None)
         };
         let attempt = |target: Target| {
             let mutation = &mutation;
             async move {
                 let batch = self.encode(&target, [mutation])?;
                 let tablet = target.tablet_id();
-                self.write_batch(&target, tablet, batch).await
+                self.write_batch(&target, tablet, batch, token).await
             }
         };
         self.shared
@@ -150,15 +150,18 @@ impl Table {
             groups.entry(tablet).or_default().push(row);
         }
         let writes = groups.values().map(|group| self.mutate_group(group, deadline));
-        futures::future::try_join_all(writes).await.map(|_| ())
+        // Finish every request even if one fails: a cancelled one could commit after this call has returned.
+        let outcomes = futures::future::join_all(writes).await;
+        outcomes.into_iter().try_for_each(|outcome| outcome.map(drop))
     }
 
     /// Writes rows that the cached routing assigns to one tablet. If it is stale, the server partitions the batch.
     async fn mutate_group(&self, rows: &[&RowMutation], deadline: Instant) -> Result<Written> {
+        let token = new_token();
         let attempt = |target: Target| async move {
             let batch = self.encode(&target, rows.iter().copied())?;
             let tablet = target.tablet_id();
-            self.write_batch(&target, tablet, batch).await
+            self.write_batch(&target, tablet, batch, Some(token)).await
         };
         let first = rows.first().map(|row| &row.row()[..]);
         let call = Call {
@@ -176,7 +179,7 @@ impl Table {
         let batch = batch.finish().expect("the batch has at least one row");
         let attempt = |target: Target| {
             let batch = batch.clone();
-            async move { self.write_batch(&target, 0, batch).await }
+            async move { self.write_batch(&target, 0, batch, None).await }
         };
         self.shared
             .call(self.call(Some(&range.start), Idempotency::None), attempt)
@@ -338,15 +341,19 @@ impl Table {
             on_mismatch: on_mismatch.to_wire(),
             token: Bytes::copy_from_slice(&new_token()),
             epoch: 0,
+            commit_deadline_ms: 0,
         };
         let attempt = |target: Target| {
             let request = request.clone();
             async move {
-                let response = target
-                    .data()
-                    .check_and_mutate(target.request(request))
-                    .await?
-                    .into_inner();
+                let mut data = target.data();
+                let rpc = |commit_deadline_ms| {
+                    data.check_and_mutate(target.request(v1::CheckAndMutateRequest {
+                        commit_deadline_ms,
+                        ..request
+                    }))
+                };
+                let response = target.commit_deadline.send(target.timeout, rpc, |_| true).await?;
                 target.apply_redirect(response.redirect);
                 Ok(response.matched)
             }
@@ -376,15 +383,19 @@ impl Table {
             rules: rules.into_iter().map(wire_rule).collect(),
             token: Bytes::copy_from_slice(&new_token()),
             epoch: 0,
+            commit_deadline_ms: 0,
         };
         let attempt = |target: Target| {
             let request = request.clone();
             async move {
-                let response = target
-                    .data()
-                    .read_modify_write(target.request(request))
-                    .await?
-                    .into_inner();
+                let mut data = target.data();
+                let rpc = |commit_deadline_ms| {
+                    data.read_modify_write(target.request(v1::ReadModifyWriteRequest {
+                        commit_deadline_ms,
+                        ..request
+                    }))
+                };
+                let response = target.commit_deadline.send(target.timeout, rpc, |_| true).await?;
                 target.apply_redirect(response.redirect);
                 Ok(response.row.unwrap_or_default())
             }
@@ -430,8 +441,9 @@ impl Table {
         target: &Target,
         tablet: u64,
         batch: PackedBatch,
+        token: Option<[u8; limits::TOKEN_BYTES]>,
     ) -> std::result::Result<Written, Failure> {
-        let response = write(target, &self.name, tablet, &batch, None).await?;
+        let response = write(target, &self.name, tablet, &batch, token).await?;
         match response.failures.into_iter().next().and_then(|failure| failure.error) {
             Some(error) => Err(Failure {
                 error: ClientError::from_wire(error),
@@ -454,20 +466,32 @@ pub(crate) fn encode_failure(table: &str, error: EncodeError) -> Failure {
 }
 
 /// Sends a packed batch in one write RPC.
+///
+/// Requests with the same `token` must take their rows from one batch, and each must hold every outstanding row of that
+/// batch between its smallest and greatest key. Otherwise a tablet would acknowledge rows that it never received.
 pub(crate) async fn write(
     target: &Target,
     table: &str,
     tablet: u64,
     batch: &PackedBatch,
-    _token: Option<[u8; limits::TOKEN_BYTES]>,
+    token: Option<[u8; limits::TOKEN_BYTES]>,
 ) -> std::result::Result<v1::WriteResponse, Failure> {
-    let request = v1::WriteRequest {
-        table: table.to_owned(),
-        packed: batch.bytes().clone(),
-        tablet,
-        ..v1::WriteRequest::default()
+    let rpc = |commit_deadline_ms| async move {
+        let request = v1::WriteRequest {
+            table: table.to_owned(),
+            packed: batch.bytes().clone(),
+            tablet,
+            commit_deadline_ms,
+            token: token.map(|token| Bytes::copy_from_slice(&token)).unwrap_or_default(),
+            ..v1::WriteRequest::default()
+        };
+        target.data().write(target.request(request)).await
     };
-    let mut response = target.data().write(target.request(request)).await?.into_inner();
+    let is_final = |response: &v1::WriteResponse| {
+        let mut errors = response.failures.iter().filter_map(|row| row.error.as_ref());
+        !errors.any(|error| ErrorKind::from_name(&error.kind).is_some_and(leaves_outcome_unknown))
+    };
+    let mut response = target.commit_deadline.send(target.timeout, rpc, is_final).await?;
     target.apply_redirect(response.redirect.take());
     Ok(response)
 }

@@ -20,6 +20,20 @@ async fn client(region: &FakeRegion) -> Client {
 }
 
 #[tokio::test]
+async fn all_attempts_of_an_idempotent_write_share_one_token() {
+    let region = FakeRegion::start("east", 1, &[]);
+    region.state.lock().faults = [Fault::Lost, Fault::None, Fault::Lost].into();
+    let table = client(&region).await.table("t");
+    let put = |timestamp| RowMutation::new("a").put("m", "q", timestamp, "v");
+    table.mutate_row(put(7)).await.unwrap();
+    table.mutate_rows(&[put(7)]).await.unwrap();
+    table.mutate_row(put(SERVER_TIMESTAMP)).await.unwrap();
+    let tokens = region.state.lock().batch_tokens.clone();
+    assert_eq!(tokens.iter().map(Vec::len).collect::<Vec<_>>(), [16, 16, 16, 16, 0]);
+    assert!(tokens[0] == tokens[1] && tokens[1] != tokens[2] && tokens[2] == tokens[3]);
+}
+
+#[tokio::test]
 async fn mutate_rows_partitions_by_tablet_and_retries() {
     let region = FakeRegion::start("east", 2, &["row-2"]);
     let faults = [

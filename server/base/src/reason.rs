@@ -152,6 +152,9 @@ pub enum Reason {
     StreamAborted,
     /// The tablet's write queue is full. Retry after the delay. If it persists, spread writes over more tablets.
     TabletBusy,
+    /// The write reached the tablet's leader after its commit deadline and had no effect. Retry with a new deadline. If
+    /// it persists, the node is overloaded or the network is too slow for the request timeout.
+    WriteExpired,
     /// The node's memory budget for in-flight writes is exhausted. Retry after the delay.
     WritesBusy,
 

@@ -15,6 +15,7 @@ use crate::clock::{Clock, ClockAnchor, SharedClock};
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tidemark_base::limits::{MAX_OFFSET_MS, MAX_SKEW_MS};
 
@@ -80,6 +81,8 @@ pub struct ClockVerdict {
     state: RwLock<State>,
     /// The last reading of each peer, with the monotonic time of its arrival.
     peers: Mutex<BTreeMap<String, (PeerClock, Duration)>>,
+    /// The greatest commit timestamp that a leader on this node has assigned or observed, in milliseconds.
+    commit_ms_max: AtomicU64,
 }
 
 #[derive(Default)]
@@ -97,6 +100,7 @@ impl ClockVerdict {
             wall,
             state: RwLock::default(),
             peers: Mutex::default(),
+            commit_ms_max: AtomicU64::new(0),
         })
     }
 
@@ -129,6 +133,17 @@ impl ClockVerdict {
     /// The physical time of new commit timestamps, in milliseconds since the Unix epoch.
     pub fn commit_ms(&self) -> u64 {
         u64::try_from(self.now_micros(TimeKind::Commit) / 1_000).unwrap_or(0)
+    }
+
+    /// Records how far the hybrid logical clock of a tablet has advanced.
+    pub fn record_commit_ms(&self, commit_ms: u64) {
+        self.commit_ms_max.fetch_max(commit_ms, Ordering::Relaxed);
+    }
+
+    /// The time from which clients compute commit deadlines. A tablet's commit timestamps can be ahead of the physical
+    /// time, for example after rows from a peer with a fast clock, and it would reject deadlines based on that alone.
+    pub fn deadline_clock_ms(&self) -> u64 {
+        self.commit_ms().max(self.commit_ms_max.load(Ordering::Relaxed))
     }
 
     /// The anchor of the current time, if there is one, and the holdback.

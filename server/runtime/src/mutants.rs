@@ -81,6 +81,10 @@ pub enum Mutant {
     BootstrapSkipped,
     /// A write of an older epoch is applied (R20).
     FencedWriterAccepted,
+    /// A write that arrives after its commit deadline is committed (INV-22).
+    ExpiredWriteCommitted,
+    /// A retried batch is written again: its token is not looked up (INV-23).
+    RetriedBatchRewritten,
 }
 
 impl Mutant {

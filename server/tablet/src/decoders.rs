@@ -1,6 +1,7 @@
 //! The registry of this crate's decoders of untrusted bytes (log, disk, peers), which tests/decoders fuzzes. A new
 //! decoder needs a line here (checked by tests/tidy) and an example in `decoders_tests.rs` (checked by tests/decoders).
 
+use crate::apply::batch_tokens::WrittenInterval;
 use crate::apply::idempotency::{self, StoredResponse};
 use crate::apply::state::{ApplyState, TabletState, ack_key};
 use crate::command::Command;
@@ -47,6 +48,7 @@ pub const DECODERS: &[Decoder] = &[
     ("tablet-state", "quarantine entry", |b| Entry::decode(&owned(b)).is_ok()),
     ("tablet-state", "quarantine key", |b| quarantine::parse_key(b).is_ok()),
     ("tablet-state", "token", |b| StoredResponse::decode(&owned(b)).is_ok()),
+    ("tablet-state", "batch token", |b| WrittenInterval::decode(b).is_ok()),
     ("tablet-state", "token key", |b| idempotency::parse_key(b).is_ok()),
     ("tablet-response", "failures", |b| {
         apply_response(b, |body| response::decode_write(body).is_ok())

@@ -1,6 +1,7 @@
 //! Checks that the corpus of tests/decoders holds a current example for each decoder, produced by its encoder.
 
 use super::*;
+use crate::apply::batch_tokens::{KeyInterval, WrittenInterval};
 use crate::apply::idempotency::TokenParams;
 use crate::apply::state::Ack;
 use crate::command::operation::read_modify_write::{RmwChange, RmwRule};
@@ -67,6 +68,7 @@ fn remote() -> RemoteBatch {
         parts: vec![RemotePart {
             first: FIRST,
             offsets: vec![0, 3],
+            token: None,
             batch: batch(),
             seq: 2,
         }],
@@ -143,6 +145,7 @@ fn replication_messages() {
     let written = FeedEntry::Write {
         first: FIRST,
         offsets,
+        token: Some([7; 16]),
         batch: batch(),
     };
     let outcome = RemoteOutcome {
@@ -205,6 +208,11 @@ fn state_records() {
         kind: 2,
         response: Bytes::from_static(b"ok"),
     };
+    let written = WrittenInterval {
+        token: [7; 16],
+        expiry_ms: 4,
+        keys: KeyInterval::of(batch().rows()).unwrap(),
+    };
     let state = |name, bytes: Vec<u8>| example("tablet-state", name, bytes);
     corpus::holds(&[
         state("apply-state", apply_state.encode()),
@@ -214,6 +222,7 @@ fn state_records() {
         state("quarantine-rows", rows.encode()),
         state("quarantine-key", quarantine::key(STREAM, 258)),
         state("token", stored_response.encode()),
+        state("batch-token", written.encode()),
         state("token-key", idempotency::key(&[7; 16])),
     ]);
 }

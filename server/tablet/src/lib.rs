@@ -29,6 +29,8 @@
 //! - INV-20: local commit timestamps increase strictly along the log and exceed every earlier one. The proposer's order
 //!   guarantees it, and `ApplyContext::record_local_commit_ts` checks it.
 //! - INV-21: apply is deterministic. It reads no clock, no setting and nothing that garbage collection changes.
+//! - INV-22: no write commits after its commit deadline (`propose/deadline.rs`).
+//! - INV-23: a retry with a batch token skips the rows that the tablet has applied (`apply/batch_tokens.rs`).
 //!
 //! When you change a format:
 //! - A command: update its grammar, its golden test and docs/internals/formats/commands.md. The nodes of a group may
@@ -71,7 +73,7 @@ pub use peer::status::{PeerQuarantine, ReplicationState};
 pub use read::ReadEnd;
 pub use settings::TabletSettings;
 pub use storage::factory::{EngineFactory, MemoryFactory, RocksFactory};
-pub use tablet::{CheckAndMutate, ReadModifyWrite, Tablet, TabletOptions, WriteOutcome};
+pub use tablet::{CheckAndMutate, ReadModifyWrite, Tablet, TabletOptions, WriteOptions, WriteOutcome};
 // Lower-layer types that appear in the handle's signatures, for callers that do not depend on those crates.
 pub use tidemark_consensus::{Group, GroupStatus, Host, Role};
 pub use tidemark_engine::{CellCursor, Engine, EngineError, FeedRecord, RangeDigest};

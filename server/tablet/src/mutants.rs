@@ -79,7 +79,7 @@ pub(crate) fn deletes_deleted_row(ctx: &mut ApplyContext<'_>, row: &RowRef<'_>) 
 pub(crate) fn feed_remote_part(ctx: &mut ApplyContext<'_>, stream: StreamId, part: &RemotePart) {
     if part.first.region == stream.region {
         let offsets = (!part.offsets.is_empty()).then_some(&part.offsets[..]);
-        ctx.feed_rows(part.first, offsets, &part.batch);
+        ctx.feed_rows(part.first, offsets, None, &part.batch);
     }
 }
 
@@ -136,7 +136,7 @@ fn split_last_row(first: CommitTs, offsets: Option<&[u32]>, batch: &PackedBatch)
     }
     let offset = offsets.map_or(last as u32, |offsets| offsets[last]);
     Some([
-        encode_write(first, offsets, &head.finish()?),
-        encode_write(first, Some(&[offset]), &tail.finish()?),
+        encode_write(first, offsets, None, &head.finish()?),
+        encode_write(first, Some(&[offset]), None, &tail.finish()?),
     ])
 }

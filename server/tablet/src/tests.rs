@@ -1,5 +1,6 @@
 //! Synchronous tests of apply: each feeds a list of log entries to a replica on the in-memory engine.
 
+mod batch_tokens;
 mod dropped;
 mod golden;
 mod limits;

@@ -32,6 +32,7 @@ fn increment(token: u8) -> ReadModifyWrite {
             change: RmwChange::Increment(1),
         }],
         token: [token; 16],
+        commit_deadline_ms: None,
         epoch: 0,
     }
 }
@@ -188,6 +189,7 @@ async fn conditional_writes_are_decided_once() {
         on_match: None,
         on_mismatch: Some(put("lock", SERVER_TIMESTAMP, value)),
         token: [token; 16],
+        commit_deadline_ms: None,
         epoch: 0,
     };
     let attempts = (0..10u8).map(|i| {
@@ -224,6 +226,7 @@ async fn a_lock_stays_exclusive_when_the_clock_steps_back() {
         on_match: Some(put("lock", SERVER_TIMESTAMP, value)),
         on_mismatch: None,
         token: [token; 16],
+        commit_deadline_ms: None,
         epoch: 0,
     };
     let free = || put("lock", SERVER_TIMESTAMP, "free");
@@ -267,6 +270,7 @@ async fn a_conditional_write_too_large_to_replicate_is_rejected() {
         on_match: large.clone(),
         on_mismatch,
         token: [token; 16],
+        commit_deadline_ms: None,
         epoch: 0,
     };
     let rejected = leader.check_and_mutate(check(1, large.clone())).await.unwrap_err();
@@ -365,6 +369,7 @@ async fn an_idle_tablet_closes_timestamps_and_applies_remote_rows() {
                 region: WEST,
             },
             offsets: Vec::new(),
+            token: None,
             batch: put("theirs", 1, "v"),
             seq,
         }],
@@ -443,6 +448,7 @@ async fn remote_range_deletes_are_exempt_from_the_limit() {
     let deletes = RemotePart {
         first: theirs,
         offsets: Vec::new(),
+        token: None,
         batch: range_deletes(600),
         seq: 1,
     };

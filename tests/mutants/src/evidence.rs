@@ -190,7 +190,15 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         | Mutant::CutAsksOnePeer
         | Mutant::DeleteShippedBack
         | Mutant::BootstrapSkipped
-        | Mutant::FencedWriterAccepted => multi_region_tests(mutant),
+        | Mutant::FencedWriterAccepted
+        | Mutant::RetriedBatchRewritten => multi_region_tests(mutant),
+        Mutant::ExpiredWriteCommitted => vec![file(
+            Layer::Groups,
+            TABLET,
+            "deadlines",
+            "no_write_commits_after_its_deadline",
+            &["a write was committed after its deadline"],
+        )],
     }
 }
 
@@ -438,6 +446,10 @@ fn multi_region_tests(mutant: Mutant) -> Vec<Evidence> {
         Mutant::FencedWriterAccepted => (
             "tests::operations::a_write_of_another_epoch_is_fenced",
             &["a writer of an older epoch was let in"],
+        ),
+        Mutant::RetriedBatchRewritten => (
+            "tests::batch_tokens::a_retry_does_not_undo_a_later_write",
+            &["the retry was applied again"],
         ),
         _ => return Vec::new(),
     };

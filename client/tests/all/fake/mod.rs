@@ -91,6 +91,8 @@ pub struct State {
     /// Whether followers return NOT_LEADER instead of forwarding.
     pub reject_forwarding: bool,
     pub tokens: Vec<Vec<u8>>,
+    /// The batch token of every write request.
+    pub batch_tokens: Vec<Vec<u8>>,
     /// Faults for the next read-modify-writes.
     pub token_faults: VecDeque<Fault>,
     /// Whether probes report leaders.
@@ -405,6 +407,7 @@ impl v1::data_server::Data for Node {
         let fault = {
             let mut state = self.state.lock();
             *state.writes.entry(self.at).or_default() += 1;
+            state.batch_tokens.push(request.token.to_vec());
             state.bytes_in_flight += batch.bytes().len();
             state.bytes_peak = state.bytes_peak.max(state.bytes_in_flight);
             state.faults.pop_front().unwrap_or(Fault::None)

@@ -20,7 +20,7 @@
 use crate::batch::BatchRecord;
 use bytes::Bytes;
 use tidemark_base::{BatchBuilder, CommitTs, PackedBatch, Result, RowRange, RowRef, TabletId};
-use tidemark_tablet::{FeedEntry, RemoteBatch, RemotePart, StreamHistory, StreamId, UnreadableRecord};
+use tidemark_tablet::{FeedEntry, RemoteBatch, RemotePart, StreamHistory, StreamId, Token, UnreadableRecord};
 
 /// A decoded feed record.
 #[derive(Clone, Debug)]
@@ -33,6 +33,8 @@ pub enum Decoded {
         first: CommitTs,
         /// Offset of each row's commit timestamp from `first`.
         offsets: Vec<u32>,
+        /// The token of the client's batch.
+        token: Option<Token>,
         /// The rows.
         batch: PackedBatch,
         /// The encoded record, which is quarantined if its rows cannot be routed.
@@ -113,7 +115,12 @@ fn decode_record(record: BatchRecord) -> Decoded {
         return unreadable_record(seq, cause, body);
     }
     match FeedEntry::decode(&body) {
-        Ok(FeedEntry::Write { first, offsets, batch }) => {
+        Ok(FeedEntry::Write {
+            first,
+            offsets,
+            token,
+            batch,
+        }) => {
             let offsets = offsets.unwrap_or_else(|| (0..batch.rows_len() as u32).collect());
             if offsets.len() != batch.rows_len() {
                 return unreadable_record(seq, "commit timestamp count differs from row count".to_owned(), body);
@@ -125,6 +132,7 @@ fn decode_record(record: BatchRecord) -> Decoded {
                 seq,
                 first,
                 offsets,
+                token,
                 batch,
                 body,
             }
@@ -195,9 +203,10 @@ pub fn partition_batch(shipped: ShipBatch, tablets: &[(TabletId, RowRange)]) -> 
                 seq,
                 first,
                 offsets,
+                token,
                 batch,
                 body,
-            } => match partition_write(seq, first, &offsets, &batch, &shipped.range, tablets) {
+            } => match partition_write(seq, first, &offsets, token, &batch, &shipped.range, tablets) {
                 Ok(parts) => {
                     for (at, part) in parts {
                         batches[at].1.parts.push(part);
@@ -239,6 +248,7 @@ fn partition_write(
     seq: u64,
     first: CommitTs,
     offsets: &[u32],
+    token: Option<Token>,
     batch: &PackedBatch,
     range: &RowRange,
     tablets: &[(TabletId, RowRange)],
@@ -254,6 +264,7 @@ fn partition_write(
         let part = RemotePart {
             first,
             offsets: offsets.to_vec(),
+            token,
             batch: batch.clone(),
             seq,
         };
@@ -283,6 +294,7 @@ fn partition_write(
                 RemotePart {
                     first,
                     offsets: kept,
+                    token,
                     batch: share,
                     seq,
                 },

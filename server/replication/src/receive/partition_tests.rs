@@ -75,6 +75,7 @@ fn write(seq: u64, first: u64, offsets: &[u32], rows: &[Row]) -> Decoded {
         seq,
         first: commit_ts(first),
         offsets: offsets.to_vec(),
+        token: None,
         batch: batch(rows),
         body: Bytes::from_static(b"body"),
     }
@@ -199,6 +200,7 @@ fn a_part_too_large_to_re_encode_is_still_applied() {
         seq: 1,
         first: commit_ts(100),
         offsets: vec![0, 1, 2, 3],
+        token: None,
         batch: builder.finish().unwrap(),
         body: Bytes::new(),
     };

@@ -81,6 +81,11 @@ pub fn timestamps(range: Option<&v1::TimestampRange>) -> Result<TimestampRange> 
     Ok(range)
 }
 
+/// Converts a commit deadline, for which 0 means none.
+pub fn commit_deadline(ms: u64) -> Option<u64> {
+    (ms != 0).then_some(ms)
+}
+
 /// Converts an idempotency token of [`limits::TOKEN_BYTES`] bytes. Empty input means no token.
 pub fn token(bytes: &[u8]) -> Result<Option<[u8; limits::TOKEN_BYTES]>> {
     if bytes.is_empty() {
@@ -92,7 +97,7 @@ pub fn token(bytes: &[u8]) -> Result<Option<[u8; limits::TOKEN_BYTES]>> {
             format!("invalid idempotency token length: {} bytes", bytes.len()),
         )
         .action(format!(
-            "send exactly {} random bytes, or omit the token to let the server generate one",
+            "send exactly {} random bytes, or omit the token",
             limits::TOKEN_BYTES
         ))
     })

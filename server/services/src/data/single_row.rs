@@ -4,7 +4,7 @@
 //! a retry through another node is applied only once.
 
 use crate::context::{ServiceContext, TableView};
-use crate::convert::{at_most, filter, mutations, rmw_rule, row_key, token};
+use crate::convert::{at_most, commit_deadline, filter, mutations, rmw_rule, row_key, token};
 use crate::data::partition::RowMap;
 use crate::data::read::FamilyNames;
 use crate::rpc::call::Call;
@@ -48,6 +48,7 @@ pub async fn check_and_mutate(
             on_match: mutations(&request.row, &request.on_match, schema, name)?,
             on_mismatch: mutations(&request.row, &request.on_mismatch, schema, name)?,
             token,
+            commit_deadline_ms: commit_deadline(request.commit_deadline_ms),
             epoch: request.epoch,
         };
         Ok((table.clone(), operation))
@@ -103,6 +104,7 @@ pub async fn read_modify_write(
             row: request.row.clone(),
             rules: rules.collect::<tidemark_base::Result<_>>()?,
             token,
+            commit_deadline_ms: commit_deadline(request.commit_deadline_ms),
             epoch: request.epoch,
         };
         Ok((table.clone(), operation))

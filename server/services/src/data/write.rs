@@ -11,9 +11,10 @@
 //! ```
 
 use crate::context::{ServiceContext, TableView, may_be_stale_view};
+use crate::convert::{commit_deadline, token};
 use crate::data::partition::{Partitioned, SubBatch, partition_packed, partition_rows};
 use crate::rpc::absent_peer::name_peers;
-use crate::rpc::call::Call;
+use crate::rpc::call::{Call, record_leader_time};
 use crate::rpc::errors::{Failure, from_wire, to_wire};
 use crate::rpc::forward::{Forwarding, Idempotency, ReplicaChoice, at_leader, forwarded_request};
 use futures::future::join_all;
@@ -22,7 +23,7 @@ use prost::Message;
 use std::collections::BTreeMap;
 use tidemark_base::{Error, ErrorKind, PackedBatch, Reason, TabletId, limits};
 use tidemark_proto::v1;
-use tidemark_tablet::Tablet;
+use tidemark_tablet::{Tablet, WriteOptions};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
@@ -30,7 +31,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 pub struct Plan {
     table: TableView,
     partitioned: Partitioned,
-    epoch: u32,
+    options: WriteOptions,
 }
 
 impl Plan {
@@ -124,6 +125,11 @@ pub async fn plan(context: &ServiceContext, request: &v1::WriteRequest) -> Resul
             .action("send smaller batches")
             .into());
     }
+    let options = WriteOptions {
+        token: token(&request.token)?,
+        commit_deadline_ms: commit_deadline(request.commit_deadline_ms),
+        epoch: request.epoch,
+    };
     let partition = |table: &TableView| -> Result<Plan, Failure> {
         let partitioned = match &packed {
             Some(batch) => partition_packed(batch.clone(), table)?,
@@ -132,7 +138,7 @@ pub async fn plan(context: &ServiceContext, request: &v1::WriteRequest) -> Resul
         Ok(Plan {
             table: table.clone(),
             partitioned,
-            epoch: request.epoch,
+            options,
         })
     };
     let mut plan = context.with_table(&request.table, partition).await?;
@@ -162,7 +168,7 @@ pub async fn execute(
     let Plan {
         table,
         partitioned,
-        epoch,
+        options,
     } = plan;
     let ordered = slots.is_some();
     let parts = partitioned.tablets.iter().map(|(tablet, sub_batches)| {
@@ -170,12 +176,17 @@ pub async fn execute(
             .as_mut()
             .and_then(|slots| slots.remove(tablet))
             .unwrap_or_default();
+        // INV-23: with a token, a tablet must receive every row between the smallest and the greatest key at once.
+        let is_whole = partitioned.failures.is_empty() && sub_batches.len() == 1;
         let tablet_write = TabletWrite {
             context,
             call,
             table: &table,
             tablet: *tablet,
-            epoch,
+            options: WriteOptions {
+                token: options.token.filter(|_| is_whole),
+                ..options
+            },
             ordered,
         };
         tablet_write.write(sub_batches, slot)
@@ -201,7 +212,7 @@ struct TabletWrite<'a> {
     call: &'a Call,
     table: &'a TableView,
     tablet: TabletId,
-    epoch: u32,
+    options: WriteOptions,
     ordered: bool,
 }
 
@@ -268,7 +279,7 @@ impl TabletWrite<'_> {
             let signal = signal.and_then(|signal| signal.lock().take());
             async move {
                 self.context.admission.check_disk()?;
-                let failures = submit(tablet.clone(), batch, self.epoch, signal).await?.into_iter();
+                let failures = submit(tablet.clone(), batch, self.options, signal).await?.into_iter();
                 Ok(failures
                     .map(|(row, error)| (row, name_peers(self.context, &tablet, error)))
                     .collect())
@@ -280,12 +291,19 @@ impl TabletWrite<'_> {
                 rows: Vec::new(),
                 packed: sub_batch.batch.bytes().clone(),
                 tablet: self.tablet.0,
-                epoch: self.epoch,
+                epoch: self.options.epoch,
+                commit_deadline_ms: self.options.commit_deadline_ms.unwrap_or(0),
+                token: self
+                    .options
+                    .token
+                    .map(|token| token.to_vec().into())
+                    .unwrap_or_default(),
             };
             async move {
                 let response = client
                     .write(forwarded_request(self.context, request, timeout))
-                    .await?
+                    .await
+                    .inspect_err(|status| record_leader_time(self.context, status))?
                     .into_inner();
                 let failures = response.failures.into_iter();
                 let failures = failures.map(|row| (row.index, from_wire(&row.error.unwrap_or_default())));
@@ -301,10 +319,10 @@ impl TabletWrite<'_> {
 async fn submit(
     tablet: Tablet,
     batch: PackedBatch,
-    epoch: u32,
+    options: WriteOptions,
     signal: Option<oneshot::Sender<Submitted>>,
 ) -> tidemark_base::Result<Vec<(u32, Error)>> {
-    let mut write = std::pin::pin!(tablet.write(batch, epoch));
+    let mut write = std::pin::pin!(tablet.write_with(batch, options));
     let first = futures::poll!(write.as_mut());
     if let Some(signal) = signal {
         let _ = signal.send(Ok(()));

@@ -1,11 +1,13 @@
 //! The wrapper around every RPC handler: deadline, tracing span, metrics, cluster check and panic handling.
 
 use crate::context::ServiceContext;
-use crate::rpc::errors::{Failure, deadline_exceeded};
+use crate::rpc::errors::{Failure, deadline_exceeded, from_status};
 use futures::FutureExt;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
+use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_base::{Error, ErrorKind, Reason};
+use tidemark_proto::TIME_HEADER;
 use tidemark_runtime::SharedClock;
 use tokio::sync::mpsc;
 use tonic::metadata::MetadataMap;
@@ -150,7 +152,28 @@ where
     if let Err(failure) = &outcome {
         tracing::debug!(method, error = %failure.error, "request failed");
     }
-    outcome.map(Response::new).map_err(Status::from)
+    let mut outcome = outcome.map(Response::new).map_err(Status::from);
+    let verdict = &context.clock_verdict;
+    // Read the clock before checking it, so that a jump in between is detected.
+    let time_ms = verdict.deadline_clock_ms();
+    if verdict.distrust_reason(MAX_SKEW_MS).is_none() {
+        let headers = outcome
+            .as_mut()
+            .map_or_else(Status::metadata_mut, Response::metadata_mut);
+        headers.insert(TIME_HEADER, time_ms.into());
+    }
+    outcome
+}
+
+/// Adopts the time of a leader that rejected a forwarded write as expired. A request for several tablets has no single
+/// leader to be redirected to, so its retry needs a deadline from this node that all of them accept.
+pub fn record_leader_time(context: &ServiceContext, status: &Status) {
+    let header = status.metadata().get(TIME_HEADER);
+    if let Some(time_ms) = header.and_then(|text| text.to_str().ok()?.parse().ok())
+        && from_status(status).error.reason() == Reason::WriteExpired
+    {
+        context.clock_verdict.record_commit_ms(time_ms);
+    }
 }
 
 /// Spawns the task that produces a response stream. `out` must still be empty and have one spare slot, which is
@@ -245,7 +268,6 @@ fn parse_timeout(text: &str) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rpc::errors::from_status;
     use tidemark_runtime::ManualClock;
 
     /// The client reads only after the task has ended. It must not mistake the buffered messages for the complete

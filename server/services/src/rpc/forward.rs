@@ -233,6 +233,13 @@ where
                 attempts.uncertain |= policy.idempotency == Idempotency::Token;
                 candidates.prefer = leader_of(context, tablet.id);
             }
+            // The deadline was based on this node's time, so the client should retry with the leader's.
+            ErrorKind::Busy if failure.error.reason() == Reason::WriteExpired => {
+                return Err(Failure {
+                    hint: Some(target),
+                    ..failure
+                });
+            }
             _ => return Err(failure),
         }
         tracing::debug!(tablet = %tablet.id, node = %target.node, error = %failure.error, "trying the next node");

@@ -280,6 +280,7 @@ async fn single_row_operations_apply_once_per_token() {
         on_mismatch: vec![put_cell("m", "q", Some(1), "first")],
         token: vec![1; 16].into(),
         epoch: 0,
+        commit_deadline_ms: 0,
     };
     let matched = async |request: &v1::CheckAndMutateRequest| {
         node.data()
@@ -310,6 +311,7 @@ async fn single_row_operations_apply_once_per_token() {
         rules: vec![rule(v1::read_modify_write_rule::Rule::Increment(5))],
         token: vec![2; 16].into(),
         epoch: 0,
+        commit_deadline_ms: 0,
     };
     for _ in 0..2 {
         let row = node

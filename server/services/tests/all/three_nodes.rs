@@ -132,6 +132,7 @@ async fn one_row_is_changed_through_any_node_and_counted_once() {
         }],
         token: vec![token; 16].into(),
         epoch: 0,
+        commit_deadline_ms: 0,
     };
     for (at, node) in world.nodes.iter().enumerate() {
         // Send the same token twice, as after a lost response.
@@ -353,4 +354,33 @@ async fn a_table_created_on_another_node_is_usable_immediately() {
             .all(|node| node.context.catalog.view().tables.len() == 3)
     })
     .await;
+}
+
+/// INV-22 and INV-23 through a node that forwards.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commit_deadlines_and_batch_tokens_reach_the_leader() {
+    let world = World::start(3).await;
+    world.nodes[1].tables().create_table(create("t", &[])).await.unwrap();
+    let leader = world.leader(TABLET).await;
+    let mut data = world.other(TABLET).await.data();
+    let request = |value: &str, token: u8, commit_deadline_ms| v1::WriteRequest {
+        token: vec![token; 16].into(),
+        commit_deadline_ms,
+        ..write("t", vec![put("a", "m", "q", 1, value)])
+    };
+
+    let status = data.write(request("expired", 1, 1)).await.unwrap_err();
+    let failure = from_status(&status);
+    assert_eq!(failure.error.reason(), Reason::WriteExpired);
+    assert_eq!(failure.hint.map(|hint| hint.node), Some(leader.id));
+    let time = status.metadata().get(tidemark_proto::TIME_HEADER).unwrap();
+    let deadline_ms = time.to_str().unwrap().parse::<u64>().unwrap() + 3_600_000;
+
+    for (value, token) in [("first", 1), ("second", 2), ("first", 1)] {
+        let response = data.write(request(value, token, deadline_ms)).await.unwrap();
+        assert!(response.metadata().contains_key(tidemark_proto::TIME_HEADER));
+        assert_eq!(response.into_inner().rows_written, 1);
+    }
+    let rows = data.read(read("t", &["a"])).await.unwrap().into_inner().rows;
+    assert_eq!(rows[0].cells[0].value, "second");
 }

@@ -9,6 +9,7 @@
 //! large. It is never committed in the middle of an entry. Each commit includes the position of its last entry, so
 //! replay after a crash resumes at exactly the right place.
 
+use crate::apply::batch_tokens::{self, KeyInterval, WrittenInterval};
 use crate::apply::idempotency::{self, StoredResponse, Token, TokenParams};
 use crate::apply::state::{KEY_APPLIED, KEY_APPLY_STATE, TabletState, fault};
 use crate::peer::feed::{at_offset, encode_closed_timestamp, encode_write};
@@ -22,7 +23,7 @@ use tidemark_base::{
 };
 use tidemark_consensus::StateMachineFault;
 use tidemark_engine::{Engine, EngineError, WriteBatch};
-use tidemark_runtime::mutant;
+use tidemark_runtime::{hlc_ms, mutant};
 
 /// Batch size at which the batch is committed between two entries.
 const BATCH_BYTES_MAX: usize = 4 << 20;
@@ -107,12 +108,18 @@ impl<'a> ApplyContext<'a> {
 
     /// Appends locally written rows to the feed, if the table has peers (R13, R14). INV-41: remote rows are never
     /// appended.
-    pub(crate) fn feed_rows(&mut self, first: CommitTs, offsets: Option<&[u32]>, batch: &PackedBatch) {
+    pub(crate) fn feed_rows(
+        &mut self,
+        first: CommitTs,
+        offsets: Option<&[u32]>,
+        token: Option<Token>,
+        batch: &PackedBatch,
+    ) {
         if !self.state.has_peers() {
             return;
         }
         mutant!(RowCutInTheMiddle => if mutants::feed_split_row(self, first, offsets, batch) { return; });
-        let seq = self.append_feed(&encode_write(first, offsets, batch));
+        let seq = self.append_feed(&encode_write(first, offsets, token, batch));
         self.state.apply_state.last_rows_seq = seq;
     }
 
@@ -218,6 +225,31 @@ impl<'a> ApplyContext<'a> {
             .tokens
             .insert(token_params.token, order, token_params.expiry_ms);
         self.evict_tokens(now_ms, token_params.tokens_max as usize);
+    }
+
+    /// Records that the tablet holds all rows of a token's batch between the smallest and the greatest key of `batch`,
+    /// which was committed at `first`. A backlog from a peer is too old to be retried, and is not recorded.
+    pub(crate) fn store_batch_token(&mut self, token: Token, first: CommitTs, batch: &PackedBatch) {
+        let expiry_ms = first.ms().saturating_add(batch_tokens::RETENTION_MS);
+        if expiry_ms <= hlc_ms(self.state.apply_state.hlc_max) {
+            return;
+        }
+        let Some(keys) = KeyInterval::of(batch.rows()) else {
+            return;
+        };
+        let written = WrittenInterval { token, expiry_ms, keys };
+        if let Some(order) = self.state.batch_tokens.order_for(&written) {
+            self.batch.put_state(&batch_tokens::key(order), &written.encode());
+            self.state.batch_tokens.insert(order, written);
+        }
+    }
+
+    /// Evicts batch tokens by log time and size. Only commands that are proposed anyway call this, so that an idle
+    /// tablet stays idle.
+    pub(crate) fn evict_batch_tokens(&mut self) {
+        for order in self.state.batch_tokens.evict(hlc_ms(self.state.apply_state.hlc_max)) {
+            self.batch.delete_state(&batch_tokens::key(order));
+        }
     }
 
     /// Evicts expired tokens, and the oldest tokens beyond `tokens_max`.

@@ -1,5 +1,6 @@
 //! The apply path: the deterministic state machine that every replica runs on committed Raft entries.
 
+pub(crate) mod batch_tokens;
 pub(crate) mod context;
 pub(crate) mod disk_full;
 pub(crate) mod idempotency;

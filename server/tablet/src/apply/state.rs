@@ -5,6 +5,7 @@
 //!
 //! ```text
 //! 'a'                  applied position and membership, as encoded by the consensus layer
+//! 'b' …                batch tokens (batch_tokens.rs)
 //! 'c' | stream id(10)  stream cursor (peer/cursor.rs)
 //! 'd'                  the quarantine key at which draining resumes
 //! 'k' | region u16 be  ack := 0x01 | seq u64 | hlc u64 | quarantined rows u64 | complete_hlc u64
@@ -15,6 +16,7 @@
 //! 't' …                idempotency tokens (idempotency.rs)
 //! ```
 
+use crate::apply::batch_tokens::{self, BatchTokens, WrittenInterval};
 use crate::apply::idempotency::{self, StoredResponse, TokenIndex};
 use crate::command::codec::{expect_end, get_commit_ts, put_commit_ts};
 use crate::peer::cursor::{Cursor, StreamId, StreamState};
@@ -170,6 +172,7 @@ pub(crate) struct TabletState {
     pub(crate) cursors: BTreeMap<StreamId, Cursor>,
     pub(crate) pins: Pins,
     pub(crate) tokens: TokenIndex,
+    pub(crate) batch_tokens: BatchTokens,
     pub(crate) drain_from: Option<Bytes>,
 }
 
@@ -185,6 +188,7 @@ impl TabletState {
             cursors: BTreeMap::new(),
             pins: Pins::default(),
             tokens: TokenIndex::default(),
+            batch_tokens: BatchTokens::default(),
             drain_from: engine.state(KEY_DRAIN).map_err(fault)?,
         };
         if let Some(bytes) = engine.state(KEY_APPLIED).map_err(fault)? {
@@ -217,6 +221,12 @@ impl TabletState {
             let (stream, seq) = quarantine::parse_key(key)?;
             self.pins
                 .put(stream, seq, &quarantine::Entry::decode(value)?, value.len());
+            Ok(())
+        })?;
+        for_each(engine, batch_tokens::PREFIX, PAGE, |key, value| {
+            let order = Reader::new(&key[batch_tokens::PREFIX.len()..]).array()?;
+            self.batch_tokens
+                .insert(u64::from_be_bytes(order), WrittenInterval::decode(value)?);
             Ok(())
         })?;
         for_each(engine, idempotency::PREFIX, PAGE_OF_ROWS, |key, value| {

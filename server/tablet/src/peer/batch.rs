@@ -3,7 +3,7 @@
 //! ```text
 //! remote batch := 0x01 | stream id | link u64 | range | first_seq u64 | last_seq u64 | closed_hlc u64
 //!                 | history (peer/history.rs) | parts varint, n x part | unreadable varint, n x unreadable
-//! part         := seq u64 | first commit_ts(14) | offsets varint n (0 = identity), n varints | batch slice
+//! part         := seq u64 | first commit_ts(14) | offsets varint n (0 = identity), n varints | token | batch slice
 //! unreadable   := seq u64 | cause slice | stored u8 (0, 1) | [bytes slice]      0: another tablet stores the bytes
 //! outcome      := 0x01 | contiguous_seq u64 | complete_hlc u64 | rows_applied u64 | rows_quarantined u64
 //!                 | duplicate u8
@@ -15,8 +15,10 @@
 //! `link` is the local schema's ID of the link under which the receiver accepted the message. The link may be replaced
 //! before the batch is applied, so apply checks it again (INV-42).
 
+use crate::apply::idempotency::Token;
 use crate::command::codec::{
-    expect_end, get_batch, get_commit_ts, get_range, get_text, put_commit_ts, put_range, share, truncate,
+    expect_end, get_batch, get_commit_ts, get_range, get_text, get_token, put_commit_ts, put_range, put_token, share,
+    truncate,
 };
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::{at_offset, get_offset_list};
@@ -58,6 +60,8 @@ pub struct RemotePart {
     pub first: CommitTs,
     /// Offset of each row's hlc from `first`, one per row; empty = 0, 1, 2, ….
     pub offsets: Vec<u32>,
+    /// The batch token of the feed record.
+    pub token: Option<Token>,
     /// The rows, as they were written.
     pub batch: PackedBatch,
     /// The sequence number of the feed record.
@@ -130,6 +134,7 @@ impl RemoteBatch {
             put_commit_ts(&mut out, part.first);
             put_varint(&mut out, part.offsets.len() as u64);
             part.offsets.iter().for_each(|o| put_varint(&mut out, u64::from(*o)));
+            put_token(&mut out, part.token);
             put_slice(&mut out, part.batch.bytes());
         }
         put_varint(&mut out, self.unreadable.len() as u64);
@@ -208,6 +213,7 @@ fn get_part(whole: &Bytes, r: &mut Reader<'_>) -> Result<RemotePart, Malformed> 
     let first = get_commit_ts(r)?;
     let count = r.length(limits::BATCH_ROWS_MAX, "too many offsets")?;
     let offsets = get_offset_list(r, count)?;
+    let token = get_token(r)?;
     let batch = get_batch(whole, r)?;
     if !offsets.is_empty() && offsets.len() != batch.rows_len() {
         return Err(Malformed("not one offset per row"));
@@ -218,6 +224,7 @@ fn get_part(whole: &Bytes, r: &mut Reader<'_>) -> Result<RemotePart, Malformed> 
     Ok(RemotePart {
         first,
         offsets,
+        token,
         batch,
         seq,
     })
@@ -291,6 +298,7 @@ mod tests {
                     region: RegionId(2),
                 },
                 offsets: vec![4],
+                token: Some([0xAB; 16]),
                 batch: builder.finish().unwrap(),
                 seq: 2,
             }],
@@ -312,7 +320,8 @@ mod tests {
         golden.extend_from_slice(&[0, 0x10, 3, 0x20, 0x14, 0x0c]);
         golden.push(1);
         golden.extend_from_slice(&2u64.to_le_bytes());
-        golden.extend_from_slice(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x40, 0, 2, 1, 4]);
+        golden.extend_from_slice(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x40, 0, 2, 1, 4, 1]);
+        golden.extend_from_slice(&[0xAB; 16]);
         golden.push(u8::try_from(batch.parts[0].batch.bytes().len()).unwrap());
         golden.extend_from_slice(batch.parts[0].batch.bytes());
         golden.push(1);

@@ -1,8 +1,9 @@
 //! Feed records (R13): the change log that a tablet ships to peer regions, in Raft log order.
 //!
 //! ```text
-//! feed record := 0x01 | first commit_ts(14) | flags u8 (bit 0: offsets) | [offsets] | batch slice    local rows
+//! feed record := 0x01 | first commit_ts(14) | flags u8 | [offsets] | [token(16)] | batch slice     local rows
 //!              | 0x02 | commit_ts(14)                                                          closed timestamp
+//! flags       := bit 0: offsets, bit 1: batch token (apply/batch_tokens.rs)
 //! offsets     := varint n = rows of the batch, then n varints: row i has the commit_ts first with hlc + offset
 //! ```
 //! Without offsets, row `i` has offset `i`. The batch is the client's packed batch, byte for byte. A closed timestamp
@@ -11,6 +12,7 @@
 //!
 //! A record may be prefixed with its clock lead (`clock_lead.rs`).
 
+use crate::apply::idempotency::Token;
 use crate::clock_lead;
 use crate::command::codec::{expect_end, get_batch, get_commit_ts, put_commit_ts};
 use bytes::Bytes;
@@ -20,6 +22,7 @@ use tidemark_base::{CommitTs, PackedBatch, limits};
 const KIND_WRITE: u8 = 1;
 const KIND_CLOSED_TIMESTAMP: u8 = 2;
 const FLAG_OFFSETS: u8 = 1;
+const FLAG_TOKEN: u8 = 2;
 
 /// A feed record, decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,6 +33,8 @@ pub enum FeedEntry {
         first: CommitTs,
         /// Offset of each row's hlc from `first`; `None` = 0, 1, 2, ….
         offsets: Option<Vec<u32>>,
+        /// The token of the client's batch, if the record has all its rows between its smallest and greatest key.
+        token: Option<Token>,
         /// The rows.
         batch: PackedBatch,
     },
@@ -44,7 +49,12 @@ impl FeedEntry {
     /// Encodes the record in the format given in the module documentation.
     pub fn encode(&self) -> Bytes {
         match self {
-            FeedEntry::Write { first, offsets, batch } => encode_write(*first, offsets.as_deref(), batch).into(),
+            FeedEntry::Write {
+                first,
+                offsets,
+                token,
+                batch,
+            } => encode_write(*first, offsets.as_deref(), *token, batch).into(),
             FeedEntry::ClosedTimestamp { commit_ts } => encode_closed_timestamp(*commit_ts).into(),
         }
     }
@@ -55,12 +65,22 @@ impl FeedEntry {
         let entry = match r.u8()? {
             KIND_WRITE => {
                 let first = get_commit_ts(&mut r)?;
-                let offsets = get_offsets(&mut r)?;
+                let flags = r.u8()?;
+                if flags & !(FLAG_OFFSETS | FLAG_TOKEN) != 0 {
+                    return Err(Malformed("unknown feed flags"));
+                }
+                let offsets = (flags & FLAG_OFFSETS != 0).then(|| get_offsets(&mut r)).transpose()?;
+                let token = (flags & FLAG_TOKEN != 0).then(|| r.array()).transpose()?;
                 let batch = get_batch(bytes, &mut r)?;
                 if offsets.as_ref().is_some_and(|o| o.len() != batch.rows_len()) {
                     return Err(Malformed("not one offset per row"));
                 }
-                FeedEntry::Write { first, offsets, batch }
+                FeedEntry::Write {
+                    first,
+                    offsets,
+                    token,
+                    batch,
+                }
             }
             KIND_CLOSED_TIMESTAMP => FeedEntry::ClosedTimestamp {
                 commit_ts: get_commit_ts(&mut r)?,
@@ -80,7 +100,9 @@ impl FeedEntry {
     pub fn last_commit_ts(&self) -> CommitTs {
         match self {
             FeedEntry::ClosedTimestamp { commit_ts } => *commit_ts,
-            FeedEntry::Write { first, offsets, batch } => {
+            FeedEntry::Write {
+                first, offsets, batch, ..
+            } => {
                 let identity = batch.rows_len() as u64 - 1;
                 let last = offsets
                     .as_ref()
@@ -91,15 +113,21 @@ impl FeedEntry {
     }
 }
 
-pub(crate) fn encode_write(first: CommitTs, offsets: Option<&[u32]>, batch: &PackedBatch) -> Vec<u8> {
-    let mut out = Vec::with_capacity(32 + batch.bytes().len());
+pub(crate) fn encode_write(
+    first: CommitTs,
+    offsets: Option<&[u32]>,
+    token: Option<Token>,
+    batch: &PackedBatch,
+) -> Vec<u8> {
+    let mut out = Vec::with_capacity(48 + batch.bytes().len());
     out.push(KIND_WRITE);
     put_commit_ts(&mut out, first);
-    out.push(if offsets.is_some() { FLAG_OFFSETS } else { 0 });
+    out.push(offsets.map_or(0, |_| FLAG_OFFSETS) | token.map_or(0, |_| FLAG_TOKEN));
     if let Some(offsets) = offsets {
         put_varint(&mut out, offsets.len() as u64);
         offsets.iter().for_each(|o| put_varint(&mut out, u64::from(*o)));
     }
+    out.extend(token.iter().flatten());
     put_slice(&mut out, batch.bytes());
     out
 }
@@ -118,15 +146,9 @@ pub(crate) fn at_offset(first: CommitTs, offset: u64) -> CommitTs {
     }
 }
 
-fn get_offsets(r: &mut Reader<'_>) -> Result<Option<Vec<u32>>, Malformed> {
-    match r.u8()? {
-        0 => Ok(None),
-        FLAG_OFFSETS => {
-            let count = r.length(limits::BATCH_ROWS_MAX, "too many offsets")?;
-            get_offset_list(r, count).map(Some)
-        }
-        _ => Err(Malformed("unknown feed flags")),
-    }
+fn get_offsets(r: &mut Reader<'_>) -> Result<Vec<u32>, Malformed> {
+    let count = r.length(limits::BATCH_ROWS_MAX, "too many offsets")?;
+    get_offset_list(r, count)
 }
 
 /// Reads `count` offsets. Each takes at least one byte, so the input length bounds the allocation.
@@ -185,9 +207,11 @@ mod tests {
         let entry = FeedEntry::Write {
             first: commit_ts(0x0102),
             offsets: Some(vec![0, 3]),
+            token: Some([0xAB; 16]),
             batch: batch.clone(),
         };
-        let mut golden = vec![1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0, 7, 1, 2, 0, 3];
+        let mut golden = vec![1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0, 7, 3, 2, 0, 3];
+        golden.extend_from_slice(&[0xAB; 16]);
         golden.push(u8::try_from(batch.bytes().len()).unwrap());
         golden.extend_from_slice(batch.bytes());
         assert_eq!(entry.encode(), golden);
@@ -200,6 +224,7 @@ mod tests {
         let entry = FeedEntry::Write {
             first: commit_ts(10),
             offsets: None,
+            token: None,
             batch: batch(3),
         };
         assert_eq!(entry.last_commit_ts(), commit_ts(12));
@@ -207,7 +232,7 @@ mod tests {
 
     #[test]
     fn offsets_must_fit_the_rows() {
-        let bytes = encode_write(commit_ts(1), Some(&[0]), &batch(2));
+        let bytes = encode_write(commit_ts(1), Some(&[0]), None, &batch(2));
         assert!(FeedEntry::decode(&bytes.into()).is_err());
     }
 
@@ -219,7 +244,7 @@ mod tests {
 
         #[test]
         fn a_flipped_byte_is_noticed_or_harmless(at in 0usize..200, xor in 1u8..) {
-            let entry = FeedEntry::Write { first: commit_ts(9), offsets: None, batch: batch(4) };
+            let entry = FeedEntry::Write { first: commit_ts(9), offsets: None, token: None, batch: batch(4) };
             let mut bytes = entry.encode().to_vec();
             let at = at % bytes.len();
             bytes[at] ^= xor;

@@ -1,5 +1,6 @@
 //! Proposals: the requests that the tablet handle queues for the proposer, with the channels for their results.
 
+use crate::apply::idempotency::Token;
 use crate::command::operation::check_and_mutate::CheckAndMutateCommand;
 use crate::command::operation::read_modify_write::ReadModifyWriteCommand;
 use crate::command::response::Failures;
@@ -18,15 +19,22 @@ pub(crate) struct Request {
     pub(crate) permit: Permit,
 }
 
+/// A client batch that waits for its commit timestamps.
+pub(crate) struct QueuedWrite {
+    /// Already normalised, unless it needs server-assigned timestamps.
+    pub(crate) batch: PackedBatch,
+    pub(crate) token: Option<Token>,
+    pub(crate) commit_deadline_ms: Option<u64>,
+}
+
 /// An operation for the proposer, with the channel for its result.
 pub(crate) enum Proposal {
-    /// A client batch, already normalised unless it needs server-assigned timestamps. The result is the first row's
-    /// commit timestamp and the rows that apply rejected.
-    Write(PackedBatch, Responder<(CommitTs, Failures)>),
-    /// The proposer fills in the commit timestamp, the cell timestamps and the token expiry.
-    CheckAndMutate(Box<CheckAndMutateCommand>, Responder<Bytes>),
-    /// The proposer fills in the commit timestamp, the cell timestamp and the token expiry.
-    ReadModifyWrite(Box<ReadModifyWriteCommand>, Responder<Bytes>),
+    /// The result is the first row's commit timestamp and the rows that apply rejected.
+    Write(QueuedWrite, Responder<(CommitTs, Failures)>),
+    /// With its commit deadline. The proposer fills in the commit timestamp, the cell timestamps and the token expiry.
+    CheckAndMutate(Box<CheckAndMutateCommand>, Option<u64>, Responder<Bytes>),
+    /// With its commit deadline. The proposer fills in the commit timestamp, the cell timestamp and the token expiry.
+    ReadModifyWrite(Box<ReadModifyWriteCommand>, Option<u64>, Responder<Bytes>),
     /// An encoded remote batch and the greatest hlc in it.
     Remote(Bytes, u64, Responder<Bytes>),
     /// A schema from the catalog, and whether adding a peer requires an empty tablet.
@@ -41,8 +49,8 @@ pub(crate) enum Proposal {
 pub(crate) fn reject(request: Request, error: Error) {
     match request.proposal {
         Proposal::Write(_, responder) => reply(responder, Err(error)),
-        Proposal::CheckAndMutate(_, responder)
-        | Proposal::ReadModifyWrite(_, responder)
+        Proposal::CheckAndMutate(_, _, responder)
+        | Proposal::ReadModifyWrite(_, _, responder)
         | Proposal::Remote(_, _, responder)
         | Proposal::SetSchema(_, _, responder)
         | Proposal::ClosedTimestamp(responder)

@@ -18,9 +18,11 @@
 
 use crate::command::operation::check_and_mutate::CheckAndMutateCommand;
 use crate::command::operation::read_modify_write::ReadModifyWriteCommand;
+use crate::command::operation::write::ClientBatch;
 use crate::command::operation::{check_and_mutate, closed_timestamp, read_modify_write, remote, set_schema, write};
 use crate::command::response::{self, Failures};
-use crate::propose::proposal::{Proposal, Request, Responder, reject, reply};
+use crate::propose::deadline::commit_ts_by;
+use crate::propose::proposal::{Proposal, QueuedWrite, Request, Responder, reject, reply};
 use crate::propose::timestamps::TimestampAllocator;
 use crate::shared::Shared;
 use crate::{clock_lead, error, mutants};
@@ -29,9 +31,9 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tidemark_base::{CommitTs, Error, ErrorKind, PackedBatch, Reason, Result, TableSchema};
+use tidemark_base::{CommitTs, Error, ErrorKind, Reason, Result, TableSchema};
 use tidemark_consensus::{Group, GroupStatus, LogStore, Pending, ProposeError, Role};
-use tidemark_runtime::{CancellationToken, Permit, TimeKind, mutant};
+use tidemark_runtime::{CancellationToken, Permit, TimeKind, hlc_ms, mutant};
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Maximum number of queued requests. Their total size is limited separately.
@@ -188,27 +190,18 @@ impl Proposer {
     async fn propose(&mut self, term: u64, request: Request) {
         let Request { proposal, permit } = request;
         match proposal {
-            Proposal::Write(batch, responder) => self.propose_writes(term, batch, responder, permit).await,
-            Proposal::CheckAndMutate(command, responder) => match self.encode_check_and_mutate(*command) {
-                Ok(command) => {
-                    self.submit_and_reply(term, command, true, responder, Some(permit))
-                        .await
-                }
-                Err(error) => {
-                    drop(permit);
-                    reply(responder, Err(error));
-                }
-            },
-            Proposal::ReadModifyWrite(command, responder) => match self.encode_read_modify_write(*command) {
-                Ok(command) => {
-                    self.submit_and_reply(term, command, true, responder, Some(permit))
-                        .await
-                }
-                Err(error) => {
-                    drop(permit);
-                    reply(responder, Err(error));
-                }
-            },
+            Proposal::Write(write, responder) => self.propose_writes(term, write, responder, permit).await,
+            // The caller has given up, so committing the write could only surprise it.
+            Proposal::CheckAndMutate(.., responder) | Proposal::ReadModifyWrite(.., responder)
+                if responder.is_closed() => {}
+            Proposal::CheckAndMutate(command, deadline_ms, responder) => {
+                let command = self.encode_check_and_mutate(*command, deadline_ms);
+                self.propose_conditional(term, command, responder, permit).await;
+            }
+            Proposal::ReadModifyWrite(command, deadline_ms, responder) => {
+                let command = self.encode_read_modify_write(*command, deadline_ms);
+                self.propose_conditional(term, command, responder, permit).await;
+            }
             Proposal::Remote(batch, greatest_hlc, responder) => {
                 let greatest_hlc = mutant!(HlcNotMerged => 0, else greatest_hlc);
                 if let Err(error) = self.timestamps.observe_remote(greatest_hlc) {
@@ -230,24 +223,43 @@ impl Proposer {
         }
     }
 
+    async fn propose_conditional(
+        &mut self,
+        term: u64,
+        command: Result<Bytes>,
+        responder: Responder<Bytes>,
+        permit: Permit,
+    ) {
+        match command {
+            Ok(command) => {
+                self.submit_and_reply(term, command, true, responder, Some(permit))
+                    .await
+            }
+            Err(error) => {
+                drop(permit);
+                reply(responder, Err(error));
+            }
+        }
+    }
+
     /// Group commit: coalesces this write and those queued behind it into one entry, up to `proposal_bytes_max`.
     async fn propose_writes(
         &mut self,
         term: u64,
-        batch: PackedBatch,
+        write: QueuedWrite,
         responder: Responder<(CommitTs, Failures)>,
         permit: Permit,
     ) {
-        let mut bytes = batch.bytes().len();
-        let mut writes = vec![(batch, responder, permit)];
+        let mut bytes = write.batch.bytes().len();
+        let mut writes = vec![(write, responder, permit)];
         while bytes < self.shared.settings.proposal_bytes_max {
             match self.queue.try_recv() {
                 Ok(Request {
-                    proposal: Proposal::Write(batch, responder),
+                    proposal: Proposal::Write(write, responder),
                     permit,
-                }) if bytes + batch.bytes().len() <= self.shared.settings.proposal_bytes_max => {
-                    bytes += batch.bytes().len();
-                    writes.push((batch, responder, permit));
+                }) if bytes + write.batch.bytes().len() <= self.shared.settings.proposal_bytes_max => {
+                    bytes += write.batch.bytes().len();
+                    writes.push((write, responder, permit));
                 }
                 Ok(other) => {
                     self.deferred = Some(other);
@@ -259,20 +271,22 @@ impl Proposer {
         let mut batches = Vec::with_capacity(writes.len());
         let mut responders = Vec::with_capacity(writes.len());
         let mut bytes = 0;
-        for (batch, responder, permit) in writes {
-            let batch = self.timestamps.with_timestamps(batch);
-            match batch.and_then(|batch| Ok((self.timestamps.commit_ts(batch.rows_len())?, batch))) {
-                Ok((first, batch)) => {
+        for (write, responder, permit) in writes {
+            if responder.is_closed() {
+                continue;
+            }
+            match self.assign_timestamps(write) {
+                Ok(assigned) => {
                     // Assigning timestamps re-encodes a batch, which can make it many times larger. Coalescing by the
                     // original sizes alone could produce an entry too large for a Raft message.
-                    bytes += batch.bytes().len();
+                    bytes += assigned.batch.bytes().len();
                     if bytes > self.shared.settings.proposal_bytes_max {
-                        bytes = batch.bytes().len();
+                        bytes = assigned.batch.bytes().len();
                         let full = (std::mem::take(&mut batches), std::mem::take(&mut responders));
                         self.submit_writes(term, full.0, full.1).await;
                     }
-                    batches.push((first, batch));
-                    responders.push((first, responder, permit));
+                    responders.push((assigned.first, responder, permit));
+                    batches.push(assigned);
                 }
                 Err(error) => reply(responder, Err(error)),
             }
@@ -280,34 +294,51 @@ impl Proposer {
         self.submit_writes(term, batches, responders).await;
     }
 
-    async fn submit_writes(
-        &mut self,
-        term: u64,
-        batches: Vec<(CommitTs, PackedBatch)>,
-        responders: Vec<ProposedWrite>,
-    ) {
+    fn assign_timestamps(&mut self, write: QueuedWrite) -> Result<ClientBatch> {
+        let batch = self.timestamps.with_timestamps(write.batch)?;
+        Ok(ClientBatch {
+            first: commit_ts_by(
+                write.commit_deadline_ms,
+                batch.rows_len(),
+                &mut self.timestamps,
+                &self.shared,
+            )?,
+            token: write.token,
+            batch,
+        })
+    }
+
+    async fn submit_writes(&mut self, term: u64, batches: Vec<ClientBatch>, responders: Vec<ProposedWrite>) {
         if !batches.is_empty() {
             let done = move |outcome: Result<Bytes>| reply_to_writes(responders, outcome);
-            self.submit(term, write::encode(&batches), true, done).await;
+            self.submit(term, write::encode_batches(&batches), true, done).await;
         }
     }
 
-    fn encode_check_and_mutate(&mut self, mut command: CheckAndMutateCommand) -> Result<Bytes> {
+    fn encode_check_and_mutate(
+        &mut self,
+        mut command: CheckAndMutateCommand,
+        deadline_ms: Option<u64>,
+    ) -> Result<Bytes> {
         for batch in [&mut command.on_match, &mut command.on_mismatch] {
             *batch = batch
                 .take()
                 .map(|batch| self.timestamps.with_timestamps(batch))
                 .transpose()?;
         }
-        command.commit_ts = self.timestamps.commit_ts(1)?;
+        command.commit_ts = commit_ts_by(deadline_ms, 1, &mut self.timestamps, &self.shared)?;
         command.token_params.expiry_ms = self.expiry_ms(command.commit_ts);
         command.now_micros = self.shared.clock.now_micros();
         check_conditional_size(check_and_mutate::encode(&command))
     }
 
-    fn encode_read_modify_write(&mut self, mut command: ReadModifyWriteCommand) -> Result<Bytes> {
+    fn encode_read_modify_write(
+        &mut self,
+        mut command: ReadModifyWriteCommand,
+        deadline_ms: Option<u64>,
+    ) -> Result<Bytes> {
         command.now_micros = self.timestamps.next_timestamp()?;
-        command.commit_ts = self.timestamps.commit_ts(1)?;
+        command.commit_ts = commit_ts_by(deadline_ms, 1, &mut self.timestamps, &self.shared)?;
         command.token_params.expiry_ms = self.expiry_ms(command.commit_ts);
         check_conditional_size(read_modify_write::encode(&command))
     }
@@ -392,6 +423,9 @@ impl Proposer {
         has_commit_ts: bool,
         done: impl FnOnce(Result<Bytes>) + Send + 'static,
     ) {
+        self.shared
+            .clock_verdict
+            .record_commit_ms(hlc_ms(self.timestamps.last_hlc()));
         let early = mutant!(AckBeforeQuorum => mutants::early_write_response(&command), else None);
         let lead_ms = if has_commit_ts { self.timestamps.lead_ms() } else { 0 };
         let command = clock_lead::prefix(lead_ms, command);

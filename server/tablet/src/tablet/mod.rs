@@ -7,7 +7,7 @@ mod reads;
 mod replication;
 mod writes;
 
-pub use writes::{CheckAndMutate, ReadModifyWrite, WriteOutcome};
+pub use writes::{CheckAndMutate, ReadModifyWrite, WriteOptions, WriteOutcome};
 
 use crate::apply::machine::TabletStateMachine;
 use crate::descriptor::TabletDescriptor;
@@ -258,7 +258,8 @@ impl Tablet {
             })
     }
 
-    /// Waits for a proposal's result, up to the write timeout. The proposal proceeds even if the caller stops waiting.
+    /// Waits for a proposal's result, up to the write timeout. If the caller stops waiting, a write that is still
+    /// queued is dropped; everything else proceeds.
     async fn wait<T>(&self, outcome: oneshot::Receiver<Result<T>>) -> Result<T> {
         let timeout = Duration::from_millis(self.inner.shared.settings.write_timeout_ms);
         match tokio::time::timeout(timeout, outcome).await {

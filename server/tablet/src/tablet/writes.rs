@@ -7,7 +7,7 @@ use crate::command::operation::check_and_mutate::CheckAndMutateCommand;
 use crate::command::operation::read_modify_write::{ReadModifyWriteCommand, RmwChange, RmwRule};
 use crate::command::response::{self, OwnedCell};
 use crate::error;
-use crate::propose::proposal::Proposal;
+use crate::propose::proposal::{Proposal, QueuedWrite};
 use crate::propose::validate::{Validated, Validator};
 use bytes::Bytes;
 use std::time::Duration;
@@ -15,6 +15,17 @@ use tidemark_base::{CommitTs, Error, PackedBatch, ReadFilter, Reason, Result};
 use tidemark_consensus::Role;
 use tidemark_runtime::TimeKind;
 use tokio::sync::oneshot;
+
+/// The parameters of [`Tablet::write_with`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct WriteOptions {
+    /// The batch token. Rows that the tablet already holds under it succeed without being written again (INV-23).
+    pub token: Option<Token>,
+    /// The latest commit timestamp that the write may get, in milliseconds since the Unix epoch (INV-22).
+    pub commit_deadline_ms: Option<u64>,
+    /// The writer's epoch (R20). Reserved for single-writer tables; always 0.
+    pub epoch: u32,
+}
 
 /// The result of [`Tablet::write`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +51,8 @@ pub struct CheckAndMutate {
     pub on_mismatch: Option<PackedBatch>,
     /// Chosen by the client; the operation takes effect once per token.
     pub token: Token,
+    /// The latest commit timestamp that the write may get, in milliseconds since the Unix epoch (INV-22).
+    pub commit_deadline_ms: Option<u64>,
     /// The writer's epoch (R20). Reserved for single-writer tables; always 0.
     pub epoch: u32,
 }
@@ -53,20 +66,31 @@ pub struct ReadModifyWrite {
     pub rules: Vec<RmwRule>,
     /// Chosen by the client; the operation takes effect once per token.
     pub token: Token,
+    /// The latest commit timestamp that the write may get, in milliseconds since the Unix epoch (INV-22).
+    pub commit_deadline_ms: Option<u64>,
     /// The writer's epoch (R20). Reserved for single-writer tables; always 0.
     pub epoch: u32,
 }
 
 impl Tablet {
+    /// Like [`Tablet::write_with`], without a token or a commit deadline.
+    pub async fn write(&self, batch: PackedBatch, epoch: u32) -> Result<WriteOutcome> {
+        let options = WriteOptions {
+            epoch,
+            ..WriteOptions::default()
+        };
+        self.write_with(batch, options).await
+    }
+
     /// Writes a batch on the leader: validates and normalises it (R5), assigns commit timestamps (R2), and waits for
-    /// commit and apply. `epoch` is reserved for single-writer tables and always 0.
+    /// commit and apply.
     ///
     /// Invalid rows fail individually. If the whole call fails with `NOT_LEADER`, `BUSY` or `UNAVAILABLE`, it had no
     /// effect. After `UNKNOWN_OUTCOME`, it may have.
-    pub async fn write(&self, batch: PackedBatch, epoch: u32) -> Result<WriteOutcome> {
+    pub async fn write_with(&self, batch: PackedBatch, options: WriteOptions) -> Result<WriteOutcome> {
         let shared = &self.inner.shared;
         let validator = self.validator()?;
-        validator.check_epoch(epoch)?;
+        validator.check_epoch(options.epoch)?;
         self.check_feed_limit()?;
         let rows = batch.rows_len();
         let Validated {
@@ -82,7 +106,13 @@ impl Tablet {
             });
         };
         let (responder, outcome) = oneshot::channel();
-        self.enqueue(batch.bytes().len(), Proposal::Write(batch, responder))?;
+        let write = QueuedWrite {
+            batch,
+            // INV-23: the token's interval would cover the invalid rows.
+            token: options.token.filter(|_| failures.is_empty()),
+            commit_deadline_ms: options.commit_deadline_ms,
+        };
+        self.enqueue(write.batch.bytes().len(), Proposal::Write(write, responder))?;
         let (first, rejected) = self.wait(outcome).await?;
         let original = |row: u32| kept.as_ref().map_or(row, |kept| kept[row as usize]);
         failures.extend(rejected.into_iter().map(|(row, error)| (original(row), error)));
@@ -119,7 +149,7 @@ impl Tablet {
         let mut predicate = Vec::new();
         command.predicate.encode(&mut predicate);
         let bytes = bytes + predicate.len();
-        let proposal = |responder| Proposal::CheckAndMutate(Box::new(command), responder);
+        let proposal = |responder| Proposal::CheckAndMutate(Box::new(command), op.commit_deadline_ms, responder);
         let body = self.propose_and_wait(bytes, proposal).await?;
         Ok(body.first().is_some_and(|matched| *matched != 0))
     }
@@ -144,7 +174,7 @@ impl Tablet {
             row: op.row,
             rules: op.rules,
         };
-        let proposal = |responder| Proposal::ReadModifyWrite(Box::new(command), responder);
+        let proposal = |responder| Proposal::ReadModifyWrite(Box::new(command), op.commit_deadline_ms, responder);
         let body = self.propose_and_wait(bytes, proposal).await?;
         response::decode_cells(&body).map_err(response::decode_error)
     }

@@ -52,11 +52,27 @@ fn token_params_bytes() -> Vec<u8> {
 
 #[test]
 fn write_has_the_documented_bytes() {
-    let golden = [&[1, 1][..], &FIRST_BYTES, &slice(batch().bytes())].concat();
-    let Command::Write(decoded) = check(write::encode(&[(FIRST, batch())]), &golden) else {
+    let rows = slice(batch().bytes());
+    let golden = [
+        &[1, 2][..],
+        &FIRST_BYTES,
+        &[0],
+        &rows,
+        &FIRST_BYTES,
+        &[1],
+        &[0xAB; 16],
+        &rows,
+    ]
+    .concat();
+    let batches = [None, Some([0xAB; 16])].map(|token| write::ClientBatch {
+        first: FIRST,
+        token,
+        batch: batch(),
+    });
+    let Command::Write(decoded) = check(write::encode_batches(&batches), &golden) else {
         panic!("wrong command kind");
     };
-    assert_eq!(decoded.batches, [(FIRST, batch())]);
+    assert_eq!(decoded.batches, batches);
 }
 
 #[test]

@@ -43,6 +43,7 @@ fn a_write_gives_each_row_its_commit_ts_and_feeds_the_clients_bytes() {
     let expected = [(commit_ts(1), batch), (commit_ts(2), other)].map(|(first, batch)| FeedEntry::Write {
         first,
         offsets: None,
+        token: None,
         batch,
     });
     assert_eq!(feed_of(&replica), expected);
@@ -92,7 +93,12 @@ fn rows_of_an_unknown_family_fail_alone_and_keep_the_others_commit_timestamps() 
     let failures = replica.write(1, puts(&[("a", "f", "1"), ("b", "gone", "2"), ("c", "f", "3")]));
     assert_eq!(failures.len(), 1);
     assert_eq!((failures[0].0, failures[0].1.reason()), (1, Reason::FamilyNotFound));
-    let [FeedEntry::Write { first, offsets, batch }] = &feed_of(&replica)[..] else {
+    let [
+        FeedEntry::Write {
+            first, offsets, batch, ..
+        },
+    ] = &feed_of(&replica)[..]
+    else {
         panic!("one record");
     };
     assert_eq!(

@@ -146,6 +146,7 @@ fn delivery(first_seq: u64, last_seq: u64, batch: PackedBatch, step: u64) -> Rem
                 ..commit_ts(step)
             },
             offsets: Vec::new(),
+            token: None,
             batch,
             seq: last_seq,
         }],

@@ -50,6 +50,7 @@ fn duplicates_and_gaps_move_only_what_they_should() {
         RemotePart {
             first: remote_ts(1),
             offsets: vec![2],
+            token: None,
             batch: puts(&[("a", "f", "1")]),
             seq: 1,
         },

@@ -31,6 +31,7 @@ pub fn message(seq: u64, batch: PackedBatch) -> RemoteBatch {
         parts: vec![RemotePart {
             first: remote_ts(seq),
             offsets: Vec::new(),
+            token: None,
             batch,
             seq,
         }],

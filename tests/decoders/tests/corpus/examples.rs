@@ -178,6 +178,7 @@ fn remote_batch() -> Vec<u8> {
         seq: 2,
         first: commit_ts(0x40),
         offsets: vec![1, 4],
+        token: None,
         batch: batch(),
     };
     let batch = RemoteBatch {

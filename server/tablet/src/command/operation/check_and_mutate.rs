@@ -138,7 +138,7 @@ fn decide(
     for row in batch.rows() {
         ctx.put_local_row(&row, command.commit_ts);
     }
-    ctx.feed_rows(command.commit_ts, None, batch);
+    ctx.feed_rows(command.commit_ts, None, None, batch);
     Ok(Ok(matched))
 }
 

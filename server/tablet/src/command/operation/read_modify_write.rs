@@ -261,7 +261,7 @@ fn write(command: &ReadModifyWriteCommand, cells: &[OwnedCell], ctx: &mut ApplyC
         for row in batch.rows() {
             ctx.put_local_row(&row, command.commit_ts);
         }
-        ctx.feed_rows(command.commit_ts, None, &batch);
+        ctx.feed_rows(command.commit_ts, None, None, &batch);
     }
     Ok(())
 }

@@ -102,6 +102,7 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         ctx.state.pins.put(stream, seq, &entry, value.len());
         ctx.batch().put_state(&quarantine::key(stream, seq), &value);
     }
+    ctx.evict_batch_tokens();
     cursor.rows_applied += rows;
     ctx.batch().put_state(&cursor_key(stream), &cursor.encode());
     let outcome = outcome(ctx, stream, &cursor, rows, false);
@@ -199,6 +200,10 @@ fn apply_part(ctx: &mut ApplyContext<'_>, schema: &TableSchema, part: &RemotePar
         if all_known || unknown_family(schema, &row).is_none() {
             rows += u64::from(ctx.put_remote_row(&row, part.commit_ts(index)));
         }
+    }
+    // INV-23: a quarantined row is not visible, so a retry must write it.
+    if let Some(token) = part.token.filter(|_| rows == part.batch.rows_len() as u64) {
+        ctx.store_batch_token(token, part.first, &part.batch);
     }
     rows
 }

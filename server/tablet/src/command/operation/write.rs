@@ -1,13 +1,16 @@
 //! The write command: one or more client batches in a single Raft entry (group commit).
 //!
 //! ```text
-//! write := 0x01 | batches varint (1..), n x (first commit_ts(14) | batch slice)
+//! write := 0x01 | batches varint (1..), n x (first commit_ts(14) | token | batch slice)
 //! ```
 //! Each batch is the client's encoding, unchanged. Row `i` has the batch's first commit timestamp with `hlc + i`. A row
-//! that is invalid under the schema at apply time fails individually; the rest of its batch is written.
+//! that is invalid under the schema at apply time fails individually; the rest of its batch is written. A row that
+//! the tablet already holds under the batch's token succeeds without being written (`apply/batch_tokens.rs`).
 
+use crate::apply::batch_tokens::KeyInterval;
 use crate::apply::context::ApplyContext;
-use crate::command::codec::{get_batch, get_commit_ts, put_commit_ts};
+use crate::apply::idempotency::Token;
+use crate::command::codec::{get_batch, get_commit_ts, get_token, put_commit_ts, put_token};
 use crate::command::response::{self, Failures};
 use crate::error::{epoch_fenced, family_not_found};
 use crate::peer::feed::at_offset;
@@ -23,16 +26,37 @@ pub(crate) const KIND: u8 = 1;
 /// The decoded command.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Write {
-    pub(crate) batches: Vec<(CommitTs, PackedBatch)>,
+    pub(crate) batches: Vec<ClientBatch>,
 }
 
+/// One client's batch in the command.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct ClientBatch {
+    /// The commit timestamp of the first row.
+    pub(crate) first: CommitTs,
+    pub(crate) token: Option<Token>,
+    pub(crate) batch: PackedBatch,
+}
+
+/// Encodes batches that have no tokens.
+#[cfg(test)]
 pub(crate) fn encode(batches: &[(CommitTs, PackedBatch)]) -> Bytes {
-    let payload: usize = batches.iter().map(|(_, b)| b.bytes().len() + 20).sum();
+    let plain = |(first, batch)| ClientBatch {
+        first,
+        token: None,
+        batch,
+    };
+    encode_batches(&batches.iter().cloned().map(plain).collect::<Vec<_>>())
+}
+
+pub(crate) fn encode_batches(batches: &[ClientBatch]) -> Bytes {
+    let payload: usize = batches.iter().map(|b| b.batch.bytes().len() + 36).sum();
     let mut out = Vec::with_capacity(payload + 8);
     out.push(KIND);
     put_varint(&mut out, batches.len() as u64);
-    for (first, batch) in batches {
+    for ClientBatch { first, token, batch } in batches {
         put_commit_ts(&mut out, *first);
+        put_token(&mut out, *token);
         put_slice(&mut out, batch.bytes());
     }
     out.into()
@@ -42,25 +66,27 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Write, Malform
     let mut batches = Vec::new();
     for _ in 0..r.length(whole.len(), "too many batches")? {
         let first = get_commit_ts(r)?;
+        let token = get_token(r)?;
         let batch = get_batch(whole, r)?;
         if batch.has_server_timestamps() {
             return Err(Malformed("a row has an unassigned timestamp"));
         }
-        batches.push((first, batch));
+        batches.push(ClientBatch { first, token, batch });
     }
     Ok(Write { batches })
 }
 
 pub(crate) fn apply(command: Write, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
     let mut results = Vec::with_capacity(command.batches.len());
-    for (first, batch) in &command.batches {
+    for ClientBatch { first, token, batch } in &command.batches {
         ctx.record_local_commit_ts(*first, batch.rows_len())?;
-        results.push(write_batch(ctx, *first, batch));
+        results.push(write_batch(ctx, *first, *token, batch));
     }
+    ctx.evict_batch_tokens();
     Ok(response::ok(&response::encode_write(&results)))
 }
 
-fn write_batch(ctx: &mut ApplyContext<'_>, first: CommitTs, batch: &PackedBatch) -> Failures {
+fn write_batch(ctx: &mut ApplyContext<'_>, first: CommitTs, token: Option<Token>, batch: &PackedBatch) -> Failures {
     let all = |error: Error| (0..batch.rows_len() as u32).map(|row| (row, error.clone())).collect();
     let schema = match ctx.schema() {
         Ok(schema) => schema,
@@ -71,14 +97,35 @@ fn write_batch(ctx: &mut ApplyContext<'_>, first: CommitTs, batch: &PackedBatch)
         return all(epoch_fenced(first.epoch, schema.epoch));
     }
     let failures = rejected_rows(&schema, batch);
-    let mut next_failure = failures.iter().map(|(row, _)| *row).peekable();
+    let mut omitted = token.map_or(Vec::new(), |token| repeated_rows(ctx, token, batch));
+    omitted.extend(failures.iter().map(|(row, _)| *row));
+    omitted.sort_unstable();
+    omitted.dedup();
+    let mut next_omitted = omitted.iter().copied().peekable();
     for (index, row) in batch.rows().enumerate() {
-        if next_failure.next_if_eq(&(index as u32)).is_none() {
+        if next_omitted.next_if_eq(&(index as u32)).is_none() {
             ctx.put_local_row(&row, at_offset(first, index as u64));
         }
     }
-    feed(ctx, first, batch, &failures);
+    // INV-23: the interval would cover the rejected rows, and their retry would be acknowledged without effect.
+    let token = token.filter(|_| failures.is_empty());
+    if let Some(token) = token {
+        ctx.store_batch_token(token, first, batch);
+    }
+    feed(ctx, first, token, batch, &omitted);
     failures
+}
+
+/// The rows that the tablet already holds from an earlier attempt, here or in a peer region.
+fn repeated_rows(ctx: &ApplyContext<'_>, token: Token, batch: &PackedBatch) -> Vec<u32> {
+    mutant!(RetriedBatchRewritten => return Vec::new());
+    let written: Vec<&KeyInterval> = ctx.state.batch_tokens.intervals(token).collect();
+    if written.is_empty() {
+        return Vec::new();
+    }
+    let rows = (0..).zip(batch.rows());
+    let repeated = rows.filter(|(_, row)| written.iter().any(|keys| keys.contains(row)));
+    repeated.map(|(index, _)| index).collect()
 }
 
 /// The rows that refer to a family that is not live. Usually the batch's dictionary shows that there are none.
@@ -93,19 +140,22 @@ fn rejected_rows(schema: &TableSchema, batch: &PackedBatch) -> Failures {
         .collect()
 }
 
-/// Appends one feed record for the written rows. It holds the client's bytes unless a row was rejected.
-fn feed(ctx: &mut ApplyContext<'_>, first: CommitTs, batch: &PackedBatch, failures: &Failures) {
-    if failures.is_empty() {
-        return ctx.feed_rows(first, None, batch);
+/// Appends one feed record for the written rows. It holds the client's bytes unless rows were `omitted` (ascending).
+fn feed(ctx: &mut ApplyContext<'_>, first: CommitTs, token: Option<Token>, batch: &PackedBatch, omitted: &[u32]) {
+    if omitted.is_empty() {
+        return ctx.feed_rows(first, None, token, batch);
     }
-    let written = |index: usize| failures.binary_search_by_key(&(index as u32), |(row, _)| *row).is_err();
+    let written = |index: usize| omitted.binary_search(&(index as u32)).is_err();
+    let Some(rest) = batch.subset(written) else {
+        // The commit timestamps are consumed even though no row was written; a closed timestamp reports that to peers.
+        return ctx.feed_closed_timestamp(at_offset(first, batch.rows_len() as u64 - 1));
+    };
     let offsets: Vec<u32> = (0..batch.rows_len())
         .filter(|i| written(*i))
         .map(|i| i as u32)
         .collect();
-    match batch.subset(written) {
-        Some(rest) => ctx.feed_rows(first, Some(&offsets), &rest),
-        // The commit timestamps are consumed even though no row was written; a closed timestamp reports that to peers.
-        None => ctx.feed_closed_timestamp(at_offset(first, batch.rows_len() as u64 - 1)),
-    }
+    // INV-23: a peer derives the interval from the record, and may not have an omitted row that lies within it.
+    let is_contiguous = |keys: KeyInterval| batch.rows().filter(|row| keys.contains(row)).count() == rest.rows_len();
+    let token = token.filter(|_| KeyInterval::of(rest.rows()).is_some_and(is_contiguous));
+    ctx.feed_rows(first, Some(&offsets), token, &rest);
 }

@@ -1,0 +1,117 @@
+//! INV-23: a retry with a batch token writes exactly the rows that the tablet does not hold yet.
+
+use super::remote_support::*;
+use super::support::*;
+use crate::apply::batch_tokens::{PREFIX, RETENTION_MS};
+use crate::command::operation::write::{self, ClientBatch};
+use crate::command::response::{self, Failures};
+use crate::peer::feed::FeedEntry;
+use tidemark_base::PackedBatch;
+use tidemark_engine::Engine;
+
+/// One put of `value` for each one-letter row.
+fn rows(keys: &str, value: &str) -> PackedBatch {
+    let rows: Vec<_> = (0..keys.len()).map(|at| (&keys[at..=at], "f", value)).collect();
+    puts(&rows)
+}
+
+fn attempt(replica: &mut Replica, step: u64, n: u8, batch: PackedBatch) -> Failures {
+    let batch = ClientBatch {
+        first: commit_ts(step),
+        token: Some(token(n)),
+        batch,
+    };
+    let body = replica.apply(write::encode_batches(&[batch])).unwrap();
+    response::decode_write(&body).unwrap().remove(0)
+}
+
+fn receive(replica: &mut Replica, seq: u64, n: u8, batch: PackedBatch) {
+    let mut message = message(seq, batch);
+    message.parts[0].token = Some(token(n));
+    deliver_batch(replica, &message).unwrap();
+}
+
+/// The values of all rows, in key order.
+fn values(replica: &Replica) -> String {
+    String::from_utf8(replica.view().into_iter().flat_map(|cell| cell.4).collect()).unwrap()
+}
+
+fn last_record(replica: &Replica) -> FeedEntry {
+    FeedEntry::decode(&replica.content().feed.last().unwrap().1).unwrap()
+}
+
+fn stored(replica: &Replica) -> usize {
+    replica.engine.state_scan(PREFIX, b"", usize::MAX).unwrap().len()
+}
+
+#[test]
+fn a_retry_does_not_undo_a_later_write() {
+    let mut replica = Replica::with(&[], &["f"]);
+    attempt(&mut replica, 1, 1, rows("ba", "1"));
+    attempt(&mut replica, 2, 2, rows("a", "2"));
+    replica.engine.flush().unwrap();
+    let before = replica.state.clone();
+    replica.crash();
+    assert_eq!(replica.state, before);
+    assert_eq!(attempt(&mut replica, 3, 1, rows("ba", "1")), []);
+    assert_eq!(values(&replica), "21", "the retry was applied again");
+    assert_eq!(stored(&replica), 2);
+}
+
+#[test]
+fn a_retry_writes_only_the_rows_that_have_not_arrived_from_the_peer() {
+    let mut replica = Replica::with(&[REMOTE], &["f"]);
+    receive(&mut replica, 1, 1, rows("ab", "1"));
+    receive(&mut replica, 2, 1, rows("e", "1"));
+    replica.write(3, rows("be", "2"));
+    assert_eq!(attempt(&mut replica, 4, 1, rows("abcde", "1")), []);
+    assert_eq!(values(&replica), "12112");
+    let FeedEntry::Write {
+        offsets, token: fed, ..
+    } = last_record(&replica)
+    else {
+        panic!("the written rows are not in the feed");
+    };
+    assert_eq!((offsets, fed), (Some(vec![2, 3]), Some(token(1))));
+    attempt(&mut replica, 5, 1, rows("abcde", "1"));
+    assert!(matches!(last_record(&replica), FeedEntry::ClosedTimestamp { .. }));
+}
+
+/// A third region could otherwise acknowledge row `b` without having received it.
+#[test]
+fn a_feed_record_with_a_gap_in_its_interval_has_no_token() {
+    let mut replica = Replica::with(&[REMOTE], &["f"]);
+    receive(&mut replica, 1, 1, rows("b", "1"));
+    attempt(&mut replica, 2, 1, rows("abc", "1"));
+    assert!(matches!(last_record(&replica), FeedEntry::Write { token: None, .. }));
+}
+
+#[test]
+fn a_rejected_or_quarantined_row_is_written_by_the_retry() {
+    let batch = || puts(&[("a", "f", "1"), ("b", "g", "1"), ("c", "f", "1")]);
+    for from_peer in [false, true] {
+        let mut replica = Replica::with(&[REMOTE], &["f"]);
+        if from_peer {
+            receive(&mut replica, 1, 1, batch());
+        } else {
+            assert_eq!(attempt(&mut replica, 1, 1, batch()).len(), 1);
+            assert!(matches!(last_record(&replica), FeedEntry::Write { token: None, .. }));
+        }
+        assert_eq!(stored(&replica), 0);
+        replica.set_schema(schema(2, &[REMOTE], &["f", "g"]));
+        assert_eq!(attempt(&mut replica, 2, 1, batch()), []);
+        assert_eq!(values(&replica), "111");
+    }
+}
+
+#[test]
+fn intervals_expire_by_log_time() {
+    let mut replica = Replica::with(&[REMOTE], &["f"]);
+    attempt(&mut replica, 1, 1, rows("a", "1"));
+    replica.close(RETENTION_MS);
+    assert_eq!(stored(&replica), 1);
+    replica.close(RETENTION_MS + 1);
+    assert_eq!(stored(&replica), 0);
+    receive(&mut replica, 1, 2, rows("b", "1"));
+    assert_eq!(stored(&replica), 0, "a backlog must not displace recent tokens");
+}

@@ -1,0 +1,57 @@
+//! INV-22: a write that is delayed past its commit deadline has no effect.
+// Tests fail by panicking.
+#![allow(clippy::unwrap_used)]
+
+mod support;
+
+use bytes::Bytes;
+use std::time::Duration;
+use support::*;
+use tidemark_base::{ErrorKind, ReadFilter, Reason};
+use tidemark_tablet::{CheckAndMutate, ReadModifyWrite, RmwChange, RmwRule, WriteOptions};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_write_commits_after_its_deadline() {
+    let mut cluster = Cluster::start_stable(1, schema(1, EAST, &[])).await;
+    let leader = cluster.leader().await;
+    let deadline_ms = cluster.clock_verdict.deadline_clock_ms() + 500;
+    let options = WriteOptions {
+        commit_deadline_ms: Some(deadline_ms),
+        ..WriteOptions::default()
+    };
+    cluster.clock.advance(Duration::from_millis(500));
+    let written = leader.write_with(put("a", 1, "in time"), options).await.unwrap();
+    assert_eq!(written.first_commit_ts.unwrap().ms(), deadline_ms);
+
+    cluster.clock.advance(Duration::from_millis(1));
+    let check = CheckAndMutate {
+        row: Bytes::from_static(b"a"),
+        predicate: ReadFilter::default(),
+        on_match: Some(put("a", 1, "late")),
+        on_mismatch: None,
+        token: [1; 16],
+        commit_deadline_ms: Some(deadline_ms),
+        epoch: 0,
+    };
+    let append = ReadModifyWrite {
+        row: Bytes::from_static(b"a"),
+        rules: vec![RmwRule {
+            family: family(),
+            qualifier: Bytes::from_static(b"q"),
+            change: RmwChange::Append(Bytes::from_static(b"late")),
+        }],
+        token: [2; 16],
+        commit_deadline_ms: Some(deadline_ms),
+        epoch: 0,
+    };
+    for outcome in [
+        leader.write_with(put("a", 1, "late"), options).await.map(drop),
+        leader.check_and_mutate(check).await.map(drop),
+        leader.read_modify_write(append).await.map(drop),
+    ] {
+        let error = outcome.expect_err("a write was committed after its deadline");
+        assert_eq!((error.kind(), error.reason()), (ErrorKind::Busy, Reason::WriteExpired));
+    }
+    assert_eq!(leader.replication_state().rows_applied, 1);
+    cluster.stop().await;
+}
