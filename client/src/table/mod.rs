@@ -108,6 +108,9 @@ impl Table {
 
     /// Applies a mutation atomically, and returns once a quorum has it on disk.
     ///
+    /// After a lost response, the client waits for the attempt's commit deadline (normally 500 ms after it was sent)
+    /// before it retries or returns, so that the attempt cannot overwrite a later write.
+    ///
     /// # Errors
     ///
     /// Returns [`ErrorKind::UnknownOutcome`] if a response was lost, and either the mutation is not
