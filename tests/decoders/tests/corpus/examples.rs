@@ -158,7 +158,14 @@ fn feed_entry() -> Vec<u8> {
     let offsets = Some(vec![0, 3]);
     let batch = batch();
     let first = commit_ts(0x0102);
-    FeedEntry::Write { first, offsets, batch }.encode().to_vec()
+    let token = Some([7; 16]);
+    let entry = FeedEntry::Write {
+        first,
+        offsets,
+        token,
+        batch,
+    };
+    entry.encode().to_vec()
 }
 
 fn ship_batch() -> Vec<u8> {

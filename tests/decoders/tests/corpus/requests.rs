@@ -180,6 +180,7 @@ fn changes_that_read() {
         on_mismatch: mutations(),
         token: vec![7; 16].into(),
         epoch: 1,
+        commit_deadline_ms: 0,
     };
     let rules = [Rule::Append("xy".into()), Rule::Increment(-1)];
     let rules = rules.map(|rule| v1::ReadModifyWriteRule {
@@ -193,6 +194,7 @@ fn changes_that_read() {
         rules: rules.into(),
         token: vec![7; 16].into(),
         epoch: 1,
+        commit_deadline_ms: 0,
     };
     corpus::holds(&[
         example("data-request", "check-and-mutate", &check),
