@@ -437,8 +437,8 @@ pub enum Reason {
     ShipBatchCorrupt,
     /// A batch of shipped feed records exceeds the receiver's limit. Lower `ship_bytes_max` in the sending region.
     ShipBatchTooLarge,
-    /// The peer did not acknowledge a shipped batch in time. The shipper retries. If it persists, check the peer and
-    /// the network.
+    /// The transfer of a shipped batch stalled, or the peer did not respond to it. The shipper retries. If it persists,
+    /// check the peer and the network.
     ShipTimeout,
     /// Too many out-of-order batches are waiting for an earlier one. The shipper retries.
     StreamWindow,

@@ -109,7 +109,7 @@ impl Layers {
             address: identity.address.clone(),
             catalog: catalog.clone(),
             tablets: router.clone(),
-            peers: RegionClients::new(identity.clone(), shared.dialer.clone()),
+            peers: RegionClients::new(identity.clone(), shared.dialer.clone(), shared.clock.clone()),
             clock: commit_clock,
             rng_source: shared.rng_source.fork(),
             tasks: shared.tasks.clone(),

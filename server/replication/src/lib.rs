@@ -23,6 +23,7 @@
 //! | [`receive`] | the receiving side: validation, partitioning by tablet, apply |
 //! | [`link`] | enabling, disabling, pausing and resuming links; moves, rollbacks and the mesh |
 //! | [`status`] | lag, RPO, causes and metrics |
+//! | [`memory`] | memory budgets for batches, on both sides |
 //! | [`settings`] | limits and timeouts |
 //!
 //! Replication cannot loop (R14): the tablet appends only locally written entries to its feed. The counters of shipped
@@ -33,6 +34,7 @@
 
 pub mod batch;
 pub mod link;
+pub mod memory;
 mod mutants;
 pub mod protocol;
 pub mod receive;

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tidemark_base::schema::{Compression, Layout, LimitsHistory};
 use tidemark_base::{FamilyId, RegionId, Result, RowRange, TableId, TableSchema, TabletId};
 use tidemark_catalog::{CatalogView, PeerRecord, RolledBack};
@@ -228,7 +229,9 @@ pub trait PeerLink: Send + Sync {
     /// Disables replication of a table on the peer's side.
     async fn release_table(&self, request: ReleaseTable) -> Result<()>;
     /// Delivers a batch and returns once the peer has committed all of it. Batches may arrive in any order.
-    async fn ship(&self, ship: Ship) -> Result<Shipped>;
+    ///
+    /// Fails with `SHIP_TIMEOUT` if the peer makes no progress for `timeout`. A slow transfer does not time out.
+    async fn ship(&self, ship: Ship, timeout: Duration) -> Result<Shipped>;
 }
 
 /// Creates and caches a [`PeerLink`] per peer. A link tries the peer's addresses and keeps one that works.

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Result, RowRange};
 use tidemark_catalog::{Catalog, LinkChange};
-use tidemark_runtime::{CancellationToken, Metrics, RngSource, SharedClock, Tasks};
+use tidemark_runtime::{CancellationToken, Metrics, Permit, RngSource, SharedClock, Tasks};
 use tidemark_tablet::{StreamId, StreamState, Tablet};
 
 /// How long `status` waits for a missing stream before reporting it as blocked. During a leader transfer a tablet
@@ -232,8 +232,21 @@ impl Replicator {
     /// ORIGIN_ROLLED_BACK, TARGET_ROLLED_BACK), BUSY, UNAVAILABLE (QUARANTINE_FULL,
     /// STREAM_WINDOW, NO_LEADER), INVALID_ARGUMENT (SHIP_BATCH_CORRUPT, SHIP_BATCH_TOO_LARGE).
     pub async fn on_ship(&self, ship: Ship) -> Result<Shipped> {
+        let memory = self.admit_ship(&ship)?;
+        self.on_admitted_ship(ship, memory).await
+    }
+
+    /// The first half of [`Replicator::on_ship`], for a message whose records have not arrived yet: validates the
+    /// header and reserves memory.
+    pub fn admit_ship(&self, header: &Ship) -> Result<Permit> {
         self.check_home()?;
-        self.inner.receiver.on_ship(ship).await
+        self.inner.receiver.admit(header)
+    }
+
+    /// The second half of [`Replicator::on_ship`]: applies the complete message.
+    pub async fn on_admitted_ship(&self, ship: Ship, memory: Permit) -> Result<Shipped> {
+        self.check_home()?;
+        self.inner.receiver.on_ship(ship, memory).await
     }
 
     /// Enables replication of a table with a peer, in both regions. Idempotent.

@@ -15,11 +15,11 @@ pub const SHIP_BATCH_BYTES_MAX: usize = (2 << 20) + limits::BATCH_BYTES_MAX + (1
 /// Maximum memory of one batch being read: `ship_bytes_max` of records or one larger record, plus headers.
 pub const SHIP_BATCH_MEMORY_BYTES_MAX: usize = BODY_BYTES_MAX + (2 << 20);
 
-/// Batches never shrink below this size. 4 KiB within the 15 s timeout needs about 2 kbit/s per stream.
-pub(crate) const SHIP_BYTES_MIN: usize = 4 << 10;
+/// Memory that each table may use beyond a shared budget: a batch of maximum size, and a few ordinary ones in flight.
+pub const TABLE_RESERVE_BYTES: usize = SHIP_BATCH_MEMORY_BYTES_MAX + (4 << 20);
 
-/// Upper limit of the response timeout. A record of maximum size (16 MiB) then needs 1.2 Mbit/s.
-pub(crate) const SHIP_TIMEOUT_MS_MAX: u64 = 120_000;
+/// Batches never shrink below this size.
+pub(crate) const SHIP_BYTES_MIN: usize = 4 << 10;
 
 /// Replication settings. The defaults suit a WAN latency of tens of milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,15 +31,15 @@ pub struct ReplicationSettings {
     pub ship_window: usize,
     /// Delay after a partial batch before the next is read, so that small writes are grouped; 0 to 1,000 ms.
     pub ship_linger_ms: u64,
-    /// Response timeout, after which a message is retried; 1,000 to 120,000 ms. A message larger than the stream's
-    /// current batch size gets proportionally more time, up to the maximum.
+    /// A message is retried if the peer neither acknowledges more of it nor responds for this long; 1,000 to
+    /// 120,000 ms. The transfer as a whole may take any time.
     pub ship_timeout_ms: u64,
     /// Memory budget for the uncompressed batches of all this node's streams to one peer; at least 32 MiB. The next
     /// record's size is unknown, so a stream reserves the maximum batch size (about 18 MiB) before reading and then
-    /// releases the excess.
+    /// releases the excess. Each table also has [`TABLE_RESERVE_BYTES`] of its own.
     pub inflight_bytes_max: usize,
-    /// Memory budget for the batches that this node is decoding and applying; at least 32 MiB. Beyond it the origin
-    /// gets BUSY.
+    /// Memory budget for the batches that this node is receiving and applying; at least 32 MiB. Beyond it and the
+    /// table's [`TABLE_RESERVE_BYTES`], the origin gets BUSY.
     pub receive_memory_bytes_max: usize,
     /// Initial retry delay, which doubles up to `retry_delay_max_ms` and is jittered; 1 to 10,000 ms.
     pub retry_delay_ms: u64,
@@ -85,7 +85,7 @@ impl ReplicationSettings {
         self.ship_bytes_max = self.ship_bytes_max.clamp(SHIP_BYTES_MIN, 2 << 20);
         self.ship_window = self.ship_window.clamp(1, 32);
         self.ship_linger_ms = self.ship_linger_ms.min(1_000);
-        self.ship_timeout_ms = self.ship_timeout_ms.clamp(1_000, SHIP_TIMEOUT_MS_MAX);
+        self.ship_timeout_ms = self.ship_timeout_ms.clamp(1_000, 120_000);
         self.inflight_bytes_max = self.inflight_bytes_max.max(32 << 20);
         self.receive_memory_bytes_max = self.receive_memory_bytes_max.max(32 << 20);
         self.retry_delay_ms = self.retry_delay_ms.clamp(1, 10_000);
@@ -108,7 +108,12 @@ impl ReplicationSettings {
         Duration::from_millis(self.ack_interval_ms)
     }
 
-    /// A response within this time counts as fast: twice the in-flight data would still meet the timeout.
+    /// [`ReplicationSettings::ship_timeout_ms`] as a duration.
+    pub(crate) fn ship_timeout(&self) -> Duration {
+        Duration::from_millis(self.ship_timeout_ms)
+    }
+
+    /// A response within this time counts as fast.
     pub(crate) fn fast_response_threshold(&self) -> Duration {
         Duration::from_millis(self.ship_timeout_ms / 4)
     }

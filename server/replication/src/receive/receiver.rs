@@ -3,6 +3,7 @@
 //! ```text
 //! Ship -> registered peer, enabled link, same table IDs?    else FAILED_PRECONDITION (INV-42)
 //!      -> memory budget available?                          else BUSY with a retry delay
+//!      -> the records arrive; the checks above need only the header, so a rejection wastes no bandwidth
 //!      -> decompress (bounded), decode, verify checksums
 //!      -> commit timestamps within the clock offset?        else clock_quarantine; nothing is applied (R8)
 //!      -> partition -> each tablet's leader, concurrently, waiting out leader changes
@@ -13,6 +14,7 @@
 
 use crate::batch::{corrupt, decode_batch, decompress};
 use crate::link::rollback::check_not_rolled_back;
+use crate::memory::BatchMemory;
 use crate::protocol::{RegionIdentity, Ship, Shipped, TabletAccess};
 use crate::receive::partition::{ShipBatch, decode_records, partition_batch};
 use crate::settings::ReplicationSettings;
@@ -28,7 +30,7 @@ use tidemark_base::limits::MAX_OFFSET_MS;
 use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result, RowRange, TableId, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, LinkRecord, LinkState, TableRecord};
 use tidemark_runtime::mutant;
-use tidemark_runtime::{ByteBudget, Permit, SharedClock};
+use tidemark_runtime::{Permit, SharedClock};
 use tidemark_tablet::{RemoteBatch, RemoteOutcome, StreamId};
 
 /// Minimum charge of a message against the memory budget, which therefore also limits concurrency.
@@ -68,7 +70,7 @@ pub(crate) struct Receiver {
     tablets: Arc<dyn TabletAccess>,
     clock: SharedClock,
     metrics: Arc<ReplicationMetrics>,
-    memory: ByteBudget,
+    memory: BatchMemory,
     reported: Mutex<BTreeMap<LinkKey, BTreeMap<u64, ReportedLag>>>,
 }
 
@@ -85,17 +87,22 @@ impl Receiver {
             tablets,
             clock,
             metrics,
-            memory: ByteBudget::new(settings.receive_memory_bytes_max),
+            memory: BatchMemory::new(settings.receive_memory_bytes_max),
             reported: Mutex::default(),
         }
     }
 
-    /// Applies one message by the steps in the module documentation.
-    pub(crate) async fn on_ship(&self, ship: Ship) -> Result<Shipped> {
+    /// Validates a message's header and reserves its memory. Does not look at the records.
+    pub(crate) fn admit(&self, header: &Ship) -> Result<Permit> {
+        validate(&self.catalog.view(), header)?;
+        self.reserve(header)
+    }
+
+    /// Applies an admitted message. Validates it again, because the catalog may have changed during the transfer.
+    pub(crate) async fn on_ship(&self, ship: Ship, _memory: Permit) -> Result<Shipped> {
         let view = self.catalog.view();
         let (link, tablets) = validate(&view, &ship)?;
         let link_number = link.2;
-        let _memory = self.reserve(&ship)?;
         self.record_lag(link.clone(), &ship);
         let shipped = unpack(&ship, link_number).await?;
         mutant!(QueueStuckOnBadRecord => crate::mutants::reject_unreadable(&shipped)?);
@@ -146,7 +153,7 @@ impl Receiver {
         let cost = ship.records_bytes.max(SHIP_COST_BYTES_MIN);
         let permit = usize::try_from(cost)
             .ok()
-            .and_then(|cost| self.memory.try_acquire(cost));
+            .and_then(|cost| self.memory.for_table(ship.to_table).try_acquire(cost));
         permit.ok_or_else(|| {
             Error::new(
                 ErrorKind::Busy,

@@ -8,6 +8,7 @@
 //! A paused, held or rolled-back link keeps its streams. They ship nothing but still measure lag.
 
 use crate::link::home::Location;
+use crate::memory::{BatchMemory, TableMemory};
 use crate::protocol::{PeerConnector, RegionIdentity, TabletAccess};
 use crate::settings::ReplicationSettings;
 use crate::ship::stream::{self, LinkStart, StreamDeps};
@@ -21,7 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tidemark_base::{TableId, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, LinkState, PeerRecord, TableRecord};
-use tidemark_runtime::{ByteBudget, CancellationToken, RngSource, SharedClock, Tasks};
+use tidemark_runtime::{CancellationToken, RngSource, SharedClock, Tasks};
 use tidemark_tablet::{ReplicationState, Tablet};
 use tokio::sync::watch;
 
@@ -77,7 +78,7 @@ struct DesiredStream {
 pub(crate) struct Shipper {
     deps: ShipperDeps,
     running: Mutex<BTreeMap<StreamKey, RunningStream>>,
-    memory: Mutex<BTreeMap<String, ByteBudget>>,
+    memory: Mutex<BTreeMap<String, BatchMemory>>,
 }
 
 impl Shipper {
@@ -258,6 +259,7 @@ impl Shipper {
         let stream_view = Arc::new(Mutex::new(self.initial_view(&tablet, identity.term, names, link)));
         let name = format!("stream {} to {}", tablet.descriptor().tablet, identity.peer.name);
         let (feed, ended) = (tablet.watch_replication(), Arc::new(AtomicBool::new(false)));
+        let memory = self.memory_for(&identity.peer.name, tablet.descriptor().table);
         let stream = stream::run(StreamDeps {
             tablet,
             term: identity.term,
@@ -272,7 +274,7 @@ impl Shipper {
             linked_at_ms: identity.linked_at_ms,
             link: deps.peers.link(&identity.peer),
             settings: deps.settings.clone(),
-            memory: self.budget_for(&identity.peer.name),
+            memory,
             clock: deps.clock.clone(),
             rng_source: deps.rng_source.clone(),
             metrics: deps.metrics.clone(),
@@ -296,11 +298,11 @@ impl Shipper {
     }
 
     /// Budgets are per peer, so that an unreachable peer cannot starve the others.
-    fn budget_for(&self, peer: &str) -> ByteBudget {
+    fn memory_for(&self, peer: &str, table: TableId) -> TableMemory {
         let mut memory = self.memory.lock();
         memory
             .entry(peer.to_owned())
-            .or_insert_with(|| ByteBudget::new(self.deps.settings.inflight_bytes_max))
-            .clone()
+            .or_insert_with(|| BatchMemory::new(self.deps.settings.inflight_bytes_max))
+            .for_table(table)
     }
 }

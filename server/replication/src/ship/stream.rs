@@ -4,6 +4,7 @@
 //! feed change, pause or stop, and a timer.
 
 use crate::link::rollback;
+use crate::memory::TableMemory;
 use crate::protocol::{PeerLink, RegionIdentity, Ship, Shipped};
 use crate::settings::ReplicationSettings;
 use crate::settings::SHIP_BATCH_MEMORY_BYTES_MAX;
@@ -18,9 +19,9 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, Reason, RegionId, Result, TableId};
+use tidemark_base::{RegionId, Result, TableId};
 use tidemark_catalog::{Catalog, RolledBack};
-use tidemark_runtime::{ByteBudget, CancellationToken, Permit, RngSource, SharedClock};
+use tidemark_runtime::{CancellationToken, Permit, RngSource, SharedClock};
 use tidemark_tablet::{ReplicationState, Tablet};
 use tokio::sync::watch;
 
@@ -52,8 +53,8 @@ pub struct StreamDeps {
     pub link: Arc<dyn PeerLink>,
     /// Limits and timeouts.
     pub settings: Arc<ReplicationSettings>,
-    /// The memory budget that all streams to this peer share.
-    pub memory: ByteBudget,
+    /// The table's memory for batches to this peer.
+    pub memory: TableMemory,
     /// Wall and monotonic clocks.
     pub clock: SharedClock,
     /// Randomness for retry jitter.
@@ -359,19 +360,9 @@ fn send(deps: &StreamDeps, core: &StreamCore, running: &Running, mut ship: Ship)
     deps.metrics
         .record_send(&deps.table, &deps.peer, ship.records.len() as u64, sends);
     let link = deps.link.clone();
-    let timeout = core.response_timeout(&ship);
-    running.sends.push(Box::pin(async move {
-        let first_seq = ship.first_seq;
-        let response = match tokio::time::timeout(timeout, link.ship(ship)).await {
-            Ok(response) => response,
-            Err(_) => Err(Error::new(
-                tidemark_base::ErrorKind::DeadlineExceeded,
-                Reason::ShipTimeout,
-                format!("no response within {} ms", timeout.as_millis()),
-            )),
-        };
-        (first_seq, response)
-    }));
+    let timeout = deps.settings.ship_timeout();
+    let sending = async move { (ship.first_seq, link.ship(ship, timeout).await) };
+    running.sends.push(Box::pin(sending));
 }
 
 fn on_send_finished(deps: &StreamDeps, core: &mut StreamCore, first_seq: u64, response: Result<Shipped>) {

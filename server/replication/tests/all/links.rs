@@ -260,7 +260,8 @@ async fn memory_for_shipping_is_counted_and_bounded() {
     };
     until("two records are held, by their size", || used() > 14 * MIB).await;
     for _ in 0..20 {
-        assert!(used() <= 32 * MIB, "{} bytes are held", used());
+        let limit = 32 * MIB + tidemark_replication::settings::TABLE_RESERVE_BYTES;
+        assert!(used() <= limit, "{} bytes are held", used());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     wire.hold.store(false, Ordering::Relaxed);

@@ -214,7 +214,11 @@ const REGION_ID_UNSET: RegionId = RegionId(0);
 
 /// Fetches a peer's identity. Uses temporary connections, because the peer is not registered yet and may never be.
 async fn fetch_identity(context: &ServiceContext, record: &PeerRecord) -> tidemark_base::Result<RegionIdentity> {
-    let connector = RegionClients::new(context.identity.clone(), context.nodes.dialer().clone());
+    let connector = RegionClients::new(
+        context.identity.clone(),
+        context.nodes.dialer().clone(),
+        context.clock.clone(),
+    );
     let link = connector.link(record);
     let identity = link
         .identify(RegionIdentity::of(&context.catalog.view()))

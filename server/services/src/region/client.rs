@@ -15,6 +15,7 @@
 use crate::convert::region as convert;
 use crate::node_info::NodeIdentity;
 use crate::region::service::TARGET_REGION;
+use crate::region::transport::Sender;
 use crate::rpc::call::CLUSTER_ID;
 use crate::rpc::channel::{MESSAGE_BYTES_MAX, channel, request_with_timeout};
 use crate::rpc::errors::{deadline_exceeded, from_status};
@@ -42,23 +43,22 @@ const LANES: usize = 2;
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of `PrepareTable`, which creates the table and waits for its tablets, and of `ReleaseTable`.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout of `Ship`. A batch may take long over a slow link and is committed by a quorum before the response. This is
-/// the longest timeout that a stream can be configured with; the stream's own timeout usually expires first.
-const SHIP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Creates and caches one link per peer region.
 pub struct RegionClients {
     identity: NodeIdentity,
     dialer: Dialer,
+    clock: SharedClock,
     links: Mutex<BTreeMap<String, Arc<RegionLink>>>,
 }
 
 impl RegionClients {
     /// Creates the clients without connecting.
-    pub fn new(identity: NodeIdentity, dialer: Dialer) -> Arc<RegionClients> {
+    pub fn new(identity: NodeIdentity, dialer: Dialer, clock: SharedClock) -> Arc<RegionClients> {
         Arc::new(RegionClients {
             identity,
             dialer,
+            clock,
             links: Mutex::default(),
         })
     }
@@ -80,7 +80,7 @@ impl RegionClients {
     ) -> Result<PeerClock> {
         let link = self.region_link(peer);
         let exchange = |mut client: RegionClient<Channel>| {
-            let request = link.addressed(tidemark_proto::region::ClockRequest {}, timeout);
+            let request = link.addressed(request_with_timeout(tidemark_proto::region::ClockRequest {}, timeout));
             async move {
                 let sent = clock.monotonic();
                 let (response, received) = (client.clock(request).await?, clock.monotonic());
@@ -91,7 +91,7 @@ impl RegionClients {
                 }))
             }
         };
-        link.call(0, timeout, exchange, |reading| !reading.confirmed).await
+        link.call(timeout, exchange, |reading| !reading.confirmed).await
     }
 
     fn region_link(&self, peer: &PeerRecord) -> Arc<RegionLink> {
@@ -109,6 +109,7 @@ impl RegionClients {
                     peer,
                     self.identity.node.0 as usize,
                     self.dialer.clone(),
+                    self.clock.clone(),
                 ));
                 links.insert(peer.name.clone(), link.clone());
                 link
@@ -119,6 +120,7 @@ impl RegionClients {
 
 struct RegionLink {
     dialer: Dialer,
+    clock: SharedClock,
     peer: String,
     region: RegionId,
     cluster_id: Option<String>,
@@ -147,9 +149,14 @@ impl Drop for FailoverGuard<'_> {
     }
 }
 
-/// One lazily created channel per address, and the index of the address to try first.
+struct Connection {
+    client: RegionClient<Channel>,
+    sender: Sender,
+}
+
+/// One lazily created connection per address, and the index of the address to try first.
 struct Lane {
-    channels: Mutex<Vec<Option<Channel>>>,
+    connections: Mutex<Vec<Option<Arc<Connection>>>>,
     current: AtomicUsize,
 }
 
@@ -157,7 +164,7 @@ impl Lane {
     /// Moves to the address after `index`, unless another request already did. Concurrent failures at one address must
     /// not skip the next, healthy one.
     fn advance_from(&self, index: usize) {
-        let next = (index + 1) % self.channels.lock().len();
+        let next = (index + 1) % self.connections.lock().len();
         let _already_advanced = self
             .current
             .compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
@@ -165,15 +172,16 @@ impl Lane {
 }
 
 impl RegionLink {
-    fn new(peer: &PeerRecord, node: usize, dialer: Dialer) -> RegionLink {
+    fn new(peer: &PeerRecord, node: usize, dialer: Dialer, clock: SharedClock) -> RegionLink {
         let count = peer.addresses.len().max(1);
         let lane = |lane: usize| Lane {
-            channels: Mutex::new(vec![None; peer.addresses.len()]),
+            connections: Mutex::new(vec![None; peer.addresses.len()]),
             // Spread this region's nodes over the peer's nodes.
             current: AtomicUsize::new((node + lane) % count),
         };
         RegionLink {
             dialer,
+            clock,
             peer: peer.name.clone(),
             region: peer.region,
             cluster_id: peer.cluster_id.clone(),
@@ -182,25 +190,23 @@ impl RegionLink {
         }
     }
 
-    fn client(&self, lane: &Lane, index: usize) -> Result<RegionClient<Channel>> {
-        let mut channels = lane.channels.lock();
-        let connected = match &channels[index] {
-            Some(channel) => channel.clone(),
-            None => channels[index]
-                .insert(channel(&self.dialer, &self.addresses[index])?)
-                .clone(),
-        };
-        let client = RegionClient::new(connected);
-        Ok(client
+    fn connection(&self, lane: &Lane, index: usize) -> Result<Arc<Connection>> {
+        let mut connections = lane.connections.lock();
+        if let Some(connection) = &connections[index] {
+            return Ok(connection.clone());
+        }
+        let client = RegionClient::new(channel(&self.dialer, &self.addresses[index])?)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX))
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let sender = Sender::new(self.clock.clone());
+        Ok(connections[index]
+            .insert(Arc::new(Connection { client, sender }))
+            .clone())
     }
 
-    /// Tries the peer's addresses in turn, starting at the lane's current one, until a node responds. `node_specific`
-    /// returns true for a successful response that might differ at another node.
+    /// Makes a unary call, with a timeout of `limit` at each address.
     async fn call<T, F>(
         &self,
-        lane: usize,
         limit: Duration,
         exchange: impl Fn(RegionClient<Channel>) -> F,
         node_specific: fn(&T) -> bool,
@@ -208,12 +214,35 @@ impl RegionLink {
     where
         F: Future<Output = std::result::Result<Response<T>, Status>>,
     {
+        let attempt = |connection: Arc<Connection>| {
+            let response = tokio::time::timeout(limit, exchange(connection.client.clone()));
+            async move {
+                let response = response.await.map_err(|_| deadline_exceeded(limit))?;
+                response
+                    .map(Response::into_inner)
+                    .map_err(|status| from_status(&status).error)
+            }
+        };
+        self.try_addresses(0, attempt, node_specific).await
+    }
+
+    /// Tries the peer's addresses in turn, starting at the lane's current one, until a node responds. `node_specific`
+    /// returns true for a successful response that might differ at another node.
+    async fn try_addresses<T, F>(
+        &self,
+        lane: usize,
+        attempt: impl Fn(Arc<Connection>) -> F,
+        node_specific: fn(&T) -> bool,
+    ) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
         let lane = &self.lanes[lane % LANES];
         let first = lane.current.load(Ordering::Relaxed);
         let mut last = None;
         for step in 0..self.addresses.len() {
             let index = (first + step) % self.addresses.len();
-            let client = self.client(lane, index)?;
+            let connection = self.connection(lane, index)?;
             // If the caller times out, this future is dropped, and the guard makes the next attempt use the next
             // address.
             let guard = FailoverGuard {
@@ -221,16 +250,14 @@ impl RegionLink {
                 index,
                 armed: true,
             };
-            let error = match tokio::time::timeout(limit, exchange(client)).await {
-                Ok(Ok(response)) => {
-                    let response = response.into_inner();
+            let error = match attempt(connection).await {
+                Ok(response) => {
                     if !node_specific(&response) {
                         guard.disarm();
                     }
                     return Ok(response);
                 }
-                Ok(Err(status)) => from_status(&status).error,
-                Err(_) => deadline_exceeded(limit),
+                Err(error) => error,
             };
             if !matches!(
                 error.reason(),
@@ -246,9 +273,8 @@ impl RegionLink {
         Err(self.unreachable(last))
     }
 
-    /// Builds a request that names the target region and cluster, so that any other rejects it (INV-45).
-    fn addressed<T>(&self, message: T, limit: Duration) -> tonic::Request<T> {
-        let mut request = request_with_timeout(message, limit);
+    /// Names the target region and cluster in a request, so that any other rejects it (INV-45).
+    fn addressed<T>(&self, mut request: tonic::Request<T>) -> tonic::Request<T> {
         request.metadata_mut().insert(TARGET_REGION, self.region.0.into());
         if let Some(Ok(id)) = self.cluster_id.as_deref().map(str::parse) {
             request.metadata_mut().insert(CLUSTER_ID, id);
@@ -290,37 +316,42 @@ impl PeerLink for RegionLink {
             let request = request_with_timeout(request.clone(), IDENTIFY_TIMEOUT);
             async move { client.identify(request).await }
         };
-        convert::identity(self.call(0, IDENTIFY_TIMEOUT, exchange, |_| false).await?)
+        convert::identity(self.call(IDENTIFY_TIMEOUT, exchange, |_| false).await?)
     }
 
     async fn prepare_table(&self, request: PrepareTable) -> Result<Prepared> {
         let request = convert::wire_prepare(&request);
         let exchange = |mut client: RegionClient<Channel>| {
-            let request = self.addressed(request.clone(), PREPARE_TIMEOUT);
+            let request = self.addressed(request_with_timeout(request.clone(), PREPARE_TIMEOUT));
             async move { client.prepare_table(request).await }
         };
-        convert::prepared(self.call(0, PREPARE_TIMEOUT, exchange, |_| false).await?)
+        convert::prepared(self.call(PREPARE_TIMEOUT, exchange, |_| false).await?)
     }
 
     async fn release_table(&self, request: ReleaseTable) -> Result<()> {
         let request = convert::wire_release(&request);
         let exchange = |mut client: RegionClient<Channel>| {
-            let request = self.addressed(request.clone(), PREPARE_TIMEOUT);
+            let request = self.addressed(request_with_timeout(request.clone(), PREPARE_TIMEOUT));
             async move { client.release_table(request).await }
         };
-        self.call(0, PREPARE_TIMEOUT, exchange, |_| false).await.map(|_| ())
+        self.call(PREPARE_TIMEOUT, exchange, |_| false).await.map(|_| ())
     }
 
-    async fn ship(&self, ship: Ship) -> Result<Shipped> {
+    async fn ship(&self, ship: Ship, timeout: Duration) -> Result<Shipped> {
         let lane = ship.tablet.0 as usize;
         let request = convert::wire_ship(ship);
-        let exchange = |mut client: RegionClient<Channel>| {
-            let request = self.addressed(request.clone(), SHIP_TIMEOUT);
-            async move { client.ship(request).await }
+        let attempt = |connection: Arc<Connection>| {
+            let request = self.addressed(tonic::Request::new(request.clone()));
+            async move {
+                connection
+                    .sender
+                    .send(connection.client.clone(), request, timeout)
+                    .await
+            }
         };
         // R8: the receiving node compares against its own clock, which may be the incorrect one.
         let node_specific = |response: &ShipResponse| response.clock_ahead;
-        let response = self.call(lane, SHIP_TIMEOUT, exchange, node_specific).await;
+        let response = self.try_addresses(lane, attempt, node_specific).await;
         response.map(convert::shipped)
     }
 }
@@ -328,34 +359,10 @@ impl PeerLink for RegionLink {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rpc::errors::to_status;
-    use tidemark_base::NodeId;
-    use tidemark_proto::region::{
-        self as wire,
-        region_server::{Region, RegionServer},
-    };
+    use crate::region::transport::tests::{Node, TIMEOUT, batch, east, identity};
+    use tidemark_proto::region::region_server::RegionServer;
+    use tidemark_runtime::SystemClock;
     use tokio_stream::wrappers::TcpListenerStream;
-    use tonic::Request;
-
-    fn east() -> RegionIdentity {
-        RegionIdentity {
-            name: "east".into(),
-            region: RegionId(1),
-            cluster_id: "c1".into(),
-        }
-    }
-
-    fn identity() -> NodeIdentity {
-        NodeIdentity {
-            cluster: "c".into(),
-            region_name: "east".into(),
-            region: RegionId(1),
-            node: NodeId(1),
-            address: "127.0.0.1:1".into(),
-            version: "0".into(),
-            incarnation: String::new(),
-        }
-    }
 
     #[tokio::test]
     async fn an_unreachable_region_is_unavailable_and_named_in_the_error() {
@@ -373,60 +380,13 @@ mod tests {
             addresses: vec![gone(), gone()],
             cluster_id: None,
         };
-        let clients = RegionClients::new(identity(), Dialer::system());
+        let clients = RegionClients::new(identity(1), Dialer::system(), SystemClock::shared());
         let error = clients.link(&peer).identify(east()).await.unwrap_err();
         assert_eq!(
             (error.kind(), error.reason()),
             (ErrorKind::Unavailable, Reason::PeerUnreachable)
         );
         assert!(error.message().contains("west"), "{error}");
-    }
-
-    /// A node that returns a fixed response to every `Ship`.
-    struct Node(Result<ShipResponse>);
-
-    #[tonic::async_trait]
-    impl Region for Node {
-        async fn identify(
-            &self,
-            _: Request<wire::IdentifyRequest>,
-        ) -> std::result::Result<Response<wire::IdentifyResponse>, Status> {
-            Err(Status::unimplemented(""))
-        }
-        async fn clock(
-            &self,
-            _: Request<wire::ClockRequest>,
-        ) -> std::result::Result<Response<wire::ClockResponse>, Status> {
-            Err(Status::unimplemented("not used by these tests"))
-        }
-
-        async fn prepare_table(
-            &self,
-            _: Request<wire::PrepareTableRequest>,
-        ) -> std::result::Result<Response<wire::PrepareTableResponse>, Status> {
-            Err(Status::unimplemented(""))
-        }
-        async fn release_table(
-            &self,
-            _: Request<wire::ReleaseTableRequest>,
-        ) -> std::result::Result<Response<wire::ReleaseTableResponse>, Status> {
-            Err(Status::unimplemented(""))
-        }
-        async fn ship(&self, _: Request<wire::ShipRequest>) -> std::result::Result<Response<ShipResponse>, Status> {
-            self.0
-                .clone()
-                .map(Response::new)
-                .map_err(|error| to_status(&error, None))
-        }
-    }
-
-    fn message() -> Ship {
-        let request = wire::ShipRequest {
-            from: Some(convert::wire_region(&east())),
-            tablet: 2,
-            ..wire::ShipRequest::default()
-        };
-        convert::ship(request).unwrap()
     }
 
     /// One node with a full disk or a wrong clock must not block batches that the other nodes would accept. An error
@@ -458,9 +418,9 @@ mod tests {
             };
             let server = tonic::transport::Server::builder().add_service(RegionServer::new(Node(response.clone())));
             let serving = tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
-            let link = RegionLink::new(&peer, 0, Dialer::system());
+            let link = RegionLink::new(&peer, 0, Dialer::system(), SystemClock::shared());
             // Concurrent failures advance the lane only once.
-            let shipped = futures::future::join_all((0..3).map(|_| link.ship(message()))).await;
+            let shipped = futures::future::join_all((0..3).map(|_| link.ship(batch(1, 2, 0), TIMEOUT))).await;
             for shipped in shipped {
                 assert_eq!(
                     shipped.map_err(|error| error.reason()),
@@ -476,7 +436,7 @@ mod tests {
         }
     }
 
-    /// A stream times out before the per-address timeout. Without the guard, its next attempt would hang at the same
+    /// A caller may give up before the per-address timeout. Without the guard, its next attempt would hang at the same
     /// address.
     #[tokio::test]
     async fn a_cancelled_request_advances_the_address() {
@@ -493,7 +453,7 @@ mod tests {
                 .collect(),
             cluster_id: None,
         };
-        let link = RegionLink::new(&peer, 0, tidemark_proto::Dialer::system());
+        let link = RegionLink::new(&peer, 0, tidemark_proto::Dialer::system(), SystemClock::shared());
         let current = || link.lanes[0].current.load(Ordering::Relaxed);
         for next in [1, 0] {
             let request = link.identify(east());

@@ -21,7 +21,11 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 /// Polls every peer's clock until `shutdown`.
 pub async fn monitor_peer_clocks(context: ServiceContext, metrics: Metrics, shutdown: CancellationToken) {
     // Separate connections, so that a poll does not queue behind ship batches.
-    let clients = RegionClients::new(context.identity.clone(), context.nodes.dialer().clone());
+    let clients = RegionClients::new(
+        context.identity.clone(),
+        context.nodes.dialer().clone(),
+        context.clock.clone(),
+    );
     let help = "How far the peer's clock is ahead of this node's; absent while the peer is unreachable.";
     let gauge = metrics.gauge("tidemark_peer_clock_offset_seconds", help, &["peer"]);
     let verdict = &context.clock_verdict;

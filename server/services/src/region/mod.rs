@@ -3,3 +3,4 @@
 pub mod client;
 pub mod clock;
 pub mod service;
+mod transport;

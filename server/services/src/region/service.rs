@@ -2,17 +2,18 @@
 
 use crate::context::ServiceContext;
 use crate::convert::region as convert;
-use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, handle};
+use crate::region::transport::{Incoming, Replies, respond};
+use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, check_cluster, handle};
 use crate::rpc::forward::leader_of;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason};
 use tidemark_proto::region::{self as wire, region_server::Region};
 use tidemark_replication::Ship;
-use tidemark_runtime::ClockState;
+use tidemark_runtime::{ClockState, Permit};
 use tokio::sync::Mutex;
-use tonic::Request;
 use tonic::metadata::MetadataMap;
+use tonic::{Request, Response, Streaming};
 
 /// Request header with the ID of the region that the request is addressed to.
 pub(crate) const TARGET_REGION: &str = "tidemark-region";
@@ -64,6 +65,39 @@ impl RegionService {
         );
         let error = Error::unavailable(Reason::RegionMismatch, text, Duration::from_millis(100));
         Err(error.action("correct the peer's addresses: tidemark peer add"))
+    }
+
+    async fn serve_ship(&self, metadata: &MetadataMap, incoming: Incoming) -> RpcResult<wire::ShipResponse> {
+        let revision = self.context.catalog.view().revision;
+        // The transfer may take any time, so the deadline starts after it.
+        let received = self.receive_ship(metadata, incoming).await;
+        handle(&self.context, "Region.Ship", metadata, ADMIN_TIMEOUT, |_| async move {
+            let shipped = match received {
+                Ok((ship, memory)) => self.context.replicator.on_admitted_ship(ship, memory).await,
+                Err(error) => Err(error),
+            };
+            if shipped.as_ref().is_err_and(is_link_gone) && self.is_stale(revision).await? {
+                return Err(stale_view_error().into());
+            }
+            Ok(convert::wire_shipped(shipped?))
+        })
+        .await
+    }
+
+    /// Admits a batch by its header, then receives its records.
+    async fn receive_ship(
+        &self,
+        metadata: &MetadataMap,
+        mut incoming: Incoming,
+    ) -> tidemark_base::Result<(Ship, Permit)> {
+        let header = incoming.header().await?;
+        check_cluster(&self.context, metadata)?;
+        self.check_target(metadata)?;
+        let mut ship = convert::ship(header)?;
+        self.check_disk(&ship)?;
+        let memory = self.context.replicator.admit_ship(&ship)?;
+        ship.records = incoming.records().await?;
+        Ok((ship, memory))
     }
 
     /// Checks the local disk only if this node leads an affected tablet. Batches that it forwards do not enter its log,
@@ -161,21 +195,13 @@ impl Region for RegionService {
         .await
     }
 
-    async fn ship(&self, request: Request<wire::ShipRequest>) -> RpcResult<wire::ShipResponse> {
-        let (metadata, _, message) = request.into_parts();
-        let target = self.check_target(&metadata);
-        handle(&self.context, "Region.Ship", &metadata, ADMIN_TIMEOUT, |_| async move {
-            target?;
-            let ship = convert::ship(message)?;
-            self.check_disk(&ship)?;
-            let revision = self.context.catalog.view().revision;
-            let shipped = self.context.replicator.on_ship(ship).await;
-            if shipped.as_ref().is_err_and(is_link_gone) && self.is_stale(revision).await? {
-                return Err(stale_view_error().into());
-            }
-            Ok(convert::wire_shipped(shipped?))
-        })
-        .await
+    type ShipStream = Replies;
+
+    async fn ship(&self, request: Request<Streaming<wire::ShipChunk>>) -> RpcResult<Replies> {
+        let (metadata, _, chunks) = request.into_parts();
+        let service = self.clone();
+        let work = |incoming| async move { service.serve_ship(&metadata, incoming).await };
+        Ok(Response::new(respond(chunks, work)))
     }
 }
 

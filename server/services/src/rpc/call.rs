@@ -89,7 +89,7 @@ impl Call {
 
 /// Rejects a request from another cluster, one of whose nodes used to have this address. Otherwise that cluster would
 /// acknowledge a write that is stored here. The sender treats the node as unreachable and tries the next one.
-fn check_cluster(context: &ServiceContext, metadata: &MetadataMap) -> Result<(), Error> {
+pub(crate) fn check_cluster(context: &ServiceContext, metadata: &MetadataMap) -> Result<(), Error> {
     let Some(expected) = metadata.get(CLUSTER_ID) else {
         return Ok(());
     };

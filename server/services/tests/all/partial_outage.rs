@@ -204,7 +204,7 @@ async fn a_scan_of_several_tablets_may_take_longer_than_the_time_to_its_first_me
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_link_is_not_reported_while_the_catalog_is_unavailable() {
-    use tidemark_proto::region::{RegionId, ReleaseTableRequest, ShipRequest, region_client::RegionClient};
+    use tidemark_proto::region::{RegionId, ReleaseTableRequest, ShipChunk, ShipRequest, region_client::RegionClient};
     let world = World::start(3).await;
     let node = &world.nodes[0];
     let peer = v1::Peer {
@@ -237,7 +237,12 @@ async fn a_missing_link_is_not_reported_while_the_catalog_is_unavailable() {
         last_seq: 1,
         ..ShipRequest::default()
     };
-    let status = client.ship(to_region_1(ship)).await.unwrap_err();
+    let chunks = tokio_stream::once(ShipChunk {
+        header: Some(ship),
+        ..ShipChunk::default()
+    });
+    let mut replies = client.ship(to_region_1(chunks)).await.unwrap().into_inner();
+    let status = replies.message().await.unwrap_err();
     assert_eq!(from_status(&status).error.reason(), Reason::CatalogUnavailable);
 }
 

@@ -12,13 +12,13 @@
 //! events: on_feed_end, on_read_*, on_response, on_send_failed, on_peek_*, on_ack_done, set_paused, set_schema_known
 //! ```
 //! Congestion control: a failure reduces the window to one message and halves the batch size, unless the error is
-//! unrelated to size. Each fast response doubles the batch size or, once that is at its maximum, the window. A fixed
-//! size that suits a fast link would make many streams on a slow link time out together, repeatedly.
+//! unrelated to size. Each fast response doubles the batch size or, once that is at its maximum, the window. This
+//! limits the work that a struggling peer or an unstable link loses with each failure. The transport paces the bytes.
 
 mod lag;
 
 use crate::protocol::{Ship, Shipped};
-use crate::settings::{ReplicationSettings, SHIP_BYTES_MIN, SHIP_TIMEOUT_MS_MAX};
+use crate::settings::{ReplicationSettings, SHIP_BYTES_MIN};
 use crate::ship::window::{Advance, Message, Window};
 use crate::status::cause::{Backoff, Cause};
 use crate::status::lag::OldestWrite;
@@ -384,8 +384,7 @@ impl StreamCore {
         advance
     }
 
-    /// After a fast response, doubles the batch size or else the window. In-flight data at most doubles, so responses
-    /// still meet the timeout.
+    /// After a fast response, doubles the batch size or else the window.
     fn grow_after_fast_response(&mut self, first_seq: u64, now: Duration) {
         let soon = self.settings.fast_response_threshold();
         let sent_at = self.window.sent_at(first_seq);
@@ -397,15 +396,6 @@ impl StreamCore {
             true => self.batch_bytes = (self.batch_bytes * 2).min(bytes_max),
             false => self.window.widen(),
         }
-    }
-
-    /// The response timeout for a message. One that exceeds the current batch size (a large record, or built before the
-    /// size was reduced) cannot shrink, so it gets proportionally more time.
-    pub fn response_timeout(&self, ship: &Ship) -> Duration {
-        let bytes = ship.records_bytes.min(self.settings.ship_bytes_max as u64);
-        let batches = (bytes / self.batch_bytes as u64).max(1);
-        let limit_ms = self.settings.ship_timeout_ms.saturating_mul(batches);
-        Duration::from_millis(limit_ms.min(SHIP_TIMEOUT_MS_MAX))
     }
 
     /// Handles a failed message, or one with an unknown outcome. It is retried at `retry_at`, which includes jitter.

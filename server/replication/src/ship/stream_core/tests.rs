@@ -309,7 +309,7 @@ fn next_batch_bytes(core: &mut StreamCore, seq: u64, now: Duration) -> usize {
     bytes_max
 }
 
-/// Streams that share a slow link must not keep timing out together.
+/// On an unstable link, smaller batches lose less work with each failure.
 #[test]
 fn batches_shrink_on_failures_and_grow_on_fast_responses() {
     const FULL: usize = 1 << 20;
@@ -320,17 +320,10 @@ fn batches_shrink_on_failures_and_grow_on_fast_responses() {
     let mut core = started(settings, StreamStart::default());
     feed(&mut core, 99, 99, secs(0));
     assert_eq!(next_batch_bytes(&mut core, 1, secs(0)), FULL);
-    let mut large = message(1, 1, 1, secs(0)).ship;
-    large.records_bytes = 16 << 20;
-    let small = message(1, 1, 1, secs(0)).ship;
-    // A single record cannot shrink, so it gets a longer timeout.
-    for (failure, limit) in [(1, 15), (2, 30), (3, 60)] {
-        assert_eq!(core.response_timeout(&large), secs(limit));
-        assert_eq!(core.response_timeout(&small), secs(15));
+    for failure in 1..=3 {
         core.on_send_failed(1, unreachable(), secs(failure));
         assert!(failure == 3 || matches!(core.next(secs(failure)), Step::Send(_)));
     }
-    assert_eq!(core.response_timeout(&large), secs(120));
     assert_eq!(next_batch_bytes(&mut core, 1, secs(10)), FULL / 8);
     core.on_response(1, &applied(1), secs(20));
     assert_eq!(

@@ -195,12 +195,13 @@ impl PeerLink for TestLink {
         self.reach()?.on_release_table(request).await
     }
 
-    async fn ship(&self, ship: Ship) -> Result<Shipped> {
+    async fn ship(&self, ship: Ship, timeout: Duration) -> Result<Shipped> {
         let delay_ms_max = self.wire.delay_ms_max.load(Ordering::Relaxed);
         if delay_ms_max > 0 {
             let delay_ms = self.wires.rng_source.range(0..delay_ms_max);
             tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         }
+        // A held wire models a slow transfer, which does not time out.
         while self.wire.hold.load(Ordering::Relaxed) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -208,7 +209,8 @@ impl PeerLink for TestLink {
         if self.wire.duplicate.load(Ordering::Relaxed) {
             let _dropped_response = region.on_ship(ship.clone()).await;
         }
-        let response = region.on_ship(ship).await;
+        let response = tokio::time::timeout(timeout, region.on_ship(ship)).await;
+        let response = response.unwrap_or_else(|_| Err(unreachable()));
         let count = self.wire.ships.fetch_add(1, Ordering::Relaxed) + 1;
         let each = self.wire.drop_every_nth_response.load(Ordering::Relaxed);
         if each > 0 && count.is_multiple_of(each) {

@@ -169,7 +169,7 @@ impl Node {
             address: identity.address.clone(),
             catalog: catalog.clone(),
             tablets: tablets.clone(),
-            peers: RegionClients::new(identity.clone(), Dialer::system()),
+            peers: RegionClients::new(identity.clone(), Dialer::system(), clock.clone()),
             clock: clock.clone(),
             rng_source: rng_source.fork(),
             tasks: tasks.clone(),
