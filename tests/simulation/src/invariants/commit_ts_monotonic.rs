@@ -103,7 +103,10 @@ impl Invariant for CommitTsMonotonic {
 
 /// The row mutations of a feed record, each with its commit timestamp.
 fn decided(region: &str, table: &str, entry: &FeedEntry) -> Result<Vec<Decided>> {
-    let FeedEntry::Write { first, offsets, batch } = entry else {
+    let FeedEntry::Write {
+        first, offsets, batch, ..
+    } = entry
+    else {
         return Ok(Vec::new());
     };
     let mut all = Vec::new();
