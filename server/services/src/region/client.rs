@@ -39,6 +39,8 @@ use tonic::{Response, Status};
 
 /// Lanes (connections) per peer. Two, so that one connection's flow control cannot stall all streams. Not measured yet.
 const LANES: usize = 2;
+/// How many addresses' errors an unreachable peer's error lists.
+const FAILURES_SHOWN: usize = 3;
 /// Timeout of `Identify`, allowing for a slow WAN.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of `PrepareTable`, which creates the table and waits for its tablets, and of `ReleaseTable`.
@@ -239,7 +241,7 @@ impl RegionLink {
     {
         let lane = &self.lanes[lane % LANES];
         let first = lane.current.load(Ordering::Relaxed);
-        let mut last = None;
+        let mut failures = Vec::new();
         for step in 0..self.addresses.len() {
             let index = (first + step) % self.addresses.len();
             let connection = self.connection(lane, index)?;
@@ -268,9 +270,9 @@ impl RegionLink {
                 }
                 return Err(error);
             }
-            last = Some(format!("{}: {}", self.addresses[index], error.message()));
+            failures.push(format!("{}: {}", self.addresses[index], error.message()));
         }
-        Err(self.unreachable(last))
+        Err(self.unreachable(failures))
     }
 
     /// Names the target region and cluster in a request, so that any other rejects it (INV-45).
@@ -282,8 +284,15 @@ impl RegionLink {
         request
     }
 
-    fn unreachable(&self, last: Option<String>) -> Error {
-        let cause = last.unwrap_or_else(|| "no address is registered".to_owned());
+    /// Lists the failures of several addresses, because one may be down while another leads to the wrong cluster.
+    fn unreachable(&self, mut failures: Vec<String>) -> Error {
+        // Sorted, so that the message does not depend on which address was tried first.
+        failures.sort();
+        failures.truncate(FAILURES_SHOWN);
+        let cause = match failures.is_empty() {
+            true => "no address is registered".to_owned(),
+            false => failures.join("; "),
+        };
         let message = format!("no node of region {} is reachable; {cause}", self.peer);
         Error::new(ErrorKind::Unavailable, Reason::PeerUnreachable, message)
             .object(format!("peer {}", self.peer))
