@@ -234,6 +234,9 @@ async fn memory_for_shipping_is_counted_and_bounded() {
     west.add_peer(&east).await;
     east.create_table("t", &["m"], &["c", "e", "g"]).await;
     east.replicator.enable("t", "west").await.unwrap();
+    // A stream keeps one message in flight until the peer has confirmed its position.
+    east.until_status("t", "confirmed", |link| link.outgoing.acknowledged_micros > 0)
+        .await;
     // Pause first. On a held wire, closed timestamps alone would fill the window within half a second, and later
     // records would never be read.
     east.replicator.pause("t", "west").await.unwrap();

@@ -3,6 +3,7 @@
 
 use super::StreamCore;
 use crate::protocol::{Ship, Shipped};
+use crate::status::cause::Cause;
 use crate::status::lag::{Lag, LagState, OldestWrite, earliest_ms, millis, millis_up};
 use std::time::Duration;
 use tidemark_tablet::PeerQuarantine;
@@ -23,7 +24,9 @@ impl StreamCore {
     /// The inputs of the lag calculation (R23). Rows in the peer's quarantine count as unapplied (R17).
     pub fn lag_state(&self) -> LagState {
         let dated = self.window.oldest_rows().is_some() || self.peek_found().is_some();
-        let lost = self.halted.is_some();
+        // A peer that no longer knows the link may have lost the table, and with it what it had acknowledged.
+        let is_unlinked = matches!(self.cause, Some(Cause::LinkMissing(_) | Cause::TableMismatch(_)));
+        let lost = self.halted.is_some() || is_unlinked;
         LagState {
             oldest: self.oldest(),
             rows_quarantined: self.quarantine.rows,
