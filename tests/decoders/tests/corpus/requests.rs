@@ -328,14 +328,6 @@ fn between_regions() {
         // Zero is not encoded, so the stored example stays valid.
         lag_at_ms: 0,
     };
-    let error = v1::Error {
-        kind: "UNAVAILABLE".into(),
-        reason: "NODES_MISSING".into(),
-        object: "table telemetry".into(),
-        message: "n2 is away".into(),
-        action: "start it".into(),
-        retry_after_ms: 500,
-    };
     corpus::holds(&[
         example("region-message", "identify", &region::IdentifyRequest { from: from() }),
         example("region-message", "identity", &identity),
@@ -345,6 +337,18 @@ fn between_regions() {
         example("region-message", "prepared-with-history", &prepared_later),
         example("region-message", "release", &release),
         example("region-message", "ship", &ship),
-        example("region-message", "error", &error),
     ]);
+}
+
+#[test]
+fn an_error_between_regions() {
+    let error = v1::Error {
+        kind: "UNAVAILABLE".into(),
+        reason: "NODES_MISSING".into(),
+        object: "table telemetry".into(),
+        message: "n2 is away".into(),
+        action: "start it".into(),
+        retry_after_ms: 500,
+    };
+    corpus::holds(&[example("region-message", "error", &error)]);
 }
