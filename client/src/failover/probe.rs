@@ -71,7 +71,7 @@ pub(crate) async fn run(client: Weak<Shared>, region: usize) {
         let state = &shared.regions[region];
         let due = async {
             if !suspect {
-                let _ = tokio::time::timeout_at(started + IDLE_INTERVAL, state.trouble.notified()).await;
+                let _ = tokio::time::timeout_at(started + IDLE_INTERVAL, state.probe_trigger.notified()).await;
             }
             // Limits the rate during a burst of failures.
             tokio::time::sleep_until(soon).await;

@@ -107,17 +107,17 @@ impl Shared {
         }
         // All requests to a busy region are slow, and must not add much to its load.
         if !self.read_failover(|failover, now| failover.probed_within(region, SLOW_REQUEST, now)) {
-            self.regions[region].trouble.notify_one();
+            self.regions[region].probe_trigger.notify_one();
         }
         self.region_lost(region).await;
     }
 
-    /// Makes a rejection by a full disk retryable if another region can take the write: either the leadership or the
-    /// client is about to move.
+    /// Makes a rejection by a full disk retryable if there is another region: either the leadership or the client is
+    /// about to move. That region's health is not checked, because one late probe must not fail the write.
     pub(crate) fn retry_full_disk(&self, failure: Failure) -> Failure {
         let error = &failure.error;
         let is_full = failure.delivery == Delivery::Responded && error.kind() == ErrorKind::StorageFull;
-        if !is_full || !self.read_failover(|failover, now| failover.has_alternative(now)) {
+        if !is_full || self.regions.len() == 1 {
             return failure;
         }
         let error = ClientError::new(ErrorKind::Unavailable, error.reason(), error.message())

@@ -37,7 +37,7 @@ pub(crate) struct RegionState {
     /// The addresses of all nodes, according to the latest probe.
     pub(crate) nodes: Mutex<Vec<Arc<str>>>,
     /// Requests a probe ahead of schedule, after a failed or slow request.
-    pub(crate) trouble: Notify,
+    pub(crate) probe_trigger: Notify,
     /// Requests a probe immediately, because a request is waiting for one that covers its table.
     pub(crate) new_table: Notify,
     tables: Mutex<HashMap<String, Arc<TableSlot>>>,
@@ -86,7 +86,7 @@ impl Shared {
             seeds: r.addresses.iter().map(|a| Arc::from(a.as_str())).collect(),
             reported_name: Mutex::default(),
             nodes: Mutex::default(),
-            trouble: Notify::new(),
+            probe_trigger: Notify::new(),
             new_table: Notify::new(),
             tables: Mutex::new(HashMap::new()),
             next_node: AtomicUsize::new(0),
@@ -194,7 +194,7 @@ impl Shared {
 
     fn record_stall(&self, region: usize) {
         self.record_event(region, Event::Stalled);
-        self.regions[region].trouble.notify_one();
+        self.regions[region].probe_trigger.notify_one();
     }
 
     pub(crate) fn record_response(&self, target: &Target) {
@@ -216,7 +216,7 @@ impl Shared {
             Delivery::Lost if failure.error.reason() == Reason::FailedOver => {}
             Delivery::Unsent | Delivery::Lost => {
                 target.node.record_unreachable();
-                self.regions[target.region].trouble.notify_one();
+                self.regions[target.region].probe_trigger.notify_one();
             }
             Delivery::Responded => {
                 target.node.record_response();
