@@ -45,6 +45,17 @@ pub(crate) fn load(path: &Path) -> Option<SavedTime> {
     }
 }
 
+/// Saves the wall time of a node that has no saved time. Otherwise a crash before the first periodic save would let
+/// the next start trust any clock. Blocks.
+pub(crate) fn initialize(path: &Path, now_micros: i64) {
+    let json = TimeJson {
+        now_micros,
+        commit_holdback_ms: 0,
+        expiry_holdback_ms: 0,
+    };
+    save(path, &json);
+}
+
 /// Saves the time while the clock is trusted, and exports the holdback, until `shutdown`.
 pub(crate) async fn run(path: PathBuf, verdict: Arc<ClockVerdict>, metrics: Metrics, shutdown: CancellationToken) {
     let help = "How far physical expiry is behind the wall clock because a step or downtime is not confirmed.";
@@ -63,7 +74,9 @@ pub(crate) async fn run(path: PathBuf, verdict: Arc<ClockVerdict>, metrics: Metr
                 commit_holdback_ms: holdback.commit_ms,
                 expiry_holdback_ms: holdback.expiry_ms,
             };
-            save(path.clone(), &json).await;
+            let path = path.clone();
+            // The next round saves again, whatever became of this one.
+            let _ = tidemark_runtime::spawn_blocking(move || save(&path, &json)).await;
         }
         tokio::select! {
             () = shutdown.cancelled() => return,
@@ -72,10 +85,10 @@ pub(crate) async fn run(path: PathBuf, verdict: Arc<ClockVerdict>, metrics: Metr
     }
 }
 
-async fn save(path: PathBuf, json: &TimeJson) {
+fn save(path: &Path, json: &TimeJson) {
     let bytes = serde_json::to_vec(json).expect("numbers always serialize");
     // A full or failing disk is reported by the components that depend on it.
-    if let Ok(Err(error)) = tidemark_runtime::spawn_blocking(move || replace_file(&path, &bytes)).await {
+    if let Err(error) = replace_file(path, &bytes) {
         tracing::debug!(%error, "cannot save the time; will retry");
     }
 }

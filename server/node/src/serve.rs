@@ -256,8 +256,10 @@ impl Node {
 /// Wraps the wall clock, continuing from the time that the previous run saved.
 fn check_clock(wall: SharedClock, data: &DataDir) -> Arc<ClockVerdict> {
     let verdict = ClockVerdict::new(wall);
-    if let Some(saved) = saved_time::load(&data.join(saved_time::FILE)) {
-        saved.resume(&verdict);
+    let path = data.join(saved_time::FILE);
+    match saved_time::load(&path) {
+        Some(saved) => saved.resume(&verdict),
+        None => saved_time::initialize(&path, verdict.wall().now_micros()),
     }
     verdict
 }
