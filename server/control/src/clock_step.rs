@@ -87,6 +87,11 @@ impl StepMonitor {
 
     /// Evaluates one reading of the wall clock. Returns the reason if it is in doubt.
     pub(crate) fn update(&mut self, wall: ClockAnchor, witnesses: &Witnesses) -> Option<String> {
+        if self.verdict.accepted().is_none()
+            && let Some(first) = self.verdict.first_reading().filter(|first| !agree(*first, wall))
+        {
+            self.verdict.accept(first, Holdback::default());
+        }
         let Some((current, holdback)) = self.verdict.accepted() else {
             // A new node must not confirm a step that the rest of its region holds back.
             let held = adoptable(wall, witnesses).filter(|held| *held != Holdback::default());

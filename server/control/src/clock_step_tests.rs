@@ -111,6 +111,24 @@ fn a_contradicted_step_has_no_effect_however_long_it_lasts() {
 }
 
 #[test]
+fn a_step_before_the_first_comparison_is_not_trusted() {
+    let clock = ManualClock::new(START);
+    let verdict = ClockVerdict::new(clock.shared());
+    verdict.set_first_reading(at(0));
+    let mut node = Node {
+        monitor: StepMonitor::new(verdict.clone()),
+        clock,
+        verdict,
+    };
+    assert_eq!(node.verdict.report().1, ClockState::New);
+    node.set(MONTH);
+    assert_eq!((node.times(), node.verdict.report().1), ([0; 3], ClockState::Stepped));
+    assert!(node.verdict.distrust_reason(MAX_OFFSET_MS).is_some());
+    assert!(node.wait(&peer_at(0)).is_some_and(|why| why.contains("from the clock")));
+    assert_eq!(node.times(), [0; 3]);
+}
+
+#[test]
 fn a_correct_step_is_confirmed_in_one_round() {
     for witnesses in [peer_at(MONTH), peer(MONTH, false), neighbor(MONTH, CONFIRMED)] {
         let running = Node::running();

@@ -22,7 +22,9 @@ use tidemark_catalog::Catalog;
 use tidemark_consensus::{FileLog, Host};
 use tidemark_control::TabletRegistry;
 use tidemark_replication::Replicator;
-use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, RngSource, SharedClock, Tasks, TimeKind};
+use tidemark_runtime::{
+    CancellationToken, ClockAnchor, ClockVerdict, Metrics, RngSource, SharedClock, Tasks, TimeKind,
+};
 use tidemark_services::NodeClients;
 use tracing::{error, info};
 
@@ -259,7 +261,10 @@ fn check_clock(wall: SharedClock, data: &DataDir) -> Arc<ClockVerdict> {
     let path = data.join(saved_time::FILE);
     match saved_time::load(&path) {
         Some(saved) => saved.resume(&verdict),
-        None => saved_time::initialize(&path, verdict.wall().now_micros()),
+        None => {
+            verdict.set_first_reading(ClockAnchor::now(verdict.wall()));
+            saved_time::initialize(&path, verdict.now_micros(TimeKind::Current));
+        }
     }
     verdict
 }

@@ -89,8 +89,16 @@ pub struct ClockVerdict {
 struct State {
     /// The current time; `None` until the clock is first trusted.
     anchor: Option<ClockAnchor>,
+    /// Stands in for `anchor` on a new node, which serves requests before its first comparison.
+    first_reading: Option<ClockAnchor>,
     holdback: Holdback,
     distrust: Option<String>,
+}
+
+impl State {
+    fn expected(&self) -> Option<ClockAnchor> {
+        self.anchor.or(self.first_reading)
+    }
 }
 
 impl ClockVerdict {
@@ -102,6 +110,17 @@ impl ClockVerdict {
             peers: Mutex::default(),
             commit_ms_max: AtomicU64::new(0),
         })
+    }
+
+    /// Records the time at which a node starts for the first time, so that a jump before the first comparison is
+    /// detected like any other.
+    pub fn set_first_reading(&self, wall: ClockAnchor) {
+        self.state.write().first_reading = Some(wall);
+    }
+
+    /// The reading given to [`ClockVerdict::set_first_reading`].
+    pub fn first_reading(&self) -> Option<ClockAnchor> {
+        self.state.read().first_reading
     }
 
     /// The unchecked wall clock. Use it only to compare clocks.
@@ -118,7 +137,7 @@ impl ClockVerdict {
     pub fn now_micros(&self, kind: TimeKind) -> i64 {
         let state = self.state.read();
         let wall = self.wall.now_micros();
-        let expected = state.anchor.map_or(wall, |at| at.micros_at(self.wall.monotonic()));
+        let expected = state.expected().map_or(wall, |at| at.micros_at(self.wall.monotonic()));
         let jumped = wall.abs_diff(expected) > MAX_SKEW_MS * 1_000;
         let current = if jumped { expected } else { wall };
         let held = |ms: i64| current.saturating_sub(ms.saturating_mul(1_000));
@@ -162,10 +181,11 @@ impl ClockVerdict {
     /// so that a jumped time is never reported as steady.
     pub fn report(&self) -> (u64, ClockState) {
         let wall = ClockAnchor::now(&self.wall);
-        let state = match self.accepted() {
-            None => ClockState::New,
-            Some((anchor, _)) if wall.ahead_of_ms(anchor).unsigned_abs() > MAX_OFFSET_MS => ClockState::Stepped,
-            Some((_, holdback)) => ClockState::Steady(holdback),
+        let known = self.state.read();
+        let state = match known.expected() {
+            Some(anchor) if wall.ahead_of_ms(anchor).unsigned_abs() > MAX_OFFSET_MS => ClockState::Stepped,
+            _ if known.anchor.is_none() => ClockState::New,
+            _ => ClockState::Steady(known.holdback),
         };
         let wall_ms = u64::try_from(wall.micros_at(self.wall.monotonic()) / 1_000);
         (wall_ms.unwrap_or(0), state)
@@ -192,7 +212,7 @@ impl ClockVerdict {
     pub fn distrust_reason(&self, jump_ms_max: u64) -> Option<String> {
         let state = self.state.read();
         state.distrust.clone().or_else(|| {
-            let jumped_ms = state.anchor?.jumped_ms(&self.wall);
+            let jumped_ms = state.expected()?.jumped_ms(&self.wall);
             (jumped_ms > jump_ms_max).then(|| format!("it jumped by {jumped_ms} ms since it was last verified"))
         })
     }
