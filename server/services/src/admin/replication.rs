@@ -4,7 +4,7 @@ use crate::admin::quarantine;
 use crate::context::ServiceContext;
 use crate::convert;
 use crate::region::client::RegionClients;
-use crate::region::clock::link_clock_status;
+use crate::region::clock::{checked_lag, link_clock_status};
 use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, handle};
 use tidemark_base::{Error, ErrorKind, Reason, RegionId};
 use tidemark_catalog::{Command, PeerRecord};
@@ -259,6 +259,7 @@ fn not_replicated(table: &str) -> Error {
 fn wire_link(context: &ServiceContext, link: LinkReport) -> v1::LinkStatus {
     let (clock_offset_ms, mut warnings) = link_clock_status(&context.clock_verdict, &link.peer);
     warnings.extend(Some(link.warning).filter(|warning| !warning.is_empty()));
+    let (lag_ms, lag_exact) = checked_lag(&context.clock_verdict, link.outgoing.lag_ms, link.outgoing.lag_exact);
     v1::LinkStatus {
         table: link.table,
         peer: link.peer,
@@ -268,13 +269,13 @@ fn wire_link(context: &ServiceContext, link: LinkReport) -> v1::LinkStatus {
         warning: warnings.join("; "),
         clock_offset_ms,
         outgoing: Some(v1::Outgoing {
-            lag_ms: link.outgoing.lag_ms,
+            lag_ms,
             backlog_records: link.outgoing.backlog_records,
             backlog_bytes: link.outgoing.backlog_bytes,
             rows_shipped: link.outgoing.rows_shipped,
             bytes_shipped: link.outgoing.bytes_shipped,
             acknowledged_through_micros: link.outgoing.acknowledged_micros,
-            lag_exact: link.outgoing.lag_exact,
+            lag_exact,
             rows_quarantined: link.outgoing.rows_quarantined,
         }),
         incoming: Some(v1::Incoming {
@@ -285,16 +286,21 @@ fn wire_link(context: &ServiceContext, link: LinkReport) -> v1::LinkStatus {
             rows_applied: link.incoming.rows_applied,
             rpo_exact: link.incoming.rpo_exact,
         }),
-        streams: link.streams.into_iter().map(wire_stream).collect(),
+        streams: link
+            .streams
+            .into_iter()
+            .map(|stream| wire_stream(context, stream))
+            .collect(),
     }
 }
 
-fn wire_stream(stream: StreamReport) -> v1::StreamStatus {
+fn wire_stream(context: &ServiceContext, stream: StreamReport) -> v1::StreamStatus {
+    let (lag_ms, lag_exact) = checked_lag(&context.clock_verdict, stream.lag_ms, stream.lag_exact);
     v1::StreamStatus {
         tablet: stream.tablet,
         state: stream.state.name().to_owned(),
-        lag_ms: stream.lag_ms,
-        lag_exact: stream.lag_exact,
+        lag_ms,
+        lag_exact,
         backlog_records: stream.backlog_records,
         backlog_bytes: stream.backlog_bytes,
         cause: stream.cause,

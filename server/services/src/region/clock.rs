@@ -101,9 +101,39 @@ pub(crate) fn link_clock_status(verdict: &ClockVerdict, peer: &str) -> (Option<i
     (offset.map(|(ms, _)| ms), warnings.into_iter().flatten().collect())
 }
 
+/// A lag, and whether it is exact, given the state of the clock on which it was measured (INV-43). A lag of 0 does not
+/// depend on any clock.
+pub(crate) fn checked_lag(verdict: &ClockVerdict, lag_ms: u64, exact: bool) -> (u64, bool) {
+    let held_ms = verdict.accepted().map_or(0, |(_, holdback)| holdback.commit_ms);
+    if lag_ms == 0 || (held_ms == 0 && verdict.distrust_reason(MAX_SKEW_MS).is_none()) {
+        return (lag_ms, exact);
+    }
+    // A forward step may be time that has really passed.
+    (lag_ms.saturating_add(u64::try_from(held_ms).unwrap_or(0)), false)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tidemark_runtime::{Holdback, ManualClock};
+
+    #[test]
+    fn a_lag_is_only_a_bound_while_the_clock_is_untrusted_or_held_back() {
+        let verdict = ClockVerdict::new(ManualClock::new(1 << 50).shared());
+        assert_eq!(checked_lag(&verdict, 700, true), (700, true));
+        verdict.distrust("it stepped");
+        assert_eq!(checked_lag(&verdict, 700, true), (700, false));
+        verdict.trust();
+        for (commit_ms, bound_ms) in [(-60_000, 700), (60_000, 60_700)] {
+            let holdback = Holdback {
+                commit_ms,
+                expiry_ms: commit_ms,
+            };
+            verdict.accept(ClockAnchor::now(verdict.wall()), holdback);
+            assert_eq!(checked_lag(&verdict, 700, true), (bound_ms, false));
+            assert_eq!(checked_lag(&verdict, 0, true), (0, true));
+        }
+    }
 
     #[test]
     fn a_slow_round_trip_is_not_mistaken_for_an_offset() {

@@ -55,7 +55,8 @@ impl TimestampAllocator {
         if self.shared.schema().is_none_or(|schema| schema.peers.is_empty()) {
             return 0;
         }
-        (self.hlc.last() >> 16).saturating_sub(self.shared.clock.now_ms())
+        // Replication computes ages on the commit clock, which differs from the current time during a holdback.
+        (self.hlc.last() >> 16).saturating_sub(self.shared.clock_verdict.commit_ms())
     }
 
     /// Advances past a peer's hlc (R7), unless it exceeds the maximum clock offset (R8): a peer whose clock runs ahead
