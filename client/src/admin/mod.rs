@@ -189,7 +189,7 @@ pub struct LinkStatus {
     pub rpo_ms: u64,
     /// Whether `rpo_ms` is exact. If false, it is an upper bound.
     pub rpo_exact: bool,
-    /// The peer's writes before this time are applied here, possibly with gaps. In microseconds by the peer's clock.
+    /// The peer's writes before this time are applied here, possibly with gaps. In microseconds by either clock.
     pub applied_micros: i64,
     /// Like `applied_micros`, but without gaps.
     pub complete_micros: i64,

@@ -55,3 +55,4 @@ pub use status::report::{
     IncomingReport, IncomingTotals, LinkCounters, LinkReport, NodeReport, OutgoingReport, RpoReport, StreamReport,
     StreamState,
 };
+pub use status::watermark::Watermark;

@@ -199,6 +199,8 @@ pub struct Ship {
     /// clocks. The value is early by that response's transit time. It is 0, and `lag_exact` is false, until the first
     /// response.
     pub lag_at_ms: u64,
+    /// Like `lag_ms`, but without the rows in the peer's quarantine.
+    pub unacked_lag_ms: u64,
 }
 
 /// The response to a [`Ship`]. The whole batch is committed at the target, unless `clock_quarantine` is set.

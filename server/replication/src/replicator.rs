@@ -184,7 +184,7 @@ impl Replicator {
         };
         let mut lag_cache = inner.lag_cache.lock();
         let mut links = status::merge(&all, table, &reports, &mut lag_cache, now, with_tablets);
-        links.iter_mut().for_each(|link| inner.monitor.annotate(link, now.ms));
+        links.iter_mut().for_each(|link| inner.monitor.annotate(link));
         Ok(links)
     }
 

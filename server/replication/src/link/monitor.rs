@@ -71,19 +71,13 @@ impl Monitor {
     }
 
     /// Adds what the streams do not report: mesh warnings, and a rollback, which outranks every other state.
-    pub(crate) fn annotate(&self, report: &mut LinkReport, now_ms: u64) {
+    pub(crate) fn annotate(&self, report: &mut LinkReport) {
         let view = self.catalog.view();
         let Some(table) = view.table(&report.table) else { return };
         for warning in self.mesh_warnings(&view, table, &report.peer) {
             report.warn(&warning);
         }
-        if let Some(link) = table.links.get(&report.peer)
-            && let Some(side) = link.rolled_back
-        {
-            // INV-43: a rollback loses acknowledged writes of any age, so only the link's age bounds what is missing.
-            let age_ms = now_ms.saturating_sub(link.linked_at_ms).max(1);
-            (report.outgoing.lag_ms, report.outgoing.lag_exact) = (age_ms, false);
-            (report.incoming.rpo_ms, report.incoming.rpo_exact) = (age_ms, false);
+        if let Some(side) = table.links.get(&report.peer).and_then(|link| link.rolled_back) {
             let cause = Cause::rolled_back(side, &view.region_name, &report.peer);
             report.state = StreamState::Blocked;
             report.cause = cause.message(&report.peer);

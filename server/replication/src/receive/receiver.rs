@@ -21,6 +21,7 @@ use crate::settings::ReplicationSettings;
 use crate::status::lag::millis_up;
 use crate::status::metrics::ReplicationMetrics;
 use crate::status::report::RpoReport;
+use crate::status::watermark::Watermark;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -54,10 +55,10 @@ struct ReportedLag {
     lag_ms: u64,
     lag_exact: bool,
     at: Duration,
-    /// See [`RpoReport::applied_ms`].
-    applied_ms: u64,
-    /// See [`RpoReport::complete_ms`].
-    complete_ms: u64,
+    /// See [`RpoReport::applied`].
+    applied: Watermark,
+    /// See [`RpoReport::complete`].
+    complete: Watermark,
 }
 
 /// Local table, peer name and link ID. Lag reported over an earlier link, or for an earlier table of the same name,
@@ -189,8 +190,8 @@ impl Receiver {
             lag_ms: ship.lag_ms.saturating_add(transit_ms),
             lag_exact: ship.lag_exact && transit_ms <= EXACT_LAG_TRANSIT_MS_MAX,
             at: self.clock.monotonic(),
-            applied_ms: known.map_or(0, |known| known.applied_ms),
-            complete_ms: known.map_or(0, |known| known.complete_ms),
+            applied: known.map(|known| known.applied).unwrap_or_default(),
+            complete: known.map(|known| known.complete).unwrap_or_default(),
         };
         // A reordered message describes an earlier state and must not lower the RPO.
         let reordered = known.is_some_and(|known| known.last_seq > reported.last_seq);
@@ -207,9 +208,11 @@ impl Receiver {
             return;
         };
         if outcomes.iter().all(|outcome| outcome.contiguous_seq >= ship.last_seq) {
-            stream.applied_ms = stream.applied_ms.max(closed_ms);
+            let now_ms = self.clock.now_ms();
+            let with_lag = |lag_ms| Watermark::of_message(ship.last_seq, closed_ms, lag_ms, ship.lag_at_ms, now_ms);
+            stream.applied = stream.applied.merge(with_lag(ship.unacked_lag_ms));
             if outcomes.iter().all(|outcome| outcome.rows_quarantined_now == 0) {
-                stream.complete_ms = stream.complete_ms.max(closed_ms);
+                stream.complete = stream.complete.merge(with_lag(ship.lag_ms));
             }
         }
     }
@@ -233,8 +236,8 @@ impl Receiver {
                     .lag_ms
                     .saturating_add(millis_up(now.saturating_sub(reported.at))),
                 rpo_exact: reported.lag_exact,
-                applied_ms: reported.applied_ms,
-                complete_ms: reported.complete_ms,
+                applied: reported.applied,
+                complete: reported.complete,
             })
         });
         reports.collect()

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{RegionId, Result, TableId};
 use tidemark_catalog::{Catalog, RolledBack};
-use tidemark_runtime::{CancellationToken, Permit, RngSource, SharedClock};
+use tidemark_runtime::{CancellationToken, ClockAnchor, Permit, RngSource, SharedClock};
 use tidemark_tablet::{ReplicationState, Tablet};
 use tokio::sync::watch;
 
@@ -207,6 +207,7 @@ fn refresh_inputs(
     core.set_schema_known(schema_has_link(&deps.tablet, deps.peer_region, deps.link_number));
     core.set_paused(*paused.borrow_and_update());
     core.on_feed_end(feed_end(&state, deps.peer_region), now);
+    core.on_clock(ClockAnchor::now(&deps.clock));
 }
 
 /// Starts every step that is due. Returns the time until the next one.
@@ -291,6 +292,7 @@ fn on_read_finished(deps: &StreamDeps, core: &mut StreamCore, running: &mut Runn
                 lag_ms: 0,
                 lag_exact: false,
                 lag_at_ms: 0,
+                unacked_lag_ms: 0,
             };
             let memory = permit.map(|mut permit| {
                 permit.shrink_to(batch.records_bytes as usize);

@@ -123,6 +123,7 @@ impl StreamView {
             action,
             lag_ms: lag.ms,
             lag_exact: lag.exact && state != StreamState::Connecting,
+            acked_in_doubt: self.lag_state.acked_in_doubt,
             backlog_records: self.last_seq.saturating_sub(self.acked_seq),
             backlog_bytes: if self.last_seq > self.acked_seq {
                 self.feed_bytes

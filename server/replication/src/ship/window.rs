@@ -182,7 +182,10 @@ impl Window {
             }
             advance.rows += message.rows;
             advance.messages += 1;
-            self.acked_ms = self.acked_ms.max(message.closed_ms);
+            // Not the maximum: the clock may have been set back.
+            if message.closed_ms > 0 {
+                self.acked_ms = message.closed_ms;
+            }
             self.acked_seq = message.ship.last_seq;
             self.acked_hlc = self.acked_hlc.max(message.closed_hlc);
             slot.remove();
@@ -291,6 +294,7 @@ mod tests {
                 lag_ms: 0,
                 lag_exact: true,
                 lag_at_ms: 0,
+                unacked_lag_ms: 0,
             },
             rows,
             oldest_rows_ms: (rows > 0).then_some(first_seq * 10),

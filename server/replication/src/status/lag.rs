@@ -14,8 +14,9 @@
 //!   time since a quorum last confirmed it. Otherwise a partitioned leader would report zero lag.
 //! - A new leader has not yet peeked at the unread records. They are newer than the acknowledged position.
 //! - The tablet has applied rows that the stream has not seen yet. They are newer than its last look at the feed.
+//! - The clock was set back after the rows were written. They may be older by the size of the step.
 //! - Rows are in the peer's quarantine. They are newer than the last position at which it was empty.
-//! - The peer has lost records for good. The bound is the age of the link, because no unapplied write is older.
+//! - The peer may have lost records. The bound is the age of the link, because no unapplied write is older.
 
 use std::time::Duration;
 use tidemark_base::limits::{MAX_OFFSET_MS, MAX_SKEW_MS};
@@ -94,6 +95,8 @@ pub struct LagState {
     pub bound: bool,
     /// Other writes of unknown age may be unapplied.
     pub unknown: bool,
+    /// The peer may have lost writes that it acknowledged. Implies `unknown`.
+    pub acked_in_doubt: bool,
     /// When the link was created, on the local clock.
     pub linked_at_ms: u64,
 }
@@ -156,6 +159,7 @@ mod tests {
             feed_seen_at: Duration::from_millis(49_900),
             bound: false,
             unknown: false,
+            acked_in_doubt: false,
             linked_at_ms: NOW_MS - 90_000,
         }
     }

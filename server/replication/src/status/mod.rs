@@ -4,19 +4,21 @@
 //! that arrived. A tablet that no node reports is BLOCKED. Its lag is bounded by the last exact value plus the time
 //! since, or else by the age of the link.
 //!
-//! [`report`] defines the reports, [`lag`] computes a stream's lag, [`cause`] explains a blocked stream, and
-//! [`metrics`] exports the gauges and counters.
+//! [`report`] defines the reports, [`lag`] computes a stream's lag, [`watermark`] dates the watermarks, [`cause`]
+//! explains a blocked stream, and [`metrics`] exports the gauges and counters.
 
 pub mod cause;
 pub mod lag;
 pub mod metrics;
 pub mod report;
+pub mod watermark;
 
 use crate::status::cause::Cause;
-use crate::status::lag::{Lag, earliest_ms, millis_up};
+use crate::status::lag::{Lag, millis_up};
 use crate::status::report::{
     IncomingReport, IncomingTotals, LinkReport, NodeReport, OutgoingReport, RpoReport, StreamReport, StreamState,
 };
+use crate::status::watermark::Watermark;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidemark_base::TabletId;
@@ -33,10 +35,19 @@ pub struct LinkInputs {
     pub state: LinkState,
     /// Paused by an operator.
     pub paused: bool,
+    /// One side has lost data (INV-46).
+    pub rolled_back: bool,
     /// When the link was created. No unshipped write is older.
     pub linked_at_ms: u64,
     /// The table's tablets here.
     pub tablets: Vec<TabletId>,
+}
+
+impl LinkInputs {
+    /// The bound that holds whatever is missing, in either direction. Never 0, which would mean that nothing is.
+    fn age_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.linked_at_ms).max(1)
+    }
 }
 
 /// All links in the catalog.
@@ -50,6 +61,7 @@ pub fn links(view: &CatalogView) -> Vec<LinkInputs> {
                 peer: peer.clone(),
                 state: link.state,
                 paused: link.paused,
+                rolled_back: link.rolled_back.is_some(),
                 linked_at_ms: link.linked_at_ms,
                 tablets: tablets.clone(),
             })
@@ -70,9 +82,13 @@ impl LagCache {
         self.streams.insert(key, (stream.lag_ms, requested_at));
     }
 
+    fn forget(&mut self, link: &LinkInputs, tablet: TabletId) {
+        self.streams.remove(&(link.table.clone(), link.peer.clone(), tablet.0));
+    }
+
     fn bound_ms(&self, link: &LinkInputs, tablet: TabletId, now_ms: u64, now: Duration) -> u64 {
         let key = (link.table.clone(), link.peer.clone(), tablet.0);
-        let of_link = now_ms.saturating_sub(link.linked_at_ms);
+        let of_link = link.age_ms(now_ms);
         match self.streams.get(&key) {
             // The cached value may be from an earlier link and exceed this link's age.
             Some((lag_ms, at)) => lag_ms.saturating_add(millis_up(now.saturating_sub(*at))).min(of_link),
@@ -130,29 +146,10 @@ fn merge_link(
         .flat_map(|report| report.streams.iter().map(|stream| (report.node, stream)));
     let streams = streams.filter(|(_, stream)| of_link(&stream.table, &stream.peer));
     let newest = of_latest_leaders(streams, |stream| (stream.tablet, stream.term));
-    let mut lag_exact = true;
     let streams: Vec<StreamReport> = link
         .tablets
         .iter()
-        .map(|tablet| match newest.get(&tablet.0) {
-            Some(stream) if stream.lag_exact => {
-                known.record(stream, now.requested_at);
-                (*stream).clone()
-            }
-            // Both are upper bounds, so the smaller one is valid.
-            Some(stream) => {
-                lag_exact = false;
-                let bound_ms = known.bound_ms(link, *tablet, now.ms, now.monotonic);
-                StreamReport {
-                    lag_ms: stream.lag_ms.min(bound_ms),
-                    ..(*stream).clone()
-                }
-            }
-            None => {
-                lag_exact = false;
-                unreported(link, *tablet, known, now)
-            }
-        })
+        .map(|tablet| merge_stream(link, *tablet, newest.get(&tablet.0).copied(), known, now))
         .collect();
     let counters = || {
         let links = reports.iter().flat_map(|report| &report.links);
@@ -163,7 +160,7 @@ fn merge_link(
         .max_by_key(|stream| (stream.state, !stream.cause.is_empty(), stream.lag_ms));
     let outgoing = OutgoingReport {
         lag_ms: streams.iter().map(|stream| stream.lag_ms).max().unwrap_or(0),
-        lag_exact,
+        lag_exact: streams.iter().all(|stream| stream.lag_exact),
         backlog_records: streams.iter().map(|stream| stream.backlog_records).sum(),
         backlog_bytes: streams.iter().map(|stream| stream.backlog_bytes).sum(),
         rows_shipped: counters().map(|counters| counters.rows_shipped).sum(),
@@ -190,6 +187,28 @@ fn merge_link(
         incoming: merge_incoming(link, reports, duplicates, now),
         streams: if with_tablets { streams } else { Vec::new() },
     }
+}
+
+/// The status of one tablet's stream, from the report of its latest leader if there is one.
+fn merge_stream(
+    link: &LinkInputs,
+    tablet: TabletId,
+    reported: Option<&StreamReport>,
+    known: &mut LagCache,
+    now: Now,
+) -> StreamReport {
+    let mut stream = reported.map_or_else(|| unreported(link, tablet, known, now), StreamReport::clone);
+    if link.rolled_back || stream.acked_in_doubt {
+        // INV-43: acknowledged writes of any age may be missing, which no earlier lag included.
+        known.forget(link, tablet);
+        (stream.lag_ms, stream.lag_exact) = (stream.lag_ms.max(link.age_ms(now.ms)), false);
+    } else if stream.lag_exact {
+        known.record(&stream, now.requested_at);
+    } else {
+        // Both are upper bounds, so the smaller one is valid.
+        stream.lag_ms = stream.lag_ms.min(known.bound_ms(link, tablet, now.ms, now.monotonic));
+    }
+    stream
 }
 
 /// True if an active link has a tablet for which no node reports a stream.
@@ -221,6 +240,7 @@ fn unreported(link: &LinkInputs, tablet: TabletId, known: &LagCache, now: Now) -
         action: cause.action(&link.table, &link.peer),
         lag_ms: known.bound_ms(link, tablet, now.ms, now.monotonic),
         lag_exact: false,
+        acked_in_doubt: false,
         backlog_records: 0,
         backlog_bytes: 0,
         acked_seq: 0,
@@ -260,43 +280,47 @@ fn merge_incoming(link: &LinkInputs, reports: &[NodeReport], duplicates: u64, no
         .all(|tablet| newest.get(&tablet.0).is_some_and(|report| report.covered));
     let received = reports.iter().flat_map(|report| &report.rpo);
     let received = || received.clone().filter(|stream| of_link(&stream.table, &stream.peer));
-    let least = |hlc: fn(&IncomingReport) -> u64, written_ms: fn(&RpoReport) -> u64| {
+    let least = |hlc: fn(&IncomingReport) -> u64, watermark: fn(&RpoReport) -> Watermark| {
         let hlc = newest.values().map(|report| hlc(report)).min().unwrap_or(0);
         if covered {
-            watermark_micros(hlc, received(), written_ms)
+            watermark_micros(hlc, received(), watermark)
         } else {
             0
         }
     };
-    let rpo = rpo(received());
+    // What the peer reported says nothing about the writes that a rollback has lost.
+    let rpo = rpo(received()).filter(|_| !link.rolled_back);
     let rpo = rpo.unwrap_or_else(|| Lag {
-        ms: now.ms.saturating_sub(link.linked_at_ms),
+        ms: link.age_ms(now.ms),
         exact: false,
     });
     IncomingTotals {
         rpo_ms: rpo.ms,
         rpo_exact: rpo.exact,
-        applied_micros: least(|report| report.applied_hlc, |stream| stream.applied_ms),
-        complete_micros: least(|report| report.complete_hlc, |stream| stream.complete_ms),
+        applied_micros: least(|report| report.applied_hlc, |stream| stream.applied),
+        complete_micros: least(|report| report.complete_hlc, |stream| stream.complete),
         rows_quarantined: newest.values().map(|report| report.rows_quarantined).sum(),
         rows_applied: newest.values().map(|report| report.rows_applied).sum(),
         duplicates,
     }
 }
 
-/// Converts a watermark to the peer's clock, which its `hlc` may be ahead of (INV-43). The receivers know when each
-/// stream's records were written, but only in memory. Without them the greatest possible lead is assumed.
+/// Dates the tablets' watermark `hlc`: the minimum over the streams, using what all nodes know about each.
 fn watermark_micros<'a>(
     hlc: u64,
     received: impl Iterator<Item = &'a RpoReport>,
-    written_ms: fn(&RpoReport) -> u64,
+    watermark: fn(&RpoReport) -> Watermark,
 ) -> i64 {
-    let mut received: Vec<&RpoReport> = received.collect();
-    received.sort_by_key(|stream| written_ms(stream));
-    let latest: BTreeMap<u64, &RpoReport> = received.into_iter().map(|stream| (stream.tablet, stream)).collect();
-    let least = latest.values().map(|stream| written_ms(stream)).min();
-    let known_ms = least.filter(|_| cover_the_table(&latest)).unwrap_or(0);
-    let ms = known_ms.clamp(earliest_ms(hlc), hlc >> 16);
+    let mut streams: BTreeMap<u64, &RpoReport> = BTreeMap::new();
+    let mut watermarks: BTreeMap<u64, Watermark> = BTreeMap::new();
+    for stream in received {
+        streams.insert(stream.tablet, stream);
+        let merged = watermarks.entry(stream.tablet).or_default();
+        *merged = merged.merge(watermark(stream));
+    }
+    let missing = (!cover_the_table(&streams)).then(Watermark::default);
+    let times = watermarks.into_values().chain(missing).map(|one| one.time_ms(hlc));
+    let ms = times.min().unwrap_or(0);
     i64::try_from(ms.saturating_mul(1_000)).unwrap_or(i64::MAX)
 }
 

@@ -5,6 +5,7 @@
 //! inexact (see [`crate::status::lag`]). A node reports only the streams that it runs; [`crate::status`] shows the
 //! others as BLOCKED.
 
+use crate::status::watermark::Watermark;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use tidemark_base::{Error, Reason, Result};
@@ -65,6 +66,8 @@ pub struct StreamReport {
     pub lag_ms: u64,
     /// False if `lag_ms` is only an upper bound.
     pub lag_exact: bool,
+    /// The peer may have lost writes that it acknowledged, so no earlier lag is a bound.
+    pub acked_in_doubt: bool,
     /// Feed records that the peer has not acknowledged.
     pub backlog_records: u64,
     /// Bytes of feed retained for the slowest peer: an upper bound of this peer's backlog.
@@ -138,10 +141,10 @@ pub struct RpoReport {
     pub rpo_ms: u64,
     /// False if `rpo_ms` is only an upper bound.
     pub rpo_exact: bool,
-    /// The stream's writes before this time, on the peer's clock, are applied or quarantined; 0 if unknown.
-    pub applied_ms: u64,
-    /// Like `applied_ms`, but none of them is quarantined.
-    pub complete_ms: u64,
+    /// The stream's earlier writes are applied or quarantined.
+    pub applied: Watermark,
+    /// Like `applied`, but none of them is quarantined.
+    pub complete: Watermark,
 }
 
 /// A snapshot of one node's replication state.
@@ -205,8 +208,8 @@ pub struct IncomingTotals {
     pub rpo_ms: u64,
     /// False if `rpo_ms` is an upper bound: the known streams do not cover the table, or the peer's lag was inexact.
     pub rpo_exact: bool,
-    /// The peer's writes before this time are applied, possibly with gaps, in microseconds on the peer's clock; 0 if
-    /// unknown.
+    /// The peer's writes before this time are applied, possibly with gaps, in microseconds on either region's clock; 0
+    /// if unknown.
     pub applied_micros: i64,
     /// Like `applied_micros`, but without gaps.
     pub complete_micros: i64,
@@ -269,6 +272,7 @@ mod tests {
                 action: "a".into(),
                 lag_ms: u64::MAX,
                 lag_exact: true,
+                acked_in_doubt: false,
                 backlog_records: 1,
                 backlog_bytes: 2,
                 acked_seq: 3,
@@ -284,8 +288,12 @@ mod tests {
                 end: None,
                 rpo_ms: 5,
                 rpo_exact: false,
-                applied_ms: 7,
-                complete_ms: 6,
+                applied: Watermark {
+                    seq: 4,
+                    origin_ms: 7,
+                    receiver_ms: 6,
+                },
+                complete: Watermark::default(),
             }],
             ..NodeReport::default()
         };

@@ -1,6 +1,7 @@
 //! Tests of the status merge: a missing report never makes a link look healthier than it is.
 
 use super::*;
+use crate::status::lag::earliest_ms;
 
 const NOW: Now = Now {
     ms: 1_000_000,
@@ -14,6 +15,7 @@ fn link() -> LinkInputs {
         peer: "west".into(),
         state: LinkState::Enabled,
         paused: false,
+        rolled_back: false,
         linked_at_ms: 400_000,
         tablets: vec![TabletId(2), TabletId(3)],
     }
@@ -30,6 +32,7 @@ fn stream(tablet: u64, term: u64, state: StreamState, lag_ms: u64) -> StreamRepo
         action: String::new(),
         lag_ms,
         lag_exact: true,
+        acked_in_doubt: false,
         backlog_records: 1,
         backlog_bytes: 10,
         acked_seq: 0,
@@ -187,6 +190,10 @@ fn preparing_and_paused_links_are_reported() {
     assert_eq!(merged_link.state, StreamState::Paused);
 }
 
+fn watermark(ms: u64) -> Watermark {
+    Watermark::of_message(ms, ms, 0, ms, ms)
+}
+
 fn rpo_report(tablet: u64, start: &str, end: Option<&str>, rpo_ms: u64) -> RpoReport {
     RpoReport {
         table: "t".into(),
@@ -196,8 +203,8 @@ fn rpo_report(tablet: u64, start: &str, end: Option<&str>, rpo_ms: u64) -> RpoRe
         end: end.map(|end| end.as_bytes().to_vec()),
         rpo_ms,
         rpo_exact: true,
-        applied_ms: 0,
-        complete_ms: 0,
+        applied: Watermark::default(),
+        complete: Watermark::default(),
     }
 }
 
@@ -245,8 +252,8 @@ fn watermarks_are_the_least_over_all_tablets_and_unknown_without_one() {
         let report = NodeReport {
             incoming,
             rpo: vec![RpoReport {
-                applied_ms: 99,
-                complete_ms: 99,
+                applied: watermark(99),
+                complete: watermark(99),
                 ..rpo_report(7, "", None, 0)
             }],
             ..NodeReport::default()
@@ -267,11 +274,11 @@ fn watermarks_are_the_least_over_all_tablets_and_unknown_without_one() {
 #[test]
 fn a_watermark_is_never_later_than_the_peers_clock_was() {
     let stream = |tablet, start, end, applied_ms| RpoReport {
-        applied_ms,
+        applied: watermark(applied_ms),
         ..rpo_report(tablet, start, end, 0)
     };
     let hlc = 108_000 << 16;
-    let ms = |streams: &[RpoReport]| watermark_micros(hlc, streams.iter(), |stream| stream.applied_ms) as u64 / 1_000;
+    let ms = |streams: &[RpoReport]| watermark_micros(hlc, streams.iter(), |stream| stream.applied) as u64 / 1_000;
     let streams = [
         stream(7, "", Some("m"), 100_000),
         stream(7, "", Some("m"), 99_000),
@@ -294,4 +301,45 @@ fn an_unconfirmed_stream_or_a_quarantine_is_not_hidden_by_other_streams() {
         (merged.state, merged.outgoing.rows_quarantined),
         (StreamState::Connecting, 3)
     );
+}
+
+/// INV-43: the last exact lag did not include the writes that the peer had acknowledged.
+#[test]
+fn the_last_exact_lag_is_no_bound_once_the_peer_may_have_lost_the_table() {
+    let mut known = LagCache::default();
+    let with = |first: StreamReport| [node(vec![first, stream(3, 1, StreamState::Streaming, 0)])];
+    let mut lag = |reports: &[NodeReport]| {
+        let outgoing = merged(&[link()], reports, &mut known, NOW).outgoing;
+        (outgoing.lag_ms, outgoing.lag_exact)
+    };
+    assert_eq!(lag(&with(stream(2, 1, StreamState::Streaming, 0))), (0, true));
+    let lost = StreamReport {
+        lag_exact: false,
+        acked_in_doubt: true,
+        ..stream(2, 1, StreamState::Blocked, 600_000)
+    };
+    assert_eq!(lag(&with(lost)), (600_000, false));
+    assert_eq!(lag(&[]), (600_000, false), "nor after the leader has failed");
+}
+
+/// INV-43.
+#[test]
+fn after_a_rollback_lag_and_rpo_are_bounds_of_at_least_the_links_age() {
+    let mut known = LagCache::default();
+    let healthy = [NodeReport {
+        rpo: vec![rpo_report(7, "", None, 90)],
+        ..node([2, 3].map(|tablet| stream(tablet, 1, StreamState::Streaming, 0)).into())
+    }];
+    let before = merged(&[link()], &healthy, &mut known, NOW);
+    assert!(before.outgoing.lag_exact && before.incoming.rpo_exact);
+    let links = [LinkInputs {
+        rolled_back: true,
+        ..link()
+    }];
+    for reports in [&[], &healthy[..]] {
+        let after = merged(&links, reports, &mut known, NOW);
+        assert_eq!((after.outgoing.lag_ms, after.outgoing.lag_exact), (600_000, false));
+        assert_eq!((after.incoming.rpo_ms, after.incoming.rpo_exact), (600_000, false));
+        assert!(after.streams.iter().all(|one| one.lag_ms == 600_000 && !one.lag_exact));
+    }
 }

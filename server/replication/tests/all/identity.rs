@@ -66,6 +66,7 @@ fn from_another_history(east: &Region, west: &Region, seq: u64) -> Ship {
         lag_ms: 0,
         lag_exact: false,
         lag_at_ms: 0,
+        unacked_lag_ms: 0,
     }
 }
 

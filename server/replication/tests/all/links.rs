@@ -46,6 +46,7 @@ fn delayed_message(east: &Region, from_table: TableId, to_table: TableId) -> Shi
         lag_ms: 0,
         lag_exact: true,
         lag_at_ms: east.clock.now_ms(),
+        unacked_lag_ms: 0,
     }
 }
 

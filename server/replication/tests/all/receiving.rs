@@ -59,6 +59,7 @@ fn ship(west: &Region, records: &[BatchRecord]) -> Ship {
         lag_ms: 5,
         lag_exact: true,
         lag_at_ms: 0,
+        unacked_lag_ms: 0,
     }
 }
 

@@ -228,6 +228,7 @@ pub fn wire_ship(ship: Ship) -> wire::ShipRequest {
         lag_ms: ship.lag_ms,
         lag_exact: ship.lag_exact,
         lag_at_ms: ship.lag_at_ms,
+        unacked_lag_ms: ship.unacked_lag_ms,
         from_table: ship.from_table.0,
         to_table: ship.to_table.0,
     }
@@ -261,6 +262,7 @@ pub fn ship(request: wire::ShipRequest) -> Result<Ship> {
         lag_ms: request.lag_ms,
         lag_exact: request.lag_exact,
         lag_at_ms: request.lag_at_ms,
+        unacked_lag_ms: request.unacked_lag_ms,
         from_table: TableId(request.from_table),
         to_table: TableId(request.to_table),
     })
@@ -361,6 +363,7 @@ mod tests {
             lag_ms: 12,
             lag_exact: true,
             lag_at_ms: 13,
+            unacked_lag_ms: 11,
         };
         assert_eq!(ship(wire_ship(batch.clone())).unwrap(), batch);
     }

@@ -232,6 +232,7 @@ fn node_report() -> Vec<u8> {
         action: "wait".into(),
         lag_ms: u64::MAX,
         lag_exact: true,
+        acked_in_doubt: false,
         backlog_records: 1,
         backlog_bytes: 2,
         acked_seq: 3,
@@ -264,8 +265,8 @@ fn node_report() -> Vec<u8> {
         end: None,
         rpo_ms: 5,
         rpo_exact: false,
-        applied_ms: 7,
-        complete_ms: 6,
+        applied: Default::default(),
+        complete: Default::default(),
     };
     let report = NodeReport {
         node: 3,

@@ -327,6 +327,7 @@ fn between_regions() {
         to_table: 5,
         // Zero is not encoded, so the stored example stays valid.
         lag_at_ms: 0,
+        unacked_lag_ms: 0,
     };
     corpus::holds(&[
         example("region-message", "identify", &region::IdentifyRequest { from: from() }),

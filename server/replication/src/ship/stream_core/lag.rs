@@ -3,12 +3,47 @@
 
 use super::StreamCore;
 use crate::protocol::{Ship, Shipped};
-use crate::status::cause::Cause;
 use crate::status::lag::{Lag, LagState, OldestWrite, earliest_ms, millis, millis_up};
 use std::time::Duration;
+use tidemark_runtime::ClockAnchor;
 use tidemark_tablet::PeerQuarantine;
 
+/// A smaller backward step cannot be told from the delay between reading the wall clock and the monotonic clock.
+const SET_BACK_MS_MIN: u64 = 20;
+
+/// Backward steps of the local clock. They make the rows that were written before them look newer than they are.
+#[derive(Debug, Default)]
+pub(super) struct SetBack {
+    /// The last reading of the clock.
+    clock: Option<ClockAnchor>,
+    /// The sum of the steps.
+    ms: u64,
+    /// The last record with rows at the time of the last step.
+    through_seq: u64,
+}
+
 impl StreamCore {
+    /// Records a reading of the clock. Call it after [`StreamCore::on_feed_end`].
+    pub fn on_clock(&mut self, clock: ClockAnchor) {
+        let step_ms = self
+            .set_back
+            .clock
+            .replace(clock)
+            .map_or(0, |last| last.ahead_of_ms(clock));
+        if let Ok(step_ms @ SET_BACK_MS_MIN..) = u64::try_from(step_ms) {
+            self.set_back.ms = self.set_back_ms().saturating_add(step_ms);
+            self.set_back.through_seq = self.last_rows_seq;
+        }
+    }
+
+    /// How far the clock may have been set back since the oldest unacknowledged row was written.
+    fn set_back_ms(&self) -> u64 {
+        match self.window.acked_seq() < self.set_back.through_seq {
+            true => self.set_back.ms,
+            false => 0,
+        }
+    }
+
     /// The oldest row mutation that the peer has not acknowledged.
     pub fn oldest(&self) -> Option<OldestWrite> {
         if let Some(oldest) = self.window.oldest_rows() {
@@ -24,17 +59,20 @@ impl StreamCore {
     /// The inputs of the lag calculation (R23). Rows in the peer's quarantine count as unapplied (R17).
     pub fn lag_state(&self) -> LagState {
         let dated = self.window.oldest_rows().is_some() || self.peek_found().is_some();
-        // A peer that no longer knows the link may have lost the table, and with it what it had acknowledged.
-        let is_unlinked = matches!(self.cause, Some(Cause::LinkMissing(_) | Cause::TableMismatch(_)));
-        let lost = self.halted.is_some() || is_unlinked;
+        let lost = self.halted.is_some() || self.unlinked;
+        let set_back_ms = self.set_back_ms();
         LagState {
-            oldest: self.oldest(),
+            oldest: self.oldest().map(|oldest| OldestWrite {
+                written_ms: oldest.written_ms.map(|ms| ms.saturating_sub(set_back_ms)),
+                ..oldest
+            }),
             rows_quarantined: self.quarantine.rows,
             quarantined_from_ms: self.quarantined_from_ms(),
             seen_seq: self.last_rows_seq.max(self.window.next_seq() - 1),
             feed_seen_at: self.feed_seen_at.unwrap_or_default(),
-            bound: self.unread_age_unknown && !dated,
+            bound: (self.unread_age_unknown && !dated) || set_back_ms > 0,
             unknown: lost || !self.schema_known || (self.unread_age_unknown && !dated && self.read_hlc == 0),
+            acked_in_doubt: lost,
             linked_at_ms: self.linked_at_ms,
         }
     }
@@ -73,6 +111,11 @@ impl StreamCore {
         // Rows may have been written since the stream last looked at the feed.
         let unseen_ms = millis_up(now.saturating_sub(self.feed_seen_at.unwrap_or(now)));
         (ship.lag_ms, ship.lag_exact) = (lag.ms.max(unseen_ms), lag.exact && self.has_response());
+        let unacked = LagState {
+            rows_quarantined: 0,
+            ..self.lag_state()
+        };
+        ship.unacked_lag_ms = unacked.lag(now_ms, now).rounded_up().ms.max(unseen_ms);
         ship.lag_at_ms = self.peer_clock.map_or(0, |(peer_ms, at)| {
             peer_ms.saturating_add(millis(now.saturating_sub(at)))
         });
@@ -87,6 +130,11 @@ impl StreamCore {
         let link_age_ms = now_ms.saturating_sub(self.lag_state().linked_at_ms);
         let lag = lag.confirmed(unconfirmed, link_age_ms);
         (ship.lag_ms, ship.lag_exact) = (lag.ms, lag.exact);
+        let unacked = Lag {
+            ms: ship.unacked_lag_ms,
+            ..lag
+        };
+        ship.unacked_lag_ms = unacked.confirmed(unconfirmed, link_age_ms).ms;
     }
 
     pub(super) fn rows_unread(&self) -> bool {
@@ -110,7 +158,10 @@ impl StreamCore {
     /// Advances the read position. Rows after a batch are newer than its last record.
     pub(super) fn advance_read_position(&mut self, closed_hlc: u64, closed_ms: u64, now: Duration) {
         self.read_hlc = self.read_hlc.max(closed_hlc);
-        self.read_ms = self.read_ms.max(closed_ms);
+        // Not the maximum: the clock may have been set back.
+        if closed_ms > 0 {
+            self.read_ms = closed_ms;
+        }
         let written_ms = Some(self.unread_from_ms());
         self.unread = self.rows_unread().then_some(OldestWrite {
             written_ms,

@@ -131,6 +131,8 @@ pub struct StreamCore {
     schema_known: bool,
     failures: u32,
     cause: Option<Cause>,
+    /// Since its last response, the peer has not recognized the link. It may have lost the table.
+    unlinked: bool,
     /// A failure that retrying cannot fix.
     halted: Option<Cause>,
     /// The peer's quarantine for this stream.
@@ -141,6 +143,7 @@ pub struct StreamCore {
     complete_ms: u64,
     /// The peer's clock in its last response, and when that response arrived.
     peer_clock: Option<(u64, Duration)>,
+    set_back: lag::SetBack,
     linked_at_ms: u64,
 }
 
@@ -173,11 +176,13 @@ impl StreamCore {
             schema_known: false,
             failures: 0,
             cause: None,
+            unlinked: false,
             halted: None,
             quarantine: start.quarantine,
             quarantine_seq: if holds { acked } else { 0 },
             complete_ms: 0,
             peer_clock: None,
+            set_back: lag::SetBack::default(),
             linked_at_ms: start.linked_at_ms,
         }
     }
@@ -375,7 +380,7 @@ impl StreamCore {
         self.peer_clock = Some((response.responded_at_ms, now));
         self.grow_after_fast_response(first_seq, now);
         self.update_quarantine(first_seq, response);
-        self.cause = None;
+        (self.cause, self.unlinked) = (None, false);
         let sent = self.window.message(first_seq);
         self.matched |= sent.is_some_and(|(message, _)| response.applied_seq <= message.ship.last_seq);
         let advance = self.window.succeeded(first_seq);
@@ -401,6 +406,7 @@ impl StreamCore {
     /// Handles a failed message, or one with an unknown outcome. It is retried at `retry_at`, which includes jitter.
     pub fn on_send_failed(&mut self, first_seq: u64, cause: Cause, retry_at: Duration) {
         let may_be_size_related = cause.may_be_size_related();
+        self.unlinked |= matches!(cause, Cause::LinkMissing(_) | Cause::TableMismatch(_));
         self.cause = Some(cause);
         if !self.window.failed(first_seq, retry_at) {
             return;

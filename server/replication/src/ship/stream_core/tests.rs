@@ -5,6 +5,7 @@ use crate::protocol::{RegionIdentity, ShipCodec};
 use crate::status::lag::earliest_ms;
 use bytes::Bytes;
 use tidemark_base::{ErrorKind, Reason, RegionId, RowRange, TableId, TabletId};
+use tidemark_runtime::ClockAnchor;
 
 const NOW_MS: u64 = 1_700_000_000_000;
 
@@ -89,6 +90,7 @@ fn message(first_seq: u64, last_seq: u64, rows: u64, now: Duration) -> Message {
             lag_ms: 0,
             lag_exact: true,
             lag_at_ms: 0,
+            unacked_lag_ms: 0,
         },
         rows,
         oldest_rows_ms: (rows > 0).then_some(NOW_MS),
@@ -698,4 +700,48 @@ fn nothing_is_read_before_the_tablet_knows_the_peer() {
             .0,
         Cause::PeerBusy("RECEIVER_BUSY: m".into())
     );
+}
+
+/// INV-43.
+#[test]
+fn a_peer_without_the_link_may_have_lost_everything_until_it_responds() {
+    for cause in [Cause::LinkMissing("m".into()), Cause::TableMismatch("m".into())] {
+        let mut core = core(Some(5));
+        feed(&mut core, 6, 0, secs(0));
+        read(&mut core, 6, 0, secs(0));
+        for cause in [cause, unreachable()] {
+            core.on_send_failed(6, cause, secs(0));
+            assert_eq!(lag(&core, NOW_MS, secs(0)), (600_000, false));
+            assert!(core.lag_state().acked_in_doubt);
+            assert!(matches!(core.next(secs(0)), Step::Send(_)));
+        }
+        core.on_response(6, &applied(6), secs(0));
+        assert_eq!(lag(&core, NOW_MS, secs(0)), (0, true));
+    }
+}
+
+/// INV-43: the peer derives its watermarks from the lag.
+#[test]
+fn a_backlog_that_predates_a_clock_correction_keeps_its_age() {
+    let clock = |ms: u64, now| ClockAnchor::at(ms as i64 * 1_000, now);
+    let mut core = core(Some(5));
+    feed(&mut core, 7, 7, secs(0));
+    core.on_clock(clock(NOW_MS, secs(0)));
+    // Eight seconds later, the clock is set back by as much.
+    core.on_clock(clock(NOW_MS, secs(8)));
+    for seq in [6, 7] {
+        let ship = read(&mut core, seq, 1, secs(8));
+        assert!(ship.lag_ms >= 8_000 && !ship.lag_exact, "{ship:?}");
+        core.on_response(seq, &applied(seq), secs(8));
+    }
+    assert_eq!(lag(&core, NOW_MS, secs(8)), (0, true));
+}
+
+#[test]
+fn the_unacknowledged_lag_omits_the_quarantine() {
+    let mut core = core(Some(5));
+    core.quarantine = quarantine(1, 0);
+    feed(&mut core, 6, 0, secs(0));
+    let ship = read(&mut core, 6, 0, secs(0));
+    assert_eq!((ship.lag_ms, ship.unacked_lag_ms), (600_001, 0));
 }

@@ -4,7 +4,9 @@
 use super::{EAST, WEST, both_regions, expect_rows, put_rows, report_failover, row, wait_write_in};
 use anyhow::{Context, Result, ensure};
 use std::time::{Duration, Instant};
-use tidemark_client::{Client, ClientOptions, Reason, RetryPolicy, RowMutation, TimestampRange, now_micros};
+use tidemark_client::{
+    Client, ClientOptions, LinkStatus, Reason, RetryPolicy, RowMutation, TimestampRange, now_micros,
+};
 use tidemark_harness::fake_clock::{self, FakeClock};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{World, WorldOptions};
@@ -145,6 +147,63 @@ async fn a_clock_offset_between_regions_is_reported_until_it_is_corrected() {
         wait_offset(&cluster, WEST, 0).await
     })
     .await;
+}
+
+/// INV-43.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_corrected_clock_leaves_no_watermark_past_a_missing_write() {
+    run_concurrently(async {
+        let Some((mut cluster, clocks)) = start("watermark", [8_000, 0]).await? else {
+            return Ok(());
+        };
+        let began = now_micros();
+        wait_for("west's watermark to advance", TIMEOUT, || async {
+            let link = cluster.link(WEST).await?;
+            Ok((link.rpo_exact && link.complete_micros > began).then_some(()))
+        })
+        .await?;
+        // On a loaded machine, the write below may come after the eight seconds have passed.
+        expect_watermarks_before(&cluster, None).await?;
+
+        clocks[EAST].set(0)?;
+        let east = cluster.cli(EAST)?;
+        east.ok(&["replication", "pause", TABLE, "--peer", "west"]).await?;
+        wait_for("the stream to pause", TIMEOUT, || async {
+            let links = cluster.clients[EAST]
+                .admin()
+                .replication_status(Some(TABLE), true)
+                .await?;
+            let is_paused = |link: &LinkStatus| link.streams.iter().all(|stream| stream.state == "PAUSED");
+            Ok(links.iter().all(is_paused).then_some(()))
+        })
+        .await?;
+        wait_write_in(&cluster.table(EAST), "east").await?;
+        let written = Some(now_micros());
+        cluster.world.regions[EAST].kill_all()?;
+        expect_rows(&cluster.table(WEST), "probe", 0).await?;
+        expect_watermarks_before(&cluster, written).await?;
+
+        cluster.world.regions[WEST].kill_all()?;
+        cluster.world.regions[WEST].start_all()?;
+        expect_watermarks_before(&cluster, written)
+            .await
+            .context("after a restart")
+    })
+    .await;
+}
+
+/// Waits until west's watermarks are known, and checks that they are not after `micros`, or else the present.
+async fn expect_watermarks_before(cluster: &TestCluster, micros: Option<i64>) -> Result<()> {
+    let link = wait_for("west's watermarks", TIMEOUT, || async {
+        Ok(Some(cluster.link(WEST).await?).filter(|link| link.complete_micros > 0))
+    })
+    .await?;
+    let ahead_micros = link.applied_micros.max(link.complete_micros) - micros.unwrap_or_else(now_micros);
+    ensure!(
+        ahead_micros <= 0,
+        "a watermark is {ahead_micros} microseconds too late: {link:?}"
+    );
+    Ok(())
 }
 
 /// Waits until `replication status` shows about this offset, with a warning unless it is zero.

@@ -1,0 +1,100 @@
+//! Dates the watermarks of the incoming direction, so that they are true on the clocks of both regions (INV-43).
+//!
+//! The origin dates its records, but its clock may be ahead and be corrected later. The receiver therefore also derives
+//! a time on its own clock from each message: when the lag was measured, minus the lag. The earlier of the two counts.
+//! Both are fixed when a message is applied, so a watermark does not move while the link is down.
+
+use crate::status::lag::earliest_ms;
+use serde::{Deserialize, Serialize};
+
+/// A time before which none of a stream's writes is missing, on each region's clock. All fields are 0 if unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Watermark {
+    /// The last record that it covers.
+    pub seq: u64,
+    /// When that record was written, on the origin's clock.
+    pub origin_ms: u64,
+    /// No missing write is older than this, on the receiver's clock.
+    pub receiver_ms: u64,
+}
+
+impl Watermark {
+    /// The watermark of a message whose lag was measured at `lag_at_ms`, and that arrived at `received_ms`.
+    pub(crate) fn of_message(seq: u64, origin_ms: u64, lag_ms: u64, lag_at_ms: u64, received_ms: u64) -> Watermark {
+        Watermark {
+            seq,
+            origin_ms,
+            receiver_ms: lag_at_ms.min(received_ms).saturating_sub(lag_ms),
+        }
+    }
+
+    /// Combines two watermarks of one stream. The later record wins even if its time is earlier, because the origin's
+    /// clock may have been set back.
+    pub(crate) fn merge(self, other: Watermark) -> Watermark {
+        let is_later = other.seq > self.seq && other.origin_ms > 0;
+        Watermark {
+            receiver_ms: self.receiver_ms.max(other.receiver_ms),
+            ..if is_later { other } else { self }
+        }
+    }
+
+    /// The time to report, given the tablets' durable watermark `hlc`.
+    ///
+    /// Receivers keep a `Watermark` only in memory, so it is missing or stale after a restart. The greatest possible
+    /// lead of the HLC over either clock is then assumed.
+    pub(crate) fn time_ms(self, hlc: u64) -> u64 {
+        match self.origin_ms < earliest_ms(hlc) {
+            true => earliest_ms(hlc),
+            false => self.origin_ms.min(self.receiver_ms).min(hlc >> 16),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A message without lag that arrives at `now_ms` from an origin whose clock is off by `offset_ms`.
+    fn idle(seq: u64, now_ms: u64, offset_ms: i64) -> Watermark {
+        Watermark::of_message(seq, now_ms.saturating_add_signed(offset_ms), 0, now_ms, now_ms)
+    }
+
+    /// INV-43.
+    #[test]
+    fn a_clock_that_is_ahead_does_not_advance_a_watermark() {
+        let hlc = 108_000 << 16;
+        let ahead = idle(1, 100_000, 8_000);
+        assert_eq!(ahead.time_ms(hlc), 100_000);
+        assert_eq!(ahead.merge(idle(2, 103_000, 0)).time_ms(hlc), 103_000, "corrected");
+        assert_eq!(idle(1, 108_000, -8_000).time_ms(hlc), 100_000, "the receiver is ahead");
+    }
+
+    #[test]
+    fn a_watermark_follows_a_clock_that_is_set_back() {
+        let (before, after) = (idle(1, 100_000, 0), idle(2, 101_000, -8_000));
+        assert_eq!(before.merge(after).time_ms(100_000 << 16), 93_000);
+        assert_eq!(after.merge(before), before.merge(after), "reordered");
+    }
+
+    #[test]
+    fn a_backlog_is_dated_by_its_lag() {
+        // The clock is so far ahead that the records are accepted only 20 s after they were written.
+        let late = Watermark::of_message(1, 130_000, 20_000, 120_000, 120_050);
+        assert_eq!(late.time_ms(130_000 << 16), 100_000);
+    }
+
+    #[test]
+    fn a_watermark_is_never_later_than_the_arrival() {
+        let dated_before_a_step = Watermark::of_message(1, 108_000, 0, 108_000, 100_000);
+        assert_eq!(dated_before_a_step.time_ms(108_000 << 16), 100_000);
+        let undated = Watermark::of_message(2, 108_200, 0, 0, 100_200);
+        assert_eq!(dated_before_a_step.merge(undated).time_ms(108_200 << 16), 100_000);
+    }
+
+    #[test]
+    fn a_missing_or_stale_watermark_assumes_the_greatest_lead() {
+        let hlc = 108_000 << 16;
+        assert_eq!(Watermark::default().time_ms(hlc), 97_500);
+        assert_eq!(idle(1, 50_000, 0).time_ms(hlc), 97_500);
+    }
+}
