@@ -108,6 +108,8 @@ impl TestCluster {
     pub async fn create(&self, splits: &[&str]) -> Result<()> {
         let spec = TableSpec {
             split_at: splits.iter().map(|s| s.as_bytes().to_vec()).collect(),
+            // Lets the client retry if a busy machine causes a timeout or an election.
+            if_not_exists: true,
             ..TableSpec::new(TABLE, [Family::new(FAMILY)])
         };
         self.clients[0]
