@@ -13,14 +13,14 @@ use tidemark_integration::load::{Load, ensure_nothing_lost};
 use tidemark_integration::mount::SmallDisk;
 use tidemark_integration::scan;
 
-const MIB: u64 = 1 << 20;
-const SETTINGS: &str = "[storage]\ndisk_reserve = \"48MiB\"\nlog_segment = \"2MiB\"\n";
+pub(crate) const MIB: u64 = 1 << 20;
+pub(crate) const SETTINGS: &str = "[storage]\ndisk_reserve = \"48MiB\"\nlog_segment = \"2MiB\"\n";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_disk_reserve_blocks_only_writes() {
     run_serially(async {
         let dir = tempfile::tempdir()?;
-        let Some(disk) = mount_or_skip("the_disk_reserve_blocks_only_writes", dir.path(), 192)? else {
+        let Some(disk) = mount_or_skip("disk_full::the_disk_reserve_blocks_only_writes", dir.path(), 192)? else {
             return Ok(());
         };
         let options = WorldOptions {
@@ -61,7 +61,7 @@ const NO_RESERVE: &str = "[storage]\ndisk_reserve = \"1MiB\"\nlog_segment = \"1M
 async fn enospc_under_load_loses_nothing() {
     run_serially(async {
         let dir = tempfile::tempdir()?;
-        let Some(disk) = mount_or_skip("enospc_under_load_loses_nothing", dir.path(), 256)? else {
+        let Some(disk) = mount_or_skip("disk_full::enospc_under_load_loses_nothing", dir.path(), 256)? else {
             return Ok(());
         };
         let options = WorldOptions {
@@ -111,7 +111,7 @@ async fn apply_resumes_after_enospc() {
         let node = &cluster.world.regions[0].nodes[0];
         let (pid, tablets) = (node.pid(), node.data_dir().join("tablets"));
         // Mount before the first tablet is created, while the directory is empty.
-        let Some(disk) = mount_or_skip("apply_resumes_after_enospc", &tablets, 96)? else {
+        let Some(disk) = mount_or_skip("disk_full::apply_resumes_after_enospc", &tablets, 96)? else {
             return Ok(());
         };
         cluster.create(&[]).await?;
@@ -157,10 +157,10 @@ async fn apply_resumes_after_enospc() {
 }
 
 /// Mounts a tmpfs of `mib` MiB, or reports `test` as skipped if the user is not allowed to mount.
-fn mount_or_skip(test: &str, path: &Path, mib: u32) -> Result<Option<SmallDisk>> {
+pub(crate) fn mount_or_skip(test: &str, path: &Path, mib: u32) -> Result<Option<SmallDisk>> {
     let disk = SmallDisk::mount(path, mib)?;
     if disk.is_none() {
-        tidemark_harness::skip(&format!("disk_full::{test}: mounting a tmpfs needs root"))?;
+        tidemark_harness::skip(&format!("{test}: mounting a tmpfs needs root"))?;
     }
     Ok(disk)
 }
@@ -202,7 +202,7 @@ async fn short_deadline_client(cluster: &TestCluster) -> Result<Client> {
 }
 
 /// Appends `bytes` bytes to a file. Fails if the disk fills up first.
-fn fill(path: &Path, bytes: u64) -> Result<()> {
+pub(crate) fn fill(path: &Path, bytes: u64) -> Result<()> {
     let mut file = std::fs::File::options().create(true).append(true).open(path)?;
     let block = vec![0xa5; 64 << 10];
     for _ in 0..bytes / block.len() as u64 {

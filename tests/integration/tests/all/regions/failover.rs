@@ -1,10 +1,12 @@
 //! Clients leave a region that cannot serve, stay in one that can, and read their own writes after failback.
 
 use super::{EAST, WEST, both_regions, expect_rows, put_rows, report_failover, row, wait_write_in};
-use anyhow::{Context, Result, ensure};
+use crate::disk_full::{MIB, SETTINGS, fill, mount_or_skip};
+use anyhow::{Context, Result, bail, ensure};
 use std::time::{Duration, Instant};
 use tidemark_client::{Client, Writer, WriterOptions};
-use tidemark_harness::{NodeProcess, WorldOptions};
+use tidemark_harness::ready::wait_for;
+use tidemark_harness::{NodeProcess, World, WorldOptions};
 use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, is_soak, run_concurrently, run_serially};
 use tidemark_integration::load::{Load, ensure_nothing_lost};
 use tidemark_integration::scan;
@@ -95,6 +97,47 @@ async fn lose_quorum(cluster: &mut TestCluster, case: &str, fault: Fault, surviv
     ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(WEST)).await?)
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_leave_a_region_in_which_only_some_tablets_have_no_quorum() {
+    // The rows that `expect_failover` writes start with this key, so they are in its tablet.
+    const LOST: &str = "partial";
+    run_serially(async {
+        let mut options = WorldOptions::two(1);
+        options.regions[EAST].nodes = 5;
+        let mut cluster = TestCluster::start(options).await?;
+        cluster.replicate(&["b", "c"]).await?;
+        let writer = client_in_east(&cluster)
+            .await?
+            .table(TABLE)
+            .writer(WriterOptions::default());
+        wait_for("the writer to write to east", TIMEOUT, || async {
+            Ok((writer.write(row("probe")).await?.await?.region == "east").then_some(()))
+        })
+        .await?;
+
+        // All five nodes are voters of the catalog, so it survives the loss of any two.
+        let tablets = cluster.clients[EAST].admin().cluster_status(true).await?.tablets;
+        let replicas = |key: &str| {
+            let tablet = tablets.iter().find(|tablet| tablet.range.contains(key.as_bytes()));
+            tablet.map(|tablet| tablet.replicas.clone()).context("no such tablet")
+        };
+        let (lost, kept) = (replicas(LOST)?, replicas("a")?);
+        let only_lost = lost.iter().find(|node| !kept.contains(node));
+        let first = *only_lost.with_context(|| format!("both tablets are on nodes {kept:?}"))?;
+        let second = *lost.iter().find(|node| **node != first).context("only one replica")?;
+        for node in [first, second] {
+            cluster.world.regions[EAST].node(node)?.kill()?;
+        }
+        expect_failover(&cluster, &writer, LOST).await?;
+        let east = cluster.table(EAST);
+        wait_for("the other tablet to take a write in east", TIMEOUT, || async {
+            Ok(Some(east.mutate_row(row("a")).await.map(drop)?))
+        })
+        .await
+    })
+    .await;
+}
+
 /// Checks that a running writer and a new CLI command both write to west, without an error.
 async fn expect_failover(cluster: &TestCluster, writer: &Writer, case: &str) -> Result<()> {
     let began = Instant::now();
@@ -125,7 +168,7 @@ async fn clients_leave_a_region_whose_disks_are_full() {
         node.stop(TIMEOUT)?;
         node.add_environment([("TIDEMARK_STORAGE__DISK_RESERVE".into(), "1000TiB".into())]);
         node.start()?;
-        tidemark_harness::ready::wait_for("east to serve reads", TIMEOUT, || async {
+        wait_for("east to serve reads", TIMEOUT, || async {
             expect_rows(&cluster.table(EAST), "", 0).await.map(Some)
         })
         .await?;
@@ -164,6 +207,62 @@ async fn losing_the_leader_moves_a_client(cluster: &mut TestCluster, fault: Faul
     fault.heal(cluster.world.regions[EAST].node(leader)?)?;
     cluster.world.regions[EAST].wait_ready(TIMEOUT).await?;
     Ok(moved)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_with_a_low_disk_hands_over_and_does_not_move_a_client() {
+    run_serially(async {
+        let dir = tempfile::tempdir()?;
+        let Some(disk) = mount_or_skip("regions::failover::a_leader_with_a_low_disk", dir.path(), 192)? else {
+            return Ok(());
+        };
+        let mut options = WorldOptions::two(1);
+        options.regions[EAST].nodes = 3;
+        options.extra_config = SETTINGS.to_owned();
+        let world = World::prepare(options)?;
+        std::os::unix::fs::symlink(disk.path(), world.regions[EAST].nodes[0].data_dir())?;
+        let cluster = TestCluster::start_prepared(world).await?;
+        // Each node is the preferred leader of one of the three tablets.
+        cluster.replicate(&["b", "c"]).await?;
+        // A busy machine can stall the other nodes too, and then the client is right to leave.
+        for _ in 0..if is_soak() { 1 } else { 3 } {
+            let client = client_in_east(&cluster).await?;
+            wait_first_node_leads(&cluster, true).await?;
+            let mut region = client.watch_region();
+            region.mark_unchanged();
+            let ballast = disk.path().join("ballast");
+            fill(&ballast, disk.free()?.saturating_sub(16 * MIB))?;
+            let table = client.table(TABLE);
+            let writes = async {
+                for key in ["a", "b", "c"] {
+                    table.mutate_row(row(key)).await?;
+                }
+                anyhow::Ok(())
+            };
+            tokio::try_join!(writes, wait_first_node_leads(&cluster, false))?;
+            let mut stayed = true;
+            for key in ["a", "b", "c"] {
+                stayed &= table.mutate_row(row(key)).await?.region == "east";
+            }
+            if stayed && !region.has_changed()? {
+                return Ok(());
+            }
+            std::fs::remove_file(&ballast)?;
+        }
+        bail!("the client left east in every attempt")
+    })
+    .await;
+}
+
+/// Waits until every tablet of east has a leader, and node 1 is one of them or not.
+async fn wait_first_node_leads(cluster: &TestCluster, leads: bool) -> Result<()> {
+    wait_for(&format!("node 1 to lead: {leads}"), TIMEOUT, || async {
+        let tablets = cluster.clients[EAST].admin().cluster_status(true).await?.tablets;
+        let leaders: Vec<u64> = tablets.iter().map(|tablet| tablet.leader).collect();
+        ensure!(!leaders.contains(&0) && leaders.contains(&1) == leads, "{leaders:?}");
+        Ok(Some(()))
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
