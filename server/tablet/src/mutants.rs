@@ -59,6 +59,10 @@ pub(crate) fn deletes_empty_row(ctx: &mut ApplyContext<'_>, row: &RowRef<'_>) ->
     let RowRef::Mutation { row: key, .. } = row else {
         return false;
     };
+    // Another tablet's row is skipped anyway. Counting it as applied would be a different bug.
+    if !ctx.state.range.contains(key) {
+        return false;
+    }
     let engine = ctx.engine;
     let finds_a_cell = || engine.read(&ReadSpec::row(key), 0)?.advance();
     ctx.batch().size().entries == 0 && only_deletes(row) && finds_a_cell().is_ok_and(|found| !found)

@@ -142,8 +142,9 @@ const fn servers(profile: &'static str, seed: u64, count: u64, expected: &'stati
     }
 }
 
-/// The number of seeds to try.
-const SEEDS: u64 = 8;
+/// The most seeds to try. A run ends at the first detection, so only a miss pays for all of them. The rarest symptom,
+/// that of `increment-twice`, needs a lost response to an increment.
+const SEEDS: u64 = 60;
 const CONSENSUS: &str = "tidemark-consensus";
 const ENGINE: &str = "tidemark-engine";
 const TABLET: &str = "tidemark-tablet";
@@ -213,7 +214,7 @@ fn consensus_tests(mutant: Mutant) -> Vec<Evidence> {
             ),
             // The usual symptom is a gap in the log, where a crash lost a frame that later frames follow.
             seeds(
-                2,
+                3,
                 &[
                     "log corrupt",
                     "the Raft log of this node is gone",
@@ -305,7 +306,7 @@ fn storage_tests(mutant: Mutant) -> Vec<Evidence> {
                 "tests::remote::a_delete_hides_an_older_put_that_comes_behind_it",
                 &["a put came back that a newer delete covers"],
             ),
-            seeds(3, &[STATE, WATERMARK, "O5"]),
+            seeds(4, &[STATE, WATERMARK, "O5"]),
         ],
         Mutant::RowNotNormalised => vec![
             rules(
@@ -329,7 +330,8 @@ fn storage_tests(mutant: Mutant) -> Vec<Evidence> {
                 "conditional_writes_are_decided_once",
                 &["each token counts once"],
             ),
-            seeds(25, &["O6", "linearizable"]),
+            // The counter shows a value that no operation wrote. Other findings may precede this one in the report.
+            seeds(25, &[ACKNOWLEDGED, "O6 decided: ", "linearizable: "]),
         ],
         _ => Vec::new(),
     }

@@ -58,10 +58,14 @@ pub fn run(
             for seed in first..first + count {
                 let arguments = ["--here".to_owned(), "--seed".to_owned(), seed.to_string()];
                 let (termination, output) = process(program, &arguments, mutant, dir, TIMEOUT)?;
-                result.verdict = verdict::from_seed(&termination, &output);
-                if result.verdict != Verdict::Passed {
+                let verdict = verdict::from_seed(&termination, &output);
+                if verdict != Verdict::Passed {
                     result.reproducer = Runner::Seeds { first: seed, count: 1 };
+                } else if matches!(result.verdict, Verdict::Failed(_)) {
+                    // An unexpected failure explains a miss better than a later seed that passes.
+                    continue;
                 }
+                result.verdict = verdict;
                 let over = match &result.verdict {
                     Verdict::Passed => false,
                     Verdict::Failed(_) => mutant.is_none() || !result.verdict.failed_unexpectedly(expected),
