@@ -443,9 +443,21 @@ impl Admin {
     /// Returns the replication status of one table, or of all tables. `tablets` adds the status of each tablet's
     /// stream.
     pub async fn replication_status(&self, table: Option<&str>, tablets: bool) -> Result<Vec<LinkStatus>> {
+        self.links(table, tablets, false).await
+    }
+
+    /// Returns a table's replication status after checking with each peer that it has not dropped one of the table's
+    /// families, which [`Admin::replication_status`] shows only after a few seconds. Use it before you rely on
+    /// [`LinkStatus::has_caught_up`]. It costs a round trip between the regions.
+    pub async fn confirmed_replication_status(&self, table: &str) -> Result<Vec<LinkStatus>> {
+        self.links(Some(table), false, true).await
+    }
+
+    async fn links(&self, table: Option<&str>, tablets: bool, confirm: bool) -> Result<Vec<LinkStatus>> {
         let request = v1::ReplicationStatusRequest {
             table: table.unwrap_or_default().to_owned(),
             tablets,
+            confirm,
         };
         let status =
             |t: Target, r| async move { Ok(t.replication().replication_status(t.request(r)).await?.into_inner()) };

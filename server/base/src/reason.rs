@@ -340,8 +340,8 @@ pub enum Reason {
     FamilyMismatch,
     /// A family has different settings in the two regions. Align them with `tidemark table alter TABLE --set-family`.
     FamilySettingsMismatch,
-    /// The receiving region does not replicate this table with the sender. Run `tidemark replication enable`, or
-    /// disable the link at the sender.
+    /// The receiving region does not replicate this table with the sender. If it persists, run `tidemark replication
+    /// disable TABLE --peer PEER --local-only` at the sender. Replication can then be enabled again on empty tables.
     LinkMissing,
     /// The table is not replicated with this peer. Run `tidemark replication enable TABLE --peer PEER`.
     LinkNotFound,

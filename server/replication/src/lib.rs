@@ -45,8 +45,8 @@ pub mod status;
 
 pub use link::admin::Enabled;
 pub use protocol::{
-    LinkNote, PeerConnector, PeerFamily, PeerIdentity, PeerLink, PrepareTable, Prepared, RegionIdentity, ReleaseTable,
-    Ship, ShipCodec, Shipped, TabletAccess,
+    FamilyQuery, LinkNote, PeerConnector, PeerFamily, PeerIdentity, PeerLink, PrepareTable, Prepared, RegionIdentity,
+    ReleaseTable, Ship, ShipCodec, Shipped, TableFamilies, TabletAccess,
 };
 pub use replicator::{Replicator, ReplicatorOptions};
 pub use settings::ReplicationSettings;

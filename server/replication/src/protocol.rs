@@ -37,6 +37,15 @@ impl RegionIdentity {
     }
 }
 
+/// Asks for the families of the linked tables that differ from the caller's. The default asks for none.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FamilyQuery {
+    /// A hash of the name and families of each table that the caller replicates with the peer.
+    pub fingerprints: Vec<u64>,
+    /// The response must reflect every completed schema change. This may cost the peer a write to its catalog log.
+    pub linearizable: bool,
+}
+
 /// The response to [`PeerLink::identify`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerIdentity {
@@ -46,7 +55,7 @@ pub struct PeerIdentity {
     pub version: String,
     /// True if the caller is registered there as a peer with exactly this identity.
     pub knows_caller: bool,
-    /// Its links with the caller that are rolled back or whose table has further peers.
+    /// Its links with the caller that are rolled back, or whose table has further peers or other families.
     pub links: Vec<LinkNote>,
 }
 
@@ -59,6 +68,17 @@ pub struct LinkNote {
     pub rolled_back: Option<RolledBack>,
     /// The other regions that it replicates the table with.
     pub other_peers: Vec<String>,
+    /// The table's families, unless the caller's fingerprint shows that it has the same.
+    pub families: Option<TableFamilies>,
+}
+
+/// The families of a table in one region.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TableFamilies {
+    /// The current families.
+    pub live: Vec<PeerFamily>,
+    /// The lowest unused generation of each name. Lower generations that are not live are dropped.
+    pub next_generations: BTreeMap<String, u32>,
 }
 
 /// A family definition that both regions must share. The same name and generation give the same ID. The limits must
@@ -225,7 +245,7 @@ pub struct Shipped {
 #[async_trait]
 pub trait PeerLink: Send + Sync {
     /// Returns the peer's identity and whether it has registered the caller.
-    async fn identify(&self, caller: RegionIdentity) -> Result<PeerIdentity>;
+    async fn identify(&self, caller: RegionIdentity, query: FamilyQuery) -> Result<PeerIdentity>;
     /// Enables replication of a table on the peer's side.
     async fn prepare_table(&self, request: PrepareTable) -> Result<Prepared>;
     /// Disables replication of a table on the peer's side.

@@ -6,7 +6,7 @@ use crate::link::home::Location;
 use crate::link::monitor::{Monitor, notes_for};
 use crate::protocol::TabletAccess;
 use crate::protocol::{
-    PeerConnector, PeerIdentity, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship, Shipped,
+    FamilyQuery, PeerConnector, PeerIdentity, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship, Shipped,
 };
 use crate::receive::receiver::{Receiver, check_peer};
 use crate::settings::ReplicationSettings;
@@ -161,6 +161,27 @@ impl Replicator {
     /// An unreachable node is not an error. After half a second its streams are reported as BLOCKED, with an upper
     /// bound for the lag.
     pub async fn status(&self, table: Option<&str>, with_tablets: bool) -> Result<Vec<LinkReport>> {
+        let (mut links, now_ms) = self.merge_streams(table, with_tablets).await?;
+        links
+            .iter_mut()
+            .for_each(|link| self.inner.monitor.annotate(link, now_ms));
+        Ok(links)
+    }
+
+    /// Like [`Replicator::status`], but asks the peers for their families instead of relying on the last poll. A link
+    /// whose peer does not respond is CONNECTING.
+    pub async fn confirmed_status(&self, table: Option<&str>, with_tablets: bool) -> Result<Vec<LinkReport>> {
+        // The peers are asked second, so they report every drop that preceded an acknowledgement counted here.
+        let (mut links, now_ms) = self.merge_streams(table, with_tablets).await?;
+        self.inner.monitor.confirm(&mut links).await;
+        links
+            .iter_mut()
+            .for_each(|link| self.inner.monitor.annotate(link, now_ms));
+        Ok(links)
+    }
+
+    /// The links as their streams report them, and the time of that status in milliseconds.
+    async fn merge_streams(&self, table: Option<&str>, with_tablets: bool) -> Result<(Vec<LinkReport>, u64)> {
         let inner = &self.inner;
         if let Some(table) = table {
             inner.catalog.view().table_or_error(table)?;
@@ -183,9 +204,8 @@ impl Replicator {
             requested_at,
         };
         let mut lag_cache = inner.lag_cache.lock();
-        let mut links = status::merge(&all, table, &reports, &mut lag_cache, now, with_tablets);
-        links.iter_mut().for_each(|link| inner.monitor.annotate(link));
-        Ok(links)
+        let links = status::merge(&all, table, &reports, &mut lag_cache, now, with_tablets);
+        Ok((links, now.ms))
     }
 
     /// Fails with `MOVE_UNCONFIRMED` if this node may belong to a copy of the cluster. Such a node must neither call
@@ -195,8 +215,12 @@ impl Replicator {
     }
 
     /// Handles [`crate::PeerLink::identify`].
-    pub async fn on_identify(&self, caller: RegionIdentity) -> Result<PeerIdentity> {
+    pub async fn on_identify(&self, caller: RegionIdentity, query: FamilyQuery) -> Result<PeerIdentity> {
         self.check_home()?;
+        if query.linearizable {
+            // A stale view could show a family whose cells the tablets already discard.
+            self.inner.catalog.read_barrier().await?;
+        }
         let view = self.inner.catalog.view();
         let knows_caller = check_peer(&view, &caller).is_ok();
         Ok(PeerIdentity {
@@ -204,7 +228,7 @@ impl Replicator {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             knows_caller,
             links: if knows_caller {
-                notes_for(&view, &caller.name)
+                notes_for(&view, &caller.name, &query.fingerprints)
             } else {
                 Vec::new()
             },
@@ -360,6 +384,11 @@ impl Inner {
             // lag.
             if let Some(link) = links.get_mut(&(incoming.table, incoming.peer)) {
                 link.rows_quarantined += incoming.rows_quarantined;
+            }
+        }
+        for ((table, peer), link) in &mut links {
+            if let Some(bound_ms) = self.monitor.discard_bound_ms(table, peer, now_ms) {
+                link.lag_ms = link.lag_ms.max(bound_ms);
             }
         }
         let mut exported = self.exported.lock();

@@ -298,9 +298,16 @@ async fn wait_for(wait: Wait, context: &Context) -> Result<()> {
     let timeout = context.timeout_or(WAIT);
     let started = Instant::now();
     let admin = context.admin_with_timeout(timeout).await?;
+    // Confirming a status involves the peers' catalogs, so it starts only once the links appear to have caught up.
+    let mut confirm = false;
     loop {
         let waited = started.elapsed();
-        let status = admin.replication_status(Some(&wait.table), false);
+        let status = async {
+            match confirm {
+                true => admin.confirmed_replication_status(&wait.table).await,
+                false => admin.replication_status(Some(&wait.table), false).await,
+            }
+        };
         let mut links = match tokio::time::timeout(timeout.saturating_sub(waited).max(LAST_POLL), status).await {
             Ok(Ok(links)) => links,
             Ok(Err(error)) if is_transient(&error) && started.elapsed() + POLL <= timeout => {
@@ -326,6 +333,10 @@ async fn wait_for(wait: Wait, context: &Context) -> Result<()> {
             );
         }
         let behind = links.iter().find(|link| !has_arrived(link, wait.max_lag, waited));
+        if behind.is_none() && !confirm {
+            confirm = true;
+            continue;
+        }
         if behind.is_none() || started.elapsed() + POLL > timeout {
             print_warnings(links.iter().map(|link| &link.warning));
         }

@@ -22,7 +22,8 @@
 use crate::link::prepare::{check_no_hidden_history, plan_local_families};
 use crate::link::schema_sync::push_schema;
 use crate::protocol::{
-    PeerConnector, PeerFamily, PeerLink, PrepareTable, Prepared, RegionIdentity, ReleaseTable, TabletAccess,
+    FamilyQuery, PeerConnector, PeerFamily, PeerLink, PrepareTable, Prepared, RegionIdentity, ReleaseTable,
+    TabletAccess,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -303,7 +304,7 @@ fn known_peer<'a>(view: &'a CatalogView, peer: &str) -> Result<&'a PeerRecord> {
 /// Checks that the peer is the registered one, and that it has registered this region. Returns its cluster ID.
 async fn check_identity(view: &CatalogView, peer: &PeerRecord, link: &dyn PeerLink) -> Result<String> {
     let us = RegionIdentity::of(view);
-    let response = link.identify(us.clone()).await?;
+    let response = link.identify(us.clone(), FamilyQuery::default()).await?;
     let reject = |reason: Reason, why: String, action: String| {
         Err(Error::new(ErrorKind::FailedPrecondition, reason, why)
             .object(format!("peer {}", peer.name))

@@ -3,6 +3,7 @@
 //! `admin` runs in the region that received the operator's command, and `prepare` handles its requests in the peer.
 
 pub(crate) mod admin;
+pub(crate) mod drift;
 pub(crate) mod home;
 pub(crate) mod mesh;
 pub(crate) mod monitor;

@@ -1,10 +1,12 @@
-//! Asks each linked peer about its side of the links: copies its rollback marks, and learns its part of the mesh.
+//! Asks each linked peer about its side of the links: copies its rollback marks, and learns its families and its part
+//! of the mesh.
 //!
 //! Only responses count, never requests, so a copy of the peer at other addresses has no influence.
 
+use crate::link::drift::{Difference, Side};
 use crate::link::home::Location;
-use crate::link::{mesh, rollback};
-use crate::protocol::{LinkNote, PeerConnector, RegionIdentity};
+use crate::link::{drift, mesh, rollback};
+use crate::protocol::{FamilyQuery, LinkNote, PeerConnector, RegionIdentity, TableFamilies};
 use crate::receive::receiver::check_peer;
 use crate::status::cause::Cause;
 use crate::status::report::{LinkReport, StreamState};
@@ -12,7 +14,9 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tidemark_base::TableId;
 use tidemark_catalog::{Catalog, CatalogView, LinkRecord, PeerRecord, TableRecord};
 
 /// Delay between two rounds of requests.
@@ -22,13 +26,24 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a request that an operator waits for.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// What a peer said in response to one request.
+struct Response {
+    /// The number of the request.
+    request: u64,
+    notes: Vec<LinkNote>,
+    /// The peer's families, by local table and link ID.
+    families: BTreeMap<(TableId, u64), TableFamilies>,
+}
+
 /// What this node knows about its peers' links.
 pub(crate) struct Monitor {
     catalog: Catalog,
     peers: Arc<dyn PeerConnector>,
     location: Location,
-    /// The last response of each linked peer.
-    notes: Mutex<BTreeMap<String, Vec<LinkNote>>>,
+    /// The number of requests so far.
+    requests: AtomicU64,
+    /// Each linked peer's response to the latest request that it has answered.
+    responses: Mutex<BTreeMap<String, Response>>,
 }
 
 impl Monitor {
@@ -37,7 +52,8 @@ impl Monitor {
             catalog,
             peers,
             location,
-            notes: Mutex::default(),
+            requests: AtomicU64::new(0),
+            responses: Mutex::default(),
         }
     }
 
@@ -70,14 +86,42 @@ impl Monitor {
         of_links.collect::<BTreeSet<String>>().into_iter().collect()
     }
 
-    /// Adds what the streams do not report: mesh warnings, and a rollback, which outranks every other state.
-    pub(crate) fn annotate(&self, report: &mut LinkReport) {
+    /// Asks the peers of the links that look healthy now, and marks the links of those that do not respond.
+    pub(crate) async fn confirm(&self, links: &mut [LinkReport]) {
+        let is_shipping = |link: &LinkReport| link.state <= StreamState::Lagging;
+        let peers = links.iter().filter(|link| is_shipping(link)).map(|link| &link.peer);
+        let responded = self
+            .ask_all(&self.catalog.view(), peers.collect(), true, REFRESH_TIMEOUT)
+            .await;
+        for link in links {
+            if is_shipping(link) && !responded.contains(&link.peer) {
+                link.state = StreamState::Connecting;
+                link.cause = Cause::FamiliesUnconfirmed.message(&link.peer);
+                link.action = Cause::FamiliesUnconfirmed.action(&link.table, &link.peer);
+            }
+        }
+    }
+
+    /// Adds what the streams do not report: mesh warnings, families that differ, and a rollback, which outranks every
+    /// other state.
+    pub(crate) fn annotate(&self, report: &mut LinkReport, now_ms: u64) {
         let view = self.catalog.view();
         let Some(table) = view.table(&report.table) else { return };
         for warning in self.mesh_warnings(&view, table, &report.peer) {
             report.warn(&warning);
         }
-        if let Some(side) = table.links.get(&report.peer).and_then(|link| link.rolled_back) {
+        let Some(link) = table.links.get(&report.peer) else {
+            return;
+        };
+        let age_ms = now_ms.saturating_sub(link.linked_at_ms).max(1);
+        if let Some(response) = self.responses.lock().get(&report.peer)
+            && let Some(theirs) = response.families.get(&(table.id, link.link))
+        {
+            for difference in drift::compare(&drift::families_of(table), theirs) {
+                difference.annotate(report, &view.region_name, age_ms);
+            }
+        }
+        if let Some(side) = link.rolled_back {
             let cause = Cause::rolled_back(side, &view.region_name, &report.peer);
             report.state = StreamState::Blocked;
             report.cause = cause.message(&report.peer);
@@ -85,42 +129,99 @@ impl Monitor {
         }
     }
 
+    /// The upper bound of the lag if the peer discards a family of the table: the age of the link.
+    pub(crate) fn discard_bound_ms(&self, table: &str, peer: &str, now_ms: u64) -> Option<u64> {
+        let (view, responses) = (self.catalog.view(), self.responses.lock());
+        let table = view.table(table)?;
+        let link = table.links.get(peer)?;
+        let theirs = responses.get(peer)?.families.get(&(table.id, link.link))?;
+        let discards = drift::compare(&drift::families_of(table), theirs)
+            .iter()
+            .any(|difference| matches!(difference, Difference::Dropped { at: Side::Peer, .. }));
+        discards.then(|| now_ms.saturating_sub(link.linked_at_ms).max(1))
+    }
+
     fn mesh_warnings(&self, view: &CatalogView, table: &TableRecord, peer: &str) -> Vec<String> {
-        let all = self.notes.lock();
-        let (Some(link), Some(notes)) = (table.links.get(peer), all.get(peer)) else {
+        let all = self.responses.lock();
+        let (Some(link), Some(response)) = (table.links.get(peer), all.get(peer)) else {
             return Vec::new();
         };
         let ours: Vec<&str> = table.links.keys().map(String::as_str).collect();
-        let theirs = note_of(link, notes).map_or(&[][..], |note| &note.other_peers);
+        let theirs = note_of(link, &response.notes).map_or(&[][..], |note| &note.other_peers);
         mesh::warnings(&table.name, &view.region_name, &ours, peer, theirs)
     }
 
     /// Asks the peers of `table`, or of all tables.
     async fn poll(&self, table: Option<&str>, timeout: Duration) {
         let view = self.catalog.view();
-        self.notes.lock().retain(|peer, _| view.peers.contains_key(peer));
-        if self.location.check(&view).is_err() {
-            return;
-        }
+        self.responses.lock().retain(|peer, _| view.peers.contains_key(peer));
         let tables = view
             .tables
             .values()
             .filter(|record| table.is_none_or(|name| record.name == name));
         let linked: BTreeSet<&String> = tables.flat_map(|record| record.links.keys()).collect();
-        let peers = linked.into_iter().filter_map(|name| view.peers.get(name));
-        join_all(peers.map(|peer| tokio::time::timeout(timeout, self.ask(&view, peer)))).await;
+        self.ask_all(&view, linked, false, timeout).await;
     }
 
-    /// `view` predates the request, so a mark is never applied to a link that was created meanwhile.
-    async fn ask(&self, view: &CatalogView, peer: &PeerRecord) {
+    /// Returns the peers that responded in time.
+    async fn ask_all(
+        &self,
+        view: &CatalogView,
+        peers: BTreeSet<&String>,
+        linearizable: bool,
+        timeout: Duration,
+    ) -> BTreeSet<String> {
+        if self.location.check(view).is_err() {
+            return BTreeSet::new();
+        }
+        let peers = peers.into_iter().filter_map(|name| view.peers.get(name));
+        let requests = peers.map(|peer| async move {
+            let responded = tokio::time::timeout(timeout, self.ask(view, peer, linearizable)).await;
+            (responded == Ok(true)).then(|| peer.name.clone())
+        });
+        join_all(requests).await.into_iter().flatten().collect()
+    }
+
+    /// Returns whether the peer responded. `view` predates the request, so a mark is never applied to a link that was
+    /// created meanwhile.
+    async fn ask(&self, view: &CatalogView, peer: &PeerRecord, linearizable: bool) -> bool {
+        let request = self.requests.fetch_add(1, Ordering::Relaxed);
+        let linked: Vec<_> = view
+            .tables
+            .values()
+            .filter_map(|table| Some((table, table.links.get(&peer.name)?, drift::families_of(table))))
+            .collect();
+        let fingerprints = linked
+            .iter()
+            .map(|(table, _, ours)| drift::fingerprint(&table.name, ours))
+            .collect();
+        let query = FamilyQuery {
+            fingerprints,
+            linearizable,
+        };
         // The streams report a peer that is unreachable or is another cluster.
-        let Ok(response) = self.peers.link(peer).identify(RegionIdentity::of(view)).await else {
-            return;
+        let Ok(response) = self.peers.link(peer).identify(RegionIdentity::of(view), query).await else {
+            return false;
         };
         if response.region.name != peer.name || check_peer(view, &response.region).is_err() {
-            return;
+            return false;
         }
-        self.notes.lock().insert(peer.name.clone(), response.links.clone());
+        let families = linked.into_iter().map(|(table, link, ours)| {
+            let theirs = note_of(link, &response.links).and_then(|note| note.families.clone());
+            ((table.id, link.link), theirs.unwrap_or(ours))
+        });
+        let latest = Response {
+            request,
+            notes: response.links.clone(),
+            families: families.collect(),
+        };
+        {
+            // A slow response must not replace a newer one.
+            let mut all = self.responses.lock();
+            if all.get(&peer.name).is_none_or(|known| known.request < request) {
+                all.insert(peer.name.clone(), latest);
+            }
+        }
         for table in view.tables.values() {
             if let Some(link) = table.links.get(&peer.name).filter(|link| link.rolled_back.is_none())
                 && let Some(side) = note_of(link, &response.links).and_then(|note| note.rolled_back)
@@ -128,6 +229,7 @@ impl Monitor {
                 rollback::mark(&self.catalog, &table.name, &peer.name, link.link, side.opposite()).await;
             }
         }
+        response.knows_caller
     }
 }
 
@@ -136,13 +238,18 @@ fn note_of<'a>(link: &LinkRecord, notes: &'a [LinkNote]) -> Option<&'a LinkNote>
 }
 
 /// This region's notes for `peer`. Ordinary links are omitted, so the response is usually empty.
-pub(crate) fn notes_for(view: &CatalogView, peer: &str) -> Vec<LinkNote> {
+pub(crate) fn notes_for(view: &CatalogView, peer: &str, fingerprints: &[u64]) -> Vec<LinkNote> {
+    let theirs: BTreeSet<u64> = fingerprints.iter().copied().collect();
     let note = |table: &TableRecord| {
         let rolled_back = table.links.get(peer)?.rolled_back;
-        (rolled_back.is_some() || table.links.len() > 1).then(|| LinkNote {
+        let differs =
+            |ours: &TableFamilies| !theirs.is_empty() && !theirs.contains(&drift::fingerprint(&table.name, ours));
+        let families = Some(drift::families_of(table)).filter(differs);
+        (rolled_back.is_some() || families.is_some() || table.links.len() > 1).then(|| LinkNote {
             table_id: table.id,
             rolled_back,
             other_peers: table.links.keys().filter(|name| *name != peer).cloned().collect(),
+            families,
         })
     };
     view.tables.values().filter_map(note).collect()

@@ -272,8 +272,8 @@ fn validate(view: &CatalogView, ship: &Ship) -> Result<(LinkKey, Vec<(TabletId, 
         Error::new(ErrorKind::FailedPrecondition, Reason::LinkMissing, why)
             .object(format!("table {}", ship.table))
             .action(format!(
-                "enable it: tidemark replication enable {} --peer {}",
-                ship.table, ship.from.name
+                "if this persists, run in region {}: tidemark replication disable {} --peer {} --local-only",
+                ship.from.name, ship.table, view.region_name
             ))
     };
     let table = view

@@ -31,6 +31,8 @@ pub enum Cause {
     SchemaPending,
     /// The peer has not responded since the stream started.
     AwaitingResponse,
+    /// The peer did not respond when it was asked for its families.
+    FamiliesUnconfirmed,
     /// Records that the peer needs are no longer in the feed.
     FeedTrimmed {
         /// The next record that the peer needs.
@@ -141,7 +143,11 @@ impl Cause {
     pub fn blocks(&self) -> bool {
         !matches!(
             self,
-            Cause::PeerBusy(_) | Cause::Quarantined(_) | Cause::AwaitingResponse | Cause::SchemaPending
+            Cause::PeerBusy(_)
+                | Cause::Quarantined(_)
+                | Cause::AwaitingResponse
+                | Cause::FamiliesUnconfirmed
+                | Cause::SchemaPending
         )
     }
 
@@ -162,6 +168,7 @@ impl Cause {
             Cause::Quarantined(rows) => format!("{rows} row mutations are in quarantine at {peer}"),
             Cause::Rejected(why) => format!("{peer} rejected a batch: {why}"),
             Cause::AwaitingResponse => format!("{peer} has not responded since the stream started"),
+            Cause::FamiliesUnconfirmed => format!("{peer} has not confirmed that it has the table's families"),
             Cause::SchemaPending => format!("the tablet has not yet applied the schema that links it to {peer}"),
             Cause::FeedTrimmed { needed_seq, first_seq } => {
                 format!("{peer} needs feed record {needed_seq}, but the feed was trimmed and starts at {first_seq}")
@@ -185,7 +192,7 @@ impl Cause {
                 format!("check the network and {peer}'s nodes; writes are retained and shipping resumes automatically")
             }
             Cause::PeerBusy(_) | Cause::SchemaPending => String::new(),
-            Cause::AwaitingResponse => {
+            Cause::AwaitingResponse | Cause::FamiliesUnconfirmed => {
                 format!("if this persists, check the network, {peer}'s nodes and this region: tidemark cluster status")
             }
             Cause::TableMismatch(_) => format!(

@@ -9,7 +9,7 @@ use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, handle};
 use tidemark_base::{Error, ErrorKind, Reason, RegionId};
 use tidemark_catalog::{Command, PeerRecord};
 use tidemark_proto::v1::{self, replication_server::Replication};
-use tidemark_replication::{LinkReport, PeerConnector, RegionIdentity, StreamReport};
+use tidemark_replication::{FamilyQuery, LinkReport, PeerConnector, RegionIdentity, StreamReport};
 use tonic::Request;
 
 /// Implements the `Replication` gRPC service.
@@ -159,7 +159,11 @@ impl Replication for ReplicationService {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move {
             let table = (!message.table.is_empty()).then_some(message.table.as_str());
-            let links = self.context.replicator.status(table, message.tablets).await?;
+            let replicator = &self.context.replicator;
+            let links = match message.confirm {
+                true => replicator.confirmed_status(table, message.tablets).await?,
+                false => replicator.status(table, message.tablets).await?,
+            };
             if let (Some(table), true) = (table, links.is_empty()) {
                 return Err(not_replicated(table).into());
             }
@@ -221,7 +225,7 @@ async fn fetch_identity(context: &ServiceContext, record: &PeerRecord) -> tidema
     );
     let link = connector.link(record);
     let identity = link
-        .identify(RegionIdentity::of(&context.catalog.view()))
+        .identify(RegionIdentity::of(&context.catalog.view()), FamilyQuery::default())
         .await
         .map_err(|error| {
             let message = format!("cannot fetch the ID of region {}: {}", record.name, error.message());

@@ -9,6 +9,7 @@ use tidemark_catalog::RolledBack;
 use tidemark_proto::{region as wire, v1};
 use tidemark_replication::{
     LinkNote, PeerFamily, PeerIdentity, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship, ShipCodec, Shipped,
+    TableFamilies,
 };
 
 /// Encodes a region's identity.
@@ -37,6 +38,10 @@ pub fn wire_identity(identity: PeerIdentity) -> wire::IdentifyResponse {
         table_id: note.table_id.0,
         responder_rolled_back: note.rolled_back.map(|side| side == RolledBack::Here),
         other_peers: note.other_peers,
+        families: note.families.map(|all| wire::TableFamilies {
+            live: all.live.iter().map(wire_family).collect(),
+            next_generations: all.next_generations.into_iter().collect(),
+        }),
     };
     wire::IdentifyResponse {
         region: Some(wire_region(&identity.region)),
@@ -49,16 +54,26 @@ pub fn wire_identity(identity: PeerIdentity) -> wire::IdentifyResponse {
 /// The inverse of [`wire_identity`].
 pub fn identity(response: wire::IdentifyResponse) -> Result<PeerIdentity> {
     let side = |responder| if responder { RolledBack::Here } else { RolledBack::Peer };
-    let note = |note: wire::LinkNote| LinkNote {
-        table_id: TableId(note.table_id),
-        rolled_back: note.responder_rolled_back.map(side),
-        other_peers: note.other_peers,
+    let note = |note: wire::LinkNote| {
+        Ok(LinkNote {
+            table_id: TableId(note.table_id),
+            rolled_back: note.responder_rolled_back.map(side),
+            other_peers: note.other_peers,
+            families: note.families.map(table_families).transpose()?,
+        })
     };
     Ok(PeerIdentity {
         region: region(response.region)?,
         version: response.version,
         knows_caller: response.caller_registered,
-        links: response.links.into_iter().map(note).collect(),
+        links: response.links.into_iter().map(note).collect::<Result<_>>()?,
+    })
+}
+
+fn table_families(all: wire::TableFamilies) -> Result<TableFamilies> {
+    Ok(TableFamilies {
+        live: families(all.live)?,
+        next_generations: generations(all.next_generations)?,
     })
 }
 
@@ -378,6 +393,10 @@ mod tests {
                 table_id: TableId(3),
                 rolled_back: Some(RolledBack::Peer),
                 other_peers: vec!["north".into()],
+                families: Some(TableFamilies {
+                    live: vec![family()],
+                    next_generations: [("m".to_owned(), 2)].into(),
+                }),
             }],
         };
         assert_eq!(identity(wire_identity(peer.clone())).unwrap(), peer);

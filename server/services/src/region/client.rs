@@ -31,7 +31,8 @@ use tidemark_proto::Dialer;
 use tidemark_proto::region::ShipResponse;
 use tidemark_proto::region::region_client::RegionClient;
 use tidemark_replication::{
-    PeerConnector, PeerIdentity, PeerLink, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship, Shipped,
+    FamilyQuery, PeerConnector, PeerIdentity, PeerLink, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship,
+    Shipped,
 };
 use tidemark_runtime::{ClockAnchor, PeerClock, SharedClock};
 use tonic::transport::Channel;
@@ -317,9 +318,11 @@ fn is_region_wide(error: &Error) -> bool {
 
 #[async_trait]
 impl PeerLink for RegionLink {
-    async fn identify(&self, caller: RegionIdentity) -> Result<PeerIdentity> {
+    async fn identify(&self, caller: RegionIdentity, query: FamilyQuery) -> Result<PeerIdentity> {
         let request = tidemark_proto::region::IdentifyRequest {
             from: Some(convert::wire_region(&caller)),
+            fingerprints: query.fingerprints,
+            linearizable: query.linearizable,
         };
         let exchange = |mut client: RegionClient<Channel>| {
             let request = request_with_timeout(request.clone(), IDENTIFY_TIMEOUT);
@@ -390,7 +393,11 @@ mod tests {
             cluster_id: None,
         };
         let clients = RegionClients::new(identity(1), Dialer::system(), SystemClock::shared());
-        let error = clients.link(&peer).identify(east()).await.unwrap_err();
+        let error = clients
+            .link(&peer)
+            .identify(east(), FamilyQuery::default())
+            .await
+            .unwrap_err();
         assert_eq!(
             (error.kind(), error.reason()),
             (ErrorKind::Unavailable, Reason::PeerUnreachable)
@@ -465,7 +472,7 @@ mod tests {
         let link = RegionLink::new(&peer, 0, tidemark_proto::Dialer::system(), SystemClock::shared());
         let current = || link.lanes[0].current.load(Ordering::Relaxed);
         for next in [1, 0] {
-            let request = link.identify(east());
+            let request = link.identify(east(), FamilyQuery::default());
             assert!(tokio::time::timeout(Duration::from_millis(200), request).await.is_err());
             assert_eq!(current(), next);
         }

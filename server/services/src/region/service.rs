@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason};
 use tidemark_proto::region::{self as wire, region_server::Region};
-use tidemark_replication::Ship;
+use tidemark_replication::{FamilyQuery, Ship};
 use tidemark_runtime::{ClockState, Permit};
 use tokio::sync::Mutex;
 use tonic::metadata::MetadataMap;
@@ -128,7 +128,11 @@ impl Region for RegionService {
             ADMIN_TIMEOUT,
             |_| async move {
                 let caller = convert::region(message.from)?;
-                let identity = self.context.replicator.on_identify(caller).await?;
+                let query = FamilyQuery {
+                    fingerprints: message.fingerprints,
+                    linearizable: message.linearizable,
+                };
+                let identity = self.context.replicator.on_identify(caller, query).await?;
                 Ok(convert::wire_identity(identity))
             },
         )

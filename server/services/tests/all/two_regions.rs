@@ -91,6 +91,7 @@ async fn a_table_is_replicated_both_ways() {
     let status = v1::ReplicationStatusRequest {
         table: "t".into(),
         tablets: true,
+        confirm: false,
     };
     let links = east
         .replication()
@@ -212,6 +213,7 @@ async fn a_node_with_a_full_disk_still_forwards_shipped_batches() {
             let request = v1::ReplicationStatusRequest {
                 table: "t".into(),
                 tablets: false,
+                confirm: false,
             };
             let status = east.replication().replication_status(request).await.unwrap();
             if status.get_ref().links[0].cause.contains("the disk is full") {
@@ -344,6 +346,7 @@ async fn a_batch_sent_to_the_wrong_region_is_not_counted_as_delivered() {
             let request = v1::ReplicationStatusRequest {
                 table: "t".into(),
                 tablets: false,
+                confirm: false,
             };
             let status = east.replication().replication_status(request).await.unwrap();
             if status

@@ -266,6 +266,10 @@ fn between_regions() {
             table_id: 4,
             responder_rolled_back: Some(true),
             other_peers: vec!["north".into()],
+            families: Some(region::TableFamilies {
+                live: vec![family.clone()],
+                next_generations: [("m".to_owned(), 1)].into(),
+            }),
         }],
     };
     let prepare = region::PrepareTableRequest {
@@ -330,7 +334,15 @@ fn between_regions() {
         unacked_lag_ms: 0,
     };
     corpus::holds(&[
-        example("region-message", "identify", &region::IdentifyRequest { from: from() }),
+        example(
+            "region-message",
+            "identify",
+            &region::IdentifyRequest {
+                from: from(),
+                fingerprints: vec![7],
+                linearizable: true,
+            },
+        ),
         example("region-message", "identity", &identity),
         example("region-message", "prepare", &prepare),
         example("region-message", "prepared", &prepared),

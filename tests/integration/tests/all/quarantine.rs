@@ -68,7 +68,7 @@ async fn wait_complete(cluster: &TestCluster) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_family_dropped_at_the_peer_does_not_block_the_link() {
+async fn a_family_dropped_at_the_peer_does_not_stop_other_families() {
     run_serially(async {
         let cluster = TestCluster::two(1).await?;
         cluster.replicate(&[]).await?;
@@ -90,7 +90,8 @@ async fn a_family_dropped_at_the_peer_does_not_block_the_link() {
             Ok((cluster.table(1).count(ScanRequest::all()).await?.rows == 2).then_some(()))
         })
         .await?;
-        wait_complete(&cluster).await?;
+        let quarantined = cluster.link(1).await?.rows_quarantined;
+        ensure!(quarantined == 0, "{quarantined} rows in quarantine");
         // Re-adding the name creates a new family: rows of the old one stay dropped, and rows of the new one replicate.
         west.ok(&["table", "alter", TABLE, "--add-family", "extra"]).await?;
         east.ok(&["table", "alter", TABLE, "--drop-family", "extra"]).await?;

@@ -20,7 +20,7 @@ use tidemark_catalog::{
 use tidemark_consensus::testing::MemoryNetwork;
 use tidemark_consensus::{ConsensusSettings, Host, HostOptions, MemoryLog};
 use tidemark_replication::{
-    LinkReport, NodeReport, PeerConnector, PeerIdentity, PeerLink, PrepareTable, Prepared, RegionIdentity,
+    FamilyQuery, LinkReport, NodeReport, PeerConnector, PeerIdentity, PeerLink, PrepareTable, Prepared, RegionIdentity,
     ReleaseTable, ReplicationSettings, Replicator, ReplicatorOptions, Ship, Shipped, TabletAccess,
 };
 use tidemark_runtime::{Clock, ClockVerdict, Metrics, RngSource, SharedClock, SystemClock, Tasks};
@@ -176,8 +176,8 @@ impl TestLink {
 
 #[async_trait]
 impl PeerLink for TestLink {
-    async fn identify(&self, caller: RegionIdentity) -> Result<PeerIdentity> {
-        self.reach()?.on_identify(caller).await
+    async fn identify(&self, caller: RegionIdentity, query: FamilyQuery) -> Result<PeerIdentity> {
+        self.reach()?.on_identify(caller, query).await
     }
 
     async fn prepare_table(&self, request: PrepareTable) -> Result<Prepared> {
