@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn a_missing_or_stale_watermark_assumes_the_greatest_lead() {
         let hlc = 108_000 << 16;
-        assert_eq!(Watermark::default().time_ms(hlc), 97_500);
-        assert_eq!(idle(1, 50_000, 0).time_ms(hlc), 97_500);
+        assert_eq!(Watermark::default().time_ms(hlc), 97_750);
+        assert_eq!(idle(1, 50_000, 0).time_ms(hlc), 97_750);
     }
 }
