@@ -239,15 +239,16 @@ fn administration() {
     ]);
 }
 
+fn east() -> Option<region::RegionId> {
+    Some(region::RegionId {
+        name: "east".into(),
+        id: 1,
+        cluster_id: "c1".into(),
+    })
+}
+
 #[test]
 fn between_regions() {
-    let from = || {
-        Some(region::RegionId {
-            name: "east".into(),
-            id: 1,
-            cluster_id: "c1".into(),
-        })
-    };
     let family = region::FamilySpec {
         name: "m".into(),
         id: 0x8000_0001,
@@ -259,7 +260,7 @@ fn between_regions() {
         ..region::FamilySpec::default()
     };
     let identity = region::IdentifyResponse {
-        region: from(),
+        region: east(),
         version: "0.1".into(),
         caller_registered: true,
         links: vec![region::LinkNote {
@@ -273,7 +274,7 @@ fn between_regions() {
         }],
     };
     let prepare = region::PrepareTableRequest {
-        from: from(),
+        from: east(),
         table: "telemetry".into(),
         families: vec![family.clone()],
         split_at: vec!["k".into()],
@@ -309,11 +310,32 @@ fn between_regions() {
         ..prepared.clone()
     };
     let release = region::ReleaseTableRequest {
-        from: from(),
+        from: east(),
         table: "telemetry".into(),
     };
+    corpus::holds(&[
+        example(
+            "region-message",
+            "identify",
+            &region::IdentifyRequest {
+                from: east(),
+                fingerprints: vec![7],
+                linearizable: true,
+            },
+        ),
+        example("region-message", "identity", &identity),
+        example("region-message", "prepare", &prepare),
+        example("region-message", "prepared", &prepared),
+        example("region-message", "prepare-with-history", &prepare_later),
+        example("region-message", "prepared-with-history", &prepared_later),
+        example("region-message", "release", &release),
+    ]);
+}
+
+#[test]
+fn a_ship_request() {
     let ship = region::ShipRequest {
-        from: from(),
+        from: east(),
         table: "telemetry".into(),
         tablet: 7,
         range_start: "a".into(),
@@ -333,24 +355,7 @@ fn between_regions() {
         lag_at_ms: 0,
         unacked_lag_ms: 0,
     };
-    corpus::holds(&[
-        example(
-            "region-message",
-            "identify",
-            &region::IdentifyRequest {
-                from: from(),
-                fingerprints: vec![7],
-                linearizable: true,
-            },
-        ),
-        example("region-message", "identity", &identity),
-        example("region-message", "prepare", &prepare),
-        example("region-message", "prepared", &prepared),
-        example("region-message", "prepare-with-history", &prepare_later),
-        example("region-message", "prepared-with-history", &prepared_later),
-        example("region-message", "release", &release),
-        example("region-message", "ship", &ship),
-    ]);
+    corpus::holds(&[example("region-message", "ship", &ship)]);
 }
 
 #[test]

@@ -210,7 +210,7 @@ async fn losing_the_leader_moves_a_client(cluster: &mut TestCluster, fault: Faul
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_with_a_low_disk_hands_over_and_does_not_move_a_client() {
+async fn a_low_disk_causes_a_leader_transfer_and_does_not_move_a_client() {
     run_serially(async {
         let dir = tempfile::tempdir()?;
         let Some(disk) = mount_or_skip("regions::failover::a_leader_with_a_low_disk", dir.path(), 192)? else {
