@@ -16,6 +16,7 @@
 //! | [`range`] | row ranges and timestamp ranges |
 //! | [`row_entry`] | cells, tombstones and the visibility rule (R3, R4) |
 //! | [`schema`] | table schemas, family settings, TTLs and version limits |
+//! | [`value`] | value types, their stored and text forms |
 //! | [`codec`] | bounds-checked decoding and varints |
 //! | [`batch`] | the packed batch: the encoding of writes |
 //! | [`normalize`] | resolves conflicts within one row mutation (R5) |
@@ -41,6 +42,7 @@ pub mod read;
 pub mod reason;
 pub mod row_entry;
 pub mod schema;
+pub mod value;
 
 pub use batch::{BatchBuilder, MutationRef, PackedBatch, RowRef};
 pub use commit_ts::CommitTs;
@@ -51,3 +53,4 @@ pub use read::{ReadFilter, ReadSpec};
 pub use reason::Reason;
 pub use row_entry::{CellRef, Scope, TombstoneRef};
 pub use schema::{FamilySettings, TableSchema};
+pub use value::{ColumnTypes, Value, ValueType};

@@ -22,6 +22,8 @@ pub const ROW_MUTATIONS_MAX: usize = 100_000;
 pub const FAMILIES_MAX: usize = 64;
 /// Families of one table including dropped ones, whose IDs are kept permanently.
 pub const FAMILIES_EVER_MAX: usize = 4_096;
+/// Columns of one family that have their own type.
+pub const TYPE_OVERRIDES_MAX: usize = 1_024;
 /// A name of a table, family, region or peer, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
 /// Row-range tombstones of one tablet. They are held in memory and checked by every read, so a tablet at the limit

@@ -109,11 +109,22 @@ pub enum Reason {
     /// The write carries a newer writer epoch than the tablet has. Epochs are reserved for single-writer tables; send
     /// 0.
     EpochAhead,
+    /// A cell is older than its family's TTL, so it could never be read. Check the timestamp's unit, or raise the TTL
+    /// with `tidemark table alter`.
+    CellExpired,
+    /// A cell is within its family's TTL here, but older than the TTL that a peer last reported. Raise the TTL in that
+    /// region too, then retry.
+    BackfillPending,
     /// The write carries an older writer epoch than the table. Reserved for single-writer tables; it does not occur
     /// yet.
     EpochFenced,
     /// An increment found a latest value that is not eight bytes long. Delete the column first, or use another one.
     NotACounter,
+    /// A numeric filter met a value of an untyped column that is not a decimal number. Select only columns that hold
+    /// numbers, or use a typed family.
+    NotANumber,
+    /// A value does not have the type of its column. Check the types with `tidemark table describe`.
+    TypeMismatch,
     /// An operation that spans tablets (a range delete or a quarantine discard) succeeded on some and failed on others.
     /// Check what remains before retrying: a retried range delete also removes rows written since.
     PartiallyApplied,

@@ -6,6 +6,7 @@
 
 use crate::commit_ts::CommitTs;
 use crate::ids::FamilyId;
+use crate::value::ColumnTypes;
 
 /// The compression of the files that hold a family's cells.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -97,6 +98,8 @@ pub struct FamilySettings {
     pub compression: Compression,
     /// Physical layout; immutable after the family is created.
     pub layout: Layout,
+    /// The types of the columns; immutable after the family is created.
+    pub types: ColumnTypes,
 }
 
 impl FamilySettings {
@@ -114,6 +117,7 @@ impl FamilySettings {
             previous_limits: Vec::new(),
             compression: Compression::default(),
             layout: Layout::default(),
+            types: ColumnTypes::default(),
         }
     }
 

@@ -4,9 +4,10 @@
 //! schema := 'S' 0x03 | revision u64 | region u16 | epoch u32 | max_future i64
 //!           | peers varint, n x (region u16, link u64)
 //!           | families varint, n x family | dropped varint, n x u32, ascending
-//! family := id u32 | name slice | flags u8 (1 ttl, 2 max_versions, 4 series) | [ttl i64] | [max_versions u32]
+//! family := id u32 | name slice | flags u8 (1 ttl, 2 max_versions, 4 series, 8 types) | [ttl i64] | [max_versions u32]
 //!           | [time block i64] | expiry_floor i64
-//!           | previous limits varint, n x (until u64, max_versions u32) | compression u8
+//!           | previous limits varint, n x (until u64, max_versions u32) | compression u8 | [types]
+//! types  := default type u8 | overrides varint, n x (qualifier slice, type u8)
 //! ```
 //!
 //! Worked example (the golden test): revision 1 in region 1, no peers, family `m` at generation 1, generation 0
@@ -26,6 +27,8 @@ pub use family::{
 use crate::codec::{Malformed, Reader, put_slice, put_varint};
 use crate::ids::{FamilyId, RegionId};
 use crate::limits;
+use crate::value::{ColumnTypes, ValueType};
+use bytes::Bytes;
 use std::collections::BTreeMap;
 
 /// A table's schema as its tablets hold it.
@@ -167,10 +170,12 @@ fn encode_family(out: &mut Vec<u8>, family: &FamilySettings) {
     out.extend_from_slice(&family.id.0.to_le_bytes());
     put_slice(out, family.name.as_bytes());
     let block = family.layout.block_micros();
+    let is_typed = family.types != ColumnTypes::default();
     let present = [
         family.ttl_micros.is_some(),
         family.max_versions.is_some(),
         block.is_some(),
+        is_typed,
     ];
     out.push(
         present
@@ -198,6 +203,28 @@ fn encode_family(out: &mut Vec<u8>, family: &FamilySettings) {
         Compression::Lz4 => 1,
         Compression::Zstd => 2,
     });
+    if is_typed {
+        encode_types(out, &family.types);
+    }
+}
+
+fn encode_types(out: &mut Vec<u8>, types: &ColumnTypes) {
+    out.push(types.default as u8);
+    put_varint(out, types.overrides.len() as u64);
+    for (qualifier, value_type) in &types.overrides {
+        put_slice(out, qualifier);
+        out.push(*value_type as u8);
+    }
+}
+
+fn decode_types(r: &mut Reader<'_>) -> Result<ColumnTypes, Malformed> {
+    let value_type = |r: &mut Reader<'_>| ValueType::from_repr(r.u8()?).ok_or(Malformed("unknown value type"));
+    let mut types = ColumnTypes::all(value_type(r)?);
+    for _ in 0..r.length(limits::TYPE_OVERRIDES_MAX, "too many column types")? {
+        let qualifier = Bytes::copy_from_slice(r.slice(limits::QUALIFIER_BYTES_MAX, "qualifier too long")?);
+        types.overrides.insert(qualifier, value_type(r)?);
+    }
+    Ok(types)
 }
 
 fn decode_dropped(r: &mut Reader<'_>, schema: &mut TableSchema) -> Result<(), Malformed> {
@@ -220,7 +247,7 @@ fn decode_family(r: &mut Reader<'_>) -> Result<FamilySettings, Malformed> {
         .map_err(|_| Malformed("family name is not UTF-8"))?
         .to_owned();
     let flags = r.u8()?;
-    if flags > 7 {
+    if flags > 15 {
         return Err(Malformed("unknown family flags"));
     }
     let ttl_micros = if flags & 1 != 0 { Some(r.i64()?) } else { None };
@@ -246,6 +273,7 @@ fn decode_family(r: &mut Reader<'_>) -> Result<FamilySettings, Malformed> {
         2 => Compression::Zstd,
         _ => return Err(Malformed("unknown compression")),
     };
+    let types = (flags & 8 != 0).then(|| decode_types(r)).transpose()?;
     Ok(FamilySettings {
         id,
         name,
@@ -255,6 +283,7 @@ fn decode_family(r: &mut Reader<'_>) -> Result<FamilySettings, Malformed> {
         previous_limits,
         compression,
         layout,
+        types: types.unwrap_or_default(),
     })
 }
 

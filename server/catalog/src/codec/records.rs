@@ -62,6 +62,7 @@ impl<'de> Deserialize<'de> for FamilyRecord {
             previous_limits: json.past_limits,
             compression: json.compression,
             layout: json.layout.unwrap_or_default(),
+            types: Default::default(),
         };
         let generation = json.generation;
         Ok(FamilyRecord { settings, generation })

@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod bench;
+mod cases;
 mod conflicts;
 mod corruption;
 mod demo;

@@ -1,0 +1,1 @@
+//! Aggregates are exact, follow the calendar and have no group limit.

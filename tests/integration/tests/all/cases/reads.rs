@@ -1,0 +1,1 @@
+//! Reads select what users expect, and stream long rows.

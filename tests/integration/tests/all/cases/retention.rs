@@ -1,0 +1,1 @@
+//! An acknowledged write is readable, or its writer is told.

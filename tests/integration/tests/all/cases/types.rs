@@ -1,0 +1,1 @@
+//! Typed columns validate writes, compare as numbers and print as values.

@@ -1,0 +1,1 @@
+//! Conditional writes and increments are visible, and no default erases data.
