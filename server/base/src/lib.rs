@@ -51,6 +51,6 @@ pub use ids::{FamilyId, GroupId, NodeId, RegionId, TableId, TabletId};
 pub use range::{RowRange, TimestampRange};
 pub use read::{ReadFilter, ReadSpec};
 pub use reason::Reason;
-pub use row_entry::{CellRef, Scope, TombstoneRef};
+pub use row_entry::{CellRef, Scope, TombstoneRef, VersionLimit};
 pub use schema::{FamilySettings, TableSchema};
 pub use value::{ColumnTypes, Value, ValueType};

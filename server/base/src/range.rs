@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 /// A half-open range of rows `[start, end)`; an absent end is unbounded, an empty start is the first row.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct RowRange {
     /// First row in the range.
     pub start: Bytes,

@@ -343,9 +343,6 @@ pub enum Reason {
     /// The peer's generation of a family was already used and dropped in this region. Drop and recreate the family in
     /// the other region until the generations agree.
     FamilyGenerationInUse,
-    /// Earlier limits of a family hide cells in one region that the other would return. After changing `max_versions`,
-    /// wait 10 seconds and retry. After raising a TTL, drop and re-add the family while the table is empty.
-    FamilyHasHistory,
     /// A family has a different ID or generation in the two regions. Follow the error's suggested action to recreate it
     /// on one side.
     FamilyMismatch,

@@ -1,14 +1,14 @@
-//! Row entries: cells and tombstones. A region's state is a set of row entries, and merging two states is set union
-//! (R3).
+//! Row entries: cells, tombstones and version limits. A region's state is a set of row entries, and merging two states
+//! is set union (R3).
 //!
-//! There is one visibility rule (R4): a cell is deleted iff a tombstone covers its coordinate and `cell.commit_ts <
+//! The rule for deletes (R4): a cell is deleted iff a tombstone covers its coordinate and `cell.commit_ts <
 //! tombstone.commit_ts`. Among cells at one coordinate, the greatest commit timestamp wins. Two cells with the same
 //! coordinate and commit timestamp but different values are corruption (R5), which must be reported and never resolved
 //! by picking one.
 
 use crate::commit_ts::CommitTs;
 use crate::ids::FamilyId;
-use crate::range::TimestampRange;
+use crate::range::{RowRange, TimestampRange};
 use bytes::Bytes;
 
 /// A borrowed cell. Its coordinate is `(row, family, qualifier, timestamp)`.
@@ -50,6 +50,8 @@ pub enum Scope<'a> {
     RowRange {
         /// First row not covered; `None` = to the end of the table.
         end: Option<&'a [u8]>,
+        /// The only family covered; `None` = all. Only the tombstone that raising a TTL writes has one (R10).
+        family: Option<FamilyId>,
     },
 }
 
@@ -76,7 +78,9 @@ impl TombstoneRef<'_> {
             } => row == self.row && family == f && qualifier == q,
             Scope::Family { family: f } => row == self.row && family == f,
             Scope::Row => row == self.row,
-            Scope::RowRange { end } => row >= self.row && end.is_none_or(|end| row < end),
+            Scope::RowRange { end, family: f } => {
+                row >= self.row && end.is_none_or(|end| row < end) && f.is_none_or(|f| f == family)
+            }
         };
         scope && self.timestamps.contains(timestamp)
     }
@@ -85,6 +89,20 @@ impl TombstoneRef<'_> {
     pub fn shadows(&self, cell: &CellRef<'_>) -> bool {
         cell.commit_ts < self.commit_ts && self.covers(cell.row, cell.family, cell.qualifier, cell.timestamp)
     }
+}
+
+/// A limit entry: from `commit_ts` until the next such entry, each column of `family` in `rows` keeps only its
+/// `max_versions` newest versions (R11). At one commit timestamp, limit entries precede deletes and puts.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct VersionLimit {
+    /// The rows that the limit applies to.
+    pub rows: RowRange,
+    /// The family that the limit applies to.
+    pub family: FamilyId,
+    /// `None` removes the limit.
+    pub max_versions: Option<u32>,
+    /// When the limit takes effect.
+    pub commit_ts: CommitTs,
 }
 
 /// An owned row entry, for tests, oracles and tools. Hot paths use [`CellRef`] and [`TombstoneRef`].
@@ -116,6 +134,8 @@ pub enum RowEntry {
         /// Commit timestamp.
         commit_ts: CommitTs,
     },
+    /// A limit entry.
+    Limit(VersionLimit),
 }
 
 /// An owned [`Scope`].
@@ -139,6 +159,8 @@ pub enum OwnedScope {
     RowRange {
         /// First row not covered.
         end: Option<Bytes>,
+        /// The only family covered; `None` = all.
+        family: Option<FamilyId>,
     },
 }
 
@@ -152,7 +174,10 @@ impl OwnedScope {
             },
             OwnedScope::Family { family } => Scope::Family { family: *family },
             OwnedScope::Row => Scope::Row,
-            OwnedScope::RowRange { end } => Scope::RowRange { end: end.as_deref() },
+            OwnedScope::RowRange { end, family } => Scope::RowRange {
+                end: end.as_deref(),
+                family: *family,
+            },
         }
     }
 }
@@ -167,7 +192,8 @@ impl Scope<'_> {
             },
             Scope::Family { family } => OwnedScope::Family { family },
             Scope::Row => OwnedScope::Row,
-            Scope::RowRange { end } => OwnedScope::RowRange {
+            Scope::RowRange { end, family } => OwnedScope::RowRange {
+                family,
                 end: end.map(Bytes::copy_from_slice),
             },
         }
@@ -240,8 +266,16 @@ mod tests {
         );
         assert!(!with(Scope::Family { family }).covers(b"b", FamilyId(8), b"p", 5));
         assert!(!with(Scope::Row).covers(b"b", family, b"p", 7));
-        let range = with(Scope::RowRange { end: Some(b"d") });
+        let range = with(Scope::RowRange {
+            end: Some(b"d"),
+            family: None,
+        });
         assert!(range.covers(b"c", family, b"", 6) && !range.covers(b"d", family, b"", 6));
         assert!(!range.covers(b"a", family, b"", 6));
+        let one_family = with(Scope::RowRange {
+            end: None,
+            family: Some(family),
+        });
+        assert!(one_family.covers(b"c", family, b"", 6) && !one_family.covers(b"c", FamilyId(8), b"", 6));
     }
 }

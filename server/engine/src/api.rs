@@ -17,7 +17,7 @@ use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
 use tidemark_base::aggregate::Aggregates;
-use tidemark_base::{CellRef, CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, TombstoneRef};
+use tidemark_base::{CellRef, CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, TombstoneRef, VersionLimit};
 
 /// Why an engine call failed.
 #[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
@@ -66,9 +66,10 @@ pub struct WriteSize {
 /// The GC safe point: the bounds up to which garbage collection may remove data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GcSafePoint {
-    /// Tombstones committed at or below this may be dropped (R12), because no older entry that they cover can still
-    /// arrive. `CommitTs::MIN` keeps all tombstones.
-    pub safe_commit_ts: CommitTs,
+    /// No entry at or below this can still arrive, so those entries may be replaced by the result of replaying them
+    /// (R12). It must be durable: log entries that are replayed after a crash arrive again. `CommitTs::MIN` keeps
+    /// everything but expired cells and dropped families.
+    pub purge_horizon: CommitTs,
     /// The current time. Expired cells are dropped once `timestamp + ttl + max_offset <= now`.
     pub now_micros: i64,
 }
@@ -117,6 +118,8 @@ pub trait WriteBatch: Send {
     fn put_cell(&mut self, cell: CellRef<'_>);
     /// Adds a tombstone.
     fn put_tombstone(&mut self, tombstone: TombstoneRef<'_>);
+    /// Adds a limit entry (R11). Idempotent. It is kept even if its family is unknown.
+    fn put_limit(&mut self, limit: &VersionLimit);
     /// Appends a feed record. The caller assigns sequence numbers without gaps.
     fn put_feed(&mut self, seq: u64, bytes: &[u8]);
     /// Deletes the feed records below `below_seq`.
@@ -190,6 +193,12 @@ pub trait Engine: Send + Sync {
     /// as dropped are invisible and garbage.
     fn set_schema(&self, schema: Arc<TableSchema>);
 
+    /// Tells compaction that no entry at or below `horizon` can still arrive (R12). Call this after the commit that
+    /// persists the value, and after opening. It takes effect with the next flush, or at once if nothing is unflushed.
+    fn set_purge_horizon(&self, horizon: CommitTs);
+    /// The stored limit entries, in commit order.
+    fn limits(&self) -> Vec<VersionLimit>;
+
     /// Reads a state record.
     fn state(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
     /// Returns up to `limit` state records with `prefix` in key order, starting at `from` (a full key, or empty).
@@ -256,7 +265,7 @@ pub trait Engine: Send + Sync {
         now_micros: i64,
         should_continue: CancelCheck<'_>,
     ) -> Result<RangeDigest, EngineError>;
-    /// True if the tablet holds neither cells nor tombstones.
+    /// True if the tablet holds neither cells nor tombstones. Limit entries do not count.
     fn is_empty(&self) -> Result<bool, EngineError>;
     /// Number of row-range tombstones held.
     fn range_tombstones(&self) -> usize;

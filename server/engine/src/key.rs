@@ -192,7 +192,7 @@ pub(crate) fn range_tombstone(tombstone: TombstoneRef<'_>) -> RangeTombstone {
     RangeTombstone {
         start: row.start,
         end: match tombstone.scope {
-            Scope::RowRange { end } => end.map(Bytes::copy_from_slice),
+            Scope::RowRange { end, .. } => end.map(Bytes::copy_from_slice),
             _ => row.end,
         },
         timestamps: tombstone.timestamps,

@@ -1,28 +1,25 @@
 //! Table schemas as tablets store them. A schema reaches a tablet through its own Raft log, so apply is deterministic.
 //!
 //! ```text
-//! schema := 'S' 0x03 | revision u64 | region u16 | epoch u32 | max_future i64
+//! schema := 'S' 0x04 | revision u64 | region u16 | epoch u32 | max_future i64
 //!           | peers varint, n x (region u16, link u64)
 //!           | families varint, n x family | dropped varint, n x u32, ascending
 //! family := id u32 | name slice | flags u8 (1 ttl, 2 max_versions, 4 series, 8 types) | [ttl i64] | [max_versions u32]
-//!           | [time block i64] | expiry_floor i64
-//!           | previous limits varint, n x (until u64, max_versions u32) | compression u8 | [types]
+//!           | [time block i64] | compression u8 | [types]
 //! types  := default type u8 | overrides varint, n x (qualifier slice, type u8)
 //! ```
 //!
 //! Worked example (the golden test): revision 1 in region 1, no peers, family `m` at generation 1, generation 0
 //! dropped.
 //! ```text
-//! 53 03 | 01 00 00 00 00 00 00 00 | 01 00 | 00 00 00 00 | 00 60 d7 1d 14 00 00 00 | 00
-//! | 01 | 10 67 cb ae | 01 6d | 00 | 00 00 00 00 00 00 00 80 | 00 | 01
+//! 53 04 | 01 00 00 00 00 00 00 00 | 01 00 | 00 00 00 00 | 00 60 d7 1d 14 00 00 00 | 00
+//! | 01 | 10 67 cb ae | 01 6d | 00 | 01
 //! | 01 | 59 a6 d0 f9
 //! ```
 
 mod family;
 
-pub use family::{
-    Compression, FamilySettings, Layout, LimitPeriods, LimitsHistory, NO_LIMIT, PreviousLimit, VersionRank,
-};
+pub use family::{Compression, FamilySettings, Layout};
 
 use crate::codec::{Malformed, Reader, put_slice, put_varint};
 use crate::ids::{FamilyId, RegionId};
@@ -106,7 +103,7 @@ impl TableSchema {
 
     /// Encodes the schema in the format given in the module documentation.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = vec![b'S', 3];
+        let mut out = vec![b'S', 4];
         out.extend_from_slice(&self.revision.to_le_bytes());
         out.extend_from_slice(&self.region.0.to_le_bytes());
         out.extend_from_slice(&self.epoch.to_le_bytes());
@@ -134,8 +131,8 @@ impl TableSchema {
     /// The inverse of [`TableSchema::encode`].
     pub fn decode(bytes: &[u8]) -> Result<TableSchema, Malformed> {
         let mut r = Reader::new(bytes);
-        if r.take(2)? != [b'S', 3] {
-            return Err(Malformed("not a schema of format 3"));
+        if r.take(2)? != [b'S', 4] {
+            return Err(Malformed("not a schema of format 4"));
         }
         let mut schema = TableSchema {
             revision: r.u64()?,
@@ -191,12 +188,6 @@ fn encode_family(out: &mut Vec<u8>, family: &FamilySettings) {
     }
     if let Some(block) = block {
         out.extend_from_slice(&block.to_le_bytes());
-    }
-    out.extend_from_slice(&family.expiry_floor.to_le_bytes());
-    put_varint(out, family.previous_limits.len() as u64);
-    for previous in &family.previous_limits {
-        out.extend_from_slice(&previous.until.to_le_bytes());
-        out.extend_from_slice(&previous.max_versions.to_le_bytes());
     }
     out.push(match family.compression {
         Compression::None => 0,
@@ -259,14 +250,6 @@ fn decode_family(r: &mut Reader<'_>) -> Result<FamilySettings, Malformed> {
     if layout.block_micros().is_some_and(|block| block < 1) {
         return Err(Malformed("the time block length is not positive"));
     }
-    let expiry_floor = r.i64()?;
-    let mut previous_limits = Vec::new();
-    for _ in 0..r.length(FamilySettings::PREVIOUS_LIMITS_MAX, "too many previous limits")? {
-        previous_limits.push(PreviousLimit {
-            until: r.u64()?,
-            max_versions: r.u32()?,
-        });
-    }
     let compression = match r.u8()? {
         0 => Compression::None,
         1 => Compression::Lz4,
@@ -279,8 +262,6 @@ fn decode_family(r: &mut Reader<'_>) -> Result<FamilySettings, Malformed> {
         name,
         ttl_micros,
         max_versions,
-        expiry_floor,
-        previous_limits,
         compression,
         layout,
         types: types.unwrap_or_default(),

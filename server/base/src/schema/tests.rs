@@ -1,14 +1,12 @@
-//! Tests of the schema encoding, expiry floors and limit periods.
+//! Tests of the schema encoding and of expiry.
 
 use super::*;
-use crate::CommitTs;
 use proptest::prelude::*;
 
 fn sample() -> TableSchema {
     let mut m = FamilySettings::new("m", 0);
     m.ttl_micros = Some(5);
-    m.set_max_versions(Some(2), 0);
-    m.set_max_versions(Some(9), 77);
+    m.max_versions = Some(9);
     TableSchema {
         peers: vec![RegionId(2), RegionId(3)],
         links: BTreeMap::from([(RegionId(2), 7)]),
@@ -44,14 +42,14 @@ fn encoded_golden() -> TableSchema {
 #[test]
 fn golden() {
     let head = [
-        0x53, 3, 1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0x00, 0x60, 0xd7, 0x1d, 0x14, 0, 0, 0, 0,
+        0x53, 4, 1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0x00, 0x60, 0xd7, 0x1d, 0x14, 0, 0, 0, 0,
     ];
-    let family = [1, 0x10, 0x67, 0xcb, 0xae, 1, 0x6d, 0, 0, 0, 0, 0, 0, 0, 0, 0x80, 0, 1];
+    let family = [1, 0x10, 0x67, 0xcb, 0xae, 1, 0x6d, 0, 1];
     let dropped = [1, 0x59, 0xa6, 0xd0, 0xf9];
     let bytes = [&head[..], &family, &dropped].concat();
     assert_eq!(encoded_golden().encode(), bytes, "{:02x?}", encoded_golden().encode());
     assert_eq!(TableSchema::decode(&bytes), Ok(encoded_golden()));
-    for format in [2, 4] {
+    for format in [3, 5] {
         let mut other = bytes.clone();
         other[1] = format;
         assert!(TableSchema::decode(&other).is_err());
@@ -117,7 +115,7 @@ fn links_have_the_documented_bytes() {
 fn series_families_have_the_documented_bytes() {
     let mut out = Vec::new();
     encode_family(&mut out, &series());
-    let expected = [4, 0, 0x87, 0x93, 3, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x80, 0, 1];
+    let expected = [4, 0, 0x87, 0x93, 3, 0, 0, 0, 0, 1];
     assert_eq!(out[6..], expected, "{:02x?}", &out[6..]);
     assert_eq!(decode_family(&mut Reader::new(&out)), Ok(series()));
     out[6] = 8;
@@ -133,74 +131,11 @@ fn round_trip() {
 }
 
 #[test]
-fn raising_a_ttl_leaves_a_floor_and_lowering_does_not() {
+fn a_cell_expires_when_its_ttl_has_passed() {
     let mut f = FamilySettings::new("m", 0);
-    f.set_ttl(Some(100), 1_000);
-    assert!(f.expired(900, 1_000) && !f.expired(901, 1_000));
-    f.set_ttl(Some(500), 1_000);
-    assert!(f.expired(900, 1_000), "was expired before the raise and stays so");
-    assert!(!f.expired(901, 1_000));
-    f.set_ttl(Some(10), 1_001);
-    assert_eq!(f.expiry_floor, 900);
-}
-
-#[test]
-fn raising_max_versions_keeps_purgeable_cells_hidden() {
-    let mut f = FamilySettings::new("m", 0);
-    f.set_max_versions(Some(1), 0);
-    f.set_max_versions(Some(3), 50);
-    let mut rank = VersionRank::new();
-    let hidden: Vec<bool> = [60, 40, 30, 70]
-        .into_iter()
-        .map(|hlc| rank.count(&f, periods(&f, &[hlc])))
-        .collect();
-    assert_eq!(
-        hidden,
-        [false, false, true, false],
-        "what the old limit dropped does not count against the new one"
-    );
-    let mut rank = VersionRank::new();
-    assert!(!rank.count(&f, periods(&f, &[60, 40])));
-    assert!(
-        rank.count(&f, periods(&f, &[30])),
-        "a version counts in its original period even if it was overwritten later"
-    );
-}
-
-#[test]
-fn the_first_limit_ends_the_unlimited_period() {
-    let mut f = FamilySettings::new("m", 0);
-    f.set_max_versions(Some(2), 50);
-    assert_eq!(
-        f.previous_limits,
-        vec![PreviousLimit {
-            until: 50,
-            max_versions: NO_LIMIT
-        }]
-    );
-    let mut rank = VersionRank::new();
-    let hidden: Vec<bool> = [40, 30, 60]
-        .into_iter()
-        .map(|hlc| rank.count(&f, periods(&f, &[hlc])))
-        .collect();
-    assert_eq!(hidden, [false, false, true]);
-    for n in 0..20 {
-        f.set_max_versions(None, 100 + n);
-        f.set_max_versions(Some(1), 100 + n);
-    }
-    assert_eq!(f.previous_limits.len(), FamilySettings::PREVIOUS_LIMITS_MAX);
-}
-
-fn periods(family: &FamilySettings, hlcs: &[u64]) -> LimitPeriods {
-    let mut periods = LimitPeriods::default();
-    for hlc in hlcs {
-        periods.insert(family.limit_period(CommitTs {
-            epoch: 0,
-            hlc: *hlc,
-            region: RegionId(1),
-        }));
-    }
-    periods
+    assert!(!f.expired(0, i64::MAX));
+    f.ttl_micros = Some(100);
+    assert!(f.expired(900, 1_000) && !f.expired(901, 1_000) && !f.expired(i64::MAX, i64::MAX));
 }
 
 proptest! {

@@ -31,10 +31,9 @@
 //! their version limits are not known yet.
 
 use crate::key::{self, EntryKind, Level, QUALIFIER_AT, VALUE_LIVE};
-use crate::read::scanner::{RangeTombstones, conflict_message, counted_period};
+use crate::read::scanner::{RangeTombstones, conflict_message};
 use crate::read::tombstone_set::TombstoneSet;
 use std::sync::Arc;
-use tidemark_base::schema::LimitPeriods;
 use tidemark_base::{CommitTs, FamilyId, FamilySettings, TableSchema, limits};
 use tidemark_runtime::mutant;
 
@@ -143,8 +142,6 @@ pub(crate) struct GcPolicy {
     family_tombstones: TombstoneSet,
     column: Vec<u8>,
     column_tombstones: TombstoneSet,
-    /// Per period: how many versions newer than the current one are certain to count towards its limit.
-    counts: [u32; FamilySettings::PREVIOUS_LIMITS_MAX + 1],
     coordinate: Option<Coordinate>,
     /// A tombstone covered a cell of an unknown family.
     covers_unknown_family: bool,
@@ -157,8 +154,6 @@ struct Coordinate {
     timestamp: i64,
     /// Commit timestamp of the previous entry at this coordinate.
     commit_ts: CommitTs,
-    /// The periods in which previous entries at this coordinate count.
-    periods: LimitPeriods,
 }
 
 /// The maximum clock offset between readers (R8).
@@ -180,7 +175,6 @@ impl GcPolicy {
             family_tombstones: TombstoneSet::default(),
             column: Vec::new(),
             column_tombstones: TombstoneSet::default(),
-            counts: Default::default(),
             coordinate: None,
             covers_unknown_family: false,
             stats: GcStats::default(),
@@ -280,25 +274,19 @@ impl GcPolicy {
         self.column.clear();
         self.column.extend_from_slice(escaped);
         self.column_tombstones.clear();
-        self.counts = Default::default();
         self.coordinate = None;
     }
 
     fn decide_cell(&mut self, timestamp: i64, commit_ts: CommitTs, live: bool) -> GcDecision {
         let before = match self.coordinate {
             Some(c) if c.timestamp == timestamp => Some(c),
-            Some(c) => {
-                self.count(c.periods);
-                None
-            }
-            None => None,
+            _ => None,
         };
         // INV-10: an entry sorts before those that it supersedes. In any other order the winner would be dropped.
         debug_assert!(
             before.is_none_or(|c| c.commit_ts >= commit_ts),
             "INV-10: entries out of order"
         );
-        let mut periods = before.map(|c| c.periods).unwrap_or_default();
         let schema = self.context.schema.clone();
         let settings = self.settings.and_then(|at| schema.as_ref()?.families.get(at));
         let decision = match (settings, before) {
@@ -315,16 +303,7 @@ impl GcPolicy {
         if let Some(family) = settings.filter(|_| matches!(decision, GcDecision::Keep | GcDecision::Strip)) {
             self.stats.record_cell(family, timestamp, self.context.now_micros);
         }
-        let period = settings
-            .and_then(|f| counted_period(f, commit_ts, |hlc_max| self.is_deleted(timestamp, commit_ts, hlc_max)));
-        if let Some(period) = period {
-            periods.insert(period);
-        }
-        self.coordinate = Some(Coordinate {
-            timestamp,
-            commit_ts,
-            periods,
-        });
+        self.coordinate = Some(Coordinate { timestamp, commit_ts });
         decision
     }
 
@@ -340,48 +319,14 @@ impl GcPolicy {
             return GcDecision::Drop;
         }
         let is_deleted = self.is_deleted(timestamp, commit_ts, u64::MAX);
-        if !family.limits_versions() {
+        if !family.max_versions.is_some() {
             let is_garbage = before.is_some() || is_deleted || !live;
             return if is_garbage { GcDecision::Drop } else { GcDecision::Keep };
         }
-        let period = family.limit_period(commit_ts);
-        let last = family.previous_limits.len();
-        let beyond = (period..=last).any(|e| family.period_limit(e).is_some_and(|limit| self.counts[e] >= limit));
-        let superseded = before.is_some_and(|c| c.periods.contains(period));
-        let uncounted =
-            family.period_limit(period).is_none() && self.is_deleted(timestamp, commit_ts, family.period_until(period));
-        if beyond || superseded || uncounted {
-            GcDecision::Drop
-        } else if live && (is_deleted || before.is_some()) {
+        if is_deleted {
             GcDecision::Strip
         } else {
             GcDecision::Keep
-        }
-    }
-
-    /// Counts a finished version whose entries belong to `periods`.
-    fn count(&mut self, periods: LimitPeriods) {
-        let schema = self.context.schema.clone();
-        let Some(family) = self.settings.and_then(|at| schema.as_ref()?.families.get(at)) else {
-            return;
-        };
-        let mut carried = false;
-        for period in 0..self.counts.len().min(family.previous_limits.len() + 1) {
-            let present = periods.contains(period) || carried;
-            carried = false;
-            match family.period_limit(period) {
-                Some(_) if present => self.counts[period] = self.counts[period].saturating_add(1),
-                Some(_) => {}
-                // A period without a limit passes all its versions on to the next. That is certain only once all its
-                // tombstones have been seen and no more can arrive.
-                None => {
-                    carried = present
-                        && self
-                            .context
-                            .safe_commit_ts
-                            .is_some_and(|s| s.hlc >= family.period_until(period))
-                }
-            }
         }
     }
 

@@ -6,7 +6,6 @@
 //! due if, since the last GC,    many cells were written            each may supersede or displace another
 //!                               the schema changed                 version limits, dropped families
 //!                               enough retained cells expired      R10
-//!                               the safe point passed the end of a period without a version limit
 //! due after one day if          a tombstone was written            it may cover any number of cells
 //!                               the safe point passed a retained tombstone                                R12
 //!                               the last GC dropped tombstones or edited many entries: they occupy space until
@@ -23,7 +22,7 @@
 use crate::api::GcSafePoint;
 use crate::gc::policy::GcStats;
 use std::sync::Arc;
-use tidemark_base::{CommitTs, TableSchema, limits};
+use tidemark_base::{TableSchema, limits};
 
 /// How long a large tablet defers the triggers that are not urgent.
 const DEFERRAL_MICROS: i64 = 24 * 3_600 * 1_000_000;
@@ -85,7 +84,6 @@ pub(crate) struct TriggerInput<'a> {
 pub(crate) struct CompletedGc {
     entries_written: u64,
     schema: Option<Arc<TableSchema>>,
-    safe_commit_ts: CommitTs,
     now_micros: i64,
     stats: GcStats,
     changed: bool,
@@ -112,12 +110,11 @@ impl LastGc {
             || last
                 .stats
                 .first_tombstone
-                .is_some_and(|commit_ts| commit_ts <= safe_point.safe_commit_ts);
+                .is_some_and(|commit_ts| commit_ts <= safe_point.purge_horizon);
         deleted && (urgent || last.stats.is_small() || waited(last.now_micros))
             || last.stats.is_significant(written % TOMBSTONE_WEIGHT)
             || last.schema.as_ref() != input.schema
             || last.stats.has_expired(last.now_micros, safe_point.now_micros)
-            || ends_unlimited_period(last.schema.as_deref(), last.safe_commit_ts, safe_point.safe_commit_ts)
     }
 
     /// Records a finished GC. `entries_written` is the counter from before it read the first entry. `changed` is true
@@ -133,7 +130,6 @@ impl LastGc {
         *self = LastGc::Done(Box::new(CompletedGc {
             entries_written,
             schema,
-            safe_commit_ts: safe_point.safe_commit_ts,
             now_micros: safe_point.now_micros,
             stats,
             changed,
@@ -153,18 +149,6 @@ const TOMBSTONE_WEIGHT: u64 = 1 << 32;
 /// The amount that a commit adds to the counter of written entries.
 pub(crate) fn weight(entries: usize, tombstones: u64) -> u64 {
     entries as u64 + tombstones * TOMBSTONE_WEIGHT
-}
-
-/// True if the safe point, moving between `from` and `to`, passed the end of a period without a version limit. Only
-/// then is it certain which versions that period passes on to the next.
-fn ends_unlimited_period(schema: Option<&TableSchema>, from: CommitTs, to: CommitTs) -> bool {
-    let families = schema.map_or(&[][..], |schema| &schema.families);
-    families.iter().any(|family| {
-        let periods = 0..family.previous_limits.len();
-        periods
-            .filter(|period| family.period_limit(*period).is_none())
-            .any(|period| (from.hlc..to.hlc).contains(&family.period_until(period).saturating_sub(1)))
-    })
 }
 
 #[cfg(test)]

@@ -83,6 +83,8 @@ impl WriteBatch for MemoryBatch<'_> {
         }
     }
 
+    fn put_limit(&mut self, _limit: &tidemark_base::VersionLimit) {}
+
     fn put_feed(&mut self, seq: u64, bytes: &[u8]) {
         self.size.bytes += 8 + bytes.len();
         self.ops.push(Op::Feed(seq, Bytes::copy_from_slice(bytes)));

@@ -287,6 +287,12 @@ impl Engine for MemoryEngine {
         self.row_cache.set_schema(Some(&schema));
     }
 
+    fn set_purge_horizon(&self, _horizon: tidemark_base::CommitTs) {}
+
+    fn limits(&self) -> Vec<tidemark_base::VersionLimit> {
+        Vec::new()
+    }
+
     fn state(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         Ok(self.inner.lock().now.state.get(key).cloned())
     }
@@ -460,7 +466,7 @@ impl Engine for MemoryEngine {
             }
             (inner.entries_written, inner.schema.clone())
         };
-        let (report, stats, changed) = self.sweep(safe_point.now_micros, Some(safe_point.safe_commit_ts))?;
+        let (report, stats, changed) = self.sweep(safe_point.now_micros, Some(safe_point.purge_horizon))?;
         self.flush()?;
         let last = &mut self.inner.lock().last_gc;
         last.record(safe_point, schema, entries_written, stats, changed);

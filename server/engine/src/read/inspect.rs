@@ -31,6 +31,7 @@ fn range_entry(tombstone: &RangeTombstone) -> RowEntry {
         row: tombstone.start.clone(),
         scope: OwnedScope::RowRange {
             end: tombstone.end.clone(),
+            family: None,
         },
         timestamps: tombstone.timestamps,
         commit_ts: tombstone.commit_ts,

@@ -161,7 +161,7 @@ impl Aggregation<'_> {
         let mut rest = Vec::new();
         for at in 0..self.plan.families.len() {
             let family = self.plan.families[at].clone();
-            let fast_path = !covered && family.layout.block_micros().is_some() && !family.limits_versions();
+            let fast_path = !covered && family.layout.block_micros().is_some() && !family.max_versions.is_some();
             if fast_path && !(has_cells && self.has_cells_of(family.id)?) {
                 self.group(&family)?;
             } else {

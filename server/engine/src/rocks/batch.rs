@@ -204,6 +204,8 @@ impl WriteBatch for RocksBatch<'_> {
         }
     }
 
+    fn put_limit(&mut self, _limit: &tidemark_base::VersionLimit) {}
+
     fn put_feed(&mut self, seq: u64, bytes: &[u8]) {
         self.batch.put_cf(self.engine.feed_cf(), seq.to_be_bytes(), bytes);
         self.count(0, 8 + bytes.len());

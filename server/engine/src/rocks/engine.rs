@@ -72,6 +72,12 @@ impl Engine for RocksEngine {
         self.row_cache.set_schema(Some(&schema));
     }
 
+    fn set_purge_horizon(&self, _horizon: tidemark_base::CommitTs) {}
+
+    fn limits(&self) -> Vec<tidemark_base::VersionLimit> {
+        Vec::new()
+    }
+
     fn state(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let found = self.db.get_cf(self.state_cf(), state_key(key));
         Ok(found.map_err(|e| self.error(&e))?.map(Bytes::from))

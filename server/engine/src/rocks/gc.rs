@@ -99,7 +99,7 @@ impl RocksEngine {
             schema: self.schema.load_full(),
             now_micros: safe_point.now_micros,
             range_tombstones: ranges.clone(),
-            safe_commit_ts: Some(safe_point.safe_commit_ts),
+            safe_commit_ts: Some(safe_point.purge_horizon),
         });
         let mut batch = rocksdb::WriteBatch::default();
         let mut series = SeriesEdits::default();
@@ -124,11 +124,11 @@ impl RocksEngine {
         self.write_edits(batch)?;
         let mut stats = policy.stats();
         let changed = count.tombstones_dropped > 0 || stats.is_significant(count.edits);
-        let above = ranges.iter().filter(|t| t.commit_ts > safe_point.safe_commit_ts);
+        let above = ranges.iter().filter(|t| t.commit_ts > safe_point.purge_horizon);
         above.for_each(|t| stats.record_tombstone(t.commit_ts));
         let obsolete: Vec<&RangeTombstone> = ranges
             .iter()
-            .filter(|t| !count.ranges_needed && t.commit_ts <= safe_point.safe_commit_ts)
+            .filter(|t| !count.ranges_needed && t.commit_ts <= safe_point.purge_horizon)
             .collect();
         if !obsolete.is_empty() {
             self.wait_for_write_stall()?;

@@ -209,7 +209,7 @@ impl RocksEngine {
 fn windows(schema: Option<&TableSchema>, timestamps: TimestampRange) -> Vec<TimeWindow> {
     let families = schema.map_or(&[][..], |schema| &schema.families[..]);
     let window = |family: &FamilySettings| {
-        let to = if family.limits_versions() {
+        let to = if family.max_versions.is_some() {
             i64::MAX
         } else {
             timestamps.to

@@ -6,14 +6,13 @@ use crate::key::{self, VALUE_LIVE};
 use crate::read::iterator::{EntryIterator, skip_to};
 use crate::read::plan::Values;
 use tidemark_base::commit_ts::COMMIT_TS_BYTES;
-use tidemark_base::schema::LimitPeriods;
-use tidemark_base::{CommitTs, FamilyId, FamilySettings};
+use tidemark_base::{CommitTs, FamilyId};
 
 impl<S: EntryIterator> Scanner<S> {
     /// At the winning entry of a coordinate: consumes all its entries and decides whether to return the cell.
     pub(super) fn coordinate(&mut self, timestamp: i64, commit_ts: CommitTs) -> Result<Step, EngineError> {
         let family = &self.plan.families[self.row.family.expect("a family was entered before its cells")];
-        let limited = family.limits_versions();
+        let limited = family.max_versions.is_some();
         if timestamp > self.plan.timestamps.to && !limited {
             self.skip_to_timestamp();
             return Ok(Step::Continue);
@@ -34,7 +33,7 @@ impl<S: EntryIterator> Scanner<S> {
             return Ok(Step::Continue);
         }
         let live = value.first() == Some(&VALUE_LIVE);
-        self.row.cacheable &= live && family.previous_limits.is_empty();
+        self.row.cacheable &= live;
         let dead = !live || is_deleted(&self.row, &self.column, timestamp, commit_ts, u64::MAX);
         let copied = !dead && timestamp <= self.plan.timestamps.to && self.needs_value();
         self.cell.value.clear();
@@ -45,13 +44,7 @@ impl<S: EntryIterator> Scanner<S> {
         self.cell
             .coordinate
             .extend_from_slice(&key[..key.len() - COMMIT_TS_BYTES - key::DIGEST_BYTES]);
-        let periods = self.consume_coordinate(timestamp, commit_ts)?;
-        let family = &self.plan.families[self.row.family.expect("the family is unchanged")];
-        if limited && self.column.rank.count(family, periods) {
-            // With a single limit period, all older versions are hidden as well.
-            self.column.done = family.previous_limits.is_empty();
-            return Ok(Step::Continue);
-        }
+        self.consume_coordinate(timestamp, commit_ts)?;
         if dead || timestamp > self.plan.timestamps.to {
             return Ok(Step::Continue);
         }
@@ -120,22 +113,16 @@ impl<S: EntryIterator> Scanner<S> {
     }
 
     /// Moves past all entries of the coordinate. Returns the limit periods in which they count.
-    fn consume_coordinate(&mut self, timestamp: i64, winner: CommitTs) -> Result<LimitPeriods, EngineError> {
+    fn consume_coordinate(&mut self, timestamp: i64, winner: CommitTs) -> Result<(), EngineError> {
         let family = &self.plan.families[self.row.family.expect("a family was entered before its cells")];
-        let mut periods = LimitPeriods::default();
         let mut commit_ts = winner;
         loop {
-            if let Some(period) = counted_period(family, commit_ts, |hlc_max| {
-                is_deleted(&self.row, &self.column, timestamp, commit_ts, hlc_max)
-            }) {
-                periods.insert(period);
-            }
             self.iter.next();
             let Some((key, value)) = self.iter.entry() else {
-                return self.iter.status().map(|()| periods);
+                return self.iter.status();
             };
             if !key.starts_with(&self.cell.coordinate) {
-                return Ok(periods);
+                return Ok(());
             }
             self.visited += (key.len() + value.len()) as u64;
             let next = commit_ts_of(key).ok_or_else(|| self.iter.corruption("truncated cell key".to_owned()))?;
@@ -158,21 +145,6 @@ fn is_deleted(row: &RowState, column: &ColumnState, timestamp: i64, commit_ts: C
     [&row.tombstones, &row.family_tombstones, &column.tombstones]
         .iter()
         .any(|tombstones| tombstones.covers(timestamp, commit_ts, hlc_max))
-}
-
-/// The period in which an entry counts towards version limits. In a period without a limit, entries deleted before the
-/// period ended do not count, because GC may have dropped them (see `VersionRank`). `deleted_by(hlc_max)` reports
-/// whether such a tombstone exists.
-pub(crate) fn counted_period(
-    family: &FamilySettings,
-    commit_ts: CommitTs,
-    deleted_by: impl Fn(u64) -> bool,
-) -> Option<usize> {
-    if family.previous_limits.is_empty() {
-        return Some(0);
-    }
-    let period = family.limit_period(commit_ts);
-    (family.period_limit(period).is_some() || !deleted_by(family.period_until(period))).then_some(period)
 }
 
 /// Extracts the commit timestamp from a cell key.

@@ -13,7 +13,7 @@
 
 mod coordinate;
 
-pub(crate) use coordinate::{conflict_message, counted_period};
+pub(crate) use coordinate::conflict_message;
 
 use crate::api::{CellCursor, EngineError};
 use crate::key::{self, EntryKind, Level, QUALIFIER_AT, RangeTombstone, Tail};
@@ -23,7 +23,6 @@ use crate::read::tombstone_set::TombstoneSet;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tidemark_base::read::ReadSpec;
-use tidemark_base::schema::VersionRank;
 use tidemark_base::{CellRef, CommitTs, FamilyId, RowRange, TableSchema};
 
 /// Row-range tombstones, shared with readers.
@@ -91,7 +90,6 @@ struct ColumnState {
     escaped: Vec<u8>,
     qualifier: Vec<u8>,
     tombstones: TombstoneSet,
-    rank: VersionRank,
     latest: u32,
     /// The rest of this column can be skipped.
     done: bool,
@@ -345,7 +343,6 @@ impl<S: EntryIterator> Scanner<S> {
         match self.plan.qualifiers.check(&self.column.qualifier) {
             Column::Selected => {
                 self.column.tombstones.clear();
-                self.column.rank = VersionRank::new();
                 self.column.latest = 0;
                 return Step::Continue;
             }
