@@ -205,7 +205,6 @@ impl Aggregation<'_> {
     /// The requested timestamps that have not expired.
     fn visible_timestamps(&self, family: &FamilySettings) -> TimestampRange {
         let mut time_range = self.plan.timestamps;
-        time_range.from = time_range.from.max(family.expiry_floor.saturating_add(1));
         if let Some(ttl) = family.ttl_micros {
             time_range.from = time_range
                 .from

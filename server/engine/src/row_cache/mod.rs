@@ -152,7 +152,7 @@ impl RowCache {
         };
         *self.families.lock() = Arc::new(Families {
             all: sorted(|_| true),
-            cacheable: sorted(|family| family.previous_limits.is_empty()),
+            cacheable: sorted(|_| true),
         });
         self.schema_epoch.fetch_add(1, Ordering::SeqCst);
         if self.active.load(Ordering::SeqCst) {
