@@ -3,7 +3,7 @@
 //! R5 is implemented by applying a row's mutations in order: a put replaces an earlier put at the same coordinate, and
 //! a delete removes earlier puts in its scope.
 
-use crate::covers;
+use crate::in_scope;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::{CommitTs, MutationRef, PackedBatch, RowRef, TimestampRange};
 
@@ -23,7 +23,8 @@ pub fn row_entries_of(batch: &PackedBatch, first: CommitTs) -> Vec<RowEntry> {
             }
             RowRef::RangeDelete { start, end, timestamps } => {
                 let end = end.map(|end| end.to_vec().into());
-                entries.push(tombstone(start, OwnedScope::RowRange { end }, timestamps, commit_ts));
+                let scope = OwnedScope::RowRange { end, family: None };
+                entries.push(tombstone(start, scope, timestamps, commit_ts));
             }
         }
     }
@@ -59,8 +60,11 @@ fn push(entries: &mut Vec<RowEntry>, row: &[u8], mutation: MutationRef<'_>, comm
                     qualifier,
                     timestamp,
                     ..
-                } => !covers(row, &scope, timestamps, (row, *family, qualifier, *timestamp)),
-                RowEntry::Tombstone { .. } => true,
+                } => {
+                    !(in_scope(row, &scope, (row, *family, qualifier))
+                        && (timestamps.from..=timestamps.to).contains(timestamp))
+                }
+                RowEntry::Tombstone { .. } | RowEntry::Limit(_) => true,
             });
             entries.push(tombstone(row, scope, timestamps, commit_ts));
         }

@@ -5,8 +5,8 @@
 //! conflict resolution, expiry, version limits and filters.
 //!
 //! ```text
-//! lib        row entries and visibility                 R3, R4, R5, R9
-//! limits     time to live and version limits            R10, R11
+//! lib        row entries, scopes and expiry             R3, R5, R9, R10
+//! replay     a column's versions, in commit order       R3, R4, R11
 //! filter     read filters
 //! digest     the hash used to compare regions           R25
 //! batch      packed batches as row entries              R2, R5
@@ -19,15 +19,16 @@
 pub mod batch;
 mod digest;
 mod filter;
-mod limits;
+mod replay;
 
 pub use batch::row_entries_of;
 pub use digest::Digest;
 
 use bytes::Bytes;
+use replay::Step;
 use std::collections::BTreeMap;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
-use tidemark_base::{CellRef, CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, TimestampRange};
+use tidemark_base::{CellRef, CommitTs, FamilyId, ReadSpec, RowRange, TableSchema};
 
 /// A visible cell.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,11 +67,8 @@ pub struct Oracle {
     entries: Vec<RowEntry>,
 }
 
-/// A column's cells: by timestamp, newest first, and within a timestamp by commit timestamp, greatest first.
-type Column = Vec<(i64, Vec<(CommitTs, Bytes)>)>;
-
-/// A [`Column`] under construction.
-type ByTimestamp = BTreeMap<i64, BTreeMap<CommitTs, Bytes>>;
+/// A column's row, family and qualifier.
+type Column<'a> = (&'a Bytes, FamilyId, &'a Bytes);
 
 impl Oracle {
     /// Creates an empty table.
@@ -127,24 +125,53 @@ impl Oracle {
 
     /// Every visible cell, ordered by row, family ID, qualifier and descending timestamp.
     ///
-    /// Only the cell with the greatest commit timestamp at a coordinate can be visible (R3). It is hidden if a
-    /// tombstone covers it (R4), if it has expired (R10), or if newer versions fill the column's limit (R11).
+    /// The schema supplies the families and their TTLs (R10). Its `max_versions` is ignored, because only limit entries
+    /// limit versions (R11).
     pub fn visible(&self, schema: &TableSchema, now_micros: i64) -> Vec<VisibleCell> {
-        let mut out = Vec::new();
-        for ((row, family, qualifier), column) in self.columns() {
-            let Some(settings) = schema.families.iter().find(|settings| settings.id == family) else {
+        let mut cells = self.alive();
+        cells.retain(|cell| {
+            let family = schema.families.iter().find(|settings| settings.id == cell.family);
+            family.is_some_and(|family| {
+                let expires = |ttl| i128::from(cell.timestamp) + i128::from(ttl);
+                family
+                    .ttl_micros
+                    .is_none_or(|ttl| expires(ttl) > i128::from(now_micros))
+            })
+        });
+        cells
+    }
+
+    /// The cells that remain when every column is replayed in commit order, whatever the schema and the time.
+    pub fn alive(&self) -> Vec<VisibleCell> {
+        let mut puts: BTreeMap<Column<'_>, Vec<(CommitTs, Step)>> = BTreeMap::new();
+        let mut others = Vec::new();
+        for entry in &self.entries {
+            let RowEntry::Cell {
+                row,
+                family,
+                qualifier,
+                timestamp,
+                commit_ts,
+                value,
+            } = entry
+            else {
+                others.push(entry);
                 continue;
             };
-            let kept = limits::within(settings, &column, |timestamp, commit_ts, hlc_max| {
-                self.is_killed(&row, family, &qualifier, timestamp, commit_ts, hlc_max)
-            });
-            for (timestamp, entries) in column {
-                let (commit_ts, value) = entries[0].clone();
-                let dead = self.is_killed(&row, family, &qualifier, timestamp, commit_ts, u64::MAX);
-                if dead || limits::expired(settings, timestamp, now_micros) || !kept.contains(&(timestamp, commit_ts)) {
-                    continue;
-                }
-                out.push(VisibleCell {
+            let put = Step::Put {
+                timestamp: *timestamp,
+                value: value.clone(),
+            };
+            puts.entry((row, *family, qualifier))
+                .or_default()
+                .push((*commit_ts, put));
+        }
+        let mut cells = Vec::new();
+        for (column, mut steps) in puts {
+            steps.extend(others.iter().filter_map(|entry| delete_or_limit(entry, column)));
+            let (row, family, qualifier) = column;
+            for (timestamp, (commit_ts, value)) in replay::replay(steps).into_iter().rev() {
+                cells.push(VisibleCell {
                     row: row.clone(),
                     family,
                     qualifier: qualifier.clone(),
@@ -154,20 +181,7 @@ impl Oracle {
                 });
             }
         }
-        out
-    }
-
-    /// The cells that are visible under R3 and R4 alone, ignoring TTLs and version limits.
-    pub fn alive(&self) -> Vec<VisibleCell> {
-        let mut schema = TableSchema::new(tidemark_base::RegionId(0));
-        for (_, family, _) in self.columns().into_keys() {
-            if schema.families.iter().all(|settings| settings.id != family) {
-                let mut settings = tidemark_base::FamilySettings::new("any", 0);
-                settings.id = family;
-                schema.families.push(settings);
-            }
-        }
-        self.visible(&schema, 0)
+        cells
     }
 
     /// What a read returns. The ranges must be sorted and disjoint, as in a normalised spec.
@@ -185,73 +199,36 @@ impl Oracle {
         visible.retain(|cell| filter::in_range(range, &cell.row));
         Digest::of(&visible)
     }
+}
 
-    fn columns(&self) -> BTreeMap<(Bytes, FamilyId, Bytes), Column> {
-        let mut columns: BTreeMap<(Bytes, FamilyId, Bytes), ByTimestamp> = BTreeMap::new();
-        for entry in &self.entries {
-            if let RowEntry::Cell {
-                row,
-                family,
-                qualifier,
-                timestamp,
-                commit_ts,
-                value,
-            } = entry
-            {
-                let column = columns.entry((row.clone(), *family, qualifier.clone())).or_default();
-                column.entry(*timestamp).or_default().insert(*commit_ts, value.clone());
-            }
+/// The step of a tombstone or a limit entry, if it applies to the column.
+fn delete_or_limit(entry: &RowEntry, (row, family, qualifier): Column<'_>) -> Option<(CommitTs, Step)> {
+    match entry {
+        RowEntry::Cell { .. } => None,
+        RowEntry::Tombstone {
+            row: at,
+            scope,
+            timestamps,
+            commit_ts,
+        } => in_scope(at, scope, (row, family, qualifier)).then_some((*commit_ts, Step::Delete(*timestamps))),
+        RowEntry::Limit(limit) => {
+            let applies = limit.family == family && filter::in_range(&limit.rows, row);
+            applies.then_some((limit.commit_ts, Step::Limit(limit.max_versions)))
         }
-        let newest_first = |column: ByTimestamp| {
-            let timestamps = column.into_iter().rev();
-            timestamps
-                .map(|(timestamp, entries)| (timestamp, entries.into_iter().rev().collect()))
-                .collect()
-        };
-        columns
-            .into_iter()
-            .map(|(at, column)| (at, newest_first(column)))
-            .collect()
-    }
-
-    /// R4: whether a tombstone with a greater commit timestamp, and an HLC up to `hlc_max`, covers the coordinate.
-    fn is_killed(
-        &self,
-        row: &[u8],
-        family: FamilyId,
-        qualifier: &[u8],
-        timestamp: i64,
-        commit_ts: CommitTs,
-        hlc_max: u64,
-    ) -> bool {
-        self.entries.iter().any(|entry| match entry {
-            RowEntry::Cell { .. } => false,
-            RowEntry::Tombstone {
-                row: at,
-                scope,
-                timestamps,
-                commit_ts: deleted,
-            } => {
-                deleted.hlc <= hlc_max
-                    && commit_ts < *deleted
-                    && covers(at, scope, *timestamps, (row, family, qualifier, timestamp))
-            }
-        })
     }
 }
 
-/// R9: whether a delete's scope and timestamp range include the cell.
-fn covers(at: &[u8], scope: &OwnedScope, timestamps: TimestampRange, cell: (&[u8], FamilyId, &[u8], i64)) -> bool {
-    let (row, family, qualifier, timestamp) = cell;
-    let in_scope = match scope {
+/// R9: whether the scope of a delete at row `at` includes the column.
+fn in_scope(at: &[u8], scope: &OwnedScope, (row, family, qualifier): (&[u8], FamilyId, &[u8])) -> bool {
+    match scope {
         OwnedScope::Column {
             family: f,
             qualifier: q,
         } => at == row && *f == family && q[..] == *qualifier,
         OwnedScope::Family { family: f } => at == row && *f == family,
         OwnedScope::Row => at == row,
-        OwnedScope::RowRange { end: None } => at <= row,
-        OwnedScope::RowRange { end: Some(end) } => at <= row && *row < end[..],
-    };
-    in_scope && timestamps.from <= timestamp && timestamp <= timestamps.to
+        OwnedScope::RowRange { end, family: f } => {
+            at <= row && end.as_ref().is_none_or(|end| *row < end[..]) && f.is_none_or(|f| f == family)
+        }
+    }
 }

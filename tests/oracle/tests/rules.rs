@@ -11,7 +11,7 @@ use tidemark_base::codec::Reader;
 use tidemark_base::normalize::normalize;
 use tidemark_base::read::{CompareOp, QualifierFilter, ReadFilter, ValueFilter};
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
-use tidemark_base::schema::{Compression, LimitPeriods, NO_LIMIT, PreviousLimit, VersionRank};
+use tidemark_base::schema::Compression;
 use tidemark_base::{
     BatchBuilder, CellRef, CommitTs, FamilyId, FamilySettings, MutationRef, PackedBatch, ReadSpec, RegionId, RowRange,
     RowRef, TableSchema, TimestampRange, TombstoneRef,
@@ -69,7 +69,8 @@ fn any_scope() -> impl Strategy<Value = OwnedScope> {
         3 => (1u32..3, any_key()).prop_map(|(f, qualifier)| OwnedScope::Column { family: family(f), qualifier }),
         2 => (1u32..3).prop_map(|f| OwnedScope::Family { family: family(f) }),
         1 => Just(OwnedScope::Row),
-        1 => proptest::option::of(any_key()).prop_map(|end| OwnedScope::RowRange { end }),
+        1 => (proptest::option::of(any_key()), proptest::option::of((1u32..3).prop_map(family)))
+            .prop_map(|(end, family)| OwnedScope::RowRange { end, family }),
     ]
 }
 
@@ -182,20 +183,12 @@ fn texts(batch: &PackedBatch) -> Vec<String> {
     rows.collect()
 }
 
-/// Settings with a history of added, removed, raised and lowered version limits.
 fn any_family_settings() -> impl Strategy<Value = FamilySettings> {
-    let limit = || proptest::option::of(1u32..5);
-    let changes = proptest::collection::vec((limit(), 0u64..20), 0..6);
-    (proptest::option::of(0i64..2_000), changes, limit()).prop_map(|(ttl, changes, last)| {
-        let mut settings = unlimited(1);
-        let mut until = 0;
-        for (max, later) in changes {
-            until += later;
-            settings.set_max_versions(max, until);
-        }
-        settings.set_max_versions(last, until + 5);
-        settings.set_ttl(ttl, NOW);
-        settings
+    let parts = (proptest::option::of(0i64..2_000), proptest::option::of(1u32..5));
+    parts.prop_map(|(ttl_micros, max_versions)| FamilySettings {
+        ttl_micros,
+        max_versions,
+        ..unlimited(1)
     })
 }
 
@@ -275,8 +268,8 @@ proptest! {
         }
     }
 
-    /// R3, R4: a cell is visible exactly if it has the greatest commit timestamp at its coordinate and no tombstone
-    /// hides it.
+    /// R3, R4: without a limit, a cell is visible exactly if it has the greatest commit timestamp at its coordinate
+    /// and no tombstone hides it.
     #[test]
     fn what_is_visible_wins_its_coordinate_and_is_alive(entries in proptest::collection::vec(any_row_entry(), 0..40)) {
         let oracle = oracle_of(&entries);
@@ -287,13 +280,13 @@ proptest! {
             RowEntry::Tombstone { row, scope, timestamps, commit_ts } => {
                 Some(TombstoneRef { row, scope: scope.borrow(), timestamps: *timestamps, commit_ts: *commit_ts })
             }
-            RowEntry::Cell { .. } => None,
+            RowEntry::Cell { .. } | RowEntry::Limit(_) => None,
         });
         let cells: Vec<CellRef<'_>> = entries.iter().filter_map(|entry| match entry {
             RowEntry::Cell { row, family, qualifier, timestamp, commit_ts, value } => {
                 Some(CellRef { row, family: *family, qualifier, timestamp: *timestamp, commit_ts: *commit_ts, value })
             }
-            RowEntry::Tombstone { .. } => None,
+            RowEntry::Tombstone { .. } | RowEntry::Limit(_) => None,
         }).collect();
         let at = |cell: &CellRef<'_>| (cell.row.to_vec(), cell.family, cell.qualifier.to_vec(), -cell.timestamp);
         for cell in &cells {
@@ -302,7 +295,7 @@ proptest! {
             let shown = visible.iter().any(|shown| shown.borrow() == *cell);
             prop_assert_eq!(shown, !beaten && !dead, "{:?}", cell);
         }
-prop_assert!(visible.windows(2).all(|pair| at(&pair[0].borrow()) < at(&pair[1].borrow())), "sorted, unique");
+        prop_assert!(visible.windows(2).all(|pair| at(&pair[0].borrow()) < at(&pair[1].borrow())), "sorted");
     }
 
     /// R5: a normalized batch has exactly the entries that applying its mutations in order leaves.
@@ -336,40 +329,10 @@ prop_assert!(visible.windows(2).all(|pair| at(&pair[0].borrow()) < at(&pair[1].b
         prop_assert_eq!(batch.subset(kept).map_or(Vec::new(), |subset| texts(&subset)), expected);
     }
 
-    /// R10, R11: the engines' version ranking matches the definition when limits were raised and lowered.
-    #[test]
-    fn version_limits_are_those_of_the_definition(
-        settings in any_family_settings(),
-        entries in proptest::collection::vec((0i64..8, 0u64..60), 0..14),
-    ) {
-        let cell = |(timestamp, hlc): &(i64, u64)| RowEntry::Cell {
-            row: Bytes::from_static(b"r"),
-            family: family(1),
-            qualifier: Bytes::new(),
-            timestamp: *timestamp,
-            commit_ts: commit_ts(*hlc, 1),
-            value: Bytes::from(hlc.to_string()),
-        };
-        let cells: Vec<RowEntry> = entries.iter().map(cell).collect();
-        let visible = oracle_of(&cells).visible(&schema(vec![settings.clone()]), NOW);
-        let shown: Vec<i64> = visible.into_iter().map(|cell| cell.timestamp).collect();
-        let mut rank = VersionRank::new();
-        let mut expected = Vec::new();
-        for timestamp in (0..8).rev() {
-            let mut periods = LimitPeriods::default();
-            let here: Vec<_> = entries.iter().filter(|(v, _)| *v == timestamp).collect();
-            here.iter().for_each(|(_, hlc)| periods.insert(settings.limit_period(commit_ts(*hlc, 1))));
-            if !here.is_empty() && !rank.count(&settings, periods) && !settings.expired(timestamp, NOW) {
-                expected.push(timestamp);
-            }
-        }
-        prop_assert_eq!(shown, expected, "{:?} now {:?}", settings.previous_limits, settings.max_versions);
-    }
-
     /// R10 holds without overflow for extreme timestamps.
     #[test]
-    fn expiry_is_timestamp_plus_ttl(timestamp in any::<i64>(), ttl in 0i64.., now in any::<i64>(), floor in any::<i64>()) {
-        let settings = FamilySettings { ttl_micros: Some(ttl), expiry_floor: floor, ..unlimited(1) };
+    fn expiry_is_timestamp_plus_ttl(timestamp in any::<i64>(), ttl in 0i64.., now in any::<i64>()) {
+        let settings = FamilySettings { ttl_micros: Some(ttl), ..unlimited(1) };
         let cell = RowEntry::Cell {
             row: Bytes::new(),
             family: family(1),
@@ -433,8 +396,6 @@ prop_assert!(visible.windows(2).all(|pair| at(&pair[0].borrow()) < at(&pair[1].b
         schema.peers = peers.into_iter().map(RegionId).collect();
         for (at, family) in schema.families.iter_mut().enumerate() {
             family.compression = [Compression::None, Compression::Lz4, Compression::Zstd][at % 3];
-            family.previous_limits.truncate(FamilySettings::PREVIOUS_LIMITS_MAX - 1);
-            family.previous_limits.push(PreviousLimit { until: u64::MAX, max_versions: NO_LIMIT });
         }
         prop_assert_eq!(TableSchema::decode(&schema.encode()), Ok(schema));
     }
