@@ -390,8 +390,6 @@ pub enum Reason {
     PeerNotFound,
     /// The region has reached its maximum number of peers. Remove one that is unused.
     PeersTooMany,
-    /// A family definition has more than 8 previous version limits. Run the same release in both regions.
-    PreviousLimitsTooMany,
     /// The region ID belongs to another peer. See `tidemark peer list`.
     RegionInUse,
     /// A region ID is missing or out of range. Use 1 to 65,535.

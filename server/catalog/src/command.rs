@@ -11,7 +11,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
-use tidemark_base::schema::{Compression, Layout, LimitsHistory};
+use tidemark_base::schema::{Compression, Layout};
 use tidemark_base::{NodeId, TableId};
 use tidemark_runtime::RngSource;
 
@@ -77,9 +77,6 @@ pub struct FamilySpec {
     /// [`SERIES_BLOCK_MICROS_MAX`](crate::limits::SERIES_BLOCK_MICROS_MAX) long.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
     pub layout: Option<Layout>,
-    /// For a new family that already exists in another region: the previous limits there, which hide some cells.
-    #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
-    pub history: Option<LimitsHistory>,
 }
 
 impl FamilySpec {
@@ -91,7 +88,6 @@ impl FamilySpec {
             max_versions: None,
             compression: Compression::default(),
             layout: None,
-            history: None,
         }
     }
 }
@@ -203,11 +199,6 @@ pub enum Command {
         /// not wait.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         used: BTreeMap<String, u32>,
-        /// The issuer's clock: raising a TTL leaves an expiry floor (R10).
-        now_micros: i64,
-        /// An upper bound on every commit timestamp that a compaction may have seen under the old settings: the
-        /// issuer's clock plus the maximum clock offset (R11). See [`crate::alter_hlc`].
-        hlc: u64,
     },
     /// Removes a table and its tablets. Rejected while a link exists.
     DropTable {

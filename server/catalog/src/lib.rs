@@ -50,11 +50,3 @@ pub use leader_cache::LeaderCache;
 pub use placement::{Candidate, place, replica_count};
 pub use record::{FamilyRecord, LinkRecord, LinkState, NodeRecord, PeerRecord, RolledBack, TableRecord, TabletRecord};
 pub use view::CatalogView;
-
-use tidemark_base::limits::MAX_OFFSET_MS;
-use tidemark_runtime::{Clock, hlc_from_ms};
-
-/// The `hlc` of a [`Command::AlterTable`] issued now: this clock plus the maximum clock offset.
-pub fn alter_hlc(clock: &dyn Clock) -> u64 {
-    hlc_from_ms(clock.now_ms().saturating_add(MAX_OFFSET_MS + 1))
-}

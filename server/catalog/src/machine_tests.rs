@@ -111,9 +111,8 @@ fn command() -> impl Strategy<Value = Command> {
         specs(),
         specs(),
         proptest::collection::vec(prop_oneof!["m", "s"], 0..2),
-        any::<u32>(),
     );
-    let alter = alter.prop_map(|(name, add, set, drop, now)| Command::AlterTable {
+    let alter = alter.prop_map(|(name, add, set, drop)| Command::AlterTable {
         request_id: RequestId([0; 16]),
         name,
         add,
@@ -122,8 +121,6 @@ fn command() -> impl Strategy<Value = Command> {
         max_future_micros: None,
         generations: None,
         used: BTreeMap::new(),
-        now_micros: i64::from(now),
-        hlc: u64::from(now),
     });
     let change = prop_oneof![
         Just(LinkChange::Prepare),

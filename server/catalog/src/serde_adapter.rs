@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
-use tidemark_base::schema::{Compression, Layout, LimitsHistory, PreviousLimit};
+use tidemark_base::schema::{Compression, Layout};
 use tidemark_base::{FamilyId, NodeId, RegionId, TableId, TabletId};
 
 /// `Serialize` and `Deserialize` for a foreign type.
@@ -87,8 +87,6 @@ macro_rules! adapt {
 adapt!(ids: FamilyId, NodeId, RegionId, TableId, TabletId);
 adapt!(Compression => CompressionJson);
 adapt!(Layout => LayoutJson);
-adapt!(PreviousLimit => PreviousLimitJson);
-adapt!(LimitsHistory => LimitsHistoryJson);
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Compression", rename_all = "snake_case")]
@@ -103,34 +101,4 @@ enum CompressionJson {
 enum LayoutJson {
     Cells,
     Series { block_micros: i64 },
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "PreviousLimit")]
-struct PreviousLimitJson {
-    until: u64,
-    max_versions: u32,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "LimitsHistory")]
-struct LimitsHistoryJson {
-    #[serde(default = "no_floor", skip_serializing_if = "is_no_floor")]
-    expiry_floor: i64,
-    #[serde(
-        rename = "past_limits",
-        default,
-        skip_serializing_if = "Vec::is_empty",
-        with = "self"
-    )]
-    previous_limits: Vec<PreviousLimit>,
-}
-
-/// The expiry floor that hides nothing. It is omitted from the JSON.
-pub(crate) fn no_floor() -> i64 {
-    i64::MIN
-}
-
-pub(crate) fn is_no_floor(floor: &i64) -> bool {
-    *floor == no_floor()
 }

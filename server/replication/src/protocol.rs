@@ -9,7 +9,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::schema::{Compression, Layout, LimitsHistory};
+use tidemark_base::schema::{Compression, Layout};
 use tidemark_base::{FamilyId, RegionId, Result, RowRange, TableId, TableSchema, TabletId};
 use tidemark_catalog::{CatalogView, PeerRecord, RolledBack};
 use tidemark_tablet::Tablet;
@@ -99,8 +99,6 @@ pub struct PeerFamily {
     pub compression: Compression,
     /// Physical layout. It may differ between regions; a family created for a link copies the peer's.
     pub layout: Layout,
-    /// What its previous limits hide permanently.
-    pub history: LimitsHistory,
 }
 
 /// Requests that the peer has the table, empty and with these families, and links it to the calling region.

@@ -1,10 +1,10 @@
 //! Serde implementations for the two records whose JSON is flatter than their Rust type: families and tablets.
 
 use crate::record::{FamilyRecord, TabletRecord};
-use crate::serde_adapter::{self, is_no_floor, no_floor};
+use crate::serde_adapter;
 use bytes::Bytes;
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
-use tidemark_base::schema::{Compression, FamilySettings, Layout, PreviousLimit};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use tidemark_base::schema::{Compression, FamilySettings, Layout};
 use tidemark_base::{FamilyId, NodeId, RowRange, TableId, TabletId};
 
 #[derive(Serialize, Deserialize)]
@@ -17,10 +17,6 @@ struct FamilyJson {
     ttl_micros: Option<i64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     max_versions: Option<u32>,
-    #[serde(default = "no_floor", skip_serializing_if = "is_no_floor")]
-    expiry_floor: i64,
-    #[serde(default, skip_serializing_if = "Vec::is_empty", with = "serde_adapter")]
-    past_limits: Vec<PreviousLimit>,
     #[serde(with = "serde_adapter")]
     compression: Compression,
     /// Omitted for `Layout::Cells`.
@@ -37,8 +33,6 @@ impl Serialize for FamilyRecord {
             generation: self.generation,
             ttl_micros: settings.ttl_micros,
             max_versions: settings.max_versions,
-            expiry_floor: settings.expiry_floor,
-            past_limits: settings.previous_limits,
             compression: settings.compression,
             layout: Some(settings.layout).filter(|layout| *layout != Layout::Cells),
         };
@@ -49,17 +43,11 @@ impl Serialize for FamilyRecord {
 impl<'de> Deserialize<'de> for FamilyRecord {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let json = FamilyJson::deserialize(deserializer)?;
-        if json.past_limits.len() > FamilySettings::PREVIOUS_LIMITS_MAX {
-            let message = format!("family {} has too many previous limits", json.name);
-            return Err(de::Error::custom(message));
-        }
         let settings = FamilySettings {
             id: json.id,
             name: json.name,
             ttl_micros: json.ttl_micros,
             max_versions: json.max_versions,
-            expiry_floor: json.expiry_floor,
-            previous_limits: json.past_limits,
             compression: json.compression,
             layout: json.layout.unwrap_or_default(),
             types: Default::default(),

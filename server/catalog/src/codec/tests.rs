@@ -57,8 +57,6 @@ fn alter() -> Command {
         max_future_micros: None,
         generations: None,
         used: BTreeMap::new(),
-        now_micros: 9_000_000,
-        hlc: 1_310_720,
     }
 }
 
@@ -96,8 +94,7 @@ fn golden() -> Vec<(Command, &'static str)> {
             concat!(
                 r#"{"alter_table":{"request":"abababababababababababababababab","name":"telemetry","#,
                 r#""add":[{"name":"t","compression":"lz4","layout":{"series":{"block_micros":60000000}}}],"#,
-                r#""set":[{"name":"m","compression":"lz4"}],"drop":["s"],"#,
-                r#""now_micros":9000000,"hlc":1310720}}"#
+                r#""set":[{"name":"m","compression":"lz4"}],"drop":["s"]}}"#
             ),
         ),
         (

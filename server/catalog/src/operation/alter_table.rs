@@ -16,8 +16,6 @@ pub(crate) struct Request<'a> {
     pub(crate) max_future_micros: Option<i64>,
     pub(crate) generations: Option<&'a Generations>,
     pub(crate) used: &'a Generations,
-    pub(crate) now_micros: i64,
-    pub(crate) hlc: u64,
 }
 
 /// Changes the table's families, and increments the schema revision if anything changed.
@@ -29,7 +27,7 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         drop_family(&mut changed, name)?;
     }
     for spec in request.set {
-        set_family(&mut changed, spec, request)?;
+        set_family(&mut changed, spec)?;
     }
     for spec in request.add {
         let given = request.generations.and_then(|all| all.get(&spec.name).copied());
@@ -70,7 +68,7 @@ fn drop_family(table: &mut TableRecord, name: &str) -> Result<()> {
     Ok(())
 }
 
-fn set_family(table: &mut TableRecord, spec: &FamilySpec, request: &Request<'_>) -> Result<()> {
+fn set_family(table: &mut TableRecord, spec: &FamilySpec) -> Result<()> {
     let at = position(table, &spec.name)?;
     let settings = &mut table.families[at].settings;
     if spec.layout.is_some_and(|layout| layout != settings.layout) {
@@ -81,8 +79,8 @@ fn set_family(table: &mut TableRecord, spec: &FamilySpec, request: &Request<'_>)
                 .action("omit layout and block, or add another family and write to it"),
         );
     }
-    settings.set_ttl(spec.ttl_micros, request.now_micros);
-    settings.set_max_versions(spec.max_versions, request.hlc);
+    settings.ttl_micros = spec.ttl_micros;
+    settings.max_versions = spec.max_versions;
     settings.compression = spec.compression;
     Ok(())
 }

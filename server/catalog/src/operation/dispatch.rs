@@ -107,8 +107,6 @@ impl CatalogState {
                 max_future_micros,
                 generations,
                 used,
-                now_micros,
-                hlc,
                 ..
             } => {
                 let request = alter_table::Request {
@@ -119,8 +117,6 @@ impl CatalogState {
                     max_future_micros: *max_future_micros,
                     generations: generations.as_ref(),
                     used,
-                    now_micros: *now_micros,
-                    hlc: *hlc,
                 };
                 alter_table::apply(self, &request)
             }

@@ -31,14 +31,6 @@ pub(crate) fn check_spec(spec: &FamilySpec) -> Result<()> {
                 .action("use 1 or more, or omit it to keep all versions"),
         );
     }
-    let past = spec.history.as_ref().map_or(0, |history| history.previous_limits.len());
-    if past > FamilySettings::PREVIOUS_LIMITS_MAX {
-        let message = format!(
-            "a family has at most {} previous limits",
-            FamilySettings::PREVIOUS_LIMITS_MAX
-        );
-        return Err(Error::invalid(Reason::PreviousLimitsTooMany, message).object(object));
-    }
     let block = spec.layout.and_then(Layout::block_micros);
     if block.is_some_and(|block| !(SERIES_BLOCK_MICROS_MIN..=SERIES_BLOCK_MICROS_MAX).contains(&block)) {
         return Err(Error::invalid(
@@ -123,8 +115,6 @@ pub(crate) fn add(table: &mut TableRecord, spec: &FamilySpec, generation: Option
     settings.max_versions = spec.max_versions;
     settings.compression = spec.compression;
     settings.layout = spec.layout.unwrap_or_default();
-    let history = spec.history.clone().unwrap_or_default();
-    (settings.expiry_floor, settings.previous_limits) = (history.expiry_floor, history.previous_limits);
     table.families.push(FamilyRecord { settings, generation });
     table.next_generations.insert(spec.name.clone(), generation + 1);
     Ok(())

@@ -173,8 +173,6 @@ impl Alter {
             max_future_micros: self.max_future_micros,
             generations: self.generations,
             used: BTreeMap::new(),
-            now_micros: 10_000_000,
-            hlc: 77,
         }
     }
 }
@@ -574,7 +572,7 @@ fn a_layout_is_immutable() {
 }
 
 #[test]
-fn altered_settings_leave_floors_behind() {
+fn altering_a_family_replaces_its_settings() {
     let mut fixture = Fixture::ready();
     let limited = FamilySpec {
         ttl_micros: Some(1_000_000),
@@ -597,14 +595,6 @@ fn altered_settings_leave_floors_behind() {
     fixture.run(set(FamilySpec::new("m")).command("t")).unwrap();
     let settings = &fixture.table("t").family("m").unwrap().settings;
     assert_eq!((settings.ttl_micros, settings.max_versions), (None, None));
-    assert_eq!(settings.expiry_floor, 9_000_000);
-    assert_eq!(
-        (
-            settings.previous_limits[0].until,
-            settings.previous_limits[0].max_versions
-        ),
-        (77, 1)
-    );
     let revision = fixture.table("t").revision;
     fixture.run(set(FamilySpec::new("m")).command("t")).unwrap();
     assert_eq!(fixture.table("t").revision, revision, "nothing changed");

@@ -19,7 +19,7 @@
 //! operator retries or disables it. A rejected retry is not rolled back either, because the feed may hold writes by
 //! then.
 
-use crate::link::prepare::{check_no_hidden_history, plan_local_families};
+use crate::link::prepare::plan_local_families;
 use crate::link::schema_sync::push_schema;
 use crate::protocol::{
     FamilyQuery, PeerConnector, PeerFamily, PeerLink, PrepareTable, Prepared, RegionIdentity, ReleaseTable,
@@ -69,7 +69,6 @@ impl LinkAdmin {
         match state {
             None => {
                 self.check_empty(record, &peer.name)?;
-                check_no_hidden_history(record, &view.region_name, self.clock.now_ms())?;
                 result = match link.prepare_table(prepare(true)).await {
                     // The peer enabled the link from its side concurrently.
                     Err(error) if error.reason() == Reason::LinkStale && self.is_linked(table, &peer.name) => {
@@ -376,7 +375,6 @@ pub(crate) fn peer_family(family: &FamilyRecord) -> PeerFamily {
         max_versions: family.settings.max_versions,
         compression: family.settings.compression,
         layout: family.settings.layout,
-        history: family.settings.history(),
     }
 }
 

@@ -185,7 +185,7 @@ fn duration(micros: i64) -> String {
 mod tests {
     use super::*;
     use tidemark_base::FamilyId;
-    use tidemark_base::schema::{Layout, LimitsHistory};
+    use tidemark_base::schema::Layout;
 
     /// A table that has used `used` generations of family `n`, of which `live` still exists.
     fn table(live: Option<u32>, used: u32) -> TableFamilies {
@@ -197,10 +197,6 @@ mod tests {
             max_versions: None,
             compression: Compression::Lz4,
             layout: Layout::Cells,
-            history: LimitsHistory {
-                expiry_floor: i64::MIN,
-                previous_limits: Vec::new(),
-            },
         };
         TableFamilies {
             live: live.map(family).into_iter().collect(),

@@ -8,11 +8,8 @@ use crate::link::admin::{LinkAdmin, peer_family, stale};
 use crate::protocol::{PeerFamily, PrepareTable, Prepared, RegionIdentity, ReleaseTable};
 use crate::receive::receiver::check_peer;
 use std::collections::BTreeMap;
-use tidemark_base::schema::LimitsHistory;
 use tidemark_base::{Error, ErrorKind, FamilyId, Reason, RegionId, Result, TableId};
-use tidemark_catalog::{
-    CatalogView, Command, FamilyRecord, FamilySpec, LinkChange, LinkState, RequestId, TableRecord, alter_hlc,
-};
+use tidemark_catalog::{CatalogView, Command, FamilySpec, LinkChange, LinkState, RequestId, TableRecord};
 
 impl LinkAdmin {
     /// Handles steps 1 (dry run) and 3 of [`crate::link::admin`].
@@ -25,9 +22,6 @@ impl LinkAdmin {
         let linked = link.map(|link| link.state);
         if let Some(table) = table {
             self.check_empty(table, &request.from.name)?;
-            if linked.is_none() {
-                check_no_hidden_history(table, &view.region_name, self.clock.now_ms())?;
-            }
         }
         // INV-42: an enabled link is bound to one table ID of the caller. On a dry run, LINK_STALE is an error for a
         // caller without a link, and the expected confirmation for a caller whose link is enabled.
@@ -107,8 +101,6 @@ impl LinkAdmin {
             max_future_micros: None,
             generations: Some(generations(families)),
             used,
-            now_micros: self.clock.now_micros(),
-            hlc: alter_hlc(&*self.clock),
         };
         self.catalog.execute(alter).await.map(|_| ())
     }
@@ -296,30 +288,6 @@ fn check_same_settings(table: &str, local: &PeerFamily, region: &str, remote: &P
     )
 }
 
-/// Rejects a family whose previous limits still hide cells, because the peer would show those cells. The table is empty
-/// when it is linked, so the operator can recreate the family.
-pub(crate) fn check_no_hidden_history(table: &TableRecord, region: &str, now_ms: u64) -> Result<()> {
-    let hides = |family: &&FamilyRecord| {
-        let settings = &family.settings;
-        // A limit period that ended before the first write hides nothing.
-        settings.expiry_floor != i64::MIN || settings.previous_limits.iter().any(|past| past.until >> 16 >= now_ms)
-    };
-    let Some(family) = table.families.iter().find(hides) else {
-        return Ok(());
-    };
-    let name = &family.settings.name;
-    let why = format!(
-        "the limits of family {name} were changed in region {region}; it hides cells that the other region would show"
-    );
-    Err(Error::new(ErrorKind::FailedPrecondition, Reason::FamilyHasHistory, why)
-        .object(format!("table {} family {name}", table.name))
-        .action(format!(
-            "after changing max-versions, wait 10 s and retry; after raising the ttl, recreate the family while the \
-             table is empty: tidemark table alter {} --drop-family {name}, then --add-family {name}:…",
-            table.name
-        )))
-}
-
 fn spec(family: &PeerFamily) -> FamilySpec {
     FamilySpec {
         name: family.name.clone(),
@@ -327,7 +295,6 @@ fn spec(family: &PeerFamily) -> FamilySpec {
         max_versions: family.max_versions,
         compression: family.compression,
         layout: Some(family.layout),
-        history: Some(family.history.clone()).filter(|history| *history != LimitsHistory::default()),
     }
 }
 
@@ -335,6 +302,7 @@ fn spec(family: &PeerFamily) -> FamilySpec {
 mod tests {
     use super::*;
     use tidemark_base::schema::{Compression, FamilySettings, Layout};
+    use tidemark_catalog::FamilyRecord;
 
     fn family(name: &str, generation: u32) -> PeerFamily {
         PeerFamily {
@@ -345,7 +313,6 @@ mod tests {
             max_versions: None,
             compression: Compression::Lz4,
             layout: Layout::Cells,
-            history: LimitsHistory::default(),
         }
     }
 
@@ -452,24 +419,5 @@ mod tests {
             differs(&|family| family.compression = Compression::Zstd),
             "family m: compression is lz4 in region west and zstd in region east"
         );
-    }
-
-    #[test]
-    fn a_family_whose_previous_limits_hide_cells_is_rejected() {
-        let mut local = table(&[("m", 0)], &[("m", 1)]);
-        assert!(check_no_hidden_history(&local, "west", 1_000).is_ok());
-        local.families[0].settings.set_max_versions(Some(3), 1_000 << 16);
-        assert_eq!(
-            check_no_hidden_history(&local, "west", 1_000).unwrap_err().reason(),
-            Reason::FamilyHasHistory
-        );
-        assert!(
-            check_no_hidden_history(&local, "west", 1_001).is_ok(),
-            "the limit period has ended"
-        );
-        local.families[0].settings.set_ttl(Some(1_000), 5_000);
-        local.families[0].settings.set_ttl(None, 9_000);
-        let error = check_no_hidden_history(&local, "west", 1_001).unwrap_err();
-        assert!(error.next_action().contains("--drop-family m"), "{error}");
     }
 }

@@ -528,9 +528,9 @@ async fn a_row_does_not_wait_for_a_family_that_was_dropped_elsewhere() {
     west.stop().await;
 }
 
-/// Cells hidden by a previous limit stay hidden in a region that gets the family later.
+/// Versions evicted by an earlier limit stay evicted in a region that gets the family later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_family_is_copied_with_its_previous_limits() {
+async fn limit_entries_reach_a_region_that_gets_the_family_later() {
     let (_wires, east, west) = east_and_west(32).await;
     east.create_table("t", &["m"], &[]).await;
     east.replicator.enable("t", "west").await.unwrap();

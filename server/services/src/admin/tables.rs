@@ -14,9 +14,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::names::check_name;
 use tidemark_base::{Error, Reason, Result, TableId, TabletId, limits};
-use tidemark_catalog::{Command, CommandOutput, LinkState, RequestId, TableRecord, alter_hlc};
+use tidemark_catalog::{Command, CommandOutput, LinkState, RequestId, TableRecord};
 use tidemark_proto::v1::{self, tables_server::Tables};
-use tidemark_runtime::TimeKind;
 use tonic::Request;
 
 /// How long create and alter wait for the tablets to apply the schema.
@@ -65,7 +64,6 @@ impl TablesService {
     }
 
     async fn alter(&self, call: &Call, request: v1::AlterTableRequest) -> std::result::Result<v1::Table, Failure> {
-        let verdict = &self.context.clock_verdict;
         let command = Command::AlterTable {
             request_id: RequestId::random(&self.context.rng_source),
             name: request.name.clone(),
@@ -75,10 +73,8 @@ impl TablesService {
             max_future_micros: request.max_future_ms.map(convert::max_future_micros).transpose()?,
             generations: None,
             used: BTreeMap::new(),
-            now_micros: verdict.now_micros(TimeKind::Expiry),
-            hlc: alter_hlc(&*verdict.clock(TimeKind::Commit)),
         };
-        // Raising a limit permanently records the current time (R10, R11). A time in the future would hide new writes.
+        // A tablet applies the change only with a trusted clock (R10, R11), so report a doubt instead of a success.
         self.context.check_clock()?;
         let table = self.execute(command).await?;
         self.push_schema(call, table).await;

@@ -3,7 +3,7 @@
 use super::table::{compression_code, compression_from_code, region_id};
 use super::{at_most, row_range};
 use std::collections::{BTreeMap, HashMap};
-use tidemark_base::schema::{FamilySettings, Layout, LimitsHistory, PreviousLimit};
+use tidemark_base::schema::Layout;
 use tidemark_base::{Error, FamilyId, Reason, Result, TableId, TabletId, limits};
 use tidemark_catalog::RolledBack;
 use tidemark_proto::{region as wire, v1};
@@ -86,34 +86,7 @@ fn wire_family(family: &PeerFamily) -> wire::FamilySpec {
         max_versions: family.max_versions,
         compression: compression_code(family.compression),
         block_micros: family.layout.block_micros(),
-        expiry_floor: Some(family.history.expiry_floor).filter(|floor| *floor != i64::MIN),
-        previous_limits: family.history.previous_limits.iter().map(wire_previous_limit).collect(),
     }
-}
-
-fn wire_previous_limit(limit: &PreviousLimit) -> wire::PreviousLimit {
-    wire::PreviousLimit {
-        until: limit.until,
-        max_versions: limit.max_versions,
-    }
-}
-
-fn history(expiry_floor: Option<i64>, previous_limits: Vec<wire::PreviousLimit>) -> Result<LimitsHistory> {
-    let max = FamilySettings::PREVIOUS_LIMITS_MAX;
-    at_most(
-        Reason::PreviousLimitsTooMany,
-        "list of previous limits",
-        previous_limits.len(),
-        max,
-    )?;
-    let previous = |limit: wire::PreviousLimit| PreviousLimit {
-        until: limit.until,
-        max_versions: limit.max_versions,
-    };
-    Ok(LimitsHistory {
-        expiry_floor: expiry_floor.unwrap_or(i64::MIN),
-        previous_limits: previous_limits.into_iter().map(previous).collect(),
-    })
 }
 
 /// Converts the generation counters by family name, limited to the number of families that a table may ever have.
@@ -146,7 +119,6 @@ fn families(families: Vec<wire::FamilySpec>) -> Result<Vec<PeerFamily>> {
                 Some(block_micros) => Layout::Series { block_micros },
                 None => Layout::Cells,
             },
-            history: history(family.expiry_floor, family.previous_limits)?,
             name: family.name,
         })
     };
@@ -330,13 +302,6 @@ mod tests {
             max_versions: None,
             compression: Compression::Zstd,
             layout: Layout::Series { block_micros: 9 },
-            history: LimitsHistory {
-                expiry_floor: 3,
-                previous_limits: vec![PreviousLimit {
-                    until: 4,
-                    max_versions: 1,
-                }],
-            },
         }
     }
 

@@ -78,7 +78,6 @@ pub fn family_spec(family: &v1::Family) -> Result<FamilySpec> {
             v1::Compression::Zstd => Compression::Zstd,
         },
         layout: layout(family)?,
-        history: None,
     })
 }
 

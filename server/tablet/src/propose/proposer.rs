@@ -33,7 +33,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidemark_base::{CommitTs, Error, ErrorKind, Reason, Result, TableSchema};
 use tidemark_consensus::{Group, GroupStatus, LogStore, Pending, ProposeError, Role};
-use tidemark_runtime::{CancellationToken, Permit, TimeKind, hlc_ms, mutant};
+use tidemark_runtime::{CancellationToken, Permit, hlc_ms, mutant};
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Maximum number of queued requests. Their total size is limited separately.
@@ -361,16 +361,7 @@ impl Proposer {
             let error = Error::unavailable(Reason::SchemaChanging, text, Duration::from_millis(50));
             return reply(responder, Err(error));
         }
-        let mut schema = requested.clone();
-        if let Some(applied) = applied {
-            set_schema::merge_limit_history(
-                &mut schema,
-                &applied,
-                self.timestamps.last_hlc(),
-                self.shared.clock_verdict.now_micros(TimeKind::Expiry),
-            );
-        }
-        let schema = Arc::new(schema);
+        let schema = Arc::new(requested.clone());
         self.pending_schema = Arc::downgrade(&schema);
         let command = set_schema::encode(&schema, require_empty);
         let (group, shutdown) = (self.group.clone(), self.shutdown.child_token());

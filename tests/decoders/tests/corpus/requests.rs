@@ -290,22 +290,12 @@ fn between_regions() {
         table_id: Some(8),
         ..region::PrepareTableResponse::default()
     };
-    let with_history = region::FamilySpec {
-        expiry_floor: Some(7),
-        previous_limits: vec![region::PreviousLimit {
-            until: 9,
-            max_versions: 1,
-        }],
-        ..family
-    };
     let used = || [("gone".to_owned(), 2)].into();
     let prepare_later = region::PrepareTableRequest {
-        families: vec![with_history.clone()],
         next_generations: used(),
         ..prepare.clone()
     };
     let prepared_later = region::PrepareTableResponse {
-        families_missing: vec![with_history],
         next_generations: used(),
         ..prepared.clone()
     };
@@ -326,8 +316,8 @@ fn between_regions() {
         example("region-message", "identity", &identity),
         example("region-message", "prepare", &prepare),
         example("region-message", "prepared", &prepared),
-        example("region-message", "prepare-with-history", &prepare_later),
-        example("region-message", "prepared-with-history", &prepared_later),
+        example("region-message", "prepare-with-generations", &prepare_later),
+        example("region-message", "prepared-with-generations", &prepared_later),
         example("region-message", "release", &release),
     ]);
 }

@@ -428,8 +428,6 @@ impl Region {
             max_future_micros: None,
             generations: None,
             used: BTreeMap::new(),
-            now_micros: self.clock.now_micros(),
-            hlc: tidemark_catalog::alter_hlc(&*self.clock),
         };
         self.catalog.execute(alter).await.unwrap();
         self.table_ready(table).await;

@@ -23,7 +23,6 @@
 //! schema unchanged. Replicas then reach the same state even if they run different releases (INV-21).
 
 use crate::apply::context::ApplyContext;
-use crate::apply::log_clock::log_micros;
 use crate::apply::state::{ApplyState, KEY_SCHEMA, ack_key, cursor_key};
 use crate::command::operation::{acknowledge_feed, drain};
 use crate::command::response;
@@ -32,7 +31,7 @@ use crate::peer::quarantine;
 use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
-use tidemark_base::{CommitTs, Error, ErrorKind, Reason, RegionId, TableSchema, limits};
+use tidemark_base::{CommitTs, Error, ErrorKind, Reason, RegionId, TableSchema};
 use tidemark_consensus::StateMachineFault;
 use tidemark_runtime::mutant;
 
@@ -40,8 +39,6 @@ pub(crate) const KIND: u8 = 5;
 /// Maximum size of an encoded schema: 64 families with names and limits (20 KiB), 65,535 peers (128 KiB) and 4,096
 /// dropped families (16 KiB).
 const SCHEMA_BYTES_MAX: usize = 256 << 10;
-/// Minimum time that expired cells are kept, for readers whose clocks are behind.
-const OFFSET_MICROS: i64 = (limits::MAX_OFFSET_MS * 1_000) as i64;
 
 /// The decoded command.
 #[derive(Clone, Debug, PartialEq)]
@@ -100,29 +97,6 @@ pub(crate) fn apply(command: SetSchema, ctx: &mut ApplyContext<'_>) -> Result<By
     mutant!(StalledAfterSchemaChange => return Ok(response::ok(&[])));
     drain::begin(ctx)?;
     Ok(response::ok(&[]))
-}
-
-/// Rewrites the limit history in `schema`, which comes from the catalog, to match what this tablet has applied (`old`).
-///
-/// INV-10: each version limit that the tablet has used lasts until after every commit timestamp that may precede the
-/// schema in the log, or longer if the catalog specifies that. History recorded by earlier revisions is kept.
-/// `hlc_last` is the last hlc that the leader assigned or observed, which includes proposals in flight.
-///
-/// The expiry floor follows the time that replicas compact by: log time, capped by the wall clock
-/// (`apply/log_clock.rs`). If clocks once ran an hour ahead, log time alone would hide cells written in the hour after
-/// they were corrected.
-pub(crate) fn merge_limit_history(schema: &mut TableSchema, old: &TableSchema, hlc_last: u64, now_micros: i64) {
-    let expired_at = log_micros(hlc_last).min(now_micros).saturating_sub(OFFSET_MICROS);
-    for family in &mut schema.families {
-        // Nothing can have been purged from a family that is new to this tablet.
-        let Some(before) = old.family(family.id) else { continue };
-        let mut here = before.clone();
-        let until = family.previous_limits.last().map_or(0, |past| past.until);
-        here.set_max_versions(family.max_versions, until.max(hlc_last));
-        here.set_ttl(family.ttl_micros, expired_at);
-        family.previous_limits = here.previous_limits;
-        family.expiry_floor = family.expiry_floor.max(here.expiry_floor);
-    }
 }
 
 fn remove_peer(ctx: &mut ApplyContext<'_>, peer: RegionId) {
