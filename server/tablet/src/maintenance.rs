@@ -107,7 +107,7 @@ impl Tablet {
             let engine = shared.engine()?;
             let now_micros = durable_log_micros(&*engine).unwrap_or(i64::MIN).min(expiry_micros);
             let report = engine.collect_garbage(GcSafePoint {
-                safe_commit_ts: safe_point,
+                purge_horizon: safe_point,
                 now_micros,
             })?;
             if !report.skipped {

@@ -294,7 +294,10 @@ fn put_row(out: &mut dyn WriteBatch, row: &RowRef<'_>, commit_ts: CommitTs, drop
         }
         RowRef::RangeDelete { start, end, timestamps } => out.put_tombstone(TombstoneRef {
             row: start,
-            scope: Scope::RowRange { end: *end },
+            scope: Scope::RowRange {
+                end: *end,
+                family: None,
+            },
             timestamps: *timestamps,
             commit_ts,
         }),

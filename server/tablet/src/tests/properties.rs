@@ -260,7 +260,7 @@ proptest! {
             if let Some(schema) = &replica.state.schema {
                 // Deliveries arrive late and out of order, so only expired and superseded cells can be purged.
                 let _ = schema;
-                let safe_point = GcSafePoint { safe_commit_ts: CommitTs::MIN, now_micros: NOW };
+                let safe_point = GcSafePoint { purge_horizon: CommitTs::MIN, now_micros: NOW };
                 replica.engine.collect_garbage(safe_point).unwrap();
             }
         });
