@@ -69,13 +69,14 @@ pub use error::{ClientError, Result};
 pub use model::filter::{CompareOp, Filter};
 pub use model::mutation::{RowMutation, SERVER_TIMESTAMP, Written};
 pub use model::row::{Cell, Row};
+pub use model::timestamp_range::TimestampRange;
 pub use options::{ClientOptions, ClientOptionsBuilder, RegionEndpoints, RetryPolicy};
 pub use table::aggregate::{AggregateGroup, AggregateRequest};
 pub use table::digest::Digest;
 pub use table::scan::{Consistency, Scan, ScanRequest};
 pub use table::{Count, Rule, Table};
 pub use tidemark_base::aggregate::{NumberForm, Stats};
-pub use tidemark_base::{ErrorKind, Reason, RowRange, TimestampRange};
+pub use tidemark_base::{ErrorKind, Reason, RowRange};
 pub use tidemark_proto::{ByteStream, Dial, Dialer};
 pub use writer::{WriteTicket, Writer, WriterOptions};
 

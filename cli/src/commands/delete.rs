@@ -17,12 +17,13 @@ Examples:
   tidemark delete telemetry device-17 m:temperature                 # a column
   tidemark delete telemetry device-17 m:temperature --until -90d    # a column's old cells
   tidemark delete telemetry device-17 m:temperature --timestamp 2013-12-02T21:15:00Z
-  tidemark delete telemetry --prefix test- --yes                    # a range of rows")]
+  tidemark delete telemetry --prefix test- --yes                    # a range of rows
+  tidemark delete telemetry --all-rows --until 2024-01-01 --yes     # old cells of the whole table")]
 pub(crate) struct Delete {
     /// Table name
     table: String,
     /// Row key
-    #[arg(required_unless_present_any = ["prefix", "start", "end"])]
+    #[arg(required_unless_present_any = ["prefix", "start", "end", "all_rows"])]
     row: Option<String>,
     /// Families or columns to delete [default: the whole row]
     #[arg(value_name = "FAMILY[:QUALIFIER]")]
@@ -36,16 +37,19 @@ pub(crate) struct Delete {
     /// End key of the range to delete (exclusive)
     #[arg(long, conflicts_with = "row")]
     end: Option<String>,
+    /// Delete from every row of the table
+    #[arg(long, conflicts_with_all = ["row", "prefix", "start", "end"])]
+    all_rows: bool,
     /// Delete only cells with exactly this timestamp
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, conflicts_with_all = ["since", "until"])]
     timestamp: Option<String>,
     /// Delete only cells with a timestamp at or after this time
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     since: Option<String>,
-    /// Delete only cells with a timestamp at or before this time
+    /// Delete only cells with a timestamp before this time
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     until: Option<String>,
-    /// Confirm deleting a range of rows
+    /// Confirm deleting a range of rows or all rows
     #[arg(long)]
     yes: bool,
 }
@@ -83,6 +87,17 @@ fn timestamps(delete: &Delete) -> Result<TimestampRange> {
 }
 
 async fn delete_range(delete: Delete, timestamps: TimestampRange, context: &Context) -> Result<()> {
+    // An empty key, typically from an unset shell variable, would remove a bound.
+    for (flag, key) in [
+        ("--prefix", &delete.prefix),
+        ("--start", &delete.start),
+        ("--end", &delete.end),
+    ] {
+        if key.as_deref() == Some("") {
+            return Err(Failure::usage(format!("{flag} is empty; nothing was deleted"))
+                .hint("give a key; omit --start or --end for an open range, or use --all-rows for the whole table"));
+        }
+    }
     let selection = Selection {
         prefix: delete.prefix,
         start: delete.start,
@@ -90,15 +105,18 @@ async fn delete_range(delete: Delete, timestamps: TimestampRange, context: &Cont
         ..Selection::default()
     };
     let range = selection.range()?;
-    debug_assert!(selection.has_key_range(), "clap requires a row or a range");
     if !delete.yes {
-        return Err(Failure::usage(format!(
-            "deleting a range of rows from {} requires confirmation",
-            delete.table
-        ))
-        .hint("check the range with tidemark count, then rerun with --yes"));
+        let rows = if delete.all_rows { "all rows" } else { "a range of rows" };
+        return Err(
+            Failure::usage(format!("deleting {rows} from {} requires confirmation", delete.table))
+                .hint("check the range with tidemark count, then rerun with --yes"),
+        );
     }
     let table = context.table(&delete.table).await?;
-    table.delete_range(range, timestamps).await?;
+    if delete.all_rows {
+        table.delete_all_rows(timestamps).await?;
+    } else {
+        table.delete_range(range, timestamps).await?;
+    }
     Ok(())
 }

@@ -48,7 +48,7 @@ pub(crate) struct CellSelection {
     /// Only cells with a timestamp at or after this time
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     pub(crate) since: Option<String>,
-    /// Only cells with a timestamp at or before this time
+    /// Only cells with a timestamp before this time
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     pub(crate) until: Option<String>,
     /// Only the newest N versions of each column
@@ -93,6 +93,8 @@ impl Selection {
         }
         let start = self.start.as_deref().map(unescape).transpose()?.unwrap_or_default();
         let end = self.end.as_deref().map(unescape).transpose()?;
+        // An empty end key means the end of the table.
+        let end = end.filter(|end| !end.is_empty());
         let range = RowRange {
             start: start.into(),
             end: end.map(Into::into),
@@ -101,11 +103,6 @@ impl Selection {
             return Err(Failure::usage("the key range is empty: --end must be after --start"));
         }
         Ok(range)
-    }
-
-    /// Whether a key range or prefix was given.
-    pub(crate) fn has_key_range(&self) -> bool {
-        self.prefix.is_some() || self.start.is_some() || self.end.is_some()
     }
 }
 
@@ -171,11 +168,16 @@ impl CellSelection {
         let now = now_micros();
         let at = |text: &Option<String>| text.as_deref().map(|text| parse_time(text, now)).transpose();
         let timestamps = TimestampRange {
-            from: at(&self.since)?.unwrap_or(i64::MIN),
-            to: at(&self.until)?.unwrap_or(i64::MAX),
+            start: at(&self.since)?,
+            end: at(&self.until)?,
         };
-        if timestamps.from > timestamps.to {
-            return Err(Failure::usage("the time range is empty: --until is before --since"));
+        if timestamps
+            .start
+            .zip(timestamps.end)
+            .is_some_and(|(start, end)| start >= end)
+        {
+            return Err(Failure::usage("the time range is empty: --until must be after --since")
+                .hint("--since is inclusive and --until is exclusive"));
         }
         Ok(timestamps)
     }

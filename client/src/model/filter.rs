@@ -1,7 +1,7 @@
 //! Server-side read filters.
 
+use crate::model::timestamp_range::TimestampRange;
 use bytes::Bytes;
-use tidemark_base::TimestampRange;
 use tidemark_proto::v1::{self, compare, qualifier_filter, value_filter};
 
 /// A bytewise comparison between a cell's value and an operand.
@@ -77,9 +77,9 @@ impl Filter {
         self.qualifier(qualifier_filter::Filter::Regex(regex.into()))
     }
 
-    /// Selects cells whose timestamp is in this inclusive range, in microseconds since the Unix epoch.
-    pub fn timestamps(mut self, timestamps: TimestampRange) -> Filter {
-        self.wire.timestamps = wire_timestamps(timestamps);
+    /// Selects cells whose timestamp is in this range, such as `start..end`, in microseconds since the Unix epoch.
+    pub fn timestamps(mut self, timestamps: impl Into<TimestampRange>) -> Filter {
+        self.wire.timestamps = timestamps.into().to_wire();
         self
     }
 
@@ -148,14 +148,6 @@ impl Filter {
         self.wire.qualifier = Some(v1::QualifierFilter { filter: Some(filter) });
         self
     }
-}
-
-/// Converts a timestamp range to protobuf, where an unbounded end is absent.
-pub(crate) fn wire_timestamps(timestamps: TimestampRange) -> Option<v1::TimestampRange> {
-    (timestamps != TimestampRange::ALL).then(|| v1::TimestampRange {
-        from: (timestamps.from != i64::MIN).then_some(timestamps.from),
-        to: (timestamps.to != i64::MAX).then_some(timestamps.to),
-    })
 }
 
 /// Converts a row range to protobuf.

@@ -1,9 +1,10 @@
 //! Row mutations and their wire encodings. A flat representation keeps a row of ten cells to a few allocations.
 
 use crate::error::ClientError;
+use crate::model::timestamp_range::TimestampRange;
 use bytes::Bytes;
 use std::collections::HashMap;
-use tidemark_base::{BatchBuilder, FamilyId, MutationRef, Reason, Scope, TimestampRange};
+use tidemark_base::{BatchBuilder, FamilyId, MutationRef, Reason, Scope};
 
 pub use tidemark_base::batch::SERVER_TIMESTAMP;
 
@@ -122,27 +123,28 @@ impl RowMutation {
         mut self,
         family: &str,
         qualifier: impl AsRef<[u8]>,
-        timestamps: TimestampRange,
+        timestamps: impl Into<TimestampRange>,
     ) -> Self {
         let op = Op::DeleteColumn {
             family: self.family(family),
             qualifier_bytes: self.append(qualifier.as_ref()),
-            timestamps,
+            timestamps: timestamps.into(),
         };
         self.delete(op)
     }
 
-    /// Deletes a family's cells in a timestamp range. Pass [`TimestampRange::ALL`] to delete all of them.
-    pub fn delete_family(mut self, family: &str, timestamps: TimestampRange) -> Self {
+    /// Deletes a family's cells in a timestamp range. Pass `..` to delete all of them.
+    pub fn delete_family(mut self, family: &str, timestamps: impl Into<TimestampRange>) -> Self {
         let op = Op::DeleteFamily {
             family: self.family(family),
-            timestamps,
+            timestamps: timestamps.into(),
         };
         self.delete(op)
     }
 
-    /// Deletes the row's cells in a timestamp range. Pass [`TimestampRange::ALL`] to delete all of them.
-    pub fn delete_row(self, timestamps: TimestampRange) -> Self {
+    /// Deletes the row's cells in a timestamp range. Pass `..` to delete all of them.
+    pub fn delete_row(self, timestamps: impl Into<TimestampRange>) -> Self {
+        let timestamps = timestamps.into();
         self.delete(Op::DeleteRow { timestamps })
     }
 
@@ -232,17 +234,17 @@ impl RowMutation {
                         family: families[family as usize],
                         qualifier: take(qualifier_bytes),
                     },
-                    timestamps,
+                    timestamps: timestamps.for_delete().map_err(reject)?,
                 },
                 Op::DeleteFamily { family, timestamps } => MutationRef::Delete {
                     scope: Scope::Family {
                         family: families[family as usize],
                     },
-                    timestamps,
+                    timestamps: timestamps.for_delete().map_err(reject)?,
                 },
                 Op::DeleteRow { timestamps } => MutationRef::Delete {
                     scope: Scope::Row,
-                    timestamps,
+                    timestamps: timestamps.for_delete().map_err(reject)?,
                 },
             };
             batch.push(mutation).map_err(reject)?;
@@ -279,14 +281,14 @@ impl RowMutation {
             } => M::DeleteFromColumn(v1::DeleteFromColumn {
                 family: name(family),
                 qualifier: take(qualifier_bytes),
-                timestamps: crate::model::filter::wire_timestamps(timestamps),
+                timestamps: timestamps.to_wire(),
             }),
             Op::DeleteFamily { family, timestamps } => M::DeleteFromFamily(v1::DeleteFromFamily {
                 family: name(family),
-                timestamps: crate::model::filter::wire_timestamps(timestamps),
+                timestamps: timestamps.to_wire(),
             }),
             Op::DeleteRow { timestamps } => M::DeleteFromRow(v1::DeleteFromRow {
-                timestamps: crate::model::filter::wire_timestamps(timestamps),
+                timestamps: timestamps.to_wire(),
             }),
         };
         let wrap = |mutation| v1::Mutation {

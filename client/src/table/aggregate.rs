@@ -73,6 +73,7 @@ impl Table {
     /// may run until the retry deadline.
     pub async fn aggregate(&self, request: AggregateRequest) -> Result<Vec<AggregateGroup>> {
         let scan = request.scan;
+        scan.check_ranges()?;
         if scan.ranges.is_empty() {
             return Ok(Vec::new());
         }

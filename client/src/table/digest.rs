@@ -78,11 +78,12 @@ impl Table {
         };
         let now_micros = now_micros.unwrap_or_else(crate::now_micros);
         let whole = match ranges.is_empty() {
-            true => vec![RowRange::all()],
-            false => ScanRequest::ranges(ranges).ranges,
+            true => ScanRequest::all(),
+            false => ScanRequest::ranges(ranges),
         };
+        whole.check_ranges()?;
         let mut total = Digest::default();
-        let mut remaining = vec![whole];
+        let mut remaining = vec![whole.ranges];
         while let Some(chunk) = remaining.pop() {
             // A server treats an empty list of ranges as the whole table.
             if chunk.is_empty() {

@@ -8,6 +8,7 @@ use crate::error::{ClientError, Delivery, Failure, Result, leaves_outcome_unknow
 use crate::model::filter::Filter;
 use crate::model::mutation::{EncodeError, RowMutation, Written, family_not_found};
 use crate::model::row::Row;
+use crate::model::timestamp_range::TimestampRange;
 use crate::rpc::call::Call;
 use crate::rpc::retry::Idempotency;
 use crate::rpc::routing::RoutingView;
@@ -19,7 +20,7 @@ use futures::{StreamExt, TryStreamExt};
 use rand::RngCore;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tidemark_base::{BatchBuilder, ErrorKind, PackedBatch, Reason, RowRange, TimestampRange, limits};
+use tidemark_base::{BatchBuilder, ErrorKind, PackedBatch, Reason, RowRange, limits};
 use tidemark_proto::v1;
 use tokio::time::Instant;
 
@@ -176,9 +177,24 @@ impl Table {
 
     /// Deletes the cells in a timestamp range from every row of a key range. The delete is not atomic across rows, and
     /// is not retried after a lost response.
-    pub async fn delete_range(&self, range: RowRange, timestamps: TimestampRange) -> Result<Written> {
+    ///
+    /// # Errors
+    ///
+    /// Fails with `RANGE_UNBOUNDED` if the range has no bounds, such as an empty prefix (see
+    /// [`Table::delete_all_rows`]), and with `RANGE_EMPTY` if its end key is empty.
+    pub async fn delete_range(&self, range: RowRange, timestamps: impl Into<TimestampRange>) -> Result<Written> {
+        range.check_delete(false)?;
+        self.write_range_delete(range, timestamps.into()).await
+    }
+
+    /// Like [`Table::delete_range`], for every row of the table.
+    pub async fn delete_all_rows(&self, timestamps: impl Into<TimestampRange>) -> Result<Written> {
+        self.write_range_delete(RowRange::all(), timestamps.into()).await
+    }
+
+    async fn write_range_delete(&self, range: RowRange, timestamps: TimestampRange) -> Result<Written> {
         let mut batch = BatchBuilder::default();
-        batch.push_range_delete(&range, timestamps)?;
+        batch.push_range_delete(&range, timestamps.for_delete()?)?;
         let batch = batch.finish().expect("the batch has at least one row");
         let attempt = |target: Target| {
             let batch = batch.clone();
@@ -485,6 +501,8 @@ pub(crate) async fn write(
             packed: batch.bytes().clone(),
             tablet,
             commit_deadline_ms,
+            // `delete_range` has checked its range; only `delete_all_rows` builds an unbounded one.
+            all_rows: true,
             token: token.map(|token| Bytes::copy_from_slice(&token)).unwrap_or_default(),
             ..v1::WriteRequest::default()
         };

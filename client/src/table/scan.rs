@@ -47,6 +47,8 @@ pub enum Consistency {
 #[derive(Clone, Debug)]
 pub struct ScanRequest {
     pub(crate) ranges: Vec<RowRange>,
+    /// The error of an inverted range, which the builder cannot return. `ranges` is then empty.
+    range_error: Option<tidemark_base::Error>,
     pub(crate) filter: Filter,
     pub(crate) limit: u64,
     pub(crate) reverse: bool,
@@ -70,10 +72,13 @@ impl ScanRequest {
         ScanRequest::ranges([range])
     }
 
-    /// Scans the union of the ranges, in key order. An empty list matches no rows.
+    /// Scans the union of the ranges, in key order. An empty list matches no rows. An empty end key means the end of
+    /// the table. If a range is inverted, the request fails with `RANGE_INVERTED`.
     pub fn ranges(ranges: impl IntoIterator<Item = RowRange>) -> ScanRequest {
+        let ranges: tidemark_base::Result<Vec<RowRange>> = ranges.into_iter().map(|range| range.for_read()).collect();
         ScanRequest {
-            ranges: sort_and_merge(ranges.into_iter().collect()),
+            range_error: ranges.as_ref().err().cloned(),
+            ranges: sort_and_merge(ranges.unwrap_or_default()),
             filter: Filter::new(),
             limit: 0,
             reverse: false,
@@ -111,6 +116,11 @@ impl ScanRequest {
     pub fn failover(mut self, failover: bool) -> ScanRequest {
         self.failover = failover;
         self
+    }
+
+    /// Fails if a range is inverted. Call it before using `ranges`.
+    pub(crate) fn check_ranges(&self) -> Result<()> {
+        self.range_error.clone().map_or(Ok(()), |error| Err(error.into()))
     }
 }
 
@@ -238,6 +248,7 @@ impl Scanner {
                 return Ok(Some(row));
             }
             if self.ranges.is_empty() {
+                self.request.check_ranges()?;
                 return Ok(None);
             }
             if let Err(failure) = self.step().await {

@@ -1,5 +1,7 @@
 //! Row ranges and timestamp ranges.
 
+use crate::Reason;
+use crate::error::{Error, Result};
 use bytes::Bytes;
 
 /// A half-open range of rows `[start, end)`; an absent end is unbounded, an empty start is the first row.
@@ -36,6 +38,31 @@ impl RowRange {
         }
     }
 
+    /// Validates a range that a user asks to read. An empty end key means the end of the table.
+    pub fn for_read(&self) -> Result<RowRange> {
+        Ok(RowRange {
+            start: self.start.clone(),
+            end: checked_end("row", &self.start, self.end.as_ref())?,
+        })
+    }
+
+    /// Validates a range that a user asks to delete. A key that was left empty by mistake must not widen the delete, so
+    /// an empty end key is an error, and the whole table requires `all_rows`.
+    pub fn check_delete(&self, all_rows: bool) -> Result<()> {
+        let end = checked_end("row", &self.start, self.end.as_ref())?;
+        if self.start.is_empty() && end.is_none() && !all_rows {
+            let message = "a range delete without a start or end key would erase the whole table";
+            return Err(Error::invalid(Reason::RangeUnbounded, message)
+                .action("give a range; to erase the table, set `all_rows` (in Rust, call `delete_all_rows`)"));
+        }
+        if self.is_empty() {
+            let message = "the end key of the range delete is empty or equal to its start key";
+            return Err(Error::invalid(Reason::RangeEmpty, message)
+                .action("the end key is exclusive; omit it to delete through the last row"));
+        }
+        Ok(())
+    }
+
     /// True if `row` lies in the range.
     pub fn contains(&self, row: &[u8]) -> bool {
         row >= &self.start[..] && self.end.as_ref().is_none_or(|end| row < &end[..])
@@ -63,6 +90,21 @@ impl RowRange {
     }
 }
 
+/// The exclusive end of a user's range of row keys or qualifiers, where an empty end is unbounded. Fails if the range is
+/// inverted.
+pub fn checked_end(what: &str, start: &[u8], end: Option<&Bytes>) -> Result<Option<Bytes>> {
+    let shown = |key: &[u8]| format!("\"{}\"", key[..key.len().min(64)].escape_ascii());
+    match end.filter(|end| !end.is_empty()) {
+        Some(end) if &end[..] < start => Err(inverted(what, &shown(start), &shown(end))),
+        end => Ok(end.cloned()),
+    }
+}
+
+fn inverted(what: &str, start: &str, end: &str) -> Error {
+    let message = format!("the {what} range starts at {start}, after its end at {end}");
+    Error::invalid(Reason::RangeInverted, message).action("swap the bounds: a range is [start, end)")
+}
+
 /// The least byte string greater than every string with that prefix; `None` if there is none (empty or all 0xff).
 pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let keep = prefix.iter().rposition(|b| *b != 0xff)?;
@@ -73,7 +115,8 @@ pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
 
 /// An inclusive range of cell timestamps `[from, to]`, in microseconds since the Unix epoch.
 ///
-/// It is inclusive so that a single timestamp is `from == to`, with no overflow at the ends of `i64`.
+/// It is inclusive so that a single timestamp is `from == to`, with no overflow at the ends of `i64`. The public
+/// interfaces are half-open; [`TimestampRange::for_read`] and [`TimestampRange::for_delete`] convert their bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TimestampRange {
     /// First timestamp in the range.
@@ -97,6 +140,30 @@ impl TimestampRange {
         }
     }
 
+    /// Converts the bounds `[start, end)` of a read. Equal bounds select nothing.
+    pub fn for_read(start: Option<i64>, end: Option<i64>) -> Result<TimestampRange> {
+        // No cell has a negative timestamp.
+        Ok(TimestampRange::half_open(start, end)?.unwrap_or(TimestampRange::one(-1)))
+    }
+
+    /// Converts the bounds `[start, end)` of a delete. Equal bounds are an error.
+    pub fn for_delete(start: Option<i64>, end: Option<i64>) -> Result<TimestampRange> {
+        TimestampRange::half_open(start, end)?.ok_or_else(|| {
+            Error::invalid(Reason::RangeEmpty, "an empty timestamp range deletes nothing")
+                .action("the end is exclusive: to delete the timestamp t, use [t, t + 1)")
+        })
+    }
+
+    /// `None` if the range is empty.
+    fn half_open(start: Option<i64>, end: Option<i64>) -> Result<Option<TimestampRange>> {
+        let from = start.unwrap_or(i64::MIN);
+        match end {
+            None => Ok(Some(TimestampRange { from, to: i64::MAX })),
+            Some(end) if end < from => Err(inverted("timestamp", &from.to_string(), &end.to_string())),
+            Some(end) => Ok((end > from).then(|| TimestampRange { from, to: end - 1 })),
+        }
+    }
+
     /// True if `timestamp` lies in the range.
     pub fn contains(self, timestamp: i64) -> bool {
         self.from <= timestamp && timestamp <= self.to
@@ -116,6 +183,48 @@ mod tests {
         assert!(RowRange::prefix(b"ab").contains(b"ab\xff\xff"));
         assert!(!RowRange::prefix(b"ab").contains(b"ac"));
         assert!(RowRange::row(b"x").contains(b"x") && !RowRange::row(b"x").contains(b"x\0"));
+    }
+
+    fn rows(start: &'static str, end: Option<&'static str>) -> RowRange {
+        RowRange {
+            start: start.into(),
+            end: end.map(Bytes::from),
+        }
+    }
+
+    #[test]
+    fn a_read_treats_an_empty_end_key_as_unbounded_and_rejects_an_inverted_range() {
+        assert_eq!(rows("r", Some("")).for_read().unwrap(), rows("r", None));
+        assert!(rows("r", Some("r")).for_read().unwrap().is_empty());
+        let inverted = rows("r", Some("q")).for_read().unwrap_err();
+        assert_eq!(inverted.reason(), Reason::RangeInverted);
+    }
+
+    #[test]
+    fn an_empty_key_never_widens_a_delete() {
+        let reason = |range: RowRange, all_rows| range.check_delete(all_rows).err().map(|error| error.reason());
+        assert_eq!(reason(RowRange::prefix(b""), false), Some(Reason::RangeUnbounded));
+        assert_eq!(reason(rows("", Some("")), false), Some(Reason::RangeUnbounded));
+        assert_eq!(reason(RowRange::all(), true), None);
+        for all_rows in [false, true] {
+            assert_eq!(reason(rows("r", Some("")), all_rows), Some(Reason::RangeEmpty));
+            assert_eq!(reason(rows("r", Some("r")), all_rows), Some(Reason::RangeEmpty));
+            assert_eq!(reason(rows("r", Some("q")), all_rows), Some(Reason::RangeInverted));
+            assert_eq!(reason(rows("r", None), all_rows), None);
+            assert_eq!(reason(rows("", Some("r")), all_rows), None);
+        }
+    }
+
+    #[test]
+    fn public_timestamp_bounds_are_half_open() {
+        let (read, delete) = (TimestampRange::for_read, TimestampRange::for_delete);
+        assert_eq!(read(None, None).unwrap(), TimestampRange::ALL);
+        assert_eq!(delete(Some(5), Some(6)).unwrap(), TimestampRange::one(5));
+        assert!(read(Some(5), Some(5)).unwrap().to < 0);
+        assert!(read(None, Some(i64::MIN)).unwrap().to < 0);
+        assert_eq!(delete(Some(5), Some(5)).unwrap_err().reason(), Reason::RangeEmpty);
+        assert_eq!(read(Some(6), Some(5)).unwrap_err().reason(), Reason::RangeInverted);
+        assert_eq!(delete(Some(6), Some(5)).unwrap_err().reason(), Reason::RangeInverted);
     }
 
     #[test]

@@ -31,6 +31,11 @@ pub enum Reason {
     NumberFormUnsupported,
     /// A range delete has an empty row range or timestamp range. Correct the bounds.
     RangeEmpty,
+    /// A range of rows, qualifiers or timestamps ends before it starts. Swap the bounds; the start is inclusive and the
+    /// end is exclusive, also in a reverse scan.
+    RangeInverted,
+    /// A range delete has no bounds, so it would erase the table. Give a range, or ask for all rows explicitly.
+    RangeUnbounded,
     /// A regular expression does not compile. Use the syntax of the Rust `regex` crate, which is applied to raw bytes.
     RegexInvalid,
     /// The storage engine rejected the request as invalid. Correct it as the message describes.
@@ -49,8 +54,7 @@ pub enum Reason {
     RulesInvalid,
     /// A row-range delete was added inside a row mutation. Send it as a separate range delete.
     ScopeInvalid,
-    /// A timestamp is negative, or a timestamp range is empty. Use microseconds since the Unix epoch (-1 for a
-    /// server-assigned timestamp), and `from` at or below `to`.
+    /// A timestamp is negative. Use microseconds since the Unix epoch, or -1 for a server-assigned timestamp.
     TimestampInvalid,
     /// A timestamp is further ahead of the server's clock than the table's `max_future` allows. Check that it is in
     /// microseconds and that the client's clock is correct.

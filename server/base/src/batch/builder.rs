@@ -193,7 +193,7 @@ impl BatchBuilder {
     pub fn delete(&mut self, scope: Scope<'_>, timestamps: TimestampRange) -> Result<()> {
         if timestamps.from > timestamps.to {
             return Err(Error::invalid(
-                Reason::TimestampInvalid,
+                Reason::RangeEmpty,
                 "an empty timestamp range deletes nothing",
             ));
         }

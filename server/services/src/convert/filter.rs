@@ -1,11 +1,12 @@
 //! Converts and validates read filters: resolves family names, checks limits and test-compiles regular expressions
 //! before a read starts on any tablet.
 
-use super::{at_most, family_not_found, timestamps};
+use super::{at_most, family_not_found};
 use bytes::Bytes;
 use regex::bytes::RegexBuilder;
+use tidemark_base::range::checked_end;
 use tidemark_base::read::{CompareOp, QualifierFilter, ValueFilter};
-use tidemark_base::{Error, ReadFilter, Reason, Result, TableSchema, limits};
+use tidemark_base::{Error, ReadFilter, Reason, Result, TableSchema, TimestampRange, limits};
 use tidemark_proto::v1;
 
 /// Converts a filter for the given table. An absent filter matches every cell.
@@ -34,10 +35,11 @@ pub fn filter(filter: Option<&v1::Filter>, schema: &TableSchema, table: &str) ->
     if filter.latest == Some(0) || filter.cells_per_row == Some(0) {
         return Err(invalid("a limit of zero matches nothing").action("specify at least 1, or omit the limit"));
     }
+    let timestamps = filter.timestamps.unwrap_or_default();
     Ok(ReadFilter {
         families: (!families.is_empty()).then_some(families),
         qualifier: qualifier(filter.qualifier.as_ref())?,
-        timestamps: timestamps(filter.timestamps.as_ref())?,
+        timestamps: TimestampRange::for_read(timestamps.start, timestamps.end)?,
         latest: filter.latest,
         value: value(filter.value.as_ref())?,
         row_regex: (!filter.row_regex.is_empty()).then(|| filter.row_regex.clone()),
@@ -65,10 +67,13 @@ fn qualifier(filter: Option<&v1::QualifierFilter>) -> Result<QualifierFilter> {
             QualifierFilter::Exact(list.iter().map(qualifier_bytes).collect::<Result<_>>()?)
         }
         Some(Filter::Prefix(prefix)) => QualifierFilter::Prefix(qualifier_bytes(prefix)?),
-        Some(Filter::Range(range)) => QualifierFilter::Range {
-            start: qualifier_bytes(&range.start)?,
-            end: range.end.as_ref().map(qualifier_bytes).transpose()?,
-        },
+        Some(Filter::Range(range)) => {
+            let end = checked_end("qualifier", &range.start, range.end.as_ref())?;
+            QualifierFilter::Range {
+                start: qualifier_bytes(&range.start)?,
+                end: end.as_ref().map(qualifier_bytes).transpose()?,
+            }
+        }
         Some(Filter::Regex(source)) => QualifierFilter::Regex(regex("qualifier", source)?),
     })
 }
@@ -148,7 +153,7 @@ fn invalid(message: impl Into<String>) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidemark_base::{FamilySettings, RegionId, TimestampRange};
+    use tidemark_base::{FamilySettings, RegionId};
 
     fn schema() -> TableSchema {
         TableSchema {
@@ -177,8 +182,8 @@ mod tests {
                 })),
             }),
             timestamps: Some(v1::TimestampRange {
-                from: Some(1),
-                to: None,
+                start: Some(1),
+                end: None,
             }),
             latest: Some(3),
             value: Some(v1::ValueFilter {

@@ -11,14 +11,14 @@ pub mod region;
 pub mod table;
 
 pub use filter::filter;
-pub use mutation::{RowShape, encode_row, mutations, rmw_rule};
+pub use mutation::{RowShape, check_range_deletes, encode_row, mutations, rmw_rule};
 pub use table::{
     compression_code, compression_from_code, family_spec, family_specs, max_future_micros, node, peer, peer_record,
     region_id, table, wire_family,
 };
 
 use bytes::Bytes;
-use tidemark_base::{Error, Reason, Result, RowRange, TableSchema, TimestampRange, limits};
+use tidemark_base::{Error, Reason, Result, RowRange, TableSchema, limits};
 use tidemark_proto::v1;
 
 /// Validates a row key: 1 to [`limits::ROW_BYTES_MAX`] bytes.
@@ -29,18 +29,15 @@ pub fn row_key(row: &[u8]) -> Result<()> {
     at_most(Reason::RowKeyTooLarge, "row key", row.len(), limits::ROW_BYTES_MAX)
 }
 
-/// Converts a row range. A range that ends before it starts is valid and empty: a scan that resumes after its last row
-/// sends one.
+/// Converts the row range of a read.
 pub fn row_range(range: &v1::RowRange) -> Result<RowRange> {
     let end = range.end.clone();
     for key in std::iter::once(&range.start).chain(&end) {
         // A bound may be one byte longer than a key, to express the successor of the longest key.
         at_most(Reason::RowKeyTooLarge, "row key", key.len(), limits::ROW_BYTES_MAX + 1)?;
     }
-    Ok(RowRange {
-        start: range.start.clone(),
-        end,
-    })
+    let start = range.start.clone();
+    RowRange { start, end }.for_read()
 }
 
 /// Converts at most [`limits::READ_RANGES_MAX`] row ranges.
@@ -60,25 +57,6 @@ pub fn wire_range(range: &RowRange) -> v1::RowRange {
         start: range.start.clone(),
         end: range.end.clone(),
     }
-}
-
-/// Converts a timestamp range, inclusive at both ends. An absent range covers all timestamps.
-pub fn timestamps(range: Option<&v1::TimestampRange>) -> Result<TimestampRange> {
-    let Some(range) = range else {
-        return Ok(TimestampRange::ALL);
-    };
-    let range = TimestampRange {
-        from: range.from.unwrap_or(i64::MIN),
-        to: range.to.unwrap_or(i64::MAX),
-    };
-    if range.from > range.to {
-        return Err(Error::invalid(
-            Reason::TimestampInvalid,
-            format!("the timestamp range {}..={} is empty", range.from, range.to),
-        )
-        .action("`from` must not exceed `to`; both ends are inclusive"));
-    }
-    Ok(range)
 }
 
 /// Converts a commit deadline, for which 0 means none.
@@ -197,21 +175,6 @@ mod tests {
         };
         assert!(row_range(&range(limits::ROW_BYTES_MAX + 1)).is_ok());
         assert!(row_range(&range(limits::ROW_BYTES_MAX + 2)).is_err());
-    }
-
-    #[test]
-    fn absent_timestamp_bounds_are_open() {
-        assert_eq!(timestamps(None).unwrap(), TimestampRange::ALL);
-        let range = |from, to| v1::TimestampRange { from, to };
-        assert_eq!(timestamps(Some(&range(Some(5), None))).unwrap().to, i64::MAX);
-        assert_eq!(
-            timestamps(Some(&range(Some(5), Some(5)))).unwrap(),
-            TimestampRange::one(5)
-        );
-        assert_eq!(
-            timestamps(Some(&range(Some(6), Some(5)))).unwrap_err().reason(),
-            Reason::TimestampInvalid
-        );
     }
 
     #[test]

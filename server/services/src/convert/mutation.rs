@@ -1,9 +1,10 @@
 //! Encodes protobuf mutations as a packed batch. The layers below pass the batch on without encoding it again.
 
-use super::{at_most, family_not_found, row_key, row_range, timestamps};
+use super::{at_most, family_not_found, row_key};
 use tidemark_base::batch::SERVER_TIMESTAMP;
 use tidemark_base::{
-    BatchBuilder, Error, FamilyId, PackedBatch, Reason, Result, RowRange, Scope, TableSchema, TimestampRange, limits,
+    BatchBuilder, Error, FamilyId, PackedBatch, Reason, Result, RowRange, RowRef, Scope, TableSchema, TimestampRange,
+    limits,
 };
 use tidemark_proto::v1;
 use tidemark_tablet::{RmwChange, RmwRule};
@@ -39,10 +40,13 @@ impl<'a> RowShape<'a> {
                     "a row mutation must have either a row with mutations or a range to delete, not both",
                 ));
             }
-            let range = row_range(delete.range.as_ref().unwrap_or(&v1::RowRange::default()))?;
-            if range.is_empty() {
-                return Err(Error::invalid(Reason::RangeEmpty, "an empty range deletes nothing"));
+            let v1::RowRange { start, end } = delete.range.clone().unwrap_or_default();
+            let range = RowRange { start, end };
+            if delete.all_rows && range != RowRange::all() {
+                let error = Error::invalid(Reason::RowInvalid, "a range delete sets both `range` and `all_rows`");
+                return Err(error.action("set only one of them"));
             }
+            range.check_delete(delete.all_rows)?;
             // The limit is one byte lower than for a scan, because a batch cannot hold a longer key. Check it now,
             // before any tablet has received its part of the range.
             for key in std::iter::once(&range.start).chain(&range.end) {
@@ -60,6 +64,29 @@ impl<'a> RowShape<'a> {
             bytes_max: packed_bytes_max(row),
         })
     }
+}
+
+/// Validates the range deletes of a client's packed batch.
+pub fn check_range_deletes(batch: &PackedBatch, all_rows: bool) -> Result<()> {
+    if batch.is_ascending_puts() {
+        return Ok(());
+    }
+    for row in batch.rows() {
+        if let RowRef::RangeDelete { start, end, .. } = row {
+            let (start, end) = (
+                batch.bytes().slice_ref(start),
+                end.map(|end| batch.bytes().slice_ref(end)),
+            );
+            RowRange { start, end }.check_delete(all_rows)?;
+        }
+    }
+    Ok(())
+}
+
+/// Converts the timestamp range of a delete. An absent range covers all timestamps.
+fn timestamps(range: Option<&v1::TimestampRange>) -> Result<TimestampRange> {
+    let range = range.copied().unwrap_or_default();
+    TimestampRange::for_delete(range.start, range.end)
 }
 
 /// Appends the mutations of one row to the builder. On error the builder is unchanged.
@@ -181,7 +208,7 @@ fn packed_bytes_max(row: &v1::RowMutation) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidemark_base::{FamilySettings, MutationRef, RegionId, RowRef};
+    use tidemark_base::{FamilySettings, MutationRef, RegionId};
     use v1::mutation::Mutation;
 
     fn schema() -> TableSchema {
@@ -206,8 +233,8 @@ mod tests {
         v1::Mutation {
             mutation: Some(Mutation::DeleteFromRow(v1::DeleteFromRow {
                 timestamps: Some(v1::TimestampRange {
-                    from: Some(3),
-                    to: None,
+                    start: Some(3),
+                    end: None,
                 }),
             })),
         }
@@ -262,10 +289,38 @@ mod tests {
             delete_range: Some(v1::RangeDelete::default()),
         };
         assert_eq!(RowShape::of(&both).unwrap_err().reason(), Reason::RowInvalid);
-        let whole = v1::RowMutation {
-            delete_range: Some(v1::RangeDelete::default()),
+    }
+
+    #[test]
+    fn only_all_rows_deletes_the_whole_table() {
+        let delete = |start: Option<&'static str>, all_rows| v1::RowMutation {
+            delete_range: Some(v1::RangeDelete {
+                range: start.map(|start| v1::RowRange {
+                    start: start.into(),
+                    end: None,
+                }),
+                timestamps: None,
+                all_rows,
+            }),
             ..v1::RowMutation::default()
         };
+        let reason = |row: v1::RowMutation| RowShape::of(&row).unwrap_err().reason();
+        assert_eq!(reason(delete(None, false)), Reason::RangeUnbounded);
+        assert_eq!(reason(delete(Some(""), false)), Reason::RangeUnbounded);
+        assert_eq!(reason(delete(Some("r"), true)), Reason::RowInvalid);
+
+        let mut builder = BatchBuilder::new();
+        builder
+            .push_range_delete(&RowRange::all(), TimestampRange::ALL)
+            .unwrap();
+        let packed = builder.finish().unwrap();
+        assert_eq!(
+            check_range_deletes(&packed, false).unwrap_err().reason(),
+            Reason::RangeUnbounded
+        );
+        assert!(check_range_deletes(&packed, true).is_ok());
+
+        let whole = delete(None, true);
         assert!(matches!(RowShape::of(&whole).unwrap(), RowShape::Range { range, .. } if range == RowRange::all()));
     }
 

@@ -68,6 +68,7 @@ fn put(row: &[u8], family: &str) -> v1::RowMutation {
 fn delete(start: &[u8], end: Option<&[u8]>) -> v1::RowMutation {
     v1::RowMutation {
         delete_range: Some(v1::RangeDelete {
+            all_rows: false,
             range: Some(v1::RowRange {
                 start: start.to_vec().into(),
                 end: end.map(|end| end.to_vec().into()),

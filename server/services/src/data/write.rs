@@ -11,7 +11,7 @@
 //! ```
 
 use crate::context::{ServiceContext, TableView, may_be_stale_view};
-use crate::convert::{commit_deadline, token};
+use crate::convert::{check_range_deletes, commit_deadline, token};
 use crate::data::partition::{Partitioned, SubBatch, partition_packed, partition_rows};
 use crate::rpc::absent_peer::name_peers;
 use crate::rpc::call::{Call, record_leader_time};
@@ -115,6 +115,9 @@ pub async fn plan(context: &ServiceContext, request: &v1::WriteRequest) -> Resul
             return Err(error.action("set only one of them").into());
         }
     };
+    if let Some(batch) = &packed {
+        check_range_deletes(batch, request.all_rows)?;
+    }
     if request.rows.len() > limits::BATCH_ROWS_MAX {
         let message = format!(
             "{} rows exceed the limit of {}",
@@ -291,6 +294,8 @@ impl TabletWrite<'_> {
                 rows: Vec::new(),
                 packed: sub_batch.batch.bytes().clone(),
                 tablet: self.tablet.0,
+                // This node has checked the client's request.
+                all_rows: true,
                 epoch: self.options.epoch,
                 commit_deadline_ms: self.options.commit_deadline_ms.unwrap_or(0),
                 token: self

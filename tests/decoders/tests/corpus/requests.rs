@@ -52,8 +52,8 @@ fn other_filter() -> Option<v1::Filter> {
 
 fn timestamps() -> Option<v1::TimestampRange> {
     Some(v1::TimestampRange {
-        from: Some(1),
-        to: Some(9),
+        start: Some(1),
+        end: Some(9),
     })
 }
 
@@ -99,6 +99,7 @@ fn mutations() -> Vec<v1::Mutation> {
 #[test]
 fn writes() {
     let delete = v1::RangeDelete {
+        all_rows: false,
         range: Some(range()),
         timestamps: timestamps(),
     };

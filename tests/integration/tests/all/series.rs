@@ -102,10 +102,7 @@ async fn write(cluster: &TestCluster, began: i64, points: std::ops::Range<i64>) 
 }
 
 async fn delete(cluster: &TestCluster, began: i64) -> Result<()> {
-    let some = TimestampRange {
-        from: began + 40 * PERIOD_MICROS,
-        to: began + 90 * PERIOD_MICROS,
-    };
+    let some = TimestampRange::from(began + 40 * PERIOD_MICROS..=began + 90 * PERIOD_MICROS);
     for table in tables(cluster) {
         table
             .mutate_row(RowMutation::new("d-03").delete_column(FAMILY, "m1"))
@@ -152,10 +149,7 @@ async fn ensure_same(cluster: &TestCluster) -> Result<()> {
 
 async fn aggregates(cluster: &TestCluster, began: i64) -> Result<()> {
     let [series, cells] = tables(cluster);
-    let part = TimestampRange {
-        from: began + 13 * PERIOD_MICROS,
-        to: began + 222 * PERIOD_MICROS,
-    };
+    let part = TimestampRange::from(began + 13 * PERIOD_MICROS..=began + 222 * PERIOD_MICROS);
     for (at, select) in [
         ScanRequest::all(),
         ScanRequest::prefix("d-0"),

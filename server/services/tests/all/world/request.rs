@@ -48,6 +48,7 @@ pub fn put_cell(family: &str, qualifier: &str, timestamp: Option<i64>, value: &s
 pub fn delete_range(start: &str, end: Option<&str>) -> v1::RowMutation {
     v1::RowMutation {
         delete_range: Some(v1::RangeDelete {
+            all_rows: false,
             range: Some(range(start, end)),
             timestamps: None,
         }),
