@@ -57,7 +57,7 @@ pub struct FeedRecord {
 /// The size of a write batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteSize {
-    /// Number of cells and tombstones.
+    /// Number of cells, tombstones and limit entries.
     pub entries: usize,
     /// Bytes, as encoded for storage.
     pub bytes: usize,
@@ -118,7 +118,7 @@ pub trait WriteBatch: Send {
     fn put_cell(&mut self, cell: CellRef<'_>);
     /// Adds a tombstone.
     fn put_tombstone(&mut self, tombstone: TombstoneRef<'_>);
-    /// Adds a limit entry (R11). Idempotent. It is kept even if its family is unknown.
+    /// Adds a limit entry (R11). Idempotent. It is kept even if its family is unknown. A limit is at least 1.
     fn put_limit(&mut self, limit: &VersionLimit);
     /// Appends a feed record. The caller assigns sequence numbers without gaps.
     fn put_feed(&mut self, seq: u64, bytes: &[u8]);
@@ -189,12 +189,13 @@ pub trait Engine: Send + Sync {
     /// Sets the schema that reads and garbage collection use. The caller persists it as a state record and sets it
     /// again after opening. Call this after all earlier writes are committed and before any later write is.
     ///
-    /// Entries of families that the schema does not list are invisible but retained. Entries of families that it lists
-    /// as dropped are invisible and garbage.
+    /// Entries of families that the schema does not list are invisible and never expire. Entries of families that it
+    /// lists as dropped are invisible and garbage. `max_versions` is ignored: only limit entries count.
     fn set_schema(&self, schema: Arc<TableSchema>);
 
     /// Tells compaction that no entry at or below `horizon` can still arrive (R12). Call this after the commit that
     /// persists the value, and after opening. It takes effect with the next flush, or at once if nothing is unflushed.
+    /// The horizon never moves back.
     fn set_purge_horizon(&self, horizon: CommitTs);
     /// The stored limit entries, in commit order.
     fn limits(&self) -> Vec<VersionLimit>;
@@ -300,6 +301,6 @@ pub trait Engine: Send + Sync {
     fn cancel_background_work(&self) {}
     /// The approximate median row key, for splitting; `None` if there are too few rows.
     fn middle_row(&self) -> Result<Option<Bytes>, EngineError>;
-    /// True if any entry of the family is stored. Used to check that dropped families are purged.
+    /// True if any row stores an entry of the family. Used to check that dropped families are purged.
     fn has_family_entries(&self, family: FamilyId) -> Result<bool, EngineError>;
 }

@@ -14,13 +14,10 @@
 //!   digest    := the lower 16 bits of XXH3-64 of the value, big endian
 //!
 //!   value     := 0x00 | the cell's value    a cell
-//!              | 0x01                       a dead marker: a deleted cell that still counts towards max_versions
 //!              | 0x02                       a tombstone
-//!
-//! range tombstones, in the state keyspace after the byte 0x02:  esc(start) | bounded(1) | [esc(end)] | tombstone
 //! ```
 //! The commit timestamp is part of a cell's key. An overwrite therefore adds a key, the first key of a coordinate (row,
-//! family, qualifier, timestamp) wins, and compaction drops the rest. Two different values with the same coordinate and
+//! family, qualifier, timestamp) wins, and GC drops the rest. Two different values with the same coordinate and
 //! commit timestamp are corruption (R5). The digest gives them adjacent keys, so every scan detects it.
 //!
 //! Example (the golden test): row `r 00`, family 0x80000001, qualifier `q`, timestamp 5, commit timestamp 1/2.3@4,
@@ -33,13 +30,11 @@
 use bytes::Bytes;
 use tidemark_base::codec::Malformed;
 use tidemark_base::commit_ts::COMMIT_TS_BYTES;
-use tidemark_base::{CommitTs, FamilyId, RowRange, Scope, TimestampRange, TombstoneRef};
+use tidemark_base::{CommitTs, FamilyId, Scope, TimestampRange, TombstoneRef};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// First byte of a live cell's stored value.
+/// First byte of a cell's stored value.
 pub const VALUE_LIVE: u8 = 0;
-/// The stored value of a dead marker.
-pub const VALUE_DEAD: u8 = 1;
 /// The stored value of a tombstone.
 pub const VALUE_TOMBSTONE: u8 = 2;
 
@@ -151,7 +146,7 @@ pub fn cell_key(
     out
 }
 
-/// Encodes a tombstone's key. Returns `None` for a range tombstone, which is stored in the state keyspace.
+/// Encodes a tombstone's key. Returns `None` for a range tombstone; see [`crate::range_entry`].
 pub fn tombstone_key(tombstone: TombstoneRef<'_>) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(tombstone.row.len() + 8 + TOMBSTONE_BYTES);
     push_escaped(&mut out, tombstone.row);
@@ -182,73 +177,8 @@ pub(crate) fn check_family(family: FamilyId) -> Option<String> {
 pub(crate) fn scoped_family(tombstone: TombstoneRef<'_>) -> Option<FamilyId> {
     match tombstone.scope {
         Scope::Column { family, .. } | Scope::Family { family } => Some(family),
-        Scope::Row | Scope::RowRange { .. } => None,
-    }
-}
-
-/// Converts to an owned range tombstone. Any other scope becomes a range of one row.
-pub(crate) fn range_tombstone(tombstone: TombstoneRef<'_>) -> RangeTombstone {
-    let row = RowRange::row(tombstone.row);
-    RangeTombstone {
-        start: row.start,
-        end: match tombstone.scope {
-            Scope::RowRange { end, .. } => end.map(Bytes::copy_from_slice),
-            _ => row.end,
-        },
-        timestamps: tombstone.timestamps,
-        commit_ts: tombstone.commit_ts,
-    }
-}
-
-/// A tombstone over a range of rows. Their number is bounded, so all of them are held in memory.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RangeTombstone {
-    /// First row covered.
-    pub start: Bytes,
-    /// First row not covered; `None` = to the end.
-    pub end: Option<Bytes>,
-    /// The cell timestamps covered.
-    pub timestamps: TimestampRange,
-    /// The commit timestamp of the delete.
-    pub commit_ts: CommitTs,
-}
-
-impl RangeTombstone {
-    /// True if the row is covered.
-    pub fn covers_row(&self, row: &[u8]) -> bool {
-        row >= &self.start[..] && self.end.as_ref().is_none_or(|end| row < &end[..])
-    }
-
-    /// Encodes the key, without the keyspace byte.
-    pub fn key(&self) -> Vec<u8> {
-        let mut out = row_prefix(&self.start);
-        out.push(u8::from(self.end.is_some()));
-        if let Some(end) = &self.end {
-            push_escaped(&mut out, end);
-        }
-        push_tombstone(&mut out, self.commit_ts, self.timestamps);
-        out
-    }
-
-    /// The inverse of [`RangeTombstone::key`].
-    pub fn decode(key: &[u8]) -> Result<RangeTombstone, Malformed> {
-        let (start, rest) = key.split_at(escaped_len(key)?);
-        let (bounded, rest) = rest.split_first().ok_or(Malformed("truncated range tombstone key"))?;
-        let (end, rest) = match bounded {
-            0 => (None, rest),
-            1 => {
-                let (end, rest) = rest.split_at(escaped_len(rest)?);
-                (Some(unescaped(end)), rest)
-            }
-            _ => return Err(Malformed("invalid bounded flag in range tombstone key")),
-        };
-        let (commit_ts, timestamps) = read_tombstone(rest)?;
-        Ok(RangeTombstone {
-            start: unescaped(start),
-            end,
-            timestamps,
-            commit_ts,
-        })
+        Scope::RowRange { family, .. } => family,
+        Scope::Row => None,
     }
 }
 
@@ -336,13 +266,13 @@ pub fn parse_tail(tail: &[u8]) -> Result<Tail, Malformed> {
     })
 }
 
-fn push_tombstone(out: &mut Vec<u8>, commit_ts: CommitTs, timestamps: TimestampRange) {
+pub(crate) fn push_tombstone(out: &mut Vec<u8>, commit_ts: CommitTs, timestamps: TimestampRange) {
     out.extend_from_slice(&commit_ts.encode().map(|b| !b));
     out.extend_from_slice(&ordered(timestamps.from).to_be_bytes());
     out.extend_from_slice(&ordered(timestamps.to).to_be_bytes());
 }
 
-fn read_tombstone(bytes: &[u8]) -> Result<(CommitTs, TimestampRange), Malformed> {
+pub(crate) fn read_tombstone(bytes: &[u8]) -> Result<(CommitTs, TimestampRange), Malformed> {
     let wrong_length = Malformed("tombstone key has the wrong length");
     let (commit_ts, rest) = bytes.split_first_chunk::<COMMIT_TS_BYTES>().ok_or(wrong_length)?;
     let (from, rest) = rest.split_first_chunk::<8>().ok_or(wrong_length)?;
@@ -362,7 +292,7 @@ fn unordered(bits: u64) -> i64 {
     (bits ^ SIGN) as i64
 }
 
-fn unescaped(escaped: &[u8]) -> Bytes {
+pub(crate) fn unescaped(escaped: &[u8]) -> Bytes {
     let mut out = Vec::new();
     unescape(escaped, &mut out);
     out.into()
@@ -463,18 +393,12 @@ mod tests {
                 prop_assert_eq!(tail.level, level);
                 prop_assert_eq!(tail.kind, EntryKind::Tombstone { timestamps, commit_ts: commit_ts(c.4) });
             }
-            let (start, end) = (c.0.into(), Some(c.2.into()));
-            let range = RangeTombstone { start, end, timestamps, commit_ts: commit_ts(c.4) };
-            prop_assert_eq!(RangeTombstone::decode(&range.key()), Ok(range.clone()));
-            let open = RangeTombstone { end: None, ..range };
-            prop_assert_eq!(RangeTombstone::decode(&open.key()), Ok(open));
         }
 
         #[test]
         fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..60)) {
             let _ = escaped_len(&bytes);
             let _ = parse_tail(&bytes);
-            let _ = RangeTombstone::decode(&bytes);
             unescape(&bytes, &mut Vec::new());
         }
     }

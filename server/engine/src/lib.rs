@@ -1,12 +1,13 @@
-//! The storage engine: stores one tablet's row entries (cells and tombstones), replication feed and state records.
+//! The storage engine: stores one tablet's row entries (cells, tombstones, limits), feed and state records.
 //!
 //! Everything that one Raft log entry changes is one atomic write.
 //!
 //! ```text
 //! api         the Engine trait
 //! key         physical key encoding                               docs/internals/formats/engine-keys.md
-//! read/       the scanner: stored entries in, visible cells out   R4, R10, R11, O15
-//! gc/         GC policy, trigger and sweep                        R6, R12, O2
+//! range_entry range tombstones and limit entries
+//! read/       the scanner: stored entries in, visible cells out   R4, R10, R11, O15, INV-13
+//! gc/         GC policy, trigger and sweep                        R6, R12, O2, INV-14
 //! row_cache/  the latest cells of recently read rows              INV-12
 //! series/     the columnar layout for time series                 docs/internals/formats/series-block.md
 //! rocks/      the production engine: one RocksDB per tablet, with node-wide shared resources
@@ -17,11 +18,11 @@
 //! turns its entries into visible cells. Compaction and GC pass the same entries to the GC policy.
 //!
 //! When you change
-//! - visibility rules: `read::scanner`, `gc::policy` and tests/oracle implement them independently on purpose, and
-//!   tests/conformance compares the three;
+//! - visibility rules: `read::visibility` and tests/oracle implement them independently on purpose, and
+//!   tests/conformance compares the two;
 //! - a key or stored value: update the diagram and golden test in `key` and docs/internals/formats/engine-keys.md;
 //!   existing data directories must still open;
-//! - version limits: see `VersionRank` in the base crate, which explains limit periods;
+//! - version limits: see `read::replay` and ADR 25;
 //! - a drop rule in `gc::policy`: extend its argument that no later write can make the drop observable.
 //!
 //! **May not know:** Raft, peers or the current time (callers pass it in; the engine's clock is only for background
@@ -32,6 +33,7 @@ mod gc;
 pub mod key;
 pub mod memory;
 mod mutants;
+pub mod range_entry;
 pub mod read;
 pub mod rocks;
 pub mod row_cache;

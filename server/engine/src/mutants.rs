@@ -1,7 +1,7 @@
 //! Deliberately faulty logic for this crate's mutants; see [`tidemark_runtime::mutants`].
 
 use crate::api::EngineError;
-use crate::gc::policy::GcPolicy;
+use crate::gc::policy::{GcPolicy, Pass};
 use crate::gc::sweep::Edit;
 use crate::key::{self, DIGEST_BYTES, EntryKind, VALUE_LIVE};
 use tidemark_base::CommitTs;
@@ -22,7 +22,7 @@ pub(crate) fn ties(key: &[u8], value: &[u8], mut delete: impl FnMut(Vec<u8>, Vec
     delete(after_own, after_all);
 }
 
-/// `CompactionRestamps`: rewrites a cell that survives GC with a commit timestamp one second after the safe point.
+/// `CompactionRestamps`: rewrites a cell that survives GC with a commit timestamp one second after the purge horizon.
 pub(crate) fn bump_commit_ts(
     policy: &GcPolicy,
     key: &[u8],
@@ -30,10 +30,10 @@ pub(crate) fn bump_commit_ts(
     mut emit: impl FnMut(Edit) -> Result<(), EngineError>,
 ) -> Result<(), EngineError> {
     let tail = key::escaped_len(key).and_then(|row| key::parse_tail(&key[row..]));
-    let (Ok(EntryKind::Cell { commit_ts, .. }), Some(safe)) = (tail.map(|t| t.kind), policy.context.safe_commit_ts)
-    else {
+    let (Ok(EntryKind::Cell { commit_ts, .. }), Pass::Sweep) = (tail.map(|t| t.kind), policy.context.pass) else {
         return Ok(());
     };
+    let safe = policy.context.purge_horizon;
     if commit_ts > safe {
         return Ok(());
     }

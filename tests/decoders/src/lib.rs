@@ -16,8 +16,8 @@ mod requests;
 use bytes::Bytes;
 use tidemark_base::codec::Reader;
 use tidemark_base::{PackedBatch, ReadFilter, TableSchema, cells};
-use tidemark_engine::key;
 use tidemark_engine::series::{ByteOrder, DecodeScratch, Merger, PointRef, for_each_segment};
+use tidemark_engine::{key, range_entry};
 use tidemark_replication::{NodeReport, ShipCodec, batch, receive::partition};
 
 /// A target, a decoder name, and a function that returns whether the bytes were valid. The decoders of a target share
@@ -30,7 +30,10 @@ const PUBLIC_DECODERS: &[Decoder] = &[
     ("schema", "schema", schema),
     ("filter", "filter", filter),
     ("engine-key", "cell", cell_key),
-    ("engine-key", "range", |b| key::RangeTombstone::decode(b).is_ok()),
+    ("engine-key", "range", |b| {
+        range_entry::RangeTombstone::decode(b).is_ok()
+    }),
+    ("engine-key", "limit", |b| range_entry::decode_limit(b).is_ok()),
     ("series-record", "point", point),
     ("series-record", "any", series_record),
     ("ship-batch", "batch", ship_batch),

@@ -1,52 +1,57 @@
-//! The GC policy: decides for each stored entry whether to keep it, drop it or replace it with a dead marker.
+//! The GC policy: decides for each stored entry whether to keep or drop it.
 //!
-//! Both engines use it for background compaction, which sees only some files, and for full GC, which sees everything. A
-//! *period* is the span of commit timestamps during which one `max_versions` limit applied.
+//! Both engines use it for background compaction, which sees only some files, and for the sweep, which sees everything.
 //!
 //! ```text
-//! for every entry, in key order:
-//!   in a dropped family                                          drop, including tombstones
-//! for every cell of a live family:
-//!   expired for every reader (R10)                               drop
-//!   permanently beyond a version limit                           drop
-//!   superseded at its coordinate in the same period              drop
-//!   covered by a tombstone (R4)     without a version limit      drop
-//!                                   with a version limit (R11)   strip: a dead marker keeps the coordinate
-//!   superseded by an entry of a later period                     strip: it still counts in its own period
-//! a tombstone: drop only in a full GC, and only at or below the GC safe point (R12)
+//! any entry of a dropped family                                   drop
+//! a cell that has expired for every reader (R10)                  drop
+//! any other entry above the purge horizon                         keep, and draw no conclusion from it
+//! sweep         a cell that replay up to the horizon removes      drop
+//!               a tombstone                                       drop after the cells of its row
+//! compaction    without a limit: overwritten or deleted           drop
+//!               under a limit: see below
 //! ```
-//! No later write can make one of these drops observable (R6, INV-10):
-//! - *Dropped family*: no read ever returns it, because family IDs are not reused (INV-30). Its tombstones cover only
-//!   its own cells, so they need not wait for the safe point.
-//! - *Superseded*: reads pick the greatest commit timestamp. If the winner is dropped too, the cause (a tombstone,
-//!   expiry or a limit) also applies to the loser.
-//! - *Covered*: any later entry at the coordinate is covered by the same tombstone or has a greater commit timestamp.
-//!   The tombstone is dropped only when no older entry can still arrive.
-//! - *Expired*: expiry depends on the timestamp alone, so an expired version ranks below every unexpired one.
-//! - *Beyond a limit*: limits apply period by period (see `VersionRank`). An entry is permanently beyond the limit of
-//!   period `p` once `limit(p)` newer versions of its column have an entry **from that period**. Survivors of earlier
-//!   periods must not be counted, because a late arrival in an earlier period can still displace them.
+//! No later write can make one of these drops observable (R6, INV-10, INV-14). Family IDs are not reused (INV-30). An
+//! expired cell can only have evicted other expired cells. Every entry that can still arrive is above the horizon, so
+//! it is replayed on the column as it was at the horizon, and the drops preserve that column.
 //!
-//! Cells of unknown families (neither live nor dropped) are kept, along with the tombstones that cover them, because
-//! their version limits are not known yet.
+//! Under a limit, a compaction cannot replay: it misses tombstones in other files, and it sees cells that a sweep has
+//! deleted in a newer file. It therefore counts only the cells committed since the tablet's newest tombstone and the
+//! family's latest limit entry. No slot has become free since then. So if such cells occupy all slots, everything
+//! after them in key order is gone, and one of them can stand in for another that it overwrites.
 
-use crate::key::{self, EntryKind, Level, QUALIFIER_AT, VALUE_LIVE};
-use crate::read::scanner::{RangeTombstones, conflict_message};
-use crate::read::tombstone_set::TombstoneSet;
+use crate::gc::stats::GcStats;
+use crate::key::{self, EntryKind, Level, QUALIFIER_AT};
+use crate::range_entry::RangeEntries;
+use crate::read::replay::{Limit, Outcome};
+use crate::read::scanner::conflict_message;
+use crate::read::visibility::Visibility;
 use std::sync::Arc;
-use tidemark_base::{CommitTs, FamilyId, FamilySettings, TableSchema, limits};
+use tidemark_base::{CommitTs, FamilyId, TableSchema, TimestampRange, limits};
 use tidemark_runtime::mutant;
 
 /// What to do with a stored entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum GcDecision {
     Keep,
-    /// Replace the cell's value with a dead marker.
-    Strip,
-    /// Drop the entry. A tombstone must be dropped after the cells that it covers in its row.
-    Drop,
     /// Drop the entry in any order: it is invisible and nothing depends on it.
-    Purge,
+    Drop,
+    /// Drop the cell after the later entries of its column, which it may have evicted. Only in a sweep.
+    DropAfterColumn,
+    /// Drop the tombstone after the cells of its row. Only in a sweep.
+    DropAfterRow,
+}
+
+/// The kind of a pass over stored entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pass {
+    /// Sees exactly the stored entries.
+    Sweep,
+    /// Sees any subset of the entries that were ever stored.
+    Compaction {
+        /// No tombstone at or below the purge horizon, stored or purged, was committed after this.
+        newest_tombstone: CommitTs,
+    },
 }
 
 /// The inputs of the policy, fixed for one pass.
@@ -55,135 +60,69 @@ pub(crate) struct GcContext {
     pub(crate) schema: Option<Arc<TableSchema>>,
     /// Expired cells are dropped once `timestamp + ttl + max_offset <= now`.
     pub(crate) now_micros: i64,
-    pub(crate) range_tombstones: RangeTombstones,
-    /// The GC safe point: no entry at or below it can still arrive. Set only if the pass sees every entry.
-    pub(crate) safe_commit_ts: Option<CommitTs>,
-}
-
-/// Statistics on retained entries that will become garbage without further writes. The GC trigger uses them.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct GcStats {
-    /// Number of entries examined.
-    pub(crate) entries: u64,
-    /// The smallest commit timestamp of a tombstone above the safe point.
-    pub(crate) first_tombstone: Option<CommitTs>,
-    /// The earliest time at which a retained cell has expired and its [`GARBAGE_DIVISOR`] delay has passed.
-    pub(crate) first_expiry_micros: Option<i64>,
-    /// Histogram of remaining TTL: bucket `n` counts retained cells that expire in 2^(n-1) to 2^n seconds.
-    pub(crate) expiring: [u64; 32],
-}
-
-/// GC rewrites the whole tablet, so it waits until garbage is 1/16 of the entries. An expired cell waits until 1/16 of
-/// its TTL has passed since the last GC.
-const GARBAGE_DIVISOR: u32 = 16;
-/// Tablets with fewer entries are collected for any amount of garbage: most are rewritten within a second.
-const SMALL_TABLET_ENTRIES: u64 = 64 << 10;
-/// The longest that a few expired cells in a large tablet wait for GC: 30 days.
-const EXPIRED_WAIT_MAX_MICROS: i64 = 30 * 24 * 3_600 * 1_000_000;
-
-impl GcStats {
-    /// Records a tombstone above the safe point.
-    pub(crate) fn record_tombstone(&mut self, commit_ts: CommitTs) {
-        self.first_tombstone = Some(self.first_tombstone.map_or(commit_ts, |first| first.min(commit_ts)));
-    }
-
-    /// Records a cell retained by a pass at `now_micros`.
-    pub(crate) fn record_cell(&mut self, family: &FamilySettings, timestamp: i64, now_micros: i64) {
-        let Some(ttl) = family.ttl_micros else { return };
-        let end = timestamp
-            .checked_add(ttl)
-            .and_then(|end| end.checked_add(OFFSET_MICROS));
-        if let Some(end) = end {
-            let left_seconds = u64::try_from(end.saturating_sub(now_micros)).unwrap_or(0) / 1_000_000;
-            let within = (u64::BITS - left_seconds.leading_zeros()) as usize;
-            self.expiring[within.min(self.expiring.len() - 1)] += 1;
-            let end = end.max(now_micros.saturating_add(ttl / i64::from(GARBAGE_DIVISOR)));
-            self.first_expiry_micros = Some(self.first_expiry_micros.map_or(end, |first| first.min(end)));
-        }
-    }
-
-    /// True if enough of the cells retained at `then_micros` have expired by `now_micros`. The shortest TTL alone is
-    /// not a good trigger: a few alarms with a one-hour TTL must not cause an hourly rewrite of a month of readings.
-    pub(crate) fn has_expired(&self, then_micros: i64, now_micros: i64) -> bool {
-        let waited = now_micros.saturating_sub(then_micros);
-        let waited_seconds = u64::try_from(waited).unwrap_or(0) / 1_000_000;
-        let within = self.expiring.iter().enumerate();
-        let expired: u64 = within
-            .filter(|(n, _)| waited_seconds >= 1 << n)
-            .map(|(_, cells)| cells)
-            .sum();
-        let is_significant = expired >= self.entries / u64::from(GARBAGE_DIVISOR);
-        self.first_expiry_micros.is_some_and(|at| at <= now_micros)
-            && (self.is_small() || is_significant || waited >= EXPIRED_WAIT_MAX_MICROS)
-    }
-
-    /// True if the tablet is small enough to collect for any amount of garbage.
-    pub(crate) fn is_small(&self) -> bool {
-        self.entries < SMALL_TABLET_ENTRIES
-    }
-
-    /// True if this many changes justify another GC.
-    pub(crate) fn is_significant(&self, changes: u64) -> bool {
-        changes > 0 && (self.is_small() || changes >= self.entries / u64::from(GARBAGE_DIVISOR))
-    }
+    /// Includes all range entries at or below the horizon that no finished sweep has removed.
+    pub(crate) ranges: Arc<RangeEntries>,
+    /// No entry at or below this can still arrive.
+    pub(crate) purge_horizon: CommitTs,
+    pub(crate) pass: Pass,
 }
 
 /// Decides the outcome for each entry of one pass. Entries must arrive in key order.
 pub(crate) struct GcPolicy {
     pub(crate) context: GcContext,
+    visibility: Visibility,
     row_prefix: Vec<u8>,
     row: Vec<u8>,
-    row_tombstones: TombstoneSet,
     family: FamilyId,
     /// Index into the schema's families.
     settings: Option<usize>,
     /// The family was dropped.
     dropped: bool,
-    family_tombstones: TombstoneSet,
     column: Vec<u8>,
-    column_tombstones: TombstoneSet,
-    coordinate: Option<Coordinate>,
-    /// A tombstone covered a cell of an unknown family.
-    covers_unknown_family: bool,
+    /// The timestamp, commit timestamp and outcome of the column's previous cell.
+    previous: Option<(i64, CommitTs, GcDecision)>,
+    /// For a compaction under a limit: the versions of the column that it has counted, and the last of them.
+    counted: (i64, Option<i64>),
     stats: GcStats,
     violations: Vec<String>,
 }
 
-#[derive(Clone, Copy)]
-struct Coordinate {
-    timestamp: i64,
-    /// Commit timestamp of the previous entry at this coordinate.
-    commit_ts: CommitTs,
-}
-
 /// The maximum clock offset between readers (R8).
-const OFFSET_MICROS: i64 = (limits::MAX_OFFSET_MS * 1_000) as i64;
+pub(super) const OFFSET_MICROS: i64 = (limits::MAX_OFFSET_MS * 1_000) as i64;
 
 /// The most R5 violations that one pass reports.
 const VIOLATIONS_MAX: usize = 16;
 
 impl GcPolicy {
-    pub(crate) fn new(context: GcContext) -> GcPolicy {
+    pub(crate) fn new(mut context: GcContext) -> GcPolicy {
+        // Without a schema, the layouts are unknown.
+        if context.schema.is_none() {
+            context.purge_horizon = CommitTs::MIN;
+        }
+        let mut stats = GcStats::default();
+        let recent = context
+            .ranges
+            .commit_timestamps()
+            .filter(|commit_ts| *commit_ts > context.purge_horizon);
+        recent.for_each(|commit_ts| stats.record_tombstone(commit_ts));
         GcPolicy {
+            visibility: Visibility::new(context.ranges.clone(), context.purge_horizon),
             context,
             row_prefix: Vec::new(),
             row: Vec::new(),
-            row_tombstones: TombstoneSet::default(),
             family: FamilyId(0),
             settings: None,
             dropped: false,
-            family_tombstones: TombstoneSet::default(),
             column: Vec::new(),
-            column_tombstones: TombstoneSet::default(),
-            coordinate: None,
-            covers_unknown_family: false,
-            stats: GcStats::default(),
+            previous: None,
+            counted: (0, None),
+            stats,
             violations: Vec::new(),
         }
     }
 
     /// Decides on the next entry. Malformed keys are kept, so that reads report the corruption.
-    pub(crate) fn decide(&mut self, key: &[u8], value: &[u8]) -> GcDecision {
+    pub(crate) fn decide(&mut self, key: &[u8]) -> GcDecision {
         self.stats.entries += 1;
         if self.row_prefix.is_empty() || !key.starts_with(&self.row_prefix) {
             match key::escaped_len(key) {
@@ -199,7 +138,7 @@ impl GcPolicy {
             self.enter_family(tail.family);
         }
         if self.dropped && tail.level != Level::Row {
-            return GcDecision::Purge;
+            return GcDecision::Drop;
         }
         if tail.level == Level::Column {
             let column = &key[tail_at + QUALIFIER_AT..tail_at + tail.qualifier_end];
@@ -208,31 +147,17 @@ impl GcPolicy {
             }
         }
         match tail.kind {
-            EntryKind::Tombstone { timestamps, commit_ts } => {
-                let tombstones = match tail.level {
-                    Level::Row => &mut self.row_tombstones,
-                    Level::Family => &mut self.family_tombstones,
-                    Level::Column => &mut self.column_tombstones,
-                };
-                tombstones.add(timestamps, commit_ts);
-                match self.context.safe_commit_ts {
-                    Some(safe_commit_ts) if commit_ts <= safe_commit_ts => GcDecision::Drop,
-                    Some(_) if mutant!(TombstoneDroppedEarly) => GcDecision::Drop,
-                    _ => {
-                        self.stats.record_tombstone(commit_ts);
-                        GcDecision::Keep
-                    }
-                }
-            }
-            EntryKind::Cell { timestamp, commit_ts } => {
-                self.decide_cell(timestamp, commit_ts, value.first() == Some(&VALUE_LIVE))
-            }
+            EntryKind::Tombstone { timestamps, commit_ts } => self.decide_tombstone(tail.level, timestamps, commit_ts),
+            EntryKind::Cell { timestamp, commit_ts } => self.decide_cell(timestamp, commit_ts),
         }
     }
 
-    /// Returns and resets the flag that a retained cell is hidden only by a tombstone, which must then be kept too.
-    pub(crate) fn take_covers_unknown_family(&mut self) -> bool {
-        std::mem::take(&mut self.covers_unknown_family)
+    /// The range entries to remove once all edits of the sweep are written.
+    pub(crate) fn obsolete_ranges(&self) -> RangeEntries {
+        let context = &self.context;
+        context
+            .ranges
+            .obsolete(context.purge_horizon, context.schema.as_deref())
     }
 
     /// The family of the last entry; `FamilyId(0)` at row level.
@@ -254,11 +179,8 @@ impl GcPolicy {
         self.row_prefix.clear();
         self.row_prefix.extend_from_slice(prefix);
         key::unescape(prefix, &mut self.row);
-        self.row_tombstones.clear();
-        for tombstone in self.context.range_tombstones.iter().filter(|t| t.covers_row(&self.row)) {
-            self.row_tombstones.add(tombstone.timestamps, tombstone.commit_ts);
-        }
-        self.enter_family(FamilyId(0));
+        self.visibility.enter_row(&self.row);
+        self.family = FamilyId(0);
     }
 
     fn enter_family(&mut self, family: FamilyId) {
@@ -266,74 +188,88 @@ impl GcPolicy {
         let schema = self.context.schema.as_ref();
         self.settings = schema.and_then(|schema| schema.families.iter().position(|f| f.id == family));
         self.dropped = schema.is_some_and(|schema| schema.is_dropped(family));
-        self.family_tombstones.clear();
-        self.enter_column(&[]);
+        self.visibility.enter_family(&self.row, family);
+        self.column.clear();
     }
 
     fn enter_column(&mut self, escaped: &[u8]) {
         self.column.clear();
         self.column.extend_from_slice(escaped);
-        self.column_tombstones.clear();
-        self.coordinate = None;
+        self.visibility.enter_column();
+        self.previous = None;
+        self.counted = (0, None);
     }
 
-    fn decide_cell(&mut self, timestamp: i64, commit_ts: CommitTs, live: bool) -> GcDecision {
-        let before = match self.coordinate {
-            Some(c) if c.timestamp == timestamp => Some(c),
-            _ => None,
-        };
-        // INV-10: an entry sorts before those that it supersedes. In any other order the winner would be dropped.
-        debug_assert!(
-            before.is_none_or(|c| c.commit_ts >= commit_ts),
-            "INV-10: entries out of order"
-        );
-        let schema = self.context.schema.clone();
-        let settings = self.settings.and_then(|at| schema.as_ref()?.families.get(at));
-        let decision = match (settings, before) {
-            (_, Some(c)) if c.commit_ts == commit_ts => {
-                self.report_violation(timestamp, commit_ts);
-                GcDecision::Keep
-            }
-            (None, _) => {
-                self.covers_unknown_family |= self.is_deleted(timestamp, commit_ts, u64::MAX);
-                GcDecision::Keep
-            }
-            (Some(family), before) => self.decide_for_family(family, timestamp, commit_ts, live, before),
-        };
-        if let Some(family) = settings.filter(|_| matches!(decision, GcDecision::Keep | GcDecision::Strip)) {
-            self.stats.record_cell(family, timestamp, self.context.now_micros);
+    fn decide_tombstone(&mut self, level: Level, timestamps: TimestampRange, commit_ts: CommitTs) -> GcDecision {
+        self.visibility.add_tombstone(level, timestamps, commit_ts);
+        let is_sweep = self.context.pass == Pass::Sweep;
+        if is_sweep && (commit_ts <= self.context.purge_horizon || mutant!(TombstoneDroppedEarly)) {
+            return GcDecision::DropAfterRow;
         }
-        self.coordinate = Some(Coordinate { timestamp, commit_ts });
+        self.stats.record_tombstone(commit_ts);
+        GcDecision::Keep
+    }
+
+    fn decide_cell(&mut self, timestamp: i64, commit_ts: CommitTs) -> GcDecision {
+        if let Some((_, newer, decision)) = self.previous.filter(|previous| previous.0 == timestamp) {
+            // INV-10: an entry sorts before those that it supersedes. In any other order the winner would be dropped.
+            debug_assert!(newer >= commit_ts, "INV-10: entries out of order");
+            if newer == commit_ts {
+                // Dropping only one of the two values would resolve the conflict silently.
+                self.report_violation(timestamp, commit_ts);
+                return decision;
+            }
+        }
+        let now_micros = self.context.now_micros;
+        let decision = if self.is_expired(timestamp) {
+            GcDecision::Drop
+        } else if commit_ts > self.context.purge_horizon {
+            self.stats.record_recent_cell(commit_ts);
+            GcDecision::Keep
+        } else {
+            self.replay(timestamp, commit_ts)
+        };
+        let family = self
+            .settings
+            .and_then(|at| self.context.schema.as_ref()?.families.get(at));
+        if let Some(family) = family.filter(|_| decision == GcDecision::Keep) {
+            self.stats.record_cell(family, timestamp, now_micros);
+        }
+        self.previous = Some((timestamp, commit_ts, decision));
         decision
     }
 
-    fn decide_for_family(
-        &self,
-        family: &FamilySettings,
-        timestamp: i64,
-        commit_ts: CommitTs,
-        live: bool,
-        before: Option<Coordinate>,
-    ) -> GcDecision {
-        if expired_for_good(family, timestamp, self.context.now_micros) {
-            return GcDecision::Drop;
+    /// True if the timestamp has expired for every reader whose clock is within the bounds of R8.
+    fn is_expired(&self, timestamp: i64) -> bool {
+        let family = self
+            .settings
+            .and_then(|at| self.context.schema.as_ref()?.families.get(at));
+        family.is_some_and(|family| family.expired(timestamp, self.context.now_micros.saturating_sub(OFFSET_MICROS)))
+    }
+
+    /// Decides on a cell at or below the horizon.
+    fn replay(&mut self, timestamp: i64, commit_ts: CommitTs) -> GcDecision {
+        if let (Pass::Compaction { newest_tombstone }, Some(limit)) = (self.context.pass, self.visibility.last_limit())
+        {
+            return self.count(timestamp, commit_ts >= newest_tombstone.max(limit.commit_ts), limit);
         }
-        let is_deleted = self.is_deleted(timestamp, commit_ts, u64::MAX);
-        if !family.max_versions.is_some() {
-            let is_garbage = before.is_some() || is_deleted || !live;
-            return if is_garbage { GcDecision::Drop } else { GcDecision::Keep };
-        }
-        if is_deleted {
-            GcDecision::Strip
-        } else {
-            GcDecision::Keep
+        match self.visibility.next_cell(timestamp, commit_ts) {
+            Outcome::Visible => GcDecision::Keep,
+            Outcome::Obsolete => GcDecision::Drop,
+            Outcome::Evicting => GcDecision::DropAfterColumn,
         }
     }
 
-    fn is_deleted(&self, timestamp: i64, commit_ts: CommitTs, hlc_max: u64) -> bool {
-        [&self.row_tombstones, &self.family_tombstones, &self.column_tombstones]
-            .iter()
-            .any(|tombstones| tombstones.covers(timestamp, commit_ts, hlc_max))
+    /// The rule for a compaction under a limit. `counts` is true if no slot has become free since the cell's commit.
+    fn count(&mut self, timestamp: i64, counts: bool, limit: Limit) -> GcDecision {
+        let (versions, last) = self.counted;
+        if versions >= limit.slots() || counts && last == Some(timestamp) {
+            return GcDecision::Drop;
+        }
+        if counts {
+            self.counted = (versions + 1, Some(timestamp));
+        }
+        GcDecision::Keep
     }
 
     fn report_violation(&mut self, timestamp: i64, commit_ts: CommitTs) {
@@ -349,9 +285,4 @@ impl GcPolicy {
             ));
         }
     }
-}
-
-/// True if the timestamp has expired for every reader whose clock is within the bounds of R8.
-fn expired_for_good(family: &FamilySettings, timestamp: i64, now_micros: i64) -> bool {
-    family.expired(timestamp, now_micros.saturating_sub(OFFSET_MICROS))
 }

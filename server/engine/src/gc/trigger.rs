@@ -4,10 +4,11 @@
 //!
 //! ```text
 //! due if, since the last GC,    many cells were written            each may supersede or displace another
-//!                               the schema changed                 version limits, dropped families
+//!                               the horizon reached many cells     the same
+//!                               the schema changed                 TTLs, dropped families
 //!                               enough retained cells expired      R10
-//! due after one day if          a tombstone was written            it may cover any number of cells
-//!                               the safe point passed a retained tombstone                                R12
+//! due after one day if          a tombstone or limit was written   it may cover any number of cells
+//!                               the horizon passed a retained tombstone or limit entry                    R12
 //!                               the last GC dropped tombstones or edited many entries: they occupy space until
 //!                               the files are rewritten
 //!                               the tablet was reopened: only the last GC's time and schema revision are known
@@ -16,13 +17,13 @@
 //! Nothing is deferred either when range tombstones approach their limit. Without the deferral, one delete per hour
 //! would keep a large tablet rewriting continuously, and a node restart would rewrite all its tablets.
 //!
-//! The policy depends only on entries, schema, time and safe point, so a GC that is not due would drop little, and
+//! The policy depends only on entries, schema, time and purge horizon, so a GC that is not due would drop little, and
 //! background compaction drops most of that anyway. Reads cannot observe the difference (O15).
 
 use crate::api::GcSafePoint;
-use crate::gc::policy::GcStats;
+use crate::gc::stats::GcStats;
 use std::sync::Arc;
-use tidemark_base::{TableSchema, limits};
+use tidemark_base::{CommitTs, TableSchema, limits};
 
 /// How long a large tablet defers the triggers that are not urgent.
 const DEFERRAL_MICROS: i64 = 24 * 3_600 * 1_000_000;
@@ -105,14 +106,15 @@ impl LastGc {
             LastGc::Done(last) => last,
         };
         let written = input.entries_written.wrapping_sub(last.entries_written);
-        let deleted = last.changed
-            || written >= TOMBSTONE_WEIGHT
-            || last
-                .stats
-                .first_tombstone
-                .is_some_and(|commit_ts| commit_ts <= safe_point.purge_horizon);
+        let is_passed = |first: Option<CommitTs>| first.is_some_and(|first| first <= safe_point.purge_horizon);
+        let deleted = last.changed || written >= TOMBSTONE_WEIGHT || is_passed(last.stats.first_tombstone);
+        let passed = if is_passed(last.stats.first_recent_cell) {
+            last.stats.recent_cells
+        } else {
+            0
+        };
         deleted && (urgent || last.stats.is_small() || waited(last.now_micros))
-            || last.stats.is_significant(written % TOMBSTONE_WEIGHT)
+            || last.stats.is_significant(written % TOMBSTONE_WEIGHT + passed)
             || last.schema.as_ref() != input.schema
             || last.stats.has_expired(last.now_micros, safe_point.now_micros)
     }

@@ -13,7 +13,7 @@ fn commit_ts(hlc: u64) -> CommitTs {
 
 fn safe_point(hlc: u64, now_micros: i64) -> GcSafePoint {
     GcSafePoint {
-        safe_commit_ts: commit_ts(hlc),
+        purge_horizon: commit_ts(hlc),
         now_micros,
     }
 }
@@ -210,15 +210,12 @@ fn expired_cells_wait_for_a_fraction_of_their_ttl() {
     assert_eq!(due_at(0, expires_at - 1), expires_at - 1 + TTL / 16);
 }
 
+/// The last GC could not drop what these cells overwrite.
 #[test]
-fn gc_is_due_when_the_safe_point_passes_an_unlimited_period() {
-    let mut limited = (*schema()).clone();
-    limited.families[0].set_max_versions(Some(2), 60);
-    let limited = Arc::new(limited);
-    let mut last = LastGc::default();
-    last.record(safe_point(40, 0), Some(limited.clone()), 0, GcStats::default(), false);
-    assert!(!last.is_due(trigger_input(safe_point(59, 0), &limited, 0, 0)));
-    assert!(last.is_due(trigger_input(safe_point(60, 0), &limited, 0, 0)));
-    last.record(safe_point(60, 0), Some(limited.clone()), 0, GcStats::default(), false);
-    assert!(!last.is_due(trigger_input(safe_point(99, 0), &limited, 0, 0)));
+fn gc_is_due_when_the_horizon_reaches_recent_cells() {
+    let (schema, mut stats, mut last) = (schema(), GcStats::default(), LastGc::default());
+    stats.record_recent_cell(commit_ts(60));
+    last.record(safe_point(40, 0), Some(schema.clone()), 0, stats, false);
+    assert!(!last.is_due(trigger_input(safe_point(59, 0), &schema, 0, 0)));
+    assert!(last.is_due(trigger_input(safe_point(60, 0), &schema, 0, 0)));
 }

@@ -3,12 +3,13 @@
 use super::MemoryEngine;
 use crate::api::{EngineError, WriteBatch, WriteSize};
 use crate::gc::trigger;
-use crate::key::{self, RangeTombstone, check_family, range_tombstone, scoped_family};
+use crate::key::{self, check_family, scoped_family};
 use crate::mutants;
+use crate::range_entry::{RangeTombstone, limit_key};
 use crate::row_cache::RowCacheBatch;
 use bytes::Bytes;
 use std::sync::Arc;
-use tidemark_base::{CellRef, TombstoneRef};
+use tidemark_base::{CellRef, CommitTs, TombstoneRef, VersionLimit};
 use tidemark_runtime::mutant;
 
 pub(super) struct MemoryBatch<'a> {
@@ -16,14 +17,16 @@ pub(super) struct MemoryBatch<'a> {
     row_cache: RowCacheBatch<'a>,
     ops: Vec<Op>,
     size: WriteSize,
-    /// How many of the entries are tombstones.
+    /// How many of the entries are tombstones or limit entries.
     tombstones: u64,
+    newest_tombstone: CommitTs,
     invalid: Option<String>,
 }
 
 enum Op {
     RowEntry(Bytes, Bytes),
     Range(RangeTombstone),
+    Limit(VersionLimit),
     Feed(u64, Bytes),
     TrimFeed(u64),
     State(Bytes, Option<Bytes>),
@@ -39,6 +42,7 @@ impl<'a> MemoryBatch<'a> {
             ops: Vec::new(),
             size: WriteSize::default(),
             tombstones: 0,
+            newest_tombstone: CommitTs::MIN,
             invalid: None,
         }
     }
@@ -68,6 +72,7 @@ impl WriteBatch for MemoryBatch<'_> {
 
     fn put_tombstone(&mut self, tombstone: TombstoneRef<'_>) {
         self.tombstones += 1;
+        self.newest_tombstone = self.newest_tombstone.max(tombstone.commit_ts);
         match key::tombstone_key(tombstone) {
             Some(key) => {
                 self.row_cache.delete(tombstone.row, scoped_family(tombstone));
@@ -75,7 +80,7 @@ impl WriteBatch for MemoryBatch<'_> {
             }
             None => {
                 self.row_cache.delete_range();
-                let range = range_tombstone(tombstone);
+                let range = RangeTombstone::new(tombstone);
                 self.size.entries += 1;
                 self.size.bytes += range.key().len();
                 self.ops.push(Op::Range(range));
@@ -83,7 +88,12 @@ impl WriteBatch for MemoryBatch<'_> {
         }
     }
 
-    fn put_limit(&mut self, _limit: &tidemark_base::VersionLimit) {}
+    fn put_limit(&mut self, limit: &VersionLimit) {
+        self.tombstones += 1;
+        self.size.entries += 1;
+        self.size.bytes += limit_key(limit).len();
+        self.ops.push(Op::Limit(limit.clone()));
+    }
 
     fn put_feed(&mut self, seq: u64, bytes: &[u8]) {
         self.size.bytes += 8 + bytes.len();
@@ -126,14 +136,16 @@ impl WriteBatch for MemoryBatch<'_> {
         inner.unflushed_bytes += self.size.bytes as u64;
         inner.entries_written += trigger::weight(self.size.entries, self.tombstones);
         let now = &mut inner.now;
+        now.newest_tombstone = now.newest_tombstone.max(self.newest_tombstone);
         for op in self.ops {
             match op {
                 Op::RowEntry(key, value) => {
                     Arc::make_mut(&mut now.entries).insert(key, value);
                 }
                 Op::Range(range) => {
-                    Arc::make_mut(&mut now.ranges).insert(range);
+                    Arc::make_mut(&mut now.ranges).tombstones.insert(range);
                 }
+                Op::Limit(limit) => Arc::make_mut(&mut now.ranges).insert_limit(limit),
                 Op::Feed(seq, bytes) => {
                     Arc::make_mut(&mut now.feed).insert(seq, bytes);
                 }

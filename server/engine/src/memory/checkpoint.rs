@@ -1,19 +1,21 @@
 //! The checkpoint file format of the in-memory engine.
 //!
 //! ```text
-//! memory.tidemark := 'M' 0x01 | entries map | ranges | feed map | state map | crc32c u32 over all preceding bytes
+//! memory.tidemark := 'M' 0x02 | entries map | range tombstones keys | limit entries keys | newest tombstone slice
+//!                    | feed map | state map | crc32c u32 over all preceding bytes
 //! map    := count varint, n x (key slice, value slice)      feed keys are sequence numbers, u64 big endian
-//! ranges := count varint, n x slice                         range tombstone keys, as encoded by `key`
+//! keys   := count varint, n x slice                         as encoded by `range_entry`
 //! ```
 
 use super::Content;
-use crate::key::RangeTombstone;
+use crate::range_entry::{RangeEntries, RangeTombstone, decode_limit, limit_key};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tidemark_base::CommitTs;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 
-const MAGIC: [u8; 2] = [b'M', 1];
+const MAGIC: [u8; 2] = [b'M', 2];
 
 impl Content {
     pub(super) fn encode(&self) -> Vec<u8> {
@@ -23,8 +25,17 @@ impl Content {
             self.entries.iter().map(|(k, v)| (&k[..], &v[..])),
             self.entries.len(),
         );
-        put_varint(&mut out, self.ranges.len() as u64);
-        self.ranges.iter().for_each(|range| put_slice(&mut out, &range.key()));
+        put_varint(&mut out, self.ranges.tombstones.len() as u64);
+        self.ranges
+            .tombstones
+            .iter()
+            .for_each(|range| put_slice(&mut out, &range.key()));
+        put_varint(&mut out, self.ranges.limits().len() as u64);
+        self.ranges
+            .limits()
+            .iter()
+            .for_each(|limit| put_slice(&mut out, &limit_key(limit)));
+        put_slice(&mut out, &self.newest_tombstone.encode());
         put_varint(&mut out, self.feed.len() as u64);
         for (seq, record) in self.feed.iter() {
             put_slice(&mut out, &seq.to_be_bytes());
@@ -49,13 +60,20 @@ impl Content {
         }
         let mut r = Reader::new(content);
         if r.take(2)? != MAGIC {
-            return Err(Malformed("not a checkpoint of format 1"));
+            return Err(Malformed("not a checkpoint of format 2"));
         }
         let entries = Arc::new(read_map(&mut r)?);
-        let mut ranges = std::collections::BTreeSet::new();
+        let mut ranges = RangeEntries::default();
         for _ in 0..r.varint()? {
-            ranges.insert(RangeTombstone::decode(r.slice(usize::MAX, "range too long")?)?);
+            ranges
+                .tombstones
+                .insert(RangeTombstone::decode(r.slice(usize::MAX, "range too long")?)?);
         }
+        for _ in 0..r.varint()? {
+            ranges.insert_limit(decode_limit(r.slice(usize::MAX, "limit entry too long")?)?);
+        }
+        let newest_tombstone = r.slice(usize::MAX, "commit timestamp too long")?.try_into();
+        let newest_tombstone = newest_tombstone.map_err(|_| Malformed("commit timestamp has the wrong length"))?;
         let mut feed = BTreeMap::new();
         for (seq, record) in read_map(&mut r)? {
             let seq = seq[..]
@@ -66,6 +84,7 @@ impl Content {
         Ok(Content {
             entries,
             ranges: Arc::new(ranges),
+            newest_tombstone: CommitTs::decode(newest_tombstone),
             feed: Arc::new(feed),
             state: Arc::new(read_map(&mut r)?),
         })

@@ -10,14 +10,15 @@ use crate::api::{
     CancelCheck, CellCursor, CellVisitor, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, RangeDigest,
     RowRequest, WriteBatch, is_durable_key,
 };
-use crate::gc::policy::{GcContext, GcPolicy, GcStats};
+use crate::gc::policy::{GcContext, GcPolicy, Pass};
+use crate::gc::stats::GcStats;
 use crate::gc::sweep::{Edit, sweep};
 use crate::gc::trigger::{LastGc, TriggerInput};
-use crate::key::{self, RangeTombstone};
+use crate::range_entry::RangeEntries;
 use crate::read::digest::{aggregate_cursor, digest_cursor};
 use crate::read::inspect;
 use crate::read::iterator::{Cancellable, EntryIterator};
-use crate::read::scanner::{RangeTombstones, Scanner};
+use crate::read::scanner::Scanner;
 use crate::row_cache::{RowCache, RowCacheBudget};
 use batch::MemoryBatch;
 use bytes::Bytes;
@@ -28,9 +29,9 @@ use std::path::Path;
 use std::sync::Arc;
 use tidemark_base::aggregate::Aggregates;
 use tidemark_base::row_entry::RowEntry;
-use tidemark_base::{CommitTs, FamilyId, ReadSpec, RowRange, TableSchema};
+use tidemark_base::{CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, VersionLimit};
 
-type Map = Arc<BTreeMap<Bytes, Bytes>>;
+pub(crate) type Map = Arc<BTreeMap<Bytes, Bytes>>;
 
 /// An in-memory [`Engine`]. Clones share one tablet.
 #[derive(Clone)]
@@ -56,6 +57,9 @@ struct Inner {
     now: Content,
     durable: Content,
     schema: Option<Arc<TableSchema>>,
+    purge_horizon: CommitTs,
+    /// The purge horizon as of the last flush.
+    flushed_horizon: CommitTs,
     unflushed_bytes: u64,
     poisoned: Option<String>,
     /// Fault injection: (commits that still succeed, commits that then fail with `NoSpace`).
@@ -69,7 +73,9 @@ struct Inner {
 #[derive(Clone, Default)]
 struct Content {
     entries: Map,
-    ranges: RangeTombstones,
+    ranges: Arc<RangeEntries>,
+    /// See [`Pass::Compaction`].
+    newest_tombstone: CommitTs,
     feed: Arc<BTreeMap<u64, Bytes>>,
     state: Map,
 }
@@ -103,6 +109,7 @@ impl MemoryEngine {
         let mut inner = self.inner.lock();
         inner.now = inner.durable.clone();
         inner.schema = None;
+        (inner.purge_horizon, inner.flushed_horizon) = (CommitTs::MIN, CommitTs::MIN);
         self.row_cache.set_schema(None);
         inner.last_gc.mark_failed();
         inner.unflushed_bytes = 0;
@@ -124,60 +131,22 @@ impl MemoryEngine {
         self.inner.lock().no_space.1
     }
 
-    /// Simulates background compaction: applies the GC policy without a safe point.
+    /// Simulates background compaction up to the flushed purge horizon.
     pub fn compact(&self, now_micros: i64) -> Result<(), EngineError> {
-        self.sweep(now_micros, None).map(|_| ())
-    }
-
-    fn sweep(
-        &self,
-        now_micros: i64,
-        safe_commit_ts: Option<CommitTs>,
-    ) -> Result<(GcReport, GcStats, bool), EngineError> {
         let mut inner = self.inner.lock();
-        let mut policy = GcPolicy::new(GcContext {
-            schema: inner.schema.clone(),
-            now_micros,
-            range_tombstones: inner.now.ranges.clone(),
-            safe_commit_ts,
-        });
-        let mut edits = Vec::new();
-        let count = sweep(MapIterator::new(&inner.now.entries), &mut policy, |edit, _, _| {
-            edits.push(edit);
-            Ok(())
-        })?;
-        for violation in policy.take_violations() {
-            tracing::error!("corruption in memory: {violation}");
-        }
-        let mut stats = policy.stats();
-        let changed = count.tombstones_dropped > 0 || stats.is_significant(edits.len() as u64);
-        let entries = Arc::make_mut(&mut inner.now.entries);
-        for edit in edits {
-            match edit {
-                Edit::Delete(key) => entries.remove(&key[..]),
-                Edit::Strip(key) => entries.insert(key.into(), Bytes::from_static(&[key::VALUE_DEAD])),
-                Edit::Move(key, value) => entries.insert(key.into(), value.into()),
-            };
-        }
-        let mut report = GcReport {
-            cells_dropped: count.cells_dropped,
-            tombstones_dropped: count.tombstones_dropped,
-            skipped: false,
+        let pass = Pass::Compaction {
+            newest_tombstone: inner.now.newest_tombstone,
         };
-        let above = |t: &&RangeTombstone| safe_commit_ts.is_none_or(|safe_commit_ts| t.commit_ts > safe_commit_ts);
+        let purge_horizon = inner.flushed_horizon;
         inner
-            .now
-            .ranges
-            .iter()
-            .filter(above)
-            .for_each(|t| stats.record_tombstone(t.commit_ts));
-        if let Some(safe_commit_ts) = safe_commit_ts.filter(|_| !count.ranges_needed) {
-            let ranges = Arc::make_mut(&mut inner.now.ranges);
-            let before = ranges.len();
-            ranges.retain(|t| t.commit_ts > safe_commit_ts);
-            report.tombstones_dropped += (before - ranges.len()) as u64;
-        }
-        Ok((report, stats, changed))
+            .sweep(
+                GcSafePoint {
+                    purge_horizon,
+                    now_micros,
+                },
+                pass,
+            )
+            .map(|_| ())
     }
 
     fn scanner(&self, spec: &ReadSpec, now_micros: i64) -> Result<Scanner<MapIterator>, EngineError> {
@@ -217,6 +186,45 @@ impl MemoryEngine {
 }
 
 impl Inner {
+    /// Applies the GC policy to all entries. The flag is true if the edits justify another GC.
+    fn sweep(&mut self, safe_point: GcSafePoint, pass: Pass) -> Result<(GcReport, GcStats, bool), EngineError> {
+        let mut policy = GcPolicy::new(GcContext {
+            schema: self.schema.clone(),
+            now_micros: safe_point.now_micros,
+            ranges: self.now.ranges.clone(),
+            purge_horizon: safe_point.purge_horizon,
+            pass,
+        });
+        let mut edits = Vec::new();
+        let count = sweep(MapIterator::new(&self.now.entries), &mut policy, |edit, _, _| {
+            edits.push(edit);
+            Ok(())
+        })?;
+        for violation in policy.take_violations() {
+            tracing::error!("corruption in memory: {violation}");
+        }
+        let stats = policy.stats();
+        let changed = count.tombstones_dropped > 0 || stats.is_significant(edits.len() as u64);
+        let entries = Arc::make_mut(&mut self.now.entries);
+        for edit in edits {
+            match edit {
+                Edit::Delete(key) => entries.remove(&key[..]),
+                Edit::Move(key, value) => entries.insert(key.into(), value.into()),
+            };
+        }
+        let mut report = GcReport {
+            cells_dropped: count.cells_dropped,
+            tombstones_dropped: count.tombstones_dropped,
+            skipped: false,
+        };
+        if pass == Pass::Sweep {
+            let obsolete = policy.obsolete_ranges();
+            report.tombstones_dropped += obsolete.tombstones.len() as u64;
+            Arc::make_mut(&mut self.now.ranges).remove_all(&obsolete);
+        }
+        Ok((report, stats, changed))
+    }
+
     fn check(&self) -> Result<(), EngineError> {
         match &self.poisoned {
             Some(reason) => Err(EngineError::Poisoned(reason.clone())),
@@ -225,13 +233,13 @@ impl Inner {
     }
 }
 
-struct MapIterator {
+pub(crate) struct MapIterator {
     map: Map,
     at: Option<(Bytes, Bytes)>,
 }
 
 impl MapIterator {
-    fn new(map: &Map) -> MapIterator {
+    pub(crate) fn new(map: &Map) -> MapIterator {
         MapIterator {
             map: map.clone(),
             at: None,
@@ -287,10 +295,16 @@ impl Engine for MemoryEngine {
         self.row_cache.set_schema(Some(&schema));
     }
 
-    fn set_purge_horizon(&self, _horizon: tidemark_base::CommitTs) {}
+    fn set_purge_horizon(&self, horizon: CommitTs) {
+        let mut inner = self.inner.lock();
+        inner.purge_horizon = inner.purge_horizon.max(horizon);
+        if inner.unflushed_bytes == 0 {
+            inner.flushed_horizon = inner.purge_horizon;
+        }
+    }
 
-    fn limits(&self) -> Vec<tidemark_base::VersionLimit> {
-        Vec::new()
+    fn limits(&self) -> Vec<VersionLimit> {
+        self.inner.lock().now.ranges.limits().to_vec()
     }
 
     fn state(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
@@ -401,22 +415,23 @@ impl Engine for MemoryEngine {
 
     fn is_empty(&self) -> Result<bool, EngineError> {
         let inner = self.inner.lock();
-        Ok(inner.now.entries.is_empty() && inner.now.ranges.is_empty())
+        Ok(inner.now.entries.is_empty() && inner.now.ranges.tombstones.is_empty())
     }
 
     fn range_tombstones(&self) -> usize {
-        self.inner.lock().now.ranges.len()
+        self.inner.lock().now.ranges.tombstones.len()
     }
 
     fn entries(&self) -> Result<Vec<RowEntry>, EngineError> {
-        let ranges = self.inner.lock().now.ranges.clone();
-        inspect::all_entries(self.entry_iterator(), ranges.iter())
+        let content = self.inner.lock().now.clone();
+        inspect::all_entries(MapIterator::new(&content.entries), &content.ranges)
     }
 
     fn flush(&self) -> Result<(), EngineError> {
         let mut inner = self.inner.lock();
         inner.check()?;
         inner.durable = inner.now.clone();
+        inner.flushed_horizon = inner.purge_horizon;
         inner.unflushed_bytes = 0;
         Ok(())
     }
@@ -455,7 +470,7 @@ impl Engine for MemoryEngine {
                 entries_written: inner.entries_written,
                 // An in-memory tablet always counts as small.
                 disk_bytes: 0,
-                range_tombstones: inner.now.ranges.len(),
+                range_tombstones: inner.now.ranges.tombstones.len(),
                 persisted: None,
             };
             if !inner.last_gc.is_due(input) {
@@ -466,7 +481,7 @@ impl Engine for MemoryEngine {
             }
             (inner.entries_written, inner.schema.clone())
         };
-        let (report, stats, changed) = self.sweep(safe_point.now_micros, Some(safe_point.purge_horizon))?;
+        let (report, stats, changed) = self.inner.lock().sweep(safe_point, Pass::Sweep)?;
         self.flush()?;
         let last = &mut self.inner.lock().last_gc;
         last.record(safe_point, schema, entries_written, stats, changed);

@@ -1,59 +1,36 @@
 //! Scans of the stored entries that ignore visibility: a full dump, a family presence check and the median row.
 
 use crate::api::EngineError;
-use crate::key::{self, EntryKind, Level, QUALIFIER_AT, RangeTombstone, VALUE_LIVE};
+use crate::key::{self, EntryKind, Level, QUALIFIER_AT, unescaped};
+use crate::range_entry::RangeEntries;
 use crate::read::iterator::{EntryIterator, SeekHeuristic, skip_to};
 use bytes::Bytes;
+use tidemark_base::FamilyId;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
-use tidemark_base::{CommitTs, FamilyId, RegionId, TimestampRange};
 
-/// Decodes every stored entry. A dead marker becomes an empty cell plus a tombstone that covers only that cell and the
-/// entries it superseded, so that a copy of the entries is equivalent.
-///
-/// The exception is a family with a period without a version limit. There the tombstone can appear older than the end
-/// of the period, and the copy may count one dead version fewer.
-pub(crate) fn all_entries<'a, S: EntryIterator>(
-    mut iter: S,
-    ranges: impl Iterator<Item = &'a RangeTombstone>,
-) -> Result<Vec<RowEntry>, EngineError> {
-    let mut entries: Vec<RowEntry> = ranges.map(range_entry).collect();
+/// Decodes every stored entry.
+pub(crate) fn all_entries<S: EntryIterator>(mut iter: S, ranges: &RangeEntries) -> Result<Vec<RowEntry>, EngineError> {
+    let mut entries: Vec<RowEntry> = ranges.row_entries().collect();
     iter.seek(&[]);
     while let Some((key, value)) = iter.entry() {
-        push_entries(key, value, &mut entries).map_err(|e| iter.corruption(format!("{e}: {key:02x?}")))?;
+        entries.push(row_entry(key, value).map_err(|e| iter.corruption(format!("{e}: {key:02x?}")))?);
         iter.next();
     }
     iter.status()?;
     Ok(entries)
 }
 
-fn range_entry(tombstone: &RangeTombstone) -> RowEntry {
-    RowEntry::Tombstone {
-        row: tombstone.start.clone(),
-        scope: OwnedScope::RowRange {
-            end: tombstone.end.clone(),
-            family: None,
-        },
-        timestamps: tombstone.timestamps,
-        commit_ts: tombstone.commit_ts,
-    }
-}
-
-fn push_entries(key: &[u8], value: &[u8], entries: &mut Vec<RowEntry>) -> Result<(), tidemark_base::codec::Malformed> {
+fn row_entry(key: &[u8], value: &[u8]) -> Result<RowEntry, tidemark_base::codec::Malformed> {
     let row_end = key::escaped_len(key)?;
     let tail = key::parse_tail(&key[row_end..])?;
-    let unescaped = |escaped: &[u8]| {
-        let mut out = Vec::new();
-        key::unescape(escaped, &mut out);
-        Bytes::from(out)
-    };
     let row = unescaped(&key[..row_end]);
     let family = tail.family;
     let qualifier = match tail.level {
         Level::Column => unescaped(&key[row_end + QUALIFIER_AT..row_end + tail.qualifier_end]),
         _ => Bytes::new(),
     };
-    match tail.kind {
-        EntryKind::Tombstone { timestamps, commit_ts } => entries.push(RowEntry::Tombstone {
+    Ok(match tail.kind {
+        EntryKind::Tombstone { timestamps, commit_ts } => RowEntry::Tombstone {
             row,
             scope: match tail.level {
                 Level::Row => OwnedScope::Row,
@@ -62,42 +39,16 @@ fn push_entries(key: &[u8], value: &[u8], entries: &mut Vec<RowEntry>) -> Result
             },
             timestamps,
             commit_ts,
-        }),
-        EntryKind::Cell { timestamp, commit_ts } => {
-            let live = value.first() == Some(&VALUE_LIVE);
-            if !live {
-                entries.push(RowEntry::Tombstone {
-                    row: row.clone(),
-                    scope: OwnedScope::Column {
-                        family,
-                        qualifier: qualifier.clone(),
-                    },
-                    timestamps: TimestampRange::one(timestamp),
-                    commit_ts: successor(commit_ts),
-                });
-            }
-            entries.push(RowEntry::Cell {
-                row,
-                family,
-                qualifier,
-                timestamp,
-                commit_ts,
-                value: Bytes::copy_from_slice(if live { &value[1..] } else { &[] }),
-            });
-        }
-    }
-    Ok(())
-}
-
-/// The next greater commit timestamp.
-fn successor(commit_ts: CommitTs) -> CommitTs {
-    let (region, carry) = commit_ts.region.0.overflowing_add(1);
-    let (hlc, carry) = commit_ts.hlc.overflowing_add(u64::from(carry));
-    CommitTs {
-        epoch: commit_ts.epoch.saturating_add(u32::from(carry)),
-        hlc,
-        region: RegionId(region),
-    }
+        },
+        EntryKind::Cell { timestamp, commit_ts } => RowEntry::Cell {
+            row,
+            family,
+            qualifier,
+            timestamp,
+            commit_ts,
+            value: Bytes::copy_from_slice(value.get(1..).unwrap_or_default()),
+        },
+    })
 }
 
 /// True if any entry belongs to `family`.

@@ -26,7 +26,7 @@ pub(crate) trait EntryIterator: Send {
         Placement::CELL
     }
     /// The length of the *run* that starts at the current entry, or 0 if unknown. A run is a sequence of consecutive
-    /// live cells of one column, newest first, each the only entry at its coordinate. The scanner reads a run without
+    /// cells of one column, newest first, each the only entry at its coordinate. The scanner reads a run without
     /// decoding keys. The iterator stays at the start of the run until [`Self::skip_run`].
     fn run(&mut self) -> usize {
         0

@@ -4,6 +4,9 @@
 //! iterator       the EntryIterator trait over stored entries
 //! plan           compiled read filters
 //! scanner        turns stored entries into visible cells
+//! visibility     the tombstones and limits that apply to the current column
+//! replay         version limits in one column
+//! occupancy      the counts behind replay
 //! tombstone_set  the tombstones that apply at one level of a row
 //! digest         range digests and aggregates over a cursor
 //! inspect        scans of raw entries: dump, family presence, median row
@@ -12,6 +15,9 @@
 pub mod digest;
 pub(crate) mod inspect;
 pub(crate) mod iterator;
+mod occupancy;
 pub mod plan;
+pub(crate) mod replay;
 pub(crate) mod scanner;
-pub(crate) mod tombstone_set;
+mod tombstone_set;
+pub(crate) mod visibility;

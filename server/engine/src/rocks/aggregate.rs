@@ -18,14 +18,16 @@ use super::iterator::CellIterator;
 use super::series::SeriesRecords;
 use crate::api::{CancelCheck, EngineError};
 use crate::key::{self, Level};
+use crate::range_entry::RangeEntries;
 use crate::read::digest::{aggregate_cursor, invalid_request};
 use crate::read::iterator::{Cancellable, EntryIterator};
 use crate::read::plan::{Column, Plan};
-use crate::read::scanner::{RangeTombstones, conflict_message};
+use crate::read::scanner::conflict_message;
 use crate::series::merge_operator::{for_each_value, is_point};
 use crate::series::record_key::{group_prefix, record_start, records_from};
 use crate::series::{ByteOrder, ColumnSet, DecodeScratch, Merger, Segment, UnpackedColumns, single_segment};
 use rocksdb::ReadOptions;
+use std::sync::Arc;
 use tidemark_base::aggregate::{Aggregates, NumberForm};
 use tidemark_base::codec::Malformed;
 use tidemark_base::read::{ReadSpec, ValueFilter};
@@ -47,7 +49,7 @@ struct Aggregation<'a> {
     should_continue: CancelCheck<'a>,
     cells: Cancellable<'a, CellIterator<'a>>,
     records: Cancellable<'a, SeriesRecords<'a>>,
-    ranges: RangeTombstones,
+    ranges: Arc<RangeEntries>,
     out: &'a mut Aggregates,
     row: Vec<u8>,
     /// `esc(row)`.
@@ -156,24 +158,58 @@ impl Aggregation<'_> {
 
     fn row(&mut self) -> Result<(), EngineError> {
         let has_cells = self.cells.entry().is_some_and(|(key, _)| key.starts_with(&self.prefix));
-        let covered = self.ranges.iter().any(|tombstone| tombstone.covers_row(&self.row));
-        let covered = covered || has_cells && self.begins_with_tombstone()?;
+        let covered = has_cells && self.begins_with_tombstone()?;
         let mut rest = Vec::new();
         for at in 0..self.plan.families.len() {
             let family = self.plan.families[at].clone();
-            let fast_path = !covered && family.layout.block_micros().is_some() && !family.max_versions.is_some();
+            let fast_path = !covered && family.layout.block_micros().is_some() && !self.ranges.is_limited(family.id);
             if fast_path && !(has_cells && self.has_cells_of(family.id)?) {
-                self.group(&family)?;
+                self.series_family(&family)?;
             } else {
                 rest.push(family.id);
             }
         }
-        if rest.is_empty() {
+        self.scan(rest, self.plan.timestamps)
+    }
+
+    /// Uses the fast path above the row's range tombstones. A raised TTL leaves one that covers only old timestamps.
+    fn series_family(&mut self, family: &FamilySettings) -> Result<(), EngineError> {
+        let timestamps = self.visible_timestamps(family);
+        let deleted_through = self
+            .ranges
+            .tombstones_of(&self.row, family.id)
+            .map(|t| t.timestamps.to)
+            .max();
+        let Some(deleted_through) = deleted_through.filter(|through| *through >= timestamps.from) else {
+            return self.group(family, timestamps);
+        };
+        if deleted_through < timestamps.to {
+            self.group(
+                family,
+                TimestampRange {
+                    from: deleted_through + 1,
+                    ..timestamps
+                },
+            )?;
+        }
+        self.scan(
+            vec![family.id],
+            TimestampRange {
+                to: timestamps.to.min(deleted_through),
+                ..timestamps
+            },
+        )
+    }
+
+    /// Aggregates part of the current row cell by cell.
+    fn scan(&mut self, families: Vec<FamilyId>, timestamps: TimestampRange) -> Result<(), EngineError> {
+        if families.is_empty() {
             return Ok(());
         }
         let mut spec = ReadSpec::row(&self.row);
         spec.filter = self.spec.filter.clone();
-        spec.filter.families = Some(rest);
+        spec.filter.families = Some(families);
+        spec.filter.timestamps = timestamps;
         aggregate_cursor(
             &mut self.engine.bulk_scanner(&spec, self.now_micros, self.should_continue)?,
             self.out,
@@ -214,9 +250,8 @@ impl Aggregation<'_> {
     }
 
     /// Aggregates one family of the current row on the fast path, newest time block first.
-    fn group(&mut self, family: &FamilySettings) -> Result<(), EngineError> {
+    fn group(&mut self, family: &FamilySettings, time_range: TimestampRange) -> Result<(), EngineError> {
         let length = family.layout.block_micros().unwrap_or(i64::MAX);
-        let time_range = self.visible_timestamps(family);
         if time_range.from > time_range.to {
             return Ok(());
         }
@@ -368,7 +403,7 @@ impl Aggregation<'_> {
             }
             let numbers = self.numbers(column);
             if !numbers.map_err(|e| self.corrupt(family, e))? {
-                // The column has dead markers or another value type: fall back to decoding each cell.
+                // The column has another value type: fall back to decoding each cell.
                 self.decoded_column(family, &[value], column.qualifier(), time_range)?;
                 continue;
             }
@@ -480,9 +515,6 @@ impl Aggregation<'_> {
                 return Err(self.engine.corruption(message));
             }
             let inline = column.values[at];
-            if inline.dead_digest().is_some() {
-                continue;
-            }
             let number = inline.with_bytes(column_set.arena(), |bytes| form.number(bytes));
             self.chosen.push(current.timestamp);
             self.numbers.push(number.unwrap_or(f64::NAN));

@@ -1,26 +1,27 @@
 //! Atomic writes: builds one RocksDB write batch and updates the engine's in-memory state when it commits.
 
-use super::db::{RANGE_PREFIX, RocksEngine, STATE_PREFIX};
+use super::db::{LIMIT_PREFIX, NEWEST_TOMBSTONE_KEY, RANGE_PREFIX, RocksEngine, STATE_PREFIX};
 use super::feed::FeedChange;
 use super::shared::SERIES_CF_INDEX;
 use crate::api::{Engine, EngineError, WriteBatch, WriteSize, is_durable_key};
 use crate::gc::trigger;
-use crate::key::{self, RangeTombstone, check_family, range_tombstone, scoped_family};
+use crate::key::{self, check_family, scoped_family};
 use crate::mutants;
+use crate::range_entry::{RangeEntries, RangeTombstone, limit_key};
 use crate::row_cache::RowCacheBatch;
 use crate::series::builder::RecordBuilder;
 use crate::series::operands::OperandBuffer;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tidemark_base::{CellRef, FamilyId, TombstoneRef};
+use tidemark_base::{CellRef, CommitTs, FamilyId, TombstoneRef, VersionLimit};
 use tidemark_runtime::mutant;
 
 /// An uncommitted batch.
 pub(super) struct RocksBatch<'a> {
     engine: &'a RocksEngine,
     batch: rocksdb::WriteBatch,
-    ranges: Vec<RangeTombstone>,
+    ranges: RangeEntries,
     /// Bit `n` is set if the batch writes to data column family `n`.
     cf_mask: u8,
     /// Caches the route of the most recently used family.
@@ -35,8 +36,9 @@ pub(super) struct RocksBatch<'a> {
     state_keys: Vec<Vec<u8>>,
     feed: Vec<FeedChange>,
     size: WriteSize,
-    /// How many of the entries are tombstones.
+    /// How many of the entries are tombstones or limit entries.
     tombstones: u64,
+    newest_tombstone: CommitTs,
     row_cache: RowCacheBatch<'a>,
     invalid: Option<String>,
     value: Vec<u8>,
@@ -47,7 +49,7 @@ impl<'a> RocksBatch<'a> {
         RocksBatch {
             engine,
             batch: rocksdb::WriteBatch::default(),
-            ranges: Vec::new(),
+            ranges: RangeEntries::default(),
             cf_mask: 0,
             route: Route::default(),
             builder: RecordBuilder::default(),
@@ -57,6 +59,7 @@ impl<'a> RocksBatch<'a> {
             feed: Vec::new(),
             size: WriteSize::default(),
             tombstones: 0,
+            newest_tombstone: CommitTs::MIN,
             row_cache: RowCacheBatch::begin(&engine.row_cache),
             invalid: None,
             value: Vec::new(),
@@ -148,11 +151,16 @@ pub(super) fn state_key(key: &[u8]) -> Vec<u8> {
     out
 }
 
-/// A range tombstone's key in the state keyspace.
-pub(super) fn range_key(range: &RangeTombstone) -> Vec<u8> {
-    let mut out = vec![RANGE_PREFIX];
-    out.extend_from_slice(&range.key());
-    out
+/// The keys of range entries in the state keyspace.
+pub(super) fn range_keys(ranges: &RangeEntries) -> impl Iterator<Item = Vec<u8>> {
+    let tombstones = ranges
+        .tombstones
+        .iter()
+        .map(|tombstone| (RANGE_PREFIX, tombstone.key()));
+    let limits = ranges.limits().iter().map(|limit| (LIMIT_PREFIX, limit_key(limit)));
+    tombstones
+        .chain(limits)
+        .map(|(prefix, key)| [&[prefix], &key[..]].concat())
 }
 
 /// Trims of more feed records than this use a range deletion.
@@ -186,6 +194,7 @@ impl WriteBatch for RocksBatch<'_> {
 
     fn put_tombstone(&mut self, tombstone: TombstoneRef<'_>) {
         self.tombstones += 1;
+        self.newest_tombstone = self.newest_tombstone.max(tombstone.commit_ts);
         match key::tombstone_key(tombstone) {
             Some(key) => {
                 let family = scoped_family(tombstone);
@@ -195,16 +204,18 @@ impl WriteBatch for RocksBatch<'_> {
             }
             None => {
                 self.row_cache.delete_range();
-                let range = range_tombstone(tombstone);
-                let key = range_key(&range);
-                self.batch.put_cf(self.engine.state_cf(), &key, [key::VALUE_TOMBSTONE]);
-                self.count(1, key.len() + 1);
-                self.ranges.push(range);
+                let range = RangeTombstone::new(tombstone);
+                self.count(1, range.key().len() + 1);
+                self.ranges.tombstones.insert(range);
             }
         }
     }
 
-    fn put_limit(&mut self, _limit: &tidemark_base::VersionLimit) {}
+    fn put_limit(&mut self, limit: &VersionLimit) {
+        self.tombstones += 1;
+        self.count(1, limit_key(limit).len() + 1);
+        self.ranges.insert_limit(limit.clone());
+    }
 
     fn put_feed(&mut self, seq: u64, bytes: &[u8]) {
         self.batch.put_cf(self.engine.feed_cf(), seq.to_be_bytes(), bytes);
@@ -264,7 +275,7 @@ impl WriteBatch for RocksBatch<'_> {
 
 impl RocksEngine {
     /// Commits a batch, first saving the old values that `durable_state` needs.
-    fn commit(&self, batch: RocksBatch<'_>) -> Result<(), EngineError> {
+    fn commit(&self, mut batch: RocksBatch<'_>) -> Result<(), EngineError> {
         self.check()?;
         let mut writer = self.lock_writer()?;
         for key in &batch.state_keys {
@@ -273,6 +284,15 @@ impl RocksEngine {
                 writer.overwritten.insert(key.clone(), old.map(Bytes::from));
             }
         }
+        for key in range_keys(&batch.ranges) {
+            batch.batch.put_cf(self.state_cf(), key, []);
+        }
+        let newest_tombstone = writer.newest_tombstone.max(batch.newest_tombstone);
+        if newest_tombstone > writer.newest_tombstone {
+            batch
+                .batch
+                .put_cf(self.state_cf(), NEWEST_TOMBSTONE_KEY, newest_tombstone.encode());
+        }
         if batch.ranges.is_empty() && self.is_single_cf(batch.cf_mask) {
             self.write_raw(batch.batch)?;
         } else {
@@ -280,10 +300,11 @@ impl RocksEngine {
             self.cf_mask.fetch_or(batch.cf_mask, Ordering::Release);
             self.write_raw(batch.batch)?;
             if !batch.ranges.is_empty() {
-                Arc::make_mut(&mut ranges).extend(batch.ranges);
-                self.range_count.store(ranges.len(), Ordering::Relaxed);
+                Arc::make_mut(&mut ranges).insert_all(batch.ranges);
+                self.range_count.store(ranges.tombstones.len(), Ordering::Relaxed);
             }
         }
+        writer.newest_tombstone = newest_tombstone;
         batch
             .feed
             .iter()

@@ -2,10 +2,12 @@
 //!
 //! ```text
 //! state keyspace (column family `default`)
-//!   0x00 | "format"            -> u32 little endian, 1
+//!   0x00 | "format"            -> u32 little endian, 2
 //!   0x00 | "collected"         -> the last GC; see `trigger::PersistedGc`
+//!   0x00 | "deleted"           -> the greatest commit timestamp of any tombstone ever written
 //!   0x01 | key                 -> a state record
-//!   0x02 | range tombstone     -> 0x02; `key` describes the encoding
+//!   0x02 | range tombstone     -> empty; `range_entry` describes the encoding
+//!   0x03 | limit entry         -> empty; the same
 //! feed:  sequence number u64 big endian -> the record
 //! ```
 
@@ -16,8 +18,7 @@ use super::shared::{ENTRY_CFS, FEED, RocksShared, SERIES_CF_INDEX, STATE};
 use crate::api::EngineError;
 use crate::gc::sweep::Edit;
 use crate::gc::trigger::LastGc;
-use crate::key;
-use crate::read::scanner::RangeTombstones;
+use crate::range_entry::RangeEntries;
 use crate::row_cache::RowCache;
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
@@ -27,12 +28,15 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
-use tidemark_base::{FamilyId, TableSchema};
+use tidemark_base::{CommitTs, FamilyId, TableSchema};
 
 /// Key prefix of state records.
 pub(super) const STATE_PREFIX: u8 = 1;
 /// Key prefix of range tombstones.
 pub(super) const RANGE_PREFIX: u8 = 2;
+/// Key prefix of limit entries.
+pub(super) const LIMIT_PREFIX: u8 = 3;
+pub(super) const NEWEST_TOMBSTONE_KEY: &[u8] = b"\0deleted";
 pub(super) const FORMAT_KEY: &[u8] = b"\0format";
 pub(super) const LAST_GC_KEY: &[u8] = b"\0collected";
 
@@ -44,11 +48,11 @@ pub struct RocksEngine {
     pub(super) schema: ArcSwapOption<TableSchema>,
     /// The state used by background compaction.
     pub(super) filter: Arc<FilterState>,
-    /// The range tombstones, and the lock that makes snapshots consistent across column families. Readers hold it while
-    /// creating iterators. Writers hold it to commit a range tombstone or a batch that spans data column families. It
+    /// The range entries, and the lock that makes snapshots consistent across column families. Readers hold it while
+    /// creating iterators. Writers hold it to commit a range entry or a batch that spans data column families. It
     /// is never write-locked during a write stall; see [`RocksEngine::wait_for_write_stall`].
-    pub(super) ranges: RwLock<RangeTombstones>,
-    /// The length of `ranges`, readable without waiting for a writer.
+    pub(super) ranges: RwLock<Arc<RangeEntries>>,
+    /// The number of tombstones in `ranges`, readable without waiting for a writer.
     pub(super) range_count: AtomicUsize,
     /// Bit `n` is set if data column family `n` may be non-empty. Set under the `ranges` write lock; never cleared.
     pub(super) cf_mask: AtomicU8,
@@ -74,6 +78,10 @@ pub(super) struct Writer {
     pub(super) overwritten: UndoValues,
     pub(super) flushing: UndoValues,
     pub(super) feed: FeedMeter,
+    /// The latest value, which may not be flushed yet.
+    pub(super) purge_horizon: CommitTs,
+    /// The value at [`NEWEST_TOMBSTONE_KEY`].
+    pub(super) newest_tombstone: CommitTs,
 }
 
 /// The old values of state records, by prefixed key.
@@ -218,7 +226,6 @@ impl RocksEngine {
         };
         let (key, value) = match edit {
             Edit::Delete(key) => return delete(batch, &key, None),
-            Edit::Strip(key) => (key, vec![key::VALUE_DEAD]),
             Edit::Move(key, value) => (key, value),
         };
         delete(batch, &key, Some(route));

@@ -15,6 +15,7 @@ use super::batch::{RocksBatch, state_key};
 use super::db::RocksEngine;
 use super::error::io;
 use super::feed::sequence;
+use super::filter::Flushed;
 use super::read::{MIDDLE_BY_FILES_BYTES, ReadMode};
 use crate::api::{
     CancelCheck, CellCursor, CellVisitor, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, RangeDigest,
@@ -32,7 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tidemark_base::aggregate::Aggregates;
 use tidemark_base::row_entry::RowEntry;
-use tidemark_base::{FamilyId, ReadSpec, RowRange, TableSchema};
+use tidemark_base::{CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, VersionLimit};
 
 impl Engine for RocksEngine {
     fn write_batch(&self) -> Box<dyn WriteBatch + '_> {
@@ -72,10 +73,16 @@ impl Engine for RocksEngine {
         self.row_cache.set_schema(Some(&schema));
     }
 
-    fn set_purge_horizon(&self, _horizon: tidemark_base::CommitTs) {}
+    fn set_purge_horizon(&self, horizon: CommitTs) {
+        let mut writer = self.writer.lock();
+        writer.purge_horizon = writer.purge_horizon.max(horizon);
+        if self.unflushed_bytes() == 0 {
+            self.filter.set_purge_horizon(writer.purge_horizon);
+        }
+    }
 
-    fn limits(&self) -> Vec<tidemark_base::VersionLimit> {
-        Vec::new()
+    fn limits(&self) -> Vec<VersionLimit> {
+        self.ranges.read().limits().to_vec()
     }
 
     fn state(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
@@ -200,13 +207,13 @@ impl Engine for RocksEngine {
 
     fn entries(&self) -> Result<Vec<RowEntry>, EngineError> {
         let (iter, ranges) = self.full_scan_iterator();
-        inspect::all_entries(iter, ranges.iter())
+        inspect::all_entries(iter, &ranges)
     }
 
     fn flush(&self) -> Result<(), EngineError> {
         let _one = self.flushing.lock();
         self.check()?;
-        let (bytes, ranges, schema) = {
+        let (bytes, mut state, schema) = {
             let mut writer = self.writer.lock();
             debug_assert!(
                 writer.flushing.is_empty(),
@@ -214,7 +221,12 @@ impl Engine for RocksEngine {
             );
             writer.flushing = std::mem::take(&mut writer.overwritten);
             let bytes = self.unflushed_bytes.load(Ordering::Relaxed);
-            (bytes, self.ranges.read().clone(), self.schema.load_full())
+            let state = Flushed {
+                ranges: self.ranges.read().clone(),
+                purge_horizon: writer.purge_horizon,
+                newest_tombstone: writer.newest_tombstone,
+            };
+            (bytes, state, self.schema.load_full())
         };
         let mut options = FlushOptions::default();
         options.set_wait(true);
@@ -224,8 +236,10 @@ impl Engine for RocksEngine {
         let undo_values = std::mem::take(&mut writer.flushing);
         match flushed {
             Ok(()) => {
-                self.unflushed_bytes.fetch_sub(bytes, Ordering::Relaxed);
-                self.filter.range_tombstones.store(ranges);
+                if self.unflushed_bytes.fetch_sub(bytes, Ordering::Relaxed) == bytes {
+                    state.purge_horizon = writer.purge_horizon;
+                }
+                self.filter.set_flushed(state);
                 self.filter.set_schemas(schema, self.schema.load().as_deref());
                 drop(writer);
                 self.split_large_blocks()

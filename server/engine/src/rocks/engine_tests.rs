@@ -188,7 +188,7 @@ fn sweeps_and_flushes_stop_when_cancelled_or_poisoned() {
     put(&engine, 1).unwrap();
     let safe_point = GcSafePoint {
         now_micros: 0,
-        safe_commit_ts: CommitTs::MIN,
+        purge_horizon: CommitTs::MIN,
     };
     engine.cancel_background_work();
     assert!(matches!(engine.sweep(safe_point), Err(EngineError::Cancelled)));

@@ -1,11 +1,11 @@
 //! The compaction filter: applies the GC policy to each entry that background compaction rewrites.
 //!
-//! A compaction sees only some files, so it has no safe point and keeps the tombstones of live families. It can still
-//! drop a cell that an entry in its input covers or supersedes, because that entry's effect is permanent.
+//! A compaction sees only some files, so it keeps the tombstones of live families. `gc::policy` explains which cells it
+//! can still drop.
 
-use crate::gc::policy::{GcContext, GcDecision, GcPolicy};
-use crate::read::scanner::RangeTombstones;
-use arc_swap::{ArcSwap, ArcSwapOption};
+use crate::gc::policy::{GcContext, GcDecision, GcPolicy, Pass};
+use crate::range_entry::RangeEntries;
+use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use rocksdb::CompactionDecision;
 use rocksdb::compaction_filter::CompactionFilter;
@@ -15,24 +15,33 @@ use std::ffi::CStr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use tidemark_base::{FamilySettings, TableSchema};
+use tidemark_base::{CommitTs, FamilySettings, TableSchema};
 use tidemark_runtime::SharedClock;
 
-/// The schema, range tombstones and clock for compaction filters. The engine updates it; each filter reads it once.
+/// The purge horizon at a flush, with the state that describes the entries up to it.
+#[derive(Clone, Default)]
+pub(super) struct Flushed {
+    pub(super) ranges: Arc<RangeEntries>,
+    pub(super) purge_horizon: CommitTs,
+    /// See [`Pass::Compaction`].
+    pub(super) newest_tombstone: CommitTs,
+}
+
+/// The schema, purge horizon and clock for compaction filters. The engine updates it; each filter reads it once.
 ///
 /// It reflects the last flush. Compaction changes files immediately, whereas a crash loses everything applied since the
-/// flush. A filter that used a newer range tombstone or schema could drop cells that replayed log entries still need to
+/// flush. A filter that used a newer purge horizon or schema could drop cells that replayed log entries still need to
 /// see.
 ///
 /// SSTs can nevertheless hold newer entries: RocksDB flushes on its own, and a requested flush starts compactions
 /// before it returns. If a family was altered since the flush, its old settings must not be applied to those entries.
-/// For example, the old version limit would drop versions that a raised limit keeps. Such a family is omitted until its
-/// new settings are flushed, and the policy keeps all entries of unknown families.
+/// For example, the old TTL would drop cells that a raised TTL keeps. Such a family is omitted until its new settings
+/// are flushed, and cells of unknown families never expire.
 pub(super) struct FilterState {
     dir: PathBuf,
     /// Set by [`FilterState::set_schemas`].
     schema: ArcSwapOption<TableSchema>,
-    pub(super) range_tombstones: ArcSwap<BTreeSet<crate::key::RangeTombstone>>,
+    flushed: Mutex<Flushed>,
     clock: SharedClock,
     pub(super) cells_dropped: AtomicU64,
     /// Number of filters created, one per compaction.
@@ -47,7 +56,7 @@ impl FilterState {
         FilterState {
             dir,
             schema: ArcSwapOption::empty(),
-            range_tombstones: ArcSwap::default(),
+            flushed: Mutex::default(),
             clock,
             cells_dropped: AtomicU64::new(0),
             compactions: AtomicU64::new(0),
@@ -61,6 +70,16 @@ impl FilterState {
         let both = flushed.zip(applied);
         self.schema
             .store(both.map(|(flushed, applied)| unchanged_families(&flushed, applied)));
+    }
+
+    /// Records a finished flush.
+    pub(super) fn set_flushed(&self, flushed: Flushed) {
+        *self.flushed.lock() = flushed;
+    }
+
+    /// Advances the horizon without a flush. Call this only while every commit is flushed.
+    pub(super) fn set_purge_horizon(&self, horizon: CommitTs) {
+        self.flushed.lock().purge_horizon = horizon;
     }
 
     /// The schema that compactions currently use.
@@ -77,11 +96,15 @@ impl FilterState {
 
     fn context(&self) -> GcContext {
         let (now_micros, schema) = self.now_and_schema();
+        let flushed = self.flushed.lock().clone();
         GcContext {
             schema,
             now_micros,
-            range_tombstones: RangeTombstones::clone(&self.range_tombstones.load()),
-            safe_commit_ts: None,
+            ranges: flushed.ranges,
+            purge_horizon: flushed.purge_horizon,
+            pass: Pass::Compaction {
+                newest_tombstone: flushed.newest_tombstone,
+            },
         }
     }
 }
@@ -126,15 +149,12 @@ pub(super) struct Filter {
 }
 
 impl CompactionFilter for Filter {
-    fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> CompactionDecision {
-        match self.policy.decide(key, value) {
-            GcDecision::Keep => CompactionDecision::Keep,
-            GcDecision::Strip => CompactionDecision::Change(&[crate::key::VALUE_DEAD]),
-            GcDecision::Drop | GcDecision::Purge => {
-                self.cells_dropped += 1;
-                CompactionDecision::Remove
-            }
+    fn filter(&mut self, _level: u32, key: &[u8], _value: &[u8]) -> CompactionDecision {
+        if self.policy.decide(key) != GcDecision::Drop {
+            return CompactionDecision::Keep;
         }
+        self.cells_dropped += 1;
+        CompactionDecision::Remove
     }
 
     fn name(&self) -> &CStr {
@@ -173,8 +193,8 @@ mod tests {
             Arc::ptr_eq(&unchanged_families(&flushed, &applied), &flushed),
             "the revision alone is irrelevant"
         );
-        applied.families[1].set_max_versions(Some(2), 60);
-        applied.families[2].set_ttl(Some(60), 0);
+        applied.families[1].max_versions = Some(2);
+        applied.families[2].ttl_micros = Some(60);
         applied.families.pop();
         applied.families.push(FamilySettings::new("new", 0));
         let effective = unchanged_families(&flushed, &applied);

@@ -1,21 +1,17 @@
 //! Full GC on RocksDB: flushes, compacts, then sweeps to drop what compaction cannot, such as tombstones.
 
-use super::batch::range_key;
+use super::batch::range_keys;
 use super::db::{LAST_GC_KEY, RocksEngine};
-use super::series::SeriesEdits;
+use super::series::EditBatch;
 use crate::api::{Engine, EngineError, GcReport, GcSafePoint};
-use crate::gc::policy::{GcContext, GcPolicy, GcStats};
+use crate::gc::policy::{GcContext, GcPolicy, Pass};
+use crate::gc::stats::GcStats;
 use crate::gc::sweep::sweep;
 use crate::gc::trigger::{PersistedGc, TriggerInput};
-use crate::key::RangeTombstone;
 use crate::read::iterator::Cancellable;
 use rocksdb::{BottommostLevelCompaction, CompactOptions};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tidemark_base::FamilyId;
-
-/// GC writes its edits in batches of this size.
-const SWEEP_BATCH_BYTES: usize = 1 << 20;
 
 /// The result of a sweep.
 pub(super) struct SweepResult {
@@ -89,7 +85,7 @@ impl RocksEngine {
         Ok(found.and_then(|bytes| PersistedGc::decode(&bytes)))
     }
 
-    /// Applies the GC policy to all entries and writes the edits. Then drops range tombstones whose cells are gone.
+    /// Applies the GC policy to all entries and writes the edits. Then drops the range entries that they made obsolete.
     pub(super) fn sweep(&self, safe_point: GcSafePoint) -> Result<SweepResult, EngineError> {
         let (iter, ranges) = self.full_scan_iterator();
         // Stop early on shutdown or poisoning, because reopening the directory waits for this scan.
@@ -98,20 +94,15 @@ impl RocksEngine {
         let mut policy = GcPolicy::new(GcContext {
             schema: self.schema.load_full(),
             now_micros: safe_point.now_micros,
-            range_tombstones: ranges.clone(),
-            safe_commit_ts: Some(safe_point.purge_horizon),
+            ranges,
+            purge_horizon: safe_point.purge_horizon,
+            pass: Pass::Sweep,
         });
-        let mut batch = rocksdb::WriteBatch::default();
-        let mut series = SeriesEdits::default();
+        let mut edits = EditBatch::default();
         let count = sweep(iter, &mut policy, |edit, family, placement| {
-            // A tombstone must be deleted after the cells that it covers.
-            let tombstone = family == FamilyId(0);
-            if series.is_full() || tombstone && !series.is_empty() {
-                self.write_series_edits(std::mem::take(&mut series))?;
-            }
-            self.route_edit(&mut batch, &mut series, edit, family, placement)?;
-            if batch.size_in_bytes() >= SWEEP_BATCH_BYTES {
-                self.write_edits(std::mem::take(&mut batch))?;
+            self.buffer_edit(&mut edits, edit, family, placement)?;
+            if edits.is_full() {
+                self.write_edit_batch(std::mem::take(&mut edits))?;
             }
             Ok(())
         });
@@ -120,34 +111,21 @@ impl RocksEngine {
         }
         self.check()?;
         let count = count?;
-        self.write_series_edits(series)?;
-        self.write_edits(batch)?;
-        let mut stats = policy.stats();
+        self.write_edit_batch(edits)?;
+        let stats = policy.stats();
         let changed = count.tombstones_dropped > 0 || stats.is_significant(count.edits);
-        let above = ranges.iter().filter(|t| t.commit_ts > safe_point.purge_horizon);
-        above.for_each(|t| stats.record_tombstone(t.commit_ts));
-        let obsolete: Vec<&RangeTombstone> = ranges
-            .iter()
-            .filter(|t| !count.ranges_needed && t.commit_ts <= safe_point.purge_horizon)
-            .collect();
+        let obsolete = policy.obsolete_ranges();
         if !obsolete.is_empty() {
             self.wait_for_write_stall()?;
             let mut current = self.ranges.write();
-            self.write(|batch| {
-                for range in &obsolete {
-                    batch.delete_cf(self.state_cf(), range_key(range));
-                }
-            })?;
-            let current = Arc::make_mut(&mut current);
-            obsolete.iter().for_each(|range| {
-                current.remove(range);
-            });
-            self.range_count.store(current.len(), Ordering::Relaxed);
+            self.write(|batch| range_keys(&obsolete).for_each(|key| batch.delete_cf(self.state_cf(), key)))?;
+            Arc::make_mut(&mut current).remove_all(&obsolete);
+            self.range_count.store(current.tombstones.len(), Ordering::Relaxed);
         }
         Ok(SweepResult {
             report: GcReport {
                 cells_dropped: count.cells_dropped,
-                tombstones_dropped: count.tombstones_dropped + obsolete.len() as u64,
+                tombstones_dropped: count.tombstones_dropped + obsolete.tombstones.len() as u64,
                 skipped: false,
             },
             stats,

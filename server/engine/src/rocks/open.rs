@@ -1,26 +1,25 @@
 //! Opens a tablet's RocksDB, checks its format version and loads the state that is kept in memory.
 
-use super::db::{FORMAT_KEY, RANGE_PREFIX, RocksEngine};
+use super::db::{FORMAT_KEY, LIMIT_PREFIX, NEWEST_TOMBSTONE_KEY, RANGE_PREFIX, RocksEngine};
 use super::error::{self, io};
 use super::feed::{FeedMeter, sequence};
-use super::filter::FilterState;
+use super::filter::{FilterState, Flushed};
 use super::shared::{RocksShared, SERIES_CF_INDEX};
 use crate::api::EngineError;
-use crate::key::RangeTombstone;
-use crate::read::scanner::RangeTombstones;
+use crate::range_entry::{RangeEntries, RangeTombstone, decode_limit};
 use crate::row_cache::RowCache;
 use arc_swap::ArcSwapOption;
 use parking_lot::{Mutex, RwLock};
 use rocksdb::DB;
-use std::collections::BTreeSet;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
+use tidemark_base::CommitTs;
 use tidemark_runtime::SharedClock;
 
 /// The version of the on-disk format.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 
 impl RocksEngine {
     /// Opens the tablet in `dir`, creating the directory (mode 0700) if needed. Its parent must exist.
@@ -77,17 +76,41 @@ impl RocksEngine {
         }
     }
 
-    /// Loads the in-memory state: range tombstones, column families in use and feed bounds.
-    fn load(&self) -> Result<(), EngineError> {
-        let mut ranges = BTreeSet::new();
+    fn load_range_entries(&self) -> Result<(), EngineError> {
+        let mut ranges = RangeEntries::default();
         for (key, _) in self.scan_state(&[RANGE_PREFIX], &[], usize::MAX)? {
             let range = RangeTombstone::decode(&key[1..]);
-            ranges.insert(range.map_err(|e| self.corruption(format!("{e}: {key:02x?}")))?);
+            ranges
+                .tombstones
+                .insert(range.map_err(|e| self.corruption(format!("{e}: {key:02x?}")))?);
         }
-        let ranges = RangeTombstones::new(ranges);
-        self.filter.range_tombstones.store(ranges.clone());
-        self.range_count.store(ranges.len(), Ordering::Relaxed);
-        *self.ranges.write() = ranges;
+        for (key, _) in self.scan_state(&[LIMIT_PREFIX], &[], usize::MAX)? {
+            ranges.insert_limit(decode_limit(&key[1..]).map_err(|e| self.corruption(format!("{e}: {key:02x?}")))?);
+        }
+        let newest = self
+            .db
+            .get_cf(self.state_cf(), NEWEST_TOMBSTONE_KEY)
+            .map_err(|e| self.error(&e))?;
+        let newest_tombstone = match newest.as_deref().map(TryInto::try_into) {
+            None => CommitTs::MIN,
+            Some(Ok(bytes)) => CommitTs::decode(bytes),
+            Some(Err(_)) => return Err(self.corruption(format!("invalid newest tombstone: {newest:02x?}"))),
+        };
+        self.range_count.store(ranges.tombstones.len(), Ordering::Relaxed);
+        let ranges = Arc::new(ranges);
+        *self.ranges.write() = ranges.clone();
+        self.writer.lock().newest_tombstone = newest_tombstone;
+        self.filter.set_flushed(Flushed {
+            ranges,
+            purge_horizon: CommitTs::MIN,
+            newest_tombstone,
+        });
+        Ok(())
+    }
+
+    /// Loads the in-memory state: range entries, column families in use and feed bounds.
+    fn load(&self) -> Result<(), EngineError> {
+        self.load_range_entries()?;
         for cf_index in 1..=SERIES_CF_INDEX {
             let mut entries = self.db.raw_iterator_cf(self.data_cf(cf_index));
             entries.seek_to_first();

@@ -6,14 +6,16 @@ use super::series::{SeriesRecords, TabletIterator};
 use super::shared::{ENTRY_CFS, SERIES, SERIES_CF_INDEX};
 use crate::api::{CancelCheck, EngineError};
 use crate::key;
+use crate::range_entry::RangeEntries;
 use crate::read::iterator::{Cancellable, EntryIterator};
-use crate::read::scanner::{RangeTombstones, Scanner};
+use crate::read::scanner::Scanner;
 use crate::series::group::{BufferLimits, TimeWindow};
 use crate::series::iterator::SeriesIterator;
 use crate::series::merging_iterator::MergingIterator;
 use bytes::Bytes;
 use parking_lot::RwLockReadGuard;
 use rocksdb::{DBRawIterator, ReadOptions, ReadTier};
+use std::sync::Arc;
 use tidemark_base::range::prefix_end;
 use tidemark_base::{FamilySettings, ReadSpec, TableSchema, TimestampRange};
 
@@ -73,7 +75,7 @@ impl RocksEngine {
                 ReadMode::MemoryOnly => self.ranges.try_read().ok_or_else(write_in_progress)?,
                 ReadMode::Normal | ReadMode::Bulk => self.ranges.read(),
             };
-            let windows = windows(schema.as_deref(), spec.filter.timestamps);
+            let windows = windows(schema.as_deref(), &ranges, spec.filter.timestamps);
             let limits = match mode {
                 ReadMode::MemoryOnly => BufferLimits::NON_BLOCKING,
                 ReadMode::Normal | ReadMode::Bulk => BufferLimits::DEFAULT,
@@ -99,8 +101,8 @@ impl RocksEngine {
         })
     }
 
-    /// Returns an iterator for a full scan that bypasses the block cache, plus the range tombstones of its snapshot.
-    pub(super) fn full_scan_iterator(&self) -> (TabletIterator<'_>, RangeTombstones) {
+    /// Returns an iterator for a full scan that bypasses the block cache, plus the range entries of its snapshot.
+    pub(super) fn full_scan_iterator(&self) -> (TabletIterator<'_>, Arc<RangeEntries>) {
         let ranges = self.ranges.read();
         let options = || {
             let mut options = ReadOptions::default();
@@ -113,11 +115,11 @@ impl RocksEngine {
         )
     }
 
-    /// Returns separate iterators over cells and series records, plus the range tombstones, from one snapshot.
+    /// Returns separate iterators over cells and series records, plus the range entries, from one snapshot.
     pub(super) fn cell_and_series_iterators(
         &self,
         options: impl Fn() -> ReadOptions,
-    ) -> (CellIterator<'_>, SeriesRecords<'_>, RangeTombstones) {
+    ) -> (CellIterator<'_>, SeriesRecords<'_>, Arc<RangeEntries>) {
         let ranges = self.ranges.read();
         let records = SeriesRecords::new(self, self.raw_iterator(SERIES_CF_INDEX, &options));
         (self.cell_iterator(&options), records, ranges.clone())
@@ -129,7 +131,7 @@ impl RocksEngine {
         options: impl Fn() -> ReadOptions,
         windows: Vec<TimeWindow>,
         limits: BufferLimits,
-        _snapshot_guard: &RwLockReadGuard<'_, RangeTombstones>,
+        _snapshot_guard: &RwLockReadGuard<'_, Arc<RangeEntries>>,
     ) -> TabletIterator<'_> {
         let cells = self.cell_iterator(&options);
         if self.data_cfs_in_use().all(|cf_index| cf_index != SERIES_CF_INDEX) {
@@ -206,10 +208,10 @@ impl RocksEngine {
 }
 
 /// The timestamps of each series family that a read needs. With a version limit (R11), newer cells count too.
-fn windows(schema: Option<&TableSchema>, timestamps: TimestampRange) -> Vec<TimeWindow> {
+fn windows(schema: Option<&TableSchema>, ranges: &RangeEntries, timestamps: TimestampRange) -> Vec<TimeWindow> {
     let families = schema.map_or(&[][..], |schema| &schema.families[..]);
     let window = |family: &FamilySettings| {
-        let to = if family.max_versions.is_some() {
+        let to = if ranges.is_limited(family.id) {
             i64::MAX
         } else {
             timestamps.to

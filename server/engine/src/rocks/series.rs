@@ -28,11 +28,15 @@ use rocksdb::{CompactionDecision, DBRawIterator, MergeOperands, Options, ReadOpt
 use std::ffi::CStr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tidemark_base::codec::Malformed;
 use tidemark_base::range::prefix_end;
 use tidemark_base::{CommitTs, FamilyId, TableSchema, limits};
 
 /// Sweep edits buffered before records are rewritten, at about 200 bytes each.
 const EDITS_MAX: usize = 64 << 10;
+
+/// Bytes of edits to cell records that are buffered.
+const EDIT_BYTES_MAX: usize = 1 << 20;
 
 /// Persisted by RocksDB, so it must never change.
 const MERGE_NAME: &str = "tidemark.series";
@@ -255,67 +259,75 @@ impl EntryIterator for TabletIterator<'_> {
     }
 }
 
-/// Buffered sweep edits to series records.
+/// Consecutive edits of a sweep. They are written atomically, so only a prefix of the sweep is ever visible (INV-14).
 #[derive(Default)]
-pub(super) struct SeriesEdits {
-    edits: Edits,
-    count: usize,
-    /// Key ranges to delete, one for each row of a dropped family.
-    dropped: Vec<(Vec<u8>, Vec<u8>)>,
+pub(super) struct EditBatch {
+    /// The edits to cell records, and the deletions of dropped families.
+    batch: rocksdb::WriteBatch,
+    series: Edits,
+    series_edits: usize,
+    /// The series records that were last deleted as a whole: those of one row in a dropped family.
+    dropped: Option<(Vec<u8>, Vec<u8>)>,
 }
 
-impl SeriesEdits {
-    /// Buffers an edit to an entry in a series record. `length` is the family's time block length. `None` means that
-    /// the family was dropped, so all its records in the row are deleted.
-    pub(super) fn push(&mut self, edit: Edit, length: Option<i64>) -> Result<(), tidemark_base::codec::Malformed> {
-        match (edit, length) {
-            (edit, Some(length)) => {
-                self.count += 1;
-                self.edits.push(edit, length)
-            }
-            (Edit::Delete(key) | Edit::Strip(key) | Edit::Move(key, _), None) => {
-                let range = group_range(&key)?;
-                if self.dropped.last() != Some(&range) {
-                    self.dropped.push(range);
-                }
-                Ok(())
-            }
-        }
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.count == 0 && self.dropped.is_empty()
-    }
-
-    /// True if the buffer should be written before more is added.
+impl EditBatch {
+    /// True if the batch should be written before more is added.
     pub(super) fn is_full(&self) -> bool {
-        self.count + self.dropped.len() >= EDITS_MAX
+        self.batch.size_in_bytes() >= EDIT_BYTES_MAX
+            || self.series_edits >= EDITS_MAX
+            || self.series.prefixes().len() >= REWRITES_PER_LOCK
     }
 }
 
 impl RocksEngine {
-    /// Rewrites the records that a sweep changes. Each is re-read under the writer lock, so points written since the
-    /// sweep read it are preserved. Later points are merged on top of the new value.
-    pub(super) fn write_series_edits(&self, edits: SeriesEdits) -> Result<(), EngineError> {
-        if edits.is_empty() {
-            return Ok(());
+    /// Adds one edit of a sweep to `edits`. The entry may be in a series record, in cell records or in both.
+    pub(super) fn buffer_edit(
+        &self,
+        edits: &mut EditBatch,
+        edit: Edit,
+        family: FamilyId,
+        placement: Placement,
+    ) -> Result<(), EngineError> {
+        if let (Edit::Delete(key), true) = (&edit, placement.series) {
+            self.buffer_series_delete(edits, key, family)
+                .map_err(|e| self.corruption(format!("{e}: {key:02x?}")))?;
         }
+        if placement.cell || matches!(edit, Edit::Move(..)) {
+            self.push_edit(&mut edits.batch, edit, family);
+        }
+        Ok(())
+    }
+
+    fn buffer_series_delete(&self, edits: &mut EditBatch, key: &[u8], family: FamilyId) -> Result<(), Malformed> {
+        if let Some(length) = self.block_micros_of(family) {
+            edits.series_edits += 1;
+            return edits.series.push(key.to_vec(), length);
+        }
+        if !self
+            .schema
+            .load()
+            .as_ref()
+            .is_some_and(|schema| schema.is_dropped(family))
+        {
+            return Err(Malformed("a series record belongs to no series family"));
+        }
+        let range = group_range(key)?;
+        if edits.dropped.as_ref() != Some(&range) {
+            edits.batch.delete_range_cf(self.series_cf(), &range.0, &range.1);
+            edits.dropped = Some(range);
+        }
+        Ok(())
+    }
+
+    /// Writes buffered edits. Series records are re-read under the writer lock, so points written since the sweep read
+    /// them are preserved. Later points are merged on top of the new value.
+    pub(super) fn write_edit_batch(&self, mut edits: EditBatch) -> Result<(), EngineError> {
+        let _writer = (edits.series_edits > 0).then(|| self.lock_writer()).transpose()?;
         let mut merger = Merger::new();
-        let prefixes: Vec<&[u8]> = edits.edits.prefixes().collect();
-        // Work in chunks, because writers are blocked meanwhile.
-        for prefixes in prefixes.chunks(REWRITES_PER_LOCK) {
-            let _writer = self.lock_writer()?;
-            let mut batch = rocksdb::WriteBatch::default();
-            for prefix in prefixes {
-                self.rewrite(&edits.edits, prefix, &mut merger, &mut batch)?;
-            }
-            self.write_edits(batch)?;
+        for prefix in edits.series.prefixes() {
+            self.rewrite(&edits.series, prefix, &mut merger, &mut edits.batch)?;
         }
-        let mut batch = rocksdb::WriteBatch::default();
-        for (from, below) in &edits.dropped {
-            batch.delete_range_cf(self.series_cf(), &from[..], &below[..]);
-        }
-        self.write_edits(batch)
+        self.write_edits(edits.batch)
     }
 
     fn rewrite(
@@ -395,30 +407,6 @@ impl RocksEngine {
         }
         batch.put_cf(self.series_cf(), key, newest);
         self.write_edits(batch)
-    }
-
-    /// Routes one GC edit: to `edits` if the entry is in a series record, and to `batch` if it is a cell record.
-    pub(super) fn route_edit(
-        &self,
-        batch: &mut rocksdb::WriteBatch,
-        edits: &mut SeriesEdits,
-        edit: Edit,
-        family: FamilyId,
-        placement: Placement,
-    ) -> Result<(), EngineError> {
-        if placement.series && !matches!(edit, Edit::Move(..)) {
-            let copy = match &edit {
-                Edit::Delete(key) => Edit::Delete(key.clone()),
-                Edit::Strip(key) | Edit::Move(key, _) => Edit::Strip(key.clone()),
-            };
-            edits
-                .push(copy, self.block_micros_of(family))
-                .map_err(|e| self.corruption(e.to_string()))?;
-        }
-        if placement.cell || matches!(edit, Edit::Move(..)) {
-            self.push_edit(batch, edit, family);
-        }
-        Ok(())
     }
 
     /// A family's time block length; `None` if it uses the cell layout or is unknown.

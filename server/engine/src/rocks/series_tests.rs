@@ -144,7 +144,7 @@ fn a_time_block_is_one_record_and_expires_as_one() {
     engine.compact();
     assert_eq!(records(&engine), 2, "the first time block has expired entirely");
     let safe_point = GcSafePoint {
-        safe_commit_ts: CommitTs::MIN,
+        purge_horizon: CommitTs::MIN,
         now_micros: 10_000_000 + 150 + 50,
     };
     engine.collect_garbage(safe_point).unwrap();

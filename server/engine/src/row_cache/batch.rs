@@ -1,7 +1,7 @@
 //! Write-through for the row cache: removes the rows of a write batch, applies its puts and reinserts them (INV-12).
 
 use super::row::{Applied, CachedRow};
-use super::{Families, RowCache, cache_key};
+use super::{RowCache, cache_key};
 use hashbrown::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 pub(crate) struct RowCacheBatch<'a> {
     cache: &'a RowCache,
     pub(super) tracking: Tracking,
-    families: Arc<Families>,
+    families: Arc<[FamilyId]>,
     schema_epoch: u64,
     /// The rows removed from the cache, in order: one item for each run of cells with the same row and family.
     taken: Vec<Taken>,
@@ -77,7 +77,7 @@ impl<'a> RowCacheBatch<'a> {
         }
     }
 
-    /// Returns false if the schema changed since the batch began. The batch's list of cacheable families is then stale,
+    /// Returns false if the schema changed since the batch began. The batch's list of families is then stale,
     /// so caching is blocked until the batch ends.
     fn check_schema(&mut self) -> bool {
         let unchanged = self.schema_epoch == self.cache.schema_epoch.load(Ordering::SeqCst);
@@ -89,7 +89,7 @@ impl<'a> RowCacheBatch<'a> {
 
     fn put_single(&mut self, cell: &CellRef<'_>) {
         // Other families are never cached.
-        if self.families.cacheable.binary_search(&cell.family).is_err() {
+        if self.families.binary_search(&cell.family).is_err() {
             return;
         }
         let at = self.enter(cell.row, cell.family);
@@ -109,11 +109,7 @@ impl<'a> RowCacheBatch<'a> {
             return;
         }
         let families = self.families.clone();
-        for of_row in families
-            .cacheable
-            .iter()
-            .filter(|id| family.is_none_or(|family| family == **id))
-        {
+        for of_row in families.iter().filter(|id| family.is_none_or(|family| family == **id)) {
             let at = self.enter(row, *of_row);
             self.invalidate(at);
         }

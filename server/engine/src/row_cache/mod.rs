@@ -11,9 +11,9 @@
 //! - A fill succeeds only if no commit touched the row's stripe while the reader was in storage. Each stripe counts its
 //!   commits, and a `FillToken` records the count.
 //! - A put with a greater (timestamp, commit timestamp) replaces the cached cell; any other put loses. This holds only
-//!   while puts alone decide visibility. Rows with a tombstone or dead marker and families whose version limit was ever
-//!   raised are not cached, and a delete invalidates the row. A version limit is at least 1, so it never hides the
-//!   latest version.
+//!   while puts alone decide visibility. Rows with a tombstone of their own are not cached, a delete invalidates the
+//!   row, and so does a put at a timestamp that a range tombstone may cover. Version limits do not matter: they are at
+//!   least 1, so they never evict the greatest timestamp.
 //! - Expired cells are filtered on each hit. A read as of an earlier time than the fill is a miss.
 //!
 //! The cache is inactive until the first fill, and costs a write batch only a branch until then. One memory budget
@@ -36,7 +36,7 @@ use row::{Applied, CachedRow};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use tidemark_base::read::ReadSpec;
-use tidemark_base::{CellRef, FamilyId, FamilySettings, TableSchema};
+use tidemark_base::{CellRef, FamilyId, TableSchema};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Lock stripes per tablet, allocated on first use (80 KiB outside the budget). About as many as a large batch has
@@ -89,21 +89,13 @@ pub(crate) struct RowCache {
     active: AtomicBool,
     /// Open batches that began while the cache was inactive. They do not maintain it, so they block all fills.
     untracked_batches: AtomicU64,
-    /// The families of the current schema.
-    families: Mutex<Arc<Families>>,
+    /// The families of the current schema, sorted.
+    families: Mutex<Arc<[FamilyId]>>,
     /// Incremented on every schema change.
     schema_epoch: AtomicU64,
     budget: Arc<RowCacheBudget>,
     /// The budget's rejection count at the last eviction, and the stripe group evicted then.
     eviction: Mutex<(u64, usize)>,
-}
-
-/// The family IDs of a schema, sorted.
-#[derive(Default)]
-struct Families {
-    all: Box<[FamilyId]>,
-    /// The families whose version limit was never raised.
-    cacheable: Box<[FamilyId]>,
 }
 
 /// One lock stripe. All families of a row are in the same stripe.
@@ -145,15 +137,9 @@ impl RowCache {
     /// Clears the cache and invalidates all fill tokens, because a new schema can change what is visible.
     pub(crate) fn set_schema(&self, schema: Option<&TableSchema>) {
         let families = schema.map_or(&[][..], |schema| &schema.families[..]);
-        let sorted = |predicate: fn(&&FamilySettings) -> bool| {
-            let mut ids: Vec<FamilyId> = families.iter().filter(predicate).map(|family| family.id).collect();
-            ids.sort_unstable();
-            ids.into()
-        };
-        *self.families.lock() = Arc::new(Families {
-            all: sorted(|_| true),
-            cacheable: sorted(|_| true),
-        });
+        let mut ids: Vec<FamilyId> = families.iter().map(|family| family.id).collect();
+        ids.sort_unstable();
+        *self.families.lock() = ids.into();
         self.schema_epoch.fetch_add(1, Ordering::SeqCst);
         if self.active.load(Ordering::SeqCst) {
             self.for_all_stripes(|stripe| stripe.begun += 1);
@@ -206,7 +192,7 @@ impl RowCache {
             return false;
         }
         let all = self.families.lock().clone();
-        let families = request.families.unwrap_or(&all.all);
+        let families = request.families.unwrap_or(&all);
         let hash = xxh3_64(row);
         let stripe = self.stripe(hash).lock();
         let cached = |family: &FamilyId| {
@@ -291,7 +277,7 @@ impl RowCache {
         let (row, now_micros) = (request.row, request.now_micros);
         let mut token = self.fill_token(row);
         let all = self.families.lock().clone();
-        let families = request.families.unwrap_or(&all.all);
+        let families = request.families.unwrap_or(&all);
         let mut spec = ReadSpec::row(row);
         spec.filter.latest = Some(1);
         spec.filter.families = Some(families.to_vec());
@@ -317,9 +303,10 @@ impl RowCache {
             }
         }
         if let Some(token) = token.filter(|_| scanner.row_is_cacheable()) {
-            // Write batches maintain only the cacheable families.
-            let cacheable = |row: &CachedRow| all.cacheable.binary_search(&row.family).is_ok();
-            for mut row in rows.into_iter().filter(cacheable) {
+            let deleted_through = scanner.row_deleted_through(row);
+            // Write batches maintain only the families of the schema.
+            for mut row in rows.into_iter().filter(|row| all.binary_search(&row.family).is_ok()) {
+                row.deleted_through = deleted_through;
                 row.cells.shrink_to_fit();
                 row.bytes.shrink_to_fit();
                 self.fill(&token, row);

@@ -15,6 +15,8 @@ pub(super) struct CachedRow {
     pub(super) family: FamilyId,
     /// The time at which the filling read evaluated TTLs.
     pub(super) now_micros: i64,
+    /// A range tombstone may cover puts up to this timestamp.
+    pub(super) deleted_through: Option<i64>,
     /// Sorted by qualifier.
     pub(super) cells: Vec<CachedCell>,
     /// Backing storage for qualifiers and values, including overwritten values.
@@ -57,6 +59,7 @@ impl CachedRow {
             row: row.into(),
             family,
             now_micros,
+            deleted_through: None,
             cells: Vec::new(),
             bytes: Vec::new(),
             charged: 0,
@@ -78,6 +81,9 @@ impl CachedRow {
 
     /// Applies a put, trying the column at index `hint` first. Returns the column's index.
     pub(super) fn put(&mut self, cell: &CellRef<'_>, hint: usize) -> (usize, Applied) {
+        if Some(cell.timestamp) <= self.deleted_through {
+            return (hint, Applied::Invalidated);
+        }
         let is_same = |cached: &CachedCell| cached.qualifier.of(&self.bytes) == cell.qualifier;
         let found = if self.cells.get(hint).is_some_and(is_same) {
             Ok(hint)

@@ -20,16 +20,6 @@ fn schema() -> Arc<TableSchema> {
     Arc::new(schema)
 }
 
-/// Adds a family whose version limit was raised.
-fn raised() -> Arc<TableSchema> {
-    let mut schema = (*schema()).clone();
-    let mut raised = FamilySettings::new("raised", 0);
-    raised.set_max_versions(Some(1), 0);
-    raised.set_max_versions(Some(2), 1 << 16);
-    schema.families.push(raised);
-    Arc::new(schema)
-}
-
 fn engine() -> MemoryEngine {
     let engine = MemoryEngine::new();
     engine.set_schema(schema());
@@ -127,7 +117,7 @@ fn a_read_fills_the_cache_and_puts_update_it() {
 }
 
 #[test]
-fn deletes_raised_limits_and_schema_changes_invalidate() {
+fn deletes_and_schema_changes_invalidate() {
     let column = Scope::Column {
         family: family("plain"),
         qualifier: b"a",
@@ -138,7 +128,6 @@ fn deletes_raised_limits_and_schema_changes_invalidate() {
             family: family("plain"),
         },
         Scope::Row,
-        Scope::RowRange { end: None },
     ];
     for scope in scopes {
         let engine = engine();
@@ -152,26 +141,34 @@ fn deletes_raised_limits_and_schema_changes_invalidate() {
         assert_eq!(cached(&engine, "r", 0), None, "{scope:?}");
     }
     let engine = engine();
-    engine.set_schema(raised());
-    put(&engine, "r", "plain", "a", 1, "x");
-    assert_eq!(read(&engine, "r", 0), "a=x@1 ");
-    assert_eq!(cached(&engine, "r", 0), None);
-    put(&engine, "r", "raised", "b", 1, "x");
-    assert_eq!(read(&engine, "r", 0), "a=x@1 b=x@1 ");
-    assert_eq!(cached(&engine, "r", 0), None);
-    let cacheable = [family("plain")];
-    let part = RowRequest {
-        families: Some(&cacheable),
-        ..request("r", 0)
-    };
-    engine.read_latest_row(&part, false, &mut |_, _| true).unwrap();
-    assert!(engine.read_cached_row(&part, &mut |_, _| true));
-    engine.set_schema(schema());
     put(&engine, "s", "plain", "a", 1, "x");
     read(&engine, "s", 0);
     assert!(cached(&engine, "s", 0).is_some());
     engine.set_schema(schema());
     assert_eq!(cached(&engine, "s", 0), None);
+}
+
+/// Raising a TTL leaves a range tombstone over all rows until the next GC.
+#[test]
+fn rows_are_cached_above_a_range_tombstone() {
+    let engine = engine();
+    put(&engine, "r", "plain", "a", 1, "deleted");
+    read(&engine, "r", 0);
+    delete(
+        &engine,
+        "",
+        Scope::RowRange {
+            end: None,
+            family: Some(family("plain")),
+        },
+    );
+    assert_eq!(cached(&engine, "r", 0), None);
+    assert_eq!(read(&engine, "r", 0), "");
+    put(&engine, "r", "plain", "a", 2, "y");
+    assert_eq!(cached(&engine, "r", 0).unwrap(), "a=y@2 ");
+    put(&engine, "r", "plain", "b", 1, "covered");
+    assert_eq!(cached(&engine, "r", 0), None);
+    assert_eq!(read(&engine, "r", 0), "a=y@2 ");
 }
 
 #[test]

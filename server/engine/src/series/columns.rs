@@ -6,9 +6,9 @@
 //! normalize   sorts points by (timestamp, commit timestamp), columns by qualifier and cells by point;
 //!             removes duplicates
 //! ```
-//! Two entries are duplicates if their coordinate, commit timestamp and value are equal. A dead marker replaces the
-//! value whose digest it carries. Two different values with the same coordinate and commit timestamp (R5) are both
-//! kept: their point appears twice in the table, so every reader detects it.
+//! Two entries are duplicates if their coordinate, commit timestamp and value are equal. Two different values with the
+//! same coordinate and commit timestamp (R5) are both kept: their point appears twice in the table, so every reader
+//! detects it.
 //!
 //! A normalised set depends only on its entries, so merging in any order or grouping gives the same bytes.
 
@@ -55,8 +55,6 @@ pub struct ColumnSet {
     expected: usize,
     /// Emptied columns, kept to reuse their allocations.
     spare: Vec<Column>,
-    /// The set contains a dead marker.
-    dead: bool,
     /// Cached result of [`ColumnSet::is_plain`].
     plain: bool,
 }
@@ -124,18 +122,7 @@ impl Qualifiers {
     }
 }
 
-/// What [`ColumnSet::filter`] does with an entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum EntryAction {
-    /// Keep it.
-    Keep,
-    /// Replace it with a dead marker.
-    Strip,
-    /// Remove it.
-    Drop,
-}
-
-/// The value digest that a dead marker stores. It equals the digest in a cell key.
+/// The digest of a value, as in a cell key.
 pub fn digest(value: &[u8]) -> u16 {
     xxh3_64(value) as u16
 }
@@ -156,7 +143,7 @@ impl ColumnSet {
         self.points.clear();
         self.index.clear();
         self.arena.clear();
-        (self.dead, self.plain) = (false, false);
+        self.plain = false;
         let spare_count = SPARE_MAX.saturating_sub(self.spare.len());
         for mut column in self.columns.drain(..).take(spare_count) {
             column.qualifier.clear();
@@ -181,7 +168,7 @@ impl ColumnSet {
         &self.arena
     }
 
-    /// True if the set is known to be normalised, with one entry per coordinate and no dead markers.
+    /// True if the set is known to be normalised, with one entry per coordinate.
     pub fn is_plain(&self) -> bool {
         self.plain
     }
@@ -300,7 +287,6 @@ impl ColumnSet {
         for column in segment.columns().iter().filter(selected) {
             let at = self.column(column.qualifier(), next);
             next = at + 1;
-            self.dead |= column.has_dead();
             let Column { points, values, .. } = &mut self.columns[at];
             column.decode(base, points, values, &mut self.arena, scratch)?;
         }
@@ -329,7 +315,7 @@ impl ColumnSet {
             self.expand_conflicts();
         }
         // A timestamp with conflicting values appears twice in the table, so this check covers it.
-        self.plain = !self.dead && self.points.is_sorted_by(|a, b| a.timestamp < b.timestamp);
+        self.plain = self.points.is_sorted_by(|a, b| a.timestamp < b.timestamp);
     }
 
     /// Sorts and deduplicates the points. Returns the mapping from old to new indexes if any changed.
@@ -378,42 +364,21 @@ impl ColumnSet {
         }
     }
 
-    /// Applies `decide` to every entry of a normalised set: by column, then by descending timestamp and commit
-    /// timestamp. Returns true if anything changed.
-    pub fn filter(&mut self, mut decide: impl FnMut(&[u8], Point, InlineValue, &Arena) -> EntryAction) -> bool {
+    /// Removes the entries of a normalised set for which `keep` returns false. Returns true if there were any.
+    pub fn retain(&mut self, mut keep: impl FnMut(&[u8], Point, InlineValue, &Arena) -> bool) -> bool {
         let mut changed = false;
         for column in &mut self.columns {
             let mut kept = 0;
-            let Column {
-                qualifier,
-                points,
-                values,
-            } = column;
-            // Iterate backwards so that the newest entry comes first. Retained entries collect at the end.
-            let n = points.len();
-            for at in (0..n).rev() {
-                let (point, inline) = (points[at], values[at]);
-                let inline = match decide(qualifier, self.points[point as usize], inline, &self.arena) {
-                    EntryAction::Keep => inline,
-                    EntryAction::Drop => {
-                        changed = true;
-                        continue;
-                    }
-                    EntryAction::Strip => {
-                        changed |= inline.dead_digest().is_none();
-                        self.dead = true;
-                        let digest = inline
-                            .dead_digest()
-                            .unwrap_or_else(|| inline.with_bytes(&self.arena, digest));
-                        InlineValue::dead(digest)
-                    }
-                };
-                kept += 1;
-                points[n - kept] = point;
-                values[n - kept] = inline;
+            for at in 0..column.points.len() {
+                let (point, inline) = (column.points[at], column.values[at]);
+                if keep(&column.qualifier, self.points[point as usize], inline, &self.arena) {
+                    (column.points[kept], column.values[kept]) = (point, inline);
+                    kept += 1;
+                }
             }
-            points.drain(..n - kept);
-            values.drain(..n - kept);
+            changed |= kept < column.points.len();
+            column.points.truncate(kept);
+            column.values.truncate(kept);
         }
         if changed {
             self.remove_unused_points();
@@ -450,21 +415,9 @@ fn normalize_column(column: &mut Column, arena: &Arena) -> bool {
     let mut entries: Vec<(u32, InlineValue)> = column.points.drain(..).zip(column.values.drain(..)).collect();
     entries.sort_by(|a, b| a.0.cmp(&b.0).then_with(|| a.1.compare(b.1, arena)));
     entries.dedup_by(|b, a| a.0 == b.0 && a.1.compare(b.1, arena) == Ordering::Equal);
-    let mut has_conflicts = false;
-    for run in entries.chunk_by(|a, b| a.0 == b.0) {
-        // Dead markers sort first, so they are all known before the values that they replace.
-        let dead = run.iter().filter_map(|(_, inline)| inline.dead_digest());
-        let is_replaced = |inline: InlineValue| {
-            inline.dead_digest().is_none() && dead.clone().any(|d| inline.with_bytes(arena, digest) == d)
-        };
-        let before = column.points.len();
-        for (point, inline) in run {
-            if run.len() == 1 || !is_replaced(*inline) {
-                column.points.push(*point);
-                column.values.push(*inline);
-            }
-        }
-        has_conflicts |= column.points.len() > before + 1;
+    for (point, inline) in entries {
+        column.points.push(point);
+        column.values.push(inline);
     }
-    has_conflicts
+    !column.points.is_sorted_by(|a, b| a < b)
 }

@@ -8,11 +8,9 @@
 //! Only entries that the sweep decided on are removed.
 
 use super::block::Merger;
-use super::columns::{ColumnSet, EntryAction, Point, digest};
-use super::inline_value::{Arena, InlineValue};
+use super::columns::digest;
 use super::record_key::{group_len, push_entry, record_prefix};
-use crate::gc::sweep::Edit;
-use hashbrown::HashMap;
+use hashbrown::HashSet;
 use std::collections::BTreeMap;
 use tidemark_base::codec::Malformed;
 
@@ -27,28 +25,24 @@ pub(crate) enum Rewrite {
     Delete,
 }
 
-/// The edits of a sweep, by record key prefix and then by entry key.
+/// The keys of the entries that a sweep deletes, by record key prefix.
 #[derive(Debug, Default)]
 pub(crate) struct Edits {
-    records: BTreeMap<Vec<u8>, HashMap<Vec<u8>, EntryAction>>,
+    records: BTreeMap<Vec<u8>, HashSet<Vec<u8>>>,
 }
 
 impl Edits {
-    /// Buffers an edit for a family whose time blocks have `length`. Moves are ignored, because series entries always
-    /// stay in their record.
-    pub(crate) fn push(&mut self, edit: Edit, length: i64) -> Result<(), Malformed> {
-        let (key, decide) = match edit {
-            Edit::Delete(key) => (key, EntryAction::Drop),
-            Edit::Strip(key) => (key, EntryAction::Strip),
-            Edit::Move(..) => return Ok(()),
-        };
-        let prefix = record_prefix(&key, length)?;
-        self.records.entry(prefix).or_default().insert(key, decide);
+    /// Buffers the deletion of the entry with `key` in a family whose time blocks have `length`.
+    pub(crate) fn push(&mut self, key: Vec<u8>, length: i64) -> Result<(), Malformed> {
+        self.records
+            .entry(record_prefix(&key, length)?)
+            .or_default()
+            .insert(key);
         Ok(())
     }
 
     /// The key prefixes of the records to rewrite.
-    pub(crate) fn prefixes(&self) -> impl Iterator<Item = &[u8]> {
+    pub(crate) fn prefixes(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         self.records.keys().map(Vec::as_slice)
     }
 
@@ -60,30 +54,20 @@ impl Edits {
         key: &[u8],
         value: &[u8],
     ) -> Result<Rewrite, Malformed> {
-        let Some(actions) = self.records.get(prefix) else {
+        let Some(deleted) = self.records.get(prefix) else {
             return Ok(Rewrite::Unchanged);
         };
+        let group = &key[..group_len(key)?];
+        let mut column_set = merger.union([value])?;
         let mut entry = Vec::new();
-        filter_record(merger, key, value, |group, qualifier, point, inline, arena| {
-            let digest = inline.dead_digest().unwrap_or_else(|| inline.with_bytes(arena, digest));
-            push_entry(&mut entry, group, qualifier, point, digest);
-            actions.get(&entry).copied().unwrap_or(EntryAction::Keep)
+        let changed = column_set.retain(|qualifier, point, inline, arena| {
+            push_entry(&mut entry, group, qualifier, point, inline.with_bytes(arena, digest));
+            !deleted.contains(&entry)
+        });
+        Ok(match changed {
+            false => Rewrite::Unchanged,
+            true if column_set.is_empty() => Rewrite::Delete,
+            true => Rewrite::Replace(merger.encode(&column_set)),
         })
     }
-}
-
-fn filter_record(
-    merger: &mut Merger,
-    key: &[u8],
-    value: &[u8],
-    mut decide: impl FnMut(&[u8], &[u8], Point, InlineValue, &Arena) -> EntryAction,
-) -> Result<Rewrite, Malformed> {
-    let group = &key[..group_len(key)?];
-    let mut column_set: ColumnSet = merger.union([value])?;
-    let changed = column_set.filter(|qualifier, point, inline, arena| decide(group, qualifier, point, inline, arena));
-    Ok(match changed {
-        false => Rewrite::Unchanged,
-        true if column_set.is_empty() => Rewrite::Delete,
-        true => Rewrite::Replace(merger.encode(&column_set)),
-    })
 }

@@ -110,9 +110,7 @@ pub(super) fn key_order(column_set: &ColumnSet, column: &Column, order: &mut Vec
     // Only reached with conflicting values at one commit timestamp (R5).
     order.sort_by_key(|at| {
         let inline = column.values[*at as usize];
-        let digest = inline
-            .dead_digest()
-            .unwrap_or_else(|| inline.with_bytes(column_set.arena(), digest));
+        let digest = inline.with_bytes(column_set.arena(), digest);
         (Reverse(point(at)), digest)
     });
 }

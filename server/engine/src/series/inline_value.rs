@@ -2,10 +2,7 @@
 
 use std::cmp::Ordering;
 
-/// The [`InlineValue::len`] of a dead marker, whose `word` holds the digest of the removed value.
-const DEAD: u32 = u32::MAX;
-
-/// One value of a column, or a dead marker.
+/// One value of a column.
 #[derive(Clone, Copy, Debug)]
 pub struct InlineValue {
     /// Up to eight bytes, zero-padded and read as big endian; for longer values, the offset in the arena.
@@ -60,56 +57,38 @@ impl InlineValue {
         InlineValue { word, len: 8 }
     }
 
-    /// A dead marker.
-    pub fn dead(digest: u16) -> InlineValue {
-        InlineValue {
-            word: u64::from(digest),
-            len: DEAD,
-        }
-    }
-
-    /// The digest of a dead marker; `None` for a value.
-    #[inline]
-    pub fn dead_digest(self) -> Option<u16> {
-        (self.len == DEAD).then_some(self.word as u16)
-    }
-
     /// The word of a value of eight bytes.
     #[inline]
     pub fn as_word(self) -> Option<u64> {
         (self.len == 8).then_some(self.word)
     }
 
-    /// The length of the value; 0 for a dead marker.
+    /// The length of the value.
     #[inline]
     pub fn len(self) -> usize {
-        if self.len == DEAD { 0 } else { self.len as usize }
+        self.len as usize
     }
 
-    /// True for an empty value and a dead marker.
+    /// True for an empty value.
     pub fn is_empty(self) -> bool {
         self.len() == 0
     }
 
-    /// Calls `visit` with the value's bytes, which are empty for a dead marker.
+    /// Calls `visit` with the value's bytes.
     #[inline]
     pub fn with_bytes<T>(self, arena: &Arena, visit: impl FnOnce(&[u8]) -> T) -> T {
         match self.len {
-            DEAD => visit(&[]),
             0..=8 => visit(&self.word.to_be_bytes()[..self.len as usize]),
             _ => visit(&arena.bytes[self.word as usize..self.word as usize + self.len as usize]),
         }
     }
 
-    /// Orders dead markers first, then values by their bytes.
+    /// Orders values by their bytes.
     pub fn compare(self, other: InlineValue, arena: &Arena) -> Ordering {
-        match (self.dead_digest(), other.dead_digest()) {
-            (Some(a), Some(b)) => a.cmp(&b),
-            (Some(_), None) => Ordering::Less,
-            (None, Some(_)) => Ordering::Greater,
-            // Zero-padded words compare like their bytes; the length breaks ties between trailing zeros.
-            (None, None) if self.len <= 8 && other.len <= 8 => (self.word, self.len).cmp(&(other.word, other.len)),
-            (None, None) => self.with_bytes(arena, |a| other.with_bytes(arena, |b| a.cmp(b))),
+        // Zero-padded words compare like their bytes; the length breaks ties between trailing zeros.
+        if self.len <= 8 && other.len <= 8 {
+            return (self.word, self.len).cmp(&(other.word, other.len));
         }
+        self.with_bytes(arena, |a| other.with_bytes(arena, |b| a.cmp(b)))
     }
 }

@@ -20,7 +20,7 @@ use super::record_key::{
     record_start, records_from,
 };
 use crate::api::EngineError;
-use crate::key::{self, DIGEST_BYTES, VALUE_DEAD, VALUE_LIVE};
+use crate::key::{self, DIGEST_BYTES, VALUE_LIVE};
 use crate::read::iterator::{EntryIterator, Placement};
 use tidemark_base::CommitTs;
 use tidemark_base::codec::Malformed;
@@ -293,19 +293,11 @@ impl<B: EntryIterator> SeriesIterator<B> {
         let point = column_set.points()[column.points[at] as usize];
         let inline = column.values[at];
         self.value.clear();
-        let digest = match inline.dead_digest() {
-            Some(digest) => {
-                self.value.push(VALUE_DEAD);
-                digest
-            }
-            None => {
-                self.value.push(VALUE_LIVE);
-                inline.with_bytes(column_set.arena(), |bytes| {
-                    self.value.extend_from_slice(bytes);
-                    digest(bytes)
-                })
-            }
-        };
+        self.value.push(VALUE_LIVE);
+        let digest = inline.with_bytes(column_set.arena(), |bytes| {
+            self.value.extend_from_slice(bytes);
+            digest(bytes)
+        });
         match self.key_column {
             Some((of, length)) if of == position.column => self.key.truncate(length),
             _ => {

@@ -2,10 +2,11 @@
 
 use super::*;
 use crate::api::CellCursor;
-use crate::gc::policy::{GcContext, GcPolicy};
+use crate::gc::policy::{GcContext, GcPolicy, Pass};
 use crate::gc::sweep::Edit;
 use crate::key::EntryKind;
-use crate::read::scanner::{RangeTombstones, Scanner};
+use crate::range_entry::RangeEntries;
+use crate::read::scanner::Scanner;
 use crate::series::builder::RecordBuilder;
 use crate::series::gc::{Edits, Rewrite};
 use crate::series::merge_operator::merge_values;
@@ -15,6 +16,7 @@ use crate::series::{Merger, PointBuilder};
 use proptest::prelude::*;
 use proptest::sample::Index;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use tidemark_base::read::{QualifierFilter, ReadFilter, ReadSpec};
 use tidemark_base::{
     CellRef, CommitTs, FamilyId, FamilySettings, RegionId, Scope, TableSchema, TimestampRange, TombstoneRef,
@@ -294,7 +296,7 @@ fn any_spec() -> impl Strategy<Value = ReadSpec> {
 type Seen = (Vec<u8>, FamilyId, Vec<u8>, i64, CommitTs, Vec<u8>);
 
 fn read(iter: impl EntryIterator, spec: &ReadSpec, schema: &TableSchema) -> Result<Vec<Seen>, EngineError> {
-    let mut scanner = Scanner::new(iter, spec, Some(schema), RangeTombstones::default(), 30)?;
+    let mut scanner = Scanner::new(iter, spec, Some(schema), ranges(), 30)?;
     let mut out = Vec::new();
     while scanner.advance()? {
         let c = scanner.cell();
@@ -310,7 +312,19 @@ fn read(iter: impl EntryIterator, spec: &ReadSpec, schema: &TableSchema) -> Resu
     Ok(out)
 }
 
-/// Families with a TTL and with a version limit, and one with neither.
+/// A version limit for family `b`.
+fn ranges() -> Arc<RangeEntries> {
+    let mut ranges = RangeEntries::default();
+    ranges.insert_limit(tidemark_base::VersionLimit {
+        rows: tidemark_base::RowRange::all(),
+        family: FamilyId::derive("b", 0),
+        max_versions: Some(2),
+        commit_ts: CommitTs::MIN,
+    });
+    Arc::new(ranges)
+}
+
+/// Three families, the last with a TTL.
 fn schema() -> TableSchema {
     let mut schema = TableSchema::new(RegionId(1));
     schema.families = vec![
@@ -318,7 +332,6 @@ fn schema() -> TableSchema {
         FamilySettings::new("b", 0),
         FamilySettings::new("c", 0),
     ];
-    schema.families[1].max_versions = Some(2);
     schema.families[2].ttl_micros = Some(15);
     schema
 }
@@ -390,7 +403,6 @@ proptest! {
 fn apply_edit(cells: &mut Map, edit: Edit) {
     match edit {
         Edit::Delete(key) => cells.remove(&key),
-        Edit::Strip(key) => cells.insert(key, vec![VALUE_DEAD]),
         Edit::Move(key, value) => cells.insert(key, value),
     };
 }
@@ -407,12 +419,13 @@ fn apply_rewrite(records: &mut Map, key: &[u8], rewrite: Rewrite) {
     }
 }
 
-fn context(schema: &TableSchema, now_micros: i64, safe_commit_ts: Option<CommitTs>) -> GcContext {
+fn context(schema: &TableSchema, now_micros: i64, purge_horizon: CommitTs) -> GcContext {
     GcContext {
-        schema: Some(std::sync::Arc::new(schema.clone())),
+        schema: Some(Arc::new(schema.clone())),
         now_micros,
-        range_tombstones: RangeTombstones::default(),
-        safe_commit_ts,
+        ranges: ranges(),
+        purge_horizon,
+        pass: Pass::Sweep,
     }
 }
 
@@ -425,12 +438,9 @@ fn sweep_series(tombstones: &mut Map, records: &mut Map, limits: BufferLimits, c
     let mut policy = GcPolicy::new(context);
     let (mut edits, mut others) = (Edits::default(), Vec::new());
     crate::gc::sweep::sweep(iter, &mut policy, |edit, _, _| {
-        let key = match &edit {
-            Edit::Delete(key) | Edit::Strip(key) | Edit::Move(key, _) => key,
-        };
-        match tombstones.contains_key(key) {
-            true => others.push(edit),
-            false => edits.push(edit, LENGTH).unwrap(),
+        match edit {
+            Edit::Delete(key) if !tombstones.contains_key(&key) => edits.push(key, LENGTH).unwrap(),
+            edit => others.push(edit),
         }
         Ok(())
     })
@@ -493,7 +503,7 @@ proptest! {
     fn a_sweep_drops_the_same_entries_in_both_layouts(
         writes in proptest::collection::vec(any_write(), 1..25),
         deletes in proptest::collection::vec((any_write(), 0i64..40), 0..5),
-        safe_commit_ts in 0u64..5, now in 0i64..60, limits in any_limits(),
+        horizon in 0u64..5, now in 0i64..60, limits in any_limits(),
     ) {
         let (mut all, mut records) = both(&writes);
         let mut tombstones = Map::new();
@@ -507,9 +517,9 @@ proptest! {
             tombstones.insert(tombstone, vec![key::VALUE_TOMBSTONE]);
         }
         all.extend(tombstones.clone());
-        let safe_commit_ts = Some(CommitTs { hlc: safe_commit_ts, ..CommitTs::MIN });
+        let horizon = CommitTs { hlc: horizon, ..CommitTs::MIN };
         // Add the maximum clock offset.
-        let context = context(&schema(), now + 10_000_000, safe_commit_ts);
+        let context = context(&schema(), now + 10_000_000, horizon);
         sweep_series(&mut tombstones, &mut records, limits, context.clone());
         let mut edits = Vec::new();
         crate::gc::sweep::sweep(MapIterator::new(&all), &mut GcPolicy::new(context), |edit, _, _| {
@@ -526,8 +536,8 @@ proptest! {
     }
 }
 
-/// Regular points form one run per column and time block, whether packed or not. A cell record, an overwrite or a dead
-/// marker in the time block forces entry-by-entry iteration.
+/// Regular points form one run per column and time block, whether packed or not. A cell record or an overwrite
+/// in the time block forces entry-by-entry iteration.
 #[test]
 fn a_column_of_a_time_block_is_a_run() {
     let write = |timestamp, hlc, form| Write {

@@ -9,7 +9,7 @@
 //!
 //! block -> for_each_segment -> Segment -> timestamps, ColumnRef::floats …    numeric columns, for aggregates
 //!       -> Merger::union -> ColumnSet                                        all entries, for reads and merges
-//!                        -> ColumnSet::filter                                garbage collection
+//!                        -> ColumnSet::retain                                garbage collection
 //!
 //! format    point             the cells that one row mutation writes
 //!           block, segment    packed columns with a checksum; Merger
@@ -66,7 +66,7 @@ mod unpacked;
 
 pub(crate) use block::segments_as_blocks;
 pub use block::{Encoder, Merger, for_each_segment, single_segment};
-pub use columns::{Column, ColumnSet, EntryAction, Point, digest};
+pub use columns::{Column, ColumnSet, Point, digest};
 pub use encoding::fixed::ByteOrder;
 pub use encoding::values::DecodeScratch;
 pub use inline_value::{Arena, InlineValue};

@@ -5,9 +5,8 @@
 //! table   := timestamps ints | ms form u8 | ms ints | counters ints | epochs runs | regions runs     of all points
 //! runs    := n varint | (value varint | [repeat count varint, except for the last])*
 //! entry   := qualifier slice | shape u8 | [cells varint, unless presence 0] | data length varint
-//! shape   := presence (2 bits) | dead << 2 | coding << 3
-//! data    := [presence 1: point indexes as ints | presence 2: one bit per point]
-//!            | [dead: n varint | positions ints | digest u16 each] | values of the live cells
+//! shape   := presence (3 bits) | coding << 3
+//! data    := [presence 1: point indexes as ints | presence 2: one bit per point] | values
 //! ```
 //! The HLC of a commit timestamp is split into milliseconds and a logical counter. Milliseconds are stored directly
 //! (form 0) or relative to the point's timestamp (form 1), because live readings have the same jitter in both.
@@ -28,14 +27,12 @@ use tidemark_base::{CommitTs, RegionId};
 const PRESENT_ALL: u8 = 0;
 const PRESENT_LIST: u8 = 1;
 const PRESENT_BITS: u8 = 2;
-const DEAD: u8 = 4;
 const CODING_SHIFT: u32 = 3;
 
 /// Reusable buffers for encoding.
 #[derive(Default)]
 pub(super) struct Scratch {
     numbers: Vec<i64>,
-    live: Vec<InlineValue>,
     entries: Vec<u8>,
     data: Vec<u8>,
     candidate: Vec<u8>,
@@ -125,7 +122,6 @@ fn encode_column(
 ) {
     let Scratch {
         numbers,
-        live,
         entries,
         data,
         candidate,
@@ -133,16 +129,9 @@ fn encode_column(
     } = scratch;
     let from = data.len();
     let presence = encode_presence(data, points, within, numbers, candidate);
-    let dead = values.iter().any(|value| value.dead_digest().is_some());
-    if dead {
-        encode_dead(data, values, numbers);
-        live.clear();
-        live.extend(values.iter().filter(|value| value.dead_digest().is_none()));
-    }
-    let written = if dead { live } else { values };
-    let coding = values::encode(data, written, arena, value_scratch);
+    let coding = values::encode(data, values, arena, value_scratch);
     put_slice(entries, qualifier);
-    entries.push(presence | if dead { DEAD } else { 0 } | coding.number() << CODING_SHIFT);
+    entries.push(presence | coding.number() << CODING_SHIFT);
     if presence != PRESENT_ALL {
         put_varint(entries, points.len() as u64);
     }
@@ -176,22 +165,6 @@ fn encode_presence(
     PRESENT_BITS
 }
 
-fn encode_dead(out: &mut Vec<u8>, values: &[InlineValue], numbers: &mut Vec<i64>) {
-    numbers.clear();
-    let dead = || {
-        values
-            .iter()
-            .enumerate()
-            .filter(|(_, value)| value.dead_digest().is_some())
-    };
-    numbers.extend(dead().map(|(at, _)| at as i64));
-    put_varint(out, numbers.len() as u64);
-    ints::encode(out, numbers);
-    for digest in dead().filter_map(|(_, value)| value.dead_digest()) {
-        out.extend_from_slice(&digest.to_le_bytes());
-    }
-}
-
 /// A segment whose directory has been parsed and checked against the limits.
 #[derive(Debug)]
 pub struct Segment<'a> {
@@ -207,7 +180,6 @@ pub struct ColumnRef<'a> {
     points: usize,
     cells: usize,
     presence: u8,
-    dead: bool,
     coding: Coding,
     data: &'a [u8],
 }
@@ -328,7 +300,7 @@ fn decode_runs(
 fn read_entry<'a>(r: &mut Reader<'a>, points: usize) -> Result<(ColumnRef<'a>, usize), Malformed> {
     let qualifier = r.slice(QUALIFIER_BYTES_MAX, "qualifier too long")?;
     let shape = r.u8()?;
-    let presence = shape & 3;
+    let presence = shape & 7;
     let cells = match presence {
         PRESENT_ALL => points,
         PRESENT_LIST | PRESENT_BITS => r.length(points, "more cells than points")?,
@@ -339,7 +311,6 @@ fn read_entry<'a>(r: &mut Reader<'a>, points: usize) -> Result<(ColumnRef<'a>, u
         points,
         cells,
         presence,
-        dead: shape & DEAD != 0,
         coding: Coding::from_number(shape >> CODING_SHIFT)?,
         data: &[],
     };
@@ -353,7 +324,7 @@ impl<'a> ColumnRef<'a> {
         self.qualifier
     }
 
-    /// Number of cells, dead markers included.
+    /// Number of cells.
     pub fn cells(&self) -> usize {
         self.cells
     }
@@ -361,11 +332,6 @@ impl<'a> ColumnRef<'a> {
     /// True if the column has a cell at every point.
     pub fn is_full(&self) -> bool {
         self.presence == PRESENT_ALL
-    }
-
-    /// True if some of its cells are dead markers.
-    pub fn has_dead(&self) -> bool {
-        self.dead
     }
 
     /// Decodes each cell's point index into `out`, ascending.
@@ -430,11 +396,7 @@ impl<'a> ColumnRef<'a> {
     ) -> Result<(), Malformed> {
         let mut r = Reader::new(self.data);
         self.presence(&mut r, base, points, scratch)?;
-        if self.dead {
-            self.decode_with_dead(&mut r, values, arena, scratch)?;
-        } else {
-            values::decode(&mut r, self.coding, self.cells, arena, values, scratch)?;
-        }
+        values::decode(&mut r, self.coding, self.cells, arena, values, scratch)?;
         if r.is_empty() {
             Ok(())
         } else {
@@ -442,46 +404,19 @@ impl<'a> ColumnRef<'a> {
         }
     }
 
-    fn decode_with_dead(
-        &self,
-        r: &mut Reader<'a>,
-        values: &mut Vec<InlineValue>,
-        arena: &mut Arena,
-        scratch: &mut DecodeScratch,
-    ) -> Result<(), Malformed> {
-        let count = r.length(self.cells, "more dead markers than cells")?;
-        ints::decode(r, count, &mut scratch.numbers)?;
-        let mut dead = vec![None; self.cells];
-        for position in &scratch.numbers {
-            let cell = usize::try_from(*position).ok().and_then(|at| dead.get_mut(at));
-            let cell: &mut Option<u16> = cell.ok_or(Malformed("dead marker position out of range"))?;
-            if cell.replace(r.u16()?).is_some() {
-                return Err(Malformed("two dead markers for one cell"));
-            }
-        }
-        let mut live = Vec::new();
-        values::decode(r, self.coding, self.cells - count, arena, &mut live, scratch)?;
-        let mut live = live.into_iter();
-        for dead in dead {
-            let cell = dead.map(InlineValue::dead).or_else(|| live.next());
-            values.push(cell.ok_or(Malformed("fewer values than cells"))?);
-        }
-        Ok(())
-    }
-
     /// Decodes all values into `out` as 8-byte floats in byte order `order`. Returns false, leaving `out` unspecified,
-    /// if the column has dead markers or may hold other values. The caller must then decode the cells.
+    /// if the column may hold other values. The caller must then decode the cells.
     pub fn floats(&self, order: ByteOrder, out: &mut Vec<f64>, scratch: &mut DecodeScratch) -> Result<bool, Malformed> {
         let mut r = Reader::new(self.data);
         self.skip_presence(&mut r, scratch)?;
-        Ok(!self.dead && values::decode_floats(&mut r, self.coding, self.cells, order, scratch, out)?)
+        values::decode_floats(&mut r, self.coding, self.cells, order, scratch, out)
     }
 
     /// Like [`ColumnRef::floats`], for numbers stored as text. Non-numeric text becomes NaN.
     pub fn texts(&self, out: &mut Vec<f64>, scratch: &mut DecodeScratch) -> Result<bool, Malformed> {
         let mut r = Reader::new(self.data);
         self.skip_presence(&mut r, scratch)?;
-        Ok(!self.dead && values::decode_texts(&mut r, self.coding, self.cells, scratch, out)?)
+        values::decode_texts(&mut r, self.coding, self.cells, scratch, out)
     }
 
     /// Like [`ColumnRef::floats`], for 8-byte integers.
@@ -493,6 +428,6 @@ impl<'a> ColumnRef<'a> {
     ) -> Result<bool, Malformed> {
         let mut r = Reader::new(self.data);
         self.skip_presence(&mut r, scratch)?;
-        Ok(!self.dead && values::decode_integers(&mut r, self.coding, self.cells, order, scratch, out)?)
+        values::decode_integers(&mut r, self.coding, self.cells, order, scratch, out)
     }
 }

@@ -7,31 +7,16 @@ use std::collections::BTreeSet;
 use tidemark_base::aggregate::NumberForm;
 use tidemark_base::{CommitTs, RegionId};
 
-/// The model of an entry. The last field is a live value or the digest of a dead marker.
-type RowEntry = (Vec<u8>, i64, CommitTs, Result<Vec<u8>, u16>);
+/// The model of an entry.
+type RowEntry = (Vec<u8>, i64, CommitTs, Vec<u8>);
 type Set = BTreeSet<RowEntry>;
-
-/// Removes the values that dead markers replace.
-fn normal(mut set: Set) -> Set {
-    let dead: Vec<RowEntry> = set.iter().filter(|f| f.3.is_err()).cloned().collect();
-    set.retain(|(q, v, s, value)| {
-        value.as_ref().map_or(true, |value| {
-            let marker = (q.clone(), *v, *s, Err(digest(value)));
-            !dead.contains(&marker)
-        })
-    });
-    set
-}
 
 fn list(column_set: &ColumnSet) -> Set {
     let mut set = Set::new();
     for column in column_set.columns() {
         for (point, inline) in column.points.iter().zip(&column.values) {
             let point = column_set.points()[*point as usize];
-            let value = match inline.dead_digest() {
-                Some(digest) => Err(digest),
-                None => Ok(inline.with_bytes(column_set.arena(), <[u8]>::to_vec)),
-            };
+            let value = inline.with_bytes(column_set.arena(), <[u8]>::to_vec);
             let new = set.insert((column.qualifier.clone(), point.timestamp, point.commit_ts, value));
             assert!(new, "a normalised set has no duplicates");
         }
@@ -54,7 +39,7 @@ fn point(timestamp: i64, commit_ts: CommitTs, cells: &[(Vec<u8>, Vec<u8>)]) -> (
     let mut set = Set::new();
     for (qualifier, value) in cells {
         builder.push(qualifier, value);
-        set.insert((qualifier.clone(), timestamp, commit_ts, Ok(value.clone())));
+        set.insert((qualifier.clone(), timestamp, commit_ts, value.clone()));
     }
     (builder.finish(), set)
 }
@@ -86,27 +71,18 @@ fn any_point() -> impl Strategy<Value = (Vec<u8>, Set)> {
     })
 }
 
-/// Generates points, and blocks in which some entries are dead markers.
+/// Generates points and blocks.
 fn any_stored() -> impl Strategy<Value = (Vec<u8>, Set)> {
-    let block = (proptest::collection::vec(any_point(), 1..8), any::<u64>()).prop_map(|(points, dead)| {
+    let block = proptest::collection::vec(any_point(), 1..8).prop_map(|points| {
         let mut merger = Merger::new();
-        let mut column_set = merger.union(points.iter().map(|(bytes, _)| &bytes[..])).unwrap();
-        let mut at = 0;
-        column_set.filter(|_, _, _, _| {
-            at += 1;
-            if dead >> (at % 64) & 7 == 7 {
-                EntryAction::Strip
-            } else {
-                EntryAction::Keep
-            }
-        });
+        let column_set = merger.union(points.iter().map(|(bytes, _)| &bytes[..])).unwrap();
         (merger.encode(&column_set), list(&column_set))
     });
     prop_oneof![3 => any_point(), 1 => block]
 }
 
 fn union(all: &[(Vec<u8>, Set)]) -> Set {
-    normal(all.iter().flat_map(|(_, set)| set.iter().cloned()).collect())
+    all.iter().flat_map(|(_, set)| set.iter().cloned()).collect()
 }
 
 proptest! {
@@ -141,31 +117,21 @@ proptest! {
         prop_assert_eq!(merge(&left), whole);
     }
 
-    /// Checks the order in which `filter` visits entries, and what it retains.
     #[test]
-    fn filter_visits_newest_first_and_applies_each_action(
+    fn retain_keeps_exactly_the_chosen_entries(
         all in proptest::collection::vec(any_stored(), 1..12), pattern in any::<u64>(),
     ) {
         let mut merger = Merger::new();
         let mut column_set = merger.union(all.iter().map(|(bytes, _)| &bytes[..])).unwrap();
         let mut expected = Set::new();
-        let (mut at, mut last) = (0u32, None);
-        column_set.filter(|qualifier, point, inline, arena| {
-            let place = (qualifier.to_vec(), std::cmp::Reverse(point));
-            assert!(last.as_ref().is_none_or(|last| *last <= place), "columns in order, newest first");
-            last = Some(place);
+        let mut at = 0u32;
+        column_set.retain(|qualifier, point, inline, arena| {
             at += 1;
+            let keep = pattern >> (at % 31 * 2) & 3 != 0;
             let value = inline.with_bytes(arena, <[u8]>::to_vec);
-            let dead = inline.dead_digest().unwrap_or_else(|| digest(&value));
-            let (action, value) = match pattern >> (at % 31 * 2) & 3 {
-                0 => (EntryAction::Drop, None),
-                1 => (EntryAction::Strip, Some(Err(dead))),
-                _ => (EntryAction::Keep, Some(inline.dead_digest().map_or(Ok(value), Err))),
-            };
-            expected.extend(value.map(|value| (qualifier.to_vec(), point.timestamp, point.commit_ts, value)));
-            action
+            expected.extend(keep.then(|| (qualifier.to_vec(), point.timestamp, point.commit_ts, value)));
+            keep
         });
-        let expected = normal(expected);
         prop_assert_eq!(list(&column_set), expected.clone());
         let block = merger.encode(&column_set);
         prop_assert_eq!(decode(&block), expected);
@@ -194,7 +160,6 @@ proptest! {
                     seen.insert((column.qualifier().to_vec(), timestamps[*position as usize], float.to_bits()));
                 }
                 for (q, v, _, value) in union(&all).iter().filter(|entry| entry.0 == column.qualifier()) {
-                    let value = value.as_ref().unwrap();
                     let float = match eight {
                         true => f64::from_be_bytes(value[..].try_into().unwrap()),
                         false => NumberForm::Text.number(value).unwrap_or(f64::NAN),

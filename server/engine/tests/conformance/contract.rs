@@ -27,7 +27,7 @@ fn put_state(engine: &dyn Engine, key: &[u8], value: &[u8]) {
 
 fn safe_point(n: u64) -> GcSafePoint {
     GcSafePoint {
-        safe_commit_ts: commit_ts(n),
+        purge_horizon: commit_ts(n),
         now_micros: LATEST_NOW,
     }
 }
@@ -100,7 +100,10 @@ fn the_five_scopes_hide_what_they_cover_and_nothing_else() {
         ),
         (OwnedScope::Row, TimestampRange::ALL, &["s"]),
         (
-            OwnedScope::RowRange { end: Some("s".into()) },
+            OwnedScope::RowRange {
+                end: Some("s".into()),
+                family: None,
+            },
             TimestampRange::ALL,
             &["s"],
         ),
@@ -133,7 +136,10 @@ fn state_records_are_ordered_and_isolated() {
     for world in World::all() {
         let engine = world.engine();
         // Range tombstones share the state keyspace and must not appear in scans.
-        let range = OwnedScope::RowRange { end: None };
+        let range = OwnedScope::RowRange {
+            end: None,
+            family: None,
+        };
         write_engine(engine, &[tombstone("", range, TimestampRange::ALL, 1)]).unwrap();
         for key in ["a", "ab", "abc", "b", "\u{7f}"] {
             put_state(engine, key.as_bytes(), key.as_bytes());
@@ -228,7 +234,10 @@ fn a_crash_returns_to_the_last_flush() {
         assert_eq!(applied(world.engine().durable_state(b"applied")), Some(3));
         step(world.engine(), 4);
         step(world.engine(), 5);
-        let range = OwnedScope::RowRange { end: None };
+        let range = OwnedScope::RowRange {
+            end: None,
+            family: None,
+        };
         write_engine(world.engine(), &[tombstone("", range, TimestampRange::ALL, 30)]).unwrap();
         let mut batch = world.engine().write_batch();
         batch.delete_state(b"once1");
@@ -295,10 +304,8 @@ fn conflicting_values_are_corruption_before_and_after_compaction() {
 #[test]
 fn gc_drops_garbage_and_keeps_what_is_needed() {
     for mut world in World::all() {
-        let mut schema = world::schema();
-        schema.families[1].max_versions = Some(2);
-        world.set_schema(schema);
         let entries = [
+            world::limit(1, Some(2), 0),
             // Superseded, deleted, deleted with the row.
             cell("a", 0, "q", 1, 1, "old"),
             cell("a", 0, "q", 1, 3, "new"),
@@ -308,30 +315,38 @@ fn gc_drops_garbage_and_keeps_what_is_needed() {
             tombstone("b", OwnedScope::Row, TimestampRange::ALL, 2),
             // A tombstone above the safe point is kept.
             tombstone("b", OwnedScope::Row, TimestampRange::ALL, 9),
-            // Beyond the limit, and within it but dead.
+            // Beyond the limit, and within it but deleted.
             cell("c", 1, "q", 3, 1, "3"),
             cell("c", 1, "q", 2, 1, "2"),
             cell("c", 1, "q", 1, 1, "1"),
             tombstone("c", column(1, "q"), TimestampRange::one(3), 2),
             // A range of rows.
             cell("x", 0, "q", 1, 1, "range"),
-            tombstone("w", OwnedScope::RowRange { end: None }, TimestampRange::ALL, 2),
+            tombstone(
+                "w",
+                OwnedScope::RowRange {
+                    end: None,
+                    family: None,
+                },
+                TimestampRange::ALL,
+                2,
+            ),
         ];
         write_engine(world.engine(), &entries).unwrap();
         let before = read_engine(world.engine(), &ReadSpec::default(), NOW).unwrap();
         let report = world.engine().collect_garbage(safe_point(5)).unwrap();
-        assert_eq!(report.cells_dropped, 5, "old, deleted, row, 1, range");
+        assert_eq!(report.cells_dropped, 6, "old, deleted, row, 3, 1, range");
         assert_eq!(report.tombstones_dropped, 4);
         assert_eq!(world.engine().range_tombstones(), 0);
         assert_eq!(read_engine(world.engine(), &ReadSpec::default(), NOW).unwrap(), before);
         let left = world.engine().entries().unwrap();
-        let (cells, tombstones): (Vec<&RowEntry>, Vec<&RowEntry>) =
+        let (cells, others): (Vec<&RowEntry>, Vec<&RowEntry>) =
             left.iter().partition(|f| matches!(f, RowEntry::Cell { .. }));
-        assert_eq!(cells.len(), 3, "new, the dead marker of 3, and 2: {cells:?}");
+        assert_eq!(cells.len(), 2, "new and 2: {cells:?}");
         assert_eq!(
-            tombstones.len(),
+            others.len(),
             2,
-            "the one above the safe point, and the dead marker's: {tombstones:?}"
+            "the tombstone above the horizon, and the limit entry: {others:?}"
         );
         world.crash();
         assert_eq!(read_engine(world.engine(), &ReadSpec::default(), NOW).unwrap(), before);
@@ -345,7 +360,10 @@ fn everything_deleted_leaves_nothing() {
         let mut entries: Vec<RowEntry> = (0..50).map(|n| cell(&format!("r{n}"), 0, "q", 1, 1, "v")).collect();
         entries.push(tombstone(
             "",
-            OwnedScope::RowRange { end: None },
+            OwnedScope::RowRange {
+                end: None,
+                family: None,
+            },
             TimestampRange::ALL,
             2,
         ));
@@ -385,7 +403,7 @@ fn gc_is_skipped_when_there_can_be_no_garbage() {
     for mut world in World::all() {
         let collect = |world: &World, n: u64, now_micros: i64| {
             let safe_point = GcSafePoint {
-                safe_commit_ts: commit_ts(n),
+                purge_horizon: commit_ts(n),
                 now_micros,
             };
             world.engine().collect_garbage(safe_point).unwrap()
@@ -466,7 +484,7 @@ fn compaction_and_gc_purge_dropped_families_but_not_unknown_ones() {
             match collect {
                 true => {
                     let keep_tombstones = GcSafePoint {
-                        safe_commit_ts: CommitTs::MIN,
+                        purge_horizon: CommitTs::MIN,
                         now_micros: LATEST_NOW,
                     };
                     let report = world.engine().collect_garbage(keep_tombstones).unwrap();
@@ -498,7 +516,10 @@ fn a_cursor_reads_a_snapshot() {
         write_engine(engine, &entries).unwrap();
         let mut cursor = engine.read(&ReadSpec::default(), NOW).unwrap();
         assert!(cursor.advance().unwrap());
-        let range = OwnedScope::RowRange { end: None };
+        let range = OwnedScope::RowRange {
+            end: None,
+            family: None,
+        };
         write_engine(
             engine,
             &[
@@ -639,7 +660,10 @@ fn readers_never_see_half_a_batch() {
     for world in World::all() {
         let engine = world.engine();
         let generation = |n: u64| {
-            let range = OwnedScope::RowRange { end: None };
+            let range = OwnedScope::RowRange {
+                end: None,
+                family: None,
+            };
             let mut entries = vec![tombstone("", range, TimestampRange::ALL, 2 * n)];
             entries.extend((0..ROWS).map(|r| cell(&format!("r{r}"), 0, "q", n as i64, 2 * n + 1, &n.to_string())));
             write_engine(engine, &entries).unwrap();
@@ -688,7 +712,7 @@ fn expired_cells_are_dropped_only_after_the_maximum_clock_offset() {
         write_engine(world.engine(), &entries).unwrap();
         assert_eq!(values(world.engine()), ["stays"]);
         let early = GcSafePoint {
-            safe_commit_ts: CommitTs::MIN,
+            purge_horizon: CommitTs::MIN,
             now_micros: NOW,
         };
         world.engine().flush().unwrap();

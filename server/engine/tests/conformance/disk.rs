@@ -274,7 +274,10 @@ fn a_directory_has_one_owner_and_is_private() {
 fn a_checkpoint_is_an_independent_snapshot() {
     let temp = tempfile::tempdir().unwrap();
     for (index, world) in World::all().into_iter().enumerate() {
-        let range = OwnedScope::RowRange { end: Some("c".into()) };
+        let range = OwnedScope::RowRange {
+            end: Some("c".into()),
+            family: None,
+        };
         let entries = [
             cell("a", 0, "q", 1, 1, "hidden"),
             tombstone("a", range, TimestampRange::ALL, 2),
@@ -338,7 +341,7 @@ fn bytes_of(first: Compression, then: Compression) -> (u64, u64) {
     };
     let collect = |engine: &RocksEngine| {
         let safe_point = GcSafePoint {
-            safe_commit_ts: commit_ts(50),
+            purge_horizon: commit_ts(50),
             now_micros: NOW,
         };
         while !engine.collect_garbage(safe_point).unwrap().skipped {}
@@ -383,63 +386,59 @@ fn compression_follows_the_schema_and_changes_at_the_next_gc() {
     assert!(lz4_then < lz4 * 5 / 4, "the old copies were removed: {all}");
 }
 
-/// Compaction must not use an unflushed schema or range tombstone, because replay after a crash may need the cells.
+/// Compaction must not use an unflushed purge horizon, because a crash would bring back entries below it.
 #[test]
-fn compaction_uses_the_flushed_schema_and_range_tombstones() {
+fn compaction_uses_the_flushed_purge_horizon() {
     let temp = tempfile::tempdir().unwrap();
     let engine = open(&temp.path().join("t")).unwrap();
     engine.set_schema(Arc::new(world::schema()));
     let entries: Vec<RowEntry> = (0..5).map(|v| cell("r", 0, "q", v, 1, &v.to_string())).collect();
     write_engine(&engine, &entries).unwrap();
-    write_engine(&engine, &[cell("s", 0, "q", 1, 1, "v")]).unwrap();
+    write_engine(&engine, &[world::limit(0, Some(1), 0), cell("s", 1, "q", 1, 1, "v")]).unwrap();
     engine.flush().unwrap();
-    let range = OwnedScope::RowRange { end: None };
-    write_engine(&engine, &[tombstone("s", range, TimestampRange::ALL, 2)]).unwrap();
-    let mut narrow = world::schema();
-    narrow.families[0].max_versions = Some(1);
-    engine.set_schema(Arc::new(narrow));
+    let range = OwnedScope::RowRange {
+        end: None,
+        family: None,
+    };
+    write_engine(
+        &engine,
+        &[
+            tombstone("s", range, TimestampRange::ALL, 2),
+            cell("r", 0, "q", 5, 2, "5"),
+        ],
+    )
+    .unwrap();
+    engine.set_purge_horizon(commit_ts(2));
     let cells = |engine: &dyn Engine| {
         let entries = engine.entries().unwrap();
         entries.iter().filter(|f| matches!(f, RowEntry::Cell { .. })).count()
     };
     engine.compact();
-    assert_eq!(cells(&engine), 6);
-    assert_eq!(read_engine(&engine, &ReadSpec::default(), NOW).unwrap().len(), 1);
+    assert_eq!(cells(&engine), 7);
     engine.flush().unwrap();
     engine.compact();
-    assert_eq!(cells(&engine), 2, "one version, and the dead marker of the covered one");
+    assert_eq!(cells(&engine), 1);
     assert_eq!(read_engine(&engine, &ReadSpec::default(), NOW).unwrap().len(), 1);
 }
 
-/// RocksDB flushes and compacts on its own. The last flushed schema must not be applied to cells written after a
-/// version limit was raised or first set.
+/// RocksDB flushes and compacts on its own. The last flushed TTL must not be applied to backfill under a raised one.
 #[test]
 fn compaction_keeps_what_was_written_under_a_schema_that_is_not_flushed() {
     let temp = tempfile::tempdir().unwrap();
     let engine = open(&temp.path().join("t")).unwrap();
     let mut schema = world::schema();
-    schema.families[0].max_versions = Some(1);
+    schema.families[0].ttl_micros = Some(10);
     engine.set_schema(Arc::new(schema.clone()));
-    let old = [cell("r", 0, "q", 1, 1, "pushed out"), cell("r", 1, "q", 1, 1, "hidden")];
-    write_engine(&engine, &old).unwrap();
+    write_engine(&engine, &[cell("r", 0, "q", 1, 1, "expired")]).unwrap();
     engine.flush().unwrap();
 
     schema.revision += 1;
-    schema.families[0].set_max_versions(Some(10), commit_ts(2).hlc);
-    schema.families[1].set_max_versions(Some(1), commit_ts(2).hlc);
+    write_engine(&engine, &world::set_ttl(&mut schema.families[0], None, commit_ts(2))).unwrap();
     engine.set_schema(Arc::new(schema));
-    let mut entries: Vec<RowEntry> = (2..12).map(|v| cell("r", 0, "q", v, 3, &v.to_string())).collect();
-    // A newest version that is deleted still counts, and hides the older one (R11).
-    entries.push(cell("r", 1, "q", 2, 3, "deleted"));
-    let column = OwnedScope::Column {
-        family: family(1),
-        qualifier: "q".into(),
-    };
-    entries.push(tombstone("r", column, TimestampRange::one(2), 4));
-    write_engine(&engine, &entries).unwrap();
+    write_engine(&engine, &[cell("r", 0, "q", 2, 3, "backfill")]).unwrap();
     let shown = || read_engine(&engine, &ReadSpec::default(), NOW).unwrap();
     let before = shown();
-    assert_eq!(before.len(), 10);
+    assert_eq!(before.len(), 1);
     engine.compact();
     assert_eq!(shown(), before, "compacted before the new schema is flushed");
     engine.flush().unwrap();

@@ -6,6 +6,7 @@
 //! contract     each guarantee of the trait
 //! reads        every filter, order and limit against the oracle, on generated entries
 //! neutral      O1, O2, O15: schedules of writes, flushes, compactions, GCs, restarts and schema changes
+//! replay       version limits: histories that simpler rules get wrong; the cost of many tombstones
 //! trims        frequent and large feed trims
 //! ties         commit timestamps that differ only in their region
 //! disk         crash consistency, corruption, checkpoints, compression
@@ -19,6 +20,7 @@ mod disk;
 mod metamorphic;
 mod neutral;
 mod reads;
+mod replay;
 mod ties;
 mod trims;
 mod world;

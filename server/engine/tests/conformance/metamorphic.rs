@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use tempfile::TempDir;
 use tidemark_base::read::{QualifierFilter, ReadFilter};
 use tidemark_base::row_entry::RowEntry;
-use tidemark_base::{CommitTs, FamilySettings, ReadSpec, RowRange, TableSchema};
+use tidemark_base::{CommitTs, ReadSpec, RowRange, TableSchema};
 use tidemark_engine::{Engine, GcSafePoint, MemoryEngine, RocksEngine, RocksSettings, RocksShared};
 use tidemark_oracle::{Oracle, VisibleCell};
 use tidemark_runtime::ManualClock;
@@ -25,7 +25,6 @@ use tidemark_runtime::ManualClock;
 enum Operation {
     Write(Vec<RowEntry>),
     SafePoint(u64),
-    MaxVersions(usize, Option<u32>),
     Ttl(usize, Option<i64>),
     Read(Box<ReadSpec>),
 }
@@ -189,6 +188,7 @@ impl Run {
             schema
         };
         self.engine().set_schema(Arc::new(schema));
+        self.engine().set_purge_horizon(self.safe_point);
     }
 
     fn engine(&self) -> &dyn Engine {
@@ -240,7 +240,7 @@ impl Run {
                 match &self.engine {
                     OpenEngine::Memory(engine) => {
                         engine.crash();
-                        engine.set_schema(Arc::new(self.schema.clone()));
+                        self.set_schema();
                     }
                     _ => self.open(),
                 }
@@ -248,7 +248,7 @@ impl Run {
             Maintenance::Copy => self.copy(),
             Maintenance::Collect => {
                 let safe_point = GcSafePoint {
-                    safe_commit_ts: self.safe_point,
+                    purge_horizon: self.safe_point,
                     now_micros: LATEST_NOW,
                 };
                 self.engine().collect_garbage(safe_point).unwrap();
@@ -266,9 +266,13 @@ impl Run {
                     .map(world::commit_ts_of)
                     .fold(self.greatest, CommitTs::max);
             }
-            Operation::SafePoint(n) => self.safe_point = self.safe_point.max(commit_ts(*n)),
-            Operation::MaxVersions(..) | Operation::Ttl(..) => {
-                alter(&mut self.schema, operation, self.greatest);
+            Operation::SafePoint(n) => {
+                self.safe_point = self.safe_point.max(commit_ts(*n));
+                self.engine().set_purge_horizon(self.safe_point);
+            }
+            Operation::Ttl(f, ttl) => {
+                let tombstone = world::set_ttl(&mut self.schema.families[*f], *ttl, self.greatest.max(self.safe_point));
+                self.step(&Operation::Write(Vec::from_iter(tombstone)));
                 self.set_schema();
             }
             Operation::Read(spec) => {
@@ -288,21 +292,6 @@ fn arriving(entries: &[RowEntry], safe_point: CommitTs) -> Vec<RowEntry> {
         .filter(|entry| world::commit_ts_of(entry) > safe_point)
         .cloned()
         .collect()
-}
-
-type Change<'a> = Box<dyn Fn(&mut FamilySettings) + 'a>;
-
-fn alter(schema: &mut TableSchema, operation: &Operation, greatest: CommitTs) {
-    let (index, change): (usize, Change<'_>) = match operation {
-        Operation::MaxVersions(f, max) => (*f, Box::new(|family| family.set_max_versions(*max, greatest.hlc))),
-        Operation::Ttl(f, ttl) => (*f, Box::new(|family| family.set_ttl(*ttl, NOW))),
-        _ => return,
-    };
-    // Limit periods are exact until the oldest ones are folded, so stop before that.
-    let family = &mut schema.families[index];
-    if family.previous_limits.len() + 1 < FamilySettings::PREVIOUS_LIMITS_MAX {
-        change(family);
-    }
 }
 
 /// The oracle's results.
@@ -325,7 +314,12 @@ fn expected(list: &[Operation]) -> Vec<ReadResult> {
                     oracle.digest(&RowRange::all(), &schema, NOW),
                 ));
             }
-            _ => alter(&mut schema, operation, greatest),
+            Operation::Ttl(f, ttl) => {
+                if let Some(tombstone) = world::set_ttl(&mut schema.families[*f], *ttl, greatest.max(safe_point)) {
+                    greatest = world::commit_ts_of(&tombstone);
+                    oracle.add(tombstone);
+                }
+            }
         }
     }
     results
@@ -380,12 +374,11 @@ fn any_read() -> impl Strategy<Value = Operation> {
 }
 
 fn any_list(length: usize) -> impl Strategy<Value = Vec<Operation>> {
-    let limit = prop_oneof![Just(None), (1u32..4).prop_map(Some)];
     let ttl = prop_oneof![Just(None), (1i64..5).prop_map(Some)];
     let one = prop_oneof![
         8 => proptest::collection::vec(any_entry(), 1..10).prop_map(Operation::Write),
         2 => (0u64..40).prop_map(Operation::SafePoint),
-        2 => (0usize..2, limit).prop_map(|(f, max)| Operation::MaxVersions(f, max)),
+        2 => world::any_limit(0..2).prop_map(|limit| Operation::Write(vec![limit])),
         1 => (0usize..2, ttl).prop_map(|(f, ttl)| Operation::Ttl(f, ttl)),
         8 => any_read(),
     ];

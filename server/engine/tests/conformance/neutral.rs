@@ -6,8 +6,8 @@ use crate::world::{
 };
 use proptest::prelude::*;
 use tidemark_base::row_entry::RowEntry;
-use tidemark_base::schema::{Compression, NO_LIMIT};
-use tidemark_base::{CellRef, CommitTs, FamilySettings, ReadSpec, RowRange, TableSchema};
+use tidemark_base::schema::Compression;
+use tidemark_base::{CellRef, CommitTs, ReadSpec, RowRange, TableSchema};
 use tidemark_engine::{Engine, GcSafePoint, RowRequest};
 use tidemark_oracle::{Oracle, VisibleCell};
 
@@ -17,9 +17,9 @@ enum Step {
     Flush,
     /// True: after an explicit flush. False: with RocksDB's implicit flush.
     Compact(bool),
+    Horizon(u64),
     Collect(u64),
     Restart,
-    MaxVersions(usize, Option<u32>),
     Ttl(usize, Option<i64>),
     AddFamily,
     DropFamily(usize),
@@ -35,16 +35,16 @@ fn any_steps(max: usize) -> impl Strategy<Value = Vec<Step>> {
 }
 
 fn any_step(entry: BoxedStrategy<RowEntry>, families: std::ops::Range<usize>) -> impl Strategy<Value = Step> {
-    let limit = prop_oneof![Just(None), (0u32..4).prop_map(Some)];
     let ttl = prop_oneof![Just(None), (0i64..5).prop_map(Some)];
     let compression = prop_oneof![Just(Compression::None), Just(Compression::Lz4), Just(Compression::Zstd)];
     prop_oneof![
         10 => proptest::collection::vec(entry, 1..8).prop_map(Step::Write),
         2 => Just(Step::Flush),
         4 => any::<bool>().prop_map(Step::Compact),
+        1 => (0u64..40).prop_map(Step::Horizon),
         2 => (0u64..40).prop_map(Step::Collect),
         1 => Just(Step::Restart),
-        3 => (families.clone(), limit).prop_map(|(f, max)| Step::MaxVersions(f, max)),
+        3 => world::any_limit(families.clone()).prop_map(|limit| Step::Write(vec![limit])),
         1 => (families.clone(), ttl).prop_map(|(f, ttl)| Step::Ttl(f, ttl)),
         1 => Just(Step::AddFamily),
         1 => families.clone().prop_map(Step::DropFamily),
@@ -58,7 +58,7 @@ struct Run {
     schema: TableSchema,
     oracle: Oracle,
     /// No entry at or below this arrives any more.
-    safe_commit_ts: Option<CommitTs>,
+    purge_horizon: CommitTs,
     greatest: CommitTs,
 }
 
@@ -70,7 +70,7 @@ impl Run {
             world,
             schema,
             oracle: Oracle::new(),
-            safe_commit_ts: None,
+            purge_horizon: CommitTs::MIN,
             greatest: CommitTs::MIN,
         }
     }
@@ -78,7 +78,7 @@ impl Run {
     fn step(&mut self, step: &Step) {
         match step {
             Step::Write(entries) => {
-                let arriving = |entry: &&RowEntry| self.safe_commit_ts.is_none_or(|s| world::commit_ts_of(entry) > s);
+                let arriving = |entry: &&RowEntry| world::commit_ts_of(entry) > self.purge_horizon;
                 let entries: Vec<RowEntry> = entries.iter().filter(arriving).cloned().collect();
                 write_engine(self.world.engine(), &entries).unwrap();
                 for entry in entries {
@@ -93,11 +93,14 @@ impl Run {
                 }
                 self.world.compact();
             }
+            Step::Horizon(n) => {
+                self.purge_horizon = self.purge_horizon.max(commit_ts(*n));
+                self.world.engine().set_purge_horizon(self.purge_horizon);
+            }
             Step::Collect(n) => {
-                let safe_commit_ts = self.safe_commit_ts.unwrap_or(CommitTs::MIN).max(commit_ts(*n));
-                self.safe_commit_ts = Some(safe_commit_ts);
+                self.step(&Step::Horizon(*n));
                 let safe_point = GcSafePoint {
-                    safe_commit_ts,
+                    purge_horizon: self.purge_horizon,
                     now_micros: LATEST_NOW,
                 };
                 self.world.engine().collect_garbage(safe_point).unwrap();
@@ -105,14 +108,21 @@ impl Run {
             Step::Restart => {
                 self.world.engine().flush().unwrap();
                 self.world.crash();
+                self.world.engine().set_purge_horizon(self.purge_horizon);
             }
-            Step::MaxVersions(f, max) => {
-                // The period must end at or above every compacted commit timestamp, so use the greatest.
-                let until = self.greatest.hlc;
-                self.alter(*f, |family| family.set_max_versions(*max, until));
+            Step::Compression(f, kind) => {
+                if let Some(family) = self.schema.families.get_mut(*f) {
+                    family.compression = *kind;
+                    self.world.set_schema(self.schema.clone());
+                }
             }
-            Step::Compression(f, kind) => self.alter(*f, |family| family.compression = *kind),
-            Step::Ttl(f, ttl) => self.alter(*f, |family| family.set_ttl(*ttl, NOW)),
+            Step::Ttl(f, ttl) => {
+                if let Some(family) = self.schema.families.get_mut(*f) {
+                    let tombstone = world::set_ttl(family, *ttl, self.greatest.max(self.purge_horizon));
+                    self.step(&Step::Write(Vec::from_iter(tombstone)));
+                    self.world.set_schema(self.schema.clone());
+                }
+            }
             Step::AddFamily => {
                 // Family IDs are never reused (INV-30).
                 if self.schema.is_unknown(world::family(2)) {
@@ -128,16 +138,6 @@ impl Run {
                     self.schema.dropped.sort_unstable();
                     self.world.set_schema(self.schema.clone());
                 }
-            }
-        }
-    }
-
-    fn alter(&mut self, index: usize, change: impl FnOnce(&mut FamilySettings)) {
-        if let Some(family) = self.schema.families.get_mut(index) {
-            // Limit periods are exact until the oldest ones are folded, so stop before that.
-            if family.previous_limits.len() + 1 < FamilySettings::PREVIOUS_LIMITS_MAX {
-                change(family);
-                self.world.set_schema(self.schema.clone());
             }
         }
     }
@@ -211,10 +211,6 @@ impl Run {
 
 /// A copy made from `entries` is equivalent to the engine, even after garbage collection.
 fn check_copy_is_equivalent(engine: &dyn Engine, schema: &TableSchema) -> Result<(), TestCaseError> {
-    let unlimited = |family: &FamilySettings| family.previous_limits.iter().any(|past| past.max_versions == NO_LIMIT);
-    if schema.families.iter().any(unlimited) {
-        return Ok(());
-    }
     let mut copy = Oracle::new();
     engine.entries().unwrap().into_iter().for_each(|entry| copy.add(entry));
     let shown = read_engine(engine, &ReadSpec::default(), NOW).unwrap();
@@ -274,38 +270,4 @@ proptest! {
             prop_assert_eq!(stored, oracle.row_entries());
         }
     }
-}
-
-/// Writes two rounds with a compaction after each. The version limit was raised from `limits.0` to `limits.1` at commit
-/// timestamp `raised`. Each entry is (timestamp, commit timestamp) in one column.
-fn raised(limits: (u32, u32), raised: u64, first: &[(i64, u64)], then: &[(i64, u64)]) {
-    for mut world in World::all() {
-        let mut schema = world::schema();
-        schema.families[0].max_versions = Some(limits.0);
-        schema.families[0].set_max_versions(Some(limits.1), commit_ts(raised).hlc);
-        world.set_schema(schema.clone());
-        let mut oracle = Oracle::new();
-        for round in [first, then] {
-            let entries: Vec<RowEntry> = round
-                .iter()
-                .map(|(timestamp, n)| world::cell("r", 0, "q", *timestamp, *n, &n.to_string()))
-                .collect();
-            write_engine(world.engine(), &entries).unwrap();
-            entries.into_iter().for_each(|entry| oracle.add(entry));
-            world.engine().flush().unwrap();
-            world.compact();
-            let shown = read_engine(world.engine(), &ReadSpec::default(), NOW).unwrap();
-            assert_eq!(shown, oracle.visible(&schema, NOW));
-        }
-    }
-}
-
-#[test]
-fn an_overwritten_timestamp_still_counts_in_its_first_period() {
-    raised((1, 2), 40, &[(10, 40), (10, 50)], &[(9, 30)]);
-}
-
-#[test]
-fn survivors_of_an_earlier_period_can_still_be_displaced() {
-    raised((1, 2), 50, &[(10, 60), (9, 30), (8, 61)], &[(10, 40)]);
 }

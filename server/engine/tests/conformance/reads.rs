@@ -120,10 +120,10 @@ proptest! {
         entries in proptest::collection::vec(any_entry(), 0..120),
         flushed in any::<prop::sample::Index>(),
         specs in proptest::collection::vec(any_spec(), 1..40),
-        limits in (proptest::option::of(1u32..4), proptest::option::of(1i64..6)),
+        limits in (proptest::collection::vec(world::any_limit(0..1), 0..4), proptest::option::of(1i64..6)),
     ) {
         let mut schema = world::schema();
-        schema.families[0].max_versions = limits.0;
+        let entries = [limits.0, entries].concat();
         schema.families[1].ttl_micros = limits.1;
         let mut oracle = Oracle::new();
         entries.iter().for_each(|entry| oracle.add(entry.clone()));
@@ -182,13 +182,12 @@ proptest! {
         cells_only in any::<bool>(),
         flushed in any::<prop::sample::Index>(),
         specs in proptest::collection::vec((any_spec(), any_aggregate(), any::<bool>()), 1..40),
-        limits in (proptest::option::weighted(0.2, 1u32..4), proptest::option::of(1i64..6)),
+        limits in (proptest::option::weighted(0.2, world::any_limit(0..1)), proptest::option::of(1i64..6)),
     ) {
         let mut schema = world::schema();
-        schema.families[0].max_versions = limits.0;
         schema.families[0].ttl_micros = limits.1;
         let included = |entry: &&RowEntry| !cells_only || matches!(entry, RowEntry::Cell { .. });
-        let entries: Vec<RowEntry> = entries.iter().filter(included).map(with_numbers).collect();
+        let entries: Vec<RowEntry> = entries.iter().filter(included).map(with_numbers).chain(limits.0).collect();
         let mut oracle = Oracle::new();
         entries.iter().for_each(|entry| oracle.add(entry.clone()));
         for mut world in World::all() {

@@ -8,7 +8,7 @@ use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::schema::{Compression, Layout};
 use tidemark_base::{
     CellRef, CommitTs, FamilyId, FamilySettings, ReadSpec, RegionId, RowRange, TableSchema, TimestampRange,
-    TombstoneRef,
+    TombstoneRef, VersionLimit,
 };
 use tidemark_engine::{CellCursor, Engine, EngineError, MemoryEngine, RocksEngine, RocksSettings, RocksShared};
 use tidemark_oracle::VisibleCell;
@@ -77,9 +77,40 @@ pub fn tombstone(row: &str, scope: OwnedScope, timestamps: TimestampRange, n: u6
     }
 }
 
+/// A limit entry over all rows.
+pub fn limit(family_index: usize, max_versions: Option<u32>, n: u64) -> RowEntry {
+    RowEntry::Limit(VersionLimit {
+        rows: RowRange::all(),
+        family: family(family_index),
+        max_versions,
+        commit_ts: commit_ts(n),
+    })
+}
+
+/// Changes a TTL at [`NOW`] as a tablet does. Raising it takes a tombstone that follows the commit timestamp `last`.
+pub fn set_ttl(family: &mut FamilySettings, ttl: Option<i64>, last: CommitTs) -> Option<RowEntry> {
+    let old = std::mem::replace(&mut family.ttl_micros, ttl)?;
+    ttl.is_none_or(|ttl| ttl > old).then(|| RowEntry::Tombstone {
+        row: Bytes::new(),
+        scope: OwnedScope::RowRange {
+            end: None,
+            family: Some(family.id),
+        },
+        timestamps: TimestampRange {
+            from: i64::MIN,
+            to: NOW - old,
+        },
+        commit_ts: CommitTs {
+            hlc: last.hlc + 1,
+            ..last
+        },
+    })
+}
+
 pub fn commit_ts_of(entry: &RowEntry) -> CommitTs {
     match entry {
         RowEntry::Cell { commit_ts, .. } | RowEntry::Tombstone { commit_ts, .. } => *commit_ts,
+        RowEntry::Limit(limit) => limit.commit_ts,
     }
 }
 
@@ -209,7 +240,7 @@ pub fn any_entry() -> impl Strategy<Value = RowEntry> {
         0usize..3,
         qualifier,
         prop_oneof![Just(None), Just(Some("a\0")), Just(Some("b"))],
-        0u8..8,
+        0u8..9,
     )
         .prop_map(|(f, q, end, kind)| match kind {
             0..=3 => OwnedScope::Column {
@@ -219,6 +250,7 @@ pub fn any_entry() -> impl Strategy<Value = RowEntry> {
             4 | 5 => OwnedScope::Family { family: family(f) },
             6 => OwnedScope::Row,
             _ => OwnedScope::RowRange {
+                family: (kind == 8).then(|| family(f)),
                 end: end.map(|end: &str| end.to_owned().into()),
             },
         });
@@ -226,7 +258,24 @@ pub fn any_entry() -> impl Strategy<Value = RowEntry> {
     prop_oneof![5 => cells, 1 => tombstones]
 }
 
-/// Generates entries in one column, to exercise version limits and their periods.
+/// Generates limit entries for one of `families`, over all or some rows.
+pub fn any_limit(families: std::ops::Range<usize>) -> impl Strategy<Value = RowEntry> {
+    let rows = prop_oneof![
+        3 => Just(RowRange::all()),
+        1 => Just(RowRange { start: "".into(), end: Some("a\0".into()) }),
+        1 => Just(RowRange { start: "a\0".into(), end: None }),
+    ];
+    (rows, families, proptest::option::weighted(0.8, 1u32..4), 0u64..40).prop_map(|(rows, f, max_versions, n)| {
+        RowEntry::Limit(VersionLimit {
+            rows,
+            family: family(f),
+            max_versions,
+            commit_ts: commit_ts(n),
+        })
+    })
+}
+
+/// Generates entries in one column, to exercise version limits.
 pub fn any_entry_of_one_column() -> impl Strategy<Value = RowEntry> {
     let timestamp = || NOW - 5..NOW + 2;
     let cells = (timestamp(), 0u64..40).prop_map(|(v, n)| cell("a", 0, "x", v, n, &format!("{n}/{v}/x")));
@@ -321,6 +370,7 @@ pub fn write_engine<'a>(
                 timestamps: *timestamps,
                 commit_ts: *commit_ts,
             }),
+            RowEntry::Limit(limit) => batch.put_limit(limit),
         }
     }
     batch.commit()

@@ -9,8 +9,8 @@ use tidemark_base::{
     TimestampRange,
 };
 use tidemark_decoders::corpus::{self, Example};
-use tidemark_engine::key;
 use tidemark_engine::series::{Merger, PointBuilder};
+use tidemark_engine::{key, range_entry};
 use tidemark_node::identity::Identity;
 use tidemark_replication::batch::{self, BatchRecord};
 use tidemark_replication::{IncomingReport, LinkCounters, NodeReport, RpoReport, ShipCodec, StreamReport, StreamState};
@@ -19,10 +19,19 @@ use tidemark_tablet::{FeedEntry, RemoteBatch, RemotePart, StreamId};
 #[test]
 fn the_corpus_holds_what_is_written_today() {
     let family = FamilyId(0x8000_0001);
-    let range = key::RangeTombstone {
-        start: Bytes::from_static(b"a\0b"),
-        end: Some(Bytes::from_static(b"c")),
+    let range = range_entry::RangeTombstone {
+        rows: tidemark_base::RowRange {
+            start: Bytes::from_static(b"a\0b"),
+            end: Some(Bytes::from_static(b"c")),
+        },
+        family: Some(family),
         timestamps: TimestampRange::ALL,
+        commit_ts: commit_ts(5),
+    };
+    let limit = tidemark_base::VersionLimit {
+        rows: range.rows.clone(),
+        family,
+        max_versions: Some(3),
         commit_ts: commit_ts(5),
     };
     corpus::holds(&[
@@ -36,6 +45,7 @@ fn the_corpus_holds_what_is_written_today() {
             key::cell_key(b"a\0b", family, b"q\0", 5, commit_ts(7), b"v"),
         ),
         ("engine-key", "range", range.key()),
+        ("engine-key", "limit", range_entry::limit_key(&limit)),
         ("ship-batch", "two-records-listed", ship_batch()),
         ("ship-batch", "lz4", compressed_ship_batch(ShipCodec::Lz4, 400)),
         ("ship-batch", "zstd", compressed_ship_batch(ShipCodec::Zstd, 1_200)),

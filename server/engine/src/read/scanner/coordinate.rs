@@ -1,10 +1,11 @@
 //! Decides which cells of a column are visible: conflict resolution, tombstones, version limits, expiry and filters.
 
-use super::{ColumnState, RowState, Run, Scanner, Step};
+use super::{Run, Scanner, Step};
 use crate::api::EngineError;
-use crate::key::{self, VALUE_LIVE};
+use crate::key;
 use crate::read::iterator::{EntryIterator, skip_to};
 use crate::read::plan::Values;
+use crate::read::replay::Outcome;
 use tidemark_base::commit_ts::COMMIT_TS_BYTES;
 use tidemark_base::{CommitTs, FamilyId};
 
@@ -12,7 +13,7 @@ impl<S: EntryIterator> Scanner<S> {
     /// At the winning entry of a coordinate: consumes all its entries and decides whether to return the cell.
     pub(super) fn coordinate(&mut self, timestamp: i64, commit_ts: CommitTs) -> Result<Step, EngineError> {
         let family = &self.plan.families[self.row.family.expect("a family was entered before its cells")];
-        let limited = family.max_versions.is_some();
+        let limited = self.visibility.is_limited();
         if timestamp > self.plan.timestamps.to && !limited {
             self.skip_to_timestamp();
             return Ok(Step::Continue);
@@ -32,10 +33,9 @@ impl<S: EntryIterator> Scanner<S> {
             };
             return Ok(Step::Continue);
         }
-        let live = value.first() == Some(&VALUE_LIVE);
-        self.row.cacheable &= live;
-        let dead = !live || is_deleted(&self.row, &self.column, timestamp, commit_ts, u64::MAX);
-        let copied = !dead && timestamp <= self.plan.timestamps.to && self.needs_value();
+        let is_visible = self.visibility.next_cell(timestamp, commit_ts) == Outcome::Visible;
+        let is_selected = is_visible && timestamp <= self.plan.timestamps.to;
+        let copied = is_selected && self.needs_value();
         self.cell.value.clear();
         if copied {
             self.cell.value.extend_from_slice(&value[1..]);
@@ -45,11 +45,12 @@ impl<S: EntryIterator> Scanner<S> {
             .coordinate
             .extend_from_slice(&key[..key.len() - COMMIT_TS_BYTES - key::DIGEST_BYTES]);
         self.consume_coordinate(timestamp, commit_ts)?;
-        if dead || timestamp > self.plan.timestamps.to {
+        self.column.done = self.visibility.is_column_full();
+        if !is_selected {
             return Ok(Step::Continue);
         }
         self.column.latest += 1;
-        self.column.done = self.plan.latest.is_some_and(|n| self.column.latest >= n);
+        self.column.done |= self.plan.latest.is_some_and(|n| self.column.latest >= n);
         if !self.plan.values.matches(&self.cell.value) {
             return Ok(Step::Continue);
         }
@@ -77,7 +78,7 @@ impl<S: EntryIterator> Scanner<S> {
             }
             self.run.consumed += 1;
             self.visited += (self.run.key_bytes + self.cell.value.len()) as u64;
-            if is_deleted(&self.row, &self.column, timestamp, commit_ts, u64::MAX) {
+            if self.visibility.deleted_at(timestamp, commit_ts).is_some() {
                 continue;
             }
             self.column.latest += 1;
@@ -112,7 +113,7 @@ impl<S: EntryIterator> Scanner<S> {
         }
     }
 
-    /// Moves past all entries of the coordinate. Returns the limit periods in which they count.
+    /// Moves past all entries of the coordinate. Under a limit, the overwritten ones may have evicted other cells.
     fn consume_coordinate(&mut self, timestamp: i64, winner: CommitTs) -> Result<(), EngineError> {
         let family = &self.plan.families[self.row.family.expect("a family was entered before its cells")];
         let mut commit_ts = winner;
@@ -136,15 +137,11 @@ impl<S: EntryIterator> Scanner<S> {
                 )));
             }
             commit_ts = next;
+            if self.visibility.is_limited() {
+                self.visibility.next_cell(timestamp, commit_ts);
+            }
         }
     }
-}
-
-/// True if a tombstone seen so far, with `commit_ts.hlc <= hlc_max`, covers this cell of the current column.
-fn is_deleted(row: &RowState, column: &ColumnState, timestamp: i64, commit_ts: CommitTs, hlc_max: u64) -> bool {
-    [&row.tombstones, &row.family_tombstones, &column.tombstones]
-        .iter()
-        .any(|tombstones| tombstones.covers(timestamp, commit_ts, hlc_max))
 }
 
 /// Extracts the commit timestamp from a cell key.

@@ -6,7 +6,7 @@
 //!     enter_column   qualifier filter, seeking where it is selective; collects column tombstones
 //!       coordinate   all entries of one (row, family, qualifier, timestamp). The first wins, and the others only
 //!                    matter for version limits. Two with the same commit timestamp are corruption (R5).
-//!         -> rank (R11) -> deleted (R4) -> expired (R10) -> time range -> latest N -> value -> cells per row
+//!         -> deleted (R4) or evicted (R11) -> expired (R10) -> time range -> latest N -> value -> cells per row
 //!       run          fast path without key decoding, for cells known to be alone at their coordinate
 //! ```
 //! The iterator is always positioned after the last coordinate read, so the current cell is a copy.
@@ -16,23 +16,20 @@ mod coordinate;
 pub(crate) use coordinate::conflict_message;
 
 use crate::api::{CellCursor, EngineError};
-use crate::key::{self, EntryKind, Level, QUALIFIER_AT, RangeTombstone, Tail};
+use crate::key::{self, EntryKind, Level, QUALIFIER_AT, Tail};
+use crate::range_entry::RangeEntries;
 use crate::read::iterator::{EntryIterator, SeekHeuristic, skip_to};
 use crate::read::plan::{Column, Plan};
-use crate::read::tombstone_set::TombstoneSet;
-use std::collections::BTreeSet;
+use crate::read::visibility::Visibility;
 use std::sync::Arc;
 use tidemark_base::read::ReadSpec;
 use tidemark_base::{CellRef, CommitTs, FamilyId, RowRange, TableSchema};
-
-/// Row-range tombstones, shared with readers.
-pub(crate) type RangeTombstones = Arc<BTreeSet<RangeTombstone>>;
 
 /// A cursor over visible cells.
 pub(crate) struct Scanner<S> {
     iter: S,
     plan: Plan,
-    range_tombstones: RangeTombstones,
+    visibility: Visibility,
     now_micros: i64,
     /// In scan order. `range` indexes the current one.
     ranges: Vec<RowRange>,
@@ -75,13 +72,11 @@ enum Phase {
 struct RowState {
     prefix: Vec<u8>,
     row: Vec<u8>,
-    tombstones: TombstoneSet,
     cells_returned: u32,
     /// See [`Scanner::row_is_cacheable`].
     cacheable: bool,
     /// Index of the current family in the plan; `None` before the first.
     family: Option<usize>,
-    family_tombstones: TombstoneSet,
 }
 
 #[derive(Default)]
@@ -89,7 +84,6 @@ struct ColumnState {
     /// The escaped qualifier; empty before the first column of a family.
     escaped: Vec<u8>,
     qualifier: Vec<u8>,
-    tombstones: TombstoneSet,
     latest: u32,
     /// The rest of this column can be skipped.
     done: bool,
@@ -118,7 +112,7 @@ impl<S: EntryIterator> Scanner<S> {
         iter: S,
         spec: &ReadSpec,
         schema: Option<&TableSchema>,
-        range_tombstones: RangeTombstones,
+        range_entries: Arc<RangeEntries>,
         now_micros: i64,
     ) -> Result<Scanner<S>, EngineError> {
         let plan = Plan::new(&spec.filter, schema)?;
@@ -134,7 +128,7 @@ impl<S: EntryIterator> Scanner<S> {
         Ok(Scanner {
             iter,
             plan,
-            range_tombstones,
+            visibility: Visibility::new(range_entries, CommitTs::MAX),
             now_micros,
             ranges,
             range: 0,
@@ -158,10 +152,15 @@ impl<S: EntryIterator> Scanner<S> {
         Scanner { visited_max, ..self }
     }
 
-    /// True if the last row contained only live cells of families whose version limit was never raised. The latest
-    /// version of each column then depends only on puts and expiry.
+    /// True if the last row has no tombstones of its own. Above [`Scanner::row_deleted_through`], the latest version of
+    /// each column then depends only on puts and expiry.
     pub(crate) fn row_is_cacheable(&self) -> bool {
         self.row.cacheable
+    }
+
+    /// The greatest timestamp that a range tombstone covers in the row.
+    pub(crate) fn row_deleted_through(&self, row: &[u8]) -> Option<i64> {
+        self.visibility.ranges().deleted_through(row)
     }
 
     /// Moves to the next row that may match. Returns false at the end.
@@ -246,12 +245,8 @@ impl<S: EntryIterator> Scanner<S> {
         if self.reverse {
             self.iter.seek(&self.row.prefix);
         }
-        self.row.tombstones.clear();
+        self.visibility.enter_row(&self.row.row);
         self.row.cacheable = true;
-        for tombstone in self.range_tombstones.iter().filter(|t| t.covers_row(&self.row.row)) {
-            self.row.cacheable = false;
-            self.row.tombstones.add(tombstone.timestamps, tombstone.commit_ts);
-        }
         self.row.cells_returned = 0;
         self.row.family = None;
         self.phase = Phase::InRow;
@@ -285,12 +280,7 @@ impl<S: EntryIterator> Scanner<S> {
         match tail.kind {
             EntryKind::Tombstone { timestamps, commit_ts } => {
                 self.row.cacheable = false;
-                let tombstones = match tail.level {
-                    Level::Row => &mut self.row.tombstones,
-                    Level::Family => &mut self.row.family_tombstones,
-                    Level::Column => &mut self.column.tombstones,
-                };
-                tombstones.add(timestamps, commit_ts);
+                self.visibility.add_tombstone(tail.level, timestamps, commit_ts);
                 self.iter.next();
                 Ok(Step::Continue)
             }
@@ -308,7 +298,7 @@ impl<S: EntryIterator> Scanner<S> {
         match families.binary_search_by_key(&family, |f| f.id) {
             Ok(at) => {
                 self.row.family = Some(at);
-                self.row.family_tombstones.clear();
+                self.visibility.enter_family(&self.row.row, family);
                 self.column.escaped.clear();
                 self.column.done = false;
                 Step::Continue
@@ -342,7 +332,7 @@ impl<S: EntryIterator> Scanner<S> {
         key::unescape(&self.column.escaped, &mut self.column.qualifier);
         match self.plan.qualifiers.check(&self.column.qualifier) {
             Column::Selected => {
-                self.column.tombstones.clear();
+                self.visibility.enter_column();
                 self.column.latest = 0;
                 return Step::Continue;
             }

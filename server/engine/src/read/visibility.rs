@@ -1,0 +1,150 @@
+//! Follows a pass over entries in key order, and applies to each cell the tombstones (R4) and limits (R11) above it.
+//!
+//! The scanner and the GC policy share it. Expiry is left to them, because it does not depend on other entries.
+
+use crate::key::Level;
+use crate::range_entry::RangeEntries;
+use crate::read::replay::{Limit, Outcome, Replay};
+use crate::read::tombstone_set::TombstoneSet;
+use std::sync::Arc;
+use tidemark_base::{CommitTs, FamilyId, RowRange, TimestampRange};
+
+/// The tombstones and limits that apply at the current position of a pass.
+pub(crate) struct Visibility {
+    ranges: Arc<RangeEntries>,
+    /// Later tombstones and limit entries are ignored.
+    as_of: CommitTs,
+    /// The rows for which `family` and `other_families` hold. Caching them avoids a search of `ranges` per row.
+    span: Option<RowRange>,
+    family: FamilyRanges,
+    other_families: Vec<FamilyRanges>,
+    /// Indexed by [`Level`].
+    tombstones: [TombstoneSet; 3],
+    replay: Replay,
+    /// The replay starts at the column's first cell, when all its tombstones are known.
+    is_replaying: bool,
+}
+
+/// The range entries that apply to one family in a span of rows.
+#[derive(Default)]
+struct FamilyRanges {
+    id: Option<FamilyId>,
+    tombstones: TombstoneSet,
+    limits: Vec<Limit>,
+    is_limited: bool,
+}
+
+impl Visibility {
+    pub(crate) fn new(ranges: Arc<RangeEntries>, as_of: CommitTs) -> Visibility {
+        Visibility {
+            ranges,
+            as_of,
+            span: None,
+            family: FamilyRanges::default(),
+            other_families: Vec::new(),
+            tombstones: Default::default(),
+            replay: Replay::default(),
+            is_replaying: false,
+        }
+    }
+
+    pub(crate) fn ranges(&self) -> &RangeEntries {
+        &self.ranges
+    }
+
+    pub(crate) fn enter_row(&mut self, row: &[u8]) {
+        self.tombstones[Level::Row as usize].clear();
+        if !self.span.as_ref().is_some_and(|span| span.contains(row)) {
+            self.span = Some(self.ranges.span(row));
+            self.family = FamilyRanges::default();
+            self.other_families.clear();
+        }
+    }
+
+    pub(crate) fn enter_family(&mut self, row: &[u8], id: FamilyId) {
+        self.tombstones[Level::Family as usize].clear();
+        if self.family.id == Some(id) || self.ranges.is_empty() {
+            return;
+        }
+        let known = self.other_families.iter().position(|family| family.id == Some(id));
+        let entered = match known {
+            Some(at) => self.other_families.swap_remove(at),
+            None => self.family_ranges(row, id),
+        };
+        let left = std::mem::replace(&mut self.family, entered);
+        self.other_families.extend(left.id.map(|_| left));
+    }
+
+    fn family_ranges(&self, row: &[u8], id: FamilyId) -> FamilyRanges {
+        let mut family = FamilyRanges {
+            id: Some(id),
+            ..FamilyRanges::default()
+        };
+        for tombstone in self.ranges.tombstones_of(row, id).filter(|t| t.commit_ts <= self.as_of) {
+            family.tombstones.add(tombstone.timestamps, tombstone.commit_ts);
+        }
+        for limit in self.ranges.limits() {
+            if limit.family == id && limit.commit_ts <= self.as_of && limit.rows.contains(row) {
+                family.is_limited |= limit.max_versions.is_some();
+                family.limits.push(Limit {
+                    commit_ts: limit.commit_ts,
+                    max_versions: limit.max_versions,
+                });
+            }
+        }
+        family
+    }
+
+    pub(crate) fn enter_column(&mut self) {
+        self.tombstones[Level::Column as usize].clear();
+        self.is_replaying = false;
+    }
+
+    /// Adds a tombstone of the current row, family or column.
+    pub(crate) fn add_tombstone(&mut self, level: Level, timestamps: TimestampRange, commit_ts: CommitTs) {
+        if commit_ts <= self.as_of {
+            self.tombstones[level as usize].add(timestamps, commit_ts);
+        }
+    }
+
+    /// True if a limit may evict cells of the current family. Otherwise each coordinate can be decided on its own.
+    pub(crate) fn is_limited(&self) -> bool {
+        self.family.is_limited
+    }
+
+    /// The latest limit entry of the current family, if [`Visibility::is_limited`].
+    pub(crate) fn last_limit(&self) -> Option<Limit> {
+        self.family.limits.last().copied().filter(|_| self.is_limited())
+    }
+
+    fn sets(&self) -> impl Iterator<Item = &TombstoneSet> {
+        self.tombstones
+            .iter()
+            .chain([&self.family.tombstones])
+            .filter(|set| !set.is_empty())
+    }
+
+    /// The first tombstone that deletes this cell of the current column.
+    #[inline]
+    pub(crate) fn deleted_at(&self, timestamp: i64, commit_ts: CommitTs) -> Option<CommitTs> {
+        self.sets()
+            .filter_map(|set| set.first_after(timestamp, commit_ts))
+            .min()
+    }
+
+    /// Decides the next cell of the column. If the family is limited, no earlier cell may have been left out.
+    pub(crate) fn next_cell(&mut self, timestamp: i64, commit_ts: CommitTs) -> Outcome {
+        if !self.is_replaying {
+            self.is_replaying = true;
+            let has_tombstones = self.sets().next().is_some();
+            self.replay.start(&self.family.limits, has_tombstones);
+        }
+        let deleted_at = self.deleted_at(timestamp, commit_ts);
+        self.replay.next(timestamp, commit_ts, deleted_at)
+    }
+
+    /// True if the column's limit leaves no room for another cell.
+    pub(crate) fn is_column_full(&self) -> bool {
+        self.is_replaying && self.replay.is_full()
+    }
+}
