@@ -194,8 +194,6 @@ pub enum Reason {
     NoReplica,
     /// The node is not the tablet's leader. Retry on the node named in the leader hint.
     NotLeader,
-    /// An earlier schema change is still being applied to the tablet. Retry shortly.
-    SchemaChanging,
     /// A new tablet has not applied its first schema yet. Retry shortly.
     SchemaPending,
     /// A tablet setting is out of range. Correct the setting named in the message and restart the node.

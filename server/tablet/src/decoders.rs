@@ -13,6 +13,7 @@ use crate::peer::batch::{RemoteBatch, RemoteOutcome};
 use crate::peer::cursor::Cursor;
 use crate::peer::feed::FeedEntry;
 use crate::peer::quarantine::{self, Entry};
+use crate::peer::reports;
 use bytes::Bytes;
 use tidemark_base::{RegionId, RowRange};
 use tidemark_engine::{Engine, MemoryEngine};
@@ -45,6 +46,7 @@ pub const DECODERS: &[Decoder] = &[
     ("tablet-state", "apply state", |b| ApplyState::decode(b).is_ok()),
     ("tablet-state", "acknowledgement", acknowledgement),
     ("tablet-state", "cursor", |b| Cursor::decode(b).is_ok()),
+    ("tablet-state", "retention report", |b| reports::decode(b).is_ok()),
     ("tablet-state", "quarantine entry", |b| Entry::decode(&owned(b)).is_ok()),
     ("tablet-state", "quarantine key", |b| quarantine::parse_key(b).is_ok()),
     ("tablet-state", "token", |b| StoredResponse::decode(&owned(b)).is_ok()),

@@ -9,6 +9,7 @@ use crate::command::response::OwnedCell;
 use crate::peer::batch::{RemotePart, UnreadableRecord};
 use crate::peer::cursor::{ReceivedRange, StreamId};
 use crate::peer::quarantine::EntryContent;
+use crate::peer::retention::tests::example as retention;
 use crate::peer::status::PeerQuarantine;
 use tidemark_base::{
     BatchBuilder, CommitTs, Error, FamilyId, FamilySettings, PackedBatch, ReadFilter, Reason, Scope, TableSchema,
@@ -77,6 +78,7 @@ fn remote() -> RemoteBatch {
             cause: "its checksum".to_owned(),
             bytes: Some(Bytes::from_static(b"??")),
         }],
+        retention: Vec::new(),
     }
 }
 
@@ -122,6 +124,10 @@ fn commands() {
     };
     let mut schema = TableSchema::new(RegionId(1));
     schema.families = vec![FamilySettings::new("m", 0)];
+    let time = set_schema::ChangeTime {
+        commit_ts: FIRST,
+        expiry_micros: 5,
+    };
     let command = |name, bytes: Bytes| example("tablet-command", name, bytes);
     corpus::holds(&[
         command(
@@ -131,7 +137,7 @@ fn commands() {
         command("check-with-both", check_and_mutate::encode(&check)),
         command("rmw-of-both-kinds", read_modify_write::encode(&rmw)),
         command("remote-with-unreadable", remote::encode(1_024, &remote().encode())),
-        command("schema-of-one-family", set_schema::encode(&schema, true)),
+        command("schema-of-one-family", set_schema::encode(&schema, true, Some(time))),
         command("closed-timestamp", closed_timestamp::encode(FIRST)),
         command("acknowledge", acknowledge_feed::encode(&acknowledged)),
         command("drain", drain::encode(0x0102)),
@@ -162,6 +168,7 @@ fn replication_messages() {
             "closed-timestamp",
             FeedEntry::ClosedTimestamp { commit_ts: FIRST }.encode(),
         ),
+        example("feed-entry", "retention", FeedEntry::Retention(retention()).encode()),
         example("remote-batch", "with-unreadable", remote().encode()),
         example("remote-batch", "outcome", outcome.encode()),
     ]);
@@ -177,6 +184,7 @@ fn state_records() {
         feed_next: 6,
         last_rows_seq: 7,
         rows_applied: 8,
+        purge_horizon: FIRST,
     };
     let ack = Ack {
         seq: 1,
@@ -215,6 +223,7 @@ fn state_records() {
     };
     let state = |name, bytes: Vec<u8>| example("tablet-state", name, bytes);
     corpus::holds(&[
+        example("tablet-state", "retention-report", reports::encode(&retention().report)),
         state("apply-state", apply_state.encode()),
         state("acknowledgement", ack.encode()),
         state("cursor", cursor.encode()),

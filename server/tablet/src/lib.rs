@@ -17,7 +17,7 @@
 //! | `propose` | the leader's side: validation, timestamp assignment, group commit |
 //! | `command` | the Raft log payloads, one file per operation (docs/internals/formats/commands.md) |
 //! | `apply` | the state machine: apply context, replicated state, idempotency, full disks, the log clock |
-//! | [`peer`] | cross-region state: feed, remote batches, cursors, quarantine, the GC safe point (R12) |
+//! | [`peer`] | cross-region state: feed, remote batches, cursors, quarantine, retention, the GC safe point (R12) |
 //! | `read` | the read path and cancellable scans |
 //! | `maintenance` | periodic flushing, draining and garbage collection |
 //! | [`storage`] | engine factories and tablet directories |
@@ -31,6 +31,8 @@
 //! - INV-21: apply is deterministic. It reads no clock, no setting and nothing that garbage collection changes.
 //! - INV-22: no write commits after its commit deadline (`propose/deadline.rs`).
 //! - INV-23: a retry with a batch token skips the rows that the tablet has applied (`apply/batch_tokens.rs`).
+//! - INV-25: a change of retention is recorded in replicated row entries (`command/operation/set_schema.rs`).
+//! - INV-47: a put that has expired here or in a peer region is rejected (`propose/expiry.rs`).
 //!
 //! When you change a format:
 //! - A command: update its grammar, its golden test and docs/internals/formats/commands.md. The nodes of a group may
@@ -69,6 +71,7 @@ pub use peer::cursor::{AHEAD_MAX, StreamId, StreamState};
 pub use peer::feed::FeedEntry;
 pub use peer::history::StreamHistory;
 pub use peer::quarantine::{Discarded, QuarantineEntry, QuarantinePage};
+pub use peer::retention::{FamilyRetention, RetentionChange, RetentionReport};
 pub use peer::status::{PeerQuarantine, ReplicationState};
 pub use read::ReadEnd;
 pub use settings::TabletSettings;

@@ -1,9 +1,10 @@
 //! Periodic tablet maintenance: flushing, row cache eviction, quarantine draining, token expiry and garbage collection.
 //! The node runs it about once a second. Only garbage collection may take longer than that.
 
+use crate::apply::log_clock::log_micros;
 use crate::command::operation::drain;
 use crate::propose::proposal::Proposal;
-use crate::shared::durable_log_micros;
+use crate::shared::durable_apply_state;
 use crate::tablet::Tablet;
 use std::sync::atomic::Ordering;
 use tidemark_base::{CommitTs, TabletId, limits};
@@ -97,17 +98,20 @@ impl Tablet {
         self.collect_garbage().await;
     }
 
-    /// Collects garbage up to the GC safe point now, on a blocking thread.
+    /// Collects garbage up to the purge horizon now, on a blocking thread.
     pub async fn collect_garbage(&self) {
         let shared = self.shared().clone();
-        let safe_point = self.gc_safe_point();
         let expiry_micros = shared.clock_verdict.now_micros(TimeKind::Expiry);
         let collect = move || -> Result<_, EngineError> {
             shared.flush()?;
             let engine = shared.engine()?;
-            let now_micros = durable_log_micros(&*engine).unwrap_or(i64::MIN).min(expiry_micros);
+            // Entries after the last flush are applied again after a crash, so only flushed state counts.
+            let durable = durable_apply_state(&*engine);
+            let now_micros = durable
+                .map_or(i64::MIN, |state| log_micros(state.hlc_max))
+                .min(expiry_micros);
             let report = engine.collect_garbage(GcSafePoint {
-                purge_horizon: safe_point,
+                purge_horizon: durable.map_or(CommitTs::MIN, |state| state.purge_horizon),
                 now_micros,
             })?;
             if !report.skipped {

@@ -4,6 +4,7 @@
 use crate::apply::log_clock::log_micros;
 use crate::apply::state::{ApplyState, KEY_APPLY_STATE, TabletState};
 use crate::descriptor::TabletDescriptor;
+use crate::peer::reports::PeerReports;
 use crate::peer::status::ReplicationState;
 use crate::settings::TabletSettings;
 use crate::storage::factory::EngineFactory;
@@ -25,6 +26,7 @@ pub(crate) struct Shared {
     /// `None` once the tablet has stopped.
     engine: RwLock<Option<Arc<dyn Engine>>>,
     schema: RwLock<Option<Arc<TableSchema>>>,
+    reports: RwLock<Arc<PeerReports>>,
     replication: watch::Sender<Arc<ReplicationState>>,
     /// Wakes the flusher task.
     pub(crate) flush_requested: Notify,
@@ -105,6 +107,7 @@ impl Shared {
             factory,
             engine: RwLock::new(Some(engine)),
             schema: RwLock::new(None),
+            reports: RwLock::default(),
             replication: watch::Sender::new(Arc::default()),
             flush_requested: Notify::new(),
             clock_verdict,
@@ -141,6 +144,10 @@ impl Shared {
         self.schema.read().clone()
     }
 
+    pub(crate) fn reports(&self) -> Arc<PeerReports> {
+        self.reports.read().clone()
+    }
+
     pub(crate) fn replication(&self) -> Arc<ReplicationState> {
         self.replication.borrow().clone()
     }
@@ -151,6 +158,7 @@ impl Shared {
 
     /// Publishes the schema and replication state. The state machine calls it after each apply.
     pub(crate) fn publish(&self, state: &TabletState, engine: &dyn Engine) {
+        self.reports.write().clone_from(&state.reports);
         self.schema.write().clone_from(&state.schema);
         let feed_bytes = if state.has_peers() { engine.feed_bytes() } else { 0 };
         self.replication.send_replace(Arc::new(state.publish(feed_bytes)));
@@ -166,14 +174,14 @@ impl Shared {
 
     /// Advances compaction's log clock to the engine's last flush (`apply/log_clock.rs`).
     pub(crate) fn advance_log_clock(&self, engine: &dyn Engine) {
-        if let Some(micros) = durable_log_micros(engine) {
-            self.factory.advance_log_clock(self.descriptor.tablet, micros);
+        if let Some(durable) = durable_apply_state(engine) {
+            self.factory
+                .advance_log_clock(self.descriptor.tablet, log_micros(durable.hlc_max));
         }
     }
 }
 
-/// The log time of the engine's last flush, in microseconds.
-pub(crate) fn durable_log_micros(engine: &dyn Engine) -> Option<i64> {
-    let apply_state = ApplyState::decode(&engine.durable_state(KEY_APPLY_STATE)?).ok()?;
-    Some(log_micros(apply_state.hlc_max))
+/// The apply state as of the engine's last flush.
+pub(crate) fn durable_apply_state(engine: &dyn Engine) -> Option<ApplyState> {
+    ApplyState::decode(&engine.durable_state(KEY_APPLY_STATE)?).ok()
 }

@@ -13,10 +13,8 @@ use support::*;
 use tidemark_base::batch::SERVER_TIMESTAMP;
 use tidemark_base::read::{CompareOp, ValueFilter};
 use tidemark_base::{
-    BatchBuilder, CommitTs, ErrorKind, NodeId, PackedBatch, ReadFilter, ReadSpec, Reason, RowRange, TableSchema,
-    TimestampRange,
+    BatchBuilder, CommitTs, ErrorKind, NodeId, PackedBatch, ReadFilter, ReadSpec, Reason, RowRange, TimestampRange,
 };
-use tidemark_consensus::ConsensusSettings;
 use tidemark_runtime::Clock;
 use tidemark_tablet::{
     CheckAndMutate, FeedEntry, PeerQuarantine, ReadModifyWrite, RemoteBatch, RemoteOutcome, RemotePart, RmwChange,
@@ -293,38 +291,35 @@ async fn a_conditional_write_too_large_to_replicate_is_rejected() {
     cluster.stop().await;
 }
 
-/// INV-10: replicas may have purged by the old limits until now, regardless of when the catalog ended them.
+/// INV-25, INV-47: a raise waits for a trusted clock, and then admits older cells at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leader_records_the_limit_history_in_a_schema() {
+async fn a_raised_ttl_admits_backfill_but_revives_nothing() {
     const MINUTE: i64 = 60_000_000;
     let mut earlier = schema(1, EAST, &[]);
-    earlier.families[0].max_versions = Some(1);
     earlier.families[0].ttl_micros = Some(10 * MINUTE);
-    let mut cluster = Cluster::start(1, earlier.clone(), TabletSettings::default()).await;
+    let mut cluster = Cluster::start(1, earlier, TabletSettings::default()).await;
     let leader = cluster.leader().await;
+    assert_eq!(leader.write(put("expires", NOW, "v"), 0).await.unwrap().rows_written, 1);
     cluster.clock.advance(Duration::from_secs(3_600));
-    let written = leader
-        .write(put("a", 1, "v"), 0)
-        .await
-        .unwrap()
-        .first_commit_ts
-        .unwrap();
-    cluster.clock.set_back(Duration::from_secs(1_800));
-
-    let mut later = earlier;
-    later.revision = 2;
-    later.families[0].set_max_versions(Some(3), 1);
-    later.families[0].set_ttl(Some(60 * MINUTE), NOW);
-    leader.set_schema(Arc::new(later), false).await.unwrap();
-    let noted = leader.schema().unwrap().families[0].clone();
-    assert_eq!(noted.previous_limits.len(), 1);
-    assert!(noted.previous_limits[0].until >= written.hlc);
-    let expired_at = cluster.clock.now_micros() - 10_000_000;
+    let (_, expired) = &leader.write(put("backfill", NOW, "v"), 0).await.unwrap().failures[0];
+    assert_eq!(expired.reason(), Reason::CellExpired);
     assert_eq!(
-        noted.expiry_floor,
-        expired_at - 10 * MINUTE,
-        "by the clock, not by the log"
+        expired.message(),
+        "1 cell, at 2023-11-14T22:13:20Z, is older than the TTL of family f (10m); the oldest accepted time is \
+         2023-11-14T23:03:20.000001Z"
     );
+
+    let later = Arc::new(schema(2, EAST, &[]));
+    cluster.clock_verdict.distrust("400 ms from the median");
+    let rejected = leader.set_schema(later.clone(), false).await.unwrap_err();
+    assert_eq!(rejected.reason(), Reason::ClockSkew);
+    cluster.clock_verdict.trust();
+    leader.set_schema(later, false).await.unwrap();
+    assert_eq!(
+        leader.write(put("backfill", NOW, "v"), 0).await.unwrap().rows_written,
+        1
+    );
+    assert_eq!(values(&leader).into_keys().collect::<Vec<_>>(), ["backfill"]);
     cluster.stop().await;
 }
 
@@ -374,6 +369,7 @@ async fn an_idle_tablet_closes_timestamps_and_applies_remote_rows() {
             seq,
         }],
         unreadable: Vec::new(),
+        retention: Vec::new(),
     };
     let body = leader.apply_remote(message(hlc, 1).encode()).await.unwrap();
     let outcome = RemoteOutcome::decode(&body).unwrap();
@@ -444,6 +440,7 @@ async fn remote_range_deletes_are_exempt_from_the_limit() {
         history: Default::default(),
         parts,
         unreadable: Vec::new(),
+        retention: Vec::new(),
     };
     let deletes = RemotePart {
         first: theirs,
@@ -507,6 +504,7 @@ async fn a_closed_timestamp_does_not_wait_for_remote_batches() {
         history: Default::default(),
         parts: Vec::new(),
         unreadable: Vec::new(),
+        retention: Vec::new(),
     };
     let pending = tokio::spawn({
         let leader = leader.clone();
@@ -523,7 +521,7 @@ async fn a_closed_timestamp_does_not_wait_for_remote_batches() {
     engine.reject_commits(0, 0);
     pending.await.unwrap().unwrap();
     until("the closed timestamp is applied", || {
-        leader.replication_state().feed_last_seq > 0
+        leader.replication_state().feed_last_seq > 1
     })
     .await;
     cluster.stop().await;
@@ -558,6 +556,7 @@ async fn a_tablet_that_only_receives_still_closes_timestamps() {
                     history: Default::default(),
                     parts: Vec::new(),
                     unreadable: Vec::new(),
+                    retention: Vec::new(),
                 };
                 leader.apply_remote(message.encode()).await.unwrap();
             }
@@ -692,40 +691,6 @@ async fn old_unflushed_data_is_flushed_however_small() {
     leader.maintain().await;
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert!(leader.engine().unwrap().unflushed_bytes() > 0);
-    cluster.stop().await;
-}
-
-/// Otherwise the later schema would omit the earlier one's limits, by which replicas may have purged.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_schema_stays_pending_after_its_proposal_times_out() {
-    let first = schema(1, EAST, &[]);
-    let consensus = ConsensusSettings {
-        propose_timeout_ms: 500,
-        ..elections_after(60_000)
-    };
-    let mut cluster = Cluster::start_with(3, first.clone(), TabletSettings::default(), consensus).await;
-    let tablet = cluster.leader().await;
-    let revised = |revision| {
-        let schema = TableSchema {
-            revision,
-            ..first.clone()
-        };
-        tablet.set_schema(Arc::new(schema), false)
-    };
-    let nodes: Vec<NodeId> = cluster.nodes.keys().copied().collect();
-    cluster.network.isolate(tablet.group().status().node, nodes);
-    assert_eq!(revised(2).await.unwrap_err().kind(), ErrorKind::UnknownOutcome);
-    assert_eq!(revised(3).await.unwrap_err().reason(), Reason::SchemaChanging);
-    cluster.network.heal();
-    until("the first is there", || tablet.schema().unwrap().revision == 2).await;
-    let again = async {
-        while revised(3).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, again)
-        .await
-        .expect("the next one may come");
     cluster.stop().await;
 }
 

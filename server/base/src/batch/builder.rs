@@ -324,6 +324,7 @@ impl BatchBuilder {
         // A built batch is not summarised: the server parses it on receipt. Until then, assume the worst.
         let unknown = Summary {
             ascending_puts: false,
+            timestamp_min: 0,
             timestamp_max: i64::MAX,
             expanded_bytes: this.expanded_bytes,
         };

@@ -54,6 +54,9 @@ pub(super) fn check_row(row: &RowRef<'_>, encoded_bytes: usize, summary: &mut Su
             server_timestamps |= timestamp == SERVER_TIMESTAMP;
             let at = (family, qualifier, timestamp);
             summary.ascending_puts &= last.is_none_or(|last| last < at);
+            if timestamp != SERVER_TIMESTAMP {
+                summary.timestamp_min = summary.timestamp_min.min(timestamp);
+            }
             summary.timestamp_max = summary.timestamp_max.max(timestamp);
             summary.expanded_bytes += expanded_bytes(row, qualifier, value);
             last = Some(at);

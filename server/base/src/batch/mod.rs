@@ -169,6 +169,8 @@ struct Dictionary {
 struct Summary {
     /// The batch has only puts, in strictly ascending (family, qualifier, timestamp) order within each row.
     ascending_puts: bool,
+    /// The least explicit timestamp of any put; `i64::MAX` if there is none.
+    timestamp_min: i64,
     /// The greatest timestamp of any put; [`SERVER_TIMESTAMP`] if there is none.
     timestamp_max: i64,
     /// Total size of the cells once each is expanded with its row key and qualifier.
@@ -214,6 +216,7 @@ impl PackedBatch {
         let mut server_timestamps = false;
         let mut summary = Summary {
             ascending_puts: true,
+            timestamp_min: i64::MAX,
             timestamp_max: SERVER_TIMESTAMP,
             expanded_bytes: 0,
         };
@@ -260,6 +263,11 @@ impl PackedBatch {
     /// each row. The client's writer builds rows of distinct cells that way. False means unknown.
     pub fn is_ascending_puts(&self) -> bool {
         self.summary.ascending_puts
+    }
+
+    /// A lower bound on the explicit timestamps of the puts.
+    pub fn timestamp_min(&self) -> i64 {
+        self.summary.timestamp_min
     }
 
     /// An upper bound on the timestamps of the puts; [`SERVER_TIMESTAMP`] if no put has an explicit timestamp.

@@ -233,6 +233,7 @@ fn parsing_summarises_the_batch() {
     assert!(!twice.is_ascending_puts(), "one coordinate twice");
     let falling = parsed(&|b| [(b"b", 2), (b"a", 12)].iter().for_each(|(q, v)| put(b, *q, *v)));
     assert_eq!((falling.is_ascending_puts(), falling.timestamp_max()), (false, 12));
+    assert_eq!(falling.timestamp_min(), 2);
     let deletes = parsed(&|b| b.delete(Scope::Row, TimestampRange::ALL).unwrap());
     assert_eq!((deletes.is_ascending_puts(), deletes.timestamp_max()), (false, 3));
     // A subset inherits the summary of the whole batch. A batch that was built but not parsed has no summary.

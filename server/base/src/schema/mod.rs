@@ -19,7 +19,7 @@
 
 mod family;
 
-pub use family::{Compression, FamilySettings, Layout};
+pub use family::{Compression, FamilySettings, Layout, format_duration};
 
 use crate::codec::{Malformed, Reader, put_slice, put_varint};
 use crate::ids::{FamilyId, RegionId};

@@ -237,13 +237,11 @@ impl LinkAdmin {
     /// Fails early if a local replica has rows. The authoritative check is the tablet's, at apply.
     pub(crate) fn check_empty(&self, table: &TableRecord, peer: &str) -> Result<()> {
         let view = self.catalog.view();
-        let rows = self.tablets.local().into_iter().any(|tablet| {
-            tablet.descriptor().table == table.id
-                && tablet
-                    .engine()
-                    .and_then(|engine| engine.is_empty())
-                    .is_ok_and(|empty| !empty)
-        });
+        let rows = self
+            .tablets
+            .local()
+            .into_iter()
+            .any(|tablet| tablet.descriptor().table == table.id && tablet.replication_state().rows_applied > 0);
         match rows && !table.links.contains_key(peer) {
             true => Err(not_empty(&table.name, &view.region_name)),
             false => Ok(()),

@@ -5,7 +5,7 @@ use crate::link::admin::peer_family;
 use crate::protocol::{PeerFamily, TableFamilies};
 use crate::status::report::{LinkReport, StreamState};
 use std::hash::{DefaultHasher, Hash, Hasher};
-use tidemark_base::schema::Compression;
+use tidemark_base::schema::{FamilySettings, format_duration};
 use tidemark_catalog::TableRecord;
 
 /// One region of a link.
@@ -32,7 +32,7 @@ pub(crate) enum Difference<'a> {
 /// The settings that must be equal in all regions, in the syntax of `--set-family`. `None` is the default.
 fn settings(family: &PeerFamily) -> [(&'static str, Option<String>); 2] {
     [
-        ("ttl", family.ttl_micros.map(duration)),
+        ("ttl", family.ttl_micros.map(format_duration)),
         ("max-versions", family.max_versions.map(|max| max.to_string())),
     ]
 }
@@ -132,7 +132,11 @@ impl Difference<'_> {
                     .filter(|(ours, theirs)| ours != theirs)
                     .map(|((what, ours), (_, theirs))| {
                         let [ours, theirs] = [ours, theirs].map(|value| value.unwrap_or_else(|| "unset".to_owned()));
-                        format!("{what} is {ours} in {here} and {theirs} in {peer}")
+                        let effect = match what {
+                            "ttl" => "cells older than the shorter one are rejected",
+                            _ => "the latest change in any region is in force in all",
+                        };
+                        format!("{what} is {ours} in {here} and {theirs} in {peer}, and {effect}")
                     });
                 let set = |region: &str, family: &PeerFamily| {
                     format!(
@@ -141,7 +145,7 @@ impl Difference<'_> {
                     )
                 };
                 (
-                    format!("family {}: {}", ours.name, values.collect::<Vec<_>>().join(", ")),
+                    format!("family {}: {}", ours.name, values.collect::<Vec<_>>().join("; ")),
                     format!("run either {} or {}", set(peer, ours), set(here, theirs)),
                 )
             }
@@ -149,43 +153,22 @@ impl Difference<'_> {
     }
 }
 
-/// The argument of `--set-family`, which resets the settings that it omits.
+/// The argument of `--set-family` that gives another region's family the same settings.
 fn argument(family: &PeerFamily) -> String {
-    let compression = (family.compression != Compression::Lz4).then(|| format!("{:?}", family.compression));
-    let all = settings(family)
-        .into_iter()
-        .chain([("compression", compression.map(|name| name.to_lowercase()))]);
-    let given: Vec<String> = all
-        .filter_map(|(what, value)| Some(format!("{what}={}", value?)))
-        .collect();
-    match given.is_empty() {
-        true => family.name.clone(),
-        false => format!("{}:{}", family.name, given.join(",")),
-    }
-}
-
-/// Formats a duration exactly, in the largest unit that divides it.
-fn duration(micros: i64) -> String {
-    const SECOND: i64 = 1_000_000;
-    let units = [
-        ("d", 86_400 * SECOND),
-        ("h", 3_600 * SECOND),
-        ("m", 60 * SECOND),
-        ("s", SECOND),
-        ("ms", 1_000),
-    ];
-    let (unit, length) = units
-        .into_iter()
-        .find(|(_, length)| micros % length == 0)
-        .unwrap_or(("us", 1));
-    format!("{}{unit}", micros / length)
+    let settings = FamilySettings {
+        ttl_micros: family.ttl_micros,
+        max_versions: family.max_versions,
+        compression: family.compression,
+        ..FamilySettings::new(&family.name, family.generation)
+    };
+    settings.argument()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use tidemark_base::FamilyId;
-    use tidemark_base::schema::Layout;
+    use tidemark_base::schema::{Compression, Layout};
 
     /// A table that has used `used` generations of family `n`, of which `live` still exists.
     fn table(live: Option<u32>, used: u32) -> TableFamilies {
@@ -241,7 +224,7 @@ mod tests {
         assert_eq!(differences.len(), 1);
         let (problem, action) = differences[0].describe("t", "east", "west");
         assert!(
-            problem.contains("ttl is 90s in east and unset in west, max-versions is 3"),
+            problem.contains("ttl is 90s in east and unset in west") && problem.contains("max-versions is 3"),
             "{problem}"
         );
         let command = "west: tidemark table alter t --set-family n:ttl=90s,max-versions=3,compression=zstd or";

@@ -11,7 +11,7 @@
 //!
 //! A row mutation is never divided: it goes to the tablet that owns the row (O12). A range delete is clipped to each
 //! tablet that it overlaps and keeps its commit timestamp. Commit timestamps are offsets from the record's first one,
-//! so rows can be omitted.
+//! so rows can be omitted. A retention change goes to every tablet, which clips it at apply.
 //!
 //! A record that cannot be decoded may contain rows of any overlapping tablet. Each of them therefore quarantines it,
 //! which holds back its `complete` watermark and its GC (R12, R17). Otherwise a watermark could pass a row that its
@@ -20,7 +20,9 @@
 use crate::batch::BatchRecord;
 use bytes::Bytes;
 use tidemark_base::{BatchBuilder, CommitTs, PackedBatch, Result, RowRange, RowRef, TabletId};
-use tidemark_tablet::{FeedEntry, RemoteBatch, RemotePart, StreamHistory, StreamId, Token, UnreadableRecord};
+use tidemark_tablet::{
+    FeedEntry, RemoteBatch, RemotePart, RetentionChange, StreamHistory, StreamId, Token, UnreadableRecord,
+};
 
 /// A decoded feed record.
 #[derive(Clone, Debug)]
@@ -47,6 +49,13 @@ pub enum Decoded {
         /// The closed timestamp.
         commit_ts: CommitTs,
     },
+    /// A change of TTLs or version limits.
+    Retention {
+        /// Sequence number in the stream.
+        seq: u64,
+        /// The change.
+        change: RetentionChange,
+    },
     /// A record to quarantine for an operator.
     Unreadable(UnreadableRecord),
 }
@@ -67,8 +76,18 @@ pub struct DecodedBatch {
     pub record_hlcs: Vec<u64>,
     /// Row mutations.
     pub rows: u64,
-    /// When the first record that carries rows was written, on the origin's clock.
+    /// When the first record that carries rows or a retention change was written, on the origin's clock.
     pub oldest_rows_ms: Option<u64>,
+}
+
+impl DecodedBatch {
+    /// Accounts for a readable record whose greatest HLC time is `hlc`.
+    fn push_record(&mut self, hlc: u64, written_ms: u64) {
+        self.hlc_max = self.hlc_max.max(hlc);
+        self.closed_hlc = self.closed_hlc.max(hlc);
+        self.record_hlcs.push(hlc);
+        self.closed_ms = written_ms;
+    }
 }
 
 /// Decodes the records of a batch. Never fails: a bad record becomes [`Decoded::Unreadable`].
@@ -85,18 +104,15 @@ pub fn decode_records(records: Vec<BatchRecord>) -> DecodedBatch {
                 let last = first
                     .hlc
                     .saturating_add(offsets.iter().copied().max().unwrap_or(0).into());
-                shipped.hlc_max = shipped.hlc_max.max(last);
-                shipped.closed_hlc = shipped.closed_hlc.max(last);
-                shipped.record_hlcs.push(last);
                 shipped.rows += batch.rows_len() as u64;
                 shipped.oldest_rows_ms.get_or_insert(written_ms(first.hlc));
-                shipped.closed_ms = written_ms(last);
+                shipped.push_record(last, written_ms(last));
             }
-            Decoded::Close { commit_ts, .. } => {
-                shipped.hlc_max = shipped.hlc_max.max(commit_ts.hlc);
-                shipped.closed_hlc = shipped.closed_hlc.max(commit_ts.hlc);
-                shipped.record_hlcs.push(commit_ts.hlc);
-                shipped.closed_ms = written_ms(commit_ts.hlc);
+            Decoded::Close { commit_ts, .. } => shipped.push_record(commit_ts.hlc, written_ms(commit_ts.hlc)),
+            Decoded::Retention { change, .. } => {
+                let hlc = change.report.commit_ts.hlc;
+                shipped.oldest_rows_ms.get_or_insert(written_ms(hlc));
+                shipped.push_record(hlc, written_ms(hlc));
             }
             // It may be a write of unknown time, so count it as one at the preceding closed timestamp.
             Decoded::Unreadable(_) => {
@@ -138,6 +154,7 @@ fn decode_record(record: BatchRecord) -> Decoded {
             }
         }
         Ok(FeedEntry::ClosedTimestamp { commit_ts }) => Decoded::Close { seq, commit_ts },
+        Ok(FeedEntry::Retention(change)) => Decoded::Retention { seq, change },
         Err(error) => unreadable_record(seq, error.to_string(), body),
     }
 }
@@ -191,6 +208,7 @@ pub fn partition_batch(shipped: ShipBatch, tablets: &[(TabletId, RowRange)]) -> 
                 },
                 parts: Vec::new(),
                 unreadable: Vec::new(),
+                retention: Vec::new(),
             };
             (*tablet, batch)
         })
@@ -198,6 +216,12 @@ pub fn partition_batch(shipped: ShipBatch, tablets: &[(TabletId, RowRange)]) -> 
     for record in shipped.decoded.records {
         let unreadable = match record {
             Decoded::Close { .. } => None,
+            Decoded::Retention { seq, change } => {
+                for (_, batch) in &mut batches {
+                    batch.retention.push((seq, change.clone()));
+                }
+                None
+            }
             Decoded::Unreadable(record) => Some(record),
             Decoded::Write {
                 seq,

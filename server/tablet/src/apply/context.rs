@@ -6,14 +6,17 @@
 //!                        row entries, feed, cursors, tokens, apply state, applied position: one atomic write
 //! ```
 //! A batch is committed at the end of the call, before an entry that reads (it must see earlier writes), or once it is
-//! large. It is never committed in the middle of an entry. Each commit includes the position of its last entry, so
-//! replay after a crash resumes at exactly the right place.
+//! large. Each commit includes the position of its last complete entry, so replay after a crash resumes at exactly the
+//! right place. Only [`ApplyContext::commit_retention`] commits a part of an entry.
 
 use crate::apply::batch_tokens::{self, KeyInterval, WrittenInterval};
 use crate::apply::idempotency::{self, StoredResponse, Token, TokenParams};
 use crate::apply::state::{KEY_APPLIED, KEY_APPLY_STATE, TabletState, fault};
-use crate::peer::feed::{at_offset, encode_closed_timestamp, encode_write};
+use crate::peer::cursor::StreamId;
+use crate::peer::feed::{at_offset, encode_closed_timestamp, encode_retention, encode_write};
 use crate::peer::quarantine::family_of;
+use crate::peer::reports;
+use crate::peer::retention::{RetentionChange, RetentionReport};
 use crate::{clock_lead, error, mutants};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -86,8 +89,49 @@ impl<'a> ApplyContext<'a> {
             self.no_space = matches!(error, EngineError::NoSpace(_));
             fault(error)
         })?;
+        self.engine.set_purge_horizon(self.state.apply_state.purge_horizon);
         self.dirty = false;
         Ok(())
+    }
+
+    /// Commits the row entries of a local retention change ahead of its schema, so that no read sees the longer TTL
+    /// without its tombstone. Call it before the current entry changes anything else. The entries are idempotent, so
+    /// it is harmless if replay writes them again.
+    pub(crate) fn commit_retention(&mut self, change: &RetentionChange) -> Result<(), StateMachineFault> {
+        self.put_retention(change);
+        self.dirty |= !change.limits.is_empty() || !change.expired.is_empty();
+        self.commit()
+    }
+
+    /// Applies the part of a peer's retention change that concerns this tablet. Entries of unknown families are stored
+    /// too: they hide nothing until the family's rows leave the quarantine.
+    pub(crate) fn put_remote_retention(&mut self, stream: StreamId, change: &RetentionChange, schema: &TableSchema) {
+        if let Some(part) = change.clip(&self.state.range, |family| !schema.is_dropped(family)) {
+            self.put_retention(&part);
+            self.store_report(stream, part.report);
+        }
+    }
+
+    fn put_retention(&mut self, change: &RetentionChange) {
+        change.limits.iter().for_each(|limit| self.batch.put_limit(limit));
+        change
+            .tombstones()
+            .for_each(|tombstone| self.batch.put_tombstone(tombstone));
+    }
+
+    /// Stores a stream's report, unless a later one has arrived.
+    pub(crate) fn store_report(&mut self, stream: StreamId, report: RetentionReport) {
+        if !self.state.reports.supersedes(stream, &report) {
+            self.batch.put_state(&reports::key(stream), &reports::encode(&report));
+            Arc::make_mut(&mut self.state.reports).insert(stream, report);
+        }
+    }
+
+    /// Appends a retention change to the feed, if the table has peers. It counts towards the lag like a write.
+    pub(crate) fn feed_retention(&mut self, change: &RetentionChange) {
+        if self.state.has_peers() {
+            self.state.apply_state.last_rows_seq = self.append_feed(&encode_retention(change));
+        }
     }
 
     /// Checks and records `count` consecutive commit timestamps assigned by this tablet's leader, starting at `first`.

@@ -10,8 +10,9 @@
 //! 'd'                  the quarantine key at which draining resumes
 //! 'k' | region u16 be  ack := 0x01 | seq u64 | hlc u64 | quarantined rows u64 | complete_hlc u64
 //! 'm'                  apply state := 0x01 | hlc_max u64 | last_commit_ts(14) | closed_hlc u64 | feed_first u64
-//!                                     | feed_next u64 | last_rows_seq u64 | rows_applied u64
+//!                                     | feed_next u64 | last_rows_seq u64 | rows_applied u64 | purge_horizon(14)
 //! 'q' …                quarantine entries (peer/quarantine.rs)
+//! 'r' | stream id(10)  a peer's retention settings (peer/reports.rs)
 //! 's'                  schema (tidemark_base::schema)
 //! 't' …                idempotency tokens (idempotency.rs)
 //! ```
@@ -21,6 +22,7 @@ use crate::apply::idempotency::{self, StoredResponse, TokenIndex};
 use crate::command::codec::{expect_end, get_commit_ts, put_commit_ts};
 use crate::peer::cursor::{Cursor, StreamId, StreamState};
 use crate::peer::quarantine::{self, Pins};
+use crate::peer::reports::{self, PeerReports};
 use crate::peer::status::{PeerQuarantine, ReplicationState};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -60,11 +62,13 @@ pub(crate) struct ApplyState {
     pub(crate) feed_first: u64,
     /// Sequence number of the next feed record.
     pub(crate) feed_next: u64,
-    /// Sequence number of the last feed record with rows; 0 if there has been none.
+    /// Sequence number of the last feed record with rows or a retention change; 0 if there has been none.
     pub(crate) last_rows_seq: u64,
     /// Rows ever applied, local and remote. This decides whether the tablet is empty, because stored data differs
     /// between replicas after garbage collection.
     pub(crate) rows_applied: u64,
+    /// The greatest GC safe point so far (R12).
+    pub(crate) purge_horizon: CommitTs,
 }
 
 impl ApplyState {
@@ -77,6 +81,7 @@ impl ApplyState {
             feed_next: 1,
             last_rows_seq: 0,
             rows_applied: 0,
+            purge_horizon: CommitTs::MIN,
         }
     }
 
@@ -93,6 +98,7 @@ impl ApplyState {
         ] {
             out.extend_from_slice(&value.to_le_bytes());
         }
+        put_commit_ts(&mut out, self.purge_horizon);
         out
     }
 
@@ -109,6 +115,7 @@ impl ApplyState {
             feed_next: r.u64()?,
             last_rows_seq: r.u64()?,
             rows_applied: r.u64()?,
+            purge_horizon: get_commit_ts(&mut r)?,
         };
         expect_end(&r)?;
         Ok(apply_state)
@@ -171,13 +178,14 @@ pub(crate) struct TabletState {
     pub(crate) acks: BTreeMap<RegionId, Ack>,
     pub(crate) cursors: BTreeMap<StreamId, Cursor>,
     pub(crate) pins: Pins,
+    pub(crate) reports: Arc<PeerReports>,
     pub(crate) tokens: TokenIndex,
     pub(crate) batch_tokens: BatchTokens,
     pub(crate) drain_from: Option<Bytes>,
 }
 
 impl TabletState {
-    /// Loads the state from a new or existing engine, and installs the stored schema in the engine.
+    /// Loads the state from a new or existing engine, and installs the stored schema and purge horizon in it.
     pub(crate) fn load(engine: &dyn Engine, range: RowRange) -> Result<TabletState, StateMachineFault> {
         let mut state = TabletState {
             range,
@@ -187,6 +195,7 @@ impl TabletState {
             acks: BTreeMap::new(),
             cursors: BTreeMap::new(),
             pins: Pins::default(),
+            reports: Arc::default(),
             tokens: TokenIndex::default(),
             batch_tokens: BatchTokens::default(),
             drain_from: engine.state(KEY_DRAIN).map_err(fault)?,
@@ -202,6 +211,7 @@ impl TabletState {
             engine.set_schema(schema.clone());
             state.schema = Some(schema);
         }
+        engine.set_purge_horizon(state.apply_state.purge_horizon);
         state.load_lists(engine)?;
         Ok(state)
     }
@@ -215,6 +225,11 @@ impl TabletState {
         for_each(engine, PREFIX_CURSOR, PAGE, |key, value| {
             let stream = StreamId::read(&mut Reader::new(&key[PREFIX_CURSOR.len()..]))?;
             self.cursors.insert(stream, Cursor::decode(value)?);
+            Ok(())
+        })?;
+        for_each(engine, reports::PREFIX, PAGE, |key, value| {
+            let stream = StreamId::read(&mut Reader::new(&key[reports::PREFIX.len()..]))?;
+            Arc::make_mut(&mut self.reports).insert(stream, reports::decode(value)?);
             Ok(())
         })?;
         for_each(engine, quarantine::PREFIX, PAGE_OF_ROWS, |key, value| {
@@ -251,6 +266,15 @@ impl TabletState {
         mutant!(QuarantineNotCounted => return applied);
         let below = self.pins.oldest_hlc(stream).map(|hlc| hlc.saturating_sub(1));
         below.map_or(applied, |below| applied.min(below))
+    }
+
+    /// Raises the purge horizon to the GC safe point. A tablet that never had a row can still gain a peer, whose
+    /// entries may be of any age, so its horizon does not move.
+    pub(crate) fn advance_purge_horizon(&mut self) {
+        if let Some(schema) = self.schema.as_ref().filter(|_| self.apply_state.rows_applied > 0) {
+            let safe_point = self.publish(0).gc_safe_point(schema, &self.range);
+            self.apply_state.purge_horizon = self.apply_state.purge_horizon.max(safe_point);
+        }
     }
 
     /// Builds the snapshot of this state that is published to readers.
@@ -333,12 +357,17 @@ mod tests {
             feed_next: 6,
             last_rows_seq: 7,
             rows_applied: 8,
+            purge_horizon: CommitTs {
+                hlc: 9,
+                ..CommitTs::MIN
+            },
         };
         let mut golden = vec![1, 1, 0, 0, 0, 0, 0, 0, 0];
         golden.extend_from_slice(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 3]);
         for value in [4u64, 5, 6, 7, 8] {
             golden.extend_from_slice(&value.to_le_bytes());
         }
+        golden.extend_from_slice(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0]);
         assert_eq!(apply_state.encode(), golden);
         assert_eq!(ApplyState::decode(&golden).unwrap(), apply_state);
     }

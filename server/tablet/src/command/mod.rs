@@ -69,7 +69,9 @@ impl Command {
             ))
         })?;
         ctx.lead_ms = clock_lead::split(bytes).map_or(0, |(lead_ms, _)| lead_ms);
-        match command {
+        // With peers, the safe point waits for them, so a write cannot move it.
+        let keeps_safe_point = matches!(command, Command::Write(_)) && ctx.state.has_peers();
+        let response = match command {
             Command::Write(command) => write::apply(command, ctx),
             Command::CheckAndMutate(command) => check_and_mutate::apply(*command, ctx),
             Command::ReadModifyWrite(command) => read_modify_write::apply(command, ctx),
@@ -79,7 +81,12 @@ impl Command {
             Command::AcknowledgeFeed(command) => acknowledge_feed::apply(command, ctx),
             Command::Drain(command) => drain::apply(command, ctx),
             Command::Discard(command) => discard::apply(command, ctx),
+        }?;
+        // INV-21: after an entry, never after an engine batch, because replicas form different batches.
+        if !keeps_safe_point {
+            ctx.state.advance_purge_horizon();
         }
+        Ok(response)
     }
 }
 

@@ -3,6 +3,7 @@
 //! ```text
 //! remote batch := 0x01 | stream id | link u64 | range | first_seq u64 | last_seq u64 | closed_hlc u64
 //!                 | history (peer/history.rs) | parts varint, n x part | unreadable varint, n x unreadable
+//!                 | retention changes varint, n x (seq u64 | retention change (peer/retention.rs))
 //! part         := seq u64 | first commit_ts(14) | offsets varint n (0 = identity), n varints | token | batch slice
 //! unreadable   := seq u64 | cause slice | stored u8 (0, 1) | [bytes slice]      0: another tablet stores the bytes
 //! outcome      := 0x01 | contiguous_seq u64 | complete_hlc u64 | rows_applied u64 | rows_quarantined u64
@@ -23,6 +24,7 @@ use crate::command::codec::{
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::{at_offset, get_offset_list};
 use crate::peer::history::StreamHistory;
+use crate::peer::retention::RetentionChange;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, PackedBatch, RowRange, limits};
@@ -51,6 +53,8 @@ pub struct RemoteBatch {
     pub parts: Vec<RemotePart>,
     /// Records that could not be read; they go to quarantine.
     pub unreadable: Vec<UnreadableRecord>,
+    /// Retention changes with their sequence numbers. Apply clips them to the tablet.
+    pub retention: Vec<(u64, RetentionChange)>,
 }
 
 /// Rows of one record that belong to this tablet.
@@ -113,7 +117,9 @@ impl RemotePart {
 impl RemoteBatch {
     /// The greatest hlc in the batch. The local clock must pass it before assigning another commit timestamp (R7).
     pub fn greatest_hlc(&self) -> u64 {
-        self.parts.iter().map(|p| p.last_commit_ts().hlc).max().unwrap_or(0)
+        let rows = self.parts.iter().map(|p| p.last_commit_ts().hlc);
+        let changes = self.retention.iter().map(|(_, change)| change.report.commit_ts.hlc);
+        rows.chain(changes).max().unwrap_or(0)
     }
 
     /// Encodes the batch in the format given in the module documentation.
@@ -146,6 +152,11 @@ impl RemoteBatch {
                 put_slice(&mut out, bytes);
             }
         }
+        put_varint(&mut out, self.retention.len() as u64);
+        for (seq, change) in &self.retention {
+            out.extend_from_slice(&seq.to_le_bytes());
+            change.put(&mut out);
+        }
         out.into()
     }
 
@@ -168,6 +179,7 @@ impl RemoteBatch {
             history: StreamHistory::read(&mut r)?,
             parts: Vec::new(),
             unreadable: Vec::new(),
+            retention: Vec::new(),
         };
         if batch.first_seq == 0 || batch.last_seq < batch.first_seq {
             return Err(Malformed("invalid sequence number range"));
@@ -193,6 +205,11 @@ impl RemoteBatch {
                 return Err(Malformed("a record is listed as both readable and unreadable"));
             }
             batch.unreadable.push(record);
+        }
+        for _ in 0..r.length(bytes.len(), "too many retention changes")? {
+            let seq = r.u64()?;
+            batch.check_seq(seq, batch.retention.last().map(|(seq, _)| *seq))?;
+            batch.retention.push((seq, RetentionChange::read(&mut r)?));
         }
         expect_end(&r)?;
         Ok(batch)
@@ -307,6 +324,7 @@ mod tests {
                 cause: "checksum".to_owned(),
                 bytes: Some(Bytes::from_static(b"??")),
             }],
+            retention: Vec::new(),
         }
     }
 
@@ -326,15 +344,23 @@ mod tests {
         golden.extend_from_slice(batch.parts[0].batch.bytes());
         golden.push(1);
         golden.extend_from_slice(&3u64.to_le_bytes());
-        golden.extend_from_slice(b"\x08checksum\x01\x02??");
+        golden.extend_from_slice(b"\x08checksum\x01\x02??\x00");
         assert_eq!(batch.encode(), golden);
         assert_eq!(RemoteBatch::decode(&golden.into()).unwrap(), batch);
         assert_eq!(batch.greatest_hlc(), 0x44);
         let mut elsewhere = batch;
         elsewhere.unreadable[0].bytes = None;
         let encoded = elsewhere.encode();
-        assert!(encoded.ends_with(b"\x08checksum\x00"));
+        assert!(encoded.ends_with(b"\x08checksum\x00\x00"));
         assert_eq!(RemoteBatch::decode(&encoded).unwrap(), elsewhere);
+    }
+
+    #[test]
+    fn a_retention_change_round_trips_and_advances_the_clock() {
+        let mut batch = example();
+        batch.retention.push((1, crate::peer::retention::tests::example()));
+        assert_eq!(RemoteBatch::decode(&batch.encode()).unwrap(), batch);
+        assert_eq!(batch.greatest_hlc(), 258);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! ```text
 //! feed record := 0x01 | first commit_ts(14) | flags u8 | [offsets] | [token(16)] | batch slice     local rows
 //!              | 0x02 | commit_ts(14)                                                          closed timestamp
+//!              | 0x03 | retention change (peer/retention.rs)
 //! flags       := bit 0: offsets, bit 1: batch token (apply/batch_tokens.rs)
 //! offsets     := varint n = rows of the batch, then n varints: row i has the commit_ts first with hlc + offset
 //! ```
@@ -15,12 +16,14 @@
 use crate::apply::idempotency::Token;
 use crate::clock_lead;
 use crate::command::codec::{expect_end, get_batch, get_commit_ts, put_commit_ts};
+use crate::peer::retention::RetentionChange;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, PackedBatch, limits};
 
 const KIND_WRITE: u8 = 1;
 const KIND_CLOSED_TIMESTAMP: u8 = 2;
+const KIND_RETENTION: u8 = 3;
 const FLAG_OFFSETS: u8 = 1;
 const FLAG_TOKEN: u8 = 2;
 
@@ -43,6 +46,8 @@ pub enum FeedEntry {
         /// The closed timestamp.
         commit_ts: CommitTs,
     },
+    /// A change of TTLs or version limits, or the settings at the start of a link.
+    Retention(RetentionChange),
 }
 
 impl FeedEntry {
@@ -56,6 +61,7 @@ impl FeedEntry {
                 batch,
             } => encode_write(*first, offsets.as_deref(), *token, batch).into(),
             FeedEntry::ClosedTimestamp { commit_ts } => encode_closed_timestamp(*commit_ts).into(),
+            FeedEntry::Retention(change) => encode_retention(change).into(),
         }
     }
 
@@ -85,6 +91,7 @@ impl FeedEntry {
             KIND_CLOSED_TIMESTAMP => FeedEntry::ClosedTimestamp {
                 commit_ts: get_commit_ts(&mut r)?,
             },
+            KIND_RETENTION => FeedEntry::Retention(RetentionChange::read(&mut r)?),
             _ => return Err(Malformed("unknown kind of feed record")),
         };
         expect_end(&r)?;
@@ -100,6 +107,7 @@ impl FeedEntry {
     pub fn last_commit_ts(&self) -> CommitTs {
         match self {
             FeedEntry::ClosedTimestamp { commit_ts } => *commit_ts,
+            FeedEntry::Retention(change) => change.report.commit_ts,
             FeedEntry::Write {
                 first, offsets, batch, ..
             } => {
@@ -135,6 +143,12 @@ pub(crate) fn encode_write(
 pub(crate) fn encode_closed_timestamp(commit_ts: CommitTs) -> Vec<u8> {
     let mut out = vec![KIND_CLOSED_TIMESTAMP];
     put_commit_ts(&mut out, commit_ts);
+    out
+}
+
+pub(crate) fn encode_retention(change: &RetentionChange) -> Vec<u8> {
+    let mut out = vec![KIND_RETENTION];
+    change.put(&mut out);
     out
 }
 

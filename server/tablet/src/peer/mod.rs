@@ -5,4 +5,6 @@ pub(crate) mod cursor;
 pub mod feed;
 pub(crate) mod history;
 pub mod quarantine;
+pub(crate) mod reports;
+pub mod retention;
 pub(crate) mod status;

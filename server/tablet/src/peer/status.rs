@@ -29,7 +29,7 @@ pub struct ReplicationState {
     pub feed_last_seq: u64,
     /// Bytes that the feed holds, approximately.
     pub feed_bytes: u64,
-    /// The last feed record with rows, or 0 if there is none. A peer that has acknowledged it has every write.
+    /// The last feed record with rows or a retention change, or 0. A peer that has acknowledged it has every write.
     pub last_rows_seq: u64,
     /// The greatest commit timestamp of a local row.
     pub last_commit_ts: CommitTs,

@@ -1,6 +1,7 @@
 //! The leader's side of the write path: validates requests, assigns timestamps and proposes commands to Raft.
 
 mod deadline;
+pub(crate) mod expiry;
 pub(crate) mod proposal;
 pub(crate) mod proposer;
 mod timestamps;

@@ -18,6 +18,7 @@
 
 use crate::command::operation::check_and_mutate::CheckAndMutateCommand;
 use crate::command::operation::read_modify_write::ReadModifyWriteCommand;
+use crate::command::operation::set_schema::ChangeTime;
 use crate::command::operation::write::ClientBatch;
 use crate::command::operation::{check_and_mutate, closed_timestamp, read_modify_write, remote, set_schema, write};
 use crate::command::response::{self, Failures};
@@ -29,19 +30,17 @@ use crate::{clock_lead, error, mutants};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{CommitTs, Error, ErrorKind, Reason, Result, TableSchema};
+use tidemark_base::{CommitTs, Error, Reason, Result, TableSchema};
 use tidemark_consensus::{Group, GroupStatus, LogStore, Pending, ProposeError, Role};
-use tidemark_runtime::{CancellationToken, Permit, hlc_ms, mutant};
+use tidemark_runtime::{CancellationToken, Permit, TimeKind, hlc_ms, mutant};
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Maximum number of queued requests. Their total size is limited separately.
 pub(crate) const QUEUE_LEN: usize = 8_192;
 /// Beyond this many unacknowledged closed timestamps, they are proposed ten times less often.
 const UNACKED_CLOSED_TIMESTAMPS_MAX: u64 = 100;
-/// How long a schema proposal with an unknown outcome is treated as in flight. A disk can stay full for a long time.
-const PENDING_SCHEMA_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 /// Maximum size of a conditional write in the log. The entry can be larger than its request, and Raft messages have the
 /// same limit as requests (24 MiB). A larger entry could never be replicated, and would block every later write to the
 /// tablet. Other commands are bounded by their batches.
@@ -63,8 +62,6 @@ pub(crate) struct Proposer {
     local_in_flight: usize,
     timestamps: TimestampAllocator,
     initial_schema: Option<Arc<TableSchema>>,
-    /// The last proposed schema, for as long as its outcome is pending.
-    pending_schema: Weak<TableSchema>,
 }
 
 impl Proposer {
@@ -81,7 +78,6 @@ impl Proposer {
             timestamps: TimestampAllocator::new(shared.clone()),
             in_flight: FuturesUnordered::new(),
             local_in_flight: 0,
-            pending_schema: Weak::new(),
             deferred: None,
             shared,
             group,
@@ -343,42 +339,26 @@ impl Proposer {
         check_conditional_size(read_modify_write::encode(&command))
     }
 
-    /// Proposes a catalog schema, merged with this tablet's limit history (see `set_schema.rs`).
+    /// Proposes a catalog schema, with the time if the clock is trusted. Apply decides whether the change needs one.
     async fn propose_schema(
         &mut self,
         term: u64,
-        requested: &TableSchema,
+        schema: &TableSchema,
         require_empty: bool,
         responder: Responder<Bytes>,
         permit: Option<Permit>,
     ) {
-        let applied = self.shared.schema();
-        let known = applied.as_ref().map_or(0, |schema| schema.revision);
-        let pending_revision = self.pending_schema.upgrade().map_or(0, |schema| schema.revision);
-        // The history depends on whether apply accepts the pending schema, so wait for that first.
-        if known < pending_revision && pending_revision < requested.revision {
-            let text = "an earlier schema change is still being applied to the tablet";
-            let error = Error::unavailable(Reason::SchemaChanging, text, Duration::from_millis(50));
-            return reply(responder, Err(error));
-        }
-        let schema = Arc::new(requested.clone());
-        self.pending_schema = Arc::downgrade(&schema);
-        let command = set_schema::encode(&schema, require_empty);
-        let (group, shutdown) = (self.group.clone(), self.shutdown.child_token());
-        let done = move |outcome: Result<Bytes>| {
-            let unknown = outcome.as_ref().is_err_and(|e| e.kind() == ErrorKind::UnknownOutcome);
-            reply(responder, outcome);
-            drop(permit);
-            if unknown {
-                tokio::spawn(async move {
-                    tokio::select! {
-                        () = hold_until_resolved(schema, group, term) => {}
-                        _ = shutdown.cancelled() => {}
-                    }
-                });
-            }
-        };
-        self.submit(term, command, false, done).await;
+        let time = self
+            .timestamps
+            .commit_ts_under(schema, 1)
+            .ok()
+            .map(|commit_ts| ChangeTime {
+                commit_ts,
+                expiry_micros: self.shared.clock_verdict.now_micros(TimeKind::Expiry),
+            });
+        let command = set_schema::encode(schema, require_empty, time);
+        self.submit_and_reply(term, command, time.is_some(), responder, permit)
+            .await;
     }
 
     async fn propose_closed_timestamp(&mut self, term: u64, responder: Responder<Bytes>, permit: Option<Permit>) {
@@ -465,18 +445,6 @@ async fn outcome(shared: &Shared, log: &dyn LogStore, pending: Pending) -> Resul
         Ok(proposed) => response::body(&proposed.response),
         Err(error) => Err(error::propose(&shared.descriptor, error, log.stalled_no_space())),
     }
-}
-
-/// Keeps a schema with an unknown outcome marked as pending until the current end of the log is applied or the term
-/// changes. A later leadership starts only once all earlier entries are applied.
-async fn hold_until_resolved(schema: Arc<TableSchema>, group: Group, term: u64) {
-    let last = group.status().last_index;
-    let resolved = |status: &GroupStatus| status.applied_index >= last || status.term != term;
-    // Stop waiting on timeout as well.
-    let _ = group
-        .wait(PENDING_SCHEMA_TIMEOUT, "to apply a pending schema", resolved)
-        .await;
-    drop(schema);
 }
 
 /// A proposed write: its first commit timestamp, its result channel and its queue permit.

@@ -11,7 +11,7 @@ use crate::shared::Shared;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::normalize::normalize;
-use tidemark_base::{CommitTs, Error, PackedBatch, Reason, Result, limits};
+use tidemark_base::{CommitTs, Error, PackedBatch, Reason, Result, TableSchema, limits};
 use tidemark_runtime::{HlcClock, TimeKind, hlc_from_ms, hlc_ms};
 
 /// Assigns the timestamps of one tablet. Owned by its proposer.
@@ -109,6 +109,11 @@ impl TimestampAllocator {
     /// Reserves `count` consecutive commit timestamps above all assigned or observed so far, and returns the first.
     pub(crate) fn commit_ts(&mut self, count: usize) -> Result<CommitTs> {
         let schema = self.shared.schema().ok_or_else(error::schema_pending)?;
+        self.commit_ts_under(&schema, count)
+    }
+
+    /// Like [`TimestampAllocator::commit_ts`], with the epoch and region of a schema that may not be applied yet.
+    pub(crate) fn commit_ts_under(&mut self, schema: &TableSchema, count: usize) -> Result<CommitTs> {
         self.shared.check_clock()?;
         self.assigned_at = self.shared.clock.monotonic();
         let count = u32::try_from(count).map_err(|_| Error::internal("the batch's row count is out of range"))?;

@@ -8,6 +8,7 @@ use crate::command::response::Failures;
 use crate::descriptor::TabletDescriptor;
 use crate::error::{epoch_fenced, family_not_found};
 use crate::peer::quarantine::family_not_live;
+use crate::propose::expiry::ExpiryCheck;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::normalize::normalize;
@@ -23,6 +24,7 @@ pub(crate) struct Validator<'a> {
     pub(crate) now_micros: i64,
     /// Row-range tombstones that the tablet holds.
     pub(crate) range_tombstones: usize,
+    pub(crate) expiry: ExpiryCheck,
 }
 
 /// The valid rows of a batch, ready to propose, and the errors of the others.
@@ -64,8 +66,10 @@ impl Validator<'_> {
                 .families()
                 .iter()
                 .all(|family| self.schema.family(*family).is_some());
+        let none_expired = self.expiry.passes(&self.schema, batch);
         for (index, row) in batch.rows().enumerate() {
-            if let Err(error) = self.check_row(&row, &mut ranges, mutations_pass) {
+            let checked = self.check_row(&row, &mut ranges, mutations_pass);
+            if let Err(error) = checked.and_then(|()| if none_expired { Ok(()) } else { self.check_expiry(&row) }) {
                 failures.push((index as u32, error));
             }
         }
@@ -200,6 +204,14 @@ impl Validator<'_> {
         }
     }
 
+    fn check_expiry(&self, row: &RowRef<'_>) -> Result<()> {
+        let RowRef::Mutation { row, mutations } = row else {
+            return Ok(());
+        };
+        self.expiry
+            .check_row(&self.schema, &self.descriptor.table_name, row, mutations.clone())
+    }
+
     fn row_not_in_tablet(&self) -> Error {
         Error::new(
             ErrorKind::FailedPrecondition,
@@ -278,6 +290,10 @@ mod tests {
             schema: Arc::new(schema.clone()),
             now_micros: NOW,
             range_tombstones: limits::RANGE_TOMBSTONES_MAX,
+            expiry: ExpiryCheck {
+                now_micros: NOW,
+                peers: Arc::default(),
+            },
         };
         let family = schema.families[0].id;
         let mut builder = BatchBuilder::new();
@@ -314,6 +330,10 @@ mod tests {
             schema: Arc::new(schema.clone()),
             now_micros: NOW,
             range_tombstones: 0,
+            expiry: ExpiryCheck {
+                now_micros: NOW,
+                peers: Arc::default(),
+            },
         };
         let family = schema.families[0].id;
         let latest = NOW + schema.max_future_micros;
@@ -353,6 +373,10 @@ mod tests {
             schema: Arc::new(schema.clone()),
             now_micros: NOW,
             range_tombstones: 0,
+            expiry: ExpiryCheck {
+                now_micros: NOW,
+                peers: Arc::default(),
+            },
         };
         let mut builder = BatchBuilder::new();
         builder.begin_row(b"c").unwrap();
@@ -381,6 +405,10 @@ mod tests {
             schema: Arc::new(schema.clone()),
             now_micros: NOW,
             range_tombstones: 0,
+            expiry: ExpiryCheck {
+                now_micros: NOW,
+                peers: Arc::default(),
+            },
         };
         let mut builder = BatchBuilder::new();
         put(&mut builder, b"c", schema.families[0].id, 1);

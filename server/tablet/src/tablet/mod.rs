@@ -189,8 +189,8 @@ impl Tablet {
     /// Proposes a schema if it is newer than the applied one.
     ///
     /// With `require_empty`, a schema that adds a peer after rows were written fails with `TABLE_NOT_EMPTY`. The check
-    /// runs at apply, so no write can race with it. `SCHEMA_CHANGING` means that an earlier schema is still pending;
-    /// retry.
+    /// runs at apply, so no write can race with it. A change of retention or a new peer fails with `CLOCK_SKEW` while
+    /// the clock is not trusted; retry.
     pub async fn set_schema(&self, schema: Arc<TableSchema>, require_empty: bool) -> Result<()> {
         if self.schema().is_some_and(|applied| applied.revision >= schema.revision) {
             return Ok(());

@@ -7,6 +7,7 @@ use crate::command::operation::check_and_mutate::CheckAndMutateCommand;
 use crate::command::operation::read_modify_write::{ReadModifyWriteCommand, RmwChange, RmwRule};
 use crate::command::response::{self, OwnedCell};
 use crate::error;
+use crate::propose::expiry::ExpiryCheck;
 use crate::propose::proposal::{Proposal, QueuedWrite};
 use crate::propose::validate::{Validated, Validator};
 use bytes::Bytes;
@@ -194,6 +195,10 @@ impl Tablet {
             schema,
             now_micros: shared.clock.now_micros().max(commit_micros),
             range_tombstones: shared.range_tombstones(),
+            expiry: ExpiryCheck {
+                now_micros: self.now_micros(),
+                peers: shared.reports(),
+            },
         })
     }
 

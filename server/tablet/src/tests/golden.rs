@@ -152,6 +152,7 @@ fn remote_has_the_documented_bytes() {
         history: Default::default(),
         parts: Vec::new(),
         unreadable: Vec::new(),
+        retention: Vec::new(),
     };
     let golden = [&[4, 0, 4, 0, 0, 0, 0, 0, 0][..], &batch.encode()].concat();
     let Command::Remote(decoded) = check(remote::encode(1_024, &batch.encode()), &golden) else {
@@ -163,8 +164,20 @@ fn remote_has_the_documented_bytes() {
 #[test]
 fn small_commands_have_the_documented_bytes() {
     let schema = schema(3, &[], &[]);
-    let golden = [&[5, 1][..], &slice(&schema.encode())].concat();
-    check(set_schema::encode(&schema, true), &golden);
+    let golden = [&[5, 1, 0][..], &slice(&schema.encode())].concat();
+    check(set_schema::encode(&schema, true, None), &golden);
+    let time = set_schema::ChangeTime {
+        commit_ts: FIRST,
+        expiry_micros: 5,
+    };
+    let golden = [
+        &[5, 0, 1][..],
+        &FIRST_BYTES,
+        &5i64.to_le_bytes(),
+        &slice(&schema.encode()),
+    ]
+    .concat();
+    check(set_schema::encode(&schema, false, Some(time)), &golden);
     check(closed_timestamp::encode(FIRST), &[&[6][..], &FIRST_BYTES].concat());
     let acknowledged = acknowledge_feed::AcknowledgeFeed {
         peer: REMOTE,

@@ -1,164 +1,246 @@
-//! Changing TTLs and version limits: cells that any replica may have purged under the old limits stay hidden on all
-//! replicas, however late the tablet applies the change (INV-10, INV-21).
+//! Changing TTLs and version limits: replicas and regions agree on the result, whatever each has purged (INV-25), and
+//! backfill waits for every peer (INV-47).
 
+use super::remote_support::*;
 use super::support::*;
-use crate::command::operation::set_schema;
-use tidemark_base::{BatchBuilder, PackedBatch, TableSchema};
+use crate::command::operation::acknowledge_feed::{self, AcknowledgeFeed};
+use crate::command::operation::set_schema::{self, ChangeTime};
+use crate::peer::batch::{RemoteBatch, RemotePart};
+use crate::peer::cursor::StreamId;
+use crate::peer::feed::FeedEntry;
+use crate::propose::expiry::ExpiryCheck;
+use tidemark_base::{BatchBuilder, CommitTs, PackedBatch, Reason, RegionId, RowRange, RowRef, TableSchema};
+use tidemark_engine::{Engine, GcSafePoint};
 
 const SECOND: i64 = 1_000_000;
 
-/// A put to the test column at the given timestamp.
-fn put_at(micros: i64) -> PackedBatch {
+/// A put to row `a`, `seconds` after [`NOW`].
+fn put_at(seconds: i64) -> PackedBatch {
     let mut builder = BatchBuilder::new();
     builder.begin_row(b"a").unwrap();
-    builder.put(family("f"), b"q", micros, b"v").unwrap();
+    builder.put(family("f"), b"q", NOW + seconds * SECOND, b"v").unwrap();
     builder.end_row().unwrap();
-    builder.finish().unwrap()
+    PackedBatch::parse(builder.finish().unwrap().bytes().clone()).unwrap()
 }
 
-fn timestamps(replica: &Replica) -> Vec<i64> {
-    replica
-        .view()
-        .into_iter()
-        .map(|(.., timestamp, _)| timestamp - NOW)
-        .collect()
+fn seconds(replica: &Replica) -> Vec<i64> {
+    let cells = replica.view().into_iter();
+    cells.map(|(.., timestamp, _)| (timestamp - NOW) / SECOND).collect()
 }
 
-/// Two replicas of one tablet. Only one of them ever compacts.
-struct Pair {
-    whole: Replica,
-    compacted: Replica,
-    /// The catalog's schema.
-    schema: TableSchema,
-    /// The leader's clock.
-    wall: i64,
+fn retention(region: RegionId, peers: &[RegionId], ttl_seconds: Option<i64>, max_versions: Option<u32>) -> TableSchema {
+    let mut schema = schema(0, peers, &["f"]);
+    schema.region = region;
+    schema.families[0].ttl_micros = ttl_seconds.map(|ttl| ttl * SECOND);
+    schema.families[0].max_versions = max_versions;
+    schema
 }
 
-impl Pair {
-    fn new(schema: TableSchema) -> Pair {
-        let mut pair = Pair {
-            whole: Replica::new(),
-            compacted: Replica::new(),
-            schema,
-            wall: NOW + 60 * SECOND,
-        };
-        pair.apply_schema();
-        pair
-    }
-
-    fn both(&mut self, mut apply: impl FnMut(&mut Replica)) {
-        for replica in [&mut self.whole, &mut self.compacted] {
-            apply(replica);
-        }
-    }
-
-    fn write(&mut self, step: u64, micros: i64) {
-        self.both(|replica| assert!(replica.write(step, put_at(micros)).is_empty()));
-    }
-
-    /// Delivers the catalog's schema to both replicas, as the leader would propose it.
-    fn apply_schema(&mut self) {
-        let mut schema = self.schema.clone();
-        let state = &self.whole.state;
-        if let Some(applied) = &state.schema {
-            set_schema::merge_limit_history(&mut schema, applied, state.apply_state.hlc_max, self.wall);
-        }
-        self.both(|replica| replica.set_schema(schema.clone()));
-    }
-
-    fn shown(&self) -> Vec<i64> {
-        let shown = timestamps(&self.whole);
-        assert_eq!(timestamps(&self.compacted), shown, "replicas return the same cells");
-        shown
-    }
+/// Applies the next revision of the schema at millisecond `step`.
+fn alter(replica: &mut Replica, step: u64, mut schema: TableSchema) {
+    schema.revision = replica.state.schema.as_ref().map_or(1, |old| old.revision + 1);
+    let mut time = time_at(step);
+    time.commit_ts.region = schema.region;
+    replica.apply(set_schema::encode(&schema, true, Some(time))).unwrap();
 }
 
-#[test]
-fn an_old_version_limit_lasts_until_the_tablet_applies_the_change() {
-    let mut schema = schema(1, &[], &["f"]);
-    schema.families[0].max_versions = Some(1);
-    let mut pair = Pair::new(schema);
-    for step in 1..=4 {
-        pair.write(step, NOW + step as i64);
-    }
-    pair.compacted.engine.compact(NOW).unwrap();
-
-    // In the catalog, the old limit ended with the second write.
-    pair.schema.revision = 2;
-    pair.schema.families[0].set_max_versions(Some(3), commit_ts(2).hlc);
-    pair.apply_schema();
-    assert_eq!(pair.shown(), [4]);
-    pair.write(5, NOW + 5);
-    assert_eq!(pair.shown(), [5, 4], "the new limit holds from here on");
-
-    // The next revision carries the catalog's history again.
-    pair.schema.revision = 3;
-    pair.schema.max_future_micros += 1;
-    pair.apply_schema();
-    assert_eq!(pair.shown(), [5, 4]);
-    pair.both(Replica::crash);
-    assert_eq!(pair.shown(), [5, 4]);
-    assert_eq!(pair.whole.content().states, pair.compacted.content().states);
-}
-
-#[test]
-fn a_timely_change_keeps_the_catalogs_history() {
-    let mut pair = Pair::new(schema(1, &[], &["f"]));
-    pair.write(1, NOW);
-    for (revision, limit) in [(2, Some(2)), (3, Some(1)), (4, Some(5)), (5, None)] {
-        pair.schema.revision = revision;
-        pair.schema.families[0].set_max_versions(limit, commit_ts(10_000 + revision).hlc);
-        pair.schema.families[0].set_ttl(limit.map(|n| i64::from(n) * 60 * SECOND), NOW);
-        pair.apply_schema();
-        assert_eq!(*shared_schema(&pair.whole), pair.schema);
-    }
-}
-
-#[test]
-fn cells_expired_before_a_raised_ttl_is_applied_stay_expired() {
-    let mut schema = schema(1, &[], &["f"]);
-    schema.families[0].ttl_micros = Some(60 * SECOND);
-    let mut pair = Pair::new(schema);
-    pair.write(1, NOW - 50 * SECOND);
-    pair.write(30_000, NOW);
-    pair.compacted.engine.compact(NOW + 30 * SECOND).unwrap();
-
-    pair.schema.revision = 2;
-    pair.schema.families[0].set_ttl(Some(600 * SECOND), NOW);
-    pair.apply_schema();
-    assert_eq!(pair.shown(), [0]);
-}
-
-#[test]
-fn a_raised_ttl_hides_nothing_that_the_clock_has_not_reached() {
-    let mut schema = schema(1, &[], &["f"]);
-    schema.families[0].ttl_micros = Some(600 * SECOND);
-    let mut pair = Pair::new(schema);
-    // The clocks ran an hour ahead and were corrected. Commit timestamps continue from the later time.
-    pair.write(3_600_000, NOW);
-    pair.wall = NOW + SECOND;
-
-    pair.schema.revision = 2;
-    pair.schema.families[0].set_ttl(Some(86_400 * SECOND), pair.wall);
-    pair.apply_schema();
-    pair.write(3_600_001, NOW + SECOND);
-    assert_eq!(pair.shown(), [SECOND, 0]);
-}
-
-/// INV-21: apply stores a schema unchanged, so replicas on different releases reach the same state.
-#[test]
-fn apply_stores_a_schema_unchanged() {
-    let mut earlier = schema(1, &[], &["f"]);
-    earlier.families[0].max_versions = Some(1);
-    earlier.families[0].ttl_micros = Some(SECOND);
+fn start(schema: TableSchema) -> Replica {
     let mut replica = Replica::new();
-    replica.set_schema(earlier.clone());
-    replica.write(60_000, put_at(NOW));
+    alter(&mut replica, 0, schema);
+    replica
+}
 
-    let mut later = earlier;
-    later.revision = 2;
-    later.families[0].set_max_versions(Some(3), commit_ts(1).hlc);
-    later.families[0].set_ttl(None, NOW);
-    replica.set_schema(later.clone());
-    assert_eq!(*shared_schema(&replica), later);
+/// Delivers the feed of `from`, one record per message, newest first.
+fn ship(from: &Replica, to: &mut Replica) {
+    for (seq, bytes) in from.content().feed.into_iter().rev() {
+        let entry = FeedEntry::decode(&bytes).unwrap();
+        let mut batch = RemoteBatch {
+            stream: StreamId {
+                region: shared_schema(from).region,
+                ..STREAM
+            },
+            closed_hlc: entry.last_commit_ts().hlc,
+            parts: Vec::new(),
+            ..message(seq, put_at(0))
+        };
+        match entry {
+            FeedEntry::Write { first, batch: rows, .. } => batch.parts.push(RemotePart {
+                first,
+                offsets: Vec::new(),
+                token: None,
+                batch: rows,
+                seq,
+            }),
+            FeedEntry::Retention(change) => batch.retention.push((seq, change)),
+            FeedEntry::ClosedTimestamp { .. } => {}
+        }
+        deliver_batch(to, &batch).unwrap();
+    }
+}
+
+fn collect_garbage(replica: &Replica, now_micros: i64) {
+    replica.engine.flush().unwrap();
+    let point = GcSafePoint {
+        purge_horizon: replica.state.apply_state.purge_horizon,
+        now_micros,
+    };
+    replica.engine.collect_garbage(point).unwrap();
+}
+
+/// Why the leader would reject a put at that time.
+fn rejection(replica: &Replica, seconds: i64) -> Option<Reason> {
+    let check = ExpiryCheck {
+        now_micros: NOW,
+        peers: replica.state.reports.clone(),
+    };
+    let (schema, batch) = (shared_schema(replica), put_at(seconds));
+    let Some(RowRef::Mutation { row, mutations }) = batch.rows().next() else {
+        panic!("no row");
+    };
+    let checked = check.check_row(&schema, "t", row, mutations);
+    assert!(checked.is_ok() || !check.passes(&schema, &batch));
+    checked.err().map(|error| error.reason())
+}
+
+#[test]
+fn raising_a_limit_revives_nothing() {
+    for collects in [false, true] {
+        let mut replica = start(retention(LOCAL, &[], Some(60), Some(2)));
+        for (step, seconds) in [(1, -56), (2, -55), (3, -1)] {
+            replica.write(step, put_at(seconds));
+        }
+        replica.close(30_000);
+        if collects {
+            collect_garbage(&replica, NOW + 30 * SECOND);
+        }
+        alter(&mut replica, 30_001, retention(LOCAL, &[], None, None));
+        assert_eq!(seconds(&replica), [-1]);
+        replica.write(30_002, put_at(-500));
+        replica.write(30_003, put_at(-600));
+        assert_eq!(seconds(&replica), [-1, -500, -600], "backfill is visible");
+        let before = replica.content().states;
+        replica.crash();
+        assert_eq!(seconds(&replica), [-1, -500, -600]);
+        assert_eq!(replica.content().states, before);
+    }
+}
+
+/// INV-24: neither a log nor a clock that ran ahead enlarges the tombstone.
+#[test]
+fn a_raised_ttl_deletes_by_the_earlier_of_commit_time_and_expiry_time() {
+    for (step, expiry_micros) in [(3_600_000, NOW), (2, NOW + 3_600 * SECOND)] {
+        let mut replica = start(retention(LOCAL, &[], Some(600), None));
+        replica.write(1, put_at(-1));
+        let mut raised = retention(LOCAL, &[], None, None);
+        raised.revision = 2;
+        let time = ChangeTime {
+            commit_ts: commit_ts(step),
+            expiry_micros,
+        };
+        replica.apply(set_schema::encode(&raised, false, Some(time))).unwrap();
+        assert_eq!(seconds(&replica), [-1]);
+    }
+}
+
+#[test]
+fn only_a_change_of_retention_needs_a_trusted_clock() {
+    let mut replica = Replica::new();
+    let mut schema = retention(LOCAL, &[], Some(60), Some(1));
+    for revision in [1, 2] {
+        schema.revision = revision;
+        replica.apply(set_schema::encode(&schema, false, None)).unwrap();
+    }
+    replica.write(1, put_at(1));
+    replica.write(2, put_at(2));
+    assert_eq!(seconds(&replica), [2]);
+    (schema.revision, schema.families[0].max_versions) = (3, None);
+    let rejected = replica.apply(set_schema::encode(&schema, false, None)).unwrap_err();
+    assert!(rejected.reason() == Reason::ClockSkew && rejected.kind().is_retryable());
+    assert_eq!(shared_schema(&replica).revision, 2);
+}
+
+#[test]
+fn a_new_link_carries_the_earlier_limit_entries() {
+    let mut east = start(retention(LOCAL, &[], None, Some(1)));
+    alter(&mut east, 5, retention(LOCAL, &[], None, Some(2)));
+    assert_eq!(east.state.apply_state.purge_horizon, CommitTs::MIN);
+    alter(&mut east, 6, retention(LOCAL, &[REMOTE], None, Some(2)));
+    let mut west = start(retention(REMOTE, &[LOCAL], None, Some(2)));
+    ship(&east, &mut west);
+    ship(&west, &mut east);
+    assert_eq!(east.engine.limits().len(), 3);
+    assert_eq!(east.content().row_entries, west.content().row_entries);
+    assert_eq!(west.state.apply_state.rows_applied, 0);
+    assert_eq!(west.state.apply_state.hlc_max, commit_ts(6).hlc);
+}
+
+#[test]
+fn a_peers_change_is_clipped_to_the_tablet_and_kept_for_an_unknown_family() {
+    let east = start(retention(LOCAL, &[REMOTE], None, Some(1)));
+    let mut west = Replica::of(RowRange::prefix(b"a"));
+    let mut without_family = retention(REMOTE, &[LOCAL], None, None);
+    without_family.families.clear();
+    alter(&mut west, 0, without_family);
+    ship(&east, &mut west);
+    assert!(west.state.pins.is_empty());
+    let rows: Vec<RowRange> = west.engine.limits().into_iter().map(|limit| limit.rows).collect();
+    assert_eq!(rows, [RowRange::prefix(b"a")]);
+}
+
+#[test]
+fn a_peers_limit_is_in_force_until_the_peer_is_removed() {
+    let mut east = start(retention(LOCAL, &[REMOTE], None, None));
+    let mut west = start(retention(REMOTE, &[LOCAL], None, None));
+    east.write(1, put_at(1));
+    alter(&mut west, 2, retention(REMOTE, &[LOCAL], None, Some(1)));
+    east.write(3, put_at(2));
+    ship(&east, &mut west);
+    ship(&west, &mut east);
+    assert_eq!((seconds(&east), seconds(&west)), (vec![2], vec![2]));
+    alter(&mut east, 4, retention(LOCAL, &[], None, None));
+    east.write(5, put_at(3));
+    assert_eq!(seconds(&east), [3, 2]);
+    assert_eq!(*east.state.reports, Default::default());
+}
+
+/// INV-47.
+#[test]
+fn backfill_waits_for_the_peers_raise_and_survives_it() {
+    let mut east = start(retention(LOCAL, &[REMOTE], Some(60), None));
+    let mut west = start(retention(REMOTE, &[LOCAL], Some(60), None));
+    assert_eq!(rejection(&east, -59), None);
+    assert_eq!(rejection(&east, -60), Some(Reason::CellExpired));
+    alter(&mut east, 1, retention(LOCAL, &[REMOTE], Some(600), None));
+    east.crash();
+    assert_eq!(rejection(&east, -59), None);
+    assert_eq!(rejection(&east, -60), Some(Reason::BackfillPending));
+    assert_eq!(rejection(&east, -600), Some(Reason::CellExpired));
+
+    alter(&mut west, 2, retention(REMOTE, &[LOCAL], Some(600), None));
+    ship(&west, &mut east);
+    east.engine.flush().unwrap();
+    east.crash();
+    assert_eq!(rejection(&east, -599), None, "the older report arrived last");
+    east.write(3, put_at(-599));
+    ship(&east, &mut west);
+    assert_eq!((seconds(&east), seconds(&west)), (vec![-599], vec![-599]));
+}
+
+#[test]
+fn the_purge_horizon_waits_for_the_peer_and_never_moves_back() {
+    let mut replica = Replica::with(&[REMOTE], &["f"]);
+    let horizon = |replica: &Replica| replica.state.apply_state.purge_horizon.hlc;
+    replica.write(1, put_at(0));
+    deliver_batch(&mut replica, &message(1, put_at(1))).unwrap();
+    assert_eq!(horizon(&replica), 0, "the peer has acknowledged nothing");
+    let ack = AcknowledgeFeed {
+        peer: REMOTE,
+        link: 0,
+        seq: replica.state.apply_state.last_rows_seq,
+        quarantine: Default::default(),
+    };
+    replica.apply(acknowledge_feed::encode(&ack)).unwrap();
+    assert_eq!(horizon(&replica), commit_ts(1).hlc);
+    deliver_batch(&mut replica, &message(2, puts(&[("a", "unknown", "v")]))).unwrap();
+    assert_eq!(horizon(&replica), commit_ts(1).hlc);
 }

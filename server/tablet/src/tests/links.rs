@@ -5,7 +5,6 @@ use super::remote_support::*;
 use super::support::*;
 use crate::PeerQuarantine;
 use crate::command::operation::acknowledge_feed::{self, AcknowledgeFeed};
-use crate::command::operation::set_schema;
 use crate::peer::batch::{RemoteBatch, UnreadableRecord};
 use bytes::Bytes;
 use tidemark_base::{Reason, RowRange, TableSchema};
@@ -95,10 +94,10 @@ fn a_recreated_link_requires_an_empty_table() {
     let mut replica = Replica::new();
     replica.set_schema(linked(1, 1));
     replica.write(1, puts(&[("a", "f", "x")]));
-    let rejected = replica.apply(set_schema::encode(&linked(3, 3), true));
+    let rejected = replica.try_set_schema(&linked(3, 3), true);
     assert_eq!(rejected.unwrap_err().reason(), Reason::TableNotEmpty);
     assert_eq!(shared_schema(&replica).revision, 1);
-    replica.apply(set_schema::encode(&linked(2, 1), true)).unwrap();
+    replica.try_set_schema(&linked(2, 1), true).unwrap();
     assert_eq!(
         shared_schema(&replica).revision,
         2,
@@ -113,7 +112,7 @@ fn rows_from_an_earlier_peer_make_a_table_non_empty() {
     replica.set_schema(linked(1, 1));
     deliver_batch(&mut replica, &over(1, message(1, puts(&[("a", "f", "theirs")])))).unwrap();
     replica.set_schema(schema(2, &[], &["f"]));
-    let rejected = replica.apply(set_schema::encode(&linked(3, 3), true));
+    let rejected = replica.try_set_schema(&linked(3, 3), true);
     let rejected = rejected.expect_err("a link was added over rows that are not in the feed");
     assert_eq!(rejected.reason(), Reason::TableNotEmpty);
 }
@@ -135,7 +134,7 @@ fn a_bad_record_that_another_tablet_keeps_pins_this_one_too() {
     assert_eq!((outcome.contiguous_seq, outcome.rows_quarantined_now), (3, 0));
     assert_eq!(outcome.complete_hlc, remote_ts(1).hlc + 100);
     replica.close(9);
-    replica.apply(acknowledged(0, 1, PeerQuarantine::default())).unwrap();
+    replica.apply(acknowledged(0, 2, PeerQuarantine::default())).unwrap();
     let safe_point = |replica: &Replica| {
         let state = replica.state.publish(0);
         state.gc_safe_point(&shared_schema(replica), &RowRange::all())

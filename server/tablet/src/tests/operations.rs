@@ -2,7 +2,7 @@
 
 use super::support::*;
 use crate::command::operation::check_and_mutate::{self, CheckAndMutateCommand};
-use crate::command::operation::{acknowledge_feed, closed_timestamp, drain, set_schema, write};
+use crate::command::operation::{acknowledge_feed, closed_timestamp, drain, write};
 use crate::peer::feed::FeedEntry;
 use crate::{PeerQuarantine, RmwChange, RmwRule};
 use bytes::Bytes;
@@ -21,8 +21,9 @@ fn append(text: &str) -> RmwChange {
     RmwChange::Append(Bytes::copy_from_slice(text.as_bytes()))
 }
 
+/// The feed after its first record, which reports the settings.
 fn feed_of(replica: &Replica) -> Vec<FeedEntry> {
-    let records = replica.engine.feed(1, usize::MAX).unwrap();
+    let records = replica.engine.feed(2, usize::MAX).unwrap();
     records.iter().map(|r| FeedEntry::decode(&r.bytes).unwrap()).collect()
 }
 
@@ -39,7 +40,7 @@ fn a_write_gives_each_row_its_commit_ts_and_feeds_the_clients_bytes() {
         (apply_state.hlc_max, apply_state.closed_hlc, apply_state.rows_applied),
         (commit_ts(2).hlc, commit_ts(2).hlc, 3)
     );
-    assert_eq!((apply_state.feed_next, apply_state.last_rows_seq), (3, 2));
+    assert_eq!((apply_state.feed_next, apply_state.last_rows_seq), (4, 3));
     let expected = [(commit_ts(1), batch), (commit_ts(2), other)].map(|(first, batch)| FeedEntry::Write {
         first,
         offsets: None,
@@ -357,15 +358,15 @@ fn the_feed_is_trimmed_by_the_slowest_peer() {
     replica.apply(ack(REMOTE, 4)).unwrap();
     assert_eq!(
         replica.engine.feed_bounds().unwrap(),
-        Some((1, 5)),
+        Some((1, 6)),
         "the other peer holds everything"
     );
     replica.apply(ack(third, 2)).unwrap();
-    assert_eq!(replica.engine.feed_bounds().unwrap(), Some((3, 5)));
+    assert_eq!(replica.engine.feed_bounds().unwrap(), Some((3, 6)));
     replica.apply(ack(third, 1)).unwrap();
     assert_eq!(replica.state.acks[&third].seq, 2, "an acknowledgement never goes back");
-    assert_eq!(replica.state.acks[&third].hlc, commit_ts(2).hlc);
-    assert_eq!(replica.apply(ack(third, 6)).unwrap_err().reason(), Reason::AckAhead);
+    assert_eq!(replica.state.acks[&third].hlc, commit_ts(1).hlc);
+    assert_eq!(replica.apply(ack(third, 7)).unwrap_err().reason(), Reason::AckAhead);
     assert_eq!(
         replica.apply(ack(RegionId(9), 1)).unwrap_err().reason(),
         Reason::PeerNotFound
@@ -383,17 +384,17 @@ fn the_feed_is_trimmed_by_the_slowest_peer() {
     replica.write(7, puts(&[("a", "f", "x")]));
     assert_eq!(
         replica.engine.feed_bounds().unwrap(),
-        Some((6, 6)),
+        Some((7, 8)),
         "sequence numbers are never reused"
     );
-    replica.apply(ack(REMOTE, 6)).unwrap();
+    replica.apply(ack(REMOTE, 8)).unwrap();
     replica.crash();
     assert_eq!(
         (
             replica.state.apply_state.feed_first,
             replica.state.apply_state.feed_next
         ),
-        (7, 7)
+        (9, 9)
     );
 }
 
@@ -401,12 +402,12 @@ fn the_feed_is_trimmed_by_the_slowest_peer() {
 fn a_peer_is_added_only_before_the_first_row() {
     let mut replica = Replica::with(&[], &["f"]);
     replica.close(1);
-    let with_peer = |revision| set_schema::encode(&schema(revision, &[REMOTE], &["f"]), true);
-    replica.apply(with_peer(2)).unwrap();
+    let with_peer = |revision| schema(revision, &[REMOTE], &["f"]);
+    replica.try_set_schema(&with_peer(2), true).unwrap();
     replica.write(2, puts(&[("a", "f", "x")]));
-    replica.apply(with_peer(3)).unwrap();
-    let two = set_schema::encode(&schema(4, &[REMOTE, RegionId(3)], &["f"]), true);
-    assert_eq!(replica.apply(two).unwrap_err().reason(), Reason::TableNotEmpty);
+    replica.try_set_schema(&with_peer(3), true).unwrap();
+    let two = replica.try_set_schema(&schema(4, &[REMOTE, RegionId(3)], &["f"]), true);
+    assert_eq!(two.unwrap_err().reason(), Reason::TableNotEmpty);
     assert_eq!(shared_schema(&replica).revision, 3);
     replica.set_schema(schema(2, &[], &["g"]));
     assert_eq!(shared_schema(&replica).revision, 3, "an older revision changes nothing");

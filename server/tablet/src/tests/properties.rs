@@ -71,7 +71,11 @@ fn batch(rows: &[(u8, u8, u8)]) -> PackedBatch {
 
 /// Builds the log of a history. Remote commit timestamps lie just above the local ones of their step.
 fn log(operations: &[Operation]) -> Vec<Bytes> {
-    let mut log = vec![set_schema::encode(&schema(1, &[REMOTE], &["f", "g"]), false)];
+    let mut log = vec![set_schema::encode(
+        &schema(1, &[REMOTE], &["f", "g"]),
+        false,
+        Some(time_at(0)),
+    )];
     let mut revision = 1;
     for (index, operation) in operations.iter().enumerate() {
         // Space the steps out, so that no remote commit timestamp reaches the next step.
@@ -112,7 +116,10 @@ fn log(operations: &[Operation]) -> Vec<Bytes> {
             Operation::Schema(late) => {
                 revision += 1;
                 let families: &[&str] = if *late { &FAMILIES } else { &FAMILIES[..2] };
-                set_schema::encode(&schema(revision, &[REMOTE], families), false)
+                let mut schema = schema(revision, &[REMOTE], families);
+                schema.families[0].max_versions = late.then_some(2);
+                schema.families[1].ttl_micros = late.then_some(3_600_000_000);
+                set_schema::encode(&schema, false, Some(time_at(step)))
             }
             Operation::ClosedTimestamp => closed_timestamp::encode(commit_ts(step)),
             Operation::Acknowledge(seq) => acknowledge_feed::encode(&acknowledgement(u64::from(*seq))),
@@ -151,6 +158,7 @@ fn delivery(first_seq: u64, last_seq: u64, batch: PackedBatch, step: u64) -> Rem
             seq: last_seq,
         }],
         unreadable: Vec::new(),
+        retention: Vec::new(),
     }
 }
 
@@ -307,7 +315,8 @@ proptest! {
         let (a, b) = (one.state.publish(0), other.state.publish(0));
         prop_assert_eq!(&a.streams, &b.streams);
         prop_assert_eq!(a.streams[&STREAM].complete_hlc, commit_ts(batches.len() as u64 * 10).hlc + 50);
-        prop_assert_eq!(a.hlc_max, b.hlc_max);
+        // The schema change takes one commit timestamp, before or after the last delivery.
+        prop_assert!(a.hlc_max.abs_diff(b.hlc_max) <= 1);
     }
 
     #[test]

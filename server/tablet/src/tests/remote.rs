@@ -21,7 +21,7 @@ fn row_entries_keep_their_commit_timestamps_and_stay_out_of_the_feed() {
         "the greater commit timestamp wins"
     );
     assert_eq!(
-        replica.state.apply_state.feed_next, 2,
+        replica.state.apply_state.feed_next, 3,
         "only what originated here (R14)"
     );
     deliver_batch(&mut replica, &message(9, puts(&[("a", "f", "newer")]))).unwrap();
@@ -82,7 +82,7 @@ fn a_peers_delete_stays_out_of_the_feed() {
     deliver_batch(&mut replica, &message(2, delete_of("a"))).unwrap();
     assert!(replica.view().is_empty());
     assert_eq!(
-        replica.state.apply_state.feed_next, 1,
+        replica.state.apply_state.feed_next, 2,
         "a peer's delete would go back to it (R14)"
     );
 }

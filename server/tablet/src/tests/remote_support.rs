@@ -36,6 +36,7 @@ pub fn message(seq: u64, batch: PackedBatch) -> RemoteBatch {
             seq,
         }],
         unreadable: Vec::new(),
+        retention: Vec::new(),
     }
 }
 

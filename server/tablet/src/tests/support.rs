@@ -5,6 +5,7 @@ use crate::apply::machine::{apply_entries, durable_index};
 use crate::apply::state::TabletState;
 use crate::command::operation::check_and_mutate::{self, CheckAndMutateCommand};
 use crate::command::operation::read_modify_write::{self, ReadModifyWriteCommand, RmwRule};
+use crate::command::operation::set_schema::ChangeTime;
 use crate::command::operation::{closed_timestamp, set_schema, write};
 use crate::command::response::{self, Failures, OwnedCell};
 use bytes::Bytes;
@@ -40,6 +41,14 @@ pub fn commit_ts(step: u64) -> CommitTs {
         epoch: 0,
         hlc: ((NOW as u64 / 1_000) + step) << 16,
         region: LOCAL,
+    }
+}
+
+/// The time of a schema change at millisecond `step` of the test.
+pub fn time_at(step: u64) -> ChangeTime {
+    ChangeTime {
+        commit_ts: commit_ts(step),
+        expiry_micros: NOW + step as i64 * 1_000,
     }
 }
 
@@ -167,8 +176,15 @@ impl Replica {
         response::decode_write(&body).unwrap().remove(0)
     }
 
+    /// Applies a schema at the next commit timestamp.
+    pub fn try_set_schema(&mut self, schema: &TableSchema, require_empty: bool) -> Result<Bytes> {
+        let mut time = time_at(0);
+        time.commit_ts.hlc = self.state.apply_state.hlc_max + 1;
+        self.apply(set_schema::encode(schema, require_empty, Some(time)))
+    }
+
     pub fn set_schema(&mut self, schema: TableSchema) {
-        self.apply(set_schema::encode(&schema, false)).unwrap();
+        self.try_set_schema(&schema, false).unwrap();
     }
 
     pub fn close(&mut self, step: u64) {

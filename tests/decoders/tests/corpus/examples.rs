@@ -106,9 +106,7 @@ fn cells() -> Vec<u8> {
 
 fn schema() -> Vec<u8> {
     let mut family = FamilySettings::new("m", 0);
-    family.set_ttl(Some(60_000_000), 0);
-    family.set_max_versions(Some(3), 0);
-    family.set_max_versions(Some(9), 77);
+    (family.ttl_micros, family.max_versions) = (Some(60_000_000), Some(9));
     let mut schema = TableSchema::new(RegionId(1));
     schema.peers = vec![RegionId(2)];
     let series = FamilySettings {
@@ -211,6 +209,7 @@ fn remote_batch() -> Vec<u8> {
         history: Default::default(),
         parts: vec![part],
         unreadable: Vec::new(),
+        retention: Vec::new(),
     };
     batch.encode().to_vec()
 }

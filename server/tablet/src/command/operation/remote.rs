@@ -94,6 +94,9 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         mutant!(OriginShippedBack => mutants::feed_remote_part(ctx, stream, part));
         mutant!(DeleteShippedBack => mutants::feed_remote_deletes(ctx, stream, part));
     }
+    for (_, change) in batch.retention.iter().filter(|(seq, _)| !before.has(*seq)) {
+        ctx.put_remote_retention(stream, change, &schema);
+    }
     // Quarantined rows advance the clock too: a later local write must get a greater commit timestamp (R7).
     let apply_state = &mut ctx.state.apply_state;
     let greatest_hlc = mutant!(HlcNotMerged => 0, else batch.greatest_hlc());

@@ -1,37 +1,43 @@
 //! The set-schema command: installs a new schema revision (families, limits and peers) on every replica.
 //!
 //! ```text
-//! set schema := 0x05 | require_empty u8 (0, 1) | schema slice
+//! set schema := 0x05 | require_empty u8 (0, 1) | timed u8 (0, 1) | [commit_ts(14) | expiry i64] | schema slice
 //! ```
 //! An older or equal revision is ignored, so the command is idempotent. With `require_empty`, a schema that adds a peer
 //! is rejected once any row has been written: earlier rows are not in the feed, so the peer would never receive them.
 //! The check runs at apply, so no write can race with it. It uses a row counter, because stored data differs between
 //! replicas after garbage collection.
 //!
-//! Removing a peer deletes all state of its link: its acknowledgement, stream cursors and quarantined rows. A later
+//! Removing a peer deletes all state of its link: acknowledgement, cursors, reports and quarantined rows. A later
 //! link with the same region starts from scratch. Links are compared by ID, so a tablet that missed the revision in
 //! between still removes the old link and requires an empty table for the new one (INV-42).
 //!
-//! A family's limit history is the tablet's own, not the catalog's:
-//! ```text
-//! catalog    limit 1 ───────| raised to 3, for commit timestamps after now + 10 s
-//! tablet     limit 1 ───────────────────────────────| applies the change: replicas may purge by limit 1 until here
-//! ```
-//! A tablet applies a change late if it had no leader, or if it rejected the schema because of a new peer. If the old
-//! limit ended when it did in the catalog, a replica that has compacted would permanently lack versions that another
-//! returns. The leader therefore writes the tablet's history into the schema before proposing it, and apply stores the
-//! schema unchanged. Replicas then reach the same state even if they run different releases (INV-21).
+//! **Retention** (INV-25). Garbage collection may have removed whatever the old settings hid, so a change is recorded
+//! in row entries over the tablet's range, which peers receive through the feed (`peer/retention.rs`):
+//!
+//! | Change | Entry |
+//! |---|---|
+//! | a version limit is set, changed or removed | a limit entry |
+//! | a TTL is raised or removed | a tombstone for the timestamps that have expired |
+//! | a peer with another version limit is removed | a limit entry, so that the local setting is in force |
+//!
+//! These need the leader's time. A leader whose clock is not trusted proposes the schema without one, and apply
+//! rejects it if it changes retention. Schema delivery then retries.
 
 use crate::apply::context::ApplyContext;
-use crate::apply::state::{ApplyState, KEY_SCHEMA, ack_key, cursor_key};
+use crate::apply::log_clock::evaluation_micros;
+use crate::apply::state::{ApplyState, KEY_SCHEMA, TabletState, ack_key, cursor_key};
+use crate::command::codec::{get_commit_ts, put_commit_ts};
 use crate::command::operation::{acknowledge_feed, drain};
 use crate::command::response;
+use crate::error;
 use crate::peer::cursor::StreamId;
-use crate::peer::quarantine;
+use crate::peer::retention::{FamilyRetention, RetentionChange, RetentionReport};
+use crate::peer::{quarantine, reports};
 use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
-use tidemark_base::{CommitTs, Error, ErrorKind, Reason, RegionId, TableSchema};
+use tidemark_base::{CommitTs, Error, ErrorKind, FamilyId, Reason, RegionId, TableSchema, VersionLimit};
 use tidemark_consensus::StateMachineFault;
 use tidemark_runtime::mutant;
 
@@ -40,15 +46,29 @@ pub(crate) const KIND: u8 = 5;
 /// dropped families (16 KiB).
 const SCHEMA_BYTES_MAX: usize = 256 << 10;
 
+/// When a schema change takes effect.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct ChangeTime {
+    pub(crate) commit_ts: CommitTs,
+    /// The leader's time for physical expiry, which an unconfirmed clock step does not advance (INV-24).
+    pub(crate) expiry_micros: i64,
+}
+
 /// The decoded command.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct SetSchema {
     pub(crate) require_empty: bool,
+    /// `None` if the leader's clock is not trusted.
+    pub(crate) time: Option<ChangeTime>,
     pub(crate) schema: TableSchema,
 }
 
-pub(crate) fn encode(schema: &TableSchema, require_empty: bool) -> Bytes {
-    let mut out = vec![KIND, u8::from(require_empty)];
+pub(crate) fn encode(schema: &TableSchema, require_empty: bool, time: Option<ChangeTime>) -> Bytes {
+    let mut out = vec![KIND, u8::from(require_empty), u8::from(time.is_some())];
+    if let Some(time) = time {
+        put_commit_ts(&mut out, time.commit_ts);
+        out.extend_from_slice(&time.expiry_micros.to_le_bytes());
+    }
     put_slice(&mut out, &schema.encode());
     out.into()
 }
@@ -56,6 +76,14 @@ pub(crate) fn encode(schema: &TableSchema, require_empty: bool) -> Bytes {
 pub(crate) fn decode(r: &mut Reader<'_>) -> Result<SetSchema, Malformed> {
     Ok(SetSchema {
         require_empty: r.u8()? != 0,
+        time: match r.u8()? {
+            0 => None,
+            1 => Some(ChangeTime {
+                commit_ts: get_commit_ts(r)?,
+                expiry_micros: r.i64()?,
+            }),
+            _ => return Err(Malformed("the timed flag must be 0 or 1")),
+        },
         schema: TableSchema::decode(r.slice(SCHEMA_BYTES_MAX, "schema too long")?)?,
     })
 }
@@ -68,6 +96,7 @@ pub(crate) fn apply(command: SetSchema, ctx: &mut ApplyContext<'_>) -> Result<By
     {
         return Ok(response::ok(&[]));
     }
+    let is_first = before.is_none();
     let old = before.unwrap_or_else(|| Arc::new(TableSchema::new(command.schema.region)));
     let schema = Arc::new(command.schema);
     let adds_peer = schema.has_new_link(&old);
@@ -86,17 +115,132 @@ pub(crate) fn apply(command: SetSchema, ctx: &mut ApplyContext<'_>) -> Result<By
         let error = error.action("create a new table, enable replication on it, then write");
         return Ok(response::failed(&error));
     }
+    let effects = Effects::of(ctx.state, &old, &schema);
     ctx.commit()?;
+    let change = if is_first && schema.peers.is_empty() {
+        // Nothing precedes these entries and no peer waits for them, so they need no clock.
+        ctx.commit_retention(&effects.at(before_all_writes(&schema), ctx.state, &schema))?;
+        None
+    } else if effects.is_empty() {
+        None
+    } else {
+        let Some(time) = command.time else {
+            let error = error::clock_skew("a change of retention or of peers needs the time");
+            return Ok(response::failed(&error));
+        };
+        let mut change = effects.at(time, ctx.state, &schema);
+        ctx.commit_retention(&change)?;
+        ctx.record_local_commit_ts(time.commit_ts, 1)?;
+        // INV-21: the purge horizon of a tablet without rows has not moved, so all replicas store the same entries.
+        if adds_peer && rows_applied == 0 {
+            change.limits = ctx.engine.limits();
+            change.limits.retain(|limit| !schema.is_dropped(limit.family));
+            change.limits.sort();
+        }
+        Some(change)
+    };
     ctx.batch().put_state(KEY_SCHEMA, &schema.encode());
     ctx.state.schema = Some(schema.clone());
     ctx.engine.set_schema(schema.clone());
-    for peer in old.peers.iter().filter(|p| schema.link(**p) != old.link(**p)) {
-        remove_peer(ctx, *peer);
+    for peer in removed_peers(&old, &schema) {
+        remove_peer(ctx, peer);
+    }
+    for &peer in &schema.peers {
+        ctx.store_report(reports::assumed(peer), ctx.state.reports.assumption(peer, &schema));
     }
     acknowledge_feed::trim(ctx, &schema);
+    if let Some(change) = change {
+        ctx.feed_retention(&change);
+    }
     mutant!(StalledAfterSchemaChange => return Ok(response::ok(&[])));
     drain::begin(ctx)?;
     Ok(response::ok(&[]))
+}
+
+/// What a schema change means for retention.
+#[derive(Default)]
+struct Effects {
+    /// The families that need a limit entry, with their limit.
+    limits: Vec<(FamilyId, Option<u32>)>,
+    /// The families that need a tombstone, with their old TTL.
+    raised: Vec<(FamilyId, i64)>,
+    /// True if a peer lacks some of the new settings.
+    report: bool,
+}
+
+impl Effects {
+    fn of(state: &TabletState, old: &TableSchema, new: &TableSchema) -> Effects {
+        let removed: Vec<RegionId> = removed_peers(old, new).collect();
+        // A peer's rows may be on their way to a tablet that has none.
+        let may_have_rows = state.apply_state.rows_applied > 0 || removed.len() < old.peers.len();
+        let mut effects = Effects {
+            report: new.has_new_link(old),
+            ..Effects::default()
+        };
+        for now in new.families.iter().map(FamilyRetention::of) {
+            let before = old.family(now.family).map(FamilyRetention::of);
+            effects.report |= before != Some(now) && !new.peers.is_empty();
+            let overridden = removed.iter().any(|peer| state.reports.has_other_limit(*peer, &now));
+            if overridden || now.max_versions != before.and_then(|before| before.max_versions) {
+                effects.limits.push((now.family, now.max_versions));
+            }
+            if let Some(ttl) = before.and_then(|before| before.ttl_micros)
+                && now.ttl_micros.is_none_or(|new_ttl| new_ttl > ttl)
+                && may_have_rows
+            {
+                effects.raised.push((now.family, ttl));
+            }
+        }
+        effects
+    }
+
+    fn is_empty(&self) -> bool {
+        self.limits.is_empty() && self.raised.is_empty() && !self.report
+    }
+
+    fn at(&self, time: ChangeTime, state: &TabletState, schema: &TableSchema) -> RetentionChange {
+        let commit_ts = time.commit_ts;
+        // Replicas purge by the earlier of log time and their clock (`apply/log_clock.rs`). After clocks ran ahead, the
+        // commit timestamp alone would delete cells that have not expired.
+        let now_micros = time.expiry_micros.min(evaluation_micros(commit_ts));
+        let expired = self
+            .raised
+            .iter()
+            .map(|&(family, ttl)| (family, now_micros.saturating_sub(ttl)));
+        let limits = self.limits.iter().map(|&(family, max_versions)| VersionLimit {
+            rows: state.range.clone(),
+            family,
+            max_versions,
+            commit_ts,
+        });
+        RetentionChange {
+            report: RetentionReport {
+                commit_ts,
+                rows: state.range.clone(),
+                families: schema.families.iter().map(FamilyRetention::of).collect(),
+            },
+            expired: expired.filter(|(_, through)| *through >= 0).collect(),
+            limits: limits.collect(),
+        }
+    }
+}
+
+fn before_all_writes(schema: &TableSchema) -> ChangeTime {
+    ChangeTime {
+        commit_ts: CommitTs {
+            region: schema.region,
+            ..CommitTs::MIN
+        },
+        expiry_micros: 0,
+    }
+}
+
+/// The peers whose link has been removed or replaced.
+fn removed_peers(old: &TableSchema, new: &TableSchema) -> impl Iterator<Item = RegionId> {
+    old.peers
+        .iter()
+        .copied()
+        .filter(|peer| new.link(*peer) != old.link(*peer))
 }
 
 fn remove_peer(ctx: &mut ApplyContext<'_>, peer: RegionId) {
@@ -107,6 +251,9 @@ fn remove_peer(ctx: &mut ApplyContext<'_>, peer: RegionId) {
     for stream in streams {
         ctx.state.cursors.remove(&stream);
         ctx.batch().delete_state(&cursor_key(stream));
+    }
+    for stream in Arc::make_mut(&mut ctx.state.reports).remove_peer(peer) {
+        ctx.batch().delete_state(&reports::key(stream));
     }
     for (stream, seq) in ctx.state.pins.of_region(peer) {
         ctx.state.pins.remove(stream, seq);

@@ -1,0 +1,117 @@
+//! Rejects puts that could be acknowledged but never read (INV-47).
+//!
+//! A cell that is older than the local TTL is invisible at once. A cell that is older than a peer's TTL would be
+//! deleted everywhere by the tombstone that the peer writes when it raises that TTL, so it must wait for the raise.
+
+use crate::peer::reports::PeerReports;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::batch::SERVER_TIMESTAMP;
+use tidemark_base::schema::format_duration;
+use tidemark_base::{
+    Error, ErrorKind, FamilyId, FamilySettings, MutationRef, PackedBatch, Reason, RegionId, Result, TableSchema,
+};
+
+/// A peer's report takes a round trip after an operator has raised the TTL there.
+const BACKFILL_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Checks the timestamps of puts against the TTLs of this region and its peers.
+pub(crate) struct ExpiryCheck {
+    /// The time at which reads evaluate expiry.
+    pub(crate) now_micros: i64,
+    pub(crate) peers: Arc<PeerReports>,
+}
+
+impl ExpiryCheck {
+    /// True if the batch's summary shows that every row passes.
+    pub(crate) fn passes(&self, schema: &TableSchema, batch: &PackedBatch) -> bool {
+        let families = batch.families().iter().filter_map(|family| schema.family(*family));
+        let mut ttls = families.flat_map(|family| [family.ttl_micros, self.peers.shortest_ttl(family.id)]);
+        ttls.all(|ttl| ttl.is_none_or(|ttl| batch.timestamp_min() >= self.oldest_accepted(ttl)))
+    }
+
+    /// Checks the mutations of one row. A permanent error takes precedence over one that a retry can resolve.
+    pub(crate) fn check_row<'a>(
+        &self,
+        schema: &TableSchema,
+        table: &str,
+        row: &[u8],
+        mutations: impl Iterator<Item = MutationRef<'a>>,
+    ) -> Result<()> {
+        let mut puts: BTreeMap<FamilyId, Vec<i64>> = BTreeMap::new();
+        for mutation in mutations {
+            if let MutationRef::Put { family, timestamp, .. } = mutation
+                && timestamp != SERVER_TIMESTAMP
+            {
+                puts.entry(family).or_default().push(timestamp);
+            }
+        }
+        let families = puts.iter().filter_map(|(id, puts)| Some((schema.family(*id)?, puts)));
+        for (family, timestamps) in families.clone() {
+            if let Some(expired) = self.describe_expired(family, family.ttl_micros, timestamps, "") {
+                return Err(cell_expired(&expired, table, family));
+            }
+        }
+        for (family, timestamps) in families {
+            for &peer in &schema.peers {
+                let (ttl, place) = (self.peers.ttl(peer, row, family.id), format!(" in {peer}"));
+                if let Some(expired) = self.describe_expired(family, ttl, timestamps, &place) {
+                    return Err(backfill_pending(&expired, table, family, peer));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn oldest_accepted(&self, ttl: i64) -> i64 {
+        self.now_micros.saturating_sub(ttl).saturating_add(1)
+    }
+
+    /// Describes the timestamps that have expired under `ttl`, if there are any.
+    fn describe_expired(
+        &self,
+        family: &FamilySettings,
+        ttl: Option<i64>,
+        timestamps: &[i64],
+        place: &str,
+    ) -> Option<String> {
+        let ttl = ttl?;
+        let accepted = self.oldest_accepted(ttl);
+        let expired = timestamps.iter().filter(|timestamp| **timestamp < accepted);
+        let oldest = format_time(*expired.clone().min()?);
+        let cells = match expired.count() {
+            1 => format!("1 cell, at {oldest}, is"),
+            count => format!("{count} cells, the oldest at {oldest}, are"),
+        };
+        Some(format!(
+            "{cells} older than the TTL of family {}{place} ({}); the oldest accepted time is {}",
+            family.name,
+            format_duration(ttl),
+            format_time(accepted)
+        ))
+    }
+}
+
+fn format_time(micros: i64) -> String {
+    jiff::Timestamp::from_microsecond(micros).map_or_else(|_| micros.to_string(), |time| time.to_string())
+}
+
+fn cell_expired(text: &str, table: &str, family: &FamilySettings) -> Error {
+    Error::invalid(Reason::CellExpired, text)
+        .object(format!("table {table} family {}", family.name))
+        .action(format!(
+            "check the unit of the timestamps, or raise the TTL with: tidemark table alter {table} --set-family"
+        ))
+}
+
+/// The kind is `Busy`, because clients take `Unavailable` as evidence for a failover.
+fn backfill_pending(text: &str, table: &str, family: &FamilySettings, peer: RegionId) -> Error {
+    Error::new(ErrorKind::Busy, Reason::BackfillPending, text)
+        .object(format!("table {table} family {}", family.name))
+        .action(format!(
+            "run in {peer}: tidemark table alter {table} --set-family {}; then retry once replication has caught up",
+            family.argument()
+        ))
+        .retry_after(BACKFILL_RETRY_DELAY)
+}
