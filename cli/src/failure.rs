@@ -143,7 +143,8 @@ impl From<ClientError> for Failure {
 fn suggestion(error: &ClientError) -> String {
     let text = match error.kind() {
         ErrorKind::NotFound => "tidemark table list",
-        ErrorKind::Unavailable | ErrorKind::DeadlineExceeded | ErrorKind::NotLeader => "tidemark cluster status",
+        ErrorKind::DeadlineExceeded => "use a longer --timeout or a smaller request, or check: tidemark cluster status",
+        ErrorKind::Unavailable | ErrorKind::NotLeader => "tidemark cluster status",
         ErrorKind::Busy => "try again in a moment",
         _ => "",
     };

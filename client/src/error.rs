@@ -13,6 +13,7 @@ use tonic_types::StatusExt;
 pub type Result<T> = std::result::Result<T, ClientError>;
 
 const DOMAIN: &str = "tidemark";
+const TIMEOUT_ACTION: &str = "use a longer timeout or a smaller request; if small ones time out too, check the cluster";
 
 /// An error from a client operation, with the region and node of the last attempt.
 ///
@@ -230,8 +231,9 @@ impl Failure {
             error: ClientError::new(
                 ErrorKind::DeadlineExceeded,
                 Reason::RpcTimeout,
-                format!("no response within {} ms", after.as_millis()),
-            ),
+                format!("the request timed out after {} ms", after.as_millis()),
+            )
+            .with_action(TIMEOUT_ACTION),
             delivery: Delivery::Lost,
             leader: None,
         }
@@ -297,8 +299,12 @@ impl From<Status> for Failure {
                 leader,
             };
         }
-        let mut error = ClientError::new(ErrorKind::Unavailable, Reason::NodeUnreachable, describe(&status))
-            .with_action("check that the region's servers are running and that the address is correct");
+        let mut error = match is_timeout(&status) {
+            true => ClientError::new(ErrorKind::DeadlineExceeded, Reason::RpcTimeout, "the request timed out")
+                .with_action(TIMEOUT_ACTION),
+            false => ClientError::new(ErrorKind::Unavailable, Reason::NodeUnreachable, describe(&status))
+                .with_action("check that the region's servers are running and that the address is correct"),
+        };
         error.0.retry_after = retry_after;
         let delivery = delivery_of(&status);
         error.0.source = Some(Arc::new(status));
@@ -308,6 +314,13 @@ impl From<Status> for Failure {
             leader: None,
         }
     }
+}
+
+/// Whether the transport or a proxy ended the request at its deadline; tonic reports that as a cancellation. A node
+/// that does not respond at all fails differently, through the connect timeout or the keepalive pings.
+fn is_timeout(status: &Status) -> bool {
+    status.code() == Code::DeadlineExceeded
+        || (status.code() == Code::Cancelled && status.message() == tonic::TimeoutExpired(()).to_string())
 }
 
 /// The status message and its root cause, because "transport error" alone is not actionable.

@@ -41,14 +41,14 @@
 //! |---|---|
 //! | `client`, `options`, `error` | The entry point, its configuration and its errors |
 //! | `model` | Mutations, rows and filters |
-//! | `table` | Single-row operations, scans, aggregates and digests |
+//! | `table` | Single-row operations, scans, aggregates, counts and digests |
 //! | `writer` | Write batching with bounded memory and per-row ordering |
 //! | `admin` | Table, replication and cluster administration |
 //! | `rpc` | Retry loop, routing cache and connection pool |
 //! | `failover` | Region selection, health probes and failback |
 //!
-//! `rpc::retry` classifies failures for three retry loops: `rpc::call`, `table::scan` and `writer::batcher`. Check all
-//! three when you change it.
+//! `rpc::retry` classifies failures for four retry loops: `rpc::call`, `table::scan`, `table::query` and
+//! `writer::batcher`. Check all four when you change it.
 
 mod admin;
 mod client;
@@ -71,11 +71,12 @@ pub use model::mutation::{RowMutation, SERVER_TIMESTAMP, Written};
 pub use model::row::{Cell, Row};
 pub use model::timestamp_range::TimestampRange;
 pub use options::{ClientOptions, ClientOptionsBuilder, RegionEndpoints, RetryPolicy};
-pub use table::aggregate::{AggregateGroup, AggregateRequest};
+pub use table::aggregate::{AggregateGroup, AggregateRequest, Aggregation};
+pub use table::count::Count;
 pub use table::digest::Digest;
 pub use table::scan::{Consistency, Scan, ScanRequest};
-pub use table::{Count, Rule, Table};
-pub use tidemark_base::aggregate::{NumberForm, Stats};
+pub use table::{Rule, Table};
+pub use tidemark_base::aggregate::{Interval, Number, NumberForm, Sample, SampleValue, Stats, Sum};
 pub use tidemark_base::{ErrorKind, Reason, RowRange};
 pub use tidemark_proto::{ByteStream, Dial, Dialer};
 pub use writer::{WriteTicket, Writer, WriterOptions};

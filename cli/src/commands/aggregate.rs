@@ -1,106 +1,176 @@
-//! `tidemark aggregate`: server-side statistics over numeric cells.
+//! `tidemark aggregate`: statistics that the servers compute, printed as they arrive.
 
 use crate::context::Context;
 use crate::failure::{Failure, Result};
 use crate::output::Printer;
 use crate::syntax::bytes::escape;
+use crate::syntax::interval::interval_arg;
 use crate::syntax::selection::Selection;
-use crate::syntax::time::{duration_arg, format_time};
+use crate::syntax::time::format_time;
 use clap::{Args, ValueEnum};
+use futures::TryStreamExt;
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
 use serde_json::Value;
-use std::time::Duration;
-use tidemark_client::{AggregateGroup, AggregateRequest, NumberForm};
+use tidemark_base::aggregate::time_zone;
+use tidemark_client::{AggregateGroup, AggregateRequest, Interval, Number, NumberForm, Sample, SampleValue};
 
-/// How to parse values as numbers.
+/// The columns that follow those of a group's key.
+const STATISTICS: [&str; 11] = [
+    "count",
+    "min",
+    "max",
+    "mean",
+    "sum",
+    "first",
+    "last",
+    "first_time",
+    "last_time",
+    "nan",
+    "non_numeric",
+];
+
+/// How to read untyped values as numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Numbers {
     /// Decimal text, such as -21.5
     Text,
     /// 8-byte big-endian float
     Float,
-    /// 8-byte big-endian signed integer, as written by increment
+    /// 8-byte big-endian signed integer
     Integer,
 }
 
-/// Compute the count, minimum, maximum, mean and sum of each column
+/// Compute the count, minimum, maximum, mean, sum, first and last value of each column
 #[derive(Debug, Args)]
 #[command(before_help = "\
 Examples:
   tidemark aggregate telemetry --column m:temperature --since -1d --every 1h
-  tidemark aggregate telemetry --prefix device-7 --by-row --numbers float
-  tidemark aggregate telemetry --every 15m --output csv")]
+  tidemark aggregate telemetry --prefix device-7 --by-row
+  tidemark aggregate telemetry --every 1month --timezone Europe/Paris --output csv")]
 pub(crate) struct Aggregate {
     /// Table name
     table: String,
-    /// Group by time buckets of this length
-    #[arg(long, value_name = "DURATION", value_parser = duration_arg)]
-    every: Option<Duration>,
+    /// Group by time: a duration (15m, 1h) or calendar units (1d, 1w from Monday, 1month, 1quarter, 1y)
+    #[arg(long, value_name = "INTERVAL", value_parser = interval_arg)]
+    every: Option<Interval>,
+    /// Time zone of buckets, printed times, and --since and --until without an offset: Europe/Paris, +05:30 [default:
+    /// UTC]
+    #[arg(long, value_name = "ZONE", allow_hyphen_values = true)]
+    timezone: Option<String>,
     /// Group by row instead of aggregating across rows
     #[arg(long)]
     by_row: bool,
-    /// How to parse values as numbers
+    /// How to read untyped columns as numbers; typed columns are read by their type
     #[arg(long, value_enum, default_value_t = Numbers::Text)]
     numbers: Numbers,
     #[command(flatten)]
     selection: Selection,
 }
 
-pub(crate) async fn run(aggregate: Aggregate, context: &Context) -> Result<()> {
-    if aggregate.selection.limit.is_some() || aggregate.selection.reverse {
-        return Err(Failure::usage("aggregate does not support --limit or --reverse")
-            .hint("select rows with --prefix, --start and --end"));
+pub(crate) async fn run(mut aggregate: Aggregate, context: &Context) -> Result<()> {
+    let zone = aggregate.timezone.as_deref().map(time_zone).transpose();
+    let zone = zone.map_err(|error| Failure::usage(error.message()).hint(error.next_action()))?;
+    if let Some(zone) = &zone {
+        let cells = &mut aggregate.selection.cells;
+        for bound in [&mut cells.since, &mut cells.until].into_iter().flatten() {
+            add_offset(bound, zone);
+        }
     }
-    let mut request = AggregateRequest::of(aggregate.selection.request()?).numbers(match aggregate.numbers {
-        Numbers::Text => NumberForm::Text,
-        Numbers::Float => NumberForm::Float,
-        Numbers::Integer => NumberForm::Integer,
-    });
-    if let Some(length) = aggregate.every {
-        request = request.every(length);
-    }
-    if aggregate.by_row {
-        request = request.by_row();
-    }
-    let table = context.table(&aggregate.table).await?;
-    let groups = table.aggregate(request).await?;
-    let (time, row) = (aggregate.every.is_some(), aggregate.by_row);
-    let mut columns = vec!["family", "qualifier", "count", "min", "max", "mean", "sum", "others"];
-    if time {
-        columns.insert(2, "from");
-    }
-    if row {
-        columns.insert(0, "row");
-    }
+    let request = aggregate.request()?;
+    let mut groups = context.table(&aggregate.table).await?.aggregate(request);
+    // A request that is rejected prints no header.
+    let mut next = groups.try_next().await?;
+    let row = aggregate.by_row.then_some("row");
+    let key = [row, Some("family"), Some("qualifier"), aggregate.every.map(|_| "from")];
+    let columns: Vec<&str> = key.into_iter().flatten().chain(STATISTICS).collect();
     let mut printer = Printer::stdout(context.format, &columns)?;
-    for group in &groups {
-        printer.push(record(group, time, row))?;
+    let mut printed = 0u64;
+    while let Some(group) = next {
+        printer.push(aggregate.record(group, zone.as_ref()))?;
+        printed += 1;
+        let incomplete = |error| Failure::from(error).context(&format!("incomplete result after {printed} groups"));
+        next = groups.try_next().await.map_err(incomplete)?;
     }
     printer.finish()?;
-    context.verbose(&format!("{} groups", groups.len()));
+    context.verbose(&format!("{printed} groups"));
     Ok(())
 }
 
-fn record(group: &AggregateGroup, time: bool, row: bool) -> Vec<Value> {
-    let stats = &group.stats;
-    let some = |number: f64| match stats.count {
-        0 => Value::Null,
-        _ => number.into(),
+impl Aggregate {
+    fn request(&self) -> Result<AggregateRequest> {
+        if self.selection.limit.is_some() || self.selection.reverse {
+            return Err(Failure::usage("aggregate does not support --limit or --reverse")
+                .hint("select rows with --prefix, --start and --end"));
+        }
+        let mut request = AggregateRequest::of(self.selection.request()?)
+            .timezone(self.timezone.clone().unwrap_or_default())
+            .numbers(match self.numbers {
+                Numbers::Text => NumberForm::Text,
+                Numbers::Float => NumberForm::Float,
+                Numbers::Integer => NumberForm::Integer,
+            });
+        if let Some(interval) = self.every {
+            request = request.interval(interval);
+        }
+        Ok(if self.by_row { request.by_row() } else { request })
+    }
+
+    fn record(&self, group: AggregateGroup, zone: Option<&TimeZone>) -> Vec<Value> {
+        let stats = group.stats;
+        let time = |sample: &Option<Sample>| sample.as_ref().map(|sample| local_time(sample.timestamp, zone));
+        let value = |sample: &Option<Sample>| match sample.as_ref().map(|sample| &sample.value) {
+            Some(SampleValue::Number(found)) => number(Some(*found)),
+            Some(SampleValue::String(text)) => text.as_str().into(),
+            None => Value::Null,
+        };
+        let key = [
+            self.by_row.then(|| escape(&group.row)),
+            Some(group.family),
+            Some(escape(&group.qualifier)),
+            self.every.map(|_| local_time(group.bucket, zone)),
+        ];
+        let statistics: [Value; STATISTICS.len()] = [
+            stats.count.into(),
+            number(stats.min),
+            number(stats.max),
+            number(stats.mean().map(Number::Float)),
+            number(stats.sum.map(|sum| sum.value())),
+            value(&stats.first),
+            value(&stats.last),
+            time(&stats.first).into(),
+            time(&stats.last).into(),
+            stats.nan.into(),
+            stats.non_numeric.into(),
+        ];
+        key.into_iter().flatten().map(Value::from).chain(statistics).collect()
+    }
+}
+
+/// A JSON number, or a string for infinities, NaN and integers beyond 64 bits. Only a missing result is null.
+fn number(number: Option<Number>) -> Value {
+    let Some(number) = number else { return Value::Null };
+    let json = match number {
+        Number::Integer(integer) => serde_json::Number::from_i128(integer),
+        Number::Float(float) => serde_json::Number::from_f64(float),
     };
-    let mut record: Vec<Value> = vec![
-        group.family.clone().into(),
-        escape(&group.qualifier).into(),
-        stats.count.into(),
-        some(stats.min),
-        some(stats.max),
-        stats.mean().map_or(Value::Null, Value::from),
-        some(stats.sum),
-        stats.others.into(),
-    ];
-    if time {
-        record.insert(2, format_time(group.bucket).into());
+    json.map_or_else(|| number.to_string().into(), Value::Number)
+}
+
+fn local_time(micros: i64, zone: Option<&TimeZone>) -> String {
+    match (zone, Timestamp::from_microsecond(micros)) {
+        (Some(zone), Ok(time)) => time.display_with_offset(zone.to_offset(time)).to_string(),
+        _ => format_time(micros),
     }
-    if row {
-        record.insert(0, escape(&group.row).into());
+}
+
+/// Reads a date or time without an offset in `zone`. In UTC, `--since 2024-04-01` would cut off part of the local day.
+fn add_offset(text: &mut String, zone: &TimeZone) {
+    if text.contains('-')
+        && text.trim().parse::<Timestamp>().is_err()
+        && let Ok(local) = text.trim().parse::<jiff::civil::DateTime>()
+        && let Ok(time) = zone.to_timestamp(local)
+    {
+        *text = time.to_string();
     }
-    record
 }

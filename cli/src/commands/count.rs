@@ -1,4 +1,4 @@
-//! `tidemark count`: counts rows and cells without transferring their values.
+//! `tidemark count`: counts rows and cells on the servers.
 
 use crate::context::Context;
 use crate::failure::Result;

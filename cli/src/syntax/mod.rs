@@ -2,6 +2,7 @@
 
 pub(crate) mod bytes;
 pub(crate) mod family;
+pub(crate) mod interval;
 pub(crate) mod selection;
 pub(crate) mod splits;
 pub(crate) mod time;

@@ -71,6 +71,7 @@ impl Shared {
         let mut attempts = 0;
         let mut maybe_applied_in = None;
         let mut stale = None;
+        let mut previous: Option<ClientError> = None;
         let mut rejected_view = RejectedView::default();
         loop {
             let region = call.region.unwrap_or_else(|| self.active());
@@ -82,7 +83,19 @@ impl Shared {
             };
             stale = failure.view.filter(|_| suggests_stale_routing(&failure.failure));
             let view = failure.view.map(|generation| (region, generation));
-            let error = failure.failure.error.clone().with_attempts(attempts);
+            // An attempt that the deadline cut short says less about the cause than the one before it.
+            let timed_out = failure.failure.error.reason() == Reason::RpcTimeout;
+            let cut_short = timed_out && started.elapsed() < call.timeout / 2;
+            let error = previous.take().filter(|_| cut_short);
+            let error = error
+                .unwrap_or_else(|| failure.failure.error.clone())
+                .with_attempts(attempts);
+            if matches!(
+                error.reason(),
+                Reason::NodeUnreachable | Reason::DeadlineExceeded | Reason::RpcTimeout
+            ) {
+                previous = Some(error.clone());
+            }
             if failure.failure.may_have_effect() {
                 maybe_applied_in = Some(region);
                 if call.idempotency == Idempotency::Token {

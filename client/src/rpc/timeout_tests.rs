@@ -155,3 +155,25 @@ async fn a_lost_write_is_not_reported_before_its_commit_deadline() {
     assert!(shared.run_rpc(&target, false, Idempotency::None, rpc).await.is_err());
     assert!(window_ms > 0 && started.elapsed() > Duration::from_millis(window_ms));
 }
+
+#[tokio::test(start_paused = true)]
+async fn slow_and_unreachable_nodes_are_reported_differently() {
+    let expired = tonic::Status::from_error(Box::new(tonic::TimeoutExpired(())));
+    let broken = tonic::Status::unavailable("keep-alive timed out");
+    for (status, reason) in [(expired, Reason::RpcTimeout), (broken, Reason::NodeUnreachable)] {
+        let table = Table::new(silent_region(RetryPolicy::default()), "t");
+        let call = Call {
+            table: None,
+            timeout: Duration::from_secs(10),
+            deadline: Instant::now() + Duration::from_secs(10),
+            ..table.call(None, Idempotency::ReadOnly)
+        };
+        // The deadline interrupts the second attempt.
+        let attempt = |_: Target| async {
+            tokio::time::sleep(Duration::from_secs(8)).await;
+            Err::<(), Failure>(status.clone().into())
+        };
+        let error = table.shared.call(call, attempt).await.unwrap_err();
+        assert_eq!((error.reason(), error.attempts()), (reason, 2));
+    }
+}

@@ -1,23 +1,28 @@
-//! Server-side aggregation of numeric cells: [`Table::aggregate`].
+//! Server-side aggregation: [`Table::aggregate`].
 
-use crate::error::Result;
+use crate::error::{ClientError, Result};
 use crate::model::filter::wire_range;
-use crate::rpc::call::Call;
-use crate::rpc::retry::Idempotency;
 use crate::rpc::target::Target;
 use crate::table::Table;
-use crate::table::scan::{Consistency, ScanRequest};
+use crate::table::query::{Query, QueryRequest, wire_consistency};
+use crate::table::scan::ScanRequest;
 use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{Stream, TryStreamExt};
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
-use tidemark_base::aggregate::{NumberForm, Stats};
+use tidemark_base::aggregate::{Interval, Number, NumberForm, Sample, SampleValue, Stats, Sum};
 use tidemark_proto::v1;
+use tonic::{Response, Status, Streaming};
 
 /// The cells to aggregate and how to group them, for [`Table::aggregate`].
 #[derive(Clone, Debug)]
 pub struct AggregateRequest {
     scan: ScanRequest,
     form: NumberForm,
-    bucket: Option<Duration>,
+    interval: Option<Interval>,
+    timezone: String,
     by_row: bool,
 }
 
@@ -27,20 +32,32 @@ impl AggregateRequest {
         AggregateRequest {
             scan,
             form: NumberForm::default(),
-            bucket: None,
+            interval: None,
+            timezone: String::new(),
             by_row: false,
         }
     }
 
-    /// Sets how values are parsed as numbers. The default is 8-byte big-endian floats.
+    /// Sets how untyped columns are read as numbers. The default is decimal text.
     pub fn numbers(mut self, form: NumberForm) -> AggregateRequest {
         self.form = form;
         self
     }
 
-    /// Groups by time buckets of this length (at least one microsecond), aligned to the Unix epoch.
-    pub fn every(mut self, bucket: Duration) -> AggregateRequest {
-        self.bucket = Some(bucket);
+    /// Groups by time buckets of a fixed length, which must be at least one microsecond.
+    pub fn every(self, length: Duration) -> AggregateRequest {
+        self.interval(Interval::Micros(i64::try_from(length.as_micros()).unwrap_or(i64::MAX)))
+    }
+
+    /// Groups by time buckets, which may be calendar days, weeks or months.
+    pub fn interval(mut self, interval: Interval) -> AggregateRequest {
+        self.interval = Some(interval);
+        self
+    }
+
+    /// Sets the time zone of the buckets: an IANA name (`Europe/Paris`) or an offset (`+05:30`). The default is UTC.
+    pub fn timezone(mut self, name: impl Into<String>) -> AggregateRequest {
+        self.timezone = name.into();
         self
     }
 
@@ -48,6 +65,30 @@ impl AggregateRequest {
     pub fn by_row(mut self) -> AggregateRequest {
         self.by_row = true;
         self
+    }
+
+    fn to_wire(&self, table: &str) -> v1::AggregateRequest {
+        use v1::aggregate_request::Interval as Wire;
+        v1::AggregateRequest {
+            table: table.to_owned(),
+            ranges: self.scan.ranges.iter().map(wire_range).collect(),
+            filter: Some(self.scan.filter.to_wire()),
+            format: match self.form {
+                NumberForm::Text => v1::NumberFormat::Text,
+                NumberForm::Float => v1::NumberFormat::Float,
+                NumberForm::Integer => v1::NumberFormat::Integer,
+            } as i32,
+            interval: self.interval.map(|interval| match interval {
+                Interval::Micros(micros) => Wire::BucketMicros(micros),
+                Interval::Days(days) => Wire::BucketDays(days),
+                Interval::Weeks(weeks) => Wire::BucketWeeks(weeks),
+                Interval::Months(months) => Wire::BucketMonths(months),
+            }),
+            timezone: self.timezone.clone(),
+            by_row: self.by_row,
+            consistency: wire_consistency(&self.scan),
+            ..v1::AggregateRequest::default()
+        }
     }
 }
 
@@ -62,51 +103,56 @@ pub struct AggregateGroup {
     pub qualifier: Bytes,
     /// The start of the bucket in microseconds since the Unix epoch, or 0 if the request has no buckets.
     pub bucket: i64,
-    /// Count, sum, minimum, maximum and mean.
+    /// Count, sum, minimum, maximum, mean, first and last value.
     pub stats: Stats,
 }
 
+/// A stream of groups, sorted by row, bucket, family and qualifier. It ends after the first error, and the result is
+/// complete if it ends without one. An interrupted stream resumes at the next group. Dropping it stops the servers'
+/// work.
+pub struct Aggregation(BoxStream<'static, Result<AggregateGroup>>);
+
+impl Stream for Aggregation {
+    type Item = Result<AggregateGroup>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.as_mut().poll_next(cx)
+    }
+}
+
+impl std::fmt::Debug for Aggregation {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Aggregation")
+    }
+}
+
 impl Table {
-    /// Computes statistics on the servers. Returns at most 100,000 groups, sorted by row, family, qualifier and bucket.
+    /// Computes statistics on the servers and streams the groups. It may take longer than the retry deadline.
     ///
-    /// Each family of a row is read atomically, but different families may be read at different times. A single attempt
-    /// may run until the retry deadline.
-    pub async fn aggregate(&self, request: AggregateRequest) -> Result<Vec<AggregateGroup>> {
-        let scan = request.scan;
-        scan.check_ranges()?;
-        if scan.ranges.is_empty() {
-            return Ok(Vec::new());
+    /// An aggregation is not a snapshot: concurrent writes may or may not be included.
+    pub fn aggregate(&self, request: AggregateRequest) -> Aggregation {
+        let query = Query::new(self, &request.scan, request.to_wire(&self.name));
+        let messages = stream::try_unfold(query, |mut query| async move {
+            let groups = query.next().await?.map(|message| message.groups);
+            Ok::<_, ClientError>(groups.map(|groups| (stream::iter(groups.into_iter().map(group).map(Ok)), query)))
+        });
+        Aggregation(Box::pin(messages.try_flatten()))
+    }
+}
+
+impl QueryRequest for v1::AggregateRequest {
+    type Message = v1::AggregateResponse;
+
+    async fn send(&self, target: &Target) -> std::result::Result<Response<Streaming<Self::Message>>, Status> {
+        target.data().aggregate(self.clone()).await
+    }
+
+    fn advance(&mut self, message: &Self::Message) -> bool {
+        if message.resume_at.is_some() {
+            self.start_at.clone_from(&message.resume_at);
+            self.now_micros = message.now_micros;
         }
-        let bucket = request
-            .bucket
-            .map(|length| i64::try_from(length.as_micros()).unwrap_or(i64::MAX));
-        let wire = v1::AggregateRequest {
-            table: self.name.to_string(),
-            ranges: scan.ranges.iter().map(wire_range).collect(),
-            filter: Some(scan.filter.to_wire()),
-            format: match request.form {
-                NumberForm::Float => v1::NumberFormat::Float,
-                NumberForm::Integer => v1::NumberFormat::Integer,
-                NumberForm::Text => v1::NumberFormat::Text,
-            } as i32,
-            bucket_micros: bucket.map_or(0, |length| length.max(1)),
-            by_row: request.by_row,
-            now_micros: 0,
-            consistency: match scan.consistency {
-                Consistency::Linearizable => v1::Consistency::Linearizable,
-                Consistency::Local => v1::Consistency::Local,
-            } as i32,
-        };
-        let call = Call {
-            timeout: self.shared.options.retry.deadline,
-            ..self.call(None, Idempotency::ReadOnly)
-        };
-        let attempt = |target: Target| {
-            let request = wire.clone();
-            async move { Ok(target.data().aggregate(target.request(request)).await?.into_inner()) }
-        };
-        let response = self.shared.call(call, attempt).await?;
-        Ok(response.groups.into_iter().map(group).collect())
+        message.complete
     }
 }
 
@@ -114,14 +160,33 @@ fn group(group: v1::AggregateGroup) -> AggregateGroup {
     AggregateGroup {
         stats: Stats {
             count: group.count,
-            sum: group.sum,
-            min: group.min.unwrap_or(f64::INFINITY),
-            max: group.max.unwrap_or(f64::NEG_INFINITY),
-            others: group.non_numeric,
+            nan: group.nan,
+            non_numeric: group.non_numeric,
+            sum: group.sum.map(|sum| Sum::from_parts(number(sum), group.sum_error)),
+            min: group.min.map(number),
+            max: group.max.map(number),
+            first: group.first.and_then(sample),
+            last: group.last.and_then(sample),
         },
         row: group.row,
         family: group.family,
         qualifier: group.qualifier,
         bucket: group.bucket,
     }
+}
+
+fn number(number: v1::Number) -> Number {
+    number
+        .integer
+        .parse()
+        .map_or(Number::Float(number.value), Number::Integer)
+}
+
+fn sample(sample: v1::Sample) -> Option<Sample> {
+    let value = match sample.value? {
+        v1::sample::Value::Number(value) => SampleValue::Number(number(value)),
+        v1::sample::Value::Text(text) => SampleValue::String(text),
+    };
+    let timestamp = sample.timestamp;
+    Some(Sample { timestamp, value })
 }

@@ -1,7 +1,9 @@
 //! The [`Table`] handle: point reads, row mutations and conditional writes.
 
 pub(crate) mod aggregate;
+pub(crate) mod count;
 pub(crate) mod digest;
+mod query;
 pub(crate) mod scan;
 
 use crate::error::{ClientError, Delivery, Failure, Result, leaves_outcome_unknown};
@@ -38,15 +40,6 @@ pub struct Table {
     pub(crate) name: Arc<str>,
     /// The index of a pinned region, or `None` to follow the active region.
     pub(crate) region: Option<usize>,
-}
-
-/// The result of [`Table::count`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct Count {
-    /// The number of rows with at least one matching cell.
-    pub rows: u64,
-    /// The number of matching cells.
-    pub cells: u64,
 }
 
 /// One operation of [`Table::read_modify_write`].
@@ -317,18 +310,6 @@ impl Table {
     /// ```
     pub fn scan(&self, request: ScanRequest) -> Scan {
         Scan::start(self.clone(), request)
-    }
-
-    /// Counts the rows and cells that a scan would return, without transferring values.
-    pub async fn count(&self, mut request: ScanRequest) -> Result<Count> {
-        request.filter = request.filter.strip_values();
-        let mut scan = self.scan(request);
-        let mut count = Count::default();
-        while let Some(row) = scan.try_next().await? {
-            count.rows += 1;
-            count.cells += row.cells.len() as u64;
-        }
-        Ok(count)
     }
 
     /// Applies `on_match` if any cell of the row matches the predicate, and `on_mismatch` otherwise. Returns whether it

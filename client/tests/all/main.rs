@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)] // Fixture functions unwrap too.
 
+mod aggregates;
 mod fake;
 mod regions;
 mod scans;

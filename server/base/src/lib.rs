@@ -22,7 +22,7 @@
 //! | [`normalize`] | resolves conflicts within one row mutation (R5) |
 //! | [`read`] | read specifications and filters |
 //! | [`cells`] | packed cells: the encoding of read results |
-//! | [`aggregate`] | count, sum, minimum and maximum by time bucket |
+//! | [`aggregate`] | statistics by time bucket, computed in bounded passes; counts |
 //!
 //! When you change the packed batch or packed cells, also update docs/internals/formats, the golden tests and the
 //! client. When you change an error kind or reason, regenerate docs/reference/errors.md with `./x docs`.

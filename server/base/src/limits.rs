@@ -44,8 +44,10 @@ pub const TOKEN_BYTES: usize = 16;
 pub const TABLETS_AT_CREATE_MAX: usize = 1_024;
 /// Default for how far a client's timestamp may be ahead of the leader's clock (R8): one day.
 pub const MAX_FUTURE_MICROS_DEFAULT: i64 = 24 * 3600 * 1_000_000;
-/// Groups in one aggregation result. At about 64 bytes each on the wire, that is 6 MiB.
-pub const AGGREGATE_GROUPS_MAX: usize = 100_000;
+/// The groups that one pass of an aggregation holds, on its coordinator and for each tablet: about 32,000.
+pub const AGGREGATE_PASS_BYTES_MAX: usize = 16 << 20;
+/// Tablets that one aggregation or count reads concurrently. Each occupies a blocking thread.
+pub const AGGREGATE_TABLET_CONCURRENCY: usize = 4;
 /// Default time block length of a series family, in microseconds: one hour.
 pub const SERIES_BLOCK_MICROS_DEFAULT: i64 = 3600 * 1_000_000;
 /// How far a remote commit timestamp may be ahead of the local clock before its stream is paused (R8).

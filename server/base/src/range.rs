@@ -164,6 +164,14 @@ impl TimestampRange {
         }
     }
 
+    /// The timestamps in both ranges; `from > to` if there are none.
+    pub fn intersect(self, other: TimestampRange) -> TimestampRange {
+        TimestampRange {
+            from: self.from.max(other.from),
+            to: self.to.min(other.to),
+        }
+    }
+
     /// True if `timestamp` lies in the range.
     pub fn contains(self, timestamp: i64) -> bool {
         self.from <= timestamp && timestamp <= self.to

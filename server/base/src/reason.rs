@@ -14,8 +14,11 @@ pub enum Reason {
     // Invalid requests
     /// An address is too long or not of the form `HOST:PORT`. Use, for example, `10.0.0.5:7400` or `[::1]:7400`.
     AddressInvalid,
-    /// The bucket length of an aggregation is negative. Give microseconds, or 0 for a single bucket.
+    /// The bucket length of an aggregation is not positive. Give a positive one, or none for a single bucket.
     BucketInvalid,
+    /// The time zone of an aggregation is unknown. Use an IANA name such as `Europe/Paris`, or an offset such as
+    /// `+05:30`.
+    TimeZoneUnknown,
     /// The read consistency level is unknown to this server. Use a supported level, or upgrade the server.
     ConsistencyUnsupported,
     /// A read filter or predicate is invalid, for example a limit of zero or an empty qualifier list. Correct it.
@@ -78,9 +81,6 @@ pub enum Reason {
     /// A batch exceeds 65,536 rows, about 16 MiB encoded, 512 MiB expanded, or the node's memory budget for writes.
     /// Split it.
     BatchTooLarge,
-    /// An aggregation would return more than 100,000 groups. Use longer buckets, a shorter time range or fewer rows, or
-    /// do not group by row.
-    GroupsTooMany,
     /// A gRPC message exceeds the transport's size limit. Send or request less data per call.
     MessageTooLarge,
     /// A check-and-mutate or read-modify-write would exceed 20 MiB in the Raft log. Split it into smaller operations.
@@ -93,8 +93,7 @@ pub enum Reason {
     RangesTooMany,
     /// A regular expression exceeds 4 KiB. Shorten it.
     RegexTooLarge,
-    /// The result of a unary read or an aggregation exceeds the response size limit. Request fewer rows or groups, or
-    /// use a scan, which streams.
+    /// The result of a unary read exceeds the response size limit. Request fewer rows, or use a scan, which streams.
     ResponseTooLarge,
     /// A row key exceeds 4 KiB. Shorten it.
     RowKeyTooLarge,

@@ -7,7 +7,7 @@ use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, 
 use std::hint::black_box;
 use std::sync::Arc;
 use tempfile::TempDir;
-use tidemark_base::aggregate::{AggregateSpec, Aggregates};
+use tidemark_base::aggregate::{AggregateSpec, Aggregates, Buckets, Interval, NumberForm, Window};
 use tidemark_base::read::ReadFilter;
 use tidemark_base::schema::Layout;
 use tidemark_base::{CellRef, CommitTs, FamilyId, FamilySettings, ReadSpec, RegionId, TableSchema, TimestampRange};
@@ -200,15 +200,22 @@ fn reading(c: &mut Criterion) {
         });
         group.bench_function("full aggregate by hour", |b| {
             b.iter(|| {
-                let mut groups = Aggregates::new(AggregateSpec {
-                    bucket_micros: Some(HOUR_MICROS),
-                    ..AggregateSpec::default()
-                });
+                let by_hour = AggregateSpec {
+                    form: NumberForm::Float,
+                    buckets: Buckets::new(Interval::Micros(HOUR_MICROS), None).ok(),
+                    by_row: false,
+                };
+                let mut schema = TableSchema::new(RegionId(1));
+                schema.families.push(FamilySettings::new("m", 0));
+                let mut groups = Aggregates::new(by_hour, &schema, Window::default());
                 let spec = ReadSpec::default();
                 engine
                     .aggregate(&spec, BEGAN, &mut groups, &|| true)
                     .expect("intact files");
-                assert_eq!(groups.groups().map(|(_, _, stats)| stats.count).sum::<u64>(), all);
+                assert_eq!(
+                    groups.finish().groups.iter().map(|(_, stats)| stats.count).sum::<u64>(),
+                    all
+                );
             });
         });
         group.sample_size(100);

@@ -129,15 +129,18 @@ fn commit_ts(hlc: u64) -> CommitTs {
 /// Computes sum, minimum and maximum over all cells, decoding their timestamps too. Returns the cell count.
 fn aggregate(blocks: &[Vec<u8>]) -> usize {
     let mut scratch = DecodeScratch::default();
-    let (mut floats, mut timestamps) = (Vec::new(), Vec::new());
+    let (mut floats, mut texts, mut timestamps) = (Vec::new(), Vec::new(), Vec::new());
     let (mut cells, mut sum, mut least, mut greatest) = (0, 0.0, f64::MAX, f64::MIN);
     for block in blocks {
         let read = for_each_segment(block, |segment| {
             segment.timestamps(&mut timestamps)?;
             for column in segment.columns() {
-                if column.floats(ByteOrder::Big, &mut floats, &mut scratch)?
-                    || column.texts(&mut floats, &mut scratch)?
-                {
+                let is_text = column.texts(&mut texts, &mut scratch)?;
+                if is_text {
+                    floats.clear();
+                    floats.extend(texts.iter().flatten().map(|number| number.to_f64()));
+                }
+                if is_text || column.floats(ByteOrder::Big, &mut floats, &mut scratch)? {
                     cells += floats.len();
                     for float in &floats {
                         sum += float;

@@ -16,7 +16,7 @@ use crate::row_cache::read::{read_latest, read_latest_cached};
 use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
-use tidemark_base::aggregate::Aggregates;
+use tidemark_base::aggregate::Accumulator;
 use tidemark_base::{CellRef, CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, TombstoneRef, VersionLimit};
 
 /// Why an engine call failed.
@@ -250,13 +250,13 @@ pub trait Engine: Send + Sync {
     fn read_latest_row(&self, row: &RowRequest<'_>, in_memory: bool, each: CellVisitor<'_>) -> Result<(), EngineError>;
     /// Evicts part of the row cache if its budget is exhausted. Call this about once a second.
     fn evict_row_cache(&self);
-    /// Aggregates the numeric cells that [`Engine::read`] would return; see [`tidemark_base::aggregate`]. Row order and
-    /// limits apply as in a read. Fails with [`EngineError::Invalid`] if there would be too many groups.
+    /// Adds the cells that [`Engine::read`] would return to `out`; see [`tidemark_base::aggregate`]. Row order and
+    /// limits apply as in a read. Cells that `out` does not need may be skipped.
     fn aggregate(
         &self,
         spec: &ReadSpec,
         now_micros: i64,
-        out: &mut Aggregates,
+        out: &mut dyn Accumulator,
         should_continue: CancelCheck<'_>,
     ) -> Result<(), EngineError>;
     /// The digest of the visible cells in a range.

@@ -17,7 +17,7 @@
 //! | [`node_info`] | This node's identity and its ping response |
 //! | [`convert`] | Conversion and validation between protobuf messages and domain types |
 //! | [`rpc`] | Deadlines, metrics, admission control, leader forwarding, error mapping, channels |
-//! | [`data`] | The `Data` service: writes, reads, scans, single-row operations, aggregates, digests |
+//! | [`data`] | The `Data` service: writes, reads, scans, single-row operations, aggregates, counts, digests |
 //! | [`admin`] | The `Tables`, `Replication` and `Cluster` services |
 //! | [`internode`] | Server and clients for the other nodes of this region, including the Raft transport |
 //! | [`region`] | Server and clients for peer regions |

@@ -73,10 +73,10 @@ pub use peer::history::StreamHistory;
 pub use peer::quarantine::{Discarded, QuarantineEntry, QuarantinePage};
 pub use peer::retention::{FamilyRetention, RetentionChange, RetentionReport};
 pub use peer::status::{PeerQuarantine, ReplicationState};
-pub use read::ReadEnd;
+pub use read::{ReadEnd, spawn_scan};
 pub use settings::TabletSettings;
 pub use storage::factory::{EngineFactory, MemoryFactory, RocksFactory};
 pub use tablet::{CheckAndMutate, ReadModifyWrite, Tablet, TabletOptions, WriteOptions, WriteOutcome};
 // Lower-layer types that appear in the handle's signatures, for callers that do not depend on those crates.
 pub use tidemark_consensus::{Group, GroupStatus, Host, Role};
-pub use tidemark_engine::{CellCursor, Engine, EngineError, FeedRecord, RangeDigest};
+pub use tidemark_engine::{CancelCheck, CellCursor, Engine, EngineError, FeedRecord, RangeDigest};

@@ -2,7 +2,7 @@
 //! thread.
 
 use std::sync::Arc;
-use tidemark_base::{Error, ReadSpec};
+use tidemark_base::{CellRef, Error, ReadSpec};
 use tidemark_engine::{CancelCheck, CellVisitor, Engine, EngineError};
 
 /// How a read ended.
@@ -27,10 +27,15 @@ pub(crate) struct Reader<'a> {
 
 impl Reader<'_> {
     /// Visits all cells that match `spec`, bypassing the row cache.
-    pub(crate) fn read_all(&self, spec: &ReadSpec, each: CellVisitor<'_>) -> Result<ReadEnd, EngineError> {
+    pub(crate) fn read_all(
+        &self,
+        spec: &ReadSpec,
+        should_continue: CancelCheck<'_>,
+        each: CellVisitor<'_>,
+    ) -> Result<ReadEnd, EngineError> {
         let mut cursor = match self.in_memory {
             true => self.engine.read_in_memory(spec, self.now_micros)?,
-            false => self.engine.read(spec, self.now_micros)?,
+            false => self.engine.read_cancellable(spec, self.now_micros, should_continue)?,
         };
         while cursor.advance()? {
             if !each(&cursor.cell(), cursor.visited_bytes()) {
@@ -41,8 +46,19 @@ impl Reader<'_> {
     }
 
     /// Visits the cells of a cacheable read through the row cache; see [`Engine::read_latest`].
-    pub(crate) fn read_latest(&self, spec: &ReadSpec, each: CellVisitor<'_>) -> Result<ReadEnd, EngineError> {
-        let finished = self.engine.read_latest(spec, self.now_micros, self.in_memory, each)?;
+    pub(crate) fn read_latest(
+        &self,
+        spec: &ReadSpec,
+        should_continue: CancelCheck<'_>,
+        each: CellVisitor<'_>,
+    ) -> Result<ReadEnd, EngineError> {
+        let mut visit = |cell: &CellRef<'_>, visited| should_continue() && each(cell, visited);
+        let finished = self
+            .engine
+            .read_latest(spec, self.now_micros, self.in_memory, &mut visit)?;
+        if !finished && !should_continue() {
+            return Err(EngineError::Cancelled);
+        }
         Ok(if finished { ReadEnd::All } else { ReadEnd::Stopped })
     }
 
@@ -57,7 +73,7 @@ impl Reader<'_> {
 ///
 /// `held` is dropped when the thread finishes, which can be long after cancellation if the disk hangs. A permit that
 /// limits such threads therefore belongs in `held`, not in the future.
-pub(crate) async fn spawn_scan<T: Send + 'static>(
+pub async fn spawn_scan<T: Send + 'static>(
     held: impl Send + 'static,
     work: impl FnOnce(CancelCheck<'_>) -> tidemark_base::Result<T> + Send + 'static,
 ) -> tidemark_base::Result<T> {

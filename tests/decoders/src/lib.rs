@@ -172,7 +172,8 @@ fn numbers_of_columns(value: &[u8]) {
         for column in segment.columns() {
             let counts = |read: bool, found: usize| assert!(!read || found == column.cells(), "a number for each cell");
             counts(column.floats(ByteOrder::Big, &mut floats, &mut scratch)?, floats.len());
-            counts(column.texts(&mut floats, &mut scratch)?, floats.len());
+            let mut texts = Vec::new();
+            counts(column.texts(&mut texts, &mut scratch)?, texts.len());
             counts(
                 column.integers(ByteOrder::Little, &mut integers, &mut scratch)?,
                 integers.len(),

@@ -109,6 +109,8 @@ fn scan(request: v1::ScanRequest) -> Result<()> {
 }
 
 fn aggregate(request: v1::AggregateRequest) -> Result<()> {
+    convert::aggregate::spec(&request)?;
+    convert::aggregate::window(&request)?;
     ranges(&request.ranges, request.filter.as_ref())
 }
 

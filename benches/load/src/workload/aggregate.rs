@@ -9,9 +9,10 @@ use crate::report::Report;
 use crate::table::{self, FAMILY};
 use anyhow::Result;
 use clap::Args;
+use futures::TryStreamExt;
 use serde::Serialize;
 use std::time::Duration;
-use tidemark_client::{AggregateRequest, ClientError, Filter, ScanRequest, Table};
+use tidemark_client::{AggregateRequest, ClientError, Filter, NumberForm, ScanRequest, Table};
 
 /// Options of `aggregate`.
 #[derive(Args, Clone, Debug, Serialize)]
@@ -38,7 +39,7 @@ impl Aggregate {
         let table = table::existing(&target.client, &self.table).await?;
         let workers = ranges(&self.fleet, self.load.clients).map(|(range, cells)| {
             let cells_of = ScanRequest::range(range).filter(Filter::new().families([FAMILY]));
-            let mut request = AggregateRequest::of(cells_of);
+            let mut request = AggregateRequest::of(cells_of).numbers(NumberForm::Float);
             if self.bucket_seconds > 0 {
                 request = request.every(Duration::from_secs(self.bucket_seconds));
             }
@@ -78,11 +79,15 @@ impl Worker for Aggregator {
 
     async fn run(&mut self) -> std::result::Result<OpResult, ClientError> {
         self.rounds -= 1;
-        let groups = self.table.aggregate(self.request.clone()).await?;
-        let samples = groups.iter().map(|group| group.stats.count).sum();
+        let mut groups = self.table.aggregate(self.request.clone());
+        let (mut rows, mut samples) = (0, 0);
+        while let Some(group) = groups.try_next().await? {
+            rows += 1;
+            samples += group.stats.count;
+        }
         Ok(OpResult {
             kind: 0,
-            rows: groups.len() as u64,
+            rows,
             samples,
             wrong: samples != self.cells,
         })

@@ -513,8 +513,64 @@ impl v1::data_server::Data for Node {
         }
     }
 
-    async fn aggregate(&self, _: Request<v1::AggregateRequest>) -> Result<Response<v1::AggregateResponse>, Status> {
-        Err(Status::unimplemented("not implemented by the fake"))
+    type AggregateStream = tokio_stream::Iter<std::vec::IntoIter<Result<v1::AggregateResponse, Status>>>;
+
+    /// Returns one group per row, each in its own message. Streams break and end like those of scans.
+    async fn aggregate(
+        &self,
+        request: Request<v1::AggregateRequest>,
+    ) -> Result<Response<Self::AggregateStream>, Status> {
+        let request = request.into_inner();
+        assert_eq!(
+            request.now_micros != 0,
+            request.start_at.is_some(),
+            "resume at one time"
+        );
+        let start = request.start_at.unwrap_or_default().row;
+        let mut state = self.state.lock();
+        let message = |row: &[u8]| v1::AggregateResponse {
+            groups: vec![v1::AggregateGroup {
+                row: row.to_vec().into(),
+                ..v1::AggregateGroup::default()
+            }],
+            resume_at: Some(v1::GroupPosition {
+                row: [row, b"\0"].concat().into(),
+                ..v1::GroupPosition::default()
+            }),
+            now_micros: 1,
+            complete: false,
+        };
+        let mut messages = vec![Ok(v1::AggregateResponse::default())];
+        let rows = state.rows.keys().filter(|row| row[..] >= start[..]);
+        messages.extend(rows.map(|row| Ok(message(row))));
+        messages.push(Ok(v1::AggregateResponse {
+            complete: true,
+            ..v1::AggregateResponse::default()
+        }));
+        if let Some(after) = state.scan_breaks.pop_front() {
+            messages.truncate(after);
+            messages.push(Err(Status::unavailable("the connection broke")));
+        } else if let Some(after) = state.scan_ends.pop_front() {
+            messages.truncate(after);
+        }
+        Ok(Response::new(tokio_stream::iter(messages)))
+    }
+
+    type CountStream = tokio_stream::Iter<std::vec::IntoIter<Result<v1::CountResponse, Status>>>;
+
+    async fn count(&self, request: Request<v1::CountRequest>) -> Result<Response<Self::CountStream>, Status> {
+        let ranges = row_ranges(&request.into_inner().ranges);
+        let state = self.state.lock();
+        let rows = state.rows.iter();
+        let rows = rows.filter(|(row, _)| ranges.iter().any(|range| range.contains(row)));
+        let cells: Vec<u64> = rows.map(|(_, columns)| columns.len() as u64).collect();
+        let total = v1::CountResponse {
+            rows: cells.len() as u64,
+            cells: cells.iter().sum(),
+            complete: true,
+        };
+        let messages = vec![Ok(v1::CountResponse::default()), Ok(total)];
+        Ok(Response::new(tokio_stream::iter(messages)))
     }
 
     /// Uses a simpler hash than real servers, but also sums over cells.

@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
-use tidemark_base::aggregate::Aggregates;
+use tidemark_base::aggregate::Accumulator;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, VersionLimit};
 
@@ -394,7 +394,7 @@ impl Engine for MemoryEngine {
         &self,
         spec: &ReadSpec,
         now_micros: i64,
-        out: &mut Aggregates,
+        out: &mut dyn Accumulator,
         should_continue: CancelCheck<'_>,
     ) -> Result<(), EngineError> {
         aggregate_cursor(&mut self.cancellable_scanner(spec, now_micros, should_continue)?, out)

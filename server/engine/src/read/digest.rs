@@ -2,7 +2,7 @@
 
 use crate::api::{CellCursor, EngineError, RangeDigest};
 use tidemark_base::CellRef;
-use tidemark_base::aggregate::Aggregates;
+use tidemark_base::aggregate::Accumulator;
 use xxhash_rust::xxh3::xxh3_128;
 
 /// Hashes a visible cell for [`RangeDigest`]. Returns the XXH3-128 without and with the commit timestamp.
@@ -39,17 +39,14 @@ pub(crate) fn digest_cursor(cursor: &mut dyn CellCursor) -> Result<RangeDigest, 
     Ok(digest)
 }
 
-/// Adds the cells that a cursor returns to `out`.
-pub(crate) fn aggregate_cursor(cursor: &mut dyn CellCursor, out: &mut Aggregates) -> Result<(), EngineError> {
+/// Adds the cells that a cursor returns to `out`, until it needs no more rows.
+pub(crate) fn aggregate_cursor(cursor: &mut dyn CellCursor, out: &mut dyn Accumulator) -> Result<(), EngineError> {
     while cursor.advance()? {
         let cell = cursor.cell();
-        out.add(cell.row, cell.family, cell.qualifier, cell.timestamp, cell.value)
-            .map_err(invalid_request)?;
+        if cursor.is_row_start() && out.needs(cell.row).is_none() {
+            break;
+        }
+        out.add(cell.row, cell.family, cell.qualifier, cell.timestamp, cell.value);
     }
     Ok(())
-}
-
-/// Converts an aggregation error to [`EngineError::Invalid`].
-pub(crate) fn invalid_request(error: tidemark_base::Error) -> EngineError {
-    EngineError::Invalid(format!("{}; {}", error.message(), error.next_action()))
 }

@@ -19,16 +19,17 @@ use super::series::SeriesRecords;
 use crate::api::{CancelCheck, EngineError};
 use crate::key::{self, Level};
 use crate::range_entry::RangeEntries;
-use crate::read::digest::{aggregate_cursor, invalid_request};
+use crate::read::digest::aggregate_cursor;
 use crate::read::iterator::{Cancellable, EntryIterator};
 use crate::read::plan::{Column, Plan};
 use crate::read::scanner::conflict_message;
 use crate::series::merge_operator::{for_each_value, is_point};
 use crate::series::record_key::{group_prefix, record_start, records_from};
-use crate::series::{ByteOrder, ColumnSet, DecodeScratch, Merger, Segment, UnpackedColumns, single_segment};
+use crate::series::{ByteOrder, ColumnRef, ColumnSet, DecodeScratch, Merger, Segment, UnpackedColumns, single_segment};
 use rocksdb::ReadOptions;
+use std::ops::Range;
 use std::sync::Arc;
-use tidemark_base::aggregate::{Aggregates, NumberForm};
+use tidemark_base::aggregate::{Accumulator, Decoding, Number, Values};
 use tidemark_base::codec::Malformed;
 use tidemark_base::read::{ReadSpec, ValueFilter};
 use tidemark_base::{FamilyId, FamilySettings, RowRange, TimestampRange};
@@ -50,7 +51,7 @@ struct Aggregation<'a> {
     cells: Cancellable<'a, CellIterator<'a>>,
     records: Cancellable<'a, SeriesRecords<'a>>,
     ranges: Arc<RangeEntries>,
-    out: &'a mut Aggregates,
+    out: &'a mut dyn Accumulator,
     row: Vec<u8>,
     /// `esc(row)`.
     prefix: Vec<u8>,
@@ -62,8 +63,61 @@ struct Aggregation<'a> {
     timestamps: Vec<i64>,
     chosen: Vec<i64>,
     positions: Vec<u32>,
-    numbers: Vec<f64>,
+    decoded: Decoded,
+}
+
+/// Buffers for the values of one column.
+#[derive(Default)]
+struct Decoded {
+    floats: Vec<f64>,
     integers: Vec<i64>,
+    decimals: Vec<Option<Number>>,
+}
+
+impl Decoded {
+    /// Decodes a column of a block. Returns false if it must be read cell by cell instead.
+    fn read(
+        &mut self,
+        column: &ColumnRef<'_>,
+        decoding: Decoding,
+        scratch: &mut DecodeScratch,
+    ) -> Result<bool, Malformed> {
+        match decoding {
+            Decoding::Float => column.floats(ByteOrder::Big, &mut self.floats, scratch),
+            Decoding::Integer => column.integers(ByteOrder::Big, &mut self.integers, scratch),
+            Decoding::Decimal => column.texts(&mut self.decimals, scratch),
+            Decoding::Skip => Ok(true),
+            Decoding::Bool | Decoding::String => Ok(false),
+        }
+    }
+
+    /// Like [`Decoded::read`], for the 8-byte values of unpacked points.
+    fn read_words(&mut self, words: &[u64], decoding: Decoding) -> bool {
+        self.floats.clear();
+        self.integers.clear();
+        match decoding {
+            Decoding::Float => self.floats.extend(words.iter().map(|word| f64::from_bits(*word))),
+            Decoding::Integer => self.integers.extend(words.iter().map(|word| *word as i64)),
+            Decoding::Skip => {}
+            Decoding::Decimal | Decoding::Bool | Decoding::String => return false,
+        }
+        true
+    }
+
+    fn values(&self, decoding: Decoding, range: Range<usize>) -> Values<'_> {
+        match decoding {
+            Decoding::Float => Values::Floats(&self.floats[range]),
+            Decoding::Integer => Values::Integers(&self.integers[range]),
+            Decoding::Decimal => Values::Decimals(&self.decimals[range]),
+            Decoding::Skip | Decoding::Bool | Decoding::String => Values::Skipped,
+        }
+    }
+}
+
+/// The positions of the sorted timestamps that lie in `time_range`, which must not be empty.
+fn within(timestamps: &[i64], time_range: TimestampRange) -> Range<usize> {
+    let from = timestamps.partition_point(|timestamp| *timestamp < time_range.from);
+    from..timestamps.partition_point(|timestamp| *timestamp <= time_range.to)
 }
 
 impl RocksEngine {
@@ -72,7 +126,7 @@ impl RocksEngine {
         &self,
         spec: &ReadSpec,
         now_micros: i64,
-        out: &mut Aggregates,
+        out: &mut dyn Accumulator,
         should_continue: CancelCheck<'_>,
     ) -> Result<(), EngineError> {
         let schema = self.schema.load_full();
@@ -109,8 +163,7 @@ impl RocksEngine {
             timestamps: Vec::new(),
             chosen: Vec::new(),
             positions: Vec::new(),
-            numbers: Vec::new(),
-            integers: Vec::new(),
+            decoded: Decoded::default(),
         };
         match spec.ranges.is_empty() {
             true => aggregation.range(&RowRange::all()),
@@ -126,8 +179,10 @@ impl Aggregation<'_> {
         self.records.seek(&start);
         let end = range.end.as_deref().map(key::row_prefix);
         while self.enter_row(end.as_deref())? {
-            if self.plan.matches_row(&self.row) {
-                self.row()?;
+            let Some(needed) = self.out.needs(&self.row) else { break };
+            let timestamps = self.plan.timestamps.intersect(needed);
+            if timestamps.from <= timestamps.to && self.plan.matches_row(&self.row) {
+                self.row(timestamps)?;
             }
             let mut after_row = Vec::new();
             key::after_prefix(&self.prefix, &mut after_row);
@@ -156,7 +211,7 @@ impl Aggregation<'_> {
         Ok(true)
     }
 
-    fn row(&mut self) -> Result<(), EngineError> {
+    fn row(&mut self, timestamps: TimestampRange) -> Result<(), EngineError> {
         let has_cells = self.cells.entry().is_some_and(|(key, _)| key.starts_with(&self.prefix));
         let covered = has_cells && self.begins_with_tombstone()?;
         let mut rest = Vec::new();
@@ -164,17 +219,17 @@ impl Aggregation<'_> {
             let family = self.plan.families[at].clone();
             let fast_path = !covered && family.layout.block_micros().is_some() && !self.ranges.is_limited(family.id);
             if fast_path && !(has_cells && self.has_cells_of(family.id)?) {
-                self.series_family(&family)?;
+                self.series_family(&family, timestamps)?;
             } else {
                 rest.push(family.id);
             }
         }
-        self.scan(rest, self.plan.timestamps)
+        self.scan(rest, timestamps)
     }
 
     /// Uses the fast path above the row's range tombstones. A raised TTL leaves one that covers only old timestamps.
-    fn series_family(&mut self, family: &FamilySettings) -> Result<(), EngineError> {
-        let timestamps = self.visible_timestamps(family);
+    fn series_family(&mut self, family: &FamilySettings, needed: TimestampRange) -> Result<(), EngineError> {
+        let timestamps = self.visible_timestamps(family).intersect(needed);
         let deleted_through = self
             .ranges
             .tombstones_of(&self.row, family.id)
@@ -203,7 +258,7 @@ impl Aggregation<'_> {
 
     /// Aggregates part of the current row cell by cell.
     fn scan(&mut self, families: Vec<FamilyId>, timestamps: TimestampRange) -> Result<(), EngineError> {
-        if families.is_empty() {
+        if families.is_empty() || timestamps.from > timestamps.to {
             return Ok(());
         }
         let mut spec = ReadSpec::row(&self.row);
@@ -322,7 +377,7 @@ impl Aggregation<'_> {
                 return Ok(false);
             }
         }
-        self.unpacked(family, time_range)?;
+        self.unpacked(family, time_range);
         Ok(true)
     }
 
@@ -349,31 +404,27 @@ impl Aggregation<'_> {
         Ok(spans.is_sorted_by(|a, b| a.1 < b.0))
     }
 
-    fn unpacked(&mut self, family: FamilyId, time_range: TimestampRange) -> Result<(), EngineError> {
+    fn unpacked(&mut self, family: FamilyId, time_range: TimestampRange) {
         let Some((timestamps, columns)) = self.unpacked.get() else {
-            return Ok(());
+            return;
         };
-        let from = timestamps.partition_point(|timestamp| *timestamp < time_range.from);
-        let to = timestamps.partition_point(|timestamp| *timestamp <= time_range.to);
-        let form = self.out.spec().form;
+        let range = within(timestamps, time_range);
+        let timestamps = &timestamps[range.clone()];
         for column in columns {
             if self.plan.qualifiers.check(&column.qualifier) != Column::Selected {
                 continue;
             }
-            let number = |word: &u64| form.number(&word.to_be_bytes()).unwrap_or(f64::NAN);
-            self.numbers.clear();
-            self.numbers.extend(column.words[from..to].iter().map(number));
-            self.out
-                .add_column(
-                    &self.row,
-                    family,
-                    &column.qualifier,
-                    &timestamps[from..to],
-                    &self.numbers,
-                )
-                .map_err(invalid_request)?;
+            let decoding = self.out.select(&self.row, family, &column.qualifier);
+            let words = &column.words[range.clone()];
+            if self.decoded.read_words(words, decoding) {
+                self.out
+                    .add_decoded(timestamps, self.decoded.values(decoding, 0..words.len()));
+                continue;
+            }
+            for (timestamp, word) in timestamps.iter().zip(words) {
+                self.out.add_stored(*timestamp, &word.to_be_bytes());
+            }
         }
-        Ok(())
     }
 
     fn corrupt(&self, family: FamilyId, malformed: Malformed) -> EngineError {
@@ -401,8 +452,9 @@ impl Aggregation<'_> {
             if self.plan.qualifiers.check(column.qualifier()) != Column::Selected {
                 continue;
             }
-            let numbers = self.numbers(column);
-            if !numbers.map_err(|e| self.corrupt(family, e))? {
+            let decoding = self.out.select(&self.row, family, column.qualifier());
+            let decoded = self.decoded.read(column, decoding, &mut self.scratch);
+            if !decoded.map_err(|e| self.corrupt(family, e))? {
                 // The column has another value type: fall back to decoding each cell.
                 self.decoded_column(family, &[value], column.qualifier(), time_range)?;
                 continue;
@@ -417,34 +469,12 @@ impl Aggregation<'_> {
                     .extend(self.positions.iter().map(|at| timestamps[*at as usize]));
                 &self.chosen
             };
-            let from = chosen.partition_point(|timestamp| *timestamp < time_range.from);
-            let to = chosen.partition_point(|timestamp| *timestamp <= time_range.to);
+            let range = within(chosen, time_range);
             self.out
-                .add_column(
-                    &self.row,
-                    family,
-                    column.qualifier(),
-                    &chosen[from..to],
-                    &self.numbers[from..to],
-                )
-                .map_err(invalid_request)?;
+                .add_decoded(&chosen[range.clone()], self.decoded.values(decoding, range));
         }
         self.timestamps = timestamps;
         Ok(true)
-    }
-
-    /// Decodes a column into `self.numbers`. Returns false unless all values have the requested number form.
-    fn numbers(&mut self, column: &crate::series::ColumnRef<'_>) -> Result<bool, Malformed> {
-        match self.out.spec().form {
-            NumberForm::Float => column.floats(ByteOrder::Big, &mut self.numbers, &mut self.scratch),
-            NumberForm::Text => column.texts(&mut self.numbers, &mut self.scratch),
-            NumberForm::Integer => {
-                let read = column.integers(ByteOrder::Big, &mut self.integers, &mut self.scratch)?;
-                self.numbers.clear();
-                self.numbers.extend(self.integers.iter().map(|n| *n as f64));
-                Ok(read)
-            }
-        }
     }
 
     /// Merges the records of a time block and aggregates the result.
@@ -493,9 +523,7 @@ impl Aggregation<'_> {
     ) -> Result<(), EngineError> {
         let column = &column_set.columns()[column];
         let point = |at: usize| column_set.points()[column.points[at] as usize];
-        let form = self.out.spec().form;
-        self.chosen.clear();
-        self.numbers.clear();
+        self.out.select(&self.row, family, &column.qualifier);
         for at in 0..column.points.len() {
             let current = point(at);
             let next = (at + 1 < column.points.len()).then(|| point(at + 1));
@@ -515,12 +543,10 @@ impl Aggregation<'_> {
                 return Err(self.engine.corruption(message));
             }
             let inline = column.values[at];
-            let number = inline.with_bytes(column_set.arena(), |bytes| form.number(bytes));
-            self.chosen.push(current.timestamp);
-            self.numbers.push(number.unwrap_or(f64::NAN));
+            inline.with_bytes(column_set.arena(), |bytes| {
+                self.out.add_stored(current.timestamp, bytes)
+            });
         }
-        self.out
-            .add_column(&self.row, family, &column.qualifier, &self.chosen, &self.numbers)
-            .map_err(invalid_request)
+        Ok(())
     }
 }

@@ -31,7 +31,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tidemark_base::aggregate::Aggregates;
+use tidemark_base::aggregate::Accumulator;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, VersionLimit};
 
@@ -172,7 +172,7 @@ impl Engine for RocksEngine {
         &self,
         spec: &ReadSpec,
         now_micros: i64,
-        out: &mut Aggregates,
+        out: &mut dyn Accumulator,
         should_continue: CancelCheck<'_>,
     ) -> Result<(), EngineError> {
         self.aggregate_read(spec, now_micros, out, should_continue)

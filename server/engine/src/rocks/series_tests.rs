@@ -3,7 +3,7 @@
 use super::*;
 use crate::rocks::{RocksSettings, RocksShared};
 use crate::{Engine, GcSafePoint};
-use tidemark_base::aggregate::{AggregateSpec, Aggregates};
+use tidemark_base::aggregate::Counter;
 use tidemark_base::schema::Layout;
 use tidemark_base::{CellRef, FamilySettings, ReadSpec, RegionId};
 use tidemark_runtime::ManualClock;
@@ -112,9 +112,11 @@ fn oversized_blocks_are_split() {
     assert_eq!(found.len() as i64, ROUNDS * POINTS * 2);
     let newest_first: Vec<i64> = (0..ROUNDS * POINTS).rev().collect();
     assert_eq!(found[..newest_first.len()], newest_first, "every point once, in order");
-    let mut sums = Aggregates::new(AggregateSpec::default());
-    engine.aggregate(&ReadSpec::default(), 0, &mut sums, &|| true).unwrap();
-    let counted: u64 = sums.groups().map(|(_, _, stats)| stats.count + stats.others).sum();
+    let mut counter = Counter::default();
+    engine
+        .aggregate(&ReadSpec::default(), 0, &mut counter, &|| true)
+        .unwrap();
+    let counted = counter.cells;
     assert_eq!(counted as i64, ROUNDS * POINTS * 2);
 }
 

@@ -21,6 +21,7 @@ use super::encoding::{fixed::ByteOrder, ints};
 use super::inline_value::{Arena, InlineValue};
 use super::limits::{CELLS_MAX, POINTS_MAX, QUALIFIER_BYTES_MAX};
 use std::ops::Range;
+use tidemark_base::aggregate::Number;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, RegionId};
 
@@ -412,8 +413,8 @@ impl<'a> ColumnRef<'a> {
         values::decode_floats(&mut r, self.coding, self.cells, order, scratch, out)
     }
 
-    /// Like [`ColumnRef::floats`], for numbers stored as text. Non-numeric text becomes NaN.
-    pub fn texts(&self, out: &mut Vec<f64>, scratch: &mut DecodeScratch) -> Result<bool, Malformed> {
+    /// Like [`ColumnRef::floats`], for numbers stored as text. Non-numeric text becomes `None`.
+    pub fn texts(&self, out: &mut Vec<Option<Number>>, scratch: &mut DecodeScratch) -> Result<bool, Malformed> {
         let mut r = Reader::new(self.data);
         self.skip_presence(&mut r, scratch)?;
         values::decode_texts(&mut r, self.coding, self.cells, scratch, out)

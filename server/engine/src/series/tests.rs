@@ -4,7 +4,7 @@ use super::*;
 use proptest::prelude::*;
 use proptest::sample::Index;
 use std::collections::BTreeSet;
-use tidemark_base::aggregate::NumberForm;
+use tidemark_base::aggregate::Number;
 use tidemark_base::{CommitTs, RegionId};
 
 /// The model of an entry.
@@ -152,7 +152,10 @@ proptest! {
                 column.positions(&mut positions, &mut scratch)?;
                 assert_eq!(positions.len(), column.cells());
                 let eight = column.floats(ByteOrder::Big, &mut floats, &mut scratch)?;
-                if !eight && !column.texts(&mut floats, &mut scratch)? {
+                let mut numbers = Vec::new();
+                if column.texts(&mut numbers, &mut scratch)? {
+                    floats = numbers.iter().map(|number| number.map_or(f64::NAN, Number::to_f64)).collect();
+                } else if !eight {
                     continue;
                 }
                 assert_eq!(floats.len(), column.cells());
@@ -162,7 +165,7 @@ proptest! {
                 for (q, v, _, value) in union(&all).iter().filter(|entry| entry.0 == column.qualifier()) {
                     let float = match eight {
                         true => f64::from_be_bytes(value[..].try_into().unwrap()),
-                        false => NumberForm::Text.number(value).unwrap_or(f64::NAN),
+                        false => Number::from_decimal(value).map_or(f64::NAN, Number::to_f64),
                     };
                     expected.insert((q.clone(), *v, float.to_bits()));
                 }

@@ -5,7 +5,9 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use tidemark_base::aggregate::{AggregateSpec, Aggregates, NumberForm};
+use tidemark_base::aggregate::{
+    Accumulator, AggregateSpec, Aggregates, Buckets, Counter, Interval, Number, NumberForm, Sum, Window,
+};
 use tidemark_base::read::{CompareOp, QualifierFilter, ReadFilter, ReadSpec, ValueFilter};
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::schema::Layout;
@@ -156,6 +158,7 @@ fn with_numbers(entry: &RowEntry) -> RowEntry {
             0 => "none".into(),
             1 => "12345678".into(),
             2 => " 12.5 ".into(),
+            3 => "40000000000000001".into(),
             _ => Bytes::copy_from_slice(&((n + *timestamp % 100) as f64 / 2.0).to_be_bytes()),
         };
     }
@@ -167,7 +170,7 @@ fn any_aggregate() -> impl Strategy<Value = AggregateSpec> {
     let bucket = proptest::option::weighted(0.7, 1i64..6);
     (form, bucket, any::<bool>()).prop_map(|(form, bucket_micros, by_row)| AggregateSpec {
         form,
-        bucket_micros,
+        buckets: bucket_micros.map(|length| Buckets::new(Interval::Micros(length), None).unwrap()),
         by_row,
     })
 }
@@ -209,21 +212,38 @@ proptest! {
                         ..ReadFilter::default()
                     };
                 }
-                let mut expected = Aggregates::new(*aggregate);
-                for cell in oracle.read(&spec, &schema, NOW) {
-                    expected.add(&cell.row, cell.family, &cell.qualifier, cell.timestamp, &cell.value).unwrap();
+                let new = |window: &Window| Aggregates::new(aggregate.clone(), &schema, window.clone());
+                let (mut expected, mut window) = (new(&Window::default()), Window::default());
+                let cells = oracle.read(&spec, &schema, NOW);
+                for cell in &cells {
+                    expected.add(&cell.row, cell.family, &cell.qualifier, cell.timestamp, &cell.value);
                 }
-                let mut found = Aggregates::new(*aggregate);
-                world.engine().aggregate(&spec, NOW, &mut found, &|| true).unwrap();
-                let (found, expected): (Vec<_>, Vec<_>) = (found.groups().collect(), expected.groups().collect());
+                let mut counter = Counter::default();
+                world.engine().aggregate(&spec, NOW, &mut counter, &|| true).unwrap();
+                let rows = cells.chunk_by(|a, b| a.row == b.row).count();
+                prop_assert_eq!((counter.rows, counter.cells), (rows as u64, cells.len() as u64), "{:?}", spec);
+                // Room for about six groups, so that most results take several passes. Those need ascending rows.
+                let budget = if spec.reverse { usize::MAX } else { 3_200 };
+                let mut found = Vec::new();
+                loop {
+                    let mut pass = new(&window).with_budget(budget);
+                    world.engine().aggregate(&spec, NOW, &mut pass, &|| true).unwrap();
+                    let pass = pass.finish();
+                    found.extend(pass.groups);
+                    let Some(end) = pass.end else { break };
+                    window.start = end;
+                }
+                let expected = expected.finish().groups;
                 prop_assert_eq!(found.len(), expected.len(), "{:?} of {:?}", aggregate, spec);
-                for (found, expected) in found.iter().zip(&expected) {
-                    let mut stats = *found.2;
-                    // The order of addition changes the last bits of a sum.
-                    if (stats.sum - expected.2.sum).abs() <= expected.2.sum.abs() * 1e-12 {
-                        stats.sum = expected.2.sum;
+                for (mut found, expected) in found.into_iter().zip(expected) {
+                    // The order of addition can change the last bit of a float sum.
+                    let sums = [found.1.sum, expected.1.sum].map(|sum| sum.as_ref().map(Sum::value));
+                    if let [Some(Number::Float(a)), Some(Number::Float(b))] = sums
+                        && (a == b || (a - b).abs() <= b.abs() * 1e-15)
+                    {
+                        found.1.sum = expected.1.sum;
                     }
-                    prop_assert_eq!((found.0, found.1, &stats), *expected, "{:?} of {:?}", aggregate, spec);
+                    prop_assert_eq!(found, expected, "{:?} of {:?}", aggregate, spec);
                 }
             }
         }
@@ -237,7 +257,7 @@ fn numbers_as_text_are_the_same_before_and_after_a_flush() {
     let engine = world.engine();
     let mut schema = world::schema();
     schema.families[0].layout = Layout::Series { block_micros: 1_000 };
-    engine.set_schema(Arc::new(schema));
+    engine.set_schema(Arc::new(schema.clone()));
     let text = |n: i64| match n % 8 {
         7 => format!(" {n}.5 "),
         _ => format!("{n}.5"),
@@ -245,22 +265,19 @@ fn numbers_as_text_are_the_same_before_and_after_a_flush() {
     let entries: Vec<RowEntry> = (0..40).map(|n| world::cell("r", 0, "q", n, 1, &text(n))).collect();
     write_engine(engine, &entries).unwrap();
     let count = || {
-        let mut found = Aggregates::new(AggregateSpec {
-            form: NumberForm::Text,
-            ..AggregateSpec::default()
-        });
+        let mut found = Aggregates::new(AggregateSpec::default(), &schema, Window::default());
         engine
             .aggregate(&ReadSpec::default(), NOW, &mut found, &|| true)
             .unwrap();
-        let groups = found.groups();
+        let groups = found.finish().groups.into_iter();
         groups
-            .map(|(_, _, stats)| (stats.count, stats.others, stats.sum))
+            .map(|(_, stats)| (stats.count, stats.non_numeric, stats.sum.unwrap().value()))
             .collect::<Vec<_>>()
     };
-    assert_eq!(count(), [(40, 0, 800.0)]);
+    assert_eq!(count(), [(40, 0, Number::Float(800.0))]);
     engine.flush().unwrap();
     world.compact();
-    assert_eq!(count(), [(40, 0, 800.0)], "after the flush");
+    assert_eq!(count(), [(40, 0, Number::Float(800.0))], "after the flush");
 }
 
 /// Cancellation must also work when the filter matches nothing.
@@ -288,7 +305,7 @@ fn long_scans_can_be_cancelled() {
         );
         for spec in [&ReadSpec::default(), &nothing] {
             calls.store(0, Ordering::Relaxed);
-            let mut found = Aggregates::new(AggregateSpec::default());
+            let mut found = Counter::default();
             let ended = engine.aggregate(spec, NOW, &mut found, &should_continue);
             assert_eq!(ended, Err(EngineError::Cancelled));
             assert!(calls.load(Ordering::Relaxed) < 2 * STEPS, "the scan stopped promptly");

@@ -1,8 +1,10 @@
 //! The public `Data` service. Each RPC delegates to a submodule.
 
 pub mod aggregate;
+pub mod count;
 pub mod digest;
 pub mod partition;
+mod query;
 pub mod read;
 pub mod scan;
 pub mod scan_message;
@@ -11,7 +13,7 @@ pub mod write;
 pub mod write_stream;
 
 use crate::context::ServiceContext;
-use crate::rpc::call::{DATA_TIMEOUT, RpcResult, STALL_TIMEOUT, full_scan_timeout, handle};
+use crate::rpc::call::{DATA_TIMEOUT, QUERY_TIMEOUT, RpcResult, STALL_TIMEOUT, full_scan_timeout, handle};
 use tidemark_proto::v1::{self, data_server::Data};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -32,6 +34,8 @@ impl DataService {
 #[tonic::async_trait]
 impl Data for DataService {
     type WriteStreamStream = ReceiverStream<Result<v1::WriteStreamResponse, Status>>;
+    type AggregateStream = ReceiverStream<Result<v1::AggregateResponse, Status>>;
+    type CountStream = ReceiverStream<Result<v1::CountResponse, Status>>;
     type ScanStream = ReceiverStream<Result<v1::ScanResponse, Status>>;
 
     async fn write(&self, request: Request<v1::WriteRequest>) -> RpcResult<v1::WriteResponse> {
@@ -79,17 +83,16 @@ impl Data for DataService {
         handle(&self.context, "Data.ReadModifyWrite", &metadata, DATA_TIMEOUT, work).await
     }
 
-    async fn aggregate(&self, request: Request<v1::AggregateRequest>) -> RpcResult<v1::AggregateResponse> {
+    async fn aggregate(&self, request: Request<v1::AggregateRequest>) -> RpcResult<Self::AggregateStream> {
         let (metadata, _, message) = request.into_parts();
         let work = |call| async move { aggregate::aggregate(&self.context, &call, message).await };
-        handle(
-            &self.context,
-            "Data.Aggregate",
-            &metadata,
-            full_scan_timeout(&metadata),
-            work,
-        )
-        .await
+        handle(&self.context, aggregate::METHOD, &metadata, QUERY_TIMEOUT, work).await
+    }
+
+    async fn count(&self, request: Request<v1::CountRequest>) -> RpcResult<Self::CountStream> {
+        let (metadata, _, message) = request.into_parts();
+        let work = |call| async move { count::count(&self.context, &call, message).await };
+        handle(&self.context, count::METHOD, &metadata, QUERY_TIMEOUT, work).await
     }
 
     async fn digest(&self, request: Request<v1::DigestRequest>) -> RpcResult<v1::DigestResponse> {

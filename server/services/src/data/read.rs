@@ -20,7 +20,7 @@ use tidemark_base::{
     CellRef, Error, ErrorKind, FamilyId, ReadFilter, ReadSpec, Reason, Result, RowRange, TableSchema, TabletId, limits,
 };
 use tidemark_proto::v1;
-use tidemark_tablet::{ReadEnd, Tablet};
+use tidemark_tablet::{CancelCheck, ReadEnd, Tablet, spawn_scan};
 
 /// Maximum size of a response, which is a single message. Larger reads must use `Scan`.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
@@ -198,11 +198,7 @@ impl Part<'_> {
         {
             return Ok(result);
         }
-        blocking(move || {
-            let _permit = permit;
-            read.collect()
-        })
-        .await
+        spawn_scan(permit, move |should_continue| read.collect(should_continue)).await
     }
 }
 
@@ -239,21 +235,28 @@ impl LocalRead {
 
     /// Serves the whole read from memory. Returns `None` if it needs the disk or visits too much data.
     fn try_in_memory(&self) -> Result<Option<PartResult>> {
-        self.read_bounded(true, INLINE_BYTES_MAX)
+        self.read_bounded(true, INLINE_BYTES_MAX, &|| true)
     }
 
     /// Serves the whole read, blocking the current thread on disk I/O.
-    fn collect(&self) -> Result<PartResult> {
-        let result = self.read_bounded(false, u64::MAX)?;
+    fn collect(&self, should_continue: CancelCheck<'_>) -> Result<PartResult> {
+        let result = self.read_bounded(false, u64::MAX, should_continue)?;
         result.ok_or_else(|| Error::internal("an unbounded read stopped early"))
     }
 
-    fn read_bounded(&self, in_memory: bool, visited_max: u64) -> Result<Option<PartResult>> {
+    fn read_bounded(
+        &self,
+        in_memory: bool,
+        visited_max: u64,
+        should_continue: CancelCheck<'_>,
+    ) -> Result<Option<PartResult>> {
         let mut builder = self.builder();
-        let end = self.replica.read_cells(&self.spec, in_memory, |cell, visited| {
-            builder.push(cell, &self.names);
-            builder.bytes_len() <= RESPONSE_BYTES_MAX && visited <= visited_max
-        })?;
+        let end = self
+            .replica
+            .read_cells(&self.spec, in_memory, should_continue, |cell, visited| {
+                builder.push(cell, &self.names);
+                builder.bytes_len() <= RESPONSE_BYTES_MAX && visited <= visited_max
+            })?;
         match end {
             ReadEnd::All => Ok(Some(builder.finish())),
             _ if builder.bytes_len() > RESPONSE_BYTES_MAX => Err(too_large()),

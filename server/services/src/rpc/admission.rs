@@ -54,7 +54,7 @@ pub struct Permit {
     _permit: OwnedSemaphorePermit,
 }
 
-/// The permit of one scan, aggregate or digest request, shared by the parts that are currently reading.
+/// The permit of one scan, aggregate, count or digest request, shared by the parts that are currently reading.
 ///
 /// The permit is released whenever no part is reading. Waiting for a tablet without a quorum takes seconds, and a few
 /// hundred waiting requests would otherwise starve the scans of healthy tablets.

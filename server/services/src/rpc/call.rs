@@ -27,6 +27,8 @@ pub const DATA_TIMEOUT: Duration = Duration::from_secs(30);
 pub const ADMIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum timeout of a request that may read a whole table.
 const FULL_SCAN_TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
+/// Default and maximum duration of an aggregation or a count. Their keepalives show the caller that they are running.
+pub const QUERY_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 /// A stream is aborted if its client reads nothing for this long, because it holds a thread and a storage snapshot, or
 /// part of the node's write budget.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -136,7 +138,11 @@ where
             false => work.await,
         }
     };
-    let outcome = match tokio::time::timeout(remaining, running).await {
+    let running = tokio::time::timeout(remaining, running);
+    let in_progress = context.calls.start(method);
+    let outcome = running.await;
+    in_progress.finish();
+    let outcome = match outcome {
         Ok(Ok(outcome)) => outcome,
         Ok(Err(_)) => {
             tracing::error!(method, "a request handler panicked");

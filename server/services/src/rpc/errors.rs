@@ -200,7 +200,7 @@ pub fn deadline_exceeded(limit: Duration) -> Error {
         ErrorKind::DeadlineExceeded,
         Reason::DeadlineExceeded,
         format!(
-            "no response within {} ms; a write may still take effect",
+            "the request timed out on the server after {} ms; a write may still take effect",
             limit.as_millis()
         ),
     )
@@ -236,6 +236,10 @@ fn transport_error(status: &Status) -> Error {
     let message = || format!("{:?}: {}", status.code(), truncate(status.message()));
     match status.code() {
         Code::DeadlineExceeded => Error::new(ErrorKind::DeadlineExceeded, Reason::DeadlineExceeded, message()),
+        // tonic reports an expired `grpc-timeout` as a cancellation.
+        Code::Cancelled if status.message() == tonic::TimeoutExpired(()).to_string() => {
+            Error::new(ErrorKind::DeadlineExceeded, Reason::DeadlineExceeded, message())
+        }
         Code::InvalidArgument => Error::invalid(Reason::RequestRejected, message()),
         Code::Unimplemented => Error::new(ErrorKind::Unsupported, Reason::Unsupported, message())
             .action("upgrade the other side, which does not support this request"),

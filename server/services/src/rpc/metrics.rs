@@ -11,6 +11,7 @@ use tidemark_runtime::{BUCKETS_SECONDS, Counter, CounterFamily, Histogram, Histo
 #[derive(Clone)]
 pub struct CallMetrics {
     requests: CounterFamily,
+    abandoned: CounterFamily,
     seconds: HistogramFamily,
     /// Cached series for each method. Looking them up by label would cost more than updating them.
     series: Arc<RwLock<HashMap<&'static str, MethodSeries>>>,
@@ -23,6 +24,24 @@ struct MethodSeries {
     seconds: Histogram,
 }
 
+/// Counts a request as abandoned if it is dropped before it finishes.
+pub struct InProgress<'a>(Option<(&'a CallMetrics, &'static str)>);
+
+impl InProgress<'_> {
+    /// Marks the end of the work.
+    pub fn finish(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for InProgress<'_> {
+    fn drop(&mut self) {
+        if let Some((metrics, method)) = self.0 {
+            metrics.abandoned.with(&[method]).inc();
+        }
+    }
+}
+
 impl CallMetrics {
     /// Registers the metrics, or reuses them if they are already registered.
     pub fn new(metrics: &tidemark_runtime::Metrics) -> CallMetrics {
@@ -32,6 +51,11 @@ impl CallMetrics {
                 "Completed requests, by method and error kind.",
                 &["method", "kind"],
             ),
+            abandoned: metrics.counter(
+                "tidemark_grpc_requests_abandoned",
+                "Requests that were stopped because their caller cancelled them or disconnected, by method.",
+                &["method"],
+            ),
             seconds: metrics.histogram(
                 "tidemark_grpc_request_seconds",
                 "Time from the arrival of a request to its response (for a stream, to its first message), by method.",
@@ -40,6 +64,16 @@ impl CallMetrics {
             ),
             series: Arc::default(),
         }
+    }
+
+    /// Marks the start of a request's work.
+    pub fn start(&self, method: &'static str) -> InProgress<'_> {
+        InProgress(Some((self, method)))
+    }
+
+    /// The number of abandoned requests of a method.
+    pub fn abandoned(&self, method: &'static str) -> u64 {
+        self.abandoned.with(&[method]).get()
     }
 
     /// Records one completed request. `kind` is `None` on success.

@@ -2,7 +2,7 @@
 
 use crate::world::request::*;
 use crate::world::{DEADLINE, SCANS_MAX, World, eventually};
-use futures::FutureExt;
+use futures::{FutureExt, StreamExt};
 use std::time::Duration;
 use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::v1;
@@ -39,20 +39,15 @@ async fn scans_waiting_for_a_read_index_hold_no_permit() {
     let context = &world.nodes[0].context;
     world.nodes[0].tables().create_table(create("t", &[])).await.unwrap();
     let call = Call::new(&context.clock, &MetadataMap::new(), DATA_TIMEOUT);
-    let aggregated = v1::AggregateRequest {
-        table: "t".into(),
-        ..v1::AggregateRequest::default()
-    };
     let digested = v1::DigestRequest {
         table: "t".into(),
         ..v1::DigestRequest::default()
     };
-    for kind in ["scan", "aggregate", "digest"] {
+    for kind in ["scan", "digest"] {
         let request = || match kind {
             "scan" => tidemark_services::data::scan::scan(context, &call, scan("t"))
                 .map(drop)
                 .boxed_local(),
-            "aggregate" => aggregate(context, &call, aggregated.clone()).map(drop).boxed_local(),
             _ => digest(context, &call, digested.clone()).map(drop).boxed_local(),
         };
         let mut waiting: Vec<_> = (0..SCANS_MAX).map(|_| request()).collect();
@@ -85,7 +80,9 @@ fn an_abandoned_aggregate_or_digest_holds_its_permit_until_it_ends() {
                 ..v1::DigestRequest::default()
             };
             let full_scan = || match aggregates {
-                true => aggregate(context, &call, aggregated.clone()).map(drop).boxed_local(),
+                true => aggregate(context, &call, aggregated.clone())
+                    .then(|stream| stream.unwrap().for_each(|_| async {}))
+                    .boxed_local(),
                 false => digest(context, &call, digested.clone()).map(drop).boxed_local(),
             };
             // Occupy the only blocking thread, so that the scan cannot finish.

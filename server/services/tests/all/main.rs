@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)] // Test support code may unwrap too.
 
 mod admission;
+mod aggregates;
 mod one_node;
 mod partial_outage;
 mod three_nodes;

@@ -3,10 +3,10 @@
 use super::Tablet;
 use crate::error;
 use crate::read::{self, ReadEnd, Reader};
-use tidemark_base::aggregate::{AggregateSpec, Aggregates};
+use tidemark_base::aggregate::Accumulator;
 use tidemark_base::{CellRef, ReadSpec, Result, RowRange};
 use tidemark_engine::row_cache::is_cacheable_read;
-use tidemark_engine::{EngineError, RangeDigest};
+use tidemark_engine::{CancelCheck, EngineError, RangeDigest};
 
 impl Tablet {
     /// Performs a Raft read index. Reads that start after it returns are linearizable.
@@ -17,11 +17,12 @@ impl Tablet {
 
     /// Calls `each` for every matching cell in order, with the storage bytes visited so far, until it returns false.
     /// `spec` must be normalised. With `in_memory` the call never waits for the disk; otherwise run it on a blocking
-    /// thread.
+    /// thread. The read fails once `should_continue` returns false.
     pub fn read_cells(
         &self,
         spec: &ReadSpec,
         in_memory: bool,
+        should_continue: CancelCheck<'_>,
         mut each: impl FnMut(&CellRef<'_>, u64) -> bool,
     ) -> Result<ReadEnd> {
         let engine = self.engine().map_err(error::engine_error)?;
@@ -31,8 +32,8 @@ impl Tablet {
             in_memory,
         };
         let end = match is_cacheable_read(spec) {
-            true => reader.read_latest(spec, &mut each),
-            false => reader.read_all(spec, &mut each),
+            true => reader.read_latest(spec, should_continue, &mut each),
+            false => reader.read_all(spec, should_continue, &mut each),
         };
         match end {
             Err(EngineError::NotInMemory(_)) if in_memory => Ok(ReadEnd::NotInMemory),
@@ -79,30 +80,29 @@ impl Tablet {
         digest.await
     }
 
-    /// Aggregates the cells that `spec` selects in this tablet, as of `now_micros`. `spec` must be normalised.
-    /// Cancellation and `guard` work as in [`Tablet::digest`].
-    pub async fn aggregate(
+    /// Adds the cells that `spec` selects in this tablet, as of `now_micros`, to `out` and returns it. `spec` must be
+    /// normalised. Cancellation and `guard` work as in [`Tablet::digest`].
+    pub async fn aggregate<A: Accumulator + Send + 'static>(
         &self,
         mut spec: ReadSpec,
         now_micros: i64,
-        aggregation: AggregateSpec,
+        mut out: A,
         guard: impl Send + 'static,
-    ) -> Result<Aggregates> {
+    ) -> Result<A> {
         let shared = self.inner.shared.clone();
-        let mut groups = Aggregates::new(aggregation);
         let ranges = spec
             .ranges
             .iter()
             .map(|range| range.intersect(&shared.descriptor.range));
         spec.ranges = ranges.filter(|range| !range.is_empty()).collect();
-        if spec.ranges.is_empty() {
-            return Ok(groups);
+        if spec.ranges.is_empty() || spec.filter.timestamps.from > spec.filter.timestamps.to {
+            return Ok(out);
         }
         let scan = read::spawn_scan(guard, move |should_continue| {
             let done = shared
                 .engine()
-                .and_then(|engine| engine.aggregate(&spec, now_micros, &mut groups, should_continue));
-            done.map(|()| groups).map_err(|e| error::engine(&shared.descriptor, e))
+                .and_then(|engine| engine.aggregate(&spec, now_micros, &mut out, should_continue));
+            done.map(|()| out).map_err(|e| error::engine(&shared.descriptor, e))
         });
         scan.await
     }

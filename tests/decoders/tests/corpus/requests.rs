@@ -153,7 +153,7 @@ fn reads() {
         table: "telemetry".into(),
         ranges: vec![range()],
         filter: filter(),
-        bucket_micros: 60_000_000,
+        interval: Some(v1::aggregate_request::Interval::BucketMicros(60_000_000)),
         by_row: true,
         ..v1::AggregateRequest::default()
     };

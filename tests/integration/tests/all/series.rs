@@ -4,6 +4,7 @@
 //! comparable.
 
 use anyhow::{Context, Result, ensure};
+use futures::TryStreamExt;
 use std::time::Duration;
 use tidemark_client::{
     AggregateRequest, Family, Filter, Layout, NumberForm, RowMutation, ScanRequest, Table, TableSpec, TimestampRange,
@@ -159,16 +160,22 @@ async fn aggregates(cluster: &TestCluster, began: i64) -> Result<()> {
     .into_iter()
     .enumerate()
     {
-        let request = AggregateRequest::of(select).every(Duration::from_secs(700));
+        let request = AggregateRequest::of(select)
+            .numbers(NumberForm::Float)
+            .every(Duration::from_secs(700));
         for request in [request.clone(), request.by_row()] {
-            let here = series.aggregate(request.clone()).await?;
-            let there = cells.aggregate(request).await?;
+            let here: Vec<_> = series.aggregate(request.clone()).try_collect().await?;
+            let there: Vec<_> = cells.aggregate(request).try_collect().await?;
             ensure!(
                 !here.is_empty() && here.len() == there.len(),
                 "{at}: {here:?}\n{there:?}"
             );
             for (here, there) in here.iter().zip(&there) {
-                let sums = (here.stats.sum - there.stats.sum).abs() < 1e-6;
+                let sums = here
+                    .stats
+                    .mean()
+                    .zip(there.stats.mean())
+                    .is_some_and(|(a, b)| (a - b).abs() < 1e-9);
                 let mut like = there.clone();
                 like.stats.sum = here.stats.sum;
                 ensure!(sums && *here == like, "{at}: {here:?} {there:?}");
@@ -176,24 +183,18 @@ async fn aggregates(cluster: &TestCluster, began: i64) -> Result<()> {
         }
     }
     let texts = AggregateRequest::of(ScanRequest::all()).numbers(NumberForm::Text);
-    let found = series.aggregate(texts).await?;
+    let found: Vec<_> = series.aggregate(texts).try_collect().await?;
     ensure!(
         found
             .iter()
-            .all(|group| group.stats.count == 0 && group.stats.others > 0),
+            .all(|group| group.stats.count == 0 && group.stats.non_numeric > 0),
         "{found:?}"
     );
     // The peer region returns the same count once it has caught up.
-    let all = || AggregateRequest::of(ScanRequest::all());
-    let here: u64 = series
-        .aggregate(all())
-        .await?
-        .iter()
-        .map(|group| group.stats.count)
-        .sum();
+    let here = series.count(ScanRequest::all()).await?;
     let west = cluster.table(1);
-    wait_for("the other region's aggregate", TIMEOUT, || async {
-        let there: u64 = west.aggregate(all()).await?.iter().map(|group| group.stats.count).sum();
+    wait_for("the other region's count", TIMEOUT, || async {
+        let there = west.count(ScanRequest::all()).await?;
         Ok((here == there).then_some(()))
     })
     .await
@@ -219,7 +220,7 @@ async fn commands(cluster: &TestCluster) -> Result<()> {
         .await?;
     let group: serde_json::Value = serde_json::from_str(output.trim()).context("expected one line of JSON")?;
     ensure!(
-        group["row"] == "d-07" && group["count"] == POINTS && group["others"] == 0,
+        group["row"] == "d-07" && group["count"] == POINTS && group["non_numeric"] == 0,
         "{output}"
     );
     let set = ["table", "alter", CELLS, "--set-family", "m:layout=series"];

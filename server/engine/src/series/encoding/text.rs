@@ -11,7 +11,7 @@
 use super::ints;
 use crate::series::inline_value::{Arena, InlineValue};
 use crate::series::limits::VALUE_BYTES_MAX;
-use tidemark_base::aggregate::NumberForm;
+use tidemark_base::aggregate::Number;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 
 const DIGITS_MAX: usize = 18;
@@ -214,37 +214,34 @@ pub(super) fn decode(
     Ok(())
 }
 
-/// Decodes `n` values into `out` as floats. A non-numeric exception becomes NaN.
-pub(super) fn decode_floats(
+/// Decodes `n` values into `out`, with the same results as [`Number::from_decimal`] on their text (O15).
+pub(super) fn decode_numbers(
     r: &mut Reader<'_>,
     n: usize,
     scratch: &mut Vec<i64>,
-    out: &mut Vec<f64>,
+    out: &mut Vec<Option<Number>>,
 ) -> Result<(), Malformed> {
     let numbers = decode_head(r, n, scratch)?;
-    let power = POWERS[numbers.digits] as f64;
+    let power = POWERS[numbers.digits];
     let mut buffer = [0; TEXT_BYTES_MAX];
     out.clear();
     out.extend(scratch.iter().map(|m| {
-        // Below 2^53 both operands are exact, so the quotient equals the parsed text. Above, use the parser.
-        if m.unsigned_abs() < 1 << 53 {
-            *m as f64 / power
+        if numbers.digits == 0 || (numbers.trimmed && m % power == 0) {
+            Some(Number::Integer((m / power).into()))
+        } else if m.unsigned_abs() < 1 << 53 {
+            // Both operands are exact, so the quotient equals the parsed text.
+            Some(Number::Float(*m as f64 / power as f64))
         } else {
-            parse(write(*m, numbers.digits, numbers.trimmed, &mut buffer))
+            Number::from_decimal(write(*m, numbers.digits, numbers.trimmed, &mut buffer))
         }
     }));
     ints::decode(r, numbers.exceptions, scratch)?;
     for position in scratch.iter() {
         let bytes = r.slice(VALUE_BYTES_MAX, "value too long")?;
         let slot = usize::try_from(*position).ok().and_then(|at| out.get_mut(at));
-        *slot.ok_or(Malformed("exception position out of range"))? = parse(bytes);
+        *slot.ok_or(Malformed("exception position out of range"))? = Number::from_decimal(bytes);
     }
     Ok(())
-}
-
-/// Parses text with the same function as the cell-by-cell path (O15). Returns NaN if it is not a number.
-pub(super) fn parse(text: &[u8]) -> f64 {
-    NumberForm::Text.number(text).unwrap_or(f64::NAN)
 }
 
 #[cfg(test)]
@@ -265,14 +262,10 @@ mod tests {
         for (text, slot) in texts.iter().zip(&back) {
             slot.with_bytes(&arena, |bytes| assert_eq!(bytes, *text));
         }
-        let mut floats = Vec::new();
-        decode_floats(&mut Reader::new(&out), texts.len(), &mut Vec::new(), &mut floats).unwrap();
-        for (text, float) in texts.iter().zip(&floats) {
-            let parsed = parse(text);
-            assert!(
-                parsed == *float || (parsed.is_nan() && float.is_nan()),
-                "{parsed} {float}"
-            );
+        let mut numbers = Vec::new();
+        decode_numbers(&mut Reader::new(&out), texts.len(), &mut Vec::new(), &mut numbers).unwrap();
+        for (text, number) in texts.iter().zip(numbers) {
+            assert_eq!(Number::from_decimal(text), number);
         }
         Some(out.len())
     }
@@ -286,7 +279,6 @@ mod tests {
         let texts: Vec<&[u8]> = std::iter::repeat_n(&b"12"[..], 40).chain(odd).collect();
         assert!(round_trip(&texts).is_some());
         assert_eq!(round_trip(&[b"open", b"shut"]), None);
-        assert_eq!(parse(b" 9.8\n"), 9.8, "surrounding whitespace is ignored");
     }
 
     proptest! {
@@ -305,7 +297,7 @@ mod tests {
         #[test]
         fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80), n in 0usize..300) {
             let _ = decode(&mut Reader::new(&bytes), n, &mut Vec::new(), &mut Arena::default(), &mut Vec::new());
-            let _ = decode_floats(&mut Reader::new(&bytes), n, &mut Vec::new(), &mut Vec::new());
+            let _ = decode_numbers(&mut Reader::new(&bytes), n, &mut Vec::new(), &mut Vec::new());
         }
     }
 }

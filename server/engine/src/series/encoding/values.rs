@@ -17,6 +17,7 @@ use super::{ints, text};
 use crate::series::inline_value::{Arena, InlineValue};
 use crate::series::limits::VALUE_BYTES_MAX;
 use hashbrown::HashMap;
+use tidemark_base::aggregate::Number;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 
 /// The encoding of a column's values.
@@ -356,16 +357,16 @@ pub(crate) fn decode_floats(
     Ok(true)
 }
 
-/// Like [`decode_floats`], for numbers stored as text. Non-numeric text becomes NaN.
+/// Like [`decode_floats`], for numbers stored as text. Non-numeric text becomes `None`.
 pub(crate) fn decode_texts(
     r: &mut Reader<'_>,
     coding: Coding,
     n: usize,
     scratch: &mut DecodeScratch,
-    out: &mut Vec<f64>,
+    out: &mut Vec<Option<Number>>,
 ) -> Result<bool, Malformed> {
     if coding == Text {
-        text::decode_floats(r, n, &mut scratch.numbers, out)?;
+        text::decode_numbers(r, n, &mut scratch.numbers, out)?;
     }
     Ok(coding == Text)
 }

@@ -1,0 +1,154 @@
+//! The retry loop of aggregations and counts, whose responses are streams with keepalives.
+//!
+//! The request timeout applies to each message and the retry deadline to each interruption, so a query may run for as
+//! long as its server keeps responding. Keepalives are neither progress nor evidence that the region is serving: a node
+//! also sends them while it looks for a tablet's leader.
+
+use crate::error::{ClientError, Delivery, Failure, Result};
+use crate::rpc::retry::{Idempotency, RejectedView, RetryDecision, backoff_after, decide_retry, jitter};
+use crate::rpc::target::Target;
+use crate::table::Table;
+use crate::table::scan::{Consistency, ScanRequest};
+use std::time::Duration;
+use tidemark_base::{ErrorKind, Reason};
+use tidemark_proto::v1;
+use tokio::time::Instant;
+use tonic::{Response, Status, Streaming};
+
+/// How long a query may send only keepalives. The servers have the same limit.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+
+/// A request whose response is a stream that ends with a message marked as complete.
+pub(super) trait QueryRequest {
+    /// The default value is the keepalive.
+    type Message: Default + PartialEq;
+
+    fn send(
+        &self,
+        target: &Target,
+    ) -> impl Future<Output = std::result::Result<Response<Streaming<Self::Message>>, Status>> + Send;
+
+    /// Changes the request so that it continues after `message`. Returns true if the response is complete.
+    fn advance(&mut self, message: &Self::Message) -> bool;
+}
+
+/// The consistency level of a scan, as a request field.
+pub(super) fn wire_consistency(scan: &ScanRequest) -> i32 {
+    match scan.consistency {
+        Consistency::Linearizable => v1::Consistency::Linearizable.into(),
+        Consistency::Local => v1::Consistency::Local.into(),
+    }
+}
+
+/// The state of a query across retries.
+pub(super) struct Query<R: QueryRequest> {
+    table: Table,
+    request: R,
+    /// The region that the query is pinned to, if any.
+    region: Option<usize>,
+    /// Whether the query may continue in another region after it has received results.
+    failover: bool,
+    open: Option<(Target, Streaming<R::Message>)>,
+    complete: bool,
+}
+
+impl<R: QueryRequest> Query<R> {
+    pub(super) fn new(table: &Table, scan: &ScanRequest, request: R) -> Query<R> {
+        Query {
+            table: table.clone(),
+            request,
+            region: table.region,
+            failover: scan.failover,
+            open: None,
+            // A server treats an empty list of ranges as the whole table.
+            complete: scan.ranges.is_empty(),
+        }
+    }
+
+    /// The next message other than a keepalive; `None` only after the complete response.
+    pub(super) async fn next(&mut self) -> Result<Option<R::Message>> {
+        let (mut failures, mut deadline, mut stale) = (0, None, None);
+        while !self.complete {
+            let failure = match self.attempt(&mut stale, deadline).await {
+                Ok(message) => return Ok(Some(message)),
+                Err(failure) => failure,
+            };
+            failures += 1;
+            let shared = &self.table.shared;
+            let deadline = *deadline.get_or_insert_with(|| shared.deadline());
+            let decision = decide_retry(Idempotency::ReadOnly, &failure, &mut RejectedView::default(), None);
+            let pause = backoff_after(failures, &shared.options.retry, failure.error.retry_after(), jitter());
+            if decision != RetryDecision::Retry || Instant::now() + pause >= deadline {
+                return Err(failure.error.with_attempts(failures));
+            }
+            tokio::time::sleep(pause).await;
+        }
+        Ok(None)
+    }
+
+    /// Receives one message, from a new stream if none is open. `stale` is the region and generation of the routing
+    /// view that the last attempt used.
+    async fn attempt(
+        &mut self,
+        stale: &mut Option<(usize, u64)>,
+        deadline: Option<Instant>,
+    ) -> std::result::Result<R::Message, Failure> {
+        let (shared, may_fail_over) = (self.table.shared.clone(), self.region.is_none());
+        let timeout = shared.options.request_timeout;
+        let (target, stream) = match self.open.take() {
+            Some((target, stream)) => (target, Some(stream)),
+            None => {
+                let region = self.region.unwrap_or_else(|| shared.active());
+                let generation = stale.filter(|(of, _)| *of == region).map(|(_, generation)| generation);
+                let deadline = deadline.unwrap_or_else(|| shared.deadline());
+                let view = shared.request_routing(region, may_fail_over, &self.table.name, generation, deadline);
+                let view = view.await?;
+                *stale = Some((region, view.generation));
+                (shared.target(region, Some(view), None, QUERY_TIMEOUT)?, None)
+            }
+        };
+        let opening = self.request.send(&target);
+        let rpc = async move {
+            let mut stream = match stream {
+                Some(stream) => stream,
+                None => within(timeout, opening).await?.into_inner(),
+            };
+            loop {
+                let message = within(timeout, stream.message()).await?.ok_or_else(truncated)?;
+                if message != R::Message::default() {
+                    return Ok((stream, message));
+                }
+            }
+        };
+        let (mut stream, message) = shared
+            .run_rpc(&target, may_fail_over, Idempotency::ReadOnly, rpc)
+            .await?;
+        if !self.failover {
+            self.region = Some(target.region);
+        }
+        self.complete = self.request.advance(&message);
+        match self.complete {
+            // Dropping an open stream would reset it, and servers limit resets.
+            true => drop(within(timeout, stream.message()).await),
+            false => self.open = Some((target, stream)),
+        }
+        Ok(message)
+    }
+}
+
+async fn within<T>(
+    timeout: Duration,
+    rpc: impl Future<Output = std::result::Result<T, Status>>,
+) -> std::result::Result<T, Failure> {
+    let outcome = tokio::time::timeout(timeout, rpc).await;
+    Ok(outcome.map_err(|_| Failure::timed_out(timeout))??)
+}
+
+fn truncated() -> Failure {
+    let message = "the stream ended before the result was complete";
+    Failure {
+        error: ClientError::new(ErrorKind::Unavailable, Reason::ScanInterrupted, message),
+        delivery: Delivery::Lost,
+        leader: None,
+    }
+}

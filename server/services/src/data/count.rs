@@ -1,0 +1,108 @@
+//! `Count`: each tablet counts its rows and cells, and the coordinating node adds them up.
+
+use crate::context::ServiceContext;
+use crate::convert::wire_range;
+use crate::data::query::{Part, Query, Responses, Selection, truncated};
+use crate::rpc::call::Call;
+use crate::rpc::errors::Failure;
+use crate::rpc::forward::{Forwarding, at_leader, forwarded_request};
+use futures::stream::{self, StreamExt, TryStreamExt};
+use tidemark_base::ReadSpec;
+use tidemark_base::aggregate::Counter;
+use tidemark_base::limits::AGGREGATE_TABLET_CONCURRENCY;
+use tidemark_proto::v1;
+
+/// The method's name in metrics.
+pub const METHOD: &str = "Data.Count";
+
+/// Handles `Count`.
+pub async fn count(
+    context: &ServiceContext,
+    call: &Call,
+    request: v1::CountRequest,
+) -> Result<Responses<v1::CountResponse>, Failure> {
+    let selection = Selection {
+        table: &request.table,
+        ranges: &request.ranges,
+        filter: request.filter.as_ref(),
+        consistency: request.consistency,
+        now_micros: request.now_micros,
+    };
+    let query = Query::plan(context, call, selection).await?;
+    Ok(query.respond(METHOD, |query, out| async move {
+        let (rows, cells) = total(&query, &request).await?;
+        let complete = true;
+        Ok(out.send(v1::CountResponse { rows, cells, complete }).await?)
+    }))
+}
+
+/// The number of rows and cells.
+async fn total(query: &Query, request: &v1::CountRequest) -> Result<(u64, u64), Failure> {
+    let mut parts = query.parts.clone();
+    let add = |total: (u64, u64), part: (u64, u64)| (total.0 + part.0, total.1 + part.1);
+    if request.rows_limit == 0 {
+        let counts = stream::iter(parts).map(|part| count_part(query, request, part, None));
+        let counts: Vec<_> = counts
+            .buffer_unordered(AGGREGATE_TABLET_CONCURRENCY)
+            .try_collect()
+            .await?;
+        return Ok(counts.into_iter().fold((0, 0), add));
+    }
+    // Each tablet's limit depends on the tablets before it.
+    if request.reverse {
+        parts.reverse();
+    }
+    let mut total = (0, 0);
+    for part in parts {
+        match request.rows_limit.saturating_sub(total.0) {
+            0 => break,
+            left => total = add(total, count_part(query, request, part, Some(left)).await?),
+        }
+    }
+    Ok(total)
+}
+
+async fn count_part(
+    query: &Query,
+    request: &v1::CountRequest,
+    part: Part,
+    rows_limit: Option<u64>,
+) -> Result<(u64, u64), Failure> {
+    let local = |replica| {
+        let mut spec = ReadSpec {
+            ranges: part.ranges.clone(),
+            filter: query.filter.clone(),
+            reverse: request.reverse && rows_limit.is_some(),
+            rows_limit,
+        };
+        // It does not change the counts, but would disable the engine's fast path.
+        spec.filter.strip_values = false;
+        async move {
+            let counter = query.reduce(replica, spec, Counter::default()).await?;
+            Ok((counter.rows, counter.cells))
+        }
+    };
+    let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
+        let request = v1::CountRequest {
+            ranges: part.ranges.iter().map(wire_range).collect(),
+            rows_limit: rows_limit.unwrap_or(0),
+            now_micros: query.now_micros,
+            ..request.clone()
+        };
+        async move {
+            let request = forwarded_request(&query.context, request, timeout);
+            let mut messages = client.count(request).await?.into_inner();
+            loop {
+                let message = messages.message().await?.ok_or_else(truncated)?;
+                if message.complete {
+                    // Dropping an open stream would reset it, and the server limits resets.
+                    let _ = messages.message().await;
+                    return Ok((message.rows, message.cells));
+                }
+            }
+        }
+    };
+    let policy = Forwarding::read(query.replicas);
+    let (counts, _) = at_leader(&query.context, &query.call, &part.tablet, policy, local, remote).await?;
+    Ok(counts)
+}

@@ -1,0 +1,174 @@
+//! What `Aggregate` and `Count` share: reducing cells on each tablet's replica, and a response stream with keepalives.
+//!
+//! The work is one future. It is dropped when the caller disconnects or the deadline passes, which cancels the local
+//! scans and resets the streams from other nodes, so that those stop too.
+
+use crate::context::{ServiceContext, TableView};
+use crate::convert::{filter, row_ranges};
+use crate::data::read::replica_choice;
+use crate::rpc::admission::ScanPermit;
+use crate::rpc::call::{Call, STALL_TIMEOUT, spawn_stream};
+use crate::rpc::errors::Failure;
+use crate::rpc::forward::ReplicaChoice;
+use std::time::Duration;
+use tidemark_base::aggregate::Accumulator;
+use tidemark_base::{Error, ErrorKind, ReadFilter, ReadSpec, Reason, Result, RowRange};
+use tidemark_catalog::TabletRecord;
+use tidemark_proto::v1;
+use tidemark_tablet::Tablet;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+/// Number of messages buffered for the caller.
+const MESSAGES_BUFFERED: usize = 2;
+/// How often an empty message is sent while the work continues.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A stream of responses.
+pub type Responses<T> = ReceiverStream<std::result::Result<T, Status>>;
+
+/// The fields of a request that select cells.
+pub(super) struct Selection<'a> {
+    pub(super) table: &'a str,
+    pub(super) ranges: &'a [v1::RowRange],
+    pub(super) filter: Option<&'a v1::Filter>,
+    pub(super) consistency: i32,
+    pub(super) now_micros: i64,
+}
+
+/// One tablet and its part of the requested ranges.
+#[derive(Clone)]
+pub(super) struct Part {
+    pub(super) tablet: TabletRecord,
+    pub(super) ranges: Vec<RowRange>,
+}
+
+impl Part {
+    /// The part of `ranges` that lies in `rows`, if any.
+    pub(super) fn of(tablet: &TabletRecord, ranges: &[RowRange], rows: &RowRange) -> Option<Part> {
+        let ranges = ranges.iter().map(|range| range.intersect(rows));
+        let ranges: Vec<RowRange> = ranges.filter(|range| !range.is_empty()).collect();
+        (!ranges.is_empty()).then(|| Part {
+            tablet: tablet.clone(),
+            ranges,
+        })
+    }
+}
+
+/// A validated request.
+pub(super) struct Query {
+    pub(super) context: ServiceContext,
+    pub(super) call: Call,
+    pub(super) table: TableView,
+    pub(super) filter: ReadFilter,
+    /// In key order.
+    pub(super) parts: Vec<Part>,
+    pub(super) replicas: ReplicaChoice,
+    /// The one time at which all tablets and passes evaluate TTLs.
+    pub(super) now_micros: i64,
+    permit: ScanPermit,
+}
+
+impl Query {
+    pub(super) async fn plan(
+        context: &ServiceContext,
+        call: &Call,
+        selection: Selection<'_>,
+    ) -> std::result::Result<Query, Failure> {
+        let replicas = replica_choice(selection.consistency)?;
+        let mut spec = ReadSpec {
+            ranges: row_ranges(selection.ranges)?,
+            ..ReadSpec::default()
+        };
+        spec.normalize()?;
+        if spec.ranges.is_empty() {
+            spec.ranges.push(RowRange::all());
+        }
+        let prepare = |table: &TableView| {
+            let part = |tablet: &TabletRecord| Part::of(tablet, &spec.ranges, &tablet.range);
+            Ok(Query {
+                context: context.clone(),
+                call: call.clone(),
+                table: table.clone(),
+                filter: filter(selection.filter, &table.schema, &table.name)?,
+                parts: table.view.tablets_of(table.id).filter_map(part).collect(),
+                replicas,
+                now_micros: match selection.now_micros {
+                    0 => context.clock.now_micros(),
+                    given => given,
+                },
+                permit: ScanPermit::default(),
+            })
+        };
+        context.with_table(selection.table, prepare).await
+    }
+
+    /// Adds the cells of a local replica to `out`.
+    pub(super) async fn reduce<A>(&self, replica: Tablet, spec: ReadSpec, out: A) -> Result<A>
+    where
+        A: Accumulator + Send + 'static,
+    {
+        if self.replicas == ReplicaChoice::Leader {
+            self.context.read_index_waiters.confirm(&replica).await?;
+        }
+        let permit = self.permit.take(&self.context.admission).await?;
+        replica.aggregate(spec, self.now_micros, out, permit).await
+    }
+
+    /// Runs `work` in a task and returns its messages. `T::default()` is the keepalive.
+    pub(super) fn respond<T, F>(self, method: &'static str, work: impl FnOnce(Query, Sink<T>) -> F) -> Responses<T>
+    where
+        T: Default + Send + 'static,
+        F: Future<Output = std::result::Result<(), Failure>> + Send + 'static,
+    {
+        // One extra slot is reserved for the final status.
+        let (sender, receiver) = mpsc::channel(MESSAGES_BUFFERED + 1);
+        let (calls, remaining) = (self.context.calls.clone(), self.call.remaining());
+        let work = work(self, Sink(sender.clone()));
+        spawn_stream(method, sender.clone(), async move {
+            let in_progress = calls.start(method);
+            let outcome = tokio::select! {
+                biased;
+                outcome = work => outcome,
+                () = sender.closed() => return Ok(()),
+                () = tokio::time::sleep(remaining) => Err(timed_out(remaining).into()),
+                () = send_keepalives(&sender) => return Ok(()),
+            };
+            in_progress.finish();
+            outcome
+        });
+        ReceiverStream::new(receiver)
+    }
+}
+
+/// Sends keepalives until the caller disconnects. A full buffer needs none.
+async fn send_keepalives<T: Default>(sender: &mpsc::Sender<std::result::Result<T, Status>>) {
+    while !sender.is_closed() {
+        tokio::time::sleep(KEEPALIVE_INTERVAL).await;
+        let _ = sender.try_send(Ok(T::default()));
+    }
+}
+
+/// Sends messages to the caller.
+pub(super) struct Sink<T>(mpsc::Sender<std::result::Result<T, Status>>);
+
+impl<T> Sink<T> {
+    pub(super) async fn send(&self, message: T) -> Result<()> {
+        self.0.send_timeout(Ok(message), STALL_TIMEOUT).await.map_err(|_| {
+            let message = "the client disconnected or did not read for too long";
+            Error::unavailable(Reason::ScanStalled, message, Duration::from_millis(100)).action("resume the request")
+        })
+    }
+}
+
+/// The status for another node's stream that ended before its last message. It counts as a lost connection.
+pub(super) fn truncated() -> Status {
+    Status::unavailable("the stream ended before its last message")
+}
+
+fn timed_out(after: Duration) -> Error {
+    let message = format!("the request timed out on the server after {} ms", after.as_millis());
+    Error::new(ErrorKind::DeadlineExceeded, Reason::DeadlineExceeded, message)
+        .action("use a longer deadline, or select fewer rows or a shorter time range")
+}
