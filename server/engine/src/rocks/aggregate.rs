@@ -25,11 +25,11 @@ use crate::read::plan::{Column, Plan};
 use crate::read::scanner::conflict_message;
 use crate::series::merge_operator::{for_each_value, is_point};
 use crate::series::record_key::{group_prefix, record_start, records_from};
-use crate::series::{ByteOrder, ColumnRef, ColumnSet, DecodeScratch, Merger, Segment, UnpackedColumns, single_segment};
+use crate::series::{ColumnSet, DecodeScratch, Decoded, Merger, Segment, UnpackedColumns, single_segment};
 use rocksdb::ReadOptions;
 use std::ops::Range;
 use std::sync::Arc;
-use tidemark_base::aggregate::{Accumulator, Decoding, Number, Values};
+use tidemark_base::aggregate::Accumulator;
 use tidemark_base::codec::Malformed;
 use tidemark_base::read::{ReadSpec, ValueFilter};
 use tidemark_base::{FamilyId, FamilySettings, RowRange, TimestampRange};
@@ -64,54 +64,6 @@ struct Aggregation<'a> {
     chosen: Vec<i64>,
     positions: Vec<u32>,
     decoded: Decoded,
-}
-
-/// Buffers for the values of one column.
-#[derive(Default)]
-struct Decoded {
-    floats: Vec<f64>,
-    integers: Vec<i64>,
-    decimals: Vec<Option<Number>>,
-}
-
-impl Decoded {
-    /// Decodes a column of a block. Returns false if it must be read cell by cell instead.
-    fn read(
-        &mut self,
-        column: &ColumnRef<'_>,
-        decoding: Decoding,
-        scratch: &mut DecodeScratch,
-    ) -> Result<bool, Malformed> {
-        match decoding {
-            Decoding::Float => column.floats(ByteOrder::Big, &mut self.floats, scratch),
-            Decoding::Integer => column.integers(ByteOrder::Big, &mut self.integers, scratch),
-            Decoding::Decimal => column.texts(&mut self.decimals, scratch),
-            Decoding::Skip => Ok(true),
-            Decoding::Bool | Decoding::String => Ok(false),
-        }
-    }
-
-    /// Like [`Decoded::read`], for the 8-byte values of unpacked points.
-    fn read_words(&mut self, words: &[u64], decoding: Decoding) -> bool {
-        self.floats.clear();
-        self.integers.clear();
-        match decoding {
-            Decoding::Float => self.floats.extend(words.iter().map(|word| f64::from_bits(*word))),
-            Decoding::Integer => self.integers.extend(words.iter().map(|word| *word as i64)),
-            Decoding::Skip => {}
-            Decoding::Decimal | Decoding::Bool | Decoding::String => return false,
-        }
-        true
-    }
-
-    fn values(&self, decoding: Decoding, range: Range<usize>) -> Values<'_> {
-        match decoding {
-            Decoding::Float => Values::Floats(&self.floats[range]),
-            Decoding::Integer => Values::Integers(&self.integers[range]),
-            Decoding::Decimal => Values::Decimals(&self.decimals[range]),
-            Decoding::Skip | Decoding::Bool | Decoding::String => Values::Skipped,
-        }
-    }
 }
 
 /// The positions of the sorted timestamps that lie in `time_range`, which must not be empty.

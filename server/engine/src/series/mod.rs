@@ -48,6 +48,7 @@
 mod block;
 pub(crate) mod builder;
 mod columns;
+mod decoded;
 mod encoding;
 pub(crate) mod gc;
 pub(crate) mod group;
@@ -67,6 +68,7 @@ mod unpacked;
 pub(crate) use block::segments_as_blocks;
 pub use block::{Encoder, Merger, for_each_segment, single_segment};
 pub use columns::{Column, ColumnSet, Point, digest};
+pub(crate) use decoded::Decoded;
 pub use encoding::fixed::ByteOrder;
 pub use encoding::values::DecodeScratch;
 pub use inline_value::{Arena, InlineValue};
