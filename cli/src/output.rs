@@ -141,6 +141,20 @@ impl<W: Write> Printer<W> {
     }
 }
 
+/// A typed value as an output field. JSON has no NaN and no infinities, so these are strings. Strings and bytes are
+/// escaped.
+pub(crate) fn json_value(value: &tidemark_client::Value) -> Value {
+    use tidemark_client::Value as Typed;
+    match value {
+        Typed::Bytes(bytes) => escape(bytes).into(),
+        Typed::String(text) => escape(text.as_bytes()).into(),
+        Typed::Float64(number) if number.is_finite() => (*number).into(),
+        Typed::Float64(_) => value.to_string().into(),
+        Typed::Int64(number) => (*number).into(),
+        Typed::Bool(flag) => (*flag).into(),
+    }
+}
+
 /// Prints one record per cell.
 pub(crate) fn push_row<W: Write>(printer: &mut Printer<W>, row: &Row) -> Result<()> {
     let key = escape(&row.key);
@@ -150,7 +164,7 @@ pub(crate) fn push_row<W: Write>(printer: &mut Printer<W>, row: &Row) -> Result<
             (*cell.family).into(),
             escape(&cell.qualifier).into(),
             format_time(cell.timestamp).into(),
-            escape(&cell.value).into(),
+            json_value(&cell.typed()),
         ])?;
     }
     Ok(())

@@ -15,7 +15,8 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 use tidemark_client::{
-    Client, ClientOptions, ErrorKind, Family, Layout, Result, RowMutation, TableSpec, WriterOptions, now_micros,
+    Client, ClientOptions, ErrorKind, Family, Layout, Result, RowMutation, TableSpec, ValueType, WriterOptions,
+    now_micros,
 };
 
 const TABLE: &str = "devices";
@@ -80,11 +81,11 @@ async fn create_table(client: &Client) -> Result<()> {
     let metrics = Family {
         ttl: Some(Duration::from_secs(30 * 86_400)),
         layout: Some(Layout::Series { block: None }),
-        ..Family::new("m")
+        ..Family::typed("m", ValueType::Float64)
     };
     let metadata = Family {
         max_versions: Some(1),
-        ..Family::new("meta")
+        ..Family::typed("meta", ValueType::String)
     };
     let spec = TableSpec {
         // One tablet per device type.
@@ -113,7 +114,7 @@ async fn create_table(client: &Client) -> Result<()> {
 /// Explicit timestamps make the mutation idempotent, so the writer can resend it, also to another region.
 fn reading(device: u32, round: u32) -> RowMutation {
     let now = now_micros();
-    let value = |base: f64| format!("{:.1}", base + f64::from((device + round * 7) % 50) / 10.0);
+    let value = |base: f64| (base * 10.0 + f64::from((device + round * 7) % 50)) / 10.0;
     let row = match device % 3 {
         0 => RowMutation::new(format!("meter-{device:05}")).put("m", "power", now, value(1_200.0)),
         1 => RowMutation::new(format!("thermostat-{device:05}"))

@@ -42,7 +42,7 @@ async fn run() -> Result<()> {
         println!("{}", String::from_utf8_lossy(&row.key));
         for cell in &row.cells {
             let qualifier = String::from_utf8_lossy(&cell.qualifier);
-            let value = String::from_utf8_lossy(&cell.value);
+            let value = cell.typed();
             println!("  {}:{qualifier} = {value} at {}", cell.family, cell.timestamp);
         }
     }

@@ -15,7 +15,7 @@
 //!     .build()?;
 //! let client = Client::connect(options).await?;
 //! let table = client.table("telemetry");
-//! table.mutate_row(RowMutation::new("device-17").put("m", "temperature", now_micros(), "21.5")).await?;
+//! table.mutate_row(RowMutation::new("device-17").put("m", "temperature", now_micros(), 21.5)).await?;
 //! let mut rows = table.scan(ScanRequest::prefix("device-"));
 //! while let Some(row) = rows.try_next().await? {
 //!     println!("{:?}", row.key);
@@ -77,6 +77,7 @@ pub use table::digest::Digest;
 pub use table::scan::{Consistency, Scan, ScanRequest};
 pub use table::{Rule, Table};
 pub use tidemark_base::aggregate::{Interval, Number, NumberForm, Sample, SampleValue, Stats, Sum};
+pub use tidemark_base::value::{ColumnTypes, Value, ValueType};
 pub use tidemark_base::{ErrorKind, Reason, RowRange};
 pub use tidemark_proto::{ByteStream, Dial, Dialer};
 pub use writer::{WriteTicket, Writer, WriterOptions};

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use clap::ValueEnum;
 use serde::Serialize;
 use std::time::{Duration, Instant};
-use tidemark_client::{Client, ErrorKind, Family, Table, TableSpec};
+use tidemark_client::{Client, ErrorKind, Family, Table, TableSpec, ValueType};
 
 /// The family that everything is written to.
 pub const FAMILY: &str = "m";
@@ -32,21 +32,33 @@ impl Layout {
     }
 }
 
-/// The benchmark family with the given layout.
-fn family(layout: Layout) -> Family {
+/// The benchmark family with the given layout and type.
+fn family(layout: Layout, value_type: ValueType) -> Family {
     let layout = match layout {
         Layout::Cells => tidemark_client::Layout::Cells,
         Layout::Series => tidemark_client::Layout::Series { block: None },
     };
     Family {
         layout: Some(layout),
-        ..Family::new(FAMILY)
+        ..Family::typed(FAMILY, value_type)
     }
+}
+
+/// Creates a table of `float64` metrics; see [`create_typed`].
+pub async fn create(client: &Client, name: &str, layout: Layout, split_at: Vec<Vec<u8>>, fresh: bool) -> Result<Table> {
+    create_typed(client, name, layout, ValueType::Float64, split_at, fresh).await
 }
 
 /// Creates the table, dropping it first if `fresh`, and waits until every tablet has a leader. An existing table keeps
 /// its layout and tablets.
-pub async fn create(client: &Client, name: &str, layout: Layout, split_at: Vec<Vec<u8>>, fresh: bool) -> Result<Table> {
+pub async fn create_typed(
+    client: &Client,
+    name: &str,
+    layout: Layout,
+    value_type: ValueType,
+    split_at: Vec<Vec<u8>>,
+    fresh: bool,
+) -> Result<Table> {
     let admin = client.admin();
     if fresh {
         match admin.drop_table(name).await {
@@ -57,7 +69,7 @@ pub async fn create(client: &Client, name: &str, layout: Layout, split_at: Vec<V
     let spec = TableSpec {
         split_at,
         if_not_exists: true,
-        ..TableSpec::new(name, [family(layout)])
+        ..TableSpec::new(name, [family(layout, value_type)])
     };
     admin.create_table(spec).await?;
     wait_for_leaders(client, name).await?;

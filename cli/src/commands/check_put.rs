@@ -1,9 +1,10 @@
 //! `tidemark check-put`: a conditional write.
 
-use super::put::mutation;
+use super::put::{assignments, mutation};
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
-use crate::syntax::bytes::{assignment, column, unescape};
+use crate::syntax::bytes::{column, unescape};
+use crate::syntax::value::{Assignment, TableTypes};
 use clap::{ArgGroup, Args};
 use tidemark_client::{CompareOp, Filter, RowMutation, SERVER_TIMESTAMP};
 
@@ -38,19 +39,19 @@ pub(crate) struct CheckPut {
 }
 
 pub(crate) async fn run(check: CheckPut, context: &Context) -> Result<()> {
-    let put = new_cells(&check)?;
-    let row = unescape(&check.row)?;
+    let (row, cells) = (unescape(&check.row)?, assignments(&check.cells)?);
+    let expected = check.if_value.as_deref().map(Assignment::parse).transpose()?;
+    let table = context.table(&check.table).await?;
+    let types = table.column_types().await?;
+    let put = new_cells(&row, &cells, &types)?;
     let nothing = RowMutation::new(&row);
     let absent = check.if_absent.is_some();
-    let predicate = match (&check.if_value, check.if_present.as_ref().or(check.if_absent.as_ref())) {
-        (Some(text), _) => {
-            let (family, qualifier, value) = assignment(text)?;
-            Filter::new()
-                .families([family])
-                .qualifiers([qualifier])
-                .latest(1)
-                .value(CompareOp::Equal, value)
-        }
+    let predicate = match (&expected, check.if_present.as_ref().or(check.if_absent.as_ref())) {
+        (Some(expected), _) => Filter::new()
+            .families([&expected.family])
+            .qualifiers([&expected.qualifier])
+            .latest(1)
+            .value(CompareOp::Equal, expected.value(&types)?),
         (None, Some(text)) => match column(text)? {
             (family, Some(qualifier)) => Filter::new().families([family]).qualifiers([qualifier]),
             (family, None) => Filter::new().families([family]),
@@ -58,7 +59,6 @@ pub(crate) async fn run(check: CheckPut, context: &Context) -> Result<()> {
         (None, None) => return Err(Failure::usage("a condition is required")),
     };
     let (on_match, on_mismatch) = if absent { (nothing, put) } else { (put, nothing) };
-    let table = context.table(&check.table).await?;
     let matched = table
         .check_and_mutate(&row, Some(predicate), on_match, on_mismatch)
         .await?;
@@ -71,8 +71,8 @@ pub(crate) async fn run(check: CheckPut, context: &Context) -> Result<()> {
 }
 
 /// Uses server timestamps. With a slow local clock, the new cells would be older than the ones that were checked.
-fn new_cells(check: &CheckPut) -> Result<RowMutation> {
-    mutation(&check.row, &check.cells, SERVER_TIMESTAMP)
+fn new_cells(row: &[u8], cells: &[Assignment], types: &TableTypes) -> Result<RowMutation> {
+    mutation(row, cells, types, SERVER_TIMESTAMP)
 }
 
 #[cfg(test)]
@@ -81,15 +81,8 @@ mod tests {
 
     #[test]
     fn new_cells_use_server_timestamps() {
-        let check = CheckPut {
-            table: "t".into(),
-            row: "lock".into(),
-            cells: vec!["m:o=bob".into()],
-            if_value: None,
-            if_present: None,
-            if_absent: None,
-        };
+        let cells = assignments(&["m:o=bob".into()]).unwrap();
         let expected = RowMutation::new("lock").put("m", "o", SERVER_TIMESTAMP, "bob");
-        assert_eq!(new_cells(&check).unwrap(), expected);
+        assert_eq!(new_cells(b"lock", &cells, &TableTypes::new()).unwrap(), expected);
     }
 }

@@ -259,6 +259,7 @@ mod tests {
                 qualifier: "a".into(),
                 timestamp: 1,
                 value: value.into(),
+                value_type: Default::default(),
             }],
         };
         assert!(check_wide(&row("1")).is_ok() && check_wide(&row("")).is_err());
@@ -271,6 +272,7 @@ mod tests {
             qualifier: qualifier.into(),
             timestamp,
             value: value.into(),
+            value_type: Default::default(),
         };
         let row = Row {
             key: "r".into(),

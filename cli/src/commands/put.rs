@@ -2,10 +2,11 @@
 
 use crate::context::Context;
 use crate::failure::{Failure, Result};
-use crate::syntax::bytes::{assignment, unescape};
+use crate::syntax::bytes::unescape;
 use crate::syntax::time;
+use crate::syntax::value::{Assignment, TableTypes};
 use clap::Args;
-use tidemark_client::{RowMutation, SERVER_TIMESTAMP, now_micros};
+use tidemark_client::{ClientError, RowMutation, SERVER_TIMESTAMP, now_micros};
 
 /// Atomically write cells to a row
 #[derive(Debug, Args)]
@@ -19,7 +20,7 @@ pub(crate) struct Put {
     table: String,
     /// Row key
     row: String,
-    /// Cells to write
+    /// Cells to write; each value is parsed as its column's type
     #[arg(value_name = "FAMILY:QUALIFIER=VALUE", required = true)]
     cells: Vec<String>,
     /// Timestamp of the cells: a time, or `server` to use the leader's clock [default: now]
@@ -34,20 +35,28 @@ pub(crate) async fn run(put: Put, context: &Context) -> Result<()> {
         Some("server") => SERVER_TIMESTAMP,
         Some(text) => time::timestamp(text, now)?,
     };
-    let row = mutation(&put.row, &put.cells, timestamp)?;
+    let (row, cells) = (unescape(&put.row)?, assignments(&put.cells)?);
     let table = context.table(&put.table).await?;
-    let written = table.mutate_row(row).await;
-    let written = written.map_err(|e| Failure::from(e).context(&format!("put into {}", put.table)))?;
+    let failed = |error: ClientError| Failure::from(error).context(&format!("put into {}", put.table));
+    let types = table.column_types().await.map_err(failed)?;
+    let written = table
+        .mutate_row(mutation(&row, &cells, &types, timestamp)?)
+        .await
+        .map_err(failed)?;
     context.verbose(&format!("written in the {} region", written.region));
     Ok(())
 }
 
-/// Builds a mutation from `FAMILY:QUALIFIER=VALUE` arguments.
-pub(crate) fn mutation(row: &str, cells: &[String], timestamp: i64) -> Result<RowMutation> {
-    let mut mutation = RowMutation::new(unescape(row)?);
+/// Parses `FAMILY:QUALIFIER=VALUE` arguments.
+pub(crate) fn assignments(cells: &[String]) -> Result<Vec<Assignment>> {
+    cells.iter().map(|cell| Assignment::parse(cell)).collect()
+}
+
+/// Builds a mutation that writes the cells in the types of their columns.
+pub(crate) fn mutation(row: &[u8], cells: &[Assignment], types: &TableTypes, timestamp: i64) -> Result<RowMutation> {
+    let mut mutation = RowMutation::new(row);
     for cell in cells {
-        let (family, qualifier, value) = assignment(cell)?;
-        mutation = mutation.put(&family, qualifier, timestamp, value);
+        mutation = mutation.put(&cell.family, &cell.qualifier, timestamp, cell.value(types)?);
     }
     Ok(mutation)
 }

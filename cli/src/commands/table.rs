@@ -10,9 +10,9 @@ use crate::syntax::time::{duration_arg, format_duration};
 use clap::{Args, Subcommand};
 use serde_json::Value;
 use std::time::Duration;
-use tidemark_client::{Family, TableChange, TableInfo, TableSpec};
+use tidemark_client::{Admin, Family, TableChange, TableInfo, TableSpec, ValueType};
 
-const FAMILY: &str = "NAME[:ttl=30d,max-versions=3,compression=zstd,layout=series,block=1h]";
+const FAMILY: &str = "NAME[:SETTINGS]";
 
 /// The `table` subcommands.
 #[derive(Debug, Subcommand)]
@@ -37,7 +37,8 @@ pub(crate) enum Command {
     override_usage = "tidemark table create [OPTIONS] --family <NAME[:SETTINGS]> <TABLE>",
     before_help = "\
 Examples:
-  tidemark table create telemetry --family m:ttl=90d --family meta:max-versions=3
+  tidemark table create telemetry --family m:type=float64,layout=series,ttl=90d --family meta:type=string
+  tidemark table create telemetry --family m:type=float64,type.status=string,type.starts=int64
   tidemark table create telemetry --family m --splits 8 --split-prefix device- --split-format decimal
   tidemark table create telemetry --family m --split-at device-5 --split-at sensor-",
     after_help = "\
@@ -47,7 +48,8 @@ a single tablet, which one node serves at a time."
 pub(crate) struct Create {
     /// Table name: a letter or _, followed by letters, digits, _ . or -
     table: String,
-    /// Column family and its settings; repeatable
+    /// Column family and its comma-separated settings; repeatable. Settings: type=float64|int64|bool|string|bytes,
+    /// type.QUALIFIER=TYPE, ttl=30d, max-versions=3, compression=lz4|zstd|none, layout=cells|series, block=1h
     #[arg(long = "family", value_name = FAMILY, required = true)]
     families: Vec<String>,
     /// Split point: the start key of an additional tablet; repeatable
@@ -80,10 +82,10 @@ Examples:
 pub(crate) struct Alter {
     /// Table name
     table: String,
-    /// Add a family; repeatable
+    /// Add a family, with settings as in `table create`; repeatable
     #[arg(long, value_name = FAMILY)]
     add_family: Vec<String>,
-    /// Replace all settings of a family; repeatable
+    /// Replace all settings of a family, except its types and layout, which cannot change; repeatable
     #[arg(long, value_name = FAMILY)]
     set_family: Vec<String>,
     /// Drop a family and all its cells; repeatable
@@ -135,7 +137,9 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
             if change == TableChange::default() {
                 return Err(Failure::usage("nothing to change").hint("tidemark table alter --help"));
             }
-            let info = context.admin().await?.alter_table(&alter.table, change).await?;
+            let admin = context.admin().await?;
+            check_untyped(&admin, &alter.table, &alter.set_family).await?;
+            let info = admin.alter_table(&alter.table, change).await?;
             describe(context, &info)
         }
         Command::Drop(Drop { table, yes }) => {
@@ -148,6 +152,25 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
             Ok(())
         }
     }
+}
+
+/// Rejects `--set-family NAME:type=bytes` for a typed family. The client would send it as "keep the types".
+async fn check_untyped(admin: &Admin, table: &str, set_families: &[String]) -> Result<()> {
+    for text in set_families {
+        if !text.split([':', ',']).any(|setting| setting == "type=bytes") {
+            continue;
+        }
+        let name = family::parse(text)?.name;
+        let families = admin.get_table(table).await?.families;
+        if families
+            .iter()
+            .any(|f| f.name == name && f.types.default != ValueType::Bytes)
+        {
+            let message = format!("the types of family {name} are fixed at creation");
+            return Err(Failure::usage(message).hint("omit the types, or add another family and write to it"));
+        }
+    }
+    Ok(())
 }
 
 fn spec(create: Create) -> Result<TableSpec> {

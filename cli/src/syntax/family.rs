@@ -1,8 +1,12 @@
-//! The column family syntax: `NAME[:ttl=30d,max-versions=3,compression=zstd,layout=series,block=1h]`.
+//! The column family syntax:
+//! `NAME[:type=float64,type.QUALIFIER=string,ttl=30d,max-versions=3,compression=zstd,layout=series,block=1h]`.
+//!
+//! A `,` or `=` in a qualifier is written `\x2c` or `\x3d`.
 
 use crate::failure::{Failure, Result};
+use crate::syntax::bytes::{escape, unescape};
 use crate::syntax::time::{duration, format_duration};
-use tidemark_client::{Compression, Family, Layout};
+use tidemark_client::{Compression, Family, Layout, ValueType};
 
 /// Parses a family definition.
 pub(crate) fn parse(text: &str) -> Result<Family> {
@@ -12,7 +16,22 @@ pub(crate) fn parse(text: &str) -> Result<Family> {
     tidemark_base::names::check_name("family", name).map_err(|e| Failure::usage(e.to_string()))?;
     for setting in settings.split(',').filter(|s| !s.is_empty()) {
         let (key, value) = setting.split_once('=').unwrap_or((setting, ""));
+        let value_type = || {
+            let parsed = value.parse::<ValueType>();
+            parsed.map_err(|_| invalid(text, "a type must be float64, int64, bool, string or bytes"))
+        };
+        if let Some(qualifier) = key.strip_prefix("type.") {
+            let previous = family
+                .types
+                .overrides
+                .insert(unescape(qualifier)?.into(), value_type()?);
+            if previous.is_some() {
+                return Err(invalid(text, &format!("{key} is given twice")));
+            }
+            continue;
+        }
         match key {
+            "type" => family.types.default = value_type()?,
             "ttl" => family.ttl = Some(duration(value)?),
             "max-versions" => match value.parse() {
                 Ok(versions) if versions > 0 => family.max_versions = Some(versions),
@@ -35,7 +54,7 @@ pub(crate) fn parse(text: &str) -> Result<Family> {
             }
             "block" => block = Some(duration(value)?),
             _ => {
-                let expected = "unknown setting; expected one of ttl, max-versions, compression, layout, block";
+                let expected = "unknown setting; use type, type.NAME, ttl, max-versions, compression, layout or block";
                 return Err(invalid(text, expected));
             }
         }
@@ -53,6 +72,13 @@ pub(crate) fn parse(text: &str) -> Result<Family> {
 /// Formats a family in the syntax that [`parse`] parses.
 pub(crate) fn format(family: &Family) -> String {
     let mut settings = Vec::new();
+    if family.types.default != ValueType::Bytes {
+        settings.push(format!("type={}", family.types.default));
+    }
+    for (qualifier, value_type) in &family.types.overrides {
+        let qualifier = escape(qualifier).replace(',', "\\x2c").replace('=', "\\x3d");
+        settings.push(format!("type.{qualifier}={value_type}"));
+    }
     if let Some(ttl) = family.ttl {
         settings.push(format!("ttl={}", format_duration(ttl)));
     }
@@ -78,7 +104,7 @@ pub(crate) fn format(family: &Family) -> String {
 
 fn invalid(text: &str, why: &str) -> Failure {
     Failure::usage(format!("family {text:?}: {why}"))
-        .hint("for example: --family m:ttl=30d,max-versions=3,compression=zstd")
+        .hint("for example: --family m:type=float64,type.status=string,ttl=30d,layout=series")
 }
 
 #[cfg(test)]
@@ -97,6 +123,7 @@ mod tests {
             "m:ttl=90s",
             "m:ttl=1h30m,compression=none",
             "m:layout=series",
+            "m:type=float64,type.status=string,type.a\\x2cb\\x3d:c=bytes",
             "m:ttl=30d,layout=series,block=6h",
         ] {
             let parsed = parse(text).unwrap();
@@ -114,6 +141,8 @@ mod tests {
             "m:max-versions=0",
             "m:compression=gzip",
             "m:color=red",
+            "m:type=float",
+            "m:type.a=bool,type.a=int64",
             "m:layout=rows",
             "m:block=1h",
             "m:layout=cells,block=1h",

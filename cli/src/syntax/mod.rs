@@ -6,3 +6,4 @@ pub(crate) mod interval;
 pub(crate) mod selection;
 pub(crate) mod splits;
 pub(crate) mod time;
+pub(crate) mod value;

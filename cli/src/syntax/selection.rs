@@ -3,6 +3,7 @@
 use crate::failure::{Failure, Result};
 use crate::syntax::bytes::{column, unescape};
 use crate::syntax::time::parse_time;
+use crate::syntax::value::infer;
 use clap::Args;
 use tidemark_client::{CompareOp, Filter, RowRange, ScanRequest, TimestampRange, now_micros};
 
@@ -54,7 +55,8 @@ pub(crate) struct CellSelection {
     /// Only the newest N versions of each column
     #[arg(long, value_name = "N")]
     pub(crate) latest: Option<u32>,
-    /// Only values that satisfy a bytewise comparison: '=x' '!=x' '<x' '<=x' '>x' '>=x'
+    /// Only values that satisfy a comparison: '=x' '!=x' '<x' '<=x' '>x' '>=x'. Numeric if x is a number; columns of
+    /// other types do not match
     #[arg(
         long,
         value_name = "OP VALUE",
@@ -62,7 +64,10 @@ pub(crate) struct CellSelection {
         allow_hyphen_values = true
     )]
     pub(crate) value: Option<String>,
-    /// Only values that fully match this regular expression
+    /// Like --value, but always compares text or bytes, in string and untyped columns
+    #[arg(long, value_name = "OP TEXT", conflicts_with_all = ["value", "value_regex"])]
+    pub(crate) value_text: Option<String>,
+    /// Only values of string and untyped columns that fully match this regular expression
     #[arg(long, value_name = "REGEX")]
     pub(crate) value_regex: Option<String>,
 }
@@ -121,6 +126,10 @@ impl CellSelection {
             filter = filter.latest(latest);
         }
         if let Some(compare) = &self.value {
+            let (op, operand) = comparison(compare)?;
+            filter = filter.value(op, infer(operand)?);
+        }
+        if let Some(compare) = &self.value_text {
             let (op, operand) = comparison(compare)?;
             filter = filter.value(op, operand);
         }

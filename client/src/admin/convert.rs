@@ -4,6 +4,7 @@ use super::{
     ClusterStatus, Compression, Family, Layout, LinkStatus, NodeStatus, Peer, StreamStatus, TableChange, TableInfo,
     TableSpec, TabletStatus,
 };
+use crate::model::value::{column_types, wire_types};
 use std::time::Duration;
 use tidemark_base::RowRange;
 use tidemark_proto::v1;
@@ -24,7 +25,10 @@ impl From<Family> for v1::Family {
             Some(Layout::Cells) => (v1::Layout::Cells, None),
             Some(Layout::Series { block }) => (v1::Layout::Series, block),
         };
+        let (value_type, column_types) = wire_types(&family.types);
         v1::Family {
+            value_type,
+            column_types,
             name: family.name,
             ttl_ms: family.ttl.map(millis),
             max_versions: family.max_versions,
@@ -39,6 +43,7 @@ impl From<Family> for v1::Family {
 impl From<v1::Family> for Family {
     fn from(family: v1::Family) -> Family {
         Family {
+            types: column_types(&family),
             compression: match family.compression() {
                 v1::Compression::Lz4 => Compression::Lz4,
                 v1::Compression::None => Compression::None,

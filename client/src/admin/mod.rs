@@ -8,7 +8,7 @@ use crate::rpc::target::Target;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Reason, RowRange};
+use tidemark_base::{ColumnTypes, Reason, RowRange, ValueType};
 use tidemark_proto::v1;
 
 mod convert;
@@ -54,6 +54,9 @@ pub struct Family {
     /// The storage layout, fixed at creation. `None` means [`Layout::Cells`] for a new family, and no change for an
     /// existing one.
     pub layout: Option<Layout>,
+    /// The types of the columns, fixed at creation. The default means untyped for a new family, and no change for an
+    /// existing one.
+    pub types: ColumnTypes,
 }
 
 impl Family {
@@ -62,6 +65,14 @@ impl Family {
         Family {
             name: name.into(),
             ..Family::default()
+        }
+    }
+
+    /// A family with default settings whose columns all have this type.
+    pub fn typed(name: impl Into<String>, value_type: ValueType) -> Family {
+        Family {
+            types: ColumnTypes::all(value_type),
+            ..Family::new(name)
         }
     }
 }
@@ -97,7 +108,7 @@ impl TableSpec {
 pub struct TableChange {
     /// Families to add.
     pub add_families: Vec<Family>,
-    /// Families to update. The given settings replace all existing ones.
+    /// Families to update. The given settings replace all existing ones, except the layout and the types.
     pub set_families: Vec<Family>,
     /// Names of families to drop, with all their cells.
     pub drop_families: Vec<String>,

@@ -1,10 +1,12 @@
 //! Server-side read filters.
 
 use crate::model::timestamp_range::TimestampRange;
+use crate::model::value::wire_operand;
 use bytes::Bytes;
+use tidemark_base::Value;
 use tidemark_proto::v1::{self, compare, qualifier_filter, value_filter};
 
-/// A bytewise comparison between a cell's value and an operand.
+/// A comparison between a cell's value and an operand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompareOp {
     /// `=`
@@ -29,7 +31,7 @@ pub enum CompareOp {
 ///
 /// ```
 /// use tidemark_client::{CompareOp, Filter};
-/// let filter = Filter::new().families(["m"]).qualifier_prefix("temp").latest(1).value(CompareOp::NotEqual, "");
+/// let filter = Filter::new().families(["m"]).qualifier_prefix("temp").latest(1).value(CompareOp::Greater, 20.5);
 /// ```
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Filter {
@@ -89,8 +91,16 @@ impl Filter {
         self
     }
 
-    /// Selects cells for which `value op operand` holds.
-    pub fn value(mut self, op: CompareOp, operand: impl AsRef<[u8]>) -> Filter {
+    /// Selects cells for which `value op operand` holds. The operand's type decides which columns can match:
+    ///
+    /// | operand | columns |
+    /// |---|---|
+    /// | a number | `float64` and `int64`, exactly; untyped ones if they hold decimal text, else `NOT_A_NUMBER` |
+    /// | text or bytes | `string` and untyped, bytewise |
+    /// | a bool | `bool`; `string` and untyped as the text `true` or `false` |
+    ///
+    /// NaN matches only [`CompareOp::NotEqual`]. The read fails with `TYPE_MISMATCH` if no selected column can match.
+    pub fn value(mut self, op: CompareOp, operand: impl Into<Value>) -> Filter {
         let op = match op {
             CompareOp::Equal => compare::Op::Equal,
             CompareOp::NotEqual => compare::Op::NotEqual,
@@ -102,13 +112,13 @@ impl Filter {
         self.wire.value = Some(v1::ValueFilter {
             filter: Some(value_filter::Filter::Compare(v1::Compare {
                 op: op.into(),
-                operand: Bytes::copy_from_slice(operand.as_ref()),
+                data: Some(wire_operand(operand.into())),
             })),
         });
         self
     }
 
-    /// Selects cells whose value fully matches the regular expression.
+    /// Selects cells of string and untyped columns whose value fully matches the regular expression.
     pub fn value_regex(mut self, regex: impl Into<String>) -> Filter {
         self.wire.value = Some(v1::ValueFilter {
             filter: Some(value_filter::Filter::Regex(regex.into())),

@@ -4,3 +4,4 @@ pub(crate) mod filter;
 pub(crate) mod mutation;
 pub(crate) mod row;
 pub(crate) mod timestamp_range;
+pub(crate) mod value;

@@ -2,9 +2,11 @@
 
 use crate::error::ClientError;
 use crate::model::timestamp_range::TimestampRange;
+use crate::model::value::wire_put;
+use crate::rpc::routing::FamilyView;
 use bytes::Bytes;
-use std::collections::HashMap;
-use tidemark_base::{BatchBuilder, FamilyId, MutationRef, Reason, Scope};
+use tidemark_base::value::{Value, ValueType};
+use tidemark_base::{BatchBuilder, MutationRef, Reason, Scope};
 
 pub use tidemark_base::batch::SERVER_TIMESTAMP;
 
@@ -24,9 +26,9 @@ pub use tidemark_base::batch::SERVER_TIMESTAMP;
 ///
 /// ```
 /// use tidemark_client::{RowMutation, SERVER_TIMESTAMP};
-/// let safe = RowMutation::new("device-17").put("m", "temperature", 1_700_000_000_000_000, "21.5");
+/// let safe = RowMutation::new("device-17").put("m", "temperature", 1_700_000_000_000_000, 21.5);
 /// assert!(safe.is_idempotent());
-/// assert!(!safe.put("m", "humidity", SERVER_TIMESTAMP, "40").is_idempotent());
+/// assert!(!safe.put("m", "humidity", SERVER_TIMESTAMP, 40).is_idempotent());
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowMutation {
@@ -51,6 +53,8 @@ enum Op {
         family: u32,
         qualifier_bytes: u32,
         value_bytes: u32,
+        /// The type that the value was given in. Text counts as bytes: columns treat the two alike.
+        value_type: ValueType,
         timestamp: i64,
     },
     DeleteColumn {
@@ -72,7 +76,7 @@ enum Op {
 pub(crate) enum EncodeError {
     /// The routing view has no family with this name. A newer view may.
     FamilyNotFound(String),
-    /// The row violates a limit.
+    /// The row violates a limit, or a value does not fit its column's type.
     Invalid(tidemark_base::Error),
 }
 
@@ -96,11 +100,20 @@ impl RowMutation {
     }
 
     /// Writes one cell. `timestamp` is in microseconds since the Unix epoch, or [`SERVER_TIMESTAMP`].
-    pub fn put(mut self, family: &str, qualifier: impl AsRef<[u8]>, timestamp: i64, value: impl AsRef<[u8]>) -> Self {
+    ///
+    /// The value must fit the column's type, or the mutation fails with `TYPE_MISMATCH`: an `f64`, or an integer that
+    /// it holds exactly, for `float64`; an integer for `int64`; a `bool` for `bool`; text or bytes for `string` (UTF-8
+    /// only) and for untyped columns.
+    pub fn put(mut self, family: &str, qualifier: impl AsRef<[u8]>, timestamp: i64, value: impl Into<Value>) -> Self {
+        let value = value.into();
         let op = Op::Put {
             family: self.family(family),
             qualifier_bytes: self.append(qualifier.as_ref()),
-            value_bytes: self.append(value.as_ref()),
+            value_bytes: value.with_stored(|stored| self.append(stored)),
+            value_type: match value.value_type() {
+                ValueType::String => ValueType::Bytes,
+                other => other,
+            },
             timestamp,
         };
         self.is_idempotent &= timestamp != SERVER_TIMESTAMP;
@@ -193,20 +206,21 @@ impl RowMutation {
         u32::try_from(bytes.len()).unwrap_or(u32::MAX)
     }
 
-    /// Appends the row to a batch, resolving family names through `ids`. On error, the batch is unchanged.
+    /// Appends the row to a batch, resolving names and types through `known`. On error, the batch is unchanged.
     pub(crate) fn encode(
         &self,
-        ids: &HashMap<String, FamilyId>,
+        known: &[FamilyView],
         batch: &mut BatchBuilder,
     ) -> std::result::Result<(), EncodeError> {
         let mut families = Vec::with_capacity(self.families.len());
         for name in &self.families {
-            let id = ids.get(&**name).copied();
-            families.push(id.ok_or_else(|| EncodeError::FamilyNotFound(name.to_string()))?);
+            let family = known.iter().find(|family| *family.name == **name);
+            families.push(family.ok_or_else(|| EncodeError::FamilyNotFound(name.to_string()))?);
         }
         let reject = EncodeError::Invalid;
         batch.begin_row(&self.row).map_err(reject)?;
         let mut rest = &self.data[..];
+        let mut buffer = [0; 8];
         for op in &self.ops {
             let mut take = |len: u32| {
                 let (head, tail) = rest.split_at((len as usize).min(rest.len()));
@@ -218,27 +232,33 @@ impl RowMutation {
                     family,
                     qualifier_bytes,
                     value_bytes,
+                    value_type,
                     timestamp,
-                } => MutationRef::Put {
-                    family: families[family as usize],
-                    qualifier: take(qualifier_bytes),
-                    timestamp,
-                    value: take(value_bytes),
-                },
+                } => {
+                    let (family, qualifier) = (families[family as usize], take(qualifier_bytes));
+                    let column = family.types.of(qualifier);
+                    let value = column.convert(value_type, take(value_bytes), &mut buffer);
+                    MutationRef::Put {
+                        family: family.id,
+                        qualifier,
+                        timestamp,
+                        value: value.ok_or_else(|| reject(column.mismatch(value_type, &family.name, qualifier)))?,
+                    }
+                }
                 Op::DeleteColumn {
                     family,
                     qualifier_bytes,
                     timestamps,
                 } => MutationRef::Delete {
                     scope: Scope::Column {
-                        family: families[family as usize],
+                        family: families[family as usize].id,
                         qualifier: take(qualifier_bytes),
                     },
                     timestamps: timestamps.for_delete().map_err(reject)?,
                 },
                 Op::DeleteFamily { family, timestamps } => MutationRef::Delete {
                     scope: Scope::Family {
-                        family: families[family as usize],
+                        family: families[family as usize].id,
                     },
                     timestamps: timestamps.for_delete().map_err(reject)?,
                 },
@@ -267,12 +287,13 @@ impl RowMutation {
                 family,
                 qualifier_bytes,
                 value_bytes,
+                value_type,
                 timestamp,
             } => M::Put(v1::Put {
                 family: name(family),
                 qualifier: take(qualifier_bytes),
                 timestamp: Some(timestamp),
-                value: take(value_bytes),
+                data: value_type.decode(&take(value_bytes)).map(wire_put),
             }),
             Op::DeleteColumn {
                 family,
@@ -314,11 +335,40 @@ pub(crate) fn family_not_found(table: &str, family: &str) -> ClientError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidemark_base::RowRef;
+    use tidemark_base::{ColumnTypes, FamilyId, RowRef};
+
+    fn family(types: ColumnTypes) -> [FamilyView; 1] {
+        [FamilyView {
+            id: FamilyId(7),
+            name: "m".into(),
+            types,
+        }]
+    }
+
+    #[test]
+    fn a_mistyped_put_fails_only_its_own_mutation() {
+        let known = family(ColumnTypes::all(ValueType::Float64).with("state", ValueType::String));
+        let mut batch = BatchBuilder::default();
+        let row = || RowMutation::new("r").put("m", "a", 5, 2).put("m", "state", 5, "on");
+        row().encode(&known, &mut batch).unwrap();
+        for bad in [row().put("m", "b", 5, "21.50000"), row().put("m", "state", 6, 1.5)] {
+            let Err(EncodeError::Invalid(error)) = bad.encode(&known, &mut batch) else {
+                panic!("{bad:?} was accepted");
+            };
+            assert_eq!(error.reason(), Reason::TypeMismatch);
+        }
+        row().encode(&known, &mut batch).unwrap();
+        let packed = batch.finish().unwrap();
+        assert_eq!(packed.rows_len(), 2);
+        let Some(RowRef::Mutation { mut mutations, .. }) = packed.rows().next() else {
+            panic!("a row mutation");
+        };
+        assert!(matches!(mutations.next(), Some(MutationRef::Put { value, .. }) if value == 2f64.to_be_bytes()));
+    }
 
     #[test]
     fn a_row_is_encoded_in_order_and_a_rejected_one_leaves_no_trace() {
-        let ids = HashMap::from([("m".to_owned(), FamilyId(7))]);
+        let ids = family(ColumnTypes::default());
         let mut batch = BatchBuilder::default();
         let row = RowMutation::new("r")
             .delete_row(TimestampRange::ALL)

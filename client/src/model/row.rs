@@ -1,12 +1,14 @@
 //! Read results: rows and cells, and their decoding from the packed wire format.
 
 use crate::error::ClientError;
+use crate::model::value::cell_value;
+use crate::rpc::routing::FamilyView;
 use bytes::Bytes;
-use std::collections::HashMap;
 use std::sync::Arc;
 use tidemark_base::cells::for_each_cell;
 use tidemark_base::codec::same_name;
-use tidemark_base::{ErrorKind, FamilyId, Reason};
+use tidemark_base::value::{Value, ValueType};
+use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::v1;
 
 /// A row returned by a read or scan, with the cells that matched the filter.
@@ -27,19 +29,67 @@ pub struct Cell {
     pub qualifier: Bytes,
     /// The timestamp, in microseconds since the Unix epoch.
     pub timestamp: i64,
-    /// The value.
+    /// The value in its stored form; see [`Cell::typed`].
     pub value: Bytes,
+    /// The type of the column.
+    pub value_type: ValueType,
+}
+
+impl Cell {
+    /// The value in its column's type. A number or bool that was [stripped](crate::Filter::strip_values) is empty
+    /// bytes.
+    pub fn typed(&self) -> Value {
+        let typed = self.value_type.decode(&self.value);
+        typed.unwrap_or_else(|| Value::Bytes(self.value.clone()))
+    }
 }
 
 impl Row {
-    /// The newest value of a column among this row's cells.
+    /// The newest value of a column among this row's cells, in its stored form.
     pub fn value(&self, family: &str, qualifier: impl AsRef<[u8]>) -> Option<&Bytes> {
+        self.cell(family, qualifier).map(|cell| &cell.value)
+    }
+
+    /// The newest value of a `float64` column. `None` if there is none, or the column has another type.
+    pub fn float64(&self, family: &str, qualifier: impl AsRef<[u8]>) -> Option<f64> {
+        match self.cell(family, qualifier)?.typed() {
+            Value::Float64(number) => Some(number),
+            _ => None,
+        }
+    }
+
+    /// The newest value of an `int64` column. `None` if there is none, or the column has another type.
+    pub fn int64(&self, family: &str, qualifier: impl AsRef<[u8]>) -> Option<i64> {
+        match self.cell(family, qualifier)?.typed() {
+            Value::Int64(number) => Some(number),
+            _ => None,
+        }
+    }
+
+    /// The newest value of a `bool` column. `None` if there is none, or the column has another type.
+    pub fn bool(&self, family: &str, qualifier: impl AsRef<[u8]>) -> Option<bool> {
+        match self.cell(family, qualifier)?.typed() {
+            Value::Bool(flag) => Some(flag),
+            _ => None,
+        }
+    }
+
+    /// The newest value of a `string` column, or of an untyped one if it is UTF-8.
+    pub fn string(&self, family: &str, qualifier: impl AsRef<[u8]>) -> Option<&str> {
+        let cell = self
+            .cell(family, qualifier)
+            .filter(|cell| cell.value_type.is_bytewise())?;
+        std::str::from_utf8(&cell.value).ok()
+    }
+
+    /// The newest cell of a column among this row's cells.
+    pub fn cell(&self, family: &str, qualifier: impl AsRef<[u8]>) -> Option<&Cell> {
         let qualifier = qualifier.as_ref();
         let cells = self
             .cells
             .iter()
             .filter(|c| *c.family == *family && c.qualifier == qualifier);
-        cells.max_by_key(|c| c.timestamp).map(|c| &c.value)
+        cells.max_by_key(|c| c.timestamp)
     }
 }
 
@@ -51,11 +101,16 @@ impl From<v1::Row> for Row {
             if *last != *cell.family {
                 last = cell.family.into();
             }
+            let value = cell_value(cell.data);
             Cell {
                 family: last.clone(),
                 qualifier: cell.qualifier,
                 timestamp: cell.timestamp,
-                value: cell.value,
+                value_type: value.value_type(),
+                value: match value {
+                    Value::Bytes(bytes) => bytes,
+                    other => other.with_stored(Bytes::copy_from_slice),
+                },
             }
         };
         Row {
@@ -70,16 +125,16 @@ impl From<v1::Row> for Row {
 ///
 /// An unknown family ID means that the routing view is stale. It is reported as [`ErrorKind::Unavailable`], so that the
 /// caller refreshes the view and retries.
-pub(crate) fn unpack(packed: &Bytes, families: &HashMap<FamilyId, Arc<str>>) -> Result<Vec<Row>, ClientError> {
+pub(crate) fn unpack(packed: &Bytes, families: &[FamilyView]) -> Result<Vec<Row>, ClientError> {
     let mut rows: Vec<Row> = Vec::new();
     let mut unknown = None;
     // Consecutive cells almost always belong to the same family.
-    let mut last: Option<(FamilyId, &Arc<str>)> = None;
+    let mut last: Option<&FamilyView> = None;
     let walked = for_each_cell(packed, |cell| {
-        if last.is_none_or(|(id, _)| id != cell.family) {
-            last = families.get(&cell.family).map(|name| (cell.family, name));
+        if last.is_none_or(|family| family.id != cell.family) {
+            last = families.iter().find(|family| family.id == cell.family);
         }
-        let Some((_, family)) = last else {
+        let Some(family) = last else {
             unknown.get_or_insert(cell.family);
             return;
         };
@@ -93,10 +148,11 @@ pub(crate) fn unpack(packed: &Bytes, families: &HashMap<FamilyId, Arc<str>>) -> 
         }
         if let Some(row) = rows.last_mut() {
             row.cells.push(Cell {
-                family: family.clone(),
+                family: family.name.clone(),
                 qualifier: packed.slice_ref(cell.qualifier),
                 timestamp: cell.timestamp,
                 value: packed.slice_ref(cell.value),
+                value_type: family.types.of(cell.qualifier),
             });
         }
     });

@@ -112,10 +112,11 @@ pub(crate) fn suggests_wrong_leader(failure: &Failure) -> bool {
     }
 }
 
-/// Whether the request named an unknown tablet or family, and so had no effect. Either the caller is wrong, or the
-/// routing view predates a drop and re-creation of the table or family.
+/// Whether the request named an unknown tablet or family, or does not fit the view's types, and so had no effect.
+/// Either the caller is wrong, or the routing view predates a drop and re-creation of the table or family.
 fn names_missing_object(failure: &Failure) -> bool {
     matches!(failure.error.reason(), Reason::TabletNotFound | Reason::FamilyNotFound)
+        || (failure.error.reason() == Reason::TypeMismatch && failure.delivery == Delivery::Local)
 }
 
 #[cfg(test)]

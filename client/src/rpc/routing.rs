@@ -3,11 +3,12 @@
 //! A [`RoutingView`] is immutable except for its leaders, which redirects and failures update in place. A refresh
 //! replaces the whole view.
 
+use crate::model::value::column_types;
 use bytes::Bytes;
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::sync::Arc;
-use tidemark_base::{FamilyId, RowRange};
+use tidemark_base::{ColumnTypes, FamilyId, RowRange};
 use tidemark_proto::v1;
 
 /// The key range and replicas of one tablet.
@@ -27,6 +28,15 @@ impl TabletView {
     }
 }
 
+/// What the client needs to encode and decode the cells of one family.
+#[derive(Debug)]
+pub(crate) struct FamilyView {
+    /// Depends on `types`, so cells are never decoded with the types of another family of this name.
+    pub(crate) id: FamilyId,
+    pub(crate) name: Arc<str>,
+    pub(crate) types: ColumnTypes,
+}
+
 /// The routing of one table in one region.
 #[derive(Debug)]
 pub(crate) struct RoutingView {
@@ -37,8 +47,8 @@ pub(crate) struct RoutingView {
     pub(crate) table: String,
     /// Sorted by start key.
     pub(crate) tablets: Vec<TabletView>,
-    pub(crate) family_ids: HashMap<String, FamilyId>,
-    pub(crate) family_names: HashMap<FamilyId, Arc<str>>,
+    /// At most 64, so a linear search is as fast as a map.
+    pub(crate) families: Vec<FamilyView>,
     /// The addresses of the region's nodes.
     pub(crate) nodes: Vec<Arc<str>>,
 }
@@ -60,18 +70,17 @@ impl RoutingView {
         };
         let mut tablets: Vec<TabletView> = wire.tablets.into_iter().map(tablet).collect();
         tablets.sort_by(|a, b| a.range.start.cmp(&b.range.start));
-        let families = |f: &v1::Family| (f.name.clone(), FamilyId(f.id));
+        let family = |f: &v1::Family| FamilyView {
+            id: FamilyId(f.id),
+            name: f.name.as_str().into(),
+            types: column_types(f),
+        };
         RoutingView {
             region,
             generation,
             table: wire.table,
             tablets,
-            family_ids: wire.families.iter().map(families).collect(),
-            family_names: wire
-                .families
-                .into_iter()
-                .map(|f| (FamilyId(f.id), Arc::from(f.name)))
-                .collect(),
+            families: wire.families.iter().map(family).collect(),
             nodes: nodes.into_values().collect(),
         }
     }

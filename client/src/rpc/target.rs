@@ -74,7 +74,7 @@ impl Target {
                 text,
             ))
         })?;
-        unpack(packed, &view.family_names).map_err(Failure::local)
+        unpack(packed, &view.families).map_err(Failure::local)
     }
 
     /// The tablet ID, or 0 if unknown.

@@ -22,6 +22,7 @@ use futures::{StreamExt, TryStreamExt};
 use rand::RngCore;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tidemark_base::value::{ColumnTypes, Value};
 use tidemark_base::{BatchBuilder, ErrorKind, PackedBatch, Reason, RowRange, limits};
 use tidemark_proto::v1;
 use tokio::time::Instant;
@@ -87,6 +88,21 @@ impl Table {
         &self.name
     }
 
+    /// The value types of each family, by name. They come from the cached routing, so this rarely sends a request, and
+    /// may miss a recent schema change. [`Admin::get_table`](crate::Admin::get_table) does not use the cache.
+    pub async fn column_types(&self) -> Result<BTreeMap<String, ColumnTypes>> {
+        let attempt = |target: Target| async move {
+            let view = target.view.ok_or_else(|| crate::rpc::call::no_tablet(&self.name))?;
+            let families = view.families.iter();
+            Ok(families
+                .map(|family| (family.name.to_string(), family.types.clone()))
+                .collect())
+        };
+        self.shared
+            .call(self.call(Some(&[]), Idempotency::ReadOnly), attempt)
+            .await
+    }
+
     /// Writes one cell; see [`Table::mutate_row`].
     pub async fn put(
         &self,
@@ -94,7 +110,7 @@ impl Table {
         family: &str,
         qualifier: impl AsRef<[u8]>,
         timestamp: i64,
-        value: impl AsRef<[u8]>,
+        value: impl Into<Value>,
     ) -> Result<Written> {
         self.mutate_row(RowMutation::new(row).put(family, qualifier, timestamp, value))
             .await
@@ -430,7 +446,7 @@ impl Table {
             .ok_or_else(|| crate::rpc::call::no_tablet(&self.name))?;
         let mut batch = BatchBuilder::default();
         for row in rows {
-            let encoded = row.encode(&view.family_ids, &mut batch);
+            let encoded = row.encode(&view.families, &mut batch);
             encoded.map_err(|error| encode_failure(&self.name, error))?;
         }
         Ok(batch.finish().expect("the batch has at least one row"))

@@ -356,7 +356,7 @@ impl Scanner {
         };
         let mut rows: Vec<Row> = message.rows.into_iter().map(Row::from).collect();
         if !message.packed.is_empty() {
-            rows.extend(unpack(&message.packed, &current.view.family_names).map_err(Failure::local)?);
+            rows.extend(unpack(&message.packed, &current.view.families).map_err(Failure::local)?);
         }
         // An empty keepalive message does not complete the partial row.
         let mut complete = !rows.is_empty() && !message.row_continues;

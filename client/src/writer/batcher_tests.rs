@@ -411,7 +411,10 @@ fn a_retry_is_not_divided_by_gaps_in_the_routing() {
 
 fn values(batch: &Batch) -> Vec<String> {
     let value = |pending: &PendingWrite| match &pending.mutation.to_wire()[0].mutation {
-        Some(v1::mutation::Mutation::Put(put)) => String::from_utf8_lossy(&put.value).into_owned(),
+        Some(v1::mutation::Mutation::Put(v1::Put {
+            data: Some(v1::put::Data::Value(value)),
+            ..
+        })) => String::from_utf8_lossy(value).into_owned(),
         other => panic!("expected a put, got {other:?}"),
     };
     batch.rows.iter().map(value).collect()

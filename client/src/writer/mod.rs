@@ -94,7 +94,7 @@ impl WriterOptions {
 /// use tidemark_client::{RowMutation, WriterOptions, now_micros};
 /// let writer = table.writer(WriterOptions::default());
 /// for device in 0..10_000 {
-///     let row = RowMutation::new(format!("device-{device:05}")).put("m", "temperature", now_micros(), "21.5");
+///     let row = RowMutation::new(format!("device-{device:05}")).put("m", "temperature", now_micros(), 21.5);
 ///     let _ticket = writer.write(row).await?;
 /// }
 /// writer.close().await?;

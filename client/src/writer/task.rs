@@ -132,7 +132,7 @@ pub(super) fn encode(table: &str, batch: &Batch) -> Encoded {
     let mut outcomes = Vec::with_capacity(batch.rows.len());
     let mut sent = Vec::with_capacity(batch.rows.len());
     for (at, pending) in batch.rows.iter().enumerate() {
-        let encoded = pending.mutation.encode(&batch.view.family_ids, &mut builder);
+        let encoded = pending.mutation.encode(&batch.view.families, &mut builder);
         if encoded.is_ok() {
             sent.push(at);
         }

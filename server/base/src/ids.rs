@@ -2,6 +2,8 @@
 //!
 //! IDs are assigned once and never reused. Zero is never assigned; it means "none" in formats without optional fields.
 
+use crate::codec::put_slice;
+use crate::value::ColumnTypes;
 use std::fmt;
 
 macro_rules! id {
@@ -77,10 +79,26 @@ impl FamilyId {
     /// row-level entries. The catalog rejects a name whose ID collides within its table; among 64 families the
     /// probability is about one in a million.
     pub fn derive(name: &str, generation: u32) -> FamilyId {
+        FamilyId::derive_typed(name, generation, &ColumnTypes::default())
+    }
+
+    /// Like [`FamilyId::derive`]. Unless the family is untyped, `type u8 | (qualifier slice, type u8)*` is appended to
+    /// the hashed bytes.
+    ///
+    /// INV-60: cells carry only the ID, so a peer or client that assumes other types sees an unknown family and cannot
+    /// misread them.
+    pub fn derive_typed(name: &str, generation: u32, types: &ColumnTypes) -> FamilyId {
         let mut bytes = Vec::with_capacity(name.len() + 5);
         bytes.extend_from_slice(name.as_bytes());
         bytes.push(0);
         bytes.extend_from_slice(&generation.to_le_bytes());
+        if *types != ColumnTypes::default() {
+            bytes.push(types.default as u8);
+            for (qualifier, value_type) in &types.overrides {
+                put_slice(&mut bytes, qualifier);
+                bytes.push(*value_type as u8);
+            }
+        }
         FamilyId(xxhash_rust::xxh3::xxh3_64(&bytes) as u32 | 0x8000_0000)
     }
 }

@@ -22,8 +22,12 @@ pub const ROW_MUTATIONS_MAX: usize = 100_000;
 pub const FAMILIES_MAX: usize = 64;
 /// Families of one table including dropped ones, whose IDs are kept permanently.
 pub const FAMILIES_EVER_MAX: usize = 4_096;
+/// IDs of dropped families in a schema: for each family its untyped ID, its typed ID, and one that a peer used.
+pub const DROPPED_FAMILIES_MAX: usize = 3 * FAMILIES_EVER_MAX;
 /// Columns of one family that have their own type.
 pub const TYPE_OVERRIDES_MAX: usize = 1_024;
+/// The qualifiers of all such columns of one table, in bytes, plus 4 for each. Every tablet and client holds them.
+pub const TYPE_OVERRIDES_BYTES_MAX: usize = 64 << 10;
 /// A name of a table, family, region or peer, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
 /// Row-range tombstones of one tablet. They are held in memory and checked by every read, so a tablet at the limit

@@ -10,7 +10,7 @@
 //!              | latest: flag u8, [u32] | value | row_regex: flag u8, [slice] | sample: flag u8, [u32]
 //!              | cells_per_row: flag u8, [u32] | strip u8
 //! qualifier := 0 | 1 varint n, n x slice | 2 slice | 3 start slice, flag u8, [end slice] | 4 slice
-//! value     := 0 | 1 op u8, slice | 2 slice
+//! value     := 0 | 1 op u8, slice | 2 slice | 3 op u8, i64 | 4 op u8, f64 | 5 op u8, bool u8
 //! ```
 
 use crate::Reason;
@@ -19,7 +19,9 @@ use crate::error::{Error, Result};
 use crate::ids::FamilyId;
 use crate::limits;
 use crate::range::{RowRange, TimestampRange};
+use crate::value::{Number, ValueType};
 use bytes::Bytes;
+use std::cmp::Ordering;
 
 /// Selects cells by qualifier.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -55,9 +57,11 @@ pub enum CompareOp {
 }
 
 impl CompareOp {
-    /// Compares `value` with `operand` lexicographically.
-    pub fn holds(self, value: &[u8], operand: &[u8]) -> bool {
-        let order = value.cmp(operand);
+    /// Whether the comparison holds for a value that is in this order to the operand. `None` is unordered, like NaN.
+    pub fn holds(self, order: Option<Ordering>) -> bool {
+        let Some(order) = order else {
+            return self == CompareOp::NotEqual;
+        };
         match self {
             CompareOp::Equal => order.is_eq(),
             CompareOp::NotEqual => order.is_ne(),
@@ -69,7 +73,7 @@ impl CompareOp {
     }
 }
 
-/// Selects cells by value.
+/// Selects cells by value. Only columns that it [applies to](ValueFilter::applies_to) can match.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub enum ValueFilter {
     /// Every value.
@@ -77,8 +81,24 @@ pub enum ValueFilter {
     Any,
     /// Values for which `value op operand` holds, compared lexicographically.
     Compare(CompareOp, Bytes),
+    /// The same, compared numerically. A value of an untyped column must be decimal text, or the read fails.
+    Number(CompareOp, Number),
+    /// The same for bool columns. String and untyped columns are compared with the text `true` or `false`.
+    Bool(CompareOp, bool),
     /// Values that fully match the regular expression (on raw bytes).
     Regex(String),
+}
+
+impl ValueFilter {
+    /// True if values of this type can match.
+    pub fn applies_to(&self, column: ValueType) -> bool {
+        match self {
+            ValueFilter::Any => true,
+            ValueFilter::Compare(..) | ValueFilter::Regex(_) => column.is_bytewise(),
+            ValueFilter::Number(..) => column.is_numeric() || column == ValueType::Bytes,
+            ValueFilter::Bool(..) => !column.is_numeric(),
+        }
+    }
 }
 
 /// Selects the cells that a read returns from its rows.
@@ -197,6 +217,15 @@ impl ReadFilter {
                 out.extend_from_slice(&[1, *op as u8]);
                 put_slice(out, operand);
             }
+            ValueFilter::Number(op, Number::Int64(operand)) => {
+                out.extend_from_slice(&[3, *op as u8]);
+                out.extend_from_slice(&operand.to_le_bytes());
+            }
+            ValueFilter::Number(op, Number::Float64(operand)) => {
+                out.extend_from_slice(&[4, *op as u8]);
+                out.extend_from_slice(&operand.to_le_bytes());
+            }
+            ValueFilter::Bool(op, operand) => out.extend_from_slice(&[5, *op as u8, u8::from(*operand)]),
             ValueFilter::Regex(source) => {
                 out.push(2);
                 put_slice(out, source.as_bytes());
@@ -241,6 +270,9 @@ impl ReadFilter {
                 )
             }
             2 => ValueFilter::Regex(get_regex(r)?),
+            3 => ValueFilter::Number(decode_op(r.u8()?)?, Number::Int64(r.i64()?)),
+            4 => ValueFilter::Number(decode_op(r.u8()?)?, Number::Float64(f64::from_bits(r.u64()?))),
+            5 => ValueFilter::Bool(decode_op(r.u8()?)?, r.u8()? != 0),
             _ => return Err(Malformed("unknown value filter")),
         };
         let row_regex = if r.u8()? == 0 { None } else { Some(get_regex(r)?) };

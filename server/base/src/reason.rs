@@ -227,6 +227,11 @@ pub enum Reason {
     FamilyNotFound,
     /// A family's layout and time block cannot be changed. Add another family with the layout that you need.
     LayoutImmutable,
+    /// A family's value types cannot be changed. Add another family with the types that you need.
+    TypeImmutable,
+    /// A family's value types are unknown, name a column twice, or give too many columns their own type. Use the most
+    /// common type as the family's type.
+    TypesInvalid,
     /// The layout is unknown, or a time block was given for the cells layout. Use `cells` or `series`; only `series`
     /// has a time block.
     LayoutUnsupported,

@@ -11,6 +11,7 @@
 use crate::Reason;
 use crate::error::{Error, Result};
 use bytes::Bytes;
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
 use strum::{Display, EnumIter, EnumString, FromRepr, IntoStaticStr};
@@ -45,6 +46,62 @@ impl ValueType {
         }
     }
 
+    /// True for `float64` and `int64`.
+    pub fn is_numeric(self) -> bool {
+        matches!(self, ValueType::Float64 | ValueType::Int64)
+    }
+
+    /// True for `string` and `bytes`, whose values are stored as they are and compare bytewise.
+    pub fn is_bytewise(self) -> bool {
+        matches!(self, ValueType::String | ValueType::Bytes)
+    }
+
+    /// Converts a value of type `given` from its stored form to this type's, using `buffer` if they differ. Returns
+    /// `None` unless the value stays the same: bytes are never reinterpreted, and integers are never rounded.
+    #[inline]
+    pub fn convert<'a>(self, given: ValueType, stored: &'a [u8], buffer: &'a mut [u8; 8]) -> Option<&'a [u8]> {
+        if (given, self) == (ValueType::Int64, ValueType::Float64) {
+            let integer = i64::from_be_bytes(stored.try_into().ok()?);
+            *buffer = (integer as f64).to_be_bytes();
+            return (integer as f64 as i128 == i128::from(integer)).then_some(buffer);
+        }
+        let compatible = given == self || (given.is_bytewise() && self.is_bytewise());
+        (compatible && self.accepts(stored)).then_some(stored)
+    }
+
+    /// The error for a value of type `given` that cannot be [converted](ValueType::convert) for a column of this type.
+    pub fn mismatch(self, given: ValueType, family: &str, qualifier: &[u8]) -> Error {
+        let (what, action) = match (self, given) {
+            (ValueType::Float64, ValueType::Int64) => (
+                "the integer would be rounded".to_owned(),
+                "write it as a float, or to an int64 column".to_owned(),
+            ),
+            (ValueType::String, ValueType::Bytes) => (
+                "the value is not UTF-8".to_owned(),
+                "write binary values to a bytes column".to_owned(),
+            ),
+            (ValueType::Bytes, _) => (
+                format!("the value has type {given}"),
+                format!("write it as text, or to a typed family: tidemark table alter --add-family NAME:type={given}"),
+            ),
+            _ if given.is_bytewise() => (
+                "the value is text or raw bytes".to_owned(),
+                format!("write it as a typed {self} value, without formatting or encoding it"),
+            ),
+            _ => (
+                format!("the value has type {given}"),
+                format!("convert it to {self}; `tidemark table describe` shows the types"),
+            ),
+        };
+        let column = column_name(family, qualifier);
+        Error::invalid(
+            Reason::TypeMismatch,
+            format!("column {column} has type {self}, but {what}"),
+        )
+        .object(format!("column {column}"))
+        .action(action)
+    }
+
     /// Decodes a stored value. Returns `None` unless the type [accepts](ValueType::accepts) it.
     pub fn decode(self, stored: &Bytes) -> Option<Value> {
         Some(match self {
@@ -64,17 +121,28 @@ impl ValueType {
             ValueType::String => Some(Value::String(text.to_owned())),
             ValueType::Int64 => word.parse().ok().map(Value::Int64),
             ValueType::Bool => word.to_ascii_lowercase().parse().ok().map(Value::Bool),
-            ValueType::Float64 => {
-                // `1e999` would otherwise become infinity.
-                let in_range = |number: &f64| number.is_finite() || !word.contains(|c: char| c.is_ascii_digit());
-                word.parse().ok().filter(in_range).map(Value::Float64)
-            }
+            ValueType::Float64 => parse_float(word).map(Value::Float64),
         };
         value.ok_or_else(|| {
             let shown: String = text.chars().take(40).collect();
             Error::invalid(Reason::TypeMismatch, format!("{shown:?} is not a value of type {self}"))
                 .action("check the column's type with `tidemark table describe`")
         })
+    }
+}
+
+/// `FAMILY:QUALIFIER` for an error message, with the qualifier [shortened](excerpt).
+pub fn column_name(family: &str, qualifier: &[u8]) -> String {
+    format!("{family}:{}", excerpt(qualifier))
+}
+
+/// The start of a key or value in printable form, for an error message.
+pub fn excerpt(bytes: &[u8]) -> String {
+    let start = &bytes[..bytes.len().min(64)];
+    let rest = if start.len() < bytes.len() { "..." } else { "" };
+    match std::str::from_utf8(start) {
+        Ok(text) if !text.contains(char::is_control) => format!("{text}{rest}"),
+        _ => format!("{}{rest}", start.escape_ascii()),
     }
 }
 
@@ -118,6 +186,93 @@ impl Value {
     }
 }
 
+macro_rules! value_from {
+    ($($source:ty => $variant:ident),*) => {
+        $(impl From<$source> for Value {
+            fn from(value: $source) -> Value {
+                Value::$variant(value.into())
+            }
+        })*
+    };
+}
+
+value_from!(f64 => Float64, i64 => Int64, i32 => Int64, u32 => Int64, bool => Bool);
+value_from!(String => String, Bytes => Bytes, Vec<u8> => Bytes);
+
+/// Borrowed text or bytes, which string and bytes columns both accept.
+impl<T: AsRef<[u8]> + ?Sized> From<&T> for Value {
+    fn from(bytes: &T) -> Value {
+        Value::Bytes(Bytes::copy_from_slice(bytes.as_ref()))
+    }
+}
+
+impl<const N: usize> From<[u8; N]> for Value {
+    fn from(bytes: [u8; N]) -> Value {
+        Value::from(&bytes)
+    }
+}
+
+/// A number of either numeric type. `==` compares representations; [`Number::compare`] compares numerically.
+#[derive(Clone, Copy, Debug)]
+pub enum Number {
+    /// An integer.
+    Int64(i64),
+    /// A floating-point number.
+    Float64(f64),
+}
+
+impl PartialEq for Number {
+    fn eq(&self, other: &Number) -> bool {
+        match (self, other) {
+            (Number::Int64(a), Number::Int64(b)) => a == b,
+            (Number::Float64(a), Number::Float64(b)) => a.to_bits() == b.to_bits(),
+            _ => false,
+        }
+    }
+}
+
+impl Eq for Number {}
+
+impl Number {
+    /// Parses decimal text: exactly if it is a 64-bit integer, and otherwise as the nearest float.
+    pub fn parse(text: &[u8]) -> Option<Number> {
+        let word = std::str::from_utf8(text).ok()?.trim();
+        let integer = word.parse().ok().map(Number::Int64);
+        integer.or_else(|| parse_float(word).map(Number::Float64))
+    }
+
+    /// Reads a stored value of a numeric column, or decimal text of an untyped one.
+    #[inline]
+    pub fn read(column: ValueType, stored: &[u8]) -> Option<Number> {
+        match column {
+            ValueType::Float64 => Some(Number::Float64(f64::from_be_bytes(stored.try_into().ok()?))),
+            ValueType::Int64 => Some(Number::Int64(i64::from_be_bytes(stored.try_into().ok()?))),
+            ValueType::Bytes => Number::parse(stored),
+            ValueType::Bool | ValueType::String => None,
+        }
+    }
+
+    /// Compares exactly, also an integer with a float. Returns `None` if either is NaN.
+    #[inline]
+    pub fn compare(self, other: Number) -> Option<Ordering> {
+        match (self, other) {
+            (Number::Int64(a), Number::Int64(b)) => Some(a.cmp(&b)),
+            (Number::Float64(a), Number::Float64(b)) => a.partial_cmp(&b),
+            // Rounding preserves order, so only a tie needs a closer look. Then `b` is a whole number within 2^63.
+            (Number::Int64(a), Number::Float64(b)) => {
+                Some((a as f64).partial_cmp(&b)?.then(i128::from(a).cmp(&(b as i128))))
+            }
+            (Number::Float64(_), Number::Int64(_)) => other.compare(self).map(Ordering::reverse),
+        }
+    }
+}
+
+fn parse_float(word: &str) -> Option<f64> {
+    // `1e999` would otherwise become infinity.
+    let in_range = |number: &f64| number.is_finite() || !word.contains(|c: char| c.is_ascii_digit());
+    word.parse().ok().filter(in_range)
+}
+
 /// The text form. A float has the fewest digits that parse back to it. Bytes that are not UTF-8 are shown lossily.
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -156,6 +311,36 @@ impl ColumnTypes {
     pub fn of(&self, qualifier: &[u8]) -> ValueType {
         self.overrides.get(qualifier).copied().unwrap_or(self.default)
     }
+
+    /// Gives one column its own type.
+    pub fn with(mut self, qualifier: impl AsRef<[u8]>, value_type: ValueType) -> ColumnTypes {
+        self.overrides
+            .insert(Bytes::copy_from_slice(qualifier.as_ref()), value_type);
+        self
+    }
+
+    /// Every type that a column may have, possibly repeated.
+    pub fn used(&self) -> impl Iterator<Item = ValueType> {
+        std::iter::once(self.default).chain(self.overrides.values().copied())
+    }
+
+    /// Removes the overrides that repeat the default, so that equal types are equal values.
+    pub fn normalized(mut self) -> ColumnTypes {
+        self.overrides.retain(|_, value_type| *value_type != self.default);
+        self
+    }
+}
+
+/// The syntax of the command line, for error messages: `type=float64,type.status=string`.
+impl fmt::Display for ColumnTypes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const SHOWN_MAX: usize = 16;
+        write!(f, "type={}", self.default)?;
+        for (qualifier, value_type) in self.overrides.iter().take(SHOWN_MAX) {
+            write!(f, ",type.{}={value_type}", excerpt(qualifier))?;
+        }
+        f.write_str(if self.overrides.len() > SHOWN_MAX { ",..." } else { "" })
+    }
 }
 
 #[cfg(test)]
@@ -176,6 +361,57 @@ mod tests {
             let stored = value.with_stored(Bytes::copy_from_slice);
             assert_eq!(value_type.decode(&stored), Some(value));
         }
+    }
+
+    #[test]
+    fn a_value_is_converted_only_if_it_stays_the_same() {
+        let convert = |column: ValueType, value: Value| {
+            value.with_stored(|stored| {
+                let mut buffer = [0; 8];
+                let converted = column.convert(value.value_type(), stored, &mut buffer)?;
+                column.decode(&Bytes::copy_from_slice(converted))
+            })
+        };
+        assert_eq!(convert(ValueType::Float64, (-3).into()), Some(Value::Float64(-3.0)));
+        assert_eq!(convert(ValueType::String, "é".into()), Some("é".to_owned().into()));
+        assert_eq!(convert(ValueType::Bytes, "é".to_owned().into()), Some("é".into()));
+        for (column, value) in [
+            (ValueType::Float64, Value::Int64((1 << 53) + 1)),
+            (ValueType::Float64, i64::MAX.into()),
+            (ValueType::Float64, "21.50000".into()),
+            (ValueType::Int64, 1.5.into()),
+            (ValueType::Bool, [1].into()),
+            (ValueType::String, [0xff].into()),
+            (ValueType::Bytes, 1.5.into()),
+        ] {
+            assert_eq!(convert(column, value), None, "{column}");
+        }
+    }
+
+    #[test]
+    fn numbers_compare_exactly() {
+        use Number::{Float64, Int64};
+        let ascending = [
+            Float64(f64::NEG_INFINITY),
+            Int64(i64::MIN),
+            Float64(-0.5),
+            Int64(0),
+            Float64(9_007_199_254_740_992.0),
+            Int64((1 << 53) + 1),
+            Int64(i64::MAX - 1),
+            Int64(i64::MAX),
+            Float64(9_223_372_036_854_775_808.0),
+            Float64(f64::INFINITY),
+        ];
+        for (i, a) in ascending.into_iter().enumerate() {
+            assert_eq!(a.compare(Float64(f64::NAN)), None);
+            for (j, b) in ascending.into_iter().enumerate() {
+                assert_eq!(a.compare(b), Some(i.cmp(&j)), "{a:?} {b:?}");
+            }
+        }
+        assert_eq!(Int64(0).compare(Float64(-0.0)), Some(Ordering::Equal));
+        assert_eq!(Number::parse(b"9007199254740993"), Some(Int64((1 << 53) + 1)));
+        assert_eq!(Number::read(ValueType::Bytes, &21.5f64.to_be_bytes()), None);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use tidemark_base::schema::{Compression, Layout};
-use tidemark_base::{NodeId, TableId};
+use tidemark_base::{ColumnTypes, FamilyId, NodeId, TableId};
 use tidemark_runtime::RngSource;
 
 /// Identifies one request through all its retries.
@@ -63,6 +63,9 @@ impl fmt::Debug for RequestId {
 pub struct FamilySpec {
     /// Name; see `tidemark_base::names`.
     pub name: String,
+    /// Value types; `None` means untyped for a new family and unchanged for an altered one.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
+    pub types: Option<ColumnTypes>,
     /// Time to live in microseconds, at least 1,000; `None` keeps cells forever.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_micros: Option<i64>,
@@ -84,6 +87,7 @@ impl FamilySpec {
     pub fn new(name: impl Into<String>) -> FamilySpec {
         FamilySpec {
             name: name.into(),
+            types: None,
             ttl_micros: None,
             max_versions: None,
             compression: Compression::default(),
@@ -199,6 +203,9 @@ pub enum Command {
         /// not wait.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         used: BTreeMap<String, u32>,
+        /// The ids of the typed families that another region has dropped, for the same purpose.
+        #[serde(default, skip_serializing_if = "Vec::is_empty", with = "serde_adapter")]
+        dropped_typed: Vec<FamilyId>,
     },
     /// Removes a table and its tablets. Rejected while a link exists.
     DropTable {

@@ -121,6 +121,7 @@ fn command() -> impl Strategy<Value = Command> {
         max_future_micros: None,
         generations: None,
         used: BTreeMap::new(),
+        dropped_typed: Vec::new(),
     });
     let change = prop_oneof![
         Just(LinkChange::Prepare),

@@ -158,6 +158,10 @@ pub struct TableRecord {
     pub families: Vec<FamilyRecord>,
     /// The lowest unused generation of every family name ever used here. Family ids are never reused.
     pub next_generations: BTreeMap<String, u32>,
+    /// The ids of typed families that were dropped here or in a peer region. They depend on the types, so they cannot
+    /// be derived from `next_generations`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty", with = "serde_adapter")]
+    pub dropped_typed: Vec<FamilyId>,
     /// How far a client's timestamp may be ahead of the leader's clock (R8), in microseconds.
     pub max_future_micros: i64,
     /// Replication, by the peer's name.
@@ -190,15 +194,17 @@ impl TableRecord {
 
     /// The ids that can never belong to a family of this table again, ascending (INV-30): those of used generations
     /// that are not live. This includes generations skipped because the peer was further ahead, since entries that the
-    /// peer still ships for them are useless here. At most `FAMILIES_EVER_MAX`, beyond which new families are rejected.
+    /// peer still ships for them are useless here. At most `DROPPED_FAMILIES_MAX`.
     ///
-    /// The list is derived, because a stored one could disagree with `next_generations`.
+    /// A live generation is left out whatever its types: the peer's cells of other types must wait in quarantine.
     fn dropped_families(&self) -> Vec<FamilyId> {
         let used = self.next_generations.iter().flat_map(|(name, next)| {
-            let ids = (0..*next).map(move |generation| FamilyId::derive(name, generation));
-            ids.filter(|id| self.families.iter().all(|family| family.settings.id != *id))
+            let live = self.family(name).map(|family| family.generation);
+            let dropped = (0..*next).filter(move |generation| Some(*generation) != live);
+            dropped.map(move |generation| FamilyId::derive(name, generation))
         });
-        let mut ids: Vec<FamilyId> = used.collect();
+        let mut ids: Vec<FamilyId> = used.chain(self.dropped_typed.iter().copied()).collect();
+        ids.retain(|id| self.families.iter().all(|family| family.settings.id != *id));
         ids.sort_unstable();
         ids.dedup();
         ids

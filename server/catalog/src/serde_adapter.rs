@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use tidemark_base::schema::{Compression, Layout};
-use tidemark_base::{FamilyId, NodeId, RegionId, TableId, TabletId};
+use tidemark_base::{ColumnTypes, FamilyId, NodeId, RegionId, TableId, TabletId, ValueType};
 
 /// `Serialize` and `Deserialize` for a foreign type.
 pub(crate) trait Adapter: Sized {
@@ -87,6 +87,48 @@ macro_rules! adapt {
 adapt!(ids: FamilyId, NodeId, RegionId, TableId, TabletId);
 adapt!(Compression => CompressionJson);
 adapt!(Layout => LayoutJson);
+adapt!(ValueType => ValueTypeJson);
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "ValueType", rename_all = "snake_case")]
+enum ValueTypeJson {
+    Bytes,
+    Float64,
+    Int64,
+    Bool,
+    String,
+}
+
+#[derive(Serialize, Deserialize)]
+struct ColumnTypesJson {
+    #[serde(with = "self")]
+    default: ValueType,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    overrides: Vec<OverrideJson>,
+}
+
+/// A qualifier and its type.
+#[derive(Serialize, Deserialize)]
+struct OverrideJson(#[serde(with = "self")] Bytes, #[serde(with = "self")] ValueType);
+
+impl Adapter for ColumnTypes {
+    fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let overrides = self.overrides.iter().map(|(name, of)| OverrideJson(name.clone(), *of));
+        let json = ColumnTypesJson {
+            default: self.default,
+            overrides: overrides.collect(),
+        };
+        json.serialize(serializer)
+    }
+
+    fn read<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let json = ColumnTypesJson::deserialize(deserializer)?;
+        Ok(ColumnTypes {
+            default: json.default,
+            overrides: json.overrides.into_iter().map(|column| (column.0, column.1)).collect(),
+        })
+    }
+}
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Compression", rename_all = "snake_case")]

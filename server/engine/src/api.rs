@@ -25,6 +25,10 @@ pub enum EngineError {
     /// The request can never succeed, for example because a regex does not compile or a limit is exceeded.
     #[error("{0}")]
     Invalid(String),
+    /// A numeric filter met a value of an untyped column that is not decimal text. Not a fault: every replica fails at
+    /// the same cell.
+    #[error("{0}")]
+    NotANumber(String),
     /// Stored data is corrupt. The message names the tablet's directory and, if known, the file.
     #[error("corruption: {0}")]
     Corruption(String),

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::schema::{Compression, Layout};
-use tidemark_base::{FamilyId, RegionId, Result, RowRange, TableId, TableSchema, TabletId};
+use tidemark_base::{ColumnTypes, FamilyId, RegionId, Result, RowRange, TableId, TableSchema, TabletId};
 use tidemark_catalog::{CatalogView, PeerRecord, RolledBack};
 use tidemark_tablet::Tablet;
 
@@ -81,14 +81,16 @@ pub struct TableFamilies {
     pub next_generations: BTreeMap<String, u32>,
 }
 
-/// A family definition that both regions must share. The same name and generation give the same ID. The limits must
-/// match, or one region would hide cells that the other shows (R10, R11).
+/// A family definition that both regions must share. The same name, generation and types give the same ID. The limits
+/// must match, or one region would hide cells that the other shows (R10, R11).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerFamily {
     /// Name.
     pub name: String,
-    /// Family ID in the sending region; equals [`FamilyId::derive`] of name and generation.
+    /// Family ID in the sending region; equals [`FamilyId::derive_typed`] of name, generation and types.
     pub id: FamilyId,
+    /// Value types.
+    pub types: ColumnTypes,
     /// How many times a family of this name was dropped before.
     pub generation: u32,
     /// Time to live in microseconds.
@@ -120,6 +122,8 @@ pub struct PrepareTable {
     pub dry_run: bool,
     /// The number of generations that the caller has used for each family name, current families included.
     pub next_generations: BTreeMap<String, u32>,
+    /// The IDs of dropped families that had types, which cannot be derived from `next_generations`.
+    pub dropped_typed: Vec<FamilyId>,
 }
 
 /// The response to [`PrepareTable`]: the changes that were made, or would be in a dry run.
@@ -135,6 +139,8 @@ pub struct Prepared {
     pub table_id: Option<TableId>,
     /// Like [`PrepareTable::next_generations`], for the responding region.
     pub next_generations: BTreeMap<String, u32>,
+    /// The IDs of dropped families that had types, which cannot be derived from `next_generations`.
+    pub dropped_typed: Vec<FamilyId>,
 }
 
 /// Requests that the peer disables replication of a table with the calling region. Idempotent.

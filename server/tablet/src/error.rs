@@ -15,6 +15,8 @@ pub(crate) fn engine(descriptor: &TabletDescriptor, error: EngineError) -> Error
 pub fn engine_error(error: EngineError) -> Error {
     match error {
         EngineError::Invalid(text) => Error::invalid(Reason::RequestInvalid, text),
+        EngineError::NotANumber(text) => Error::invalid(Reason::NotANumber, text)
+            .action("select only columns that hold numbers, or compare with a text operand (--value-text)"),
         EngineError::Corruption(text) => Error::corruption(Reason::TabletCorrupt, text)
             .action("remove this node's replica so that it is restored from the others"),
         EngineError::NoSpace(text) => disk_full(text),

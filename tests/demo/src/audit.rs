@@ -64,7 +64,7 @@ impl ScanResult {
             for cell in &row.cells {
                 let is_probe = *cell.family == *FAMILY && cell.qualifier == PROBE_QUALIFIER.as_bytes();
                 self.unexpected_cells += u64::from(!is_probe);
-                self.probes_different += u64::from(is_probe && cell.value != cell.timestamp.to_string().as_bytes());
+                self.probes_different += u64::from(is_probe && cell.typed() != cell.timestamp.into());
                 timestamps.insert(cell.timestamp);
             }
             return;

@@ -1,11 +1,11 @@
 //! The demo's cluster: two regions of real processes, their clients and the table setup.
 
 use crate::fleet::split_rows;
-use crate::load::FAMILY;
+use crate::load::{FAMILY, PROBE_QUALIFIER};
 use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tidemark_client::{Client, ClientOptions, Family, LinkStatus, Peer, Table, TableSpec};
+use tidemark_client::{Client, ClientOptions, ColumnTypes, Family, LinkStatus, Peer, Table, TableSpec, ValueType};
 use tidemark_harness::{World, WorldOptions};
 
 /// The table of the demo.
@@ -74,11 +74,18 @@ impl DemoCluster {
                 .await
                 .with_context(|| format!("peer add in {}", REGIONS[local]))?;
         }
+        let types = ColumnTypes::all(ValueType::Float64).with(PROBE_QUALIFIER, ValueType::Int64);
         let spec = TableSpec {
             split_at: self.splits.iter().map(|s| s.clone().into_bytes()).collect(),
             // Makes the request safe to retry.
             if_not_exists: true,
-            ..TableSpec::new(TABLE, [Family::new(FAMILY)])
+            ..TableSpec::new(
+                TABLE,
+                [Family {
+                    types,
+                    ..Family::new(FAMILY)
+                }],
+            )
         };
         self.region_clients[0]
             .admin()

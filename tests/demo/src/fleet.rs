@@ -100,11 +100,9 @@ pub fn split_rows(devices: u32, tablets: u32) -> Vec<String> {
         .collect()
 }
 
-/// Formats a value as it is stored: decimal text with two places.
-pub fn value_text(hundredths: i32) -> String {
-    let sign = if hundredths < 0 { "-" } else { "" };
-    let size = hundredths.unsigned_abs();
-    format!("{sign}{}.{:02}", size / 100, size % 100)
+/// A value as it is written.
+pub fn reading(hundredths: i32) -> f64 {
+    f64::from(hundredths) / 100.0
 }
 
 #[cfg(test)]
@@ -135,12 +133,6 @@ mod tests {
     #[test]
     fn qualifiers_are_sorted() {
         assert!(KINDS.windows(2).all(|w| w[0].name < w[1].name));
-    }
-
-    #[test]
-    fn values_read_like_decimals() {
-        let texts = [0, 5, 2137, -5, -12_000, i32::MIN].map(value_text);
-        assert_eq!(texts, ["0.00", "0.05", "21.37", "-0.05", "-120.00", "-21474836.48"]);
     }
 
     #[test]

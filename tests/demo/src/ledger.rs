@@ -9,7 +9,7 @@
 //!                     └─ unknown       may or may not be present; does not count as lost
 //! ```
 
-use crate::fleet::{KINDS, METRICS, Point, device_of, value_text};
+use crate::fleet::{KINDS, METRICS, Point, device_of, reading};
 
 /// Index of a region in the demo's list; 0 is the preferred one.
 pub type RegionIndex = u8;
@@ -121,7 +121,7 @@ impl Ledger {
         let point = &self.entries[index].point;
         if device_of(row) != Some(point.device) {
             check.unexpected_cells += 1;
-        } else if value_text(point.values[metric]).as_bytes() == value {
+        } else if reading(point.values[metric]).to_be_bytes() == value {
             check.correct[index] |= 1 << metric;
         } else {
             check.wrong[index] |= 1 << metric;
@@ -211,7 +211,7 @@ mod tests {
                 row.as_bytes(),
                 kind.name.as_bytes(),
                 entry.timestamp,
-                value_text(value).as_bytes(),
+                &reading(value).to_be_bytes(),
             );
         }
     }

@@ -6,7 +6,7 @@
 //! prober (one per tablet): write, await, record the acknowledgement; every 10 ms
 //! ```
 
-use crate::fleet::{Fleet, KINDS, Point, device_row, value_text};
+use crate::fleet::{Fleet, KINDS, Point, device_row, reading};
 use crate::ledger::{Ledger, Outcome, PointIndex, RegionIndex};
 use crate::probes::{ProbeAck, ProbeLog};
 use crate::sensors::Series;
@@ -162,7 +162,7 @@ fn mutation(point: &Point, timestamp: i64) -> RowMutation {
         .iter()
         .zip(point.values)
         .fold(RowMutation::new(device_row(point.device)), |row, (kind, value)| {
-            row.put(FAMILY, kind.name, timestamp, value_text(value))
+            row.put(FAMILY, kind.name, timestamp, reading(value))
         })
 }
 
@@ -211,7 +211,7 @@ pub async fn probe(shared: Arc<LoadState>, writer: Writer, tablet: usize, row: S
     while !*stop.borrow() {
         interval.tick().await;
         let timestamp = shared.next_timestamp();
-        let mutation = RowMutation::new(&row).put(FAMILY, PROBE_QUALIFIER, timestamp, timestamp.to_string());
+        let mutation = RowMutation::new(&row).put(FAMILY, PROBE_QUALIFIER, timestamp, timestamp);
         let result = match writer.write(mutation).await {
             Ok(ticket) => ticket.await,
             Err(error) => Err(error),
@@ -241,7 +241,7 @@ pub async fn load_series(shared: &LoadState, writer: &Writer, series: &[Series])
             let mutation = readings
                 .iter()
                 .fold(RowMutation::new(&row), |mutation, (timestamp, value)| {
-                    mutation.put(FAMILY, READING, *timestamp, value)
+                    mutation.put(FAMILY, READING, *timestamp, *value)
                 });
             tickets.push((readings, writer.write(mutation).await));
         }
@@ -257,7 +257,13 @@ pub async fn load_series(shared: &LoadState, writer: &Writer, series: &[Series])
             }
             for (timestamp, value) in readings {
                 let qualifier = Bytes::from_static(READING.as_bytes());
-                oracle.record(row.clone(), FAMILY, qualifier, *timestamp, Bytes::from(value.clone()));
+                oracle.record(
+                    row.clone(),
+                    FAMILY,
+                    qualifier,
+                    *timestamp,
+                    Bytes::copy_from_slice(&value.to_be_bytes()),
+                );
             }
         }
     }

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 /// The readings of one file, stored in one row.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Series {
     /// The row: `sensor/<file stem>`.
     pub row: String,
     /// Timestamps (microseconds since 1970) and values, sorted. Of several lines with the same time, the last one wins.
-    pub readings: Vec<(i64, String)>,
+    pub readings: Vec<(i64, f64)>,
     /// Lines that a later line with the same time replaced.
     pub replaced: u64,
 }
@@ -58,7 +58,11 @@ fn read(stem: &str, from: impl std::io::Read) -> Result<Series> {
         };
         let timestamp = timestamp_of(time)
             .with_context(|| format!("line {line}: {time:?} is not a time like 2013-12-02 21:15:00"))?;
-        replaced += u64::from(readings.insert(timestamp, value.to_owned()).is_some());
+        let value: f64 = value
+            .trim()
+            .parse()
+            .with_context(|| format!("line {line}: {value:?} is not a number"))?;
+        replaced += u64::from(readings.insert(timestamp, value).is_some());
     }
     Ok(Series {
         row: format!("sensor/{stem}"),
@@ -82,7 +86,7 @@ mod tests {
         let text = "timestamp,value\n1970-01-01 00:00:01,1.5\n1970-01-01 00:00:00,2\n1970-01-01 00:00:01,3\n";
         let series = read("a", text.as_bytes()).unwrap();
         assert_eq!(series.row, "sensor/a");
-        assert_eq!(series.readings, [(0, "2".to_owned()), (1_000_000, "3".to_owned())]);
+        assert_eq!(series.readings, [(0, 2.0), (1_000_000, 3.0)]);
         assert_eq!(series.replaced, 1);
     }
 

@@ -9,12 +9,20 @@ use bytes::Bytes;
 use regex::bytes::RegexBuilder;
 use std::cmp::Ordering;
 use tidemark_base::read::{CompareOp, QualifierFilter, ReadFilter, ValueFilter};
-use tidemark_base::{ReadSpec, RowRange};
+use tidemark_base::value::Number;
+use tidemark_base::{ReadSpec, RowRange, TableSchema, ValueType};
 
 /// Filters rows given in ascending order, and returns the remaining cells.
-pub(crate) fn read(spec: &ReadSpec, mut rows: Vec<(Bytes, Vec<VisibleCell>)>) -> Vec<VisibleCell> {
+pub(crate) fn read(
+    spec: &ReadSpec,
+    schema: &TableSchema,
+    mut rows: Vec<(Bytes, Vec<VisibleCell>)>,
+) -> Vec<VisibleCell> {
     rows.retain(|(row, _)| wants_row(spec, row));
-    let mut rows: Vec<Vec<VisibleCell>> = rows.into_iter().map(|(_, cells)| of_row(&spec.filter, cells)).collect();
+    let mut rows: Vec<Vec<VisibleCell>> = rows
+        .into_iter()
+        .map(|(_, cells)| of_row(&spec.filter, schema, cells))
+        .collect();
     rows.retain(|cells| !cells.is_empty());
     if spec.reverse {
         rows.reverse();
@@ -52,7 +60,7 @@ fn matches(source: &str, bytes: &[u8]) -> bool {
     regex.is_ok_and(|regex| regex.is_match(bytes))
 }
 
-fn of_row(filter: &ReadFilter, mut cells: Vec<VisibleCell>) -> Vec<VisibleCell> {
+fn of_row(filter: &ReadFilter, schema: &TableSchema, mut cells: Vec<VisibleCell>) -> Vec<VisibleCell> {
     cells.retain(|cell| {
         filter
             .families
@@ -70,7 +78,12 @@ fn of_row(filter: &ReadFilter, mut cells: Vec<VisibleCell>) -> Vec<VisibleCell> 
             newer.count() < n as usize
         });
     }
-    cells.retain(|cell| wants_value(&filter.value, &cell.value));
+    cells.retain(|cell| {
+        let column = schema
+            .family(cell.family)
+            .map(|family| family.types.of(&cell.qualifier));
+        wants_value(&filter.value, column.unwrap_or_default(), &cell.value)
+    });
     if let Some(n) = filter.cells_per_row {
         cells.truncate(n as usize);
     }
@@ -91,20 +104,26 @@ fn wants_qualifier(filter: &QualifierFilter, qualifier: &Bytes) -> bool {
     }
 }
 
-fn wants_value(filter: &ValueFilter, value: &[u8]) -> bool {
-    match filter {
-        ValueFilter::Any => true,
-        ValueFilter::Regex(source) => matches(source, value),
-        ValueFilter::Compare(op, operand) => {
-            let order = value.cmp(&operand[..]);
-            match op {
-                CompareOp::Equal => order == Ordering::Equal,
-                CompareOp::NotEqual => order != Ordering::Equal,
-                CompareOp::Less => order == Ordering::Less,
-                CompareOp::LessOrEqual => order != Ordering::Greater,
-                CompareOp::Greater => order == Ordering::Greater,
-                CompareOp::GreaterOrEqual => order != Ordering::Less,
-            }
-        }
+fn wants_value(filter: &ValueFilter, column: ValueType, value: &[u8]) -> bool {
+    let is_text = matches!(column, ValueType::Bytes | ValueType::String);
+    let (op, order) = match filter {
+        ValueFilter::Any => return true,
+        ValueFilter::Regex(source) => return is_text && matches(source, value),
+        ValueFilter::Compare(op, operand) if is_text => (op, Some(value.cmp(&operand[..]))),
+        ValueFilter::Bool(op, operand) if is_text => (op, Some(value.cmp(operand.to_string().as_bytes()))),
+        ValueFilter::Bool(op, operand) if column == ValueType::Bool => (op, Some((value == [1]).cmp(operand))),
+        ValueFilter::Number(op, operand) => match Number::read(column, value) {
+            Some(number) => (op, number.compare(*operand)),
+            None => return false,
+        },
+        ValueFilter::Compare(..) | ValueFilter::Bool(..) => return false,
+    };
+    match op {
+        CompareOp::Equal => order == Some(Ordering::Equal),
+        CompareOp::NotEqual => order != Some(Ordering::Equal),
+        CompareOp::Less => order == Some(Ordering::Less),
+        CompareOp::LessOrEqual => matches!(order, Some(Ordering::Less | Ordering::Equal)),
+        CompareOp::Greater => order == Some(Ordering::Greater),
+        CompareOp::GreaterOrEqual => matches!(order, Some(Ordering::Greater | Ordering::Equal)),
     }
 }

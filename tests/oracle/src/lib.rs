@@ -185,12 +185,14 @@ impl Oracle {
     }
 
     /// What a read returns. The ranges must be sorted and disjoint, as in a normalised spec.
+    ///
+    /// A value that makes a numeric filter fail with `NOT_A_NUMBER` is left out; that error is tested elsewhere.
     pub fn read(&self, spec: &ReadSpec, schema: &TableSchema, now_micros: i64) -> Vec<VisibleCell> {
         let mut rows: BTreeMap<Bytes, Vec<VisibleCell>> = BTreeMap::new();
         for cell in self.visible(schema, now_micros) {
             rows.entry(cell.row.clone()).or_default().push(cell);
         }
-        filter::read(spec, rows.into_iter().collect())
+        filter::read(spec, schema, rows.into_iter().collect())
     }
 
     /// The digest of the visible cells in a range.

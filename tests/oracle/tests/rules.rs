@@ -383,7 +383,7 @@ proptest! {
             (CompareOp::GreaterOrEqual, value >= operand),
         ];
         for (op, holds) in signs {
-            prop_assert_eq!(op.holds(&value, &operand), holds);
+            prop_assert_eq!(op.holds(Some(value.cmp(&operand))), holds);
         }
     }
 

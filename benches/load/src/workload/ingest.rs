@@ -166,9 +166,7 @@ pub fn mutation(point: &Point<'_>, names: &[String]) -> RowMutation {
     let bytes = names.iter().map(|name| name.len() + 8).sum();
     let row = RowMutation::with_capacity(fleet::row(point.device), names.len(), bytes);
     let columns = names.iter().zip(point.values);
-    columns.fold(row, |row, (name, value)| {
-        row.put(FAMILY, name, point.timestamp, value.to_be_bytes())
-    })
+    columns.fold(row, |row, (name, value)| row.put(FAMILY, name, point.timestamp, *value))
 }
 
 impl Worker for Collector {

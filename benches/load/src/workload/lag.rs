@@ -179,7 +179,7 @@ impl Worker for Prober {
             None => self.there.insert(self.here.in_region(&self.second)?).clone(),
         };
         let timestamp = now_micros();
-        self.here.put(&self.row, FAMILY, "probe", timestamp, b"x").await?;
+        self.here.put(&self.row, FAMILY, "probe", timestamp, 1.0).await?;
         let deadline = Instant::now() + PROBE_TIMEOUT;
         let mut done = OpResult {
             rows: 1,

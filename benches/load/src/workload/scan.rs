@@ -42,8 +42,7 @@ impl Scan {
             filter = filter.qualifiers(self.fleet.metric_names().into_iter().take(self.columns as usize));
         }
         if let Some(above) = self.above {
-            // Positive big-endian floats sort bytewise in numeric order.
-            filter = filter.value(CompareOp::Greater, above.to_be_bytes());
+            filter = filter.value(CompareOp::Greater, above);
         }
         let unfiltered = self.columns == 0 && self.above.is_none();
         let table = table::existing(&target.client, &self.table).await?;

@@ -24,7 +24,9 @@ use serde::Serialize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tidemark_base::RowRange;
-use tidemark_client::{ClientError, Filter, RowMutation, ScanRequest, Table, Writer, WriterOptions, now_micros};
+use tidemark_client::{
+    ClientError, Filter, RowMutation, ScanRequest, Table, ValueType, Writer, WriterOptions, now_micros,
+};
 
 const ZIPF_SKEW: f64 = 0.99;
 const FIELDS: u64 = 10;
@@ -100,10 +102,11 @@ impl Ycsb {
     pub(super) async fn run(&self, target: &Target) -> Result<Report> {
         // A row key is `user` followed by a uniformly distributed hexadecimal number.
         let splits = (1..self.tablets).map(|n| format!("user{:02x}", 256 * n / self.tablets).into_bytes());
-        let table = table::create(
+        let table = table::create_typed(
             &target.client,
             &self.table,
             Layout::Cells,
+            ValueType::Bytes,
             splits.collect(),
             !self.loaded,
         )

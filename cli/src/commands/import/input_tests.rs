@@ -149,6 +149,7 @@ proptest! {
             qualifier: qualifier.clone().into(),
             timestamp,
             value: value.clone().into(),
+            value_type: Default::default(),
         };
         let row = Row { key: key.clone().into(), cells: vec![cell] };
         let expected = RowMutation::new(&key).put("m", &qualifier, timestamp, &value);

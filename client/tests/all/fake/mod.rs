@@ -458,7 +458,7 @@ impl v1::data_server::Data for Node {
                 family: "m".into(),
                 qualifier: qualifier.clone().into(),
                 timestamp: *timestamp,
-                value: value.clone().into(),
+                data: Some(v1::cell::Data::Value(value.clone().into())),
             };
             Some(v1::Row {
                 key: key.clone(),

@@ -325,6 +325,7 @@ impl BatchBuilder {
         let unknown = Summary {
             ascending_puts: false,
             timestamp_min: 0,
+            eight_byte_values: false,
             timestamp_max: i64::MAX,
             expanded_bytes: this.expanded_bytes,
         };

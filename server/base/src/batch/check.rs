@@ -52,6 +52,7 @@ pub(super) fn check_row(row: &RowRef<'_>, encoded_bytes: usize, summary: &mut Su
                 );
             }
             server_timestamps |= timestamp == SERVER_TIMESTAMP;
+            summary.eight_byte_values &= value.len() == 8;
             let at = (family, qualifier, timestamp);
             summary.ascending_puts &= last.is_none_or(|last| last < at);
             if timestamp != SERVER_TIMESTAMP {

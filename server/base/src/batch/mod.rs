@@ -171,6 +171,8 @@ struct Summary {
     ascending_puts: bool,
     /// The least explicit timestamp of any put; `i64::MAX` if there is none.
     timestamp_min: i64,
+    /// Every value has 8 bytes.
+    eight_byte_values: bool,
     /// The greatest timestamp of any put; [`SERVER_TIMESTAMP`] if there is none.
     timestamp_max: i64,
     /// Total size of the cells once each is expanded with its row key and qualifier.
@@ -217,6 +219,7 @@ impl PackedBatch {
         let mut summary = Summary {
             ascending_puts: true,
             timestamp_min: i64::MAX,
+            eight_byte_values: true,
             timestamp_max: SERVER_TIMESTAMP,
             expanded_bytes: 0,
         };
@@ -273,6 +276,11 @@ impl PackedBatch {
     /// An upper bound on the timestamps of the puts; [`SERVER_TIMESTAMP`] if no put has an explicit timestamp.
     pub fn timestamp_max(&self) -> i64 {
         self.summary.timestamp_max
+    }
+
+    /// True if every value is known to have 8 bytes, the size of a number. False means unknown.
+    pub fn has_eight_byte_values(&self) -> bool {
+        self.summary.eight_byte_values
     }
 
     /// The families in the batch's dictionary.

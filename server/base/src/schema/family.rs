@@ -41,7 +41,7 @@ impl Layout {
 /// The settings of one column family.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FamilySettings {
-    /// Derived from name and generation; see [`FamilyId::derive`].
+    /// Derived from name, generation and types; see [`FamilyId::derive_typed`].
     pub id: FamilyId,
     /// Name.
     pub name: String,
@@ -59,6 +59,16 @@ pub struct FamilySettings {
 }
 
 impl FamilySettings {
+    /// A family with these types and no limits.
+    pub fn typed(name: &str, generation: u32, types: ColumnTypes) -> FamilySettings {
+        let types = types.normalized();
+        FamilySettings {
+            id: FamilyId::derive_typed(name, generation, &types),
+            types,
+            ..FamilySettings::new(name, generation)
+        }
+    }
+
     /// A family with no limits.
     pub fn new(name: &str, generation: u32) -> FamilySettings {
         FamilySettings {

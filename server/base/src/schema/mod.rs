@@ -50,7 +50,7 @@ pub struct TableSchema {
     /// are acknowledged and discarded (R17), and stored ones may be purged. An ID that is neither live nor dropped is
     /// *unknown*: a later revision may create it, so its row entries wait in quarantine.
     ///
-    /// The list only grows, up to [`limits::FAMILIES_EVER_MAX`] entries (16 KiB encoded).
+    /// The list only grows, up to [`limits::DROPPED_FAMILIES_MAX`] entries (48 KiB encoded).
     pub dropped: Vec<FamilyId>,
 }
 
@@ -219,7 +219,7 @@ fn decode_types(r: &mut Reader<'_>) -> Result<ColumnTypes, Malformed> {
 }
 
 fn decode_dropped(r: &mut Reader<'_>, schema: &mut TableSchema) -> Result<(), Malformed> {
-    for _ in 0..r.length(limits::FAMILIES_EVER_MAX, "too many dropped families")? {
+    for _ in 0..r.length(limits::DROPPED_FAMILIES_MAX, "too many dropped families")? {
         let id = FamilyId(r.u32()?);
         if schema.dropped.last().is_some_and(|last| *last >= id) {
             return Err(Malformed("dropped families are not in ascending order"));

@@ -85,9 +85,9 @@ fn dropped_families_are_limited() {
         ..TableSchema::new(RegionId(1))
     };
     for (n, good) in [
-        (limits::FAMILIES_EVER_MAX - 1, true),
-        (limits::FAMILIES_EVER_MAX, true),
-        (limits::FAMILIES_EVER_MAX + 1, false),
+        (limits::DROPPED_FAMILIES_MAX - 1, true),
+        (limits::DROPPED_FAMILIES_MAX, true),
+        (limits::DROPPED_FAMILIES_MAX + 1, false),
     ] {
         assert_eq!(TableSchema::decode(&with(n).encode()).is_ok(), good, "{n}");
     }

@@ -5,7 +5,7 @@ use crate::serde_adapter;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tidemark_base::schema::{Compression, FamilySettings, Layout};
-use tidemark_base::{FamilyId, NodeId, RowRange, TableId, TabletId};
+use tidemark_base::{ColumnTypes, FamilyId, NodeId, RowRange, TableId, TabletId};
 
 #[derive(Serialize, Deserialize)]
 struct FamilyJson {
@@ -13,6 +13,9 @@ struct FamilyJson {
     id: FamilyId,
     name: String,
     generation: u32,
+    /// Omitted for an untyped family.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
+    types: Option<ColumnTypes>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     ttl_micros: Option<i64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -31,6 +34,7 @@ impl Serialize for FamilyRecord {
             id: settings.id,
             name: settings.name,
             generation: self.generation,
+            types: Some(settings.types).filter(|types| *types != ColumnTypes::default()),
             ttl_micros: settings.ttl_micros,
             max_versions: settings.max_versions,
             compression: settings.compression,
@@ -50,7 +54,7 @@ impl<'de> Deserialize<'de> for FamilyRecord {
             max_versions: json.max_versions,
             compression: json.compression,
             layout: json.layout.unwrap_or_default(),
-            types: Default::default(),
+            types: json.types.unwrap_or_default(),
         };
         let generation = json.generation;
         Ok(FamilyRecord { settings, generation })

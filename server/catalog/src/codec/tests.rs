@@ -57,6 +57,7 @@ fn alter() -> Command {
         max_future_micros: None,
         generations: None,
         used: BTreeMap::new(),
+        dropped_typed: Vec::new(),
     }
 }
 

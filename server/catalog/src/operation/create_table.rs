@@ -36,6 +36,7 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         revision: 1,
         families: Vec::new(),
         next_generations: BTreeMap::new(),
+        dropped_typed: Vec::new(),
         max_future_micros: request.max_future_micros.unwrap_or(MAX_FUTURE_MICROS_DEFAULT),
         links: BTreeMap::new(),
     };

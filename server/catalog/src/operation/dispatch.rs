@@ -107,6 +107,7 @@ impl CatalogState {
                 max_future_micros,
                 generations,
                 used,
+                dropped_typed,
                 ..
             } => {
                 let request = alter_table::Request {
@@ -117,6 +118,7 @@ impl CatalogState {
                     max_future_micros: *max_future_micros,
                     generations: generations.as_ref(),
                     used,
+                    dropped_typed,
                 };
                 alter_table::apply(self, &request)
             }

@@ -4,10 +4,12 @@ use crate::command::FamilySpec;
 use crate::limits::{MAX_FUTURE_MICROS_MAX, SERIES_BLOCK_MICROS_MAX, SERIES_BLOCK_MICROS_MIN, TTL_MICROS_MIN};
 use crate::record::{FamilyRecord, TableRecord};
 use std::collections::{BTreeMap, BTreeSet};
-use tidemark_base::limits::{FAMILIES_EVER_MAX, FAMILIES_MAX};
+use tidemark_base::limits::{
+    FAMILIES_EVER_MAX, FAMILIES_MAX, QUALIFIER_BYTES_MAX, TYPE_OVERRIDES_BYTES_MAX, TYPE_OVERRIDES_MAX,
+};
 use tidemark_base::names::check_name;
 use tidemark_base::schema::{FamilySettings, Layout};
-use tidemark_base::{Error, ErrorKind, FamilyId, Reason, Result};
+use tidemark_base::{ColumnTypes, Error, ErrorKind, FamilyId, Reason, Result};
 use tidemark_runtime::mutant;
 
 /// Generations by family name, as a peer region has them.
@@ -109,8 +111,9 @@ pub(crate) fn add(table: &mut TableRecord, spec: &FamilySpec, generation: Option
         );
     }
     check_lifetime_limit(table, &spec.name, generation)?;
-    check_collision(table, &spec.name, generation)?;
-    let mut settings = FamilySettings::new(&spec.name, generation);
+    let mut settings = FamilySettings::typed(&spec.name, generation, spec.types.clone().unwrap_or_default());
+    check_collision(table, &settings, generation)?;
+    check_types(table, &settings)?;
     settings.ttl_micros = spec.ttl_micros;
     settings.max_versions = spec.max_versions;
     settings.compression = spec.compression;
@@ -140,10 +143,30 @@ pub(crate) fn matches_specs(table: &TableRecord, specs: &[FamilySpec], generatio
                 family.settings.ttl_micros == spec.ttl_micros
                     && family.settings.max_versions == spec.max_versions
                     && family.settings.compression == spec.compression
+                    && family.settings.types == spec.types.clone().unwrap_or_default().normalized()
                     && family.settings.layout == spec.layout.unwrap_or_default()
                     && given.is_none_or(|generation| generation == family.generation)
             })
         })
+}
+
+/// Bounds the type overrides, so that the table's schema fits into one log entry.
+fn check_types(table: &TableRecord, family: &FamilySettings) -> Result<()> {
+    let bytes = |types: &ColumnTypes| types.overrides.keys().map(|name| name.len() + 4).sum::<usize>();
+    let others: usize = table.families.iter().map(|other| bytes(&other.settings.types)).sum();
+    let overrides = &family.types.overrides;
+    let message = if overrides.len() > TYPE_OVERRIDES_MAX {
+        format!("at most {TYPE_OVERRIDES_MAX} columns of a family can have their own type")
+    } else if overrides.keys().any(|name| name.len() > QUALIFIER_BYTES_MAX) {
+        format!("a qualifier has at most {QUALIFIER_BYTES_MAX} bytes")
+    } else if others + bytes(&family.types) > TYPE_OVERRIDES_BYTES_MAX {
+        format!("the names of a table's columns with their own type exceed {TYPE_OVERRIDES_BYTES_MAX} bytes")
+    } else {
+        return Ok(());
+    };
+    Err(Error::invalid(Reason::TypesInvalid, message)
+        .object(format!("family {}", family.name))
+        .action("use the most common type as the family's type, or one family for each type"))
 }
 
 /// Limits the number of families that a table has ever had. Skipped generations count as used.
@@ -162,18 +185,18 @@ fn check_lifetime_limit(table: &TableRecord, name: &str, generation: u32) -> Res
 }
 
 /// The id must differ from that of every family that the table ever had: cells of a dropped one may still be stored.
-fn check_collision(table: &TableRecord, name: &str, generation: u32) -> Result<()> {
-    let id = FamilyId::derive(name, generation);
-    let collides = table.next_generations.iter().find(|(other, next)| {
-        (0..**next).any(|old| (other.as_str() != name || old != generation) && FamilyId::derive(other, old) == id)
-    });
-    match collides {
-        None => Ok(()),
-        Some((other, _)) => {
-            let message = format!("the id of family {name} collides with that of family {other}");
-            Err(Error::invalid(Reason::FamilyIdInUse, message)
-                .object(format!("family {name}"))
-                .action("choose another name"))
-        }
+fn check_collision(table: &TableRecord, family: &FamilySettings, generation: u32) -> Result<()> {
+    let is_live = |id: FamilyId| table.families.iter().any(|other| other.settings.id == id);
+    let is_same = |name: &str, old: u32| name == family.name && old == generation;
+    let was_used = table
+        .next_generations
+        .iter()
+        .any(|(name, next)| (0..*next).any(|old| !is_same(name, old) && FamilyId::derive(name, old) == family.id));
+    if !was_used && !is_live(family.id) && !table.dropped_typed.contains(&family.id) {
+        return Ok(());
     }
+    let message = format!("the id of family {} collides with that of another family", family.name);
+    Err(Error::invalid(Reason::FamilyIdInUse, message)
+        .object(format!("family {}", family.name))
+        .action("choose another name"))
 }

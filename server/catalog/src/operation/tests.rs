@@ -173,6 +173,7 @@ impl Alter {
             max_future_micros: self.max_future_micros,
             generations: self.generations,
             used: BTreeMap::new(),
+            dropped_typed: Vec::new(),
         }
     }
 }

@@ -20,4 +20,5 @@ pub mod plan;
 pub(crate) mod replay;
 pub(crate) mod scanner;
 mod tombstone_set;
+pub(crate) mod values;
 pub(crate) mod visibility;

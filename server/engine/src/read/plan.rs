@@ -1,10 +1,11 @@
 //! Compiles a read filter into a plan: sorted families, compiled regular expressions and seek hints.
 
 use crate::api::EngineError;
+use crate::read::values::Values;
 use bytes::Bytes;
 use regex::bytes::{Regex, RegexBuilder};
 use tidemark_base::range::prefix_end;
-use tidemark_base::read::{QualifierFilter, ReadFilter, ValueFilter};
+use tidemark_base::read::{QualifierFilter, ReadFilter};
 use tidemark_base::{FamilyId, FamilySettings, TableSchema, TimestampRange, limits};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -48,13 +49,6 @@ pub(crate) enum Column<'a> {
     Done,
 }
 
-/// The value filter.
-pub(crate) enum Values {
-    Any,
-    Compare(tidemark_base::read::CompareOp, Bytes),
-    Regex(Box<Regex>),
-}
-
 impl Plan {
     /// Compiles a filter. Fails with [`EngineError::Invalid`] if a regular expression is malformed or too large.
     pub(crate) fn new(filter: &ReadFilter, schema: Option<&TableSchema>) -> Result<Plan, EngineError> {
@@ -68,11 +62,7 @@ impl Plan {
             qualifiers: Qualifiers::new(&filter.qualifier)?,
             timestamps: filter.timestamps,
             latest: filter.latest,
-            values: match &filter.value {
-                ValueFilter::Any => Values::Any,
-                ValueFilter::Compare(op, operand) => Values::Compare(*op, operand.clone()),
-                ValueFilter::Regex(source) => Values::Regex(Box::new(whole_regex(source)?)),
-            },
+            values: Values::new(&filter.value)?,
             row_regex: filter.row_regex.as_deref().map(whole_regex).transpose()?,
             row_sample_per_million: filter.row_sample_per_million,
             cells_per_row: filter.cells_per_row,
@@ -133,17 +123,6 @@ impl Qualifiers {
             }
             Qualifiers::Regex(regex) if regex.is_match(qualifier) => Column::Selected,
             Qualifiers::Regex(_) => Column::Next,
-        }
-    }
-}
-
-impl Values {
-    /// True if the value passes the filter.
-    pub(crate) fn matches(&self, value: &[u8]) -> bool {
-        match self {
-            Values::Any => true,
-            Values::Compare(op, operand) => op.holds(value, operand),
-            Values::Regex(regex) => regex.is_match(value),
         }
     }
 }

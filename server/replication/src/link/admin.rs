@@ -145,7 +145,8 @@ impl LinkAdmin {
                 tracing::info!(table, %error, "the peer's families have not reached every tablet yet");
             }
         }
-        self.merge_generations(table, &result.next_generations).await?;
+        self.merge_generations(table, &result.next_generations, &result.dropped_typed)
+            .await?;
         self.set_link(table, &peer.name, LinkChange::Enable { peer_table })
             .await?;
         Ok(added)
@@ -360,12 +361,14 @@ fn prepare_request(view: &CatalogView, table: &TableRecord, dry_run: bool) -> Pr
         max_future_micros: table.max_future_micros,
         dry_run,
         next_generations: table.next_generations.clone(),
+        dropped_typed: table.dropped_typed.clone(),
     }
 }
 
 /// Describes a family for a peer.
 pub(crate) fn peer_family(family: &FamilyRecord) -> PeerFamily {
     PeerFamily {
+        types: family.settings.types.clone(),
         name: family.settings.name.clone(),
         id: family.settings.id,
         generation: family.generation,
@@ -414,6 +417,7 @@ fn merge(planned: Prepared, done: Prepared) -> Prepared {
         families_missing: done.families_missing,
         table_id: done.table_id,
         next_generations: done.next_generations,
+        dropped_typed: done.dropped_typed,
     }
 }
 

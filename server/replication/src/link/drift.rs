@@ -22,6 +22,11 @@ pub(crate) enum Difference<'a> {
     Dropped { at: Side, family: &'a PeerFamily },
     /// The region `at` does not have a family yet, and quarantines its rows.
     Missing { at: Side, family: &'a PeerFamily },
+    /// The regions created the family with different types. Each quarantines the other's rows (INV-60).
+    Types {
+        ours: &'a PeerFamily,
+        theirs: &'a PeerFamily,
+    },
     /// Both regions have the family, with different [`settings`].
     Settings {
         ours: &'a PeerFamily,
@@ -50,7 +55,7 @@ pub(crate) fn families_of(table: &TableRecord) -> TableFamilies {
 pub(crate) fn fingerprint(table: &str, families: &TableFamilies) -> u64 {
     let live = families.live.iter();
     let mut live: Vec<_> = live
-        .map(|family| (&family.name, family.generation, settings(family)))
+        .map(|family| (&family.name, family.generation, family.id, settings(family)))
         .collect();
     live.sort();
     let mut hasher = DefaultHasher::new();
@@ -65,6 +70,12 @@ pub(crate) fn compare<'a>(ours: &'a TableFamilies, theirs: &'a TableFamilies) ->
         for family in &source.live {
             let unused = target.next_generations.get(&family.name).copied().unwrap_or(0);
             differences.extend(match target.live.iter().find(|other| other.name == family.name) {
+                Some(other) if other.generation == family.generation && other.types != family.types => {
+                    (at == Side::Peer).then_some(Difference::Types {
+                        ours: family,
+                        theirs: other,
+                    })
+                }
                 Some(other) if other.generation == family.generation => {
                     (at == Side::Peer && settings(family) != settings(other)).then_some(Difference::Settings {
                         ours: family,
@@ -99,7 +110,7 @@ impl Difference<'_> {
                 let incoming = &mut report.incoming;
                 (incoming.rpo_ms, incoming.rpo_exact) = (incoming.rpo_ms.max(link_age_ms), false);
             }
-            Difference::Missing { .. } | Difference::Settings { .. } => {}
+            Difference::Missing { .. } | Difference::Types { .. } | Difference::Settings { .. } => {}
         }
         report.warn(&format!("{problem} ({action})"));
     }
@@ -126,6 +137,7 @@ impl Difference<'_> {
                     format!("run in region {here}: tidemark replication enable {table} --peer {peer}"),
                 )
             }
+            Difference::Types { ours, theirs } => type_conflict(table, (here, ours), (peer, theirs)),
             Difference::Settings { ours, theirs } => {
                 let pairs = settings(ours).into_iter().zip(settings(theirs));
                 let values = pairs
@@ -153,6 +165,21 @@ impl Difference<'_> {
     }
 }
 
+/// The problem and the next step for a family that two regions, given by name, created with different types.
+pub(crate) fn type_conflict(table: &str, ours: (&str, &PeerFamily), theirs: (&str, &PeerFamily)) -> (String, String) {
+    let ((here, ours), (peer, theirs), name) = (ours, theirs, &ours.1.name);
+    (
+        format!(
+            "family {name} has {} in {here} and {} in {peer}, so its cells cannot be replicated",
+            ours.types, theirs.types
+        ),
+        format!(
+            "export the cells that you need, then run in both regions: tidemark table alter {table} --drop-family \
+             {name}; add the family again in one region, and copy it with tidemark replication enable {table}"
+        ),
+    )
+}
+
 /// The argument of `--set-family` that gives another region's family the same settings.
 fn argument(family: &PeerFamily) -> String {
     let settings = FamilySettings {
@@ -173,6 +200,7 @@ mod tests {
     /// A table that has used `used` generations of family `n`, of which `live` still exists.
     fn table(live: Option<u32>, used: u32) -> TableFamilies {
         let family = |generation| PeerFamily {
+            types: Default::default(),
             name: "n".into(),
             id: FamilyId::derive("n", generation),
             generation,

@@ -5,6 +5,7 @@
 //! has.
 
 use crate::link::admin::{LinkAdmin, peer_family, stale};
+use crate::link::drift::type_conflict;
 use crate::protocol::{PeerFamily, PrepareTable, Prepared, RegionIdentity, ReleaseTable};
 use crate::receive::receiver::check_peer;
 use std::collections::BTreeMap;
@@ -66,32 +67,47 @@ impl LinkAdmin {
         } else if !plan.add.is_empty() {
             self.add_families(&request.table, &plan.add).await?;
         }
-        self.merge_generations(&request.table, &request.next_generations).await
+        self.merge_generations(&request.table, &request.next_generations, &request.dropped_typed)
+            .await
     }
 
     /// Records the family generations that the peer has used. Otherwise a row of a family that the peer dropped before
     /// this region ever had it would stay in quarantine forever.
-    pub(crate) async fn merge_generations(&self, table: &str, theirs: &BTreeMap<String, u32>) -> Result<()> {
+    pub(crate) async fn merge_generations(
+        &self,
+        table: &str,
+        theirs: &BTreeMap<String, u32>,
+        dropped_typed: &[FamilyId],
+    ) -> Result<()> {
         let view = self.catalog.view();
-        let ours = &view.table_or_error(table)?.next_generations;
+        let record = view.table_or_error(table)?;
+        let ours = &record.next_generations;
         let is_newer = |(name, next): &(&String, &u32)| ours.get(*name).copied().unwrap_or(0) < **next;
         let used: BTreeMap<String, u32> = theirs
             .iter()
             .filter(is_newer)
             .map(|(n, next)| (n.clone(), *next))
             .collect();
-        match used.is_empty() {
+        let mut dropped_typed = dropped_typed.to_vec();
+        dropped_typed.retain(|id| !record.dropped_typed.contains(id));
+        match used.is_empty() && dropped_typed.is_empty() {
             true => Ok(()),
-            false => self.alter(table, &[], used).await,
+            false => self.alter(table, &[], used, dropped_typed).await,
         }
     }
 
     /// Adds families with the peer's settings and generations.
     pub(crate) async fn add_families(&self, table: &str, families: &[PeerFamily]) -> Result<()> {
-        self.alter(table, families, BTreeMap::new()).await
+        self.alter(table, families, BTreeMap::new(), Vec::new()).await
     }
 
-    async fn alter(&self, table: &str, families: &[PeerFamily], used: BTreeMap<String, u32>) -> Result<()> {
+    async fn alter(
+        &self,
+        table: &str,
+        families: &[PeerFamily],
+        used: BTreeMap<String, u32>,
+        dropped_typed: Vec<FamilyId>,
+    ) -> Result<()> {
         let alter = Command::AlterTable {
             request_id: RequestId::random(&self.rng_source),
             name: table.to_owned(),
@@ -101,6 +117,7 @@ impl LinkAdmin {
             max_future_micros: None,
             generations: Some(generations(families)),
             used,
+            dropped_typed,
         };
         self.catalog.execute(alter).await.map(|_| ())
     }
@@ -127,12 +144,14 @@ struct Plan {
     missing: Vec<PeerFamily>,
     /// The next unused generation of each family of the local table.
     next_generations: BTreeMap<String, u32>,
+    dropped_typed: Vec<FamilyId>,
 }
 
 impl Plan {
     fn prepared(&self, table_id: Option<TableId>) -> Prepared {
         Prepared {
             next_generations: self.next_generations.clone(),
+            dropped_typed: self.dropped_typed.clone(),
             created: self.create,
             families_added: match self.create {
                 true => Vec::new(),
@@ -156,7 +175,7 @@ fn plan_for(table: Option<&TableRecord>, region: &str, request: &PrepareTable) -
             .action(action)
     };
     for family in &request.families {
-        if family.id != FamilyId::derive(&family.name, family.generation) {
+        if family.id != FamilyId::derive_typed(&family.name, family.generation, &family.types) {
             let why = "the calling region derives family IDs differently";
             let action = "check that both regions run compatible releases";
             return Err(mismatch(family, why.to_owned(), action.to_owned()));
@@ -168,11 +187,16 @@ fn plan_for(table: Option<&TableRecord>, region: &str, request: &PrepareTable) -
             add: request.families.clone(),
             missing: Vec::new(),
             next_generations: BTreeMap::new(),
+            dropped_typed: Vec::new(),
         });
     };
     let mut add = Vec::new();
     for family in &request.families {
         match table.family(&family.name) {
+            Some(local) if local.generation == family.generation && local.settings.types != family.types => {
+                let (why, action) = type_conflict(&request.table, (region, &peer_family(local)), (from, family));
+                return Err(mismatch(family, why, action));
+            }
             Some(local) if local.settings.id == family.id => {
                 check_same_settings(&request.table, &peer_family(local), region, family, &request.from.name)?;
             }
@@ -212,6 +236,7 @@ fn plan_for(table: Option<&TableRecord>, region: &str, request: &PrepareTable) -
         add,
         missing: missing.map(peer_family).collect(),
         next_generations: table.next_generations.clone(),
+        dropped_typed: table.dropped_typed.clone(),
     })
 }
 
@@ -251,6 +276,7 @@ pub(crate) fn plan_local_families(
         max_future_micros: table.max_future_micros,
         dry_run: true,
         next_generations: BTreeMap::new(),
+        dropped_typed: Vec::new(),
     };
     request.families = plan_for(Some(table), &view.region_name, &request)?.add;
     Ok(request)
@@ -290,6 +316,7 @@ fn check_same_settings(table: &str, local: &PeerFamily, region: &str, remote: &P
 
 fn spec(family: &PeerFamily) -> FamilySpec {
     FamilySpec {
+        types: Some(family.types.clone()),
         name: family.name.clone(),
         ttl_micros: family.ttl_micros,
         max_versions: family.max_versions,
@@ -306,6 +333,7 @@ mod tests {
 
     fn family(name: &str, generation: u32) -> PeerFamily {
         PeerFamily {
+            types: Default::default(),
             name: name.to_owned(),
             id: FamilyId::derive(name, generation),
             generation,
@@ -330,6 +358,7 @@ mod tests {
             max_future_micros: 1,
             dry_run: false,
             next_generations: BTreeMap::new(),
+            dropped_typed: Vec::new(),
         }
     }
 
@@ -346,6 +375,7 @@ mod tests {
                 })
                 .collect(),
             next_generations: next.iter().map(|(name, next)| ((*name).to_owned(), *next)).collect(),
+            dropped_typed: Vec::new(),
             max_future_micros: 1,
             links: BTreeMap::new(),
         }

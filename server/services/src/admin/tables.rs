@@ -73,6 +73,7 @@ impl TablesService {
             max_future_micros: request.max_future_ms.map(convert::max_future_micros).transpose()?,
             generations: None,
             used: BTreeMap::new(),
+            dropped_typed: Vec::new(),
         };
         // A tablet applies the change only with a trusted clock (R10, R11), so report a doubt instead of a success.
         self.context.check_clock()?;

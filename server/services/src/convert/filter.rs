@@ -1,11 +1,13 @@
 //! Converts and validates read filters: resolves family names, checks limits and test-compiles regular expressions
 //! before a read starts on any tablet.
 
+use super::value::check_value_filter;
 use super::{at_most, family_not_found};
 use bytes::Bytes;
 use regex::bytes::RegexBuilder;
 use tidemark_base::range::checked_end;
 use tidemark_base::read::{CompareOp, QualifierFilter, ValueFilter};
+use tidemark_base::value::Number;
 use tidemark_base::{Error, ReadFilter, Reason, Result, TableSchema, TimestampRange, limits};
 use tidemark_proto::v1;
 
@@ -36,7 +38,7 @@ pub fn filter(filter: Option<&v1::Filter>, schema: &TableSchema, table: &str) ->
         return Err(invalid("a limit of zero matches nothing").action("specify at least 1, or omit the limit"));
     }
     let timestamps = filter.timestamps.unwrap_or_default();
-    Ok(ReadFilter {
+    let filter = ReadFilter {
         families: (!families.is_empty()).then_some(families),
         qualifier: qualifier(filter.qualifier.as_ref())?,
         timestamps: TimestampRange::for_read(timestamps.start, timestamps.end)?,
@@ -46,7 +48,9 @@ pub fn filter(filter: Option<&v1::Filter>, schema: &TableSchema, table: &str) ->
         row_sample_per_million: sample,
         cells_per_row: filter.cells_per_row,
         strip_values: filter.strip_values,
-    })
+    };
+    check_value_filter(&filter, schema)?;
+    Ok(filter)
 }
 
 fn qualifier(filter: Option<&v1::QualifierFilter>) -> Result<QualifierFilter> {
@@ -92,17 +96,24 @@ fn value(filter: Option<&v1::ValueFilter>) -> Result<ValueFilter> {
     use v1::value_filter::Filter;
     Ok(match filter.and_then(|f| f.filter.as_ref()) {
         None => ValueFilter::Any,
-        Some(Filter::Compare(compare)) => {
-            at_most(
-                Reason::ValueTooLarge,
-                "operand",
-                compare.operand.len(),
-                limits::VALUE_BYTES_MAX,
-            )?;
-            ValueFilter::Compare(compare_op(compare.op)?, compare.operand.clone())
-        }
+        Some(Filter::Compare(compare)) => comparison(compare)?,
         Some(Filter::Regex(source)) => ValueFilter::Regex(regex("value", source)?),
     })
+}
+
+fn comparison(compare: &v1::Compare) -> Result<ValueFilter> {
+    use v1::compare::Data;
+    let op = compare_op(compare.op)?;
+    let operand = match compare.data.clone() {
+        Some(Data::Float64Operand(number)) => return Ok(ValueFilter::Number(op, Number::Float64(number))),
+        Some(Data::Int64Operand(number)) => return Ok(ValueFilter::Number(op, Number::Int64(number))),
+        Some(Data::BoolOperand(flag)) => return Ok(ValueFilter::Bool(op, flag)),
+        Some(Data::StringOperand(text)) => text.into(),
+        Some(Data::Operand(bytes)) => bytes,
+        None => Bytes::new(),
+    };
+    at_most(Reason::ValueTooLarge, "operand", operand.len(), limits::VALUE_BYTES_MAX)?;
+    Ok(ValueFilter::Compare(op, operand))
 }
 
 fn compare_op(code: i32) -> Result<CompareOp> {
@@ -189,7 +200,7 @@ mod tests {
             value: Some(v1::ValueFilter {
                 filter: Some(value_filter::Filter::Compare(v1::Compare {
                     op: compare::Op::Less as i32,
-                    operand: "x".into(),
+                    data: Some(compare::Data::Operand("x".into())),
                 })),
             }),
             row_regex: "d.*".into(),

@@ -10,6 +10,7 @@ mod mutation;
 pub(crate) mod quarantine;
 pub mod region;
 pub mod table;
+mod value;
 
 pub use filter::filter;
 pub use mutation::{RowShape, check_range_deletes, encode_row, mutations, rmw_rule};
@@ -17,9 +18,10 @@ pub use table::{
     compression_code, compression_from_code, family_spec, family_specs, max_future_micros, node, peer, peer_record,
     region_id, table, wire_family,
 };
+pub use value::wire_cell;
 
 use bytes::Bytes;
-use tidemark_base::{Error, Reason, Result, RowRange, TableSchema, limits};
+use tidemark_base::{Error, FamilySettings, Reason, Result, RowRange, TableSchema, limits};
 use tidemark_proto::v1;
 
 /// Validates a row key: 1 to [`limits::ROW_BYTES_MAX`] bytes.
@@ -109,15 +111,10 @@ pub struct RowsBuilder {
 
 impl RowsBuilder {
     /// Appends one cell. A row whose earlier cells went into a previous message starts a new `Row`.
-    pub fn push(&mut self, row: &[u8], family: &str, qualifier: &[u8], timestamp: i64, value: &[u8]) {
-        let cell = v1::Cell {
-            family: family.to_owned(),
-            qualifier: Bytes::copy_from_slice(qualifier),
-            timestamp,
-            value: Bytes::copy_from_slice(value),
-        };
+    pub fn push(&mut self, row: &[u8], family: &FamilySettings, qualifier: &[u8], timestamp: i64, value: &[u8]) {
+        let cell = wire_cell(family, qualifier, timestamp, value);
         // Field tags and lengths of a cell take about 16 bytes.
-        self.bytes += family.len() + qualifier.len() + value.len() + 24;
+        self.bytes += family.name.len() + qualifier.len() + value.len() + 24;
         match self.rows.last_mut() {
             Some(last) if last.key == row => last.cells.push(cell),
             _ => {
@@ -188,9 +185,10 @@ mod tests {
     #[test]
     fn cells_become_rows() {
         let mut rows = RowsBuilder::default();
-        rows.push(b"a", "m", b"q", 1, b"x");
-        rows.push(b"a", "m", b"q", 0, b"y");
-        rows.push(b"b", "m", b"q", 1, b"z");
+        let family = FamilySettings::new("m", 0);
+        rows.push(b"a", &family, b"q", 1, b"x");
+        rows.push(b"a", &family, b"q", 0, b"y");
+        rows.push(b"b", &family, b"q", 1, b"z");
         assert!(!rows.is_empty() && rows.bytes_len() > 0);
         let done = rows.finish();
         assert_eq!(done.iter().map(|r| r.cells.len()).collect::<Vec<_>>(), [2, 1]);

@@ -1,5 +1,6 @@
 //! Encodes protobuf mutations as a packed batch. The layers below pass the batch on without encoding it again.
 
+use super::value::with_put_value;
 use super::{at_most, family_not_found, row_key};
 use tidemark_base::batch::SERVER_TIMESTAMP;
 use tidemark_base::{
@@ -174,7 +175,13 @@ fn push(builder: &mut BatchBuilder, mutation: &v1::Mutation, schema: &TableSchem
         )),
         Some(Mutation::Put(put)) => {
             let timestamp = put.timestamp.unwrap_or(SERVER_TIMESTAMP);
-            builder.put(id(&put.family)?, &put.qualifier, timestamp, &put.value)
+            let family = schema.family_named(&put.family);
+            let family = family.ok_or_else(|| family_not_found(schema, table, &put.family))?;
+            let column = family.types.of(&put.qualifier);
+            with_put_value(put, |given, stored| match column.convert(given, stored, &mut [0; 8]) {
+                Some(value) => builder.put(family.id, &put.qualifier, timestamp, value),
+                None => Err(column.mismatch(given, &family.name, &put.qualifier)),
+            })
         }
         Some(Mutation::DeleteFromColumn(delete)) => {
             let scope = Scope::Column {
@@ -198,7 +205,7 @@ fn push(builder: &mut BatchBuilder, mutation: &v1::Mutation, schema: &TableSchem
 fn packed_bytes_max(row: &v1::RowMutation) -> usize {
     use v1::mutation::Mutation;
     let each = row.mutations.iter().map(|mutation| match &mutation.mutation {
-        Some(Mutation::Put(put)) => put.qualifier.len() + put.value.len(),
+        Some(Mutation::Put(put)) => put.qualifier.len() + with_put_value(put, |_, stored| stored.len()),
         Some(Mutation::DeleteFromColumn(delete)) => delete.qualifier.len(),
         _ => 0,
     });
@@ -224,7 +231,7 @@ mod tests {
                 family: family.into(),
                 qualifier: "q".into(),
                 timestamp,
-                value: "v".into(),
+                data: Some(v1::put::Data::Value("v".into())),
             })),
         }
     }

@@ -1,6 +1,7 @@
 //! Converts the messages of the cross-region `Region` service to and from the replication crate's types.
 
 use super::table::{compression_code, compression_from_code, region_id};
+use super::value::{peer_types, wire_peer_overrides};
 use super::{at_most, row_range};
 use std::collections::{BTreeMap, HashMap};
 use tidemark_base::schema::Layout;
@@ -79,6 +80,8 @@ fn table_families(all: wire::TableFamilies) -> Result<TableFamilies> {
 
 fn wire_family(family: &PeerFamily) -> wire::FamilySpec {
     wire::FamilySpec {
+        value_type: family.types.default as u32,
+        column_types: wire_peer_overrides(&family.types),
         name: family.name.clone(),
         id: family.id.0,
         generation: family.generation,
@@ -100,6 +103,16 @@ fn generations(all: HashMap<String, u32>) -> Result<BTreeMap<String, u32>> {
     Ok(all.into_iter().collect())
 }
 
+fn dropped_ids(ids: &[u32]) -> Result<Vec<FamilyId>> {
+    at_most(
+        Reason::FamiliesTooMany,
+        "list of dropped families",
+        ids.len(),
+        limits::DROPPED_FAMILIES_MAX,
+    )?;
+    Ok(ids.iter().copied().map(FamilyId).collect())
+}
+
 fn families(families: Vec<wire::FamilySpec>) -> Result<Vec<PeerFamily>> {
     at_most(
         Reason::FamiliesTooMany,
@@ -109,6 +122,7 @@ fn families(families: Vec<wire::FamilySpec>) -> Result<Vec<PeerFamily>> {
     )?;
     let family = |family: wire::FamilySpec| {
         Ok(PeerFamily {
+            types: peer_types(&family)?,
             id: FamilyId(family.id),
             generation: family.generation,
             ttl_micros: family.ttl_micros,
@@ -136,6 +150,7 @@ pub fn wire_prepare(request: &PrepareTable) -> wire::PrepareTableRequest {
         max_future_micros: request.max_future_micros,
         dry_run: request.dry_run,
         next_generations: request.next_generations.clone().into_iter().collect(),
+        dropped_typed: request.dropped_typed.iter().map(|id| id.0).collect(),
     }
 }
 
@@ -156,6 +171,7 @@ pub fn prepare(request: wire::PrepareTableRequest) -> Result<PrepareTable> {
         max_future_micros: request.max_future_micros,
         dry_run: request.dry_run,
         next_generations: generations(request.next_generations)?,
+        dropped_typed: dropped_ids(&request.dropped_typed)?,
     })
 }
 
@@ -167,6 +183,7 @@ pub fn wire_prepared(prepared: Prepared) -> wire::PrepareTableResponse {
         families_missing: prepared.families_missing.iter().map(wire_family).collect(),
         table_id: prepared.table_id.map(|table| table.0),
         next_generations: prepared.next_generations.into_iter().collect(),
+        dropped_typed: prepared.dropped_typed.iter().map(|id| id.0).collect(),
     }
 }
 
@@ -178,6 +195,7 @@ pub fn prepared(response: wire::PrepareTableResponse) -> Result<Prepared> {
         families_missing: families(response.families_missing)?,
         table_id: response.table_id.map(TableId),
         next_generations: generations(response.next_generations)?,
+        dropped_typed: dropped_ids(&response.dropped_typed)?,
     })
 }
 
@@ -283,6 +301,7 @@ pub fn shipped(response: wire::ShipResponse) -> Shipped {
 mod tests {
     use super::*;
     use tidemark_base::schema::Compression;
+    use tidemark_base::{ColumnTypes, ValueType};
     use tidemark_base::{RegionId, RowRange};
 
     fn east() -> RegionIdentity {
@@ -295,6 +314,7 @@ mod tests {
 
     fn family() -> PeerFamily {
         PeerFamily {
+            types: ColumnTypes::all(ValueType::Int64).with("state", ValueType::Bool),
             name: "m".into(),
             id: FamilyId::derive("m", 2),
             generation: 2,
@@ -316,6 +336,7 @@ mod tests {
             max_future_micros: 9,
             dry_run: true,
             next_generations: [("gone".to_owned(), 2)].into(),
+            dropped_typed: vec![FamilyId(7)],
         };
         assert_eq!(prepare(wire_prepare(&request)).unwrap(), request);
         let released = ReleaseTable {
@@ -371,6 +392,7 @@ mod tests {
             families_missing: vec![family()],
             table_id: Some(TableId(8)),
             next_generations: [("gone".to_owned(), 1)].into(),
+            dropped_typed: vec![FamilyId(7)],
         };
         assert_eq!(prepared(wire_prepared(done.clone())).unwrap(), done);
         let response = Shipped {

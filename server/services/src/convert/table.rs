@@ -1,6 +1,7 @@
 //! Converts tables, families, nodes and peers between protobuf messages and catalog records.
 
 use super::at_most;
+use super::value::{requested_types, wire_overrides, wire_type};
 use tidemark_base::limits::SERIES_BLOCK_MICROS_DEFAULT;
 use tidemark_base::names::check_name;
 use tidemark_base::schema::{Compression, Layout};
@@ -43,6 +44,8 @@ pub fn wire_family(family: &FamilySettings) -> v1::Family {
         max_versions: family.max_versions,
         compression: compression as i32,
         id: family.id.0,
+        value_type: wire_type(family.types.default),
+        column_types: wire_overrides(&family.types),
         layout: layout as i32,
         block_ms: family
             .layout
@@ -70,6 +73,7 @@ pub fn family_spec(family: &v1::Family) -> Result<FamilySpec> {
     })?;
     Ok(FamilySpec {
         name: family.name.clone(),
+        types: requested_types(family)?,
         ttl_micros,
         max_versions: family.max_versions,
         compression: match compression {
@@ -225,6 +229,8 @@ mod tests {
             id: 0,
             layout: v1::Layout::Series as i32,
             block_ms: Some(60_000),
+            value_type: v1::ValueType::Bytes.into(),
+            column_types: Vec::new(),
         };
         let spec = family_spec(&wire).unwrap();
         let mut settings = FamilySettings::new(&spec.name, 0);

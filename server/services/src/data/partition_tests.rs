@@ -58,7 +58,7 @@ fn put(row: &[u8], family: &str) -> v1::RowMutation {
                 family: family.into(),
                 qualifier: "q".into(),
                 timestamp: Some(1),
-                value: row.to_vec().into(),
+                data: Some(v1::put::Data::Value(row.to_vec().into())),
             })),
         }],
         delete_range: None,
@@ -176,7 +176,7 @@ fn rows_that_overflow_a_batch_start_another() {
         let Some(v1::mutation::Mutation::Put(put)) = &mut row.mutations[0].mutation else {
             unreachable!("put() makes a put")
         };
-        put.value = value.clone().into();
+        put.data = Some(v1::put::Data::Value(value.clone().into()));
         row
     };
     let rows = [row("a"), row("b"), row("c")];

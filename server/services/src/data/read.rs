@@ -17,7 +17,8 @@ use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tidemark_base::cells::{CellsBuilder, PackedCell};
 use tidemark_base::{
-    CellRef, Error, ErrorKind, FamilyId, ReadFilter, ReadSpec, Reason, Result, RowRange, TableSchema, TabletId, limits,
+    CellRef, Error, ErrorKind, FamilyId, FamilySettings, ReadFilter, ReadSpec, Reason, Result, RowRange, TableSchema,
+    TabletId, limits,
 };
 use tidemark_proto::v1;
 use tidemark_tablet::{CancelCheck, ReadEnd, Tablet, spawn_scan};
@@ -273,7 +274,7 @@ enum ResultBuilder {
 
 impl ResultBuilder {
     fn push(&mut self, cell: &CellRef<'_>, names: &FamilyNames) {
-        let Some(family) = names.get(cell.family) else {
+        let Some(family) = names.settings(cell.family) else {
             return;
         };
         match self {
@@ -325,21 +326,23 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send
 
 /// Maps family IDs to names, for building responses.
 #[derive(Clone, Debug)]
-pub struct FamilyNames(Vec<(FamilyId, String)>);
+pub struct FamilyNames(Vec<FamilySettings>);
 
 impl FamilyNames {
     /// Collects the names from a schema.
     pub fn of(schema: &TableSchema) -> FamilyNames {
-        FamilyNames(schema.families.iter().map(|f| (f.id, f.name.clone())).collect())
+        FamilyNames(schema.families.clone())
     }
 
     /// The family's name, or `None` if it was just dropped. A table has at most 64 families, so a linear search is as
     /// fast as a map.
     pub fn get(&self, id: FamilyId) -> Option<&str> {
-        self.0
-            .iter()
-            .find(|(family, _)| *family == id)
-            .map(|(_, name)| name.as_str())
+        self.settings(id).map(|family| family.name.as_str())
+    }
+
+    /// Like [`FamilyNames::get`], with the family's types.
+    pub fn settings(&self, id: FamilyId) -> Option<&FamilySettings> {
+        self.0.iter().find(|family| family.id == id)
     }
 }
 

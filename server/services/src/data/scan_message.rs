@@ -68,7 +68,7 @@ impl Assembler {
         }
         match &mut self.builder {
             Builder::Rows(rows, names) => {
-                if let Some(family) = names.get(cell.family) {
+                if let Some(family) = names.settings(cell.family) {
                     rows.push(cell.row, family, cell.qualifier, cell.timestamp, cell.value);
                 }
             }

@@ -4,7 +4,7 @@
 //! a retry through another node is applied only once.
 
 use crate::context::{ServiceContext, TableView};
-use crate::convert::{at_most, commit_deadline, filter, mutations, rmw_rule, row_key, token};
+use crate::convert::{at_most, commit_deadline, filter, mutations, rmw_rule, row_key, token, wire_cell};
 use crate::data::partition::RowMap;
 use crate::data::read::FamilyNames;
 use crate::rpc::call::Call;
@@ -117,11 +117,9 @@ pub async fn read_modify_write(
         async move {
             context.admission.check_disk()?;
             let written = tablet.read_modify_write(operation).await?;
-            let cells = written.into_iter().map(|cell| v1::Cell {
-                family: names.get(cell.family).unwrap_or_default().to_owned(),
-                qualifier: cell.qualifier,
-                timestamp: cell.timestamp,
-                value: cell.value,
+            let cells = written.into_iter().filter_map(|cell| {
+                let family = names.settings(cell.family)?;
+                Some(wire_cell(family, &cell.qualifier, cell.timestamp, &cell.value))
             });
             Ok(cells.collect::<Vec<_>>())
         }

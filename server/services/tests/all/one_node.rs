@@ -1,5 +1,6 @@
 //! A single node through its gRPC listener: tables, data, errors and reflection.
 
+use crate::world::request::stored;
 use crate::world::request::*;
 use crate::world::{DEADLINE, World};
 use bytes::Bytes;
@@ -156,7 +157,7 @@ async fn packed_and_inline_reads_return_the_same_cells() {
                 for_each_cell(part, |cell| cells.push((cell.row.to_vec(), cell.value.to_vec()))).unwrap();
             }
             for row in &response.rows {
-                let of = |cell: &v1::Cell| (row.key.to_vec(), cell.value.to_vec());
+                let of = |cell: &v1::Cell| (row.key.to_vec(), stored(cell));
                 cells.extend(row.cells.iter().map(of));
             }
             let format_cells: Vec<String> = cells
@@ -323,7 +324,7 @@ async fn single_row_operations_apply_once_per_token() {
             .row
             .unwrap();
         assert_eq!(
-            (&row.key[..], &row.cells[0].value[..]),
+            (&row.key[..], &stored(&row.cells[0])[..]),
             (&b"r"[..], &5i64.to_be_bytes()[..])
         );
         assert_eq!(row.cells[0].family, "m");

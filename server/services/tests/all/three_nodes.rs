@@ -1,5 +1,6 @@
 //! Three nodes over TCP: single-hop forwarding, leader failover and the identity checks between nodes.
 
+use crate::world::request::stored;
 use crate::world::request::*;
 use crate::world::{DEADLINE, World, eventually};
 use std::time::Duration;
@@ -143,7 +144,7 @@ async fn one_row_is_changed_through_any_node_and_counted_once() {
                 .await
                 .unwrap()
                 .into_inner();
-            assert_eq!(&response.row.unwrap().cells[0].value[..], (at as i64 + 1).to_be_bytes());
+            assert_eq!(stored(&response.row.unwrap().cells[0]), (at as i64 + 1).to_be_bytes());
         }
     }
     let check = v1::CheckAndMutateRequest {
@@ -382,5 +383,5 @@ async fn commit_deadlines_and_batch_tokens_reach_the_leader() {
         assert_eq!(response.into_inner().rows_written, 1);
     }
     let rows = data.read(read("t", &["a"])).await.unwrap().into_inner().rows;
-    assert_eq!(rows[0].cells[0].value, "second");
+    assert_eq!(stored(&rows[0].cells[0]), b"second");
 }

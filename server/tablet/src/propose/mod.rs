@@ -6,3 +6,4 @@ pub(crate) mod proposal;
 pub(crate) mod proposer;
 mod timestamps;
 pub(crate) mod validate;
+mod value_types;

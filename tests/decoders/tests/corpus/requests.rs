@@ -25,7 +25,7 @@ fn filter() -> Option<v1::Filter> {
         value: Some(v1::ValueFilter {
             filter: Some(value_filter::Filter::Compare(v1::Compare {
                 op: compare::Op::Less as i32,
-                operand: "x".into(),
+                data: Some(compare::Data::Operand("x".into())),
             })),
         }),
         row_regex: "d.*".into(),
@@ -70,7 +70,7 @@ fn mutations() -> Vec<v1::Mutation> {
         family: "m".into(),
         qualifier: "t".into(),
         timestamp: Some(5),
-        value: "20.5".into(),
+        data: Some(v1::put::Data::Value("20.5".into())),
     };
     let column = v1::DeleteFromColumn {
         family: "m".into(),
@@ -213,6 +213,11 @@ fn administration() {
         id: 0,
         layout: v1::Layout::Series as i32,
         block_ms: Some(60_000),
+        value_type: v1::ValueType::Float64.into(),
+        column_types: vec![v1::ColumnType {
+            qualifier: "state".into(),
+            value_type: v1::ValueType::String.into(),
+        }],
     };
     let create = v1::CreateTableRequest {
         name: "telemetry".into(),
@@ -294,10 +299,12 @@ fn between_regions() {
     let used = || [("gone".to_owned(), 2)].into();
     let prepare_later = region::PrepareTableRequest {
         next_generations: used(),
+        dropped_typed: vec![7],
         ..prepare.clone()
     };
     let prepared_later = region::PrepareTableResponse {
         next_generations: used(),
+        dropped_typed: vec![7],
         ..prepared.clone()
     };
     let release = region::ReleaseTableRequest {

@@ -4,7 +4,6 @@ use super::{Run, Scanner, Step};
 use crate::api::EngineError;
 use crate::key;
 use crate::read::iterator::{EntryIterator, skip_to};
-use crate::read::plan::Values;
 use crate::read::replay::Outcome;
 use tidemark_base::commit_ts::COMMIT_TS_BYTES;
 use tidemark_base::{CommitTs, FamilyId};
@@ -51,7 +50,12 @@ impl<S: EntryIterator> Scanner<S> {
         }
         self.column.latest += 1;
         self.column.done |= self.plan.latest.is_some_and(|n| self.column.latest >= n);
-        if !self.plan.values.matches(&self.cell.value) {
+        let family = &self.plan.families[self.row.family.expect("the family is unchanged")];
+        if !self
+            .plan
+            .values
+            .matches(family, &self.column.qualifier, &self.cell.value)?
+        {
             return Ok(Step::Continue);
         }
         self.cell.timestamp = timestamp;
@@ -61,16 +65,16 @@ impl<S: EntryIterator> Scanner<S> {
 
     /// Returns the next matching cell of the run. At the end of the run or column, moves the iterator past it. Runs are
     /// used only without version limits, so each cell is decided independently.
-    pub(super) fn next_in_run(&mut self) -> Step {
+    pub(super) fn next_in_run(&mut self) -> Result<Step, EngineError> {
         let Some(family) = self.row.family.map(|at| &self.plan.families[at]) else {
-            return Step::RowEnd;
+            return Ok(Step::RowEnd);
         };
         while !self.column.done {
             self.cell.value.clear();
             let Some((timestamp, commit_ts)) = self.iter.run_cell(self.run.consumed, &mut self.cell.value) else {
                 self.iter.skip_run(self.run.consumed);
                 self.run = Run::default();
-                return Step::Continue;
+                return Ok(Step::Continue);
             };
             if timestamp < self.plan.timestamps.from || family.expired(timestamp, self.now_micros) {
                 self.column.done = true;
@@ -83,20 +87,24 @@ impl<S: EntryIterator> Scanner<S> {
             }
             self.column.latest += 1;
             self.column.done = self.plan.latest.is_some_and(|n| self.column.latest >= n);
-            if self.plan.values.matches(&self.cell.value) {
+            if self
+                .plan
+                .values
+                .matches(family, &self.column.qualifier, &self.cell.value)?
+            {
                 self.cell.timestamp = timestamp;
                 self.cell.commit_ts = commit_ts;
-                return Step::Cell;
+                return Ok(Step::Cell);
             }
         }
         self.iter.skip_column();
         self.column.done = false;
         self.run = Run::default();
-        Step::Continue
+        Ok(Step::Continue)
     }
 
     fn needs_value(&self) -> bool {
-        !self.plan.strip_values || !matches!(self.plan.values, Values::Any)
+        !self.plan.strip_values || !self.plan.values.is_any()
     }
 
     fn skip_to_timestamp(&mut self) {

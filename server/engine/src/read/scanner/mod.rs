@@ -255,7 +255,7 @@ impl<S: EntryIterator> Scanner<S> {
     /// Processes the current entry, which may belong to the next row.
     fn step(&mut self) -> Result<Step, EngineError> {
         if self.run.cells > 0 {
-            return Ok(self.next_in_run());
+            return self.next_in_run();
         }
         if self.column.done {
             self.skip_column();

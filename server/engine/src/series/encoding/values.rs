@@ -418,6 +418,18 @@ mod tests {
     }
 
     #[test]
+    fn typed_values_take_a_fraction_of_their_stored_size() {
+        use tidemark_base::Value;
+        let bits_per_value = |value: fn(i32) -> Value| {
+            let values: Vec<Vec<u8>> = (0..1_000).map(|i| value(i).with_stored(<[u8]>::to_vec)).collect();
+            round_trip(&values).1 * 8 / values.len()
+        };
+        assert!(bits_per_value(|i| (f64::from(i * 7919 % 40 - 20) / 10.0).into()) <= 12);
+        assert!(bits_per_value(|i| (i * 1_000 + i * 7919 % 40 - 5_000).into()) <= 12);
+        assert!(bits_per_value(|i| (i * 7919 % 40 < 9).into()) <= 3);
+    }
+
+    #[test]
     fn the_coding_matches_the_value_type() {
         let reading = |i: u32| f64::from(200 + i * 7919 % 40) / 10.0;
         let wild = |i: u32| f64::from(200 + i).sqrt() * 1e-9;

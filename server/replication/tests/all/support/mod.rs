@@ -428,6 +428,7 @@ impl Region {
             max_future_micros: None,
             generations: None,
             used: BTreeMap::new(),
+            dropped_typed: Vec::new(),
         };
         self.catalog.execute(alter).await.unwrap();
         self.table_ready(table).await;

@@ -39,7 +39,7 @@ pub fn put_cell(family: &str, qualifier: &str, timestamp: Option<i64>, value: &s
             family: family.into(),
             qualifier: qualifier.to_owned().into(),
             timestamp,
-            value: value.to_owned().into(),
+            data: Some(v1::put::Data::Value(value.to_owned().into())),
         })),
     }
 }
@@ -96,7 +96,7 @@ pub fn format_cells(rows: &[v1::Row]) -> Vec<String> {
         format!(
             "{}={}",
             String::from_utf8_lossy(&row.key),
-            String::from_utf8_lossy(&cell.value)
+            String::from_utf8_lossy(&stored(cell))
         )
     };
     rows.iter()
@@ -116,4 +116,12 @@ pub async fn drain(mut stream: tonic::Streaming<v1::ScanResponse>) -> Result<Vec
 /// All rows of a scan's messages.
 pub fn rows_of(messages: Vec<v1::ScanResponse>) -> Vec<v1::Row> {
     messages.into_iter().flat_map(|message| message.rows).collect()
+}
+
+/// The value of a cell of an untyped column.
+pub fn stored(cell: &v1::Cell) -> Vec<u8> {
+    match &cell.data {
+        Some(v1::cell::Data::Value(bytes)) => bytes.to_vec(),
+        other => panic!("{other:?} is not an untyped value"),
+    }
 }

@@ -17,7 +17,7 @@ use crate::apply::log_clock::evaluation_micros;
 use crate::apply::state::fault;
 use crate::command::codec::{get_batch, get_commit_ts, put_commit_ts};
 use crate::command::response;
-use crate::error::{epoch_fenced, family_not_found};
+use crate::error::{engine_error, epoch_fenced, family_not_found};
 use crate::peer::quarantine::family_not_live;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
@@ -121,6 +121,7 @@ fn decide(
     let matched = match evaluate(command, ctx) {
         Ok(matched) => matched,
         Err(EngineError::Invalid(text)) => return Ok(Err(Error::invalid(Reason::FilterInvalid, text))),
+        Err(error @ EngineError::NotANumber(_)) => return Ok(Err(engine_error(error))),
         Err(error) => return Err(fault(error)),
     };
     let chosen = if matched {

@@ -42,8 +42,8 @@ use tidemark_consensus::StateMachineFault;
 use tidemark_runtime::mutant;
 
 pub(crate) const KIND: u8 = 5;
-/// Maximum size of an encoded schema: 64 families with names and limits (20 KiB), 65,535 peers (128 KiB) and 4,096
-/// dropped families (16 KiB).
+/// Maximum size of an encoded schema: 64 families with names and limits (20 KiB), their type overrides (64 KiB),
+/// 64 peers and the dropped families (48 KiB).
 const SCHEMA_BYTES_MAX: usize = 256 << 10;
 
 /// When a schema change takes effect.

@@ -1,0 +1,128 @@
+//! Evaluates the value filter of a read by the type of each column (ADR 24).
+
+use crate::api::EngineError;
+use crate::read::plan::whole_regex;
+use regex::bytes::Regex;
+use tidemark_base::read::ValueFilter;
+use tidemark_base::value::{Number, column_name, excerpt};
+use tidemark_base::{FamilySettings, ValueType};
+
+/// A compiled [`ValueFilter`].
+pub(crate) struct Values {
+    filter: ValueFilter,
+    /// Set for [`ValueFilter::Regex`].
+    regex: Option<Regex>,
+}
+
+impl Values {
+    pub(crate) fn new(filter: &ValueFilter) -> Result<Values, EngineError> {
+        Ok(Values {
+            filter: filter.clone(),
+            regex: match filter {
+                ValueFilter::Regex(source) => Some(whole_regex(source)?),
+                _ => None,
+            },
+        })
+    }
+
+    /// True if every value passes.
+    #[inline]
+    pub(crate) fn is_any(&self) -> bool {
+        matches!(self.filter, ValueFilter::Any)
+    }
+
+    /// True if a value of this column passes the filter. Call it for visible cells only: a hidden cell must not fail
+    /// the read, because another replica may have purged it.
+    #[inline]
+    pub(crate) fn matches(&self, family: &FamilySettings, qualifier: &[u8], value: &[u8]) -> Result<bool, EngineError> {
+        if self.is_any() {
+            return Ok(true);
+        }
+        let column = family.types.of(qualifier);
+        if !self.filter.applies_to(column) {
+            return Ok(false);
+        }
+        Ok(match &self.filter {
+            ValueFilter::Any => true,
+            ValueFilter::Compare(op, operand) => op.holds(Some(value.cmp(operand))),
+            ValueFilter::Regex(_) => self.regex.as_ref().is_some_and(|regex| regex.is_match(value)),
+            ValueFilter::Number(op, operand) => {
+                let number = Number::read(column, value).ok_or_else(|| not_a_number(family, qualifier, value))?;
+                op.holds(number.compare(*operand))
+            }
+            ValueFilter::Bool(op, operand) => {
+                let operand: &[u8] = match (column, operand) {
+                    (ValueType::Bool, _) => &[u8::from(*operand)],
+                    (_, true) => b"true",
+                    (_, false) => b"false",
+                };
+                op.holds(Some(value.cmp(operand)))
+            }
+        })
+    }
+}
+
+#[cold]
+fn not_a_number(family: &FamilySettings, qualifier: &[u8], value: &[u8]) -> EngineError {
+    EngineError::NotANumber(format!(
+        "the filter compares numbers, but the untyped column {} holds \"{}\", which is not a decimal number",
+        column_name(&family.name, qualifier),
+        excerpt(value)
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidemark_base::read::CompareOp::{Equal, Greater, Less, NotEqual};
+    use tidemark_base::{ColumnTypes, Value};
+
+    /// Evaluates the filter on a column of the value's type. `None` is `NOT_A_NUMBER`.
+    fn matches(filter: &ValueFilter, value: impl Into<Value>) -> Option<bool> {
+        let value = value.into();
+        let family = FamilySettings::typed("m", 0, ColumnTypes::default().with("q", value.value_type()));
+        value.with_stored(|stored| Values::new(filter).unwrap().matches(&family, b"q", stored).ok())
+    }
+
+    #[test]
+    fn a_number_is_compared_with_numbers_and_decimal_text() {
+        let above = ValueFilter::Number(Greater, Number::Int64(100));
+        for value in [Value::from(104.5), 101.into(), "1e3".into(), f64::INFINITY.into()] {
+            assert_eq!(matches(&above, value), Some(true));
+        }
+        let others = [f64::NAN.into(), true.into(), Value::String("200".into())];
+        for value in [Value::from(-120.0), (-1).into(), "9.5".into()]
+            .into_iter()
+            .chain(others)
+        {
+            assert_eq!(matches(&above, value), Some(false));
+        }
+        assert_eq!(matches(&above, 120f64.to_be_bytes()), None);
+        assert_eq!(matches(&above, ""), None);
+        assert_eq!(
+            matches(&ValueFilter::Number(NotEqual, Number::Int64(1)), f64::NAN),
+            Some(true)
+        );
+    }
+
+    #[test]
+    fn text_is_never_compared_with_binary_numbers() {
+        for filter in [ValueFilter::Compare(Less, "z".into()), ValueFilter::Regex(".*".into())] {
+            assert_eq!(matches(&filter, "a"), Some(true));
+            assert_eq!(matches(&filter, "a".to_owned()), Some(true));
+            for value in [Value::from(1.5), 1.into(), true.into()] {
+                assert_eq!(matches(&filter, value), Some(false));
+            }
+        }
+    }
+
+    #[test]
+    fn a_bool_is_compared_with_bools_and_their_text() {
+        let on = ValueFilter::Bool(Equal, true);
+        assert_eq!([matches(&on, true), matches(&on, "true")], [Some(true); 2]);
+        assert_eq!(
+            [matches(&on, false), matches(&on, [1]), matches(&on, 1)],
+            [Some(false); 3]
+        );
+    }
+}

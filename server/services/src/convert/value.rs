@@ -1,0 +1,182 @@
+//! Converts typed values and column types, and checks them against the schema (ADR 24).
+
+use bytes::Bytes;
+use tidemark_base::read::{QualifierFilter, ValueFilter};
+use tidemark_base::value::excerpt;
+use tidemark_base::{ColumnTypes, Error, FamilySettings, ReadFilter, Reason, Result, TableSchema, ValueType};
+use tidemark_proto::{region, v1};
+
+/// Calls `use_value` with the type and the stored form of a put's value.
+pub(super) fn with_put_value<T>(put: &v1::Put, use_value: impl FnOnce(ValueType, &[u8]) -> T) -> T {
+    use v1::put::Data;
+    match &put.data {
+        None => use_value(ValueType::Bytes, &[]),
+        Some(Data::Value(bytes)) => use_value(ValueType::Bytes, bytes),
+        Some(Data::Float64Value(number)) => use_value(ValueType::Float64, &number.to_be_bytes()),
+        Some(Data::Int64Value(number)) => use_value(ValueType::Int64, &number.to_be_bytes()),
+        Some(Data::BoolValue(flag)) => use_value(ValueType::Bool, &[u8::from(*flag)]),
+        Some(Data::StringValue(text)) => use_value(ValueType::String, text.as_bytes()),
+    }
+}
+
+/// Encodes a cell with the field for its column's type. A number or bool that was stripped is empty bytes.
+pub fn wire_cell(family: &FamilySettings, qualifier: &[u8], timestamp: i64, value: &[u8]) -> v1::Cell {
+    use v1::cell::Data;
+    let typed = match family.types.of(qualifier) {
+        ValueType::Bytes => None,
+        ValueType::Float64 => value.try_into().ok().map(f64::from_be_bytes).map(Data::Float64Value),
+        ValueType::Int64 => value.try_into().ok().map(i64::from_be_bytes).map(Data::Int64Value),
+        ValueType::Bool => value.first().map(|flag| Data::BoolValue(*flag != 0)),
+        ValueType::String => String::from_utf8(value.to_vec()).ok().map(Data::StringValue),
+    };
+    v1::Cell {
+        family: family.name.clone(),
+        qualifier: Bytes::copy_from_slice(qualifier),
+        timestamp,
+        data: Some(typed.unwrap_or_else(|| Data::Value(Bytes::copy_from_slice(value)))),
+    }
+}
+
+/// Rejects a value filter that none of the selected columns can match. An empty result would look like an answer.
+pub(super) fn check_value_filter(filter: &ReadFilter, schema: &TableSchema) -> Result<()> {
+    let (operand, expected) = match filter.value {
+        ValueFilter::Any => return Ok(()),
+        ValueFilter::Number(..) => ("a number", "float64, int64 or untyped"),
+        ValueFilter::Bool(..) => ("a bool", "bool, string or untyped"),
+        ValueFilter::Compare(..) => ("text or bytes", "string or untyped"),
+        ValueFilter::Regex(_) => ("a regular expression", "string or untyped"),
+    };
+    let is_selected = |family: &&FamilySettings| filter.families.as_ref().is_none_or(|ids| ids.contains(&family.id));
+    let can_match = |family: &FamilySettings| match &filter.qualifier {
+        QualifierFilter::Exact(list) => list.iter().any(|q| filter.value.applies_to(family.types.of(q))),
+        _ => family.types.used().any(|column| filter.value.applies_to(column)),
+    };
+    if schema.families.iter().filter(is_selected).any(can_match) {
+        return Ok(());
+    }
+    let message = format!("the value filter has {operand}, but no selected column is {expected}");
+    let action = "use an operand of the type that `tidemark table describe` shows (--value-text for text like \"5\")";
+    Err(Error::invalid(Reason::TypeMismatch, message).action(action))
+}
+
+/// The code of a type in the public API.
+pub(super) fn wire_type(value_type: ValueType) -> i32 {
+    i32::from(match value_type {
+        ValueType::Bytes => v1::ValueType::Bytes,
+        ValueType::Float64 => v1::ValueType::Float64,
+        ValueType::Int64 => v1::ValueType::Int64,
+        ValueType::Bool => v1::ValueType::Bool,
+        ValueType::String => v1::ValueType::String,
+    })
+}
+
+/// Encodes the columns that have their own type.
+pub(super) fn wire_overrides(types: &ColumnTypes) -> Vec<v1::ColumnType> {
+    let columns = types.overrides.iter().map(|(qualifier, value_type)| v1::ColumnType {
+        qualifier: qualifier.clone(),
+        value_type: wire_type(*value_type),
+    });
+    columns.collect()
+}
+
+/// The requested types. `None` keeps an existing family's types and leaves a new family untyped.
+pub(super) fn requested_types(family: &v1::Family) -> Result<Option<ColumnTypes>> {
+    let value_type = |code: i32| match v1::ValueType::try_from(code) {
+        Ok(v1::ValueType::Unspecified | v1::ValueType::Bytes) => Ok(ValueType::Bytes),
+        Ok(v1::ValueType::Float64) => Ok(ValueType::Float64),
+        Ok(v1::ValueType::Int64) => Ok(ValueType::Int64),
+        Ok(v1::ValueType::Bool) => Ok(ValueType::Bool),
+        Ok(v1::ValueType::String) => Ok(ValueType::String),
+        Err(_) => Err(
+            Error::invalid(Reason::TypesInvalid, format!("unknown value type {code}"))
+                .action("use float64, int64, bool, string or bytes"),
+        ),
+    };
+    if family.value_type == v1::ValueType::Unspecified as i32 && family.column_types.is_empty() {
+        return Ok(None);
+    }
+    let mut types = ColumnTypes::all(value_type(family.value_type)?);
+    for column in &family.column_types {
+        add_override(&mut types, &column.qualifier, value_type(column.value_type)?)?;
+    }
+    Ok(Some(types))
+}
+
+/// Encodes the columns that have their own type, for a peer region.
+pub(super) fn wire_peer_overrides(types: &ColumnTypes) -> Vec<region::ColumnType> {
+    let columns = types
+        .overrides
+        .iter()
+        .map(|(qualifier, value_type)| region::ColumnType {
+            qualifier: qualifier.clone(),
+            value_type: *value_type as u32,
+        });
+    columns.collect()
+}
+
+/// The types of a peer region's family.
+pub(super) fn peer_types(family: &region::FamilySpec) -> Result<ColumnTypes> {
+    let value_type = |code: u32| {
+        u8::try_from(code).ok().and_then(ValueType::from_repr).ok_or_else(|| {
+            Error::invalid(Reason::TypesInvalid, format!("unknown value type {code}"))
+                .action("upgrade this region first")
+        })
+    };
+    let mut types = ColumnTypes::all(value_type(family.value_type)?);
+    for column in &family.column_types {
+        add_override(&mut types, &column.qualifier, value_type(column.value_type)?)?;
+    }
+    Ok(types)
+}
+
+fn add_override(types: &mut ColumnTypes, qualifier: &Bytes, value_type: ValueType) -> Result<()> {
+    if types.overrides.insert(qualifier.clone(), value_type).is_some() {
+        let message = format!("the type of column {} is given twice", excerpt(qualifier));
+        return Err(Error::invalid(Reason::TypesInvalid, message).action("name each column once"));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidemark_base::RegionId;
+    use tidemark_base::read::CompareOp;
+    use tidemark_base::value::Number;
+
+    fn family() -> FamilySettings {
+        FamilySettings::typed(
+            "m",
+            0,
+            ColumnTypes::all(ValueType::Float64).with("state", ValueType::String),
+        )
+    }
+
+    #[test]
+    fn a_cell_uses_the_field_of_its_type() {
+        use v1::cell::Data;
+        let data = |qualifier: &[u8], value: &[u8]| wire_cell(&family(), qualifier, 1, value).data.unwrap();
+        assert_eq!(data(b"t", &1.5f64.to_be_bytes()), Data::Float64Value(1.5));
+        assert_eq!(data(b"state", b"eight by"), Data::StringValue("eight by".into()));
+        assert_eq!(data(b"t", b""), Data::Value(Bytes::new()));
+    }
+
+    #[test]
+    fn a_value_filter_that_cannot_match_is_rejected() {
+        let mut schema = TableSchema::new(RegionId(1));
+        schema.families = vec![family()];
+        let passes = |value: &ValueFilter, column: Option<&'static str>| {
+            let filter = ReadFilter {
+                value: value.clone(),
+                qualifier: column.map_or(QualifierFilter::Any, |q| QualifierFilter::Exact(vec![q.into()])),
+                ..ReadFilter::default()
+            };
+            check_value_filter(&filter, &schema).is_ok()
+        };
+        let columns = [None, Some("t"), Some("state")];
+        let number = ValueFilter::Number(CompareOp::Less, Number::Int64(1));
+        assert_eq!(columns.map(|column| passes(&number, column)), [true, true, false]);
+        let text = ValueFilter::Compare(CompareOp::Less, "1".into());
+        assert_eq!(columns.map(|column| passes(&text, column)), [true, false, true]);
+    }
+}
