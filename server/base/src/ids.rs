@@ -85,7 +85,7 @@ impl FamilyId {
     /// Like [`FamilyId::derive`]. Unless the family is untyped, `type u8 | (qualifier slice, type u8)*` is appended to
     /// the hashed bytes.
     ///
-    /// INV-60: cells carry only the ID, so a peer or client that assumes other types sees an unknown family and cannot
+    /// INV-33: cells carry only the ID, so a peer or client that assumes other types sees an unknown family and cannot
     /// misread them.
     pub fn derive_typed(name: &str, generation: u32, types: &ColumnTypes) -> FamilyId {
         let mut bytes = Vec::with_capacity(name.len() + 5);

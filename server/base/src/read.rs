@@ -375,6 +375,23 @@ fn get_option(r: &mut Reader<'_>) -> std::result::Result<Option<u32>, Malformed>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn typed_operands_survive_the_log() {
+        for value in [
+            ValueFilter::Number(CompareOp::Less, Number::Int64(i64::MIN)),
+            ValueFilter::Number(CompareOp::NotEqual, Number::Float64(f64::NAN)),
+            ValueFilter::Bool(CompareOp::Equal, true),
+        ] {
+            let filter = ReadFilter {
+                value,
+                ..ReadFilter::default()
+            };
+            let mut bytes = Vec::new();
+            filter.encode(&mut bytes);
+            assert_eq!(ReadFilter::decode(&mut Reader::new(&bytes)).unwrap(), filter);
+        }
+    }
     use proptest::prelude::*;
 
     #[test]

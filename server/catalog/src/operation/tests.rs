@@ -1,6 +1,7 @@
 //! Tests of each command: its effect, its rejections, and that a rejection changes nothing.
 
 mod identity;
+mod types;
 
 use crate::command::{BootstrapConfig, Command, CommandOutput, Envelope, FamilySpec, LinkChange, RequestId};
 use crate::limits;

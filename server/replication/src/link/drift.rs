@@ -22,7 +22,7 @@ pub(crate) enum Difference<'a> {
     Dropped { at: Side, family: &'a PeerFamily },
     /// The region `at` does not have a family yet, and quarantines its rows.
     Missing { at: Side, family: &'a PeerFamily },
-    /// The regions created the family with different types. Each quarantines the other's rows (INV-60).
+    /// The regions created the family with different types. Each quarantines the other's rows (INV-33).
     Types {
         ours: &'a PeerFamily,
         theirs: &'a PeerFamily,
@@ -225,6 +225,19 @@ mod tests {
             assert_ne!(fingerprint("t", &old), fingerprint("t", &newer));
             assert!(compare(&newer, &newer).is_empty());
         }
+    }
+
+    #[test]
+    fn different_types_are_one_difference() {
+        let (ours, mut theirs) = (table(Some(0), 1), table(Some(0), 1));
+        theirs.live[0].types.default = tidemark_base::ValueType::Int64;
+        theirs.live[0].id = FamilyId::derive_typed("n", 0, &theirs.live[0].types);
+        let expected = Difference::Types {
+            ours: &ours.live[0],
+            theirs: &theirs.live[0],
+        };
+        assert_eq!(compare(&ours, &theirs), [expected]);
+        assert_ne!(fingerprint("t", &ours), fingerprint("t", &theirs));
     }
 
     #[test]

@@ -162,6 +162,37 @@ mod tests {
     }
 
     #[test]
+    fn a_put_must_use_a_field_that_fits_its_column() {
+        use v1::put::Data;
+        let mut schema = TableSchema::new(RegionId(1));
+        schema.families = vec![family()];
+        let rejection = |qualifier: &'static str, data| {
+            let put = v1::Put {
+                family: "m".into(),
+                qualifier: qualifier.into(),
+                timestamp: Some(1),
+                data,
+            };
+            let list = [v1::Mutation {
+                mutation: Some(v1::mutation::Mutation::Put(put)),
+            }];
+            crate::convert::mutations(b"r", &list, &schema, "t")
+                .err()
+                .map(|error| error.reason())
+        };
+        assert_eq!(rejection("t", Some(Data::Float64Value(1.5))), None);
+        assert_eq!(rejection("t", Some(Data::Int64Value(2))), None);
+        assert_eq!(rejection("state", Some(Data::StringValue("on".into()))), None);
+        for data in [
+            None,
+            Some(Data::Value("21.50000".into())),
+            Some(Data::Int64Value(i64::MAX)),
+        ] {
+            assert_eq!(rejection("t", data), Some(Reason::TypeMismatch));
+        }
+    }
+
+    #[test]
     fn a_value_filter_that_cannot_match_is_rejected() {
         let mut schema = TableSchema::new(RegionId(1));
         schema.families = vec![family()];

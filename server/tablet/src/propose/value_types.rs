@@ -1,4 +1,4 @@
-//! Checks on the leader that every value has the stored form of its column's type (INV-60).
+//! Checks on the leader that every value has the stored form of its column's type (INV-33).
 //!
 //! Apply does not repeat the check: a family's types never change, and its ID depends on them.
 

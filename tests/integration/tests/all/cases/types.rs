@@ -1,1 +1,187 @@
-//! Typed columns validate writes, compare as numbers and print as values.
+//! Typed values: they are validated, shown and compared by type, and never misread in another region.
+
+use super::Fixture;
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+use tidemark_client::{CompareOp, Family, Filter, Reason, RowMutation, ScanRequest, ValueType, WriterOptions};
+use tidemark_harness::ready::wait_for;
+use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_concurrently};
+
+const OVEN: &str = "time,t\n2024-05-01T10:00:00Z,9.5\n2024-05-01T10:01:00Z,85.0\n2024-05-01T10:02:00Z,99.9\n\
+                    2024-05-01T10:03:00Z,104.5\n2024-05-01T10:04:00Z,120.0\n";
+const MIXED: &str = "m:type=float64,type.n=int64,type.on=bool,type.state=string";
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+/// The values that a `get` or `scan` prints.
+async fn values(fixture: &Fixture, line: &str) -> Result<Value> {
+    let cells: Vec<Value> = serde_json::from_str(&fixture.ok(&format!("{line} --output json")).await?)?;
+    Ok(cells.iter().map(|cell| cell["value"].clone()).collect())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_numeric_filter_compares_numbers() {
+    run_concurrently(async {
+        let fixture = Fixture::start().await?;
+        let file = fixture.file("oven.csv", OVEN)?;
+        let families = ["m:layout=series", "m", "m:type=float64,layout=series", "m:type=float64"];
+        for (n, family) in families.into_iter().enumerate() {
+            fixture.ok(&format!("table create t{n} --family {family}")).await?;
+            fixture.ok(&format!("import {file} --table t{n} --family m")).await?;
+            let group: Value = serde_json::from_str(&fixture.ok(&format!("aggregate t{n} --value >100")).await?)?;
+            let found = json!([group["count"], group["min"], group["sum"]]);
+            ensure!(found == json!([2, 104.5, 224.5]), "{family}: {group}");
+        }
+        ensure!(values(&fixture, "scan t0 --value-text >9").await? == json!(["99.9", "9.5"]));
+        fixture
+            .cli
+            .rejected(&words("scan t2 --value-text >9"), 1, &["TYPE_MISMATCH"])
+            .await?;
+
+        // Eight bytes in an untyped column are not taken for a number, in a read or in a predicate.
+        let table = fixture.cluster.clients[0].table("t0");
+        table.put("r", "m", "t", 1, 120f64.to_be_bytes()).await?;
+        fixture
+            .cli
+            .rejected(&words("scan t0 --value >100"), 1, &["NOT_A_NUMBER", "m:t"])
+            .await?;
+        let predicate = Some(Filter::new().value(CompareOp::Greater, 100));
+        let put = RowMutation::new("r").put("m", "hot", 1, "yes");
+        let checked = table.check_and_mutate("r", predicate, put, RowMutation::new("r")).await;
+        ensure!(
+            matches!(&checked, Err(error) if error.reason() == Reason::NotANumber),
+            "{checked:?}"
+        );
+        table.put("r", "m", "t", 2, "the tablet still works").await?;
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_command_line_takes_and_shows_typed_values() {
+    run_concurrently(async {
+        let fixture = Fixture::start().await?;
+        fixture
+            .ok(&format!("table create t --family {MIXED},layout=series"))
+            .await?;
+        fixture
+            .ok("put t r m:a=-2.5 m:b=NaN m:n=9007199254740993 m:on=true m:state=5")
+            .await?;
+        let big = 9_007_199_254_740_993_i64;
+        for (filter, expected) in [
+            ("--latest 1", json!([-2.5, "NaN", big, true, "5"])),
+            ("--value >9007199254740992.0", json!([big])),
+            ("--value <0", json!([-2.5])),
+            ("--value !=5", json!([-2.5, "NaN", big])),
+            ("--value =true", json!([true])),
+            ("--value-text =5", json!(["5"])),
+            ("--value-regex .*", json!(["5"])),
+        ] {
+            let found = values(&fixture, &format!("get t r {filter}")).await?;
+            ensure!(found == expected, "{filter}: {found}");
+        }
+        fixture.ok("check-put t r --if m:state=5 m:a=3").await?;
+        fixture.ok("check-put t r --if m:a=3.00 m:on=false").await?;
+        for (line, fragment) in [
+            ("check-put t r --if m:state=5.0 m:a=4", "does not hold"),
+            ("put t r m:a=warm", "TYPE_MISMATCH"),
+            ("put t r m:n=1.5", "TYPE_MISMATCH"),
+            ("put t r m:state=\\xff", "TYPE_MISMATCH"),
+            ("get t r --column m:state --value >1", "TYPE_MISMATCH"),
+            ("table alter t --set-family m:type=int64", "TYPE_IMMUTABLE"),
+        ] {
+            fixture.cli.rejected(&words(line), 1, &[fragment]).await?;
+        }
+        fixture
+            .cli
+            .rejected(
+                &words("table alter t --set-family m:type=bytes"),
+                2,
+                &["fixed at creation"],
+            )
+            .await?;
+        ensure!(fixture.ok("table alter t --set-family m:ttl=9d").await?.contains(MIXED));
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_client_follows_the_types_of_a_recreated_table() {
+    run_concurrently(async {
+        let fixture = Fixture::start().await?;
+        fixture.ok(&format!("table create t --family {MIXED}")).await?;
+        let table = fixture.cluster.clients[0].table("t");
+        let writer = table.writer(WriterOptions::default());
+        let good = writer.write(RowMutation::new("r").put("m", "a", 1, 7)).await?;
+        let bad = writer.write(RowMutation::new("r").put("m", "b", 1, "21.50000")).await?;
+        let later = writer.write(RowMutation::new("r").put("m", "on", 1, true)).await?;
+        ensure!(bad.await.is_err_and(|error| error.reason() == Reason::TypeMismatch));
+        good.await?;
+        later.await?;
+        let row = table.get("r").await?;
+        ensure!(row.is_some_and(|row| row.float64("m", "a") == Some(7.0) && row.bool("m", "on") == Some(true)));
+
+        // The client's cached types still say float64.
+        fixture.ok("table drop t --yes").await?;
+        fixture.ok("table create t --family m:type=int64").await?;
+        fixture.ok("put t r m:a=8").await?;
+        let row = table.get("r").await?;
+        ensure!(row.is_some_and(|row| row.int64("m", "a") == Some(8)));
+        Ok(())
+    })
+    .await;
+}
+
+/// INV-33.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn regions_share_types_and_never_misread_each_other() {
+    run_concurrently(async {
+        let cluster = TestCluster::two(1).await?;
+        let (east, west) = (cluster.cli(0)?, cluster.cli(1)?);
+        cluster.add_peers().await?;
+        east.ok(&["table", "create", TABLE, "--family", MIXED]).await?;
+        let enable = ["replication", "enable", TABLE, "--peer", "west"];
+        east.ok(&enable).await?;
+        ensure!(west.ok(&["table", "describe", TABLE]).await?.contains(MIXED));
+
+        east.ok(&["table", "alter", TABLE, "--add-family", "x:type=int64"])
+            .await?;
+        west.ok(&["table", "alter", TABLE, "--add-family", "x:type=float64"])
+            .await?;
+        cluster.table(0).put("conflict", "x", "q", 1, 5).await?;
+        cluster.table(0).put("shared", "m", "t", 1, 21.5).await?;
+        wait_for("the conflict to be reported", TIMEOUT, || async {
+            let link = cluster.link(1).await?;
+            let arrived = cluster
+                .table(1)
+                .get("shared")
+                .await?
+                .and_then(|row| row.float64("m", "t"));
+            let is_reported = link.warning.contains("type=float64 in west and type=int64 in east");
+            Ok((arrived == Some(21.5) && link.rows_quarantined == 1 && is_reported).then_some(()))
+        })
+        .await?;
+        ensure!(cluster.table(1).count(ScanRequest::all()).await?.rows == 1);
+        east.rejected(&enable, 1, &["FAMILY_MISMATCH", "type=int64"]).await?;
+
+        // The reported next step resolves the conflict and empties the quarantine.
+        for region in [&east, &west] {
+            region.ok(&["table", "alter", TABLE, "--drop-family", "x"]).await?;
+        }
+        east.ok(&["table", "alter", TABLE, "--add-family", "x:type=int64"])
+            .await?;
+        east.ok(&enable).await?;
+        wait_for("the quarantine to drain", TIMEOUT, || async {
+            Ok((cluster.link(1).await?.rows_quarantined == 0).then_some(()))
+        })
+        .await?;
+        let families = cluster.clients[1].admin().get_table(TABLE).await?.families;
+        ensure!(families[1].types == Family::typed("x", ValueType::Int64).types);
+        Ok(())
+    })
+    .await;
+}

@@ -1,0 +1,100 @@
+//! Tests of value types: they are stored, bounded, immutable and part of a family's id (INV-33).
+
+use super::{Alter, Create, Fixture, drop_family};
+use crate::command::{Command, FamilySpec};
+use crate::record::TableRecord;
+use tidemark_base::limits::{TYPE_OVERRIDES_BYTES_MAX, TYPE_OVERRIDES_MAX};
+use tidemark_base::{ColumnTypes, FamilyId, Reason, RegionId, ValueType};
+
+fn typed(name: &str, types: ColumnTypes) -> FamilySpec {
+    FamilySpec {
+        types: Some(types),
+        ..FamilySpec::new(name)
+    }
+}
+
+fn floats() -> ColumnTypes {
+    ColumnTypes::all(ValueType::Float64).with("state", ValueType::String)
+}
+
+fn create(name: &'static str, families: Vec<FamilySpec>) -> Command {
+    let create = Create {
+        families,
+        if_not_exists: true,
+        ..Create::new(name, &[])
+    };
+    create.command()
+}
+
+#[test]
+fn types_are_stored_and_never_change() {
+    let mut fixture = Fixture::ready();
+    let redundant = floats().with("t", ValueType::Float64);
+    fixture.run(create("t", vec![typed("m", redundant.clone())])).unwrap();
+    fixture.run(create("t", vec![typed("m", floats())])).unwrap();
+    fixture.rejected(create("t", vec![FamilySpec::new("m")]), Reason::TableMismatch);
+    let set = |family| {
+        Alter {
+            set: vec![family],
+            ..Alter::default()
+        }
+        .command("t")
+    };
+    for other in [
+        ColumnTypes::default(),
+        ColumnTypes::all(ValueType::Int64),
+        floats().with("state", ValueType::Bool),
+        floats().with("new", ValueType::Bool),
+    ] {
+        fixture.rejected(set(typed("m", other)), Reason::TypeImmutable);
+    }
+    for same in [
+        FamilySpec::new("m"),
+        typed("m", redundant),
+        typed("m", ColumnTypes::all(ValueType::Float64)),
+    ] {
+        fixture.run(set(same)).unwrap();
+    }
+    let stored: TableRecord = serde_json::from_str(&serde_json::to_string(fixture.table("t")).unwrap()).unwrap();
+    assert_eq!(stored.families[0].settings.types, floats());
+}
+
+#[test]
+fn a_family_of_other_types_is_unknown_until_its_region_drops_it() {
+    let mut fixture = Fixture::ready();
+    fixture.run(create("t", vec![typed("m", floats())])).unwrap();
+    let ours = FamilyId::derive_typed("m", 0, &floats());
+    let theirs = FamilyId::derive_typed("m", 0, &floats().with("state", ValueType::Int64));
+    let schema = fixture.table("t").schema(RegionId(1));
+    assert!(schema.family(ours).is_some());
+    assert!(schema.is_unknown(theirs) && schema.is_unknown(FamilyId::derive("m", 0)));
+
+    fixture.run(drop_family("m").command("t")).unwrap();
+    assert!(fixture.table("t").schema(RegionId(1)).is_dropped(ours));
+    let mut merge = Alter::default().command("t");
+    if let Command::AlterTable { dropped_typed, .. } = &mut merge {
+        dropped_typed.push(theirs);
+    }
+    fixture.run(merge).unwrap();
+    assert!(fixture.table("t").schema(RegionId(1)).is_dropped(theirs));
+}
+
+#[test]
+fn overrides_are_bounded_in_count_and_bytes() {
+    let mut fixture = Fixture::ready();
+    let family = |name, count: usize, width: usize| {
+        let add = |types: ColumnTypes, n| types.with(format!("{n:0width$}"), ValueType::Bool);
+        typed(name, (0..count).fold(ColumnTypes::default(), add))
+    };
+    fixture.rejected(
+        create("a", vec![family("m", TYPE_OVERRIDES_MAX + 1, 4)]),
+        Reason::TypesInvalid,
+    );
+    let full = family(
+        "m",
+        TYPE_OVERRIDES_MAX,
+        TYPE_OVERRIDES_BYTES_MAX / TYPE_OVERRIDES_MAX - 4,
+    );
+    fixture.rejected(create("a", vec![full.clone(), family("n", 1, 1)]), Reason::TypesInvalid);
+    fixture.run(create("a", vec![full])).unwrap();
+}
