@@ -242,7 +242,8 @@ func bytes(text string) string {
 	return string(out)
 }
 
-// The result of an increment or append. False if the server rejects it because a counter is not eight bytes.
+// The result of an increment or append. False if the server rejects it because a counter is not eight bytes
+// or would overflow.
 func (op operation) changed(old string, found bool) (string, bool) {
 	if op.Action.Kind == "append" {
 		return old + bytes(op.Action.Value), true
@@ -253,8 +254,12 @@ func (op operation) changed(old string, found bool) (string, bool) {
 	if len(old) != 8 {
 		return "", false
 	}
-	count := binary.BigEndian.Uint64([]byte(old)) + uint64(op.Action.By)
-	return string(binary.BigEndian.AppendUint64(nil, count)), true
+	before := int64(binary.BigEndian.Uint64([]byte(old)))
+	count := before + int64(op.Action.By)
+	if (count < before) != (op.Action.By < 0) {
+		return "", false
+	}
+	return string(binary.BigEndian.AppendUint64(nil, uint64(count))), true
 }
 
 func step(state, input, output interface{}) (bool, interface{}) {

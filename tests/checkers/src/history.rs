@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! history  := line*            one JSON record per line, in any order; see docs/internals/formats/history.md
-//! record   := run | op | decided | fault | watermark | mark | phase
+//! record   := run | op | decided | retention | fault | watermark | mark | phase
 //! time     := nanoseconds since the start, on one clock for the whole run (simulated or monotonic)
 //! ```
 //! The checkers rely on these rules for workloads:
@@ -10,6 +10,7 @@
 //! - `call` is taken before sending the request and `returned` after receiving the response. An interval may be too
 //!   wide, but never too narrow.
 //! - `Fail` means that the server has not applied the operation and never will. Anything less certain is `Unknown`.
+//! - No acknowledged cell ages beyond a TTL that is raised later, so a raise may not hide it.
 //! - Each attempt is a separate operation, unless retrying is harmless (puts with client timestamps).
 //!
 //! An operation is written when it ends. Operations still open when the recorder closes are written as unknown.
@@ -37,6 +38,8 @@ pub enum Record {
     Op(Operation),
     /// A row mutation as committed in a region's Raft log.
     Decided(Decided),
+    /// A limit entry or the tombstone of a TTL raise, as committed in a region's Raft log.
+    Retention(Retention),
     /// An injected fault.
     Fault(Fault),
     /// A region's reported replication lag.
@@ -81,12 +84,30 @@ pub struct Table {
 pub struct Family {
     /// Its name.
     pub name: String,
-    /// Microseconds after which a cell expires.
+    /// Microseconds after which a cell expires, at the end of the run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_micros: Option<i64>,
-    /// The version limit per column.
+    /// The version limit per column, at the end of the run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_versions: Option<u32>,
+    /// The shortest TTL, if some region lowers the TTL during the run. Raises are not declared.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ttl_micros_min: Option<i64>,
+    /// The lowest limit, if some region changes the limit during the run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_versions_min: Option<u32>,
+}
+
+impl Family {
+    /// The shortest TTL that may hide an acknowledged cell (R10).
+    pub fn strictest_ttl_micros(&self) -> Option<i64> {
+        self.ttl_micros_min.or(self.ttl_micros)
+    }
+
+    /// The lowest limit that is ever in force (R11).
+    pub fn strictest_limit(&self) -> Option<u32> {
+        self.max_versions_min.or(self.max_versions)
+    }
 }
 
 /// A client request, its timing and its result.
@@ -140,6 +161,35 @@ pub struct Decided {
     pub mutations: Vec<Mutation>,
 }
 
+/// An entry that a tablet commits when a family's version limit changes (R11) or its TTL is raised (R10). A table has
+/// these records if it has [`Decided`] records. One entry may be recorded several times.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Retention {
+    /// The table.
+    pub table: String,
+    /// The family's name.
+    pub family: String,
+    /// The first row.
+    pub start: Octets,
+    /// The exclusive end, or `None` for the end of the table.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub end: Option<Octets>,
+    /// Its commit timestamp.
+    pub commit_ts: CommitTs,
+    /// What it does.
+    pub change: RetentionChange,
+}
+
+/// The effect of a [`Retention`] record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RetentionChange {
+    /// Sets the version limit, or removes it.
+    MaxVersions(Option<u32>),
+    /// Deletes the versions up to and including this timestamp.
+    ExpiredThrough(i64),
+}
+
 /// Whether an operation took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -179,7 +229,7 @@ pub enum Action {
         /// Applied otherwise.
         on_mismatch: Vec<Mutation>,
     },
-    /// Adds to a column's newest value, an eight-byte big-endian counter. The result becomes the newest cell.
+    /// Adds to a column's newest value, an `int64`, and fails on overflow. The result becomes the newest cell.
     Increment {
         /// The column.
         column: Column,

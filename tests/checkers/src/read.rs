@@ -1,7 +1,7 @@
 //! Parses a history. Any input is accepted: an invalid line is recorded as a problem, which fails the run.
 
 use crate::history::{
-    Action, CommitTs, Decided, FORMAT, Fault, Mark, Mutation, Octets, Operation, Outcome, Phase, PhaseName, Record,
+    Action, CommitTs, Decided, FORMAT, Family, Fault, Mark, Mutation, Octets, Operation, Outcome, Phase, PhaseName, Record,
     Run, Table, Watermark,
 };
 use std::collections::{HashMap, HashSet};
@@ -21,6 +21,8 @@ pub struct History {
     pub operations: Vec<Operation>,
     /// Row mutations from the Raft logs, if the run recorded them.
     pub decided: Vec<Decided>,
+    /// Limit entries and the tombstones of TTL raises, from the same logs.
+    pub retention: Vec<Retention>,
     /// Faults.
     pub faults: Vec<Fault>,
     /// Reported lags.
@@ -73,6 +75,11 @@ impl History {
         self.run()?.tables.iter().find(|table| table.name == name)
     }
 
+    /// Looks up a family by table and name.
+    pub fn family(&self, table: &str, name: &str) -> Option<&Family> {
+        self.table(table)?.families.iter().find(|family| family.name == name)
+    }
+
     /// When a phase first began.
     pub fn phase(&self, name: PhaseName) -> Option<u64> {
         self.phases
@@ -102,6 +109,7 @@ impl History {
             Record::Run(run) => self.runs.push(run),
             Record::Op(operation) => self.operations.push(operation),
             Record::Decided(decided) => self.decided.push(decided),
+            Record::Retention(retention) => self.retention.push(retention),
             Record::Fault(fault) => self.faults.push(fault),
             Record::Watermark(watermark) => self.watermarks.push(watermark),
             Record::Mark(mark) => self.marks.push(mark),

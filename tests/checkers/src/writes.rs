@@ -378,6 +378,13 @@ impl<'a> RowWrites<'a> {
         self.puts.keys()
     }
 
+    /// The families that some write may put a cell in.
+    pub fn families(&self) -> BTreeSet<&'a str> {
+        let unseen = self.writes.iter().flat_map(|write| &write.unseen);
+        let unseen = unseen.map(|column| &*column.family);
+        self.puts.keys().map(|at| at.0).chain(unseen).collect()
+    }
+
     /// How many newer versions of the column may ever have been written.
     pub fn versions_above(&self, at: &Coordinate<'_>) -> usize {
         let above: BTreeSet<i64> = self

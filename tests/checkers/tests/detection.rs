@@ -182,8 +182,7 @@ fn operations() -> Vec<Operation> {
 fn parts() -> Parts {
     let family = Family {
         name: "m".to_owned(),
-        ttl_micros: None,
-        max_versions: None,
+        ..Family::default()
     };
     let table = |name: &str, regions: &[&str]| Table {
         name: name.to_owned(),

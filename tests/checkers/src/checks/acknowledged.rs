@@ -1,4 +1,5 @@
-//! O6: every acknowledged write is visible, superseded by a higher commit timestamp, or expired.
+//! O6: every acknowledged write is visible, superseded by a higher commit timestamp, evicted or expired.
+//! Raising a TTL excuses nothing, so this covers backfill (R10).
 //!
 //! ```text
 //! a read in region r      reflects every write that r acknowledged before the read was called
@@ -62,9 +63,9 @@ pub(crate) fn read_anomalies<'a>(
         .coordinates()
         .filter(|at| read.selects(at) && read.shows(at).is_none())
     {
-        let family = family(evidence, &read.operation.table, at.0);
+        let family = evidence.history.family(&read.operation.table, at.0);
         // Expiry depends on the server's clock, which the history does not record.
-        let expires = family.is_some_and(|family| family.ttl_micros.is_some());
+        let expires = family.is_some_and(|family| family.strictest_ttl_micros().is_some());
         if expires || beyond_limit(row, family, at) {
             continue;
         }
@@ -133,9 +134,9 @@ fn check_final_row(
     }
     let present: BTreeSet<Coordinate<'_>> = cells.iter().map(|cell| cell.coordinate()).collect();
     for at in writes.coordinates().filter(|at| !present.contains(at)) {
-        let family = family(evidence, table, at.0);
+        let family = evidence.history.family(table, at.0);
         let expired = family
-            .and_then(|family| family.ttl_micros)
+            .and_then(Family::strictest_ttl_micros)
             .is_some_and(|ttl| at.2.saturating_add(ttl) <= state.now_micros);
         if expired || beyond_limit(writes, family, at) {
             continue;
@@ -148,16 +149,12 @@ fn check_final_row(
     report.count("final-state cells compared with acknowledged writes", compared);
 }
 
-/// Whether the version limit may hide the cell. R11 ranks it among all versions ever written.
+/// Whether enough newer versions were written that they may have evicted the cell (R11). Whether they did depends on
+/// the commit order, which the linearizability check and the oracle take into account.
 fn beyond_limit(row: &RowWrites<'_>, family: Option<&Family>, at: &Coordinate<'_>) -> bool {
     family
-        .and_then(|family| family.max_versions)
+        .and_then(Family::strictest_limit)
         .is_some_and(|n| row.versions_above(at) >= n as usize)
-}
-
-fn family<'a>(evidence: &Evidence<'a>, table: &str, family: &str) -> Option<&'a Family> {
-    let table = evidence.history.table(table)?;
-    table.families.iter().find(|f| f.name == family)
 }
 
 pub(crate) fn describe(table: &str, row: &Octets, at: &Coordinate<'_>, anomaly: &Anomaly) -> String {

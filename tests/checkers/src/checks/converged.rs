@@ -3,20 +3,22 @@
 //! Regions are compared cell by cell, including commit timestamps where known, and by the servers' digests. The oracle
 //! predicts a row exactly if all of its entries are known, from one of two sources:
 //!
-//! - The Raft logs, for every row of a table that has `decided` records.
+//! - The Raft logs, for every row of a table that has `decided` and `retention` records.
 //! - The clients' operations, for a row whose writes were all acknowledged. Their commit timestamps must be known, or
-//!   the writes to each coordinate must be sequential, so that any increasing timestamps give the same result.
+//!   the writes to each coordinate must be sequential, so that any increasing timestamps give the same result. Under a
+//!   version limit that holds for all writes of the row, and the limit must never change.
 //!
 //! Other rows are covered only by O6.
 
 use crate::history::{Action, Cell, FinalState, Mutation, Octets, Operation, Seen, SeenRow, TableState};
+use crate::history::{Family, Retention, RetentionChange};
 use crate::history::{CommitTs as HistoryCommitTs, Timestamps};
 use crate::writes::{Coordinate, RowWrites, Write, normalised};
 use crate::{Evidence, Report};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use tidemark_base::row_entry::{OwnedScope, RowEntry};
-use tidemark_base::{CommitTs, FamilyId, FamilySettings, RegionId, TableSchema, TimestampRange};
+use tidemark_base::row_entry::{OwnedScope, RowEntry, VersionLimit};
+use tidemark_base::{CommitTs, FamilyId, FamilySettings, RegionId, RowRange, TableSchema, TimestampRange};
 use tidemark_oracle::Oracle;
 
 const PROPERTY: &str = "O5 converged";
@@ -45,6 +47,7 @@ pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
         }
         if let Some((state, shown)) = states.first() {
             compare_with_oracle(evidence, &table.name, state, shown, report);
+            within_limits(&table.families, shown, report);
         }
     }
 }
@@ -111,6 +114,24 @@ fn shown(cell: Option<&Cell>) -> String {
     })
 }
 
+/// The oracle knows only the limit entries that were committed, so it would miss a setting that produced none.
+fn within_limits(families: &[Family], state: &TableState, report: &mut Report) {
+    for row in &state.rows {
+        let mut versions: BTreeMap<(&str, &Octets), u32> = BTreeMap::new();
+        for cell in &row.cells {
+            *versions.entry((&cell.family, &cell.qualifier)).or_default() += 1;
+        }
+        for ((name, qualifier), count) in versions {
+            let family = families.iter().find(|family| family.name == name);
+            if let Some(limit) = family.and_then(|family| family.max_versions).filter(|limit| count > *limit) {
+                let (table, row) = (&state.table, &row.row);
+                let what = format!("{table} {row:?} {name}:{qualifier:?} has {count} versions, the limit is {limit}");
+                report.add_finding(PROPERTY, what, []);
+            }
+        }
+    }
+}
+
 fn compare_with_oracle(
     evidence: &Evidence<'_>,
     table: &str,
@@ -161,7 +182,7 @@ fn oracles<'a>(
     if !history.decided.iter().any(|decided| decided.table == table) {
         let rows = evidence.writes.rows().filter(|(of, _, _)| *of == table);
         return rows
-            .filter_map(|(_, name, row)| Some((name, row_entries(evidence, name, row)?)))
+            .filter_map(|(_, name, row)| Some((name, row_entries(evidence, table, name, row)?)))
             .collect();
     }
     // A row that is in no log must be empty.
@@ -171,16 +192,51 @@ fn oracles<'a>(
         let (puts, _) = normalised(&decided.mutations);
         add(oracle, &decided.row, &decided.mutations, &puts, decided.commit_ts);
     }
+    for retention in history.retention.iter().filter(|retention| retention.table == table) {
+        let entry = retention_entry(retention);
+        oracles.values_mut().for_each(|oracle| oracle.add(entry.clone()));
+    }
     oracles
 }
 
+fn retention_entry(retention: &Retention) -> RowEntry {
+    let (start, end) = (bytes(&retention.start), retention.end.as_ref().map(bytes));
+    let (family, commit_ts) = (id(&retention.family), base_commit_ts(retention.commit_ts));
+    match retention.change {
+        RetentionChange::MaxVersions(max_versions) => {
+            RowEntry::Limit(VersionLimit { rows: RowRange { start, end }, family, max_versions, commit_ts })
+        }
+        RetentionChange::ExpiredThrough(to) => RowEntry::Tombstone {
+            row: start,
+            scope: OwnedScope::RowRange { end, family: Some(family) },
+            timestamps: TimestampRange { from: i64::MIN, to },
+            commit_ts,
+        },
+    }
+}
+
 /// An oracle for the row, if every write was acknowledged and either its commit timestamp or its order is known.
-fn row_entries(evidence: &Evidence<'_>, name: &Octets, row: &RowWrites<'_>) -> Option<Oracle> {
+fn row_entries(evidence: &Evidence<'_>, table: &str, name: &Octets, row: &RowWrites<'_>) -> Option<Oracle> {
     let with_commit_ts = row.writes.iter().all(|write| write.operation.commit_ts.is_some());
     if !row.writes.iter().all(|write| write.certain) || !(with_commit_ts || totally_ordered(evidence, row)) {
         return None;
     }
     let mut oracle = Oracle::new();
+    for family in row.families().into_iter().filter_map(|name| evidence.history.family(table, name)) {
+        if family.ttl_micros_min.is_some() || family.max_versions_min.is_some() {
+            return None;
+        }
+        let before = |pair: &[Write<'_>]| evidence.writes.before(pair[0].operation, pair[1].operation);
+        if family.max_versions.is_some() && !(with_commit_ts || row.writes.windows(2).all(before)) {
+            return None;
+        }
+        oracle.add(RowEntry::Limit(VersionLimit {
+            rows: RowRange::all(),
+            family: id(&family.name),
+            max_versions: family.max_versions,
+            commit_ts: CommitTs::MIN,
+        }));
+    }
     // Writes are sorted by call time, which is consistent with their real-time order.
     for (place, write) in (1..).zip(&row.writes) {
         let by_place = HistoryCommitTs {
@@ -271,7 +327,6 @@ fn schema(evidence: &Evidence<'_>, table: &str) -> TableSchema {
     for family in evidence.history.table(table).iter().flat_map(|table| &table.families) {
         let mut settings = FamilySettings::new(&family.name, 0);
         settings.ttl_micros = family.ttl_micros;
-        settings.max_versions = family.max_versions;
         schema.families.push(settings);
     }
     schema

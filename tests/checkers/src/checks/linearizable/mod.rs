@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! a row is searched if   one region makes all its writes: across regions only O8 holds
-//!                        its families have no TTL or version limit: the model does not cover them
+//!                        its families have no TTL, and their version limits never change
 //! operations             that region's; a scan is a read of each of its rows; failed reads are ignored
 //! unknown outcomes       may take effect at any time after their call, or never
 //! ```
@@ -14,7 +14,7 @@
 pub mod model;
 pub mod search;
 
-use crate::history::{Octets, Operation, Outcome};
+use crate::history::{Family, Octets, Operation, Outcome};
 use crate::writes::RowRead;
 use crate::{Evidence, Report};
 use model::{Input, Model};
@@ -31,6 +31,8 @@ pub struct Problem<'a> {
     pub row: &'a Octets,
     /// The operations, sorted by call time.
     pub inputs: Vec<Input<'a>>,
+    /// The version limits of the row's families.
+    pub limits: BTreeMap<&'a str, u32>,
 }
 
 /// Checks every row that can be searched.
@@ -40,7 +42,7 @@ pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
         let steps_max = evidence.plan.search_steps_max;
         report.count("rows checked for linearizability", 1);
         report.count("operations checked for linearizability", problem.inputs.len() as u64);
-        let mut model = Model::new(&problem.inputs);
+        let mut model = Model::new(&problem.inputs).with_limits(problem.limits);
         match search(&mut model, &problem.inputs, steps_max) {
             Verdict::Linearizable => {}
             Verdict::Undecided => undecided += 1,
@@ -75,14 +77,15 @@ pub fn problems<'a>(evidence: &Evidence<'a>, report: &mut Report) -> Vec<Problem
             report.count("rows not searched: written in several regions", 1);
             continue;
         };
-        let families = evidence.history.table(table).map_or(&[][..], |table| &table.families);
-        if families
-            .iter()
-            .any(|f| f.ttl_micros.is_some() || f.max_versions.is_some())
-        {
-            report.count("rows not searched: their table has limits", 1);
+        let families = row.families().into_iter();
+        let families: Vec<&Family> = families.filter_map(|name| evidence.history.family(table, name)).collect();
+        let is_timed = |family: &&Family| family.strictest_ttl_micros().is_some() || family.max_versions_min.is_some();
+        if families.iter().any(is_timed) {
+            report.count("rows not searched: a TTL or a changing limit", 1);
             continue;
         }
+        let limits = families.iter().filter_map(|family| Some((&*family.name, family.max_versions?)));
+        let limits: BTreeMap<&str, u32> = limits.collect();
         let mut operations: BTreeMap<u64, &Operation> = BTreeMap::new();
         operations.extend(row.writes.iter().map(|write| (write.operation.id, write.operation)));
         let writes = operations
@@ -100,13 +103,16 @@ pub fn problems<'a>(evidence: &Evidence<'a>, report: &mut Report) -> Vec<Problem
             report.count(reason, 1);
             continue;
         }
-        model::drop_unseen(&mut inputs);
+        // Under a limit, a put that nobody saw may still have evicted another.
+        if limits.is_empty() {
+ model::drop_unseen(&mut inputs);
+}
         if !inputs.iter().any(Input::depends_on_state) {
             report.count("rows not searched: no response depends on the order", 1);
             continue;
         }
         let row = name;
-        problems.push(Problem { table, row, inputs });
+        problems.push(Problem { table, row, inputs, limits });
     }
     problems
 }

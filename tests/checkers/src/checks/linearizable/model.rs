@@ -5,6 +5,7 @@
 //! column   := plain: written with client timestamps; reads return its versions
 //!           | counter: written by increments and appends with server timestamps, so only the newest value is
 //!             compared; the only other writes allowed are deletes of all versions
+//! limit    := after each row mutation, a column keeps only its family's number of newest versions (R11)
 //! ```
 //! Values are interned as integers. The search mutates a single state and undoes its steps when it backtracks.
 
@@ -235,6 +236,8 @@ pub struct Model<'a> {
     by_name: HashMap<(&'a str, &'a Octets), u16>,
     names: Vec<(&'a str, &'a Octets)>,
     counters: HashSet<u16>,
+    /// Version limits by family.
+    limits: BTreeMap<&'a str, u32>,
     values: HashMap<Octets, u32>,
     texts: Vec<Octets>,
     /// The result of each read, by operation ID.
@@ -248,6 +251,7 @@ impl<'a> Model<'a> {
             by_name: HashMap::new(),
             names: Vec::new(),
             counters: HashSet::new(),
+            limits: BTreeMap::new(),
             values: HashMap::new(),
             texts: Vec::new(),
             reads: HashMap::new(),
@@ -270,6 +274,11 @@ impl<'a> Model<'a> {
             }
         }
         model
+    }
+
+    /// Sets the version limits, by family.
+    pub fn with_limits(self, limits: BTreeMap<&'a str, u32>) -> Model<'a> {
+        Model { limits, ..self }
     }
 
     /// Interns a read's result. Returns `None` if it contains a column that was never written.
@@ -316,15 +325,14 @@ impl<'a> Model<'a> {
             }
             Action::Increment { column, by } => {
                 let old = match self.newest(state, column) {
-                    None => 0,
-                    // The server rejects an increment of a non-counter value, so an acknowledged one is impossible.
-                    Some(bytes) => match <[u8; 8]>::try_from(&bytes.0[..]) {
-                        Ok(bytes) => i64::from_be_bytes(bytes),
-                        Err(_) => return (!certain).then(|| Undo(Vec::new())),
-                    },
+                    None => Some(0),
+                    Some(bytes) => bytes.0[..].try_into().ok().map(i64::from_be_bytes),
                 };
-                let new = Octets(old.wrapping_add(*by).to_be_bytes().to_vec());
-                self.count(state, operation, column, new)
+                // The server rejects a value that is no counter, and an overflow, so neither can be acknowledged.
+                let Some(new) = old.and_then(|old| old.checked_add(*by)) else {
+                    return (!certain).then(|| Undo(Vec::new()));
+                };
+                self.count(state, operation, column, new.to_be_bytes().into())
             }
             Action::Append { column, value } => {
                 let mut new = self.newest(state, column).map_or(Vec::new(), |old| old.0.clone());
@@ -383,7 +391,19 @@ impl<'a> Model<'a> {
             let places: Vec<CellKey> = state.cells.keys().filter(covered).copied().collect();
             places.into_iter().for_each(|key| state.set(key, None, &mut undo));
         }
+        self.evict(state, &mut undo);
         Undo(undo)
+    }
+
+    /// Removes the versions beyond each column's limit. A row mutation is one step of R11, so a put that the same
+    /// mutation deletes evicts nothing.
+    fn evict(&self, state: &mut State, undo: &mut Vec<(CellKey, Option<u32>)>) {
+        for (column, (family, _)) in (0u16..).zip(&self.names) {
+            let Some(limit) = self.limits.get(family) else { continue };
+            let versions = state.cells.range((column, Reverse(i64::MAX))..=(column, Reverse(i64::MIN)));
+            let evicted: Vec<CellKey> = versions.skip(*limit as usize).map(|(key, _)| *key).collect();
+            evicted.into_iter().for_each(|key| state.set(key, None, undo));
+        }
     }
 
     fn holds(&self, state: &State, predicate: &Predicate) -> bool {

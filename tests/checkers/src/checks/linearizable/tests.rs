@@ -9,13 +9,17 @@ use crate::{History, Plan};
 use proptest::prelude::*;
 
 pub(super) fn history(operations: Vec<Operation>) -> History {
+    limited_history(None, operations)
+}
+
+fn limited_history(max_versions: Option<u32>, operations: Vec<Operation>) -> History {
     let run = Run {
         format: 1,
         regions: vec!["east".to_owned()],
         tables: vec![Table {
             name: "t".to_owned(),
             regions: vec!["east".to_owned()],
-            families: Vec::new(),
+            families: vec![Family { name: "m".to_owned(), max_versions, ..Family::default() }],
         }],
         ..Run::default()
     };
@@ -30,7 +34,11 @@ pub(super) fn history(operations: Vec<Operation>) -> History {
 
 /// Whether every row of the history is linearizable.
 fn linearizable(operations: Vec<Operation>) -> bool {
-    let history = history(operations);
+    linearizable_under(None, operations)
+}
+
+fn linearizable_under(max_versions: Option<u32>, operations: Vec<Operation>) -> bool {
+    let history = limited_history(max_versions, operations);
     let plan = Plan::default();
     let evidence = Evidence {
         history: &history,
@@ -127,6 +135,41 @@ fn overlapping_writes_may_come_in_either_order_and_reads_agree_on_one() {
         !linearizable(with(both("v1", "v2"))),
         "nothing was written between the reads"
     );
+}
+
+fn delete_versions(id: u64, from: i64, to: i64, times: (u64, u64)) -> Operation {
+    let mutations = vec![Mutation::DeleteRow { timestamps: Timestamps { from, to } }];
+    operation(id, Action::Write { mutations }, times)
+}
+
+#[test]
+fn under_a_limit_the_order_of_a_put_and_a_delete_decides() {
+    let shows = |put_times, cells: &[(&str, i64, &str)]| {
+        let writes = [put(1, "a", 10, (0, 1)), delete_versions(2, 10, 10, (10, 11)), put(3, "a", 5, put_times)];
+        linearizable_under(Some(1), writes.into_iter().chain([read(4, cells, (30, 31))]).collect())
+    };
+    let older = [("a", 5, "v3")];
+    assert!(shows((20, 21), &older) && !shows((20, 21), &[]), "a put after the delete is visible");
+    assert!(shows((5, 6), &[]) && !shows((5, 6), &older), "an evicted version does not return");
+    assert!(shows((5, 21), &[]) && shows((5, 21), &older));
+}
+
+#[test]
+fn a_put_that_nobody_saw_may_have_evicted_a_version() {
+    let operations = || {
+        let hidden = [unknown(put(2, "a", 10, (2, 3))), delete_versions(3, 10, 10, (4, 5))];
+        [[put(1, "a", 5, (0, 1)), read(4, &[], (6, 7))], hidden].concat()
+    };
+    assert!(linearizable_under(Some(1), operations()));
+    assert!(!linearizable_under(Some(2), operations()));
+}
+
+#[test]
+fn a_counter_does_not_wrap_around() {
+    let full = || increment(1, i64::MAX, i64::MAX, (0, 1));
+    assert!(!linearizable(vec![full(), increment(2, 1, i64::MIN, (2, 3))]));
+    let rejected = unknown(increment(2, 1, 0, (2, 3)));
+    assert!(linearizable(vec![full(), rejected, increment(3, -1, i64::MAX - 1, (4, 5))]));
 }
 
 #[test]
