@@ -1,8 +1,8 @@
 //! Parses a history. Any input is accepted: an invalid line is recorded as a problem, which fails the run.
 
 use crate::history::{
-    Action, CommitTs, Decided, FORMAT, Family, Fault, Mark, Mutation, Octets, Operation, Outcome, Phase, PhaseName, Record,
-    Run, Table, Watermark,
+    Action, CommitTs, Decided, FORMAT, Family, Fault, Mark, Mutation, Octets, Operation, Outcome, Phase, PhaseName,
+    Record, Retention, Run, Table, Watermark,
 };
 use std::collections::{HashMap, HashSet};
 use std::io::{BufRead, Read};

@@ -13,6 +13,7 @@ struct Parts {
     run: Run,
     operations: Vec<Operation>,
     decided: Vec<Decided>,
+    retention: Vec<Retention>,
     faults: Vec<Fault>,
     watermarks: Vec<Watermark>,
     marks: Vec<Mark>,
@@ -201,6 +202,7 @@ fn parts() -> Parts {
         },
         operations: operations(),
         decided: Vec::new(),
+        retention: Vec::new(),
         faults: vec![Fault {
             id: "kill-1".to_owned(),
             kind: "kill".to_owned(),
@@ -246,6 +248,7 @@ fn verify(parts: Parts) -> Report {
         .into_iter()
         .chain(parts.operations.into_iter().map(Record::Op))
         .chain(parts.decided.into_iter().map(Record::Decided))
+        .chain(parts.retention.into_iter().map(Record::Retention))
         .chain(parts.faults.into_iter().map(Record::Fault))
         .chain(parts.watermarks.into_iter().map(Record::Watermark))
         .chain(parts.marks.into_iter().map(Record::Mark))
@@ -506,6 +509,63 @@ fn final_states_must_match_the_logs_o5() {
         decide(p);
         p.decided.retain(|decided| decided.row != "x".into());
     });
+}
+
+/// Adds puts 50 and 52 at timestamps 9 and 8 of row `v`, and a change of its family that is committed at `hlc`.
+fn change_retention(parts: &mut Parts, hlc: u64, change: RetentionChange) {
+    for (id, timestamp) in [(50, 9), (52, 8)] {
+        let mutations = vec![Mutation::put("m", "a", timestamp, format!("op{id}"))];
+        let times = (100 + id, 101 + id);
+        parts
+            .operations
+            .push(operation(id, "east", "t", "v", Action::Write { mutations }, times));
+    }
+    decide(parts);
+    parts.retention.push(Retention {
+        table: "t".to_owned(),
+        family: "m".to_owned(),
+        start: "v".into(),
+        end: Some("w".into()),
+        commit_ts: commit_ts(hlc, 2).unwrap(),
+        change,
+    });
+}
+
+const BOTH_VERSIONS: [(&str, i64, &str); 2] = [("a", 9, "op50"), ("a", 8, "op52")];
+
+#[test]
+fn final_states_must_follow_the_limit_entries_o5() {
+    let limited = |p: &mut Parts, max_versions, shown: usize| {
+        p.run.tables[0].families[0].max_versions_min = Some(1);
+        change_retention(p, 1_051, RetentionChange::MaxVersions(max_versions));
+        p.end_with("v", &BOTH_VERSIONS[..shown]);
+    };
+    passes(|p| limited(p, Some(1), 1));
+    passes(|p| limited(p, None, 2));
+    caught("O5", "the oracle has 1", |p| limited(p, Some(1), 2));
+    caught("O5", "the oracle has 2", |p| limited(p, None, 1));
+    caught("O5", "2 versions, the limit is 1", |p| {
+        limited(p, None, 2);
+        p.run.tables[0].families[0].max_versions = Some(1);
+    });
+}
+
+#[test]
+fn a_ttl_raise_may_not_delete_acknowledged_backfill_o6() {
+    let raised = |p: &mut Parts, hlc, shown: usize| {
+        p.run.tables[0].families[0].ttl_micros = Some(5_000);
+        change_retention(p, hlc, RetentionChange::ExpiredThrough(8));
+        p.end_with("v", &BOTH_VERSIONS[..shown]);
+    };
+    passes(|p| raised(p, 1_051, 2));
+    caught("O6", "52 was acknowledged", |p| raised(p, 1_053, 1));
+    // The cell may have expired while the TTL was lowered, and then it must stay hidden.
+    let lowered = |p: &mut Parts, shown| {
+        raised(p, 1_053, shown);
+        p.run.tables[0].families[0].ttl_micros_min = Some(992);
+    };
+    passes(|p| lowered(p, 1));
+    caught("O5", "the oracle has 1", |p| lowered(p, 2));
 }
 
 #[test]

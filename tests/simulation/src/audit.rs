@@ -1,13 +1,15 @@
 //! Sets up the tables and links before a run, changes the schema during it, and collects the final state after it.
 
 use crate::control::{Control, Stage};
+use crate::retention::{self, FIRST_LIMIT, Schedule, VERSIONS};
 use crate::site::{NODES, REGIONS, Site, address, pairs};
-use crate::workload::{FAMILY, LATER_FAMILY, SHARED, connect, own_table, rows};
+use crate::workload::{COUNTER, FAMILY, LATER_FAMILY, SHARED, connect, own_table, rows};
 use crate::{failover, rng, time};
 use rand::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tidemark_base::value::ValueType;
 use tidemark_checkers::history::{
     Action, Family as FamilyRecord, FinalState, LinkCount, Mutation, Operation, Outcome, SeenRow, Table as TableRecord,
     TableState,
@@ -23,12 +25,16 @@ const SPLITS: [&[&str]; 3] = [&["r-06"], &["r-04"], &["gone", "r-08"]];
 const COUNT_TRIES: u64 = 50;
 
 /// The tables, for the history.
-pub fn tables(regions: usize) -> Vec<TableRecord> {
+pub fn tables(seed: u64, regions: usize) -> Vec<TableRecord> {
     let family = |name: &str| FamilyRecord {
         name: name.into(),
         ..FamilyRecord::default()
     };
-    let families = vec![family(FAMILY)];
+    let versions = FamilyRecord {
+        max_versions: Some(FIRST_LIMIT),
+        ..family(VERSIONS)
+    };
+    let families = vec![family(FAMILY), versions];
     let own = (0..regions).map(|region| TableRecord {
         name: own_table(region),
         regions: vec![REGIONS[region].to_owned()],
@@ -37,9 +43,31 @@ pub fn tables(regions: usize) -> Vec<TableRecord> {
     let shared = TableRecord {
         name: SHARED.into(),
         regions: REGIONS[..regions].iter().map(|name| (*name).to_owned()).collect(),
-        families: vec![family(FAMILY), family(LATER_FAMILY)],
+        families: [
+            vec![family(FAMILY), family(LATER_FAMILY)],
+            Schedule::of(seed, regions).records(),
+        ]
+        .concat(),
     };
     own.chain([shared]).collect()
+}
+
+/// The tables of a region that the history covers.
+fn table_specs(region: usize) -> [TableSpec; 2] {
+    let mut with_counter = Family::new(FAMILY);
+    with_counter.types.overrides.insert(COUNTER.into(), ValueType::Int64);
+    let versions = Family {
+        max_versions: Some(FIRST_LIMIT),
+        ..Family::new(VERSIONS)
+    };
+    let shared = TableSpec {
+        split_at: SPLITS[region].iter().map(|row| row.as_bytes().to_vec()).collect(),
+        ..TableSpec::new(
+            SHARED,
+            [Family::new(FAMILY)].into_iter().chain(retention::first_families()),
+        )
+    };
+    [TableSpec::new(own_table(region), [with_counter, versions]), shared]
 }
 
 /// Creates the tables and links, then starts the workload.
@@ -55,19 +83,13 @@ pub async fn setup(regions: usize, control: Control) -> turmoil::Result {
             };
             until_done("peer add", || admin.add_peer(peer.clone())).await?;
         }
-        for (name, split_at) in [(own_table(region), &[][..]), (SHARED.to_owned(), SPLITS[region])] {
+        for spec in table_specs(region).into_iter().chain([failover::table_spec()]) {
             let spec = TableSpec {
-                split_at: split_at.iter().map(|row| row.as_bytes().to_vec()).collect(),
                 if_not_exists: true,
-                ..TableSpec::new(name, [Family::new(FAMILY)])
+                ..spec
             };
             until_done("table create", || admin.create_table(spec.clone())).await?;
         }
-        let spec = TableSpec {
-            if_not_exists: true,
-            ..failover::table_spec()
-        };
-        until_done("table create", || admin.create_table(spec.clone())).await?;
     }
     for (here, there) in pairs(regions) {
         let admin = clients[here].admin();
@@ -169,9 +191,14 @@ async fn add_family(client: &Client) -> turmoil::Result {
 }
 
 /// Waits for the regions to converge, then records each region's final state.
-pub async fn audit(regions: usize, control: Control, sites: Vec<Arc<Site>>) -> turmoil::Result {
+pub async fn audit(seed: u64, regions: usize, control: Control, sites: Vec<Arc<Site>>) -> turmoil::Result {
     while control.clients() > 0 {
         control.awaits(format!("{} clients have not ended", control.clients()));
+        tokio::time::sleep(PAUSE).await;
+    }
+    let schedule = Schedule::of(seed, regions);
+    while !schedule.is_applied(&sites) {
+        control.awaits("a tablet has not applied the last TTLs and limits".to_owned());
         tokio::time::sleep(PAUSE).await;
     }
     let clients = connect_all("audit", regions).await;

@@ -7,6 +7,7 @@
 //! run         the driver: setup, faults, heal, liveness, audit
 //! plan        derives the faults from the seed; `faults` injects them
 //! workload    client operations, recorded as a history; `conflicts` adds colliding writes, `lag` polls watermarks
+//! retention   an operator who changes TTLs and version limits, one region at a time
 //! failover    a client of all regions, with its own liveness and durability checks
 //! epilogue    rollback and cloning of a region, after the audit
 //! site        a simulated node, which can crash, restart from its durable state and be inspected
@@ -37,6 +38,7 @@ pub mod logs;
 pub mod network;
 pub mod panics;
 pub mod plan;
+pub mod retention;
 pub mod rng;
 pub mod run;
 pub mod site;

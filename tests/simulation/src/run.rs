@@ -7,7 +7,7 @@ use crate::invariants::Invariants;
 use crate::plan::{self, Planned};
 use crate::site::{self, NODES, REGIONS, Shape, Site};
 use crate::trace::Trace;
-use crate::{audit, conflicts, epilogue, failover, lag, logs, rng, verify, workload};
+use crate::{audit, conflicts, epilogue, failover, lag, logs, retention, rng, verify, workload};
 use anyhow::{Context, Result, anyhow, ensure};
 use parking_lot::Mutex;
 use rand::Rng;
@@ -105,6 +105,7 @@ pub fn marks() -> impl Iterator<Item = &'static str> {
         .iter()
         .map(|mark| mark.name())
         .chain([CONFLICT_SEEN, FAILED_OVER, STAYED_DELETED])
+        .chain(retention::MARKS)
 }
 
 /// The in-memory buffer of the history.
@@ -216,17 +217,24 @@ fn clients(options: &Options, region: usize, regions: usize, control: &Control) 
     tasks
 }
 
-/// The tasks that use all regions: setup, the schema change, the failover client and the audit.
+/// The tasks that use all regions: setup, the schema changes, the failover client and the audit.
 async fn admin_tasks(seed: u64, regions: usize, control: Control, sites: Vec<Arc<Site>>) -> turmoil::Result {
     audit::setup(regions, control.clone()).await?;
     let end = control.clone();
     let audit = async move {
         end.reached(Stage::Quiet).await;
-        audit::audit(regions, end, sites).await
+        audit::audit(seed, regions, end, sites).await
     };
     let client = failover::run(seed, regions, control.clone());
+    let retention = retention::run(seed, regions, control.clone());
     let schema = audit::change_schema(seed, regions, control);
-    join_tasks(vec![Box::pin(schema), Box::pin(client), Box::pin(audit)]).await
+    join_tasks(vec![
+        Box::pin(schema),
+        Box::pin(retention),
+        Box::pin(client),
+        Box::pin(audit),
+    ])
+    .await
 }
 
 /// Returns the logs up to the end of the audit.
@@ -253,7 +261,7 @@ fn drive(
         name: "simulation".into(),
         seed,
         regions: REGIONS[..regions].iter().map(|name| (*name).to_owned()).collect(),
-        tables: audit::tables(regions),
+        tables: audit::tables(seed, regions),
         command: format!("./x simulate --seed {seed}"),
     }));
     let mut sim = build_simulation(shape, &sites);

@@ -4,7 +4,7 @@ use crate::control::Control;
 use crate::plan::{self, Kind, Planned};
 use crate::run::{AUDIT_LIMIT, Outcome, SERVE_LIMIT};
 use crate::site::Shape;
-use crate::{failover, workload};
+use crate::{failover, retention, workload};
 use anyhow::{Result, anyhow, ensure};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -62,6 +62,9 @@ pub(crate) fn verify(
     outcome.checker_counts = report.counts.iter().map(|(what, n)| ((*what).to_owned(), *n)).collect();
     let conflicts = report.counted(tidemark_checkers::checks::conflicts::COUNTED);
     outcome.add_mark(CONFLICT_SEEN, conflicts);
+    for (name, count) in retention::marks(&history) {
+        outcome.add_mark(name, count);
+    }
     ensure!(report.passed(), "{report}");
     let preferred = failover::preferred_region(shape.seed);
     let deleted = failover::check::once(&control.puts(), &control.final_rows(), preferred, clock_margin)?;

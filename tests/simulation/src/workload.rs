@@ -1,5 +1,7 @@
 //! The random client workload. It runs every kind of operation on a few contended rows and records each in the history.
 
+mod versions;
+
 use crate::control::{Control, Pending, Stage};
 use crate::network;
 use crate::rng;
@@ -13,7 +15,8 @@ use tidemark_checkers::history::{
     Action, Cell, Column, Mutation, Octets, Operation, Outcome, Predicate, Seen, SeenRow, Timestamps,
 };
 use tidemark_client::{
-    Client, ClientError, ClientOptions, Filter, RetryPolicy, Row, RowMutation, Rule, ScanRequest, Table, TimestampRange,
+    Client, ClientError, ClientOptions, Filter, Reason, RetryPolicy, Row, RowMutation, Rule, ScanRequest, Table,
+    TimestampRange,
 };
 
 /// The table that both regions have.
@@ -22,6 +25,8 @@ pub const SHARED: &str = "shared";
 pub const FAMILY: &str = "m";
 /// A family that one region creates first, so that its rows are quarantined in the others.
 pub const LATER_FAMILY: &str = "later";
+/// The column that clients increment, an `int64`.
+pub const COUNTER: &str = "count";
 /// Rows of each table.
 const ROWS: u32 = 12;
 /// Columns of each row.
@@ -165,13 +170,23 @@ impl Worker {
             return;
         };
         let row = format!("r-{:02}", self.rng.random_range(0..ROWS));
+        if self.rng.random_ratio(1, 4) {
+            return match is_shared {
+                true => self.step_retention(&table).await,
+                // Few rows, so that their columns fill up.
+                false => {
+                    let row = format!("r-{:02}", self.rng.random_range(0..2));
+                    self.step_versions(&table, &row).await;
+                }
+            };
+        }
         match self.rng.random_range(0..100) {
             0..20 if !is_shared => self.increment(&retrying, &row).await,
             20..30 if !is_shared => self.compare(&retrying, &row).await,
             0..65 => self.put(&table, &row).await,
             65..71 => self.delete_column(&table, &row).await,
             71..74 => self.delete_row(&table, &row).await,
-            74..95 => self.read(&table, &row).await,
+            74..95 => drop(self.read(&table, &row).await),
             _ => self.scan(&table).await,
         }
     }
@@ -194,7 +209,11 @@ impl Worker {
             Err(error) if error.is_unknown_outcome() => (Outcome::Unknown, None, Some(describe(error))),
             Err(error) => (Outcome::Fail, None, Some(describe(error))),
         };
-        self.control.note(self.region, &asked, outcome == Outcome::Ok);
+        // A healthy region gives these responses too, so they do not interrupt its recovery (R10).
+        let is_too_old = |error: &ClientError| matches!(error.reason(), Reason::CellExpired | Reason::BackfillPending);
+        if !response.as_ref().is_err_and(is_too_old) {
+            self.control.note(self.region, &asked, outcome == Outcome::Ok);
+        }
         let text = format!("{} {outcome:?} {seen:?} {error:?}", asked.id);
         self.control
             .trace
@@ -218,12 +237,18 @@ impl Worker {
 
     /// Writes one cell at a fixed coordinate of the row.
     pub(crate) async fn put_one(&mut self, table: &Table, row: &str) {
+        self.put_cell(table, row, (FAMILY, "q0", 1)).await;
+    }
+
+    /// Writes one cell, and returns whether that was acknowledged.
+    async fn put_cell(&mut self, table: &Table, row: &str, (family, qualifier, timestamp): (&str, &str, i64)) -> bool {
         let id = self.recorder.next_id();
         let value = self.value(id, 0);
-        let mutations = vec![Mutation::put(FAMILY, "q0", 1, &value)];
+        let mutations = vec![Mutation::put(family, qualifier, timestamp, &value)];
         let asked = self.begin(table, row, id, true, Action::Write { mutations });
-        let response = table.put(row, FAMILY, "q0", 1, &value).await;
+        let response = table.put(row, family, qualifier, timestamp, &value).await;
         self.end(asked, &response, |_| None);
+        response.is_ok()
     }
 
     async fn put(&mut self, table: &Table, row: &str) {
@@ -277,7 +302,8 @@ impl Worker {
         self.end(asked, &response, |_| None);
     }
 
-    async fn read(&mut self, table: &Table, row: &str) {
+    /// Returns the row's cells, or none if the read failed.
+    async fn read(&mut self, table: &Table, row: &str) -> Vec<Cell> {
         let id = self.recorder.next_id();
         let action = Action::Read {
             latest: None,
@@ -285,9 +311,9 @@ impl Worker {
         };
         let asked = self.begin(table, row, id, false, action);
         let response = table.get(row).await;
-        self.end(asked, &response, |row| {
-            Some(Seen::Cells(row.as_ref().map_or_else(Vec::new, cells)))
-        });
+        let seen = response.iter().flatten().flat_map(cells).collect::<Vec<_>>();
+        self.end(asked, &response, |_| Some(Seen::Cells(seen.clone())));
+        seen
     }
 
     async fn scan(&mut self, table: &Table) {
@@ -302,12 +328,12 @@ impl Worker {
         let by = self.rng.random_range(1..=9);
         let column = Column {
             family: FAMILY.into(),
-            qualifier: "count".into(),
+            qualifier: COUNTER.into(),
         };
         let asked = self.begin(table, row, id, true, Action::Increment { column, by });
         let rule = Rule::Increment {
             family: FAMILY.into(),
-            qualifier: "count".into(),
+            qualifier: COUNTER.into(),
             by,
         };
         let response = table.read_modify_write(row, vec![rule]).await;

@@ -11,8 +11,8 @@
 //! Other rows are covered only by O6.
 
 use crate::history::{Action, Cell, FinalState, Mutation, Octets, Operation, Seen, SeenRow, TableState};
-use crate::history::{Family, Retention, RetentionChange};
 use crate::history::{CommitTs as HistoryCommitTs, Timestamps};
+use crate::history::{Family, Retention, RetentionChange};
 use crate::writes::{Coordinate, RowWrites, Write, normalised};
 use crate::{Evidence, Report};
 use bytes::Bytes;
@@ -123,7 +123,10 @@ fn within_limits(families: &[Family], state: &TableState, report: &mut Report) {
         }
         for ((name, qualifier), count) in versions {
             let family = families.iter().find(|family| family.name == name);
-            if let Some(limit) = family.and_then(|family| family.max_versions).filter(|limit| count > *limit) {
+            if let Some(limit) = family
+                .and_then(|family| family.max_versions)
+                .filter(|limit| count > *limit)
+            {
                 let (table, row) = (&state.table, &row.row);
                 let what = format!("{table} {row:?} {name}:{qualifier:?} has {count} versions, the limit is {limit}");
                 report.add_finding(PROPERTY, what, []);
@@ -203,12 +206,18 @@ fn retention_entry(retention: &Retention) -> RowEntry {
     let (start, end) = (bytes(&retention.start), retention.end.as_ref().map(bytes));
     let (family, commit_ts) = (id(&retention.family), base_commit_ts(retention.commit_ts));
     match retention.change {
-        RetentionChange::MaxVersions(max_versions) => {
-            RowEntry::Limit(VersionLimit { rows: RowRange { start, end }, family, max_versions, commit_ts })
-        }
+        RetentionChange::MaxVersions(max_versions) => RowEntry::Limit(VersionLimit {
+            rows: RowRange { start, end },
+            family,
+            max_versions,
+            commit_ts,
+        }),
         RetentionChange::ExpiredThrough(to) => RowEntry::Tombstone {
             row: start,
-            scope: OwnedScope::RowRange { end, family: Some(family) },
+            scope: OwnedScope::RowRange {
+                end,
+                family: Some(family),
+            },
             timestamps: TimestampRange { from: i64::MIN, to },
             commit_ts,
         },
@@ -222,7 +231,11 @@ fn row_entries(evidence: &Evidence<'_>, table: &str, name: &Octets, row: &RowWri
         return None;
     }
     let mut oracle = Oracle::new();
-    for family in row.families().into_iter().filter_map(|name| evidence.history.family(table, name)) {
+    for family in row
+        .families()
+        .into_iter()
+        .filter_map(|name| evidence.history.family(table, name))
+    {
         if family.ttl_micros_min.is_some() || family.max_versions_min.is_some() {
             return None;
         }

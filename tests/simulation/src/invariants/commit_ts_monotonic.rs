@@ -6,6 +6,7 @@
 
 use super::{GroupKey, Invariant, Replica};
 use crate::failover;
+use crate::retention::{BACKFILL, EXPIRING, VERSIONS};
 use crate::site::REGIONS;
 use crate::workload::{FAMILY, LATER_FAMILY};
 use anyhow::{Context, Result, anyhow, ensure};
@@ -159,7 +160,7 @@ fn mutation(mutation: MutationRef<'_>) -> Result<Mutation> {
 }
 
 fn name(id: FamilyId) -> Result<&'static str> {
-    let families = [FAMILY, LATER_FAMILY];
+    let families = [FAMILY, LATER_FAMILY, VERSIONS, EXPIRING, BACKFILL];
     let found = families.into_iter().find(|name| FamilyId::derive(name, 0) == id);
     found.with_context(|| format!("no family of the simulation has the id {id:?}"))
 }

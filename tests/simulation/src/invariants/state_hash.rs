@@ -4,6 +4,7 @@
 //! compared by revision: the whole view, which excludes the responses cached for retried requests.
 
 use super::{GroupKey, Invariant, Replica};
+use crate::retention::days_ago;
 use anyhow::{Result, anyhow, ensure};
 use std::collections::BTreeMap;
 use tidemark_base::RowRange;
@@ -59,9 +60,9 @@ impl StateHash {
 
 fn hash(tablet: &Tablet) -> Result<u64> {
     let engine = tablet.engine()?;
-    // Nothing expires during a run, so the read time does not matter.
+    // Replicas purge expired cells at different times, but what a TTL hides is the same throughout a run.
     let digest = engine
-        .digest(&RowRange::all(), 0, &|| true)
+        .digest(&RowRange::all(), days_ago(0), &|| true)
         .map_err(|e| anyhow!("{e}"))?;
     let mut hash = Xxh3::new();
     hash.update(&digest.content_hash.to_le_bytes());

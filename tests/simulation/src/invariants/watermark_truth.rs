@@ -11,11 +11,12 @@
 //! while a tablet is down or visible only through a lagging replica, which may still hold purged entries.
 
 use super::{Invariant, Replica};
+use crate::retention;
 use anyhow::{Result, anyhow, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
-use tidemark_base::{CommitTs, RegionId, RowRange, TombstoneRef};
+use tidemark_base::{CommitTs, FamilyId, RegionId, RowRange, TombstoneRef};
 use tidemark_tablet::{ReplicationState, StreamId};
 
 #[derive(Default)]
@@ -135,7 +136,8 @@ fn origins(all: &[Seen]) -> BTreeMap<StreamId, usize> {
     origins
 }
 
-/// Whether GC may have purged the entry: it is a tombstone, or a cell that another entry hides.
+/// Whether GC may have purged the entry: it is no cell, or a cell that another entry hides. Cells that may have been
+/// evicted or have expired are left to the oracle.
 fn may_be_purged<'a>(row_entry: &RowEntry, mut all: impl Iterator<Item = &'a RowEntry>) -> bool {
     let RowEntry::Cell {
         row,
@@ -148,7 +150,12 @@ fn may_be_purged<'a>(row_entry: &RowEntry, mut all: impl Iterator<Item = &'a Row
     else {
         return true;
     };
+    let is_named = |name: &str| FamilyId::derive(name, 0) == *family;
+    if [retention::VERSIONS, retention::EXPIRING].into_iter().any(is_named) {
+        return true;
+    }
     all.any(|other| match other {
+        RowEntry::Limit(_) => false,
         RowEntry::Cell {
             row: r,
             family: f,
@@ -177,6 +184,7 @@ fn may_be_purged<'a>(row_entry: &RowEntry, mut all: impl Iterator<Item = &'a Row
 fn commit_ts(row_entry: &RowEntry) -> CommitTs {
     match row_entry {
         RowEntry::Cell { commit_ts, .. } | RowEntry::Tombstone { commit_ts, .. } => *commit_ts,
+        RowEntry::Limit(limit) => limit.commit_ts,
     }
 }
 
@@ -184,13 +192,14 @@ fn rows(row_entry: &RowEntry) -> RowRange {
     match row_entry {
         RowEntry::Tombstone {
             row,
-            scope: OwnedScope::RowRange { end },
+            scope: OwnedScope::RowRange { end, .. },
             ..
         } => RowRange {
             start: row.clone(),
             end: end.clone(),
         },
         RowEntry::Cell { row, .. } | RowEntry::Tombstone { row, .. } => RowRange::row(row),
+        RowEntry::Limit(limit) => limit.rows.clone(),
     }
 }
 

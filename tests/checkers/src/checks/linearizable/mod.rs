@@ -78,13 +78,17 @@ pub fn problems<'a>(evidence: &Evidence<'a>, report: &mut Report) -> Vec<Problem
             continue;
         };
         let families = row.families().into_iter();
-        let families: Vec<&Family> = families.filter_map(|name| evidence.history.family(table, name)).collect();
+        let families: Vec<&Family> = families
+            .filter_map(|name| evidence.history.family(table, name))
+            .collect();
         let is_timed = |family: &&Family| family.strictest_ttl_micros().is_some() || family.max_versions_min.is_some();
         if families.iter().any(is_timed) {
             report.count("rows not searched: a TTL or a changing limit", 1);
             continue;
         }
-        let limits = families.iter().filter_map(|family| Some((&*family.name, family.max_versions?)));
+        let limits = families
+            .iter()
+            .filter_map(|family| Some((&*family.name, family.max_versions?)));
         let limits: BTreeMap<&str, u32> = limits.collect();
         let mut operations: BTreeMap<u64, &Operation> = BTreeMap::new();
         operations.extend(row.writes.iter().map(|write| (write.operation.id, write.operation)));
@@ -105,14 +109,19 @@ pub fn problems<'a>(evidence: &Evidence<'a>, report: &mut Report) -> Vec<Problem
         }
         // Under a limit, a put that nobody saw may still have evicted another.
         if limits.is_empty() {
- model::drop_unseen(&mut inputs);
-}
+            model::drop_unseen(&mut inputs);
+        }
         if !inputs.iter().any(Input::depends_on_state) {
             report.count("rows not searched: no response depends on the order", 1);
             continue;
         }
         let row = name;
-        problems.push(Problem { table, row, inputs, limits });
+        problems.push(Problem {
+            table,
+            row,
+            inputs,
+            limits,
+        });
     }
     problems
 }

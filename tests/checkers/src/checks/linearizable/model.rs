@@ -400,7 +400,9 @@ impl<'a> Model<'a> {
     fn evict(&self, state: &mut State, undo: &mut Vec<(CellKey, Option<u32>)>) {
         for (column, (family, _)) in (0u16..).zip(&self.names) {
             let Some(limit) = self.limits.get(family) else { continue };
-            let versions = state.cells.range((column, Reverse(i64::MAX))..=(column, Reverse(i64::MIN)));
+            let versions = state
+                .cells
+                .range((column, Reverse(i64::MAX))..=(column, Reverse(i64::MIN)));
             let evicted: Vec<CellKey> = versions.skip(*limit as usize).map(|(key, _)| *key).collect();
             evicted.into_iter().for_each(|key| state.set(key, None, undo));
         }

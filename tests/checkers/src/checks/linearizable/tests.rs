@@ -19,7 +19,11 @@ fn limited_history(max_versions: Option<u32>, operations: Vec<Operation>) -> His
         tables: vec![Table {
             name: "t".to_owned(),
             regions: vec!["east".to_owned()],
-            families: vec![Family { name: "m".to_owned(), max_versions, ..Family::default() }],
+            families: vec![Family {
+                name: "m".to_owned(),
+                max_versions,
+                ..Family::default()
+            }],
         }],
         ..Run::default()
     };
@@ -138,19 +142,31 @@ fn overlapping_writes_may_come_in_either_order_and_reads_agree_on_one() {
 }
 
 fn delete_versions(id: u64, from: i64, to: i64, times: (u64, u64)) -> Operation {
-    let mutations = vec![Mutation::DeleteRow { timestamps: Timestamps { from, to } }];
+    let mutations = vec![Mutation::DeleteRow {
+        timestamps: Timestamps { from, to },
+    }];
     operation(id, Action::Write { mutations }, times)
 }
 
 #[test]
 fn under_a_limit_the_order_of_a_put_and_a_delete_decides() {
     let shows = |put_times, cells: &[(&str, i64, &str)]| {
-        let writes = [put(1, "a", 10, (0, 1)), delete_versions(2, 10, 10, (10, 11)), put(3, "a", 5, put_times)];
+        let writes = [
+            put(1, "a", 10, (0, 1)),
+            delete_versions(2, 10, 10, (10, 11)),
+            put(3, "a", 5, put_times),
+        ];
         linearizable_under(Some(1), writes.into_iter().chain([read(4, cells, (30, 31))]).collect())
     };
     let older = [("a", 5, "v3")];
-    assert!(shows((20, 21), &older) && !shows((20, 21), &[]), "a put after the delete is visible");
-    assert!(shows((5, 6), &[]) && !shows((5, 6), &older), "an evicted version does not return");
+    assert!(
+        shows((20, 21), &older) && !shows((20, 21), &[]),
+        "a put after the delete is visible"
+    );
+    assert!(
+        shows((5, 6), &[]) && !shows((5, 6), &older),
+        "an evicted version does not return"
+    );
     assert!(shows((5, 21), &[]) && shows((5, 21), &older));
 }
 
@@ -169,7 +185,11 @@ fn a_counter_does_not_wrap_around() {
     let full = || increment(1, i64::MAX, i64::MAX, (0, 1));
     assert!(!linearizable(vec![full(), increment(2, 1, i64::MIN, (2, 3))]));
     let rejected = unknown(increment(2, 1, 0, (2, 3)));
-    assert!(linearizable(vec![full(), rejected, increment(3, -1, i64::MAX - 1, (4, 5))]));
+    assert!(linearizable(vec![
+        full(),
+        rejected,
+        increment(3, -1, i64::MAX - 1, (4, 5))
+    ]));
 }
 
 #[test]
