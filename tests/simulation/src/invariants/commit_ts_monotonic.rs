@@ -1,8 +1,8 @@
 //! INV-20: a tablet's commit timestamps increase along its log, across leader changes. This is checked in the feed,
 //! which holds every local write in log order; replicas must also agree on each feed record.
 //!
-//! Each record of the history's tables is also written to it as [`Decided`], so that the checkers know every committed
-//! row entry.
+//! Each record of the history's tables is also written to it as [`Decided`] or [`Retention`], so that the checkers
+//! know every committed row entry.
 
 use super::{GroupKey, Invariant, Replica};
 use crate::failover;
@@ -11,9 +11,9 @@ use crate::site::REGIONS;
 use crate::workload::{FAMILY, LATER_FAMILY};
 use anyhow::{Context, Result, anyhow, ensure};
 use std::collections::BTreeMap;
-use tidemark_base::{CommitTs, FamilyId, MutationRef, RowRef, Scope, TimestampRange};
+use tidemark_base::{CommitTs, FamilyId, MutationRef, RowRange, RowRef, Scope, TimestampRange};
 use tidemark_checkers::Recorder;
-use tidemark_checkers::history::{Decided, Mutation, Record, Timestamps};
+use tidemark_checkers::history::{Decided, Mutation, Octets, Record, Retention, RetentionChange, Timestamps};
 use tidemark_tablet::FeedEntry;
 
 pub(super) struct CommitTsMonotonic {
@@ -91,6 +91,9 @@ impl Invariant for CommitTsMonotonic {
                             for decided in decided(REGIONS[group_key.0], table, &entry)? {
                                 self.recorder.write(&Record::Decided(decided));
                             }
+                            for retention in retention(table, &entry)? {
+                                self.recorder.write(&Record::Retention(retention));
+                            }
                         }
                     }
                 }
@@ -120,15 +123,53 @@ fn decided(region: &str, table: &str, entry: &FeedEntry) -> Result<Vec<Decided>>
             region: region.to_owned(),
             table: table.to_owned(),
             row: row.into(),
-            commit_ts: tidemark_checkers::history::CommitTs {
-                epoch: first.epoch,
+            commit_ts: recorded(CommitTs {
                 hlc: first.hlc + offset,
-                region: first.region.0,
-            },
+                ..*first
+            }),
             mutations: mutations.map(mutation).collect::<Result<_>>()?,
         });
     }
     Ok(all)
+}
+
+/// The limit entries and tombstones of a feed record.
+fn retention(table: &str, entry: &FeedEntry) -> Result<Vec<Retention>> {
+    let FeedEntry::Retention(change) = entry else {
+        return Ok(Vec::new());
+    };
+    let record = |rows: &RowRange, family: FamilyId, commit_ts: CommitTs, change: RetentionChange| {
+        Ok(Retention {
+            table: table.to_owned(),
+            family: name(family)?.to_owned(),
+            start: Octets::from(&rows.start),
+            end: rows.end.as_ref().map(Octets::from),
+            commit_ts: recorded(commit_ts),
+            change,
+        })
+    };
+    let limits = change.limits.iter().map(|limit| {
+        let max_versions = RetentionChange::MaxVersions(limit.max_versions);
+        record(&limit.rows, limit.family, limit.commit_ts, max_versions)
+    });
+    let report = &change.report;
+    let tombstones = change.expired.iter().map(|&(family, through)| {
+        record(
+            &report.rows,
+            family,
+            report.commit_ts,
+            RetentionChange::ExpiredThrough(through),
+        )
+    });
+    limits.chain(tombstones).collect()
+}
+
+fn recorded(CommitTs { epoch, hlc, region }: CommitTs) -> tidemark_checkers::history::CommitTs {
+    tidemark_checkers::history::CommitTs {
+        epoch,
+        hlc,
+        region: region.0,
+    }
 }
 
 fn mutation(mutation: MutationRef<'_>) -> Result<Mutation> {
