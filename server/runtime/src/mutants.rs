@@ -85,6 +85,12 @@ pub enum Mutant {
     ExpiredWriteCommitted,
     /// A retried batch is written again: its token is not looked up (INV-23).
     RetriedBatchRewritten,
+    /// A limit entry stays out of the feed, so each region replays with its own limits (R11).
+    LimitNotShipped,
+    /// Backfill is accepted before the peers have raised their TTL (INV-47).
+    BackfillNotGated,
+    /// A compaction drops cells above the purge horizon, which a peer's late entry can make visible (INV-14).
+    HorizonIgnored,
 }
 
 impl Mutant {

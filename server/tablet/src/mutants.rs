@@ -7,12 +7,21 @@ use crate::command::operation::write;
 use crate::command::response::{self, Failures};
 use crate::peer::batch::{RemoteBatch, RemotePart};
 use crate::peer::cursor::{AHEAD_MAX, Cursor, ReceivedRange, StreamId};
-use crate::peer::feed::encode_write;
+use crate::peer::feed::{encode_retention, encode_write};
+use crate::peer::retention::RetentionChange;
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::codec::Reader;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{BatchBuilder, CommitTs, MutationRef, PackedBatch, ReadSpec, Result, RowRef};
+
+/// `LimitNotShipped`: the feed record of a retention change, without its limit entries.
+pub(crate) fn without_limits(change: &RetentionChange) -> Vec<u8> {
+    encode_retention(&RetentionChange {
+        limits: Vec::new(),
+        ..change.clone()
+    })
+}
 
 /// How long `AckBeforeQuorum` waits for a quorum.
 const EARLY_ACK_DELAY: Duration = Duration::from_millis(50);

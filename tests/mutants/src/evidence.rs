@@ -193,6 +193,7 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         | Mutant::BootstrapSkipped
         | Mutant::FencedWriterAccepted
         | Mutant::RetriedBatchRewritten => multi_region_tests(mutant),
+        Mutant::LimitNotShipped | Mutant::BackfillNotGated | Mutant::HorizonIgnored => retention_tests(mutant),
         Mutant::ExpiredWriteCommitted => vec![file(
             Layer::Groups,
             TABLET,
@@ -333,6 +334,30 @@ fn storage_tests(mutant: Mutant) -> Vec<Evidence> {
             // The counter shows a value that no operation wrote. Other findings may precede this one in the report.
             seeds(25, &[ACKNOWLEDGED, "O6 decided: ", "linearizable: "]),
         ],
+        _ => Vec::new(),
+    }
+}
+
+/// Mutants that each break one condition under which regions converge while TTLs and version limits change.
+fn retention_tests(mutant: Mutant) -> Vec<Evidence> {
+    match mutant {
+        Mutant::LimitNotShipped => vec![rules(
+            TABLET,
+            "tests::limits::a_peers_limit_is_in_force_until_the_peer_is_removed",
+            &["left: ([2, 1], [2])"],
+        )],
+        Mutant::BackfillNotGated => vec![rules(
+            TABLET,
+            "tests::limits::backfill_waits_for_the_peers_raise_and_survives_it",
+            &["right: Some(BackfillPending)"],
+        )],
+        Mutant::HorizonIgnored => vec![file(
+            Layer::Rules,
+            ENGINE,
+            "conformance",
+            "replay::a_late_delete_makes_room_for_a_cell_beyond_the_limit",
+            &["right: [5]"],
+        )],
         _ => Vec::new(),
     }
 }

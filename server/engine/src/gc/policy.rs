@@ -95,6 +95,7 @@ const VIOLATIONS_MAX: usize = 16;
 
 impl GcPolicy {
     pub(crate) fn new(mut context: GcContext) -> GcPolicy {
+        mutant!(HorizonIgnored => if context.pass != Pass::Sweep { context.purge_horizon = CommitTs::MAX });
         // Without a schema, the layouts are unknown.
         if context.schema.is_none() {
             context.purge_horizon = CommitTs::MIN;

@@ -130,7 +130,8 @@ impl<'a> ApplyContext<'a> {
     /// Appends a retention change to the feed, if the table has peers. It counts towards the lag like a write.
     pub(crate) fn feed_retention(&mut self, change: &RetentionChange) {
         if self.state.has_peers() {
-            self.state.apply_state.last_rows_seq = self.append_feed(&encode_retention(change));
+            let record = mutant!(LimitNotShipped => mutants::without_limits(change), else encode_retention(change));
+            self.state.apply_state.last_rows_seq = self.append_feed(&record);
         }
     }
 

@@ -12,6 +12,7 @@ use tidemark_base::schema::format_duration;
 use tidemark_base::{
     Error, ErrorKind, FamilyId, FamilySettings, MutationRef, PackedBatch, Reason, RegionId, Result, TableSchema,
 };
+use tidemark_runtime::mutant;
 
 /// A peer's report takes a round trip after an operator has raised the TTL there.
 const BACKFILL_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -53,6 +54,7 @@ impl ExpiryCheck {
                 return Err(cell_expired(&expired, table, family));
             }
         }
+        mutant!(BackfillNotGated => return Ok(()));
         for (family, timestamps) in families {
             for &peer in &schema.peers {
                 let (ttl, place) = (self.peers.ttl(peer, row, family.id), format!(" in {peer}"));
