@@ -193,7 +193,7 @@ pub async fn run(seed: u64, regions: usize, control: Control) -> turmoil::Result
             tokio::time::sleep(PAUSE).await;
         }
     };
-    futures::future::join_all(clients.iter().enumerate().map(|pair| operate(pair))).await;
+    futures::future::join_all(clients.iter().enumerate().map(operate)).await;
     control.leave();
     Ok(())
 }
