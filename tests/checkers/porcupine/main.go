@@ -39,15 +39,15 @@ type timestamps struct {
 type mutation struct {
 	Do string `json:"do"`
 	column
-	Timestamp  int64     `json:"timestamp"`
-	Value    string    `json:"value"`
+	Timestamp  int64       `json:"timestamp"`
+	Value      string      `json:"value"`
 	Timestamps *timestamps `json:"timestamps"`
 }
 
 type cell struct {
 	column
 	Timestamp int64  `json:"timestamp"`
-	Value   string `json:"value"`
+	Value     string `json:"value"`
 }
 
 // Either the word "exists" or the expected newest value of a column.
