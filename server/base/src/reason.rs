@@ -121,7 +121,11 @@ pub enum Reason {
     /// The write carries an older writer epoch than the table. Reserved for single-writer tables; it does not occur
     /// yet.
     EpochFenced,
-    /// An increment found a latest value that is not eight bytes long. Delete the column first, or use another one.
+    /// An increment would take a counter beyond the range of a signed 64-bit integer. Nothing was written. Reset the
+    /// counter with a put, or use another column.
+    CounterOverflow,
+    /// An increment needs an `int64` column, or an untyped column whose newest value is a decimal integer or absent.
+    /// Delete the value first, or use another column.
     NotACounter,
     /// A numeric filter met a value of an untyped column that is not a decimal number. Select only columns that hold
     /// numbers, or use a typed family.
@@ -136,8 +140,11 @@ pub enum Reason {
     RangeTombstonesFull,
     /// The row is outside the key range of the tablet that received it. Refresh the table's routing and retry.
     RowNotInTablet,
-    /// The idempotency token was already used for a different kind of operation. Generate a new token for each
-    /// operation.
+    /// A put of a conditional write has a timestamp below its column's newest version, which would hide it. Nothing was
+    /// written. Let the server assign the timestamp, or delete the newer versions in the same mutation.
+    TimestampNotNewest,
+    /// The token was already used for a different request, and this one had no effect. Generate a new token for each
+    /// request, and reuse it only for retries.
     TokenReused,
     /// The operation may or may not have taken effect, for example because the leader changed before it committed.
     /// Retry if it is idempotent or has the same token; otherwise check the result first.

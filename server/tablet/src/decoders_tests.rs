@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::apply::batch_tokens::{KeyInterval, WrittenInterval};
+use crate::apply::fingerprint::Fingerprint;
 use crate::apply::idempotency::TokenParams;
 use crate::apply::state::Ack;
 use crate::command::operation::read_modify_write::{RmwChange, RmwRule};
@@ -213,13 +214,14 @@ fn state_records() {
     let stored_response = StoredResponse {
         order: 3,
         expiry_ms: 4,
-        kind: 2,
+        request: 2,
         response: Bytes::from_static(b"ok"),
     };
     let written = WrittenInterval {
         token: [7; 16],
         expiry_ms: 4,
         keys: KeyInterval::of(batch().rows()).unwrap(),
+        fingerprint: Fingerprint::of(batch().rows()),
     };
     let state = |name, bytes: Vec<u8>| example("tablet-state", name, bytes);
     corpus::holds(&[

@@ -138,3 +138,10 @@ pub(crate) fn epoch_fenced(given: u32, now: u32) -> Error {
     )
     .action("refresh the table's routing and retry")
 }
+
+/// The token belongs to a different request. This one had no effect.
+pub(crate) fn token_reused() -> Error {
+    let message = "the token was already used for a different request; this one was not applied";
+    Error::new(ErrorKind::FailedPrecondition, Reason::TokenReused, message)
+        .action("generate a new token for each request, and reuse it only for retries")
+}

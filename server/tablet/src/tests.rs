@@ -1,6 +1,7 @@
 //! Synchronous tests of apply: each feeds a list of log entries to a replica on the in-memory engine.
 
 mod batch_tokens;
+mod conditional;
 mod dropped;
 mod golden;
 mod limits;

@@ -204,7 +204,7 @@ async fn conditional_writes_are_decided_once() {
     });
     join_all(counted).await;
     let cells = leader.read_modify_write(increment(200)).await.unwrap();
-    assert_eq!(cells[0].value, &21i64.to_be_bytes()[..], "each token counts once");
+    assert_eq!(cells[0].value, "21", "each token counts once");
     cluster.wait_all_equal().await;
     cluster.stop().await;
 }

@@ -3,14 +3,16 @@
 //!
 //! ```text
 //! state key   := 'b' | order u64 be
-//! state value := 0x01 | token(16) | expiry_ms u64 | first key slice | last key slice
+//! state value := 0x01 | token(16) | expiry_ms u64 | first key slice | last key slice | fingerprint
 //! ```
 //! A token alone would not do, because regions split a table differently: a tablet may have received only some of the
 //! rows of a retry. Every request with a token holds all outstanding rows of its batch between its smallest and its
-//! greatest key, so that interval identifies the rows. Intervals are evicted oldest first.
+//! greatest key, so that interval identifies the rows. Their [`Fingerprint`] exposes a different batch under the same
+//! token. Intervals are evicted oldest first.
 //!
 //! The limits are constants because they decide what apply does, which must be the same on every replica (INV-21).
 
+use crate::apply::fingerprint::Fingerprint;
 use crate::apply::idempotency::Token;
 use crate::command::codec::expect_end;
 use std::collections::{BTreeMap, VecDeque};
@@ -23,7 +25,7 @@ pub(crate) const RETENTION_MS: u64 = 120_000;
 /// Maximum memory of one tablet's intervals.
 const BYTES_MAX: usize = 8 << 20;
 /// The memory charged for an interval in addition to its keys.
-const OVERHEAD_BYTES: usize = 160;
+const OVERHEAD_BYTES: usize = 192;
 /// Maximum number of intervals per token. Each row of a retry is compared with all of them.
 const INTERVALS_PER_TOKEN_MAX: usize = 64;
 /// Maximum number of expired intervals evicted at a time, which bounds the work per entry.
@@ -73,16 +75,18 @@ pub(crate) struct WrittenInterval {
     /// In milliseconds since the Unix epoch, by log time.
     pub(crate) expiry_ms: u64,
     pub(crate) keys: KeyInterval,
+    pub(crate) fingerprint: Fingerprint,
 }
 
 impl WrittenInterval {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(32 + self.keys.first.len() + self.keys.last.len());
+        let mut out = Vec::with_capacity(64 + self.keys.first.len() + self.keys.last.len());
         out.push(1);
         out.extend_from_slice(&self.token);
         out.extend_from_slice(&self.expiry_ms.to_le_bytes());
         put_slice(&mut out, &self.keys.first);
         put_slice(&mut out, &self.keys.last);
+        self.fingerprint.put(&mut out);
         out
     }
 
@@ -98,6 +102,7 @@ impl WrittenInterval {
                 first: r.slice(limits::ROW_BYTES_MAX, "row key too long")?.into(),
                 last: r.slice(limits::ROW_BYTES_MAX, "row key too long")?.into(),
             },
+            fingerprint: Fingerprint::get(&mut r)?,
         };
         expect_end(&r)?;
         Ok(written)
@@ -111,7 +116,7 @@ pub(crate) fn key(order: u64) -> Vec<u8> {
 /// The in-memory copy of a tablet's intervals.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BatchTokens {
-    by_token: BTreeMap<(Token, u64), KeyInterval>,
+    by_token: BTreeMap<(Token, u64), (KeyInterval, Fingerprint)>,
     /// Order, token and expiry, oldest first.
     queue: VecDeque<(u64, Token, u64)>,
     bytes: usize,
@@ -119,15 +124,15 @@ pub(crate) struct BatchTokens {
 
 impl BatchTokens {
     /// The intervals in which the tablet holds the rows of the token's batch.
-    pub(crate) fn intervals(&self, token: Token) -> impl Iterator<Item = &KeyInterval> {
+    pub(crate) fn intervals(&self, token: Token) -> impl Iterator<Item = &(KeyInterval, Fingerprint)> {
         let of_token = self.by_token.range((token, 0)..=(token, u64::MAX));
-        of_token.map(|(_, keys)| keys)
+        of_token.map(|(_, written)| written)
     }
 
     /// The order under which to store the interval. `None` if it adds nothing, or if its token has too many.
     pub(crate) fn order_for(&self, written: &WrittenInterval) -> Option<u64> {
         let mut known = self.intervals(written.token).enumerate();
-        let needless = known.any(|(at, keys)| at + 1 >= INTERVALS_PER_TOKEN_MAX || keys.includes(&written.keys));
+        let needless = known.any(|(at, (keys, _))| at + 1 >= INTERVALS_PER_TOKEN_MAX || keys.includes(&written.keys));
         (!needless).then(|| self.queue.back().map_or(1, |(order, ..)| order + 1))
     }
 
@@ -135,7 +140,8 @@ impl BatchTokens {
     pub(crate) fn insert(&mut self, order: u64, written: WrittenInterval) {
         self.bytes += written.keys.charge();
         self.queue.push_back((order, written.token, written.expiry_ms));
-        self.by_token.insert((written.token, order), written.keys);
+        self.by_token
+            .insert((written.token, order), (written.keys, written.fingerprint));
     }
 
     /// Removes the oldest intervals while they are expired or exceed the memory limit, and returns their orders.
@@ -147,7 +153,10 @@ impl BatchTokens {
                 break;
             }
             self.queue.pop_front();
-            self.bytes -= self.by_token.remove(&(token, order)).map_or(0, |keys| keys.charge());
+            self.bytes -= self
+                .by_token
+                .remove(&(token, order))
+                .map_or(0, |(keys, _)| keys.charge());
             evicted.push(order);
         }
         evicted
@@ -166,6 +175,7 @@ mod tests {
                 first: first.into(),
                 last: last.into(),
             },
+            fingerprint: Fingerprint::default(),
         }
     }
 
@@ -177,7 +187,14 @@ mod tests {
     #[test]
     fn a_record_has_the_documented_bytes() {
         let record = written(u128::MAX, b"a", b"bc");
-        let golden = [&[1][..], &[255; 16], &[4, 0, 0, 0, 0, 0, 0, 0], b"\x01a\x02bc"].concat();
+        let golden = [
+            &[1][..],
+            &[255; 16],
+            &[4, 0, 0, 0, 0, 0, 0, 0],
+            b"\x01a\x02bc",
+            &[0; 32],
+        ]
+        .concat();
         assert_eq!(record.encode(), golden);
         assert_eq!(WrittenInterval::decode(&golden).unwrap(), record);
         assert_eq!(key(258), [b'b', 0, 0, 0, 0, 0, 0, 1, 2]);

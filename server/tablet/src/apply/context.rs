@@ -10,6 +10,7 @@
 //! right place. Only [`ApplyContext::commit_retention`] commits a part of an entry.
 
 use crate::apply::batch_tokens::{self, KeyInterval, WrittenInterval};
+use crate::apply::fingerprint::Fingerprint;
 use crate::apply::idempotency::{self, StoredResponse, Token, TokenParams};
 use crate::apply::state::{KEY_APPLIED, KEY_APPLY_STATE, TabletState, fault};
 use crate::peer::cursor::StreamId;
@@ -20,10 +21,8 @@ use crate::peer::retention::{RetentionChange, RetentionReport};
 use crate::{clock_lead, error, mutants};
 use bytes::Bytes;
 use std::sync::Arc;
-use tidemark_base::{CellRef, Reason, TombstoneRef};
-use tidemark_base::{
-    CommitTs, Error, ErrorKind, FamilyId, MutationRef, PackedBatch, RowRange, RowRef, Scope, TableSchema,
-};
+use tidemark_base::{CellRef, TombstoneRef};
+use tidemark_base::{CommitTs, Error, FamilyId, MutationRef, PackedBatch, RowRange, RowRef, Scope, TableSchema};
 use tidemark_consensus::StateMachineFault;
 use tidemark_engine::{Engine, EngineError, WriteBatch};
 use tidemark_runtime::{hlc_ms, mutant};
@@ -235,33 +234,28 @@ impl<'a> ApplyContext<'a> {
         self.state.schema.clone().ok_or_else(error::schema_pending)
     }
 
-    /// The stored response for an idempotency token, if any. The caller must have called `commit` first.
-    pub(crate) fn stored_response(&self, token: &Token, kind: u8) -> Result<Option<Bytes>, StateMachineFault> {
+    /// The stored response for an idempotency token, if any, or `TOKEN_REUSED` if it belongs to another request. The
+    /// caller must have called `commit` first.
+    pub(crate) fn stored_response(&self, token: &Token, request: u64) -> Result<Option<Bytes>, StateMachineFault> {
         if !self.state.tokens.contains(token) {
             return Ok(None);
         }
         let value = self.engine.state(&idempotency::key(token)).map_err(fault)?;
         let value = value.ok_or_else(|| fault("a known idempotency token has no stored response"))?;
         let stored_response = StoredResponse::decode(&value).map_err(fault)?;
-        if stored_response.kind != kind {
-            let error = Error::new(
-                ErrorKind::FailedPrecondition,
-                Reason::TokenReused,
-                "this idempotency token belongs to an operation of another kind",
-            );
-            let error = error.action("generate a new token for each operation");
-            return Ok(Some(crate::command::response::failed(&error)));
+        if stored_response.request != request {
+            return Ok(Some(crate::command::response::failed(&error::token_reused())));
         }
         Ok(Some(stored_response.response))
     }
 
     /// Stores the response for an idempotency token and evicts old tokens.
-    pub(crate) fn store_response(&mut self, token_params: &TokenParams, kind: u8, now_ms: u64, response: &Bytes) {
+    pub(crate) fn store_response(&mut self, token_params: &TokenParams, request: u64, now_ms: u64, response: &Bytes) {
         let order = self.state.tokens.next_order();
         let stored_response = StoredResponse {
             order,
             expiry_ms: token_params.expiry_ms,
-            kind,
+            request,
             response: response.clone(),
         };
         self.batch
@@ -282,7 +276,12 @@ impl<'a> ApplyContext<'a> {
         let Some(keys) = KeyInterval::of(batch.rows()) else {
             return;
         };
-        let written = WrittenInterval { token, expiry_ms, keys };
+        let written = WrittenInterval {
+            token,
+            expiry_ms,
+            keys,
+            fingerprint: Fingerprint::of(batch.rows()),
+        };
         if let Some(order) = self.state.batch_tokens.order_for(&written) {
             self.batch.put_state(&batch_tokens::key(order), &written.encode());
             self.state.batch_tokens.insert(order, written);

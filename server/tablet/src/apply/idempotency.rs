@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! state key   := 't' | token(16)
-//! state value := 0x01 | order u64 | expiry_ms u64 | kind u8 | response slice
+//! state value := 0x01 | order u64 | expiry_ms u64 | request u64 | response slice
 //! ```
 //! `order` increases with each token of the tablet. Tokens are evicted oldest first, when they expire by log time or
 //! exceed the limit carried in the command. Memory holds only the tokens and their order; responses stay on disk.
@@ -54,8 +54,8 @@ impl TokenParams {
 pub(crate) struct StoredResponse {
     pub(crate) order: u64,
     pub(crate) expiry_ms: u64,
-    /// The kind of the command. A token cannot be reused for another kind.
-    pub(crate) kind: u8,
+    /// The [`request_hash`]. A token cannot be reused for another request.
+    pub(crate) request: u64,
     pub(crate) response: Bytes,
 }
 
@@ -64,7 +64,7 @@ impl StoredResponse {
         let mut out = vec![1];
         out.extend_from_slice(&self.order.to_le_bytes());
         out.extend_from_slice(&self.expiry_ms.to_le_bytes());
-        out.push(self.kind);
+        out.extend_from_slice(&self.request.to_le_bytes());
         put_slice(&mut out, &self.response);
         out
     }
@@ -77,12 +77,20 @@ impl StoredResponse {
         let stored_response = StoredResponse {
             order: r.u64()?,
             expiry_ms: r.u64()?,
-            kind: r.u8()?,
+            request: r.u64()?,
             response: value.slice_ref(r.slice(RESPONSE_BYTES_MAX, "response too long")?),
         };
         expect_end(&r)?;
         Ok(stored_response)
     }
+}
+
+/// Hashes a command's kind and what `put_request` encodes: the fields that the client chose, and none that differ
+/// between attempts.
+pub(crate) fn request_hash(kind: u8, put_request: impl FnOnce(&mut Vec<u8>)) -> u64 {
+    let mut request = vec![kind];
+    put_request(&mut request);
+    xxhash_rust::xxh3::xxh3_64(&request)
 }
 
 pub(crate) fn key(token: &Token) -> Vec<u8> {
@@ -152,10 +160,10 @@ mod tests {
         let stored_response = StoredResponse {
             order: 3,
             expiry_ms: 4,
-            kind: 2,
+            request: 2,
             response: Bytes::from_static(b"ok"),
         };
-        let golden = [1, 3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 2, 2, b'o', b'k'];
+        let golden = *b"\x01\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x02ok";
         assert_eq!(stored_response.encode(), golden);
         assert_eq!(
             StoredResponse::decode(&Bytes::copy_from_slice(&golden)).unwrap(),

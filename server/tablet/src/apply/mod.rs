@@ -3,7 +3,9 @@
 pub(crate) mod batch_tokens;
 pub(crate) mod context;
 pub(crate) mod disk_full;
+pub(crate) mod fingerprint;
 pub(crate) mod idempotency;
 pub(crate) mod log_clock;
 pub(crate) mod machine;
+pub(crate) mod newest;
 pub(crate) mod state;

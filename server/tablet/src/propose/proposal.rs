@@ -31,9 +31,9 @@ pub(crate) struct QueuedWrite {
 pub(crate) enum Proposal {
     /// The result is the first row's commit timestamp and the rows that apply rejected.
     Write(QueuedWrite, Responder<(CommitTs, Failures)>),
-    /// With its commit deadline. The proposer fills in the commit timestamp, the cell timestamps and the token expiry.
+    /// With its commit deadline. The proposer fills in the commit timestamp, the leader's time and the token expiry.
     CheckAndMutate(Box<CheckAndMutateCommand>, Option<u64>, Responder<Bytes>),
-    /// With its commit deadline. The proposer fills in the commit timestamp, the cell timestamp and the token expiry.
+    /// With its commit deadline. The proposer fills in the commit timestamp, the leader's time and the token expiry.
     ReadModifyWrite(Box<ReadModifyWriteCommand>, Option<u64>, Responder<Bytes>),
     /// An encoded remote batch and the greatest hlc in it.
     Remote(Bytes, u64, Responder<Bytes>),

@@ -291,6 +291,7 @@ impl Proposer {
     }
 
     fn assign_timestamps(&mut self, write: QueuedWrite) -> Result<ClientBatch> {
+        let server_timestamps = write.token.is_some() && write.batch.has_server_timestamps();
         let batch = self.timestamps.with_timestamps(write.batch)?;
         Ok(ClientBatch {
             first: commit_ts_by(
@@ -300,6 +301,7 @@ impl Proposer {
                 &self.shared,
             )?,
             token: write.token,
+            server_timestamps,
             batch,
         })
     }
@@ -316,15 +318,13 @@ impl Proposer {
         mut command: CheckAndMutateCommand,
         deadline_ms: Option<u64>,
     ) -> Result<Bytes> {
-        for batch in [&mut command.on_match, &mut command.on_mismatch] {
-            *batch = batch
-                .take()
-                .map(|batch| self.timestamps.with_timestamps(batch))
-                .transpose()?;
-        }
+        let mut branches = command.on_match.iter().chain(&command.on_mismatch);
+        command.now_micros = match branches.any(|batch| batch.has_server_timestamps()) {
+            true => self.timestamps.next_timestamp()?,
+            false => self.shared.clock.now_micros(),
+        };
         command.commit_ts = commit_ts_by(deadline_ms, 1, &mut self.timestamps, &self.shared)?;
         command.token_params.expiry_ms = self.expiry_ms(command.commit_ts);
-        command.now_micros = self.shared.clock.now_micros();
         check_conditional_size(check_and_mutate::encode(&command))
     }
 

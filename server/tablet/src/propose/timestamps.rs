@@ -3,7 +3,7 @@
 //!
 //! The proposer assigns both in log order, so a write that follows a read of a value gets a greater timestamp. Requests
 //! are validated concurrently, so a cell timestamp assigned during validation could be lower than that of a put earlier
-//! in the log. A check-and-mutate that matched the put would then write below it, and the next one would match again.
+//! in the log. The later put would then be hidden below the earlier one.
 
 use crate::apply::log_clock::log_micros;
 use crate::error;

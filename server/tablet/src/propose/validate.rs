@@ -99,8 +99,8 @@ impl Validator<'_> {
         })
     }
 
-    /// Normalises a batch (R5). If it needs server-assigned timestamps, the result depends on them, so the proposer
-    /// normalises it after assigning them in log order.
+    /// Normalises a batch (R5). If it needs server-assigned timestamps, the result depends on them, so it is
+    /// normalised once they are assigned in log order.
     fn normalized(&self, batch: &PackedBatch) -> Result<PackedBatch> {
         mutant!(RowNotNormalised => return Ok(batch.clone()));
         if batch.has_server_timestamps() {

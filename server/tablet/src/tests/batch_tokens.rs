@@ -6,7 +6,7 @@ use crate::apply::batch_tokens::{PREFIX, RETENTION_MS};
 use crate::command::operation::write::{self, ClientBatch};
 use crate::command::response::{self, Failures};
 use crate::peer::feed::FeedEntry;
-use tidemark_base::PackedBatch;
+use tidemark_base::{PackedBatch, Reason};
 use tidemark_engine::Engine;
 
 /// One put of `value` for each one-letter row.
@@ -19,6 +19,7 @@ fn attempt(replica: &mut Replica, step: u64, n: u8, batch: PackedBatch) -> Failu
     let batch = ClientBatch {
         first: commit_ts(step),
         token: Some(token(n)),
+        server_timestamps: false,
         batch,
     };
     let body = replica.apply(write::encode_batches(&[batch])).unwrap();
@@ -114,4 +115,51 @@ fn intervals_expire_by_log_time() {
     assert_eq!(stored(&replica), 0);
     receive(&mut replica, 1, 2, rows("b", "1"));
     assert_eq!(stored(&replica), 0, "a backlog must not displace recent tokens");
+}
+
+#[test]
+fn a_different_batch_under_a_known_token_is_rejected() {
+    let at = |timestamp| {
+        let mut builder = tidemark_base::BatchBuilder::new();
+        builder.begin_row(b"b").unwrap();
+        builder.put(family("f"), b"q", timestamp, b"1").unwrap();
+        builder.end_row().unwrap();
+        builder.finish().unwrap()
+    };
+    let middle_differs = puts(&[("a", "f", "1"), ("b", "f", "2"), ("d", "f", "1")]);
+    for other in [
+        middle_differs,
+        rows("acd", "1"),
+        rows("abcd", "1"),
+        rows("abde", "2"),
+        at(NOW + 1),
+    ] {
+        let mut replica = Replica::with(&[REMOTE], &["f"]);
+        receive(&mut replica, 1, 1, rows("abd", "1"));
+        let failures = attempt(&mut replica, 2, 1, other.clone());
+        assert_eq!(failures.len(), other.rows_len());
+        assert_eq!(
+            (failures[0].1.reason(), values(&replica)),
+            (Reason::TokenReused, "111".into())
+        );
+        for (step, retry) in [(3, rows("dba", "1")), (4, rows("ad", "1")), (5, at(NOW))] {
+            assert_eq!(attempt(&mut replica, step, 1, retry), []);
+        }
+    }
+
+    // The same value at another time is a different batch, unless the leader chose the time.
+    let mut replica = Replica::with(&[], &["f"]);
+    attempt(&mut replica, 1, 1, at(NOW));
+    assert_eq!(attempt(&mut replica, 2, 1, at(NOW - 1)).len(), 1);
+    let retry = ClientBatch {
+        first: commit_ts(3),
+        token: Some(token(1)),
+        server_timestamps: true,
+        batch: at(NOW + 1),
+    };
+    let body = replica.apply(write::encode_batches(&[retry])).unwrap();
+    assert_eq!(
+        (response::decode_write(&body).unwrap(), values(&replica)),
+        (vec![vec![]], "1".into())
+    );
 }

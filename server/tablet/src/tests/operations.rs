@@ -268,11 +268,12 @@ fn appends_and_increments_build_on_each_other() {
     let cells = Replica::cells(&replica.apply(modify(1, 1, "a", rules)).unwrap());
     assert_eq!(cells.len(), 2);
     assert_eq!(cells[0].value, &b"abcd"[..]);
-    assert_eq!(cells[1].value, &(-2i64).to_be_bytes()[..]);
+    assert_eq!(cells[1].value, "-2");
     assert_eq!(cells[0].timestamp, NOW + 1_000);
     let again = vec![rule("f", "n", RmwChange::Increment(i64::MIN))];
-    let cells = Replica::cells(&replica.apply(modify(2, 2, "a", again)).unwrap());
-    assert_eq!(cells[0].value, &(i64::MIN.wrapping_add(-2)).to_be_bytes()[..]);
+    let before = replica.view();
+    let error = replica.apply(modify(2, 2, "a", again)).unwrap_err();
+    assert_eq!((error.reason(), replica.view()), (Reason::CounterOverflow, before));
     assert_eq!(feed_of(&replica).len(), 2);
 }
 
@@ -326,17 +327,12 @@ fn a_timestamp_in_the_future_is_overwritten_in_place() {
     let mut replica = Replica::with(&[], &["f"]);
     let mut builder = BatchBuilder::new();
     builder.begin_row(b"a").unwrap();
-    builder
-        .put(family("f"), b"n", NOW + 60_000_000, &1i64.to_be_bytes())
-        .unwrap();
+    builder.put(family("f"), b"n", NOW + 60_000_000, b"1").unwrap();
     builder.end_row().unwrap();
     replica.write(1, builder.finish().unwrap());
     let rules = vec![rule("f", "n", RmwChange::Increment(1))];
     let cells = Replica::cells(&replica.apply(modify(2, 1, "a", rules)).unwrap());
-    assert_eq!(
-        (cells[0].timestamp, &cells[0].value[..]),
-        (NOW + 60_000_000, &2i64.to_be_bytes()[..])
-    );
+    assert_eq!((cells[0].timestamp, &cells[0].value[..]), (NOW + 60_000_000, &b"2"[..]));
     assert_eq!(replica.view().len(), 1);
 }
 

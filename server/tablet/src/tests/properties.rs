@@ -352,6 +352,6 @@ proptest! {
         }
         let distinct = tokens.iter().collect::<std::collections::BTreeSet<_>>().len() as i64;
         let newest = replica.view().into_iter().max_by_key(|c| c.3).unwrap();
-        prop_assert_eq!(newest.4, distinct.to_be_bytes().to_vec());
+        prop_assert_eq!(newest.4, distinct.to_string().into_bytes());
     }
 }

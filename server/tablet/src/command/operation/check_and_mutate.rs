@@ -9,11 +9,13 @@
 //! ```
 //! Every replica evaluates the predicate against the same row entries and schema, at the later of `now` and the commit
 //! timestamp. All therefore reach the same result, however far each has compacted (O15). The chosen mutation gets the
-//! command's commit timestamp and enters the feed as an ordinary row.
+//! command's commit timestamp and enters the feed as an ordinary row. Its server-assigned timestamps are still
+//! open in the command: apply makes them the newest of their columns (`apply/newest.rs`).
 
 use crate::apply::context::ApplyContext;
-use crate::apply::idempotency::TokenParams;
+use crate::apply::idempotency::{TokenParams, request_hash};
 use crate::apply::log_clock::evaluation_micros;
+use crate::apply::newest::StoredRow;
 use crate::apply::state::fault;
 use crate::command::codec::{get_batch, get_commit_ts, put_commit_ts};
 use crate::command::response;
@@ -34,7 +36,8 @@ const ON_MISMATCH: u8 = 2;
 pub(crate) struct CheckAndMutateCommand {
     pub(crate) commit_ts: CommitTs,
     pub(crate) token_params: TokenParams,
-    /// The leader's current time. It is later than the commit timestamp while a clock step is held back (R8).
+    /// The leader's current time, and the least server-assigned timestamp. It is later than the commit timestamp while
+    /// a clock step is held back (R8).
     pub(crate) now_micros: i64,
     pub(crate) row: Bytes,
     pub(crate) predicate: ReadFilter,
@@ -47,14 +50,19 @@ pub(crate) fn encode(command: &CheckAndMutateCommand) -> Bytes {
     put_commit_ts(&mut out, command.commit_ts);
     command.token_params.put(&mut out);
     out.extend_from_slice(&command.now_micros.to_le_bytes());
-    put_slice(&mut out, &command.row);
-    command.predicate.encode(&mut out);
+    put_request(&mut out, command);
+    out.into()
+}
+
+/// Encodes the fields that the client chose.
+fn put_request(out: &mut Vec<u8>, command: &CheckAndMutateCommand) {
+    put_slice(out, &command.row);
+    command.predicate.encode(out);
     let flag = |batch: &Option<PackedBatch>, flag| if batch.is_some() { flag } else { 0 };
     out.push(flag(&command.on_match, ON_MATCH) | flag(&command.on_mismatch, ON_MISMATCH));
     for batch in [&command.on_match, &command.on_mismatch].into_iter().flatten() {
-        put_slice(&mut out, batch.bytes());
+        put_slice(out, batch.bytes());
     }
-    out.into()
 }
 
 pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<CheckAndMutateCommand, Malformed> {
@@ -72,8 +80,8 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<CheckAndMutate
             return Ok(None);
         }
         let batch = get_batch(whole, r)?;
-        if batch.has_server_timestamps() || batch.rows_len() != 1 {
-            return Err(Malformed("not a single row with explicit timestamps"));
+        if batch.rows_len() != 1 {
+            return Err(Malformed("not a single row"));
         }
         Ok(Some(batch))
     };
@@ -91,7 +99,8 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<CheckAndMutate
 pub(crate) fn apply(command: CheckAndMutateCommand, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
     ctx.commit()?;
     ctx.record_local_commit_ts(command.commit_ts, 1)?;
-    if let Some(stored) = ctx.stored_response(&command.token_params.token, KIND)? {
+    let request = request_hash(KIND, |out| put_request(out, &command));
+    if let Some(stored) = ctx.stored_response(&command.token_params.token, request)? {
         ctx.feed_closed_timestamp(command.commit_ts);
         return Ok(stored);
     }
@@ -102,7 +111,7 @@ pub(crate) fn apply(command: CheckAndMutateCommand, ctx: &mut ApplyContext<'_>) 
             return Ok(response::failed(&error));
         }
     };
-    ctx.store_response(&command.token_params, KIND, command.commit_ts.ms(), &response);
+    ctx.store_response(&command.token_params, request, command.commit_ts.ms(), &response);
     Ok(response)
 }
 
@@ -136,10 +145,19 @@ fn decide(
     if let Some(family) = batch.rows().find_map(|row| family_not_live(&schema, &row)) {
         return Ok(Err(family_not_found(family)));
     }
+    let stored = StoredRow {
+        engine: ctx.engine,
+        row: &command.row,
+        read_micros: read_micros(command),
+    };
+    let batch = match stored.place(batch, command.now_micros).map_err(fault)? {
+        Ok(batch) => batch,
+        Err(error) => return Ok(Err(error)),
+    };
     for row in batch.rows() {
         ctx.put_local_row(&row, command.commit_ts);
     }
-    ctx.feed_rows(command.commit_ts, None, None, batch);
+    ctx.feed_rows(command.commit_ts, None, None, &batch);
     Ok(Ok(matched))
 }
 
@@ -149,7 +167,11 @@ fn evaluate(command: &CheckAndMutateCommand, ctx: &ApplyContext<'_>) -> Result<b
         rows_limit: Some(1),
         ..ReadSpec::row(&command.row)
     };
-    let now_micros = evaluation_micros(command.commit_ts).max(command.now_micros);
-    let mut cursor = ctx.engine.read(&spec, now_micros)?;
+    let mut cursor = ctx.engine.read(&spec, read_micros(command))?;
     cursor.advance()
+}
+
+/// The time at which expiry is evaluated.
+fn read_micros(command: &CheckAndMutateCommand) -> i64 {
+    evaluation_micros(command.commit_ts).max(command.now_micros)
 }

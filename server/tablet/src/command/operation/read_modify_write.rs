@@ -6,15 +6,15 @@
 //! change            := 0x01 | appended slice | 0x02 | amount i64
 //! response body     := cells (response.rs): the new cell of each column
 //! ```
-//! The semantics are Bigtable's. Rules apply in order, and a missing cell counts as empty or zero. A counter is eight
-//! bytes, big endian, and wraps. The new cell's timestamp is the server time, or the column's latest timestamp if that
-//! is greater. If any rule fails, nothing is written.
+//! Rules apply in order, and a missing cell counts as empty or zero. A counter is binary in an `int64` column and
+//! decimal text in an untyped one. The new cell's timestamp is the server time, or the column's latest timestamp if that
+//! is greater (INV-26). If any rule fails, nothing is written.
 //!
 //! `now` (microseconds) is the timestamp that the leader assigned. Expiry is evaluated at the later of it and the
 //! commit timestamp.
 
 use crate::apply::context::ApplyContext;
-use crate::apply::idempotency::TokenParams;
+use crate::apply::idempotency::{TokenParams, request_hash};
 use crate::apply::log_clock::evaluation_micros;
 use crate::apply::state::fault;
 use crate::command::codec::{get_commit_ts, put_commit_ts};
@@ -23,6 +23,7 @@ use crate::error::{epoch_fenced, family_not_found};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::read::QualifierFilter;
+use tidemark_base::value::ValueType;
 use tidemark_base::{BatchBuilder, CommitTs, Error, ErrorKind, FamilyId, ReadFilter, ReadSpec, Reason, limits};
 use tidemark_consensus::StateMachineFault;
 use tidemark_runtime::mutant;
@@ -32,6 +33,8 @@ const APPEND: u8 = 1;
 const INCREMENT: u8 = 2;
 /// Maximum number of rules in one operation. Each rule may cost a read.
 pub const RULES_MAX: usize = 1_000;
+/// The length of `i64::MIN` as text.
+const DECIMAL_BYTES_MAX: usize = 20;
 
 /// One change of one column.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,9 +50,9 @@ pub struct RmwRule {
 /// An append or an increment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RmwChange {
-    /// Appends these bytes; a missing cell is empty.
+    /// Appends these bytes to an untyped or `string` column; a missing cell is empty.
     Append(Bytes),
-    /// Adds to a counter of eight bytes, big endian, wrapping; a missing cell is zero.
+    /// Adds to the counter in an `int64` or untyped column; a missing cell is zero.
     Increment(i64),
 }
 
@@ -68,15 +71,21 @@ pub(crate) fn encode(command: &ReadModifyWriteCommand) -> Bytes {
     put_commit_ts(&mut out, command.commit_ts);
     command.token_params.put(&mut out);
     out.extend_from_slice(&command.now_micros.to_le_bytes());
-    put_slice(&mut out, &command.row);
-    put_varint(&mut out, command.rules.len() as u64);
+    put_request(&mut out, command);
+    out.into()
+}
+
+/// Encodes the fields that the client chose.
+fn put_request(out: &mut Vec<u8>, command: &ReadModifyWriteCommand) {
+    put_slice(out, &command.row);
+    put_varint(out, command.rules.len() as u64);
     for rule in &command.rules {
         out.extend_from_slice(&rule.family.0.to_le_bytes());
-        put_slice(&mut out, &rule.qualifier);
+        put_slice(out, &rule.qualifier);
         match &rule.change {
             RmwChange::Append(bytes) => {
                 out.push(APPEND);
-                put_slice(&mut out, bytes);
+                put_slice(out, bytes);
             }
             RmwChange::Increment(amount) => {
                 out.push(INCREMENT);
@@ -84,7 +93,6 @@ pub(crate) fn encode(command: &ReadModifyWriteCommand) -> Bytes {
             }
         }
     }
-    out.into()
 }
 
 pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<ReadModifyWriteCommand, Malformed> {
@@ -115,7 +123,8 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<ReadModifyWrit
 pub(crate) fn apply(command: ReadModifyWriteCommand, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
     ctx.commit()?;
     ctx.record_local_commit_ts(command.commit_ts, 1)?;
-    let known = mutant!(IncrementTwice => None, else ctx.stored_response(&command.token_params.token, KIND)?);
+    let request = request_hash(KIND, |out| put_request(out, &command));
+    let known = mutant!(IncrementTwice => None, else ctx.stored_response(&command.token_params.token, request)?);
     if let Some(stored) = known {
         ctx.feed_closed_timestamp(command.commit_ts);
         return Ok(stored);
@@ -128,7 +137,7 @@ pub(crate) fn apply(command: ReadModifyWriteCommand, ctx: &mut ApplyContext<'_>)
         }
     };
     let response = response::ok(&response::encode_cells(&cells));
-    ctx.store_response(&command.token_params, KIND, command.commit_ts.ms(), &response);
+    ctx.store_response(&command.token_params, request, command.commit_ts.ms(), &response);
     Ok(response)
 }
 
@@ -137,30 +146,44 @@ fn change(
     command: &ReadModifyWriteCommand,
     ctx: &mut ApplyContext<'_>,
 ) -> Result<Result<Vec<OwnedCell>, Error>, StateMachineFault> {
-    if let Err(error) = validate(command, ctx) {
-        return Ok(Err(error));
-    }
+    let types = match column_types(command, ctx) {
+        Ok(types) => types,
+        Err(error) => return Ok(Err(error)),
+    };
     let mut cells: Vec<OwnedCell> = Vec::new();
     let mut bytes = 0;
-    for rule in &command.rules {
+    for (rule, value_type) in command.rules.iter().zip(types) {
         let known = cells
             .iter()
             .position(|c| c.family == rule.family && c.qualifier == rule.qualifier);
-        let at = match known {
-            Some(at) => at,
-            None => {
-                cells.push(latest(command, rule, ctx)?);
-                cells.len() - 1
+        let old = match known {
+            Some(at) => {
+                bytes -= cells[at].value.len();
+                Some((cells[at].timestamp, cells[at].value.clone()))
             }
+            None => latest(command, rule, ctx)?,
         };
-        let before = known.map_or(0, |at| cells[at].value.len());
-        match changed(&cells[at].value, &rule.change) {
-            Ok(value) => cells[at].value = value,
-            Err(error) => return Ok(Err(error)),
+        let old_value = old.as_ref().map(|(_, value)| &value[..]);
+        let value = match &rule.change {
+            RmwChange::Append(tail) => appended(old_value.unwrap_or_default(), tail, value_type),
+            RmwChange::Increment(amount) => incremented(old_value, *amount, value_type),
+        };
+        let cell = OwnedCell {
+            family: rule.family,
+            qualifier: rule.qualifier.clone(),
+            timestamp: command.now_micros.max(old.map_or(0, |(timestamp, _)| timestamp)),
+            value: match value {
+                Ok(value) => value,
+                Err(error) => return Ok(Err(error)),
+            },
+        };
+        bytes += cell.value.len();
+        match known {
+            Some(at) => cells[at] = cell,
+            None => cells.push(cell),
         }
-        // No rule shortens a value, so this row would be rejected in the end anyway. Fail now: otherwise a small
-        // request could load a thousand maximum-size values into the memory of every replica.
-        bytes += cells[at].value.len() - before;
+        // Fail early: otherwise a small request could load a thousand maximum-size values into the memory of every
+        // replica.
         if bytes > limits::ROW_MUTATION_BYTES_MAX {
             return Ok(Err(row_too_large()));
         }
@@ -176,23 +199,27 @@ fn row_too_large() -> Error {
     Error::invalid(Reason::RowTooLarge, text).action("change fewer columns at a time")
 }
 
-fn validate(command: &ReadModifyWriteCommand, ctx: &ApplyContext<'_>) -> Result<(), Error> {
+/// Checks the command against the schema, and returns the type of each rule's column.
+fn column_types(command: &ReadModifyWriteCommand, ctx: &ApplyContext<'_>) -> Result<Vec<ValueType>, Error> {
     let schema = ctx.schema()?;
     if command.commit_ts.epoch != schema.epoch {
         return Err(epoch_fenced(command.commit_ts.epoch, schema.epoch));
     }
-    match command.rules.iter().find(|r| schema.family(r.family).is_none()) {
-        Some(rule) => Err(family_not_found(rule.family)),
-        None => Ok(()),
-    }
+    let type_of = |rule: &RmwRule| {
+        let family = schema
+            .family(rule.family)
+            .ok_or_else(|| family_not_found(rule.family))?;
+        Ok(family.types.of(&rule.qualifier))
+    };
+    command.rules.iter().map(type_of).collect()
 }
 
-/// The column's latest value (empty or zero if there is none), with the timestamp that the new cell will get.
+/// The timestamp and value of the column's newest visible cell.
 fn latest(
     command: &ReadModifyWriteCommand,
     rule: &RmwRule,
     ctx: &ApplyContext<'_>,
-) -> Result<OwnedCell, StateMachineFault> {
+) -> Result<Option<(i64, Bytes)>, StateMachineFault> {
     let spec = ReadSpec {
         filter: ReadFilter {
             families: Some(vec![rule.family]),
@@ -206,48 +233,65 @@ fn latest(
         .engine
         .read(&spec, evaluation_micros(command.commit_ts).max(command.now_micros))
         .map_err(fault)?;
-    let mut cell = OwnedCell {
-        family: rule.family,
-        qualifier: rule.qualifier.clone(),
-        timestamp: command.now_micros.max(0),
-        value: Bytes::new(),
-    };
-    if cursor.advance().map_err(fault)? {
-        let found = cursor.cell();
-        cell.timestamp = cell.timestamp.max(found.timestamp);
-        cell.value = Bytes::copy_from_slice(found.value);
-    } else if matches!(rule.change, RmwChange::Increment(_)) {
-        cell.value = Bytes::copy_from_slice(&0i64.to_be_bytes());
-    }
-    Ok(cell)
+    let found = cursor.advance().map_err(fault)?.then(|| cursor.cell());
+    Ok(found.map(|cell| (cell.timestamp, Bytes::copy_from_slice(cell.value))))
 }
 
-fn changed(value: &Bytes, change: &RmwChange) -> Result<Bytes, Error> {
-    match change {
-        RmwChange::Append(tail) => {
-            let len = value.len() + tail.len();
-            if len > limits::VALUE_BYTES_MAX {
-                let text = format!(
-                    "the value would have {len} bytes, over the limit of {}",
-                    limits::VALUE_BYTES_MAX
-                );
-                return Err(Error::invalid(Reason::ValueTooLarge, text));
-            }
-            Ok([&value[..], &tail[..]].concat().into())
-        }
-        RmwChange::Increment(amount) => {
-            let bytes: [u8; 8] = value[..].try_into().map_err(|_| {
-                Error::new(
-                    ErrorKind::FailedPrecondition,
-                    Reason::NotACounter,
-                    format!("the latest value has {} bytes; a counter has eight", value.len()),
-                )
-                .action("delete the column first, or use another column for the counter")
-            })?;
-            let sum = i64::from_be_bytes(bytes).wrapping_add(*amount);
-            Ok(Bytes::copy_from_slice(&sum.to_be_bytes()))
-        }
+fn appended(old: &[u8], tail: &[u8], value_type: ValueType) -> Result<Bytes, Error> {
+    if !matches!(value_type, ValueType::Bytes | ValueType::String) {
+        let text = format!("cannot append to a column of type {value_type}");
+        return Err(Error::invalid(Reason::TypeMismatch, text).action("use a column of type string or bytes"));
     }
+    let len = old.len() + tail.len();
+    if len > limits::VALUE_BYTES_MAX {
+        let text = format!(
+            "the value would have {len} bytes, over the limit of {}",
+            limits::VALUE_BYTES_MAX
+        );
+        return Err(Error::invalid(Reason::ValueTooLarge, text));
+    }
+    let value = [old, tail].concat();
+    if !value_type.accepts(&value) {
+        let text = "the value of a string column would not be valid UTF-8";
+        return Err(Error::invalid(Reason::TypeMismatch, text).action("append whole UTF-8 characters"));
+    }
+    Ok(value.into())
+}
+
+fn incremented(old: Option<&[u8]>, amount: i64, value_type: ValueType) -> Result<Bytes, Error> {
+    let failed = |reason, text: String| Error::new(ErrorKind::FailedPrecondition, reason, text);
+    if !matches!(value_type, ValueType::Int64 | ValueType::Bytes) {
+        let text = format!("a column of type {value_type} cannot hold a counter");
+        return Err(failed(Reason::NotACounter, text).action("use a column of type int64"));
+    }
+    let is_binary = value_type == ValueType::Int64;
+    let count = match old {
+        None => Some(0),
+        Some(old) if is_binary => old.try_into().ok().map(i64::from_be_bytes),
+        Some(old) if old.len() > DECIMAL_BYTES_MAX => None,
+        Some(old) => std::str::from_utf8(old).ok().and_then(|text| text.parse().ok()),
+    };
+    let count = count.ok_or_else(|| {
+        let form = if is_binary {
+            "an int64"
+        } else {
+            "a 64-bit integer in decimal text"
+        };
+        failed(Reason::NotACounter, format!("the column's newest value is not {form}"))
+            .action("delete the column first, or use another column for the counter")
+    })?;
+    let sum = count.checked_add(amount).ok_or_else(|| {
+        failed(
+            Reason::CounterOverflow,
+            format!("adding {amount} to {count} overflows a 64-bit counter"),
+        )
+        .action("reset the counter with a put, or use another column")
+    })?;
+    Ok(if is_binary {
+        Bytes::copy_from_slice(&sum.to_be_bytes())
+    } else {
+        sum.to_string().into()
+    })
 }
 
 fn write(command: &ReadModifyWriteCommand, cells: &[OwnedCell], ctx: &mut ApplyContext<'_>) -> Result<(), Error> {

@@ -2,17 +2,20 @@
 //!
 //! ```text
 //! write := 0x01 | batches varint (1..), n x (first commit_ts(14) | token | batch slice)
+//! token := 0x00 | 0x01 token(16) | 0x02 token(16)       0x02: the leader assigned timestamps in the batch
 //! ```
 //! Each batch is the client's encoding, unchanged. Row `i` has the batch's first commit timestamp with `hlc + i`. A row
 //! that is invalid under the schema at apply time fails individually; the rest of its batch is written. A row that
-//! the tablet already holds under the batch's token succeeds without being written (`apply/batch_tokens.rs`).
+//! the tablet already holds under the batch's token succeeds without being written (`apply/batch_tokens.rs`). If the
+//! tablet holds different rows under the token, the whole batch fails.
 
 use crate::apply::batch_tokens::KeyInterval;
 use crate::apply::context::ApplyContext;
+use crate::apply::fingerprint::Fingerprint;
 use crate::apply::idempotency::Token;
-use crate::command::codec::{get_batch, get_commit_ts, get_token, put_commit_ts, put_token};
+use crate::command::codec::{get_batch, get_commit_ts, put_commit_ts};
 use crate::command::response::{self, Failures};
-use crate::error::{epoch_fenced, family_not_found};
+use crate::error::{epoch_fenced, family_not_found, token_reused};
 use crate::peer::feed::at_offset;
 use crate::peer::quarantine::family_not_live;
 use bytes::Bytes;
@@ -35,6 +38,8 @@ pub(crate) struct ClientBatch {
     /// The commit timestamp of the first row.
     pub(crate) first: CommitTs,
     pub(crate) token: Option<Token>,
+    /// The batch has a token, and the leader assigned some of its timestamps, so a retry has other ones.
+    pub(crate) server_timestamps: bool,
     pub(crate) batch: PackedBatch,
 }
 
@@ -44,6 +49,7 @@ pub(crate) fn encode(batches: &[(CommitTs, PackedBatch)]) -> Bytes {
     let plain = |(first, batch)| ClientBatch {
         first,
         token: None,
+        server_timestamps: false,
         batch,
     };
     encode_batches(&batches.iter().cloned().map(plain).collect::<Vec<_>>())
@@ -54,9 +60,16 @@ pub(crate) fn encode_batches(batches: &[ClientBatch]) -> Bytes {
     let mut out = Vec::with_capacity(payload + 8);
     out.push(KIND);
     put_varint(&mut out, batches.len() as u64);
-    for ClientBatch { first, token, batch } in batches {
+    for ClientBatch {
+        first,
+        token,
+        server_timestamps,
+        batch,
+    } in batches
+    {
         put_commit_ts(&mut out, *first);
-        put_token(&mut out, *token);
+        out.push(token.map_or(0, |_| 1 + u8::from(*server_timestamps)));
+        out.extend(token.iter().flatten());
         put_slice(&mut out, batch.bytes());
     }
     out.into()
@@ -66,27 +79,37 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Write, Malform
     let mut batches = Vec::new();
     for _ in 0..r.length(whole.len(), "too many batches")? {
         let first = get_commit_ts(r)?;
-        let token = get_token(r)?;
+        let (token, server_timestamps) = match r.u8()? {
+            0 => (None, false),
+            flag @ (1 | 2) => (Some(r.array()?), flag == 2),
+            _ => return Err(Malformed("the token flag must be 0, 1 or 2")),
+        };
         let batch = get_batch(whole, r)?;
         if batch.has_server_timestamps() {
             return Err(Malformed("a row has an unassigned timestamp"));
         }
-        batches.push(ClientBatch { first, token, batch });
+        batches.push(ClientBatch {
+            first,
+            token,
+            server_timestamps,
+            batch,
+        });
     }
     Ok(Write { batches })
 }
 
 pub(crate) fn apply(command: Write, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
     let mut results = Vec::with_capacity(command.batches.len());
-    for ClientBatch { first, token, batch } in &command.batches {
-        ctx.record_local_commit_ts(*first, batch.rows_len())?;
-        results.push(write_batch(ctx, *first, *token, batch));
+    for client in &command.batches {
+        ctx.record_local_commit_ts(client.first, client.batch.rows_len())?;
+        results.push(write_batch(ctx, client));
     }
     ctx.evict_batch_tokens();
     Ok(response::ok(&response::encode_write(&results)))
 }
 
-fn write_batch(ctx: &mut ApplyContext<'_>, first: CommitTs, token: Option<Token>, batch: &PackedBatch) -> Failures {
+fn write_batch(ctx: &mut ApplyContext<'_>, client: &ClientBatch) -> Failures {
+    let (first, token, batch) = (client.first, client.token, &client.batch);
     let all = |error: Error| (0..batch.rows_len() as u32).map(|row| (row, error.clone())).collect();
     let schema = match ctx.schema() {
         Ok(schema) => schema,
@@ -95,6 +118,10 @@ fn write_batch(ctx: &mut ApplyContext<'_>, first: CommitTs, token: Option<Token>
     let epoch = mutant!(FencedWriterAccepted => schema.epoch, else first.epoch);
     if epoch != schema.epoch {
         return all(epoch_fenced(first.epoch, schema.epoch));
+    }
+    if is_token_reused(ctx, client) {
+        ctx.feed_closed_timestamp(at_offset(first, batch.rows_len() as u64 - 1));
+        return all(token_reused());
     }
     let failures = rejected_rows(&schema, batch);
     let mut omitted = token.map_or(Vec::new(), |token| repeated_rows(ctx, token, batch));
@@ -116,10 +143,22 @@ fn write_batch(ctx: &mut ApplyContext<'_>, first: CommitTs, token: Option<Token>
     failures
 }
 
+/// True if the batch has rows in an interval of its token that differ from those that the tablet holds there.
+fn is_token_reused(ctx: &ApplyContext<'_>, client: &ClientBatch) -> bool {
+    let mut known = client
+        .token
+        .into_iter()
+        .flat_map(|token| ctx.state.batch_tokens.intervals(token));
+    known.any(|(keys, written)| {
+        let sent = Fingerprint::of(client.batch.rows().filter(|row| keys.contains(row)));
+        !sent.may_repeat(written, client.server_timestamps)
+    })
+}
+
 /// The rows that the tablet already holds from an earlier attempt, here or in a peer region.
 fn repeated_rows(ctx: &ApplyContext<'_>, token: Token, batch: &PackedBatch) -> Vec<u32> {
     mutant!(RetriedBatchRewritten => return Vec::new());
-    let written: Vec<&KeyInterval> = ctx.state.batch_tokens.intervals(token).collect();
+    let written: Vec<&KeyInterval> = ctx.state.batch_tokens.intervals(token).map(|(keys, _)| keys).collect();
     if written.is_empty() {
         return Vec::new();
     }

@@ -1,0 +1,91 @@
+//! The fingerprint of a batch's rows, which tells a retry from a different batch under the same token (ADR 20).
+//!
+//! ```text
+//! fingerprint := mutations u64 | content u64 | timestamps u64 | newest i64
+//! ```
+//! It is a sum over mutations, so it does not depend on their order or on how rows were merged or encoded. A retry may
+//! omit mutations that its client has given up on. A request with fewer mutations can therefore be told from a retry
+//! only by a timestamp above `newest`.
+
+use tidemark_base::codec::{Malformed, Reader};
+use tidemark_base::{MutationRef, RowRef, Scope};
+use xxhash_rust::xxh3::xxh3_64_with_seed as hash;
+
+/// A summary of a set of mutations.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Fingerprint {
+    mutations: u64,
+    /// A hash of everything but the timestamps of puts.
+    content: u64,
+    /// A hash of the puts with their timestamps.
+    timestamps: u64,
+    /// The greatest timestamp of a put.
+    newest: i64,
+}
+
+impl Fingerprint {
+    pub(crate) fn of<'a>(rows: impl Iterator<Item = RowRef<'a>>) -> Fingerprint {
+        let mut sum = Fingerprint::default();
+        for row in rows {
+            if let RowRef::Mutation { row, mutations } = row {
+                let row = hash(row, 0);
+                mutations.for_each(|mutation| sum.add(row, mutation));
+            }
+        }
+        sum
+    }
+
+    fn add(&mut self, row: u64, mutation: MutationRef<'_>) {
+        let content = match mutation {
+            MutationRef::Put {
+                family,
+                qualifier,
+                timestamp,
+                value,
+            } => {
+                let content = hash(value, hash(qualifier, row ^ u64::from(family.0)));
+                self.timestamps = self.timestamps.wrapping_add(hash(&timestamp.to_le_bytes(), content));
+                self.newest = self.newest.max(timestamp);
+                content
+            }
+            MutationRef::Delete { scope, timestamps } => {
+                let scope = match scope {
+                    Scope::Column { family, qualifier } => hash(qualifier, !row ^ u64::from(family.0)),
+                    Scope::Family { family } => hash(&family.0.to_le_bytes(), row),
+                    Scope::Row | Scope::RowRange { .. } => row,
+                };
+                hash(
+                    &timestamps.to.to_le_bytes(),
+                    hash(&timestamps.from.to_le_bytes(), scope),
+                )
+            }
+        };
+        self.content = self.content.wrapping_add(content);
+        self.mutations += 1;
+    }
+
+    /// False if these mutations are certainly not among those of `written`. Server-assigned timestamps differ between
+    /// attempts, so timestamps are not compared if the request had any.
+    pub(crate) fn may_repeat(&self, written: &Fingerprint, server_timestamps: bool) -> bool {
+        if self.mutations < written.mutations {
+            return server_timestamps || self.newest <= written.newest;
+        }
+        self.content == written.content && (server_timestamps || self.timestamps == written.timestamps)
+    }
+
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        for word in [self.mutations, self.content, self.timestamps] {
+            out.extend_from_slice(&word.to_le_bytes());
+        }
+        out.extend_from_slice(&self.newest.to_le_bytes());
+    }
+
+    pub(crate) fn get(r: &mut Reader<'_>) -> Result<Fingerprint, Malformed> {
+        Ok(Fingerprint {
+            mutations: r.u64()?,
+            content: r.u64()?,
+            timestamps: r.u64()?,
+            newest: r.i64()?,
+        })
+    }
+}

@@ -1,0 +1,234 @@
+//! Assigns and checks the timestamps of a conditional write's puts at apply, so that none lies below a version that is
+//! already visible (INV-26, ADR 6).
+//!
+//! A column's *floor* is the timestamp of its newest visible version that the mutation does not delete. A put with a
+//! server-assigned timestamp is raised to the floor, where it replaces that version. A put with an explicit timestamp
+//! below the floor fails the mutation.
+
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use tidemark_base::batch::SERVER_TIMESTAMP;
+use tidemark_base::normalize::normalize;
+use tidemark_base::read::QualifierFilter;
+use tidemark_base::{
+    BatchBuilder, Error, ErrorKind, FamilyId, MutationRef, PackedBatch, ReadFilter, ReadSpec, Reason, RowRef, Scope,
+    TimestampRange,
+};
+use tidemark_engine::{Engine, EngineError};
+
+/// Maximum number of columns in one read.
+const COLUMNS_PER_READ: usize = 1_000;
+
+/// A timestamp for each of a row's columns.
+type ByColumn<'a> = BTreeMap<(FamilyId, &'a [u8]), i64>;
+
+/// The stored row that a conditional write changes.
+pub(crate) struct StoredRow<'a> {
+    pub(crate) engine: &'a dyn Engine,
+    pub(crate) row: &'a [u8],
+    /// The time at which expiry is evaluated.
+    pub(crate) read_micros: i64,
+}
+
+impl StoredRow<'_> {
+    /// Returns the single row of `batch` in normal form and with its final timestamps. `now_micros` is the least
+    /// server-assigned timestamp.
+    pub(crate) fn place(
+        &self,
+        batch: &PackedBatch,
+        now_micros: i64,
+    ) -> Result<Result<PackedBatch, Error>, EngineError> {
+        let floors = self.floors(batch, now_micros)?;
+        let assigned = assign(self.row, batch, &floors, now_micros).and_then(|batch| normalize(&batch, now_micros));
+        Ok(assigned.and_then(|batch| check(&batch, &floors).map(|()| batch)))
+    }
+
+    /// The floors of the columns that `batch` writes. A floor that is not above any put may be absent.
+    fn floors<'b>(&self, batch: &'b PackedBatch, now_micros: i64) -> Result<ByColumn<'b>, EngineError> {
+        let mut lowest: BTreeMap<FamilyId, BTreeMap<&[u8], i64>> = BTreeMap::new();
+        for (family, qualifier, timestamp) in puts(batch) {
+            let timestamp = if timestamp == SERVER_TIMESTAMP {
+                now_micros
+            } else {
+                timestamp
+            };
+            let known = lowest.entry(family).or_default().entry(qualifier).or_insert(timestamp);
+            *known = timestamp.min(*known);
+        }
+        let deletes = Deletes::of(batch);
+        let mut floors = ByColumn::new();
+        for (&family, columns) in &lowest {
+            let qualifiers: Vec<&[u8]> = columns.keys().copied().collect();
+            let from = columns.values().min().map_or(0, |lowest| lowest.saturating_add(1));
+            for chunk in qualifiers.chunks(COLUMNS_PER_READ) {
+                for (qualifier, newest) in self.newest(family, chunk, TimestampRange { from, to: i64::MAX })? {
+                    let floor = self.newest_not_deleted(family, qualifier, from, newest, &deletes)?;
+                    floors.extend(floor.map(|floor| ((family, qualifier), floor)));
+                }
+            }
+        }
+        Ok(floors)
+    }
+
+    /// The newest visible timestamp in `[from, newest]` that no delete covers. `newest` itself is visible.
+    fn newest_not_deleted(
+        &self,
+        family: FamilyId,
+        qualifier: &[u8],
+        from: i64,
+        mut newest: i64,
+        deletes: &Deletes<'_>,
+    ) -> Result<Option<i64>, EngineError> {
+        // Each round passes at least one delete.
+        while let Some(deleted_from) = deletes.start_of_cover(family, qualifier, newest) {
+            if deleted_from <= from {
+                return Ok(None);
+            }
+            let to = deleted_from - 1;
+            match self.newest(family, &[qualifier], TimestampRange { from, to })?.pop() {
+                Some((_, older)) => newest = older,
+                None => return Ok(None),
+            }
+        }
+        Ok(Some(newest))
+    }
+
+    /// The newest visible timestamp within `timestamps` of each column that has one. `qualifiers` is sorted.
+    fn newest<'q>(
+        &self,
+        family: FamilyId,
+        qualifiers: &[&'q [u8]],
+        timestamps: TimestampRange,
+    ) -> Result<Vec<(&'q [u8], i64)>, EngineError> {
+        let spec = ReadSpec {
+            filter: ReadFilter {
+                families: Some(vec![family]),
+                qualifier: QualifierFilter::Exact(qualifiers.iter().copied().map(Bytes::copy_from_slice).collect()),
+                timestamps,
+                latest: Some(1),
+                strip_values: true,
+                ..ReadFilter::default()
+            },
+            ..ReadSpec::row(self.row)
+        };
+        let mut cursor = self.engine.read(&spec, self.read_micros)?;
+        let mut found = Vec::new();
+        while cursor.advance()? {
+            let cell = cursor.cell();
+            let at = qualifiers.binary_search(&cell.qualifier).ok();
+            found.extend(at.map(|at| (qualifiers[at], cell.timestamp)));
+        }
+        Ok(found)
+    }
+}
+
+/// Replaces server-assigned timestamps. Such a put also supersedes the earlier puts of its column in the mutation.
+fn assign(row: &[u8], batch: &PackedBatch, floors: &ByColumn<'_>, now_micros: i64) -> Result<PackedBatch, Error> {
+    if !batch.has_server_timestamps() {
+        return Ok(batch.clone());
+    }
+    let mut newest: ByColumn<'_> = floors.clone();
+    let mut builder = BatchBuilder::new();
+    builder.begin_row(row)?;
+    for mut mutation in mutations(batch) {
+        if let MutationRef::Put {
+            family,
+            qualifier,
+            timestamp,
+            ..
+        } = &mut mutation
+        {
+            let newest = newest.entry((*family, *qualifier)).or_insert(0);
+            if *timestamp == SERVER_TIMESTAMP {
+                *timestamp = now_micros.max(*newest);
+            }
+            *newest = (*timestamp).max(*newest);
+        }
+        builder.push(mutation)?;
+    }
+    builder.end_row()?;
+    builder
+        .finish()
+        .ok_or_else(|| Error::internal("a finished row is missing from its batch"))
+}
+
+/// Fails if a put lies below its column's floor.
+fn check(batch: &PackedBatch, floors: &ByColumn<'_>) -> Result<(), Error> {
+    for (family, qualifier, timestamp) in puts(batch) {
+        if let Some(floor) = floors.get(&(family, qualifier)).filter(|floor| timestamp < **floor) {
+            let message = format!(
+                "the put into qualifier \"{}\" has timestamp {timestamp}, below the column's newest version at {floor}",
+                qualifier[..qualifier.len().min(64)].escape_ascii()
+            );
+            return Err(
+                Error::new(ErrorKind::FailedPrecondition, Reason::TimestampNotNewest, message)
+                    .action("let the server assign the timestamp, or delete the newer versions in the same mutation"),
+            );
+        }
+    }
+    Ok(())
+}
+
+fn mutations(batch: &PackedBatch) -> impl Iterator<Item = MutationRef<'_>> {
+    let of_rows = batch.rows().filter_map(|row| match row {
+        RowRef::Mutation { mutations, .. } => Some(mutations),
+        RowRef::RangeDelete { .. } => None,
+    });
+    of_rows.flatten()
+}
+
+fn puts(batch: &PackedBatch) -> impl Iterator<Item = (FamilyId, &[u8], i64)> {
+    mutations(batch).filter_map(|mutation| match mutation {
+        MutationRef::Put {
+            family,
+            qualifier,
+            timestamp,
+            ..
+        } => Some((family, qualifier, timestamp)),
+        MutationRef::Delete { .. } => None,
+    })
+}
+
+/// The family and qualifier that a delete is restricted to.
+type ScopeKey<'a> = (Option<FamilyId>, Option<&'a [u8]>);
+
+/// The deletes of a row mutation: for each scope, disjoint timestamp ranges in ascending order.
+struct Deletes<'a>(BTreeMap<ScopeKey<'a>, Vec<TimestampRange>>);
+
+impl<'a> Deletes<'a> {
+    fn of(batch: &'a PackedBatch) -> Deletes<'a> {
+        let mut by_scope: BTreeMap<ScopeKey<'a>, Vec<TimestampRange>> = BTreeMap::new();
+        for mutation in mutations(batch) {
+            if let MutationRef::Delete { scope, timestamps } = mutation {
+                let key = match scope {
+                    Scope::Column { family, qualifier } => (Some(family), Some(qualifier)),
+                    Scope::Family { family } => (Some(family), None),
+                    Scope::Row | Scope::RowRange { .. } => (None, None),
+                };
+                by_scope.entry(key).or_default().push(timestamps);
+            }
+        }
+        for ranges in by_scope.values_mut() {
+            ranges.sort_unstable();
+            ranges.dedup_by(|next, kept| {
+                let overlaps = next.from <= kept.to;
+                if overlaps {
+                    kept.to = kept.to.max(next.to);
+                }
+                overlaps
+            });
+        }
+        Deletes(by_scope)
+    }
+
+    /// The least start of a deleted range that covers the cell, if there is one.
+    fn start_of_cover(&self, family: FamilyId, qualifier: &'a [u8], timestamp: i64) -> Option<i64> {
+        let scopes = [(None, None), (Some(family), None), (Some(family), Some(qualifier))];
+        let covering = scopes.iter().filter_map(|scope| {
+            let ranges = self.0.get(scope)?;
+            let range = ranges.get(ranges.partition_point(|range| range.to < timestamp))?;
+            range.contains(timestamp).then_some(range.from)
+        });
+        covering.min()
+    }
+}
