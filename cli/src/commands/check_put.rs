@@ -70,7 +70,7 @@ pub(crate) async fn run(check: CheckPut, context: &Context) -> Result<()> {
     Ok(())
 }
 
-/// Uses server timestamps. With a slow local clock, the new cells would be older than the ones that were checked.
+/// Uses server timestamps. Only those are certain to make the new cells the newest of their columns.
 fn new_cells(row: &[u8], cells: &[Assignment], types: &TableTypes) -> Result<RowMutation> {
     mutation(row, cells, types, SERVER_TIMESTAMP)
 }

@@ -2,12 +2,11 @@
 
 use crate::context::Context;
 use crate::failure::{Failure, Result};
-use crate::output::{CELL_COLUMNS, print_record, push_row};
+use crate::output::print_record;
 use crate::syntax::bytes::{column, escape, unescape};
 use clap::Args;
-use tidemark_client::Rule;
 
-/// Atomically add to a counter (a 64-bit big-endian integer) and print the new value
+/// Atomically add to a counter (an int64 column, or decimal text in an untyped one) and print the new value
 #[derive(Debug, Args)]
 #[command(before_help = "\
 Examples:
@@ -33,26 +32,15 @@ pub(crate) async fn run(increment: Increment, context: &Context) -> Result<()> {
             increment.column
         )));
     };
-    let rule = Rule::Increment {
-        family,
-        qualifier: qualifier.into(),
-        by: increment.by,
-    };
+    let row = unescape(&increment.row)?;
     let table = context.table(&increment.table).await?;
-    let row = table.read_modify_write(unescape(&increment.row)?, vec![rule]).await?;
-    match row.cells.first().map(|cell| <[u8; 8]>::try_from(&cell.value[..])) {
-        Some(Ok(bytes)) => print_record(
-            context.format,
-            &[
-                ("row", escape(&row.key).into()),
-                ("column", increment.column.into()),
-                ("value", i64::from_be_bytes(bytes).into()),
-            ],
-        ),
-        _ => {
-            let mut printer = crate::output::Printer::stdout(context.format, &CELL_COLUMNS)?;
-            push_row(&mut printer, &row)?;
-            printer.finish()
-        }
-    }
+    let count = table.increment(&row, &family, qualifier, increment.by).await?;
+    print_record(
+        context.format,
+        &[
+            ("row", escape(&row).into()),
+            ("column", increment.column.into()),
+            ("value", count.into()),
+        ],
+    )
 }

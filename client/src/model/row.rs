@@ -42,6 +42,15 @@ impl Cell {
         let typed = self.value_type.decode(&self.value);
         typed.unwrap_or_else(|| Value::Bytes(self.value.clone()))
     }
+
+    /// The value as a counter: an `int64`, or a decimal integer in an untyped column. `None` for anything else.
+    pub fn counter(&self) -> Option<i64> {
+        match self.typed() {
+            Value::Int64(count) => Some(count),
+            Value::Bytes(text) => std::str::from_utf8(&text).ok()?.parse().ok(),
+            _ => None,
+        }
+    }
 }
 
 impl Row {

@@ -46,7 +46,7 @@ pub struct Table {
 /// One operation of [`Table::read_modify_write`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// Appends to the newest value of a column. A missing value counts as empty.
+    /// Appends to the newest value of a `bytes` or `string` column. A missing value counts as empty.
     Append {
         /// The family name.
         family: String,
@@ -55,7 +55,7 @@ pub enum Rule {
         /// The bytes to append.
         value: Bytes,
     },
-    /// Adds to the newest value of a column, read as a 64-bit big-endian integer. A missing value counts as 0.
+    /// Adds to a counter, as [`Table::increment`] does. [`Cell::counter`](crate::Cell::counter) reads the result.
     Increment {
         /// The family name.
         family: String,
@@ -333,6 +333,9 @@ impl Table {
     ///
     /// The operation is atomic and linearizable within the region. Both mutations must be for `row`, and either may be
     /// empty. Retries work as for [`Table::read_modify_write`].
+    ///
+    /// A put with [`SERVER_TIMESTAMP`](crate::SERVER_TIMESTAMP) always becomes its column's newest value. A put with an
+    /// explicit timestamp below the newest version fails with `TIMESTAMP_NOT_NEWEST`.
     pub async fn check_and_mutate(
         &self,
         row: impl AsRef<[u8]>,
@@ -377,6 +380,27 @@ impl Table {
         self.shared
             .call(self.call(Some(&row), Idempotency::Token), attempt)
             .await
+    }
+
+    /// Atomically adds to a counter and returns its new value. A counter is an `int64` column, or an untyped column
+    /// that holds a decimal integer as text. A missing value counts as 0. Retries work as for
+    /// [`Table::read_modify_write`].
+    ///
+    /// # Errors
+    ///
+    /// Fails with `NOT_A_COUNTER` or `COUNTER_OVERFLOW`, and then writes nothing.
+    pub async fn increment(
+        &self,
+        row: impl AsRef<[u8]>,
+        family: &str,
+        qualifier: impl AsRef<[u8]>,
+        by: i64,
+    ) -> Result<i64> {
+        let (family, qualifier) = (family.to_owned(), Bytes::copy_from_slice(qualifier.as_ref()));
+        let rule = Rule::Increment { family, qualifier, by };
+        let written = self.read_modify_write(row, vec![rule]).await?;
+        let count = written.cells.first().and_then(|cell| cell.counter());
+        count.ok_or_else(|| tidemark_base::Error::internal("the response to an increment has no counter").into())
     }
 
     /// Appends to or increments cells of one row, and returns the new cells. The operation is atomic and linearizable

@@ -6,6 +6,7 @@ mod admission;
 mod aggregates;
 mod one_node;
 mod partial_outage;
+mod ranges;
 mod three_nodes;
 mod two_regions;
 mod unreachable_nodes;
