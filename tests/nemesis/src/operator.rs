@@ -1,14 +1,14 @@
 //! Administrative steps around a run: creates peers and tables, waits for convergence and reads the final states.
 
 use crate::load::{
-    ADDED_FAMILIES, FAMILY, PROBE_SPLITS, PROBES, REGISTERS, RetryMode, TELEMETRY, TELEMETRY_SPLIT, connect,
+    ADDED_FAMILIES, COUNT, FAMILY, PROBE_SPLITS, PROBES, REGISTERS, RetryMode, TELEMETRY, TELEMETRY_SPLIT, connect,
 };
 use crate::plan::REGIONS;
 use anyhow::{Context, Result, ensure};
 use futures::TryStreamExt;
 use std::time::Duration;
 use tidemark_checkers::history::{self, FinalState, SeenRow, TableState};
-use tidemark_client::{Client, Digest, Family, Peer, Row, ScanRequest, TableSpec, now_micros};
+use tidemark_client::{Client, Digest, Family, Peer, Row, ScanRequest, TableSpec, ValueType, now_micros};
 use tidemark_harness::ready::wait_for;
 
 /// The replicated tables.
@@ -40,8 +40,14 @@ impl Operator {
             let added = operator.clients[here].admin().add_peer(peer).await;
             added.with_context(|| format!("peer add in {}", REGIONS[here]))?;
         }
-        for (name, splits) in [(REGISTERS, vec![]), (TELEMETRY, vec![TELEMETRY_SPLIT])] {
-            operator.create(0, name, &splits, Family::new(FAMILY)).await?;
+        let mut registers = Family::new(FAMILY);
+        registers.types.overrides.insert(COUNT.into(), ValueType::Int64);
+        let telemetry = Family::new(FAMILY);
+        for (name, splits, family) in [
+            (REGISTERS, vec![], registers),
+            (TELEMETRY, vec![TELEMETRY_SPLIT], telemetry),
+        ] {
+            operator.create(0, name, &splits, family).await?;
             let admin = operator.clients[0].admin();
             admin
                 .enable_replication(name, REGIONS[1])

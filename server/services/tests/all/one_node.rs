@@ -323,10 +323,7 @@ async fn single_row_operations_apply_once_per_token() {
             .into_inner()
             .row
             .unwrap();
-        assert_eq!(
-            (&row.key[..], &stored(&row.cells[0])[..]),
-            (&b"r"[..], &5i64.to_be_bytes()[..])
-        );
+        assert_eq!((&row.key[..], &stored(&row.cells[0])[..]), (&b"r"[..], &b"5"[..]));
         assert_eq!(row.cells[0].family, "m");
     }
     let unlike = v1::ReadModifyWriteRequest {

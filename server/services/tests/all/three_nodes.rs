@@ -144,7 +144,10 @@ async fn one_row_is_changed_through_any_node_and_counted_once() {
                 .await
                 .unwrap()
                 .into_inner();
-            assert_eq!(stored(&response.row.unwrap().cells[0]), (at as i64 + 1).to_be_bytes());
+            assert_eq!(
+                stored(&response.row.unwrap().cells[0]),
+                (at + 1).to_string().into_bytes()
+            );
         }
     }
     let check = v1::CheckAndMutateRequest {

@@ -22,6 +22,7 @@ mod registers;
 mod schema_changes;
 mod watermarks;
 
+pub use registers::COUNT;
 pub use schema_changes::ADDED_FAMILIES;
 
 use crate::plan::REGIONS;

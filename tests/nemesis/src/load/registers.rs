@@ -15,7 +15,7 @@ const VALUE: &str = "v";
 /// All puts use this timestamp, so a later put replaces an earlier one.
 const TIMESTAMP: i64 = 1;
 /// The column of a counter.
-const COUNT: &str = "n";
+pub const COUNT: &str = "n";
 /// Rows in use at a time.
 const ROWS: u64 = 2;
 /// How long a row is used.
