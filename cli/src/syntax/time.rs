@@ -1,7 +1,7 @@
 //! Parsing and formatting of times and durations.
 //!
 //! A time is RFC 3339 (`2013-12-02T21:15:00Z`), a date and time without a zone (read as UTC), `now`, an offset from now
-//! (`-15m`, `+1h`), or a Unix time with its unit (`1709251200s`; also `ms`, `us` and `ns`). A bare number is not a time.
+//! (`-15m`, `+1h`), or a Unix time with its unit (`1709251200s`; also `ms`, `us` and `ns`). A bare number is rejected.
 //! A Unix time outside 1980 to 2199 is usually a wrong unit or a missing sign, so it requires a leading `@` (`@0s`).
 //! Timestamps are printed as RFC 3339 in UTC.
 

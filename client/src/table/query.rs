@@ -50,6 +50,8 @@ pub(super) struct Query<R: QueryRequest> {
     failover: bool,
     open: Option<(Target, Streaming<R::Message>)>,
     complete: bool,
+    /// The outcome of validating the scan's ranges, which the first call of `next` reports.
+    valid: Result<()>,
 }
 
 impl<R: QueryRequest> Query<R> {
@@ -62,11 +64,13 @@ impl<R: QueryRequest> Query<R> {
             open: None,
             // A server treats an empty list of ranges as the whole table.
             complete: scan.ranges.is_empty(),
+            valid: scan.check_ranges(),
         }
     }
 
     /// The next message other than a keepalive; `None` only after the complete response.
     pub(super) async fn next(&mut self) -> Result<Option<R::Message>> {
+        std::mem::replace(&mut self.valid, Ok(()))?;
         let (mut failures, mut deadline, mut stale) = (0, None, None);
         while !self.complete {
             let failure = match self.attempt(&mut stale, deadline).await {

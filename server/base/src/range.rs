@@ -90,8 +90,8 @@ impl RowRange {
     }
 }
 
-/// The exclusive end of a user's range of row keys or qualifiers, where an empty end is unbounded. Fails if the range is
-/// inverted.
+/// The exclusive end of a user's range of row keys or qualifiers, where an empty end is unbounded. Fails if the range
+/// is inverted.
 pub fn checked_end(what: &str, start: &[u8], end: Option<&Bytes>) -> Result<Option<Bytes>> {
     let shown = |key: &[u8]| format!("\"{}\"", key[..key.len().min(64)].escape_ascii());
     match end.filter(|end| !end.is_empty()) {

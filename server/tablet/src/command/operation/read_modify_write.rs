@@ -7,8 +7,8 @@
 //! response body     := cells (response.rs): the new cell of each column
 //! ```
 //! Rules apply in order, and a missing cell counts as empty or zero. A counter is binary in an `int64` column and
-//! decimal text in an untyped one. The new cell's timestamp is the server time, or the column's latest timestamp if that
-//! is greater (INV-26). If any rule fails, nothing is written.
+//! decimal text in an untyped one. The new cell's timestamp is the server time, or the column's latest timestamp if
+//! that is greater (INV-26). If any rule fails, nothing is written.
 //!
 //! `now` (microseconds) is the timestamp that the leader assigned. Expiry is evaluated at the later of it and the
 //! commit timestamp.
