@@ -63,6 +63,11 @@ impl Failure {
         self
     }
 
+    /// The exit code.
+    pub(crate) fn code(&self) -> ExitStatus {
+        self.code
+    }
+
     /// Whether the input was invalid, as opposed to an I/O, network or server failure.
     pub(crate) fn is_rejection(&self) -> bool {
         self.invalid_input

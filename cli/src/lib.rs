@@ -7,6 +7,8 @@
 //! | `context` | Global flags, and connecting the client |
 //! | `syntax` | Parsing and formatting of bytes, times, families, selections and split points |
 //! | `output` | Table, JSON and CSV output |
+//! | `listing` | Streaming cells to the output of `get`, `scan` and `export` |
+//! | `wide` | Reading rows by timestamp in bounded memory |
 //! | `failure` | Error reports and exit codes |
 //!
 //! The crate reaches servers only through `tidemark-client`, never through gRPC directly. Data goes to stdout; progress
@@ -19,10 +21,12 @@ mod args;
 mod commands;
 mod context;
 mod failure;
+mod listing;
 mod output;
 #[cfg(test)]
 mod reference;
 mod syntax;
+mod wide;
 
 use clap::Parser;
 use std::process::ExitCode;

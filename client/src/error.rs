@@ -58,7 +58,11 @@ impl ClientError {
 
     pub(crate) fn from_wire(error: v1::Error) -> ClientError {
         let kind = ErrorKind::from_name(&error.kind).unwrap_or(ErrorKind::Internal);
-        let mut this = ClientError::new(kind, Reason::from_name(&error.reason), error.message);
+        let message = match error.message.is_empty() {
+            true => "the server omitted the details, because many rows of the batch failed".to_owned(),
+            false => error.message,
+        };
+        let mut this = ClientError::new(kind, Reason::from_name(&error.reason), message);
         this.0.object = error.object;
         this.0.action = error.action;
         this.0.retry_after = (error.retry_after_ms > 0).then(|| Duration::from_millis(error.retry_after_ms));

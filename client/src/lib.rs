@@ -74,7 +74,8 @@ pub use options::{ClientOptions, ClientOptionsBuilder, RegionEndpoints, RetryPol
 pub use table::aggregate::{AggregateGroup, AggregateRequest, Aggregation};
 pub use table::count::Count;
 pub use table::digest::Digest;
-pub use table::scan::{Consistency, Scan, ScanRequest};
+pub use table::scan::{Consistency, ScanRequest};
+pub use table::scan_stream::{ChunkScan, RowChunk, Scan};
 pub use table::{Rule, Table};
 pub use tidemark_base::aggregate::{Interval, Number, NumberForm, Sample, SampleValue, Stats, Sum};
 pub use tidemark_base::value::{ColumnTypes, Value, ValueType};

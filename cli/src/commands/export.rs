@@ -3,19 +3,18 @@
 use super::import::with_suffix;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
+use crate::listing::{Progress, WideColumns, for_each_chunk, resumed};
 use crate::output::{CELL_COLUMNS, OutputFormat, Printer, push_row};
 use crate::syntax::bytes::escape;
 use crate::syntax::selection::Selection;
-use crate::syntax::time::format_time;
 use clap::Args;
-use futures::TryStreamExt;
-use serde_json::Value;
-use std::collections::{BTreeMap, BTreeSet};
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use std::fs::File;
 use std::io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
 use std::io::{BufWriter, Write, stdout};
 use std::path::{Path, PathBuf};
-use tidemark_client::{Filter, Row, ScanRequest, Table};
+use tidemark_client::{Cell, ScanRequest, Table};
 
 /// Maximum number of columns in a wide export.
 const WIDE_COLUMNS_MAX: usize = 4_096;
@@ -26,11 +25,11 @@ const WIDE_COLUMNS_MAX: usize = 4_096;
     before_help = "\
 Examples:
   tidemark export telemetry > telemetry.csv
-  tidemark export telemetry --prefix device- --since -1d --output jsonl --to device.jsonl
+  tidemark export telemetry --prefix device- --since -1d --to device.jsonl.gz
   tidemark export telemetry --wide --column m:temperature --column m:humidity",
     after_help = "\
 By default, each record is one cell (row,family,qualifier,timestamp,value), which import reads back unchanged. \
-With --wide, each record is one row at one timestamp, with a field per column. A wide export scans the table twice."
+With --wide, each record is one row at one timestamp, with a field per column. A wide export first scans for columns."
 )]
 pub(crate) struct Export {
     /// Table name
@@ -40,32 +39,77 @@ pub(crate) struct Export {
     /// Write one record per row and timestamp
     #[arg(long)]
     wide: bool,
-    /// Write to this file instead of stdout
+    /// Write to this file instead of stdout. A name ending in .jsonl or .ndjson selects JSON lines; .gz adds gzip
     #[arg(long, value_name = "FILE")]
     to: Option<PathBuf>,
+    /// Continue an interrupted export to stdout with the token that it printed. The selection must be the same, with
+    /// absolute times
+    #[arg(long, value_name = "TOKEN", conflicts_with_all = ["wide", "to"])]
+    resume: Option<String>,
 }
 
 pub(crate) async fn run(export: Export, context: &Context) -> Result<()> {
-    let format = context.global.output.unwrap_or(OutputFormat::Csv);
-    let request = export.selection.request()?;
+    let (named, gzip) = export.to.as_deref().map_or((OutputFormat::Csv, false), format_of);
+    let format = context.global.output.unwrap_or(named);
+    let request = resumed(export.selection.request()?, export.resume.as_deref())?;
     let client = context.client().await?;
     client.admin().get_table(&export.table).await?;
     let table = client.table(&export.table);
-    let mut output = export.to.as_deref().map(OutputFile::new);
-    let out: Box<dyn Write> = match &mut output {
-        Some(output) => Box::new(output.create()?),
-        None => Box::new(stdout()),
+    let mut progress = Progress::default();
+    let write = async |out: &mut dyn Write| {
+        let out = BufWriter::new(out);
+        if export.wide {
+            progress.rows = wide(&table, &export.selection, format, out).await?;
+            return Ok(());
+        }
+        let mut printer = Printer::new(format, CELL_COLUMNS.map(str::to_owned).to_vec(), out)?;
+        for_each_chunk(&table, request, &mut progress, |row| push_row(&mut printer, row)).await?;
+        printer.finish()
     };
-    let out = BufWriter::new(out);
-    let rows = if export.wide {
-        wide(&table, request, export.selection.filter()?, format, out).await?
-    } else {
-        let columns = CELL_COLUMNS.map(str::to_owned).to_vec();
-        cells(&table, request, Printer::new(format, columns, out)?).await?
-    };
-    output.map_or(Ok(()), OutputFile::finish)?;
-    context.verbose(&format!("{rows} rows"));
+    match &export.to {
+        Some(path) => write_file(path, gzip, write).await?,
+        None => write(&mut stdout())
+            .await
+            .map_err(|failure| progress.explain(failure))?,
+    }
+    context.verbose(&format!("{} rows", progress.rows));
     Ok(())
+}
+
+/// The format that a file's name stands for, and whether it is compressed.
+fn format_of(path: &Path) -> (OutputFormat, bool) {
+    let name = path.to_string_lossy().to_ascii_lowercase();
+    let plain = name.strip_suffix(".gz");
+    let format = match plain.unwrap_or(&name).rsplit_once('.') {
+        Some((_, "jsonl" | "ndjson" | "json")) => OutputFormat::Jsonl,
+        _ => OutputFormat::Csv,
+    };
+    (format, plain.is_some())
+}
+
+async fn write_file(path: &Path, gzip: bool, write: impl AsyncFnOnce(&mut dyn Write) -> Result<()>) -> Result<()> {
+    let mut output = OutputFile::new(path);
+    let file = output.create()?;
+    let is_regular = file.metadata()?.is_file();
+    let written = async {
+        if gzip {
+            let mut encoder = GzEncoder::new(&file, Compression::default());
+            write(&mut encoder).await?;
+            encoder.finish()?;
+        } else {
+            write(&mut &file).await?;
+        }
+        if is_regular {
+            file.sync_all()?;
+        }
+        Ok(())
+    };
+    if let Err(failure) = written.await {
+        // A file that is overwritten in place cannot be removed. The export's own error matters more than this one.
+        let _ = file.set_len(0);
+        return Err(failure);
+    }
+    output.finish()
 }
 
 /// The output file. It is written under a temporary name and renamed when complete, because a truncated export would
@@ -133,99 +177,64 @@ impl Drop for OutputFile {
     }
 }
 
-async fn cells<W: Write>(table: &Table, request: ScanRequest, mut printer: Printer<W>) -> Result<u64> {
-    let mut scan = table.scan(request);
-    let mut rows = 0;
-    while let Some(row) = scan.try_next().await? {
-        push_row(&mut printer, &row)?;
-        rows += 1;
-    }
+/// Writes one record per row and timestamp. Returns the number of rows.
+async fn wide<W: Write>(table: &Table, selection: &Selection, format: OutputFormat, out: W) -> Result<u64> {
+    let scan = selection.wide_scan()?;
+    // One version shows that a column exists, unless the value filter could reject that version.
+    let filter = match scan.latest {
+        _ if !selection.cells.filters_values() => scan.filter.clone().latest(1),
+        Some(latest) => scan.filter.clone().latest(latest),
+        None => scan.filter.clone(),
+    };
+    let columns = find_columns(table, scan.request().filter(filter.strip_values())).await?;
+    let mut printer = Printer::new(format, columns.header(), out)?;
+    let mut omitted = 0;
+    let mut write_line = |key: &[u8], cells: &[Cell]| {
+        if format == OutputFormat::Csv {
+            check_wide(key, cells)?;
+        }
+        let (record, unknown) = columns.record(key, cells);
+        omitted += unknown;
+        printer.push(record)
+    };
+    let rows = scan.run(table, &mut write_line).await?;
     printer.finish()?;
+    if omitted > 0 {
+        eprintln!("warning: {omitted} cells are omitted, because their columns were first written during the export");
+    }
     Ok(rows)
 }
 
-async fn wide<W: Write>(
-    table: &Table,
-    request: ScanRequest,
-    filter: Filter,
-    format: OutputFormat,
-    out: W,
-) -> Result<u64> {
-    let mut columns: BTreeSet<String> = BTreeSet::new();
-    let mut scan = table.scan(request.clone().filter(filter.strip_values()));
-    while let Some(row) = scan.try_next().await? {
-        for cell in &row.cells {
-            columns.insert(column(cell));
+async fn find_columns(table: &Table, request: ScanRequest) -> Result<WideColumns> {
+    let mut columns = WideColumns::default();
+    for_each_chunk(table, request, &mut Progress::default(), |row| {
+        columns.add(&row.cells);
+        if columns.len() <= WIDE_COLUMNS_MAX {
+            return Ok(());
         }
-        if columns.len() > WIDE_COLUMNS_MAX {
-            let message = format!(
-                "{} has more than {WIDE_COLUMNS_MAX} columns, too many for a wide export",
-                table.name()
-            );
-            return Err(Failure::usage(message).hint("select columns with --column, or omit --wide"));
-        }
-    }
-    let header = ["row".to_owned(), "timestamp".to_owned()]
-        .into_iter()
-        .chain(columns.iter().cloned());
-    let mut printer = Printer::new(format, header.collect(), out)?;
-    let mut scan = table.scan(request);
-    let mut rows = 0;
-    while let Some(row) = scan.try_next().await? {
-        if format == OutputFormat::Csv {
-            check_wide(&row)?;
-        }
-        for record in wide_records(&row, &columns) {
-            printer.push(record)?;
-        }
-        rows += 1;
-    }
-    printer.finish()?;
-    Ok(rows)
+        let name = table.name();
+        let message = format!("{name} has more than {WIDE_COLUMNS_MAX} columns, too many for a wide export");
+        Err(Failure::usage(message).hint("select columns with --column, or omit --wide"))
+    })
+    .await?;
+    Ok(columns)
 }
 
 /// Rejects empty values: wide CSV cannot distinguish them from missing cells, so an import would lose them.
-fn check_wide(row: &Row) -> Result<()> {
-    if row.cells.iter().all(|cell| !cell.value.is_empty()) {
+fn check_wide(key: &[u8], cells: &[Cell]) -> Result<()> {
+    if cells.iter().all(|cell| !cell.value.is_empty()) {
         return Ok(());
     }
     let message = format!(
         "row {} has an empty value, which wide CSV cannot represent",
-        escape(&row.key)
+        escape(key)
     );
     Err(Failure::new(ExitStatus::Rejected, message).hint("omit --wide, or use --output jsonl"))
-}
-
-fn column(cell: &tidemark_client::Cell) -> String {
-    format!("{}:{}", cell.family, escape(&cell.qualifier))
-}
-
-/// One record per timestamp, ascending. Columns that first appeared between the two scans are omitted.
-fn wide_records(row: &Row, columns: &BTreeSet<String>) -> Vec<Vec<Value>> {
-    let key = escape(&row.key);
-    let mut timestamps: BTreeMap<i64, BTreeMap<String, String>> = BTreeMap::new();
-    for cell in &row.cells {
-        timestamps
-            .entry(cell.timestamp)
-            .or_default()
-            .insert(column(cell), escape(&cell.value));
-    }
-    let record = |(timestamp, cells): (i64, BTreeMap<String, String>)| {
-        let fields = columns
-            .iter()
-            .map(|c| cells.get(c).map_or(Value::Null, |v| v.as_str().into()));
-        [key.as_str().into(), format_time(timestamp).into()]
-            .into_iter()
-            .chain(fields)
-            .collect()
-    };
-    timestamps.into_iter().map(record).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidemark_client::Cell;
 
     #[test]
     fn the_previous_export_survives_a_failure_to_create_the_temporary_file() {
@@ -251,42 +260,15 @@ mod tests {
     }
 
     #[test]
-    fn wide_csv_rejects_empty_values() {
-        let row = |value: &'static str| Row {
-            key: "r".into(),
-            cells: vec![Cell {
-                family: "m".into(),
-                qualifier: "a".into(),
-                timestamp: 1,
-                value: value.into(),
-                value_type: Default::default(),
-            }],
-        };
-        assert!(check_wide(&row("1")).is_ok() && check_wide(&row("")).is_err());
-    }
-
-    #[test]
-    fn wide_records_are_by_timestamp() {
-        let cell = |qualifier: &'static str, timestamp, value: &'static str| Cell {
-            family: "m".into(),
-            qualifier: qualifier.into(),
-            timestamp,
-            value: value.into(),
-            value_type: Default::default(),
-        };
-        let row = Row {
-            key: "r".into(),
-            cells: vec![
-                cell("a", 2_000_000, "1"),
-                cell("a", 1_000_000, "2"),
-                cell("b", 2_000_000, "3"),
-            ],
-        };
-        let columns = BTreeSet::from(["m:a".to_owned(), "m:b".to_owned()]);
-        let expected = [
-            ["r".into(), "1970-01-01T00:00:01Z".into(), "2".into(), Value::Null],
-            ["r".into(), "1970-01-01T00:00:02Z".into(), "1".into(), "3".into()],
-        ];
-        assert_eq!(wide_records(&row, &columns), expected);
+    fn the_format_follows_the_file_name() {
+        for (name, format, gzip) in [
+            ("t.csv", OutputFormat::Csv, false),
+            ("a.jsonl/t", OutputFormat::Csv, false),
+            ("t.gz", OutputFormat::Csv, true),
+            ("t.ndjson", OutputFormat::Jsonl, false),
+            ("T.JSONL.GZ", OutputFormat::Jsonl, true),
+        ] {
+            assert_eq!(format_of(Path::new(name)), (format, gzip), "{name}");
+        }
     }
 }

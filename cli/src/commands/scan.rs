@@ -1,11 +1,12 @@
 //! `tidemark scan`: streams rows in key order.
 
 use crate::context::Context;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
+use crate::listing::{Progress, SeriesTable, for_each_chunk, resumed, shows_series};
 use crate::output::{CELL_COLUMNS, Printer, push_row};
 use crate::syntax::selection::Selection;
 use clap::Args;
-use futures::TryStreamExt;
+use std::io::{BufWriter, stdout};
 
 /// Scan rows in key order
 #[derive(Debug, Args)]
@@ -17,32 +18,32 @@ Examples:
 pub(crate) struct Scan {
     /// Table name
     table: String,
+    /// Continue an interrupted scan with the token that it printed. The selection must be the same, with absolute times
+    #[arg(long, value_name = "TOKEN")]
+    resume: Option<String>,
     #[command(flatten)]
     selection: Selection,
 }
 
 pub(crate) async fn run(scan: Scan, context: &Context) -> Result<()> {
-    let request = scan.selection.request()?;
-    let table = context.table(&scan.table).await?;
-    let mut printer = Printer::stdout(context.format, &CELL_COLUMNS)?;
-    let mut rows = table.scan(request);
-    let (mut count, mut failed) = (0u64, None);
-    loop {
-        match rows.try_next().await {
-            Ok(Some(row)) => push_row(&mut printer, &row)?,
-            Ok(None) => break,
-            Err(error) => {
-                failed = Some(error);
-                break;
-            }
-        }
-        count += 1;
+    let request = resumed(scan.selection.request()?, scan.resume.as_deref())?;
+    let client = context.client().await?;
+    let table = client.table(&scan.table);
+    let mut progress = Progress::default();
+    // The cells received before an error are printed too: they are valid and show how far the scan got.
+    if scan.resume.is_none() && shows_series(context, &client, &scan.table, &scan.selection.cells).await? {
+        let mut out = SeriesTable::new(BufWriter::new(stdout()));
+        let wide = scan.selection.wide_scan()?;
+        let rows = wide.run(&table, &mut |key, cells| out.push(key, cells)).await;
+        out.finish()?;
+        progress.rows = rows.map_err(|failure| failure.context(&format!("scan of {}", scan.table)))?;
+    } else {
+        let mut printer = Printer::stdout(context.format, &CELL_COLUMNS)?;
+        let outcome = for_each_chunk(&table, request, &mut progress, |row| push_row(&mut printer, row)).await;
+        printer.finish()?;
+        let operation = format!("scan of {} after {} rows", scan.table, progress.rows);
+        outcome.map_err(|failure| progress.explain(failure).context(&operation))?;
     }
-    // Print the rows received before an error: they are valid and show how far the scan got.
-    printer.finish()?;
-    context.verbose(&format!("{count} rows"));
-    match failed {
-        Some(error) => Err(Failure::from(error).context(&format!("scan of {} after {count} rows", scan.table))),
-        None => Ok(()),
-    }
+    context.verbose(&format!("{} rows", progress.rows));
+    Ok(())
 }

@@ -4,7 +4,9 @@ use crate::failure::{Failure, Result};
 use crate::syntax::bytes::{column, unescape};
 use crate::syntax::time::parse_time;
 use crate::syntax::value::infer;
+use crate::wide::WideScan;
 use clap::Args;
+use std::collections::BTreeSet;
 use tidemark_client::{CompareOp, Filter, RowRange, ScanRequest, TimestampRange, now_micros};
 
 /// Flags that select rows and cells.
@@ -38,7 +40,7 @@ pub(crate) struct Selection {
 #[command(next_help_heading = "Selection")]
 pub(crate) struct CellSelection {
     /// Only this family or column; repeatable
-    #[arg(long = "column", alias = "family", value_name = "FAMILY[:QUALIFIER]")]
+    #[arg(long = "column", visible_alias = "family", value_name = "FAMILY[:QUALIFIER]")]
     pub(crate) columns: Vec<String>,
     /// Only qualifiers that start with this prefix
     #[arg(long, value_name = "PREFIX", conflicts_with = "qualifier_regex")]
@@ -91,6 +93,16 @@ impl Selection {
             .reverse(self.reverse))
     }
 
+    /// The scan of the selection by row and timestamp.
+    pub(crate) fn wide_scan(&self) -> Result<WideScan> {
+        let mut scan = self.cells.wide_scan(self.range()?)?;
+        if let Some(regex) = &self.row_regex {
+            scan.filter = scan.filter.row_regex(regex);
+        }
+        (scan.limit, scan.reverse) = (self.limit.unwrap_or(0), self.reverse);
+        Ok(scan)
+    }
+
     /// The selected key range.
     pub(crate) fn range(&self) -> Result<RowRange> {
         if let Some(prefix) = &self.prefix {
@@ -139,37 +151,47 @@ impl CellSelection {
         Ok(filter)
     }
 
-    /// The filter for `--column`. The server filters families and qualifiers independently, so exact qualifiers can
-    /// only be combined with a single family.
+    /// The filter for `--column`.
     fn columns_filter(&self) -> Result<Filter> {
-        let mut families: Vec<String> = Vec::new();
-        let mut qualifiers: Vec<Vec<u8>> = Vec::new();
-        let mut whole = false;
+        let (mut families, mut columns) = (BTreeSet::new(), Vec::new());
         for text in &self.columns {
-            let (family, qualifier) = column(text)?;
-            if !families.contains(&family) {
-                families.push(family);
-            }
-            match qualifier {
-                Some(qualifier) => qualifiers.push(qualifier),
-                None => whole = true,
+            match column(text)? {
+                (family, Some(qualifier)) => columns.push((family, qualifier)),
+                (family, None) => _ = families.insert(family),
             }
         }
-        if qualifiers.is_empty() {
-            return Ok(Filter::new().families(families));
-        }
-        if families.len() > 1 || whole {
-            return Err(
-                Failure::usage("--column FAMILY:QUALIFIER can be repeated within one family only")
-                    .hint("run one command per family"),
-            );
-        }
-        if self.qualifier_prefix.is_some() || self.qualifier_regex.is_some() {
+        if !columns.is_empty() && (self.qualifier_prefix.is_some() || self.qualifier_regex.is_some()) {
             return Err(Failure::usage(
                 "--column FAMILY:QUALIFIER cannot be combined with --qualifier-prefix or --qualifier-regex",
             ));
         }
-        Ok(Filter::new().families(families).qualifiers(qualifiers))
+        Ok(Filter::new().families(families).columns(columns))
+    }
+
+    /// True if cells of the family may be selected.
+    pub(crate) fn selects_family(&self, name: &str) -> bool {
+        let is_in_family = |text: &String| column(text).is_ok_and(|(family, _)| family == name);
+        self.columns.is_empty() || self.columns.iter().any(is_in_family)
+    }
+
+    /// True if cells are selected by their value.
+    pub(crate) fn filters_values(&self) -> bool {
+        self.value.is_some() || self.value_text.is_some() || self.value_regex.is_some()
+    }
+
+    /// The scan of the selected cells in `range`, by row and timestamp.
+    pub(crate) fn wide_scan(&self, range: RowRange) -> Result<WideScan> {
+        let every_version = CellSelection {
+            latest: None,
+            ..self.clone()
+        };
+        Ok(WideScan {
+            range,
+            reverse: false,
+            limit: 0,
+            filter: every_version.filter()?,
+            latest: self.latest,
+        })
     }
 
     /// The selected timestamp range.
@@ -240,6 +262,7 @@ mod tests {
         assert!(timestamps.filter().is_err());
         let columns = CellSelection {
             columns: vec!["m:a".into(), "n:b".into()],
+            qualifier_prefix: Some("a".into()),
             ..CellSelection::default()
         };
         assert!(columns.filter().is_err());

@@ -50,6 +50,17 @@ impl Filter {
         self
     }
 
+    /// Selects single columns of any families, in addition to the whole [families](Filter::families). Cannot be
+    /// combined with a qualifier filter.
+    pub fn columns<S: Into<String>, B: AsRef<[u8]>>(mut self, columns: impl IntoIterator<Item = (S, B)>) -> Filter {
+        let column = |(family, qualifier): (S, B)| v1::Column {
+            family: family.into(),
+            qualifier: Bytes::copy_from_slice(qualifier.as_ref()),
+        };
+        self.wire.columns = columns.into_iter().map(column).collect();
+        self
+    }
+
     /// Selects exactly these qualifiers.
     pub fn qualifiers<B: AsRef<[u8]>>(self, qualifiers: impl IntoIterator<Item = B>) -> Filter {
         let qualifiers = qualifiers

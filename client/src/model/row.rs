@@ -16,7 +16,7 @@ use tidemark_proto::v1;
 pub struct Row {
     /// The row key.
     pub key: Bytes,
-    /// The cells, ordered by family, then qualifier, then descending timestamp.
+    /// The cells, ordered by family name, then qualifier, then descending timestamp.
     pub cells: Vec<Cell>,
 }
 

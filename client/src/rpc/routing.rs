@@ -123,27 +123,6 @@ impl RoutingView {
     }
 }
 
-/// Removes from `ranges` every key up to and including `row`, in scan direction.
-pub(crate) fn ranges_after(ranges: &mut Vec<RowRange>, row: &[u8], reverse: bool) {
-    let rest = if reverse {
-        RowRange {
-            start: Bytes::new(),
-            end: Some(Bytes::copy_from_slice(row)),
-        }
-    } else {
-        let mut next = row.to_vec();
-        next.push(0);
-        RowRange {
-            start: next.into(),
-            end: None,
-        }
-    };
-    for range in ranges.iter_mut() {
-        *range = range.intersect(&rest);
-    }
-    ranges.retain(|range| !range.is_empty());
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -197,20 +176,5 @@ mod tests {
         );
         view.clear_leader(1, "b:1");
         assert_eq!(leader(1), None);
-    }
-
-    #[test]
-    fn ranges_after_removes_scanned_keys() {
-        let all = vec![range("a", Some("c")), range("m", None)];
-        let mut ranges = all.clone();
-        ranges_after(&mut ranges, b"b", false);
-        assert_eq!(ranges, [range("b\0", Some("c")), range("m", None)]);
-        ranges_after(&mut ranges, b"m", false);
-        assert_eq!(ranges, [range("m\0", None)]);
-        let mut ranges = all;
-        ranges_after(&mut ranges, b"n", true);
-        assert_eq!(ranges, [range("a", Some("c")), range("m", Some("n"))]);
-        ranges_after(&mut ranges, b"m", true);
-        assert_eq!(ranges, [range("a", Some("c"))]);
     }
 }

@@ -5,6 +5,7 @@ pub(crate) mod count;
 pub(crate) mod digest;
 mod query;
 pub(crate) mod scan;
+pub(crate) mod scan_stream;
 
 use crate::error::{ClientError, Delivery, Failure, Result, leaves_outcome_unknown};
 use crate::model::filter::Filter;
@@ -16,7 +17,8 @@ use crate::rpc::retry::Idempotency;
 use crate::rpc::routing::RoutingView;
 use crate::rpc::shared::Shared;
 use crate::rpc::target::Target;
-use crate::table::scan::{Scan, ScanRequest};
+use crate::table::scan::ScanRequest;
+use crate::table::scan_stream::{ChunkScan, Scan};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use rand::RngCore;
@@ -214,7 +216,12 @@ impl Table {
             .await
     }
 
-    /// Reads a whole row. Returns `None` if it has no visible cells.
+    /// Reads every version of a row's columns. Returns `None` if it has no visible cells.
+    ///
+    /// # Errors
+    ///
+    /// Fails with `RESPONSE_TOO_LARGE` beyond 16 MiB. For a row with a long history, use [`Filter::latest`], a time
+    /// range, or [`Table::scan_chunks`].
     pub async fn get(&self, row: impl AsRef<[u8]>) -> Result<Option<Row>> {
         self.get_filtered(row, Filter::new()).await
     }
@@ -247,6 +254,7 @@ impl Table {
                 filter: Some(filter.to_wire()),
                 consistency: v1::Consistency::Linearizable.into(),
                 packed: false,
+                response_bytes_max: limits::RESPONSE_BYTES_MAX as u32,
             };
             async move {
                 let call = Call {
@@ -326,6 +334,22 @@ impl Table {
     /// ```
     pub fn scan(&self, request: ScanRequest) -> Scan {
         Scan::start(self.clone(), request)
+    }
+
+    /// Like [`Table::scan`], but streams within rows too. Use it for rows with a long history.
+    ///
+    /// ```no_run
+    /// # async fn example(table: tidemark_client::Table) -> Result<(), tidemark_client::ClientError> {
+    /// use futures::TryStreamExt;
+    /// use tidemark_client::ScanRequest;
+    /// let mut chunks = table.scan_chunks(ScanRequest::prefix("device-17"));
+    /// while let Some(chunk) = chunks.try_next().await? {
+    ///     println!("{} more cells of {:?}", chunk.row.cells.len(), chunk.row.key);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn scan_chunks(&self, request: ScanRequest) -> ChunkScan {
+        ChunkScan::start(self.clone(), request)
     }
 
     /// Applies `on_match` if any cell of the row matches the predicate, and `on_mismatch` otherwise. Returns whether it

@@ -53,6 +53,39 @@ async fn an_interrupted_scan_resumes_without_duplicates_or_gaps() {
 }
 
 #[tokio::test]
+async fn chunks_resume_inside_a_row_and_from_a_token() {
+    let region = FakeRegion::start("east", 2, &["row-030"]);
+    region.fill(40);
+    let table = client(&region).await.table("t");
+    let long = (0..50).fold(RowMutation::new("row-010"), |row, n| {
+        row.put("m", format!("x{n}"), 7, "v")
+    });
+    table.mutate_row(long).await.unwrap();
+    let cells = |row: &Row| {
+        row.cells
+            .iter()
+            .map(|cell| (row.key.clone(), cell.clone()))
+            .collect::<Vec<_>>()
+    };
+    for reverse in [false, true] {
+        let request = ScanRequest::all().reverse(reverse).limit(35);
+        let rows: Vec<Row> = table.scan(request.clone()).try_collect().await.unwrap();
+        // Every stream breaks after one message, so the long row is never sent in one piece.
+        region.state.lock().scan_breaks = vec![1; 100].into();
+        let chunks: Vec<_> = table.scan_chunks(request.clone()).try_collect().await.unwrap();
+        let received = chunks.iter().flat_map(|chunk| cells(&chunk.row));
+        assert!(received.eq(rows.iter().flat_map(cells)));
+        assert_eq!(chunks.iter().filter(|chunk| !chunk.continues).count(), 35);
+        region.state.lock().scan_breaks.clear();
+        let at = chunks.iter().position(|chunk| chunk.continues).unwrap();
+        let resumed = request.resume(chunks[at].resume_token.clone().unwrap());
+        let rest: Vec<_> = table.scan_chunks(resumed).try_collect().await.unwrap();
+        let expected = chunks[at + 1..].iter().flat_map(|chunk| cells(&chunk.row));
+        assert!(rest.iter().flat_map(|chunk| cells(&chunk.row)).eq(expected));
+    }
+}
+
+#[tokio::test]
 async fn ranges_points_and_counts() {
     let region = FakeRegion::start("east", 2, &["row-030", "row-070"]);
     region.fill(100);

@@ -21,6 +21,7 @@
 //! | [`batch`] | the packed batch: the encoding of writes |
 //! | [`normalize`] | resolves conflicts within one row mutation (R5) |
 //! | [`read`] | read specifications and filters |
+//! | [`resume`] | resume tokens of scans |
 //! | [`cells`] | packed cells: the encoding of read results |
 //! | [`aggregate`] | statistics by time bucket, computed in bounded passes; counts |
 //!
@@ -40,6 +41,7 @@ pub mod normalize;
 pub mod range;
 pub mod read;
 pub mod reason;
+pub mod resume;
 pub mod row_entry;
 pub mod schema;
 pub mod value;

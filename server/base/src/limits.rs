@@ -38,6 +38,12 @@ pub const RANGE_TOMBSTONES_MAX: usize = 1_024;
 pub const RANGE_TOMBSTONES_GC_THRESHOLD: usize = RANGE_TOMBSTONES_MAX / 4 * 3;
 /// Row ranges and row keys in one read request.
 pub const READ_RANGES_MAX: usize = 10_000;
+/// The largest message that gRPC libraries accept by default, in bytes. Responses stay below it.
+pub const RESPONSE_BYTES_DEFAULT: usize = 4 << 20;
+/// The largest response to a unary read that a client can ask for, in bytes: twice the maximum value size.
+pub const RESPONSE_BYTES_MAX: usize = 16 << 20;
+/// The part of a response that is reserved for everything but its cells or errors, in bytes.
+pub const RESPONSE_ENVELOPE_BYTES: usize = 16 << 10;
 /// A regular expression in a filter, in bytes of source.
 pub const REGEX_BYTES_MAX: usize = 4 << 10;
 /// The compiled size of a regular expression, in bytes.

@@ -10,6 +10,7 @@
 //!              | latest: flag u8, [u32] | value | row_regex: flag u8, [slice] | sample: flag u8, [u32]
 //!              | cells_per_row: flag u8, [u32] | strip u8
 //! qualifier := 0 | 1 varint n, n x slice | 2 slice | 3 start slice, flag u8, [end slice] | 4 slice
+//!              | 5 varint n, n x (family u32, slice)
 //! value     := 0 | 1 op u8, slice | 2 slice | 3 op u8, i64 | 4 op u8, f64 | 5 op u8, bool u8
 //! ```
 
@@ -19,6 +20,7 @@ use crate::error::{Error, Result};
 use crate::ids::FamilyId;
 use crate::limits;
 use crate::range::{RowRange, TimestampRange};
+use crate::resume::CellPosition;
 use crate::value::{Number, ValueType};
 use bytes::Bytes;
 use std::cmp::Ordering;
@@ -42,6 +44,8 @@ pub enum QualifierFilter {
     },
     /// Qualifiers that fully match the regular expression (on raw bytes).
     Regex(String),
+    /// The listed columns, at most [`limits::READ_RANGES_MAX`], and every column of the families that are not listed.
+    Columns(Vec<(FamilyId, Bytes)>),
 }
 
 /// How a value is compared.
@@ -140,7 +144,7 @@ impl Default for ReadFilter {
     }
 }
 
-/// A read of one or more row ranges.
+/// A read of one or more row ranges. A row's cells are ordered by family name, qualifier and descending timestamp.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct ReadSpec {
     /// Ranges in ascending order, not overlapping; empty = every row.
@@ -151,6 +155,8 @@ pub struct ReadSpec {
     pub filter: ReadFilter,
     /// Maximum number of rows.
     pub rows_limit: Option<u64>,
+    /// The first row of the ranges, and the cell after which to continue it. That row counts towards `rows_limit`.
+    pub resume_after: Option<(Bytes, CellPosition)>,
 }
 
 impl ReadSpec {
@@ -314,6 +320,14 @@ fn encode_qualifier(out: &mut Vec<u8>, filter: &QualifierFilter) {
             out.push(4);
             put_slice(out, source.as_bytes());
         }
+        QualifierFilter::Columns(list) => {
+            out.push(5);
+            put_varint(out, list.len() as u64);
+            for (family, qualifier) in list {
+                out.extend_from_slice(&family.0.to_le_bytes());
+                put_slice(out, qualifier);
+            }
+        }
     }
 }
 
@@ -338,6 +352,17 @@ fn decode_qualifier(r: &mut Reader<'_>) -> std::result::Result<QualifierFilter, 
             QualifierFilter::Range { start, end }
         }
         4 => QualifierFilter::Regex(get_regex(r)?),
+        5 => {
+            let mut list = Vec::new();
+            for _ in 0..r.length(limits::READ_RANGES_MAX, "too many columns")? {
+                let family = FamilyId(r.u32()?);
+                list.push((
+                    family,
+                    Bytes::copy_from_slice(r.slice(limits::QUALIFIER_BYTES_MAX, long)?),
+                ));
+            }
+            QualifierFilter::Columns(list)
+        }
         _ => return Err(Malformed("unknown qualifier filter")),
     })
 }
@@ -409,6 +434,17 @@ mod tests {
             row_sample_per_million: Some(4),
             cells_per_row: Some(5),
             strip_values: true,
+        };
+        let mut out = Vec::new();
+        filter.encode(&mut out);
+        assert_eq!(ReadFilter::decode(&mut Reader::new(&out)), Ok(filter));
+    }
+
+    #[test]
+    fn columns_round_trip() {
+        let filter = ReadFilter {
+            qualifier: QualifierFilter::Columns(vec![(FamilyId(7), "a".into()), (FamilyId(3), "".into())]),
+            ..ReadFilter::default()
         };
         let mut out = Vec::new();
         filter.encode(&mut out);

@@ -95,6 +95,8 @@ pub enum Reason {
     RegexTooLarge,
     /// The result of a unary read exceeds the response size limit. Request fewer rows, or use a scan, which streams.
     ResponseTooLarge,
+    /// A scan's resume token is damaged or belongs to another scan. Repeat the original request with it, or start over.
+    ResumeTokenInvalid,
     /// A row key exceeds 4 KiB. Shorten it.
     RowKeyTooLarge,
     /// A row mutation exceeds 16 MiB. Split it into several mutations.
@@ -162,9 +164,9 @@ pub enum Reason {
     /// Too many reads are running, or waiting for a quorum, on this node. Retry after the delay. If it persists, check
     /// `tidemark cluster status --tablets`.
     ReadsBusy,
-    /// A scan's stream broke before its end. Resume after the last complete row.
+    /// A scan's stream broke before its end. Resume with the last token.
     ScanInterrupted,
-    /// The client of a scan stopped reading, or disconnected. Resume after the last complete row.
+    /// The client of a scan stopped reading, or disconnected. Resume with the last token.
     ScanStalled,
     /// The node is running its maximum number of scans. Retry after the delay.
     ScansBusy,

@@ -146,6 +146,8 @@ pub trait CellCursor: Send {
     fn cell(&self) -> CellRef<'_>;
     /// True if the current cell is the first one returned for its row.
     fn is_row_start(&self) -> bool;
+    /// The versions of the current column that have counted towards `latest`, including the current cell.
+    fn column_versions(&self) -> u32;
     /// Approximate bytes of storage visited so far. Callers use it to bound scans that match few cells.
     fn visited_bytes(&self) -> u64;
 }

@@ -15,6 +15,7 @@ mod requests;
 
 use bytes::Bytes;
 use tidemark_base::codec::Reader;
+use tidemark_base::resume::ResumeToken;
 use tidemark_base::{PackedBatch, ReadFilter, TableSchema, cells};
 use tidemark_engine::series::{ByteOrder, DecodeScratch, Merger, PointRef, for_each_segment};
 use tidemark_engine::{key, range_entry};
@@ -29,6 +30,7 @@ const PUBLIC_DECODERS: &[Decoder] = &[
     ("packed-cells", "cells", packed_cells),
     ("schema", "schema", schema),
     ("filter", "filter", filter),
+    ("resume-token", "token", resume_token),
     ("engine-key", "cell", cell_key),
     ("engine-key", "range", |b| {
         range_entry::RangeTombstone::decode(b).is_ok()
@@ -120,6 +122,14 @@ fn filter(bytes: &[u8]) -> bool {
     filter.encode(&mut again);
     assert_eq!(ReadFilter::decode(&mut Reader::new(&again)), Ok(filter));
     true
+}
+
+fn resume_token(bytes: &[u8]) -> bool {
+    let content = &bytes[..bytes.len().saturating_sub(4)];
+    if let Ok(token) = ResumeToken::decode(&with_checksum(content)) {
+        assert_eq!(ResumeToken::decode(&token.encode()), Ok(token));
+    }
+    ResumeToken::decode(bytes).is_ok()
 }
 
 /// The key of a cell or tombstone.

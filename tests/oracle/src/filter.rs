@@ -10,7 +10,7 @@ use regex::bytes::RegexBuilder;
 use std::cmp::Ordering;
 use tidemark_base::read::{CompareOp, QualifierFilter, ReadFilter, ValueFilter};
 use tidemark_base::value::Number;
-use tidemark_base::{ReadSpec, RowRange, TableSchema, ValueType};
+use tidemark_base::{FamilyId, ReadSpec, RowRange, TableSchema, ValueType};
 
 /// Filters rows given in ascending order, and returns the remaining cells.
 pub(crate) fn read(
@@ -67,7 +67,7 @@ fn of_row(filter: &ReadFilter, schema: &TableSchema, mut cells: Vec<VisibleCell>
             .as_ref()
             .is_none_or(|families| families.contains(&cell.family))
     });
-    cells.retain(|cell| wants_qualifier(&filter.qualifier, &cell.qualifier));
+    cells.retain(|cell| wants_qualifier(&filter.qualifier, cell.family, &cell.qualifier));
     cells.retain(|cell| filter.timestamps.from <= cell.timestamp && cell.timestamp <= filter.timestamps.to);
     if let Some(n) = filter.latest {
         let all = cells.clone();
@@ -93,7 +93,7 @@ fn of_row(filter: &ReadFilter, schema: &TableSchema, mut cells: Vec<VisibleCell>
     cells
 }
 
-fn wants_qualifier(filter: &QualifierFilter, qualifier: &Bytes) -> bool {
+fn wants_qualifier(filter: &QualifierFilter, family: FamilyId, qualifier: &Bytes) -> bool {
     match filter {
         QualifierFilter::Any => true,
         QualifierFilter::Exact(list) => list.contains(qualifier),
@@ -101,6 +101,9 @@ fn wants_qualifier(filter: &QualifierFilter, qualifier: &Bytes) -> bool {
         QualifierFilter::Range { start, end: None } => qualifier >= start,
         QualifierFilter::Range { start, end: Some(end) } => qualifier >= start && qualifier < end,
         QualifierFilter::Regex(source) => matches(source, qualifier),
+        QualifierFilter::Columns(list) => {
+            list.contains(&(family, qualifier.clone())) || list.iter().all(|(listed, _)| *listed != family)
+        }
     }
 }
 

@@ -123,7 +123,7 @@ impl Oracle {
         Some((pair[0].clone(), pair[1].clone()))
     }
 
-    /// Every visible cell, ordered by row, family ID, qualifier and descending timestamp.
+    /// Every visible cell, ordered by row, family name, qualifier and descending timestamp.
     ///
     /// The schema supplies the families and their TTLs (R10). Its `max_versions` is ignored, because only limit entries
     /// limit versions (R11).
@@ -138,6 +138,8 @@ impl Oracle {
                     .is_none_or(|ttl| expires(ttl) > i128::from(now_micros))
             })
         });
+        // The sort is stable, so a family's cells keep their order.
+        cells.sort_by_cached_key(|cell| (cell.row.clone(), schema.family(cell.family).map(|family| &family.name)));
         cells
     }
 

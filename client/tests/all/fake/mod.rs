@@ -619,53 +619,51 @@ fn scan_messages(state: &State, request: &v1::ScanRequest) -> Vec<v1::ScanRespon
         end: tablet.end.clone().map(Into::into),
     };
     let ranges = row_ranges(&request.ranges);
-    let selected = |row: &[u8]| tablet.contains(row) && ranges.iter().any(|range| range.contains(row));
-    let mut keys: Vec<&Vec<u8>> = state.rows.keys().filter(|row| selected(row)).collect();
+    let mut keys: Vec<&Vec<u8>> = state.rows.keys().collect();
+    keys.retain(|row| ranges.iter().any(|range| range.contains(row)));
     if request.reverse {
         keys.reverse();
     }
     if request.rows_limit > 0 {
         keys.truncate(request.rows_limit as usize);
     }
+    // A token is the number of cells of its row that were sent (0 = all), and the row key.
+    let resumed = request.resume_token.split_first();
     let mut cells = Vec::new();
-    for key in keys {
-        for ((family, qualifier, timestamp), value) in &state.rows[key] {
-            cells.push((key, *family, qualifier, *timestamp, value));
-        }
-    }
-    let mut messages = Vec::new();
-    let mut complete: Vec<u8> = Vec::new();
-    for (at, chunk) in cells.chunks(7).enumerate() {
-        let mut builder = CellsBuilder::new();
-        for (row, family, qualifier, timestamp, value) in chunk {
-            builder.push(PackedCell {
-                row,
+    for key in keys.into_iter().filter(|key| tablet.contains(key)) {
+        let sent = match resumed {
+            Some((0, row)) if row == *key => usize::MAX,
+            Some((_, row)) if row == *key && request.restart_row => 0,
+            Some((sent, row)) if row == *key => usize::from(*sent),
+            Some((_, row)) if (&key[..] < row) != request.reverse => usize::MAX,
+            _ => 0,
+        };
+        for (at, ((family, qualifier, timestamp), value)) in state.rows[key].iter().enumerate().skip(sent) {
+            let cell = PackedCell {
+                row: key,
                 family: *family,
                 qualifier,
                 timestamp: *timestamp,
                 value,
-            });
+            };
+            cells.push(((at + 1) % state.rows[key].len(), cell));
         }
-        let last = chunk.last().unwrap().0;
-        let row_continues = cells.get((at + 1) * 7).is_some_and(|next| next.0 == last);
-        let closed = chunk
-            .iter()
-            .rev()
-            .map(|cell| cell.0)
-            .find(|row| !row_continues || *row != last);
-        complete = closed.cloned().unwrap_or(complete);
+    }
+    let mut messages = Vec::new();
+    for chunk in cells.chunks(7) {
+        let mut builder = CellsBuilder::new();
+        chunk.iter().for_each(|(_, cell)| builder.push(*cell));
+        let (sent, last) = chunk.last().unwrap();
+        let keepalive = v1::ScanResponse {
+            row_continues: *sent > 0,
+            resume_token: [&[*sent as u8], last.row].concat().into(),
+            ..v1::ScanResponse::default()
+        };
         messages.push(v1::ScanResponse {
             packed: builder.finish(),
-            row_continues,
-            resume_after: complete.clone().into(),
-            ..v1::ScanResponse::default()
+            ..keepalive.clone()
         });
-        if state.scan_keepalives {
-            messages.push(v1::ScanResponse {
-                resume_after: complete.clone().into(),
-                ..v1::ScanResponse::default()
-            });
-        }
+        messages.extend(state.scan_keepalives.then_some(keepalive));
     }
     messages
 }

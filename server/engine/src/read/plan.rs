@@ -4,6 +4,7 @@ use crate::api::EngineError;
 use crate::read::values::Values;
 use bytes::Bytes;
 use regex::bytes::{Regex, RegexBuilder};
+use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::range::prefix_end;
 use tidemark_base::read::{QualifierFilter, ReadFilter};
 use tidemark_base::{FamilyId, FamilySettings, TableSchema, TimestampRange, limits};
@@ -13,6 +14,8 @@ use xxhash_rust::xxh3::xxh3_64;
 pub(crate) struct Plan {
     /// Selected families in key order.
     pub(crate) families: Vec<FamilySettings>,
+    /// Indexes into `families` in name order, which is the order of results.
+    pub(crate) by_name: Vec<usize>,
     pub(crate) qualifiers: Qualifiers,
     pub(crate) timestamps: TimestampRange,
     pub(crate) latest: Option<u32>,
@@ -34,6 +37,8 @@ pub(crate) enum Qualifiers {
         end: Option<Bytes>,
     },
     Regex(Box<Regex>),
+    /// Like `Exact`, per family. Other families are read whole.
+    Columns(BTreeMap<FamilyId, Vec<Bytes>>),
 }
 
 /// What the scanner does with a column.
@@ -57,8 +62,11 @@ impl Plan {
             .map(|schema| schema.families.iter().filter(|f| selected(f.id)).cloned().collect())
             .unwrap_or_default();
         families.sort_by_key(|f| f.id);
+        let mut by_name: Vec<usize> = (0..families.len()).collect();
+        by_name.sort_by_key(|at| &families[*at].name);
         Ok(Plan {
             families,
+            by_name,
             qualifiers: Qualifiers::new(&filter.qualifier)?,
             timestamps: filter.timestamps,
             latest: filter.latest,
@@ -101,17 +109,25 @@ impl Qualifiers {
                 end: end.clone(),
             },
             QualifierFilter::Regex(source) => Qualifiers::Regex(Box::new(whole_regex(source)?)),
+            QualifierFilter::Columns(list) => {
+                let mut families: BTreeMap<FamilyId, Vec<Bytes>> = BTreeMap::new();
+                for (family, qualifier) in list.iter().collect::<BTreeSet<_>>() {
+                    families.entry(*family).or_default().push(qualifier.clone());
+                }
+                Qualifiers::Columns(families)
+            }
         })
     }
 
-    /// Decides what to do with the column of `qualifier`.
-    pub(crate) fn check(&self, qualifier: &[u8]) -> Column<'_> {
+    /// Decides what to do with a column.
+    pub(crate) fn check(&self, family: FamilyId, qualifier: &[u8]) -> Column<'_> {
         match self {
             Qualifiers::Any => Column::Selected,
-            Qualifiers::Exact(list) => match list.binary_search_by(|q| q[..].cmp(qualifier)) {
-                Ok(_) => Column::Selected,
-                Err(at) => list.get(at).map_or(Column::Done, |next| Column::SkipTo(next)),
-            },
+            Qualifiers::Exact(list) => check_list(list, qualifier),
+            Qualifiers::Columns(families) => {
+                let list = families.get(&family);
+                list.map_or(Column::Selected, |list| check_list(list, qualifier))
+            }
             Qualifiers::Range { start, end } => {
                 if qualifier < &start[..] {
                     Column::SkipTo(start)
@@ -124,6 +140,13 @@ impl Qualifiers {
             Qualifiers::Regex(regex) if regex.is_match(qualifier) => Column::Selected,
             Qualifiers::Regex(_) => Column::Next,
         }
+    }
+}
+
+fn check_list<'a>(sorted: &'a [Bytes], qualifier: &[u8]) -> Column<'a> {
+    match sorted.binary_search_by(|q| q[..].cmp(qualifier)) {
+        Ok(_) => Column::Selected,
+        Err(at) => sorted.get(at).map_or(Column::Done, |next| Column::SkipTo(next)),
     }
 }
 
@@ -188,13 +211,13 @@ mod tests {
     #[test]
     fn exact_and_range_qualifiers_give_seek_hints() {
         let exact = Qualifiers::new(&QualifierFilter::Exact(vec!["m".into(), "b".into()])).unwrap();
-        assert_eq!(exact.check(b"a"), Column::SkipTo(b"b"));
-        assert_eq!(exact.check(b"b"), Column::Selected);
-        assert_eq!(exact.check(b"c"), Column::SkipTo(b"m"));
-        assert_eq!(exact.check(b"n"), Column::Done);
+        assert_eq!(exact.check(FamilyId(1), b"a"), Column::SkipTo(b"b"));
+        assert_eq!(exact.check(FamilyId(1), b"b"), Column::Selected);
+        assert_eq!(exact.check(FamilyId(1), b"c"), Column::SkipTo(b"m"));
+        assert_eq!(exact.check(FamilyId(1), b"n"), Column::Done);
         let prefix = Qualifiers::new(&QualifierFilter::Prefix("ab".into())).unwrap();
-        assert_eq!(prefix.check(b"aa"), Column::SkipTo(b"ab"));
-        assert_eq!(prefix.check(b"abz"), Column::Selected);
-        assert_eq!(prefix.check(b"ac"), Column::Done);
+        assert_eq!(prefix.check(FamilyId(1), b"aa"), Column::SkipTo(b"ab"));
+        assert_eq!(prefix.check(FamilyId(1), b"abz"), Column::Selected);
+        assert_eq!(prefix.check(FamilyId(1), b"ac"), Column::Done);
     }
 }

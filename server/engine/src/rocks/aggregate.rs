@@ -363,7 +363,7 @@ impl Aggregation<'_> {
         let range = within(timestamps, time_range);
         let timestamps = &timestamps[range.clone()];
         for column in columns {
-            if self.plan.qualifiers.check(&column.qualifier) != Column::Selected {
+            if self.plan.qualifiers.check(family, &column.qualifier) != Column::Selected {
                 continue;
             }
             let decoding = self.out.select(&self.row, family, &column.qualifier);
@@ -401,7 +401,7 @@ impl Aggregation<'_> {
             return Ok(false);
         }
         for column in segment.columns() {
-            if self.plan.qualifiers.check(column.qualifier()) != Column::Selected {
+            if self.plan.qualifiers.check(family, column.qualifier()) != Column::Selected {
                 continue;
             }
             let decoding = self.out.select(&self.row, family, column.qualifier());
@@ -439,7 +439,12 @@ impl Aggregation<'_> {
         let column_set = self.merger.union(values.iter().map(Vec::as_slice));
         let column_set = column_set.map_err(|e| self.corrupt(family, e))?;
         for column in 0..column_set.columns().len() {
-            if self.plan.qualifiers.check(&column_set.columns()[column].qualifier) == Column::Selected {
+            if self
+                .plan
+                .qualifiers
+                .check(family, &column_set.columns()[column].qualifier)
+                == Column::Selected
+            {
                 self.winners(family, &column_set, column, time_range)?;
             }
         }

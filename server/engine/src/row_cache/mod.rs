@@ -202,12 +202,12 @@ impl RowCache {
         if !families.iter().all(|family| cached(family).is_some()) {
             return false;
         }
+        // The engine's schema changes before the cache is cleared, so a family may be gone from it.
+        let with_settings = |family: &FamilyId| Some((schema?.family(*family)?, cached(family)?));
+        let mut found: Vec<_> = families.iter().filter_map(with_settings).collect();
+        found.sort_unstable_by_key(|(settings, _)| &settings.name);
         let mut visited = 0;
-        for cached in families.iter().filter_map(cached) {
-            // The engine's schema changes before the cache is cleared, so the family may be gone from it.
-            let Some(settings) = schema.and_then(|schema| schema.family(cached.family)) else {
-                continue;
-            };
+        for (settings, cached) in found {
             for cell in cached
                 .cells
                 .iter()
@@ -293,8 +293,8 @@ impl RowCache {
             if token.is_none() {
                 continue;
             }
-            while rows.get(at).is_some_and(|row| row.family < cell.family) {
-                (at, next) = (at + 1, 0);
+            if rows.get(at).is_some_and(|row| row.family != cell.family) {
+                (at, next) = (rows.partition_point(|row| row.family < cell.family), 0);
             }
             let applied = rows.get_mut(at).map(|row| row.put(&cell, next));
             next += 1;

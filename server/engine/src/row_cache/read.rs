@@ -79,7 +79,7 @@ pub(crate) fn read_latest_cached<E: Engine + ?Sized>(
 pub fn is_cacheable_read(spec: &ReadSpec) -> bool {
     let filter = &spec.filter;
     let chosen = match &filter.qualifier {
-        QualifierFilter::Any | QualifierFilter::Exact(_) => true,
+        QualifierFilter::Any | QualifierFilter::Exact(_) | QualifierFilter::Columns(_) => true,
         QualifierFilter::Prefix(_) | QualifierFilter::Range { .. } | QualifierFilter::Regex(_) => false,
     };
     chosen
@@ -92,6 +92,7 @@ pub fn is_cacheable_read(spec: &ReadSpec) -> bool {
         && !filter.strip_values
         && !spec.reverse
         && spec.rows_limit.is_none()
+        && spec.resume_after.is_none()
         && !spec.ranges.is_empty()
         && spec.ranges.iter().all(|range| single_row(range).is_some())
 }
@@ -107,6 +108,10 @@ fn single_row(range: &tidemark_base::RowRange) -> Option<&[u8]> {
 fn passes_filter(filter: &ReadFilter, cell: &CellRef<'_>) -> bool {
     let column = match &filter.qualifier {
         QualifierFilter::Exact(list) => list.iter().any(|qualifier| *qualifier == *cell.qualifier),
+        QualifierFilter::Columns(list) => {
+            let mut listed = list.iter().filter(|(family, _)| *family == cell.family).peekable();
+            listed.peek().is_none() || listed.any(|(_, qualifier)| *qualifier == *cell.qualifier)
+        }
         _ => true,
     };
     column && cell.timestamp >= filter.timestamps.from

@@ -21,6 +21,7 @@ mod metamorphic;
 mod neutral;
 mod reads;
 mod replay;
+mod resume;
 mod ties;
 mod trims;
 mod world;

@@ -39,6 +39,8 @@ fn any_qualifier_filter() -> impl Strategy<Value = QualifierFilter> {
         1 => any_qualifier().prop_map(|p| QualifierFilter::Prefix(p.into())),
         1 => (any_qualifier(), proptest::option::of(any_qualifier()))
             .prop_map(|(s, e)| QualifierFilter::Range { start: s.into(), end: e.map(Into::into) }),
+        2 => proptest::collection::vec(((0usize..3).prop_map(family), any_qualifier().prop_map(Into::into)), 0..5)
+            .prop_map(QualifierFilter::Columns),
         1 => Just(QualifierFilter::Regex("x.?|y".to_owned())),
     ]
 }
@@ -90,7 +92,7 @@ fn any_filter() -> impl Strategy<Value = ReadFilter> {
         )
 }
 
-fn any_spec() -> impl Strategy<Value = ReadSpec> {
+pub fn any_spec() -> impl Strategy<Value = ReadSpec> {
     let range = (any_row(), proptest::option::of(any_row())).prop_map(|(start, end)| RowRange {
         start: start.into(),
         end: end.map(Into::into),
@@ -108,6 +110,7 @@ fn any_spec() -> impl Strategy<Value = ReadSpec> {
                 reverse,
                 filter,
                 rows_limit,
+                resume_after: None,
             };
             spec.normalize().unwrap();
             spec

@@ -8,7 +8,7 @@ use regex::bytes::RegexBuilder;
 use tidemark_base::range::checked_end;
 use tidemark_base::read::{CompareOp, QualifierFilter, ValueFilter};
 use tidemark_base::value::Number;
-use tidemark_base::{Error, ReadFilter, Reason, Result, TableSchema, TimestampRange, limits};
+use tidemark_base::{Error, FamilyId, ReadFilter, Reason, Result, TableSchema, TimestampRange, limits};
 use tidemark_proto::v1;
 
 /// Converts a filter for the given table. An absent filter matches every cell.
@@ -27,6 +27,10 @@ pub fn filter(filter: Option<&v1::Filter>, schema: &TableSchema, table: &str) ->
         let family = schema.family_named(name);
         families.push(family.ok_or_else(|| family_not_found(schema, table, name))?.id);
     }
+    let qualifier = match filter.columns.is_empty() {
+        true => qualifier(filter.qualifier.as_ref())?,
+        false => columns(filter, &mut families, schema, table)?,
+    };
     if !filter.row_regex.is_empty() {
         regex("row", &filter.row_regex)?;
     }
@@ -40,7 +44,7 @@ pub fn filter(filter: Option<&v1::Filter>, schema: &TableSchema, table: &str) ->
     let timestamps = filter.timestamps.unwrap_or_default();
     let filter = ReadFilter {
         families: (!families.is_empty()).then_some(families),
-        qualifier: qualifier(filter.qualifier.as_ref())?,
+        qualifier,
         timestamps: TimestampRange::for_read(timestamps.start, timestamps.end)?,
         latest: filter.latest,
         value: value(filter.value.as_ref())?,
@@ -51,6 +55,40 @@ pub fn filter(filter: Option<&v1::Filter>, schema: &TableSchema, table: &str) ->
     };
     check_value_filter(&filter, schema)?;
     Ok(filter)
+}
+
+/// Converts `filter.columns` and adds their families to `families`. A family that is already there stays whole.
+fn columns(
+    filter: &v1::Filter,
+    families: &mut Vec<FamilyId>,
+    schema: &TableSchema,
+    table: &str,
+) -> Result<QualifierFilter> {
+    let count = filter.columns.len();
+    at_most(
+        Reason::QualifiersTooMany,
+        "list of columns",
+        count,
+        limits::READ_RANGES_MAX,
+    )?;
+    if qualifier(filter.qualifier.as_ref())? != QualifierFilter::Any {
+        return Err(invalid("a list of columns cannot be combined with a qualifier filter").action("use one of them"));
+    }
+    let whole = families.clone();
+    let mut columns = Vec::with_capacity(count);
+    for column in &filter.columns {
+        let family = schema.family_named(&column.family);
+        let family = family
+            .ok_or_else(|| family_not_found(schema, table, &column.family))?
+            .id;
+        if !whole.contains(&family) {
+            columns.push((family, qualifier_bytes(&column.qualifier)?));
+        }
+        if !families.contains(&family) {
+            families.push(family);
+        }
+    }
+    Ok(QualifierFilter::Columns(columns))
 }
 
 fn qualifier(filter: Option<&v1::QualifierFilter>) -> Result<QualifierFilter> {
@@ -207,6 +245,7 @@ mod tests {
             row_sample_per_million: Some(5),
             cells_per_row: Some(9),
             strip_values: true,
+            columns: Vec::new(),
         };
         let expected = ReadFilter {
             families: Some(vec![schema().families[1].id]),

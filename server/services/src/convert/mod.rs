@@ -21,6 +21,7 @@ pub use table::{
 pub use value::wire_cell;
 
 use bytes::Bytes;
+use prost::Message;
 use tidemark_base::{Error, FamilySettings, Reason, Result, RowRange, TableSchema, limits};
 use tidemark_proto::v1;
 
@@ -113,11 +114,12 @@ impl RowsBuilder {
     /// Appends one cell. A row whose earlier cells went into a previous message starts a new `Row`.
     pub fn push(&mut self, row: &[u8], family: &FamilySettings, qualifier: &[u8], timestamp: i64, value: &[u8]) {
         let cell = wire_cell(family, qualifier, timestamp, value);
-        // Field tags and lengths of a cell take about 16 bytes.
-        self.bytes += family.name.len() + qualifier.len() + value.len() + 24;
+        let length = cell.encoded_len();
+        self.bytes += 1 + prost::length_delimiter_len(length) + length;
         match self.rows.last_mut() {
             Some(last) if last.key == row => last.cells.push(cell),
             _ => {
+                // The tags and lengths of a row and its key take at most 8 bytes.
                 self.bytes += row.len() + 8;
                 self.rows.push(v1::Row {
                     key: Bytes::copy_from_slice(row),
@@ -127,7 +129,7 @@ impl RowsBuilder {
         }
     }
 
-    /// The approximate encoded size so far.
+    /// An upper bound on the encoded size so far.
     pub fn bytes_len(&self) -> usize {
         self.bytes
     }

@@ -49,6 +49,10 @@ pub(super) fn check_value_filter(filter: &ReadFilter, schema: &TableSchema) -> R
     let is_selected = |family: &&FamilySettings| filter.families.as_ref().is_none_or(|ids| ids.contains(&family.id));
     let can_match = |family: &FamilySettings| match &filter.qualifier {
         QualifierFilter::Exact(list) => list.iter().any(|q| filter.value.applies_to(family.types.of(q))),
+        QualifierFilter::Columns(list) if list.iter().any(|(id, _)| *id == family.id) => {
+            let mut listed = list.iter().filter(|(id, _)| *id == family.id);
+            listed.any(|(_, qualifier)| filter.value.applies_to(family.types.of(qualifier)))
+        }
         _ => family.types.used().any(|column| filter.value.applies_to(column)),
     };
     if schema.families.iter().filter(is_selected).any(can_match) {

@@ -8,6 +8,7 @@ mod query;
 pub mod read;
 pub mod scan;
 pub mod scan_message;
+mod scan_position;
 pub mod single_row;
 pub mod write;
 pub mod write_stream;

@@ -17,14 +17,12 @@ use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tidemark_base::cells::{CellsBuilder, PackedCell};
 use tidemark_base::{
-    CellRef, Error, ErrorKind, FamilyId, FamilySettings, ReadFilter, ReadSpec, Reason, Result, RowRange, TableSchema,
-    TabletId, limits,
+    CellRef, Error, FamilyId, FamilySettings, ReadFilter, ReadSpec, Reason, Result, RowRange, TableSchema, TabletId,
+    limits,
 };
 use tidemark_proto::v1;
 use tidemark_tablet::{CancelCheck, ReadEnd, Tablet, spawn_scan};
 
-/// Maximum size of a response, which is a single message. Larger reads must use `Scan`.
-const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// Number of tablets that one request reads concurrently.
 const TABLET_CONCURRENCY: usize = 16;
 /// Reads of more rows, or of more versions per column, go straight to a blocking thread.
@@ -78,26 +76,37 @@ pub async fn read(
         };
         part.read(tablet, rows)
     };
-    // Fast path for a single tablet: a one-element stream would move the multi-kilobyte future several times.
-    let responses = match <[_; 1]>::try_from(groups) {
-        Ok([one]) => vec![read_part(one).await?],
-        Err(groups) => {
-            let parts = stream::iter(groups.into_iter().map(read_part));
-            parts.buffered(TABLET_CONCURRENCY).try_collect().await?
+    let (mut response, mut bytes) = (v1::ReadResponse::default(), 0);
+    let mut add = |(part, redirect): (PartResult, Option<v1::Redirect>)| {
+        bytes += part.bytes;
+        response.rows.extend(part.rows);
+        response.packed.extend(part.packed);
+        response.redirect = redirect.or(response.redirect.take());
+        match bytes > cell_bytes_max(&request) {
+            true => Err(too_large()),
+            false => Ok(()),
         }
     };
-    let mut response = v1::ReadResponse::default();
-    let mut bytes = 0;
-    for (rows, redirect) in responses {
-        bytes += rows.bytes;
-        if bytes > RESPONSE_BYTES_MAX {
-            return Err(too_large().into());
+    // Fast path for a single tablet: a one-element stream would move the multi-kilobyte future several times.
+    match <[_; 1]>::try_from(groups) {
+        Ok([one]) => add(read_part(one).await?)?,
+        Err(groups) => {
+            let mut parts = stream::iter(groups.into_iter().map(read_part)).buffered(TABLET_CONCURRENCY);
+            while let Some(part) = parts.try_next().await? {
+                add(part)?;
+            }
         }
-        response.rows.extend(rows.rows);
-        response.packed.extend(rows.packed);
-        response.redirect = redirect.or(response.redirect);
     }
     Ok(response)
+}
+
+/// The most bytes of cells that the response may hold.
+fn cell_bytes_max(request: &v1::ReadRequest) -> usize {
+    let accepted = match request.response_bytes_max as usize {
+        0 => limits::RESPONSE_BYTES_DEFAULT,
+        bytes => bytes.min(limits::RESPONSE_BYTES_MAX),
+    };
+    accepted - limits::RESPONSE_ENVELOPE_BYTES.min(accepted / 2)
 }
 
 /// Groups sorted rows by tablet, preserving their order.
@@ -190,6 +199,7 @@ impl Part<'_> {
             spec,
             names,
             packed: self.request.packed,
+            bytes_max: cell_bytes_max(self.request),
         };
         if let Some(result) = read.try_row_cache() {
             return Ok(result);
@@ -209,6 +219,7 @@ struct LocalRead {
     spec: ReadSpec,
     names: FamilyNames,
     packed: bool,
+    bytes_max: usize,
 }
 
 impl LocalRead {
@@ -222,7 +233,7 @@ impl LocalRead {
         let mut builder = self.builder();
         let complete = self.replica.read_cached(&self.spec, |cell, _| {
             builder.push(cell, &self.names);
-            builder.bytes_len() <= RESPONSE_BYTES_MAX
+            builder.bytes_len() <= self.bytes_max
         });
         complete.then(|| builder.finish())
     }
@@ -256,11 +267,11 @@ impl LocalRead {
             .replica
             .read_cells(&self.spec, in_memory, should_continue, |cell, visited| {
                 builder.push(cell, &self.names);
-                builder.bytes_len() <= RESPONSE_BYTES_MAX && visited <= visited_max
+                builder.bytes_len() <= self.bytes_max && visited <= visited_max
             })?;
         match end {
             ReadEnd::All => Ok(Some(builder.finish())),
-            _ if builder.bytes_len() > RESPONSE_BYTES_MAX => Err(too_large()),
+            _ if builder.bytes_len() > self.bytes_max => Err(too_large()),
             ReadEnd::Stopped | ReadEnd::NotInMemory => Ok(None),
         }
     }
@@ -347,12 +358,9 @@ impl FamilyNames {
 }
 
 fn too_large() -> Error {
-    Error::new(
-        ErrorKind::InvalidArgument,
-        Reason::ResponseTooLarge,
-        format!("the requested rows exceed {RESPONSE_BYTES_MAX} bytes"),
-    )
-    .action("use Scan, which streams its results, or request fewer rows")
+    let message = "the result is too large for one response";
+    Error::invalid(Reason::ResponseTooLarge, message)
+        .action("select the latest versions or a time range, request fewer rows, or use a scan, which streams")
 }
 
 #[cfg(test)]

@@ -3,17 +3,18 @@
 //! ```text
 //! segments:   one per tablet, in the scan's direction
 //! local:      read index -> a blocking thread reads the engine -> a short channel -> the stream
-//! remote:     the same Scan with `tablet` set, sent to the leader -> its messages are relayed
-//! keepalive:  a segment that produces nothing for 500 ms sends an empty message with the resume key
+//! remote:     the same Scan with `tablet` and the token set, sent to the leader -> its messages are relayed
+//! keepalive:  a segment that produces nothing for 500 ms sends an empty message with the last resume token
 //! ```
 //! Each tablet is read from its own snapshot. The stream ends early if the client disconnects, if the client does not
 //! read for a minute, or on the first error. The error is always delivered as the last message, however late the client
-//! reads it, and the client can resume after the last complete row.
+//! reads it, and the client can resume with the last token (ADR 27).
 
 use crate::context::{ServiceContext, TableView};
 use crate::convert::{filter, row_ranges};
 use crate::data::read::{FamilyNames, blocking, replica_choice};
-use crate::data::scan_message::{Assembler, RowCounter};
+use crate::data::scan_message::Assembler;
+use crate::data::scan_position::{ScanPosition, TabletRead};
 use crate::rpc::admission::{Permit, ScanPermit};
 use crate::rpc::call::{Call, DATA_TIMEOUT, STALL_TIMEOUT, spawn_stream};
 use crate::rpc::errors::{Failure, from_status};
@@ -45,14 +46,15 @@ pub async fn scan(
 ) -> std::result::Result<ReceiverStream<Message>, Failure> {
     let mut scan = Scan::plan(context.clone(), call.clone(), request).await?;
     // Open the first tablet before the stream starts, so that the most common errors are returned as a plain status.
-    let first = match scan.segments.next() {
-        Some(segment) => Some(scan.open(segment, call).await?),
-        None => None,
-    };
+    let first = scan.open_next(call).await?;
     // One extra slot is reserved for the final status.
     let (sender, receiver) = mpsc::channel(MESSAGES_BUFFERED + 1);
     spawn_stream("scan", sender.clone(), async move {
-        let outcome = scan.run(first, ClientSink::new(sender)).await;
+        let out = ClientSink {
+            client: sender,
+            token: scan.request.resume_token.clone(),
+        };
+        let outcome = scan.run(first, out).await;
         if let Err(failure) = &outcome {
             tracing::debug!(error = %failure.error, "scan ended");
         }
@@ -76,7 +78,7 @@ enum Source {
 
 /// A segment that is ready to be read.
 struct OpenSegment {
-    segment: Segment,
+    read: TabletRead,
     source: Source,
     permit: Arc<Permit>,
 }
@@ -90,8 +92,8 @@ struct Scan {
     replicas: ReplicaChoice,
     segments: std::vec::IntoIter<Segment>,
     permit: ScanPermit,
-    /// Rows remaining under the request's limit.
-    remaining: Option<u64>,
+    /// The position at the start of the current segment. `request` has the same token.
+    position: ScanPosition,
 }
 
 impl Scan {
@@ -100,6 +102,7 @@ impl Scan {
         let mut spec = ReadSpec {
             ranges: row_ranges(&request.ranges)?,
             reverse: request.reverse,
+            rows_limit: (request.rows_limit > 0).then_some(request.rows_limit),
             ..ReadSpec::default()
         };
         spec.normalize()?;
@@ -110,7 +113,7 @@ impl Scan {
         let (table, filter, segments) = context.with_table(&request.table, prepare).await?;
         spec.filter = filter;
         Ok(Scan {
-            remaining: (request.rows_limit > 0).then_some(request.rows_limit),
+            position: ScanPosition::of(&request)?,
             segments: segments.into_iter(),
             context,
             call,
@@ -124,41 +127,38 @@ impl Scan {
 
     async fn run(&mut self, first: Option<OpenSegment>, mut out: ClientSink) -> std::result::Result<(), Failure> {
         let mut next = first;
-        while let Some(OpenSegment {
-            segment,
-            source,
-            permit,
-        }) = next
-        {
-            let rows = match source {
-                Source::Local(tablet) => self.read_local(tablet, &segment, permit, &mut out).await?,
+        while let Some(OpenSegment { read, source, permit }) = next {
+            match source {
+                Source::Local(tablet) => self.read_local(tablet, read, permit, &mut out).await?,
                 Source::Remote(stream, redirect) => {
                     // Release the permit after this segment: finding the next tablet's leader may take a while.
                     let _permit = permit;
-                    self.read_remote(*stream, redirect, &mut out).await?
-                }
-            };
-            if let Some(remaining) = &mut self.remaining {
-                *remaining = remaining.saturating_sub(rows);
-                if *remaining == 0 {
-                    return Ok(());
+                    relay_remote(*stream, redirect, &mut out).await?;
                 }
             }
-            next = match self.segments.next() {
-                Some(segment) => {
-                    let call = self.call.renewed(DATA_TIMEOUT);
-                    Some(self.open(segment, &call).await?)
-                }
-                None => None,
-            };
+            self.position.advance(&out.token)?;
+            self.request.resume_token = out.token.clone();
+            next = self.open_next(&self.call.renewed(DATA_TIMEOUT)).await?;
         }
         Ok(())
     }
 
+    /// Opens the next segment that has something left to read.
+    async fn open_next(&mut self, call: &Call) -> std::result::Result<Option<OpenSegment>, Failure> {
+        let remaining = |segment: Segment| {
+            let read = self.position.remaining(&self.spec, &segment.ranges)?;
+            Some((segment.tablet, read))
+        };
+        match self.segments.find_map(remaining) {
+            Some((tablet, read)) => Ok(Some(self.open(tablet, read, call).await?)),
+            None => Ok(None),
+        }
+    }
+
     /// Finds the replica that serves a segment and, for a linearizable scan, waits for its read index. The scan permit
     /// is acquired only afterwards.
-    async fn open(&self, segment: Segment, call: &Call) -> std::result::Result<OpenSegment, Failure> {
-        let record = self.table.view.tablets.get(&segment.tablet);
+    async fn open(&self, tablet: TabletId, read: TabletRead, call: &Call) -> std::result::Result<OpenSegment, Failure> {
+        let record = self.table.view.tablets.get(&tablet);
         let record = record.ok_or_else(|| Error::internal("the tablet is missing from the catalog view"))?;
         let (replicas, read_index_waiters) = (self.replicas, &self.context.read_index_waiters);
         let local = |replica: Tablet| async move {
@@ -169,9 +169,7 @@ impl Scan {
         };
         let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
             let request = v1::ScanRequest {
-                ranges: segment.ranges.iter().map(crate::convert::wire_range).collect(),
-                rows_limit: self.remaining.unwrap_or(0),
-                tablet: segment.tablet.0,
+                tablet: tablet.0,
                 ..self.request.clone()
             };
             async move {
@@ -189,30 +187,23 @@ impl Scan {
             local_source => local_source,
         };
         let permit = self.permit.take(&self.context.admission).await?;
-        Ok(OpenSegment {
-            segment,
-            source,
-            permit,
-        })
+        Ok(OpenSegment { read, source, permit })
     }
 
-    /// Reads a segment on a blocking thread and returns its row count.
+    /// Reads a segment on a blocking thread.
     async fn read_local(
         &self,
         tablet: Tablet,
-        segment: &Segment,
+        read: TabletRead,
         permit: Arc<Permit>,
         out: &mut ClientSink,
-    ) -> std::result::Result<u64, Failure> {
+    ) -> Result<()> {
         let (sender, receiver) = blocking_channel(2);
+        let row_continues = read.spec.resume_after.is_some();
+        let names = FamilyNames::of(tablet.schema().as_deref().unwrap_or(&self.table.schema));
         let reader = Reader {
-            spec: ReadSpec {
-                ranges: segment.ranges.clone(),
-                rows_limit: self.remaining,
-                ..self.spec.clone()
-            },
-            names: FamilyNames::of(tablet.schema().as_deref().unwrap_or(&self.table.schema)),
-            packed: self.request.packed,
+            assembler: Assembler::new(self.request.packed, names, self.position.request, &read),
+            spec: read.spec,
             clock: self.context.clock.clone(),
             tablet,
         };
@@ -221,33 +212,24 @@ impl Scan {
             let _permit = permit;
             reader.run(&sender)
         }));
-        relay(receiver, out).await?;
-        let rows = reading
+        relay(receiver, row_continues, out).await?;
+        reading
             .await
-            .map_err(|error| Error::internal(format!("a scan failed on its blocking thread: {error}")))?;
-        Ok(rows?)
+            .map_err(|error| Error::internal(format!("a scan failed on its blocking thread: {error}")))?
     }
+}
 
-    /// Relays a segment's messages from another node. Returns its row count if the scan has a row limit.
-    async fn read_remote(
-        &self,
-        mut stream: Streaming<v1::ScanResponse>,
-        mut redirect: Option<v1::Redirect>,
-        out: &mut ClientSink,
-    ) -> std::result::Result<u64, Failure> {
-        let mut counter = RowCounter::default();
-        loop {
-            let message = stream.message().await.map_err(|status| remote_failure(&status))?;
-            let Some(mut message) = message else {
-                return Ok(counter.rows());
-            };
-            if self.remaining.is_some() {
-                counter.add(&message);
-            }
-            message.redirect = redirect.take();
-            out.send(message).await?;
-        }
+/// Relays a segment's messages from another node.
+async fn relay_remote(
+    mut stream: Streaming<v1::ScanResponse>,
+    mut redirect: Option<v1::Redirect>,
+    out: &mut ClientSink,
+) -> std::result::Result<(), Failure> {
+    while let Some(mut message) = stream.message().await.map_err(|status| remote_failure(&status))? {
+        message.redirect = redirect.take();
+        out.send(message).await?;
     }
+    Ok(())
 }
 
 /// The tablets that a scan visits, in scan order, each with its part of the ranges.
@@ -288,24 +270,18 @@ fn clip(ranges: &[RowRange], tablet: &RowRange) -> Vec<RowRange> {
     parts.filter(|range| !range.is_empty()).collect()
 }
 
-/// Sends messages to the client and carries the resume key across tablets.
+/// Sends messages to the client, and gives keepalives the token of the message before them.
 struct ClientSink {
     client: mpsc::Sender<Message>,
-    /// The last complete row sent, from any tablet. Each tablet starts with an empty resume key, and resuming from that
-    /// would repeat the earlier tablets or, in a reverse scan, skip the remaining ones.
-    resume_after: Bytes,
+    /// The last token sent, or at first the request's.
+    token: Bytes,
 }
 
 impl ClientSink {
-    fn new(client: mpsc::Sender<Message>) -> ClientSink {
-        let resume_after = Bytes::new();
-        ClientSink { client, resume_after }
-    }
-
     async fn send(&mut self, mut message: v1::ScanResponse) -> Result<()> {
-        match message.resume_after.is_empty() {
-            true => message.resume_after.clone_from(&self.resume_after),
-            false => self.resume_after.clone_from(&message.resume_after),
+        match message.resume_token.is_empty() {
+            true => message.resume_token.clone_from(&self.token),
+            false => self.token.clone_from(&message.resume_token),
         }
         self.client.send_timeout(Ok(message), STALL_TIMEOUT).await.map_err(|_| {
             Error::unavailable(
@@ -313,15 +289,22 @@ impl ClientSink {
                 "the client disconnected or did not read for too long",
                 Duration::from_millis(100),
             )
-            .action("resume the scan after the last complete row")
+            .action("repeat the request with the last resume token")
         })
     }
 }
 
 /// Relays the reader's messages and sends keepalives while it produces none. A keepalive repeats the position of the
 /// previous message, so an incomplete row stays incomplete.
-async fn relay(mut receiver: mpsc::Receiver<v1::ScanResponse>, out: &mut ClientSink) -> Result<()> {
-    let mut keepalive = v1::ScanResponse::default();
+async fn relay(
+    mut receiver: mpsc::Receiver<v1::ScanResponse>,
+    row_continues: bool,
+    out: &mut ClientSink,
+) -> Result<()> {
+    let mut keepalive = v1::ScanResponse {
+        row_continues,
+        ..v1::ScanResponse::default()
+    };
     loop {
         match tokio::time::timeout(KEEPALIVE_INTERVAL, receiver.recv()).await {
             Ok(Some(message)) => {
@@ -341,7 +324,7 @@ fn remote_failure(status: &Status) -> Failure {
         ErrorKind::UnknownOutcome => {
             let message = format!("lost the connection to a tablet's leader: {}", failure.error.message());
             Error::unavailable(Reason::ScanInterrupted, message, Duration::from_millis(100))
-                .action("resume the scan after the last complete row")
+                .action("repeat the request with the last resume token")
                 .into()
         }
         _ => failure,
@@ -352,34 +335,31 @@ fn remote_failure(status: &Status) -> Failure {
 struct Reader {
     tablet: Tablet,
     spec: ReadSpec,
-    names: FamilyNames,
-    packed: bool,
+    assembler: Assembler,
     clock: SharedClock,
 }
 
 impl Reader {
-    fn run(self, out: &BlockingSender<v1::ScanResponse>) -> Result<u64> {
+    fn run(mut self, out: &BlockingSender<v1::ScanResponse>) -> Result<()> {
         let engine = self.tablet.engine().map_err(tidemark_tablet::engine_error)?;
         let error = tidemark_tablet::engine_error;
         let keep_reading = || !out.is_closed();
         let mut cursor = engine
             .read_cancellable(&self.spec, self.tablet.now_micros(), &keep_reading)
             .map_err(error)?;
-        let mut assembler = Assembler::new(self.packed, self.names);
         while cursor.advance().map_err(error)? {
-            let start = cursor.is_row_start();
-            let message = assembler.push(&cursor.cell(), start, self.clock.monotonic());
-            if let Some(message) = message
+            let now = self.clock.monotonic();
+            if let Some(message) = self.assembler.push(&cursor.cell(), cursor.column_versions(), now)
                 && out.send(message).is_err()
             {
-                return Ok(assembler.rows());
+                return Ok(());
             }
         }
-        if let Some(message) = assembler.finish() {
+        if let Some(message) = self.assembler.finish() {
             // The send fails only if the client is gone.
             let _ = out.send(message);
         }
-        Ok(assembler.rows())
+        Ok(())
     }
 }
 
@@ -410,12 +390,16 @@ mod tests {
     async fn a_keepalive_preserves_the_scan_position() {
         let (reader, receiver) = mpsc::channel(1);
         let (out, mut client) = mpsc::channel(MESSAGES_BUFFERED);
-        let relaying = tokio::spawn(async move { relay(receiver, &mut ClientSink::new(out)).await });
+        let mut out = ClientSink {
+            client: out,
+            token: Bytes::new(),
+        };
+        let relaying = tokio::spawn(async move { relay(receiver, false, &mut out).await });
         for row_continues in [true, false] {
             let message = v1::ScanResponse {
                 packed: "cells".into(),
                 row_continues,
-                resume_after: "a".into(),
+                resume_token: "a".into(),
                 ..v1::ScanResponse::default()
             };
             reader.send(message.clone()).await.unwrap();

@@ -135,7 +135,8 @@ pub async fn read_modify_write(
         }
     };
     let record = tablet_of(&table, &request.row)?;
-    let (cells, redirect) = at_leader(context, call, record, POLICY, local, remote).await?;
+    let (mut cells, redirect) = at_leader(context, call, record, POLICY, local, remote).await?;
+    cells.sort_by(|a, b| (&a.family, &a.qualifier).cmp(&(&b.family, &b.qualifier)));
     let key = request.row.clone();
     Ok(v1::ReadModifyWriteResponse {
         row: Some(v1::Row { key, cells }),

@@ -15,7 +15,7 @@ use crate::convert::{check_range_deletes, commit_deadline, token};
 use crate::data::partition::{Partitioned, SubBatch, partition_packed, partition_rows};
 use crate::rpc::absent_peer::name_peers;
 use crate::rpc::call::{Call, record_leader_time};
-use crate::rpc::errors::{Failure, from_wire, to_wire};
+use crate::rpc::errors::{Failure, from_wire, row_failures};
 use crate::rpc::forward::{Forwarding, Idempotency, ReplicaChoice, at_leader, forwarded_request};
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -371,13 +371,7 @@ fn merge(partitioned: &Partitioned, parts: Vec<TabletResult>) -> Result<v1::Writ
     let failed = u32::try_from(failures.len()).unwrap_or(u32::MAX);
     Ok(v1::WriteResponse {
         rows_written: partitioned.rows.saturating_sub(failed),
-        failures: failures
-            .iter()
-            .map(|(index, error)| v1::RowFailure {
-                index: *index,
-                error: Some(to_wire(error)),
-            })
-            .collect(),
+        failures: row_failures(&failures),
         redirect,
     })
 }

@@ -20,6 +20,7 @@
 use std::collections::HashMap;
 use std::error::Error as _;
 use std::time::Duration;
+use tidemark_base::limits::{RESPONSE_BYTES_DEFAULT, RESPONSE_ENVELOPE_BYTES};
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, TabletId};
 use tidemark_proto::v1;
 use tonic::{Code, Status};
@@ -156,6 +157,40 @@ pub fn to_wire(error: &Error) -> v1::Error {
             .delay()
             .map_or(0, |delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX).max(1)),
     }
+}
+
+/// Converts the errors of a write's rows. Once their texts would make the response too large for a gRPC client with
+/// default settings, the remaining errors keep only their kind, reason and delay.
+pub fn row_failures<'a>(errors: impl IntoIterator<Item = (&'a u32, &'a Error)>) -> Vec<v1::RowFailure> {
+    /// The tag and length of one element of `failures`.
+    const FRAMING_BYTES: usize = 2;
+    let errors: Vec<_> = errors.into_iter().collect();
+    let failure = |index: &u32, error| v1::RowFailure {
+        index: *index,
+        error: Some(error),
+    };
+    let brief = |error| v1::Error {
+        object: String::new(),
+        message: String::new(),
+        action: String::new(),
+        ..to_wire(error)
+    };
+    let size = |failure: &v1::RowFailure| prost::Message::encoded_len(failure) + FRAMING_BYTES;
+    let mut failures: Vec<_> = errors
+        .iter()
+        .map(|(index, error)| failure(index, brief(error)))
+        .collect();
+    let mut bytes: usize = failures.iter().map(size).sum();
+    for ((index, error), slot) in errors.iter().zip(&mut failures) {
+        let full = failure(index, to_wire(error));
+        // A longer entry may need two more bytes for its length.
+        bytes += size(&full) + 2 - size(slot);
+        if bytes > RESPONSE_BYTES_DEFAULT - RESPONSE_ENVELOPE_BYTES {
+            break;
+        }
+        *slot = full;
+    }
+    failures
 }
 
 /// The inverse of [`to_wire`]. An unknown kind becomes [`ErrorKind::Internal`].
@@ -306,6 +341,21 @@ mod tests {
             .object("table telemetry")
             .action("do this")
             .retry_after(Duration::from_millis(250))
+    }
+
+    #[test]
+    fn the_failures_of_the_largest_batch_fit_a_default_client() {
+        use tidemark_base::limits::BATCH_ROWS_MAX;
+        let error = Error::invalid(Reason::QualifierTooLarge, "x".repeat(300));
+        let indexes: Vec<u32> = (0..BATCH_ROWS_MAX as u32).collect();
+        let response = v1::WriteResponse {
+            failures: row_failures(indexes.iter().map(|index| (index, &error))),
+            ..v1::WriteResponse::default()
+        };
+        assert!(prost::Message::encoded_len(&response) < RESPONSE_BYTES_DEFAULT);
+        let errors: Vec<_> = response.failures.iter().filter_map(|row| row.error.as_ref()).collect();
+        assert_eq!((errors.len(), errors[0].message.len()), (BATCH_ROWS_MAX, 300));
+        assert!(errors.iter().all(|error| error.reason == "QUALIFIER_TOO_LARGE"));
     }
 
     #[test]

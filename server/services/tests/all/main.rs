@@ -4,6 +4,7 @@
 
 mod admission;
 mod aggregates;
+mod long_rows;
 mod one_node;
 mod partial_outage;
 mod ranges;

@@ -3,7 +3,6 @@
 use crate::world::request::stored;
 use crate::world::request::*;
 use crate::world::{DEADLINE, World};
-use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use tidemark_base::cells::for_each_cell;
@@ -121,7 +120,6 @@ async fn scans_go_over_tablets_in_both_directions_with_limits_and_filters() {
         .unwrap();
     }
     assert_eq!(seen.concat(), "bcef");
-    assert_eq!(messages.last().unwrap().resume_after, "f");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -173,32 +171,6 @@ async fn packed_and_inline_reads_return_the_same_cells() {
     }
 }
 
-/// The second tablet starts with a row that spans several messages, none of which completes a row.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_resume_key_carries_over_from_the_previous_tablet() {
-    let world = World::start(1).await;
-    let node = &world.nodes[0];
-    node.tables().create_table(create("t", &["m"])).await.unwrap();
-    let value = "v".repeat(300_000);
-    let large = ["q1", "q2", "q3"].map(|qualifier| put("z", "m", qualifier, 5, &value));
-    let rows = [put("a", "m", "q", 5, "v")].into_iter().chain(large);
-    node.data().write(write("t", rows.collect())).await.unwrap();
-    let stream = node.data().scan(scan("t")).await.unwrap().into_inner();
-    let messages = drain(stream).await.unwrap();
-    // A keepalive may precede the first row.
-    let resume_keys: Vec<_> = messages
-        .into_iter()
-        .map(|message| message.resume_after)
-        .skip_while(Bytes::is_empty)
-        .collect();
-    let (last, before) = resume_keys.split_last().unwrap();
-    assert!(
-        before.len() > 2 && before.iter().all(|key| key == "a"),
-        "{resume_keys:?}"
-    );
-    assert_eq!(last, "z");
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_scan_spans_many_messages_and_may_be_abandoned() {
     let world = World::start(1).await;
@@ -211,8 +183,8 @@ async fn a_large_scan_spans_many_messages_and_may_be_abandoned() {
         .await
         .unwrap();
     assert!(messages.len() > 15, "{} messages", messages.len());
-    let resumes: BTreeSet<_> = messages.iter().map(|message| message.resume_after.clone()).collect();
-    assert!(resumes.contains("59".as_bytes()) && resumes.len() > 15);
+    let resumes: BTreeSet<_> = messages.iter().map(|message| message.resume_token.clone()).collect();
+    assert!(resumes.len() > 15);
     assert_eq!(rows_of(messages).len(), 60);
     // The limit is eight concurrent scans, so twenty abandoned scans must release their permits.
     for _ in 0..20 {

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use tidemark_base::cells::{CellsBuilder, PackedCell};
 use tidemark_base::read::{CompareOp, QualifierFilter, ValueFilter};
+use tidemark_base::resume::{CellPosition, ResumeToken};
 use tidemark_base::schema::Layout;
 use tidemark_base::{
     BatchBuilder, CommitTs, FamilyId, FamilySettings, PackedBatch, ReadFilter, RegionId, RowRange, Scope, TableSchema,
@@ -37,6 +38,7 @@ fn the_corpus_holds_what_is_written_today() {
     corpus::holds(&[
         ("packed-batch", "all-kinds-listed", batch().bytes().to_vec()),
         ("packed-cells", "three", cells()),
+        ("resume-token", "inside-a-row", resume_token()),
         ("schema", "series", schema()),
         ("filter", "most", filter()),
         (
@@ -88,6 +90,23 @@ fn batch() -> PackedBatch {
     };
     batch.push_range_delete(&range, TimestampRange::ALL).unwrap();
     batch.finish().unwrap()
+}
+
+fn resume_token() -> Vec<u8> {
+    let cell = CellPosition {
+        family: "m".into(),
+        qualifier: "q".into(),
+        timestamp: 5,
+        versions: 2,
+        cells: 9,
+    };
+    let token = ResumeToken {
+        request: 7,
+        rows: 3,
+        row: "b".into(),
+        inside: Some(cell),
+    };
+    token.encode().to_vec()
 }
 
 fn cells() -> Vec<u8> {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! next_row           by range, forward or backward; row regex and sample; collects row and range tombstones
-//!   enter_family     only families in both the schema and the filter; collects family tombstones
+//!   next_family      by name, only those in both the schema and the filter; collects family tombstones
 //!     enter_column   qualifier filter, seeking where it is selective; collects column tombstones
 //!       coordinate   all entries of one (row, family, qualifier, timestamp). The first wins, and the others only
 //!                    matter for version limits. Two with the same commit timestamp are corruption (R5).
@@ -12,6 +12,7 @@
 //! The iterator is always positioned after the last coordinate read, so the current cell is a copy.
 
 mod coordinate;
+mod position;
 
 pub(crate) use coordinate::conflict_message;
 
@@ -21,6 +22,7 @@ use crate::range_entry::RangeEntries;
 use crate::read::iterator::{EntryIterator, SeekHeuristic, skip_to};
 use crate::read::plan::{Column, Plan};
 use crate::read::visibility::Visibility;
+use position::{FamilyWalk, Resume};
 use std::sync::Arc;
 use tidemark_base::read::ReadSpec;
 use tidemark_base::{CellRef, CommitTs, FamilyId, RowRange, TableSchema};
@@ -36,6 +38,7 @@ pub(crate) struct Scanner<S> {
     range: usize,
     reverse: bool,
     rows_left: u64,
+    resume: Option<Resume>,
     phase: Phase,
     row: RowState,
     column: ColumnState,
@@ -77,6 +80,7 @@ struct RowState {
     cacheable: bool,
     /// Index of the current family in the plan; `None` before the first.
     family: Option<usize>,
+    walk: FamilyWalk,
 }
 
 #[derive(Default)]
@@ -134,6 +138,11 @@ impl<S: EntryIterator> Scanner<S> {
             range: 0,
             reverse: spec.reverse,
             rows_left,
+            resume: spec.resume_after.clone().map(|(row, cell)| Resume {
+                row,
+                cell,
+                timestamp_max: spec.filter.timestamps.to,
+            }),
             phase: if idle { Phase::Done } else { Phase::Start },
             row: RowState::default(),
             column: ColumnState::default(),
@@ -248,7 +257,7 @@ impl<S: EntryIterator> Scanner<S> {
         self.visibility.enter_row(&self.row.row);
         self.row.cacheable = true;
         self.row.cells_returned = 0;
-        self.row.family = None;
+        self.begin_families();
         self.phase = Phase::InRow;
     }
 
@@ -261,16 +270,16 @@ impl<S: EntryIterator> Scanner<S> {
             self.skip_column();
         }
         let Some((key, value)) = self.iter.entry() else {
-            return self.iter.status().map(|()| Step::RowEnd);
+            return self.iter.status().map(|()| self.next_family(None));
         };
         if !key.starts_with(&self.row.prefix) {
-            return Ok(Step::RowEnd);
+            return Ok(self.next_family(None));
         }
         self.visited += (key.len() + value.len()) as u64;
         let tail_at = self.row.prefix.len();
         let tail = key::parse_tail(&key[tail_at..]).map_err(|e| self.iter.corruption(format!("{e}: {key:02x?}")))?;
         if tail.level != Level::Row && !self.is_current_family(tail.family) {
-            return Ok(self.enter_family(tail.family));
+            return Ok(self.next_family(Some(tail.family)));
         }
         if tail.level == Level::Column
             && key[tail_at + QUALIFIER_AT..tail_at + tail.qualifier_end] != self.column.escaped
@@ -292,31 +301,12 @@ impl<S: EntryIterator> Scanner<S> {
         self.row.family.is_some_and(|at| self.plan.families[at].id == family)
     }
 
-    /// At the first entry of a new family: enters it, or skips to the next selected family.
-    fn enter_family(&mut self, family: FamilyId) -> Step {
-        let families = &self.plan.families;
-        match families.binary_search_by_key(&family, |f| f.id) {
-            Ok(at) => {
-                self.row.family = Some(at);
-                self.visibility.enter_family(&self.row.row, family);
-                self.column.escaped.clear();
-                self.column.done = false;
-                Step::Continue
-            }
-            Err(at) => match families.get(at) {
-                Some(next) => {
-                    key::family_start(&mut self.scratch, &self.row.prefix, next.id);
-                    skip_to(
-                        &mut self.iter,
-                        &self.scratch,
-                        &mut self.visited,
-                        &mut self.seek_heuristic,
-                    );
-                    Step::Continue
-                }
-                None => Step::RowEnd,
-            },
-        }
+    /// At the first entry of the plan's family with index `at`.
+    fn enter_family(&mut self, at: usize) {
+        self.row.family = Some(at);
+        self.visibility.enter_family(&self.row.row, self.plan.families[at].id);
+        self.column.escaped.clear();
+        self.column.done = false;
     }
 
     /// At the first entry of a new column: enters it, or skips to the next selected column.
@@ -330,10 +320,12 @@ impl<S: EntryIterator> Scanner<S> {
             .escaped
             .extend_from_slice(&key[tail_at + QUALIFIER_AT..tail_at + tail.qualifier_end]);
         key::unescape(&self.column.escaped, &mut self.column.qualifier);
-        match self.plan.qualifiers.check(&self.column.qualifier) {
+        self.column.latest = 0;
+        let resumed_at = self.resume_column();
+        let check = || self.plan.qualifiers.check(tail.family, &self.column.qualifier);
+        match resumed_at.as_deref().map_or_else(check, Column::SkipTo) {
             Column::Selected => {
                 self.visibility.enter_column();
-                self.column.latest = 0;
                 return Step::Continue;
             }
             Column::Next => self.column.done = true,
@@ -346,18 +338,7 @@ impl<S: EntryIterator> Scanner<S> {
                     &mut self.seek_heuristic,
                 );
             }
-            Column::Done => match self.plan.families.iter().find(|f| f.id > tail.family) {
-                Some(next) => {
-                    key::family_start(&mut self.scratch, &self.row.prefix, next.id);
-                    skip_to(
-                        &mut self.iter,
-                        &self.scratch,
-                        &mut self.visited,
-                        &mut self.seek_heuristic,
-                    );
-                }
-                None => return Step::RowEnd,
-            },
+            Column::Done => return self.skip_family(tail.family),
         }
         Step::Continue
     }
@@ -397,7 +378,7 @@ impl<S: EntryIterator> CellCursor for Scanner<S> {
                     Step::Continue => {}
                     Step::Cell => {
                         self.cell.row_start = self.row.cells_returned == 0;
-                        self.row.cells_returned += 1;
+                        self.row.cells_returned = self.row.cells_returned.saturating_add(1);
                         if self.plan.cells_per_row.is_some_and(|n| self.row.cells_returned >= n) {
                             self.end_row();
                         }
@@ -424,6 +405,10 @@ impl<S: EntryIterator> CellCursor for Scanner<S> {
         self.cell.row_start
     }
 
+    fn column_versions(&self) -> u32 {
+        self.column.latest
+    }
+
     fn visited_bytes(&self) -> u64 {
         self.visited
     }
@@ -431,6 +416,7 @@ impl<S: EntryIterator> CellCursor for Scanner<S> {
 
 impl<S: EntryIterator> Scanner<S> {
     fn end_row(&mut self) {
+        self.restore_time_range();
         self.column.done = false;
         self.run = Run::default();
         self.phase = Phase::NextRow;
