@@ -4,7 +4,6 @@
 //! replaces the whole view.
 
 use crate::model::value::column_types;
-use bytes::Bytes;
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::sync::Arc;
