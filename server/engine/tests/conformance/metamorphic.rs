@@ -369,6 +369,7 @@ fn any_read() -> impl Strategy<Value = Operation> {
             reverse,
             filter,
             rows_limit,
+            resume_after: None,
         }))
     })
 }

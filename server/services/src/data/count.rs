@@ -74,6 +74,7 @@ async fn count_part(
             filter: query.filter.clone(),
             reverse: request.reverse && rows_limit.is_some(),
             rows_limit,
+            resume_after: None,
         };
         // It does not change the counts, but would disable the engine's fast path.
         spec.filter.strip_values = false;
