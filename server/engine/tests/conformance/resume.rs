@@ -53,6 +53,7 @@ proptest! {
     #[test]
     fn a_resumed_read_returns_the_rest_in_every_order_of_names(
         entries in proptest::collection::vec(any_entry(), 0..120),
+        limits in proptest::collection::vec(world::any_limit(0..1), 0..3),
         specs in proptest::collection::vec(any_spec(), 1..20),
         names in Just(vec!["a", "aa", "c", "cc"]).prop_shuffle(),
     ) {
@@ -64,6 +65,7 @@ proptest! {
                 family.name = name.to_owned();
             }
         }
+        let entries = [limits, entries].concat();
         let mut oracle = Oracle::new();
         entries.iter().for_each(|entry| oracle.add(entry.clone()));
         for mut world in World::all() {
