@@ -73,6 +73,11 @@ impl Failure {
         self.invalid_input
     }
 
+    /// Whether other flags would resolve the error.
+    pub(crate) fn is_usage(&self) -> bool {
+        self.code == ExitStatus::Usage
+    }
+
     /// Marks the command as partially successful.
     pub(crate) fn partial(mut self) -> Failure {
         self.code = ExitStatus::Partial;

@@ -193,25 +193,36 @@ fn import_validates_files_before_connecting() {
     assert_eq!(import(&[]).0, 1, "no such file");
     std::fs::write(&file, "when,value\n1,2\n").expect("a file can be written");
     let (code, _, stderr) = import(&["--family", "m"]);
-    assert_eq!(code, 1);
+    assert_eq!(code, 2);
     assert!(
         stderr.contains("when, value") && stderr.contains("--time-column"),
         "{stderr}"
     );
     let (code, _, stderr) = import(&["--time-column", "when"]);
     assert_eq!(code, 2);
-    assert!(stderr.contains("--family"), "{stderr}");
+    assert!(stderr.contains("--time-column when --time-unit s"), "{stderr}");
     let flags = [
         "--time-column",
         "when",
-        "--family",
-        "m",
+        "--time-unit",
+        "s",
         "--address",
         &unused_address(),
         "--timeout",
         "100ms",
     ];
     assert_eq!(import(&flags).0, 3, "the file is valid, but the region is unreachable");
+}
+
+#[test]
+fn a_dry_run_reads_standard_input_without_a_server() {
+    let mut command = tidemark(&["import", "-", "--dry-run", "--row", "r", "--output", "csv"]);
+    let expected = "line,row,column,timestamp,type,value\n2,r,m:v,2023-06-14T00:00:00Z,float64,1.5\n";
+    command
+        .write_stdin("date;v\n14.06.2023;1,5\n")
+        .assert()
+        .success()
+        .stdout(expected);
 }
 
 #[test]

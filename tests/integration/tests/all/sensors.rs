@@ -28,6 +28,7 @@ async fn sensor_files_survive_import_and_export() {
             "first".into(),
             "--family".into(),
             "m".into(),
+            "--on-duplicate=last".into(),
         ];
         arguments.extend(files.iter().map(|f| f.display().to_string()));
         tidemark.ok(&arguments).await?;

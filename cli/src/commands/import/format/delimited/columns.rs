@@ -1,0 +1,138 @@
+//! Assigns the columns of a delimited file to the time, the row key and the readings.
+
+use crate::commands::import::format::exported_column;
+use crate::commands::import::options::{ReadOptions, ask, excerpt};
+use crate::commands::import::row_key::Template;
+use crate::commands::import::time::find_time_columns;
+use crate::failure::{Failure, Result};
+use crate::output::CELL_COLUMNS;
+use std::collections::HashSet;
+
+/// A field that holds readings.
+#[derive(Debug)]
+pub(super) struct ValueColumn {
+    pub(super) at: usize,
+    /// Empty unless the file is an export.
+    pub(super) family: String,
+    pub(super) name: Vec<u8>,
+}
+
+/// The role of each field.
+#[derive(Debug)]
+pub(super) struct Columns {
+    pub(super) names: Vec<String>,
+    pub(super) time: Vec<usize>,
+    pub(super) row: Template,
+    /// The position of each field of `row`.
+    pub(super) row_fields: Vec<usize>,
+    pub(super) values: Vec<ValueColumn>,
+    /// Whether each record names its column, as in an export with one record per cell.
+    pub(super) is_long: bool,
+}
+
+impl Columns {
+    /// `sample` holds the fields of the first records.
+    pub(super) fn new(
+        names: Vec<String>,
+        sample: &[Vec<String>],
+        is_export: bool,
+        stem: Option<&str>,
+        options: &ReadOptions,
+    ) -> Result<Columns> {
+        let chosen = find_all(&names, &options.columns);
+        if options.columns.is_empty() {
+            check_unique(&names, 0..names.len())?;
+        }
+        let time = match options.time_column.is_empty() {
+            true => find_time_columns(&names, |set| joined(sample, set))?,
+            false => find_all(&names, &options.time_column)?,
+        };
+        let default = match &names[..] {
+            _ if names.iter().any(|name| name == "row") => "{row}",
+            // InfluxDB 1 writes this for a query without GROUP BY.
+            [name, time, ..] if name == "name" && time == "time" => "{name}",
+            _ => "{file}",
+        };
+        let row = Template::new(options.row.as_deref().unwrap_or(default), stem)?;
+        let row_fields: Vec<usize> = row.fields().map(|name| find(&names, name)).collect::<Result<_>>()?;
+        let is_long = names == CELL_COLUMNS;
+        let is_reading = |at: &usize| !(time.contains(at) || row_fields.contains(at) || (is_export && *at == 0));
+        let positions = match options.columns.is_empty() {
+            _ if is_long => Vec::new(),
+            true => (0..names.len()).filter(is_reading).collect(),
+            false => chosen?,
+        };
+        check_unique(&names, positions.iter().copied())?;
+        let column = |at: usize| {
+            let (family, name) = match is_export {
+                true => exported_column(&names[at], !options.literal)?,
+                false => ("", names[at].clone().into_bytes()),
+            };
+            let family = family.to_owned();
+            Ok(ValueColumn { at, family, name })
+        };
+        Ok(Columns {
+            values: positions.into_iter().map(column).collect::<Result<_>>()?,
+            names,
+            time,
+            row,
+            row_fields,
+            is_long,
+        })
+    }
+}
+
+/// The values of some columns in each record, joined by spaces.
+pub(super) fn joined(sample: &[Vec<String>], columns: &[usize]) -> Vec<String> {
+    let join = |fields: &Vec<String>| {
+        let parts: Vec<&str> = columns
+            .iter()
+            .filter_map(|at| Some(fields.get(*at)?.as_str()))
+            .collect();
+        parts.join(" ").trim().to_owned()
+    };
+    sample.iter().map(join).filter(|text| !text.is_empty()).collect()
+}
+
+/// Finds a column by its name, or else by its position from 1.
+fn find(names: &[String], name: &str) -> Result<usize> {
+    let position = name.parse().ok().filter(|at| (1..=names.len()).contains(at));
+    let mut matches = (0..names.len()).filter(|at| names[*at] == name);
+    match (matches.next(), matches.next(), position) {
+        (Some(first), Some(second), _) => check_unique(names, [first, second].into_iter()).map(|()| first),
+        (Some(at), None, _) => Ok(at),
+        (None, _, Some(position)) => Ok(position - 1),
+        (None, _, None) => Err(Failure::usage(format!(
+            "there is no column {}; the columns are {}",
+            excerpt(name),
+            names.join(", ")
+        ))
+        .hint("use one of them; if they are wrong, check --skip-lines and --delimiter")),
+    }
+}
+
+/// Finds the columns of comma-separated lists. A name that itself contains a comma is not split.
+fn find_all(names: &[String], lists: &[String]) -> Result<Vec<usize>> {
+    let wanted = lists.iter().flat_map(|list| match names.contains(list) {
+        true => vec![list.as_str()],
+        false => list.split(',').collect(),
+    });
+    wanted.map(|name| find(names, name)).collect()
+}
+
+fn check_unique(names: &[String], mut positions: impl Iterator<Item = usize>) -> Result<()> {
+    let mut seen = HashSet::new();
+    let Some(repeated) = positions.find(|at| !seen.insert(&names[*at])) else {
+        return Ok(());
+    };
+    let mut seen = HashSet::new();
+    let renamed = names.iter().enumerate().map(|(at, name)| match seen.insert(name) {
+        true => name.replace(',', " "),
+        false => format!("{}_{}", name.replace(',', " "), at + 1),
+    });
+    let message = format!(
+        "two columns are named {}; rename them with --names",
+        excerpt(&names[repeated])
+    );
+    Err(ask(message, &["--names", &renamed.collect::<Vec<_>>().join(",")]))
+}

@@ -1,0 +1,102 @@
+//! The file formats, and the choice between them. A format is recognized by its content, never by the file's name.
+
+pub(super) mod delimited;
+mod influx_csv;
+mod json;
+mod line_protocol;
+
+use super::input::{Line, Lines};
+use super::number::Numbers;
+use super::options::{FileFormat, ReadOptions};
+use super::record::Record;
+use super::row_key::unescape_field;
+use super::time::TimeReader;
+use crate::failure::Result;
+use crate::output::CELL_COLUMNS;
+
+/// A parser of one format.
+pub(super) trait Format {
+    /// Reads the next record into the empty `record`, or returns false at the end. After an error that is a rejection,
+    /// `record.line` is its line, and reading can continue.
+    fn next(&mut self, lines: &mut Lines, times: &mut TimeReader, record: &mut Record) -> Result<bool>;
+}
+
+/// A parser, and what was detected about its file.
+pub(super) struct Opened {
+    pub(super) format: Box<dyn Format>,
+    pub(super) times: TimeReader,
+    pub(super) numbers: Numbers,
+    /// Whether the parser applies `--columns` itself.
+    pub(super) selects_columns: bool,
+    /// The format in words.
+    pub(super) description: String,
+    /// Decisions that the user should know about.
+    pub(super) notes: Vec<String>,
+}
+
+/// Detects the format. `stem` is the value of `{file}`.
+pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions) -> Result<Opened> {
+    lines.skip_through(options.skip_lines.unwrap_or(0))?;
+    let sample = lines.sample()?;
+    let is_content = |line: &&Line| !line.is_blank() && !line.text.starts_with('#');
+    let content: Vec<&Line> = sample.iter().filter(is_content).collect();
+    if options.encoding.is_none() {
+        // A header can be a comment.
+        let comments = sample.iter().take_while(|line| !is_content(line));
+        for line in comments.chain(content.iter().copied()) {
+            line.check_encoding()
+                .map_err(|error| error.context(&format!("line {}", line.number)))?;
+        }
+    }
+    let format = options.format.unwrap_or(match content.first() {
+        _ if options.delimiter.is_some() => FileFormat::Csv,
+        Some(first) if json::is_start(&first.text) => FileFormat::Jsonl,
+        _ if line_protocol::matches(&content) => FileFormat::LineProtocol,
+        _ => FileFormat::Csv,
+    });
+    let open = match format {
+        FileFormat::Jsonl => return json::open(sample, stem, options),
+        FileFormat::LineProtocol => line_protocol::open,
+        // This parser accepts a file without records, which has no header to detect.
+        FileFormat::Csv if content.is_empty() => line_protocol::open,
+        FileFormat::Csv if influx_csv::matches(sample) => influx_csv::open,
+        FileFormat::Csv => return delimited::open(lines, stem, options),
+    };
+    ask_early(open(stem, options)?, lines.replay_sample()?)?;
+    open(stem, options)
+}
+
+/// Whether these are the columns of an export, with one record per cell or wide.
+fn is_export(names: &[String]) -> bool {
+    match names {
+        [row, time, rest @ ..] if row == "row" && time == "timestamp" => rest.iter().all(|name| name.contains(':')),
+        _ => names == CELL_COLUMNS,
+    }
+}
+
+/// The family and qualifier of a wide export's column.
+fn exported_column(name: &str, is_escaped: bool) -> Result<(&str, Vec<u8>)> {
+    let (family, qualifier) = name.split_once(':').unwrap_or(("", name));
+    Ok((family, exported_name(qualifier, is_escaped)?))
+}
+
+fn exported_name(qualifier: &str, is_escaped: bool) -> Result<Vec<u8>> {
+    match is_escaped {
+        true => unescape_field(qualifier),
+        false => Ok(qualifier.as_bytes().to_vec()),
+    }
+}
+
+/// Fails with the question, if any, that one of the first records raises, so that it is asked before anything is
+/// written.
+fn ask_early(mut opened: Opened, mut sample: Lines) -> Result<()> {
+    let mut record = Record::default();
+    loop {
+        record.clear();
+        match opened.format.next(&mut sample, &mut opened.times, &mut record) {
+            Ok(false) => return Ok(()),
+            Err(error) if error.is_usage() => return Err(error.context(&format!("line {}", record.line))),
+            Ok(true) | Err(_) => {}
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! Infers the families of a new table from its readings.
+//!
+//! Types cannot be changed later, so `--create` reads all records first. Numbers are `float64`, unless the file
+//! declares integers or has one that `float64` would round.
+
+use super::number::Numbers;
+use super::options::{ask, excerpt};
+use super::record::{Notation, Reading, Record};
+use super::row_key::unescape_field;
+use super::schema::{DEFAULT_FAMILY, in_column, is_not_available, needs_int64, plain_text, split_column};
+use super::source::Source;
+use crate::failure::{Failure, Result};
+use hashbrown::HashMap;
+use std::collections::BTreeMap;
+use tidemark_base::limits::{FAMILIES_MAX, TYPE_OVERRIDES_MAX};
+use tidemark_client::{ColumnTypes, Family, Layout, ValueType};
+
+/// Maximum number of columns per family that are inferred one by one. All others share the family's default type.
+const COLUMNS_MAX: usize = 100_000;
+/// A column of numbers with at most this many different words is taken to have markers of missing readings.
+const MARKERS_MAX: usize = 3;
+
+/// Parses a value of `--type`.
+pub(super) fn type_arg(text: &str) -> std::result::Result<(String, ValueType), String> {
+    let parsed = text
+        .rsplit_once('=')
+        .and_then(|(name, kind)| Some((name.to_owned(), kind.parse().ok()?)));
+    parsed.ok_or_else(|| "use COLUMN=TYPE, where TYPE is float64, int64, bool, string or bytes".to_owned())
+}
+
+/// What has been seen in one column.
+#[derive(Debug, Default)]
+struct Evidence {
+    /// The type from `--type`.
+    given: Option<ValueType>,
+    numbers: u64,
+    booleans: u64,
+    words: u64,
+    /// Whether a number is not an `int64`.
+    has_floats: bool,
+    /// Whether an integer is declared as one, or too large for `float64`.
+    wants_int64: bool,
+    has_large_integers: bool,
+    has_declared_strings: bool,
+    has_binary: bool,
+    /// The first different words, up to one more than [`MARKERS_MAX`].
+    examples: Vec<String>,
+}
+
+impl Evidence {
+    fn add(&mut self, reading: &Reading<'_>, numbers: &Numbers) -> Result<()> {
+        if self.given.is_some() {
+            return Ok(());
+        }
+        let text = plain_text(reading, numbers)?;
+        match reading.notation {
+            Notation::Declared(ValueType::String) => self.has_declared_strings = true,
+            Notation::Declared(ValueType::Float64) => (self.numbers, self.has_floats) = (self.numbers + 1, true),
+            _ if text.parse::<f64>().is_ok() => {
+                let is_large = needs_int64(&text);
+                self.numbers += 1;
+                self.has_floats |= text.parse::<i64>().is_err();
+                self.has_large_integers |= is_large;
+                self.wants_int64 |= is_large || reading.notation == Notation::Declared(ValueType::Int64);
+            }
+            _ if text.eq_ignore_ascii_case("true") || text.eq_ignore_ascii_case("false") => self.booleans += 1,
+            _ if is_not_available(&text) => {}
+            notation => {
+                self.words += 1;
+                let is_binary = || unescape_field(&text).is_ok_and(|bytes| String::from_utf8(bytes).is_err());
+                self.has_binary |= notation == Notation::Exported && text.contains('\\') && is_binary();
+                // An export has no markers.
+                self.has_declared_strings |= notation == Notation::Exported;
+                if self.examples.len() <= MARKERS_MAX && !self.examples.iter().any(|example| *example == text) {
+                    self.examples.push(text.into_owned());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The column's type, or a question if its values do not agree on one.
+    fn value_type(&self, name: &str) -> Result<ValueType> {
+        let as_text = format!("{name}=string");
+        let others = self.numbers + self.booleans;
+        Ok(match self.given {
+            Some(given) => given,
+            None if self.has_binary => ValueType::Bytes,
+            None if self.has_declared_strings || (self.numbers > 0 && self.booleans > 0) => ValueType::String,
+            None if self.words > 0 && others > 0 && (others >= self.words || self.examples.len() <= MARKERS_MAX) => {
+                let examples: Vec<String> = self.examples.iter().map(|example| excerpt(example)).collect();
+                let message = format!(
+                    "column {} has {}, but also {}; use --missing for markers of missing readings, or choose a type \
+                     with --type",
+                    excerpt(name),
+                    if self.numbers > 0 { "numbers" } else { "booleans" },
+                    examples.join(", ")
+                );
+                let markers: Vec<&str> = self.examples.iter().flat_map(|word| ["--missing", word]).collect();
+                return Err(match self.examples.len() <= MARKERS_MAX {
+                    true => ask(message, &markers),
+                    false => ask(message, &["--type", &as_text]),
+                });
+            }
+            None if self.words > 0 => ValueType::String,
+            None if self.booleans > 0 => ValueType::Bool,
+            None if self.has_large_integers && self.has_floats => {
+                let message = format!(
+                    "neither int64 nor float64 holds all numbers of {} exactly",
+                    excerpt(name)
+                );
+                return Err(ask(message, &["--type", &as_text]));
+            }
+            None if self.wants_int64 && !self.has_floats => ValueType::Int64,
+            None => ValueType::Float64,
+        })
+    }
+}
+
+#[derive(Default)]
+struct FamilyEvidence {
+    columns: HashMap<Vec<u8>, Evidence>,
+    /// The columns beyond [`COLUMNS_MAX`].
+    others: Option<Evidence>,
+}
+
+impl FamilyEvidence {
+    fn types(&self, family: &str) -> Result<ColumnTypes> {
+        let columns: BTreeMap<&Vec<u8>, &Evidence> = self.columns.iter().collect();
+        let mut types = Vec::new();
+        for (qualifier, evidence) in columns {
+            types.push((qualifier, evidence.value_type(&String::from_utf8_lossy(qualifier))?));
+        }
+        let overrides = |default: &ValueType| types.iter().filter(|(_, other)| other != default).count();
+        // Columns that are added later are most likely measurements.
+        let defaults = match &self.others {
+            Some(others) => vec![others.value_type("*")?],
+            None => vec![
+                ValueType::Float64,
+                ValueType::Int64,
+                ValueType::String,
+                ValueType::Bool,
+                ValueType::Bytes,
+            ],
+        };
+        let default = defaults
+            .into_iter()
+            .find(|default| overrides(default) <= TYPE_OVERRIDES_MAX);
+        let default = default.ok_or_else(|| {
+            Failure::usage(format!("family {family} has too many columns of different types"))
+                .hint("create the table with `tidemark table create`, and import without --create")
+        })?;
+        types.retain(|(_, other)| *other != default);
+        let overrides = types
+            .into_iter()
+            .map(|(name, kind)| (name.clone().into(), kind))
+            .collect();
+        Ok(ColumnTypes { default, overrides })
+    }
+}
+
+/// Collects evidence about every column.
+pub(super) struct Inference<'a> {
+    family: Option<&'a str>,
+    given: &'a [(String, ValueType)],
+    families: BTreeMap<String, FamilyEvidence>,
+}
+
+impl<'a> Inference<'a> {
+    /// `family` and `given` are the values of `--family` and `--type`.
+    pub(super) fn new(family: Option<&'a str>, given: &'a [(String, ValueType)]) -> Inference<'a> {
+        Inference {
+            family,
+            given,
+            families: family
+                .map(|name| (name.to_owned(), FamilyEvidence::default()))
+                .into_iter()
+                .collect(),
+        }
+    }
+
+    /// Reads the rest of a source. Invalid records are left for the import to report.
+    pub(super) fn add_source(&mut self, source: &mut Source) -> Result<()> {
+        let mut record = Record::default();
+        loop {
+            match source.next(&mut record) {
+                Ok(true) => self.add(&record, source)?,
+                Ok(false) => return Ok(()),
+                Err(error) if error.is_rejection() => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    pub(super) fn add(&mut self, record: &Record, source: &Source) -> Result<()> {
+        let numbers = source.numbers();
+        for reading in record.readings().filter(|reading| !numbers.is_missing(reading.text)) {
+            let added = self
+                .evidence(&reading)
+                .and_then(|evidence| evidence.add(&reading, numbers));
+            added.map_err(|error| source.locate(in_column(error, &reading), record.line))?;
+        }
+        Ok(())
+    }
+
+    fn evidence(&mut self, reading: &Reading<'_>) -> Result<&mut Evidence> {
+        let (family, qualifier) = split_column(reading, self.family.is_some(), |name| self.family == Some(name));
+        let name = family.or(self.family).unwrap_or(DEFAULT_FAMILY);
+        if !self.families.contains_key(name) && self.families.len() < FAMILIES_MAX {
+            self.families.insert(name.to_owned(), FamilyEvidence::default());
+        }
+        let family = self.families.get_mut(name).ok_or_else(|| {
+            ask(
+                format!("a table has at most {FAMILIES_MAX} families"),
+                &["--family", DEFAULT_FAMILY],
+            )
+        })?;
+        if family.columns.len() >= COLUMNS_MAX && !family.columns.contains_key(qualifier) {
+            return Ok(family.others.get_or_insert_default());
+        }
+        Ok(family.columns.entry_ref(qualifier).or_insert_with(|| {
+            let qualifier = String::from_utf8_lossy(qualifier);
+            let given = |column: &str| self.given.iter().rfind(|(other, _)| other == column);
+            let given = given(&format!("{name}:{qualifier}"))
+                .or(given(&qualifier))
+                .or(given("*"));
+            Evidence {
+                given: given.map(|(_, value_type)| *value_type),
+                ..Evidence::default()
+            }
+        }))
+    }
+
+    /// Fails if a `--type` names a column that has no reading, which is probably a typing error.
+    pub(super) fn check_given(&self) -> Result<()> {
+        let is_seen = |column: &str| {
+            self.families.iter().any(|(name, family)| {
+                let qualifier = column.strip_prefix(name).and_then(|rest| rest.strip_prefix(':'));
+                [Some(column), qualifier]
+                    .iter()
+                    .flatten()
+                    .any(|name| family.columns.contains_key(name.as_bytes()))
+            })
+        };
+        match self.given.iter().find(|(column, _)| column != "*" && !is_seen(column)) {
+            Some((column, _)) => Err(Failure::usage(format!("--type names {column}, which has no readings"))
+                .hint("list the columns with --dry-run")),
+            None => Ok(()),
+        }
+    }
+
+    /// The families of a series table for the readings.
+    pub(super) fn families(&self) -> Result<Vec<Family>> {
+        let family = |name: &str, types| Family {
+            layout: Some(Layout::Series { block: None }),
+            types,
+            ..Family::new(name)
+        };
+        if self.families.is_empty() {
+            return Ok(vec![family(DEFAULT_FAMILY, ColumnTypes::all(ValueType::Float64))]);
+        }
+        let families = self.families.iter();
+        families
+            .map(|(name, evidence)| Ok(family(name, evidence.types(name)?)))
+            .collect()
+    }
+}

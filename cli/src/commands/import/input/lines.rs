@@ -1,0 +1,162 @@
+//! Splits text into lines and numbers them as an editor does: LF, CRLF and CR each end one line.
+
+use crate::commands::import::options::{ask, fatal, invalid};
+use crate::failure::{Failure, Result};
+use encoding_rs::{Encoding, UTF_8};
+use std::collections::VecDeque;
+use std::io::{self, BufRead, BufReader, Read};
+
+/// Maximum length of a line or record: the largest value with every byte escaped, plus the other fields.
+pub(crate) const LINE_BYTES_MAX: usize = 48 << 20;
+/// Detection looks at this many lines, or at [`SAMPLE_BYTES`] if that is less.
+const SAMPLE_LINES: usize = 10_000;
+const SAMPLE_BYTES: usize = 4 << 20;
+
+/// One line of the input.
+#[derive(Clone, Debug)]
+pub(crate) struct Line {
+    /// Starts at 1.
+    pub(crate) number: u64,
+    /// The text without its line ending.
+    pub(crate) text: String,
+    pub(crate) ending: &'static str,
+    /// The encoding, if the line is not valid in it. `text` then has replacement characters.
+    invalid_in: Option<&'static Encoding>,
+}
+
+impl Line {
+    /// Whether the line has only whitespace, or the end-of-file mark of DOS.
+    pub(crate) fn is_blank(&self) -> bool {
+        self.text.chars().all(|c| c.is_whitespace() || c == '\x1a')
+    }
+
+    /// Fails if the line could not be decoded.
+    pub(crate) fn check_encoding(&self) -> Result<()> {
+        match self.invalid_in {
+            None => Ok(()),
+            Some(encoding) if encoding == UTF_8 => Err(ask(
+                "the text is not UTF-8; name its encoding with --encoding",
+                &["--encoding", "latin1"],
+            )),
+            Some(encoding) => Err(invalid(format!("the text is not valid {}", encoding.name()))),
+        }
+    }
+}
+
+/// A stream of lines with lookahead.
+pub(crate) struct Lines {
+    reader: BufReader<Box<dyn Read>>,
+    encoding: &'static Encoding,
+    /// Lines that were read for the sample or put back.
+    ahead: VecDeque<Line>,
+    count: u64,
+}
+
+impl Lines {
+    /// `text` is UTF-8 that was decoded from `encoding`.
+    pub(super) fn new(text: Box<dyn Read>, encoding: &'static Encoding) -> Lines {
+        Lines {
+            reader: BufReader::with_capacity(64 << 10, text),
+            encoding,
+            ahead: VecDeque::new(),
+            count: 0,
+        }
+    }
+
+    /// The next line. An error is fatal.
+    pub(crate) fn next(&mut self) -> Result<Option<Line>> {
+        match self.ahead.pop_front() {
+            Some(line) => Ok(Some(line)),
+            None => self.read(),
+        }
+    }
+
+    /// Discards the lines up to and including line `number`.
+    pub(crate) fn skip_through(&mut self, number: u64) -> Result<()> {
+        while let Some(line) = self.next()? {
+            if line.number > number {
+                self.ahead.push_front(line);
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Puts lines back, to be read again.
+    pub(crate) fn unread(&mut self, lines: Vec<Line>) {
+        for line in lines.into_iter().rev() {
+            self.ahead.push_front(line);
+        }
+    }
+
+    /// The next lines, without consuming them.
+    pub(crate) fn sample(&mut self) -> Result<&[Line]> {
+        let mut bytes: usize = self.ahead.iter().map(|line| line.text.len()).sum();
+        while self.ahead.len() < SAMPLE_LINES
+            && bytes < SAMPLE_BYTES
+            && let Some(line) = self.read()?
+        {
+            bytes += line.text.len();
+            self.ahead.push_back(line);
+        }
+        Ok(self.ahead.make_contiguous())
+    }
+
+    /// A stream of the sample alone.
+    pub(crate) fn replay_sample(&mut self) -> Result<Lines> {
+        let mut copy = Lines::new(Box::new(io::empty()), self.encoding);
+        copy.ahead = self.sample()?.iter().cloned().collect();
+        Ok(copy)
+    }
+
+    fn read(&mut self) -> Result<Option<Line>> {
+        let mut bytes = Vec::new();
+        let ending = self.read_into(&mut bytes).map_err(|error| {
+            error
+                .context(&format!("cannot read line {}", self.count + 1))
+                .hint("replace the file with an intact copy, and rerun with --resume")
+        })?;
+        if bytes.is_empty() && ending.is_empty() {
+            return Ok(None);
+        }
+        self.count += 1;
+        let (text, is_valid) = match String::from_utf8(bytes) {
+            Ok(text) => {
+                let is_valid = self.encoding == UTF_8 || !text.contains(char::REPLACEMENT_CHARACTER);
+                (text, is_valid)
+            }
+            Err(error) => (String::from_utf8_lossy(error.as_bytes()).into_owned(), false),
+        };
+        Ok(Some(Line {
+            number: self.count,
+            text,
+            ending,
+            invalid_in: (!is_valid).then_some(self.encoding),
+        }))
+    }
+
+    /// Appends one line to `bytes` and returns its ending, which is empty at the end of the input.
+    fn read_into(&mut self, bytes: &mut Vec<u8>) -> std::result::Result<&'static str, Failure> {
+        loop {
+            let buffer = self.reader.fill_buf()?;
+            let end = memchr::memchr2(b'\n', b'\r', buffer);
+            let length = end.unwrap_or(buffer.len());
+            bytes.extend_from_slice(&buffer[..length]);
+            if bytes.len() > LINE_BYTES_MAX {
+                return Err(fatal(format!("it is longer than {} MiB", LINE_BYTES_MAX >> 20)));
+            }
+            let terminator = end.map(|end| buffer[end]);
+            self.reader.consume(length + usize::from(end.is_some()));
+            match terminator {
+                None if length == 0 => return Ok(""),
+                None => {}
+                Some(b'\n') => return Ok("\n"),
+                Some(_) if self.reader.fill_buf()?.first() == Some(&b'\n') => {
+                    self.reader.consume(1);
+                    return Ok("\r\n");
+                }
+                Some(_) => return Ok("\r"),
+            }
+        }
+    }
+}

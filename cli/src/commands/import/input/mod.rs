@@ -1,0 +1,149 @@
+//! Opens a file or standard input as numbered lines of text: decompresses it and decodes its characters.
+
+mod lines;
+
+pub(super) use self::lines::{LINE_BYTES_MAX, Line, Lines};
+
+use super::options::fatal;
+use crate::failure::Result;
+use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
+use encoding_rs_io::DecodeReaderBytesBuilder;
+use flate2::read::MultiGzDecoder;
+use indicatif::ProgressBar;
+use std::fs::File;
+use std::io::{self, Cursor, Read};
+use std::path::{Path, PathBuf};
+use tempfile::NamedTempFile;
+
+/// The signatures of formats that are not text, each with the command that converts it.
+const BINARY_FORMATS: [(&[u8], &str, &str); 5] = [
+    (b"PK\x03\x04", "a ZIP archive or a spreadsheet", "unzip -p"),
+    (b"\x28\xb5\x2f\xfd", "compressed with zstd", "zstd -dc"),
+    (b"\xfd7zXZ\0", "compressed with xz", "xz -dc"),
+    (b"BZh91AY", "compressed with bzip2", "bzip2 -dc"),
+    (b"PAR1\x15", "a Parquet file", "a converter to CSV"),
+];
+
+/// A file argument.
+pub(super) struct Input {
+    path: PathBuf,
+    /// A copy of a stream that must be read twice.
+    copy: Option<NamedTempFile>,
+}
+
+impl Input {
+    /// The file at `path`, or standard input for `-`.
+    pub(super) fn new(path: &Path) -> Input {
+        Input {
+            path: path.to_owned(),
+            copy: None,
+        }
+    }
+
+    fn is_stdin(&self) -> bool {
+        self.path == Path::new("-")
+    }
+
+    /// The name for messages.
+    pub(super) fn name(&self) -> String {
+        match self.is_stdin() {
+            true => "standard input".to_owned(),
+            false => self.path.display().to_string(),
+        }
+    }
+
+    /// The path, unless the input is a stream such as a pipe.
+    pub(super) fn file(&self) -> Option<&Path> {
+        let is_stream = self.is_stdin() || self.path.starts_with("/dev/fd") || self.path == Path::new("/dev/stdin");
+        (!is_stream && (self.path.is_file() || !self.path.exists())).then_some(&self.path)
+    }
+
+    /// The file name without `.gz` and its extension. A stream has none.
+    pub(super) fn stem(&self) -> Option<String> {
+        let name = self.file()?.file_name()?.to_string_lossy();
+        let stem = Path::new(name.strip_suffix(".gz").unwrap_or(&name)).file_stem()?;
+        Some(stem.to_string_lossy().into_owned())
+    }
+
+    /// The size in bytes, if it is known.
+    pub(super) fn size(&self) -> Option<u64> {
+        Some(std::fs::metadata(self.stored_at()?).ok()?.len())
+    }
+
+    fn stored_at(&self) -> Option<&Path> {
+        self.copy.as_ref().map(NamedTempFile::path).or_else(|| self.file())
+    }
+
+    /// Whether the input can be opened more than once.
+    pub(super) fn is_repeatable(&self) -> bool {
+        self.stored_at().is_some()
+    }
+
+    /// Copies a stream to a temporary file, so that it can be opened more than once.
+    pub(super) fn make_repeatable(&mut self) -> Result<()> {
+        if !self.is_repeatable() {
+            let mut copy = NamedTempFile::new()?;
+            io::copy(&mut self.bytes()?, &mut copy)?;
+            self.copy = Some(copy);
+        }
+        Ok(())
+    }
+
+    fn bytes(&self) -> io::Result<Box<dyn Read>> {
+        Ok(match &self.copy {
+            Some(copy) => Box::new(copy.reopen()?),
+            None if self.is_stdin() => Box::new(io::stdin()),
+            None => Box::new(File::open(&self.path)?),
+        })
+    }
+
+    /// Opens the input. Reading advances `bar` by the bytes consumed.
+    pub(super) fn open(&self, encoding: Option<&'static Encoding>, bar: &ProgressBar) -> Result<Lines> {
+        open_text(Box::new(bar.wrap_read(self.bytes()?)), encoding)
+    }
+}
+
+/// Turns bytes into lines. A byte order mark overrides `encoding`.
+pub(super) fn open_text(bytes: Box<dyn Read>, encoding: Option<&'static Encoding>) -> Result<Lines> {
+    let (mut head, mut bytes) = peek(bytes)?;
+    if head.starts_with(b"\x1f\x8b") {
+        (head, bytes) = peek(Box::new(Gzip(MultiGzDecoder::new(bytes))))?;
+    }
+    if let Some((_, what, tool)) = BINARY_FORMATS.iter().find(|(magic, ..)| head.starts_with(magic)) {
+        return Err(fatal(format!("the file is {what}, not text"))
+            .hint(format!("pipe its text from {tool} into `tidemark import -`")));
+    }
+    let marked = Encoding::for_bom(&head).map(|(encoding, _)| encoding);
+    let encoding = marked.or(encoding).unwrap_or(match head[..] {
+        [1..=255, 0, 1..=255, 0, ..] => UTF_16LE,
+        [0, 1..=255, 0, 1..=255, ..] => UTF_16BE,
+        _ => UTF_8,
+    });
+    // UTF-8 passes through, so that `Lines` can tell invalid bytes from a replacement character in the file.
+    let text = DecodeReaderBytesBuilder::new()
+        .encoding(Some(encoding).filter(|encoding| *encoding != UTF_8))
+        .utf8_passthru(true)
+        .strip_bom(true)
+        .build(bytes);
+    Ok(Lines::new(Box::new(text), encoding))
+}
+
+/// Returns the first bytes, and a reader that still starts with them.
+fn peek(mut bytes: Box<dyn Read>) -> io::Result<(Vec<u8>, Box<dyn Read>)> {
+    let mut head = Vec::new();
+    bytes.by_ref().take(8).read_to_end(&mut head)?;
+    Ok((head.clone(), Box::new(Cursor::new(head).chain(bytes))))
+}
+
+/// Puts the decompressor's errors into words.
+struct Gzip(MultiGzDecoder<Box<dyn Read>>);
+
+impl Read for Gzip {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer).map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => io::Error::other("the gzip data is truncated"),
+            io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData => io::Error::other("the gzip data is corrupt"),
+            _ => error,
+        })
+    }
+}

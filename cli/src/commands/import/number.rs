@@ -1,0 +1,160 @@
+//! Numbers as a file writes them: the decimal mark, thousands separators and markers of missing readings.
+
+use super::options::{ReadOptions, ask, excerpt};
+use crate::failure::{Failure, Result};
+use std::borrow::Cow;
+
+/// The notation of one file's numbers.
+#[derive(Clone, Debug)]
+pub(super) struct Numbers {
+    decimal: char,
+    /// Whether flags state the notation. Otherwise a number that contradicts the detected one is an error.
+    is_given: bool,
+    thousands: Option<char>,
+    missing: Vec<String>,
+    /// The markers that are numbers, so that `-200` also matches `-200.0`.
+    missing_numbers: Vec<f64>,
+}
+
+impl Numbers {
+    /// The notation that the flags give, with a decimal point by default.
+    pub(super) fn new(options: &ReadOptions) -> Numbers {
+        let implied = if options.thousands == Some('.') { ',' } else { '.' };
+        let as_number = |marker: &String| marker.replace(',', ".").parse().ok();
+        Numbers {
+            decimal: options.decimal.unwrap_or(implied),
+            is_given: options.decimal.is_some() || matches!(options.thousands, Some('.' | ',')),
+            thousands: options.thousands,
+            missing: options.missing.clone(),
+            missing_numbers: options.missing.iter().filter_map(as_number).collect(),
+        }
+    }
+
+    /// Detects the decimal mark from some values, unless the flags give it.
+    pub(super) fn detect<'a>(options: &ReadOptions, sample: impl Iterator<Item = &'a str>) -> Result<Numbers> {
+        let mut numbers = Numbers::new(options);
+        if numbers.thousands == Some(numbers.decimal) {
+            return Err(Failure::usage("--decimal and --thousands must differ"));
+        }
+        if numbers.is_given {
+            return Ok(numbers);
+        }
+        let (mut comma, mut point, mut unclear) = (None, None, None);
+        for text in sample.filter(|text| !numbers.is_marker(text)) {
+            let text = numbers.ungrouped(text);
+            if is_grouped(&text, ',', '.') {
+                unclear.get_or_insert(text);
+            } else if has_fraction(&text, ',') {
+                comma.get_or_insert(text);
+            } else if has_fraction(&text, '.') {
+                point.get_or_insert(text);
+            } else if text.contains(',') && is_grouped(&text, '.', ',') {
+                let message = format!("{text} seems to have thousands separators; name them with --thousands");
+                return Err(ask(message, &["--thousands", "."]));
+            }
+        }
+        match (comma, point, unclear) {
+            (Some(comma), Some(point), _) => {
+                let message = format!(
+                    "the file has both {comma} and {point}; use --decimal , if the first is a number, or --decimal . \
+                     if it is text"
+                );
+                return Err(ask(message, &["--decimal", ","]));
+            }
+            (Some(_), None, _) => numbers.decimal = ',',
+            (None, point, Some(text)) => return Err(ask_about_comma(&text, point.is_some())),
+            (None, _, None) => {}
+        }
+        Ok(numbers)
+    }
+
+    pub(super) fn has_decimal_comma(&self) -> bool {
+        self.decimal == ','
+    }
+
+    pub(super) fn add_marker(&mut self, marker: &str) {
+        self.missing.push(marker.to_owned());
+    }
+
+    fn is_marker(&self, text: &str) -> bool {
+        self.missing.iter().any(|marker| marker == text)
+    }
+
+    /// Whether `text` is one of the `--missing` markers.
+    pub(super) fn is_missing(&self, text: &str) -> bool {
+        let is_missing_number =
+            |text: Cow<str>| text.parse().is_ok_and(|number| self.missing_numbers.contains(&number));
+        self.is_marker(text) || (!self.missing_numbers.is_empty() && self.normalize(text).is_ok_and(is_missing_number))
+    }
+
+    fn ungrouped<'a>(&self, text: &'a str) -> Cow<'a, str> {
+        let fits = |separator: &char| match self.is_given {
+            true => is_grouped(text, *separator, self.decimal),
+            false => is_grouped(text, *separator, '.') || is_grouped(text, *separator, ','),
+        };
+        match self.thousands.filter(fits) {
+            Some(separator) => Cow::Owned(text.replace(separator, "")),
+            None => Cow::Borrowed(text),
+        }
+    }
+
+    /// Rewrites a number with a decimal point and without separators. Other text is unchanged.
+    pub(super) fn normalize<'a>(&self, text: &'a str) -> Result<Cow<'a, str>> {
+        let text = self.ungrouped(text);
+        if !self.has_decimal_comma() {
+            if !self.is_given && text.contains(',') && (has_fraction(&text, ',') || is_grouped(&text, ',', '.')) {
+                return Err(ask_about_comma(&text, false));
+            }
+            return Ok(text);
+        }
+        if has_fraction(&text, ',') {
+            return Ok(Cow::Owned(text.replace(',', ".")));
+        }
+        if is_grouped(&text, '.', ',') && (text.contains(',') || has_fraction(&text, '.')) {
+            let message = format!("{text} has a point in a file with decimal commas; it may separate thousands");
+            return Err(ask(message, &["--thousands", "."]));
+        }
+        if !self.is_given && has_fraction(&text, '.') {
+            let message =
+                format!("{text} has a decimal point, but earlier numbers have commas; --decimal , reads both");
+            return Err(ask(message, &["--decimal", ","]));
+        }
+        Ok(text)
+    }
+}
+
+fn ask_about_comma(text: &str, has_points: bool) -> Failure {
+    let message = format!(
+        "the comma in {} is ambiguous; use --decimal , for a decimal mark, --thousands , for a separator, or --decimal \
+         . for text",
+        excerpt(text)
+    );
+    let is_separator = has_points || !has_fraction(text, ',');
+    ask(message, &[if is_separator { "--thousands" } else { "--decimal" }, ","])
+}
+
+fn is_digits(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+fn unsigned(text: &str) -> &str {
+    text.strip_prefix(['-', '+']).unwrap_or(text)
+}
+
+/// Whether `text` is a number with `mark` as its decimal mark.
+fn has_fraction(text: &str, mark: char) -> bool {
+    unsigned(text).split_once(mark).is_some_and(|(whole, rest)| {
+        let (fraction, exponent) = rest.split_once(['e', 'E']).unwrap_or((rest, "0"));
+        (whole.is_empty() || is_digits(whole)) && is_digits(fraction) && is_digits(unsigned(exponent))
+    })
+}
+
+/// Whether `text` is a number whose thousands are separated by `separator`.
+fn is_grouped(text: &str, separator: char, decimal: char) -> bool {
+    let text = unsigned(text);
+    let (whole, fraction) = text.split_once(decimal).unwrap_or((text, "0"));
+    whole.split_once(separator).is_some_and(|(first, rest)| {
+        let is_leading = is_digits(first) && first.len() <= 3 && !first.starts_with('0');
+        is_leading && is_digits(fraction) && rest.split(separator).all(|group| group.len() == 3 && is_digits(group))
+    })
+}

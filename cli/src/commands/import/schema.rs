@@ -1,0 +1,179 @@
+//! Finds a reading's column in the table, and converts its text to a value of the column's type.
+
+use super::number::Numbers;
+use super::options::{ask, excerpt, invalid, quote};
+use super::record::{Notation, Reading};
+use super::row_key::unescape_field;
+use crate::failure::{Failure, Result};
+use std::borrow::Cow;
+use tidemark_base::limits::{QUALIFIER_BYTES_MAX, VALUE_BYTES_MAX};
+use tidemark_base::names::check_name;
+use tidemark_client::{Family, Value, ValueType};
+
+/// The family that `--create` uses without `--family`.
+pub(super) const DEFAULT_FAMILY: &str = "m";
+/// These mean "no reading" in a column of numbers or booleans. In other columns they are text.
+const NOT_AVAILABLE: [&str; 4] = ["NA", "N/A", "#N/A", "NULL"];
+
+/// A reading that is ready to be written.
+#[derive(Debug, PartialEq)]
+pub(super) struct Cell<'a> {
+    pub(super) family: &'a str,
+    pub(super) qualifier: &'a [u8],
+    pub(super) value: Value,
+}
+
+/// The families of the table.
+pub(super) struct Schema {
+    families: Vec<Family>,
+    /// `--family`.
+    given: Option<String>,
+    /// The family of columns that name none.
+    default: Option<String>,
+}
+
+/// The family that a reading names, if any, and its qualifier. With `--family`, a name with a colon is split only if
+/// `is_family` accepts its prefix, because instruments use colons too.
+pub(super) fn split_column<'a>(
+    reading: &Reading<'a>,
+    has_default: bool,
+    is_family: impl Fn(&str) -> bool,
+) -> (Option<&'a str>, &'a [u8]) {
+    if !reading.family.is_empty() {
+        return (Some(reading.family), reading.name);
+    }
+    let colon = reading.name.iter().position(|byte| *byte == b':');
+    let prefix = colon.and_then(|at| std::str::from_utf8(&reading.name[..at]).ok());
+    match prefix.filter(|name| is_family(name) || (!has_default && check_name("family", name).is_ok())) {
+        Some(family) => (Some(family), &reading.name[family.len() + 1..]),
+        None => (None, reading.name),
+    }
+}
+
+impl Schema {
+    /// `is_created` is true with `--create`.
+    pub(super) fn new(families: Vec<Family>, given: Option<&str>, is_created: bool) -> Schema {
+        let default = match &families[..] {
+            [only] => Some(only.name.as_str()),
+            _ => is_created.then_some(DEFAULT_FAMILY),
+        };
+        Schema {
+            default: given.or(default).map(str::to_owned),
+            given: given.map(str::to_owned),
+            families,
+        }
+    }
+
+    /// Fails if the table has no such family.
+    pub(super) fn family(&self, name: &str) -> Result<&Family> {
+        self.families.iter().find(|family| family.name == name).ok_or_else(|| {
+            let names: Vec<&str> = self.families.iter().map(|family| family.name.as_str()).collect();
+            invalid(format!(
+                "the table has no family {}, only {}",
+                excerpt(name),
+                names.join(", ")
+            ))
+            .hint("choose one with --family, or add it with `tidemark table alter --add-family`")
+        })
+    }
+
+    /// Converts a reading. Returns `None` if it is marked as missing.
+    pub(super) fn cell<'a>(&'a self, reading: &Reading<'a>, numbers: &Numbers) -> Result<Option<Cell<'a>>> {
+        let convert = || {
+            if numbers.is_missing(reading.text) {
+                return Ok(None);
+            }
+            let is_family = |name: &str| self.families.iter().any(|family| family.name == name);
+            let (family, qualifier) = split_column(reading, self.given.is_some(), is_family);
+            let family = self.family(family.or(self.default.as_deref()).ok_or_else(|| {
+                let first = self.families.first().map_or(DEFAULT_FAMILY, |family| &family.name);
+                ask(
+                    "the table has several families; choose one with --family",
+                    &["--family", first],
+                )
+            })?)?;
+            let Some(value) = value(reading, family.types.of(qualifier), numbers)? else {
+                return Ok(None);
+            };
+            // The server would reject the reading's neighbors with it.
+            if qualifier.len() > QUALIFIER_BYTES_MAX || value.with_stored(<[u8]>::len) > VALUE_BYTES_MAX {
+                let (name, value) = (QUALIFIER_BYTES_MAX >> 10, VALUE_BYTES_MAX >> 20);
+                return Err(invalid(format!(
+                    "the name exceeds {name} KiB, or the value {value} MiB"
+                )));
+            }
+            let family = &family.name;
+            Ok(Some(Cell {
+                family,
+                qualifier,
+                value,
+            }))
+        };
+        convert().map_err(|error| in_column(error, reading))
+    }
+}
+
+/// Prefixes an error with the reading's column.
+pub(super) fn in_column(error: Failure, reading: &Reading<'_>) -> Failure {
+    error.context(&format!("column {}", excerpt(&String::from_utf8_lossy(reading.name))))
+}
+
+pub(super) fn is_not_available(text: &str) -> bool {
+    NOT_AVAILABLE.iter().any(|marker| marker.eq_ignore_ascii_case(text))
+}
+
+/// The reading's text, with a decimal point if it is a number.
+pub(super) fn plain_text<'a>(reading: &Reading<'a>, numbers: &Numbers) -> Result<Cow<'a, str>> {
+    match reading.notation {
+        Notation::Local => numbers.normalize(reading.text),
+        _ => Ok(Cow::Borrowed(reading.text)),
+    }
+}
+
+/// Whether `text` is an integer that `float64` would round.
+pub(super) fn needs_int64(text: &str) -> bool {
+    text.len() > 15 && text.len() <= 20 && text.parse::<i128>().is_ok_and(|exact| exact as f64 as i128 != exact)
+}
+
+fn value(reading: &Reading<'_>, value_type: ValueType, numbers: &Numbers) -> Result<Option<Value>> {
+    let is_escaped = reading.notation == Notation::Exported;
+    let text = match value_type {
+        ValueType::Bytes if is_escaped => return Ok(Some(Value::Bytes(unescape_field(reading.text)?.into()))),
+        ValueType::String if is_escaped => Cow::Owned(
+            String::from_utf8(unescape_field(reading.text)?).map_err(|_| mismatch(reading.text, value_type))?,
+        ),
+        ValueType::String => Cow::Borrowed(reading.text),
+        _ => plain_text(reading, numbers)?,
+    };
+    let text = match (value_type, &*text) {
+        (ValueType::Bool, "1" | "t" | "T") => "true",
+        (ValueType::Bool, "0" | "f" | "F") => "false",
+        (ValueType::Int64, text) => match text.split_once('.') {
+            Some((whole, fraction)) if fraction.bytes().all(|digit| digit == b'0') => whole,
+            _ => text,
+        },
+        (ValueType::Float64, text) if needs_int64(text) && reading.notation != Notation::Declared(value_type) => {
+            return Err(
+                invalid(format!("TYPE_MISMATCH: float64 would round the integer {text}"))
+                    .hint("import it into a column of type int64 or string"),
+            );
+        }
+        (_, text) => text,
+    };
+    match value_type.parse(text) {
+        Ok(value) => Ok(Some(value)),
+        Err(_) if is_not_available(text) => Ok(None),
+        Err(_) => Err(mismatch(reading.text, value_type)),
+    }
+}
+
+fn mismatch(text: &str, value_type: ValueType) -> Failure {
+    let error = invalid(format!(
+        "TYPE_MISMATCH: {} is not a value of type {value_type}",
+        excerpt(text)
+    ));
+    match text.len() <= 12 && text.parse::<f64>().is_err() {
+        true => error.hint(format!("if it marks a missing reading, add --missing {}", quote(text))),
+        false => error,
+    }
+}

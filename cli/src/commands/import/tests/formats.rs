@@ -1,0 +1,54 @@
+//! InfluxDB's formats and JSON.
+
+use super::*;
+
+#[test]
+fn all_of_influxdbs_formats_give_the_same_cells() {
+    let expected = [
+        "tank,id=t\\\\ 1,site=a 2024-05-01T10:00:00Z level=2.5",
+        "tank,id=t\\\\ 1,site=a 2024-05-01T10:00:00Z starts=3",
+    ];
+    for text in [
+        "# DDL\nCREATE DATABASE x WITH NAME y\n# DML\ntank,site=a,id=t\\ 1 level=2.5,starts=3i 1714557600000000000\n",
+        "name,tags,time,level\ntank,\"id=t\\ 1,site=a\",1714557600000000000,2.5\n\
+         name,tags,time,starts\ntank,\"id=t\\ 1,site=a\",2024-05-01T10:00:00Z,3\n",
+        "#group,false,false,false,false,true,true,true,true\n\
+         #datatype,string,long,dateTime:RFC3339,double,string,string,string,string\n#default,_result,,,,,,,a\n\
+         ,result,table,_time,_value,_field,_measurement,id,site\n,,0,2024-05-01T10:00:00Z,2.5,level,tank,t 1,\n\n\
+         ,result,table,_time,_value,_field,_measurement,id,site\n,,1,2024-05-01T10:00:00Z,3,starts,tank,t 1,a\n",
+        "#datatype measurement,tag,tag,double,long,dateTime:RFC3339\n\
+         m,id,site,level,starts,time\ntank,t 1,a,2.5,3,2024-05-01T10:00:00Z\n",
+    ] {
+        assert_eq!(read(text, &[]), expected, "{text}");
+    }
+}
+
+#[test]
+fn line_protocol_reports_bad_lines_and_continues() {
+    let text = "m,id=1 a=\"x\ny\" 1\nm,id=1 a=\"open 2\nm,id=1 a=3 3\nm,id=1 a=4 4\nm,id=1 a=5 5\nm a=6 6\n";
+    let lines = read(text, &["--precision", "s", "--row", "d-{id}"]);
+    let first = "d-1 1970-01-01T00:00:01Z a=x\ny";
+    assert_lines(
+        &lines,
+        &[
+            first,
+            "line 3: ",
+            "a=3",
+            "a=4",
+            "a=5",
+            "line 7: the record has no value for {id}",
+        ],
+    );
+    assert_asks("m a=1\n", "--default-time");
+}
+
+#[test]
+fn json_keeps_the_digits_of_numbers() {
+    let text = "{\"ts\": 1714557600, \"id\": 7, \"a\": 0.30000000000000004, \"b\": null, \"c\": \"x\\ny\"}\n{\"ts\n";
+    let lines = read(text, &["--time-unit", "s", "--row", "d-{id}"]);
+    let first = "d-7 2024-05-01T10:00:00Z a=0.30000000000000004";
+    assert_lines(&lines, &[first, "c=x\ny", "line 2: the line is not a JSON object"]);
+    let truncated = "[\n  {\"row\":\"r\",\"timestamp\":\"2024-05-01T10:00:00Z\",\"m:a\":1},\n";
+    assert_lines(&read(truncated, &[]), &["a=1", "before its JSON array is closed"]);
+    assert!(read("", &[]).is_empty() && read("[]\n", &[]).is_empty());
+}

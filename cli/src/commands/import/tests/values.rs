@@ -1,0 +1,66 @@
+//! Numbers, markers of missing readings, and types.
+
+use super::*;
+use tidemark_client::{ColumnTypes, ValueType};
+
+/// A file with these values in the column `v`.
+fn file(values: &[&str]) -> String {
+    let lines = values.iter().map(|value| format!("2024-01-05;{value}\n"));
+    format!("time;v\n{}", lines.collect::<String>())
+}
+
+fn typed(value_type: ValueType) -> Family {
+    Family {
+        types: ColumnTypes::all(value_type),
+        ..Family::new("m")
+    }
+}
+
+#[test]
+fn a_comma_is_read_only_if_its_meaning_is_clear() {
+    assert_lines(
+        &read(file(&["1,234", "0,5", "a,b"]), &[]),
+        &["v=1.234", "v=0.5", "v=a,b"],
+    );
+    assert_asks(file(&["1,234"]), "--decimal ,");
+    assert_asks(file(&["1,5", "2.5"]), "--decimal ,");
+    assert_lines(&read(file(&["1,234.5"]), &["--thousands", ","]), &["v=1234.5"]);
+    assert_lines(&read(file(&["1.234,5"]), &["--thousands", "."]), &["v=1234.5"]);
+    for (usual, late) in [("1", "1,5"), ("1,5", "2.5"), ("1,5", "1.234")] {
+        let lines = read(file(&[vec![usual; 11_000], vec![late]].concat()), &[]);
+        assert_lines(&lines[11_000..], &["line 11002: column \"v\""]);
+    }
+}
+
+#[test]
+fn values_are_parsed_by_the_type_of_their_column() {
+    let text = file(&["3,0", "NA", "-200,0", "2,5", "40000000000000001"]);
+    let read = |value_type| read_into(typed(value_type), &text, &["--missing", "-200"]);
+    assert_lines(
+        &read(ValueType::Int64),
+        &["v=3", "TYPE_MISMATCH", "v=40000000000000001"],
+    );
+    assert_lines(&read(ValueType::Float64), &["v=3.0", "v=2.5", "would round"]);
+    assert_lines(&read(ValueType::String), &["v=3,0", "v=NA", "v=2,5", "v=4"]);
+}
+
+#[test]
+fn types_are_inferred_from_all_records() {
+    let infer = |values: &[&str], flags| inferred(file(values), flags).map(|families| families[0].types.of(b"v"));
+    let after_integers = |last| [vec!["1"; 11_000], vec![last]].concat();
+    for (values, expected) in [
+        (after_integers("1.5"), ValueType::Float64),
+        (after_integers("40000000000000001"), ValueType::Int64),
+        (vec!["1", "NA"], ValueType::Float64),
+        (vec!["TRUE", "false"], ValueType::Bool),
+        (vec!["open", "shut"], ValueType::String),
+    ] {
+        assert_eq!(infer(&values, &[]).unwrap(), expected);
+    }
+    assert!(format!("{:?}", infer(&["1", "?"], &[]).unwrap_err()).contains("--missing '?'"));
+    assert_eq!(infer(&["1", "?"], &["--missing", "?"]).unwrap(), ValueType::Float64);
+    assert_eq!(infer(&["1", "?"], &["--type", "v=string"]).unwrap(), ValueType::String);
+    let types = &inferred("m a=3i,b=3,c=\"3\",d=t 1714557600000000000", &[]).unwrap()[0].types;
+    let expected = [ValueType::Int64, ValueType::Float64, ValueType::String, ValueType::Bool];
+    assert_eq!([b"a", b"b", b"c", b"d"].map(|name| types.of(name)), expected);
+}
