@@ -31,6 +31,11 @@ pub const UNLISTED: &[(&str, &str)] = &[
     ("CommitTs::decode", "any 14 bytes are valid"),
     ("PersistedGc::decode", "any 16 bytes are valid"),
     (
+        "ValueType::decode",
+        "checks a length, or UTF-8 with the standard library",
+    ),
+    ("Number::parse", "wraps the standard library's number parsers"),
+    (
         "RecordKey::parse",
         "its key was validated by the registered `key::escaped_len`",
     ),
