@@ -89,7 +89,7 @@ pub(super) struct ReadOptions {
     /// Thousands separator, such as ','
     #[arg(long, value_name = "MARK", help_heading = "Rows and values")]
     pub(super) thousands: Option<char>,
-    /// Do not interpret backslash escapes in a file that has the columns of an export
+    /// Do not interpret backslash escapes, which exports and values of untyped columns may have
     #[arg(long, help_heading = "Rows and values")]
     pub(super) literal: bool,
 }

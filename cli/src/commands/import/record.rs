@@ -7,11 +7,11 @@ use tidemark_base::value::ValueType;
 /// How a reading's text is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Notation {
-    /// Delimited text, with the file's decimal mark.
-    Local,
+    /// Delimited text, with the file's decimal mark. Values of untyped columns may be escaped, unless `--literal`.
+    Local { is_literal: bool },
     /// With a decimal point and without escapes.
     Plain,
-    /// As `export` writes it: untyped values are escaped.
+    /// As `export` writes it: strings and untyped values are escaped.
     Exported,
     /// Like `Plain`, and the file states the type.
     Declared(ValueType),

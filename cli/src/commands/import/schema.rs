@@ -43,6 +43,8 @@ pub(super) fn split_column<'a>(
         return (Some(reading.family), reading.name);
     }
     let colon = reading.name.iter().position(|byte| *byte == b':');
+    // In `Unnamed: 0` and `Temperature:` the colon is punctuation.
+    let colon = colon.filter(|at| reading.name.get(at + 1).is_some_and(|next| *next != b' '));
     let prefix = colon.and_then(|at| std::str::from_utf8(&reading.name[..at]).ok());
     match prefix.filter(|name| is_family(name) || (!has_default && check_name("family", name).is_ok())) {
         Some(family) => (Some(family), &reading.name[family.len() + 1..]),
@@ -125,7 +127,7 @@ pub(super) fn is_not_available(text: &str) -> bool {
 /// The reading's text, with a decimal point if it is a number.
 pub(super) fn plain_text<'a>(reading: &Reading<'a>, numbers: &Numbers) -> Result<Cow<'a, str>> {
     match reading.notation {
-        Notation::Local => numbers.normalize(reading.text),
+        Notation::Local { .. } => numbers.normalize(reading.text),
         _ => Ok(Cow::Borrowed(reading.text)),
     }
 }
@@ -137,8 +139,11 @@ pub(super) fn needs_int64(text: &str) -> bool {
 
 fn value(reading: &Reading<'_>, value_type: ValueType, numbers: &Numbers) -> Result<Option<Value>> {
     let is_escaped = reading.notation == Notation::Exported;
+    let is_binary = || reading.notation == Notation::Local { is_literal: false } && reading.text.contains('\\');
     let text = match value_type {
-        ValueType::Bytes if is_escaped => return Ok(Some(Value::Bytes(unescape_field(reading.text)?.into()))),
+        ValueType::Bytes if is_escaped || is_binary() => {
+            return Ok(Some(Value::Bytes(unescape_field(reading.text)?.into())));
+        }
         ValueType::String if is_escaped => Cow::Owned(
             String::from_utf8(unescape_field(reading.text)?).map_err(|_| mismatch(reading.text, value_type))?,
         ),

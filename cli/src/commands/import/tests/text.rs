@@ -41,6 +41,7 @@ fn flags_describe_other_layouts() {
         assert_eq!(read(text, flags), TWO, "{text:?}");
     }
     assert_lines(&read("2024-01-05,1\n2024-01-06,2\n", &[]), &["column2=1", "column2=2"]);
+    assert_asks("time,v\n1,2024-01-05,1\n", "--names index,time,v");
     assert_asks("time,v,v\n2024-01-05,1,2\n", "--names time,v,v_3");
 }
 

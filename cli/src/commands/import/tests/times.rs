@@ -10,7 +10,7 @@ fn unambiguous_times_are_detected() {
         ("time", "2023-06-14 09:30:00 +0200"),
         ("when", "6/14/2023 7:30 AM"),
         ("time", "14-Jun-2023 07:30:00.000"),
-        ("Date,Time", "14/06/2023,07.30.00"),
+        ("Date (D/M/Y),Time [UTC]", "14/06/2023,07.30.00"),
         ("day,clock", "2023/06/14,07:30"),
         ("year,month,day,hour,minute", "2023,6,14,7,30"),
     ] {

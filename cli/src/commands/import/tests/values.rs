@@ -45,6 +45,24 @@ fn values_are_parsed_by_the_type_of_their_column() {
 }
 
 #[test]
+fn a_colon_names_a_family_unless_it_is_punctuation() {
+    let families = inferred("time,Unnamed: 0,n:t\n2024-01-05,1,2\n", &[]).unwrap();
+    assert_eq!(
+        families.iter().map(|family| &family.name).collect::<Vec<_>>(),
+        ["m", "n"]
+    );
+}
+
+#[test]
+fn only_untyped_values_have_escapes() {
+    let text = file(&["\\x41", "C:\\logs"]);
+    assert_lines(&read(&text, &[]), &["v=A", "line 3: "]);
+    let verbatim = ["v=\\x41", "v=C:\\logs"];
+    assert_lines(&read(&text, &["--literal"]), &verbatim);
+    assert_lines(&read_into(typed(ValueType::String), &text, &[]), &verbatim);
+}
+
+#[test]
 fn types_are_inferred_from_all_records() {
     let infer = |values: &[&str], flags| inferred(file(values), flags).map(|families| families[0].types.of(b"v"));
     let after_integers = |last| [vec!["1"; 11_000], vec![last]].concat();

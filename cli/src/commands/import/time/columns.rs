@@ -6,7 +6,7 @@ use super::pattern::epoch_nanos;
 use crate::commands::import::options::ask;
 use crate::failure::{Failure, Result};
 
-// Names, in lower case and without punctuation.
+// Names, in lower case and without punctuation or a remark in brackets.
 const WHOLE: &[&str] = &["timestamp", "datetime", "timestamputc", "datetimeutc", "timeutc"];
 const DATE: &[&str] = &["date", "datum", "yyyymmdd"];
 const TIME: &[&str] = &["time", "zeit", "uhrzeit"];
@@ -36,6 +36,7 @@ const SETS: [&[&[&str]]; 12] = [
 ];
 
 fn simplified(name: &str) -> String {
+    let name = name.split(['(', '[']).next().unwrap_or_default();
     let letters = name.chars().filter(|c| c.is_alphanumeric());
     letters.flat_map(char::to_lowercase).collect()
 }

@@ -14,7 +14,7 @@ use self::shape::Shape;
 use super::{Format, Opened, exported_name, is_export};
 use crate::commands::import::input::{Line, Lines};
 use crate::commands::import::number::Numbers;
-use crate::commands::import::options::{ReadOptions, counted, invalid};
+use crate::commands::import::options::{ReadOptions, ask, counted, invalid};
 use crate::commands::import::record::{Notation, Record};
 use crate::commands::import::time::TimeReader;
 use crate::failure::{Failure, Result};
@@ -92,7 +92,9 @@ struct Delimited {
 /// Detects the file's layout, and advances `lines` to its first record.
 pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions) -> Result<Opened> {
     let sample = lines.sample()?;
-    let is_campbell = sample.first().is_some_and(|line| line.text.starts_with("\"TOA5\""));
+    let is_campbell = sample
+        .first()
+        .is_some_and(|line| line.text.trim_start_matches('"').starts_with("TOA5"));
     let export = sample.first().and_then(|line| export_shape(line, options));
     let is_export = export.is_some();
     let shape = export.map_or_else(|| shape::detect(sample, options), Ok)?;
@@ -111,6 +113,11 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
         width_max: shape.width.max(names.len()),
     };
     let sample = body.sample(lines)?;
+    if sample.is_empty() && shape.width == names.len() + 1 && options.names.is_empty() {
+        // R writes row names without a name for their column.
+        let message = "the records have one field more than the header; name all of them with --names";
+        return Err(ask(message, &["--names", &format!("index,{}", names.join(","))]));
+    }
     let columns = Columns::new(names, &sample, is_export, stem, options)?;
     let times = TimeReader::detect(options, &joined(&sample, &columns.time))?;
     let values = sample.iter().filter(|_| !is_export).flat_map(|fields| {
@@ -133,7 +140,7 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
     let notation = match (is_export, options.literal) {
         (true, false) => Notation::Exported,
         (true, true) => Notation::Plain,
-        (false, _) => Notation::Local,
+        (false, is_literal) => Notation::Local { is_literal },
     };
     Ok(Opened {
         selects_columns: !columns.is_long,
@@ -205,7 +212,7 @@ impl Format for Delimited {
         let (splitter, columns, notation) = (&self.body.splitter, &self.columns, self.notation);
         let is_escaped = notation == Notation::Exported;
         let field = |at: usize| match notation {
-            Notation::Local => splitter.get(at).trim(),
+            Notation::Local { .. } => splitter.get(at).trim(),
             _ => splitter.get(at),
         };
         let mut row_fields = columns.row_fields.iter();
