@@ -29,6 +29,7 @@ pub const UNLISTED: &[(&str, &str)] = &[
         "has its own property test with arbitrary bytes",
     ),
     ("CommitTs::decode", "any 14 bytes are valid"),
+    ("range::checked_end", "compares two keys and decodes nothing"),
     ("PersistedGc::decode", "any 16 bytes are valid"),
     (
         "ValueType::decode",
