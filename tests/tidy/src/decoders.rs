@@ -17,7 +17,6 @@ pub const UNLISTED: &[(&str, &str)] = &[
     ("snapshot::decode_begin", "called by the registered snapshot decoders"),
     ("snapshot::decode_chunk", "called by the registered snapshot decoders"),
     ("Segment::parse", "called by `for_each_segment` in tests/decoders"),
-    ("text::parse", "called by `ColumnRef::texts` in tests/decoders"),
     (
         "batch::decompress_lz4",
         "called by `batch::decompress` in tests/decoders",
