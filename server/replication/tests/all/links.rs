@@ -142,8 +142,13 @@ async fn families_with_other_limits_are_rejected_and_nothing_changes() {
     west.set_family("t", FamilySpec::new("m")).await;
     let differ = east.replicator.enable("t", "west").await.unwrap_err();
     assert_eq!(differ.reason(), Reason::FamilySettingsMismatch);
-    east.put("t", "a", "m", "1").await;
-    until("the link works", || west.row_entries("t").len() == 1).await;
+    let mut row = BatchBuilder::new();
+    row.begin_row(b"a").unwrap();
+    let (family, now) = (FamilyId::derive("m", 0), east.clock.now_micros());
+    row.put(family, b"q", now, b"1").unwrap();
+    row.end_row().unwrap();
+    east.write("t", &row.finish().unwrap()).await;
+    until("the link works", || west.cells("t").len() == 1).await;
     east.stop().await;
     west.stop().await;
 }
