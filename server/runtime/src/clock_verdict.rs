@@ -171,6 +171,11 @@ impl ClockVerdict {
         state.anchor.map(|anchor| (anchor, state.holdback))
     }
 
+    /// The holdback, which is zero unless a step of the clock is unconfirmed.
+    pub fn holdback(&self) -> Holdback {
+        self.state.read().holdback
+    }
+
     /// Sets the current time and the holdback, without changing whether the clock is trusted.
     pub fn accept(&self, current: ClockAnchor, holdback: Holdback) {
         let mut state = self.state.write();

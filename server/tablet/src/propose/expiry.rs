@@ -2,7 +2,11 @@
 //!
 //! A cell that is older than the local TTL is invisible at once. A cell that is older than a peer's TTL would be
 //! deleted everywhere by the tombstone that the peer writes when it raises that TTL, so it must wait for the raise.
+//!
+//! After an unconfirmed clock step, the peers may have either the old time or the new one. A put whose fate depends on
+//! which is right is rejected as retryable, so that the client can use another region.
 
+use crate::error;
 use crate::peer::reports::PeerReports;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +16,7 @@ use tidemark_base::schema::format_duration;
 use tidemark_base::{
     Error, ErrorKind, FamilyId, FamilySettings, MutationRef, PackedBatch, Reason, RegionId, Result, TableSchema,
 };
-use tidemark_runtime::mutant;
+use tidemark_runtime::{Holdback, mutant};
 
 /// A peer's report takes a round trip after an operator has raised the TTL there.
 const BACKFILL_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -21,12 +25,29 @@ const BACKFILL_RETRY_DELAY: Duration = Duration::from_millis(500);
 pub(crate) struct ExpiryCheck {
     /// The time at which reads evaluate expiry.
     pub(crate) now_micros: i64,
+    pub(crate) holdback: Holdback,
     pub(crate) peers: Arc<PeerReports>,
 }
 
 impl ExpiryCheck {
+    /// The checks at the earliest and the latest time that may be true, if they differ. A table without peers follows
+    /// the time of its reads.
+    fn bounds(&self, schema: &TableSchema) -> Option<[ExpiryCheck; 2]> {
+        let behind_by = |ms: i64| ExpiryCheck {
+            now_micros: self.now_micros.saturating_sub(ms.saturating_mul(1_000)),
+            holdback: Holdback::default(),
+            peers: self.peers.clone(),
+        };
+        let Holdback { commit_ms, expiry_ms } = self.holdback;
+        let in_doubt = self.holdback != Holdback::default() && !schema.peers.is_empty();
+        in_doubt.then(|| [behind_by(expiry_ms.max(0)), behind_by(commit_ms.min(0))])
+    }
+
     /// True if the batch's summary shows that every row passes.
     pub(crate) fn passes(&self, schema: &TableSchema, batch: &PackedBatch) -> bool {
+        if let Some([_, latest]) = self.bounds(schema) {
+            return latest.passes(schema, batch);
+        }
         let families = batch.families().iter().filter_map(|family| schema.family(*family));
         let mut ttls = families.flat_map(|family| [family.ttl_micros, self.peers.shortest_ttl(family.id)]);
         ttls.all(|ttl| ttl.is_none_or(|ttl| batch.timestamp_min() >= self.oldest_accepted(ttl)))
@@ -48,6 +69,22 @@ impl ExpiryCheck {
                 puts.entry(family).or_default().push(timestamp);
             }
         }
+        let Some([earliest, latest]) = self.bounds(schema) else {
+            return self.check_puts(schema, table, row, &puts);
+        };
+        earliest.check_puts(schema, table, row, &puts)?;
+        let checked = latest.check_puts(schema, table, row, &puts);
+        checked
+            .map_err(|_| error::clock_skew("no peer has confirmed its step, which decides whether a cell has expired"))
+    }
+
+    fn check_puts(
+        &self,
+        schema: &TableSchema,
+        table: &str,
+        row: &[u8],
+        puts: &BTreeMap<FamilyId, Vec<i64>>,
+    ) -> Result<()> {
         let families = puts.iter().filter_map(|(id, puts)| Some((schema.family(*id)?, puts)));
         for (family, timestamps) in families.clone() {
             if let Some(expired) = self.describe_expired(family, family.ttl_micros, timestamps, "") {

@@ -348,10 +348,14 @@ impl Proposer {
         responder: Responder<Bytes>,
         permit: Option<Permit>,
     ) {
+        // After a step back, the tombstone of a raised TTL would miss cells that some replicas have purged. A peer will
+        // confirm or contradict the step.
+        let in_doubt = !schema.peers.is_empty() && self.shared.clock_verdict.holdback().commit_ms < 0;
         let time = self
             .timestamps
             .commit_ts_under(schema, 1)
             .ok()
+            .filter(|_| !in_doubt)
             .map(|commit_ts| ChangeTime {
                 commit_ts,
                 expiry_micros: self.shared.clock_verdict.now_micros(TimeKind::Expiry),

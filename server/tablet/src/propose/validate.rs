@@ -298,6 +298,7 @@ mod tests {
             range_tombstones: limits::RANGE_TOMBSTONES_MAX,
             expiry: ExpiryCheck {
                 now_micros: NOW,
+                holdback: Default::default(),
                 peers: Arc::default(),
             },
         };
@@ -338,6 +339,7 @@ mod tests {
             range_tombstones: 0,
             expiry: ExpiryCheck {
                 now_micros: NOW,
+                holdback: Default::default(),
                 peers: Arc::default(),
             },
         };
@@ -381,6 +383,7 @@ mod tests {
             range_tombstones: 0,
             expiry: ExpiryCheck {
                 now_micros: NOW,
+                holdback: Default::default(),
                 peers: Arc::default(),
             },
         };
@@ -413,6 +416,7 @@ mod tests {
             range_tombstones: 0,
             expiry: ExpiryCheck {
                 now_micros: NOW,
+                holdback: Default::default(),
                 peers: Arc::default(),
             },
         };

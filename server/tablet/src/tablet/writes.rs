@@ -197,6 +197,7 @@ impl Tablet {
             range_tombstones: shared.range_tombstones(),
             expiry: ExpiryCheck {
                 now_micros: self.now_micros(),
+                holdback: shared.clock_verdict.holdback(),
                 peers: shared.reports(),
             },
         })

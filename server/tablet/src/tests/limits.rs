@@ -11,6 +11,7 @@ use crate::peer::feed::FeedEntry;
 use crate::propose::expiry::ExpiryCheck;
 use tidemark_base::{BatchBuilder, CommitTs, PackedBatch, Reason, RegionId, RowRange, RowRef, TableSchema};
 use tidemark_engine::{Engine, GcSafePoint};
+use tidemark_runtime::Holdback;
 
 const SECOND: i64 = 1_000_000;
 
@@ -89,8 +90,17 @@ fn collect_garbage(replica: &Replica, now_micros: i64) {
 
 /// Why the leader would reject a put at that time.
 fn rejection(replica: &Replica, seconds: i64) -> Option<Reason> {
+    rejection_after_step(replica, seconds, 0)
+}
+
+/// The same, after the leader's clock has made an unconfirmed step from [`NOW`].
+fn rejection_after_step(replica: &Replica, seconds: i64, step_seconds: i64) -> Option<Reason> {
     let check = ExpiryCheck {
-        now_micros: NOW,
+        now_micros: NOW + step_seconds * SECOND,
+        holdback: Holdback {
+            commit_ms: step_seconds * 1_000,
+            expiry_ms: step_seconds * 1_000,
+        },
         peers: replica.state.reports.clone(),
     };
     let (schema, batch) = (shared_schema(replica), put_at(seconds));
@@ -224,6 +234,20 @@ fn backfill_waits_for_the_peers_raise_and_survives_it() {
     east.write(3, put_at(-599));
     ship(&east, &mut west);
     assert_eq!((seconds(&east), seconds(&west)), (vec![-599], vec![-599]));
+}
+
+/// INV-47: a wrong clock neither admits a cell that a peer would delete, nor rejects a live one for good.
+#[test]
+fn a_put_that_depends_on_an_unconfirmed_clock_step_is_retryable() {
+    let linked = start(retention(LOCAL, &[REMOTE], Some(60), None));
+    for (step, live, in_doubt, expired) in [(-1_000, -59, -60, -1_060), (1_000, 941, 0, -60)] {
+        assert_eq!(rejection_after_step(&linked, live, step), None);
+        assert_eq!(rejection_after_step(&linked, in_doubt, step), Some(Reason::ClockSkew));
+        assert_eq!(rejection_after_step(&linked, expired, step), Some(Reason::CellExpired));
+    }
+    let alone = start(retention(LOCAL, &[], Some(60), None));
+    assert_eq!(rejection_after_step(&alone, -1_000, -1_000), None);
+    assert_eq!(rejection_after_step(&alone, 0, 1_000), Some(Reason::CellExpired));
 }
 
 #[test]
