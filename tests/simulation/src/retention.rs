@@ -44,6 +44,9 @@ const CHANGES: usize = 3;
 /// The first client ID; the other workloads use smaller ones.
 const CLIENT: u64 = 200;
 
+/// The kinds of faults that keep a region's feed from a peer.
+const PARTITIONS: [&str; 4] = ["cut-wan", "cut-wan-one-way", "hold-wan", "freeze-region"];
+
 const LIMIT_IN_PARTITION: &str = "limit changed during a partition";
 const RAISE_IN_PARTITION: &str = "TTL raised during a partition";
 const EXPIRED_REJECTED: &str = "expired cell rejected";
@@ -228,10 +231,7 @@ async fn set(client: &Client, wanted: &Family) {
 pub fn marks(history: &History) -> [(&'static str, u64); 6] {
     let in_partition = |retention: &&Retention| {
         let at = (retention.commit_ts.hlc >> 16).saturating_sub(time::EPOCH_SECONDS * 1_000) * 1_000_000;
-        let mut partitions = history
-            .faults
-            .iter()
-            .filter(|fault| ["cut-wan", "hold-wan"].contains(&&*fault.kind));
+        let mut partitions = history.faults.iter().filter(|fault| PARTITIONS.contains(&&*fault.kind));
         partitions.any(|fault| fault.began < at && fault.ended.is_none_or(|ended| at < ended))
     };
     let is_limit = |retention: &&Retention| matches!(retention.change, RetentionChange::MaxVersions(_));
