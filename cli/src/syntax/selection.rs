@@ -7,7 +7,7 @@ use crate::syntax::value::infer;
 use crate::wide::WideScan;
 use clap::Args;
 use std::collections::BTreeSet;
-use tidemark_client::{CompareOp, Filter, RowRange, ScanRequest, TimestampRange, now_micros};
+use tidemark_client::{CompareOp, Filter, RowRange, ScanRequest, TimestampRange, Value, now_micros};
 
 /// Flags that select rows and cells.
 #[derive(Clone, Debug, Default, Args)]
@@ -58,7 +58,7 @@ pub(crate) struct CellSelection {
     #[arg(long, value_name = "N")]
     pub(crate) latest: Option<u32>,
     /// Only values that satisfy a comparison: '=x' '!=x' '<x' '<=x' '>x' '>=x'. Numeric if x is a number; columns of
-    /// other types do not match
+    /// other types do not match. Only = and != accept other values
     #[arg(
         long,
         value_name = "OP VALUE",
@@ -138,8 +138,8 @@ impl CellSelection {
             filter = filter.latest(latest);
         }
         if let Some(compare) = &self.value {
-            let (op, operand) = comparison(compare)?;
-            filter = filter.value(op, infer(operand)?);
+            let (op, operand) = typed_comparison(compare)?;
+            filter = filter.value(op, operand);
         }
         if let Some(compare) = &self.value_text {
             let (op, operand) = comparison(compare)?;
@@ -214,6 +214,19 @@ impl CellSelection {
     }
 }
 
+/// Parses `--value`. A typing mistake in a numeric comparison must not turn it into a comparison of text.
+fn typed_comparison(text: &str) -> Result<(CompareOp, Value)> {
+    let (op, operand) = comparison(text)?;
+    let problem = match infer(operand.clone())? {
+        _ if operand.first().is_some_and(|first| b"=<>".contains(first)) => "has an unknown operator",
+        value @ (Value::Int64(_) | Value::Float64(_)) => return Ok((op, value)),
+        value if matches!(op, CompareOp::Equal | CompareOp::NotEqual) => return Ok((op, value)),
+        _ => "needs a number",
+    };
+    Err(Failure::usage(format!("--value {text:?} {problem}"))
+        .hint("use one of = != < <= > >= and a number, such as '>=20', or compare text with --value-text"))
+}
+
 fn comparison(text: &str) -> Result<(CompareOp, Vec<u8>)> {
     let ops = [
         ("!=", CompareOp::NotEqual),
@@ -244,6 +257,18 @@ mod tests {
         assert_eq!(comparison("=").unwrap(), (CompareOp::Equal, Vec::new()));
         assert_eq!(comparison("!=\\x00").unwrap(), (CompareOp::NotEqual, vec![0]));
         assert!(comparison("20").is_err());
+    }
+
+    #[test]
+    fn a_mistyped_numeric_comparison_does_not_compare_text() {
+        for text in ["==120", "<>120", "=>100", "=<100", "!==1", ">100C", ">"] {
+            assert!(typed_comparison(text).is_err(), "{text}");
+        }
+        assert_eq!(
+            typed_comparison(">100").unwrap(),
+            (CompareOp::Greater, Value::Int64(100))
+        );
+        assert_eq!(typed_comparison("=on").unwrap(), (CompareOp::Equal, "on".into()));
     }
 
     #[test]
