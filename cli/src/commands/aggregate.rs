@@ -48,6 +48,7 @@ Examples:
   tidemark aggregate telemetry --column m:temperature --since -1d --every 1h
   tidemark aggregate telemetry --prefix device-7 --by-row
   tidemark aggregate telemetry --every 1month --timezone Europe/Paris --output csv")]
+#[command(mut_arg("limit", |arg| arg.hide(true)), mut_arg("reverse", |arg| arg.hide(true)))]
 pub(crate) struct Aggregate {
     /// Table name
     table: String,
