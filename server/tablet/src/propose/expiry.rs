@@ -140,7 +140,8 @@ fn cell_expired(text: &str, table: &str, family: &FamilySettings) -> Error {
     Error::invalid(Reason::CellExpired, text)
         .object(format!("table {table} family {}", family.name))
         .action(format!(
-            "check the unit of the timestamps, or raise the TTL with: tidemark table alter {table} --set-family"
+            "check the unit of the timestamps, or raise the TTL in: tidemark table alter {table} --set-family {}",
+            family.argument()
         ))
 }
 
