@@ -90,8 +90,16 @@ async fn a_restart_with_a_wrong_clock_and_no_peer_purges_nothing() {
         clocks[EAST].set(MONTH_MS)?;
         cluster.world.regions[EAST].start_all()?;
         // East cannot tell this from a month of downtime, so it must take writes.
-        wait_write_in(&cluster.table(EAST), "east").await?;
-        put_rows(&cluster.table(EAST), "alone-", 5).await?;
+        let east = cluster.table(EAST);
+        for key in (0..5).map(|n| format!("alone-{n}")) {
+            wait_for("east to acknowledge a write", TIMEOUT, || async {
+                let timestamp = now_micros() + MONTH_MS * 1_000;
+                Ok(Some(east.put(key.as_str(), FAMILY, "q", timestamp, "v").await?))
+            })
+            .await?;
+        }
+        // A write at the true time has expired by east's clock, so it could not be read back.
+        wait_clock_skew(&cluster).await?;
         tokio::time::sleep(EXCURSION).await;
 
         clocks[EAST].set(0)?;
