@@ -22,10 +22,13 @@ use crate::failure::{Failure, Result};
 use futures::FutureExt;
 use indicatif::ProgressBar;
 use std::collections::{HashSet, VecDeque};
+use std::time::Duration;
 use tidemark_client::{Client, ClientError, Reason, WriteTicket, Writer, WriterOptions, Written};
 
 /// Records between checkpoints.
 const CHECKPOINT_INTERVAL_RECORDS: u64 = 50_000;
+/// How long a partial batch waits. Latency does not matter here, and full batches cost the servers less.
+const LINGER: Duration = Duration::from_millis(100);
 /// Records between looks at the results of earlier writes.
 const POLL_INTERVAL_RECORDS: u64 = 1_000;
 
@@ -61,7 +64,10 @@ pub(super) struct Loader {
 impl Loader {
     pub(super) fn new(import: &Import, client: &Client, schema: Schema, bar: ProgressBar, is_verbose: bool) -> Loader {
         Loader {
-            writer: client.table(import.table()).writer(WriterOptions::default()),
+            writer: client.table(import.table()).writer(WriterOptions {
+                linger: LINGER,
+                ..WriterOptions::default()
+            }),
             schema,
             bar,
             progress: Progress::new(import.on_error, is_verbose),
