@@ -1,24 +1,29 @@
 //! Infers the families of a new table from its readings.
 //!
 //! Types cannot be changed later, so `--create` reads all records first. Numbers are `float64`, unless the file
-//! declares integers or has one that `float64` would round.
+//! declares integers or has one that `float64` would round. A column of an export gets a type that exports the
+//! same text again.
 
-use super::number::Numbers;
+use super::number::{Numbers, has_leading_zero};
 use super::options::{ask, excerpt};
 use super::record::{Notation, Reading, Record};
 use super::row_key::unescape_field;
 use super::schema::{DEFAULT_FAMILY, in_column, is_not_available, needs_int64, plain_text, split_column};
 use super::source::Source;
+use super::time::is_time_part_name;
 use crate::failure::{Failure, Result};
+use crate::output::json_value;
 use hashbrown::HashMap;
 use std::collections::BTreeMap;
 use tidemark_base::limits::{FAMILIES_MAX, TYPE_OVERRIDES_MAX};
-use tidemark_client::{ColumnTypes, Family, Layout, ValueType};
+use tidemark_client::{ColumnTypes, Family, Layout, Value, ValueType};
 
 /// Maximum number of columns per family that are inferred one by one. All others share the family's default type.
 const COLUMNS_MAX: usize = 100_000;
 /// A column of numbers with at most this many different words is taken to have markers of missing readings.
 const MARKERS_MAX: usize = 3;
+/// Maximum number of columns that a note names.
+const NOTED_COLUMNS_MAX: usize = 10;
 
 /// Parses a value of `--type`.
 pub(super) fn type_arg(text: &str) -> std::result::Result<(String, ValueType), String> {
@@ -41,36 +46,50 @@ struct Evidence {
     /// Whether an integer is declared as one, or too large for `float64`.
     wants_int64: bool,
     has_large_integers: bool,
+    has_leading_zeros: bool,
+    /// Whether the file states that a value is a string.
     has_declared_strings: bool,
+    /// Whether a JSON export has the string that it writes for a number that is not finite.
+    has_non_finite: bool,
+    /// Whether values come from a CSV export, and whether one of them is an integer.
+    is_exported: bool,
+    has_exported_integers: bool,
     has_binary: bool,
     /// The first different words, up to one more than [`MARKERS_MAX`].
     examples: Vec<String>,
 }
 
+/// Whether `export` writes a `float64` as exactly this text.
+fn is_exported_float(text: &str) -> bool {
+    text.parse()
+        .is_ok_and(|number| match json_value(&Value::Float64(number)) {
+            serde_json::Value::String(word) => word == text,
+            numeral => numeral.to_string().as_bytes() == text.as_bytes(),
+        })
+}
+
 impl Evidence {
     fn add(&mut self, reading: &Reading<'_>, numbers: &Numbers) -> Result<()> {
-        if self.given.is_some() {
+        if self.given.is_some() || numbers.is_missing(reading.text) {
             return Ok(());
         }
         let text = plain_text(reading, numbers)?;
         match reading.notation {
-            Notation::Declared(ValueType::String) => self.has_declared_strings = true,
+            Notation::Exported { is_string, .. } => self.add_exported(reading, is_string),
+            Notation::Declared(ValueType::String) => (self.words, self.has_declared_strings) = (self.words + 1, true),
             Notation::Declared(ValueType::Float64) => (self.numbers, self.has_floats) = (self.numbers + 1, true),
             _ if text.parse::<f64>().is_ok() => {
                 let is_large = needs_int64(&text);
                 self.numbers += 1;
                 self.has_floats |= text.parse::<i64>().is_err();
                 self.has_large_integers |= is_large;
+                self.has_leading_zeros |= has_leading_zero(&text);
                 self.wants_int64 |= is_large || reading.notation == Notation::Declared(ValueType::Int64);
             }
             _ if text.eq_ignore_ascii_case("true") || text.eq_ignore_ascii_case("false") => self.booleans += 1,
             _ if is_not_available(&text) => {}
-            notation => {
+            _ => {
                 self.words += 1;
-                let is_binary = || unescape_field(&text).is_ok_and(|bytes| String::from_utf8(bytes).is_err());
-                self.has_binary |= notation == Notation::Exported && text.contains('\\') && is_binary();
-                // An export has no markers.
-                self.has_declared_strings |= notation == Notation::Exported;
                 if self.examples.len() <= MARKERS_MAX && !self.examples.iter().any(|example| *example == text) {
                     self.examples.push(text.into_owned());
                 }
@@ -79,14 +98,49 @@ impl Evidence {
         Ok(())
     }
 
+    /// An export has no markers, and only one way to write each number and boolean. Everything else is text.
+    fn add_exported(&mut self, reading: &Reading<'_>, is_string: bool) {
+        let text = reading.text;
+        self.is_exported |= !is_string;
+        match (is_string, text) {
+            (true, "NaN" | "Infinity" | "-Infinity") => self.has_non_finite = true,
+            (false, "true" | "false") => self.booleans += 1,
+            (false, _) if text.parse::<i64>().map(|number| number.to_string()).as_deref() == Ok(text) => {
+                self.numbers += 1;
+                (self.wants_int64, self.has_exported_integers) = (true, true);
+            }
+            (false, _) if is_exported_float(text) => (self.numbers, self.has_floats) = (self.numbers + 1, true),
+            _ => {
+                self.words += 1;
+                self.has_declared_strings |= is_string;
+                let is_binary = || unescape_field(text).is_ok_and(|bytes| String::from_utf8(bytes).is_err());
+                self.has_binary |= reading.notation.is_escaped() && text.contains('\\') && is_binary();
+            }
+        }
+    }
+
+    /// Whether the numbers are codes, such as `0870`, that a numeric type would change. An hour such as `07` is not.
+    fn has_codes(&self, name: &str) -> bool {
+        self.has_leading_zeros && !is_time_part_name(name)
+    }
+
     /// The column's type, or a question if its values do not agree on one.
     fn value_type(&self, name: &str) -> Result<ValueType> {
         let as_text = format!("{name}=string");
         let others = self.numbers + self.booleans;
+        let is_mixed = self.numbers > 0 && self.booleans > 0;
+        let ask_for_type = |found: &str| {
+            let message = format!("column {} has {found}; choose a type with --type", excerpt(name));
+            ask(message, &["--type", &as_text])
+        };
         Ok(match self.given {
             Some(given) => given,
             None if self.has_binary => ValueType::Bytes,
-            None if self.has_declared_strings || (self.numbers > 0 && self.booleans > 0) => ValueType::String,
+            None if self.is_exported && (self.words > 0 || is_mixed) => ValueType::String,
+            None if is_mixed || (self.has_declared_strings && others > 0) => {
+                return Err(ask_for_type("values of several types"));
+            }
+            None if self.has_declared_strings || (self.has_non_finite && self.numbers == 0) => ValueType::String,
             None if self.words > 0 && others > 0 && (others >= self.words || self.examples.len() <= MARKERS_MAX) => {
                 let examples: Vec<String> = self.examples.iter().map(|example| excerpt(example)).collect();
                 let message = format!(
@@ -104,6 +158,11 @@ impl Evidence {
             }
             None if self.words > 0 => ValueType::String,
             None if self.booleans > 0 => ValueType::Bool,
+            None if self.has_codes(name) && self.has_floats => return Err(ask_for_type("numbers with leading zeros")),
+            None if self.has_codes(name) => ValueType::String,
+            None if self.has_exported_integers && (self.has_floats || self.has_non_finite) => {
+                return Err(ask_for_type("both integers and other numbers"));
+            }
             None if self.has_large_integers && self.has_floats => {
                 let message = format!(
                     "neither int64 nor float64 holds all numbers of {} exactly",
@@ -111,7 +170,7 @@ impl Evidence {
                 );
                 return Err(ask(message, &["--type", &as_text]));
             }
-            None if self.wants_int64 && !self.has_floats => ValueType::Int64,
+            None if self.wants_int64 && !self.has_floats && !self.has_non_finite => ValueType::Int64,
             None => ValueType::Float64,
         })
     }
@@ -194,7 +253,7 @@ impl<'a> Inference<'a> {
 
     pub(super) fn add(&mut self, record: &Record, source: &Source) -> Result<()> {
         let numbers = source.numbers();
-        for reading in record.readings().filter(|reading| !numbers.is_missing(reading.text)) {
+        for reading in record.readings() {
             let added = self
                 .evidence(&reading)
                 .and_then(|evidence| evidence.add(&reading, numbers));
@@ -247,6 +306,30 @@ impl<'a> Inference<'a> {
                 .hint("list the columns with --dry-run")),
             None => Ok(()),
         }
+    }
+
+    /// What the user should know about the inferred types.
+    pub(super) fn notes(&self) -> Vec<String> {
+        let note = |what: &str, applies: fn(&Evidence, &str) -> bool| {
+            let columns = self.families.values().flat_map(|family| &family.columns);
+            let mut names: Vec<String> = columns
+                .map(|(name, evidence)| (String::from_utf8_lossy(name), evidence))
+                .filter(|(name, evidence)| evidence.given.is_none() && applies(evidence, name))
+                .map(|(name, _)| excerpt(&name))
+                .collect();
+            names.sort_unstable();
+            if names.len() > NOTED_COLUMNS_MAX {
+                let more = names.split_off(NOTED_COLUMNS_MAX).len();
+                names.push(format!("and {more} more"));
+            }
+            (!names.is_empty()).then(|| format!("{what}: {}; --type chooses another type", names.join(", ")))
+        };
+        let empty = note(
+            "columns with only markers of missing readings are float64 and stay empty",
+            |evidence, _| evidence.numbers + evidence.booleans + evidence.words == 0 && !evidence.has_non_finite,
+        );
+        let codes = note("columns of numbers with leading zeros are strings", Evidence::has_codes);
+        empty.into_iter().chain(codes).collect()
     }
 
     /// The families of a series table for the readings.

@@ -188,6 +188,9 @@ async fn find_table(import: &Import, inputs: &[Input], client: &Client) -> Resul
     bar.finish_and_clear();
     result.and_then(|()| inference.check_given())?;
     let families = inference.families()?;
+    for note in inference.notes() {
+        eprintln!("note: {note}");
+    }
     let flags = family_flags(&families);
     admin.create_table(TableSpec::new(import.table(), families)).await?;
     eprintln!("note: created table {} with {flags}", import.table());

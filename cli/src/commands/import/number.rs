@@ -142,7 +142,7 @@ fn unsigned(text: &str) -> &str {
 }
 
 /// Whether `text` is a number with `mark` as its decimal mark.
-fn has_fraction(text: &str, mark: char) -> bool {
+pub(super) fn has_fraction(text: &str, mark: char) -> bool {
     unsigned(text).split_once(mark).is_some_and(|(whole, rest)| {
         let (fraction, exponent) = rest.split_once(['e', 'E']).unwrap_or((rest, "0"));
         (whole.is_empty() || is_digits(whole)) && is_digits(fraction) && is_digits(unsigned(exponent))
@@ -157,4 +157,9 @@ fn is_grouped(text: &str, separator: char, decimal: char) -> bool {
         let is_leading = is_digits(first) && first.len() <= 3 && !first.starts_with('0');
         is_leading && is_digits(fraction) && rest.split(separator).all(|group| group.len() == 3 && is_digits(group))
     })
+}
+
+/// Whether `text` is a number with a zero that parsing would drop, as in `0870`.
+pub(super) fn has_leading_zero(text: &str) -> bool {
+    matches!(unsigned(text).as_bytes(), [b'0', b'0'..=b'9', ..])
 }

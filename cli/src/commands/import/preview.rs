@@ -49,6 +49,9 @@ fn show(import: &Import, input: &Input, printer: &mut Printer) -> Result<()> {
         eprintln!("note: {note}");
     }
     let families = inference.families()?;
+    for note in inference.notes() {
+        eprintln!("note: {note}");
+    }
     eprintln!("note: the first records suggest {}", family_flags(&families));
     let schema = Schema::new(families, import.family.as_deref(), true);
     for (count, record) in records.iter().enumerate() {

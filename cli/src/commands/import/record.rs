@@ -11,10 +11,18 @@ pub(super) enum Notation {
     Local { is_literal: bool },
     /// With a decimal point and without escapes.
     Plain,
-    /// As `export` writes it: strings and untyped values are escaped.
-    Exported,
+    /// As `export` writes it: strings and untyped values are escaped, unless `--literal`. `is_string` is true for a
+    /// JSON string; CSV does not tell.
+    Exported { is_literal: bool, is_string: bool },
     /// Like `Plain`, and the file states the type.
     Declared(ValueType),
+}
+
+impl Notation {
+    /// Whether this is an export whose escapes are interpreted.
+    pub(super) fn is_escaped(self) -> bool {
+        matches!(self, Notation::Exported { is_literal: false, .. })
+    }
 }
 
 /// One value and the column it belongs to.

@@ -12,7 +12,7 @@ use tidemark_client::{Family, Value, ValueType};
 
 /// The family that `--create` uses without `--family`.
 pub(super) const DEFAULT_FAMILY: &str = "m";
-/// These mean "no reading" in a column of numbers or booleans. In other columns they are text.
+/// These mean "no reading" in a column of numbers or booleans. In other columns and in exports they are text.
 const NOT_AVAILABLE: [&str; 4] = ["NA", "N/A", "#N/A", "NULL"];
 
 /// A reading that is ready to be written.
@@ -138,7 +138,8 @@ pub(super) fn needs_int64(text: &str) -> bool {
 }
 
 fn value(reading: &Reading<'_>, value_type: ValueType, numbers: &Numbers) -> Result<Option<Value>> {
-    let is_escaped = reading.notation == Notation::Exported;
+    let is_escaped = reading.notation.is_escaped();
+    let is_exported = matches!(reading.notation, Notation::Exported { .. });
     let is_binary = || reading.notation == Notation::Local { is_literal: false } && reading.text.contains('\\');
     let text = match value_type {
         ValueType::Bytes if is_escaped || is_binary() => {
@@ -167,7 +168,7 @@ fn value(reading: &Reading<'_>, value_type: ValueType, numbers: &Numbers) -> Res
     };
     match value_type.parse(text) {
         Ok(value) => Ok(Some(value)),
-        Err(_) if is_not_available(text) => Ok(None),
+        Err(_) if !is_exported && is_not_available(text) => Ok(None),
         Err(_) => Err(mismatch(reading.text, value_type)),
     }
 }

@@ -81,6 +81,13 @@ impl Source {
         if times.assumed_utc() {
             notes.push("times without a zone are read as UTC; use --timezone if they are local times".to_owned());
         }
+        if times.used_order() {
+            notes.push(
+                "times in the hour that repeats when clocks go back are placed by the order of the records; a \
+                 duplicate record there starts the second pass"
+                    .to_owned(),
+            );
+        }
         notes
     }
 }

@@ -11,9 +11,15 @@ use crate::failure::Result;
 use crate::output::CELL_COLUMNS;
 use serde::de::{Deserialize, IgnoredAny};
 use std::borrow::Cow;
+use tidemark_base::value::ValueType;
 
 /// An object's members in order, with repeated names. Numbers keep their digits, and `null` is `None`.
-struct Object<'a>(Vec<(String, Option<Cow<'a, str>>)>);
+struct Object<'a>(Vec<(String, Option<Member<'a>>)>);
+
+struct Member<'a> {
+    text: Cow<'a, str>,
+    is_string: bool,
+}
 
 /// Parses one JSON value from the start of `text`. Returns it with its own text and the rest.
 fn take<'a, T: Deserialize<'a>>(text: &'a str) -> Option<(T, &'a str, &'a str)> {
@@ -48,14 +54,19 @@ impl<'a> Object<'a> {
                 _ if raw.starts_with('"') => Some(Cow::Owned(serde_json::from_str(raw).ok()?)),
                 _ => Some(Cow::Borrowed(raw)),
             };
-            members.push((name, value));
+            let is_string = raw.starts_with('"');
+            members.push((name, value.map(|text| Member { text, is_string })));
             rest = after;
         }
         Some(Object(members))
     }
 
+    fn member(&self, name: &str) -> Option<&Member<'a>> {
+        self.0.iter().find(|(other, _)| other == name)?.1.as_ref()
+    }
+
     fn get(&self, name: &str) -> Option<&str> {
-        self.0.iter().find(|(other, _)| other == name)?.1.as_deref()
+        self.member(name).map(|member| &*member.text)
     }
 
     fn names(&self) -> Vec<String> {
@@ -72,7 +83,7 @@ impl<'a> Object<'a> {
 struct Json {
     time: Vec<String>,
     row: Template,
-    notation: Notation,
+    is_literal: bool,
     is_long: bool,
     is_export: bool,
     /// Whether an array has been opened and not closed.
@@ -137,10 +148,7 @@ pub(super) fn open(sample: &[Line], stem: Option<&str>, options: &ReadOptions) -
         format: Box::new(Json {
             time,
             row: Template::new(options.row.as_deref().unwrap_or(default), stem)?,
-            notation: match is_export && !options.literal {
-                true => Notation::Exported,
-                false => Notation::Plain,
-            },
+            is_literal: options.literal,
             is_long,
             is_export,
             is_in_array: false,
@@ -149,21 +157,34 @@ pub(super) fn open(sample: &[Line], stem: Option<&str>, options: &ReadOptions) -
 }
 
 impl Json {
+    fn notation(&self, value: &Member<'_>) -> Notation {
+        match (self.is_export, value.is_string) {
+            (true, true) => Notation::Exported {
+                is_literal: self.is_literal,
+                is_string: true,
+            },
+            (false, true) => Notation::Declared(ValueType::String),
+            // An export writes a `float64` with a fraction or an exponent.
+            (true, false) if value.text.parse::<i64>().is_ok() => Notation::Declared(ValueType::Int64),
+            (_, false) => Notation::Plain,
+        }
+    }
+
     fn fill(&self, object: &Object<'_>, times: &mut TimeReader, record: &mut Record) -> Result<()> {
-        let is_escaped = self.notation == Notation::Exported;
+        let is_escaped = self.is_export && !self.is_literal;
         self.row.render(&mut record.row, is_escaped, |name| object.get(name))?;
         let time = object.joined(&self.time);
         if self.is_long {
-            let members = ["family", "qualifier", "value"].map(|name| object.get(name));
+            let members = ["family", "qualifier", "value"].map(|name| object.member(name));
             let ([Some(family), Some(qualifier), Some(value)], 5) = (members, object.0.len()) else {
                 return Err(invalid(format!(
                     "a cell has exactly the members {}",
                     CELL_COLUMNS.join(", ")
                 )));
             };
-            let name = exported_name(qualifier, is_escaped)?;
+            let (family, name) = (&*family.text, exported_name(&qualifier.text, is_escaped)?);
             record.time = times.read(&time, &[&record.row, family.as_bytes(), &name])?;
-            record.push(family, &name, value, self.notation);
+            record.push(family, &name, &value.text, self.notation(value));
             return Ok(());
         }
         record.time = times.read(&time, &[&record.row])?;
@@ -173,9 +194,9 @@ impl Json {
                 _ if is_key || self.time.contains(name) => {}
                 Some(value) if self.is_export => {
                     let (family, qualifier) = exported_column(name, is_escaped)?;
-                    record.push(family, &qualifier, value, self.notation);
+                    record.push(family, &qualifier, &value.text, self.notation(value));
                 }
-                Some(value) => record.push("", name.as_bytes(), value, self.notation),
+                Some(value) => record.push("", name.as_bytes(), &value.text, self.notation(value)),
                 None => {}
             }
         }

@@ -81,7 +81,7 @@ fn join_string(first: &Line, lines: &mut Lines) -> Result<Option<String>> {
 }
 
 impl LineProtocol {
-    fn fill(&mut self, point: &ParsedLine<'_>, times: &TimeReader, record: &mut Record) -> Result<()> {
+    fn fill(&mut self, point: &ParsedLine<'_>, times: &mut TimeReader, record: &mut Record) -> Result<()> {
         let tags = point.series.tag_set.iter().flatten();
         let mut tags: Vec<(&str, &str)> = tags.map(|(name, value)| (name.as_str(), value.as_str())).collect();
         let measurement = point.series.measurement.as_str();

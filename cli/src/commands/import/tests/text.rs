@@ -102,3 +102,15 @@ fn an_open_quote_swallows_no_record() {
     );
     assert_lines(&read(text, &["--no-quotes"]), &["\"open", "ok", "\"shut\"", "\"end"]);
 }
+
+#[test]
+fn a_real_delimiter_wins_over_whitespace() {
+    for name in ["Time (CET)", "Date (UTC)", "time (UTC+01:00)", "Time CET"] {
+        for delimiter in [",", ";", "|"] {
+            let text = format!("{name},v\n2024-05-01 10:00:00,1\n2024-05-02 11:00:00,2\n").replace(',', delimiter);
+            assert_lines(&read(text, &[]), &["T10:00:00Z v=1", "T11:00:00Z v=2"]);
+        }
+    }
+    assert_eq!(read("time v\n2024-01-05 1,5\n2024-01-06 2,0\n", &[])[0], TWO[0]);
+    assert_asks("date T,in\n2024-01-05 1,5\n2024-01-06 2,5\n", "--delimiter ,");
+}

@@ -81,3 +81,28 @@ fn file_order_resolves_the_repeated_hour_of_each_row() {
     assert_lines(&shuffled, &["T00:40", "T01:20", "occurs twice"]);
     assert_lines(&berlin("2023-03-26", &["a 02:30"]), &["does not exist"]);
 }
+
+#[test]
+fn an_implausible_unit_is_refused_unless_forced() {
+    for (text, unit, instead) in [
+        ("time,v\n1714557600,1\n", "ms", "--time-unit s"),
+        ("time,v\n1714557600000,1\n", "s", "--time-unit ms"),
+        ("time,v\n20230501,1\n", "s", "--time-format"),
+        ("m v=1 1714557600\n", "ms", "--time-unit s"),
+    ] {
+        let error = format!("{:?}", open(text.as_bytes(), &["--time-unit", unit]).err());
+        assert!(error.contains(instead), "{error}");
+        assert!(open(text.as_bytes(), &["--time-unit", unit, "--force-time-unit"]).is_ok());
+    }
+    assert_lines(&read("time,v\n5,1\n", &["--time-unit", "s"]), &["1970-01-01T00:00:05Z"]);
+}
+
+#[test]
+fn the_use_of_order_in_the_repeated_hour_is_noted() {
+    for (time, is_noted) in [("01:30", false), ("02:30", true)] {
+        let text = format!("time,v\n2023-10-29 {time},1\n");
+        let (_, mut source) = open(text.as_bytes(), &["--timezone", "Europe/Berlin"]).unwrap();
+        assert!(source.next(&mut Record::default()).unwrap());
+        assert_eq!(source.notes().concat().contains("clocks go back"), is_noted);
+    }
+}

@@ -82,3 +82,58 @@ fn types_are_inferred_from_all_records() {
     let expected = [ValueType::Int64, ValueType::Float64, ValueType::String, ValueType::Bool];
     assert_eq!([b"a", b"b", b"c", b"d"].map(|name| types.of(name)), expected);
 }
+
+#[test]
+fn an_export_keeps_its_text() {
+    let csv = |values: &[&str]| {
+        let lines = values
+            .iter()
+            .map(|value| format!("r,m,v,2024-01-05T00:00:00Z,{value}\n"));
+        format!("row,family,qualifier,timestamp,value\n{}", lines.collect::<String>())
+    };
+    let json = |values: &[&str]| {
+        let line = |value: &&str| format!("{{\"row\":\"r\",\"timestamp\":\"2024-01-05T00:00:00Z\",\"m:v\":{value}}}\n");
+        values.iter().map(line).collect::<String>()
+    };
+    for (text, expected) in [
+        (csv(&["1.10"]), ValueType::String),
+        (csv(&["00501"]), ValueType::String),
+        (csv(&["1.5", "NA"]), ValueType::String),
+        (csv(&["TRUE"]), ValueType::String),
+        (csv(&["1.5", "2.0", "NaN"]), ValueType::Float64),
+        (csv(&["3"]), ValueType::Int64),
+        (json(&["\"1.5\""]), ValueType::String),
+        (json(&["\"true\""]), ValueType::String),
+        (json(&["1.5", "\"-Infinity\""]), ValueType::Float64),
+        (json(&["3"]), ValueType::Int64),
+    ] {
+        assert_eq!(inferred(&text, &[]).unwrap()[0].types.of(b"v"), expected, "{text}");
+    }
+    assert_lines(
+        &read_into(typed(ValueType::Float64), csv(&["NA"]), &[]),
+        &["TYPE_MISMATCH"],
+    );
+}
+
+#[test]
+fn codes_and_empty_columns_are_noted() {
+    let (_, mut source) = open(
+        b"time,zip,hour,gap\n2024-01-05T07:00:00Z,0870,07,NA\n",
+        &["--time-column", "time"],
+    )
+    .unwrap();
+    let mut inference = Inference::new(None, &[]);
+    inference.add_source(&mut source).unwrap();
+    let types = &inference.families().unwrap()[0].types;
+    assert_eq!(
+        (types.of(b"zip"), types.of(b"hour")),
+        (ValueType::String, ValueType::Float64)
+    );
+    assert_lines(&inference.notes(), &["stay empty: \"gap\";", "strings: \"zip\";"]);
+}
+
+#[test]
+fn conflicting_declared_types_are_asked_for() {
+    let text = ["23i", "2.5", "\"7\""].map(|value| format!("m v={value} 1714557600000000000\n"));
+    assert!(format!("{:?}", inferred(text.concat(), &[]).unwrap_err()).contains("--type v=string"));
+}

@@ -49,6 +49,14 @@ pub(crate) fn is_time_name(name: &str) -> bool {
         .any(|names| names.contains(&name.as_str()))
 }
 
+/// Whether a column with this name holds a part of a date or time.
+pub(crate) fn is_time_part_name(name: &str) -> bool {
+    let name = simplified(name);
+    [TIME, YEAR, MONTH, DAY, HOUR, MINUTE, SECOND, &["min", "hhmm", "doy"]]
+        .iter()
+        .any(|names| names.contains(&name.as_str()))
+}
+
 /// The positions of the time's columns among `names`. `sample` returns the joined values of some columns.
 pub(crate) fn find_time_columns(names: &[String], sample: impl Fn(&[usize]) -> Vec<String>) -> Result<Vec<usize>> {
     let simple: Vec<String> = names.iter().map(|name| simplified(name)).collect();

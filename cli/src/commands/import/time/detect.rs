@@ -88,7 +88,7 @@ impl Fit {
 /// Fails with a question if the times are ambiguous.
 pub(super) fn patterns(sample: &[String]) -> Result<Option<Patterns>> {
     let is_number = |text: &&String| epoch_nanos(text, TimeUnit::S).is_some();
-    let numbers: Vec<&String> = sample.iter().filter(is_number).collect();
+    let numbers: Vec<&str> = sample.iter().filter(is_number).map(String::as_str).collect();
     if numbers.len() * 2 > sample.len() {
         return Err(ask_about_numbers(&numbers));
     }
@@ -123,21 +123,26 @@ pub(super) fn patterns(sample: &[String]) -> Result<Option<Patterns>> {
     }
 }
 
-fn ask_about_numbers(numbers: &[&String]) -> Failure {
-    let first = numbers[0];
-    for (length, format) in COMPACT {
-        let mut patterns = Patterns::given(&[format.to_owned()]);
-        let is_date = |text: &&String| {
-            let parsed = patterns.parse(text).filter(|_| text.len() == length);
+/// The format in which all these numbers are dates, if there is one.
+pub(super) fn compact_format(numbers: &[&str]) -> Option<&'static str> {
+    let fits = |(length, format): &(usize, &str)| {
+        let mut patterns = Patterns::given(&[(*format).to_owned()]);
+        numbers.iter().all(|text| {
+            let parsed = patterns.parse(text).filter(|_| text.len() == *length);
             matches!(parsed, Some(Parsed::Local(local)) if (1900..2100).contains(&local.year()))
-        };
-        if numbers.iter().all(is_date) {
-            let message = format!(
-                "the time {first} is a bare number; use --time-format if it is a date, or --time-unit if it counts \
-                 from 1970"
-            );
-            return ask(message, &["--time-format", format]);
-        }
+        })
+    };
+    COMPACT.into_iter().find(fits).map(|(_, format)| format)
+}
+
+fn ask_about_numbers(numbers: &[&str]) -> Failure {
+    let first = numbers[0];
+    if let Some(format) = compact_format(numbers) {
+        let message = format!(
+            "the time {first} is a bare number; use --time-format if it is a date, or --time-unit if it counts from \
+             1970"
+        );
+        return ask(message, &["--time-format", format]);
     }
     ask_for_unit(first)
 }

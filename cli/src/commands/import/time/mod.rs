@@ -9,17 +9,20 @@ mod detect;
 mod pattern;
 mod zone;
 
-pub(super) use self::columns::{find_time_columns, is_time_name};
+pub(super) use self::columns::{find_time_columns, is_time_name, is_time_part_name};
 pub(super) use self::zone::zone_arg;
 
 use self::pattern::{Parsed, Patterns, epoch_nanos};
 use self::zone::Zone;
-use super::options::{ReadOptions, ask, excerpt, invalid};
+use super::options::{ReadOptions, ask, excerpt, invalid, quote};
 use crate::failure::{Failure, Result};
 use clap::ValueEnum;
+use std::ops::Range;
 
 /// Nanosecond timestamps below this (March 1973) are far more likely to be in another unit.
 const PLAUSIBLE_NANOS_MIN: i128 = 100_000_000_000_000_000;
+/// The years 1980 to 2199. A number falls into them in at most one unit.
+const PLAUSIBLE_NANOS: Range<i128> = 315_532_800_000_000_000..7_258_118_400_000_000_000;
 
 /// The unit of times that are numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -72,6 +75,8 @@ pub(super) struct TimeReader {
     unit: Option<TimeUnit>,
     /// Whether the format defines numbers as nanoseconds.
     defaults_to_nanos: bool,
+    /// The given unit, until the first numbers have confirmed it.
+    unchecked_unit: Option<TimeUnit>,
     zone: Zone,
 }
 
@@ -88,6 +93,7 @@ impl TimeReader {
                 .hint("describe it with --time-format, as in '%d/%m/%Y %H:%M:%S', or choose another --time-column")
             })?;
         }
+        reader.check_unit(sample)?;
         Ok(reader)
     }
 
@@ -104,6 +110,7 @@ impl TimeReader {
             },
             unit: options.time_unit,
             defaults_to_nanos,
+            unchecked_unit: options.time_unit.filter(|_| !options.force_time_unit),
             zone: Zone::new(options.timezone.clone()),
         }
     }
@@ -129,12 +136,49 @@ impl TimeReader {
     }
 
     /// Converts a time that the format has already parsed as an integer.
-    pub(super) fn read_number(&self, number: i64) -> Result<Time> {
+    pub(super) fn read_number(&mut self, number: i64) -> Result<Time> {
         let nanos = i128::from(number) * self.unit.map_or(1, TimeUnit::nanos);
         self.checked(nanos, || number.to_string())
     }
 
-    fn checked(&self, nanos: i128, text: impl Fn() -> String) -> Result<Time> {
+    /// Fails if the given unit puts most of the first times outside [`PLAUSIBLE_NANOS`], and another reading does not.
+    fn check_unit(&mut self, first: &[String]) -> Result<()> {
+        let is_number = |text: &&str| epoch_nanos(text, TimeUnit::S).is_some();
+        let numbers: Vec<&str> = first.iter().map(String::as_str).filter(is_number).collect();
+        let Some(given) = self.unchecked_unit.take_if(|_| !numbers.is_empty()) else {
+            return Ok(());
+        };
+        let fits = |text: &str, unit| epoch_nanos(text, unit).is_some_and(|nanos| PLAUSIBLE_NANOS.contains(&nanos));
+        let fits_most = |unit: &&TimeUnit| numbers.iter().filter(|text| fits(text, **unit)).count() * 2 > numbers.len();
+        let Some(example) = numbers
+            .iter()
+            .find(|text| !fits(text, given))
+            .filter(|_| !fits_most(&&given))
+        else {
+            return Ok(());
+        };
+        let unit = TimeUnit::value_variants()
+            .iter()
+            .find(fits_most)
+            .and_then(TimeUnit::to_possible_value);
+        let instead = match (detect::compact_format(&numbers), unit) {
+            (Some(format), _) => format!("--time-format {}", quote(format)),
+            (None, Some(unit)) => format!("--time-unit {}", unit.get_name()),
+            (None, None) => return Ok(()),
+        };
+        Err(Failure::usage(format!(
+            "in the given unit, the time {example} is not between 1980 and 2199"
+        ))
+        .hint(format!(
+            "use {instead} instead, or add --force-time-unit if the unit is right"
+        )))
+    }
+
+    fn checked(&mut self, nanos: i128, text: impl Fn() -> String) -> Result<Time> {
+        // InfluxDB's formats have no sample of times.
+        if self.unchecked_unit.is_some() {
+            self.check_unit(&[text()])?;
+        }
         if self.unit.is_some() || (self.defaults_to_nanos && nanos >= PLAUSIBLE_NANOS_MIN) {
             return Time::from_nanos(nanos);
         }
@@ -144,6 +188,11 @@ impl TimeReader {
     /// The format of the last time read, unless it is ISO 8601 or was given.
     pub(super) fn detected_format(&self) -> Option<&str> {
         Some(self.patterns.first()).filter(|first| !self.patterns.is_given() && *first != pattern::ISO)
+    }
+
+    /// Whether the order of records decided between the two occurrences of a local time.
+    pub(super) fn used_order(&self) -> bool {
+        self.zone.used_order()
     }
 
     /// Whether a time without a zone was read as UTC for lack of `--timezone`.

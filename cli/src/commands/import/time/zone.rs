@@ -35,6 +35,7 @@ pub(super) struct Zone {
     /// `None` without `--timezone`.
     zone: Option<TimeZone>,
     assumed_utc: bool,
+    used_order: bool,
     latest: HashMap<u64, Latest>,
 }
 
@@ -43,12 +44,17 @@ impl Zone {
         Zone {
             zone,
             assumed_utc: false,
+            used_order: false,
             latest: HashMap::new(),
         }
     }
 
     pub(super) fn assumed_utc(&self) -> bool {
         self.assumed_utc
+    }
+
+    pub(super) fn used_order(&self) -> bool {
+        self.used_order
     }
 
     /// Returns nanoseconds since 1970 for the next local time of a series.
@@ -81,6 +87,7 @@ impl Zone {
                     ))
                     .hint("add UTC offsets to these times, or use --row to give each device its own row")
                 })?;
+                self.used_order = true;
                 (nanos, Some(is_descending))
             }
         };

@@ -138,8 +138,10 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
         time.join(" and ")
     );
     let notation = match (is_export, options.literal) {
-        (true, false) => Notation::Exported,
-        (true, true) => Notation::Plain,
+        (true, is_literal) => Notation::Exported {
+            is_literal,
+            is_string: false,
+        },
         (false, is_literal) => Notation::Local { is_literal },
     };
     Ok(Opened {
@@ -210,7 +212,7 @@ impl Format for Delimited {
             return Ok(false);
         }
         let (splitter, columns, notation) = (&self.body.splitter, &self.columns, self.notation);
-        let is_escaped = notation == Notation::Exported;
+        let is_escaped = notation.is_escaped();
         let field = |at: usize| match notation {
             Notation::Local { .. } => splitter.get(at).trim(),
             _ => splitter.get(at),

@@ -5,17 +5,17 @@
 
 use super::split::{Delimiter, Splitter};
 use crate::commands::import::input::Line;
+use crate::commands::import::number::has_fraction;
 use crate::commands::import::options::{ReadOptions, ask};
 use crate::commands::import::time::is_time_name;
 use crate::failure::{Failure, Result};
 
-/// In order of preference. Commas and spaces come last, because they also occur inside numbers and times.
-const DELIMITERS: [Delimiter; 5] = [
+/// In order of preference. Commas come last, because they also occur inside numbers.
+const DELIMITERS: [Delimiter; 4] = [
     Delimiter::Byte(b'\t'),
     Delimiter::Byte(b';'),
     Delimiter::Byte(b'|'),
     Delimiter::Byte(b','),
-    Delimiter::Whitespace,
 ];
 /// Maximum number of lines that show what a record looks like.
 const PROFILE_LINES: usize = 200;
@@ -43,6 +43,8 @@ struct Profile {
     value_columns: Vec<usize>,
     /// Whether at least half of the lines have this width.
     is_regular: bool,
+    /// Whether fields have commas, and all of them could be decimal marks.
+    has_decimal_commas: bool,
 }
 
 /// Whether a field looks like a number, date or time, as opposed to a name or unit.
@@ -73,7 +75,9 @@ impl Profile {
         records.retain(|fields| fields.len() == width);
         let count = |at: usize, test: fn(&str) -> bool| records.iter().filter(|fields| test(&fields[at])).count();
         let is_used = |at: &usize| count(*at, |field| !field.is_empty()) > 0;
+        let with_commas = || records.iter().flatten().filter(|field| field.contains(','));
         Profile {
+            has_decimal_commas: with_commas().next().is_some() && with_commas().all(|field| has_fraction(field, ',')),
             width,
             used_width: (0..width).rfind(is_used).map_or(0, |at| at + 1),
             value_columns: (0..width)
@@ -112,6 +116,32 @@ struct Candidate {
     rank: (bool, bool, bool),
     /// Whether text precedes the first record, although no header was found in it.
     has_unexplained_lines: bool,
+    /// Whether the records have the same number of fields, and so has the header if there is one.
+    is_consistent: bool,
+    has_decimal_commas: bool,
+}
+
+/// Chooses between whitespace and the best other delimiter. Names and times contain spaces, so whitespace often seems
+/// to fit a file that has a real delimiter.
+fn choose(spaces: Candidate, other: Candidate) -> Result<Candidate> {
+    let header = |candidate: &Candidate| candidate.shape.header.as_ref().map(|(number, _)| *number);
+    let is_same_header = header(&spaces) == header(&other);
+    let is_rival = other.is_consistent && (is_same_header || header(&other).is_some());
+    let may_be_decimal = spaces.has_decimal_commas && other.shape.delimiter == Delimiter::Byte(b',');
+    let is_better = spaces.rank > other.rank;
+    match (is_same_header, may_be_decimal) {
+        _ if spaces.rank < other.rank => Ok(other),
+        _ if !is_rival => Ok(if is_better { spaces } else { other }),
+        (true, false) => Ok(other),
+        (false, _) if !is_better => Ok(other),
+        // The other header is a line of the preamble.
+        (false, true) => Ok(spaces),
+        (true, true) | (false, false) => {
+            let delimiter = other.shape.delimiter.to_string();
+            let message = format!("both {delimiter} and whitespace could be the delimiter; choose with --delimiter");
+            Err(ask(message, &["--delimiter", delimiter.trim_matches('\'')]))
+        }
+    }
 }
 
 fn candidate(lines: &[&Line], delimiter: Delimiter, options: &ReadOptions) -> Candidate {
@@ -178,6 +208,8 @@ fn candidate(lines: &[&Line], delimiter: Delimiter, options: &ReadOptions) -> Ca
     let is_named = names
         .is_some_and(|names| names_time(names) && (delimiter != Delimiter::Whitespace || profile.fits_header(names)));
     Candidate {
+        is_consistent: profile.is_regular && header.is_none_or(|(_, (_, fields))| profile.fits_header(fields)),
+        has_decimal_commas: profile.has_decimal_commas,
         rank: (
             is_named && profile.is_regular,
             is_named || (profile.is_regular && names.is_some_and(|names| profile.fits_header(names))),
@@ -222,7 +254,16 @@ pub(super) fn detect(sample: &[Line], options: &ReadOptions) -> Result<Shape> {
     let candidates = delimiters.into_iter().rev().filter(occurs);
     let best = candidates
         .map(|delimiter| candidate(&lines, delimiter, options))
-        .max_by_key(|candidate| candidate.rank)
+        .max_by_key(|candidate| candidate.rank);
+    let spaces = options
+        .delimiter
+        .is_none()
+        .then(|| candidate(&lines, Delimiter::Whitespace, options));
+    let best = match (spaces, best) {
+        (Some(spaces), Some(other)) => Some(choose(spaces, other)?),
+        (spaces, other) => spaces.or(other),
+    };
+    let best = best
         .filter(|best| best.rank != (false, false, false) || options.delimiter.is_some())
         .ok_or_else(|| {
             Failure::usage("the lines have no common delimiter")
