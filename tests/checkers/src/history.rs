@@ -93,6 +93,9 @@ pub struct Family {
     /// The shortest TTL, if some region lowers the TTL during the run. Raises are not declared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_micros_min: Option<i64>,
+    /// True if the family had a TTL earlier in the run, although it may have none at the end.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub had_ttl: bool,
     /// The lowest limit, if some region changes the limit during the run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_versions_min: Option<u32>,
@@ -102,6 +105,11 @@ impl Family {
     /// The shortest TTL that may hide an acknowledged cell (R10).
     pub fn strictest_ttl_micros(&self) -> Option<i64> {
         self.ttl_micros_min.or(self.ttl_micros)
+    }
+
+    /// True if a TTL may have hidden cells from a read during the run. A server whose clock is ahead hides any cell.
+    pub fn may_expire(&self) -> bool {
+        self.had_ttl || self.strictest_ttl_micros().is_some()
     }
 
     /// The lowest limit that is ever in force (R11).

@@ -152,6 +152,7 @@ impl Schedule {
                 ttl_micros: last.ttl.map(micros),
                 max_versions: last.max_versions,
                 ttl_micros_min: shortest.filter(|_| last.name != BACKFILL).map(micros),
+                had_ttl: shortest.is_some(),
                 max_versions_min: all.filter_map(|family| family.max_versions).min(),
             }
         };

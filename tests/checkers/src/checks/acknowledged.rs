@@ -65,7 +65,7 @@ pub(crate) fn read_anomalies<'a>(
     {
         let family = evidence.history.family(&read.operation.table, at.0);
         // Expiry depends on the server's clock, which the history does not record.
-        let expires = family.is_some_and(|family| family.strictest_ttl_micros().is_some());
+        let expires = family.is_some_and(Family::may_expire);
         if expires || beyond_limit(row, family, at) {
             continue;
         }

@@ -79,7 +79,7 @@ fn torn_put<'a>(
     let hidden = |at: &Coordinate<'_>| {
         let limited = families
             .iter()
-            .any(|f| f.name == at.0 && (f.strictest_ttl_micros().is_some() || f.strictest_limit().is_some()));
+            .any(|f| f.name == at.0 && (f.may_expire() || f.strictest_limit().is_some()));
         // An increment with an unknown outcome may have written any timestamp of its column.
         let unseen = |w: &Write<'_>| {
             w.unseen

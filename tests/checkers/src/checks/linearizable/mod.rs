@@ -81,7 +81,7 @@ pub fn problems<'a>(evidence: &Evidence<'a>, report: &mut Report) -> Vec<Problem
         let families: Vec<&Family> = families
             .filter_map(|name| evidence.history.family(table, name))
             .collect();
-        let is_timed = |family: &&Family| family.strictest_ttl_micros().is_some() || family.max_versions_min.is_some();
+        let is_timed = |family: &&Family| family.may_expire() || family.max_versions_min.is_some();
         if families.iter().any(is_timed) {
             report.count("rows not searched: a TTL or a changing limit", 1);
             continue;
