@@ -61,8 +61,8 @@ pub(super) struct ReadOptions {
     /// Unit of times that are numbers since 1970 [default: none; ns for InfluxDB's formats]
     #[arg(long, visible_alias = "precision", value_enum, help_heading = "Times")]
     pub(super) time_unit: Option<TimeUnit>,
-    /// Accept --time-unit although it gives implausible times. The error that needs this flag names it
-    #[arg(long, hide = true, requires = "time_unit")]
+    /// Accept --time-unit although it gives implausible times
+    #[arg(long, requires = "time_unit")]
     pub(super) force_time_unit: bool,
     /// Zone of times that have none, such as Europe/Berlin or +05:30 [default: UTC]
     #[arg(long, value_name = "ZONE", value_parser = zone_arg, allow_hyphen_values = true, help_heading = "Times")]
