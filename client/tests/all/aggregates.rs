@@ -35,5 +35,9 @@ async fn a_stream_that_never_completes_is_an_error() {
     // Each stream has every remaining group, and then only a keepalive, but never the last message.
     region.state.lock().scan_ends = std::iter::once(4).chain([1; 10_000]).collect();
     let error = aggregate(&region, Duration::from_secs(2)).await.unwrap_err();
-    assert_eq!(error.reason(), Reason::ScanInterrupted);
+    // The deadline can pass during the last attempt.
+    assert!(
+        matches!(error.reason(), Reason::ScanInterrupted | Reason::RpcTimeout),
+        "{error}"
+    );
 }
