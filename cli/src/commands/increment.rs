@@ -6,7 +6,7 @@ use crate::output::print_record;
 use crate::syntax::bytes::{column, escape, unescape};
 use clap::Args;
 
-/// Atomically add to a counter (an int64 column, or decimal text in an untyped one) and print the new value
+/// Atomically add to a counter and print the new value; the column is int64, or untyped with decimal text
 #[derive(Debug, Args)]
 #[command(before_help = "\
 Examples:
