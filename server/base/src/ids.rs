@@ -65,6 +65,11 @@ impl GroupId {
     pub const CATALOG: GroupId = GroupId(1);
 }
 
+impl RegionId {
+    /// The origin of the entries that a repair writes. No region has this ID, so they never tie with a write (R5).
+    pub const REPAIR: RegionId = RegionId(u16::MAX);
+}
+
 impl TabletId {
     /// The Raft group that replicates this tablet.
     pub fn group(self) -> GroupId {

@@ -415,6 +415,16 @@ pub enum Reason {
     /// replication, then import.
     TableNotEmpty,
 
+    // Copying and repair
+    /// A tablet is not ready for this step of a copy between regions. The copy retries.
+    SyncPending,
+    /// The copy belongs to a sync round that has ended or was replaced by a later one.
+    SyncSuperseded,
+    /// A copied chunk is corrupt. The copy resends it. If it persists, check the network and both releases.
+    ChunkCorrupt,
+    /// Garbage collection has passed the point in time that a verification or repair uses. Run the command again.
+    HoldExpired,
+
     // Shipping and quarantine
     /// A peer acknowledged a feed record that the tablet never wrote. Check whether this region lost data or was
     /// restored from a copy, and recreate the link.

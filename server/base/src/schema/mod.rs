@@ -1,9 +1,10 @@
 //! Table schemas as tablets store them. A schema reaches a tablet through its own Raft log, so apply is deterministic.
 //!
 //! ```text
-//! schema := 'S' 0x04 | revision u64 | region u16 | epoch u32 | max_future i64
+//! schema := 'S' 0x05 | revision u64 | region u16 | epoch u32 | max_future i64
 //!           | peers varint, n x (region u16, link u64)
 //!           | families varint, n x family | dropped varint, n x u32, ascending
+//!           | sync u8 (0 none, 1 member, 2 coordinator) | [round u64]
 //! family := id u32 | name slice | flags u8 (1 ttl, 2 max_versions, 4 series, 8 types) | [ttl i64] | [max_versions u32]
 //!           | [time block i64] | compression u8 | [types]
 //! types  := default type u8 | overrides varint, n x (qualifier slice, type u8)
@@ -12,9 +13,9 @@
 //! Worked example (the golden test): revision 1 in region 1, no peers, family `m` at generation 1, generation 0
 //! dropped.
 //! ```text
-//! 53 04 | 01 00 00 00 00 00 00 00 | 01 00 | 00 00 00 00 | 00 60 d7 1d 14 00 00 00 | 00
+//! 53 05 | 01 00 00 00 00 00 00 00 | 01 00 | 00 00 00 00 | 00 60 d7 1d 14 00 00 00 | 00
 //! | 01 | 10 67 cb ae | 01 6d | 00 | 01
-//! | 01 | 59 a6 d0 f9
+//! | 01 | 59 a6 d0 f9 | 00
 //! ```
 
 mod family;
@@ -52,6 +53,17 @@ pub struct TableSchema {
     ///
     /// The list only grows, up to [`limits::DROPPED_FAMILIES_MAX`] entries (48 KiB encoded).
     pub dropped: Vec<FamilyId>,
+    /// The sync round in progress. Tablets purge nothing but expired cells and dropped families during it (R18).
+    pub sync: Option<SyncRound>,
+}
+
+/// A round in which all regions of a table copy their row entries to each other (ADR 28).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SyncRound {
+    /// The same in all regions. A later round has a greater ID.
+    pub id: u64,
+    /// True in the region that started the round. Its writes are kept even if a peer's purged delete may cover them.
+    pub coordinator: bool,
 }
 
 impl TableSchema {
@@ -66,6 +78,7 @@ impl TableSchema {
             links: BTreeMap::new(),
             families: Vec::new(),
             dropped: Vec::new(),
+            sync: None,
         }
     }
 
@@ -103,7 +116,7 @@ impl TableSchema {
 
     /// Encodes the schema in the format given in the module documentation.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = vec![b'S', 4];
+        let mut out = vec![b'S', 5];
         out.extend_from_slice(&self.revision.to_le_bytes());
         out.extend_from_slice(&self.region.0.to_le_bytes());
         out.extend_from_slice(&self.epoch.to_le_bytes());
@@ -125,14 +138,16 @@ impl TableSchema {
         for id in &self.dropped {
             out.extend_from_slice(&id.0.to_le_bytes());
         }
+        out.push(self.sync.map_or(0, |round| 1 + u8::from(round.coordinator)));
+        out.extend(self.sync.iter().flat_map(|round| round.id.to_le_bytes()));
         out
     }
 
     /// The inverse of [`TableSchema::encode`].
     pub fn decode(bytes: &[u8]) -> Result<TableSchema, Malformed> {
         let mut r = Reader::new(bytes);
-        if r.take(2)? != [b'S', 4] {
-            return Err(Malformed("not a schema of format 4"));
+        if r.take(2)? != [b'S', 5] {
+            return Err(Malformed("not a schema of format 5"));
         }
         let mut schema = TableSchema {
             revision: r.u64()?,
@@ -143,6 +158,7 @@ impl TableSchema {
             links: BTreeMap::new(),
             families: Vec::new(),
             dropped: Vec::new(),
+            sync: None,
         };
         for _ in 0..r.length(usize::from(u16::MAX), "too many peers")? {
             let peer = RegionId(r.u16()?);
@@ -156,6 +172,14 @@ impl TableSchema {
             schema.families.push(decode_family(&mut r)?);
         }
         decode_dropped(&mut r, &mut schema)?;
+        schema.sync = match r.u8()? {
+            0 => None,
+            role @ (1 | 2) => Some(SyncRound {
+                id: r.u64()?,
+                coordinator: role == 2,
+            }),
+            _ => return Err(Malformed("the sync flag must be 0, 1 or 2")),
+        };
         if !r.is_empty() {
             return Err(Malformed("bytes after the schema"));
         }

@@ -11,6 +11,10 @@ fn sample() -> TableSchema {
         peers: vec![RegionId(2), RegionId(3)],
         links: BTreeMap::from([(RegionId(2), 7)]),
         families: vec![m, series()],
+        sync: Some(SyncRound {
+            id: 9,
+            coordinator: true,
+        }),
         dropped: sorted(["s", "t", "u"].map(|name| FamilyId::derive(name, 0))),
         ..TableSchema::new(RegionId(1))
     }
@@ -42,10 +46,10 @@ fn encoded_golden() -> TableSchema {
 #[test]
 fn golden() {
     let head = [
-        0x53, 4, 1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0x00, 0x60, 0xd7, 0x1d, 0x14, 0, 0, 0, 0,
+        0x53, 5, 1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0x00, 0x60, 0xd7, 0x1d, 0x14, 0, 0, 0, 0,
     ];
     let family = [1, 0x10, 0x67, 0xcb, 0xae, 1, 0x6d, 0, 1];
-    let dropped = [1, 0x59, 0xa6, 0xd0, 0xf9];
+    let dropped = [1, 0x59, 0xa6, 0xd0, 0xf9, 0];
     let bytes = [&head[..], &family, &dropped].concat();
     assert_eq!(encoded_golden().encode(), bytes, "{:02x?}", encoded_golden().encode());
     assert_eq!(TableSchema::decode(&bytes), Ok(encoded_golden()));
