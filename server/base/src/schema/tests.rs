@@ -53,7 +53,7 @@ fn golden() {
     let bytes = [&head[..], &family, &dropped].concat();
     assert_eq!(encoded_golden().encode(), bytes, "{:02x?}", encoded_golden().encode());
     assert_eq!(TableSchema::decode(&bytes), Ok(encoded_golden()));
-    for format in [3, 5] {
+    for format in [4, 6] {
         let mut other = bytes.clone();
         other[1] = format;
         assert!(TableSchema::decode(&other).is_err());
