@@ -1,8 +1,8 @@
 //! Conversions between the public administration types and their protobuf messages.
 
 use super::{
-    ClusterStatus, Compression, Family, Layout, LinkStatus, NodeStatus, Peer, StreamStatus, TableChange, TableInfo,
-    TableSpec, TabletStatus,
+    ClusterStatus, Compression, Family, Layout, LinkStatus, NodeStatus, Peer, StreamStatus, SyncStatus, TableChange,
+    TableInfo, TableSpec, TabletStatus,
 };
 use crate::model::value::{column_types, wire_types};
 use std::time::Duration;
@@ -150,6 +150,10 @@ impl From<v1::LinkStatus> for LinkStatus {
             rows_quarantined: incoming.rows_quarantined,
             rows_applied: incoming.rows_applied,
             streams: link.streams.into_iter().map(StreamStatus::from).collect(),
+            sync: link.sync.map(SyncStatus::from),
+            salvaged_cells: link.salvaged_cells,
+            incomplete: link.incomplete,
+            broken: link.broken,
         }
     }
 }

@@ -13,8 +13,12 @@ use tidemark_proto::v1;
 
 mod convert;
 mod quarantine;
+mod salvage;
+mod sync;
 
 pub use quarantine::{Discarded, Quarantine, QuarantineEntry};
+pub use salvage::{SalvagePage, SalvagedCell};
+pub use sync::{LinkOptions, ResyncPlan, SyncStatus};
 
 /// The on-disk compression of a column family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -210,6 +214,14 @@ pub struct LinkStatus {
     pub rows_applied: u64,
     /// The status of each tablet's stream, if requested.
     pub streams: Vec<StreamStatus>,
+    /// The table's unfinished sync round, if there is one.
+    pub sync: Option<SyncStatus>,
+    /// The number of cells in this region's salvage list of the table; see [`Admin::read_salvage`].
+    pub salvaged_cells: u64,
+    /// Whether this region lacks data of the peer: its copy is still arriving, or the peer has let the link expire.
+    pub incomplete: bool,
+    /// Whether the link cannot recover without the step in `action`.
+    pub broken: bool,
 }
 
 impl LinkStatus {
@@ -395,23 +407,6 @@ impl Admin {
         let request = v1::RemovePeerRequest { name: name.to_owned() };
         let remove = |t: Target, r| async move { Ok(t.replication().remove_peer(t.request(r)).await?.into_inner()) };
         self.execute(Idempotency::None, request, remove).await.map(|_| ())
-    }
-
-    /// Enables bidirectional replication of a table, in both regions.
-    pub async fn enable_replication(&self, table: &str, peer: &str) -> Result<EnableOutcome> {
-        let request = v1::EnableReplicationRequest {
-            table: table.to_owned(),
-            peer: peer.to_owned(),
-        };
-        let enable =
-            |t: Target, r| async move { Ok(t.replication().enable_replication(t.request(r)).await?.into_inner()) };
-        let response = self.execute(Idempotency::Idempotent, request, enable).await?;
-        Ok(EnableOutcome {
-            created_at_peer: response.created_at_peer,
-            families_added: response.families_added,
-            families_added_here: response.families_added_here,
-            warnings: response.warnings,
-        })
     }
 
     /// Disables replication of a table in both regions. With `local_only`, disables it in this region even if the peer

@@ -105,6 +105,7 @@ mod tests {
             catalog_revision: 9,
             nodes: vec![v1::Node::default(); 5],
             tables: vec![v1::TableProbe {
+                incomplete: false,
                 name: "t".into(),
                 rolled_back: false,
                 replica_sets: vec![set([1, 2, 3], 7), set([3, 4, 5], 8)],

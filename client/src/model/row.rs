@@ -36,6 +36,20 @@ pub struct Cell {
 }
 
 impl Cell {
+    pub(crate) fn from_wire(family: Arc<str>, cell: v1::Cell) -> Cell {
+        let value = cell_value(cell.data);
+        Cell {
+            family,
+            qualifier: cell.qualifier,
+            timestamp: cell.timestamp,
+            value_type: value.value_type(),
+            value: match value {
+                Value::Bytes(bytes) => bytes,
+                other => other.with_stored(Bytes::copy_from_slice),
+            },
+        }
+    }
+
     /// The value in its column's type. A number or bool that was [stripped](crate::Filter::strip_values) is empty
     /// bytes.
     pub fn typed(&self) -> Value {
@@ -108,19 +122,9 @@ impl From<v1::Row> for Row {
         let cell = |cell: v1::Cell| {
             // Consecutive cells of a family share one allocation for its name.
             if *last != *cell.family {
-                last = cell.family.into();
+                last = cell.family.as_str().into();
             }
-            let value = cell_value(cell.data);
-            Cell {
-                family: last.clone(),
-                qualifier: cell.qualifier,
-                timestamp: cell.timestamp,
-                value_type: value.value_type(),
-                value: match value {
-                    Value::Bytes(bytes) => bytes,
-                    other => other.with_stored(Bytes::copy_from_slice),
-                },
-            }
+            Cell::from_wire(last.clone(), cell)
         };
         Row {
             key: row.key,

@@ -368,6 +368,8 @@ pub enum Reason {
     LinkMissing,
     /// The table is not replicated with this peer. Run `tidemark replication enable TABLE --peer PEER`.
     LinkNotFound,
+    /// A copy cannot finish, because a link of the table needs repair. `tidemark replication status` gives the step.
+    LinkBroken,
     /// A link cannot be activated because it was not prepared. Run `tidemark replication enable` again.
     LinkNotPrepared,
     /// The receiving region has not finished enabling replication. The shipper retries. If it persists, run `tidemark

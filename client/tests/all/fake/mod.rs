@@ -752,6 +752,30 @@ impl v1::replication_server::Replication for Node {
     ) -> Result<Response<v1::EnableReplicationResponse>, Status> {
         Err(Status::unimplemented("not implemented by the fake"))
     }
+    async fn resync_replication(
+        &self,
+        _: Request<v1::ResyncReplicationRequest>,
+    ) -> Result<Response<v1::ResyncReplicationResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+    async fn set_link_options(
+        &self,
+        _: Request<v1::SetLinkOptionsRequest>,
+    ) -> Result<Response<v1::SetLinkOptionsResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+    async fn read_salvage(
+        &self,
+        _: Request<v1::ReadSalvageRequest>,
+    ) -> Result<Response<v1::ReadSalvageResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+    async fn clear_salvage(
+        &self,
+        _: Request<v1::ClearSalvageRequest>,
+    ) -> Result<Response<v1::ClearSalvageResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
     async fn disable_replication(
         &self,
         _: Request<v1::DisableReplicationRequest>,

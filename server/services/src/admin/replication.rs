@@ -92,6 +92,25 @@ impl Replication for ReplicationService {
         .await
     }
 
+    async fn resync_replication(
+        &self,
+        _: Request<v1::ResyncReplicationRequest>,
+    ) -> RpcResult<v1::ResyncReplicationResponse> {
+        Err(tonic::Status::unimplemented("ResyncReplication"))
+    }
+
+    async fn set_link_options(&self, _: Request<v1::SetLinkOptionsRequest>) -> RpcResult<v1::SetLinkOptionsResponse> {
+        Err(tonic::Status::unimplemented("SetLinkOptions"))
+    }
+
+    async fn read_salvage(&self, _: Request<v1::ReadSalvageRequest>) -> RpcResult<v1::ReadSalvageResponse> {
+        Err(tonic::Status::unimplemented("ReadSalvage"))
+    }
+
+    async fn clear_salvage(&self, _: Request<v1::ClearSalvageRequest>) -> RpcResult<v1::ClearSalvageResponse> {
+        Err(tonic::Status::unimplemented("ClearSalvage"))
+    }
+
     async fn disable_replication(
         &self,
         request: Request<v1::DisableReplicationRequest>,
@@ -272,6 +291,10 @@ fn wire_link(context: &ServiceContext, link: LinkReport) -> v1::LinkStatus {
         action: link.action,
         warning: warnings.join("; "),
         clock_offset_ms,
+        sync: None,
+        salvaged_cells: 0,
+        incomplete: false,
+        broken: false,
         outgoing: Some(v1::Outgoing {
             lag_ms,
             backlog_records: link.outgoing.backlog_records,

@@ -629,6 +629,7 @@ async fn peers_are_registered_and_cluster_status_is_reported() {
     let enable = v1::EnableReplicationRequest {
         table: "t".into(),
         peer: "west".into(),
+        options: None,
     };
     let unreachable = node.replication().enable_replication(enable).await.unwrap_err();
     assert_eq!(

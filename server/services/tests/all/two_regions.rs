@@ -47,6 +47,7 @@ async fn a_table_is_replicated_both_ways() {
     let enable = v1::EnableReplicationRequest {
         table: "t".into(),
         peer: "west".into(),
+        options: None,
     };
     let unknown = east.replication().enable_replication(enable.clone()).await.unwrap_err();
     assert!(
@@ -156,6 +157,7 @@ async fn a_node_with_a_wrong_clock_cannot_enable_replication() {
     let enable = || v1::EnableReplicationRequest {
         table: "t".into(),
         peer: "west".into(),
+        options: None,
     };
     for (wrong, region) in [(east, "region east"), (west, "region west")] {
         wrong.context.clock_verdict.distrust("a day ahead of the other nodes");
@@ -184,6 +186,7 @@ async fn a_node_with_a_full_disk_still_forwards_shipped_batches() {
     let enable = v1::EnableReplicationRequest {
         table: "t".into(),
         peer: "west".into(),
+        options: None,
     };
     east.replication().enable_replication(enable).await.unwrap();
     let tablet = {
@@ -240,6 +243,7 @@ async fn quarantined_rows_are_listed_and_discarded_through_any_node() {
     let link = |table: &str| v1::EnableReplicationRequest {
         table: table.into(),
         peer: "west".into(),
+        options: None,
     };
     east.replication().enable_replication(link("t")).await.unwrap();
     let add = v1::AlterTableRequest {
@@ -337,6 +341,7 @@ async fn a_batch_sent_to_the_wrong_region_is_not_counted_as_delivered() {
         let enable = v1::EnableReplicationRequest {
             table: "t".into(),
             peer: name.into(),
+            options: None,
         };
         east.replication().enable_replication(enable).await.unwrap();
     }

@@ -1,0 +1,264 @@
+//! Starts and follows sync rounds, in which the regions of a table copy their existing data to each other.
+
+use super::{Admin, EnableOutcome, LinkStatus};
+use crate::error::{ClientError, Result};
+use crate::rpc::retry::Idempotency;
+use crate::rpc::target::Target;
+use std::time::Duration;
+use tidemark_base::{ErrorKind, Reason};
+use tidemark_proto::v1;
+use tokio::time::Instant;
+
+const POLL: Duration = Duration::from_millis(250);
+/// How long a wait tolerates a region that reports no status. Long enough for its nodes to restart.
+const SILENCE_MAX: Duration = Duration::from_secs(5 * 60);
+
+/// The settings of a replication link. `None` keeps the current value, or the default for a new link.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LinkOptions {
+    /// The limit on the rate at which a sync round copies existing data, in bytes per second.
+    pub copy_rate: Option<u64>,
+    /// The disk space that writes may take while they wait for the peer, in bytes. Past it, the link expires.
+    pub backlog_budget: Option<u64>,
+}
+
+/// What a resync does, or would do.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ResyncPlan {
+    /// Whether the peer was rebuilt: it is not the cluster that this region knew under its name.
+    pub new_cluster: bool,
+    /// Whether the table is created at the peer.
+    pub creates_table: bool,
+    /// Whether the link is replaced. The copy takes the place of the old link's backlog and quarantined rows.
+    pub replaces_link: bool,
+    /// The regions that take part in the round.
+    pub members: Vec<String>,
+    /// Further consequences, for the operator.
+    pub notes: Vec<String>,
+}
+
+/// The progress of an unfinished sync round on one link.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SyncStatus {
+    /// `FREEZING` (the tablets prepare), `COPYING` (this region sends) or `COPIED` (it waits for the other regions).
+    pub phase: String,
+    /// What this region has sent to the peer in this round.
+    pub bytes_sent: u64,
+    /// The estimated share of this region's data that it has sent or skipped, in parts per million.
+    pub fraction_ppm: u32,
+    /// The estimated time until this region has sent everything, if known.
+    pub seconds_left: Option<u64>,
+    /// What the round is waiting for.
+    pub waiting_for: Vec<String>,
+}
+
+impl Admin {
+    /// Enables bidirectional replication of a table, in both regions. Their existing data is merged in the background;
+    /// see [`Admin::wait_for_sync`].
+    pub async fn enable_replication(&self, table: &str, peer: &str) -> Result<EnableOutcome> {
+        self.enable_replication_with(table, peer, LinkOptions::default()).await
+    }
+
+    /// Like [`Admin::enable_replication`], with settings for the link.
+    pub async fn enable_replication_with(
+        &self,
+        table: &str,
+        peer: &str,
+        options: LinkOptions,
+    ) -> Result<EnableOutcome> {
+        let request = v1::EnableReplicationRequest {
+            table: table.to_owned(),
+            peer: peer.to_owned(),
+            options: Some(options.into()),
+        };
+        let enable =
+            |t: Target, r| async move { Ok(t.replication().enable_replication(t.request(r)).await?.into_inner()) };
+        let response = self.execute(Idempotency::Idempotent, request, enable).await?;
+        Ok(EnableOutcome {
+            created_at_peer: response.created_at_peer,
+            families_added: response.families_added,
+            families_added_here: response.families_added_here,
+            warnings: response.warnings,
+        })
+    }
+
+    /// Returns what [`Admin::resync_replication`] would do, without changing anything.
+    pub async fn plan_resync(&self, table: &str, peer: &str) -> Result<ResyncPlan> {
+        self.resync(table, peer, LinkOptions::default(), true).await
+    }
+
+    /// Starts to bring back a wiped, rolled-back or expired peer; see [`Admin::wait_for_sync`]. Call it in the region
+    /// whose data is intact. An unpinned handle uses the first region.
+    ///
+    /// Writes that only the peer has are merged, or go to a salvage list; see [`Admin::read_salvage`].
+    pub async fn resync_replication(&self, table: &str, peer: &str, options: LinkOptions) -> Result<ResyncPlan> {
+        self.resync(table, peer, options, false).await
+    }
+
+    async fn resync(&self, table: &str, peer: &str, options: LinkOptions, dry_run: bool) -> Result<ResyncPlan> {
+        let request = v1::ResyncReplicationRequest {
+            table: table.to_owned(),
+            peer: peer.to_owned(),
+            dry_run,
+            options: Some(options.into()),
+        };
+        let resync =
+            |t: Target, r| async move { Ok(t.replication().resync_replication(t.request(r)).await?.into_inner()) };
+        // A second round supersedes the first, so a retry is safe.
+        let response = self.pinned().execute(Idempotency::Idempotent, request, resync).await?;
+        Ok(ResyncPlan {
+            new_cluster: response.new_cluster,
+            creates_table: response.creates_table,
+            replaces_link: response.replaces_link,
+            members: response.members,
+            notes: response.notes,
+        })
+    }
+
+    /// Changes the settings of a link. A running copy adopts a new rate.
+    pub async fn set_link_options(&self, table: &str, peer: &str, options: LinkOptions) -> Result<()> {
+        let request = v1::SetLinkOptionsRequest {
+            table: table.to_owned(),
+            peer: peer.to_owned(),
+            options: Some(options.into()),
+        };
+        let set = |t: Target, r| async move { Ok(t.replication().set_link_options(t.request(r)).await?.into_inner()) };
+        self.execute(Idempotency::Idempotent, request, set).await.map(|_| ())
+    }
+
+    /// Waits until the table's sync round has ended, so that this region and `peer` have each other's existing data.
+    /// Returns the status of their link. `on_progress` gets the status of all the table's links after every poll.
+    ///
+    /// The wait outlasts restarts of either region. It fails if the link is removed or [broken](LinkStatus::broken),
+    /// or after `timeout`; the round continues regardless. An unpinned handle uses the first region.
+    pub async fn wait_for_sync(
+        &self,
+        table: &str,
+        peer: &str,
+        timeout: Duration,
+        mut on_progress: impl FnMut(&[LinkStatus]),
+    ) -> Result<LinkStatus> {
+        let admin = self.pinned();
+        let started = Instant::now();
+        let mut heard = started;
+        loop {
+            let pending = match admin.replication_status(Some(table), false).await {
+                Ok(links) => {
+                    heard = Instant::now();
+                    on_progress(&links);
+                    match synced_link(table, peer, &links)? {
+                        Some(link) => return Ok(link.clone()),
+                        None => unfinished(table, &links),
+                    }
+                }
+                Err(error) if is_transient(&error) && heard.elapsed() < SILENCE_MAX => error,
+                Err(error) => return Err(error),
+            };
+            if started.elapsed() + POLL > timeout {
+                return Err(pending);
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+}
+
+fn is_transient(error: &ClientError) -> bool {
+    error.kind().is_retryable() || error.kind() == ErrorKind::DeadlineExceeded
+}
+
+/// The link with `peer` if the round has ended, `None` if it continues, or an error if it cannot end.
+fn synced_link<'a>(table: &str, peer: &str, links: &'a [LinkStatus]) -> Result<Option<&'a LinkStatus>> {
+    let Some(link) = links.iter().find(|link| link.peer == peer) else {
+        let message = format!("table {table} is not replicated with {peer}");
+        return Err(
+            ClientError::new(ErrorKind::FailedPrecondition, Reason::NotReplicated, message)
+                .with_action(format!("tidemark replication enable {table} --peer {peer}")),
+        );
+    };
+    // A round needs all its members. An expired link to a third region is not part of it.
+    let is_needed = |other: &&LinkStatus| other.peer == peer || (other.sync.is_some() && other.state != "EXPIRED");
+    if let Some(broken) = links.iter().filter(is_needed).find(|link| link.broken) {
+        let message = format!(
+            "the link of {table} with {} is {}: {}",
+            broken.peer, broken.state, broken.cause
+        );
+        return Err(
+            ClientError::new(ErrorKind::FailedPrecondition, Reason::LinkBroken, message)
+                .with_action(broken.action.clone()),
+        );
+    }
+    Ok(Some(link).filter(|link| link.sync.is_none() && !link.incomplete))
+}
+
+fn unfinished(table: &str, links: &[LinkStatus]) -> ClientError {
+    let cause = links.iter().find(|link| !link.cause.is_empty());
+    let cause = cause.map_or_else(String::new, |link| format!(": {}", link.cause));
+    let message = format!("timed out before the copy of {table} ended{cause}");
+    ClientError::new(ErrorKind::DeadlineExceeded, Reason::SyncPending, message)
+        .with_action(format!("the copy continues; see: tidemark replication status {table}"))
+}
+
+impl From<LinkOptions> for v1::LinkOptions {
+    fn from(options: LinkOptions) -> v1::LinkOptions {
+        v1::LinkOptions {
+            copy_rate: options.copy_rate,
+            backlog_budget: options.backlog_budget,
+        }
+    }
+}
+
+impl From<v1::SyncStatus> for SyncStatus {
+    fn from(sync: v1::SyncStatus) -> SyncStatus {
+        SyncStatus {
+            phase: sync.phase,
+            bytes_sent: sync.bytes_sent,
+            fraction_ppm: sync.fraction_ppm,
+            seconds_left: sync.seconds_left,
+            waiting_for: sync.waiting_for,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn link(peer: &str, syncing: bool, broken: bool) -> LinkStatus {
+        LinkStatus {
+            peer: peer.into(),
+            sync: syncing.then(SyncStatus::default),
+            broken,
+            ..LinkStatus::default()
+        }
+    }
+
+    fn has_ended(links: &[LinkStatus]) -> std::result::Result<bool, Reason> {
+        let link = synced_link("t", "west", links);
+        link.map(|link| link.is_some()).map_err(|error| error.reason())
+    }
+
+    #[test]
+    fn a_wait_succeeds_only_when_the_round_has_ended_on_a_sound_link() {
+        assert_eq!(has_ended(&[link("west", false, false)]), Ok(true));
+        assert_eq!(has_ended(&[link("west", true, false)]), Ok(false));
+        assert_eq!(has_ended(&[link("west", false, true)]), Err(Reason::LinkBroken));
+        assert_eq!(has_ended(&[link("north", false, false)]), Err(Reason::NotReplicated));
+        let incomplete = LinkStatus {
+            incomplete: true,
+            ..link("west", false, false)
+        };
+        assert_eq!(has_ended(&[incomplete]), Ok(false));
+    }
+
+    #[test]
+    fn a_broken_third_link_ends_the_wait_only_if_the_round_needs_it() {
+        let west = link("west", true, false);
+        let north = link("north", true, true);
+        assert_eq!(has_ended(&[west.clone(), north.clone()]), Err(Reason::LinkBroken));
+        let expired = LinkStatus {
+            state: "EXPIRED".into(),
+            ..north
+        };
+        assert_eq!(has_ended(&[west, expired]), Ok(false));
+    }
+}
