@@ -18,6 +18,7 @@
 //! |---|---|
 //! | [`Replicator`] | the entry point |
 //! | [`protocol`] | messages between regions, and the traits that the node implements |
+//! | [`call`], [`tablet_call`] | generic calls to a peer region and to a tablet's leader |
 //! | [`batch`] | encoding and compression of shipped records |
 //! | [`ship`] | the sending side: one stream task per tablet and peer |
 //! | [`receive`] | the receiving side: validation, partitioning by tablet, apply |
@@ -33,6 +34,7 @@
 //! [`Ship`] or [`Shipped`], update region.proto and the conversion in `tidemark-services`.
 
 pub mod batch;
+pub mod call;
 pub mod link;
 pub mod memory;
 mod mutants;
@@ -42,7 +44,9 @@ mod replicator;
 pub mod settings;
 pub mod ship;
 pub mod status;
+pub mod tablet_call;
 
+pub use call::{PeerMethod, TabletMethod};
 pub use link::admin::Enabled;
 pub use protocol::{
     FamilyQuery, LinkNote, PeerConnector, PeerFamily, PeerIdentity, PeerLink, PrepareTable, Prepared, RegionIdentity,

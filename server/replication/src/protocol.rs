@@ -3,6 +3,7 @@
 //! The wire format is in proto/tidemark/region/v1/region.proto; `tidemark-services` converts it, so nothing here
 //! depends on gRPC. Each trait has a production implementation and an in-process one for tests.
 
+use crate::call::{PeerMethod, TabletMethod};
 use crate::status::report::NodeReport;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -254,6 +255,8 @@ pub trait PeerLink: Send + Sync {
     async fn prepare_table(&self, request: PrepareTable) -> Result<Prepared>;
     /// Disables replication of a table on the peer's side.
     async fn release_table(&self, request: ReleaseTable) -> Result<()>;
+    /// Calls a method at any node of the peer. [`crate::call::call_peer`] encodes and decodes the bodies.
+    async fn call(&self, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes>;
     /// Delivers a batch and returns once the peer has committed all of it. Batches may arrive in any order.
     ///
     /// Fails with `SHIP_TIMEOUT` if the peer makes no progress for `timeout`. A slow transfer does not time out.
@@ -273,6 +276,8 @@ pub trait TabletAccess: Send + Sync {
     fn local(&self) -> Vec<Tablet>;
     /// Sends an encoded `RemoteBatch` to the tablet's leader and returns an encoded `RemoteOutcome`.
     async fn apply_remote(&self, tablet: TabletId, command: Bytes) -> Result<Bytes>;
+    /// Calls a method at the tablet's leader, once. [`crate::call::call_tablet`] also waits out a leader change.
+    async fn call(&self, tablet: TabletId, method: TabletMethod, body: Bytes) -> Result<Bytes>;
     /// Proposes a schema at the tablet's leader. A no-op if the tablet has this revision or a later one.
     async fn set_schema(&self, tablet: TabletId, schema: Arc<TableSchema>, require_empty: bool) -> Result<()>;
     /// Fetches the reports of the region's other nodes: one result per node.

@@ -1,6 +1,7 @@
 //! [`Replicator`], the crate's entry point: starts the background tasks, handles requests from peers and operators, and
 //! reports status.
 
+use crate::call::{PeerMethod, unsupported};
 use crate::link::admin::{Enabled, LinkAdmin};
 use crate::link::home::Location;
 use crate::link::monitor::{Monitor, notes_for};
@@ -14,6 +15,7 @@ use crate::ship::shipper::{Shipper, ShipperDeps};
 use crate::status::metrics::{LinkGauges, ReplicationMetrics};
 use crate::status::report::{IncomingReport, LinkReport, NodeReport};
 use crate::status::{self, LagCache, Now, covers};
+use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -248,6 +250,17 @@ impl Replicator {
     pub async fn on_release_table(&self, request: ReleaseTable) -> Result<()> {
         self.check_home()?;
         self.inner.admin.on_release_table(request).await
+    }
+
+    /// Handles [`crate::PeerLink::call`]. Each method's handler checks that the caller is a registered peer.
+    pub async fn on_call(&self, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes> {
+        self.check_home()?;
+        let _ = (&from, &body);
+        match method {
+            PeerMethod::CopyFilter | PeerMethod::FinishCopy => {
+                std::future::ready(Err(unsupported(method.code()))).await
+            }
+        }
     }
 
     /// Handles [`crate::PeerLink::ship`]. Returns when every affected tablet has committed its part. Safe to retry.

@@ -8,7 +8,7 @@ use tidemark_base::{Error, NodeId, Reason, Result, TableSchema, TabletId};
 use tidemark_catalog::{Catalog, LeaderCache};
 use tidemark_consensus::GroupStatus;
 use tidemark_control::TabletRegistry;
-use tidemark_replication::{NodeReport, TabletAccess};
+use tidemark_replication::{NodeReport, TabletAccess, TabletMethod, tablet_call};
 use tidemark_services::{NodeClients, TabletDirectory};
 use tidemark_tablet::Tablet;
 
@@ -50,6 +50,24 @@ impl TabletRouter {
         ))
     }
 
+    /// Awaits a request to `node` until another node leads, instead of waiting for a hanging leader's timeout. The
+    /// request must be safe to retry at the new leader.
+    async fn while_leading(
+        &self,
+        tablet: TabletId,
+        node: NodeId,
+        request: impl Future<Output = Result<Bytes>>,
+    ) -> Result<Bytes> {
+        tokio::select! {
+            response = request => response,
+            () = self.leader_moves(tablet, node) => Err(Error::unavailable(
+                Reason::LeaderMoved,
+                format!("the leader of {tablet} moved away from {node}"),
+                Duration::from_millis(50),
+            )),
+        }
+    }
+
     /// Returns when the local replica learns of a leader other than `from`. Never returns without a local replica.
     async fn leader_moves(&self, tablet: TabletId, from: NodeId) {
         let Some(local) = self.registry.get(tablet) else {
@@ -72,16 +90,20 @@ impl TabletAccess for TabletRouter {
     async fn apply_remote(&self, tablet: TabletId, command: Bytes) -> Result<Bytes> {
         match self.leader_of(tablet)? {
             Ok(local) => local.apply_remote(command).await,
-            // Do not wait for a hanging leader's timeout. Retrying at the new leader is safe, because it skips
-            // duplicates.
-            Err(node) => tokio::select! {
-                response = self.peers.apply_remote(node, tablet, command) => response,
-                () = self.leader_moves(tablet, node) => Err(Error::unavailable(
-                    Reason::LeaderMoved,
-                    format!("the leader of {tablet} moved away from {node}"),
-                    Duration::from_millis(50),
-                )),
-            },
+            Err(node) => {
+                let request = self.peers.apply_remote(node, tablet, command);
+                self.while_leading(tablet, node, request).await
+            }
+        }
+    }
+
+    async fn call(&self, tablet: TabletId, method: TabletMethod, body: Bytes) -> Result<Bytes> {
+        match self.leader_of(tablet)? {
+            Ok(local) => tablet_call::serve(&local, method, body).await,
+            Err(node) => {
+                let request = self.peers.call_tablet(node, tablet, method, body);
+                self.while_leading(tablet, node, request).await
+            }
         }
     }
 

@@ -13,6 +13,7 @@
 //! tablet still needs.
 
 use crate::batch::{corrupt, decode_batch, decompress};
+use crate::call::across_leader_changes;
 use crate::link::rollback::check_not_rolled_back;
 use crate::memory::BatchMemory;
 use crate::protocol::{RegionIdentity, Ship, Shipped, TabletAccess};
@@ -36,11 +37,6 @@ use tidemark_tablet::{RemoteBatch, RemoteOutcome, StreamId};
 
 /// Minimum charge of a message against the memory budget, which therefore also limits concurrency.
 const SHIP_COST_BYTES_MIN: u64 = 64 << 10;
-/// How long a message waits for a tablet to elect a leader, which takes about a second. Failing instead would cost the
-/// origin a WAN round trip and a backoff per attempt, and would block its later messages.
-const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval between attempts to reach the new leader.
-const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Retry delay returned when the memory budget is exhausted.
 const BUSY_DELAY: Duration = Duration::from_millis(200);
 /// A lag that arrives later than this after it was measured counts as an upper bound. Either the message was delayed,
@@ -138,15 +134,9 @@ impl Receiver {
 
     /// Applies one tablet's part. Applying is idempotent (R16), so it can be retried at the next leader.
     async fn apply(&self, tablet: TabletId, batch: RemoteBatch) -> Result<RemoteOutcome> {
-        let (command, deadline) = (batch.encode(), self.clock.monotonic() + LEADER_WAIT_TIMEOUT);
-        let response = loop {
-            match self.tablets.apply_remote(tablet, command.clone()).await {
-                Err(error) if is_leader_change(&error) && self.clock.monotonic() < deadline => {
-                    tokio::time::sleep(LEADER_POLL_INTERVAL).await;
-                }
-                response => break response?,
-            }
-        };
+        let command = batch.encode();
+        let response =
+            across_leader_changes(&self.clock, || self.tablets.apply_remote(tablet, command.clone())).await?;
         RemoteOutcome::decode(&response).map_err(|error| Error::internal(format!("malformed tablet response: {error}")))
     }
 
@@ -249,20 +239,6 @@ fn linked_table<'a>(view: &'a CatalogView, (table, peer, number): &LinkKey) -> O
     let table = view.table_by_id(*table)?;
     let link = table.links.get(peer)?;
     (link.link == *number).then_some(table)
-}
-
-/// True for an error that clears once the tablet has a new leader. A leader that was killed appears as an unreachable
-/// node.
-fn is_leader_change(error: &Error) -> bool {
-    error.kind() == ErrorKind::NotLeader
-        || matches!(
-            error.reason(),
-            Reason::NoLeader
-                | Reason::LeaderMoved
-                | Reason::TabletStopped
-                | Reason::PeerUnreachable
-                | Reason::ConnectionLost
-        )
 }
 
 /// Validates the sender, link and header. Returns the link and the overlapping tablets in key order.

@@ -23,7 +23,7 @@ use tidemark_consensus::{MessageKind, RaftMessage, Transport, TransportError};
 use tidemark_proto::Dialer;
 use tidemark_proto::internal::{self as wire, internode_client::InternodeClient};
 use tidemark_proto::v1::data_client::DataClient;
-use tidemark_replication::NodeReport;
+use tidemark_replication::{NodeReport, TabletMethod};
 use tidemark_tablet::{Discarded, QuarantinePage, StreamId};
 use tokio::sync::watch;
 use tonic::transport::Channel;
@@ -35,6 +35,9 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a proposal at a leader. Longer than the tablet's own timeout (10 s), so that the tablet's error arrives.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(12);
+/// Timeout of a replication method, which may scan before it proposes. Shorter than the timeout of the peer that waits
+/// for it.
+const TABLET_CALL_TIMEOUT: Duration = Duration::from_secs(25);
 /// Timeout of a forwarded catalog command. Short, because the catalog retries the command, at a new leader if
 /// necessary.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(3);
@@ -199,6 +202,25 @@ impl NodeClients {
         let mut client = self.client(node, |channels| channels.bulk.clone())?;
         let response = call_with_timeout(node, REPORT_TIMEOUT, client.replication_report(request)).await?;
         NodeReport::decode(&response.report)
+    }
+
+    /// Calls a replication method at the presumed leader of a tablet.
+    pub async fn call_tablet(
+        &self,
+        node: NodeId,
+        tablet: TabletId,
+        method: TabletMethod,
+        body: Bytes,
+    ) -> Result<Bytes> {
+        let request = wire::CallTabletRequest {
+            header: self.header(node),
+            tablet: tablet.0,
+            method: method.code(),
+            body,
+        };
+        let mut client = self.client(node, |channels| channels.bulk.clone())?;
+        let response = call_with_timeout(node, TABLET_CALL_TIMEOUT, client.call_tablet(request)).await?;
+        Ok(response.body)
     }
 
     /// Sends row entries from a peer region to the presumed leader of a tablet.

@@ -17,6 +17,7 @@ use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, GroupId, NodeId, Reason, TableSchema, TabletId};
 use tidemark_consensus::{HandleError, MessageKind, RaftMessage};
 use tidemark_proto::internal::{self as wire, internode_server::Internode};
+use tidemark_replication::{TabletMethod, tablet_call};
 use tidemark_runtime::CancellationToken;
 use tidemark_tablet::Tablet;
 use tonic::{Request, Response, Status, Streaming};
@@ -206,6 +207,21 @@ impl Internode for InternodeService {
             },
         )
         .await
+    }
+
+    async fn call_tablet(&self, request: Request<wire::CallTabletRequest>) -> RpcResult<wire::CallTabletResponse> {
+        let (metadata, _, message) = request.into_parts();
+        let work = |_| async move {
+            self.check_header(message.header)?;
+            let method = TabletMethod::from_code(message.method)?;
+            let tablet = self.local_leader(message.tablet)?;
+            if method.stores_entries() {
+                self.context.admission.check_disk_for_peers()?;
+            }
+            let body = tablet_call::serve(&tablet, method, message.body).await?;
+            Ok(wire::CallTabletResponse { body })
+        };
+        handle(&self.context, "Internode.CallTablet", &metadata, ADMIN_TIMEOUT, work).await
     }
 
     async fn apply_remote(&self, request: Request<wire::ApplyRemoteRequest>) -> RpcResult<wire::ApplyRemoteResponse> {

@@ -20,6 +20,7 @@ use crate::rpc::call::CLUSTER_ID;
 use crate::rpc::channel::{MESSAGE_BYTES_MAX, channel, request_with_timeout};
 use crate::rpc::errors::{deadline_exceeded, from_status};
 use async_trait::async_trait;
+use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,8 +32,8 @@ use tidemark_proto::Dialer;
 use tidemark_proto::region::ShipResponse;
 use tidemark_proto::region::region_client::RegionClient;
 use tidemark_replication::{
-    FamilyQuery, PeerConnector, PeerIdentity, PeerLink, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship,
-    Shipped,
+    FamilyQuery, PeerConnector, PeerIdentity, PeerLink, PeerMethod, PrepareTable, Prepared, RegionIdentity,
+    ReleaseTable, Ship, Shipped,
 };
 use tidemark_runtime::{ClockAnchor, PeerClock, SharedClock};
 use tonic::transport::Channel;
@@ -46,6 +47,8 @@ const FAILURES_SHOWN: usize = 3;
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of `PrepareTable`, which creates the table and waits for its tablets, and of `ReleaseTable`.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout of `Call`, whose method may wait for tablet leaders.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates and caches one link per peer region.
 pub struct RegionClients {
@@ -94,7 +97,7 @@ impl RegionClients {
                 }))
             }
         };
-        link.call(timeout, exchange, |reading| !reading.confirmed).await
+        link.unary(timeout, exchange, |reading| !reading.confirmed).await
     }
 
     fn region_link(&self, peer: &PeerRecord) -> Arc<RegionLink> {
@@ -208,7 +211,7 @@ impl RegionLink {
     }
 
     /// Makes a unary call, with a timeout of `limit` at each address.
-    async fn call<T, F>(
+    async fn unary<T, F>(
         &self,
         limit: Duration,
         exchange: impl Fn(RegionClient<Channel>) -> F,
@@ -328,7 +331,7 @@ impl PeerLink for RegionLink {
             let request = request_with_timeout(request.clone(), IDENTIFY_TIMEOUT);
             async move { client.identify(request).await }
         };
-        convert::identity(self.call(IDENTIFY_TIMEOUT, exchange, |_| false).await?)
+        convert::identity(self.unary(IDENTIFY_TIMEOUT, exchange, |_| false).await?)
     }
 
     async fn prepare_table(&self, request: PrepareTable) -> Result<Prepared> {
@@ -337,7 +340,7 @@ impl PeerLink for RegionLink {
             let request = self.addressed(request_with_timeout(request.clone(), PREPARE_TIMEOUT));
             async move { client.prepare_table(request).await }
         };
-        convert::prepared(self.call(PREPARE_TIMEOUT, exchange, |_| false).await?)
+        convert::prepared(self.unary(PREPARE_TIMEOUT, exchange, |_| false).await?)
     }
 
     async fn release_table(&self, request: ReleaseTable) -> Result<()> {
@@ -346,7 +349,20 @@ impl PeerLink for RegionLink {
             let request = self.addressed(request_with_timeout(request.clone(), PREPARE_TIMEOUT));
             async move { client.release_table(request).await }
         };
-        self.call(PREPARE_TIMEOUT, exchange, |_| false).await.map(|_| ())
+        self.unary(PREPARE_TIMEOUT, exchange, |_| false).await.map(|_| ())
+    }
+
+    async fn call(&self, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes> {
+        let request = tidemark_proto::region::CallRequest {
+            from: Some(convert::wire_region(&from)),
+            method: method.code(),
+            body,
+        };
+        let exchange = |mut client: RegionClient<Channel>| {
+            let request = self.addressed(request_with_timeout(request.clone(), CALL_TIMEOUT));
+            async move { client.call(request).await }
+        };
+        Ok(self.unary(CALL_TIMEOUT, exchange, |_| false).await?.body)
     }
 
     async fn ship(&self, ship: Ship, timeout: Duration) -> Result<Shipped> {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason};
 use tidemark_proto::region::{self as wire, region_server::Region};
-use tidemark_replication::{FamilyQuery, Ship};
+use tidemark_replication::{FamilyQuery, PeerMethod, Ship};
 use tidemark_runtime::{ClockState, Permit};
 use tokio::sync::Mutex;
 use tonic::metadata::MetadataMap;
@@ -196,6 +196,28 @@ impl Region for RegionService {
                 Ok(wire::ReleaseTableResponse {})
             },
         )
+        .await
+    }
+
+    async fn call(&self, request: Request<wire::CallRequest>) -> RpcResult<wire::CallResponse> {
+        let (metadata, _, message) = request.into_parts();
+        let target = self.check_target(&metadata);
+        handle(&self.context, "Region.Call", &metadata, ADMIN_TIMEOUT, |_| async move {
+            target?;
+            let (from, method) = (convert::region(message.from)?, PeerMethod::from_code(message.method)?);
+            let revision = self.context.catalog.view().revision;
+            let attempt = || {
+                self.context
+                    .replicator
+                    .on_call(from.clone(), method, message.body.clone())
+            };
+            let body = match attempt().await {
+                // A rejection counts only if it is based on an up-to-date view.
+                Err(error) if is_link_gone(&error) && self.is_stale(revision).await? => attempt().await?,
+                response => response?,
+            };
+            Ok(wire::CallResponse { body })
+        })
         .await
     }
 

@@ -23,6 +23,7 @@ use tidemark_replication::{
     FamilyQuery, LinkReport, NodeReport, PeerConnector, PeerIdentity, PeerLink, PrepareTable, Prepared, RegionIdentity,
     ReleaseTable, ReplicationSettings, Replicator, ReplicatorOptions, Ship, Shipped, TabletAccess,
 };
+use tidemark_replication::{PeerMethod, TabletMethod, tablet_call};
 use tidemark_runtime::{Clock, ClockVerdict, Metrics, RngSource, SharedClock, SystemClock, Tasks};
 use tidemark_tablet::storage::factory::MemoryFactory;
 use tidemark_tablet::{Tablet, TabletDescriptor, TabletOptions, TabletSettings};
@@ -84,6 +85,10 @@ impl TabletAccess for LocalTablets {
             return Err(Error::unavailable(reason, "no leader", delay));
         }
         self.get(tablet)?.apply_remote(command).await
+    }
+
+    async fn call(&self, tablet: TabletId, method: TabletMethod, body: Bytes) -> Result<Bytes> {
+        tablet_call::serve(&self.get(tablet)?, method, body).await
     }
 
     async fn set_schema(&self, tablet: TabletId, schema: Arc<TableSchema>, require_empty: bool) -> Result<()> {
@@ -193,6 +198,10 @@ impl PeerLink for TestLink {
 
     async fn release_table(&self, request: ReleaseTable) -> Result<()> {
         self.reach()?.on_release_table(request).await
+    }
+
+    async fn call(&self, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes> {
+        self.reach()?.on_call(from, method, body).await
     }
 
     async fn ship(&self, ship: Ship, timeout: Duration) -> Result<Shipped> {

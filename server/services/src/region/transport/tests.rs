@@ -93,6 +93,10 @@ impl Region for Node {
         Err(Status::unimplemented(""))
     }
 
+    async fn call(&self, _: Request<wire::CallRequest>) -> RpcResult<wire::CallResponse> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn ship(&self, request: Request<Streaming<ShipChunk>>) -> RpcResult<Replies> {
         Ok(Response::new(receive(request.into_inner(), self.0.clone())))
     }

@@ -21,6 +21,7 @@ use tidemark_proto::v1::data_client::DataClient;
 use tidemark_proto::v1::replication_client::ReplicationClient;
 use tidemark_proto::v1::tables_client::TablesClient;
 use tidemark_replication::{NodeReport, ReplicationSettings, Replicator, ReplicatorOptions, TabletAccess};
+use tidemark_replication::{TabletMethod, tablet_call};
 use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, RngSource, SystemClock, Tasks};
 use tidemark_services::{
     Admission, CallMetrics, DiskGuard, LeadingGroup, NodeClients, NodeIdentity, NodeInfo, Pong, ReadIndexWaiters,
@@ -414,6 +415,13 @@ impl TabletDirectory for Tablets {
 impl TabletAccess for Tablets {
     fn local(&self) -> Vec<Tablet> {
         self.all()
+    }
+
+    async fn call(&self, tablet: TabletId, method: TabletMethod, body: Bytes) -> Result<Bytes> {
+        match (self.leader(tablet)?, self.get(tablet)) {
+            (leader, Some(here)) if leader == self.node => tablet_call::serve(&here, method, body).await,
+            (leader, _) => self.nodes.call_tablet(leader, tablet, method, body).await,
+        }
     }
 
     async fn apply_remote(&self, tablet: TabletId, command: Bytes) -> Result<Bytes> {

@@ -1,0 +1,161 @@
+//! Generic calls to a peer region ([`PeerMethod`]) and to a tablet's leader ([`TabletMethod`]).
+//!
+//! A call is a method code and a protobuf body. The body's struct is defined next to the feature that uses it, so a new
+//! method needs no change to the gRPC services. Every method must be safe to retry.
+
+use crate::protocol::{PeerLink, RegionIdentity, TabletAccess};
+use bytes::Bytes;
+use prost::Message;
+use std::time::Duration;
+use tidemark_base::{Error, ErrorKind, Reason, Result, TabletId};
+use tidemark_runtime::SharedClock;
+
+/// How long a call waits for a tablet to elect a leader, which takes about a second. Failing instead would cost a peer
+/// a WAN round trip and a backoff per attempt, and would block its later messages.
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval between attempts to reach the new leader.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+macro_rules! methods {
+    ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $code:literal,)* }) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum $name {
+            $($(#[$variant_doc])* $variant = $code,)*
+        }
+
+        impl $name {
+            /// The wire code.
+            pub fn code(self) -> u32 {
+                self as u32
+            }
+
+            /// The method with this wire code. Fails with `MESSAGE_UNSUPPORTED` if this release has none.
+            pub fn from_code(code: u32) -> Result<$name> {
+                match code {
+                    $($code => Ok($name::$variant),)*
+                    _ => Err(unsupported(code)),
+                }
+            }
+        }
+    };
+}
+
+methods! {
+    /// A method of [`PeerLink::call`], served by [`crate::Replicator::on_call`]. Codes never change meaning.
+    PeerMethod {
+        // Sync rounds: 1 to 19.
+
+        // Copies: 20 to 39.
+        /// Asks what a copy into a row range must contain.
+        CopyFilter = 20,
+        /// Announces that a copy into a row range has sent its last chunk.
+        FinishCopy = 21,
+
+        // Verify and repair: 40 to 59.
+
+        // Schema changes: 60 to 79.
+
+        // Backlog: 80 to 99.
+    }
+}
+
+methods! {
+    /// A method of [`TabletAccess::call`], served by [`crate::tablet_call::serve`]. Codes never change meaning.
+    TabletMethod {
+        // Sync rounds: 1 to 19.
+
+        // Copies: 20 to 39.
+        /// Asks what a copy into the tablet must contain.
+        CopyFilter = 20,
+        /// Imports a chunk.
+        Import = 21,
+        /// Waits until the tablet's peers have the tombstones that its imports wrote.
+        FinishImport = 22,
+        /// Reads a page of the salvage list.
+        Salvage = 23,
+        /// Empties the salvage list.
+        ClearSalvage = 24,
+
+        // Verify and repair: 40 to 59.
+    }
+}
+
+impl TabletMethod {
+    /// True if the method stores row entries, so that a leader with a full disk must reject it.
+    pub fn stores_entries(self) -> bool {
+        matches!(self, TabletMethod::Import)
+    }
+}
+
+pub(crate) fn unsupported(code: u32) -> Error {
+    let message = format!("this release does not implement replication method {code}");
+    Error::new(ErrorKind::Unsupported, Reason::MessageUnsupported, message).action("upgrade the node")
+}
+
+/// Encodes a request or response. `()` is the empty body.
+pub fn to_body(message: &impl Message) -> Bytes {
+    message.encode_to_vec().into()
+}
+
+/// Decodes a request or response. Fields of type `Bytes` share the memory of `body`.
+pub fn from_body<M: Message + Default>(body: Bytes) -> Result<M> {
+    M::decode(body).map_err(|error| {
+        Error::invalid(
+            Reason::MessageUnsupported,
+            format!("malformed replication call: {error}"),
+        )
+        .action("check that the nodes and regions run compatible releases")
+    })
+}
+
+/// Calls a peer region once.
+pub async fn call_peer<R: Message + Default>(
+    link: &dyn PeerLink,
+    from: RegionIdentity,
+    method: PeerMethod,
+    request: &impl Message,
+) -> Result<R> {
+    from_body(link.call(from, method, to_body(request)).await?)
+}
+
+/// Calls a tablet's leader, and waits out a leader change.
+pub async fn call_tablet<R: Message + Default>(
+    tablets: &dyn TabletAccess,
+    clock: &SharedClock,
+    tablet: TabletId,
+    method: TabletMethod,
+    request: &impl Message,
+) -> Result<R> {
+    let body = to_body(request);
+    from_body(across_leader_changes(clock, || tablets.call(tablet, method, body.clone())).await?)
+}
+
+/// Repeats an idempotent request to a tablet for a few seconds while it fails because of a leader change.
+pub(crate) async fn across_leader_changes<T, F>(clock: &SharedClock, attempt: impl Fn() -> F) -> Result<T>
+where
+    F: Future<Output = Result<T>>,
+{
+    let deadline = clock.monotonic() + LEADER_WAIT_TIMEOUT;
+    loop {
+        match attempt().await {
+            Err(error) if is_leader_change(&error) && clock.monotonic() < deadline => {}
+            response => return response,
+        }
+        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+    }
+}
+
+/// True for an error that clears once the tablet has a new leader. A leader that was killed appears as an unreachable
+/// node.
+pub(crate) fn is_leader_change(error: &Error) -> bool {
+    error.kind() == ErrorKind::NotLeader
+        || matches!(
+            error.reason(),
+            Reason::NoLeader
+                | Reason::LeaderMoved
+                | Reason::TabletStopped
+                | Reason::PeerUnreachable
+                | Reason::ConnectionLost
+        )
+}
