@@ -120,6 +120,21 @@ pub enum LinkChange {
         /// The side that lost data.
         side: RolledBack,
     },
+    /// Gives up the link's feed; see [`crate::LinkRecord::expired`]. No effect if the link has been replaced.
+    Expire {
+        /// The link whose backlog is too large; see [`crate::LinkRecord::link`].
+        link: u64,
+    },
+    /// Records that the peer has expired the link: it expires here too, and this region is incomplete. No effect if the
+    /// link has been replaced.
+    MarkIncomplete {
+        /// See [`crate::LinkRecord::link`].
+        link: u64,
+    },
+    /// Sets [`crate::LinkRecord::backlog_budget`].
+    SetBacklogBudget(Option<u64>),
+    /// Sets [`crate::LinkRecord::copy_rate`].
+    SetCopyRate(Option<u64>),
     /// Removes the link. No effect if there is none.
     Remove,
 }

@@ -12,7 +12,7 @@
 //! | `catalog` | the public handle and the leader's duties |
 //! | `executor`, `forward` | sending a command to the leader, with retries |
 //! | `bootstrap` | the initial voters; one catalog per region |
-//! | `record`, `view` | the records, and the immutable snapshot that readers use |
+//! | `record`, `round`, `view` | the records, and the immutable snapshot that readers use |
 //! | `command` | commands and their results |
 //! | `state`, `operation/*` | the replicated state, and one file per command |
 //! | `placement` | replica and leader placement for a new table |
@@ -38,6 +38,7 @@ mod machine;
 mod operation;
 mod placement;
 mod record;
+mod round;
 mod serde_adapter;
 mod state;
 mod store;
@@ -49,4 +50,5 @@ pub use forward::CatalogForward;
 pub use leader_cache::LeaderCache;
 pub use placement::{Candidate, place, replica_count};
 pub use record::{FamilyRecord, LinkRecord, LinkState, NodeRecord, PeerRecord, RolledBack, TableRecord, TabletRecord};
+pub use round::{FrozenTable, MemberRole, RoundMember, RoundPlan, SyncPhase, SyncRecord};
 pub use view::CatalogView;

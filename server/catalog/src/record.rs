@@ -2,12 +2,13 @@
 //!
 //! The serde attributes define the stored format; see the `codec` module before changing a name.
 
+use crate::round::{SyncPhase, SyncRecord};
 use crate::serde_adapter;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tidemark_base::schema::FamilySettings;
 use tidemark_base::{
-    Error, ErrorKind, FamilyId, NodeId, Reason, RegionId, Result, RowRange, TableId, TableSchema, TabletId,
+    Error, ErrorKind, FamilyId, NodeId, Reason, RegionId, Result, RowRange, SyncRound, TableId, TableSchema, TabletId,
 };
 
 /// The cluster and region that a catalog belongs to.
@@ -118,10 +119,35 @@ pub struct LinkRecord {
     /// The table's id at the peer, known once the link is enabled. A table re-created there has another id.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
     pub peer_table: Option<TableId>,
-    /// Set for good once either side is known to have lost data that the other has seen. Such a link ships and accepts
-    /// nothing, and keeps its feed (INV-46).
+    /// Set once either side is known to have lost data that the other has seen. Such a link ships and accepts nothing,
+    /// and keeps its feed, until a resync replaces it (INV-46).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rolled_back: Option<RolledBack>,
+    /// The ID of the sync round that created the link; the same in both regions. Every message carries it, so one of an
+    /// earlier link is rejected.
+    pub token: u64,
+    /// The link has given up its feed, and ships and accepts nothing until a resync replaces it. Tablets do not see it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub expired: bool,
+    /// The link expired here only because the peer had expired it, so it is not reported back to the peer.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub expired_by_peer: bool,
+    /// This region lacks data of the peer: its copy is still coming, or the peer has expired the link.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub incomplete: bool,
+    /// The bytes of feed that the link may retain before it expires; `None` selects the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backlog_budget: Option<u64>,
+    /// The limit for copying to the peer, in bytes per second; `None` selects the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy_rate: Option<u64>,
+}
+
+impl LinkRecord {
+    /// True until the round that created the link has ended. `table` is the link's table.
+    pub fn is_bootstrapping(&self, table: &TableRecord) -> bool {
+        !self.expired && table.unfinished_round().is_some_and(|round| round.id == self.token)
+    }
 }
 
 /// The side of a link that was rolled back, for example by restoring an old copy of its disks.
@@ -152,7 +178,8 @@ pub struct TableRecord {
     pub id: TableId,
     /// Its name, unique in the region. Replication pairs tables of two regions by name.
     pub name: String,
-    /// The schema revision, from 1. Increases with each change that tablets must apply: families, max_future, peers.
+    /// The schema revision, from 1. Increases with each change that tablets must apply: families, max_future, peers,
+    /// and the start and end of a sync round.
     pub revision: u64,
     /// Live families, in creation order.
     pub families: Vec<FamilyRecord>,
@@ -167,6 +194,9 @@ pub struct TableRecord {
     /// Replication, by the peer's name.
     #[serde(default)]
     pub links: BTreeMap<String, LinkRecord>,
+    /// The latest sync round; `None` if the table was never linked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sync: Option<SyncRecord>,
 }
 
 impl TableRecord {
@@ -175,17 +205,36 @@ impl TableRecord {
         self.families.iter().find(|family| family.settings.name == name)
     }
 
+    /// The links that have not expired, by the peer's name.
+    pub fn live_links(&self) -> impl Iterator<Item = (&String, &LinkRecord)> {
+        self.links.iter().filter(|(_, link)| !link.expired)
+    }
+
+    /// The sync round in progress.
+    pub fn unfinished_round(&self) -> Option<&SyncRecord> {
+        self.sync.as_ref().filter(|round| round.phase != SyncPhase::Done)
+    }
+
+    /// True if this region lacks data of a peer that the feed will not bring. Clients do not fail over to such a copy.
+    pub fn is_incomplete(&self) -> bool {
+        self.links.values().any(|link| link.incomplete)
+    }
+
     /// The schema for this table's tablets in `region`. A preparing link counts as a peer: the feed must be written
     /// before the first write that the peer has to see.
     pub fn schema(&self, region: RegionId) -> TableSchema {
-        let mut peers: Vec<RegionId> = self.links.values().map(|link| link.peer).collect();
+        let mut peers: Vec<RegionId> = self.live_links().map(|(_, link)| link.peer).collect();
         peers.sort_unstable();
         peers.dedup();
         TableSchema {
             revision: self.revision,
             max_future_micros: self.max_future_micros,
             peers,
-            links: self.links.values().map(|link| (link.peer, link.link)).collect(),
+            links: self.live_links().map(|(_, link)| (link.peer, link.link)).collect(),
+            sync: self.unfinished_round().map(|round| SyncRound {
+                id: round.id,
+                coordinator: round.coordinator == region,
+            }),
             families: self.families.iter().map(|family| family.settings.clone()).collect(),
             dropped: self.dropped_families(),
             ..TableSchema::new(region)

@@ -39,6 +39,7 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         dropped_typed: Vec::new(),
         max_future_micros: request.max_future_micros.unwrap_or(MAX_FUTURE_MICROS_DEFAULT),
         links: BTreeMap::new(),
+        sync: None,
     };
     for spec in request.families {
         let given = request.generations.map(|all| all.get(&spec.name).copied().unwrap_or(0));

@@ -26,6 +26,7 @@ pub(crate) fn detach(state: &mut CatalogState, cluster_id: &str) -> Outcome {
     }
     for table in view.tables.values_mut().filter(|table| !table.links.is_empty()) {
         table.links.clear();
+        table.sync = None;
         table.revision += 1;
     }
     view.peers.clear();

@@ -8,7 +8,8 @@
 //! bound to one table id at the peer; a table re-created there needs a new link.
 
 use crate::command::{CommandOutput, LinkChange};
-use crate::record::{LinkRecord, LinkState};
+use crate::record::{LinkRecord, LinkState, TableRecord};
+use crate::round::SyncPhase;
 use crate::state::{CatalogState, Outcome, table_mut};
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 
@@ -47,6 +48,12 @@ pub(crate) fn apply(
                 link: record.revision,
                 peer_table: None,
                 rolled_back: None,
+                token: 0,
+                expired: false,
+                expired_by_peer: false,
+                incomplete: false,
+                backlog_budget: None,
+                copy_rate: None,
             };
             record.links.insert(peer.to_owned(), link);
             true
@@ -90,9 +97,18 @@ pub(crate) fn apply(
             let unmarked = link.filter(|link| link.link == number && link.rolled_back.is_none());
             unmarked.map(|link| link.rolled_back = Some(side)).is_some()
         }
+        (LinkChange::Expire { link }, ..) => expire(record, peer, link, false),
+        (LinkChange::MarkIncomplete { link }, ..) => expire(record, peer, link, true),
+        (LinkChange::SetBacklogBudget(bytes), _, link) => {
+            std::mem::replace(&mut link.ok_or_else(unknown)?.backlog_budget, bytes) != bytes
+        }
+        (LinkChange::SetCopyRate(rate), _, link) => {
+            std::mem::replace(&mut link.ok_or_else(unknown)?.copy_rate, rate) != rate
+        }
         (LinkChange::Remove, _, Some(_)) => {
-            record.links.remove(peer);
-            record.revision += 1;
+            if record.links.remove(peer).is_some_and(|link| !link.expired) {
+                on_link_ended(record, peer);
+            }
             true
         }
         (LinkChange::Remove, _, None) => false,
@@ -101,4 +117,31 @@ pub(crate) fn apply(
         changed,
         output: CommandOutput::Done,
     })
+}
+
+/// Expires the link with that ID. Returns whether anything changed.
+pub(super) fn expire(table: &mut TableRecord, peer: &str, number: u64, by_peer: bool) -> bool {
+    let Some(link) = table.links.get_mut(peer).filter(|link| link.link == number) else {
+        return false;
+    };
+    let becomes_incomplete = by_peer && !std::mem::replace(&mut link.incomplete, true);
+    if link.expired {
+        return becomes_incomplete;
+    }
+    (link.expired, link.expired_by_peer) = (true, by_peer);
+    on_link_ended(table, peer);
+    true
+}
+
+/// Updates the schema and the round after a live link has expired or was removed.
+fn on_link_ended(table: &mut TableRecord, peer: &str) {
+    table.revision += 1;
+    let is_alone = table.live_links().next().is_none();
+    let Some(round) = &mut table.sync else { return };
+    if is_alone {
+        round.phase = SyncPhase::Done;
+        round.departed.clear();
+    } else {
+        round.departed.push(peer.to_owned());
+    }
 }

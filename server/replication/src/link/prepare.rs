@@ -378,6 +378,7 @@ mod tests {
             dropped_typed: Vec::new(),
             max_future_micros: 1,
             links: BTreeMap::new(),
+            sync: None,
         }
     }
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use tidemark_base::{Error, Reason, Result};
 
-/// The state of a stream or link (R19, without the bootstrap and resync states), ordered by severity.
+/// The state of a stream or link (R19), ordered by severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum StreamState {
@@ -18,12 +18,16 @@ pub enum StreamState {
     Streaming,
     /// Records are being shipped, but the lag exceeds the warning threshold.
     Lagging,
+    /// The sync round that created the link has not ended, so one side may lack the other's older rows.
+    Bootstrapping,
     /// The peer has not responded since the stream started, so what it has is unconfirmed.
     Connecting,
     /// An operator paused shipping; the feed is retained.
     Paused,
     /// Nothing can be shipped; the report gives the cause and the next step.
     Blocked,
+    /// The link has given up its feed; only a resync restores it.
+    Expired,
 }
 
 impl StreamState {
@@ -35,6 +39,8 @@ impl StreamState {
             StreamState::Connecting => "CONNECTING",
             StreamState::Paused => "PAUSED",
             StreamState::Blocked => "BLOCKED",
+            StreamState::Bootstrapping => "BOOTSTRAPPING",
+            StreamState::Expired => "EXPIRED",
         }
     }
 }

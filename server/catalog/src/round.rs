@@ -1,0 +1,129 @@
+//! The record of a table's latest sync round, in which all its regions copy their row entries to each other (ADR 28).
+//!
+//! The serde attributes define the stored format; see the `codec` module before changing a name.
+
+use crate::serde_adapter;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use tidemark_base::{RegionId, TableId};
+
+/// How far a sync round has come in one region.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SyncPhase {
+    /// The tablets stop purging. Nothing is copied until those of all members have.
+    Freezing,
+    /// The tablets copy their entries to the other members.
+    Copying,
+    /// The other members have this region's entries; some of theirs are still to come.
+    Copied,
+    /// The round has ended.
+    Done,
+}
+
+impl SyncPhase {
+    /// The stable name, as in reports.
+    pub fn name(self) -> &'static str {
+        match self {
+            SyncPhase::Freezing => "FREEZING",
+            SyncPhase::Copying => "COPYING",
+            SyncPhase::Copied => "COPIED",
+            SyncPhase::Done => "DONE",
+        }
+    }
+}
+
+/// A table's latest sync round. It stays after the round has ended, so that the next one gets a greater ID.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SyncRecord {
+    /// The same in all regions; see [`SyncRecord::next_id`].
+    pub id: u64,
+    /// The region that started the round.
+    #[serde(with = "serde_adapter")]
+    pub coordinator: RegionId,
+    /// The phase in this region.
+    pub phase: SyncPhase,
+    /// When this region joined, in milliseconds since the Unix epoch.
+    pub started_ms: u64,
+    /// What the coordinator decided. It lets a round resume after a crash.
+    pub plan: RoundPlan,
+    /// The members' tables by region name; empty while freezing.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub frozen: BTreeMap<String, FrozenTable>,
+    /// The peers whose links are `incomplete` only until it is known whether they have rows.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub assumed: Vec<String>,
+    /// The peers whose links have ended since the round began, while other links remained. The remaining regions may
+    /// have received different parts of their writes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub departed: Vec<String>,
+}
+
+impl SyncRecord {
+    /// The ID of a round that supersedes `latest`. Concurrent rounds differ in their coordinators, so all regions agree
+    /// on which one wins.
+    pub fn next_id(latest: u64, coordinator: RegionId) -> u64 {
+        ((latest >> 16) + 1) << 16 | u64::from(coordinator.0)
+    }
+
+    /// The region that started the round with this ID.
+    pub fn coordinator_of(id: u64) -> RegionId {
+        RegionId(id as u16)
+    }
+}
+
+/// The members of a round and what happens to their links.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoundPlan {
+    /// True for a resync: the coordinator's family settings win, and a rebuilt member is bound to its new cluster.
+    #[serde(default)]
+    pub resync: bool,
+    /// All regions of the table, the coordinator included.
+    pub members: Vec<RoundMember>,
+}
+
+impl RoundPlan {
+    /// The member with that region name.
+    pub fn member(&self, name: &str) -> Option<&RoundMember> {
+        self.members.iter().find(|member| member.name == name)
+    }
+}
+
+/// One region of a round.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoundMember {
+    /// The region's name.
+    pub name: String,
+    /// Its region ID.
+    #[serde(with = "serde_adapter")]
+    pub region: RegionId,
+    /// Its cluster.
+    pub cluster_id: String,
+    /// When its new links count as incomplete.
+    pub role: MemberRole,
+    /// The tokens of the links that it keeps, by peer. Its links with all other members are new.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub kept: BTreeMap<String, u64>,
+}
+
+/// When a member's new link counts as incomplete; see [`crate::LinkRecord::incomplete`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MemberRole {
+    /// Never: the region is on the good side of a resync.
+    Source,
+    /// Once the peer is known to have rows. The region may be serving clients, which must not leave for nothing.
+    Merging,
+    /// Until the peer is known to have no rows.
+    Joining,
+}
+
+/// A member's table after all its tablets have frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FrozenTable {
+    /// The table's ID in that region.
+    #[serde(with = "serde_adapter")]
+    pub table: TableId,
+    /// Some tablet had row entries when it froze.
+    pub had_rows: bool,
+}
