@@ -5,6 +5,7 @@ use crate::model::timestamp_range::TimestampRange;
 use crate::model::value::wire_put;
 use crate::rpc::routing::FamilyView;
 use bytes::Bytes;
+use tidemark_base::codec::same_name;
 use tidemark_base::value::{Value, ValueType};
 use tidemark_base::{BatchBuilder, MutationRef, Reason, Scope};
 
@@ -193,10 +194,14 @@ impl RowMutation {
     }
 
     fn family(&mut self, name: &str) -> u32 {
-        let at = self.families.iter().position(|f| **f == *name).unwrap_or_else(|| {
-            self.families.push(name.into());
-            self.families.len() - 1
-        });
+        let at = self
+            .families
+            .iter()
+            .position(|f| same_name(f.as_bytes(), name.as_bytes()))
+            .unwrap_or_else(|| {
+                self.families.push(name.into());
+                self.families.len() - 1
+            });
         at as u32
     }
 

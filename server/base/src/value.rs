@@ -52,6 +52,7 @@ impl ValueType {
     }
 
     /// True for `string` and `bytes`, whose values are stored as they are and compare bytewise.
+    #[inline]
     pub fn is_bytewise(self) -> bool {
         matches!(self, ValueType::String | ValueType::Bytes)
     }
@@ -163,6 +164,7 @@ pub enum Value {
 
 impl Value {
     /// The value's type.
+    #[inline]
     pub fn value_type(&self) -> ValueType {
         match self {
             Value::Bytes(_) => ValueType::Bytes,
@@ -189,6 +191,7 @@ impl Value {
 macro_rules! value_from {
     ($($source:ty => $variant:ident),*) => {
         $(impl From<$source> for Value {
+            #[inline]
             fn from(value: $source) -> Value {
                 Value::$variant(value.into())
             }
@@ -308,7 +311,11 @@ impl ColumnTypes {
 
     /// The type of one column.
     #[inline]
+    #[inline]
     pub fn of(&self, qualifier: &[u8]) -> ValueType {
+        if self.overrides.is_empty() {
+            return self.default;
+        }
         self.overrides.get(qualifier).copied().unwrap_or(self.default)
     }
 

@@ -7,7 +7,7 @@ use super::{
     SERVER_TIMESTAMP, Summary, assemble,
 };
 use crate::Reason;
-use crate::codec::{put_slice, put_varint, varint_len};
+use crate::codec::{put_slice, put_varint, same_name, varint_len};
 use crate::error::{Error, Result};
 use crate::ids::FamilyId;
 use crate::limits;
@@ -65,7 +65,11 @@ impl ColumnDictionary {
             0
         };
         let matches = |(entry_family, at): &(usize, std::ops::Range<usize>)| {
-            *entry_family == family && self.encoded.get(at.clone()) == Some(qualifier)
+            *entry_family == family
+                && self
+                    .encoded
+                    .get(at.clone())
+                    .is_some_and(|known| same_name(known, qualifier))
         };
         let found = match self.entries.get(expected).is_some_and(matches) {
             true => Some(expected),

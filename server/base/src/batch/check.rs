@@ -54,7 +54,7 @@ pub(super) fn check_row(row: &RowRef<'_>, encoded_bytes: usize, summary: &mut Su
             server_timestamps |= timestamp == SERVER_TIMESTAMP;
             summary.eight_byte_values &= value.len() == 8;
             let at = (family, qualifier, timestamp);
-            summary.ascending_puts &= last.is_none_or(|last| last < at);
+            summary.ascending_puts = summary.ascending_puts && last.is_none_or(|last| precedes(last, at));
             if timestamp != SERVER_TIMESTAMP {
                 summary.timestamp_min = summary.timestamp_min.min(timestamp);
             }
@@ -70,6 +70,15 @@ pub(super) fn check_row(row: &RowRef<'_>, encoded_bytes: usize, summary: &mut Su
     }
     check_expanded(summary.expanded_bytes)?;
     Ok(server_timestamps)
+}
+
+/// Compares the coordinates of two puts. Qualifiers usually differ in their first byte, which saves a `memcmp` call.
+#[inline]
+fn precedes(a: (FamilyId, &[u8], i64), b: (FamilyId, &[u8], i64)) -> bool {
+    match (a.1.first(), b.1.first()) {
+        (Some(first), Some(other)) if a.0 == b.0 && first != other => first < other,
+        _ => a < b,
+    }
 }
 
 /// The size of a put once expanded. Its encoding may be two bytes even with a long row key and qualifier.

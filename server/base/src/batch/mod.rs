@@ -130,6 +130,7 @@ pub struct Mutations<'a> {
 impl<'a> Iterator for Mutations<'a> {
     type Item = MutationRef<'a>;
 
+    #[inline]
     fn next(&mut self) -> Option<MutationRef<'a>> {
         if self.remaining == 0 {
             return None;

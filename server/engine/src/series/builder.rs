@@ -12,6 +12,7 @@ use super::columns::{ColumnSet, Point};
 use super::point::PointBuilder;
 use super::record_key::{push_record_key, time_block};
 use std::ops::Range;
+use tidemark_base::codec::same_name;
 use tidemark_base::{CellRef, CommitTs, FamilyId};
 
 /// Larger values gain nothing from columnar encoding and would make blocks expensive to merge.
@@ -48,7 +49,7 @@ impl RecordBuilder {
     /// True if the buffer is empty or the cell belongs to the same row mutation and family.
     pub(crate) fn accepts(&self, cell: &CellRef<'_>) -> bool {
         self.cells.is_empty()
-            || (self.commit_ts == cell.commit_ts && self.family == cell.family && self.row == cell.row)
+            || (self.commit_ts == cell.commit_ts && self.family == cell.family && same_name(&self.row, cell.row))
     }
 
     /// Adds a cell for which [`RecordBuilder::accepts`] is true.
