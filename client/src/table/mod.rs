@@ -549,6 +549,8 @@ pub(crate) async fn write(
             // `delete_range` has checked its range; only `delete_all_rows` builds an unbounded one.
             all_rows: true,
             token: token.map(|token| Bytes::copy_from_slice(&token)).unwrap_or_default(),
+            // Tokens are random, so none is reused. A retry leaves out the writes that have completed.
+            partial_retries: true,
             ..v1::WriteRequest::default()
         };
         target.data().write(target.request(request)).await

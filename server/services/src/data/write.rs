@@ -130,6 +130,7 @@ pub async fn plan(context: &ServiceContext, request: &v1::WriteRequest) -> Resul
     }
     let options = WriteOptions {
         token: token(&request.token)?,
+        partial_retries: request.partial_retries,
         commit_deadline_ms: commit_deadline(request.commit_deadline_ms),
         epoch: request.epoch,
     };
@@ -297,6 +298,7 @@ impl TabletWrite<'_> {
                 // This node has checked the client's request.
                 all_rows: true,
                 epoch: self.options.epoch,
+                partial_retries: self.options.partial_retries,
                 commit_deadline_ms: self.options.commit_deadline_ms.unwrap_or(0),
                 token: self
                     .options

@@ -3,13 +3,12 @@
 //! ```text
 //! fingerprint := mutations u64 | content u64 | timestamps u64 | newest i64
 //! ```
-//! It is a sum over mutations, so it does not depend on their order or on how rows were merged or encoded. A retry may
-//! omit mutations that its client has given up on. A request with fewer mutations can therefore be told from a retry
-//! only by a timestamp above `newest`.
+//! It is a sum over mutations, so it does not depend on their order or on how rows were merged or encoded. A request
+//! that allows partial retries may omit mutations, and is then told from a retry only by a timestamp above `newest`.
 
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{MutationRef, RowRef, Scope};
-use xxhash_rust::xxh3::xxh3_64_with_seed as hash;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed as hash};
 
 /// A summary of a set of mutations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,6 +34,7 @@ impl Fingerprint {
         sum
     }
 
+    #[inline]
     fn add(&mut self, row: u64, mutation: MutationRef<'_>) {
         let content = match mutation {
             MutationRef::Put {
@@ -43,8 +43,8 @@ impl Fingerprint {
                 timestamp,
                 value,
             } => {
-                let content = hash(value, hash(qualifier, row ^ u64::from(family.0)));
-                self.timestamps = self.timestamps.wrapping_add(hash(&timestamp.to_le_bytes(), content));
+                let content = mix(mix(row ^ u64::from(family.0), word(qualifier)), word(value));
+                self.timestamps = self.timestamps.wrapping_add(mix(content, timestamp.cast_unsigned()));
                 self.newest = self.newest.max(timestamp);
                 content
             }
@@ -66,9 +66,9 @@ impl Fingerprint {
 
     /// False if these mutations are certainly not among those of `written`. Server-assigned timestamps differ between
     /// attempts, so timestamps are not compared if the request had any.
-    pub(crate) fn may_repeat(&self, written: &Fingerprint, server_timestamps: bool) -> bool {
+    pub(crate) fn may_repeat(&self, written: &Fingerprint, server_timestamps: bool, partial: bool) -> bool {
         if self.mutations < written.mutations {
-            return server_timestamps || self.newest <= written.newest;
+            return partial && (server_timestamps || self.newest <= written.newest);
         }
         self.content == written.content && (server_timestamps || self.timestamps == written.timestamps)
     }
@@ -88,4 +88,20 @@ impl Fingerprint {
             newest: r.i64()?,
         })
     }
+}
+
+/// Reduces a byte string to a word. Every replica does this for every cell, so numbers skip the hash function.
+#[inline]
+fn word(bytes: &[u8]) -> u64 {
+    match <[u8; 8]>::try_from(bytes) {
+        Ok(number) => u64::from_le_bytes(number),
+        Err(_) => xxh3_64(bytes),
+    }
+}
+
+/// Combines a hash with a word: the two halves of a 128-bit product, as in wyhash.
+#[inline]
+fn mix(hash: u64, word: u64) -> u64 {
+    let product = u128::from(hash ^ 0x9e37_79b9_7f4a_7c15) * u128::from(word ^ 0xc2b2_ae3d_27d4_eb4f);
+    product as u64 ^ (product >> 64) as u64
 }

@@ -24,6 +24,7 @@ pub(crate) struct QueuedWrite {
     /// Already normalised, unless it needs server-assigned timestamps.
     pub(crate) batch: PackedBatch,
     pub(crate) token: Option<Token>,
+    pub(crate) partial_retries: bool,
     pub(crate) commit_deadline_ms: Option<u64>,
 }
 

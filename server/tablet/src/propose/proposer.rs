@@ -302,6 +302,7 @@ impl Proposer {
             )?,
             token: write.token,
             server_timestamps,
+            partial: write.token.is_some() && write.partial_retries,
             batch,
         })
     }

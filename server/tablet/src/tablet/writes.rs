@@ -22,6 +22,8 @@ use tokio::sync::oneshot;
 pub struct WriteOptions {
     /// The batch token. Rows that the tablet already holds under it succeed without being written again (INV-23).
     pub token: Option<Token>,
+    /// The batch may omit mutations of an earlier attempt with its token. Otherwise that fails with `TOKEN_REUSED`.
+    pub partial_retries: bool,
     /// The latest commit timestamp that the write may get, in milliseconds since the Unix epoch (INV-22).
     pub commit_deadline_ms: Option<u64>,
     /// The writer's epoch (R20). Reserved for single-writer tables; always 0.
@@ -111,6 +113,7 @@ impl Tablet {
             batch,
             // INV-23: the token's interval would cover the invalid rows.
             token: options.token.filter(|_| failures.is_empty()),
+            partial_retries: options.partial_retries,
             commit_deadline_ms: options.commit_deadline_ms,
         };
         self.enqueue(write.batch.bytes().len(), Proposal::Write(write, responder))?;

@@ -16,10 +16,15 @@ fn rows(keys: &str, value: &str) -> PackedBatch {
 }
 
 fn attempt(replica: &mut Replica, step: u64, n: u8, batch: PackedBatch) -> Failures {
+    attempt_with(replica, step, n, true, batch)
+}
+
+fn attempt_with(replica: &mut Replica, step: u64, n: u8, partial: bool, batch: PackedBatch) -> Failures {
     let batch = ClientBatch {
         first: commit_ts(step),
         token: Some(token(n)),
         server_timestamps: false,
+        partial,
         batch,
     };
     let body = replica.apply(write::encode_batches(&[batch])).unwrap();
@@ -118,6 +123,16 @@ fn intervals_expire_by_log_time() {
 }
 
 #[test]
+fn a_smaller_batch_under_a_known_token_is_rejected_unless_retries_may_be_partial() {
+    let mut replica = Replica::with(&[], &["f"]);
+    attempt_with(&mut replica, 1, 1, false, rows("abd", "1"));
+    let failures = attempt_with(&mut replica, 2, 1, false, rows("c", "2"));
+    assert_eq!(failures[0].1.reason(), Reason::TokenReused);
+    assert_eq!(attempt_with(&mut replica, 3, 1, false, rows("abd", "1")), []);
+    assert_eq!(values(&replica), "111");
+}
+
+#[test]
 fn a_different_batch_under_a_known_token_is_rejected() {
     let at = |timestamp| {
         let mut builder = tidemark_base::BatchBuilder::new();
@@ -155,6 +170,7 @@ fn a_different_batch_under_a_known_token_is_rejected() {
         first: commit_ts(3),
         token: Some(token(1)),
         server_timestamps: true,
+        partial: false,
         batch: at(NOW + 1),
     };
     let body = replica.apply(write::encode_batches(&[retry])).unwrap();

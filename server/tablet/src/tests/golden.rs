@@ -66,6 +66,7 @@ fn write_has_the_documented_bytes() {
     .concat();
     let batches = [None, Some([0xAB; 16])].map(|token| write::ClientBatch {
         server_timestamps: false,
+        partial: false,
         first: FIRST,
         token,
         batch: batch(),

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! write := 0x01 | batches varint (1..), n x (first commit_ts(14) | token | batch slice)
-//! token := 0x00 | 0x01 token(16) | 0x02 token(16)       0x02: the leader assigned timestamps in the batch
+//! token := 0x00 | flags u8 | token(16)      flags = 1, plus 1 if the leader assigned timestamps, plus 2 if partial
 //! ```
 //! Each batch is the client's encoding, unchanged. Row `i` has the batch's first commit timestamp with `hlc + i`. A row
 //! that is invalid under the schema at apply time fails individually; the rest of its batch is written. A row that
@@ -40,6 +40,8 @@ pub(crate) struct ClientBatch {
     pub(crate) token: Option<Token>,
     /// The batch has a token, and the leader assigned some of its timestamps, so a retry has other ones.
     pub(crate) server_timestamps: bool,
+    /// The batch has a token, and may omit mutations of an earlier attempt.
+    pub(crate) partial: bool,
     pub(crate) batch: PackedBatch,
 }
 
@@ -50,6 +52,7 @@ pub(crate) fn encode(batches: &[(CommitTs, PackedBatch)]) -> Bytes {
         first,
         token: None,
         server_timestamps: false,
+        partial: false,
         batch,
     };
     encode_batches(&batches.iter().cloned().map(plain).collect::<Vec<_>>())
@@ -64,11 +67,12 @@ pub(crate) fn encode_batches(batches: &[ClientBatch]) -> Bytes {
         first,
         token,
         server_timestamps,
+        partial,
         batch,
     } in batches
     {
         put_commit_ts(&mut out, *first);
-        out.push(token.map_or(0, |_| 1 + u8::from(*server_timestamps)));
+        out.push(token.map_or(0, |_| 1 + u8::from(*server_timestamps) + 2 * u8::from(*partial)));
         out.extend(token.iter().flatten());
         put_slice(&mut out, batch.bytes());
     }
@@ -79,10 +83,10 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Write, Malform
     let mut batches = Vec::new();
     for _ in 0..r.length(whole.len(), "too many batches")? {
         let first = get_commit_ts(r)?;
-        let (token, server_timestamps) = match r.u8()? {
-            0 => (None, false),
-            flag @ (1 | 2) => (Some(r.array()?), flag == 2),
-            _ => return Err(Malformed("the token flag must be 0, 1 or 2")),
+        let (token, flags) = match r.u8()? {
+            0 => (None, 0),
+            flags @ 1..=4 => (Some(r.array()?), flags - 1),
+            _ => return Err(Malformed("the token flags must be at most 4")),
         };
         let batch = get_batch(whole, r)?;
         if batch.has_server_timestamps() {
@@ -91,7 +95,8 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Write, Malform
         batches.push(ClientBatch {
             first,
             token,
-            server_timestamps,
+            server_timestamps: flags & 1 != 0,
+            partial: flags & 2 != 0,
             batch,
         });
     }
@@ -151,7 +156,7 @@ fn is_token_reused(ctx: &ApplyContext<'_>, client: &ClientBatch) -> bool {
         .flat_map(|token| ctx.state.batch_tokens.intervals(token));
     known.any(|(keys, written)| {
         let sent = Fingerprint::of(client.batch.rows().filter(|row| keys.contains(row)));
-        !sent.may_repeat(written, client.server_timestamps)
+        !sent.may_repeat(written, client.server_timestamps, client.partial)
     })
 }
 
