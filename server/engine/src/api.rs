@@ -7,17 +7,22 @@
 //! ```text
 //!   apply:  write_batch() -> put_cell, put_tombstone, put_feed, put_state … -> commit     one atomic write
 //!   read:   read(spec, now) -> cursor of visible cells, computed as if garbage collection had already run (O15)
+//!   copy:   export(spec, cursor) -> Chunk -> import in a write batch of another tablet    set union
 //!   later:  flush() makes commits durable;  checkpoint(dir);  collect_garbage(safe_point)
 //! ```
 //! State records (applied index, membership, schema, replication cursors, idempotency tokens, quarantine) become
 //! durable atomically with the row entries.
 
+use crate::chunk::{Chunk, ExportSpec, Exported};
+use crate::read::digest::digest_cursor;
 use crate::row_cache::read::{read_latest, read_latest_cached};
 use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
 use tidemark_base::aggregate::Accumulator;
-use tidemark_base::{CellRef, CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, TombstoneRef, VersionLimit};
+use tidemark_base::{
+    CellRef, CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, TimestampRange, TombstoneRef, VersionLimit,
+};
 
 /// Why an engine call failed.
 #[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
@@ -78,6 +83,22 @@ pub struct GcSafePoint {
     pub now_micros: i64,
 }
 
+impl GcSafePoint {
+    /// A safe point at which no cell has expired, because timestamps are not negative.
+    pub(crate) fn without_expiry(purge_horizon: CommitTs) -> GcSafePoint {
+        GcSafePoint {
+            purge_horizon,
+            now_micros: 0,
+        }
+    }
+
+    /// Limits the horizon to the engine's current one, which may have moved back since the caller read it.
+    pub(crate) fn clamped(mut self, current: Option<CommitTs>) -> GcSafePoint {
+        self.purge_horizon = self.purge_horizon.min(current.unwrap_or(CommitTs::MAX));
+        self
+    }
+}
+
 /// The result of a garbage collection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GcReport {
@@ -124,6 +145,9 @@ pub trait WriteBatch: Send {
     fn put_tombstone(&mut self, tombstone: TombstoneRef<'_>);
     /// Adds a limit entry (R11). Idempotent. It is kept even if its family is unknown. A limit is at least 1.
     fn put_limit(&mut self, limit: &VersionLimit);
+    /// Adds the entries of a chunk, except those of dropped families. Idempotent. The chunk must have passed
+    /// [`Chunk::validate`] on some node; a block that is found to be invalid fails the commit.
+    fn import(&mut self, chunk: &Chunk);
     /// Appends a feed record. The caller assigns sequence numbers without gaps.
     fn put_feed(&mut self, seq: u64, bytes: &[u8]);
     /// Deletes the feed records below `below_seq`.
@@ -201,7 +225,7 @@ pub trait Engine: Send + Sync {
 
     /// Tells compaction that no entry at or below `horizon` can still arrive (R12). Call this after the commit that
     /// persists the value, and after opening. It takes effect with the next flush, or at once if nothing is unflushed.
-    /// The horizon never moves back.
+    /// A lower value always takes effect at once, and also limits every sweep that has not yet taken its snapshot.
     fn set_purge_horizon(&self, horizon: CommitTs);
     /// The stored limit entries, in commit order.
     fn limits(&self) -> Vec<VersionLimit>;
@@ -265,13 +289,49 @@ pub trait Engine: Send + Sync {
         out: &mut dyn Accumulator,
         should_continue: CancelCheck<'_>,
     ) -> Result<(), EngineError>;
-    /// The digest of the visible cells in a range.
+    /// A bulk read that ignores all entries committed after `cut` and bypasses the caches. The result is the tablet's
+    /// state at `cut` only if no purge horizon has exceeded it.
+    fn read_as_of<'a>(
+        &'a self,
+        spec: &ReadSpec,
+        cut: CommitTs,
+        now_micros: i64,
+        should_continue: CancelCheck<'a>,
+    ) -> Result<Box<dyn CellCursor + 'a>, EngineError>;
+    /// The digest of the cells that [`Engine::read_as_of`] returns for these rows and timestamps.
     fn digest(
         &self,
-        range: &RowRange,
+        rows: &RowRange,
+        times: TimestampRange,
+        cut: CommitTs,
         now_micros: i64,
         should_continue: CancelCheck<'_>,
-    ) -> Result<RangeDigest, EngineError>;
+    ) -> Result<RangeDigest, EngineError> {
+        let mut spec = ReadSpec {
+            ranges: vec![rows.clone()],
+            ..ReadSpec::default()
+        };
+        spec.filter.timestamps = times;
+        digest_cursor(&mut *self.read_as_of(&spec, cut, now_micros, should_continue)?)
+    }
+    /// Returns the stored entries, visible or not, from `cursor` on (empty for the start). Omits dropped families.
+    ///
+    /// Each call reads its own snapshot and does a bounded amount of work. Range entries come first, and a tombstone
+    /// never follows a cell that it covers. A cursor is valid on every replica that holds the same entries.
+    fn export(
+        &self,
+        spec: &ExportSpec<'_>,
+        cursor: &[u8],
+        should_continue: CancelCheck<'_>,
+    ) -> Result<Exported, EngineError>;
+    /// The distinct timestamps of a column's stored cells within `times`, visible or not, ascending.
+    fn stored_timestamps(
+        &self,
+        row: &[u8],
+        family: FamilyId,
+        qualifier: &[u8],
+        times: TimestampRange,
+    ) -> Result<Vec<i64>, EngineError>;
     /// True if the tablet holds neither cells nor tombstones. Limit entries do not count.
     fn is_empty(&self) -> Result<bool, EngineError>;
     /// Number of row-range tombstones held.
@@ -297,6 +357,14 @@ pub trait Engine: Send + Sync {
     /// Reports `skipped` if too little can have become garbage since the last run: nothing at all, or less than 1/16 of
     /// a large tablet.
     fn collect_garbage(&self, safe_point: GcSafePoint) -> Result<GcReport, EngineError>;
+    /// Flushes, then durably drops exactly what a sweep up to `horizon` drops, apart from expired cells. Replicas with
+    /// any GC history then hold the same entries, and entries below `horizon` may be written again (INV-48). Lower the
+    /// purge horizon first.
+    ///
+    /// Blocks, also for a sweep that is running, but not for a compaction. Does nothing if [`Engine::is_settled`].
+    fn settle(&self, id: u64, horizon: CommitTs) -> Result<(), EngineError>;
+    /// True if [`Engine::settle`] has finished for `id` or a greater one since the engine was opened. Never blocks.
+    fn is_settled(&self, id: u64) -> bool;
     /// Bytes on disk.
     fn disk_bytes(&self) -> u64;
     /// The reason why the engine rejects all writes, if it is poisoned.

@@ -7,6 +7,7 @@
 //! key         physical key encoding                               docs/internals/formats/engine-keys.md
 //! range_entry range tombstones and limit entries
 //! read/       the scanner: stored entries in, visible cells out   R4, R10, R11, O15, INV-13
+//! chunk/      entries in transit: export and import               docs/internals/formats/chunk.md
 //! gc/         GC policy, trigger and sweep                        R6, R12, O2, INV-14
 //! row_cache/  the latest cells of recently read rows              INV-12
 //! series/     the columnar layout for time series                 docs/internals/formats/series-block.md
@@ -29,6 +30,7 @@
 //! compaction). Only `rocks` uses RocksDB.
 
 pub mod api;
+pub mod chunk;
 mod gc;
 pub mod key;
 pub mod memory;
@@ -43,5 +45,6 @@ pub use api::{
     CancelCheck, CellCursor, CellVisitor, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, RangeDigest,
     RowRequest, WriteBatch, WriteSize,
 };
+pub use chunk::{Chunk, ExportSpec, Exported};
 pub use memory::MemoryEngine;
 pub use rocks::{RocksEngine, RocksSettings, RocksShared};

@@ -18,7 +18,7 @@ use tidemark_base::codec::Reader;
 use tidemark_base::resume::ResumeToken;
 use tidemark_base::{PackedBatch, ReadFilter, TableSchema, cells};
 use tidemark_engine::series::{ByteOrder, DecodeScratch, Merger, PointRef, for_each_segment};
-use tidemark_engine::{key, range_entry};
+use tidemark_engine::{Chunk, key, range_entry};
 use tidemark_replication::{NodeReport, ShipCodec, batch, receive::partition};
 
 /// A target, a decoder name, and a function that returns whether the bytes were valid. The decoders of a target share
@@ -36,6 +36,7 @@ const PUBLIC_DECODERS: &[Decoder] = &[
         range_entry::RangeTombstone::decode(b).is_ok()
     }),
     ("engine-key", "limit", |b| range_entry::decode_limit(b).is_ok()),
+    ("chunk", "chunk", chunk),
     ("series-record", "point", point),
     ("series-record", "any", series_record),
     ("ship-batch", "batch", ship_batch),
@@ -140,6 +141,19 @@ fn cell_key(bytes: &[u8]) -> bool {
     let mut row = Vec::new();
     key::unescape(&bytes[..row_end], &mut row);
     key::parse_tail(&bytes[row_end..]).is_ok()
+}
+
+/// Clipping must keep a chunk valid.
+fn chunk(bytes: &[u8]) -> bool {
+    let content = &bytes[..bytes.len().saturating_sub(4)];
+    if let Ok(chunk) = Chunk::decode(with_checksum(content)) {
+        let clipped = chunk.clip(&tidemark_base::RowRange::prefix(b"r"));
+        assert_eq!(Chunk::decode(clipped.bytes().clone()).as_ref(), Ok(&clipped));
+        if chunk.validate().is_ok() {
+            assert_eq!(clipped.validate(), Ok(()));
+        }
+    }
+    Chunk::decode(Bytes::copy_from_slice(bytes)).is_ok_and(|chunk| chunk.validate().is_ok())
 }
 
 /// The record that one row mutation wrote.

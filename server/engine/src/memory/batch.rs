@@ -2,11 +2,13 @@
 
 use super::MemoryEngine;
 use crate::api::{EngineError, WriteBatch, WriteSize};
+use crate::chunk::Chunk;
 use crate::gc::trigger;
 use crate::key::{self, check_family, scoped_family};
 use crate::mutants;
 use crate::range_entry::{RangeTombstone, limit_key};
 use crate::row_cache::RowCacheBatch;
+use crate::series::transfer::BlockReader;
 use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::{CellRef, CommitTs, TombstoneRef, VersionLimit};
@@ -89,10 +91,22 @@ impl WriteBatch for MemoryBatch<'_> {
     }
 
     fn put_limit(&mut self, limit: &VersionLimit) {
+        self.row_cache.delete_range();
         self.tombstones += 1;
         self.size.entries += 1;
         self.size.bytes += limit_key(limit).len();
         self.ops.push(Op::Limit(limit.clone()));
+    }
+
+    fn import(&mut self, chunk: &Chunk) {
+        let schema = self.engine.inner.lock().schema.clone();
+        let mut reader = BlockReader::default();
+        let imported = chunk.import(self, schema.as_deref(), |batch, record| {
+            record.cells(&mut reader, |cell| batch.put_cell(cell))
+        });
+        if let Err(e) = imported {
+            self.invalid.get_or_insert(format!("invalid chunk: {e}"));
+        }
     }
 
     fn put_feed(&mut self, seq: u64, bytes: &[u8]) {

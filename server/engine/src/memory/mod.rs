@@ -5,17 +5,22 @@
 
 mod batch;
 mod checkpoint;
+mod copy;
+mod iterator;
+
+pub(crate) use iterator::MapIterator;
 
 use crate::api::{
-    CancelCheck, CellCursor, CellVisitor, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, RangeDigest,
-    RowRequest, WriteBatch, is_durable_key,
+    CancelCheck, CellCursor, CellVisitor, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, RowRequest,
+    WriteBatch, is_durable_key,
 };
+use crate::chunk::{ExportSpec, Exported};
 use crate::gc::policy::{GcContext, GcPolicy, Pass};
 use crate::gc::stats::GcStats;
 use crate::gc::sweep::{Edit, sweep};
 use crate::gc::trigger::{LastGc, TriggerInput};
 use crate::range_entry::RangeEntries;
-use crate::read::digest::{aggregate_cursor, digest_cursor};
+use crate::read::digest::aggregate_cursor;
 use crate::read::inspect;
 use crate::read::iterator::{Cancellable, EntryIterator};
 use crate::read::scanner::Scanner;
@@ -29,7 +34,7 @@ use std::path::Path;
 use std::sync::Arc;
 use tidemark_base::aggregate::Accumulator;
 use tidemark_base::row_entry::RowEntry;
-use tidemark_base::{CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, VersionLimit};
+use tidemark_base::{CommitTs, FamilyId, ReadSpec, TableSchema, TimestampRange, VersionLimit};
 
 pub(crate) type Map = Arc<BTreeMap<Bytes, Bytes>>;
 
@@ -57,7 +62,8 @@ struct Inner {
     now: Content,
     durable: Content,
     schema: Option<Arc<TableSchema>>,
-    purge_horizon: CommitTs,
+    /// `None` until it is set.
+    purge_horizon: Option<CommitTs>,
     /// The purge horizon as of the last flush.
     flushed_horizon: CommitTs,
     unflushed_bytes: u64,
@@ -67,6 +73,8 @@ struct Inner {
     /// The total `trigger::weight` of all committed entries.
     entries_written: u64,
     last_gc: LastGc,
+    /// The greatest ID that was settled since opening.
+    settled: Option<u64>,
 }
 
 /// The tablet's data. The maps are copy-on-write, so readers and the durable copy hold snapshots without blocking.
@@ -109,7 +117,7 @@ impl MemoryEngine {
         let mut inner = self.inner.lock();
         inner.now = inner.durable.clone();
         inner.schema = None;
-        (inner.purge_horizon, inner.flushed_horizon) = (CommitTs::MIN, CommitTs::MIN);
+        (inner.purge_horizon, inner.flushed_horizon, inner.settled) = (None, CommitTs::MIN, None);
         self.row_cache.set_schema(None);
         inner.last_gc.mark_failed();
         inner.unflushed_bytes = 0;
@@ -225,63 +233,19 @@ impl Inner {
         Ok((report, stats, changed))
     }
 
+    fn flush(&mut self) -> Result<(), EngineError> {
+        self.check()?;
+        self.durable = self.now.clone();
+        self.flushed_horizon = self.purge_horizon.unwrap_or(CommitTs::MIN);
+        self.unflushed_bytes = 0;
+        Ok(())
+    }
+
     fn check(&self) -> Result<(), EngineError> {
         match &self.poisoned {
             Some(reason) => Err(EngineError::Poisoned(reason.clone())),
             None => Ok(()),
         }
-    }
-}
-
-pub(crate) struct MapIterator {
-    map: Map,
-    at: Option<(Bytes, Bytes)>,
-}
-
-impl MapIterator {
-    pub(crate) fn new(map: &Map) -> MapIterator {
-        MapIterator {
-            map: map.clone(),
-            at: None,
-        }
-    }
-
-    fn first(&mut self, from: Bound<&[u8]>) {
-        let mut range = self.map.range::<[u8], _>((from, Bound::Unbounded));
-        self.at = range.next().map(|(k, v)| (k.clone(), v.clone()));
-    }
-}
-
-impl EntryIterator for MapIterator {
-    fn seek(&mut self, key: &[u8]) {
-        self.first(Bound::Included(key));
-    }
-
-    fn seek_before(&mut self, key: &[u8]) {
-        let mut range = self.map.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(key)));
-        self.at = range.next_back().map(|(k, v)| (k.clone(), v.clone()));
-    }
-
-    fn seek_last(&mut self) {
-        self.at = self.map.last_key_value().map(|(k, v)| (k.clone(), v.clone()));
-    }
-
-    fn next(&mut self) {
-        if let Some((key, _)) = self.at.take() {
-            self.first(Bound::Excluded(&key));
-        }
-    }
-
-    fn entry(&self) -> Option<(&[u8], &[u8])> {
-        self.at.as_ref().map(|(k, v)| (&k[..], &v[..]))
-    }
-
-    fn status(&self) -> Result<(), EngineError> {
-        Ok(())
-    }
-
-    fn corruption(&self, message: String) -> EngineError {
-        EngineError::Corruption(format!("memory: {message}"))
     }
 }
 
@@ -297,9 +261,9 @@ impl Engine for MemoryEngine {
 
     fn set_purge_horizon(&self, horizon: CommitTs) {
         let mut inner = self.inner.lock();
-        inner.purge_horizon = inner.purge_horizon.max(horizon);
-        if inner.unflushed_bytes == 0 {
-            inner.flushed_horizon = inner.purge_horizon;
+        inner.purge_horizon = Some(horizon);
+        if inner.unflushed_bytes == 0 || horizon < inner.flushed_horizon {
+            inner.flushed_horizon = horizon;
         }
     }
 
@@ -400,17 +364,44 @@ impl Engine for MemoryEngine {
         aggregate_cursor(&mut self.cancellable_scanner(spec, now_micros, should_continue)?, out)
     }
 
-    fn digest(
-        &self,
-        range: &RowRange,
+    fn read_as_of<'a>(
+        &'a self,
+        spec: &ReadSpec,
+        cut: CommitTs,
         now_micros: i64,
+        should_continue: CancelCheck<'a>,
+    ) -> Result<Box<dyn CellCursor + 'a>, EngineError> {
+        Ok(Box::new(
+            self.cancellable_scanner(spec, now_micros, should_continue)?
+                .with_cut(cut),
+        ))
+    }
+
+    fn export(
+        &self,
+        spec: &ExportSpec<'_>,
+        cursor: &[u8],
         should_continue: CancelCheck<'_>,
-    ) -> Result<RangeDigest, EngineError> {
-        let spec = ReadSpec {
-            ranges: vec![range.clone()],
-            ..ReadSpec::default()
-        };
-        digest_cursor(&mut self.cancellable_scanner(&spec, now_micros, should_continue)?)
+    ) -> Result<Exported, EngineError> {
+        self.export_chunk(spec, cursor, should_continue)
+    }
+
+    fn stored_timestamps(
+        &self,
+        row: &[u8],
+        family: FamilyId,
+        qualifier: &[u8],
+        times: TimestampRange,
+    ) -> Result<Vec<i64>, EngineError> {
+        inspect::timestamps(self.entry_iterator(), row, family, qualifier, times)
+    }
+
+    fn settle(&self, id: u64, horizon: CommitTs) -> Result<(), EngineError> {
+        self.run_settle(id, horizon)
+    }
+
+    fn is_settled(&self, id: u64) -> bool {
+        self.inner.lock().settled >= Some(id)
     }
 
     fn is_empty(&self) -> Result<bool, EngineError> {
@@ -428,12 +419,7 @@ impl Engine for MemoryEngine {
     }
 
     fn flush(&self) -> Result<(), EngineError> {
-        let mut inner = self.inner.lock();
-        inner.check()?;
-        inner.durable = inner.now.clone();
-        inner.flushed_horizon = inner.purge_horizon;
-        inner.unflushed_bytes = 0;
-        Ok(())
+        self.inner.lock().flush()
     }
 
     fn durable_state(&self, key: &[u8]) -> Option<Bytes> {
@@ -481,7 +467,11 @@ impl Engine for MemoryEngine {
             }
             (inner.entries_written, inner.schema.clone())
         };
-        let (report, stats, changed) = self.inner.lock().sweep(safe_point, Pass::Sweep)?;
+        let (report, stats, changed) = {
+            let mut inner = self.inner.lock();
+            let safe_point = safe_point.clamped(inner.purge_horizon);
+            inner.sweep(safe_point, Pass::Sweep)?
+        };
         self.flush()?;
         let last = &mut self.inner.lock().last_gc;
         last.record(safe_point, schema, entries_written, stats, changed);

@@ -1,12 +1,12 @@
-//! Scans of the stored entries that ignore visibility: a full dump, a family presence check and the median row.
+//! Scans of the stored entries that ignore visibility: a dump, a column's timestamps, family presence, the median row.
 
 use crate::api::EngineError;
 use crate::key::{self, EntryKind, Level, QUALIFIER_AT, unescaped};
 use crate::range_entry::RangeEntries;
 use crate::read::iterator::{EntryIterator, SeekHeuristic, skip_to};
 use bytes::Bytes;
-use tidemark_base::FamilyId;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
+use tidemark_base::{FamilyId, TimestampRange};
 
 /// Decodes every stored entry.
 pub(crate) fn all_entries<S: EntryIterator>(mut iter: S, ranges: &RangeEntries) -> Result<Vec<RowEntry>, EngineError> {
@@ -49,6 +49,35 @@ fn row_entry(key: &[u8], value: &[u8]) -> Result<RowEntry, tidemark_base::codec:
             value: Bytes::copy_from_slice(value.get(1..).unwrap_or_default()),
         },
     })
+}
+
+/// The distinct timestamps of a column's cells within `times`, ascending.
+pub(crate) fn timestamps<S: EntryIterator>(
+    mut iter: S,
+    row: &[u8],
+    family: FamilyId,
+    qualifier: &[u8],
+    times: TimestampRange,
+) -> Result<Vec<i64>, EngineError> {
+    let (row_prefix, mut target) = (key::row_prefix(row), Vec::new());
+    key::column_start(&mut target, &row_prefix, family, qualifier);
+    let column_len = target.len();
+    key::push_timestamp(&mut target, times.to);
+    iter.seek(&target);
+    let mut found = Vec::new();
+    while let Some((key, _)) = iter.entry().filter(|(key, _)| key.starts_with(&target[..column_len])) {
+        let tail =
+            key::parse_tail(&key[row_prefix.len()..]).map_err(|e| iter.corruption(format!("{e}: {key:02x?}")))?;
+        match tail.kind {
+            EntryKind::Cell { timestamp, .. } if timestamp >= times.from => found.push(timestamp),
+            _ => break,
+        }
+        iter.next();
+    }
+    iter.status()?;
+    found.dedup();
+    found.reverse();
+    Ok(found)
 }
 
 /// True if any entry belongs to `family`.

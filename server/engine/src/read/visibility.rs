@@ -48,6 +48,17 @@ impl Visibility {
         }
     }
 
+    /// Ignores later tombstones and limit entries. Call this before the first row.
+    pub(crate) fn set_as_of(&mut self, as_of: CommitTs) {
+        self.as_of = as_of;
+    }
+
+    /// True if an entry with this commit timestamp is to be ignored.
+    #[inline]
+    pub(crate) fn ignores(&self, commit_ts: CommitTs) -> bool {
+        commit_ts > self.as_of
+    }
+
     pub(crate) fn ranges(&self) -> &RangeEntries {
         &self.ranges
     }

@@ -4,6 +4,7 @@ use super::db::{LIMIT_PREFIX, NEWEST_TOMBSTONE_KEY, RANGE_PREFIX, RocksEngine, S
 use super::feed::FeedChange;
 use super::shared::SERIES_CF_INDEX;
 use crate::api::{Engine, EngineError, WriteBatch, WriteSize, is_durable_key};
+use crate::chunk::{Chunk, Record};
 use crate::gc::trigger;
 use crate::key::{self, check_family, scoped_family};
 use crate::mutants;
@@ -11,9 +12,12 @@ use crate::range_entry::{RangeEntries, RangeTombstone, limit_key};
 use crate::row_cache::RowCacheBatch;
 use crate::series::builder::RecordBuilder;
 use crate::series::operands::OperandBuffer;
+use crate::series::record_key::{push_record_key, time_block};
+use crate::series::transfer::{BlockPacker, BlockReader};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tidemark_base::codec::Malformed;
 use tidemark_base::{CellRef, CommitTs, FamilyId, TombstoneRef, VersionLimit};
 use tidemark_runtime::mutant;
 
@@ -117,6 +121,41 @@ impl<'a> RocksBatch<'a> {
         });
     }
 
+    /// Adds the cells of a chunk's record. A block that lies within one of the family's time blocks stays encoded.
+    fn import_cells(
+        &mut self,
+        record: Record<'_>,
+        reader: &mut BlockReader,
+        packer: &mut BlockPacker,
+    ) -> Result<(), Malformed> {
+        let Some(block_micros) = self.route_of(record.family).block_micros else {
+            return record.cells(reader, |cell| self.put_cell(cell));
+        };
+        if let Some(block) = record.block() {
+            let summary = reader.summarize(block)?;
+            let start = time_block(summary.first, block_micros);
+            if start == time_block(summary.last, block_micros) {
+                self.put_block(record, start, block, summary.cells);
+                return Ok(());
+            }
+        }
+        record.cells(reader, |cell| match RecordBuilder::fits(&cell) {
+            true => packer.push(&cell, block_micros),
+            false => self.put_cell(cell),
+        })?;
+        packer.emit(|start, block, cells| self.put_block(record, start, block, cells));
+        Ok(())
+    }
+
+    /// Merges a block into the time block at `start` of the record's row and family.
+    fn put_block(&mut self, record: Record<'_>, start: i64, block: &[u8], cells: usize) {
+        self.row_cache.delete(record.row, Some(record.family));
+        let mut key = Vec::new();
+        push_record_key(&mut key, record.row, record.family, start);
+        self.operands.push(&key, block);
+        self.count(cells, key.len() + block.len());
+    }
+
     fn track_state(&mut self, key: Vec<u8>) {
         if is_durable_key(&key[1..]) {
             self.state_keys.push(key);
@@ -212,9 +251,21 @@ impl WriteBatch for RocksBatch<'_> {
     }
 
     fn put_limit(&mut self, limit: &VersionLimit) {
+        self.row_cache.delete_range();
         self.tombstones += 1;
         self.count(1, limit_key(limit).len() + 1);
         self.ranges.insert_limit(limit.clone());
+    }
+
+    fn import(&mut self, chunk: &Chunk) {
+        let schema = self.engine.schema.load_full();
+        let (mut reader, mut packer) = (BlockReader::default(), BlockPacker::default());
+        let imported = chunk.import(self, schema.as_deref(), |batch, record| {
+            batch.import_cells(record, &mut reader, &mut packer)
+        });
+        if let Err(e) = imported {
+            self.invalid.get_or_insert(format!("invalid chunk: {e}"));
+        }
     }
 
     fn put_feed(&mut self, seq: u64, bytes: &[u8]) {

@@ -5,6 +5,7 @@
 //!   0x00 | "format"            -> u32 little endian, 2
 //!   0x00 | "collected"         -> the last GC; see `trigger::PersistedGc`
 //!   0x00 | "deleted"           -> the greatest commit timestamp of any tombstone ever written
+//!   0x00 | "settled"           -> empty; present from a settle until the next full compaction
 //!   0x01 | key                 -> a state record
 //!   0x02 | range tombstone     -> empty; `range_entry` describes the encoding
 //!   0x03 | limit entry         -> empty; the same
@@ -37,6 +38,7 @@ pub(super) const RANGE_PREFIX: u8 = 2;
 /// Key prefix of limit entries.
 pub(super) const LIMIT_PREFIX: u8 = 3;
 pub(super) const NEWEST_TOMBSTONE_KEY: &[u8] = b"\0deleted";
+pub(super) const SETTLED_KEY: &[u8] = b"\0settled";
 pub(super) const FORMAT_KEY: &[u8] = b"\0format";
 pub(super) const LAST_GC_KEY: &[u8] = b"\0collected";
 
@@ -65,6 +67,10 @@ pub struct RocksEngine {
     pub(super) entries_written: AtomicU64,
     /// Serialises GC runs and holds the outcome of the last.
     pub(super) last_gc: Mutex<LastGc>,
+    /// Serialises sweeps, and counts the attempts to settle. Taken after `last_gc`.
+    pub(super) sweeping: Mutex<u64>,
+    /// The greatest ID that was settled since opening. The lock is held only to copy it.
+    pub(super) settled: Mutex<Option<u64>>,
     pub(super) poisoned: Mutex<Option<String>>,
     /// Set by `cancel_background_work`.
     pub(super) cancelled: AtomicBool,
@@ -78,8 +84,10 @@ pub(super) struct Writer {
     pub(super) overwritten: UndoValues,
     pub(super) flushing: UndoValues,
     pub(super) feed: FeedMeter,
-    /// The latest value, which may not be flushed yet.
-    pub(super) purge_horizon: CommitTs,
+    /// The latest value, which may not be flushed yet; `None` until it is set.
+    pub(super) purge_horizon: Option<CommitTs>,
+    /// The least horizon since the last flush began.
+    pub(super) flushing_horizon: CommitTs,
     /// The value at [`NEWEST_TOMBSTONE_KEY`].
     pub(super) newest_tombstone: CommitTs,
 }

@@ -18,10 +18,10 @@ use super::feed::sequence;
 use super::filter::Flushed;
 use super::read::{MIDDLE_BY_FILES_BYTES, ReadMode};
 use crate::api::{
-    CancelCheck, CellCursor, CellVisitor, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, RangeDigest,
-    RowRequest, WriteBatch, is_durable_key,
+    CancelCheck, CellCursor, CellVisitor, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, RowRequest,
+    WriteBatch, is_durable_key,
 };
-use crate::read::digest::digest_cursor;
+use crate::chunk::{ExportSpec, Exported};
 use crate::read::inspect;
 use crate::read::iterator::{Cancellable, EntryIterator};
 use bytes::Bytes;
@@ -33,7 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tidemark_base::aggregate::Accumulator;
 use tidemark_base::row_entry::RowEntry;
-use tidemark_base::{CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, VersionLimit};
+use tidemark_base::{CommitTs, FamilyId, ReadSpec, TableSchema, TimestampRange, VersionLimit};
 
 impl Engine for RocksEngine {
     fn write_batch(&self) -> Box<dyn WriteBatch + '_> {
@@ -75,9 +75,10 @@ impl Engine for RocksEngine {
 
     fn set_purge_horizon(&self, horizon: CommitTs) {
         let mut writer = self.writer.lock();
-        writer.purge_horizon = writer.purge_horizon.max(horizon);
-        if self.unflushed_bytes() == 0 {
-            self.filter.set_purge_horizon(writer.purge_horizon);
+        writer.purge_horizon = Some(horizon);
+        writer.flushing_horizon = writer.flushing_horizon.min(horizon);
+        if self.unflushed_bytes() == 0 || horizon < self.filter.purge_horizon() {
+            self.filter.set_purge_horizon(horizon);
         }
     }
 
@@ -178,17 +179,43 @@ impl Engine for RocksEngine {
         self.aggregate_read(spec, now_micros, out, should_continue)
     }
 
-    fn digest(
-        &self,
-        range: &RowRange,
+    fn read_as_of<'a>(
+        &'a self,
+        spec: &ReadSpec,
+        cut: CommitTs,
         now_micros: i64,
+        should_continue: CancelCheck<'a>,
+    ) -> Result<Box<dyn CellCursor + 'a>, EngineError> {
+        Ok(Box::new(
+            self.bulk_scanner(spec, now_micros, should_continue)?.with_cut(cut),
+        ))
+    }
+
+    fn export(
+        &self,
+        spec: &ExportSpec<'_>,
+        cursor: &[u8],
         should_continue: CancelCheck<'_>,
-    ) -> Result<RangeDigest, EngineError> {
-        let spec = ReadSpec {
-            ranges: vec![range.clone()],
-            ..ReadSpec::default()
-        };
-        digest_cursor(&mut self.bulk_scanner(&spec, now_micros, should_continue)?)
+    ) -> Result<Exported, EngineError> {
+        self.export_chunk(spec, cursor, should_continue)
+    }
+
+    fn stored_timestamps(
+        &self,
+        row: &[u8],
+        family: FamilyId,
+        qualifier: &[u8],
+        times: TimestampRange,
+    ) -> Result<Vec<i64>, EngineError> {
+        inspect::timestamps(self.family_iterator(row, family, times), row, family, qualifier, times)
+    }
+
+    fn settle(&self, id: u64, horizon: CommitTs) -> Result<(), EngineError> {
+        self.run_settle(id, horizon)
+    }
+
+    fn is_settled(&self, id: u64) -> bool {
+        *self.settled.lock() >= Some(id)
     }
 
     fn is_empty(&self) -> Result<bool, EngineError> {
@@ -221,9 +248,10 @@ impl Engine for RocksEngine {
             );
             writer.flushing = std::mem::take(&mut writer.overwritten);
             let bytes = self.unflushed_bytes.load(Ordering::Relaxed);
+            writer.flushing_horizon = writer.purge_horizon.unwrap_or(CommitTs::MIN);
             let state = Flushed {
                 ranges: self.ranges.read().clone(),
-                purge_horizon: writer.purge_horizon,
+                purge_horizon: writer.flushing_horizon,
                 newest_tombstone: writer.newest_tombstone,
             };
             (bytes, state, self.schema.load_full())
@@ -236,9 +264,10 @@ impl Engine for RocksEngine {
         let undo_values = std::mem::take(&mut writer.flushing);
         match flushed {
             Ok(()) => {
-                if self.unflushed_bytes.fetch_sub(bytes, Ordering::Relaxed) == bytes {
-                    state.purge_horizon = writer.purge_horizon;
-                }
+                state.purge_horizon = match self.unflushed_bytes.fetch_sub(bytes, Ordering::Relaxed) == bytes {
+                    true => writer.purge_horizon.unwrap_or(CommitTs::MIN),
+                    false => writer.flushing_horizon,
+                };
                 self.filter.set_flushed(state);
                 self.filter.set_schemas(schema, self.schema.load().as_deref());
                 drop(writer);

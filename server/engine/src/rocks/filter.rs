@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::ffi::CStr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tidemark_base::{CommitTs, FamilySettings, TableSchema};
 use tidemark_runtime::SharedClock;
 
@@ -42,6 +42,9 @@ pub(super) struct FilterState {
     /// Set by [`FilterState::set_schemas`].
     schema: ArcSwapOption<TableSchema>,
     flushed: Mutex<Flushed>,
+    /// Set from a settle until the next full compaction. Old files still hold the entries that sweeps have deleted, and
+    /// a compaction may see them without their deletions. They must not hide the older cells that arrive after a settle.
+    pub(super) ignores_horizon: AtomicBool,
     clock: SharedClock,
     pub(super) cells_dropped: AtomicU64,
     /// Number of filters created, one per compaction.
@@ -57,6 +60,7 @@ impl FilterState {
             dir,
             schema: ArcSwapOption::empty(),
             flushed: Mutex::default(),
+            ignores_horizon: AtomicBool::new(false),
             clock,
             cells_dropped: AtomicU64::new(0),
             compactions: AtomicU64::new(0),
@@ -77,7 +81,11 @@ impl FilterState {
         *self.flushed.lock() = flushed;
     }
 
-    /// Advances the horizon without a flush. Call this only while every commit is flushed.
+    pub(super) fn purge_horizon(&self) -> CommitTs {
+        self.flushed.lock().purge_horizon
+    }
+
+    /// Sets the horizon without a flush. It may advance only while every commit is flushed.
     pub(super) fn set_purge_horizon(&self, horizon: CommitTs) {
         self.flushed.lock().purge_horizon = horizon;
     }
@@ -101,7 +109,10 @@ impl FilterState {
             schema,
             now_micros,
             ranges: flushed.ranges,
-            purge_horizon: flushed.purge_horizon,
+            purge_horizon: match self.ignores_horizon.load(Ordering::SeqCst) {
+                true => CommitTs::MIN,
+                false => flushed.purge_horizon,
+            },
             pass: Pass::Compaction {
                 newest_tombstone: flushed.newest_tombstone,
             },

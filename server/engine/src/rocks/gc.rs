@@ -1,17 +1,18 @@
 //! Full GC on RocksDB: flushes, compacts, then sweeps to drop what compaction cannot, such as tombstones.
 
 use super::batch::range_keys;
-use super::db::{LAST_GC_KEY, RocksEngine};
+use super::db::{LAST_GC_KEY, RocksEngine, SETTLED_KEY};
 use super::series::EditBatch;
 use crate::api::{Engine, EngineError, GcReport, GcSafePoint};
 use crate::gc::policy::{GcContext, GcPolicy, Pass};
 use crate::gc::stats::GcStats;
 use crate::gc::sweep::sweep;
-use crate::gc::trigger::{PersistedGc, TriggerInput};
+use crate::gc::trigger::{self, PersistedGc, TriggerInput};
 use crate::read::iterator::Cancellable;
 use rocksdb::{BottommostLevelCompaction, CompactOptions};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tidemark_base::CommitTs;
 
 /// The result of a sweep.
 pub(super) struct SweepResult {
@@ -41,6 +42,7 @@ impl RocksEngine {
             });
         }
         last.mark_failed();
+        let settles = *self.sweeping.lock();
         self.flush()?;
         // Compact first. Compaction drops most garbage while rewriting, which leaves few edits for the sweep.
         let before = self.filter.cells_dropped.load(Ordering::Relaxed);
@@ -52,6 +54,7 @@ impl RocksEngine {
             changed,
         } = self.sweep(safe_point)?;
         report.cells_dropped += compacted;
+        self.resume_compaction_drops(settles)?;
         let persisted = PersistedGc {
             now_micros: safe_point.now_micros,
             revision: schema.as_ref().map_or(0, |schema| schema.revision),
@@ -60,6 +63,40 @@ impl RocksEngine {
         self.flush()?;
         last.record(safe_point, schema, entries_written, stats, changed);
         Ok(report)
+    }
+
+    /// Lets compactions use the horizon again after a full one, unless a settle has run since the count was `settles`.
+    fn resume_compaction_drops(&self, settles: u64) -> Result<(), EngineError> {
+        let sweeping = self.sweeping.lock();
+        if *sweeping == settles && self.filter.ignores_horizon.load(Ordering::SeqCst) {
+            self.write(|batch| batch.delete_cf(self.state_cf(), SETTLED_KEY))?;
+            self.filter.ignores_horizon.store(false, Ordering::SeqCst);
+        }
+        Ok(())
+    }
+
+    /// Implements [`Engine::settle`].
+    pub(super) fn run_settle(&self, id: u64, horizon: CommitTs) -> Result<(), EngineError> {
+        if self.is_settled(id) {
+            return Ok(());
+        }
+        let mut sweeping = self.sweeping.lock();
+        // A concurrent call may have finished, and older entries may have arrived since.
+        if self.is_settled(id) {
+            return Ok(());
+        }
+        self.check()?;
+        *sweeping += 1;
+        self.filter.ignores_horizon.store(true, Ordering::SeqCst);
+        self.write(|batch| batch.put_cf(self.state_cf(), SETTLED_KEY, []))?;
+        self.flush()?;
+        let swept = self.sweep_snapshot(|| GcSafePoint::without_expiry(horizon))?;
+        // This also takes the obsolete range entries away from the compaction filter.
+        self.flush()?;
+        let written = trigger::weight(0, u64::from(swept.changed));
+        self.entries_written.fetch_add(written, Ordering::Release);
+        *self.settled.lock() = Some(id);
+        Ok(())
     }
 
     /// Runs a full manual compaction with the background compaction rules, which keep tombstones. RocksDB flushes
@@ -85,9 +122,17 @@ impl RocksEngine {
         Ok(found.and_then(|bytes| PersistedGc::decode(&bytes)))
     }
 
-    /// Applies the GC policy to all entries and writes the edits. Then drops the range entries that they made obsolete.
+    /// The sweep of a GC. Entries below the requested horizon arrive only after the engine's own has moved back, so
+    /// reading that after the snapshot covers all that the snapshot holds.
     pub(super) fn sweep(&self, safe_point: GcSafePoint) -> Result<SweepResult, EngineError> {
+        let _sweeping = self.sweeping.lock();
+        self.sweep_snapshot(|| safe_point.clamped(self.writer.lock().purge_horizon))
+    }
+
+    /// Applies the GC policy to all entries and writes the edits. Then drops the range entries that they made obsolete.
+    fn sweep_snapshot(&self, safe_point: impl FnOnce() -> GcSafePoint) -> Result<SweepResult, EngineError> {
         let (iter, ranges) = self.full_scan_iterator();
+        let safe_point = safe_point();
         // Stop early on shutdown or poisoning, because reopening the directory waits for this scan.
         let should_continue = || !self.cancelled.load(Ordering::Relaxed) && self.check().is_ok();
         let iter = Cancellable::new(iter, &should_continue);

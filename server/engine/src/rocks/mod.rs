@@ -8,10 +8,10 @@
 //! open       opening a tablet and loading its in-memory state
 //! engine     the Engine implementation, flushes and durable state
 //! batch      atomic writes
-//! read       iterator snapshots and scanners
+//! read       iterator snapshots, scanners and exports
 //! iterator   merges the entry column families in key order
 //! aggregate  aggregation directly on series columns
-//! gc         full GC and manual compaction
+//! gc         full GC, settling and manual compaction
 //! filter     the compaction filter
 //! series     the series column family: merge operator, compaction filter, iterator, rewrites
 //! feed       in-memory feed bounds and size

@@ -1,6 +1,6 @@
 //! Opens a tablet's RocksDB, checks its format version and loads the state that is kept in memory.
 
-use super::db::{FORMAT_KEY, LIMIT_PREFIX, NEWEST_TOMBSTONE_KEY, RANGE_PREFIX, RocksEngine};
+use super::db::{FORMAT_KEY, LIMIT_PREFIX, NEWEST_TOMBSTONE_KEY, RANGE_PREFIX, RocksEngine, SETTLED_KEY};
 use super::error::{self, io};
 use super::feed::{FeedMeter, sequence};
 use super::filter::{FilterState, Flushed};
@@ -51,6 +51,8 @@ impl RocksEngine {
             unflushed_bytes: AtomicU64::new(0),
             entries_written: AtomicU64::new(0),
             last_gc: Mutex::default(),
+            sweeping: Mutex::default(),
+            settled: Mutex::default(),
             poisoned: Mutex::default(),
             cancelled: AtomicBool::new(false),
             row_cache: RowCache::new(shared.row_cache().clone()),
@@ -111,6 +113,11 @@ impl RocksEngine {
     /// Loads the in-memory state: range entries, column families in use and feed bounds.
     fn load(&self) -> Result<(), EngineError> {
         self.load_range_entries()?;
+        let settled = self
+            .db
+            .get_cf(self.state_cf(), SETTLED_KEY)
+            .map_err(|e| self.error(&e))?;
+        self.filter.ignores_horizon.store(settled.is_some(), Ordering::SeqCst);
         for cf_index in 1..=SERIES_CF_INDEX {
             let mut entries = self.db.raw_iterator_cf(self.data_cf(cf_index));
             entries.seek_to_first();

@@ -5,6 +5,7 @@ use super::iterator::CellIterator;
 use super::series::{SeriesRecords, TabletIterator};
 use super::shared::{ENTRY_CFS, SERIES, SERIES_CF_INDEX};
 use crate::api::{CancelCheck, EngineError};
+use crate::chunk::export::{ExportSpec, Exported, Snapshot, export};
 use crate::key;
 use crate::range_entry::RangeEntries;
 use crate::read::iterator::{Cancellable, EntryIterator};
@@ -17,7 +18,7 @@ use parking_lot::RwLockReadGuard;
 use rocksdb::{DBRawIterator, ReadOptions, ReadTier};
 use std::sync::Arc;
 use tidemark_base::range::prefix_end;
-use tidemark_base::{FamilySettings, ReadSpec, TableSchema, TimestampRange};
+use tidemark_base::{FamilyId, FamilySettings, ReadSpec, TableSchema, TimestampRange};
 
 /// From this tablet size on, the middle row is estimated from SST boundaries instead of a scan.
 pub(super) const MIDDLE_BY_FILES_BYTES: u64 = 256 << 20;
@@ -113,6 +114,66 @@ impl RocksEngine {
             self.entry_iterator(options, Vec::new(), BufferLimits::DEFAULT, &ranges),
             ranges.clone(),
         )
+    }
+
+    /// Returns an iterator that covers at least the cells of one row and family within `timestamps`.
+    pub(super) fn family_iterator(
+        &self,
+        row: &[u8],
+        family: FamilyId,
+        timestamps: TimestampRange,
+    ) -> TabletIterator<'_> {
+        let mut start = Vec::new();
+        key::family_start(&mut start, &key::row_prefix(row), family);
+        let options = || {
+            let mut options = ReadOptions::default();
+            if let Some(end) = prefix_end(&start) {
+                options.set_iterate_upper_bound(end);
+            }
+            options
+        };
+        let window = self.block_micros_of(family).map(|length| TimeWindow {
+            family,
+            timestamps,
+            length,
+        });
+        self.entry_iterator(
+            options,
+            Vec::from_iter(window),
+            BufferLimits::DEFAULT,
+            &self.ranges.read(),
+        )
+    }
+
+    /// Implements [`crate::Engine::export`].
+    pub(super) fn export_chunk(
+        &self,
+        spec: &ExportSpec<'_>,
+        cursor: &[u8],
+        should_continue: CancelCheck<'_>,
+    ) -> Result<Exported, EngineError> {
+        let schema = self.schema.load_full();
+        let (cells, records, ranges) = self.cell_and_series_iterators(|| {
+            let mut options = ReadOptions::default();
+            options.fill_cache(false);
+            if let Some(end) = &spec.rows.end {
+                options.set_iterate_upper_bound(key::row_prefix(end));
+            }
+            options
+        });
+        let snapshot = Snapshot {
+            cells,
+            records,
+            ranges: &ranges,
+            schema: schema.as_deref(),
+        };
+        export(snapshot, spec, cursor, should_continue, |from, to| {
+            let sizes = |cf_index| {
+                self.db
+                    .get_approximate_sizes_cf(self.data_cf(cf_index), &[rocksdb::Range::new(from, to)])
+            };
+            self.data_cfs_in_use().flat_map(sizes).sum()
+        })
     }
 
     /// Returns separate iterators over cells and series records, plus the range entries, from one snapshot.

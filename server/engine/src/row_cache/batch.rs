@@ -115,7 +115,7 @@ impl<'a> RowCacheBatch<'a> {
         }
     }
 
-    /// Records a range tombstone: clears the cache and blocks fills until the batch ends.
+    /// Records a range entry: clears the cache and blocks fills until the batch ends.
     pub(crate) fn delete_range(&mut self) {
         if self.tracking == Tracking::Tracked(Invalidation::Single) {
             self.tracking = Tracking::Tracked(Invalidation::All);

@@ -26,6 +26,7 @@
 //! read      iterator          presents records as ordinary cell entries
 //!           group             the iterator's buffers
 //!           merging_iterator  combines cell records and series records
+//! copy      transfer          selects, slices, checks and packs the blocks of a chunk
 //! ```
 //! A set of entries has exactly one encoding: [`Merger::merge`] is associative, commutative and idempotent, byte for
 //! byte. RocksDB may therefore merge any adjacent operands at any time.
@@ -63,6 +64,7 @@ pub(crate) mod record_key;
 mod segment;
 #[cfg(test)]
 mod tests;
+pub(crate) mod transfer;
 mod unpacked;
 
 pub(crate) use block::segments_as_blocks;

@@ -41,7 +41,7 @@ impl RecordKey {
 }
 
 /// Replaces `out` with the record key of the time block that begins at `start`.
-pub(super) fn push_record_key(out: &mut Vec<u8>, row: &[u8], family: FamilyId, start: i64) {
+pub(crate) fn push_record_key(out: &mut Vec<u8>, row: &[u8], family: FamilyId, start: i64) {
     out.clear();
     key::push_escaped(out, row);
     out.extend_from_slice(&family.0.to_be_bytes());
@@ -91,6 +91,12 @@ pub(crate) fn records_from(group: &[u8], timestamp: i64, length: i64) -> Vec<u8>
 pub(crate) fn group_range(key: &[u8]) -> Result<(Vec<u8>, Vec<u8>), Malformed> {
     let group = &key[..group_len(key)?];
     Ok(([group, &[KIND_SERIES]].concat(), [group, &[KIND_AFTER_SERIES]].concat()))
+}
+
+/// A record's key without its number, which is the common prefix of all records of its time block.
+pub(crate) fn time_block_key(key: &[u8]) -> Result<&[u8], Malformed> {
+    key.get(..group_len(key)? + 1 + TIMESTAMP_BYTES)
+        .ok_or(Malformed("truncated series key"))
 }
 
 /// The number of a record split off from its time block; `None` for the main record, which receives new points.

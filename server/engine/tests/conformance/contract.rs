@@ -292,7 +292,12 @@ fn conflicting_values_are_corruption_before_and_after_compaction() {
             for part in ["\"r\"", "\"q\"", "timestamp 7"] {
                 assert!(message.contains(part), "{message}");
             }
-            assert!(world.engine().digest(&RowRange::all(), NOW, &|| true).is_err());
+            assert!(
+                world
+                    .engine()
+                    .digest(&RowRange::all(), TimestampRange::ALL, CommitTs::MAX, NOW, &|| true)
+                    .is_err()
+            );
             assert_eq!(read_engine(world.engine(), &ReadSpec::row(b"s"), NOW).unwrap().len(), 1);
             world.engine().flush().unwrap();
             world.compact();
@@ -590,9 +595,26 @@ fn digests_of_parts_add_up() {
             start: start.to_owned().into(),
             end: end.map(|e| e.to_owned().into()),
         };
-        let whole = world.engine().digest(&RowRange::all(), NOW, &|| true).unwrap();
-        let mut sum = world.engine().digest(&range("", Some("r17")), NOW, &|| true).unwrap();
-        sum.add(world.engine().digest(&range("r17", None), NOW, &|| true).unwrap());
+        let whole = world
+            .engine()
+            .digest(&RowRange::all(), TimestampRange::ALL, CommitTs::MAX, NOW, &|| true)
+            .unwrap();
+        let mut sum = world
+            .engine()
+            .digest(
+                &range("", Some("r17")),
+                TimestampRange::ALL,
+                CommitTs::MAX,
+                NOW,
+                &|| true,
+            )
+            .unwrap();
+        sum.add(
+            world
+                .engine()
+                .digest(&range("r17", None), TimestampRange::ALL, CommitTs::MAX, NOW, &|| true)
+                .unwrap(),
+        );
         assert_eq!((sum, whole.rows, whole.cells), (whole, 30, 30));
         let middle = world.engine().middle_row().unwrap().unwrap();
         assert!(middle > "r10" && middle < "r20", "{middle:?}");

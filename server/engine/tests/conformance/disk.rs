@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::schema::Compression;
-use tidemark_base::{CellRef, ReadSpec, RowRange, TimestampRange};
+use tidemark_base::{CellRef, CommitTs, ReadSpec, RowRange, TimestampRange};
 use tidemark_engine::{
     Engine, EngineError, GcSafePoint, MemoryEngine, RangeDigest, RocksEngine, RocksSettings, RocksShared,
 };
@@ -54,7 +54,9 @@ fn applied(value: Option<Bytes>) -> u64 {
 fn check_consistency(engine: &dyn Engine) -> u64 {
     let position = applied(engine.state(b"applied").unwrap());
     assert_eq!(engine.feed_bounds().unwrap().map_or(0, |(_, last)| last), position);
-    let digest = engine.digest(&RowRange::all(), NOW, &|| true).unwrap();
+    let digest = engine
+        .digest(&RowRange::all(), TimestampRange::ALL, CommitTs::MAX, NOW, &|| true)
+        .unwrap();
     assert_eq!(digest.cells, position);
     assert_eq!(engine.feed(1, usize::MAX).unwrap().len() as u64, position);
     position
@@ -152,7 +154,11 @@ fn read_all(dir: &Path) -> Result<(RangeDigest, usize, usize), EngineError> {
     engine.set_schema(Arc::new(world::schema()));
     let state = engine.state_scan(b"", b"", usize::MAX)?.len();
     let feed = engine.feed(1, usize::MAX)?.len();
-    Ok((engine.digest(&RowRange::all(), NOW, &|| true)?, state, feed))
+    Ok((
+        engine.digest(&RowRange::all(), TimestampRange::ALL, CommitTs::MAX, NOW, &|| true)?,
+        state,
+        feed,
+    ))
 }
 
 #[test]

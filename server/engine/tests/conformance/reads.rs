@@ -11,7 +11,7 @@ use tidemark_base::aggregate::{
 use tidemark_base::read::{CompareOp, QualifierFilter, ReadFilter, ReadSpec, ValueFilter};
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::schema::Layout;
-use tidemark_base::{RowRange, TimestampRange};
+use tidemark_base::{CommitTs, RowRange, TimestampRange};
 use tidemark_engine::EngineError;
 use tidemark_oracle::Oracle;
 
@@ -303,7 +303,13 @@ fn long_scans_can_be_cancelled() {
         let calls = AtomicUsize::new(0);
         let should_continue = || calls.fetch_add(1, Ordering::Relaxed) < STEPS;
         assert_eq!(
-            engine.digest(&RowRange::all(), NOW, &should_continue),
+            engine.digest(
+                &RowRange::all(),
+                TimestampRange::ALL,
+                CommitTs::MAX,
+                NOW,
+                &should_continue
+            ),
             Err(EngineError::Cancelled)
         );
         for spec in [&ReadSpec::default(), &nothing] {

@@ -378,7 +378,9 @@ pub fn write_engine<'a>(
 
 /// The engine's digest of everything, in the oracle's form.
 pub fn digest(engine: &dyn Engine) -> tidemark_oracle::Digest {
-    let digest = engine.digest(&RowRange::all(), NOW, &|| true).unwrap();
+    let digest = engine
+        .digest(&RowRange::all(), TimestampRange::ALL, CommitTs::MAX, NOW, &|| true)
+        .unwrap();
     tidemark_oracle::Digest {
         rows: digest.rows,
         cells: digest.cells,

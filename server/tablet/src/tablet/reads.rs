@@ -4,7 +4,7 @@ use super::Tablet;
 use crate::error;
 use crate::read::{self, ReadEnd, Reader};
 use tidemark_base::aggregate::Accumulator;
-use tidemark_base::{CellRef, ReadSpec, Result, RowRange};
+use tidemark_base::{CellRef, CommitTs, ReadSpec, Result, RowRange, TimestampRange};
 use tidemark_engine::row_cache::is_cacheable_read;
 use tidemark_engine::{CancelCheck, EngineError, RangeDigest};
 
@@ -72,9 +72,9 @@ impl Tablet {
             return Ok(RangeDigest::default());
         }
         let digest = read::spawn_scan(guard, move |should_continue| {
-            let digest = shared
-                .engine()
-                .and_then(|engine| engine.digest(&range, now_micros, should_continue));
+            let digest = shared.engine().and_then(|engine| {
+                engine.digest(&range, TimestampRange::ALL, CommitTs::MAX, now_micros, should_continue)
+            });
             digest.map_err(|e| error::engine(&shared.descriptor, e))
         });
         digest.await

@@ -7,7 +7,7 @@ use super::{GroupKey, Invariant, Replica};
 use crate::retention::days_ago;
 use anyhow::{Result, anyhow, ensure};
 use std::collections::BTreeMap;
-use tidemark_base::RowRange;
+use tidemark_base::{CommitTs, RowRange, TimestampRange};
 use tidemark_tablet::Tablet;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
@@ -62,7 +62,13 @@ fn hash(tablet: &Tablet) -> Result<u64> {
     let engine = tablet.engine()?;
     // Replicas purge expired cells at different times, but what a TTL hides is the same throughout a run.
     let digest = engine
-        .digest(&RowRange::all(), days_ago(0), &|| true)
+        .digest(
+            &RowRange::all(),
+            TimestampRange::ALL,
+            CommitTs::MAX,
+            days_ago(0),
+            &|| true,
+        )
         .map_err(|e| anyhow!("{e}"))?;
     let mut hash = Xxh3::new();
     hash.update(&digest.content_hash.to_le_bytes());

@@ -82,7 +82,7 @@ impl<S: EntryIterator> Scanner<S> {
             }
             self.run.consumed += 1;
             self.visited += (self.run.key_bytes + self.cell.value.len()) as u64;
-            if self.visibility.deleted_at(timestamp, commit_ts).is_some() {
+            if self.visibility.ignores(commit_ts) || self.visibility.deleted_at(timestamp, commit_ts).is_some() {
                 continue;
             }
             self.column.latest += 1;

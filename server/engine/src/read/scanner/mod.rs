@@ -161,6 +161,12 @@ impl<S: EntryIterator> Scanner<S> {
         Scanner { visited_max, ..self }
     }
 
+    /// Makes the scan ignore all entries committed after `cut`.
+    pub(crate) fn with_cut(mut self, cut: CommitTs) -> Scanner<S> {
+        self.visibility.set_as_of(cut);
+        self
+    }
+
     /// True if the last row has no tombstones of its own. Above [`Scanner::row_deleted_through`], the latest version of
     /// each column then depends only on puts and expiry.
     pub(crate) fn row_is_cacheable(&self) -> bool {
@@ -290,6 +296,10 @@ impl<S: EntryIterator> Scanner<S> {
             EntryKind::Tombstone { timestamps, commit_ts } => {
                 self.row.cacheable = false;
                 self.visibility.add_tombstone(tail.level, timestamps, commit_ts);
+                self.iter.next();
+                Ok(Step::Continue)
+            }
+            EntryKind::Cell { commit_ts, .. } if self.visibility.ignores(commit_ts) => {
                 self.iter.next();
                 Ok(Step::Continue)
             }

@@ -1,0 +1,343 @@
+//! The scan behind [`crate::Engine::export`], shared by both engines.
+//!
+//! ```text
+//! range entries, then for each row:   row tombstones
+//!                                     for each family:   tombstones and cell records, in key order
+//!                                                        time blocks, newest first
+//! ```
+//! This is the key order of cell records and series records together, so a tombstone precedes the cells that it covers.
+//! A time block is sent whole if it fits into a chunk, and otherwise in slices that end at a cell.
+
+use super::Chunk;
+use super::builder::ChunkBuilder;
+use super::cursor::Cursor;
+use crate::api::{CancelCheck, EngineError};
+use crate::key::{self, EntryKind, Level, QUALIFIER_AT};
+use crate::range_entry::{RangeEntries, limit_key};
+use crate::read::iterator::EntryIterator;
+use crate::series::record_key::{RecordKey, time_block_key};
+use crate::series::transfer::{BlockCutter, Position, Selection, Slice, Summary};
+use bytes::Bytes;
+use tidemark_base::codec::Malformed;
+use tidemark_base::{CellRef, FamilyId, RowRange, Scope, TableSchema, TimestampRange, TombstoneRef};
+
+/// What to export. Tombstones and limit entries are selected by `rows` alone.
+#[derive(Clone)]
+pub struct ExportSpec<'a> {
+    /// The rows. Range tombstones and limit entries are intersected with them.
+    pub rows: RowRange,
+    /// The timestamps of the cells.
+    pub times: TimestampRange,
+    /// Cells whose commit timestamp has at most this HLC may be omitted.
+    pub after_hlc: u64,
+    /// Selects the rows that `after_hlc` does not apply to.
+    pub whole_row: &'a (dyn Fn(&[u8]) -> bool + Sync),
+    /// The approximate size limit of a chunk. A single larger entry is sent alone.
+    pub bytes_max: usize,
+}
+
+/// The result of one step of an export.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Exported {
+    /// The next entries. It may be empty before the end.
+    pub chunk: Chunk,
+    /// The cursor for the next step; `None` at the end.
+    pub next: Option<Bytes>,
+    /// The approximate share of the stored bytes that the scan has passed, from 0 to 1.
+    pub fraction: f32,
+}
+
+/// One step reads at most this many times `bytes_max`, even if it selects nothing.
+const VISITED_FACTOR: usize = 32;
+
+/// The cost of importing a cell, in the unit of `bytes_max`. Encoded cells can be arbitrarily small, but a receiver
+/// with the cell layout writes a whole key for each, all in one batch.
+fn cell_load(key_bytes: usize) -> usize {
+    2 + key_bytes / 64
+}
+
+/// One snapshot of a tablet.
+pub(crate) struct Snapshot<'a, C, R> {
+    /// The cell records and tombstones.
+    pub(crate) cells: C,
+    /// The raw series records.
+    pub(crate) records: R,
+    pub(crate) ranges: &'a RangeEntries,
+    pub(crate) schema: Option<&'a TableSchema>,
+}
+
+/// Runs one step of an export. `stored_bytes` estimates the size of a key range.
+pub(crate) fn export<C: EntryIterator, R: EntryIterator>(
+    mut snapshot: Snapshot<'_, C, R>,
+    spec: &ExportSpec<'_>,
+    cursor: &[u8],
+    should_continue: CancelCheck<'_>,
+    stored_bytes: impl Fn(&[u8], &[u8]) -> u64,
+) -> Result<Exported, EngineError> {
+    let cursor = Cursor::decode(cursor).map_err(|e| EngineError::Invalid(format!("invalid export cursor: {e}")))?;
+    let mut step = Step::new(spec, snapshot.schema, should_continue);
+    let next = match cursor {
+        Cursor::Ranges(from) => match step.range_entries(snapshot.ranges, &from) {
+            Some(next) => Some(next),
+            None => step.rows(&mut snapshot.cells, &mut snapshot.records, &[], None)?,
+        },
+        Cursor::Rows(from, inside) => step.rows(&mut snapshot.cells, &mut snapshot.records, &from, inside)?,
+    };
+    let fraction = match &next {
+        None => 1.0,
+        Some(Cursor::Ranges(_)) => 0.0,
+        Some(Cursor::Rows(key, _)) => {
+            let (passed, left) = (stored_bytes(&step.start, key), stored_bytes(key, &step.end));
+            passed as f32 / passed.saturating_add(left).max(1) as f32
+        }
+    };
+    Ok(Exported {
+        chunk: step.builder.finish(),
+        next: next.map(|next| next.encode()),
+        fraction,
+    })
+}
+
+/// The state of one step.
+struct Step<'a> {
+    spec: &'a ExportSpec<'a>,
+    schema: Option<&'a TableSchema>,
+    should_continue: CancelCheck<'a>,
+    /// The keys of `spec.rows`.
+    start: Vec<u8>,
+    end: Vec<u8>,
+    builder: ChunkBuilder,
+    /// The total [`cell_load`] of the chunk.
+    load: usize,
+    visited: usize,
+    row_prefix: Vec<u8>,
+    row: Vec<u8>,
+    /// The cells to send of the current row.
+    selection: Selection,
+    qualifier: Vec<u8>,
+    cutter: BlockCutter,
+}
+
+impl<'a> Step<'a> {
+    fn new(spec: &'a ExportSpec<'a>, schema: Option<&'a TableSchema>, should_continue: CancelCheck<'a>) -> Step<'a> {
+        // No row is this long, so the key follows all others.
+        let unbounded = || vec![0xff; tidemark_base::limits::ROW_BYTES_MAX + 1];
+        Step {
+            spec,
+            schema,
+            should_continue,
+            start: key::row_prefix(&spec.rows.start),
+            end: spec.rows.end.as_deref().map_or_else(unbounded, key::row_prefix),
+            builder: ChunkBuilder::default(),
+            load: 0,
+            visited: 0,
+            row_prefix: Vec::new(),
+            row: Vec::new(),
+            selection: Selection {
+                times: spec.times,
+                least_hlc: 0,
+            },
+            qualifier: Vec::new(),
+            cutter: BlockCutter::default(),
+        }
+    }
+
+    fn has_room(&self, bytes: usize, load: usize) -> bool {
+        (self.builder.len() + bytes).max(self.load + load) <= self.spec.bytes_max
+    }
+
+    fn is_dropped(&self, family: FamilyId) -> bool {
+        self.schema.is_some_and(|schema| schema.is_dropped(family))
+    }
+
+    /// Adds the range entries from the key `from` on. Returns a cursor if the chunk is full before the last.
+    fn range_entries(&mut self, ranges: &RangeEntries, from: &[u8]) -> Option<Cursor> {
+        let tombstones = ranges.tombstones.iter().map(|t| (0, t.key(), Some(t), None));
+        let limits = ranges.limits().iter().map(|l| (1, limit_key(l), None, Some(l)));
+        let mut entries: Vec<_> = tombstones.chain(limits).collect();
+        entries.sort_unstable();
+        for (kind, key, tombstone, limit) in entries {
+            let key = [&[kind], &key[..]].concat();
+            if key[..] < *from {
+                continue;
+            }
+            if !self.builder.is_empty() && !self.has_room(key.len(), 0) {
+                return Some(Cursor::Ranges(key));
+            }
+            if let Some(tombstone) = tombstone.filter(|t| !t.family.is_some_and(|family| self.is_dropped(family))) {
+                self.builder.push_range_within(tombstone, &self.spec.rows);
+            }
+            if let Some(limit) = limit.filter(|limit| !self.is_dropped(limit.family)) {
+                self.builder.push_limit_within(limit, &self.spec.rows);
+            }
+        }
+        None
+    }
+
+    /// Adds the entries of rows from the key `from` on. Returns a cursor unless it reaches the end.
+    fn rows(
+        &mut self,
+        cells: &mut impl EntryIterator,
+        records: &mut impl EntryIterator,
+        from: &[u8],
+        mut inside: Option<Position>,
+    ) -> Result<Option<Cursor>, EngineError> {
+        cells.seek(from.max(&self.start));
+        records.seek(from.max(&self.start));
+        check(cells)?;
+        check(records)?;
+        let visited_max = self.spec.bytes_max.saturating_mul(VISITED_FACTOR);
+        loop {
+            if !(self.should_continue)() {
+                return Err(EngineError::Cancelled);
+            }
+            let cell = cells.entry().filter(|(key, _)| **key < self.end[..]);
+            let record = records.entry().map(|(key, _)| key).filter(|key| **key < self.end[..]);
+            if let Some((key, value)) = cell.filter(|(key, _)| record.is_none_or(|record| *key < record)) {
+                let corrupt = |e| cells.corruption(format!("{e}: {key:02x?}"));
+                if self.visited > visited_max || !self.entry(key, value).map_err(corrupt)? {
+                    return Ok(Some(Cursor::Rows(key.to_vec(), None)));
+                }
+                cells.next();
+                check(cells)?;
+                continue;
+            }
+            let Some(record) = record else { return Ok(None) };
+            let corrupt = |e| records.corruption(format!("{e}: series record {record:02x?}"));
+            let key = time_block_key(record).map_err(corrupt)?.to_vec();
+            if self.visited > visited_max {
+                return Ok(Some(Cursor::Rows(key, None)));
+            }
+            let inside = inside.take().filter(|_| key == from);
+            let next = self.time_block(records, &key, inside);
+            let next = next.map_err(|e| records.corruption(format!("{e}: series records at {key:02x?}")))?;
+            check(records)?;
+            if next.is_some() {
+                return Ok(next);
+            }
+        }
+    }
+
+    fn enter_row(&mut self, key: &[u8]) -> Result<(), Malformed> {
+        if self.row_prefix.is_empty() || !key.starts_with(&self.row_prefix) {
+            self.row_prefix.clear();
+            self.row_prefix.extend_from_slice(&key[..key::escaped_len(key)?]);
+            key::unescape(&self.row_prefix, &mut self.row);
+            let is_whole = self.spec.after_hlc == 0 || (self.spec.whole_row)(&self.row);
+            self.selection.least_hlc = match is_whole {
+                true => 0,
+                false => self.spec.after_hlc.saturating_add(1),
+            };
+        }
+        Ok(())
+    }
+
+    /// Adds a tombstone or a cell record if it is selected. Returns false if the chunk has no room for it.
+    fn entry(&mut self, key: &[u8], value: &[u8]) -> Result<bool, Malformed> {
+        self.enter_row(key)?;
+        self.visited += key.len() + value.len();
+        let rest = &key[self.row_prefix.len()..];
+        let tail = key::parse_tail(rest)?;
+        let family = tail.family;
+        let is_omitted = matches!(tail.kind, EntryKind::Cell { timestamp, commit_ts }
+            if !self.selection.contains(timestamp, commit_ts));
+        if is_omitted || self.is_dropped(family) {
+            return Ok(true);
+        }
+        if !self.builder.is_empty() && !self.has_room(key.len() + value.len(), cell_load(key.len())) {
+            return Ok(false);
+        }
+        self.load += cell_load(key.len());
+        if tail.level == Level::Column {
+            key::unescape(&rest[QUALIFIER_AT..tail.qualifier_end], &mut self.qualifier);
+        }
+        let (row, qualifier) = (&self.row[..], &self.qualifier[..]);
+        match tail.kind {
+            EntryKind::Cell { timestamp, commit_ts } => self.builder.push_cell(CellRef {
+                row,
+                family,
+                qualifier,
+                timestamp,
+                commit_ts,
+                value: value.get(1..).ok_or(Malformed("a cell has no stored value"))?,
+            }),
+            EntryKind::Tombstone { timestamps, commit_ts } => self.builder.push_tombstone(TombstoneRef {
+                row,
+                scope: match tail.level {
+                    Level::Row => Scope::Row,
+                    Level::Family => Scope::Family { family },
+                    Level::Column => Scope::Column { family, qualifier },
+                },
+                timestamps,
+                commit_ts,
+            }),
+        }
+        Ok(true)
+    }
+
+    /// Adds the time block with `key`, at whose first record the iterator is. Returns a cursor if some of it remains,
+    /// and otherwise moves past it. The caller must check the iterator for an error.
+    fn time_block(
+        &mut self,
+        records: &mut impl EntryIterator,
+        key: &[u8],
+        inside: Option<Position>,
+    ) -> Result<Option<Cursor>, Malformed> {
+        self.enter_row(key)?;
+        let RecordKey { family, start } = RecordKey::parse(key)?;
+        if inside.is_some() {
+            return self.slice(records, key, family, inside);
+        }
+        let is_omitted = self.is_dropped(family) || start > self.spec.times.to;
+        let mut blocks: Vec<(Vec<u8>, Summary)> = Vec::new();
+        let (mut bytes, mut load) = (0, 0);
+        while let Some((_, value)) = records.entry().filter(|(found, _)| found.starts_with(key)) {
+            self.visited += key.len() + value.len();
+            if !is_omitted && let Some((block, summary)) = self.cutter.select(value, self.selection)? {
+                bytes += key.len() + block.len();
+                load += summary.cells * cell_load(key.len());
+                blocks.push((block, summary));
+                if !self.has_room(bytes, load) {
+                    if !self.builder.is_empty() {
+                        return Ok(Some(Cursor::Rows(key.to_vec(), None)));
+                    }
+                    records.seek(key);
+                    return self.slice(records, key, family, None);
+                }
+            }
+            records.next();
+        }
+        self.load += load;
+        for (block, summary) in blocks {
+            self.builder.push_block(&self.row, family, &block, summary.greatest_hlc);
+        }
+        Ok(None)
+    }
+
+    /// Fills the empty chunk with the cells of an oversized time block from `from` on.
+    fn slice(
+        &mut self,
+        records: &mut impl EntryIterator,
+        key: &[u8],
+        family: FamilyId,
+        from: Option<Position>,
+    ) -> Result<Option<Cursor>, Malformed> {
+        let mut slice = Slice::new(self.selection, from, self.spec.bytes_max, cell_load(key.len()));
+        while let Some((_, value)) = records.entry().filter(|(found, _)| found.starts_with(key)) {
+            self.visited += key.len() + value.len();
+            self.cutter.add_to_slice(&mut slice, value)?;
+            records.next();
+        }
+        if let Some(block) = &slice.block {
+            let summary = self.cutter.summarize(block)?;
+            self.load += summary.cells * cell_load(key.len());
+            self.builder.push_block(&self.row, family, block, summary.greatest_hlc);
+        }
+        Ok(slice.until.map(|until| Cursor::Rows(key.to_vec(), Some(until))))
+    }
+}
+
+/// Fails if the iterator has ended with an error, which must not pass for the end of its entries.
+fn check(iter: &impl EntryIterator) -> Result<(), EngineError> {
+    iter.entry().map_or_else(|| iter.status(), |_| Ok(()))
+}

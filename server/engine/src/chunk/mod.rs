@@ -1,0 +1,250 @@
+//! Chunks: checksummed sets of row entries that are copied between tablets. See docs/internals/formats/chunk.md.
+//!
+//! ```text
+//! Engine::export -> Chunk -> bytes -> decode, validate -> clip -> WriteBatch::import
+//!
+//! record    the encoding of tombstones, limit entries, cells and series blocks
+//! builder   writes a chunk
+//! cursor    the position at which an export continues
+//! export    the scan behind Engine::export, for both engines
+//! ```
+//! A chunk holds logical entries and self-contained series blocks, so it does not depend on storage keys, on the
+//! receiver's layouts or on its time block lengths. It is not compressed.
+
+mod builder;
+mod cursor;
+pub(crate) mod export;
+mod record;
+#[cfg(test)]
+mod tests;
+
+pub use export::{ExportSpec, Exported};
+pub(crate) use record::Record;
+
+use crate::api::WriteBatch;
+use crate::range_entry::RangeTombstone;
+use crate::series::transfer::BlockReader;
+use builder::ChunkBuilder;
+use bytes::Bytes;
+use record::{CHECKSUM_BYTES, FORMAT, HEADER_BYTES, Kind};
+use std::collections::BTreeSet;
+use tidemark_base::codec::{Malformed, Reader};
+use tidemark_base::row_entry::RowEntry;
+use tidemark_base::{CellRef, CommitTs, FamilyId, RowRange, TableSchema, TombstoneRef, VersionLimit, limits};
+
+/// An encoded set of row entries. Everything but the contents of its series blocks is known to be well formed.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Chunk {
+    bytes: Bytes,
+}
+
+impl std::fmt::Debug for Chunk {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Chunk({} bytes)", self.bytes.len())
+    }
+}
+
+impl Chunk {
+    /// Verifies the checksum and the framing. Series blocks stay encoded, so this is cheap.
+    pub fn decode(bytes: Bytes) -> Result<Chunk, Malformed> {
+        let chunk = Chunk { bytes };
+        if chunk.is_empty() {
+            return Ok(chunk);
+        }
+        let parts = chunk.bytes.split_last_chunk::<CHECKSUM_BYTES>();
+        let (content, sum) = parts
+            .filter(|(content, _)| content.len() > HEADER_BYTES)
+            .ok_or(Malformed("chunk has no records"))?;
+        if crc32c::crc32c(content).to_le_bytes() != *sum {
+            return Err(Malformed("chunk checksum mismatch"));
+        }
+        if content[0] != FORMAT {
+            return Err(Malformed("unknown chunk format"));
+        }
+        let mut greatest = 0;
+        let mut note = |commit_ts: CommitTs| greatest = commit_ts.hlc.max(greatest);
+        chunk.try_records(|record| match record.kind {
+            Kind::Block => Ok(()),
+            Kind::Cells => record.plain_cells(|cell| note(cell.commit_ts)),
+            Kind::Limit => record.limit().map(|limit| note(limit.commit_ts)),
+            _ => record.tombstone().map(|tombstone| note(tombstone.commit_ts)),
+        })?;
+        chunk.check_hlc(greatest)?;
+        Ok(chunk)
+    }
+
+    /// Decodes every cell and checks it against the header and the size limits. Call this once on a chunk from another
+    /// region: an import stores blocks without decoding their values.
+    pub fn validate(&self) -> Result<(), Malformed> {
+        let (mut greatest, mut fits) = (0, true);
+        self.visit_cells(
+            |_| true,
+            |cell| {
+                greatest = cell.commit_ts.hlc.max(greatest);
+                fits &= cell.row.len() <= limits::ROW_BYTES_MAX
+                    && cell.qualifier.len() <= limits::QUALIFIER_BYTES_MAX
+                    && cell.value.len() <= limits::VALUE_BYTES_MAX;
+            },
+        )?;
+        if !fits {
+            return Err(Malformed("a cell in the chunk exceeds the size limits"));
+        }
+        self.check_hlc(greatest)
+    }
+
+    fn check_hlc(&self, hlc: u64) -> Result<(), Malformed> {
+        match hlc <= self.greatest_hlc() {
+            true => Ok(()),
+            false => Err(Malformed("an entry is newer than the chunk header states")),
+        }
+    }
+
+    /// The encoded chunk.
+    pub fn bytes(&self) -> &Bytes {
+        &self.bytes
+    }
+
+    /// True if the chunk has no entries.
+    pub fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
+    /// Encodes entries that are given in any order.
+    pub fn from_entries(entries: &[RowEntry]) -> Chunk {
+        let mut builder = ChunkBuilder::default();
+        for entry in entries.iter().collect::<BTreeSet<_>>() {
+            builder.push_entry(entry);
+        }
+        builder.finish()
+    }
+
+    /// All entries, in unspecified order. Use it on small chunks only.
+    pub fn entries(&self) -> Result<Vec<RowEntry>, Malformed> {
+        let mut entries: Vec<RowEntry> = self.limits().into_iter().map(RowEntry::Limit).collect();
+        self.visit_tombstones(|tombstone| {
+            entries.push(RowEntry::Tombstone {
+                row: Bytes::copy_from_slice(tombstone.row),
+                scope: tombstone.scope.to_owned(),
+                timestamps: tombstone.timestamps,
+                commit_ts: tombstone.commit_ts,
+            });
+        });
+        let push = |cell: CellRef<'_>| {
+            entries.push(RowEntry::Cell {
+                row: Bytes::copy_from_slice(cell.row),
+                family: cell.family,
+                qualifier: Bytes::copy_from_slice(cell.qualifier),
+                timestamp: cell.timestamp,
+                commit_ts: cell.commit_ts,
+                value: Bytes::copy_from_slice(cell.value),
+            });
+        };
+        self.visit_cells(|_| true, push)?;
+        Ok(entries)
+    }
+
+    /// The entries within `rows`. Range tombstones and limit entries are intersected with it.
+    pub fn clip(&self, rows: &RowRange) -> Chunk {
+        let mut is_inside = true;
+        self.records(|record| {
+            is_inside &= match record.kind {
+                Kind::Limit => is_within(&record.limit()?.rows, rows),
+                Kind::RangeTombstone => is_within(&RangeTombstone::new(record.tombstone()?).rows, rows),
+                _ => rows.contains(record.row),
+            };
+            Ok(())
+        });
+        if is_inside {
+            return self.clone();
+        }
+        let mut builder = ChunkBuilder::default();
+        self.records(|record| {
+            match record.kind {
+                Kind::Limit => builder.push_limit_within(&record.limit()?, rows),
+                Kind::RangeTombstone => builder.push_range_within(&RangeTombstone::new(record.tombstone()?), rows),
+                _ if rows.contains(record.row) => builder.push_record(record, self.greatest_hlc()),
+                _ => {}
+            }
+            Ok(())
+        });
+        builder.finish()
+    }
+
+    /// The families that the entries name, ascending.
+    pub fn families(&self) -> Vec<FamilyId> {
+        let mut families = BTreeSet::new();
+        self.records(|record| {
+            families.insert(record.family);
+            Ok(())
+        });
+        families.into_iter().filter(|family| family.0 != 0).collect()
+    }
+
+    /// The greatest HLC of any commit timestamp; 0 if the chunk is empty. An upper bound after [`Chunk::clip`].
+    pub fn greatest_hlc(&self) -> u64 {
+        Reader::new(self.bytes.get(1..).unwrap_or_default()).u64().unwrap_or(0)
+    }
+
+    /// Visits the tombstones, including range tombstones. Decodes no block.
+    pub fn visit_tombstones(&self, mut each: impl FnMut(TombstoneRef<'_>)) {
+        self.records(|record| match record.kind {
+            Kind::Cells | Kind::Block | Kind::Limit => Ok(()),
+            _ => record.tombstone().map(&mut each),
+        });
+    }
+
+    /// The limit entries. Decodes no block.
+    pub fn limits(&self) -> Vec<VersionLimit> {
+        let mut limits = Vec::new();
+        self.records(|record| match record.kind {
+            Kind::Limit => record.limit().map(|limit| limits.push(limit)),
+            _ => Ok(()),
+        });
+        limits
+    }
+
+    /// Visits the cells of the rows that `wants_row` selects, and decodes only their blocks. The cells of one row and
+    /// family are adjacent, but in no particular order.
+    pub fn visit_cells(
+        &self,
+        mut wants_row: impl FnMut(&[u8]) -> bool,
+        mut each: impl FnMut(CellRef<'_>),
+    ) -> Result<(), Malformed> {
+        let mut reader = BlockReader::default();
+        self.try_records(|record| match record.has_cells() && wants_row(record.row) {
+            true => record.cells(&mut reader, &mut each),
+            false => Ok(()),
+        })
+    }
+
+    /// Adds the tombstones and limit entries to `batch`, and leaves each record of cells to `put_cells`. Skips dropped
+    /// families.
+    pub(crate) fn import<B: WriteBatch>(
+        &self,
+        batch: &mut B,
+        schema: Option<&TableSchema>,
+        mut put_cells: impl FnMut(&mut B, Record<'_>) -> Result<(), Malformed>,
+    ) -> Result<(), Malformed> {
+        self.try_records(|record| match record.kind {
+            _ if schema.is_some_and(|schema| schema.is_dropped(record.family)) => Ok(()),
+            Kind::Cells | Kind::Block => put_cells(batch, record),
+            Kind::Limit => record.limit().map(|limit| batch.put_limit(&limit)),
+            _ => record.tombstone().map(|tombstone| batch.put_tombstone(tombstone)),
+        })
+    }
+
+    fn try_records(&self, each: impl FnMut(Record<'_>) -> Result<(), Malformed>) -> Result<(), Malformed> {
+        let end = self.bytes.len().saturating_sub(CHECKSUM_BYTES);
+        record::for_each(self.bytes.get(HEADER_BYTES..end).unwrap_or_default(), each)
+    }
+
+    /// For visitors that decode no block, and therefore repeat only what [`Chunk::decode`] has checked.
+    fn records(&self, each: impl FnMut(Record<'_>) -> Result<(), Malformed>) {
+        let visited = self.try_records(each);
+        debug_assert_eq!(visited, Ok(()), "a chunk is well formed");
+    }
+}
+
+fn is_within(inner: &RowRange, outer: &RowRange) -> bool {
+    inner.intersect(outer) == *inner
+}

@@ -1,0 +1,267 @@
+//! Series blocks in chunks: selects and slices them for an export, and checks, decodes and builds them for an import.
+
+use super::block::{Merger, for_each_segment, is_block, segments_as_blocks};
+use super::columns::{ColumnSet, Point};
+use super::encoding::values::DecodeScratch;
+use super::inline_value::{Arena, InlineValue};
+use super::record_key::time_block;
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use tidemark_base::codec::Malformed;
+use tidemark_base::{CellRef, CommitTs, TimestampRange};
+
+/// The place of a cell in its time block: its point, then its qualifier. The order is the same on every replica.
+pub(crate) type Position = (Point, Vec<u8>);
+
+/// The cells that an export must send.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Selection {
+    pub(crate) times: TimestampRange,
+    pub(crate) least_hlc: u64,
+}
+
+impl Selection {
+    pub(crate) fn contains(self, timestamp: i64, commit_ts: CommitTs) -> bool {
+        self.times.contains(timestamp) && commit_ts.hlc >= self.least_hlc
+    }
+
+    fn excludes(self, block: Summary) -> bool {
+        block.last < self.times.from || block.first > self.times.to || block.greatest_hlc < self.least_hlc
+    }
+}
+
+/// What the point tables and directories of a block say about it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Summary {
+    pub(crate) cells: usize,
+    /// The least and the greatest timestamp.
+    pub(crate) first: i64,
+    pub(crate) last: i64,
+    pub(crate) greatest_hlc: u64,
+}
+
+/// Decodes blocks one column at a time, reusing its buffers.
+#[derive(Default)]
+pub(crate) struct BlockReader {
+    points: Vec<Point>,
+    indexes: Vec<u32>,
+    values: Vec<InlineValue>,
+    arena: Arena,
+    scratch: DecodeScratch,
+}
+
+impl BlockReader {
+    /// Verifies the checksum and summarises the block without decoding a value.
+    pub(crate) fn summarize(&mut self, block: &[u8]) -> Result<Summary, Malformed> {
+        let mut summary = Summary {
+            cells: 0,
+            first: i64::MAX,
+            last: i64::MIN,
+            greatest_hlc: 0,
+        };
+        for_each_segment(block, |segment| {
+            self.points.clear();
+            segment.points(&mut self.points, &mut self.scratch)?;
+            for point in &self.points {
+                summary.first = summary.first.min(point.timestamp);
+                summary.last = summary.last.max(point.timestamp);
+                summary.greatest_hlc = summary.greatest_hlc.max(point.commit_ts.hlc);
+            }
+            summary.cells += segment.columns().iter().map(|column| column.cells()).sum::<usize>();
+            Ok(())
+        })?;
+        Ok(summary)
+    }
+
+    /// Calls `each` with the qualifier, point and value of every cell. Fails unless the block is normalised, which
+    /// aggregations rely on.
+    pub(crate) fn for_each_cell(
+        &mut self,
+        block: &[u8],
+        mut each: impl FnMut(&[u8], Point, &[u8]),
+    ) -> Result<(), Malformed> {
+        let mut previous = None;
+        for_each_segment(block, |segment| {
+            self.points.clear();
+            segment.points(&mut self.points, &mut self.scratch)?;
+            let columns = segment.columns();
+            let is_normalised = self.points.is_sorted()
+                && previous <= self.points.first().copied()
+                && columns.is_sorted_by(|a, b| a.qualifier() < b.qualifier())
+                && !columns.is_empty()
+                && columns.iter().all(|column| column.cells() > 0);
+            if !is_normalised {
+                return Err(Malformed("series block is not normalised"));
+            }
+            previous = self.points.last().copied();
+            for column in columns {
+                self.indexes.clear();
+                self.values.clear();
+                self.arena.clear();
+                column.decode(
+                    0,
+                    &mut self.indexes,
+                    &mut self.values,
+                    &mut self.arena,
+                    &mut self.scratch,
+                )?;
+                for (index, value) in self.indexes.iter().zip(&self.values) {
+                    let point = self.points[*index as usize];
+                    value.with_bytes(&self.arena, |value| each(column.qualifier(), point, value));
+                }
+            }
+            Ok(())
+        })?;
+        previous.map(|_| ()).ok_or(Malformed("series block is empty"))
+    }
+}
+
+/// The first selected cells of a time block from some position on, as many as fit into a chunk.
+pub(crate) struct Slice {
+    selection: Selection,
+    from: Option<Position>,
+    bytes_max: usize,
+    /// What a cell counts for, beyond its value.
+    cell_bytes: usize,
+    /// The cells so far.
+    pub(crate) block: Option<Vec<u8>>,
+    /// The first cell that does not fit. It only moves back.
+    pub(crate) until: Option<Position>,
+}
+
+/// About the most that a point adds to a block.
+const POINT_BYTES: usize = 12;
+
+impl Slice {
+    pub(crate) fn new(selection: Selection, from: Option<Position>, bytes_max: usize, cell_bytes: usize) -> Slice {
+        Slice {
+            selection,
+            from,
+            bytes_max,
+            cell_bytes,
+            block: None,
+            until: None,
+        }
+    }
+
+    fn excludes(&self, block: Summary) -> bool {
+        self.selection.excludes(block)
+            || self.from.as_ref().is_some_and(|from| block.last < from.0.timestamp)
+            || self.until.as_ref().is_some_and(|until| block.first > until.0.timestamp)
+    }
+
+    fn retain(&self, cells: &mut ColumnSet) {
+        cells.retain(|qualifier, point, _, _| {
+            let is_before = |bound: &Position| (point, qualifier) < (bound.0, &bound.1[..]);
+            self.selection.contains(point.timestamp, point.commit_ts)
+                && !self.from.as_ref().is_some_and(is_before)
+                && self.until.as_ref().is_none_or(is_before)
+        });
+    }
+
+    /// The first cell that exceeds the size limit. It is never the first of all, so every slice makes progress.
+    fn first_excess(&self, cells: &ColumnSet) -> Option<Position> {
+        let mut sizes: Vec<(Point, usize, usize)> = Vec::with_capacity(cells.len());
+        for (at, column) in cells.columns().iter().enumerate() {
+            let mut name_bytes = column.qualifier.len();
+            for (point, value) in column.points.iter().zip(&column.values) {
+                let bytes = self.cell_bytes + value.len() + std::mem::take(&mut name_bytes);
+                sizes.push((cells.points()[*point as usize], at, bytes));
+            }
+        }
+        sizes.sort();
+        let first = sizes.first().map(|(point, column, _)| (*point, *column));
+        let (mut total, mut previous) = (0, None);
+        let (point, column, _) = sizes.into_iter().find(|(point, column, bytes)| {
+            total += bytes + usize::from(previous.replace(*point) != Some(*point)) * POINT_BYTES;
+            total > self.bytes_max && Some((*point, *column)) != first
+        })?;
+        Some((point, cells.columns()[column].qualifier.clone()))
+    }
+}
+
+/// Turns stored series records into the blocks of an export.
+#[derive(Default)]
+pub(crate) struct BlockCutter {
+    reader: BlockReader,
+    merger: Merger,
+}
+
+impl BlockCutter {
+    pub(crate) fn summarize(&mut self, block: &[u8]) -> Result<Summary, Malformed> {
+        self.reader.summarize(block)
+    }
+
+    fn pack<'a>(&mut self, value: &'a [u8]) -> Result<Cow<'a, [u8]>, Malformed> {
+        match is_block(value) {
+            true => Ok(value.into()),
+            false => self.merger.merge([value]).map(Cow::from),
+        }
+    }
+
+    /// A block with the selected cells of a record, if there are any. It may include cells below the least HLC: a
+    /// stored block is decoded only if the time range cuts it.
+    pub(crate) fn select(&mut self, value: &[u8], wanted: Selection) -> Result<Option<(Vec<u8>, Summary)>, Malformed> {
+        let block = self.pack(value)?;
+        let summary = self.summarize(&block)?;
+        if summary.cells == 0 || wanted.excludes(summary) {
+            return Ok(None);
+        }
+        if wanted.times.contains(summary.first) && wanted.times.contains(summary.last) {
+            return Ok(Some((block.into_owned(), summary)));
+        }
+        let mut cells = self.merger.union([&block[..]])?;
+        cells.retain(|_, point, _, _| wanted.contains(point.timestamp, point.commit_ts));
+        if cells.is_empty() {
+            return Ok(None);
+        }
+        let block = self.merger.encode(&cells);
+        let summary = self.summarize(&block)?;
+        Ok(Some((block, summary)))
+    }
+
+    /// Merges a record into a slice, one segment at a time. The records of a time block may overlap in any way.
+    pub(crate) fn add_to_slice(&mut self, slice: &mut Slice, value: &[u8]) -> Result<(), Malformed> {
+        for segment in segments_as_blocks(&self.pack(value)?)? {
+            if slice.excludes(self.summarize(&segment)?) {
+                continue;
+            }
+            let mut cells = self
+                .merger
+                .union(slice.block.as_deref().into_iter().chain([&segment[..]]))?;
+            slice.retain(&mut cells);
+            if let Some(until) = slice.first_excess(&cells) {
+                slice.until = Some(until);
+                slice.retain(&mut cells);
+            }
+            slice.block = (!cells.is_empty()).then(|| self.merger.encode(&cells));
+        }
+        Ok(())
+    }
+}
+
+/// Packs cells of one row and family, in any order, into one block per time block.
+#[derive(Default)]
+pub(crate) struct BlockPacker {
+    blocks: BTreeMap<i64, ColumnSet>,
+    merger: Merger,
+}
+
+impl BlockPacker {
+    pub(crate) fn push(&mut self, cell: &CellRef<'_>, block_micros: i64) {
+        let point = Point {
+            timestamp: cell.timestamp,
+            commit_ts: cell.commit_ts,
+        };
+        let cells = self.blocks.entry(time_block(cell.timestamp, block_micros));
+        cells.or_default().push(cell.qualifier, point, cell.value);
+    }
+
+    /// Drains the cells, calling `each` with the start, the block and the cell count of each time block.
+    pub(crate) fn emit(&mut self, mut each: impl FnMut(i64, &[u8], usize)) {
+        for (start, mut cells) in std::mem::take(&mut self.blocks) {
+            cells.normalize();
+            each(start, &self.merger.encode(&cells), cells.len());
+        }
+    }
+}
