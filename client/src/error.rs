@@ -79,6 +79,12 @@ impl ClientError {
         self
     }
 
+    /// Appends to the message.
+    pub(crate) fn with_note(mut self, note: &str) -> ClientError {
+        self.0.message = format!("{}; {note}", self.0.message);
+        self
+    }
+
     pub(crate) fn at(mut self, region: &str, node: &str) -> ClientError {
         self.0.region = region.to_owned();
         self.0.node = node.to_owned();

@@ -21,12 +21,22 @@ pub(crate) enum Health {
     Inconclusive,
 }
 
+/// What a region has of a table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Presence {
+    /// The table does not exist there.
+    Missing,
+    /// The table lacks data that another region has.
+    Incomplete,
+    Complete,
+}
+
 /// The result of one probe of a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Report {
     pub(crate) health: Health,
-    /// The tables that the probe asked about, each with whether it exists in the region.
-    pub(crate) tables: BTreeMap<String, bool>,
+    /// The tables that the probe asked about, each with its presence if the responses show it.
+    pub(crate) tables: BTreeMap<String, Option<Presence>>,
     /// The IDs of the tablets that are not served.
     pub(crate) unserved: BTreeSet<u64>,
     /// Whether the region has lost data of one of the tables, and no longer replicates it.
@@ -34,11 +44,11 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    /// A report that knows nothing about individual tablets.
+    /// A report that knows nothing about individual tables or tablets.
     pub(crate) fn of(health: Health, tables: &[String]) -> Report {
         Report {
             health,
-            tables: tables.iter().map(|table| (table.clone(), false)).collect(),
+            tables: tables.iter().map(|table| (table.clone(), None)).collect(),
             unserved: BTreeSet::new(),
             rolled_back: false,
         }
@@ -54,8 +64,18 @@ pub(crate) fn classify(tables: &[String], responses: &BTreeMap<u64, v1::ProbeRes
     let of_all_nodes = responses.values().flat_map(|response| &response.tables);
     let writable: BTreeSet<u64> = of_all_nodes.flat_map(|table| &table.writable).copied().collect();
     let mut unable = false;
+    // A minority may not have heard of a table yet.
+    if has_majority(responses) {
+        for presence in report.tables.values_mut() {
+            *presence = Some(Presence::Missing);
+        }
+    }
     for table in &newest.tables {
-        report.tables.insert(table.name.clone(), true);
+        let presence = match table.incomplete {
+            true => Presence::Incomplete,
+            false => Presence::Complete,
+        };
+        report.tables.insert(table.name.clone(), Some(presence));
         report.rolled_back |= table.rolled_back;
         for set in &table.replica_sets {
             let up: Vec<_> = set.nodes.iter().filter_map(|node| responses.get(node)).collect();
@@ -146,6 +166,18 @@ mod tests {
         assert_eq!(with(&[], &[1, 2]), Health::Electing);
         assert_eq!(with(&[], &[1, 2, 3]), Health::Unable);
         assert_eq!(with(&[1], &[2, 3]), Health::Unable);
+    }
+
+    #[test]
+    fn only_a_majority_shows_that_a_table_is_missing() {
+        let presence = |nodes: &[u64]| {
+            let mut responses: BTreeMap<_, _> = nodes.iter().map(|id| (*id, node(*id, &[]))).collect();
+            responses.values_mut().for_each(|node| node.tables[0].incomplete = true);
+            let report = classify(&["t".into(), "u".into()], &responses);
+            (report.tables["t"], report.tables["u"])
+        };
+        assert_eq!(presence(&[1, 2]), (Some(Presence::Incomplete), None));
+        assert_eq!(presence(&[1, 2, 3]).1, Some(Presence::Missing));
     }
 
     #[test]

@@ -137,7 +137,10 @@ async fn probe(shared: &Shared, region: usize, started: Instant) -> Report {
     let report = classify(&tables, &responses);
     match report.health {
         Health::Serving => report,
-        _ if overloaded && !report.rolled_back => Report::of(Health::Inconclusive, &tables),
+        _ if overloaded && !report.rolled_back => Report {
+            tables: report.tables,
+            ..Report::of(Health::Inconclusive, &[])
+        },
         Health::Lost if rejected => Report::of(Health::Unable, &tables),
         _ => report,
     }

@@ -4,15 +4,17 @@
 //!  active region     ── Unable or Lost in consecutive probes that span failover_after ─▶ a serving region
 //!  active region     ── not Serving, or only stalled responses, for stalled_after ─────▶ a serving region
 //!  active region     ── Lost, and no region is serving ────────────────────────────────▶ a responding region
+//!  active region     ── a table in use is missing or incomplete ───────────────────────▶ a serving region that has it
 //!  preferred region  ── Serving for failback_after, and has this client's writes ──────▶ fail back to it
 //! ```
-//! Failover ignores replication lag, because stale data is better than none.
+//! Failover ignores replication lag, because stale data is better than none. It never leads to a region where a table
+//! is missing or incomplete: reads would miss data of any age.
 //!
 //! **INV-50** Failback never hides a write that the active region acknowledged to this client. It happens only while
 //! writes are paused, none is in flight, and replication has passed the last one.
 
-use crate::failover::health::{Health, Report};
-use std::collections::BTreeSet;
+use crate::failover::health::{Health, Presence, Report};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -59,14 +61,29 @@ pub(crate) enum Refusal {
     Paused,
     /// The latest probe shows that the region cannot serve the request, and another region may.
     NotServing,
+    /// The region lacks the table or some of its data, and another region may have all of it.
+    Leaving,
+    /// The client came to the region before it used the table, whose copy there is incomplete.
+    Incomplete,
+}
+
+/// What the probes have shown about a table in one region.
+#[derive(Clone, Copy, Debug)]
+struct TableCopy {
+    presence: Presence,
+    /// The end of the first probe that showed this presence.
+    since: Instant,
+    was_complete: bool,
 }
 
 #[derive(Debug, Default)]
 struct Region {
     /// The latest probe, and when it finished.
     probe: Option<(Instant, Report)>,
-    /// The tables that existed when a node last responded.
-    tables: BTreeSet<String>,
+    /// When the latest probe started.
+    probe_started: Option<Instant>,
+    /// The tables in use. An entry outlasts probes that show nothing about its table.
+    tables: BTreeMap<String, TableCopy>,
     /// The start of the first of the consecutive probes that found the region unable or lost.
     unable_since: Option<Instant>,
     /// The same for probes that found it electing, unable or lost.
@@ -92,11 +109,30 @@ impl Region {
         let unserved = unable || report.health == Health::Electing;
         self.unable_since = unable.then(|| self.unable_since.unwrap_or(started));
         self.unserved_since = unserved.then(|| self.unserved_since.unwrap_or(started));
-        if !matches!(report.health, Health::Lost | Health::Inconclusive) {
-            let existing = report.tables.iter().filter(|(_, exists)| **exists);
-            self.tables = existing.map(|(table, _)| table.clone()).collect();
+        self.tables.retain(|table, _| report.tables.contains_key(table));
+        for (table, presence) in &report.tables {
+            let Some(presence) = *presence else { continue };
+            let old = self.tables.get(table);
+            let copy = TableCopy {
+                presence,
+                since: old.filter(|old| old.presence == presence).map_or(now, |old| old.since),
+                was_complete: presence == Presence::Complete || old.is_some_and(|old| old.was_complete),
+            };
+            self.tables.insert(table.clone(), copy);
         }
+        self.probe_started = Some(started);
         self.probe = Some((now, report));
+    }
+
+    fn presence(&self, table: &str) -> Option<Presence> {
+        self.tables.get(table).map(|copy| copy.presence)
+    }
+
+    /// The tables that are missing or incomplete.
+    fn gaps(&self) -> impl Iterator<Item = (&String, &TableCopy)> {
+        self.tables
+            .iter()
+            .filter(|(_, copy)| copy.presence != Presence::Complete)
     }
 }
 
@@ -128,10 +164,12 @@ impl Failover {
         self.regions[region].abandoned
     }
 
-    /// Whether the region should be probed at a high rate: it is active, and a failover may be about to follow.
+    /// Whether the region should be probed at a high rate, because a failover may be about to follow.
     pub(crate) fn is_suspect(&self, region: usize, now: Instant) -> bool {
         let recent = |since| now.duration_since(since) < 2 * self.timeouts.stalled_after;
-        region == self.active && self.regions[region].unserved_since.is_some_and(recent)
+        let fills = |table: &String| self.standbys().any(|at| self.can_fill(at, table, now));
+        (region == self.active && self.regions[region].unserved_since.is_some_and(recent))
+            || self.regions[self.active].gaps().any(|(table, _)| fills(table))
     }
 
     /// Whether the region's latest probe asked about the table.
@@ -176,6 +214,9 @@ impl Failover {
                 if failed && region == self.active {
                     self.fail_over(lost, now);
                 }
+                if region == self.active {
+                    self.leave_gaps(started, now);
+                }
             }
             Event::CaughtUp { with, through } => {
                 let complete = with == self.active && self.is_paused(now) && self.last_write(with) == Some(through);
@@ -207,6 +248,35 @@ impl Failover {
             self.regions[region].writes_in_flight += 1;
         }
         Ok(())
+    }
+
+    /// Decides whether requests may use the active region's copy of a table.
+    pub(crate) fn check_copy(&self, table: &str, now: Instant) -> Result<(), Refusal> {
+        let copy = self.regions[self.active].tables.get(table);
+        let Some(copy) = copy.filter(|copy| copy.presence != Presence::Complete) else {
+            return Ok(());
+        };
+        if self
+            .standbys()
+            .any(|at| !self.has_probed(at, table) || self.can_fill(at, table, now))
+        {
+            return Err(Refusal::Leaving);
+        }
+        // The application chose the preferred region, and a table that becomes incomplete while in use stays in use.
+        match copy.presence == Presence::Incomplete && self.active != 0 && !copy.was_complete {
+            true => Err(Refusal::Incomplete),
+            false => Ok(()),
+        }
+    }
+
+    /// If the active region is failing and has no alternative: a responding region, and the table that rules it out.
+    pub(crate) fn obstacle(&self, now: Instant) -> Option<(usize, &str, Presence)> {
+        let active = &self.regions[self.active];
+        if active.unserved_since.or(active.stalled_since).is_none() || self.has_alternative(now) {
+            return None;
+        }
+        let mut responding = self.standbys().filter(|at| self.responds(*at, now));
+        responding.find_map(|at| self.blocking_gap(at).map(|(table, presence)| (at, table, presence)))
     }
 
     pub(crate) fn end_write(&mut self, region: usize, now: Instant) {
@@ -243,12 +313,53 @@ impl Failover {
             .any(|at| self.regions[at].probe.is_none() || self.can_serve(at, now))
     }
 
-    /// Whether the region is serving and lacks no table that the active region has.
+    /// Whether the region is serving, and no table rules it out.
     fn can_serve(&self, region: usize, now: Instant) -> bool {
-        self.regions[region].report(now).is_some_and(|report| {
-            let lacks = |table: &String| report.tables.get(table) == Some(&false);
-            report.health == Health::Serving && !self.regions[self.active].tables.iter().any(lacks)
-        })
+        let report = self.regions[region].report(now);
+        report.is_some_and(|report| report.health == Health::Serving) && self.blocking_gap(region).is_none()
+    }
+
+    fn responds(&self, region: usize, now: Instant) -> bool {
+        let report = self.regions[region].report(now);
+        report.is_some_and(|report| report.health != Health::Lost)
+    }
+
+    /// A table that is incomplete in the region, or missing there although the active region has it.
+    fn blocking_gap(&self, region: usize) -> Option<(&str, Presence)> {
+        let exists = |table| {
+            self.regions[self.active]
+                .presence(table)
+                .is_some_and(|it| it != Presence::Missing)
+        };
+        let mut gaps = self.regions[region]
+            .gaps()
+            .map(|(table, copy)| (table.as_str(), copy.presence));
+        gaps.find(|(table, presence)| *presence == Presence::Incomplete || exists(table))
+    }
+
+    /// Whether the region can serve, and has a complete copy of the table.
+    fn can_fill(&self, region: usize, table: &str, now: Instant) -> bool {
+        self.can_serve(region, now) && self.regions[region].presence(table) == Some(Presence::Complete)
+    }
+
+    /// Moves to a region that has a table which the active one lacks, after a probe of the latter from `started`.
+    ///
+    /// The other region's probe must lie between two that show the gap. Otherwise the client could compare moments
+    /// before and after a change of both regions, such as the start of a merge or the creation of the table.
+    fn leave_gaps(&mut self, started: Instant, now: Instant) {
+        let confirms = |at: usize, table: &str, since: Instant| {
+            let other = &self.regions[at];
+            let has_ended = other.probe.as_ref().is_some_and(|(ended, _)| *ended <= started);
+            has_ended && other.probe_started >= Some(since) && self.can_fill(at, table, now)
+        };
+        let fills = |at: &usize| {
+            let mut gaps = self.regions[self.active].gaps();
+            gaps.any(|(table, copy)| confirms(*at, table, copy.since))
+        };
+        let next = self.standbys().find(fills);
+        if let Some(next) = next {
+            self.move_to(next);
+        }
     }
 
     fn standbys(&self) -> impl Iterator<Item = usize> {
@@ -256,12 +367,9 @@ impl Failover {
     }
 
     /// Moves to the most preferred serving region. If there is none and the active region is `lost`, any region that
-    /// responds is better.
+    /// responds is better, unless a table rules it out.
     pub(crate) fn fail_over(&mut self, lost: bool, now: Instant) {
-        let responds = |at: &usize| {
-            let report = self.regions[*at].report(now);
-            lost && report.is_some_and(|report| report.health != Health::Lost)
-        };
+        let responds = |at: &usize| lost && self.responds(*at, now) && self.blocking_gap(*at).is_none();
         let serving = self.standbys().find(|at| self.can_serve(*at, now));
         let next = serving.or_else(|| self.standbys().find(responds));
         if let Some(next) = next {

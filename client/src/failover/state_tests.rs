@@ -1,6 +1,7 @@
 //! Tests of the failover state machine.
 
 use crate::failover::health::Health::{self, Electing, Inconclusive, Lost, Serving, Unable};
+use crate::failover::health::Presence::{self, Complete, Incomplete, Missing};
 use crate::failover::health::Report;
 use crate::failover::state::{Access, Event, Failover, FailoverTimeouts, Refusal};
 use std::time::Duration;
@@ -56,8 +57,12 @@ impl Rig {
     }
 
     fn probe(&mut self, ms: u64, region: usize, health: Health) -> usize {
+        self.probe_copy(ms, region, health, Complete)
+    }
+
+    fn probe_copy(&mut self, ms: u64, region: usize, health: Health, presence: Presence) -> usize {
         let mut report = Report::of(health, &[]);
-        report.tables.insert("t".into(), true);
+        report.tables.insert("t".into(), (health != Lost).then_some(presence));
         report.unserved.extend((health != Serving).then_some(UNSERVED_TABLET));
         self.report(ms, region, report)
     }
@@ -72,6 +77,10 @@ impl Rig {
 
     fn admit(&mut self, ms: u64, region: usize, access: Access) -> Result<(), Refusal> {
         self.failover.admit(region, access, self.at(ms))
+    }
+
+    fn check_copy(&self, ms: u64) -> Result<(), Refusal> {
+        self.failover.check_copy("t", self.at(ms))
     }
 
     fn pause_until(&mut self, ms: u64) {
@@ -122,9 +131,74 @@ fn only_a_lost_region_is_left_for_one_that_cannot_serve() {
     assert_eq!(replay(Unable, &[(0, Unable), (900, Unable)]), [EAST; 2]);
     assert_eq!(replay(Unable, &[(0, Lost), (900, Lost)]), [EAST, WEST]);
     assert_eq!(replay(Lost, &[(0, Lost), (900, Lost)]), [EAST; 2]);
+}
+
+#[test]
+fn a_missing_or_incomplete_copy_is_no_target_even_for_a_lost_region() {
+    for (presence, failure) in [
+        (Missing, Unable),
+        (Missing, Lost),
+        (Incomplete, Unable),
+        (Incomplete, Lost),
+    ] {
+        let mut rig = Rig::new();
+        rig.probe(0, EAST, Serving);
+        rig.probe_copy(0, WEST, Serving, presence);
+        assert_eq!(rig.failover.obstacle(rig.at(0)), None);
+        assert_eq!(rig.probes(&[(1, failure), (900, failure)]), [EAST; 2]);
+        assert_eq!(rig.failover.obstacle(rig.at(900)), Some((WEST, "t", presence)));
+        rig.report(901, WEST, Report::of(Inconclusive, &["t".into()]));
+        assert_eq!(rig.probe(902, EAST, failure), EAST, "west's copy is remembered");
+        rig.probe(1_000, WEST, Serving);
+        assert_eq!(rig.probe(1_001, EAST, failure), WEST);
+    }
+}
+
+#[test]
+fn a_missing_or_incomplete_copy_is_left_for_a_complete_one() {
+    for presence in [Missing, Incomplete] {
+        let mut rig = Rig::new();
+        assert_eq!(rig.probe_copy(0, EAST, Serving, presence), EAST);
+        assert_eq!(rig.check_copy(0), Err(Refusal::Leaving), "west is not probed yet");
+        rig.probe(1, WEST, Serving);
+        assert_eq!(rig.check_copy(1), Err(Refusal::Leaving));
+        assert_eq!(rig.probe_copy(2, EAST, Serving, presence), WEST);
+        assert_eq!(rig.check_copy(2), Ok(()));
+        rig.probe_copy(3, EAST, Serving, presence);
+        rig.probe_copy(20_000, EAST, Serving, presence);
+        assert!(rig.failover.healthy_again(rig.at(20_000)).is_empty());
+    }
+}
+
+#[test]
+fn the_client_stays_while_both_regions_merge() {
     let mut rig = Rig::new();
-    rig.report(0, WEST, Report::of(Serving, &["t".into()]));
-    assert_eq!(rig.probes(&[(0, Unable), (900, Unable)]), [EAST; 2], "west lacks t");
+    rig.probe(0, WEST, Serving);
+    for ms in [1, 300] {
+        assert_eq!(
+            rig.probe_copy(ms, EAST, Serving, Incomplete),
+            EAST,
+            "west's probe is older"
+        );
+    }
+    rig.probe_copy(500, WEST, Serving, Incomplete);
+    assert_eq!(rig.probe_copy(501, EAST, Serving, Incomplete), EAST);
+    assert_eq!(rig.check_copy(501), Ok(()));
+}
+
+#[test]
+fn an_incomplete_copy_is_refused_unless_it_was_in_use_before() {
+    // The client starts while east is down, so it moves before it knows its tables.
+    let mut rig = Rig::new();
+    for (ms, region, health) in [(0, WEST, Serving), (0, EAST, Lost), (200, EAST, Lost)] {
+        rig.report(ms, region, Report::of(health, &[]));
+    }
+    assert_eq!(rig.probe(201, EAST, Lost), WEST);
+    rig.probe_copy(201, WEST, Serving, Incomplete);
+    assert_eq!(rig.check_copy(201), Err(Refusal::Incomplete));
+    rig.probe(300, WEST, Serving);
+    rig.probe_copy(400, WEST, Serving, Incomplete);
+    assert_eq!(rig.check_copy(400), Ok(()));
 }
 
 #[test]

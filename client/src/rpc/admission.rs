@@ -2,6 +2,7 @@
 //! the state machine admits them.
 
 use crate::error::{ClientError, Delivery, Failure};
+use crate::failover::health::Presence;
 use crate::failover::state::{Access, Refusal};
 use crate::rpc::retry::Idempotency;
 use crate::rpc::routing::RoutingView;
@@ -30,7 +31,8 @@ impl Drop for WritePermit<'_> {
 
 impl Shared {
     /// Like [`Shared::routing`]. With `may_fail_over`, the table counts as in use, its first request waits for a probe
-    /// that covers it, and the wait ends when the client fails over.
+    /// that covers it, and the wait ends when the client fails over. If the region lacks the table or some of its data,
+    /// the request also waits until the client has looked for a better one.
     pub(crate) async fn request_routing(
         &self,
         region: usize,
@@ -44,12 +46,24 @@ impl Shared {
         }
         self.use_table(table);
         let lookup = async {
-            if !self.read_failover(|failover, _| failover.has_probed(region, table)) {
+            let is_probed = || self.read_failover(|failover, _| failover.has_probed(region, table));
+            if !is_probed() {
                 // A probe without the table may have to finish first.
                 let until = deadline.min(Instant::now() + 2 * self.options.probe_timeout);
-                let _ = tokio::time::timeout_at(until, self.probed(region, table)).await;
+                let _ = tokio::time::timeout_at(until, self.after_probes(is_probed)).await;
             }
-            self.routing(region, table, stale, deadline).await
+            let check = || self.read_failover(|failover, now| failover.check_copy(table, now));
+            if check().is_err() {
+                let until = deadline.min(Instant::now() + 2 * self.options.probe_timeout);
+                let decided = self.after_probes(|| check() != Err(Refusal::Leaving));
+                let _ = tokio::time::timeout_at(until, decided).await;
+                check().map_err(|refusal| self.refused(region, refusal))?;
+            }
+            // The copy that passed the check is the active region's.
+            match self.active() {
+                active if active == region => self.routing(region, table, stale, deadline).await,
+                _ => Err(self.refused(region, Refusal::Inactive)),
+            }
         };
         tokio::select! {
             biased;
@@ -60,16 +74,19 @@ impl Shared {
 
     /// Admits an attempt that may fail over. A refusal has no effect and is retryable.
     pub(crate) fn admit(&self, target: &Target, idempotency: Idempotency) -> Result<Option<WritePermit<'_>>, Failure> {
-        if self.regions.len() == 1 || target.view.is_none() {
+        let Some(view) = target.view.as_ref().filter(|_| self.regions.len() > 1) else {
             return Ok(None);
-        }
+        };
         let access = match idempotency {
             Idempotency::ReadOnly => Access::Read,
             Idempotency::Idempotent => Access::RepeatableWrite,
             Idempotency::Token | Idempotency::None => Access::SingleWrite(target.tablet_id()),
         };
         let region = target.region;
-        let admitted = self.update_failover(|failover, now| failover.admit(region, access, now));
+        let admitted = self.update_failover(|failover, now| {
+            failover.check_copy(&view.table, now)?;
+            failover.admit(region, access, now)
+        });
         admitted.map_err(|refusal| self.refused(region, refusal))?;
         Ok((access != Access::Read).then(|| WritePermit { shared: self, region }))
     }
@@ -86,14 +103,39 @@ impl Shared {
                 Reason::FailingBack,
                 "writes are paused while the client returns to a preferred region",
             ),
-            Refusal::NotServing => (
+            Refusal::Incomplete => (
+                ErrorKind::Unavailable,
+                Reason::CopyIncomplete,
+                "the preferred region cannot serve, and this region's copy of the table is incomplete",
+            ),
+            Refusal::NotServing | Refusal::Leaving => (
                 ErrorKind::Unavailable,
                 Reason::RegionNotServing,
                 "the request was not sent, because the region cannot serve it",
             ),
         };
-        let error = ClientError::new(kind, reason, message).with_action("retry, or allow a longer deadline");
+        let action = match refusal {
+            Refusal::Incomplete => "restore the preferred region, or pin the request to this one to use what it has",
+            _ => "retry, or allow a longer deadline",
+        };
+        let error = ClientError::new(kind, reason, message).with_action(action);
         Failure::local(error.at(&self.regions[region].name, ""))
+    }
+
+    /// Why the client stays in a failing region although another one responds, if a table is the reason.
+    pub(crate) fn failover_obstacle(&self) -> Option<String> {
+        self.read_failover(|failover, now| {
+            let (region, table, presence) = failover.obstacle(now)?;
+            let state = if presence == Presence::Missing {
+                "missing"
+            } else {
+                "incomplete"
+            };
+            let region = &self.regions[region].name;
+            Some(format!(
+                "no failover to region {region}, where table {table} is {state}"
+            ))
+        })
     }
 
     /// Runs alongside an attempt that may fail over. Has the region probed if the attempt is slow, and resolves when

@@ -10,7 +10,7 @@
 //!   decide  := success | retry after backoff | fail | unknown outcome
 //! ```
 
-use crate::error::{ClientError, Failure, Result};
+use crate::error::{ClientError, Delivery, Failure, Result};
 use crate::rpc::retry::{
     Idempotency, RejectedView, RetryDecision, backoff_after, decide_retry, jitter, suggests_stale_routing,
 };
@@ -225,6 +225,10 @@ impl Shared {
     pub(crate) fn record_failure(&self, target: &Target, idempotency: Idempotency, mut failure: Failure) -> Failure {
         failure.error = failure.error.at(&self.regions[target.region].name, &target.address);
         self.update_after_failure(target, idempotency, &failure);
+        let is_outage = failure.delivery != Delivery::Responded || failure.error.kind().is_retryable();
+        if is_outage && let Some(obstacle) = self.failover_obstacle() {
+            failure.error = failure.error.with_note(&obstacle);
+        }
         failure
     }
 

@@ -150,12 +150,10 @@ impl Shared {
         let _ = changes.wait_for(|_| self.failover.lock().is_abandoned(region)).await;
     }
 
-    /// Resolves when a probe of the region has covered the table.
-    pub(crate) async fn probed(&self, region: usize, table: &str) {
+    /// Resolves when the condition holds. It is checked now and after each probe.
+    pub(crate) async fn after_probes(&self, condition: impl Fn() -> bool) {
         let mut probes = self.probes.subscribe();
-        let _ = probes
-            .wait_for(|()| self.failover.lock().has_probed(region, table))
-            .await;
+        let _ = probes.wait_for(|()| condition()).await;
     }
 
     /// Queries the failover state machine at the current time.
@@ -188,7 +186,11 @@ impl Shared {
 
     /// Like [`Shared::record_event`], and wakes the requests that wait for a probe.
     pub(crate) fn record_probe(&self, region: usize, probe: Event) {
+        let known = self.failover_obstacle();
         self.record_event(region, probe);
+        if let Some(obstacle) = self.failover_obstacle().filter(|_| known.is_none()) {
+            tracing::warn!("the active region cannot serve; {obstacle}");
+        }
         self.probes.send_replace(());
     }
 

@@ -105,12 +105,14 @@ async fn failback_waits_for_the_last_write_of_a_busy_client() {
 /// The write is not idempotent, so it could not fail over once it had been sent.
 #[tokio::test]
 async fn a_new_client_does_not_write_to_a_region_that_cannot_serve() {
-    let faults: [fn(&mut FakeRegion); 5] = [
+    let faults: [fn(&mut FakeRegion); 7] = [
         |east| (1..3).for_each(|follower| east.kill(follower)),
         |east| (0..2).for_each(|with_leader| east.kill(with_leader)),
         |east| east.state.lock().disks_low = true,
         |east| east.state.lock().clocks_untrusted = true,
         |east| east.state.lock().rolled_back = true,
+        |east| east.state.lock().incomplete = true,
+        |east| east.state.lock().routing_rejected = Some("NOT_FOUND"),
     ];
     for (at, fault) in faults.into_iter().enumerate() {
         let mut east = FakeRegion::start("east", 3, &[]);
@@ -401,6 +403,32 @@ async fn a_missing_table_blocks_failback() {
     assert_eq!(client.active_region(), "west");
     east.state.lock().routing_rejected = None;
     eventually("the client fails back", || client.active_region() == "east").await;
+}
+
+#[tokio::test]
+async fn an_incomplete_copy_gets_no_requests_and_the_error_says_so() {
+    let mut east = FakeRegion::start("east", 1, &[]);
+    let west = FakeRegion::start("west", 1, &[]);
+    west.state.lock().incomplete = true;
+    let retry = RetryPolicy {
+        deadline: Duration::from_millis(500),
+        ..RetryPolicy::default()
+    };
+    let options = options(&[&east, &west]).retry(retry).build().unwrap();
+    let connect = || Client::connect(options.clone());
+    let running = connect().await.unwrap().table("t");
+    without_hanging(async { while running.put("a", "m", "q", 7, "v").await.is_err() {} }).await;
+    eventually("west is probed for the table", || west.state.lock().probes >= 3).await;
+    east.kill_all();
+    let started_later = connect().await.unwrap().table("t");
+    for (table, expected) in [
+        (running, "table t is incomplete"),
+        (started_later, "copy of the table is incomplete"),
+    ] {
+        let error = async || table.put("b", "m", "q", 7, "v").await.unwrap_err().to_string();
+        without_hanging(async { while !error().await.contains(expected) {} }).await;
+    }
+    assert!(west.state.lock().writes.is_empty());
 }
 
 #[tokio::test]

@@ -488,6 +488,9 @@ pub enum Reason {
     /// The client did not send the request, because the active region cannot serve it, and the deadline passed before
     /// an election or a failover. Retry, or allow a longer deadline.
     RegionNotServing,
+    /// The client did not send the request: its preferred region cannot serve, and the other region's copy of the table
+    /// is incomplete. Restore the preferred region, or address the other one directly to use what it has.
+    CopyIncomplete,
     /// A response refers to a family that the client's cached routing lacks. The client refreshes it; retry if the
     /// error persists.
     FamilyIdNotFound,

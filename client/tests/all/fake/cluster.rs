@@ -32,7 +32,7 @@ impl v1::cluster_server::Cluster for Node {
         let can_write = state.healthy && !state.disks_low && !state.clocks_untrusted;
         let led = state.tablets.iter().filter(|t| can_write && t.leader == self.at);
         let table = v1::TableProbe {
-            incomplete: false,
+            incomplete: state.incomplete,
             name: "t".into(),
             rolled_back: state.rolled_back,
             replica_sets: vec![v1::ReplicaSet {

@@ -101,6 +101,8 @@ pub struct State {
     pub disks_low: bool,
     pub clocks_untrusted: bool,
     pub rolled_back: bool,
+    /// The probe reports the table as incomplete.
+    pub incomplete: bool,
     pub probes: usize,
     /// The replication status to report. `statuses` counts the requests for it.
     pub links: Vec<v1::LinkStatus>,
