@@ -41,7 +41,7 @@ pub(crate) struct Global {
     /// Output format [default: table on a terminal, otherwise jsonl; csv for export]
     #[arg(long, global = true, value_enum, help_heading = "Global options")]
     pub(crate) output: Option<OutputFormat>,
-    /// How long to retry a request [default: 10s; 60s for import and replication wait]
+    /// How long to retry a request [default: 10s; 60s for import and replication wait; a copy is followed to its end]
     #[arg(long, global = true, value_parser = duration_arg, help_heading = "Global options")]
     pub(crate) timeout: Option<Duration>,
     /// Print connection and progress details to stderr

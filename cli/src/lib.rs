@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `args` | The top-level clap definition |
 //! | `commands` | One module per command: arguments, help and implementation |
+//! | `confirm` | Asking before a command destroys something |
 //! | `context` | Global flags, and connecting the client |
 //! | `syntax` | Parsing and formatting of bytes, times, families, selections and split points |
 //! | `output` | Table, JSON and CSV output |
@@ -19,6 +20,7 @@
 
 mod args;
 mod commands;
+mod confirm;
 mod context;
 mod failure;
 mod listing;

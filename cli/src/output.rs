@@ -17,6 +17,17 @@ const TABLE_ROWS: usize = 1_000;
 /// The columns of cell listings, which `export` writes and `import` reads too.
 pub(crate) const CELL_COLUMNS: [&str; 5] = ["row", "family", "qualifier", "timestamp", "value"];
 
+/// The columns of an exported salvage list. `import` reads them as [`CELL_COLUMNS`] and ignores the last two.
+pub(crate) const SALVAGE_COLUMNS: [&str; 7] = [
+    "row",
+    "family",
+    "qualifier",
+    "timestamp",
+    "value",
+    "origin",
+    "committed",
+];
+
 /// The value of `--output`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OutputFormat {

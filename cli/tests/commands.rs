@@ -62,7 +62,7 @@ fn help_begins_with_examples_and_names_every_command() {
         );
         assert_eq!(run(&[command, "--help"]).0, 0, "{command}");
     }
-    let with_examples: [&[&str]; 14] = [
+    let with_examples: [&[&str]; 18] = [
         &["table", "create"],
         &["table", "alter"],
         &["table", "drop"],
@@ -74,6 +74,10 @@ fn help_begins_with_examples_and_names_every_command() {
         &["import"],
         &["export"],
         &["replication", "enable"],
+        &["replication", "resync"],
+        &["replication", "set"],
+        &["replication", "disable"],
+        &["replication", "salvage", "export"],
         &["replication", "wait"],
         &["peer", "add"],
         &["cluster", "status"],

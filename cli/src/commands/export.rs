@@ -77,7 +77,7 @@ pub(crate) async fn run(export: Export, context: &Context) -> Result<()> {
 }
 
 /// The format that a file's name stands for, and whether it is compressed.
-fn format_of(path: &Path) -> (OutputFormat, bool) {
+pub(super) fn format_of(path: &Path) -> (OutputFormat, bool) {
     let name = path.to_string_lossy().to_ascii_lowercase();
     let plain = name.strip_suffix(".gz");
     let format = match plain.unwrap_or(&name).rsplit_once('.') {
@@ -87,7 +87,12 @@ fn format_of(path: &Path) -> (OutputFormat, bool) {
     (format, plain.is_some())
 }
 
-async fn write_file(path: &Path, gzip: bool, write: impl AsyncFnOnce(&mut dyn Write) -> Result<()>) -> Result<()> {
+/// Creates the file only if `write` succeeds.
+pub(super) async fn write_file(
+    path: &Path,
+    gzip: bool,
+    write: impl AsyncFnOnce(&mut dyn Write) -> Result<()>,
+) -> Result<()> {
     let mut output = OutputFile::new(path);
     let file = output.create()?;
     let is_regular = file.metadata()?.is_file();

@@ -4,6 +4,7 @@ pub(crate) mod bytes;
 pub(crate) mod family;
 pub(crate) mod interval;
 pub(crate) mod selection;
+pub(crate) mod size;
 pub(crate) mod splits;
 pub(crate) mod time;
 pub(crate) mod value;

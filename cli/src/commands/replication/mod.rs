@@ -1,6 +1,10 @@
-//! `tidemark replication`: enables, disables, pauses and monitors the replication of tables with peer regions.
+//! `tidemark replication`: starts, repairs, stops and monitors the replication of tables with peer regions.
 
+mod disable;
+mod progress;
 mod quarantine;
+mod salvage;
+mod sync;
 
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
@@ -21,18 +25,10 @@ const LAST_POLL: Duration = Duration::from_secs(3);
 /// The `replication` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Enable bidirectional replication of a table, creating it in the peer region if necessary
-    #[command(before_help = "Examples:\n  tidemark replication enable telemetry --peer west")]
-    Enable(Link),
-    /// Disable replication of a table in both regions
-    #[command(before_help = "Examples:\n  tidemark replication disable telemetry --peer west")]
-    Disable {
-        #[command(flatten)]
-        link: Link,
-        /// Disable it in this region even if the peer is unreachable
-        #[arg(long)]
-        local_only: bool,
-    },
+    Enable(sync::Enable),
+    Resync(sync::Resync),
+    Set(sync::Set),
+    Disable(disable::Disable),
     /// Pause shipping to the peer; new writes are retained until shipping resumes
     #[command(before_help = "Examples:\n  tidemark replication pause telemetry --peer west")]
     Pause(Link),
@@ -47,6 +43,12 @@ pub(crate) enum Command {
         before_help = "Examples:\n  tidemark replication quarantine list telemetry"
     )]
     Quarantine(quarantine::Command),
+    /// Export or clear the cells that a resync could not order against purged deletes
+    #[command(
+        subcommand,
+        before_help = "Examples:\n  tidemark replication salvage export telemetry --to salvage.csv"
+    )]
+    Salvage(salvage::Command),
 }
 
 /// The arguments that identify a replication link.
@@ -93,56 +95,33 @@ pub(crate) struct Wait {
 
 pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
     match command {
-        Command::Wait(wait) => return wait_for(wait, context).await,
-        Command::Status(status) => return show(status, context).await,
-        Command::Quarantine(command) => return quarantine::run(command, context).await,
-        _ => {}
+        Command::Enable(enable) => sync::enable(enable, context).await,
+        Command::Resync(resync) => sync::resync(resync, context).await,
+        Command::Set(set) => sync::set(set, context).await,
+        Command::Disable(disable) => disable::run(disable, context).await,
+        Command::Pause(link) => pause(link, context).await,
+        Command::Resume(link) => resume(link, context).await,
+        Command::Status(status) => show(status, context).await,
+        Command::Wait(wait) => wait_for(wait, context).await,
+        Command::Quarantine(command) => quarantine::run(command, context).await,
+        Command::Salvage(command) => salvage::run(command, context).await,
     }
+}
+
+async fn pause(link: Link, context: &Context) -> Result<()> {
     let admin = context.admin().await?;
-    match command {
-        Command::Enable(link) => {
-            let peer = resolve_peer(&admin, &link, false).await?;
-            let outcome = admin.enable_replication(&link.table, &peer).await?;
-            print_warnings(&outcome.warnings);
-            let fields = [
-                ("table", link.table.into()),
-                ("peer", peer.into()),
-                ("created_at_peer", outcome.created_at_peer.into()),
-                ("families_added", outcome.families_added.into()),
-                ("families_added_here", outcome.families_added_here.into()),
-            ];
-            print_record(context.format, &fields)
-        }
-        Command::Disable { link, local_only } => {
-            let peer = resolve_peer(&admin, &link, true).await?;
-            let disabled = admin.disable_replication(&link.table, &peer, local_only).await;
-            disabled.map_err(|error| match error.is_unknown_outcome() && !local_only {
-                true => Failure::from(error).replace_hint(format!(
-                    "if {peer} is unreachable: tidemark replication disable {} --peer {peer} --local-only",
-                    link.table
-                )),
-                false => error.into(),
-            })?;
-            eprintln!("disabled replication of {} with {peer}", link.table);
-            Ok(())
-        }
-        Command::Pause(link) => {
-            let peer = resolve_peer(&admin, &link, true).await?;
-            admin.pause_replication(&link.table, &peer).await?;
-            eprintln!(
-                "paused replication of {} to {peer}; resume with: tidemark replication resume {}",
-                link.table, link.table
-            );
-            Ok(())
-        }
-        Command::Resume(link) => {
-            let peer = resolve_peer(&admin, &link, true).await?;
-            admin.resume_replication(&link.table, &peer).await?;
-            eprintln!("resumed replication of {} to {peer}", link.table);
-            Ok(())
-        }
-        Command::Status(_) | Command::Wait(_) | Command::Quarantine(_) => Ok(()),
-    }
+    let (table, peer) = (&link.table, resolve_peer(&admin, &link, true).await?);
+    admin.pause_replication(table, &peer).await?;
+    eprintln!("paused replication of {table} to {peer}; resume with: tidemark replication resume {table}");
+    Ok(())
+}
+
+async fn resume(link: Link, context: &Context) -> Result<()> {
+    let admin = context.admin().await?;
+    let peer = resolve_peer(&admin, &link, true).await?;
+    admin.resume_replication(&link.table, &peer).await?;
+    eprintln!("resumed replication of {} to {peer}", link.table);
+    Ok(())
 }
 
 /// Prints each distinct warning on stderr.

@@ -37,7 +37,15 @@ async fn the_cli_explains_invalid_input() {
                 &["south", "peer add"],
             ),
             (
-                &["replication", "disable", TABLE, "--peer", "south", "--local-only"],
+                &[
+                    "replication",
+                    "disable",
+                    TABLE,
+                    "--peer",
+                    "south",
+                    "--local-only",
+                    "--yes",
+                ],
                 1,
                 &["south"],
             ),

@@ -8,7 +8,7 @@ use crate::commands::import::record::{Notation, Record};
 use crate::commands::import::row_key::Template;
 use crate::commands::import::time::{TimeReader, find_time_columns};
 use crate::failure::Result;
-use crate::output::CELL_COLUMNS;
+use crate::output::{CELL_COLUMNS, SALVAGE_COLUMNS};
 use serde::de::{Deserialize, IgnoredAny};
 use std::borrow::Cow;
 use tidemark_base::value::ValueType;
@@ -136,7 +136,8 @@ pub(super) fn open(sample: &[Line], stem: Option<&str>, options: &ReadOptions) -
             .collect(),
     };
     let has = |name: &str| names.iter().any(|other| other == name);
-    let is_long = names.len() == CELL_COLUMNS.len() && CELL_COLUMNS.into_iter().all(has);
+    let are = |columns: &[&str]| names.len() == columns.len() && columns.iter().all(|name| has(name));
+    let is_long = are(&CELL_COLUMNS) || are(&SALVAGE_COLUMNS);
     let is_export = is_long || is_export(&names);
     let default = if has("row") { "{row}" } else { "{file}" };
     Ok(Opened {
@@ -176,7 +177,9 @@ impl Json {
         let time = object.joined(&self.time);
         if self.is_long {
             let members = ["family", "qualifier", "value"].map(|name| object.member(name));
-            let ([Some(family), Some(qualifier), Some(value)], 5) = (members, object.0.len()) else {
+            let remarks = SALVAGE_COLUMNS[CELL_COLUMNS.len()..].iter();
+            let count = object.0.len() - remarks.filter(|name| object.member(name).is_some()).count();
+            let ([Some(family), Some(qualifier), Some(value)], 5) = (members, count) else {
                 return Err(invalid(format!(
                     "a cell has exactly the members {}",
                     CELL_COLUMNS.join(", ")

@@ -12,7 +12,7 @@ use super::record::Record;
 use super::row_key::unescape_field;
 use super::time::TimeReader;
 use crate::failure::Result;
-use crate::output::CELL_COLUMNS;
+use crate::output::{CELL_COLUMNS, SALVAGE_COLUMNS};
 
 /// A parser of one format.
 pub(super) trait Format {
@@ -70,8 +70,13 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
 fn is_export(names: &[String]) -> bool {
     match names {
         [row, time, rest @ ..] if row == "row" && time == "timestamp" => rest.iter().all(|name| name.contains(':')),
-        _ => names == CELL_COLUMNS,
+        _ => is_long(names),
     }
+}
+
+/// Whether these are the columns of an export with one record per cell.
+fn is_long(names: &[String]) -> bool {
+    names == CELL_COLUMNS || names == SALVAGE_COLUMNS
 }
 
 /// The family and qualifier of a wide export's column.

@@ -1,7 +1,7 @@
 //! Property tests for untrusted files: every parser terminates on any input, and what `export` writes round-trips.
 
 use super::*;
-use crate::output::{CELL_COLUMNS, OutputFormat, Printer, json_value};
+use crate::output::{CELL_COLUMNS, OutputFormat, Printer, SALVAGE_COLUMNS, json_value};
 use proptest::prelude::*;
 use tidemark_client::{ColumnTypes, Value};
 
@@ -74,12 +74,15 @@ proptest! {
         let column = format!("m:{qualifier}");
         let long = (CELL_COLUMNS.to_vec(), vec![row.as_str(), "m", &qualifier, &time]);
         let wide = (vec!["row", "timestamp", &column], vec![row.as_str(), &time]);
-        for (names, fields) in [long, wide] {
+        let salvage = (SALVAGE_COLUMNS.to_vec(), long.1.clone());
+        for (names, fields) in [long, wide, salvage] {
             for format in [OutputFormat::Csv, OutputFormat::Jsonl, OutputFormat::Json] {
                 let mut out = Vec::new();
-                let names = names.iter().map(|name| (*name).to_owned()).collect();
-                let mut printer = Printer::new(format, names, &mut out).unwrap();
-                printer.push(fields.iter().map(|field| (*field).into()).chain([json_value(&value)]).collect()).unwrap();
+                let columns = names.iter().map(|name| (*name).to_owned()).collect();
+                let mut printer = Printer::new(format, columns, &mut out).unwrap();
+                let last = [json_value(&value), "west".into(), "2024-05-01T12:00:00Z".into()];
+                let record = fields.iter().map(|field| (*field).into()).chain(last);
+                printer.push(record.take(names.len()).collect()).unwrap();
                 printer.finish().unwrap();
                 let family = Family { types: ColumnTypes::all(value.value_type()), ..Family::new("m") };
                 prop_assert_eq!(read_into(family, out, &[]), [format!("{row} {time} {qualifier}={value}")]);

@@ -5,7 +5,6 @@ use crate::commands::import::options::{ReadOptions, ask, excerpt};
 use crate::commands::import::row_key::Template;
 use crate::commands::import::time::find_time_columns;
 use crate::failure::{Failure, Result};
-use crate::output::CELL_COLUMNS;
 use std::collections::HashSet;
 
 /// A field that holds readings.
@@ -55,7 +54,7 @@ impl Columns {
         };
         let row = Template::new(options.row.as_deref().unwrap_or(default), stem)?;
         let row_fields: Vec<usize> = row.fields().map(|name| find(&names, name)).collect::<Result<_>>()?;
-        let is_long = names == CELL_COLUMNS;
+        let is_long = super::is_long(&names);
         let is_reading = |at: &usize| !(time.contains(at) || row_fields.contains(at) || (is_export && *at == 0));
         let positions = match options.columns.is_empty() {
             _ if is_long => Vec::new(),

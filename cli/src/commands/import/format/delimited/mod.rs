@@ -11,7 +11,7 @@ pub(crate) use self::split::{Delimiter, Splitter};
 
 use self::columns::{Columns, joined};
 use self::shape::Shape;
-use super::{Format, Opened, exported_name, is_export};
+use super::{Format, Opened, exported_name, is_export, is_long};
 use crate::commands::import::input::{Line, Lines};
 use crate::commands::import::number::Numbers;
 use crate::commands::import::options::{ReadOptions, ask, counted, invalid};
