@@ -5,6 +5,7 @@
 //!
 //! The serde attributes define the format in the Raft log; see the `codec` module before changing a name.
 
+use crate::families::TableFamilies;
 use crate::record::{Identity, PeerRecord, RolledBack};
 use crate::serde_adapter;
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use tidemark_base::schema::{Compression, Layout};
-use tidemark_base::{ColumnTypes, FamilyId, NodeId, TableId};
+use tidemark_base::{ColumnTypes, NodeId, TableId};
 use tidemark_runtime::RngSource;
 
 /// Identifies one request through all its retries.
@@ -58,12 +59,12 @@ impl fmt::Debug for RequestId {
     }
 }
 
-/// The requested settings of a family.
+/// The requested settings of a new family.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FamilySpec {
     /// Name; see `tidemark_base::names`.
     pub name: String,
-    /// Value types; `None` means untyped for a new family and unchanged for an altered one.
+    /// Value types; `None` means untyped.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
     pub types: Option<ColumnTypes>,
     /// Time to live in microseconds, at least 1,000; `None` keeps cells forever.
@@ -75,7 +76,7 @@ pub struct FamilySpec {
     /// Storage compression.
     #[serde(with = "serde_adapter")]
     pub compression: Compression,
-    /// Physical layout; `None` means cells for a new family and unchanged for an altered one. A time block is between
+    /// Physical layout; `None` means cells. A time block is between
     /// [`SERIES_BLOCK_MICROS_MIN`](crate::limits::SERIES_BLOCK_MICROS_MIN) and
     /// [`SERIES_BLOCK_MICROS_MAX`](crate::limits::SERIES_BLOCK_MICROS_MAX) long.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
@@ -94,6 +95,70 @@ impl FamilySpec {
             layout: None,
         }
     }
+}
+
+/// A change of some of a family's settings. `None` leaves a setting unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FamilyChange {
+    /// The family.
+    pub name: String,
+    /// The new TTL in microseconds; `Some(None)` removes it.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "serde_adapter::present")]
+    pub ttl_micros: Option<Option<i64>>,
+    /// The new version limit; `Some(None)` removes it.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "serde_adapter::present")]
+    pub max_versions: Option<Option<u32>>,
+    /// The new compression.
+    #[serde(skip_serializing_if = "Option::is_none", with = "serde_adapter")]
+    pub compression: Option<Compression>,
+    /// Rejected unless the family has these types already.
+    #[serde(skip_serializing_if = "Option::is_none", with = "serde_adapter")]
+    pub types: Option<ColumnTypes>,
+    /// Rejected unless the family has this layout already.
+    #[serde(skip_serializing_if = "Option::is_none", with = "serde_adapter")]
+    pub layout: Option<Layout>,
+}
+
+impl FamilyChange {
+    /// A change of nothing.
+    pub fn new(name: impl Into<String>) -> FamilyChange {
+        FamilyChange {
+            name: name.into(),
+            ..FamilyChange::default()
+        }
+    }
+}
+
+/// Names every mutable setting.
+impl From<FamilySpec> for FamilyChange {
+    fn from(spec: FamilySpec) -> FamilyChange {
+        FamilyChange {
+            name: spec.name,
+            ttl_micros: Some(spec.ttl_micros),
+            max_versions: Some(spec.max_versions),
+            compression: Some(spec.compression),
+            types: spec.types,
+            layout: spec.layout,
+        }
+    }
+}
+
+/// How [`Command::MergeFamilies`] treats the given families.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MergeMode {
+    /// The later change of each setting wins.
+    Newest,
+    /// The given settings win, with fresh stamps where needed. Generations merge as always: a drop is never undone.
+    Override,
+    /// Like `Newest`, but without effect unless this link exists and [`crate::LinkRecord::carries_schema`].
+    OverLink {
+        /// The region that the families come from.
+        peer: String,
+        /// See [`crate::LinkRecord::link`].
+        link: u64,
+    },
 }
 
 /// A state transition of a link.
@@ -201,26 +266,30 @@ pub enum Command {
         /// New families.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         add: Vec<FamilySpec>,
-        /// Families whose settings are all replaced.
+        /// Changes of settings.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        set: Vec<FamilySpec>,
+        set: Vec<FamilyChange>,
         /// Families to drop, with their cells.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         drop: Vec<String>,
         /// `None` leaves it unchanged.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         max_future_micros: Option<i64>,
-        /// As in `CreateTable`, for the added families. Rejected if this region has already used that generation.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        generations: Option<BTreeMap<String, u32>>,
-        /// By family name, the number of generations that another region has used for families it dropped before this
-        /// region learned of them. No family can be created with such a generation, so entries quarantined for it need
-        /// not wait.
-        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-        used: BTreeMap<String, u32>,
-        /// The ids of the typed families that another region has dropped, for the same purpose.
-        #[serde(default, skip_serializing_if = "Vec::is_empty", with = "serde_adapter")]
-        dropped_typed: Vec<FamilyId>,
+    },
+    /// Merges another region's families into a table's. Idempotent. Returns [`CommandOutput::Table`]. To copy a table,
+    /// create it without families and with the same `max_future`, then merge.
+    ///
+    /// Conflicting families are left out without an error; [`TableFamilies::merge`] predicts them and the changes.
+    /// Between tables that are not linked yet, check those changes first, because they can delete cells: a drop, a
+    /// lower limit, and also a higher TTL, whose tombstone (R10) covers the other region's older cells too.
+    MergeFamilies {
+        /// The table.
+        #[serde(with = "serde_adapter")]
+        table: TableId,
+        /// The other region's families.
+        families: TableFamilies,
+        /// Which settings win.
+        mode: MergeMode,
     },
     /// Removes a table and its tablets. Rejected while a link exists.
     DropTable {
@@ -277,6 +346,7 @@ impl Command {
             Command::RegisterNode { .. } => "register_node",
             Command::CreateTable { .. } => "create_table",
             Command::AlterTable { .. } => "alter_table",
+            Command::MergeFamilies { .. } => "merge_families",
             Command::DropTable { .. } => "drop_table",
             Command::PutPeer(_) => "put_peer",
             Command::BindPeer { .. } => "bind_peer",

@@ -4,6 +4,7 @@
 //! tests/decoders checks.
 
 use crate::codec::{self, Stored};
+use crate::families::TableFamilies;
 use crate::store;
 use std::path::Path;
 
@@ -14,6 +15,7 @@ pub type Decoder = (&'static str, &'static str, fn(&[u8]) -> bool);
 pub const DECODERS: &[Decoder] = &[
     ("catalog-command", "command", command),
     ("catalog-command", "response", |b| codec::decode_response(b).is_ok()),
+    ("catalog-command", "families", families),
     ("catalog-state", "state", |b| Stored::decode(b).is_ok()),
 ];
 
@@ -25,6 +27,13 @@ fn command(bytes: &[u8]) -> bool {
     let again = codec::decode_envelope(&codec::encode_envelope(&envelope));
     assert_eq!(again.ok(), Some(envelope));
     true
+}
+
+/// Also checks that valid families can be merged.
+fn families(bytes: &[u8]) -> bool {
+    let is_json = codec::decode_families(bytes).is_ok();
+    let merged = TableFamilies::decode(bytes).map(|theirs| TableFamilies::default().merge(&theirs));
+    is_json && merged.is_ok()
 }
 
 /// Whether the bytes are a valid state file, including its header. Writes them to the catalog's file in `dir`.

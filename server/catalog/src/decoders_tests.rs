@@ -85,7 +85,9 @@ fn the_state_and_its_file() {
     let dir = tempfile::tempdir().unwrap();
     store::save(dir.path(), &applied, &state).unwrap();
     let file = std::fs::read(store::path(dir.path())).unwrap();
+    let families = state.view.tables.values().map(crate::TableFamilies::of).next().unwrap();
     corpus::holds(&[
+        ("catalog-command", "families", families.encode().to_vec()),
         ("catalog-state", "series-as-encoded", Stored::encode(&applied, &state)),
         ("catalog-file", "series", file),
     ]);

@@ -14,6 +14,7 @@
 //! | `bootstrap` | the initial voters; one catalog per region |
 //! | `record`, `round`, `view` | the records, and the immutable snapshot that readers use |
 //! | `command` | commands and their results |
+//! | `families` | the merge of two regions' families |
 //! | `state`, `operation/*` | the replicated state, and one file per command |
 //! | `placement` | replica and leader placement for a new table |
 //! | `machine`, `store` | the Raft state machine and its state file |
@@ -31,6 +32,7 @@ mod command;
 #[cfg(any(test, feature = "testing"))]
 pub mod decoders;
 mod executor;
+mod families;
 mod forward;
 mod leader_cache;
 pub mod limits;
@@ -45,7 +47,8 @@ mod store;
 mod view;
 
 pub use catalog::{Catalog, CatalogOptions};
-pub use command::{Command, CommandOutput, FamilySpec, LinkChange, RequestId};
+pub use command::{Command, CommandOutput, FamilyChange, FamilySpec, LinkChange, MergeMode, RequestId};
+pub use families::{Merged, SchemaChange, SchemaConflict, Stamp, Stamps, TableFamilies};
 pub use forward::CatalogForward;
 pub use leader_cache::LeaderCache;
 pub use placement::{Candidate, place, replica_count};

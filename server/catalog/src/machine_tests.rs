@@ -5,7 +5,7 @@ use super::*;
 use crate::command::{BootstrapConfig, Command, Envelope, FamilySpec, LinkChange, RequestId};
 use crate::record::PeerRecord;
 use proptest::prelude::*;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use tidemark_base::{NodeId, Reason, RegionId, TableId, TabletId};
 use tidemark_consensus::LogPosition;
 
@@ -116,12 +116,18 @@ fn command() -> impl Strategy<Value = Command> {
         request_id: RequestId([0; 16]),
         name,
         add,
-        set,
+        set: set.into_iter().map(Into::into).collect(),
         drop,
         max_future_micros: None,
-        generations: None,
-        used: BTreeMap::new(),
-        dropped_typed: Vec::new(),
+    });
+    let merge = (1u64..3, spec(), 0u32..3).prop_map(|(table, spec, generation)| {
+        let mut families = crate::TableFamilies::default();
+        crate::operation::family::add(&mut families, "t", &spec, Some(generation)).unwrap();
+        Command::MergeFamilies {
+            table: TableId(table),
+            families,
+            mode: crate::MergeMode::Override,
+        }
     });
     let change = prop_oneof![
         Just(LinkChange::Prepare),
@@ -135,6 +141,7 @@ fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
         3 => create,
         3 => alter,
+        1 => merge,
         1 => table().prop_map(|name| Command::DropTable { name }),
         1 => (1u64..6, "[ab]").prop_map(|(id, zone)| register(id, &zone)),
         2 => (peer(), 1u16..4).prop_map(|(name, region)| Command::PutPeer(PeerRecord {

@@ -2,13 +2,16 @@
 //!
 //! The serde attributes define the stored format; see the `codec` module before changing a name.
 
+use crate::command::FamilySpec;
+use crate::families::{Stamp, Stamps, is_default};
 use crate::round::{SyncPhase, SyncRecord};
 use crate::serde_adapter;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tidemark_base::schema::FamilySettings;
 use tidemark_base::{
-    Error, ErrorKind, FamilyId, NodeId, Reason, RegionId, Result, RowRange, SyncRound, TableId, TableSchema, TabletId,
+    ColumnTypes, Error, ErrorKind, FamilyId, NodeId, Reason, RegionId, Result, RowRange, SyncRound, TableId,
+    TableSchema, TabletId,
 };
 
 /// The cluster and region that a catalog belongs to.
@@ -76,6 +79,28 @@ pub struct FamilyRecord {
     pub settings: FamilySettings,
     /// 0 for the first family of that name, one more after each drop.
     pub generation: u32,
+    /// When its mutable settings were last changed, in any region.
+    pub stamps: Stamps,
+}
+
+impl FamilyRecord {
+    /// The request that creates a family with these settings.
+    pub fn spec(&self) -> FamilySpec {
+        let settings = &self.settings;
+        FamilySpec {
+            name: settings.name.clone(),
+            types: Some(settings.types.clone()),
+            ttl_micros: settings.ttl_micros,
+            max_versions: settings.max_versions,
+            compression: settings.compression,
+            layout: Some(settings.layout),
+        }
+    }
+
+    /// The ID, unless it follows from name and generation alone.
+    pub(crate) fn typed_id(&self) -> Option<FamilyId> {
+        (self.settings.types != ColumnTypes::default()).then_some(self.settings.id)
+    }
 }
 
 /// The phase of a replication link.
@@ -148,6 +173,11 @@ impl LinkRecord {
     pub fn is_bootstrapping(&self, table: &TableRecord) -> bool {
         !self.expired && table.unfinished_round().is_some_and(|round| round.id == self.token)
     }
+
+    /// True if schema changes may cross the link: it is established, and both sides continue one history.
+    pub fn carries_schema(&self) -> bool {
+        self.state == LinkState::Enabled && self.rolled_back.is_none() && !self.expired
+    }
 }
 
 /// The side of a link that was rolled back, for example by restoring an old copy of its disks.
@@ -191,6 +221,9 @@ pub struct TableRecord {
     pub dropped_typed: Vec<FamilyId>,
     /// How far a client's timestamp may be ahead of the leader's clock (R8), in microseconds.
     pub max_future_micros: i64,
+    /// When `max_future_micros` was last changed, in any region.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub max_future_stamp: Stamp,
     /// Replication, by the peer's name.
     #[serde(default)]
     pub links: BTreeMap<String, LinkRecord>,

@@ -24,6 +24,11 @@ pub(crate) fn deserialize<'de, T: Adapter, D: Deserializer<'de>>(deserializer: D
     T::read(deserializer)
 }
 
+/// Reads an `Option<Option<T>>` field that is present, so that `null` differs from its absence.
+pub(crate) fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(deserializer).map(Some)
+}
+
 struct Borrowed<'a, T>(&'a T);
 
 impl<T: Adapter> Serialize for Borrowed<'_, T> {

@@ -10,6 +10,7 @@
 //! response := {"v":1, "revision":N, "ok":"done" | {"table":N} | {"cluster":"…"}}
 //!           | {"v":1, "revision":N, "error":{"kind":"NOT_FOUND", "reason":"…", "object":"…", "message":"…",
 //!              "action":"…", "retry_after_ms":N?}}
+//! families := {"v":1, "families":{"live":[…], "next_generations":{…}, "max_future_micros":N, …}}
 //! row keys := base64 (standard alphabet, padded)
 //! ```
 //!
@@ -23,6 +24,7 @@ mod tests;
 pub(crate) use state::Stored;
 
 use crate::command::{BootstrapConfig, Command, CommandOutput, Envelope, RequestId, Response};
+use crate::families::TableFamilies;
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::record::Identity;
 use crate::serde_adapter;
@@ -204,6 +206,22 @@ pub(crate) fn encode_response(response: &Response) -> Bytes {
 /// The inverse of [`encode_response`].
 pub(crate) fn decode_response(bytes: &[u8]) -> Result<Response, Malformed> {
     from_versioned::<ResponseJson>(bytes)?.try_into()
+}
+
+#[derive(Serialize, Deserialize)]
+struct FamiliesJson<T> {
+    v: u32,
+    families: T,
+}
+
+/// Encodes a table's families for another region.
+pub(crate) fn encode_families(families: &TableFamilies) -> Bytes {
+    to_bytes(&FamiliesJson { v: VERSION, families })
+}
+
+/// The inverse of [`encode_families`].
+pub(crate) fn decode_families(bytes: &[u8]) -> Result<TableFamilies, Malformed> {
+    Ok(from_versioned::<FamiliesJson<TableFamilies>>(bytes)?.families)
 }
 
 /// Checks `v` before the other fields, so that a newer format is reported as such and not as malformed.

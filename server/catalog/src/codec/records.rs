@@ -1,5 +1,6 @@
 //! Serde implementations for the two records whose JSON is flatter than their Rust type: families and tablets.
 
+use crate::families::{Stamps, is_default};
 use crate::record::{FamilyRecord, TabletRecord};
 use crate::serde_adapter;
 use bytes::Bytes;
@@ -25,6 +26,8 @@ struct FamilyJson {
     /// Omitted for `Layout::Cells`.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
     layout: Option<Layout>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    stamps: Stamps,
 }
 
 impl Serialize for FamilyRecord {
@@ -39,6 +42,7 @@ impl Serialize for FamilyRecord {
             max_versions: settings.max_versions,
             compression: settings.compression,
             layout: Some(settings.layout).filter(|layout| *layout != Layout::Cells),
+            stamps: self.stamps,
         };
         json.serialize(serializer)
     }
@@ -56,8 +60,11 @@ impl<'de> Deserialize<'de> for FamilyRecord {
             layout: json.layout.unwrap_or_default(),
             types: json.types.unwrap_or_default(),
         };
-        let generation = json.generation;
-        Ok(FamilyRecord { settings, generation })
+        Ok(FamilyRecord {
+            settings,
+            generation: json.generation,
+            stamps: json.stamps,
+        })
     }
 }
 

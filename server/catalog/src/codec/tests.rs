@@ -1,11 +1,10 @@
 //! Golden tests of every JSON format. These texts must stay readable forever.
 
 use super::*;
-use crate::command::{Command, FamilySpec, LinkChange};
+use crate::command::{Command, FamilyChange, FamilySpec, LinkChange, MergeMode};
 use crate::record::PeerRecord;
 use crate::state::CatalogState;
 use proptest::prelude::*;
-use std::collections::BTreeMap;
 use tidemark_base::TableId;
 use tidemark_base::schema::{Compression, Layout};
 use tidemark_consensus::{AppliedState, LogPosition};
@@ -52,12 +51,13 @@ fn alter() -> Command {
             }),
             ..FamilySpec::new("t")
         }],
-        set: vec![FamilySpec::new("m")],
+        set: vec![FamilyChange {
+            ttl_micros: Some(None),
+            max_versions: Some(Some(2)),
+            ..FamilyChange::new("m")
+        }],
         drop: vec!["s".into()],
         max_future_micros: None,
-        generations: None,
-        used: BTreeMap::new(),
-        dropped_typed: Vec::new(),
     }
 }
 
@@ -95,7 +95,18 @@ fn golden() -> Vec<(Command, &'static str)> {
             concat!(
                 r#"{"alter_table":{"request":"abababababababababababababababab","name":"telemetry","#,
                 r#""add":[{"name":"t","compression":"lz4","layout":{"series":{"block_micros":60000000}}}],"#,
-                r#""set":[{"name":"m","compression":"lz4"}],"drop":["s"]}}"#
+                r#""set":[{"name":"m","ttl_micros":null,"max_versions":2}],"drop":["s"]}}"#
+            ),
+        ),
+        (
+            Command::MergeFamilies {
+                table: TableId(1),
+                families: crate::TableFamilies::default(),
+                mode: MergeMode::Override,
+            },
+            concat!(
+                r#"{"merge_families":{"table":1,"families":{"live":[],"next_generations":{},"#,
+                r#""max_future_micros":86400000000},"mode":"override"}}"#
             ),
         ),
         (

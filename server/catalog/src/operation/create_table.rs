@@ -2,6 +2,7 @@
 
 use super::family::{self, Generations};
 use crate::command::{CommandOutput, FamilySpec};
+use crate::families::{Stamp, TableFamilies};
 use crate::limits::{TABLES_MAX, TABLETS_MAX};
 use crate::placement::{Candidate, place};
 use crate::record::{TableRecord, TabletRecord};
@@ -30,21 +31,23 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         return existing(table, request);
     }
     check_capacity(state, request)?;
-    let mut table = TableRecord {
+    let mut families = TableFamilies::default();
+    for spec in request.families {
+        let given = request.generations.map(|all| all.get(&spec.name).copied().unwrap_or(0));
+        family::add(&mut families, request.name, spec, given)?;
+    }
+    let table = TableRecord {
         id: TableId(state.next_table),
         name: request.name.to_owned(),
         revision: 1,
-        families: Vec::new(),
-        next_generations: BTreeMap::new(),
+        families: families.live,
+        next_generations: families.next_generations,
         dropped_typed: Vec::new(),
         max_future_micros: request.max_future_micros.unwrap_or(MAX_FUTURE_MICROS_DEFAULT),
+        max_future_stamp: Stamp::default(),
         links: BTreeMap::new(),
         sync: None,
     };
-    for spec in request.families {
-        let given = request.generations.map(|all| all.get(&spec.name).copied().unwrap_or(0));
-        family::add(&mut table, spec, given)?;
-    }
     // INV-30: ids only increase. INV-32: `ranges` partitions all rows at the split keys, which were checked to ascend.
     let plan = place(&candidates(state), request.split_at.len() + 1);
     let id = table.id;

@@ -11,9 +11,11 @@
 //! There is no clock, randomness or I/O here, so equal states and commands give equal states on every replica.
 
 use super::{
-    alter_table, bootstrap, create_table, drop_table, put_peer, register_node, relocate, remove_peer, set_link,
+    alter_table, bootstrap, create_table, drop_table, merge_families, put_peer, register_node, relocate, remove_peer,
+    set_link,
 };
 use crate::command::{Command, CommandOutput, Envelope, Response};
+use crate::families::Stamp;
 use crate::limits::REQUESTS_MAX;
 use crate::record::NodeRecord;
 use crate::state::{CatalogState, Outcome};
@@ -59,6 +61,7 @@ impl CatalogState {
         if self.view.cluster_id.is_none() && !matches!(command, Command::Bootstrap { .. } | Command::Barrier) {
             return Err(not_ready());
         }
+        let now = Stamp::new(envelope.now_ms, self.view.region);
         match command {
             Command::Bootstrap { cluster_id } => bootstrap::apply(self, cluster_id, envelope.bootstrap.as_ref()),
             Command::RegisterNode {
@@ -105,9 +108,6 @@ impl CatalogState {
                 set,
                 drop,
                 max_future_micros,
-                generations,
-                used,
-                dropped_typed,
                 ..
             } => {
                 let request = alter_table::Request {
@@ -116,11 +116,12 @@ impl CatalogState {
                     set,
                     drop,
                     max_future_micros: *max_future_micros,
-                    generations: generations.as_ref(),
-                    used,
-                    dropped_typed,
+                    now,
                 };
                 alter_table::apply(self, &request)
+            }
+            Command::MergeFamilies { table, families, mode } => {
+                merge_families::apply(self, *table, families, mode, now)
             }
             Command::DropTable { name } => drop_table::apply(self, name),
             Command::PutPeer(record) => put_peer::apply(self, record),

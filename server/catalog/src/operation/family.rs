@@ -1,6 +1,7 @@
-//! Validation of family settings and allocation of family ids, for `CreateTable` and `AlterTable`.
+//! Validation of family settings and allocation of family ids, for the commands that add families.
 
 use crate::command::FamilySpec;
+use crate::families::{Stamps, TableFamilies};
 use crate::limits::{MAX_FUTURE_MICROS_MAX, SERIES_BLOCK_MICROS_MAX, SERIES_BLOCK_MICROS_MIN, TTL_MICROS_MIN};
 use crate::record::{FamilyRecord, TableRecord};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,14 +24,14 @@ pub(crate) fn check_spec(spec: &FamilySpec) -> Result<()> {
         return Err(
             Error::invalid(Reason::TtlTooShort, "the time to live must be at least 1 ms")
                 .object(object)
-                .action("use a longer ttl, or omit it to keep cells forever"),
+                .action("use a longer ttl, or none to keep cells forever"),
         );
     }
     if spec.max_versions == Some(0) {
         return Err(
             Error::invalid(Reason::MaxVersionsInvalid, "max_versions must be at least 1")
                 .object(object)
-                .action("use 1 or more, or omit it to keep all versions"),
+                .action("use 1 or more, or none to keep all versions"),
         );
     }
     let block = spec.layout.and_then(Layout::block_micros);
@@ -80,53 +81,53 @@ pub(crate) fn check_max_future(max_future_micros: i64) -> Result<()> {
 
 /// Adds a new family with the given generation, or else the lowest unused one. Rejected if the table has a live family
 /// of that name.
-pub(crate) fn add(table: &mut TableRecord, spec: &FamilySpec, generation: Option<u32>) -> Result<()> {
-    let object = format!("family {}", spec.name);
-    if table.family(&spec.name).is_some() {
-        let message = format!("table {} already has a family {}", table.name, spec.name);
+pub(crate) fn add(families: &mut TableFamilies, table: &str, spec: &FamilySpec, generation: Option<u32>) -> Result<()> {
+    if families.family(&spec.name).is_some() {
+        let message = format!("table {table} already has a family {}", spec.name);
         return Err(Error::new(ErrorKind::AlreadyExists, Reason::FamilyExists, message)
-            .object(object)
+            .object(format!("family {}", spec.name))
             .action("change it instead: tidemark table alter"));
     }
-    if table.families.len() >= FAMILIES_MAX {
-        return Err(Error::invalid(
-            Reason::FamiliesTooMany,
-            format!("a table has at most {FAMILIES_MAX} families"),
-        )
-        .object(object)
-        .action("drop a family, or use qualifiers instead"));
+    let unused = families.next_generation(&spec.name);
+    let generation = generation.unwrap_or(mutant!(DroppedFamilyReturns => unused.saturating_sub(1), else unused));
+    let settings = FamilySettings {
+        ttl_micros: spec.ttl_micros,
+        max_versions: spec.max_versions,
+        compression: spec.compression,
+        layout: spec.layout.unwrap_or_default(),
+        ..FamilySettings::typed(&spec.name, generation, spec.types.clone().unwrap_or_default())
+    };
+    let stamps = Stamps::default();
+    insert(
+        families,
+        FamilyRecord {
+            settings,
+            generation,
+            stamps,
+        },
+    )
+}
+
+/// Adds a family whose name is not live and whose generation is unused, unless that exceeds a limit.
+pub(crate) fn insert(table: &mut TableFamilies, family: FamilyRecord) -> Result<()> {
+    let (settings, generation) = (&family.settings, family.generation);
+    if table.live.len() >= FAMILIES_MAX {
+        let message = format!("a table has at most {FAMILIES_MAX} families");
+        return Err(Error::invalid(Reason::FamiliesTooMany, message)
+            .object(format!("family {}", settings.name))
+            .action("drop a family, or use qualifiers instead"));
     }
-    let unused = table.next_generations.get(&spec.name).copied().unwrap_or(0);
-    let unused = mutant!(DroppedFamilyReturns => unused.saturating_sub(1), else unused);
-    let generation = generation.unwrap_or(unused);
-    if generation < unused {
-        let message = format!(
-            "generation {generation} of family {} was used here and dropped; the lowest unused one is {unused}",
-            spec.name
-        );
-        return Err(
-            Error::new(ErrorKind::FailedPrecondition, Reason::FamilyGenerationInUse, message)
-                .object(object)
-                .action("drop and re-create the family in the other region until the generations agree"),
-        );
-    }
-    check_lifetime_limit(table, &spec.name, generation)?;
-    let mut settings = FamilySettings::typed(&spec.name, generation, spec.types.clone().unwrap_or_default());
-    check_collision(table, &settings, generation)?;
-    check_types(table, &settings)?;
-    settings.ttl_micros = spec.ttl_micros;
-    settings.max_versions = spec.max_versions;
-    settings.compression = spec.compression;
-    settings.layout = spec.layout.unwrap_or_default();
-    table.families.push(FamilyRecord { settings, generation });
-    table.next_generations.insert(spec.name.clone(), generation + 1);
+    check_lifetime_limit(table, &settings.name, generation)?;
+    check_collision(table, settings, generation)?;
+    check_types(table, settings)?;
+    table.next_generations.insert(settings.name.clone(), generation + 1);
+    table.live.push(family);
     Ok(())
 }
 
 /// Marks all generations of `name` below `next` as used.
-pub(crate) fn mark_used(table: &mut TableRecord, name: &str, next: u32) -> Result<()> {
-    check_name("family", name)?;
-    if table.next_generations.get(name).copied().unwrap_or(0) >= next {
+pub(crate) fn mark_used(table: &mut TableFamilies, name: &str, next: u32) -> Result<()> {
+    if table.next_generation(name) >= next {
         return Ok(());
     }
     check_lifetime_limit(table, name, next - 1)?;
@@ -151,9 +152,9 @@ pub(crate) fn matches_specs(table: &TableRecord, specs: &[FamilySpec], generatio
 }
 
 /// Bounds the type overrides, so that the table's schema fits into one log entry.
-fn check_types(table: &TableRecord, family: &FamilySettings) -> Result<()> {
+fn check_types(table: &TableFamilies, family: &FamilySettings) -> Result<()> {
     let bytes = |types: &ColumnTypes| types.overrides.keys().map(|name| name.len() + 4).sum::<usize>();
-    let others: usize = table.families.iter().map(|other| bytes(&other.settings.types)).sum();
+    let others: usize = table.live.iter().map(|other| bytes(&other.settings.types)).sum();
     let overrides = &family.types.overrides;
     let message = if overrides.len() > TYPE_OVERRIDES_MAX {
         format!("at most {TYPE_OVERRIDES_MAX} columns of a family can have their own type")
@@ -170,7 +171,7 @@ fn check_types(table: &TableRecord, family: &FamilySettings) -> Result<()> {
 }
 
 /// Limits the number of families that a table has ever had. Skipped generations count as used.
-fn check_lifetime_limit(table: &TableRecord, name: &str, generation: u32) -> Result<()> {
+fn check_lifetime_limit(table: &TableFamilies, name: &str, generation: u32) -> Result<()> {
     let others = table.next_generations.iter().filter(|(other, _)| *other != name);
     let ever: u64 = others.map(|(_, next)| u64::from(*next)).sum::<u64>() + u64::from(generation) + 1;
     if ever <= FAMILIES_EVER_MAX as u64 {
@@ -185,8 +186,8 @@ fn check_lifetime_limit(table: &TableRecord, name: &str, generation: u32) -> Res
 }
 
 /// The id must differ from that of every family that the table ever had: cells of a dropped one may still be stored.
-fn check_collision(table: &TableRecord, family: &FamilySettings, generation: u32) -> Result<()> {
-    let is_live = |id: FamilyId| table.families.iter().any(|other| other.settings.id == id);
+fn check_collision(table: &TableFamilies, family: &FamilySettings, generation: u32) -> Result<()> {
+    let is_live = |id: FamilyId| table.live.iter().any(|other| other.settings.id == id);
     let is_same = |name: &str, old: u32| name == family.name && old == generation;
     let was_used = table
         .next_generations

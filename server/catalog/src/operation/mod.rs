@@ -6,6 +6,7 @@ pub(crate) mod create_table;
 mod dispatch;
 pub(crate) mod drop_table;
 pub(crate) mod family;
+pub(crate) mod merge_families;
 pub(crate) mod put_peer;
 pub(crate) mod register_node;
 pub(crate) mod relocate;

@@ -1,5 +1,6 @@
 //! Tests of each command: its effect, its rejections, and that a rejection changes nothing.
 
+mod families;
 mod identity;
 mod types;
 
@@ -160,7 +161,6 @@ struct Alter {
     set: Vec<FamilySpec>,
     drop: Vec<&'static str>,
     max_future_micros: Option<i64>,
-    generations: Option<BTreeMap<String, u32>>,
 }
 
 impl Alter {
@@ -169,12 +169,9 @@ impl Alter {
             request_id: RequestId([0; 16]),
             name: name.into(),
             add: self.add,
-            set: self.set,
+            set: self.set.into_iter().map(Into::into).collect(),
             drop: self.drop.into_iter().map(str::to_owned).collect(),
             max_future_micros: self.max_future_micros,
-            generations: self.generations,
-            used: BTreeMap::new(),
-            dropped_typed: Vec::new(),
         }
     }
 }
@@ -478,7 +475,7 @@ fn a_dropped_family_comes_back_as_another_one() {
 }
 
 #[test]
-fn a_peers_generations_are_adopted_or_rejected() {
+fn a_peers_generations_are_adopted() {
     let mut fixture = Fixture::ready();
     let generations = |generation| Some(BTreeMap::from([("m".to_owned(), generation)]));
     fixture
@@ -500,33 +497,6 @@ fn a_peers_generations_are_adopted_or_rejected() {
     );
     fixture.run(drop_family("m").command("t")).unwrap();
     assert_eq!(dropped_count(&fixture), 4);
-    fixture.rejected(
-        Alter {
-            generations: generations(3),
-            ..add_family("m")
-        }
-        .command("t"),
-        Reason::FamilyGenerationInUse,
-    );
-    fixture
-        .run(
-            Alter {
-                generations: generations(5),
-                ..add_family("m")
-            }
-            .command("t"),
-        )
-        .unwrap();
-    assert_eq!(fixture.table("t").family("m").unwrap().generation, 5);
-    fixture.run(drop_family("m").command("t")).unwrap();
-    fixture.rejected(
-        Alter {
-            generations: generations(u32::MAX),
-            ..add_family("m")
-        }
-        .command("t"),
-        Reason::FamiliesEverTooMany,
-    );
 }
 
 /// A series family's storage keys depend on its time block, so the block is bounded and immutable.
@@ -574,7 +544,7 @@ fn a_layout_is_immutable() {
 }
 
 #[test]
-fn altering_a_family_replaces_its_settings() {
+fn altering_a_family_changes_its_settings() {
     let mut fixture = Fixture::ready();
     let limited = FamilySpec {
         ttl_micros: Some(1_000_000),

@@ -9,8 +9,11 @@ use crate::link::drift::type_conflict;
 use crate::protocol::{PeerFamily, PrepareTable, Prepared, RegionIdentity, ReleaseTable};
 use crate::receive::receiver::check_peer;
 use std::collections::BTreeMap;
-use tidemark_base::{Error, ErrorKind, FamilyId, Reason, RegionId, Result, TableId};
-use tidemark_catalog::{CatalogView, Command, FamilySpec, LinkChange, LinkState, RequestId, TableRecord};
+use tidemark_base::{Error, ErrorKind, FamilyId, FamilySettings, Reason, RegionId, Result, TableId};
+use tidemark_catalog::{
+    CatalogView, Command, FamilyRecord, FamilySpec, LinkChange, LinkState, MergeMode, RequestId, TableFamilies,
+    TableRecord,
+};
 
 impl LinkAdmin {
     /// Handles steps 1 (dry run) and 3 of [`crate::link::admin`].
@@ -108,18 +111,34 @@ impl LinkAdmin {
         used: BTreeMap<String, u32>,
         dropped_typed: Vec<FamilyId>,
     ) -> Result<()> {
-        let alter = Command::AlterTable {
-            request_id: RequestId::random(&self.rng_source),
-            name: table.to_owned(),
-            add: families.iter().map(spec).collect(),
-            set: Vec::new(),
-            drop: Vec::new(),
-            max_future_micros: None,
-            generations: Some(generations(families)),
-            used,
+        let view = self.catalog.view();
+        let record = view.table_or_error(table)?;
+        let mut all = TableFamilies {
+            next_generations: used,
             dropped_typed,
+            max_future_micros: 0,
+            ..TableFamilies::default()
         };
-        self.catalog.execute(alter).await.map(|_| ())
+        for family in families {
+            all.next_generations.insert(family.name.clone(), family.generation + 1);
+            all.live.push(FamilyRecord {
+                settings: FamilySettings {
+                    ttl_micros: family.ttl_micros,
+                    max_versions: family.max_versions,
+                    compression: family.compression,
+                    layout: family.layout,
+                    ..FamilySettings::typed(&family.name, family.generation, family.types.clone())
+                },
+                generation: family.generation,
+                stamps: Default::default(),
+            });
+        }
+        let merge = Command::MergeFamilies {
+            table: record.id,
+            families: all,
+            mode: MergeMode::Newest,
+        };
+        self.catalog.execute(merge).await.map(|_| ())
     }
 
     /// Disables replication of a table with the calling region. Idempotent.
@@ -372,11 +391,13 @@ mod tests {
                 .map(|(name, generation)| FamilyRecord {
                     settings: FamilySettings::new(name, *generation),
                     generation: *generation,
+                    stamps: Default::default(),
                 })
                 .collect(),
             next_generations: next.iter().map(|(name, next)| ((*name).to_owned(), *next)).collect(),
             dropped_typed: Vec::new(),
             max_future_micros: 1,
+            max_future_stamp: Default::default(),
             links: BTreeMap::new(),
             sync: None,
         }

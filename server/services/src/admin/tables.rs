@@ -10,7 +10,6 @@ use crate::rpc::call::{ADMIN_TIMEOUT, Call, RpcResult, handle};
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::leader_of;
 use futures::stream::{self, StreamExt};
-use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::names::check_name;
 use tidemark_base::{Error, Reason, Result, TableId, TabletId, limits};
@@ -68,12 +67,12 @@ impl TablesService {
             request_id: RequestId::random(&self.context.rng_source),
             name: request.name.clone(),
             add: convert::family_specs(&request.add_families)?,
-            set: convert::family_specs(&request.set_families)?,
+            set: convert::family_specs(&request.set_families)?
+                .into_iter()
+                .map(Into::into)
+                .collect(),
             drop: request.drop_families,
             max_future_micros: request.max_future_ms.map(convert::max_future_micros).transpose()?,
-            generations: None,
-            used: BTreeMap::new(),
-            dropped_typed: Vec::new(),
         };
         // A tablet applies the change only with a trusted clock (R10, R11), so report a doubt instead of a success.
         self.context.check_clock()?;

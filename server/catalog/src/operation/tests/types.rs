@@ -71,11 +71,10 @@ fn a_family_of_other_types_is_unknown_until_its_region_drops_it() {
 
     fixture.run(drop_family("m").command("t")).unwrap();
     assert!(fixture.table("t").schema(RegionId(1)).is_dropped(ours));
-    let mut merge = Alter::default().command("t");
-    if let Command::AlterTable { dropped_typed, .. } = &mut merge {
-        dropped_typed.push(theirs);
-    }
-    fixture.run(merge).unwrap();
+    let mut families = crate::TableFamilies::default();
+    families.dropped_typed.push(theirs);
+    let (table, mode) = (fixture.table("t").id, crate::MergeMode::Newest);
+    fixture.run(Command::MergeFamilies { table, families, mode }).unwrap();
     assert!(fixture.table("t").schema(RegionId(1)).is_dropped(theirs));
 }
 

@@ -432,12 +432,9 @@ impl Region {
             request_id: RequestId::random(&self.rng_source),
             name: table.to_owned(),
             add,
-            set,
+            set: set.into_iter().map(Into::into).collect(),
             drop: drop.iter().map(|family| (*family).to_owned()).collect(),
             max_future_micros: None,
-            generations: None,
-            used: BTreeMap::new(),
-            dropped_typed: Vec::new(),
         };
         self.catalog.execute(alter).await.unwrap();
         self.table_ready(table).await;

@@ -1,0 +1,194 @@
+//! The merge of two regions' families (INV-53).
+//!
+//! ```text
+//! each name     absent < generation 0 live < 0 dropped < 1 live < 1 dropped < …   the greater wins
+//! each setting  (stamp, value), where a longer retention is the greater value     the greater wins
+//! ```
+//!
+//! Settings are compared only within one generation. Their stamps are equal only if no region has changed them since
+//! the family was created, so concurrent creations get the longer retention.
+
+use super::{SchemaChange, SchemaConflict, Stamp, TableFamilies};
+use crate::operation::family;
+use crate::record::FamilyRecord;
+use tidemark_base::Result;
+use tidemark_base::limits::{DROPPED_FAMILIES_MAX, FAMILIES_EVER_MAX};
+use tidemark_base::schema::Compression;
+
+/// The most typed IDs that a table takes from its peers. It leaves room in the schema for the untyped ID and the typed
+/// ID of each of its own families. Rows of an ID beyond it stay in quarantine.
+const DROPPED_TYPED_MAX: usize = DROPPED_FAMILIES_MAX - 2 * FAMILIES_EVER_MAX;
+
+/// The result of [`TableFamilies::merge`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Merged {
+    /// The merged families.
+    pub families: TableFamilies,
+    /// The changes that users can see. Stamps and the record of dropped families may change without any.
+    pub changes: Vec<SchemaChange>,
+    /// The families that were left out.
+    pub conflicts: Vec<SchemaConflict>,
+}
+
+impl TableFamilies {
+    /// Merges another region's families into these. A conflict affects only the family that it names.
+    pub fn merge(&self, theirs: &TableFamilies) -> Merged {
+        let mut merged = Merged {
+            families: self.clone(),
+            changes: Vec::new(),
+            conflicts: Vec::new(),
+        };
+        // Drops come first, because they make room for additions.
+        merged.drop_superseded(theirs);
+        for (name, next) in &theirs.next_generations {
+            let dropped = next.saturating_sub(u32::from(theirs.family(name).is_some()));
+            // At the lifetime limit, adding a live family fails too, and that is reported.
+            let _ = family::mark_used(&mut merged.families, name, dropped);
+        }
+        for family in &theirs.live {
+            if let Err(error) = merged.merge_family(family) {
+                merged.conflicts.push(SchemaConflict::Limit {
+                    family: family.settings.name.clone(),
+                    why: error.message().to_owned(),
+                });
+            }
+        }
+        merged.merge_dropped_typed(theirs);
+        let ours = &mut merged.families;
+        let given = (theirs.max_future_micros, theirs.max_future_stamp);
+        if assign((&mut ours.max_future_micros, &mut ours.max_future_stamp), given).is_some() {
+            merged.changes.push(SchemaChange::MaxFuture(theirs.max_future_micros));
+        }
+        merged
+    }
+
+    /// These families, with a fresh stamp on every setting that would otherwise lose against another value in `other`.
+    pub fn overriding(&self, other: &TableFamilies, now: Stamp) -> TableFamilies {
+        let mut all = self.clone();
+        for FamilyRecord { settings, stamps, .. } in &mut all.live {
+            let Some(rival) = other.live.iter().find(|rival| rival.settings.id == settings.id) else {
+                continue;
+            };
+            let (values, at) = (&rival.settings, rival.stamps);
+            outrank((settings.ttl_micros, &mut stamps.ttl), (values.ttl_micros, at.ttl), now);
+            let rival = (values.max_versions, at.max_versions);
+            outrank((settings.max_versions, &mut stamps.max_versions), rival, now);
+            let rival = (values.compression, at.compression);
+            outrank((settings.compression, &mut stamps.compression), rival, now);
+        }
+        let rival = (other.max_future_micros, other.max_future_stamp);
+        outrank((all.max_future_micros, &mut all.max_future_stamp), rival, now);
+        all
+    }
+
+    /// True if the generation of `family` has been dropped here.
+    fn has_dropped(&self, family: &FamilyRecord) -> bool {
+        let name = &family.settings.name;
+        family.generation < self.next_generation(name)
+            && self
+                .family(name)
+                .is_none_or(|live| live.generation != family.generation)
+    }
+}
+
+impl Merged {
+    fn drop_superseded(&mut self, theirs: &TableFamilies) {
+        while let Some(at) = self.families.live.iter().position(|ours| theirs.has_dropped(ours)) {
+            let name = self.families.live[at].settings.name.clone();
+            self.changes.push(SchemaChange::Drop(name));
+            self.families.drop_at(at);
+        }
+    }
+
+    /// Fails if the table has no room for the family.
+    fn merge_family(&mut self, theirs: &FamilyRecord) -> Result<()> {
+        if self.families.has_dropped(theirs) {
+            return Ok(());
+        }
+        let (given, name) = (&theirs.settings, || theirs.settings.name.clone());
+        let mut live = self.families.live.iter_mut();
+        let Some(FamilyRecord { settings, stamps, .. }) = live.find(|ours| ours.settings.name == given.name) else {
+            family::insert(&mut self.families, theirs.clone())?;
+            self.changes.push(SchemaChange::Add(name()));
+            return Ok(());
+        };
+        if settings.id != given.id {
+            // INV-33: either choice would delete acknowledged cells.
+            self.conflicts.push(SchemaConflict::Types {
+                family: name(),
+                ours: settings.types.clone(),
+                theirs: given.types.clone(),
+            });
+            return Ok(());
+        }
+        let to = given.ttl_micros;
+        if let Some(from) = assign((&mut settings.ttl_micros, &mut stamps.ttl), (to, theirs.stamps.ttl)) {
+            let family = name();
+            self.changes.push(SchemaChange::Ttl { family, from, to });
+        }
+        let (to, stamp) = (given.max_versions, theirs.stamps.max_versions);
+        if let Some(from) = assign((&mut settings.max_versions, &mut stamps.max_versions), (to, stamp)) {
+            let family = name();
+            self.changes.push(SchemaChange::MaxVersions { family, from, to });
+        }
+        let (to, stamp) = (given.compression, theirs.stamps.compression);
+        if assign((&mut settings.compression, &mut stamps.compression), (to, stamp)).is_some() {
+            self.changes.push(SchemaChange::Compression(name(), to));
+        }
+        Ok(())
+    }
+
+    /// Without these IDs, the rows of a typed family that this region never had would stay in quarantine.
+    fn merge_dropped_typed(&mut self, theirs: &TableFamilies) {
+        let ours = &mut self.families;
+        let superseded = theirs.live.iter().filter(|family| ours.has_dropped(family));
+        let superseded: Vec<_> = superseded.filter_map(FamilyRecord::typed_id).collect();
+        for id in theirs.dropped_typed.iter().copied().chain(superseded) {
+            let is_live = ours.live.iter().any(|family| family.settings.id == id);
+            if !is_live && ours.dropped_typed.len() < DROPPED_TYPED_MAX {
+                ours.mark_dropped(id);
+            }
+        }
+    }
+}
+
+/// The value of a last-writer-wins register.
+trait Setting: Copy + PartialEq {
+    /// Decides between different values with equal stamps.
+    fn rank(self) -> i128;
+}
+
+impl Setting for i64 {
+    fn rank(self) -> i128 {
+        self.into()
+    }
+}
+
+impl<T: Copy + PartialEq + Into<i128>> Setting for Option<T> {
+    fn rank(self) -> i128 {
+        self.map_or(i128::MAX, Into::into)
+    }
+}
+
+impl Setting for Compression {
+    fn rank(self) -> i128 {
+        self as i128
+    }
+}
+
+/// Stores `given` if it wins. Returns the old value if the value changed.
+fn assign<T: Setting>((value, stamp): (&mut T, &mut Stamp), given: (T, Stamp)) -> Option<T> {
+    let old = *value;
+    if (given.1, given.0.rank()) > (*stamp, old.rank()) {
+        (*value, *stamp) = given;
+    }
+    (*value != old).then_some(old)
+}
+
+/// Advances `stamp` if `rival` would change `value`.
+fn outrank<T: Setting>((mut value, stamp): (T, &mut Stamp), rival: (T, Stamp), now: Stamp) {
+    let mut merged = *stamp;
+    if assign((&mut value, &mut merged), rival).is_some() {
+        *stamp = now.above(merged);
+    }
+}

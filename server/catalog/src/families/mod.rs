@@ -1,0 +1,193 @@
+//! The part of a table's schema that all its regions share, as a state-based CRDT (ADR 30).
+//!
+//! Regions exchange whole [`TableFamilies`] values and combine them with [`TableFamilies::merge`]. The merge is
+//! commutative, associative and idempotent, so they converge whatever the order, path or repetition (INV-53).
+
+mod change;
+mod merge;
+#[cfg(test)]
+mod tests;
+
+pub use change::{SchemaChange, SchemaConflict};
+pub use merge::Merged;
+
+use crate::codec;
+use crate::command::FamilySpec;
+use crate::operation::family;
+use crate::record::{FamilyRecord, TableRecord};
+use crate::serde_adapter;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use tidemark_base::limits::{DROPPED_FAMILIES_MAX, FAMILIES_EVER_MAX, FAMILIES_MAX, MAX_FUTURE_MICROS_DEFAULT};
+use tidemark_base::names::check_name;
+use tidemark_base::{Error, FamilyId, Reason, RegionId, Result};
+
+/// Orders the changes of one setting. The value that a family or table is created with has the default stamp.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Stamp {
+    /// Milliseconds since the Unix epoch, or more if the replaced stamp was not below that.
+    pub ms: u64,
+    /// The ID of the region that made the change.
+    pub region: u16,
+}
+
+impl Stamp {
+    /// The stamp of a change that is made now.
+    pub fn new(now_ms: u64, region: RegionId) -> Stamp {
+        Stamp {
+            ms: now_ms,
+            region: region.0,
+        }
+    }
+
+    /// This stamp, advanced if necessary to exceed `replaced`. A fast clock thus cannot block later changes.
+    pub(crate) fn above(self, replaced: Stamp) -> Stamp {
+        let ms = self.ms.max(replaced.ms.saturating_add(1));
+        Stamp { ms, ..self }
+    }
+}
+
+/// The stamps of a family's mutable settings.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Stamps {
+    /// Of the TTL.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ttl: Stamp,
+    /// Of the version limit.
+    #[serde(skip_serializing_if = "is_default")]
+    pub max_versions: Stamp,
+    /// Of the compression.
+    #[serde(skip_serializing_if = "is_default")]
+    pub compression: Stamp,
+}
+
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// A table's families, past and present, and its `max_future`. The fields are those of [`TableRecord`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TableFamilies {
+    /// The current families. Their order and their layouts may differ between regions.
+    pub live: Vec<FamilyRecord>,
+    /// The lowest unused generation of each name. Lower generations that are not live are dropped.
+    pub next_generations: BTreeMap<String, u32>,
+    /// The IDs of dropped families that had types, ascending.
+    #[serde(default, skip_serializing_if = "Vec::is_empty", with = "serde_adapter")]
+    pub dropped_typed: Vec<FamilyId>,
+    /// How far a client's timestamp may be ahead of the leader's clock, in microseconds.
+    pub max_future_micros: i64,
+    /// The stamp of `max_future_micros`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub max_future_stamp: Stamp,
+}
+
+impl Default for TableFamilies {
+    fn default() -> TableFamilies {
+        TableFamilies {
+            live: Vec::new(),
+            next_generations: BTreeMap::new(),
+            dropped_typed: Vec::new(),
+            max_future_micros: MAX_FUTURE_MICROS_DEFAULT,
+            max_future_stamp: Stamp::default(),
+        }
+    }
+}
+
+impl TableFamilies {
+    /// The families of a table of this region.
+    pub fn of(table: &TableRecord) -> TableFamilies {
+        TableFamilies {
+            live: table.families.clone(),
+            next_generations: table.next_generations.clone(),
+            dropped_typed: table.dropped_typed.clone(),
+            max_future_micros: table.max_future_micros,
+            max_future_stamp: table.max_future_stamp,
+        }
+    }
+
+    /// Replaces the table's families, and returns whether they differed. The schema revision increases only if the
+    /// tablets are affected, which they are not by stamps.
+    pub(crate) fn store(self, table: &mut TableRecord) -> bool {
+        if self == TableFamilies::of(table) {
+            return false;
+        }
+        let schema = |table: &TableRecord| table.schema(RegionId(0));
+        let before = schema(table);
+        table.families = self.live;
+        table.next_generations = self.next_generations;
+        table.dropped_typed = self.dropped_typed;
+        table.max_future_micros = self.max_future_micros;
+        table.max_future_stamp = self.max_future_stamp;
+        table.revision += u64::from(schema(table) != before);
+        true
+    }
+
+    /// The live family with that name.
+    pub fn family(&self, name: &str) -> Option<&FamilyRecord> {
+        self.live.iter().find(|family| family.settings.name == name)
+    }
+
+    pub(crate) fn next_generation(&self, name: &str) -> u32 {
+        self.next_generations.get(name).copied().unwrap_or(0)
+    }
+
+    /// Drops the family at this position. Its generation stays used, so a later family of that name gets a new ID.
+    pub(crate) fn drop_at(&mut self, at: usize) {
+        let dropped = self.live.remove(at);
+        if let Some(id) = dropped.typed_id() {
+            self.mark_dropped(id);
+        }
+    }
+
+    pub(crate) fn mark_dropped(&mut self, id: FamilyId) {
+        if let Err(at) = self.dropped_typed.binary_search(&id) {
+            self.dropped_typed.insert(at, id);
+        }
+    }
+
+    /// The form in which another region receives the value.
+    pub fn encode(&self) -> Bytes {
+        codec::encode_families(self)
+    }
+
+    /// The inverse of [`TableFamilies::encode`]. Rejects a value that no catalog can hold.
+    pub fn decode(bytes: &[u8]) -> Result<TableFamilies> {
+        let families = codec::decode_families(bytes).map_err(|error| malformed(&error.0))?;
+        families.check()?;
+        Ok(families)
+    }
+
+    /// Checks what the merge relies on.
+    pub(crate) fn check(&self) -> Result<()> {
+        let ever: u64 = self.next_generations.values().map(|next| u64::from(*next)).sum();
+        if self.live.len() > FAMILIES_MAX
+            || ever.max(self.next_generations.len() as u64) > FAMILIES_EVER_MAX as u64
+            || self.dropped_typed.len() > DROPPED_FAMILIES_MAX
+        {
+            return Err(malformed("there are too many"));
+        }
+        let mut names = self.next_generations.keys();
+        names.try_for_each(|name| check_name("family", name))?;
+        let specs: Vec<FamilySpec> = self.live.iter().map(FamilyRecord::spec).collect();
+        family::check_specs(&specs)?;
+        family::check_max_future(self.max_future_micros)?;
+        let is_consistent = |FamilyRecord {
+                                 settings, generation, ..
+                             }: &FamilyRecord| {
+            generation.checked_add(1) == Some(self.next_generation(&settings.name))
+                && settings.id == FamilyId::derive_typed(&settings.name, *generation, &settings.types)
+        };
+        match self.live.iter().all(is_consistent) {
+            true => Ok(()),
+            false => Err(malformed("a family's ID or generation is inconsistent")),
+        }
+    }
+}
+
+fn malformed(why: &str) -> Error {
+    let message = format!("the families that another region sent are invalid: {why}");
+    Error::invalid(Reason::FamilyMismatch, message).action("check that all regions run compatible releases")
+}
