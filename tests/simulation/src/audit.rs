@@ -70,19 +70,12 @@ fn table_specs(region: usize) -> [TableSpec; 2] {
     [TableSpec::new(own_table(region), [with_counter, versions]), shared]
 }
 
-/// Creates the tables and links, then starts the workload.
-pub async fn setup(regions: usize, control: Control) -> turmoil::Result {
+/// Creates the tables and links, and waits until their sync rounds have ended.
+pub async fn setup(regions: usize) -> turmoil::Result {
     let clients = connect_all("setup", regions).await;
     for (region, client) in clients.iter().enumerate() {
         let admin = client.admin();
-        for other in (0..regions).filter(|other| *other != region) {
-            let peer = Peer {
-                name: REGIONS[other].to_owned(),
-                region_id: other as u32 + 1,
-                addresses: (1..=NODES).map(|node| address(other, node)).collect(),
-            };
-            until_done("peer add", || admin.add_peer(peer.clone())).await?;
-        }
+        register_peers(client, region, regions).await?;
         for spec in table_specs(region).into_iter().chain([failover::table_spec()]) {
             let spec = TableSpec {
                 if_not_exists: true,
@@ -97,7 +90,31 @@ pub async fn setup(regions: usize, control: Control) -> turmoil::Result {
             until_done("replication enable", || admin.enable_replication(table, REGIONS[there])).await?;
         }
     }
-    control.enter(Stage::Begin);
+    for client in &clients {
+        let is_linked = |links: Vec<LinkStatus>| links.iter().all(|link| link.sync.is_none() && !link.incomplete);
+        while !client
+            .admin()
+            .replication_status(None, false)
+            .await
+            .is_ok_and(is_linked)
+        {
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+    Ok(())
+}
+
+/// Registers all other regions as peers of `region`.
+pub(crate) async fn register_peers(client: &Client, region: usize, regions: usize) -> turmoil::Result {
+    let admin = client.admin();
+    for other in (0..regions).filter(|other| *other != region) {
+        let peer = Peer {
+            name: REGIONS[other].to_owned(),
+            region_id: other as u32 + 1,
+            addresses: (1..=NODES).map(|node| address(other, node)).collect(),
+        };
+        until_done("peer add", || admin.add_peer(peer.clone())).await?;
+    }
     Ok(())
 }
 
@@ -193,7 +210,6 @@ async fn add_family(client: &Client) -> turmoil::Result {
 /// Waits for the regions to converge, then records each region's final state.
 pub async fn audit(seed: u64, regions: usize, control: Control, sites: Vec<Arc<Site>>) -> turmoil::Result {
     while control.clients() > 0 {
-        control.awaits(format!("{} clients have not ended", control.clients()));
         tokio::time::sleep(PAUSE).await;
     }
     let schedule = Schedule::of(seed, regions);

@@ -9,7 +9,8 @@
 //! workload    client operations, recorded as a history; `conflicts` adds colliding writes, `lag` polls watermarks
 //! retention   an operator who changes TTLs and version limits, one region at a time
 //! failover    a client of all regions, with its own liveness and durability checks
-//! epilogue    rollback and cloning of a region, after the audit
+//! sync        a table that an operator links late, unlinks, lets expire and resyncs
+//! epilogue    wiping, rollback and cloning of a region, after the audit
 //! site        a simulated node, which can crash, restart from its durable state and be inspected
 //! time, rng   simulated clocks and random number streams
 //! network     turmoil connections with latency, partitions and held messages
@@ -43,6 +44,7 @@ pub mod rng;
 pub mod run;
 pub mod site;
 pub mod storage;
+pub mod sync;
 pub mod time;
 pub mod trace;
 mod verify;

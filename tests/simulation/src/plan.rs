@@ -300,6 +300,29 @@ pub fn plan(seed: u64, lasting: Duration) -> Vec<Planned> {
     plan
 }
 
+/// Derives a few crashes and network faults for the resync of an epilogue.
+pub fn during_resync(seed: u64) -> Vec<Planned> {
+    let mut rng = rng::stream(seed, "resync plan");
+    let mut plan = Vec::new();
+    for n in 1..=4 {
+        let kind = kind(&mut rng, site::regions(seed), &plan);
+        let from = Duration::from_millis(rng.random_range(0..2_500));
+        let until = from + Duration::from_millis(rng.random_range(200..2_000));
+        // The epilogue's clients are not on the hosts to which responses get lost.
+        let is_network = !kind.routes().is_empty() && !matches!(kind, Kind::LostResponses(_));
+        if is_network || matches!(kind, Kind::Crash(_) | Kind::CrashRegion(_)) {
+            plan.push(Planned {
+                id: format!("r{n} {} {}", kind.name(), kind.target()),
+                kind,
+                failing: Failing::Sync,
+                from,
+                until,
+            });
+        }
+    }
+    plan
+}
+
 /// The furthest that the plan may move commit timestamps from true time.
 pub fn greatest_offset(plan: &[Planned]) -> Duration {
     let offsets = plan.iter().filter_map(|planned| match planned.kind {

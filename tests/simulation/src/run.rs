@@ -6,8 +6,9 @@ use crate::faults::{EFFECT_TIMEOUT, Faults};
 use crate::invariants::Invariants;
 use crate::plan::{self, Planned};
 use crate::site::{self, NODES, REGIONS, Shape, Site};
+use crate::sync::Ledger;
 use crate::trace::Trace;
-use crate::{audit, conflicts, epilogue, failover, lag, logs, retention, rng, verify, workload};
+use crate::{audit, conflicts, epilogue, failover, lag, logs, retention, rng, sync, verify, workload};
 use anyhow::{Context, Result, anyhow, ensure};
 use parking_lot::Mutex;
 use rand::Rng;
@@ -27,7 +28,7 @@ use turmoil::Sim;
 /// Simulated time per step. Messages arrive at multiples of it.
 pub(crate) const TICK: Duration = Duration::from_millis(2);
 /// Steps between invariant checks.
-const CHECK_INTERVAL: u64 = 10;
+pub(crate) const CHECK_INTERVAL: u64 = 10;
 /// Timeout of the setup.
 const SETUP_LIMIT: Duration = Duration::from_secs(60);
 /// Each region must serve requests within this time after the heal. It covers detecting broken connections (five
@@ -106,11 +107,18 @@ pub fn marks() -> impl Iterator<Item = &'static str> {
         .map(|mark| mark.name())
         .chain([CONFLICT_SEEN, FAILED_OVER, STAYED_DELETED])
         .chain(retention::MARKS)
+        .chain(sync::MARKS)
 }
 
 /// The in-memory buffer of the history.
 #[derive(Clone, Default)]
-struct Buffer(Arc<Mutex<Vec<u8>>>);
+pub(crate) struct Buffer(Arc<Mutex<Vec<u8>>>);
+
+impl Buffer {
+    pub(crate) fn bytes(&self) -> Vec<u8> {
+        self.0.lock().clone()
+    }
+}
 
 impl Write for Buffer {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
@@ -139,7 +147,15 @@ pub fn run(options: &Options) -> Outcome {
         regions: shape.regions,
         ..Outcome::default()
     };
-    let driven = drive(options, &shape, &plan, &control, &mut outcome);
+    let ledger = Ledger::of(options.seed, verify::clock_margin(&shape, &plan), &trace);
+    let driven = drive(options, &shape, &plan, &control, ledger.clone(), &mut outcome);
+    if let Some(ledger) = &ledger {
+        outcome.kinds.insert(ledger.story.name.to_owned(), 1);
+        ledger
+            .marks()
+            .into_iter()
+            .for_each(|(name, count)| outcome.add_mark(name, count));
+    }
     outcome.simulated_ms = crate::time::elapsed().as_millis() as u64;
     (outcome.asked, outcome.succeeded) = control.totals();
     for mark in CoverageMark::ALL {
@@ -153,20 +169,26 @@ pub fn run(options: &Options) -> Outcome {
     }
     let driven = driven.and_then(|logs| {
         verify::close(&control)?;
-        let history = buffer.0.lock().clone();
-        verify::verify(&shape, &plan, &history, &logs, &control, &mut outcome)
+        verify::verify(&shape, &plan, &buffer.bytes(), &logs, &control, &mut outcome)
     });
     let (hash, events) = trace.sum();
     (outcome.trace, outcome.events) = (format!("{hash:016x}"), events);
     if let Err(error) = driven {
         outcome.failure = format!("{error:#}");
     }
-    if let Some(path) = &history_file
-        && let Err(error) = std::fs::write(path, &*buffer.0.lock())
-    {
-        eprintln!("the history cannot be written to {}: {error}", path.display());
+    if let Some(path) = &history_file {
+        save(path, &buffer.bytes());
+        if let Some(ledger) = &ledger {
+            save(Path::new(&format!("{}.synced", path.display())), &ledger.history());
+        }
     }
     outcome
+}
+
+fn save(path: &Path, history: &[u8]) {
+    if let Err(error) = std::fs::write(path, history) {
+        eprintln!("the history cannot be written to {}: {error}", path.display());
+    }
 }
 
 /// Creates the turmoil simulation with its node hosts and links.
@@ -217,9 +239,19 @@ fn clients(options: &Options, region: usize, regions: usize, control: &Control) 
     tasks
 }
 
-/// The tasks that use all regions: setup, the schema changes, the failover client and the audit.
-async fn admin_tasks(seed: u64, regions: usize, control: Control, sites: Vec<Arc<Site>>) -> turmoil::Result {
-    audit::setup(regions, control.clone()).await?;
+/// The tasks that use all regions: setup, the schema changes, the failover client, the story and the audit.
+async fn admin_tasks(
+    seed: u64,
+    regions: usize,
+    control: Control,
+    sites: Vec<Arc<Site>>,
+    ledger: Option<Ledger>,
+) -> turmoil::Result {
+    audit::setup(regions).await?;
+    if let Some(ledger) = &ledger {
+        sync::setup(ledger).await?;
+    }
+    control.enter(Stage::Begin);
     let end = control.clone();
     let audit = async move {
         end.reached(Stage::Quiet).await;
@@ -227,14 +259,10 @@ async fn admin_tasks(seed: u64, regions: usize, control: Control, sites: Vec<Arc
     };
     let client = failover::run(seed, regions, control.clone());
     let retention = retention::run(seed, regions, control.clone());
-    let schema = audit::change_schema(seed, regions, control);
-    join_tasks(vec![
-        Box::pin(schema),
-        Box::pin(retention),
-        Box::pin(client),
-        Box::pin(audit),
-    ])
-    .await
+    let schema = audit::change_schema(seed, regions, control.clone());
+    let mut tasks: Vec<Task> = vec![Box::pin(schema), Box::pin(retention), Box::pin(client), Box::pin(audit)];
+    tasks.extend(ledger.map(|ledger| Box::pin(sync::run(ledger, control)) as Task));
+    join_tasks(tasks).await
 }
 
 /// Returns the logs up to the end of the audit.
@@ -243,6 +271,7 @@ fn drive(
     shape: &Shape,
     plan: &[Planned],
     control: &Control,
+    ledger: Option<Ledger>,
     outcome: &mut Outcome,
 ) -> Result<Vec<NodeLog>> {
     let (seed, regions) = (options.seed, shape.regions);
@@ -267,7 +296,7 @@ fn drive(
     let mut sim = build_simulation(shape, &sites);
     sim.client(
         workload::ADMIN_HOST,
-        admin_tasks(seed, regions, control.clone(), sites.clone()),
+        admin_tasks(seed, regions, control.clone(), sites.clone(), ledger.clone()),
     );
     for region in 0..regions {
         let tasks = clients(options, region, regions, control);
@@ -295,7 +324,7 @@ fn drive(
     outcome.add_mark(FAILED_OVER, live?);
     check_effects(plan, &driver.faults)?;
     let logs = logs::captured();
-    let played = epilogue::play(seed, plan, &mut driver.sim, &driver.sites)?;
+    let played = epilogue::play(seed, plan, &mut driver.sim, &driver.sites, control, ledger)?;
     outcome.kinds.extend(played.map(|name| (name.to_owned(), 1)));
     Ok(logs)
 }
@@ -391,7 +420,11 @@ impl Driver<'_> {
         let until = self.sim.elapsed() + limit;
         while !reached(self) {
             let awaited = self.control.awaited();
-            ensure!(self.sim.elapsed() < until, "waited {limit:?} for {what}; {awaited}");
+            let clients = self.control.clients();
+            ensure!(
+                self.sim.elapsed() < until,
+                "waited {limit:?} for {what}, with {clients} clients running; {awaited}"
+            );
             self.step()?;
         }
         Ok(())

@@ -214,6 +214,13 @@ impl Site {
         Ok(copy_dir(&other.data_dir, &self.data_dir)?)
     }
 
+    /// Destroys all persistent state of this stopped node.
+    pub fn wipe(&self) -> anyhow::Result<()> {
+        let blank = Site::with_suffix(&self.shape, self.region, self.node.0, "-blank", &self.trace);
+        std::fs::create_dir(&blank.data_dir)?;
+        self.copy_from(&blank)
+    }
+
     fn with_suffix(shape: &Shape, region: usize, node: u64, suffix: &'static str, trace: &Trace) -> Arc<Site> {
         let name = name(region, node) + suffix;
         let rng = rng::stream(shape.seed, &format!("disk {name}"));

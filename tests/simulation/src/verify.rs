@@ -38,7 +38,7 @@ pub(crate) fn verify(
     outcome: &mut Outcome,
 ) -> Result<()> {
     let history = History::read(history);
-    let clock_margin = 2 * (plan::greatest_offset(faults) + shape.skew) + Duration::from_millis(2);
+    let clock_margin = clock_margin(shape, faults);
     let plan = Plan {
         clock_margin: clock_margin.as_nanos() as u64,
         clock_ahead: (plan::greatest_lead(faults) + shape.skew).as_nanos() as u64,
@@ -70,6 +70,11 @@ pub(crate) fn verify(
     let deleted = failover::check::once(&control.puts(), &control.final_rows(), preferred, clock_margin)?;
     outcome.add_mark(failover::check::STAYED_DELETED, deleted);
     clients_learn(&history)
+}
+
+/// Writes in different regions that are further apart than this have their commit timestamps in real-time order.
+pub(crate) fn clock_margin(shape: &Shape, faults: &[Planned]) -> Duration {
+    2 * (plan::greatest_offset(faults) + shape.skew) + Duration::from_millis(2)
 }
 
 /// O14: clients learn of a new family. A client that does not would fail only some rows, while the region looks

@@ -1,5 +1,6 @@
 //! The random client workload. It runs every kind of operation on a few contended rows and records each in the history.
 
+mod synced;
 mod versions;
 
 use crate::control::{Control, Pending, Stage};
@@ -125,6 +126,7 @@ pub(crate) struct Worker {
     own: Option<Table>,
     /// The regional table with retries, for operations with an idempotency token; each must apply once (O11).
     own_retrying: Option<Table>,
+    synced: Option<Table>,
     recorder: Recorder,
     control: Control,
 }
@@ -140,6 +142,7 @@ impl Worker {
             shared: None,
             own: None,
             own_retrying: None,
+            synced: None,
             recorder: control.recorder.clone(),
             control,
         }
@@ -366,14 +369,17 @@ fn describe(error: &ClientError) -> String {
 }
 
 fn cells(row: &Row) -> Vec<Cell> {
-    let cell = |cell: &tidemark_client::Cell| Cell {
+    row.cells.iter().map(recorded_cell).collect()
+}
+
+pub(crate) fn recorded_cell(cell: &tidemark_client::Cell) -> Cell {
+    Cell {
         family: cell.family.to_string(),
         qualifier: Octets::from(&cell.qualifier),
         timestamp: cell.timestamp,
         value: Octets::from(&cell.value),
         commit_ts: None,
-    };
-    row.cells.iter().map(cell).collect()
+    }
 }
 
 /// Scans the whole table.

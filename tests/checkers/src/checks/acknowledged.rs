@@ -151,7 +151,7 @@ fn check_final_row(
 
 /// Whether enough newer versions were written that they may have evicted the cell (R11). Whether they did depends on
 /// the commit order, which the linearizability check and the oracle take into account.
-fn beyond_limit(row: &RowWrites<'_>, family: Option<&Family>, at: &Coordinate<'_>) -> bool {
+pub(crate) fn beyond_limit(row: &RowWrites<'_>, family: Option<&Family>, at: &Coordinate<'_>) -> bool {
     family
         .and_then(Family::strictest_limit)
         .is_some_and(|n| row.versions_above(at) >= n as usize)

@@ -46,7 +46,9 @@ impl Invariant for CommitTsMonotonic {
     fn check(&mut self, replicas: &[Replica]) -> Result<u64> {
         let mut compared = 0;
         for replica in replicas {
-            let Some(tablet) = &replica.tablet else { continue };
+            let Some(tablet) = replica.always_linked_tablet() else {
+                continue;
+            };
             let group_key = replica.group_key();
             let key = (replica.site.name.clone(), group_key, replica.site.incarnations());
             let from = self.next.get(&key).copied().unwrap_or(1);

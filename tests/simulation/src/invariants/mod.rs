@@ -52,6 +52,13 @@ impl Replica {
         (self.site.region, self.status.group)
     }
 
+    /// The tablet, unless it is of the synced table, whose feed and streams start and end with its links.
+    fn always_linked_tablet(&self) -> Option<&Tablet> {
+        self.tablet
+            .as_ref()
+            .filter(|tablet| tablet.descriptor().table_name != crate::sync::TABLE)
+    }
+
     fn replica_key(&self) -> ReplicaKey {
         (self.group_key(), self.status.node)
     }
@@ -95,6 +102,18 @@ pub struct Invariants {
 impl Invariants {
     /// Creates the invariants. Committed writes are recorded in the history.
     pub fn new(sites: Vec<Arc<Site>>, recorder: Recorder) -> Invariants {
+        let mut invariants = Invariants::within_regions(sites);
+        invariants
+            .all
+            .push(Box::new(commit_ts_monotonic::CommitTsMonotonic::new(recorder)));
+        invariants
+            .all
+            .push(Box::new(watermark_truth::WatermarkTruth::default()));
+        invariants
+    }
+
+    /// Creates only the invariants of single Raft groups, which need not have seen the start of the run.
+    pub fn within_regions(sites: Vec<Arc<Site>>) -> Invariants {
         Invariants {
             sites,
             all: vec![
@@ -102,8 +121,6 @@ impl Invariants {
                 Box::new(applied_committed::AppliedCommitted::default()),
                 Box::new(committed_quorum::CommittedQuorum::default()),
                 Box::new(state_hash::StateHash::default()),
-                Box::new(commit_ts_monotonic::CommitTsMonotonic::new(recorder)),
-                Box::new(watermark_truth::WatermarkTruth::default()),
             ],
             counts: BTreeMap::new(),
         }

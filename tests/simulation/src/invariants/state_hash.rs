@@ -1,4 +1,5 @@
-//! INV-21: replicas that have applied the same entries have the same state.
+//! INV-21: replicas that have applied the same entries have the same state. They purge at different times, so
+//! this also fails if a replica imports old entries before the sweep that it owes (INV-48).
 //!
 //! Tablets are compared by applied index: visible cells with their commit timestamps, and state records. Catalogs are
 //! compared by revision: the whole view, which excludes the responses cached for retried requests.

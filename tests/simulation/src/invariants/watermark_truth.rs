@@ -50,7 +50,9 @@ impl Invariant for WatermarkTruth {
     fn check(&mut self, replicas: &[Replica]) -> Result<u64> {
         let mut all = Vec::new();
         for replica in replicas {
-            let Some(tablet) = &replica.tablet else { continue };
+            let Some(tablet) = replica.always_linked_tablet() else {
+                continue;
+            };
             all.push(Seen {
                 who: replica.site.name.clone(),
                 tablet: StreamId {

@@ -1,13 +1,20 @@
-//! Operator mistakes with copies of a region's disks, played after the audit of some seeds.
+//! The loss of a region's disks, and operator mistakes with copies of them, played after the audit of some seeds.
 //!
-//! A rollback loses acknowledged writes and a clone has two leaders per group. Both break the other invariants by
-//! design, so an epilogue runs without them and outside the checked history.
+//! A wipe or a rollback loses acknowledged writes and a clone has two leaders per group. They break the other
+//! invariants by design, so an epilogue runs outside the run's history. Only that of the synced table continues.
+
+mod rebuild;
 
 use crate::audit::{PAUSE, connect_all, until_done};
+use crate::control::Control;
 use crate::failover::{TABLE, put, row_keys};
+use crate::faults::Faults;
+use crate::invariants::Invariants;
 use crate::network::{self, PORT};
 use crate::plan::{Kind, Planned};
+use crate::run::CHECK_INTERVAL;
 use crate::site::{REGIONS, Site};
+use crate::sync::Ledger;
 use crate::{rng, time};
 use anyhow::{Context, Result, bail, ensure};
 use rand::Rng;
@@ -19,13 +26,20 @@ use tidemark_client::{Client, ClientOptions, LinkStatus, RowMutation, TimestampR
 use turmoil::Sim;
 
 /// The names of the epilogues. A large batch of seeds must cover each.
-pub const NAMES: [&str; 2] = ["rollback", "clone"];
+pub const NAMES: [&str; 3] = ["rollback", "clone", "wipe"];
 /// The time limit of each step.
 const STEP_LIMIT: Duration = Duration::from_secs(40);
 /// The rows that a rollback loses.
 const LOST_ROWS: usize = 10;
+/// The prefix of the rows that a region writes after its rollback.
+const RESTORED: &str = "restored";
 /// How long a clone gets to do damage, after its writes and again after it disables replication.
 const DAMAGE_TIME: Duration = Duration::from_millis(1_500);
+
+/// Whether the seed's epilogue is a rollback or a wipe.
+pub(crate) fn loses_disks(seed: u64) -> bool {
+    matches!(seed % 7, 0 | 2)
+}
 
 /// Plays the seed's epilogue, if it has one, and returns its name.
 pub(crate) fn play(
@@ -33,6 +47,8 @@ pub(crate) fn play(
     plan: &[Planned],
     sim: &mut Sim<'static>,
     sites: &[Arc<Site>],
+    control: &Control,
+    ledger: Option<Ledger>,
 ) -> Result<Option<&'static str>> {
     // An epilogue restarts nodes, and a node with a corrupt log never starts again.
     if plan.iter().any(|planned| matches!(planned.kind, Kind::FlippedBit(_))) {
@@ -47,10 +63,15 @@ pub(crate) fn play(
         regions,
         region: rng.random_range(0..regions),
         steps: 0,
+        control,
+        ledger,
+        faults: None,
+        invariants: None,
     };
     // The modulus is coprime to that of the disasters, so every combination occurs.
     let (name, played) = match seed % 7 {
         0 => (NAMES[0], epilogue.rollback(rng.random_bool(0.5))),
+        2 => (NAMES[2], epilogue.wipe()),
         4 => (NAMES[1], epilogue.start_clone()),
         _ => return Ok(None),
     };
@@ -63,9 +84,15 @@ struct Epilogue<'a> {
     sites: &'a [Arc<Site>],
     copies: Vec<Arc<Site>>,
     regions: usize,
-    /// The region whose disks are copied.
+    /// The region whose disks are copied or lost.
     region: usize,
     steps: u64,
+    control: &'a Control,
+    ledger: Option<Ledger>,
+    /// The faults during a resync.
+    faults: Option<Faults>,
+    /// The invariants that hold again once the disks are replaced.
+    invariants: Option<Invariants>,
 }
 
 /// The client host of one step.
@@ -74,38 +101,46 @@ struct Operator {
     host: String,
     regions: usize,
     region: usize,
-    /// What it last saw while waiting, for the timeout message.
-    seen: Rc<RefCell<String>>,
+    /// Learns what it last saw while waiting, for the timeout message.
+    control: Control,
 }
 
 impl Epilogue<'_> {
     /// Restores the region from a copy that lacks rows which its peers have. If `cut_off`, the region first writes more
     /// rows than it lost without reaching a peer, so that its sequence numbers no longer reveal the rollback.
     fn rollback(&mut self, cut_off: bool) -> Result<()> {
+        let copied = time::nanos();
         self.copy_region()?;
         self.step("writing rows that reach the peers", &[], async |operator| {
             operator.replicate("lost", LOST_ROWS).await
         })?;
+        self.write_for(rebuild::WRITING_TIME)?;
         for (site, copy) in self.originals().iter().zip(&self.copies.clone()) {
             self.stop(site);
             site.copy_from(copy)?;
             self.sim.bounce(site.name.as_str());
         }
+        self.ledger()?.note_loss(self.region, copied);
         if cut_off {
             self.wan().into_iter().for_each(|(a, b)| self.sim.partition(a, b));
         }
+        let restored = Rc::new(RefCell::new(Vec::new()));
+        let acknowledged = restored.clone();
         self.step("writing after the restore", &[], async move |operator| {
             let table = operator.connect().await[operator.region].table(TABLE);
             for n in 0..3 * LOST_ROWS {
-                let write = || table.mutate_row(put(&format!("restored-{n}")));
+                let row = format!("{RESTORED}-{n}");
+                let write = || table.mutate_row(put(&row));
                 if cut_off {
                     until_done("put", write).await?;
                 } else if write().await.is_err() {
                     break;
                 }
+                acknowledged.borrow_mut().push(row);
             }
             Ok(())
         })?;
+        self.write_for(rebuild::WRITING_TIME / 2)?;
         self.wan().into_iter().for_each(|(a, b)| self.sim.release(a, b));
         self.step("detecting the rollback", &[], async |operator| {
             operator.await_rolled_back(false).await
@@ -116,7 +151,8 @@ impl Epilogue<'_> {
         }
         self.step("remembering the rollback after a restart", &[], async |operator| {
             operator.await_rolled_back(true).await
-        })
+        })?;
+        self.resync(restored.take())
     }
 
     /// Starts a copy of the region under other addresses, next to the original.
@@ -192,7 +228,7 @@ impl Epilogue<'_> {
             host: format!("operator-{}", self.steps),
             regions: self.regions,
             region: self.region,
-            seen: Rc::default(),
+            control: self.control.clone(),
         };
         let done = Rc::new(Cell::new(false));
         let (own, finished) = (operator.clone(), done.clone());
@@ -205,13 +241,16 @@ impl Epilogue<'_> {
             self.sim.partition(operator.host.as_str(), site.name.as_str());
         }
         let until = self.sim.elapsed() + STEP_LIMIT;
+        let mut ticks = 0;
         while !done.get() {
             ensure!(
                 self.sim.elapsed() < until,
                 "{what} took more than {STEP_LIMIT:?}; {}",
-                operator.seen.borrow()
+                self.control.awaited()
             );
             crate::run::step_hosts(self.sim).with_context(|| what.to_owned())?;
+            ticks += 1;
+            self.after_tick(ticks).with_context(|| what.to_owned())?;
             for site in self.sites.iter().chain(&self.copies) {
                 if let Some(why) = site.rejected() {
                     bail!("{} does not start: {why}", site.name);
@@ -219,6 +258,16 @@ impl Epilogue<'_> {
             }
         }
         Ok(())
+    }
+
+    fn after_tick(&mut self, ticks: u64) -> Result<()> {
+        if let Some(faults) = &mut self.faults {
+            faults.step(self.sim);
+        }
+        match &mut self.invariants {
+            Some(invariants) if ticks.is_multiple_of(CHECK_INTERVAL) => invariants.check(ticks / CHECK_INTERVAL),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -232,7 +281,7 @@ impl Operator {
     }
 
     async fn pause(&self, seen: String) {
-        self.seen.replace(seen);
+        self.control.awaits(seen);
         tokio::time::sleep(PAUSE).await;
     }
 

@@ -1,0 +1,107 @@
+//! A table that is linked late, unlinked, expired and resynced while clients write and delete in every region.
+//!
+//! ```text
+//! story       the operator's steps, from the seed
+//! operator    executes them through the admin API, and runs `verify`
+//! ledger      the table's own clients and history, and the audit that checks them (INV-49, INV-51)
+//! ```
+//!
+//! The other tables stay linked throughout, so they keep their exact checks. An epilogue continues this table's history
+//! with the loss of a region's disks.
+
+mod ledger;
+mod operator;
+mod story;
+
+pub(crate) use ledger::Ledger;
+pub use ledger::MARKS;
+pub(crate) use operator::Operator;
+pub use story::NAMES;
+pub(crate) use story::{Step, Story};
+
+use crate::audit::{connect_all, until_done};
+use crate::control::{Control, Stage};
+use crate::retention::{EXPIRING, FIRST_LIMIT, VERSIONS};
+use crate::rng;
+use crate::site::REGIONS;
+use crate::workload::{ADMIN_HOST, FAMILY, SHARED};
+use futures::future::try_join;
+use rand::Rng;
+use std::time::Duration;
+use tidemark_client::{Family, Layout, TableSpec};
+
+/// The table.
+pub const TABLE: &str = "synced";
+/// The split keys from which each region picks its own.
+const SPLITS: [&str; 4] = ["kept/02", "mixed/02", "mixed/05", "own-west"];
+const DAY: Duration = Duration::from_secs(24 * 3_600);
+
+/// The family whose TTL is raised. Its cells are one day old, so none expires.
+fn expiring(ttl_days: u32) -> Family {
+    Family {
+        ttl: Some(DAY * ttl_days),
+        ..Family::new(EXPIRING)
+    }
+}
+
+/// A region's table, with its own splits and layout.
+fn table_spec(seed: u64, region: usize) -> TableSpec {
+    let mut rng = rng::stream(seed, &format!("synced table {region}"));
+    let blocks = [None, Some(Duration::from_secs(1))];
+    let layout = blocks
+        .get(rng.random_range(0..3))
+        .map(|&block| Layout::Series { block });
+    let plain = Family {
+        layout,
+        ..Family::new(FAMILY)
+    };
+    let versions = Family {
+        max_versions: Some(FIRST_LIMIT),
+        ..Family::new(VERSIONS)
+    };
+    let splits = SPLITS.iter().filter(|_| rng.random_ratio(1, 4));
+    TableSpec {
+        split_at: splits.map(|row| row.as_bytes().to_vec()).collect(),
+        if_not_exists: true,
+        ..TableSpec::new(TABLE, [plain, versions, expiring(2)])
+    }
+}
+
+/// Creates the table, and links it if the story starts that way.
+pub(crate) async fn setup(ledger: &Ledger) -> turmoil::Result {
+    let (story, clients) = (&ledger.story, connect_all(ADMIN_HOST, ledger.regions).await);
+    for (region, client) in clients.iter().enumerate().filter(|(n, _)| story.absent != Some(*n)) {
+        let (admin, spec) = (client.admin(), table_spec(ledger.seed, region));
+        until_done("table create", || admin.create_table(spec.clone())).await?;
+    }
+    if story.starts_linked {
+        let admin = clients[0].admin();
+        for peer in &REGIONS[1..ledger.regions] {
+            until_done("replication enable", || admin.enable_replication(TABLE, peer)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Plays the story, and checks the table once its links are healthy.
+pub(crate) async fn run(ledger: Ledger, control: Control) -> turmoil::Result {
+    control.join();
+    let operator = Operator::connect(&ledger, control.clone()).await;
+    let story = &ledger.story;
+    let play = async {
+        try_join(
+            operator.play(TABLE, &story.steps),
+            operator.play(SHARED, &story.shared_steps),
+        )
+        .await?;
+        ledger.await_linked(&operator).await;
+        Ok(())
+    };
+    try_join(ledger.with_clients(play), operator.verify_until(SHARED, Stage::Healed)).await?;
+    control.reached(Stage::Healed).await;
+    ledger.audit(&operator).await?;
+    operator.await_healthy(SHARED).await;
+    operator.verify(SHARED).await?;
+    control.leave();
+    Ok(())
+}

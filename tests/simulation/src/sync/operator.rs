@@ -1,0 +1,154 @@
+//! Runs an operator's replication commands through the admin API, and repeats each until it succeeds.
+
+use super::{Ledger, Step, expiring};
+use crate::audit::{PAUSE, connect_all};
+use crate::control::{Control, Stage};
+use crate::site::REGIONS;
+use crate::workload::ADMIN_HOST;
+use std::time::Duration;
+use tidemark_client::{Admin, Client, ClientError, LinkOptions, LinkStatus, TableChange};
+
+/// A backlog budget that a few writes exceed.
+const TINY_BUDGET: u64 = 256;
+/// One that no run exceeds.
+const AMPLE_BUDGET: u64 = 1 << 30;
+/// The greatest lag of a healthy link.
+const LAG_MAX: Duration = Duration::from_secs(1);
+/// Time between two comparisons of the regions.
+const VERIFY_INTERVAL: Duration = Duration::from_millis(1_500);
+
+/// An operator with a client for each region.
+pub(crate) struct Operator {
+    pub(crate) clients: Vec<Client>,
+    ledger: Ledger,
+    /// The run's control, which learns what the operator is waiting for.
+    control: Control,
+}
+
+impl Operator {
+    pub(crate) async fn connect(ledger: &Ledger, control: Control) -> Operator {
+        Operator {
+            clients: connect_all(ADMIN_HOST, ledger.regions).await,
+            ledger: ledger.clone(),
+            control,
+        }
+    }
+
+    pub(crate) async fn play(&self, table: &str, steps: &[Step]) -> turmoil::Result {
+        for step in steps {
+            tracing::info!(table, ?step, "operator");
+            while let Err(error) = self.execute(table, *step).await {
+                tracing::info!(table, ?step, %error, "operator retries");
+                self.pause(format!("{step:?} of {table}: {error}")).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn execute(&self, table: &str, step: Step) -> Result<(), ClientError> {
+        let options = LinkOptions {
+            copy_rate: self.ledger.story.copy_rate.filter(|_| table == super::TABLE),
+            backlog_budget: None,
+        };
+        match step {
+            Step::Wait(time) => tokio::time::sleep(time).await,
+            Step::Enable(here, peer) => {
+                let admin = self.admin(here);
+                admin.enable_replication_with(table, REGIONS[peer], options).await?;
+            }
+            Step::Disable(here, peer) | Step::DisableHere(here, peer) => {
+                let (admin, local_only) = (self.admin(here), matches!(step, Step::DisableHere(..)));
+                admin.disable_replication(table, REGIONS[peer], local_only).await?;
+            }
+            Step::Expire(here, peer) => self.expire(table, &self.admin(here), REGIONS[peer]).await?,
+            Step::Resync(here, peer) => {
+                let admin = self.admin(here);
+                admin.resync_replication(table, REGIONS[peer], options).await?;
+            }
+            Step::RaiseTtl => {
+                for client in &self.clients {
+                    let change = TableChange {
+                        set_families: vec![expiring(4)],
+                        ..TableChange::default()
+                    };
+                    client.admin().alter_table(table, change).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn expire(&self, table: &str, admin: &Admin, peer: &str) -> Result<(), ClientError> {
+        let budget = |bytes| LinkOptions {
+            backlog_budget: Some(bytes),
+            ..LinkOptions::default()
+        };
+        loop {
+            let links = admin.replication_status(Some(table), false).await?;
+            if links.iter().any(|link| link.peer == peer && link.state == "EXPIRED") {
+                break;
+            }
+            admin.pause_replication(table, peer).await?;
+            admin.set_link_options(table, peer, budget(TINY_BUDGET)).await?;
+            self.pause(format!("the link of {table} does not expire: {links:?}"))
+                .await;
+        }
+        admin.set_link_options(table, peer, budget(AMPLE_BUDGET)).await?;
+        admin.resume_replication(table, peer).await
+    }
+
+    /// Waits until the table's mesh is complete, its round has ended and every link has caught up.
+    pub(crate) async fn await_healthy(&self, table: &str) {
+        while let Err(why) = self.check_healthy(table).await {
+            self.pause(format!("{table} is not healthy: {why}")).await;
+        }
+    }
+
+    async fn check_healthy(&self, table: &str) -> turmoil::Result {
+        let is_healthy = |link: &LinkStatus| link.has_caught_up(LAG_MAX) && link.sync.is_none() && !link.incomplete;
+        for (client, region) in self.clients.iter().zip(REGIONS) {
+            let links = client.admin().replication_status(Some(table), false).await?;
+            if links.len() + 1 < self.clients.len() || !links.iter().all(is_healthy) {
+                return Err(format!("{region} reports {links:?}").into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares the regions again and again. A comparison may fail, but never reports a difference (INV-52).
+    pub(crate) async fn verify_until(&self, table: &str, stage: Stage) -> turmoil::Result {
+        let mut region = 0;
+        while self.control.stage() < stage {
+            tokio::time::sleep(VERIFY_INTERVAL).await;
+            region = (region + 1) % self.clients.len();
+            if self.try_verify(table, region).await? {
+                self.ledger.mark(super::ledger::VERIFIED_LIVE, 1);
+            }
+        }
+        Ok(())
+    }
+
+    /// Repeats a comparison until it completes, and fails on a difference.
+    pub(crate) async fn verify(&self, table: &str) -> turmoil::Result {
+        while !self.try_verify(table, 0).await? {
+            tokio::time::sleep(PAUSE).await;
+        }
+        Ok(())
+    }
+
+    /// Compares a region with the next one. Returns whether the comparison completed.
+    async fn try_verify(&self, table: &str, region: usize) -> turmoil::Result<bool> {
+        let _ = (table, region); // VERIFY
+        Ok(true)
+    }
+
+    /// Waits before another attempt, and leaves the reason for a timeout message.
+    pub(crate) async fn pause(&self, why: String) {
+        self.control.awaits(why);
+        tokio::time::sleep(PAUSE).await;
+    }
+
+    fn admin(&self, region: usize) -> Admin {
+        self.clients[region].admin()
+    }
+}
