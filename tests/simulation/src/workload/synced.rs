@@ -42,7 +42,7 @@ impl Worker {
             12..55 => self.put(table, deletable).await,
             55..60 => drop(self.put_cell(table, deletable, (EXPIRING, "q", days_ago(1))).await),
             60..72 => self.step_versions(table, &format!("mixed/{:02}", n % 3)).await,
-            72..88 => {
+            72..89 => {
                 // The read proves which cells the region had, and those must never return.
                 self.read(table, deletable).await;
                 match self.rng.random_range(0..3) {
@@ -50,7 +50,7 @@ impl Worker {
                     _ => self.delete_column(table, deletable).await,
                 }
             }
-            88..90 => self.delete_rows(table, &mixed, &format!("mixed/{:02}", n + 3)).await,
+            89 => self.delete_rows(table, &mixed, &format!("mixed/{:02}", n + 3)).await,
             // This timestamp is in another block of a series.
             90..94 => drop(self.put_cell(table, deletable, (FAMILY, "q0", 5_000_000)).await),
             _ => self.scan(table).await,

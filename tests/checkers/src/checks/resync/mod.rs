@@ -7,7 +7,7 @@
 //! no loss       an acknowledged put is visible, superseded, evicted or salvaged, unless only lost disks had it
 //! no revival    a cell that a region had, and then deleted or overwrote, never returns
 //! watermarks    both also hold for reads, for the writes that the region acknowledged or was reported to have
-//! salvage       a salvaged cell was written, is not visible, and some delete may have covered it
+//! salvage       a salvaged cell was written, is not visible, and a later delete in its row may have covered it
 //! oracle        all regions are equal, and match the oracle in the rows whose result no purge can change
 //! ```
 
@@ -222,6 +222,7 @@ impl<'a, 'e> Checker<'a, 'e> {
         may_expire || beyond_limit(row, family, at) || row.touching(at).any(removes)
     }
 
+    /// A tablet summarizes its purged deletes by row, so any later delete in the row explains a salvaged cell.
     fn check_salvage(&self, report: &mut Report) {
         for (name, cell) in &self.recovery.salvaged {
             report.count(SALVAGED, 1);
@@ -230,12 +231,12 @@ impl<'a, 'e> Checker<'a, 'e> {
             let is_explained = rows.any(|(_, _, row)| {
                 let mut puts = row.puts_at(&at).filter(|put| put.puts.get(&at) == Some(&&cell.value));
                 puts.any(|put| {
-                    let mut deletes = row.touching(&at).filter(|write| write.deletes_at(&at));
+                    let mut deletes = row.writes.iter().filter(|write| !write.deletes.is_empty());
                     deletes.any(|delete| !self.precedes(delete.operation, put.operation))
                 })
             });
             if !is_explained {
-                let what = format!("{name:?} {cell:?} is salvaged, but was never written or no delete covers it");
+                let what = format!("{name:?} {cell:?} is salvaged, but was never written or no delete explains it");
                 report.add_finding(PROPERTY, what, []);
             }
         }
