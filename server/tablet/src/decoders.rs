@@ -6,7 +6,8 @@ use crate::apply::idempotency::{self, StoredResponse};
 use crate::apply::state::{ApplyState, TabletState, ack_key};
 use crate::command::Command;
 use crate::command::operation::{
-    acknowledge_feed, check_and_mutate, closed_timestamp, discard, drain, read_modify_write, remote, set_schema, write,
+    acknowledge_feed, check_and_mutate, clear_salvage, closed_timestamp, discard, drain, hold, import,
+    read_modify_write, record_copy, remote, set_schema, write,
 };
 use crate::command::response;
 use crate::peer::batch::{RemoteBatch, RemoteOutcome};
@@ -14,6 +15,8 @@ use crate::peer::cursor::Cursor;
 use crate::peer::feed::FeedEntry;
 use crate::peer::quarantine::{self, Entry};
 use crate::peer::reports;
+use crate::sync::filter::CopyFilter;
+use crate::sync::state::SyncState;
 use bytes::Bytes;
 use tidemark_base::{RegionId, RowRange};
 use tidemark_engine::{Engine, MemoryEngine};
@@ -40,6 +43,12 @@ pub const DECODERS: &[Decoder] = &[
     }),
     ("tablet-command", "drain", |b| command(b, drain::KIND)),
     ("tablet-command", "discard", |b| command(b, discard::KIND)),
+    ("tablet-command", "import", |b| command(b, import::KIND)),
+    ("tablet-command", "record copy", |b| command(b, record_copy::KIND)),
+    ("tablet-command", "hold", |b| command(b, hold::KIND)),
+    ("tablet-command", "clear salvage", |b| command(b, clear_salvage::KIND)),
+    ("remote-batch", "copy filter", |b| CopyFilter::decode(b).is_ok()),
+    ("tablet-state", "sync state", |b| SyncState::decode(b).is_ok()),
     ("feed-entry", "entry", feed_entry),
     ("remote-batch", "batch", remote_batch),
     ("remote-batch", "outcome", |b| RemoteOutcome::decode(b).is_ok()),

@@ -80,6 +80,7 @@ fn remote() -> RemoteBatch {
             bytes: Some(Bytes::from_static(b"??")),
         }],
         retention: Vec::new(),
+        entries: Vec::new(),
     }
 }
 
@@ -138,7 +139,7 @@ fn commands() {
         command("check-with-both", check_and_mutate::encode(&check)),
         command("rmw-of-both-kinds", read_modify_write::encode(&rmw)),
         command("remote-with-unreadable", remote::encode(1_024, &remote().encode())),
-        command("schema-of-one-family", set_schema::encode(&schema, true, Some(time))),
+        command("schema-of-one-family", set_schema::encode(&schema, Some(time))),
         command("closed-timestamp", closed_timestamp::encode(FIRST)),
         command("acknowledge", acknowledge_feed::encode(&acknowledged)),
         command("drain", drain::encode(0x0102)),

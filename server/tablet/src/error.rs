@@ -120,6 +120,11 @@ pub(crate) fn schema_pending() -> Error {
     )
 }
 
+/// The tablet is not ready for a step of a copy. The request had no effect.
+pub(crate) fn sync_pending(text: impl Into<String>) -> Error {
+    Error::unavailable(Reason::SyncPending, text, Duration::from_millis(50))
+}
+
 /// A row refers to a family that the table does not have.
 pub(crate) fn family_not_found(family: FamilyId) -> Error {
     Error::invalid(

@@ -18,6 +18,7 @@
 //! | `command` | the Raft log payloads, one file per operation (docs/internals/formats/commands.md) |
 //! | `apply` | the state machine: apply context, replicated state, idempotency, full disks, the log clock |
 //! | [`peer`] | cross-region state: feed, remote batches, cursors, quarantine, retention, the GC safe point (R12) |
+//! | `sync` | copies between regions: the freeze, the summary of purged deletes, salvage (R18) |
 //! | `read` | the read path and cancellable scans |
 //! | `maintenance` | periodic flushing, draining and garbage collection |
 //! | [`storage`] | engine factories and tablet directories |
@@ -33,6 +34,8 @@
 //! - INV-23: a retry with a batch token skips the rows that the tablet has applied (`apply/batch_tokens.rs`).
 //! - INV-25: a change of retention is recorded in replicated row entries (`command/operation/set_schema.rs`).
 //! - INV-47: a put that has expired here or in a peer region is rejected (`propose/expiry.rs`).
+//! - INV-48: no entry at or below the horizon of an owed sweep is applied before that sweep (`sync/state.rs`).
+//! - INV-51: a copy revives no deleted cell, and removes no write without salvaging it (`sync/judge.rs`).
 //!
 //! When you change a format:
 //! - A command: update its grammar, its golden test and docs/internals/formats/commands.md. The nodes of a group may
@@ -56,6 +59,7 @@ mod read;
 mod settings;
 mod shared;
 pub mod storage;
+mod sync;
 pub mod tablet;
 #[cfg(test)]
 mod tests;
@@ -76,7 +80,10 @@ pub use peer::status::{PeerQuarantine, ReplicationState};
 pub use read::{ReadEnd, spawn_scan};
 pub use settings::TabletSettings;
 pub use storage::factory::{EngineFactory, MemoryFactory, RocksFactory};
-pub use tablet::{CheckAndMutate, ReadModifyWrite, Tablet, TabletOptions, WriteOptions, WriteOutcome};
+pub use sync::filter::{CopyFilter, CopyOrigin};
+pub use sync::state::{CopyProgress, SyncStatus};
+pub use tablet::{CheckAndMutate, ReadModifyWrite, SalvagePage, Tablet, TabletOptions, WriteOptions, WriteOutcome};
 // Lower-layer types that appear in the handle's signatures, for callers that do not depend on those crates.
 pub use tidemark_consensus::{Group, GroupStatus, Host, Role};
-pub use tidemark_engine::{CancelCheck, CellCursor, Engine, EngineError, FeedRecord, RangeDigest};
+pub use tidemark_engine::chunk::Chunk;
+pub use tidemark_engine::{CancelCheck, CellCursor, Engine, EngineError, Exported, FeedRecord, RangeDigest};

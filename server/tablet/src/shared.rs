@@ -8,6 +8,8 @@ use crate::peer::reports::PeerReports;
 use crate::peer::status::ReplicationState;
 use crate::settings::TabletSettings;
 use crate::storage::factory::EngineFactory;
+use crate::sync::deletes::Deletes;
+use crate::sync::state::SyncState;
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
@@ -27,9 +29,13 @@ pub(crate) struct Shared {
     engine: RwLock<Option<Arc<dyn Engine>>>,
     schema: RwLock<Option<Arc<TableSchema>>>,
     reports: RwLock<Arc<PeerReports>>,
+    /// The sync state and the purged deletes.
+    sync: RwLock<(Arc<SyncState>, Arc<Deletes>)>,
     replication: watch::Sender<Arc<ReplicationState>>,
     /// Wakes the flusher task.
     pub(crate) flush_requested: Notify,
+    /// Wakes the sweeper task.
+    pub(crate) sweep_requested: Notify,
     /// Whether this node's clock may be used to assign commit timestamps (R8).
     pub(crate) clock_verdict: Arc<ClockVerdict>,
     /// The fault that stopped apply, if any.
@@ -110,6 +116,8 @@ impl Shared {
             reports: RwLock::default(),
             replication: watch::Sender::new(Arc::default()),
             flush_requested: Notify::new(),
+            sweep_requested: Notify::new(),
+            sync: RwLock::default(),
             clock_verdict,
             fault: Mutex::new(None),
             no_space: AtomicBool::new(false),
@@ -148,6 +156,22 @@ impl Shared {
         self.reports.read().clone()
     }
 
+    pub(crate) fn sync(&self) -> (Arc<SyncState>, Arc<Deletes>) {
+        self.sync.read().clone()
+    }
+
+    /// Fails while an entry with this hlc would make apply wait for a sweep, and local writes with it.
+    pub(crate) fn check_settled(&self, hlc: u64) -> tidemark_base::Result<()> {
+        let owed = self.sync().0.owed_sweep(self.replication().purge_horizon);
+        let engine = self.engine().map_err(crate::error::engine_error)?;
+        match owed.is_some_and(|sweep| hlc <= sweep.horizon.hlc && !engine.is_settled(sweep.id)) {
+            true => Err(crate::error::sync_pending(
+                "the tablet is purging deleted cells before the copy",
+            )),
+            false => Ok(()),
+        }
+    }
+
     pub(crate) fn replication(&self) -> Arc<ReplicationState> {
         self.replication.borrow().clone()
     }
@@ -160,6 +184,10 @@ impl Shared {
     pub(crate) fn publish(&self, state: &TabletState, engine: &dyn Engine) {
         self.reports.write().clone_from(&state.reports);
         self.schema.write().clone_from(&state.schema);
+        *self.sync.write() = (state.sync.clone(), state.purged_deletes.clone());
+        if state.owes_sweep(engine) {
+            self.sweep_requested.notify_one();
+        }
         let feed_bytes = if state.has_peers() { engine.feed_bytes() } else { 0 };
         self.replication.send_replace(Arc::new(state.publish(feed_bytes)));
     }

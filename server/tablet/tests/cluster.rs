@@ -311,10 +311,10 @@ async fn a_raised_ttl_admits_backfill_but_revives_nothing() {
 
     let later = Arc::new(schema(2, EAST, &[]));
     cluster.clock_verdict.distrust("400 ms from the median");
-    let rejected = leader.set_schema(later.clone(), false).await.unwrap_err();
+    let rejected = leader.set_schema(later.clone()).await.unwrap_err();
     assert_eq!(rejected.reason(), Reason::ClockSkew);
     cluster.clock_verdict.trust();
-    leader.set_schema(later, false).await.unwrap();
+    leader.set_schema(later).await.unwrap();
     assert_eq!(
         leader.write(put("backfill", NOW, "v"), 0).await.unwrap().rows_written,
         1
@@ -370,6 +370,7 @@ async fn an_idle_tablet_closes_timestamps_and_applies_remote_rows() {
         }],
         unreadable: Vec::new(),
         retention: Vec::new(),
+        entries: Vec::new(),
     };
     let body = leader.apply_remote(message(hlc, 1).encode()).await.unwrap();
     let outcome = RemoteOutcome::decode(&body).unwrap();
@@ -441,6 +442,7 @@ async fn remote_range_deletes_are_exempt_from_the_limit() {
         parts,
         unreadable: Vec::new(),
         retention: Vec::new(),
+        entries: Vec::new(),
     };
     let deletes = RemotePart {
         first: theirs,
@@ -505,6 +507,7 @@ async fn a_closed_timestamp_does_not_wait_for_remote_batches() {
         parts: Vec::new(),
         unreadable: Vec::new(),
         retention: Vec::new(),
+        entries: Vec::new(),
     };
     let pending = tokio::spawn({
         let leader = leader.clone();
@@ -557,6 +560,7 @@ async fn a_tablet_that_only_receives_still_closes_timestamps() {
                     parts: Vec::new(),
                     unreadable: Vec::new(),
                     retention: Vec::new(),
+                    entries: Vec::new(),
                 };
                 leader.apply_remote(message.encode()).await.unwrap();
             }

@@ -21,7 +21,7 @@ use crate::batch::BatchRecord;
 use bytes::Bytes;
 use tidemark_base::{BatchBuilder, CommitTs, PackedBatch, Result, RowRange, RowRef, TabletId};
 use tidemark_tablet::{
-    FeedEntry, RemoteBatch, RemotePart, RetentionChange, StreamHistory, StreamId, Token, UnreadableRecord,
+    Chunk, FeedEntry, RemoteBatch, RemotePart, RetentionChange, StreamHistory, StreamId, Token, UnreadableRecord,
 };
 
 /// A decoded feed record.
@@ -55,6 +55,15 @@ pub enum Decoded {
         seq: u64,
         /// The change.
         change: RetentionChange,
+    },
+    /// Entries with older commit timestamps.
+    Entries {
+        /// Sequence number in the stream.
+        seq: u64,
+        /// When the origin wrote the record.
+        commit_ts: CommitTs,
+        /// The entries.
+        chunk: Chunk,
     },
     /// A record to quarantine for an operator.
     Unreadable(UnreadableRecord),
@@ -114,6 +123,10 @@ pub fn decode_records(records: Vec<BatchRecord>) -> DecodedBatch {
                 shipped.oldest_rows_ms.get_or_insert(written_ms(hlc));
                 shipped.push_record(hlc, written_ms(hlc));
             }
+            Decoded::Entries { commit_ts, .. } => {
+                shipped.oldest_rows_ms.get_or_insert(written_ms(commit_ts.hlc));
+                shipped.push_record(commit_ts.hlc, written_ms(commit_ts.hlc));
+            }
             // It may be a write of unknown time, so count it as one at the preceding closed timestamp.
             Decoded::Unreadable(_) => {
                 shipped.oldest_rows_ms.get_or_insert(shipped.closed_ms);
@@ -155,6 +168,10 @@ fn decode_record(record: BatchRecord) -> Decoded {
         }
         Ok(FeedEntry::ClosedTimestamp { commit_ts }) => Decoded::Close { seq, commit_ts },
         Ok(FeedEntry::Retention(change)) => Decoded::Retention { seq, change },
+        Ok(FeedEntry::Entries { commit_ts, chunk }) => match chunk.validate() {
+            Ok(()) => Decoded::Entries { seq, commit_ts, chunk },
+            Err(error) => unreadable_record(seq, error.to_string(), body),
+        },
         Err(error) => unreadable_record(seq, error.to_string(), body),
     }
 }
@@ -209,6 +226,7 @@ pub fn partition_batch(shipped: ShipBatch, tablets: &[(TabletId, RowRange)]) -> 
                 parts: Vec::new(),
                 unreadable: Vec::new(),
                 retention: Vec::new(),
+                entries: Vec::new(),
             };
             (*tablet, batch)
         })
@@ -219,6 +237,12 @@ pub fn partition_batch(shipped: ShipBatch, tablets: &[(TabletId, RowRange)]) -> 
             Decoded::Retention { seq, change } => {
                 for (_, batch) in &mut batches {
                     batch.retention.push((seq, change.clone()));
+                }
+                None
+            }
+            Decoded::Entries { seq, chunk, .. } => {
+                for ((_, batch), (_, rows)) in batches.iter_mut().zip(tablets) {
+                    batch.entries.push((seq, chunk.clip(rows)));
                 }
                 None
             }

@@ -223,9 +223,9 @@ fn start_steps(deps: &StreamDeps, core: &mut StreamCore, running: &mut Running) 
                 from_seq,
                 fresh,
                 bytes_max,
-            } => running.read = Some(start_read(deps, from_seq, fresh, bytes_max)),
+            } => running.read = Some(start_read(deps, skip_to_link(deps, from_seq), fresh, bytes_max)),
             Step::Peek { from_seq } => {
-                let tablet = deps.tablet.clone();
+                let (tablet, from_seq) = (deps.tablet.clone(), skip_to_link(deps, from_seq));
                 running.peek = Some(Box::pin(blocking(move || feed_reader::peek(&tablet, from_seq))));
             }
             Step::Ack(seq, quarantine) => {
@@ -244,6 +244,12 @@ fn start_steps(deps: &StreamDeps, core: &mut StreamCore, running: &mut Running) 
             Step::Wait(until) => return until.map(|until| until.saturating_sub(now)),
         }
     }
+}
+
+/// Skips the records that predate the link. The peer may have deleted their cells, and the copy covers them (INV-51).
+fn skip_to_link(deps: &StreamDeps, seq: u64) -> u64 {
+    let state = deps.tablet.replication_state();
+    seq.max(state.feed_start.get(&deps.peer_region).copied().unwrap_or(0))
 }
 
 fn start_read(deps: &StreamDeps, from_seq: u64, fresh: bool, bytes_max: usize) -> BoxFuture<'static, Read> {

@@ -18,12 +18,16 @@ use crate::peer::feed::{at_offset, encode_closed_timestamp, encode_retention, en
 use crate::peer::quarantine::family_of;
 use crate::peer::reports;
 use crate::peer::retention::{RetentionChange, RetentionReport};
+use crate::sync::deletes::Part;
+use crate::sync::state::{KEY_PURGED, KEY_SYNC, SyncState, store_recent};
 use crate::{clock_lead, error, mutants};
 use bytes::Bytes;
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use tidemark_base::{CellRef, TombstoneRef};
+use tidemark_base::{CellRef, TombstoneRef, VersionLimit};
 use tidemark_base::{CommitTs, Error, FamilyId, MutationRef, PackedBatch, RowRange, RowRef, Scope, TableSchema};
 use tidemark_consensus::StateMachineFault;
+use tidemark_engine::chunk::Chunk;
 use tidemark_engine::{Engine, EngineError, WriteBatch};
 use tidemark_runtime::{hlc_ms, mutant};
 
@@ -99,7 +103,9 @@ impl<'a> ApplyContext<'a> {
     pub(crate) fn commit_retention(&mut self, change: &RetentionChange) -> Result<(), StateMachineFault> {
         self.put_retention(change);
         self.dirty |= !change.limits.is_empty() || !change.expired.is_empty();
-        self.commit()
+        self.commit()?;
+        self.summarize_retention(change);
+        Ok(())
     }
 
     /// Applies the part of a peer's retention change that concerns this tablet. Entries of unknown families are stored
@@ -107,6 +113,7 @@ impl<'a> ApplyContext<'a> {
     pub(crate) fn put_remote_retention(&mut self, stream: StreamId, change: &RetentionChange, schema: &TableSchema) {
         if let Some(part) = change.clip(&self.state.range, |family| !schema.is_dropped(family)) {
             self.put_retention(&part);
+            self.summarize_retention(&part);
             self.store_report(stream, part.report);
         }
     }
@@ -116,6 +123,79 @@ impl<'a> ApplyContext<'a> {
         change
             .tombstones()
             .for_each(|tombstone| self.batch.put_tombstone(tombstone));
+    }
+
+    fn summarize_retention(&mut self, change: &RetentionChange) {
+        change.limits.iter().for_each(|limit| self.summarize_limit(limit));
+        change
+            .tombstones()
+            .for_each(|tombstone| self.summarize_tombstone(&tombstone));
+        self.state.apply_state.rows_applied += change.expired.len() as u64;
+    }
+
+    fn summarize_limit(&mut self, limit: &VersionLimit) {
+        let part = self.state.recent_deletes.add_limit(limit);
+        store_recent(&mut *self.batch, &self.state.recent_deletes, part);
+    }
+
+    fn summarize_tombstone(&mut self, tombstone: &TombstoneRef<'_>) {
+        let part = self.state.recent_deletes.add_tombstone(tombstone);
+        store_recent(&mut *self.batch, &self.state.recent_deletes, part);
+    }
+
+    /// Moves the deletes at or below `hlc` to the summary of purged ones.
+    pub(crate) fn mark_purged(&mut self, hlc: u64) {
+        let (purged, recent) = self.state.recent_deletes.split(hlc);
+        if purged.is_empty() {
+            return;
+        }
+        let changed = purged.buckets.keys().map(|bucket| Part::Bucket(*bucket));
+        for part in changed.chain([Part::Ranges]) {
+            store_recent(&mut *self.batch, &recent, part);
+        }
+        self.state.recent_deletes = recent;
+        Arc::make_mut(&mut self.state.purged_deletes).add_all(purged);
+        let mut value = Vec::new();
+        self.state.purged_deletes.put(&mut value);
+        self.batch.put_state(KEY_PURGED, &value);
+    }
+
+    /// Changes and stores the sync state.
+    pub(crate) fn update_sync(&mut self, change: impl FnOnce(&mut SyncState)) {
+        change(Arc::make_mut(&mut self.state.sync));
+        self.batch.put_state(KEY_SYNC, &self.state.sync.encode());
+    }
+
+    /// INV-48: runs the owed sweep if an entry with this hlc could meet what it removes. Otherwise a tombstone that
+    /// only some replicas have purged would hide the entry on the others. Like `commit`, call it before any change.
+    pub(crate) fn settle_before(&mut self, hlc: u64) -> Result<(), StateMachineFault> {
+        let owed = self.state.sync.owed_sweep(self.state.apply_state.purge_horizon);
+        let Some(sweep) = owed.filter(|sweep| hlc <= sweep.horizon.hlc) else {
+            return Ok(());
+        };
+        self.commit()?;
+        self.engine.settle(sweep.id, sweep.horizon).map_err(|error| {
+            self.no_space = matches!(error, EngineError::NoSpace(_));
+            fault(error)
+        })?;
+        // A later sweep would also remove the entries that arrive now.
+        self.update_sync(|sync| sync.sweep = None);
+        Ok(())
+    }
+
+    /// Writes entries that keep their commit timestamps. The caller has called [`ApplyContext::settle_before`].
+    pub(crate) fn import(&mut self, chunk: &Chunk) {
+        if chunk.is_empty() {
+            return;
+        }
+        self.batch.import(chunk);
+        let recent = &mut self.state.recent_deletes;
+        let mut changed: BTreeSet<Part> = chunk.limits().iter().map(|limit| recent.add_limit(limit)).collect();
+        chunk.visit_tombstones(|tombstone| _ = changed.insert(recent.add_tombstone(&tombstone)));
+        for part in changed {
+            store_recent(&mut *self.batch, recent, part);
+        }
+        self.state.apply_state.rows_applied += 1;
     }
 
     /// Stores a stream's report, unless a later one has arrived.
@@ -189,7 +269,7 @@ impl<'a> ApplyContext<'a> {
 
     /// Writes the entries of a local row. The caller has checked that all its families are live.
     pub(crate) fn put_local_row(&mut self, row: &RowRef<'_>, commit_ts: CommitTs) {
-        put_row(&mut *self.batch, row, commit_ts, &[]);
+        self.put_row(row, commit_ts, &[]);
         let apply_state = &mut self.state.apply_state;
         apply_state.rows_applied += 1;
         apply_state.last_commit_ts = apply_state.last_commit_ts.max(commit_ts);
@@ -204,7 +284,7 @@ impl<'a> ApplyContext<'a> {
         let dropped = schema.as_ref().map_or(&[][..], |schema| &schema.dropped[..]);
         match row {
             RowRef::Mutation { row: key, .. } if !self.state.range.contains(key) => return false,
-            RowRef::Mutation { .. } => put_row(&mut *self.batch, row, commit_ts, dropped),
+            RowRef::Mutation { .. } => self.put_row(row, commit_ts, dropped),
             RowRef::RangeDelete { start, end, timestamps } => {
                 let range = RowRange {
                     start: Bytes::copy_from_slice(start),
@@ -219,7 +299,7 @@ impl<'a> ApplyContext<'a> {
                     end: clipped_range.end.as_deref(),
                     timestamps: *timestamps,
                 };
-                put_row(&mut *self.batch, &clipped, commit_ts, dropped);
+                self.put_row(&clipped, commit_ts, dropped);
             }
         }
         let apply_state = &mut self.state.apply_state;
@@ -302,48 +382,53 @@ impl<'a> ApplyContext<'a> {
             self.batch.delete_state(&idempotency::key(&token));
         }
     }
-}
 
-/// Writes the entries of one normalised row (R5) with a single commit timestamp, skipping the families in `dropped`
-/// (sorted).
-fn put_row(out: &mut dyn WriteBatch, row: &RowRef<'_>, commit_ts: CommitTs, dropped: &[FamilyId]) {
-    match row {
-        RowRef::Mutation { row, mutations } => {
-            for mutation in mutations.clone() {
-                if !dropped.is_empty() && family_of(mutation).is_some_and(|f| dropped.binary_search(&f).is_ok()) {
-                    continue;
-                }
-                match mutation {
-                    MutationRef::Put {
-                        family,
-                        qualifier,
-                        timestamp,
-                        value,
-                    } => out.put_cell(CellRef {
-                        row,
-                        family,
-                        qualifier,
-                        timestamp,
-                        commit_ts,
-                        value,
-                    }),
-                    MutationRef::Delete { scope, timestamps } => out.put_tombstone(TombstoneRef {
-                        row,
-                        scope,
-                        timestamps,
-                        commit_ts,
-                    }),
+    /// Writes the entries of one normalised row (R5) with a single commit timestamp, skipping the families in
+    /// `dropped` (sorted).
+    fn put_row(&mut self, row: &RowRef<'_>, commit_ts: CommitTs, dropped: &[FamilyId]) {
+        match row {
+            RowRef::Mutation { row, mutations } => {
+                for mutation in mutations.clone() {
+                    if !dropped.is_empty() && family_of(mutation).is_some_and(|f| dropped.binary_search(&f).is_ok()) {
+                        continue;
+                    }
+                    match mutation {
+                        MutationRef::Put {
+                            family,
+                            qualifier,
+                            timestamp,
+                            value,
+                        } => self.batch.put_cell(CellRef {
+                            row,
+                            family,
+                            qualifier,
+                            timestamp,
+                            commit_ts,
+                            value,
+                        }),
+                        MutationRef::Delete { scope, timestamps } => self.put_tombstone(TombstoneRef {
+                            row,
+                            scope,
+                            timestamps,
+                            commit_ts,
+                        }),
+                    }
                 }
             }
+            RowRef::RangeDelete { start, end, timestamps } => self.put_tombstone(TombstoneRef {
+                row: start,
+                scope: Scope::RowRange {
+                    end: *end,
+                    family: None,
+                },
+                timestamps: *timestamps,
+                commit_ts,
+            }),
         }
-        RowRef::RangeDelete { start, end, timestamps } => out.put_tombstone(TombstoneRef {
-            row: start,
-            scope: Scope::RowRange {
-                end: *end,
-                family: None,
-            },
-            timestamps: *timestamps,
-            commit_ts,
-        }),
+    }
+
+    fn put_tombstone(&mut self, tombstone: TombstoneRef<'_>) {
+        self.summarize_tombstone(&tombstone);
+        self.batch.put_tombstone(tombstone);
     }
 }

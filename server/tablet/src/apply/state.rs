@@ -14,6 +14,7 @@
 //! 'q' …                quarantine entries (peer/quarantine.rs)
 //! 'r' | stream id(10)  a peer's retention settings (peer/reports.rs)
 //! 's'                  schema (tidemark_base::schema)
+//! 'p', 'v' …, 'x' …, 'y'   sync rounds (sync/state.rs)
 //! 't' …                idempotency tokens (idempotency.rs)
 //! ```
 
@@ -24,6 +25,8 @@ use crate::peer::cursor::{Cursor, StreamId, StreamState};
 use crate::peer::quarantine::{self, Pins};
 use crate::peer::reports::{self, PeerReports};
 use crate::peer::status::{PeerQuarantine, ReplicationState};
+use crate::sync::deletes::Deletes;
+use crate::sync::state::{KEY_PURGED, KEY_SYNC, PREFIX_RECENT, SyncState, load_recent};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -64,10 +67,10 @@ pub(crate) struct ApplyState {
     pub(crate) feed_next: u64,
     /// Sequence number of the last feed record with rows or a retention change; 0 if there has been none.
     pub(crate) last_rows_seq: u64,
-    /// Rows ever applied, local and remote. This decides whether the tablet is empty, because stored data differs
-    /// between replicas after garbage collection.
+    /// Rows ever applied, local and remote. A chunk or a TTL's tombstone counts as one. This decides whether the tablet
+    /// is empty, because stored data differs between replicas after garbage collection.
     pub(crate) rows_applied: u64,
-    /// The greatest GC safe point so far (R12).
+    /// The greatest GC safe point since the last freeze (R12).
     pub(crate) purge_horizon: CommitTs,
 }
 
@@ -182,6 +185,11 @@ pub(crate) struct TabletState {
     pub(crate) tokens: TokenIndex,
     pub(crate) batch_tokens: BatchTokens,
     pub(crate) drain_from: Option<Bytes>,
+    pub(crate) sync: Arc<SyncState>,
+    /// The deletes that were at or below the purge horizon at a freeze.
+    pub(crate) purged_deletes: Arc<Deletes>,
+    /// All other deletes.
+    pub(crate) recent_deletes: Deletes,
 }
 
 impl TabletState {
@@ -199,6 +207,9 @@ impl TabletState {
             tokens: TokenIndex::default(),
             batch_tokens: BatchTokens::default(),
             drain_from: engine.state(KEY_DRAIN).map_err(fault)?,
+            sync: Arc::default(),
+            purged_deletes: Arc::default(),
+            recent_deletes: Deletes::default(),
         };
         if let Some(bytes) = engine.state(KEY_APPLIED).map_err(fault)? {
             state.applied = AppliedState::decode(&bytes).map_err(|e| fault(format!("applied position: {e}")))?;
@@ -213,7 +224,26 @@ impl TabletState {
         }
         engine.set_purge_horizon(state.apply_state.purge_horizon);
         state.load_lists(engine)?;
+        state.load_sync(engine)?;
         Ok(state)
+    }
+
+    fn load_sync(&mut self, engine: &dyn Engine) -> Result<(), StateMachineFault> {
+        if let Some(bytes) = engine.state(KEY_SYNC).map_err(fault)? {
+            self.sync = Arc::new(SyncState::decode(&bytes).map_err(corrupt)?);
+        }
+        if let Some(bytes) = engine.state(KEY_PURGED).map_err(fault)? {
+            self.purged_deletes = Arc::new(Deletes::read(&mut Reader::new(&bytes)).map_err(corrupt)?);
+        }
+        for_each(engine, PREFIX_RECENT, PAGE, |key, value| {
+            load_recent(&mut self.recent_deletes, key, value)
+        })
+    }
+
+    /// True if this replica has yet to run the sweep that the last freeze requires.
+    pub(crate) fn owes_sweep(&self, engine: &dyn Engine) -> bool {
+        let owed = self.sync.owed_sweep(self.apply_state.purge_horizon);
+        owed.is_some_and(|sweep| !engine.is_settled(sweep.id))
     }
 
     fn load_lists(&mut self, engine: &dyn Engine) -> Result<(), StateMachineFault> {
@@ -268,11 +298,13 @@ impl TabletState {
         below.map_or(applied, |below| applied.min(below))
     }
 
-    /// Raises the purge horizon to the GC safe point. A tablet that never had a row can still gain a peer, whose
-    /// entries may be of any age, so its horizon does not move.
+    /// Raises the purge horizon to the GC safe point, unless a sync round or a hold may still bring older entries.
     pub(crate) fn advance_purge_horizon(&mut self) {
-        if let Some(schema) = self.schema.as_ref().filter(|_| self.apply_state.rows_applied > 0) {
-            let safe_point = self.publish(0).gc_safe_point(schema, &self.range);
+        let Some(schema) = self.schema.as_ref().filter(|schema| schema.sync.is_none()) else {
+            return;
+        };
+        let safe_point = self.publish(0).gc_safe_point(schema, &self.range);
+        if safe_point.hlc >= self.sync.hold_until_hlc {
             self.apply_state.purge_horizon = self.apply_state.purge_horizon.max(safe_point);
         }
     }
@@ -311,6 +343,15 @@ impl TabletState {
             rows_applied: self.apply_state.rows_applied,
             tokens: self.tokens.len() as u64,
             drain_pending: self.drain_from.is_some(),
+            feed_start: self
+                .sync
+                .peers
+                .iter()
+                .map(|(peer, history)| (*peer, history.feed_start))
+                .collect(),
+            purge_horizon: self.apply_state.purge_horizon,
+            salvaged_cells: self.sync.salvage.cells,
+            sync: self.sync.round.clone(),
         }
     }
 }

@@ -17,6 +17,7 @@ use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
 use tidemark_base::commit_ts::COMMIT_TS_BYTES;
 use tidemark_base::{CommitTs, Error, ErrorKind, PackedBatch, Reason, RowRange, limits};
+use tidemark_engine::chunk::Chunk;
 
 /// Maximum length of a text field. Longer texts are truncated.
 const TEXT_BYTES_MAX: usize = 64 << 10;
@@ -73,6 +74,11 @@ pub(crate) fn share(whole: &Bytes, part: &[u8]) -> Bytes {
 pub(crate) fn get_batch(whole: &Bytes, r: &mut Reader<'_>) -> Result<PackedBatch, Malformed> {
     let bytes = r.slice(limits::BATCH_BYTES_MAX, "packed batch too long")?;
     PackedBatch::parse(share(whole, bytes)).map_err(|_| Malformed("packed batch does not parse"))
+}
+
+/// Reads a length-prefixed chunk and verifies its checksum, without copying it.
+pub(crate) fn get_chunk(whole: &Bytes, r: &mut Reader<'_>) -> Result<Chunk, Malformed> {
+    Chunk::decode(share(whole, r.slice(whole.len(), "chunk too long")?))
 }
 
 pub(crate) fn put_error(out: &mut Vec<u8>, error: &Error) {

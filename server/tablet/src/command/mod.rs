@@ -4,7 +4,7 @@
 //! ```text
 //! command := kind u8 | body
 //!            1 write · 2 check and mutate · 3 read-modify-write · 4 remote · 5 set schema · 6 closed timestamp
-//!            7 acknowledge feed · 8 drain · 9 discard
+//!            7 acknowledge feed · 8 drain · 9 discard · 11 import · 12 record copy · 13 hold · 14 clear salvage
 //! ```
 //! Kind 10 is a prefix, described in [`crate::clock_lead`].
 //!
@@ -19,7 +19,8 @@ use crate::apply::context::ApplyContext;
 use crate::apply::state::fault;
 use crate::clock_lead;
 use crate::command::operation::{
-    acknowledge_feed, check_and_mutate, closed_timestamp, discard, drain, read_modify_write, remote, set_schema, write,
+    acknowledge_feed, check_and_mutate, clear_salvage, closed_timestamp, discard, drain, hold, import,
+    read_modify_write, record_copy, remote, set_schema, write,
 };
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader};
@@ -37,6 +38,10 @@ pub(crate) enum Command {
     AcknowledgeFeed(acknowledge_feed::AcknowledgeFeed),
     Drain(drain::Drain),
     Discard(discard::Discard),
+    Import(import::Import),
+    RecordCopy(record_copy::RecordCopy),
+    Hold(hold::Hold),
+    ClearSalvage,
 }
 
 impl Command {
@@ -54,6 +59,10 @@ impl Command {
             acknowledge_feed::KIND => Command::AcknowledgeFeed(acknowledge_feed::decode(&mut r)?),
             drain::KIND => Command::Drain(drain::decode(&mut r)?),
             discard::KIND => Command::Discard(discard::decode(&mut r)?),
+            import::KIND => Command::Import(import::decode(bytes, &mut r)?),
+            record_copy::KIND => Command::RecordCopy(record_copy::decode(&mut r)?),
+            hold::KIND => Command::Hold(hold::decode(&mut r)?),
+            clear_salvage::KIND => Command::ClearSalvage,
             _ => return Err(Malformed("unknown kind of command")),
         };
         crate::command::codec::expect_end(&r)?;
@@ -81,6 +90,10 @@ impl Command {
             Command::AcknowledgeFeed(command) => acknowledge_feed::apply(command, ctx),
             Command::Drain(command) => drain::apply(command, ctx),
             Command::Discard(command) => discard::apply(command, ctx),
+            Command::Import(command) => import::apply(command, ctx),
+            Command::RecordCopy(command) => Ok(record_copy::apply(command, ctx)),
+            Command::Hold(command) => hold::apply(command, ctx),
+            Command::ClearSalvage => Ok(clear_salvage::apply(ctx)),
         }?;
         // INV-21: after an entry, never after an engine batch, because replicas form different batches.
         if !keeps_safe_point {

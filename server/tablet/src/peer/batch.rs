@@ -4,6 +4,7 @@
 //! remote batch := 0x01 | stream id | link u64 | range | first_seq u64 | last_seq u64 | closed_hlc u64
 //!                 | history (peer/history.rs) | parts varint, n x part | unreadable varint, n x unreadable
 //!                 | retention changes varint, n x (seq u64 | retention change (peer/retention.rs))
+//!                 | older entries varint, n x (seq u64 | chunk slice)
 //! part         := seq u64 | first commit_ts(14) | offsets varint n (0 = identity), n varints | token | batch slice
 //! unreadable   := seq u64 | cause slice | stored u8 (0, 1) | [bytes slice]      0: another tablet stores the bytes
 //! outcome      := 0x01 | contiguous_seq u64 | complete_hlc u64 | rows_applied u64 | rows_quarantined u64
@@ -18,8 +19,8 @@
 
 use crate::apply::idempotency::Token;
 use crate::command::codec::{
-    expect_end, get_batch, get_commit_ts, get_range, get_text, get_token, put_commit_ts, put_range, put_token, share,
-    truncate,
+    expect_end, get_batch, get_chunk, get_commit_ts, get_range, get_text, get_token, put_commit_ts, put_range,
+    put_token, share, truncate,
 };
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::{at_offset, get_offset_list};
@@ -28,6 +29,7 @@ use crate::peer::retention::RetentionChange;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, PackedBatch, RowRange, limits};
+use tidemark_engine::chunk::Chunk;
 
 /// Maximum size of an encoded remote batch: one maximum-size record, or a message of several small ones.
 pub const REMOTE_BYTES_MAX: usize = limits::BATCH_BYTES_MAX + (4 << 20);
@@ -55,6 +57,8 @@ pub struct RemoteBatch {
     pub unreadable: Vec<UnreadableRecord>,
     /// Retention changes with their sequence numbers. Apply clips them to the tablet.
     pub retention: Vec<(u64, RetentionChange)>,
+    /// Entries with older commit timestamps, with their sequence numbers. Apply clips them to the tablet.
+    pub entries: Vec<(u64, Chunk)>,
 }
 
 /// Rows of one record that belong to this tablet.
@@ -119,7 +123,16 @@ impl RemoteBatch {
     pub fn greatest_hlc(&self) -> u64 {
         let rows = self.parts.iter().map(|p| p.last_commit_ts().hlc);
         let changes = self.retention.iter().map(|(_, change)| change.report.commit_ts.hlc);
-        rows.chain(changes).max().unwrap_or(0)
+        let entries = self.entries.iter().map(|(_, chunk)| chunk.greatest_hlc());
+        rows.chain(changes).chain(entries).max().unwrap_or(0)
+    }
+
+    /// A lower bound for the hlc of every entry in the batch.
+    pub(crate) fn least_hlc(&self) -> u64 {
+        let rows = self.parts.iter().map(|p| p.first.hlc);
+        let changes = self.retention.iter().map(|(_, change)| change.report.commit_ts.hlc);
+        let entries = self.entries.iter().map(|_| 0);
+        rows.chain(changes).chain(entries).min().unwrap_or(u64::MAX)
     }
 
     /// Encodes the batch in the format given in the module documentation.
@@ -157,6 +170,11 @@ impl RemoteBatch {
             out.extend_from_slice(&seq.to_le_bytes());
             change.put(&mut out);
         }
+        put_varint(&mut out, self.entries.len() as u64);
+        for (seq, chunk) in &self.entries {
+            out.extend_from_slice(&seq.to_le_bytes());
+            put_slice(&mut out, chunk.bytes());
+        }
         out.into()
     }
 
@@ -180,6 +198,7 @@ impl RemoteBatch {
             parts: Vec::new(),
             unreadable: Vec::new(),
             retention: Vec::new(),
+            entries: Vec::new(),
         };
         if batch.first_seq == 0 || batch.last_seq < batch.first_seq {
             return Err(Malformed("invalid sequence number range"));
@@ -210,6 +229,11 @@ impl RemoteBatch {
             let seq = r.u64()?;
             batch.check_seq(seq, batch.retention.last().map(|(seq, _)| *seq))?;
             batch.retention.push((seq, RetentionChange::read(&mut r)?));
+        }
+        for _ in 0..r.length(bytes.len(), "too many chunks")? {
+            let seq = r.u64()?;
+            batch.check_seq(seq, batch.entries.last().map(|(seq, _)| *seq))?;
+            batch.entries.push((seq, get_chunk(bytes, &mut r)?));
         }
         expect_end(&r)?;
         Ok(batch)
@@ -325,6 +349,7 @@ mod tests {
                 bytes: Some(Bytes::from_static(b"??")),
             }],
             retention: Vec::new(),
+            entries: Vec::new(),
         }
     }
 

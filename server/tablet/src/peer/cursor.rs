@@ -123,6 +123,12 @@ impl Cursor {
         ends.filter(|(seq, _)| *seq > self.unreadable_seq)
     }
 
+    /// No record above this hlc has been applied.
+    pub(crate) fn greatest_hlc(&self) -> u64 {
+        let ahead = self.ahead.iter().map(|range| range.closed_hlc);
+        ahead.fold(self.applied_hlc, u64::max)
+    }
+
     pub(crate) fn ahead_len(&self) -> usize {
         self.ahead.len()
     }

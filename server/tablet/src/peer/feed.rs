@@ -4,6 +4,7 @@
 //! feed record := 0x01 | first commit_ts(14) | flags u8 | [offsets] | [token(16)] | batch slice     local rows
 //!              | 0x02 | commit_ts(14)                                                          closed timestamp
 //!              | 0x03 | retention change (peer/retention.rs)
+//!              | 0x04 | commit_ts(14) | chunk slice                                            older entries
 //! flags       := bit 0: offsets, bit 1: batch token (apply/batch_tokens.rs)
 //! offsets     := varint n = rows of the batch, then n varints: row i has the commit_ts first with hlc + offset
 //! ```
@@ -15,15 +16,17 @@
 
 use crate::apply::idempotency::Token;
 use crate::clock_lead;
-use crate::command::codec::{expect_end, get_batch, get_commit_ts, put_commit_ts};
+use crate::command::codec::{expect_end, get_batch, get_chunk, get_commit_ts, put_commit_ts};
 use crate::peer::retention::RetentionChange;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, PackedBatch, limits};
+use tidemark_engine::chunk::Chunk;
 
 const KIND_WRITE: u8 = 1;
 const KIND_CLOSED_TIMESTAMP: u8 = 2;
 const KIND_RETENTION: u8 = 3;
+const KIND_ENTRIES: u8 = 4;
 const FLAG_OFFSETS: u8 = 1;
 const FLAG_TOKEN: u8 = 2;
 
@@ -48,6 +51,13 @@ pub enum FeedEntry {
     },
     /// A change of TTLs or version limits, or the settings at the start of a link.
     Retention(RetentionChange),
+    /// Entries with older commit timestamps: a repair, or tombstones for copied cells that stay deleted.
+    Entries {
+        /// When they were written here.
+        commit_ts: CommitTs,
+        /// The entries.
+        chunk: Chunk,
+    },
 }
 
 impl FeedEntry {
@@ -62,6 +72,7 @@ impl FeedEntry {
             } => encode_write(*first, offsets.as_deref(), *token, batch).into(),
             FeedEntry::ClosedTimestamp { commit_ts } => encode_closed_timestamp(*commit_ts).into(),
             FeedEntry::Retention(change) => encode_retention(change).into(),
+            FeedEntry::Entries { commit_ts, chunk } => encode_entries(*commit_ts, chunk).into(),
         }
     }
 
@@ -92,6 +103,10 @@ impl FeedEntry {
                 commit_ts: get_commit_ts(&mut r)?,
             },
             KIND_RETENTION => FeedEntry::Retention(RetentionChange::read(&mut r)?),
+            KIND_ENTRIES => FeedEntry::Entries {
+                commit_ts: get_commit_ts(&mut r)?,
+                chunk: get_chunk(bytes, &mut r)?,
+            },
             _ => return Err(Malformed("unknown kind of feed record")),
         };
         expect_end(&r)?;
@@ -106,7 +121,7 @@ impl FeedEntry {
     /// The greatest commit timestamp in the record. A peer that has applied the record is complete through it.
     pub fn last_commit_ts(&self) -> CommitTs {
         match self {
-            FeedEntry::ClosedTimestamp { commit_ts } => *commit_ts,
+            FeedEntry::ClosedTimestamp { commit_ts } | FeedEntry::Entries { commit_ts, .. } => *commit_ts,
             FeedEntry::Retention(change) => change.report.commit_ts,
             FeedEntry::Write {
                 first, offsets, batch, ..
@@ -149,6 +164,13 @@ pub(crate) fn encode_closed_timestamp(commit_ts: CommitTs) -> Vec<u8> {
 pub(crate) fn encode_retention(change: &RetentionChange) -> Vec<u8> {
     let mut out = vec![KIND_RETENTION];
     change.put(&mut out);
+    out
+}
+
+pub(crate) fn encode_entries(commit_ts: CommitTs, chunk: &Chunk) -> Vec<u8> {
+    let mut out = vec![KIND_ENTRIES];
+    put_commit_ts(&mut out, commit_ts);
+    put_slice(&mut out, chunk.bytes());
     out
 }
 

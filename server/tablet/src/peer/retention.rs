@@ -87,7 +87,7 @@ pub struct RetentionChange {
     pub report: RetentionReport,
     /// For each family whose TTL was raised or removed, the greatest timestamp that had expired.
     pub expired: Vec<(FamilyId, i64)>,
-    /// The new limit entries. A link's first change also has the earlier ones, with their own commit timestamps.
+    /// The new limit entries.
     pub limits: Vec<VersionLimit>,
 }
 

@@ -2,7 +2,9 @@
 //! the receiver, lag reporting and garbage collection read it.
 
 use crate::peer::cursor::{StreamId, StreamState};
+use crate::sync::state::SyncStatus;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use tidemark_base::{CommitTs, RegionId, RowRange, TableSchema};
 use tidemark_runtime::mutant;
 
@@ -53,6 +55,14 @@ pub struct ReplicationState {
     pub tokens: u64,
     /// True if draining the quarantine has begun and needs another step.
     pub drain_pending: bool,
+    /// The first feed record that is meant for each peer.
+    pub feed_start: BTreeMap<RegionId, u64>,
+    /// Garbage collection may have removed entries at or below this (R12).
+    pub purge_horizon: CommitTs,
+    /// Cells in the salvage list.
+    pub salvaged_cells: u64,
+    /// The sync round in progress.
+    pub sync: Option<Arc<SyncStatus>>,
 }
 
 impl ReplicationState {

@@ -38,10 +38,12 @@ pub(crate) enum Proposal {
     ReadModifyWrite(Box<ReadModifyWriteCommand>, Option<u64>, Responder<Bytes>),
     /// An encoded remote batch and the greatest hlc in it.
     Remote(Bytes, u64, Responder<Bytes>),
-    /// A schema from the catalog, and whether adding a peer requires an empty tablet.
-    SetSchema(Arc<TableSchema>, bool, Responder<Bytes>),
+    /// A schema from the catalog.
+    SetSchema(Arc<TableSchema>, Responder<Bytes>),
     /// Advances the closed timestamp.
     ClosedTimestamp(Responder<Bytes>),
+    /// An hlc, and a function that encodes a command with a commit timestamp above it.
+    Timed(u64, Box<dyn FnOnce(CommitTs) -> Bytes + Send>, Responder<Bytes>),
     /// An encoded command that needs no commit timestamp.
     Encoded(Bytes, Responder<Bytes>),
 }
@@ -53,7 +55,8 @@ pub(crate) fn reject(request: Request, error: Error) {
         Proposal::CheckAndMutate(_, _, responder)
         | Proposal::ReadModifyWrite(_, _, responder)
         | Proposal::Remote(_, _, responder)
-        | Proposal::SetSchema(_, _, responder)
+        | Proposal::SetSchema(_, responder)
+        | Proposal::Timed(_, _, responder)
         | Proposal::ClosedTimestamp(responder)
         | Proposal::Encoded(_, responder) => reply(responder, Err(error)),
     }

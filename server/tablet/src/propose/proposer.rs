@@ -126,7 +126,7 @@ impl Proposer {
             && let Some(schema) = self.initial_schema.clone()
         {
             let (responder, _) = oneshot::channel();
-            self.propose_schema(term, &schema, false, responder, None).await;
+            self.propose_schema(term, &schema, responder, None).await;
         }
         while !self.shutdown.is_cancelled() {
             let due_in = self.closed_timestamp_due_in();
@@ -192,11 +192,11 @@ impl Proposer {
                 if responder.is_closed() => {}
             Proposal::CheckAndMutate(command, deadline_ms, responder) => {
                 let command = self.encode_check_and_mutate(*command, deadline_ms);
-                self.propose_conditional(term, command, responder, permit).await;
+                self.propose_timed(term, command, responder, permit).await;
             }
             Proposal::ReadModifyWrite(command, deadline_ms, responder) => {
                 let command = self.encode_read_modify_write(*command, deadline_ms);
-                self.propose_conditional(term, command, responder, permit).await;
+                self.propose_timed(term, command, responder, permit).await;
             }
             Proposal::Remote(batch, greatest_hlc, responder) => {
                 let greatest_hlc = mutant!(HlcNotMerged => 0, else greatest_hlc);
@@ -207,11 +207,15 @@ impl Proposer {
                 self.submit_and_reply(term, command, false, responder, Some(permit))
                     .await;
             }
-            Proposal::SetSchema(schema, require_empty, responder) => {
-                self.propose_schema(term, &schema, require_empty, responder, Some(permit))
-                    .await;
+            Proposal::SetSchema(schema, responder) => {
+                self.propose_schema(term, &schema, responder, Some(permit)).await;
             }
             Proposal::ClosedTimestamp(responder) => self.propose_closed_timestamp(term, responder, Some(permit)).await,
+            Proposal::Timed(greatest_hlc, encode, responder) => {
+                let observed = self.timestamps.observe_remote(greatest_hlc);
+                let command = observed.and_then(|()| self.timestamps.commit_ts(1)).map(encode);
+                self.propose_timed(term, command, responder, permit).await;
+            }
             Proposal::Encoded(command, responder) => {
                 self.submit_and_reply(term, command, false, responder, Some(permit))
                     .await
@@ -219,13 +223,8 @@ impl Proposer {
         }
     }
 
-    async fn propose_conditional(
-        &mut self,
-        term: u64,
-        command: Result<Bytes>,
-        responder: Responder<Bytes>,
-        permit: Permit,
-    ) {
+    /// Submits a command that carries a local commit timestamp, unless building it failed.
+    async fn propose_timed(&mut self, term: u64, command: Result<Bytes>, responder: Responder<Bytes>, permit: Permit) {
         match command {
             Ok(command) => {
                 self.submit_and_reply(term, command, true, responder, Some(permit))
@@ -345,7 +344,6 @@ impl Proposer {
         &mut self,
         term: u64,
         schema: &TableSchema,
-        require_empty: bool,
         responder: Responder<Bytes>,
         permit: Option<Permit>,
     ) {
@@ -361,7 +359,7 @@ impl Proposer {
                 commit_ts,
                 expiry_micros: self.shared.clock_verdict.now_micros(TimeKind::Expiry),
             });
-        let command = set_schema::encode(schema, require_empty, time);
+        let command = set_schema::encode(schema, time);
         self.submit_and_reply(term, command, time.is_some(), responder, permit)
             .await;
     }

@@ -1,12 +1,14 @@
 //! The [`Tablet`] handle: the API of one tablet replica.
 //!
-//! This file starts and stops a replica and enqueues proposals. The operations are in `writes.rs`, `reads.rs` and
-//! `replication.rs`.
+//! This file starts and stops a replica and enqueues proposals. The operations are in `writes.rs`, `reads.rs`,
+//! `replication.rs` and `sync.rs`.
 
 mod reads;
 mod replication;
+mod sync;
 mod writes;
 
+pub use sync::SalvagePage;
 pub use writes::{CheckAndMutate, ReadModifyWrite, WriteOptions, WriteOutcome};
 
 use crate::apply::machine::TabletStateMachine;
@@ -121,6 +123,8 @@ impl Tablet {
         tasks.spawn(format!("proposer {}", shared.descriptor.tablet), proposer.run());
         let flusher = run_flusher(shared.clone(), shutdown.child_token());
         tasks.spawn(format!("flusher {}", shared.descriptor.tablet), flusher);
+        let sweeper = crate::sync::sweeper::run(shared.clone(), shutdown.child_token());
+        tasks.spawn(format!("sweeper {}", shared.descriptor.tablet), sweeper);
         Ok(Tablet {
             inner: Arc::new(Inner {
                 shared,
@@ -188,15 +192,13 @@ impl Tablet {
 
     /// Proposes a schema if it is newer than the applied one.
     ///
-    /// With `require_empty`, a schema that adds a peer after rows were written fails with `TABLE_NOT_EMPTY`. The check
-    /// runs at apply, so no write can race with it. A change of retention or a new peer fails with `CLOCK_SKEW` while
-    /// the clock is not trusted; retry.
-    pub async fn set_schema(&self, schema: Arc<TableSchema>, require_empty: bool) -> Result<()> {
+    /// A change of retention or a new peer fails with `CLOCK_SKEW` while the clock is not trusted; retry.
+    pub async fn set_schema(&self, schema: Arc<TableSchema>) -> Result<()> {
         if self.schema().is_some_and(|applied| applied.revision >= schema.revision) {
             return Ok(());
         }
         let bytes = schema.encode().len();
-        self.propose_and_wait(bytes, |responder| Proposal::SetSchema(schema, require_empty, responder))
+        self.propose_and_wait(bytes, |responder| Proposal::SetSchema(schema, responder))
             .await
             .map(drop)
     }

@@ -21,7 +21,7 @@ impl Tablet {
     /// be retried and reordered.
     ///
     /// These rejections have no effect: `STREAM_WINDOW`, `QUARANTINE_FULL`, `PEER_NOT_LINKED`, `PEER_CLOCK_AHEAD` (R8),
-    /// `ORIGIN_ROLLED_BACK`, `TARGET_ROLLED_BACK`.
+    /// `ORIGIN_ROLLED_BACK`, `TARGET_ROLLED_BACK`, `SYNC_PENDING`.
     ///
     /// [`tidemark_base::limits::RANGE_TOMBSTONES_MAX`] does not apply here. Tombstones are purged only below the GC
     /// safe point (R12), which waits for the very message that a limit would reject. After a partition, two regions
@@ -34,6 +34,7 @@ impl Tablet {
                 format!("the remote batch is malformed: {}", e.0),
             )
         })?;
+        shared.check_settled(batch.least_hlc())?;
         let greatest = batch.greatest_hlc();
         let body = self
             .propose_and_wait(command.len(), |responder| {

@@ -155,6 +155,7 @@ fn remote_has_the_documented_bytes() {
         parts: Vec::new(),
         unreadable: Vec::new(),
         retention: Vec::new(),
+        entries: Vec::new(),
     };
     let golden = [&[4, 0, 4, 0, 0, 0, 0, 0, 0][..], &batch.encode()].concat();
     let Command::Remote(decoded) = check(remote::encode(1_024, &batch.encode()), &golden) else {
@@ -167,7 +168,7 @@ fn remote_has_the_documented_bytes() {
 fn small_commands_have_the_documented_bytes() {
     let schema = schema(3, &[], &[]);
     let golden = [&[5, 1, 0][..], &slice(&schema.encode())].concat();
-    check(set_schema::encode(&schema, true, None), &golden);
+    check(set_schema::encode(&schema, None), &golden);
     let time = set_schema::ChangeTime {
         commit_ts: FIRST,
         expiry_micros: 5,
@@ -179,7 +180,7 @@ fn small_commands_have_the_documented_bytes() {
         &slice(&schema.encode()),
     ]
     .concat();
-    check(set_schema::encode(&schema, false, Some(time)), &golden);
+    check(set_schema::encode(&schema, Some(time)), &golden);
     check(closed_timestamp::encode(FIRST), &[&[6][..], &FIRST_BYTES].concat());
     let acknowledged = acknowledge_feed::AcknowledgeFeed {
         peer: REMOTE,

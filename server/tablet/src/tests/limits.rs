@@ -42,7 +42,7 @@ fn alter(replica: &mut Replica, step: u64, mut schema: TableSchema) {
     schema.revision = replica.state.schema.as_ref().map_or(1, |old| old.revision + 1);
     let mut time = time_at(step);
     time.commit_ts.region = schema.region;
-    replica.apply(set_schema::encode(&schema, true, Some(time))).unwrap();
+    replica.apply(set_schema::encode(&schema, Some(time))).unwrap();
 }
 
 fn start(schema: TableSchema) -> Replica {
@@ -147,7 +147,7 @@ fn a_raised_ttl_deletes_by_the_earlier_of_commit_time_and_expiry_time() {
             commit_ts: commit_ts(step),
             expiry_micros,
         };
-        replica.apply(set_schema::encode(&raised, false, Some(time))).unwrap();
+        replica.apply(set_schema::encode(&raised, Some(time))).unwrap();
         assert_eq!(seconds(&replica), [-1]);
     }
 }
@@ -158,13 +158,13 @@ fn only_a_change_of_retention_needs_a_trusted_clock() {
     let mut schema = retention(LOCAL, &[], Some(60), Some(1));
     for revision in [1, 2] {
         schema.revision = revision;
-        replica.apply(set_schema::encode(&schema, false, None)).unwrap();
+        replica.apply(set_schema::encode(&schema, None)).unwrap();
     }
     replica.write(1, put_at(1));
     replica.write(2, put_at(2));
     assert_eq!(seconds(&replica), [2]);
     (schema.revision, schema.families[0].max_versions) = (3, None);
-    let rejected = replica.apply(set_schema::encode(&schema, false, None)).unwrap_err();
+    let rejected = replica.apply(set_schema::encode(&schema, None)).unwrap_err();
     assert!(rejected.reason() == Reason::ClockSkew && rejected.kind().is_retryable());
     assert_eq!(shared_schema(&replica).revision, 2);
 }

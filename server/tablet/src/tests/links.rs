@@ -88,35 +88,6 @@ fn messages_of_an_earlier_link_are_rejected_at_apply() {
     );
 }
 
-/// A peer that is added again after rows were written counts as a new peer: those rows are not in its feed.
-#[test]
-fn a_recreated_link_requires_an_empty_table() {
-    let mut replica = Replica::new();
-    replica.set_schema(linked(1, 1));
-    replica.write(1, puts(&[("a", "f", "x")]));
-    let rejected = replica.try_set_schema(&linked(3, 3), true);
-    assert_eq!(rejected.unwrap_err().reason(), Reason::TableNotEmpty);
-    assert_eq!(shared_schema(&replica).revision, 1);
-    replica.try_set_schema(&linked(2, 1), true).unwrap();
-    assert_eq!(
-        shared_schema(&replica).revision,
-        2,
-        "a change of families is no new link"
-    );
-}
-
-/// Failback: all rows came from the lost peer, so none is in the feed and the next peer would never receive them.
-#[test]
-fn rows_from_an_earlier_peer_make_a_table_non_empty() {
-    let mut replica = Replica::new();
-    replica.set_schema(linked(1, 1));
-    deliver_batch(&mut replica, &over(1, message(1, puts(&[("a", "f", "theirs")])))).unwrap();
-    replica.set_schema(schema(2, &[], &["f"]));
-    let rejected = replica.try_set_schema(&linked(3, 3), true);
-    let rejected = rejected.expect_err("a link was added over rows that are not in the feed");
-    assert_eq!(rejected.reason(), Reason::TableNotEmpty);
-}
-
 /// R12, R17: the record may contain a row for this tablet, so it holds back the complete watermark and the GC safe
 /// point here, although another tablet stores its bytes.
 #[test]

@@ -399,10 +399,10 @@ fn a_peer_is_added_only_before_the_first_row() {
     let mut replica = Replica::with(&[], &["f"]);
     replica.close(1);
     let with_peer = |revision| schema(revision, &[REMOTE], &["f"]);
-    replica.try_set_schema(&with_peer(2), true).unwrap();
+    replica.try_set_schema(&with_peer(2)).unwrap();
     replica.write(2, puts(&[("a", "f", "x")]));
-    replica.try_set_schema(&with_peer(3), true).unwrap();
-    let two = replica.try_set_schema(&schema(4, &[REMOTE, RegionId(3)], &["f"]), true);
+    replica.try_set_schema(&with_peer(3)).unwrap();
+    let two = replica.try_set_schema(&schema(4, &[REMOTE, RegionId(3)], &["f"]));
     assert_eq!(two.unwrap_err().reason(), Reason::TableNotEmpty);
     assert_eq!(shared_schema(&replica).revision, 3);
     replica.set_schema(schema(2, &[], &["g"]));

@@ -71,11 +71,7 @@ fn batch(rows: &[(u8, u8, u8)]) -> PackedBatch {
 
 /// Builds the log of a history. Remote commit timestamps lie just above the local ones of their step.
 fn log(operations: &[Operation]) -> Vec<Bytes> {
-    let mut log = vec![set_schema::encode(
-        &schema(1, &[REMOTE], &["f", "g"]),
-        false,
-        Some(time_at(0)),
-    )];
+    let mut log = vec![set_schema::encode(&schema(1, &[REMOTE], &["f", "g"]), Some(time_at(0)))];
     let mut revision = 1;
     for (index, operation) in operations.iter().enumerate() {
         // Space the steps out, so that no remote commit timestamp reaches the next step.
@@ -119,7 +115,7 @@ fn log(operations: &[Operation]) -> Vec<Bytes> {
                 let mut schema = schema(revision, &[REMOTE], families);
                 schema.families[0].max_versions = late.then_some(2);
                 schema.families[1].ttl_micros = late.then_some(3_600_000_000);
-                set_schema::encode(&schema, false, Some(time_at(step)))
+                set_schema::encode(&schema, Some(time_at(step)))
             }
             Operation::ClosedTimestamp => closed_timestamp::encode(commit_ts(step)),
             Operation::Acknowledge(seq) => acknowledge_feed::encode(&acknowledgement(u64::from(*seq))),
@@ -159,6 +155,7 @@ fn delivery(first_seq: u64, last_seq: u64, batch: PackedBatch, step: u64) -> Rem
         }],
         unreadable: Vec::new(),
         retention: Vec::new(),
+        entries: Vec::new(),
     }
 }
 

@@ -37,6 +37,7 @@ pub fn message(seq: u64, batch: PackedBatch) -> RemoteBatch {
         }],
         unreadable: Vec::new(),
         retention: Vec::new(),
+        entries: Vec::new(),
     }
 }
 

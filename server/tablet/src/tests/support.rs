@@ -177,14 +177,14 @@ impl Replica {
     }
 
     /// Applies a schema at the next commit timestamp.
-    pub fn try_set_schema(&mut self, schema: &TableSchema, require_empty: bool) -> Result<Bytes> {
+    pub fn try_set_schema(&mut self, schema: &TableSchema) -> Result<Bytes> {
         let mut time = time_at(0);
         time.commit_ts.hlc = self.state.apply_state.hlc_max + 1;
-        self.apply(set_schema::encode(schema, require_empty, Some(time)))
+        self.apply(set_schema::encode(schema, Some(time)))
     }
 
     pub fn set_schema(&mut self, schema: TableSchema) {
-        self.try_set_schema(&schema, false).unwrap();
+        self.try_set_schema(&schema).unwrap();
     }
 
     pub fn close(&mut self, step: u64) {

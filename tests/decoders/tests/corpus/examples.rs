@@ -229,6 +229,7 @@ fn remote_batch() -> Vec<u8> {
         parts: vec![part],
         unreadable: Vec::new(),
         retention: Vec::new(),
+        entries: Vec::new(),
     };
     batch.encode().to_vec()
 }

@@ -58,7 +58,7 @@ impl Invariant for CommitTsMonotonic {
                 let last = entry.last_commit_ts();
                 let first = match &entry {
                     FeedEntry::Write { first, .. } => *first,
-                    FeedEntry::ClosedTimestamp { .. } | FeedEntry::Retention(_) => last,
+                    FeedEntry::ClosedTimestamp { .. } | FeedEntry::Retention(_) | FeedEntry::Entries { .. } => last,
                 };
                 let seen = self.seen.entry(group_key).or_default();
                 let before = seen.range(..record.seq).next_back();

@@ -92,10 +92,11 @@ fn closed_after(ctx: &ApplyContext<'_>, seq: u64) -> Result<Option<u64>, StateMa
     Ok(decoded.unwrap_or_default().map(|entry| entry.last_commit_ts().hlc))
 }
 
-/// Trims the records that every peer has acknowledged. A peer without an acknowledgement retains the whole feed.
+/// Trims the records that every peer has acknowledged. A new peer retains the feed from the start of its link.
 pub(crate) fn trim(ctx: &mut ApplyContext<'_>, schema: &TableSchema) {
-    let acks = &ctx.state.acks;
-    let each = schema.peers.iter().map(|p| acks.get(p).map_or(0, |a| a.seq) + 1);
+    let (acks, sync) = (&ctx.state.acks, &ctx.state.sync);
+    let first_needed = |peer: &RegionId| acks.get(peer).map_or(sync.peer(*peer).feed_start, |ack| ack.seq + 1);
+    let each = schema.peers.iter().map(first_needed);
     let needed = mutant!(FeedTrimmedByFastest => each.max(), else each.min());
     let needed = needed.unwrap_or(ctx.state.apply_state.feed_next);
     if needed > ctx.state.apply_state.feed_first {

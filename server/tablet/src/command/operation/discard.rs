@@ -67,6 +67,11 @@ pub(crate) fn apply(command: Discard, ctx: &mut ApplyContext<'_>) -> Result<Byte
             discarded.bytes += bytes;
         }
     }
+    // The peers have rows that this tablet will now never get, so the next copy must not skip old entries.
+    if let Some(schema) = ctx.state.schema.clone().filter(|_| discarded.entries > 0) {
+        let horizon = ctx.state.apply_state.purge_horizon;
+        ctx.update_sync(|sync| sync.diverge_above(&schema.peers, horizon.hlc));
+    }
     Ok(response::ok(&encode_response(discarded)))
 }
 

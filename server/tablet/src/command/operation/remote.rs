@@ -88,6 +88,10 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         mutant!(CursorBeforeApply => mutants::advance_cursor(ctx, &batch));
         return Ok(response::failed(&error));
     }
+    ctx.settle_before(batch.least_hlc())?;
+    for (_, chunk) in batch.entries.iter().filter(|(seq, _)| !before.has(*seq)) {
+        ctx.import(&chunk.clip(&ctx.state.range));
+    }
     let mut rows = 0;
     for part in batch.parts.iter().filter(|part| !before.has(part.seq)) {
         rows += apply_part(ctx, &schema, part);

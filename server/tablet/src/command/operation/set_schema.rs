@@ -1,16 +1,14 @@
 //! The set-schema command: installs a new schema revision (families, limits and peers) on every replica.
 //!
 //! ```text
-//! set schema := 0x05 | require_empty u8 (0, 1) | timed u8 (0, 1) | [commit_ts(14) | expiry i64] | schema slice
+//! set schema := 0x05 | timed u8 (0, 1) | [commit_ts(14) | expiry i64] | schema slice
 //! ```
-//! An older or equal revision is ignored, so the command is idempotent. With `require_empty`, a schema that adds a peer
-//! is rejected once any row has been written: earlier rows are not in the feed, so the peer would never receive them.
-//! The check runs at apply, so no write can race with it. It uses a row counter, because stored data differs between
-//! replicas after garbage collection.
+//! An older or equal revision is ignored, so the command is idempotent. A new peer or sync round freezes garbage
+//! collection (`sync/state.rs`).
 //!
 //! Removing a peer deletes all state of its link: acknowledgement, cursors, reports and quarantined rows. A later
 //! link with the same region starts from scratch. Links are compared by ID, so a tablet that missed the revision in
-//! between still removes the old link and requires an empty table for the new one (INV-42).
+//! between still removes the old link (INV-42).
 //!
 //! **Retention** (INV-25). Garbage collection may have removed whatever the old settings hid, so a change is recorded
 //! in row entries over the tablet's range, which peers receive through the feed (`peer/retention.rs`):
@@ -26,18 +24,18 @@
 
 use crate::apply::context::ApplyContext;
 use crate::apply::log_clock::evaluation_micros;
-use crate::apply::state::{ApplyState, KEY_SCHEMA, TabletState, ack_key, cursor_key};
+use crate::apply::state::{KEY_SCHEMA, TabletState, ack_key, cursor_key};
 use crate::command::codec::{get_commit_ts, put_commit_ts};
 use crate::command::operation::{acknowledge_feed, drain};
 use crate::command::response;
-use crate::error;
 use crate::peer::cursor::StreamId;
 use crate::peer::retention::{FamilyRetention, RetentionChange, RetentionReport};
 use crate::peer::{quarantine, reports};
+use crate::{error, sync};
 use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
-use tidemark_base::{CommitTs, Error, ErrorKind, FamilyId, Reason, RegionId, TableSchema, VersionLimit};
+use tidemark_base::{CommitTs, FamilyId, RegionId, TableSchema, VersionLimit};
 use tidemark_consensus::StateMachineFault;
 use tidemark_runtime::mutant;
 
@@ -57,14 +55,13 @@ pub(crate) struct ChangeTime {
 /// The decoded command.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct SetSchema {
-    pub(crate) require_empty: bool,
     /// `None` if the leader's clock is not trusted.
     pub(crate) time: Option<ChangeTime>,
     pub(crate) schema: TableSchema,
 }
 
-pub(crate) fn encode(schema: &TableSchema, require_empty: bool, time: Option<ChangeTime>) -> Bytes {
-    let mut out = vec![KIND, u8::from(require_empty), u8::from(time.is_some())];
+pub(crate) fn encode(schema: &TableSchema, time: Option<ChangeTime>) -> Bytes {
+    let mut out = vec![KIND, u8::from(time.is_some())];
     if let Some(time) = time {
         put_commit_ts(&mut out, time.commit_ts);
         out.extend_from_slice(&time.expiry_micros.to_le_bytes());
@@ -75,7 +72,6 @@ pub(crate) fn encode(schema: &TableSchema, require_empty: bool, time: Option<Cha
 
 pub(crate) fn decode(r: &mut Reader<'_>) -> Result<SetSchema, Malformed> {
     Ok(SetSchema {
-        require_empty: r.u8()? != 0,
         time: match r.u8()? {
             0 => None,
             1 => Some(ChangeTime {
@@ -99,28 +95,11 @@ pub(crate) fn apply(command: SetSchema, ctx: &mut ApplyContext<'_>) -> Result<By
     let is_first = before.is_none();
     let old = before.unwrap_or_else(|| Arc::new(TableSchema::new(command.schema.region)));
     let schema = Arc::new(command.schema);
-    let adds_peer = schema.has_new_link(&old);
-    let ApplyState {
-        rows_applied,
-        last_commit_ts,
-        ..
-    } = ctx.state.apply_state;
-    let holds_rows = mutant!(BootstrapSkipped => last_commit_ts > CommitTs::MIN, else rows_applied > 0);
-    if command.require_empty && adds_peer && holds_rows {
-        let error = Error::new(
-            ErrorKind::FailedPrecondition,
-            Reason::TableNotEmpty,
-            "rows were written to the table before replication was enabled",
-        );
-        let error = error.action("create a new table, enable replication on it, then write");
-        return Ok(response::failed(&error));
-    }
     let effects = Effects::of(ctx.state, &old, &schema);
     ctx.commit()?;
     let change = if is_first && schema.peers.is_empty() {
         // Nothing precedes these entries and no peer waits for them, so they need no clock.
-        ctx.commit_retention(&effects.at(before_all_writes(&schema), ctx.state, &schema))?;
-        None
+        Some(effects.at(before_all_writes(&schema), ctx.state, &schema))
     } else if effects.is_empty() {
         None
     } else {
@@ -128,17 +107,15 @@ pub(crate) fn apply(command: SetSchema, ctx: &mut ApplyContext<'_>) -> Result<By
             let error = error::clock_skew("a change of retention or of peers needs the time");
             return Ok(response::failed(&error));
         };
-        let mut change = effects.at(time, ctx.state, &schema);
-        ctx.commit_retention(&change)?;
-        ctx.record_local_commit_ts(time.commit_ts, 1)?;
-        // INV-21: the purge horizon of a tablet without rows has not moved, so all replicas store the same entries.
-        if adds_peer && rows_applied == 0 {
-            change.limits = ctx.engine.limits();
-            change.limits.retain(|limit| !schema.is_dropped(limit.family));
-            change.limits.sort();
-        }
-        Some(change)
+        Some(effects.at(time, ctx.state, &schema))
     };
+    if let Some(change) = &change {
+        ctx.commit_retention(change)?;
+        if change.report.commit_ts.hlc > 0 {
+            ctx.record_local_commit_ts(change.report.commit_ts, 1)?;
+        }
+    }
+    sync::state::change_schema(ctx, &old, &schema);
     ctx.batch().put_state(KEY_SCHEMA, &schema.encode());
     ctx.state.schema = Some(schema.clone());
     ctx.engine.set_schema(schema.clone());

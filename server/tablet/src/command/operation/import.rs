@@ -1,0 +1,136 @@
+//! The import command: stores row entries that keep commit timestamps from the past (R18, R25).
+//!
+//! ```text
+//! import := 0x0b | commit_ts(14) | source | entries slice | salvage slice        both are chunks
+//! source := 0x00 round u64                      copied from a peer
+//!         | 0x01 round u64                      tombstones for copied cells that stay deleted
+//!         | 0x02 cut_hlc u64 | held_until u64   a repair
+//! ```
+//! The command's own commit timestamp is above all its entries, so later local writes beat them (R7). Entries that
+//! originate here go to the feed.
+
+use crate::apply::context::ApplyContext;
+use crate::apply::state::fault;
+use crate::command::codec::{get_chunk, get_commit_ts, put_commit_ts};
+use crate::command::response;
+use crate::peer::feed::encode_entries;
+use crate::sync::state::{SALVAGE_HASHES_MAX, salvage_key};
+use bytes::Bytes;
+use tidemark_base::codec::{Malformed, Reader, put_slice};
+use tidemark_base::{CommitTs, Error, ErrorKind, Reason};
+use tidemark_consensus::StateMachineFault;
+use tidemark_engine::chunk::Chunk;
+use xxhash_rust::xxh3::xxh3_64;
+
+pub(crate) const KIND: u8 = 11;
+
+/// Where the entries come from, with what must still hold at apply.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Source {
+    Copy { round: u64 },
+    Rejection { round: u64 },
+    Repair { cut_hlc: u64, held_until_hlc: u64 },
+}
+
+/// The decoded command.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Import {
+    pub(crate) commit_ts: CommitTs,
+    pub(crate) source: Source,
+    pub(crate) entries: Chunk,
+    pub(crate) salvage: Chunk,
+}
+
+pub(crate) fn encode(command: &Import) -> Bytes {
+    let mut out = Vec::with_capacity(command.entries.bytes().len() + command.salvage.bytes().len() + 48);
+    out.push(KIND);
+    put_commit_ts(&mut out, command.commit_ts);
+    let (source, words) = match command.source {
+        Source::Copy { round } => (0, vec![round]),
+        Source::Rejection { round } => (1, vec![round]),
+        Source::Repair {
+            cut_hlc,
+            held_until_hlc,
+        } => (2, vec![cut_hlc, held_until_hlc]),
+    };
+    out.push(source);
+    out.extend(words.iter().flat_map(|word| word.to_le_bytes()));
+    put_slice(&mut out, command.entries.bytes());
+    put_slice(&mut out, command.salvage.bytes());
+    out.into()
+}
+
+pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Import, Malformed> {
+    Ok(Import {
+        commit_ts: get_commit_ts(r)?,
+        source: match r.u8()? {
+            0 => Source::Copy { round: r.u64()? },
+            1 => Source::Rejection { round: r.u64()? },
+            2 => Source::Repair {
+                cut_hlc: r.u64()?,
+                held_until_hlc: r.u64()?,
+            },
+            _ => return Err(Malformed("unknown source of an import")),
+        },
+        entries: get_chunk(whole, r)?,
+        salvage: get_chunk(whole, r)?,
+    })
+}
+
+pub(crate) fn apply(command: Import, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
+    let admitted = admit(&command, ctx);
+    if admitted.is_ok() {
+        ctx.settle_before(0)?;
+    }
+    ctx.record_local_commit_ts(command.commit_ts, 1)?;
+    if let Err(error) = admitted {
+        ctx.feed_closed_timestamp(command.commit_ts);
+        return Ok(response::failed(&error));
+    }
+    ctx.import(&command.entries);
+    if matches!(command.source, Source::Copy { .. }) || !ctx.state.has_peers() {
+        ctx.feed_closed_timestamp(command.commit_ts);
+    } else {
+        let seq = ctx.append_feed(&encode_entries(command.commit_ts, &command.entries));
+        ctx.state.apply_state.last_rows_seq = seq;
+        ctx.update_sync(|sync| sync.last_entries_seq = seq);
+    }
+    salvage(&command.salvage, ctx)?;
+    Ok(response::ok(&[]))
+}
+
+/// Rejects entries that could land at or below the purge horizon (R12).
+fn admit(command: &Import, ctx: &ApplyContext<'_>) -> Result<(), Error> {
+    match command.source {
+        Source::Copy { round } | Source::Rejection { round } => ctx.state.sync.in_round(round).map(drop),
+        // INV-52: a peer's hold lasts until it has every record that was written here before `held_until_hlc`.
+        Source::Repair {
+            cut_hlc,
+            held_until_hlc,
+        } => {
+            if ctx.state.apply_state.purge_horizon.hlc < cut_hlc && command.commit_ts.hlc < held_until_hlc {
+                return Ok(());
+            }
+            let message = "the hold on garbage collection ended before the repair; nothing was written";
+            Err(Error::new(ErrorKind::FailedPrecondition, Reason::HoldExpired, message))
+        }
+    }
+}
+
+fn salvage(chunk: &Chunk, ctx: &mut ApplyContext<'_>) -> Result<(), StateMachineFault> {
+    let hash = xxh3_64(chunk.bytes());
+    if chunk.is_empty() || ctx.state.sync.salvage.hashes.contains(&hash) {
+        return Ok(());
+    }
+    let mut cells = 0;
+    chunk.visit_cells(|_| true, |_| cells += 1).map_err(fault)?;
+    let key = salvage_key(ctx.state.sync.salvage.next);
+    ctx.batch().put_state(&key, chunk.bytes());
+    ctx.update_sync(|sync| {
+        let salvage = &mut sync.salvage;
+        (salvage.next, salvage.cells) = (salvage.next + 1, salvage.cells + cells);
+        salvage.hashes.insert(0, hash);
+        salvage.hashes.truncate(SALVAGE_HASHES_MAX);
+    });
+    Ok(())
+}

@@ -1,0 +1,281 @@
+//! A bounded summary of deletes. It may report a delete that never happened, but never misses one.
+//!
+//! ```text
+//! deletes := n varint, n x (bucket u16 | extent) | ranges
+//! ranges  := n varint, n x (kind u8 | family u32, 0 = all | range | extent)
+//! extent  := first_hlc u64 | last_hlc u64 | from i64 | to i64 | columns u64
+//! ```
+//! Tombstones within a row share one of [`BUCKETS`] buckets by the hash of the row key. Entries over row ranges are
+//! listed, and merged when there are too many.
+
+use crate::command::codec::{get_range, put_range};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use tidemark_base::codec::{Malformed, Reader, put_varint};
+use tidemark_base::{CellRef, FamilyId, RowRange, Scope, TimestampRange, TombstoneRef, VersionLimit};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+/// A full summary takes about 700 KiB.
+const BUCKETS: usize = 1 << 14;
+const RANGES_PER_KIND_MAX: usize = 32;
+
+/// Why cells may be missing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Kind {
+    /// A TTL was raised. The cells had expired here, which is no reason to remove them elsewhere.
+    Expiry = 0,
+    /// A version limit changed, so the old one no longer hides the cells that it evicted.
+    Limit = 1,
+    /// A client deleted them.
+    Delete = 2,
+}
+
+/// Bounds on the commit times and cells of some deletes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Extent {
+    first_hlc: u64,
+    last_hlc: u64,
+    timestamps: TimestampRange,
+    /// A bit for the hash of each column.
+    columns: u64,
+}
+
+impl Extent {
+    fn new(hlc: u64, timestamps: TimestampRange, columns: u64) -> Extent {
+        Extent {
+            first_hlc: hlc,
+            last_hlc: hlc,
+            timestamps,
+            columns,
+        }
+    }
+
+    fn add(&mut self, other: &Extent) {
+        self.first_hlc = self.first_hlc.min(other.first_hlc);
+        self.last_hlc = self.last_hlc.max(other.last_hlc);
+        self.timestamps.from = self.timestamps.from.min(other.timestamps.from);
+        self.timestamps.to = self.timestamps.to.max(other.timestamps.to);
+        self.columns |= other.columns;
+    }
+
+    fn may_cover(&self, cell: &CellRef<'_>) -> bool {
+        cell.commit_ts.hlc <= self.last_hlc
+            && self.timestamps.contains(cell.timestamp)
+            && self.columns & column_bit(cell.family, cell.qualifier) != 0
+    }
+
+    /// The parts at or below `hlc`, and above it.
+    fn split(self, hlc: u64) -> (Option<Extent>, Option<Extent>) {
+        let (last_hlc, first_hlc) = (self.last_hlc.min(hlc), self.first_hlc.max(hlc.saturating_add(1)));
+        (
+            (self.first_hlc <= hlc).then_some(Extent { last_hlc, ..self }),
+            (self.last_hlc > hlc).then_some(Extent { first_hlc, ..self }),
+        )
+    }
+
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        let TimestampRange { from, to } = self.timestamps;
+        let (from, to) = (from.cast_unsigned(), to.cast_unsigned());
+        for word in [self.first_hlc, self.last_hlc, from, to, self.columns] {
+            out.extend_from_slice(&word.to_le_bytes());
+        }
+    }
+
+    pub(crate) fn read(r: &mut Reader<'_>) -> Result<Extent, Malformed> {
+        Ok(Extent {
+            first_hlc: r.u64()?,
+            last_hlc: r.u64()?,
+            timestamps: TimestampRange {
+                from: r.i64()?,
+                to: r.i64()?,
+            },
+            columns: r.u64()?,
+        })
+    }
+}
+
+fn column_bit(family: FamilyId, qualifier: &[u8]) -> u64 {
+    1 << (xxh3_64_with_seed(qualifier, u64::from(family.0)) % 64)
+}
+
+fn bucket_of(row: &[u8]) -> u16 {
+    (xxh3_64(row) % BUCKETS as u64) as u16
+}
+
+/// One or more entries of one kind over a range of rows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct RangeItem {
+    kind: Kind,
+    family: Option<FamilyId>,
+    rows: RowRange,
+    extent: Extent,
+}
+
+impl RangeItem {
+    fn add(&mut self, other: RangeItem) {
+        self.family = self.family.filter(|_| self.family == other.family);
+        self.rows = RowRange {
+            start: self.rows.start.clone().min(other.rows.start),
+            end: self.rows.end.clone().zip(other.rows.end).map(|(a, b)| a.max(b)),
+        };
+        self.extent.add(&other.extent);
+    }
+}
+
+/// A part of the summary that is stored as one state record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Part {
+    Bucket(u16),
+    Ranges,
+}
+
+/// The summary.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Deletes {
+    pub(crate) buckets: BTreeMap<u16, Extent>,
+    /// Oldest first.
+    ranges: Vec<RangeItem>,
+}
+
+impl Deletes {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.buckets.is_empty() && self.ranges.is_empty()
+    }
+
+    /// Adds a tombstone and returns the part that changed.
+    pub(crate) fn add_tombstone(&mut self, tombstone: &TombstoneRef<'_>) -> Part {
+        let columns = match tombstone.scope {
+            Scope::Column { family, qualifier } => column_bit(family, qualifier),
+            _ => u64::MAX,
+        };
+        let extent = Extent::new(tombstone.commit_ts.hlc, tombstone.timestamps, columns);
+        let Scope::RowRange { end, family } = tombstone.scope else {
+            let bucket = bucket_of(tombstone.row);
+            self.add_bucket(bucket, extent);
+            return Part::Bucket(bucket);
+        };
+        self.add_range(RangeItem {
+            // Only a raised TTL writes a range tombstone for one family.
+            kind: family.map_or(Kind::Delete, |_| Kind::Expiry),
+            family,
+            rows: RowRange {
+                start: Bytes::copy_from_slice(tombstone.row),
+                end: end.map(Bytes::copy_from_slice),
+            },
+            extent,
+        });
+        Part::Ranges
+    }
+
+    /// Adds a limit entry and returns the part that changed.
+    pub(crate) fn add_limit(&mut self, limit: &VersionLimit) -> Part {
+        self.add_range(RangeItem {
+            kind: Kind::Limit,
+            family: Some(limit.family),
+            rows: limit.rows.clone(),
+            extent: Extent::new(limit.commit_ts.hlc, TimestampRange::ALL, u64::MAX),
+        });
+        Part::Ranges
+    }
+
+    fn add_bucket(&mut self, bucket: u16, extent: Extent) {
+        self.buckets.entry(bucket).or_insert(extent).add(&extent);
+    }
+
+    fn add_range(&mut self, item: RangeItem) {
+        if self.ranges.contains(&item) {
+            return;
+        }
+        let kind = item.kind;
+        self.ranges.push(item);
+        let of_kind: Vec<usize> = (0..self.ranges.len())
+            .filter(|at| self.ranges[*at].kind == kind)
+            .collect();
+        if of_kind.len() > RANGES_PER_KIND_MAX {
+            let second = self.ranges.remove(of_kind[1]);
+            self.ranges[of_kind[0]].add(second);
+        }
+    }
+
+    pub(crate) fn add_all(&mut self, other: Deletes) {
+        for (bucket, extent) in other.buckets {
+            self.add_bucket(bucket, extent);
+        }
+        other.ranges.into_iter().for_each(|item| self.add_range(item));
+    }
+
+    /// The deletes at or below `hlc`, and those above it.
+    pub(crate) fn split(&self, hlc: u64) -> (Deletes, Deletes) {
+        let (mut below, mut above) = (Deletes::default(), Deletes::default());
+        for (bucket, extent) in &self.buckets {
+            let (low, high) = extent.split(hlc);
+            below.buckets.extend(low.map(|extent| (*bucket, extent)));
+            above.buckets.extend(high.map(|extent| (*bucket, extent)));
+        }
+        for item in &self.ranges {
+            let (low, high) = item.extent.split(hlc);
+            let with = |extent| RangeItem { extent, ..item.clone() };
+            below.ranges.extend(low.map(with));
+            above.ranges.extend(high.map(with));
+        }
+        (below, above)
+    }
+
+    /// False if no cell of the row can be affected.
+    pub(crate) fn may_touch(&self, row: &[u8]) -> bool {
+        self.buckets.contains_key(&bucket_of(row)) || self.ranges.iter().any(|item| item.rows.contains(row))
+    }
+
+    /// The strongest kind of entry that may have been committed after the cell and removed it.
+    pub(crate) fn cause(&self, cell: &CellRef<'_>) -> Option<Kind> {
+        let bucket = self.buckets.get(&bucket_of(cell.row));
+        if bucket.is_some_and(|extent| extent.may_cover(cell)) {
+            return Some(Kind::Delete);
+        }
+        let covers = |item: &&RangeItem| {
+            item.extent.may_cover(cell) && item.rows.contains(cell.row) && item.family.is_none_or(|f| f == cell.family)
+        };
+        self.ranges.iter().filter(covers).map(|item| item.kind).max()
+    }
+
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.buckets.len() as u64);
+        for (bucket, extent) in &self.buckets {
+            out.extend_from_slice(&bucket.to_le_bytes());
+            extent.put(out);
+        }
+        self.put_ranges(out);
+    }
+
+    pub(crate) fn put_ranges(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.ranges.len() as u64);
+        for item in &self.ranges {
+            out.push(item.kind as u8);
+            out.extend_from_slice(&item.family.map_or(0, |family| family.0).to_le_bytes());
+            put_range(out, &item.rows);
+            item.extent.put(out);
+        }
+    }
+
+    pub(crate) fn read(r: &mut Reader<'_>) -> Result<Deletes, Malformed> {
+        let mut deletes = Deletes::default();
+        for _ in 0..r.length(BUCKETS, "too many buckets of deletes")? {
+            deletes.buckets.insert(r.u16()?, Extent::read(r)?);
+        }
+        deletes.read_ranges(r)?;
+        Ok(deletes)
+    }
+
+    pub(crate) fn read_ranges(&mut self, r: &mut Reader<'_>) -> Result<(), Malformed> {
+        for _ in 0..r.length(3 * RANGES_PER_KIND_MAX, "too many ranges of deletes")? {
+            let kind = [Kind::Expiry, Kind::Limit, Kind::Delete].get(usize::from(r.u8()?));
+            self.ranges.push(RangeItem {
+                kind: *kind.ok_or(Malformed("unknown kind of delete"))?,
+                family: Some(FamilyId(r.u32()?)).filter(|family| family.0 != 0),
+                rows: get_range(r)?,
+                extent: Extent::read(r)?,
+            });
+        }
+        Ok(())
+    }
+}

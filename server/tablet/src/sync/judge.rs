@@ -1,0 +1,189 @@
+//! Decides which copied cells must stay deleted although their tombstones have been purged here (INV-51).
+//!
+//! ```text
+//! either side never had a link, or no purged delete may cover the cell    keep
+//! this tablet stores a cell at its coordinate                             keep: no later delete was purged
+//! this tablet certainly had the cell                                      delete
+//! it may have had the cell, or its region started the round               delete and salvage
+//! otherwise: the delete cannot have been meant for it                     keep
+//! ```
+//! A deleted cell is imported all the same, under a tombstone just above its commit timestamp. All regions then hold
+//! the same entries, and no other write to the coordinate is hidden that the cell would not have overwritten.
+
+use crate::sync::deletes::{Deletes, Kind};
+use crate::sync::filter::CopyOrigin;
+use crate::sync::state::SyncState;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use tidemark_base::row_entry::{OwnedScope, RowEntry};
+use tidemark_base::{CellRef, CommitTs, FamilyId, RegionId, TableSchema, TimestampRange};
+use tidemark_engine::chunk::Chunk;
+use tidemark_engine::{Engine, EngineError};
+
+/// The approximate size at which a [`Rejection`] is closed, so that it fits into a log entry.
+const REJECTION_BYTES_MAX: usize = 1 << 20;
+/// The size of a tombstone or cell beyond its row key, qualifier and value.
+const ENTRY_BYTES: usize = 40;
+/// How many suspect cells are looked up together.
+const SUSPECTS_MAX: usize = 64 << 10;
+
+/// Tombstones for some copied cells, and those of the cells that go to the salvage list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Rejection {
+    pub(crate) tombstones: Chunk,
+    pub(crate) salvage: Chunk,
+}
+
+/// The inputs of the decision. None changes during a round, except the time.
+pub(crate) struct Judge<'a> {
+    pub(crate) schema: &'a TableSchema,
+    pub(crate) sync: &'a SyncState,
+    pub(crate) purged: &'a Deletes,
+    pub(crate) origin: CopyOrigin,
+    pub(crate) now_micros: i64,
+}
+
+/// A cell that is rejected unless the tablet stores its coordinate.
+struct Suspect {
+    timestamp: i64,
+    commit_ts: CommitTs,
+    /// The value, if the cell is to be salvaged.
+    salvage: Option<Bytes>,
+}
+
+/// Suspects by row, family and qualifier.
+type Suspects = BTreeMap<(Bytes, FamilyId, Bytes), Vec<Suspect>>;
+
+impl Judge<'_> {
+    /// Returns what to commit before the chunk. The engine must have run its owed sweep. Blocks.
+    pub(crate) fn rejections(&self, chunk: &Chunk, engine: &dyn Engine) -> Result<Vec<Rejection>, EngineError> {
+        if !self.sync.relinked || !self.origin.relinked || self.purged.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (mut suspects, mut count) = (Suspects::new(), 0);
+        let (mut out, mut looked_up) = (Rejections::default(), Ok(()));
+        let visit = |cell: CellRef<'_>| {
+            let Some(suspect) = self.suspect(&cell).filter(|_| looked_up.is_ok()) else {
+                return;
+            };
+            let [row, qualifier] = [cell.row, cell.qualifier].map(Bytes::copy_from_slice);
+            suspects.entry((row, cell.family, qualifier)).or_default().push(suspect);
+            count += 1;
+            if count % SUSPECTS_MAX == 0 {
+                looked_up = out.add_missing(std::mem::take(&mut suspects), engine);
+            }
+        };
+        let visited = chunk.visit_cells(|row| self.purged.may_touch(row), visit);
+        visited.map_err(|error| EngineError::Invalid(format!("a copied chunk is malformed: {}", error.0)))?;
+        looked_up?;
+        out.add_missing(suspects, engine)?;
+        out.close();
+        Ok(out.closed)
+    }
+
+    fn suspect(&self, cell: &CellRef<'_>) -> Option<Suspect> {
+        let cause = self.purged.cause(cell)?;
+        if self
+            .schema
+            .family(cell.family)?
+            .expired(cell.timestamp, self.now_micros)
+        {
+            return None;
+        }
+        let CommitTs { hlc, region, .. } = cell.commit_ts;
+        let common_hlc = self
+            .origin
+            .common_hlc
+            .min(self.sync.peer(self.origin.region).common_hlc);
+        let may_have_had = region == self.schema.region || hlc <= self.sync.peer(region).received_hlc;
+        let is_coordinator = self.schema.sync.is_some_and(|round| round.coordinator);
+        let salvage = match cause {
+            Kind::Delete | Kind::Limit if hlc <= common_hlc => None,
+            Kind::Delete if is_coordinator || may_have_had => Some(Bytes::copy_from_slice(cell.value)),
+            _ => return None,
+        };
+        Some(Suspect {
+            timestamp: cell.timestamp,
+            commit_ts: cell.commit_ts,
+            salvage,
+        })
+    }
+}
+
+#[derive(Default)]
+struct Rejections {
+    closed: Vec<Rejection>,
+    tombstones: Vec<RowEntry>,
+    salvage: Vec<RowEntry>,
+    bytes: usize,
+}
+
+impl Rejections {
+    fn add_missing(&mut self, suspects: Suspects, engine: &dyn Engine) -> Result<(), EngineError> {
+        for ((row, family, qualifier), cells) in suspects {
+            let timestamps = || cells.iter().map(|cell| cell.timestamp);
+            let times = TimestampRange {
+                from: timestamps().min().unwrap_or(0),
+                to: timestamps().max().unwrap_or(0),
+            };
+            let stored = engine.stored_timestamps(&row, family, &qualifier, times)?;
+            for cell in cells {
+                if stored.binary_search(&cell.timestamp).is_err() {
+                    self.add(&row, family, &qualifier, cell);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, row: &Bytes, family: FamilyId, qualifier: &Bytes, cell: Suspect) {
+        let (timestamp, commit_ts) = (cell.timestamp, cell.commit_ts);
+        let entry_bytes = row.len() + qualifier.len() + ENTRY_BYTES;
+        self.bytes += entry_bytes;
+        self.tombstones.push(RowEntry::Tombstone {
+            row: row.clone(),
+            scope: OwnedScope::Column {
+                family,
+                qualifier: qualifier.clone(),
+            },
+            timestamps: TimestampRange {
+                from: timestamp,
+                to: timestamp,
+            },
+            commit_ts: successor(commit_ts),
+        });
+        if let Some(value) = cell.salvage {
+            self.bytes += entry_bytes + value.len();
+            self.salvage.push(RowEntry::Cell {
+                row: row.clone(),
+                family,
+                qualifier: qualifier.clone(),
+                timestamp,
+                commit_ts,
+                value,
+            });
+        }
+        if self.bytes >= REJECTION_BYTES_MAX {
+            self.close();
+        }
+    }
+
+    fn close(&mut self) {
+        if std::mem::take(&mut self.bytes) > 0 {
+            self.closed.push(Rejection {
+                tombstones: Chunk::from_entries(&std::mem::take(&mut self.tombstones)),
+                salvage: Chunk::from_entries(&std::mem::take(&mut self.salvage)),
+            });
+        }
+    }
+}
+
+/// The next greater commit timestamp.
+fn successor(commit_ts: CommitTs) -> CommitTs {
+    let (region, carry) = commit_ts.region.0.overflowing_add(1);
+    CommitTs {
+        hlc: commit_ts.hlc.saturating_add(u64::from(carry)),
+        region: RegionId(region),
+        ..commit_ts
+    }
+}

@@ -1,0 +1,323 @@
+//! The replicated state of sync rounds, and its transitions when links and rounds come and go.
+//!
+//! ```text
+//! 'y'  sync state := 0x01 | sweep id u64, 0 = none | sweep horizon(14) | hold_until_hlc u64 | last_entries_seq u64
+//!                    | relinked u8 | intact u8 | salvage | n varint, n x peer | round u8 (0, 1) | [round]
+//!      salvage    := first u64 | next u64 | cells u64 | n varint, n x hash u64
+//!      peer       := region u16 | common_hlc u64 | received_hlc u64 | feed_start u64
+//!      round      := id u64 | had_rows u8 | n varint, n x (region u16 | progress)
+//!      progress   := cursor slice | bytes u64 | fraction_ppm u32 | done u8
+//! 'p'  the deletes that were at or below the purge horizon at a freeze (sync/deletes.rs)
+//! 'x'  the ranges of the other deletes;  'x' | bucket u16 be: the extent of one of their buckets
+//! 'v' | number u64 be    a chunk of salvaged cells
+//! ```
+
+use crate::apply::context::ApplyContext;
+use crate::apply::state::TabletState;
+use crate::command::codec::{expect_end, get_commit_ts, put_commit_ts};
+use crate::sync::deletes::{Deletes, Extent, Part};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
+use tidemark_base::{CommitTs, Error, ErrorKind, Reason, RegionId, TableSchema};
+use tidemark_engine::WriteBatch;
+
+pub(crate) const KEY_SYNC: &[u8] = b"y";
+pub(crate) const KEY_PURGED: &[u8] = b"p";
+pub(crate) const PREFIX_RECENT: &[u8] = b"x";
+pub(crate) const PREFIX_SALVAGE: &[u8] = b"v";
+/// How many salvaged chunks are remembered, so that a retried import does not list their cells twice.
+pub(crate) const SALVAGE_HASHES_MAX: usize = 64;
+/// A cursor holds a row key and a qualifier, both escaped.
+const CURSOR_BYTES_MAX: usize = 256 << 10;
+/// `common_hlc` while the link is intact: the purge horizon is the bound.
+const IN_STEP: u64 = u64::MAX;
+
+/// How far a tablet has copied its entries to one peer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CopyProgress {
+    /// Where the export resumes; empty at the start.
+    pub cursor: Bytes,
+    /// Bytes sent.
+    pub bytes: u64,
+    /// The share of the tablet that has been scanned, in millionths.
+    pub fraction_ppm: u32,
+    /// The peer has every entry, and its own peers have the tombstones that it wrote for them.
+    pub done: bool,
+}
+
+impl CopyProgress {
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        put_slice(out, &self.cursor);
+        out.extend_from_slice(&self.bytes.to_le_bytes());
+        out.extend_from_slice(&self.fraction_ppm.to_le_bytes());
+        out.push(u8::from(self.done));
+    }
+
+    pub(crate) fn read(r: &mut Reader<'_>) -> Result<CopyProgress, Malformed> {
+        Ok(CopyProgress {
+            cursor: Bytes::copy_from_slice(r.slice(CURSOR_BYTES_MAX, "copy cursor too long")?),
+            bytes: r.u64()?,
+            fraction_ppm: r.u32()?,
+            done: r.u8()? != 0,
+        })
+    }
+}
+
+/// A tablet's progress in the current sync round.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SyncStatus {
+    /// The round's ID.
+    pub round: u64,
+    /// The tablet had held a row when it froze. Later rows reach the peers through the feed.
+    pub had_rows: bool,
+    /// The copy to each peer; absent until it has recorded progress.
+    pub copies: BTreeMap<RegionId, CopyProgress>,
+}
+
+/// A sweep that every replica must run before it applies an entry at or below its horizon (INV-48).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Sweep {
+    /// The schema revision of the freeze.
+    pub(crate) id: u64,
+    pub(crate) horizon: CommitTs,
+}
+
+/// What a tablet remembers of a present or former peer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct PeerHistory {
+    /// This tablet has had all of the peer's entries through this hlc, and has gained no others that old.
+    pub(crate) common_hlc: u64,
+    /// No write of the peer above this hlc had arrived before the round.
+    pub(crate) received_hlc: u64,
+    /// The first feed record that is meant for the peer. The copy covers earlier ones.
+    pub(crate) feed_start: u64,
+}
+
+/// The salvage list: chunks `first..next`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Salvage {
+    pub(crate) first: u64,
+    pub(crate) next: u64,
+    pub(crate) cells: u64,
+    /// The hashes of the latest chunks.
+    pub(crate) hashes: Vec<u64>,
+}
+
+pub(crate) fn salvage_key(number: u64) -> Vec<u8> {
+    [PREFIX_SALVAGE, &number.to_be_bytes()].concat()
+}
+
+/// The state record `'y'`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SyncState {
+    pub(crate) sweep: Option<Sweep>,
+    /// The purge horizon does not move while the GC safe point is below this.
+    pub(crate) hold_until_hlc: u64,
+    /// The last feed record that carries entries with old commit timestamps.
+    pub(crate) last_entries_seq: u64,
+    /// The tablet had a link before the round.
+    pub(crate) relinked: bool,
+    /// No link was removed during the round, so all members end with the same entries.
+    intact: bool,
+    pub(crate) salvage: Salvage,
+    pub(crate) peers: BTreeMap<RegionId, PeerHistory>,
+    pub(crate) round: Option<Arc<SyncStatus>>,
+}
+
+impl SyncState {
+    /// The sweep, unless the purge horizon has reached it again: no entry that needs it can arrive then.
+    pub(crate) fn owed_sweep(&self, purge_horizon: CommitTs) -> Option<Sweep> {
+        self.sweep.filter(|sweep| sweep.horizon > purge_horizon)
+    }
+
+    pub(crate) fn peer(&self, peer: RegionId) -> PeerHistory {
+        self.peers.get(&peer).copied().unwrap_or_default()
+    }
+
+    /// The status of `round`. Fails with `SYNC_PENDING` before it and `SYNC_SUPERSEDED` during a later one.
+    pub(crate) fn in_round(&self, round: u64) -> Result<&Arc<SyncStatus>, Error> {
+        match &self.round {
+            Some(status) if status.round == round => Ok(status),
+            Some(status) if status.round > round => Err(Error::new(
+                ErrorKind::FailedPrecondition,
+                Reason::SyncSuperseded,
+                "a later sync round has replaced this one",
+            )),
+            _ => Err(crate::error::sync_pending("the tablet is not in this sync round")),
+        }
+    }
+
+    /// Records that the peers may hold entries above `hlc` that this tablet will never get from their feeds.
+    pub(crate) fn diverge_above(&mut self, peers: &[RegionId], hlc: u64) {
+        for peer in peers {
+            let history = self.peers.entry(*peer).or_default();
+            history.common_hlc = history.common_hlc.min(hlc);
+        }
+        self.intact = false;
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut out = vec![1];
+        let words = |out: &mut Vec<u8>, words: &[u64]| out.extend(words.iter().flat_map(|word| word.to_le_bytes()));
+        words(&mut out, &[self.sweep.map_or(0, |sweep| sweep.id)]);
+        put_commit_ts(&mut out, self.sweep.map_or(CommitTs::MIN, |sweep| sweep.horizon));
+        words(&mut out, &[self.hold_until_hlc, self.last_entries_seq]);
+        out.extend([self.relinked, self.intact].map(u8::from));
+        words(&mut out, &[self.salvage.first, self.salvage.next, self.salvage.cells]);
+        put_varint(&mut out, self.salvage.hashes.len() as u64);
+        words(&mut out, &self.salvage.hashes);
+        put_varint(&mut out, self.peers.len() as u64);
+        for (region, peer) in &self.peers {
+            out.extend_from_slice(&region.0.to_le_bytes());
+            words(&mut out, &[peer.common_hlc, peer.received_hlc, peer.feed_start]);
+        }
+        out.push(u8::from(self.round.is_some()));
+        if let Some(status) = &self.round {
+            words(&mut out, &[status.round]);
+            out.push(u8::from(status.had_rows));
+            put_varint(&mut out, status.copies.len() as u64);
+            for (region, progress) in &status.copies {
+                out.extend_from_slice(&region.0.to_le_bytes());
+                progress.put(&mut out);
+            }
+        }
+        out
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<SyncState, Malformed> {
+        let r = &mut Reader::new(bytes);
+        if r.u8()? != 1 {
+            return Err(Malformed("not a sync state of format 1"));
+        }
+        let (id, horizon) = (r.u64()?, get_commit_ts(r)?);
+        let mut state = SyncState {
+            sweep: (id != 0).then_some(Sweep { id, horizon }),
+            hold_until_hlc: r.u64()?,
+            last_entries_seq: r.u64()?,
+            relinked: r.u8()? != 0,
+            intact: r.u8()? != 0,
+            ..SyncState::default()
+        };
+        (state.salvage.first, state.salvage.next, state.salvage.cells) = (r.u64()?, r.u64()?, r.u64()?);
+        for _ in 0..r.length(SALVAGE_HASHES_MAX, "too many salvage hashes")? {
+            state.salvage.hashes.push(r.u64()?);
+        }
+        for _ in 0..r.length(usize::from(u16::MAX), "too many peers")? {
+            let history = state.peers.entry(RegionId(r.u16()?)).or_default();
+            (history.common_hlc, history.received_hlc, history.feed_start) = (r.u64()?, r.u64()?, r.u64()?);
+        }
+        if r.u8()? != 0 {
+            let (round, had_rows, mut copies) = (r.u64()?, r.u8()? != 0, BTreeMap::new());
+            for _ in 0..r.length(usize::from(u16::MAX), "too many copies")? {
+                copies.insert(RegionId(r.u16()?), CopyProgress::read(r)?);
+            }
+            state.round = Some(Arc::new(SyncStatus {
+                round,
+                had_rows,
+                copies,
+            }));
+        }
+        expect_end(r)?;
+        Ok(state)
+    }
+}
+
+/// Writes one part of the summary of recent deletes.
+pub(crate) fn store_recent(batch: &mut dyn WriteBatch, recent: &Deletes, part: Part) {
+    let mut value = Vec::new();
+    let Part::Bucket(bucket) = part else {
+        recent.put_ranges(&mut value);
+        return batch.put_state(PREFIX_RECENT, &value);
+    };
+    let key = [PREFIX_RECENT, &bucket.to_be_bytes()].concat();
+    match recent.buckets.get(&bucket) {
+        Some(extent) => {
+            extent.put(&mut value);
+            batch.put_state(&key, &value);
+        }
+        None => batch.delete_state(&key),
+    }
+}
+
+/// The inverse of [`store_recent`].
+pub(crate) fn load_recent(recent: &mut Deletes, key: &[u8], value: &[u8]) -> Result<(), Malformed> {
+    let r = &mut Reader::new(value);
+    match key.get(PREFIX_RECENT.len()..).unwrap_or_default() {
+        [] => recent.read_ranges(r)?,
+        &[high, low] => _ = recent.buckets.insert(u16::from_be_bytes([high, low]), Extent::read(r)?),
+        _ => return Err(Malformed("the key of a bucket of deletes has the wrong length")),
+    }
+    expect_end(r)
+}
+
+/// Follows a schema change. Call it while the cursors of removed links still exist, and before the change's own feed
+/// record.
+pub(crate) fn change_schema(ctx: &mut ApplyContext<'_>, old: &TableSchema, new: &TableSchema) {
+    let mut sync = SyncState::clone(&ctx.state.sync);
+    let horizon = ctx.state.apply_state.purge_horizon;
+    let is_replaced = |peer: &&RegionId| new.link(**peer) != old.link(**peer);
+    for peer in old.peers.iter().filter(is_replaced) {
+        // The other peers may have received more of the removed one's writes.
+        sync.diverge_above(&old.peers, horizon.hlc);
+        record_received(&mut sync, ctx.state, *peer);
+        sync.relinked = true;
+    }
+    let round = |schema: &TableSchema| schema.sync.map(|round| round.id);
+    if new.has_new_link(old) || round(new).is_some() && round(new) != round(old) {
+        freeze(&mut sync, ctx, new);
+    } else if new.sync.is_none() && sync.round.take().is_some() && sync.intact {
+        for peer in &new.peers {
+            sync.peers.entry(*peer).or_default().common_hlc = IN_STEP;
+        }
+    }
+    for peer in new.peers.iter().filter(is_replaced) {
+        sync.peers.entry(*peer).or_default().feed_start = ctx.state.apply_state.feed_next;
+    }
+    if sync != *ctx.state.sync {
+        ctx.update_sync(|state| *state = sync);
+    }
+}
+
+fn record_received(sync: &mut SyncState, state: &TabletState, peer: RegionId) {
+    let cursors = state.cursors.iter().filter(|(stream, _)| stream.region == peer);
+    let received = cursors.map(|(_, cursor)| cursor.greatest_hlc()).max();
+    let history = sync.peers.entry(peer).or_default();
+    history.received_hlc = history.received_hlc.max(received.unwrap_or(0));
+}
+
+/// Prepares the tablet for entries of any age (R18).
+fn freeze(sync: &mut SyncState, ctx: &mut ApplyContext<'_>, schema: &TableSchema) {
+    let horizon = std::mem::replace(&mut ctx.state.apply_state.purge_horizon, CommitTs::MIN);
+    // A round that replaces an unfinished one continues from the same history.
+    if sync.round.is_none() {
+        sync.relinked = !sync.peers.is_empty();
+        sync.diverge_above(&schema.peers, horizon.hlc);
+        for peer in &schema.peers {
+            record_received(sync, ctx.state, *peer);
+        }
+    }
+    // The round may bring in old entries that absent regions lack.
+    let absent = sync.peers.keys().filter(|peer| !schema.peers.contains(peer));
+    sync.diverge_above(&absent.copied().collect::<Vec<_>>(), 0);
+    sync.intact = true;
+    sync.round = schema.sync.map(|round| {
+        Arc::new(SyncStatus {
+            round: round.id,
+            had_rows: ctx.state.apply_state.rows_applied > 0,
+            copies: BTreeMap::new(),
+        })
+    });
+    if horizon == CommitTs::MIN {
+        return;
+    }
+    ctx.mark_purged(horizon.hlc);
+    // Without tombstones and limits, GC drops only overwritten cells, which no arrival can reveal.
+    if !ctx.state.purged_deletes.is_empty() {
+        sync.sweep = Some(Sweep {
+            id: schema.revision,
+            horizon: sync.sweep.map_or(horizon, |owed| owed.horizon.max(horizon)),
+        });
+    }
+}

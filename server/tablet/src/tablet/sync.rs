@@ -1,0 +1,239 @@
+//! The tablet's API for copies between regions, salvage and repair (ADR 28). Every call is for the leader and is safe
+//! to retry.
+
+use super::Tablet;
+use crate::command::operation::clear_salvage;
+use crate::command::operation::hold::{self, Hold};
+use crate::command::operation::import::{self, Import, Source};
+use crate::command::operation::record_copy::{self, RecordCopy};
+use crate::command::response;
+use crate::error;
+use crate::propose::proposal::Proposal;
+use crate::read::spawn_scan;
+use crate::sync::filter::{CopyFilter, CopyOrigin};
+use crate::sync::judge::Judge;
+use crate::sync::state::{CopyProgress, PREFIX_SALVAGE};
+use bytes::Bytes;
+use std::sync::Arc;
+use tidemark_base::codec::Reader;
+use tidemark_base::row_entry::RowEntry;
+use tidemark_base::{RegionId, Result, TimestampRange};
+use tidemark_engine::chunk::Chunk;
+use tidemark_engine::{CancelCheck, Engine, EngineError, ExportSpec, Exported};
+
+/// A page of the salvage list ends once it has this size.
+const SALVAGE_PAGE_BYTES: usize = 1 << 20;
+
+/// A part of a tablet's salvage list.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SalvagePage {
+    /// The cells.
+    pub chunks: Vec<Chunk>,
+    /// Where the next page starts; `None` at the end.
+    pub next: Option<Bytes>,
+}
+
+impl Tablet {
+    /// Describes this tablet to the target of its copy.
+    ///
+    /// Like the other steps of a copy, it fails with `SYNC_PENDING` if the tablet is not ready for it, and with
+    /// `SYNC_SUPERSEDED` during a later round.
+    pub fn copy_origin(&self, round: u64, peer: RegionId) -> Result<CopyOrigin> {
+        let (sync, _) = self.shared().sync();
+        sync.in_round(round)?;
+        Ok(CopyOrigin {
+            round,
+            region: self.schema().ok_or_else(error::schema_pending)?.region,
+            common_hlc: sync.peer(peer).common_hlc,
+            relinked: sync.relinked,
+        })
+    }
+
+    /// The entries that this tablet needs from `origin`.
+    pub async fn copy_filter(&self, origin: CopyOrigin) -> Result<CopyFilter> {
+        self.read_index().await?;
+        let (sync, purged) = self.shared().sync();
+        sync.in_round(origin.round)?;
+        let common_hlc = origin.common_hlc.min(sync.peer(origin.region).common_hlc);
+        Ok(CopyFilter::new(common_hlc, &purged))
+    }
+
+    /// Exports about `bytes_max` of the entries that pass `filter`, from `cursor` on (empty at the start).
+    pub async fn export(
+        &self,
+        round: u64,
+        filter: Arc<CopyFilter>,
+        cursor: Bytes,
+        bytes_max: usize,
+    ) -> Result<Exported> {
+        let had_rows = self.shared().sync().0.in_round(round)?.had_rows;
+        self.shared().check_settled(0)?;
+        let rows = self.descriptor().range.clone();
+        let export = move |engine: &dyn Engine, should_continue: CancelCheck<'_>| {
+            // A scan would only return what the peer has copied here meanwhile.
+            if !had_rows {
+                let limits: Vec<RowEntry> = engine.limits().into_iter().map(RowEntry::Limit).collect();
+                return Ok(Exported {
+                    chunk: Chunk::from_entries(&limits),
+                    next: None,
+                    fraction: 1.0,
+                });
+            }
+            let spec = ExportSpec {
+                rows,
+                times: TimestampRange::ALL,
+                after_hlc: filter.after_hlc,
+                whole_row: &|row| filter.deletes.may_touch(row),
+                bytes_max,
+            };
+            engine.export(&spec, &cursor, should_continue)
+        };
+        let exported = self.with_engine(export).await?;
+        // Garbage collection resumes when the round ends.
+        self.shared().sync().0.in_round(round)?;
+        Ok(exported)
+    }
+
+    /// Commits this tablet's part of a validated chunk. Cells that a purged delete covers stay deleted (INV-51).
+    pub async fn import(&self, origin: CopyOrigin, chunk: Chunk) -> Result<()> {
+        let round = origin.round;
+        let (sync, purged) = self.shared().sync();
+        sync.in_round(round)?;
+        self.shared().check_settled(0)?;
+        let schema = self.schema().ok_or_else(error::schema_pending)?;
+        let chunk = chunk.clip(&self.descriptor().range);
+        if let Some(family) = chunk.families().into_iter().find(|family| schema.is_unknown(*family)) {
+            return Err(error::sync_pending(format!(
+                "family {family} has not reached the tablet"
+            )));
+        }
+        // A lagging replica lacks cells, and would reject them.
+        self.read_index().await?;
+        let (judged, now_micros) = (chunk.clone(), self.now_micros());
+        let judge = move |engine: &dyn Engine, _: CancelCheck<'_>| {
+            let judge = Judge {
+                schema: &schema,
+                sync: &sync,
+                purged: &purged,
+                origin,
+                now_micros,
+            };
+            judge.rejections(&judged, engine)
+        };
+        for rejection in self.with_engine(judge).await? {
+            self.propose_import(Source::Rejection { round }, rejection.tombstones, rejection.salvage)
+                .await?;
+        }
+        self.propose_import(Source::Copy { round }, chunk, Chunk::default())
+            .await
+    }
+
+    /// Succeeds once every peer has the tombstones that imports have written here. The round must not end earlier,
+    /// or they would arrive below a peer's purge horizon (INV-49).
+    pub async fn finish_import(&self, round: u64) -> Result<()> {
+        self.read_index().await?;
+        let ((sync, _), state) = (self.shared().sync(), self.replication_state());
+        sync.in_round(round)?;
+        let lacks = |peer: &&RegionId| {
+            let acked = state.acked.get(peer).copied().unwrap_or(0);
+            sync.last_entries_seq > acked && sync.last_entries_seq >= sync.peer(**peer).feed_start
+        };
+        match self
+            .schema()
+            .ok_or_else(error::schema_pending)?
+            .peers
+            .iter()
+            .find(lacks)
+        {
+            Some(peer) => Err(error::sync_pending(format!("{peer} has not acknowledged the feed"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Stores the progress of the copy to `peer`. It appears in [`crate::ReplicationState::sync`].
+    pub async fn record_copy(&self, round: u64, peer: RegionId, progress: CopyProgress) -> Result<()> {
+        let command = record_copy::encode(&RecordCopy { round, peer, progress });
+        self.propose_and_wait(command.len(), |responder| Proposal::Encoded(command, responder))
+            .await
+            .map(drop)
+    }
+
+    /// Reads about 1 MiB of the salvage list, starting at `from` (empty at the start).
+    pub async fn salvage(&self, from: Bytes) -> Result<SalvagePage> {
+        self.read_index().await?;
+        let read = move |engine: &dyn Engine, _: CancelCheck<'_>| {
+            let (mut chunks, mut bytes, mut from) = (Vec::new(), 0, from);
+            while bytes < SALVAGE_PAGE_BYTES {
+                let Some((key, value)) = engine.state_scan(PREFIX_SALVAGE, &from, 1)?.pop() else {
+                    return Ok(SalvagePage { chunks, next: None });
+                };
+                (bytes, from) = (bytes + value.len(), [&key[..], &[0]].concat().into());
+                let chunk = Chunk::decode(value);
+                chunks.push(chunk.map_err(|error| EngineError::Corruption(format!("salvage list: {}", error.0)))?);
+            }
+            let next = Some(from);
+            Ok(SalvagePage { chunks, next })
+        };
+        self.with_engine(read).await
+    }
+
+    /// Deletes the salvage list and returns the number of its cells. Rejected during a sync round.
+    pub async fn clear_salvage(&self) -> Result<u64> {
+        let proposal = |responder| Proposal::Encoded(clear_salvage::encode(), responder);
+        let body = self.propose_and_wait(1, proposal).await?;
+        Reader::new(&body).u64().map_err(response::decode_error)
+    }
+
+    /// Stops the purge horizon until the GC safe point passes `until_hlc`, for at most a day. Also closes a timestamp
+    /// and returns its hlc, which is above the horizon.
+    pub async fn hold_purge_horizon(&self, until_hlc: u64) -> Result<u64> {
+        let encode = Box::new(move |commit_ts| hold::encode(Hold { commit_ts, until_hlc }));
+        let body = self
+            .propose_and_wait(1, |responder| Proposal::Timed(0, encode, responder))
+            .await?;
+        Reader::new(&body).u64().map_err(response::decode_error)
+    }
+
+    /// Stores and ships entries that are committed at `cut_hlc`. Every region must hold its purge horizon below that
+    /// until `held_until_hlc`. Fails with `HOLD_EXPIRED` if it is too late.
+    pub async fn repair(&self, entries: Chunk, cut_hlc: u64, held_until_hlc: u64) -> Result<()> {
+        self.shared().check_settled(0)?;
+        let source = Source::Repair {
+            cut_hlc,
+            held_until_hlc,
+        };
+        self.propose_import(source, entries.clip(&self.descriptor().range), Chunk::default())
+            .await
+    }
+
+    async fn propose_import(&self, source: Source, entries: Chunk, salvage: Chunk) -> Result<()> {
+        if entries.is_empty() {
+            return Ok(());
+        }
+        let (bytes, greatest_hlc) = (entries.bytes().len() + salvage.bytes().len(), entries.greatest_hlc());
+        let encode = Box::new(move |commit_ts| {
+            import::encode(&Import {
+                commit_ts,
+                source,
+                entries,
+                salvage,
+            })
+        });
+        self.propose_and_wait(bytes, |responder| Proposal::Timed(greatest_hlc, encode, responder))
+            .await
+            .map(drop)
+    }
+
+    /// Runs `work` on a blocking thread, and cancels it when the future is dropped.
+    async fn with_engine<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&dyn Engine, CancelCheck<'_>) -> std::result::Result<T, EngineError> + Send + 'static,
+    ) -> Result<T> {
+        let shared = self.shared().clone();
+        let run = move |should_continue: CancelCheck<'_>| {
+            let done = shared.engine().and_then(|engine| work(&*engine, should_continue));
+            done.map_err(|e| error::engine(&shared.descriptor, e))
+        };
+        spawn_scan((), run).await
+    }
+}
