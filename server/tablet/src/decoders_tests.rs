@@ -1,6 +1,7 @@
 //! Checks that the corpus of tests/decoders holds a current example for each decoder, produced by its encoder.
 
 use super::*;
+use crate::Chunk;
 use crate::apply::batch_tokens::{KeyInterval, WrittenInterval};
 use crate::apply::fingerprint::Fingerprint;
 use crate::apply::idempotency::TokenParams;
@@ -130,6 +131,21 @@ fn commands() {
         commit_ts: FIRST,
         expiry_micros: 5,
     };
+    let imported = import::Import {
+        commit_ts: FIRST,
+        source: import::Source::Copy { round: 3 },
+        entries: Chunk::default(),
+        salvage: Chunk::default(),
+    };
+    let copied = record_copy::RecordCopy {
+        round: 3,
+        peer: RegionId(2),
+        progress: Default::default(),
+    };
+    let held = hold::Hold {
+        commit_ts: FIRST,
+        until_hlc: 9,
+    };
     let command = |name, bytes: Bytes| example("tablet-command", name, bytes);
     corpus::holds(&[
         command(
@@ -142,6 +158,10 @@ fn commands() {
         command("schema-of-one-family", set_schema::encode(&schema, Some(time))),
         command("closed-timestamp", closed_timestamp::encode(FIRST)),
         command("acknowledge", acknowledge_feed::encode(&acknowledged)),
+        command("import", import::encode(&imported)),
+        command("record-copy", record_copy::encode(&copied)),
+        command("hold", hold::encode(held)),
+        command("clear-salvage", clear_salvage::encode()),
         command("drain", drain::encode(0x0102)),
         command("discard", discard::encode(RegionId(2), &[(STREAM, 258)])),
     ]);
@@ -172,6 +192,7 @@ fn replication_messages() {
         ),
         example("feed-entry", "retention", FeedEntry::Retention(retention()).encode()),
         example("remote-batch", "with-unreadable", remote().encode()),
+        example("remote-batch", "copy-filter", CopyFilter::default().encode()),
         example("remote-batch", "outcome", outcome.encode()),
     ]);
 }
@@ -229,6 +250,7 @@ fn state_records() {
         example("tablet-state", "retention-report", reports::encode(&retention().report)),
         state("apply-state", apply_state.encode()),
         state("acknowledgement", ack.encode()),
+        state("sync-state", SyncState::default().encode()),
         state("cursor", cursor.encode()),
         state("quarantine", unreadable.encode()),
         state("quarantine-rows", rows.encode()),

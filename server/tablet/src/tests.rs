@@ -11,3 +11,4 @@ mod properties;
 mod remote;
 mod remote_support;
 mod support;
+mod sync;

@@ -167,19 +167,13 @@ fn remote_has_the_documented_bytes() {
 #[test]
 fn small_commands_have_the_documented_bytes() {
     let schema = schema(3, &[], &[]);
-    let golden = [&[5, 1, 0][..], &slice(&schema.encode())].concat();
+    let golden = [&[5, 0][..], &slice(&schema.encode())].concat();
     check(set_schema::encode(&schema, None), &golden);
     let time = set_schema::ChangeTime {
         commit_ts: FIRST,
         expiry_micros: 5,
     };
-    let golden = [
-        &[5, 0, 1][..],
-        &FIRST_BYTES,
-        &5i64.to_le_bytes(),
-        &slice(&schema.encode()),
-    ]
-    .concat();
+    let golden = [&[5, 1][..], &FIRST_BYTES, &5i64.to_le_bytes(), &slice(&schema.encode())].concat();
     check(set_schema::encode(&schema, Some(time)), &golden);
     check(closed_timestamp::encode(FIRST), &[&[6][..], &FIRST_BYTES].concat());
     let acknowledged = acknowledge_feed::AcknowledgeFeed {

@@ -73,7 +73,7 @@ fn ship(from: &Replica, to: &mut Replica) {
                 seq,
             }),
             FeedEntry::Retention(change) => batch.retention.push((seq, change)),
-            FeedEntry::ClosedTimestamp { .. } => {}
+            FeedEntry::ClosedTimestamp { .. } | FeedEntry::Entries { .. } => {}
         }
         deliver_batch(to, &batch).unwrap();
     }
@@ -167,21 +167,6 @@ fn only_a_change_of_retention_needs_a_trusted_clock() {
     let rejected = replica.apply(set_schema::encode(&schema, None)).unwrap_err();
     assert!(rejected.reason() == Reason::ClockSkew && rejected.kind().is_retryable());
     assert_eq!(shared_schema(&replica).revision, 2);
-}
-
-#[test]
-fn a_new_link_carries_the_earlier_limit_entries() {
-    let mut east = start(retention(LOCAL, &[], None, Some(1)));
-    alter(&mut east, 5, retention(LOCAL, &[], None, Some(2)));
-    assert_eq!(east.state.apply_state.purge_horizon, CommitTs::MIN);
-    alter(&mut east, 6, retention(LOCAL, &[REMOTE], None, Some(2)));
-    let mut west = start(retention(REMOTE, &[LOCAL], None, Some(2)));
-    ship(&east, &mut west);
-    ship(&west, &mut east);
-    assert_eq!(east.engine.limits().len(), 3);
-    assert_eq!(east.content().row_entries, west.content().row_entries);
-    assert_eq!(west.state.apply_state.rows_applied, 0);
-    assert_eq!(west.state.apply_state.hlc_max, commit_ts(6).hlc);
 }
 
 #[test]

@@ -395,16 +395,9 @@ fn the_feed_is_trimmed_by_the_slowest_peer() {
 }
 
 #[test]
-fn a_peer_is_added_only_before_the_first_row() {
+fn an_older_schema_revision_is_ignored() {
     let mut replica = Replica::with(&[], &["f"]);
-    replica.close(1);
-    let with_peer = |revision| schema(revision, &[REMOTE], &["f"]);
-    replica.try_set_schema(&with_peer(2)).unwrap();
-    replica.write(2, puts(&[("a", "f", "x")]));
-    replica.try_set_schema(&with_peer(3)).unwrap();
-    let two = replica.try_set_schema(&schema(4, &[REMOTE, RegionId(3)], &["f"]));
-    assert_eq!(two.unwrap_err().reason(), Reason::TableNotEmpty);
-    assert_eq!(shared_schema(&replica).revision, 3);
+    replica.set_schema(schema(3, &[REMOTE], &["f"]));
     replica.set_schema(schema(2, &[], &["g"]));
     assert_eq!(shared_schema(&replica).revision, 3, "an older revision changes nothing");
     replica.crash();
