@@ -311,7 +311,6 @@ impl ColumnTypes {
 
     /// The type of one column.
     #[inline]
-    #[inline]
     pub fn of(&self, qualifier: &[u8]) -> ValueType {
         if self.overrides.is_empty() {
             return self.default;

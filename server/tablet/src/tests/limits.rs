@@ -9,7 +9,7 @@ use crate::peer::batch::{RemoteBatch, RemotePart};
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::FeedEntry;
 use crate::propose::expiry::ExpiryCheck;
-use tidemark_base::{BatchBuilder, CommitTs, PackedBatch, Reason, RegionId, RowRange, RowRef, TableSchema};
+use tidemark_base::{BatchBuilder, PackedBatch, Reason, RegionId, RowRange, RowRef, TableSchema};
 use tidemark_engine::{Engine, GcSafePoint};
 use tidemark_runtime::Holdback;
 
