@@ -29,6 +29,10 @@ pub const UNLISTED: &[(&str, &str)] = &[
     ),
     ("CommitTs::decode", "any 14 bytes are valid"),
     ("range::checked_end", "compares two keys and decodes nothing"),
+    (
+        "Cursor::decode",
+        "decodes the tablet's own export cursor; the chunk tests feed it damaged input",
+    ),
     ("PersistedGc::decode", "any 16 bytes are valid"),
     (
         "ValueType::decode",

@@ -42,8 +42,8 @@ pub(super) struct FilterState {
     /// Set by [`FilterState::set_schemas`].
     schema: ArcSwapOption<TableSchema>,
     flushed: Mutex<Flushed>,
-    /// Set from a settle until the next full compaction. Old files still hold the entries that sweeps have deleted, and
-    /// a compaction may see them without their deletions. They must not hide the older cells that arrive after a settle.
+    /// Set from a settle until the next full compaction. Old files still hold the entries that sweeps have deleted,
+    /// and a compaction may see them without their deletions. They must not hide older cells that arrive later.
     pub(super) ignores_horizon: AtomicBool,
     clock: SharedClock,
     pub(super) cells_dropped: AtomicU64,

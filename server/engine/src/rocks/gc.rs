@@ -178,3 +178,7 @@ impl RocksEngine {
         })
     }
 }
+
+#[cfg(test)]
+#[path = "gc_tests.rs"]
+mod tests;

@@ -12,8 +12,8 @@
 //!   commits, and a `FillToken` records the count.
 //! - A put with a greater (timestamp, commit timestamp) replaces the cached cell; any other put loses. This holds only
 //!   while puts alone decide visibility. Rows with a tombstone of their own are not cached, a delete invalidates the
-//!   row, and so does a put at a timestamp that a range tombstone may cover. Version limits are at least 1, so they never
-//!   evict the greatest timestamp. But a range tombstone may cover that one, so a limit entry clears the cache.
+//!   row, and so does a put at a timestamp that a range tombstone may cover. Version limits are at least 1, so they
+//!   never evict the greatest timestamp. But a range tombstone may cover that one, so a limit entry clears the cache.
 //! - Expired cells are filtered on each hit. A read as of an earlier time than the fill is a miss.
 //!
 //! The cache is inactive until the first fill, and costs a write batch only a branch until then. One memory budget

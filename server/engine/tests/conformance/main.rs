@@ -9,6 +9,8 @@
 //! replay       version limits: histories that simpler rules get wrong; the cost of many tombstones
 //! trims        frequent and large feed trims
 //! ties         commit timestamps that differ only in their region
+//! copy         export and import between all layouts
+//! settle       settling, lowering the purge horizon, reads as of a commit timestamp
 //! disk         crash consistency, corruption, checkpoints, compression
 //! metamorphic  one list of operations gives identical results under many options and schedules
 //! ```
@@ -16,12 +18,14 @@
 #![allow(clippy::unwrap_used)] // Everything here is a test, helpers included.
 
 mod contract;
+mod copy;
 mod disk;
 mod metamorphic;
 mod neutral;
 mod reads;
 mod replay;
 mod resume;
+mod settle;
 mod ties;
 mod trims;
 mod world;

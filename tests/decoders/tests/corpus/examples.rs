@@ -4,6 +4,7 @@ use bytes::Bytes;
 use tidemark_base::cells::{CellsBuilder, PackedCell};
 use tidemark_base::read::{CompareOp, QualifierFilter, ValueFilter};
 use tidemark_base::resume::{CellPosition, ResumeToken};
+use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::schema::Layout;
 use tidemark_base::{
     BatchBuilder, CommitTs, FamilyId, FamilySettings, PackedBatch, ReadFilter, RegionId, RowRange, Scope, TableSchema,
@@ -11,7 +12,7 @@ use tidemark_base::{
 };
 use tidemark_decoders::corpus::{self, Example};
 use tidemark_engine::series::{Merger, PointBuilder};
-use tidemark_engine::{key, range_entry};
+use tidemark_engine::{Chunk, key, range_entry};
 use tidemark_node::identity::Identity;
 use tidemark_replication::batch::{self, BatchRecord};
 use tidemark_replication::{IncomingReport, LinkCounters, NodeReport, RpoReport, ShipCodec, StreamReport, StreamState};
@@ -48,6 +49,7 @@ fn the_corpus_holds_what_is_written_today() {
         ),
         ("engine-key", "range", range.key()),
         ("engine-key", "limit", range_entry::limit_key(&limit)),
+        ("chunk", "cell-tombstone-limit", chunk(&limit)),
         ("ship-batch", "two-records-listed", ship_batch()),
         ("ship-batch", "lz4", compressed_ship_batch(ShipCodec::Lz4, 400)),
         ("ship-batch", "zstd", compressed_ship_batch(ShipCodec::Zstd, 1_200)),
@@ -65,6 +67,26 @@ fn commit_ts(n: u64) -> CommitTs {
         hlc: n,
         region: RegionId(1),
     }
+}
+
+fn chunk(limit: &tidemark_base::VersionLimit) -> Vec<u8> {
+    let cell = RowEntry::Cell {
+        row: "r1".into(),
+        family: limit.family,
+        qualifier: "q".into(),
+        timestamp: 5,
+        commit_ts: commit_ts(7),
+        value: "v".into(),
+    };
+    let tombstone = RowEntry::Tombstone {
+        row: "r2".into(),
+        scope: OwnedScope::Row,
+        timestamps: TimestampRange::ALL,
+        commit_ts: commit_ts(6),
+    };
+    Chunk::from_entries(&[cell, tombstone, RowEntry::Limit(limit.clone())])
+        .bytes()
+        .to_vec()
 }
 
 fn batch() -> PackedBatch {
