@@ -47,37 +47,8 @@ fn pending_schema(view: &CatalogView, tablet: &Tablet) -> Option<Arc<TableSchema
 }
 
 async fn propose(tablet: Tablet, schema: Arc<TableSchema>) {
-    let require_empty = adds_peer(tablet.schema().as_deref(), &schema);
-    if let Err(error) = tablet.set_schema(schema.clone(), require_empty).await {
+    if let Err(error) = tablet.set_schema(schema.clone()).await {
         let tablet = tablet.descriptor().tablet;
         tracing::debug!(%tablet, revision = schema.revision, %error, "schema not applied yet");
-    }
-}
-
-/// A tablet may gain a peer only while it is empty, because earlier rows are not in its feed. This loop must require
-/// that too, since it may reach a tablet before the command that enables replication does.
-fn adds_peer(applied: Option<&TableSchema>, latest: &TableSchema) -> bool {
-    applied.is_some_and(|applied| latest.has_new_link(applied))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use tidemark_base::RegionId;
-
-    #[test]
-    fn only_a_new_link_requires_an_empty_tablet() {
-        let mut applied = TableSchema::new(RegionId(1));
-        let mut latest = applied.clone();
-        assert!(!adds_peer(None, &latest) && !adds_peer(Some(&applied), &latest));
-        latest.peers = vec![RegionId(2)];
-        assert!(adds_peer(Some(&applied), &latest));
-        applied.peers = vec![RegionId(2), RegionId(3)];
-        assert!(!adds_peer(Some(&applied), &latest));
-        latest.links.insert(RegionId(2), 7);
-        assert!(
-            adds_peer(Some(&applied), &latest),
-            "the link was removed and re-created"
-        );
     }
 }

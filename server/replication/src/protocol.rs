@@ -279,7 +279,7 @@ pub trait TabletAccess: Send + Sync {
     /// Calls a method at the tablet's leader, once. [`crate::call::call_tablet`] also waits out a leader change.
     async fn call(&self, tablet: TabletId, method: TabletMethod, body: Bytes) -> Result<Bytes>;
     /// Proposes a schema at the tablet's leader. A no-op if the tablet has this revision or a later one.
-    async fn set_schema(&self, tablet: TabletId, schema: Arc<TableSchema>, require_empty: bool) -> Result<()>;
+    async fn set_schema(&self, tablet: TabletId, schema: Arc<TableSchema>) -> Result<()>;
     /// Fetches the reports of the region's other nodes: one result per node.
     async fn remote_reports(&self) -> Vec<Result<NodeReport>>;
 }

@@ -107,10 +107,10 @@ impl TabletAccess for TabletRouter {
         }
     }
 
-    async fn set_schema(&self, tablet: TabletId, schema: Arc<TableSchema>, require_empty: bool) -> Result<()> {
+    async fn set_schema(&self, tablet: TabletId, schema: Arc<TableSchema>) -> Result<()> {
         match self.leader_of(tablet)? {
-            Ok(local) => local.set_schema(schema, require_empty).await,
-            Err(node) => self.peers.set_schema(node, tablet, schema, require_empty).await,
+            Ok(local) => local.set_schema(schema).await,
+            Err(node) => self.peers.set_schema(node, tablet, schema).await,
         }
     }
 

@@ -214,14 +214,12 @@ impl LinkAdmin {
     /// concurrent call has just created. If a non-empty tablet accepted it, that call would assume the tablet was
     /// empty, and its rows would never be shipped. The check does not apply to links that a tablet already has.
     async fn push_with_timeout(&self, table: TableId, timeout: Duration) -> Result<usize> {
-        let require_empty = true;
         push_schema(
             &self.catalog,
             &self.tablets,
             &self.clock,
             &self.rng_source,
             table,
-            require_empty,
             timeout,
         )
         .await

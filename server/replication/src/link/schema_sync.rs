@@ -21,7 +21,6 @@ pub(crate) async fn push_schema(
     clock: &SharedClock,
     rng_source: &RngSource,
     table: TableId,
-    require_empty: bool,
     timeout: Duration,
 ) -> Result<usize> {
     let view = catalog.view();
@@ -37,7 +36,7 @@ pub(crate) async fn push_schema(
         let (tablet, schema) = (tablet.id, schema.clone());
         async move {
             loop {
-                let Err(error) = tablets.set_schema(tablet, schema.clone(), require_empty).await else {
+                let Err(error) = tablets.set_schema(tablet, schema.clone()).await else {
                     return Ok(());
                 };
                 // Setting a schema is idempotent, so an unknown outcome can be retried.

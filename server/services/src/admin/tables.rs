@@ -13,7 +13,7 @@ use futures::stream::{self, StreamExt};
 use std::time::Duration;
 use tidemark_base::names::check_name;
 use tidemark_base::{Error, Reason, Result, TableId, TabletId, limits};
-use tidemark_catalog::{Command, CommandOutput, LinkState, RequestId, TableRecord};
+use tidemark_catalog::{Command, CommandOutput, RequestId};
 use tidemark_proto::v1::{self, tables_server::Tables};
 use tonic::Request;
 
@@ -107,11 +107,6 @@ impl TablesService {
         let (Some(record), Some(schema)) = (view.table_by_id(table), view.schema(table)) else {
             return;
         };
-        if is_being_linked(record) {
-            // A schema with a new peer must reach the tablets through the replicator, which rejects non-empty tablets.
-            // Pushing it from here would bypass that check.
-            return;
-        }
         let limit = SCHEMA_PUSH_TIMEOUT.min(call.remaining().mul_f64(0.8));
         let tablets: Vec<TabletId> = view.tablets_of(table).map(|tablet| tablet.id).collect();
         let count = tablets.len();
@@ -131,10 +126,10 @@ impl TablesService {
         loop {
             let result = match leader_of(&self.context, tablet) {
                 Some(node) if node == self.context.identity.node => match self.context.tablets.get(tablet) {
-                    Some(replica) => replica.set_schema(schema.clone(), false).await,
+                    Some(replica) => replica.set_schema(schema.clone()).await,
                     None => Err(Error::internal("the tablet has stopped")),
                 },
-                Some(node) => self.context.nodes.set_schema(node, tablet, schema.clone(), false).await,
+                Some(node) => self.context.nodes.set_schema(node, tablet, schema.clone()).await,
                 None => Err(Error::internal("no leader is known yet")),
             };
             match result {
@@ -177,11 +172,6 @@ impl TablesService {
         };
         self.context.with_table(name, build).await
     }
-}
-
-/// True while replication of the table is being enabled.
-fn is_being_linked(record: &TableRecord) -> bool {
-    record.links.values().any(|link| link.state == LinkState::Preparing)
 }
 
 #[tonic::async_trait]

@@ -237,18 +237,11 @@ impl NodeClients {
     }
 
     /// Sets a tablet's schema at its presumed leader.
-    pub async fn set_schema(
-        &self,
-        node: NodeId,
-        tablet: TabletId,
-        schema: Arc<TableSchema>,
-        require_empty: bool,
-    ) -> Result<()> {
+    pub async fn set_schema(&self, node: NodeId, tablet: TabletId, schema: Arc<TableSchema>) -> Result<()> {
         let request = wire::SetSchemaRequest {
             header: self.header(node),
             tablet: tablet.0,
             schema: schema.encode().into(),
-            require_empty,
         };
         let mut client = self.client(node, |channels| channels.bulk.clone())?;
         call_with_timeout(node, PROPOSE_TIMEOUT, client.set_schema(request))

@@ -255,7 +255,7 @@ impl Internode for InternodeService {
                 let schema = TableSchema::decode(&message.schema)
                     .map_err(|error| Error::invalid(Reason::SchemaMalformed, error.to_string()))?;
                 let tablet = self.local_leader(message.tablet)?;
-                tablet.set_schema(schema.into(), message.require_empty).await?;
+                tablet.set_schema(schema.into()).await?;
                 Ok(wire::SetSchemaResponse {})
             },
         )

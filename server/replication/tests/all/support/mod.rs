@@ -91,8 +91,8 @@ impl TabletAccess for LocalTablets {
         tablet_call::serve(&self.get(tablet)?, method, body).await
     }
 
-    async fn set_schema(&self, tablet: TabletId, schema: Arc<TableSchema>, require_empty: bool) -> Result<()> {
-        self.get(tablet)?.set_schema(schema, require_empty).await
+    async fn set_schema(&self, tablet: TabletId, schema: Arc<TableSchema>) -> Result<()> {
+        self.get(tablet)?.set_schema(schema).await
     }
 
     async fn remote_reports(&self) -> Vec<Result<NodeReport>> {

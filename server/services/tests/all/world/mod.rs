@@ -431,10 +431,10 @@ impl TabletAccess for Tablets {
         }
     }
 
-    async fn set_schema(&self, tablet: TabletId, schema: Arc<TableSchema>, require_empty: bool) -> Result<()> {
+    async fn set_schema(&self, tablet: TabletId, schema: Arc<TableSchema>) -> Result<()> {
         match (self.leader(tablet)?, self.get(tablet)) {
-            (leader, Some(here)) if leader == self.node => here.set_schema(schema, require_empty).await,
-            (leader, _) => self.nodes.set_schema(leader, tablet, schema, require_empty).await,
+            (leader, Some(here)) if leader == self.node => here.set_schema(schema).await,
+            (leader, _) => self.nodes.set_schema(leader, tablet, schema).await,
         }
     }
 
