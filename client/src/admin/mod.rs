@@ -228,10 +228,12 @@ impl LinkStatus {
     /// Whether the link is shipping and its lag is at most `lag_max`.
     ///
     /// A link never counts as caught up while it is paused or blocked, before the peer has responded (`CONNECTING`), or
-    /// while rows wait in the peer's quarantine. An inexact lag is an upper bound, so it is safe to compare.
+    /// while rows wait in the peer's quarantine, a sync round is unfinished or this region's copy is incomplete.
+    /// Otherwise an inexact lag is an upper bound, so it is safe to compare.
     pub fn has_caught_up(&self, lag_max: Duration) -> bool {
         let ships = matches!(self.state.as_str(), "STREAMING" | "LAGGING");
-        ships && self.peer_rows_quarantined == 0 && u128::from(self.lag_ms) <= lag_max.as_millis()
+        let is_whole = self.sync.is_none() && !self.incomplete;
+        ships && is_whole && self.peer_rows_quarantined == 0 && u128::from(self.lag_ms) <= lag_max.as_millis()
     }
 }
 

@@ -51,6 +51,8 @@ methods! {
         CopyFilter = 20,
         /// Announces that a copy into a row range has sent its last chunk.
         FinishCopy = 21,
+        /// Asks how far the peer's copy to the caller has come.
+        CopyProgress = 22,
 
         // Verify and repair: 40 to 59.
 
@@ -88,7 +90,7 @@ impl TabletMethod {
     }
 }
 
-pub(crate) fn unsupported(code: u32) -> Error {
+fn unsupported(code: u32) -> Error {
     let message = format!("this release does not implement replication method {code}");
     Error::new(ErrorKind::Unsupported, Reason::MessageUnsupported, message).action("upgrade the node")
 }

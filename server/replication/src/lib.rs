@@ -22,6 +22,7 @@
 //! | [`batch`] | encoding and compression of shipped records |
 //! | [`ship`] | the sending side: one stream task per tablet and peer |
 //! | [`receive`] | the receiving side: validation, partitioning by tablet, apply |
+//! | [`copy`] | both sides of copying existing rows in a sync round; the salvage list |
 //! | [`link`] | enabling, disabling, pausing and resuming links; moves, rollbacks and the mesh |
 //! | [`status`] | lag, RPO, causes and metrics |
 //! | [`memory`] | memory budgets for batches, on both sides |
@@ -35,6 +36,7 @@
 
 pub mod batch;
 pub mod call;
+pub mod copy;
 pub mod link;
 pub mod memory;
 mod mutants;
@@ -47,6 +49,7 @@ pub mod status;
 pub mod tablet_call;
 
 pub use call::{PeerMethod, TabletMethod};
+pub use copy::{SalvagedCells, ShipCopy};
 pub use link::admin::Enabled;
 pub use protocol::{
     FamilyQuery, LinkNote, PeerConnector, PeerFamily, PeerIdentity, PeerLink, PrepareTable, Prepared, RegionIdentity,
@@ -57,6 +60,6 @@ pub use settings::ReplicationSettings;
 pub use status::lag::Lag;
 pub use status::report::{
     IncomingReport, IncomingTotals, LinkCounters, LinkReport, NodeReport, OutgoingReport, RpoReport, StreamReport,
-    StreamState,
+    StreamState, SyncReport,
 };
 pub use status::watermark::Watermark;

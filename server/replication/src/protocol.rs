@@ -4,6 +4,7 @@
 //! depends on gRPC. Each trait has a production implementation and an in-process one for tests.
 
 use crate::call::{PeerMethod, TabletMethod};
+use crate::copy::ShipCopy;
 use crate::status::report::NodeReport;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -261,6 +262,8 @@ pub trait PeerLink: Send + Sync {
     ///
     /// Fails with `SHIP_TIMEOUT` if the peer makes no progress for `timeout`. A slow transfer does not time out.
     async fn ship(&self, ship: Ship, timeout: Duration) -> Result<Shipped>;
+    /// Like [`PeerLink::ship`], for a chunk of a copy. It shares the bandwidth fairly with the table's feed.
+    async fn ship_copy(&self, chunk: ShipCopy, timeout: Duration) -> Result<()>;
 }
 
 /// Creates and caches a [`PeerLink`] per peer. A link tries the peer's addresses and keeps one that works.

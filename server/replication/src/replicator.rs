@@ -1,7 +1,12 @@
 //! [`Replicator`], the crate's entry point: starts the background tasks, handles requests from peers and operators, and
 //! reports status.
 
-use crate::call::{PeerMethod, unsupported};
+mod copies;
+
+use crate::call::PeerMethod;
+use crate::copy::copier::Copier;
+use crate::copy::salvage;
+use crate::copy::target::CopyTarget;
 use crate::link::admin::{Enabled, LinkAdmin};
 use crate::link::home::Location;
 use crate::link::monitor::{Monitor, notes_for};
@@ -14,6 +19,7 @@ use crate::settings::ReplicationSettings;
 use crate::ship::shipper::{Shipper, ShipperDeps};
 use crate::status::metrics::{LinkGauges, ReplicationMetrics};
 use crate::status::report::{IncomingReport, LinkReport, NodeReport};
+use crate::status::sync::SyncInputs;
 use crate::status::{self, LagCache, Now, covers};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -64,6 +70,8 @@ struct Inner {
     settings: Arc<ReplicationSettings>,
     metrics: Arc<ReplicationMetrics>,
     shipper: Arc<Shipper>,
+    copier: Arc<Copier>,
+    copy_target: CopyTarget,
     receiver: Receiver,
     admin: LinkAdmin,
     location: Location,
@@ -93,7 +101,7 @@ impl Replicator {
         options.tasks.spawn("link-monitor", async move {
             stopped.run_until_cancelled(monitoring.run()).await;
         });
-        let shipper = Arc::new(Shipper::new(ShipperDeps {
+        let deps = ShipperDeps {
             location: location.clone(),
             catalog: options.catalog.clone(),
             tablets: options.tablets.clone(),
@@ -104,7 +112,11 @@ impl Replicator {
             settings: settings.clone(),
             metrics: metrics.clone(),
             stop: stop.clone(),
-        }));
+        };
+        let copy_target = CopyTarget::new(&deps);
+        let copier = Arc::new(Copier::new(deps.clone()));
+        options.tasks.spawn("copier", copier.clone().run());
+        let shipper = Arc::new(Shipper::new(deps));
         let receiver = Receiver::new(
             options.catalog.clone(),
             options.tablets.clone(),
@@ -127,6 +139,8 @@ impl Replicator {
             settings,
             metrics,
             shipper: shipper.clone(),
+            copier,
+            copy_target,
             receiver,
             admin,
             location,
@@ -189,14 +203,15 @@ impl Replicator {
             inner.catalog.view().table_or_error(table)?;
         }
         let started = inner.clock.monotonic();
-        let (requested_at, reports, all) = loop {
+        let (requested_at, reports, view, all) = loop {
             let requested_at = inner.clock.monotonic();
             let reports = inner.reports().await;
-            let all = status::links(&inner.catalog.view());
+            let view = inner.catalog.view();
+            let all = status::links(&view);
             if requested_at.saturating_sub(started) >= LEADER_TRANSFER_GRACE
                 || !status::any_stream_missing(&all, table, &reports)
             {
-                break (requested_at, reports, all);
+                break (requested_at, reports, view, all);
             }
             tokio::time::sleep(LEADER_TRANSFER_GRACE / 5).await;
         };
@@ -205,8 +220,8 @@ impl Replicator {
             monotonic: inner.clock.monotonic(),
             requested_at,
         };
-        let mut lag_cache = inner.lag_cache.lock();
-        let links = status::merge(&all, table, &reports, &mut lag_cache, now, with_tablets);
+        let mut links = status::merge(&all, table, &reports, &mut inner.lag_cache.lock(), now, with_tablets);
+        self.add_rounds(&view, &mut links, &reports, now.ms).await;
         Ok((links, now.ms))
     }
 
@@ -255,11 +270,10 @@ impl Replicator {
     /// Handles [`crate::PeerLink::call`]. Each method's handler checks that the caller is a registered peer.
     pub async fn on_call(&self, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes> {
         self.check_home()?;
-        let _ = (&from, &body);
         match method {
-            PeerMethod::CopyFilter | PeerMethod::FinishCopy => {
-                std::future::ready(Err(unsupported(method.code()))).await
-            }
+            PeerMethod::CopyFilter => self.inner.copy_target.on_filter(&from, body).await,
+            PeerMethod::FinishCopy => self.inner.copy_target.on_finish(&from, body).await,
+            PeerMethod::CopyProgress => self.on_copy_progress(&from, body).await,
         }
     }
 
@@ -342,6 +356,8 @@ impl Inner {
             links: self.metrics.links(),
             incoming: self.incoming(),
             rpo: self.receiver.rpo_reports(),
+            copies: self.copier.reports(),
+            salvage: salvage::reports(&*self.tablets),
         }
     }
 
@@ -399,7 +415,12 @@ impl Inner {
                 link.rows_quarantined += incoming.rows_quarantined;
             }
         }
+        let view = self.catalog.view();
         for ((table, peer), link) in &mut links {
+            let inputs = SyncInputs::of(&view, table, peer);
+            if let Some(age_ms) = inputs.and_then(|inputs| inputs.lag_floor_ms(now_ms)) {
+                link.lag_ms = link.lag_ms.max(age_ms);
+            }
             if let Some(bound_ms) = self.monitor.discard_bound_ms(table, peer, now_ms) {
                 link.lag_ms = link.lag_ms.max(bound_ms);
             }

@@ -26,7 +26,8 @@ use tidemark_runtime::{CancellationToken, RngSource, SharedClock, Tasks};
 use tidemark_tablet::{ReplicationState, Tablet};
 use tokio::sync::watch;
 
-/// The shipper's dependencies.
+/// The dependencies of the shipper and the copier.
+#[derive(Clone)]
 pub(crate) struct ShipperDeps {
     pub(crate) catalog: Catalog,
     pub(crate) location: Location,

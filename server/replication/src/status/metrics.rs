@@ -6,7 +6,7 @@
 use crate::status::report::LinkCounters;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use tidemark_runtime::{CounterFamily, GaugeFamily, Metrics};
+use tidemark_runtime::{Counter, CounterFamily, GaugeFamily, Metrics};
 
 const LINK: &[&str] = &["table", "peer"];
 
@@ -35,6 +35,42 @@ pub struct ReplicationMetrics {
     bytes_shipped: CounterFamily,
     messages_resent: CounterFamily,
     duplicates: CounterFamily,
+    copy: CopyMetrics,
+}
+
+/// The metric families of copies.
+struct CopyMetrics {
+    sent_bytes: CounterFamily,
+    received_bytes: CounterFamily,
+    tablets_left: GaugeFamily,
+    bytes_left: GaugeFamily,
+}
+
+impl CopyMetrics {
+    fn new(metrics: &Metrics) -> CopyMetrics {
+        CopyMetrics {
+            sent_bytes: metrics.counter(
+                "tidemark_replication_copy_sent_bytes",
+                "Compressed bytes of existing rows that this node sent to the peer in sync rounds, including retries.",
+                LINK,
+            ),
+            received_bytes: metrics.counter(
+                "tidemark_replication_copy_received_bytes",
+                "Compressed bytes of the peer's existing rows that this node received and imported in sync rounds.",
+                LINK,
+            ),
+            tablets_left: metrics.gauge(
+                "tidemark_replication_copy_remaining_tablets",
+                "Tablets led by this node whose copy to the peer has not finished. Present only during a sync round.",
+                LINK,
+            ),
+            bytes_left: metrics.gauge(
+                "tidemark_replication_copy_remaining_bytes",
+                "Approximate stored bytes that this node has yet to copy to the peer in the current sync round.",
+                LINK,
+            ),
+        }
+    }
 }
 
 impl ReplicationMetrics {
@@ -42,6 +78,7 @@ impl ReplicationMetrics {
     pub fn new(metrics: &Metrics) -> ReplicationMetrics {
         ReplicationMetrics {
             links: Mutex::default(),
+            copy: CopyMetrics::new(metrics),
             lag_seconds: metrics.gauge(
                 "tidemark_replication_lag_seconds",
                 "Age in seconds of the oldest write that the peer has not applied, over the tablets led by this node.",
@@ -126,6 +163,28 @@ impl ReplicationMetrics {
             link.messages_received += 1;
             link.duplicates += u64::from(duplicate);
         });
+    }
+
+    /// The counter of the bytes that copies send over a link.
+    pub fn copy_sent_bytes(&self, table: &str, peer: &str) -> Counter {
+        self.copy.sent_bytes.with(&[table, peer])
+    }
+
+    /// Counts an imported chunk.
+    pub fn record_copy_received(&self, table: &str, peer: &str, bytes: u64) {
+        self.copy.received_bytes.with(&[table, peer]).add(bytes);
+    }
+
+    /// Sets what this node has yet to copy over a link.
+    pub fn set_copy_gauges(&self, table: &str, peer: &str, tablets: u64, bytes: u64) {
+        self.copy.tablets_left.with(&[table, peer]).set(tablets as f64);
+        self.copy.bytes_left.with(&[table, peer]).set(bytes as f64);
+    }
+
+    /// Removes a link's copy gauges, when its round has ended or this node no longer leads any of its tablets.
+    pub fn remove_copy_gauges(&self, table: &str, peer: &str) {
+        self.copy.tablets_left.remove(&[table, peer]);
+        self.copy.bytes_left.remove(&[table, peer]);
     }
 
     /// Sets the gauges of one link.

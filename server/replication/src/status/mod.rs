@@ -5,12 +5,13 @@
 //! since, or else by the age of the link.
 //!
 //! [`report`] defines the reports, [`lag`] computes a stream's lag, [`watermark`] dates the watermarks, [`cause`]
-//! explains a blocked stream, and [`metrics`] exports the gauges and counters.
+//! explains a blocked stream, `sync` adds the sync round, and [`metrics`] exports the gauges and counters.
 
 pub mod cause;
 pub mod lag;
 pub mod metrics;
 pub mod report;
+pub(crate) mod sync;
 pub mod watermark;
 
 use crate::status::cause::Cause;
@@ -183,6 +184,9 @@ fn merge_link(
         cause,
         action,
         warning: String::new(),
+        sync: None,
+        salvaged_cells: 0,
+        incomplete: false,
         outgoing,
         incoming: merge_incoming(link, reports, duplicates, now),
         streams: if with_tablets { streams } else { Vec::new() },

@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use tidemark_base::{Error, Reason, Result};
 
+/// All of something, in parts per million.
+pub const WHOLE_PPM: u32 = 1_000_000;
+
 /// The state of a stream or link (R19), ordered by severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
@@ -153,6 +156,46 @@ pub struct RpoReport {
     pub complete: Watermark,
 }
 
+/// The copy of one tablet led by this node to one peer, in an unfinished sync round.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopyReport {
+    /// Table name.
+    pub table: String,
+    /// Peer name.
+    pub peer: String,
+    /// Tablet ID.
+    pub tablet: u64,
+    /// Term in which this node leads it.
+    pub term: u64,
+    /// The sync round.
+    pub round: u64,
+    /// The tablet's approximate stored size, which weights its progress.
+    pub size_bytes: u64,
+    /// Compressed bytes that the peer has acknowledged.
+    pub bytes_sent: u64,
+    /// The part of the tablet that was sent or skipped.
+    pub fraction_ppm: u32,
+    /// The peer has everything.
+    pub done: bool,
+    /// The estimated time until this node has sent all its tablets over the link.
+    pub seconds_left: Option<u64>,
+    /// What holds up the copy; empty if nothing does.
+    pub cause: String,
+    /// The cause may not clear by itself.
+    pub failing: bool,
+    /// The operator's next step; empty if none is needed.
+    pub action: String,
+}
+
+/// The salvage list of one tablet led by this node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SalvageReport {
+    /// Tablet ID.
+    pub tablet: u64,
+    /// Cells in the list.
+    pub cells: u64,
+}
+
 /// A snapshot of one node's replication state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
@@ -166,6 +209,10 @@ pub struct NodeReport {
     pub incoming: Vec<IncomingReport>,
     /// RPO of the streams that it has received messages from.
     pub rpo: Vec<RpoReport>,
+    /// Copies of the tablets that it leads.
+    pub copies: Vec<CopyReport>,
+    /// Their salvage lists, unless they are empty.
+    pub salvage: Vec<SalvageReport>,
 }
 
 impl NodeReport {
@@ -227,6 +274,21 @@ pub struct IncomingTotals {
     pub duplicates: u64,
 }
 
+/// The progress of an unfinished sync round, seen from one link.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SyncReport {
+    /// The round's phase in this region.
+    pub phase: String,
+    /// Compressed bytes of this region's copy that the peer has acknowledged.
+    pub bytes_sent: u64,
+    /// The part of this region's data that was sent or skipped, weighted by tablet size.
+    pub fraction_ppm: u32,
+    /// The estimated time until this region has sent everything; `None` if unknown.
+    pub seconds_left: Option<u64>,
+    /// What the round is waiting for, with the progress of the peer's copy. Never empty.
+    pub waiting_for: Vec<String>,
+}
+
 /// The status of one table and peer, in both directions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkReport {
@@ -242,6 +304,12 @@ pub struct LinkReport {
     pub action: String,
     /// Problems that do not stop the link, with their remedies; empty if there are none.
     pub warning: String,
+    /// The table's unfinished sync round.
+    pub sync: Option<SyncReport>,
+    /// Cells in this region's salvage list of the table.
+    pub salvaged_cells: u64,
+    /// This region lacks data of the peer that the feed will not bring.
+    pub incomplete: bool,
     /// To the peer.
     pub outgoing: OutgoingReport,
     /// From the peer.

@@ -53,6 +53,14 @@ fn merged(links: &[LinkInputs], reports: &[NodeReport], known: &mut LagCache, no
     merge(links, None, reports, known, now, true).remove(0)
 }
 
+/// The status of a link that streams and has no lag.
+pub(super) fn healthy_link() -> LinkReport {
+    let streams = [2, 3].map(|tablet| stream(tablet, 1, StreamState::Streaming, 0));
+    let mut link = merged(&[link()], &[node(streams.into())], &mut LagCache::default(), NOW);
+    (link.incoming.rpo_exact, link.incoming.complete_micros) = (true, 5);
+    link
+}
+
 #[test]
 fn a_link_shows_its_worst_stream_and_a_stream_its_latest_term() {
     let reports = [

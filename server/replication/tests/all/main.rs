@@ -4,6 +4,7 @@
 
 mod admin;
 mod convergence;
+mod copy;
 mod identity;
 mod links;
 mod receiving;

@@ -291,9 +291,15 @@ fn wire_link(context: &ServiceContext, link: LinkReport) -> v1::LinkStatus {
         action: link.action,
         warning: warnings.join("; "),
         clock_offset_ms,
-        sync: None,
-        salvaged_cells: 0,
-        incomplete: false,
+        sync: link.sync.map(|sync| v1::SyncStatus {
+            phase: sync.phase,
+            bytes_sent: sync.bytes_sent,
+            fraction_ppm: sync.fraction_ppm,
+            seconds_left: sync.seconds_left,
+            waiting_for: sync.waiting_for,
+        }),
+        salvaged_cells: link.salvaged_cells,
+        incomplete: link.incomplete,
         broken: false,
         outgoing: Some(v1::Outgoing {
             lag_ms,

@@ -8,6 +8,8 @@ use tidemark_base::schema::Layout;
 use tidemark_base::{Error, FamilyId, Reason, Result, TableId, TabletId, limits};
 use tidemark_catalog::RolledBack;
 use tidemark_proto::{region as wire, v1};
+use tidemark_replication::ShipCopy;
+use tidemark_replication::call::{from_body, to_body};
 use tidemark_replication::{
     LinkNote, PeerFamily, PeerIdentity, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship, ShipCodec, Shipped,
     TableFamilies,
@@ -236,18 +238,13 @@ pub fn wire_ship(ship: Ship) -> wire::ShipRequest {
         unacked_lag_ms: ship.unacked_lag_ms,
         from_table: ship.from_table.0,
         to_table: ship.to_table.0,
+        copy_scope: None,
     }
 }
 
 /// The inverse of [`wire_ship`]. The receiver validates the records themselves.
 pub fn ship(request: wire::ShipRequest) -> Result<Ship> {
-    let codec = ShipCodec::from_code(request.codec).ok_or_else(|| {
-        Error::invalid(
-            Reason::CodecUnsupported,
-            format!("unsupported codec {} for feed records", request.codec),
-        )
-        .action("upgrade this region before the region that ships to it")
-    })?;
+    let codec = codec(request.codec)?;
     let range = row_range(&v1::RowRange {
         start: request.range_start,
         end: request.range_end,
@@ -270,6 +267,42 @@ pub fn ship(request: wire::ShipRequest) -> Result<Ship> {
         unacked_lag_ms: request.unacked_lag_ms,
         from_table: TableId(request.from_table),
         to_table: TableId(request.to_table),
+    })
+}
+
+/// Encodes a `Ship` request that carries a chunk of a copy.
+pub fn wire_ship_copy(message: ShipCopy) -> wire::ShipRequest {
+    wire::ShipRequest {
+        from: Some(wire_region(&message.from)),
+        tablet: message.tablet.0,
+        from_table: message.scope.from_table,
+        copy_scope: Some(to_body(&message.scope)),
+        codec: message.codec.code(),
+        records: message.chunk,
+        records_bytes: message.chunk_bytes,
+        ..wire::ShipRequest::default()
+    }
+}
+
+/// The inverse of [`wire_ship_copy`].
+pub fn ship_copy(request: wire::ShipRequest) -> Result<ShipCopy> {
+    Ok(ShipCopy {
+        from: region(request.from)?,
+        tablet: TabletId(request.tablet),
+        scope: from_body(request.copy_scope.unwrap_or_default())?,
+        codec: codec(request.codec)?,
+        chunk: request.records,
+        chunk_bytes: request.records_bytes,
+    })
+}
+
+fn codec(code: u32) -> Result<ShipCodec> {
+    ShipCodec::from_code(code).ok_or_else(|| {
+        Error::invalid(
+            Reason::CodecUnsupported,
+            format!("unsupported codec {code} for feed records"),
+        )
+        .action("upgrade this region before the region that ships to it")
     })
 }
 

@@ -216,7 +216,7 @@ impl Internode for InternodeService {
             let method = TabletMethod::from_code(message.method)?;
             let tablet = self.local_leader(message.tablet)?;
             if method.stores_entries() {
-                self.context.admission.check_disk_for_peers()?;
+                self.context.admission.check_disk()?;
             }
             let body = tablet_call::serve(&tablet, method, message.body).await?;
             Ok(wire::CallTabletResponse { body })

@@ -29,11 +29,11 @@ use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result};
 use tidemark_catalog::PeerRecord;
 use tidemark_proto::Dialer;
-use tidemark_proto::region::ShipResponse;
 use tidemark_proto::region::region_client::RegionClient;
+use tidemark_proto::region::{ShipRequest, ShipResponse};
 use tidemark_replication::{
     FamilyQuery, PeerConnector, PeerIdentity, PeerLink, PeerMethod, PrepareTable, Prepared, RegionIdentity,
-    ReleaseTable, Ship, Shipped,
+    ReleaseTable, Ship, ShipCopy, Shipped,
 };
 use tidemark_runtime::{ClockAnchor, PeerClock, SharedClock};
 use tonic::transport::Channel;
@@ -279,6 +279,23 @@ impl RegionLink {
         Err(self.unreachable(failures))
     }
 
+    /// Makes a `Ship` call on the lane of the request's tablet.
+    async fn send(&self, request: ShipRequest, timeout: Duration) -> Result<ShipResponse> {
+        let attempt = |connection: Arc<Connection>| {
+            let request = self.addressed(tonic::Request::new(request.clone()));
+            async move {
+                connection
+                    .sender
+                    .send(connection.client.clone(), request, timeout)
+                    .await
+            }
+        };
+        // R8: the receiving node compares against its own clock, which may be the incorrect one.
+        let node_specific = |response: &ShipResponse| response.clock_ahead;
+        self.try_addresses(request.tablet as usize, attempt, node_specific)
+            .await
+    }
+
     /// Names the target region and cluster in a request, so that any other rejects it (INV-45).
     fn addressed<T>(&self, mut request: tonic::Request<T>) -> tonic::Request<T> {
         request.metadata_mut().insert(TARGET_REGION, self.region.0.into());
@@ -315,7 +332,7 @@ fn is_region_wide(error: &Error) -> bool {
     of_request
         || matches!(
             error.reason(),
-            Reason::QuarantineFull | Reason::StreamWindow | Reason::PeerNotLinked
+            Reason::QuarantineFull | Reason::StreamWindow | Reason::PeerNotLinked | Reason::SyncPending
         )
 }
 
@@ -366,21 +383,11 @@ impl PeerLink for RegionLink {
     }
 
     async fn ship(&self, ship: Ship, timeout: Duration) -> Result<Shipped> {
-        let lane = ship.tablet.0 as usize;
-        let request = convert::wire_ship(ship);
-        let attempt = |connection: Arc<Connection>| {
-            let request = self.addressed(tonic::Request::new(request.clone()));
-            async move {
-                connection
-                    .sender
-                    .send(connection.client.clone(), request, timeout)
-                    .await
-            }
-        };
-        // R8: the receiving node compares against its own clock, which may be the incorrect one.
-        let node_specific = |response: &ShipResponse| response.clock_ahead;
-        let response = self.try_addresses(lane, attempt, node_specific).await;
-        response.map(convert::shipped)
+        self.send(convert::wire_ship(ship), timeout).await.map(convert::shipped)
+    }
+
+    async fn ship_copy(&self, chunk: ShipCopy, timeout: Duration) -> Result<()> {
+        self.send(convert::wire_ship_copy(chunk), timeout).await.map(|_| ())
     }
 }
 

@@ -7,9 +7,9 @@ use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, check_cluster, handle};
 use crate::rpc::forward::leader_of;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Reason};
+use tidemark_base::{Error, ErrorKind, Reason, RowRange};
 use tidemark_proto::region::{self as wire, region_server::Region};
-use tidemark_replication::{FamilyQuery, PeerMethod, Ship};
+use tidemark_replication::{FamilyQuery, PeerMethod, Ship, ShipCopy, Shipped};
 use tidemark_runtime::{ClockState, Permit};
 use tokio::sync::Mutex;
 use tonic::metadata::MetadataMap;
@@ -20,6 +20,12 @@ pub(crate) const TARGET_REGION: &str = "tidemark-region";
 
 /// Minimum interval between catalog refreshes triggered by `Ship` requests.
 const CATALOG_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What a `Ship` call carries.
+enum Received {
+    Feed(Ship),
+    Copy(ShipCopy),
+}
 
 /// Implements the `Region` gRPC service.
 #[derive(Clone)]
@@ -72,8 +78,13 @@ impl RegionService {
         // The transfer may take any time, so the deadline starts after it.
         let received = self.receive_ship(metadata, incoming).await;
         handle(&self.context, "Region.Ship", metadata, ADMIN_TIMEOUT, |_| async move {
+            let replicator = &self.context.replicator;
             let shipped = match received {
-                Ok((ship, memory)) => self.context.replicator.on_admitted_ship(ship, memory).await,
+                Ok((Received::Feed(ship), memory)) => replicator.on_admitted_ship(ship, memory).await,
+                Ok((Received::Copy(chunk), memory)) => {
+                    let imported = replicator.on_admitted_copy(chunk, memory).await;
+                    imported.map(|()| Shipped::default())
+                }
                 Err(error) => Err(error),
             };
             if shipped.as_ref().is_err_and(is_link_gone) && self.is_stale(revision).await? {
@@ -89,31 +100,38 @@ impl RegionService {
         &self,
         metadata: &MetadataMap,
         mut incoming: Incoming,
-    ) -> tidemark_base::Result<(Ship, Permit)> {
+    ) -> tidemark_base::Result<(Received, Permit)> {
         let header = incoming.header().await?;
         check_cluster(&self.context, metadata)?;
         self.check_target(metadata)?;
+        let (admission, replicator) = (&self.context.admission, &self.context.replicator);
+        if header.copy_scope.is_some() {
+            let mut message = convert::ship_copy(header)?;
+            if self.leads_any(&message.scope.table, &message.scope.rows()) {
+                // A copy stops with the clients, and leaves the reserve to the feed.
+                admission.check_disk()?;
+            }
+            let memory = replicator.admit_copy(&message)?;
+            message.chunk = incoming.records().await?;
+            return Ok((Received::Copy(message), memory));
+        }
         let mut ship = convert::ship(header)?;
-        self.check_disk(&ship)?;
-        let memory = self.context.replicator.admit_ship(&ship)?;
+        if self.leads_any(&ship.table, &ship.range) {
+            admission.check_disk_for_peers()?;
+        }
+        let memory = replicator.admit_ship(&ship)?;
         ship.records = incoming.records().await?;
-        Ok((ship, memory))
+        Ok((Received::Feed(ship), memory))
     }
 
-    /// Checks the local disk only if this node leads an affected tablet. Batches that it forwards do not enter its log,
-    /// so its full disk must not block them.
-    fn check_disk(&self, ship: &Ship) -> tidemark_base::Result<()> {
+    /// True if this node leads an affected tablet. Batches that it forwards do not enter its log, so its full disk must
+    /// not block them.
+    fn leads_any(&self, table: &str, rows: &RowRange) -> bool {
         let view = self.context.catalog.view();
         // The replicator reports a missing table.
-        let tablets = view
-            .table(&ship.table)
-            .map(|table| view.overlapping(table.id, &ship.range))
-            .unwrap_or_default();
+        let tablets = view.table(table).map(|table| view.overlapping(table.id, rows));
         let here = Some(self.context.identity.node);
-        match tablets.iter().any(|tablet| leader_of(&self.context, tablet.id) == here) {
-            true => self.context.admission.check_disk_for_peers(),
-            false => Ok(()),
-        }
+        tablets.is_some_and(|tablets| tablets.iter().any(|tablet| leader_of(&self.context, tablet.id) == here))
     }
 }
 

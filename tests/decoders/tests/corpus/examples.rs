@@ -325,6 +325,7 @@ fn node_report() -> Vec<u8> {
         links: vec![link],
         incoming: vec![incoming],
         rpo: vec![heard],
+        ..NodeReport::default()
     };
     report.encode()
 }

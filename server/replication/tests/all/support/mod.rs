@@ -23,7 +23,7 @@ use tidemark_replication::{
     FamilyQuery, LinkReport, NodeReport, PeerConnector, PeerIdentity, PeerLink, PrepareTable, Prepared, RegionIdentity,
     ReleaseTable, ReplicationSettings, Replicator, ReplicatorOptions, Ship, Shipped, TabletAccess,
 };
-use tidemark_replication::{PeerMethod, TabletMethod, tablet_call};
+use tidemark_replication::{PeerMethod, ShipCopy, TabletMethod, tablet_call};
 use tidemark_runtime::{Clock, ClockVerdict, Metrics, RngSource, SharedClock, SystemClock, Tasks};
 use tidemark_tablet::storage::factory::MemoryFactory;
 use tidemark_tablet::{Tablet, TabletDescriptor, TabletOptions, TabletSettings};
@@ -117,6 +117,12 @@ pub struct Wire {
     pub drop_prepare_responses: AtomicU64,
     /// Messages delivered so far.
     pub ships: AtomicU64,
+    /// Holds the chunks of copies in flight once this many have been delivered; 0 = no limit.
+    pub chunks_max: AtomicU64,
+    /// Chunks of copies delivered so far.
+    pub chunks: Mutex<Vec<ShipCopy>>,
+    /// Delays each chunk by this many milliseconds.
+    pub chunk_delay_ms: AtomicU64,
 }
 
 /// All links between all regions of a test.
@@ -204,6 +210,30 @@ impl PeerLink for TestLink {
         self.reach()?.on_call(from, method, body).await
     }
 
+    async fn ship_copy(&self, chunk: ShipCopy, _: Duration) -> Result<()> {
+        let wire = &self.wire;
+        tokio::time::sleep(Duration::from_millis(wire.chunk_delay_ms.load(Ordering::Relaxed))).await;
+        let is_held = || {
+            let limit = wire.chunks_max.load(Ordering::Relaxed) as usize;
+            wire.hold.load(Ordering::Relaxed) || (limit > 0 && wire.chunks.lock().len() >= limit)
+        };
+        while is_held() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        let region = self.reach()?;
+        if wire.duplicate.load(Ordering::Relaxed) {
+            let _dropped_response = region.on_ship_copy(chunk.clone()).await;
+        }
+        region.on_ship_copy(chunk.clone()).await?;
+        let mut chunks = wire.chunks.lock();
+        chunks.push(chunk);
+        let each = wire.drop_every_nth_response.load(Ordering::Relaxed);
+        match each > 0 && (chunks.len() as u64).is_multiple_of(each) {
+            true => Err(unreachable()),
+            false => Ok(()),
+        }
+    }
+
     async fn ship(&self, ship: Ship, timeout: Duration) -> Result<Shipped> {
         let delay_ms_max = self.wire.delay_ms_max.load(Ordering::Relaxed);
         if delay_ms_max > 0 {
@@ -262,6 +292,8 @@ pub fn replication() -> ReplicationSettings {
     ReplicationSettings {
         ship_bytes_max: 8 << 10,
         ship_linger_ms: 2,
+        copy_chunk_bytes_max: 16 << 10,
+        copy_record_interval_ms: 0,
         retry_delay_ms: 20,
         retry_delay_max_ms: 200,
         ack_interval_ms: 50,

@@ -12,11 +12,12 @@ use tidemark_runtime::SharedClock;
 use tokio::sync::oneshot;
 
 /// The unit of fairness. A table's single-chunk batches are a flow of their own, so that they and the table's large
-/// batches do not wait for each other.
+/// batches do not wait for each other. So are the chunks of its copies, which would otherwise delay its feed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Flow {
     pub(super) table: u64,
     pub(super) large: bool,
+    pub(super) copy: bool,
 }
 
 /// Orders items so that all flows with waiting items advance by equal numbers of bytes.
@@ -152,7 +153,11 @@ mod tests {
     use tidemark_runtime::ManualClock;
 
     fn flow(table: u64) -> Flow {
-        Flow { table, large: false }
+        Flow {
+            table,
+            large: false,
+            copy: false,
+        }
     }
 
     #[test]

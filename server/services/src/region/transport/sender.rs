@@ -26,9 +26,9 @@ const CHUNK_OVERHEAD_BYTES: usize = 64;
 /// Sends batches over one connection. Each connection has its own window, so an unresponsive address delays no other.
 pub(in crate::region) struct Sender {
     scheduler: Scheduler,
-    /// A table sends one large batch at a time. Interleaved batches would all finish late, and would hold the
+    /// A flow sends one large batch at a time. Interleaved batches would all finish late, and would hold the
     /// receiver's memory until then.
-    turns: Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<()>>>>,
+    turns: Mutex<BTreeMap<Flow, Arc<tokio::sync::Mutex<()>>>>,
     /// The connection's latest failure. It also fails every batch that has no acknowledgement yet; otherwise hundreds
     /// of queued batches would each wait for a timeout of their own, one after another.
     failure: watch::Sender<Option<Error>>,
@@ -111,6 +111,7 @@ impl Sender {
         let flow = Flow {
             table: header.from_table,
             large: records.len() > CHUNK_BYTES_MIN,
+            copy: header.copy_scope.is_some(),
         };
         let start = (Some(header), records, None);
         stream::unfold(start, move |(header, mut rest, mut turn)| async move {
@@ -118,7 +119,7 @@ impl Sender {
                 return None;
             }
             if flow.large && turn.is_none() {
-                turn = Some(self.turn(flow.table).await);
+                turn = Some(self.turn(flow).await);
             }
             let chunk = ShipChunk {
                 total_bytes: if header.is_some() { rest.len() as u64 } else { 0 },
@@ -131,11 +132,11 @@ impl Sender {
         })
     }
 
-    async fn turn(&self, table: u64) -> OwnedMutexGuard<()> {
+    async fn turn(&self, flow: Flow) -> OwnedMutexGuard<()> {
         let queue = {
             let mut turns = self.turns.lock();
             turns.retain(|_, queue| Arc::strong_count(queue) > 1);
-            turns.entry(table).or_default().clone()
+            turns.entry(flow).or_default().clone()
         };
         queue.lock_owned().await
     }

@@ -1,0 +1,108 @@
+//! Copies the existing row entries of a table to its peers during a sync round (ADR 28).
+//!
+//! ```text
+//!  source tablet's leader                          any node of the peer          target tablets' leaders
+//!  CopyFilter ───────────────────────────────────> merge ──────────────────────> copy_filter
+//!  export ─> compress ─> throttle ─> ShipCopy ═══> validate, clip ─────────────> import
+//!     ^                                 │
+//!     └── record_copy (cursor) <────────┘
+//!  FinishCopy ───────────────────────────────────> ────────────────────────────> finish_import
+//!  record_copy (done)
+//! ```
+//! The only durable state of a copy is the cursor in the source tablet's log. It never passes a chunk that the peer has
+//! not committed, and importing is idempotent, so any leader can resume from it. The target keeps no state.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `copier` | runs one task per tablet and peer, and reports their progress |
+//! | `task` | one copy |
+//! | `pacing` | the rate limit, chunk sizes, retry delays and the estimate of the time left |
+//! | `target` | the receiving side |
+//! | `salvage` | reads and clears a table's salvage list |
+
+pub(crate) mod copier;
+mod pacing;
+pub(crate) mod salvage;
+pub(crate) mod target;
+mod task;
+
+use crate::protocol::{RegionIdentity, ShipCodec};
+use bytes::Bytes;
+use tidemark_base::{Error, Reason, Result, RowRange, TabletId};
+
+pub use salvage::SalvagedCells;
+
+/// Smaller chunks are processed on the async thread.
+const INLINE_BYTES_MAX: usize = 64 << 10;
+
+/// Identifies a copy. Every message of the copy carries it, and the receiver checks it.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct CopyScope {
+    /// Table name.
+    #[prost(string, tag = "1")]
+    pub table: String,
+    /// Table ID at the source (INV-42).
+    #[prost(uint64, tag = "2")]
+    pub from_table: u64,
+    /// Table ID at the target.
+    #[prost(uint64, tag = "3")]
+    pub to_table: u64,
+    /// The link's token.
+    #[prost(uint64, tag = "4")]
+    pub token: u64,
+    /// The sync round.
+    #[prost(uint64, tag = "5")]
+    pub round: u64,
+    /// First row of the source tablet.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub start: Bytes,
+    /// Its exclusive end row; `None` for the last tablet.
+    #[prost(bytes = "bytes", optional, tag = "7")]
+    pub end: Option<Bytes>,
+    /// See [`tidemark_tablet::CopyOrigin`].
+    #[prost(uint64, tag = "8")]
+    pub common_hlc: u64,
+    /// See [`tidemark_tablet::CopyOrigin`].
+    #[prost(bool, tag = "9")]
+    pub relinked: bool,
+}
+
+impl CopyScope {
+    /// The rows of the source tablet.
+    pub fn rows(&self) -> RowRange {
+        RowRange {
+            start: self.start.clone(),
+            end: self.end.clone(),
+        }
+    }
+}
+
+/// A message that carries one chunk of a copy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShipCopy {
+    /// The source region.
+    pub from: RegionIdentity,
+    /// The source tablet, which selects the connection.
+    pub tablet: TabletId,
+    /// The copy.
+    pub scope: CopyScope,
+    /// How `chunk` is compressed.
+    pub codec: ShipCodec,
+    /// The compressed chunk.
+    pub chunk: Bytes,
+    /// Its uncompressed size, so that the receiver can enforce its limit before allocating.
+    pub chunk_bytes: u64,
+}
+
+/// Runs a job whose cost is proportional to `bytes`, on a blocking thread if it is large.
+async fn compute<T: Send + 'static>(bytes: usize, job: impl FnOnce() -> T + Send + 'static) -> Result<T> {
+    if bytes <= INLINE_BYTES_MAX {
+        return Ok(job());
+    }
+    let done = tidemark_runtime::spawn_blocking(job).await;
+    done.map_err(|error| Error::internal(format!("processing a chunk failed: {error}")))
+}
+
+fn corrupt_chunk(why: impl std::fmt::Display) -> Error {
+    Error::invalid(Reason::ChunkCorrupt, format!("a copied chunk is corrupt: {why}"))
+}

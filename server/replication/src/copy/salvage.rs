@@ -1,0 +1,204 @@
+//! Reads and clears a table's salvage list: the copied cells that could not be ordered against purged deletes (INV-51).
+//!
+//! Each tablet stores its own part. The list belongs to the table, so it outlives links.
+
+use super::{compute, corrupt_chunk};
+use crate::call::{TabletMethod, call_tablet, from_body, to_body};
+use crate::protocol::TabletAccess;
+use crate::status::report::SalvageReport;
+use bytes::Bytes;
+use prost::Message;
+use tidemark_base::row_entry::RowEntry;
+use tidemark_base::{Error, Reason, Result, TabletId};
+use tidemark_catalog::CatalogView;
+use tidemark_runtime::SharedClock;
+use tidemark_tablet::{Chunk, Tablet};
+
+/// A page ends with the cell that reaches this size.
+const PAGE_BYTES: usize = 1 << 20;
+/// What a cell takes in a response besides its key and value.
+const CELL_OVERHEAD_BYTES: usize = 64;
+
+/// One page of a table's salvage list.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SalvagedCells {
+    /// Only [`RowEntry::Cell`]. May be empty although more pages follow.
+    pub cells: Vec<RowEntry>,
+    /// The token of the next page; `None` for the last.
+    pub next: Option<Bytes>,
+}
+
+/// A position in the list: the page token, and the request of [`TabletMethod::Salvage`].
+#[derive(Message)]
+struct Position {
+    #[prost(uint64, tag = "1")]
+    tablet: u64,
+    /// The tablet's own cursor.
+    #[prost(bytes = "bytes", tag = "2")]
+    from: Bytes,
+    /// The cells after `from` that earlier pages had. Encoded blocks can expand to many pages.
+    #[prost(uint64, tag = "3")]
+    skip: u64,
+}
+
+#[derive(Message)]
+struct TabletPage {
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    chunks: Vec<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    next: Option<Bytes>,
+}
+
+/// Returns the page at `token`; the empty token starts the list.
+pub(crate) async fn read(
+    view: &CatalogView,
+    tablets: &dyn TabletAccess,
+    clock: &SharedClock,
+    table: &str,
+    token: Bytes,
+) -> Result<SalvagedCells> {
+    let ids = tablet_ids(view, table)?;
+    let start_of = |tablet: &TabletId| Position {
+        tablet: tablet.0,
+        ..Position::default()
+    };
+    let position = match token.is_empty() {
+        true => ids.first().map(start_of),
+        false => from_body::<Position>(token).ok(),
+    };
+    let found = position.and_then(|at| Some((ids.iter().position(|id| id.0 == at.tablet)?, at)));
+    let (index, position) = found.ok_or_else(|| {
+        Error::invalid(
+            Reason::ResumeTokenInvalid,
+            "the page token is not of this table's salvage list",
+        )
+        .action("start again without a token")
+    })?;
+    let page: TabletPage = call_tablet(tablets, clock, ids[index], TabletMethod::Salvage, &position).await?;
+    let (chunks, skip) = (page.chunks, position.skip);
+    let bytes = chunks.iter().map(Bytes::len).sum();
+    let (cells, has_more) = compute(bytes, move || cells_after(chunks, skip)).await??;
+    let next = match (has_more, page.next) {
+        (true, _) => Some(Position {
+            skip: skip + cells.len() as u64,
+            ..position
+        }),
+        (false, Some(from)) => Some(Position {
+            from,
+            ..start_of(&ids[index])
+        }),
+        (false, None) => ids.get(index + 1).map(start_of),
+    };
+    let next = next.as_ref().map(to_body);
+    Ok(SalvagedCells { cells, next })
+}
+
+/// One page of the cells after the first `skip`, and whether more follow.
+fn cells_after(chunks: Vec<Bytes>, mut skip: u64) -> Result<(Vec<RowEntry>, bool)> {
+    let (mut cells, mut bytes, mut has_more) = (Vec::new(), 0, false);
+    for chunk in chunks {
+        let chunk = Chunk::decode(chunk).map_err(corrupt_chunk)?;
+        let visited = chunk.visit_cells(
+            |_| true,
+            |cell| {
+                if skip > 0 {
+                    skip -= 1;
+                } else if bytes >= PAGE_BYTES {
+                    has_more = true;
+                } else {
+                    bytes += cell.row.len() + cell.qualifier.len() + cell.value.len() + CELL_OVERHEAD_BYTES;
+                    cells.push(RowEntry::Cell {
+                        row: Bytes::copy_from_slice(cell.row),
+                        family: cell.family,
+                        qualifier: Bytes::copy_from_slice(cell.qualifier),
+                        timestamp: cell.timestamp,
+                        commit_ts: cell.commit_ts,
+                        value: Bytes::copy_from_slice(cell.value),
+                    });
+                }
+            },
+        );
+        visited.map_err(corrupt_chunk)?;
+    }
+    Ok((cells, has_more))
+}
+
+/// Empties the list and returns the number of cells. Not atomic across tablets.
+pub(crate) async fn clear(
+    view: &CatalogView,
+    tablets: &dyn TabletAccess,
+    clock: &SharedClock,
+    table: &str,
+) -> Result<u64> {
+    let mut cells = 0;
+    for tablet in tablet_ids(view, table)? {
+        cells += call_tablet::<u64>(tablets, clock, tablet, TabletMethod::ClearSalvage, &()).await?;
+    }
+    Ok(cells)
+}
+
+fn tablet_ids(view: &CatalogView, table: &str) -> Result<Vec<TabletId>> {
+    let table = view.table_or_error(table)?;
+    Ok(view.tablets_of(table.id).map(|tablet| tablet.id).collect())
+}
+
+/// The lists of the tablets led here, unless they are empty.
+pub(crate) fn reports(tablets: &dyn TabletAccess) -> Vec<SalvageReport> {
+    let of = |tablet: Tablet| {
+        let cells = tablet.replication_state().salvaged_cells;
+        (cells > 0 && tablet.is_leader()).then(|| SalvageReport {
+            tablet: tablet.descriptor().tablet.0,
+            cells,
+        })
+    };
+    tablets.local().into_iter().filter_map(of).collect()
+}
+
+/// Serves [`TabletMethod::Salvage`].
+pub(crate) async fn serve_page(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
+    let position: Position = from_body(body)?;
+    let page = tablet.salvage(position.from).await?;
+    Ok(to_body(&TabletPage {
+        chunks: page.chunks.iter().map(|chunk| chunk.bytes().clone()).collect(),
+        next: page.next,
+    }))
+}
+
+/// Serves [`TabletMethod::ClearSalvage`].
+pub(crate) async fn serve_clear(tablet: &Tablet) -> Result<Bytes> {
+    Ok(to_body(&tablet.clear_salvage().await?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidemark_base::{CommitTs, FamilyId, RegionId};
+
+    #[test]
+    fn chunks_that_exceed_a_page_yield_every_cell_once() {
+        let cell = |timestamp| RowEntry::Cell {
+            row: vec![b'r'; 4_000].into(),
+            family: FamilyId::derive("m", 0),
+            qualifier: Bytes::new(),
+            timestamp,
+            commit_ts: CommitTs {
+                epoch: 0,
+                hlc: 7,
+                region: RegionId(1),
+            },
+            value: Bytes::new(),
+        };
+        let all: Vec<RowEntry> = (0..600).map(cell).collect();
+        let encode = |cells| Chunk::from_entries(cells).bytes().clone();
+        let chunks: Vec<Bytes> = all.chunks(200).map(encode).collect();
+        let (mut read, mut pages, mut has_more) = (Vec::new(), 0, true);
+        while has_more {
+            let page = cells_after(chunks.clone(), read.len() as u64).unwrap();
+            (pages, has_more) = (pages + 1, page.1);
+            read.extend(page.0);
+        }
+        read.sort();
+        assert!(read == all);
+        assert_eq!(pages, 3);
+    }
+}

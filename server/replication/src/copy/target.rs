@@ -1,0 +1,338 @@
+//! The receiving side of a copy. Any node checks the peer's messages and passes them on to the overlapping tablets.
+//!
+//! ```text
+//! ShipCopy -> registered peer, same round, link token and table IDs?    else SYNC_PENDING or FAILED_PRECONDITION
+//!          -> memory available?                                         else BUSY
+//!          -> decompress, validate every block                          else CHUNK_CORRUPT
+//!          -> commit timestamps within the clock offset?                else PEER_CLOCK_AHEAD (R8)
+//!          -> clip -> each tablet's leader                              BUSY during a write stall
+//! ```
+//! The chunk is validated once, here, because an invalid block would fail the commit on every replica.
+
+use super::{CopyScope, ShipCopy, compute, corrupt_chunk};
+use crate::batch::decompress;
+use crate::call::{TabletMethod, call_tablet, from_body, to_body};
+use crate::link::rollback::check_not_rolled_back;
+use crate::protocol::{RegionIdentity, TabletAccess};
+use crate::receive::receiver::check_peer;
+use crate::ship::shipper::ShipperDeps;
+use crate::status::metrics::ReplicationMetrics;
+use bytes::Bytes;
+use futures::future::try_join_all;
+use prost::Message;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::limits::MAX_OFFSET_MS;
+use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result, RowRange, TableId, TabletId};
+use tidemark_catalog::{Catalog, CatalogView, LinkState, SyncPhase};
+use tidemark_runtime::{ByteBudget, Permit, SharedClock, hlc_ms};
+use tidemark_tablet::{Chunk, CopyFilter, CopyOrigin, Tablet};
+use tokio::sync::Semaphore;
+
+/// Memory for the chunks that a node is receiving. It is separate from the feed's, which a copy must not starve.
+const MEMORY_BYTES: usize = 64 << 20;
+/// Minimum charge of a chunk, which therefore also limits their number.
+const CHUNK_COST_BYTES_MIN: usize = 256 << 10;
+/// Chunks that a node validates at a time. Each occupies a core.
+const VALIDATIONS_MAX: usize = 2;
+/// Tablets that one message addresses at a time.
+const TABLET_CALLS_MAX: usize = 16;
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// A tablet counts as serving writes for this long after the last one.
+const SERVING_MS: u64 = 1_000;
+/// The longest pause after an import.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+type Target = (TabletId, RowRange);
+
+/// The response to both `CopyFilter` methods.
+#[derive(Message)]
+pub(super) struct FilterResponse {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(super) filter: Bytes,
+}
+
+/// The request of the tablet methods of a copy.
+#[derive(Message)]
+struct TabletRequest {
+    #[prost(uint64, tag = "1")]
+    round: u64,
+    #[prost(uint32, tag = "2")]
+    region: u32,
+    #[prost(uint64, tag = "3")]
+    common_hlc: u64,
+    #[prost(bool, tag = "4")]
+    relinked: bool,
+    /// Only for `Import`.
+    #[prost(bytes = "bytes", tag = "5")]
+    chunk: Bytes,
+}
+
+impl TabletRequest {
+    fn new(from: &RegionIdentity, scope: &CopyScope, chunk: Bytes) -> TabletRequest {
+        TabletRequest {
+            round: scope.round,
+            region: from.region.0.into(),
+            common_hlc: scope.common_hlc,
+            relinked: scope.relinked,
+            chunk,
+        }
+    }
+
+    fn origin(&self) -> CopyOrigin {
+        CopyOrigin {
+            round: self.round,
+            region: RegionId(self.region as u16),
+            common_hlc: self.common_hlc,
+            relinked: self.relinked,
+        }
+    }
+}
+
+/// Handles the copy messages of all peers.
+pub(crate) struct CopyTarget {
+    catalog: Catalog,
+    tablets: Arc<dyn TabletAccess>,
+    clock: SharedClock,
+    metrics: Arc<ReplicationMetrics>,
+    memory: ByteBudget,
+    validations: Semaphore,
+}
+
+impl CopyTarget {
+    pub(crate) fn new(deps: &ShipperDeps) -> CopyTarget {
+        CopyTarget {
+            catalog: deps.catalog.clone(),
+            tablets: deps.tablets.clone(),
+            clock: deps.clock.clone(),
+            metrics: deps.metrics.clone(),
+            memory: ByteBudget::new(MEMORY_BYTES),
+            validations: Semaphore::new(VALIDATIONS_MAX),
+        }
+    }
+
+    /// Serves [`crate::PeerMethod::CopyFilter`].
+    pub(crate) async fn on_filter(&self, from: &RegionIdentity, body: Bytes) -> Result<Bytes> {
+        let scope: CopyScope = from_body(body)?;
+        let request = TabletRequest::new(from, &scope, Bytes::new());
+        let mut merged: Option<CopyFilter> = None;
+        for group in targets(&self.catalog.view(), from, &scope)?.chunks(TABLET_CALLS_MAX) {
+            let ask = |(tablet, _): &Target| self.call::<FilterResponse>(*tablet, TabletMethod::CopyFilter, &request);
+            for response in try_join_all(group.iter().map(ask)).await? {
+                let filter = CopyFilter::decode(&response.filter).map_err(corrupt_chunk)?;
+                match &mut merged {
+                    Some(merged) => merged.merge(filter),
+                    None => merged = Some(filter),
+                }
+            }
+        }
+        let filter = merged.map(|filter| filter.encode()).unwrap_or_default();
+        Ok(to_body(&FilterResponse { filter }))
+    }
+
+    /// Serves [`crate::PeerMethod::FinishCopy`].
+    pub(crate) async fn on_finish(&self, from: &RegionIdentity, body: Bytes) -> Result<Bytes> {
+        let scope: CopyScope = from_body(body)?;
+        let request = TabletRequest::new(from, &scope, Bytes::new());
+        for group in targets(&self.catalog.view(), from, &scope)?.chunks(TABLET_CALLS_MAX) {
+            let finish = |(tablet, _): &Target| self.call::<()>(*tablet, TabletMethod::FinishImport, &request);
+            try_join_all(group.iter().map(finish)).await?;
+        }
+        Ok(Bytes::new())
+    }
+
+    /// Validates a message's header and reserves its memory. Does not look at the chunk.
+    pub(crate) fn admit(&self, header: &ShipCopy) -> Result<Permit> {
+        targets(&self.catalog.view(), &header.from, &header.scope)?;
+        // The chunk, and its parts in the requests to the tablets.
+        let cost = usize::try_from(header.chunk_bytes.saturating_mul(2)).unwrap_or(usize::MAX);
+        let permit = self.memory.try_acquire(cost.clamp(CHUNK_COST_BYTES_MIN, MEMORY_BYTES));
+        permit.ok_or_else(|| busy("this node's memory budget for incoming copies is exhausted"))
+    }
+
+    /// Imports an admitted chunk. Returns when every affected tablet has committed its part.
+    pub(crate) async fn on_chunk(&self, message: ShipCopy, _memory: Permit) -> Result<()> {
+        let ShipCopy { from, scope, .. } = &message;
+        // The catalog may have changed during the transfer.
+        let tablets = targets(&self.catalog.view(), from, scope)?;
+        let (codec, packed, declared) = (message.codec, message.chunk.clone(), message.chunk_bytes);
+        let unpack = move || {
+            let bytes = decompress(codec, &packed, declared).map_err(|error| corrupt_chunk(error.message()))?;
+            let chunk = Chunk::decode(bytes).map_err(corrupt_chunk)?;
+            chunk.validate().map_err(corrupt_chunk)?;
+            let mut parts = Vec::new();
+            partition(&chunk, &tablets, &mut parts);
+            Ok::<_, Error>((chunk.greatest_hlc(), parts))
+        };
+        let validation = self.validations.acquire().await;
+        let (greatest_hlc, parts) = compute(declared as usize, unpack).await??;
+        drop(validation);
+        self.check_clock_offset(greatest_hlc)?;
+        for group in parts.chunks(TABLET_CALLS_MAX) {
+            let mut imports = Vec::new();
+            for (tablet, part) in group {
+                let request = TabletRequest::new(from, scope, part.bytes().clone());
+                imports.push(async move { self.call::<()>(*tablet, TabletMethod::Import, &request).await });
+            }
+            try_join_all(imports).await?;
+        }
+        let bytes = message.chunk.len() as u64;
+        self.metrics.record_copy_received(&scope.table, &from.name, bytes);
+        Ok(())
+    }
+
+    async fn call<R>(&self, tablet: TabletId, method: TabletMethod, request: &TabletRequest) -> Result<R>
+    where
+        R: Message + Default,
+    {
+        call_tablet(&*self.tablets, &self.clock, tablet, method, request).await
+    }
+
+    fn check_clock_offset(&self, greatest_hlc: u64) -> Result<()> {
+        let ahead_ms = hlc_ms(greatest_hlc).saturating_sub(self.clock.now_ms());
+        if ahead_ms <= MAX_OFFSET_MS {
+            return Ok(());
+        }
+        let message =
+            format!("a commit timestamp is {ahead_ms} ms ahead of the receiver's clock (limit {MAX_OFFSET_MS} ms)");
+        Err(Error::unavailable(Reason::PeerClockAhead, message, RETRY_DELAY))
+    }
+}
+
+/// Checks the sender, the round and the link. Returns the overlapping tablets in key order, each with the rows that it
+/// shares with the source tablet.
+fn targets(view: &CatalogView, from: &RegionIdentity, scope: &CopyScope) -> Result<Vec<Target>> {
+    check_peer(view, from)?;
+    let (here, object) = (&view.region_name, format!("table {}", scope.table));
+    let rejected = |reason, why: &str| {
+        Error::new(ErrorKind::FailedPrecondition, reason, format!("region {here} {why}")).object(&object)
+    };
+    let pending = || {
+        let message = "the region has not started copying yet";
+        Error::unavailable(Reason::SyncPending, message, RETRY_DELAY).object(&object)
+    };
+    let table = view.table(&scope.table);
+    let table = table.ok_or_else(|| rejected(Reason::LinkMissing, "has no such table"))?;
+    if table.id != TableId(scope.to_table) {
+        return Err(rejected(Reason::LinkStale, "has another table of this name"));
+    }
+    let round = table.sync.as_ref().filter(|round| round.id >= scope.round);
+    let round = round.ok_or_else(pending)?;
+    if round.id > scope.round {
+        return Err(rejected(Reason::SyncSuperseded, "has joined a later sync round"));
+    }
+    let link = table.links.get(&from.name).filter(|link| !link.expired);
+    let link = link.ok_or_else(|| rejected(Reason::LinkMissing, "has no live link with the sender"))?;
+    if link.state != LinkState::Enabled || round.phase == SyncPhase::Freezing {
+        return Err(pending());
+    }
+    if (link.peer, link.token, link.peer_table) != (from.region, scope.token, Some(TableId(scope.from_table))) {
+        return Err(rejected(Reason::LinkStale, "has another link with the sender"));
+    }
+    if round.phase == SyncPhase::Done {
+        return Err(rejected(Reason::SyncSuperseded, "has ended the sync round"));
+    }
+    check_not_rolled_back(view, link, &from.name)?;
+    let rows = scope.rows();
+    let tablets = view.overlapping(table.id, &rows);
+    if rows.is_empty() || tablets.is_empty() {
+        return Err(corrupt_chunk("its row range is empty"));
+    }
+    let shared = tablets.iter().map(|tablet| (tablet.id, tablet.range.intersect(&rows)));
+    Ok(shared.collect())
+}
+
+/// Appends each tablet's part, unless it is empty. It bisects, because a chunk usually falls into one of many tablets.
+fn partition(chunk: &Chunk, tablets: &[Target], parts: &mut Vec<(TabletId, Chunk)>) {
+    let (Some((tablet, first)), Some((_, last))) = (tablets.first(), tablets.last()) else {
+        return;
+    };
+    let part = chunk.clip(&RowRange {
+        start: first.start.clone(),
+        end: last.end.clone(),
+    });
+    match tablets.split_at(tablets.len() / 2) {
+        _ if part.is_empty() => {}
+        ([], _) => parts.push((*tablet, part)),
+        (left, right) => {
+            partition(&part, left, parts);
+            partition(&part, right, parts);
+        }
+    }
+}
+
+fn busy(message: &str) -> Error {
+    Error::new(ErrorKind::Busy, Reason::ReceiverBusy, message).retry_after(RETRY_DELAY)
+}
+
+/// Serves [`TabletMethod::CopyFilter`].
+pub(crate) async fn serve_filter(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
+    let request: TabletRequest = from_body(body)?;
+    let filter = tablet.copy_filter(request.origin()).await?.encode();
+    Ok(to_body(&FilterResponse { filter }))
+}
+
+/// Serves [`TabletMethod::Import`]. Client writes come first: they share the tablet's log and memtable with imports.
+pub(crate) async fn serve_import(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
+    let request: TabletRequest = from_body(body)?;
+    if tablet.engine().is_ok_and(|engine| engine.is_write_stalled()) {
+        return Err(busy("a tablet is waiting for compactions"));
+    }
+    let (origin, started_micros) = (request.origin(), tablet.now_micros());
+    let chunk = Chunk::decode(request.chunk).map_err(corrupt_chunk)?;
+    tablet.import(origin, chunk).await?;
+    let now_micros = tablet.now_micros();
+    let written_ms = hlc_ms(tablet.replication_state().last_commit_ts.hlc);
+    if written_ms + SERVING_MS > (now_micros / 1_000) as u64 {
+        // The sender waits for the response, so its copy occupies a serving tablet at most half of the time.
+        let took = Duration::from_micros(u64::try_from(now_micros - started_micros).unwrap_or(0));
+        tokio::time::sleep(took.min(PAUSE_MAX)).await;
+    }
+    Ok(Bytes::new())
+}
+
+/// Serves [`TabletMethod::FinishImport`].
+pub(crate) async fn serve_finish(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
+    let request: TabletRequest = from_body(body)?;
+    tablet.finish_import(request.round).await?;
+    Ok(Bytes::new())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidemark_base::row_entry::RowEntry;
+    use tidemark_base::{CommitTs, FamilyId};
+
+    #[test]
+    fn each_tablet_gets_its_own_rows_and_none_outside_the_source_tablet() {
+        let cell = |row: &'static str| RowEntry::Cell {
+            row: row.into(),
+            family: FamilyId::derive("m", 0),
+            qualifier: Bytes::new(),
+            timestamp: 1,
+            commit_ts: CommitTs {
+                epoch: 0,
+                hlc: 7,
+                region: RegionId(1),
+            },
+            value: Bytes::new(),
+        };
+        let bounds = ["b", "d", "f", "h", "j", "l"];
+        let target = |at: usize| {
+            let (start, end) = (bounds[at].into(), Some(bounds[at + 1].into()));
+            (TabletId(at as u64), RowRange { start, end })
+        };
+        let tablets: Vec<Target> = (0..5).map(target).collect();
+        let mut parts = Vec::new();
+        let chunk = Chunk::from_entries(&["a", "b", "c", "h", "k", "l"].map(cell));
+        partition(&chunk, &tablets, &mut parts);
+        let parts: Vec<_> = parts.iter().map(|(id, part)| (id.0, part.entries().unwrap())).collect();
+        let expected = [
+            (0, vec![cell("b"), cell("c")]),
+            (3, vec![cell("h")]),
+            (4, vec![cell("k")]),
+        ];
+        assert_eq!(parts, expected);
+    }
+}

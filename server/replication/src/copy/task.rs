@@ -1,0 +1,301 @@
+//! The copy of one tablet to one peer.
+//!
+//! One chunk is in flight at a time, so the peer applies them in order, and a tombstone never arrives after a cell that
+//! it covers. The next chunk is exported meanwhile. A failed attempt releases its slot and its memory, and the next one
+//! starts after the last acknowledged chunk.
+
+use super::pacing::{ChunkSize, Setback, Speedometer, TokenBucket};
+use super::target::FilterResponse;
+use super::{CopyScope, ShipCopy, compute, corrupt_chunk};
+use crate::batch::compress;
+use crate::call::{PeerMethod, call_peer};
+use crate::protocol::{PeerLink, RegionIdentity};
+use crate::settings::ReplicationSettings;
+use crate::status::report::WHOLE_PPM;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::{Error, ErrorKind, RegionId};
+use tidemark_runtime::{ByteBudget, Counter, Permit, RngSource, SharedClock};
+use tidemark_tablet::{CopyFilter, CopyProgress, Tablet};
+use tokio::sync::Semaphore;
+
+/// Tablets that a node copies over one link at a time. More would only spread the target's memtables thinner.
+const TABLETS_PER_LINK: usize = 3;
+/// Tablets that were empty at the freeze have their own slots: they need round trips rather than bandwidth, and must
+/// finish before they fill up with the peer's rows.
+const EMPTY_TABLETS_PER_LINK: usize = 32;
+/// A chunk may exceed its size by one value of 8 MiB and its key.
+const CHUNK_EXCESS_BYTES: usize = 9 << 20;
+/// How often a chunk is resent to a busy peer before its memory is released.
+const BUSY_RESENDS_MAX: u32 = 5;
+/// How often a throttled copy checks whether the rate has changed.
+const THROTTLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// What the copies of one link share on one node.
+pub(super) struct LinkShare {
+    slots: Semaphore,
+    empty_slots: Semaphore,
+    /// Makes throttled copies take turns.
+    turn: tokio::sync::Mutex<()>,
+    pub(super) bucket: Mutex<TokenBucket>,
+    chunk_size: Mutex<ChunkSize>,
+    pub(super) speed: Mutex<Speedometer>,
+}
+
+impl LinkShare {
+    pub(super) fn new(settings: &ReplicationSettings, now: Duration) -> LinkShare {
+        LinkShare {
+            slots: Semaphore::new(TABLETS_PER_LINK),
+            empty_slots: Semaphore::new(EMPTY_TABLETS_PER_LINK),
+            turn: tokio::sync::Mutex::default(),
+            bucket: Mutex::default(),
+            chunk_size: Mutex::new(ChunkSize::new(settings.copy_chunk_bytes_max)),
+            speed: Mutex::new(Speedometer::new(now)),
+        }
+    }
+}
+
+/// A copy's state in memory, which is ahead of what the tablet has recorded.
+pub(super) struct CopyState {
+    /// Through the last acknowledged chunk.
+    pub(super) progress: CopyProgress,
+    /// What has ended the last attempt, if nothing has moved since.
+    pub(super) setback: Option<Setback>,
+    /// The peer has acknowledged the last chunk.
+    sent_all: bool,
+    advanced_at: Duration,
+    failures: u32,
+    recorded_at: Duration,
+}
+
+impl CopyState {
+    pub(super) fn new(progress: CopyProgress, now: Duration) -> CopyState {
+        CopyState {
+            progress,
+            setback: None,
+            sent_all: false,
+            advanced_at: now,
+            failures: 0,
+            recorded_at: now,
+        }
+    }
+}
+
+/// An exported chunk that is ready to be sent.
+struct Piece {
+    /// `None` if the scan found nothing that the peer needs.
+    message: Option<ShipCopy>,
+    next: Option<Bytes>,
+    fraction_ppm: u32,
+    memory: Permit,
+}
+
+pub(super) struct CopyTask {
+    pub(super) tablet: Tablet,
+    pub(super) had_rows: bool,
+    pub(super) from: RegionIdentity,
+    pub(super) peer: RegionId,
+    /// Without the tablet's claims, which each attempt adds.
+    pub(super) scope: CopyScope,
+    pub(super) link: Arc<dyn PeerLink>,
+    pub(super) share: Arc<LinkShare>,
+    /// Limits the scans of all copies on the node.
+    pub(super) scans: Arc<Semaphore>,
+    pub(super) memory: ByteBudget,
+    pub(super) state: Arc<Mutex<CopyState>>,
+    pub(super) sent_bytes: Counter,
+    pub(super) settings: Arc<ReplicationSettings>,
+    pub(super) clock: SharedClock,
+    pub(super) rng_source: RngSource,
+}
+
+impl CopyTask {
+    /// Returns when the copy is done. The copier cancels it when it is no longer wanted.
+    pub(super) async fn run(self) {
+        while let Err(setback) = self.attempt().await {
+            let (table, tablet) = (&self.scope.table, self.tablet.descriptor().tablet);
+            let delay = {
+                let mut state = self.state.lock();
+                if !setback.is_wait() && state.setback.as_ref().is_none_or(Setback::is_wait) {
+                    tracing::warn!(table, %tablet, peer = %self.peer, ?setback, "a copy failed and will be retried");
+                }
+                state.failures = state.failures.saturating_add(1);
+                let stuck_for = self.clock.monotonic().saturating_sub(state.advanced_at);
+                let delay = setback.retry_delay(state.failures, stuck_for, &self.settings);
+                state.setback = Some(setback);
+                delay
+            };
+            tokio::time::sleep(self.rng_source.jitter(delay)).await;
+        }
+    }
+
+    async fn attempt(&self) -> Result<(), Setback> {
+        let origin = self.tablet.copy_origin(self.scope.round, self.peer);
+        let origin = origin.map_err(Setback::Here)?;
+        let scope = CopyScope {
+            common_hlc: origin.common_hlc,
+            relinked: origin.relinked,
+            ..self.scope.clone()
+        };
+        if !self.state.lock().sent_all {
+            self.send_all(&scope).await?;
+        }
+        call_peer::<()>(&*self.link, self.from.clone(), PeerMethod::FinishCopy, &scope)
+            .await
+            .map_err(Setback::Peer)?;
+        let mut progress = self.state.lock().progress.clone();
+        progress.done = true;
+        self.record(progress).await
+    }
+
+    async fn send_all(&self, scope: &CopyScope) -> Result<(), Setback> {
+        let slots = match self.had_rows {
+            true => &self.share.slots,
+            false => &self.share.empty_slots,
+        };
+        // A copy that is queued behind others is not failing, whatever ended its last attempt.
+        let _slot = match slots.try_acquire() {
+            Ok(slot) => Ok(slot),
+            Err(_) => {
+                self.state.lock().setback = None;
+                slots.acquire().await
+            }
+        };
+        let filter = Arc::new(self.fetch_filter(scope).await.map_err(Setback::Peer)?);
+        let cursor = self.state.lock().progress.cursor.clone();
+        let mut ready = self.export(scope, &filter, Some(cursor)).await?;
+        while let Some(piece) = ready {
+            let next = self.export(scope, &filter, piece.next.clone());
+            ((), ready) = futures::future::try_join(self.deliver(piece), next).await?;
+        }
+        Ok(())
+    }
+
+    async fn fetch_filter(&self, scope: &CopyScope) -> Result<CopyFilter, Error> {
+        let response: FilterResponse = call_peer(&*self.link, self.from.clone(), PeerMethod::CopyFilter, scope).await?;
+        CopyFilter::decode(&response.filter).map_err(corrupt_chunk)
+    }
+
+    /// Exports and compresses the chunk at `cursor`. Returns `None` after the end.
+    async fn export(
+        &self,
+        scope: &CopyScope,
+        filter: &Arc<CopyFilter>,
+        cursor: Option<Bytes>,
+    ) -> Result<Option<Piece>, Setback> {
+        let Some(cursor) = cursor else { return Ok(None) };
+        let rate = self.share.bucket.lock().rate();
+        let bytes_max = self.share.chunk_size.lock().next(rate);
+        let memory = self.memory.acquire(bytes_max + CHUNK_EXCESS_BYTES).await;
+        let mut memory = memory.map_err(|error| Setback::Here(Error::internal(error.to_string())))?;
+        let _scan = self.scans.acquire().await;
+        let exported = self.tablet.export(scope.round, filter.clone(), cursor, bytes_max).await;
+        let exported = exported.map_err(Setback::Here)?;
+        let mut message = None;
+        if !exported.chunk.is_empty() {
+            let bytes = exported.chunk.bytes().clone();
+            let chunk_bytes = bytes.len();
+            let compressed = compute(chunk_bytes, move || compress(bytes.to_vec())).await;
+            let (codec, chunk) = compressed.map_err(Setback::Here)?;
+            message = Some(ShipCopy {
+                from: self.from.clone(),
+                tablet: self.tablet.descriptor().tablet,
+                scope: scope.clone(),
+                codec,
+                chunk,
+                chunk_bytes: chunk_bytes as u64,
+            });
+        }
+        // The compressor's buffer has the uncompressed size.
+        memory.shrink_to(message.as_ref().map_or(0, |message| message.chunk_bytes as usize));
+        let fraction_ppm = match exported.next {
+            Some(_) => (f64::from(exported.fraction) * f64::from(WHOLE_PPM)) as u32,
+            None => WHOLE_PPM,
+        };
+        Ok(Some(Piece {
+            message,
+            next: exported.next,
+            fraction_ppm: fraction_ppm.min(WHOLE_PPM),
+            memory,
+        }))
+    }
+
+    /// Sends a chunk, and moves the cursor past it.
+    async fn deliver(&self, piece: Piece) -> Result<(), Setback> {
+        let bytes = piece.message.as_ref().map_or(0, |message| message.chunk.len());
+        if let Some(message) = piece.message {
+            self.send(message).await.map_err(Setback::Peer)?;
+        }
+        drop(piece.memory);
+        let (now, size) = (self.clock.monotonic(), weight(&self.tablet, self.had_rows));
+        let due = {
+            let mut state = self.state.lock();
+            let gained_ppm = piece.fraction_ppm.saturating_sub(state.progress.fraction_ppm);
+            self.share.speed.lock().add(share_of(size, gained_ppm), now);
+            state.progress.fraction_ppm += gained_ppm;
+            state.progress.bytes += bytes as u64;
+            (state.setback, state.failures, state.advanced_at) = (None, 0, now);
+            match piece.next {
+                Some(cursor) => state.progress.cursor = cursor,
+                None => state.sent_all = true,
+            }
+            let interval = Duration::from_millis(self.settings.copy_record_interval_ms);
+            (now.saturating_sub(state.recorded_at) >= interval).then(|| state.progress.clone())
+        };
+        match due {
+            Some(progress) => self.record(progress).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn send(&self, message: ShipCopy) -> Result<(), Error> {
+        let mut resends = 0;
+        loop {
+            self.throttle(message.chunk.len()).await;
+            self.sent_bytes.add(message.chunk.len() as u64);
+            let sent_at = self.clock.monotonic();
+            let response = self.link.ship_copy(message.clone(), self.settings.ship_timeout()).await;
+            let took = self.clock.monotonic().saturating_sub(sent_at);
+            self.share.chunk_size.lock().on_response(took, response.is_ok());
+            match response {
+                Err(error) if error.kind() == ErrorKind::Busy && resends < BUSY_RESENDS_MAX => {
+                    self.state.lock().setback = Some(Setback::Peer(error));
+                }
+                response => return response,
+            }
+            resends += 1;
+            tokio::time::sleep(self.rng_source.jitter(self.settings.retry_delay(resends))).await;
+        }
+    }
+
+    async fn throttle(&self, bytes: usize) {
+        let _turn = self.share.turn.lock().await;
+        loop {
+            let taken = self.share.bucket.lock().take(bytes, self.clock.monotonic());
+            let Err(delay) = taken else { return };
+            tokio::time::sleep(delay.clamp(Duration::from_millis(1), THROTTLE_POLL_INTERVAL)).await;
+        }
+    }
+
+    async fn record(&self, progress: CopyProgress) -> Result<(), Setback> {
+        let recorded = self.tablet.record_copy(self.scope.round, self.peer, progress).await;
+        recorded.map_err(Setback::Here)?;
+        self.state.lock().recorded_at = self.clock.monotonic();
+        Ok(())
+    }
+}
+
+/// The tablet's share of the work, in stored bytes. What an empty tablet has imported since the freeze does not count.
+pub(super) fn weight(tablet: &Tablet, had_rows: bool) -> u64 {
+    match had_rows {
+        true => (tablet.disk_bytes() + tablet.unflushed_bytes()).max(u64::from(WHOLE_PPM)),
+        false => 1,
+    }
+}
+
+/// `ppm` millionths of `bytes`.
+pub(super) fn share_of(bytes: u64, ppm: u32) -> u64 {
+    (u128::from(bytes) * u128::from(ppm) / u128::from(WHOLE_PPM)) as u64
+}

@@ -1,0 +1,101 @@
+//! The entry points of [`Replicator`] for copies and the salvage list.
+
+use super::Replicator;
+use crate::call::{PeerMethod, call_peer, from_body, to_body};
+use crate::copy::{SalvagedCells, ShipCopy, salvage};
+use crate::protocol::RegionIdentity;
+use crate::receive::receiver::check_peer;
+use crate::status::report::{LinkReport, NodeReport, StreamState};
+use crate::status::sync::{self, CopySummary, ProgressRequest, SyncInputs};
+use bytes::Bytes;
+use futures::future::join_all;
+use std::time::Duration;
+use tidemark_base::Result;
+use tidemark_catalog::{CatalogView, SyncPhase};
+use tidemark_runtime::Permit;
+
+/// How long a status waits for the progress of a peer's copy.
+const PROGRESS_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+impl Replicator {
+    /// Handles [`crate::PeerLink::ship_copy`]. Returns when every affected tablet has committed its part.
+    ///
+    /// Errors: UNAVAILABLE (SYNC_PENDING, PEER_CLOCK_AHEAD, NO_LEADER), BUSY, FAILED_PRECONDITION (SYNC_SUPERSEDED,
+    /// and as [`Replicator::on_ship`]), INVALID_ARGUMENT (CHUNK_CORRUPT).
+    pub async fn on_ship_copy(&self, message: ShipCopy) -> Result<()> {
+        let memory = self.admit_copy(&message)?;
+        self.on_admitted_copy(message, memory).await
+    }
+
+    /// The first half of [`Replicator::on_ship_copy`], for a message whose chunk has not arrived yet.
+    pub fn admit_copy(&self, header: &ShipCopy) -> Result<Permit> {
+        self.check_home()?;
+        self.inner.copy_target.admit(header)
+    }
+
+    /// The second half of [`Replicator::on_ship_copy`]: imports the chunk.
+    pub async fn on_admitted_copy(&self, message: ShipCopy, memory: Permit) -> Result<()> {
+        self.check_home()?;
+        self.inner.copy_target.on_chunk(message, memory).await
+    }
+
+    /// Returns one page of the table's salvage list. The empty token starts the list.
+    pub async fn salvage(&self, table: &str, token: Bytes) -> Result<SalvagedCells> {
+        let inner = &self.inner;
+        salvage::read(&inner.catalog.view(), &*inner.tablets, &inner.clock, table, token).await
+    }
+
+    /// Empties the table's salvage list and returns the number of cells. Not atomic across tablets.
+    pub async fn clear_salvage(&self, table: &str) -> Result<u64> {
+        let inner = &self.inner;
+        salvage::clear(&inner.catalog.view(), &*inner.tablets, &inner.clock, table).await
+    }
+
+    /// Serves [`PeerMethod::CopyProgress`].
+    pub(super) async fn on_copy_progress(&self, from: &RegionIdentity, body: Bytes) -> Result<Bytes> {
+        let (request, view): (ProgressRequest, _) = (from_body(body)?, self.inner.catalog.view());
+        check_peer(&view, from)?;
+        let summary = match SyncInputs::of(&view, &request.table, &from.name) {
+            Some(inputs) => CopySummary::of(&inputs, &request.table, &from.name, &self.inner.reports().await),
+            None => CopySummary::default(),
+        };
+        Ok(to_body(&summary))
+    }
+
+    /// Adds each link's sync round and salvage list. `view` is the one that the links were merged with.
+    pub(super) async fn add_rounds(
+        &self,
+        view: &CatalogView,
+        links: &mut [LinkReport],
+        reports: &[NodeReport],
+        now_ms: u64,
+    ) {
+        let mut additions = Vec::new();
+        for link in links {
+            let Some(inputs) = SyncInputs::of(view, &link.table, &link.peer) else {
+                continue;
+            };
+            additions.push(async move {
+                let incoming = match inputs.round {
+                    Some((_, SyncPhase::Copying | SyncPhase::Copied)) => self.ask_progress(view, link).await,
+                    _ => None,
+                };
+                sync::annotate(link, &inputs, reports, incoming.as_ref(), now_ms);
+            });
+        }
+        join_all(additions).await;
+    }
+
+    async fn ask_progress(&self, view: &CatalogView, link: &LinkReport) -> Option<CopySummary> {
+        // The peer of a blocked link would probably only delay the status.
+        if link.state == StreamState::Blocked || self.check_home().is_err() {
+            return None;
+        }
+        let peer = self.inner.admin.peers.link(view.peers.get(&link.peer)?);
+        let request = ProgressRequest {
+            table: link.table.clone(),
+        };
+        let response = call_peer(&*peer, RegionIdentity::of(view), PeerMethod::CopyProgress, &request);
+        tokio::time::timeout(PROGRESS_TIMEOUT, response).await.ok()?.ok()
+    }
+}

@@ -1,0 +1,244 @@
+//! Copies of existing rows: resuming, throttling, slow links, and what the receiver rejects.
+
+use crate::support::{Region, Wire, east_and_west, until, until_equal};
+use bytes::Bytes;
+use std::sync::atomic::Ordering;
+use tidemark_base::row_entry::RowEntry;
+use tidemark_base::{BatchBuilder, CommitTs, FamilyId, Reason};
+use tidemark_catalog::{Command, LinkChange};
+use tidemark_replication::{LinkReport, ShipCodec, ShipCopy, StreamState};
+use tidemark_runtime::{Clock, RngSource};
+use tidemark_tablet::Chunk;
+
+const VALUE_BYTES: usize = 4 << 10;
+
+/// Writes one row of incompressible cells.
+async fn write_row(region: &Region, row: &str, cells: i64, value_bytes: usize) {
+    let seed = row
+        .bytes()
+        .fold(0u64, |seed, byte| seed.wrapping_mul(257) ^ u64::from(byte));
+    let (random, mut value, mut batch) = (RngSource::from_seed(seed), vec![0; value_bytes], BatchBuilder::new());
+    batch.begin_row(row.as_bytes()).unwrap();
+    for timestamp in 0..cells {
+        random.fill(&mut value);
+        batch.put(FamilyId::derive("m", 0), b"q", timestamp, &value).unwrap();
+    }
+    batch.end_row().unwrap();
+    region.write("t", &batch.finish().unwrap()).await;
+}
+
+/// Creates the table with `rows` rows of two cells in one tablet, and returns the size of the values.
+async fn load(region: &Region, rows: usize) -> usize {
+    region.create_table("t", &["m"], &[]).await;
+    for row in 0..rows {
+        write_row(region, &format!("r{row:03}"), 2, VALUE_BYTES).await;
+    }
+    rows * 2 * VALUE_BYTES
+}
+
+fn bytes_sent(wire: &Wire) -> usize {
+    wire.chunks.lock().iter().map(|message| message.chunk.len()).sum()
+}
+
+/// Waits until the wire holds the next chunk, and the tablet has recorded the earlier ones.
+async fn until_held(wire: &Wire, source: &Region, target: &Region) {
+    until("the copy has reached the limit", || {
+        let sync = source.tablets("t")[0].replication_state().sync.clone();
+        let recorded = sync.and_then(|sync| sync.copies.get(&target.id).map(|copy| copy.bytes));
+        let count = wire.chunks.lock().len() as u64;
+        count >= wire.chunks_max.load(Ordering::Relaxed) && recorded.is_some_and(|bytes| bytes > 0)
+    })
+    .await;
+}
+
+fn is_bootstrapping(link: &LinkReport) -> bool {
+    link.state == StreamState::Bootstrapping
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_resumes_after_a_crash_of_either_side() {
+    let (wires, mut east, mut west) = east_and_west(1).await;
+    let bytes = load(&east, 100).await;
+    west.create_table("t", &["m"], &["r020", "r021", "r070"]).await;
+    let wire = wires.wire("east", "west");
+    wire.chunks_max.store(15, Ordering::Relaxed);
+    east.replicator.enable("t", "west").await.unwrap();
+
+    until_held(&wire, &east, &west).await;
+    east.restart_tablets().await;
+    east.restart_replicator(&wires, "east.example:7311");
+    east.table_ready("t").await;
+    wire.chunks_max.store(25, Ordering::Relaxed);
+
+    until_held(&wire, &east, &west).await;
+    west.restart_tablets().await;
+    west.restart_replicator(&wires, "west.example:7311");
+    wire.chunks_max.store(0, Ordering::Relaxed);
+    west.table_ready("t").await;
+
+    until_equal("t", &[&east, &west]).await;
+    assert_eq!(west.digest("t").await.0, 200);
+    // Starting over would have sent at least a quarter again.
+    assert!(
+        bytes_sent(&wire) < bytes + bytes / 6,
+        "{} of {bytes}",
+        bytes_sent(&wire)
+    );
+    east.stop().await;
+    west.stop().await;
+}
+
+/// INV-43.
+#[tokio::test(flavor = "multi_thread")]
+async fn both_sides_show_a_slow_copy_while_new_writes_pass_it() {
+    let (wires, east, west) = east_and_west(2).await;
+    load(&east, 40).await;
+    let wire = wires.wire("east", "west");
+    wire.chunks_max.store(5, Ordering::Relaxed);
+    wire.chunk_delay_ms.store(30, Ordering::Relaxed);
+    east.replicator.enable("t", "west").await.unwrap();
+    until_held(&wire, &east, &west).await;
+
+    east.put("t", "z", "m", "new").await;
+    let is_new = |entry: &RowEntry| matches!(entry, RowEntry::Cell { row, .. } if row == "z");
+    until("the write arrives", || west.row_entries("t").iter().any(is_new)).await;
+
+    let source = east.until_status("t", "bootstrapping", is_bootstrapping).await;
+    let sync = source.sync.clone().unwrap();
+    assert!(sync.bytes_sent > 0 && sync.fraction_ppm < 1_000_000, "{sync:?}");
+    let names_the_copy = |link: &LinkReport| {
+        let mut waits = link.sync.iter().flat_map(|sync| &sync.waiting_for);
+        is_bootstrapping(link) && waits.any(|wait| wait.starts_with("the copy from east"))
+    };
+    let target = west.until_status("t", "waiting for east", names_the_copy).await;
+    assert!(target.incomplete && !source.incomplete);
+    for link in [source, target] {
+        assert!(!link.outgoing.lag_exact && !link.incoming.rpo_exact, "{link:?}");
+        assert_eq!(link.incoming.complete_micros, 0);
+    }
+
+    wire.duplicate.store(true, Ordering::Relaxed);
+    wire.drop_every_nth_response.store(4, Ordering::Relaxed);
+    wire.chunks_max.store(0, Ordering::Relaxed);
+    until_equal("t", &[&east, &west]).await;
+    let done = west.status("t").await;
+    assert!(done.sync.is_none() && !done.incomplete, "{done:?}");
+    east.stop().await;
+    west.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_keeps_to_its_rate_and_stops_while_paused() {
+    const RATE: u64 = 20_000;
+    let (wires, east, west) = east_and_west(3).await;
+    load(&east, 100).await;
+    let wire = wires.wire("east", "west");
+    wire.chunks_max.store(1, Ordering::Relaxed);
+    east.replicator.enable("t", "west").await.unwrap();
+    let set_rate = |rate| {
+        east.catalog.execute(Command::SetLink {
+            table: "t".into(),
+            peer: "west".into(),
+            change: LinkChange::SetCopyRate(Some(rate)),
+        })
+    };
+    east.replicator.pause("t", "west").await.unwrap();
+    set_rate(RATE).await.unwrap();
+    let waits_for_resume = |link: &LinkReport| link.sync.iter().any(|sync| sync.waiting_for[0].contains("resumed"));
+    east.until_status("t", "paused", waits_for_resume).await;
+
+    let (started, before) = (east.clock.monotonic(), wire.chunks.lock().len());
+    east.replicator.resume("t", "west").await.unwrap();
+    wire.chunks_max.store(0, Ordering::Relaxed);
+    until("chunks arrive", || wire.chunks.lock().len() >= before + 6).await;
+    // Two chunks may have passed the throttle before it was set, and the bucket lends one.
+    let sent: usize = wire.chunks.lock()[before + 3..].iter().map(|one| one.chunk.len()).sum();
+    let allowed = RATE as f64 * ((east.clock.monotonic() - started).as_secs_f64() + 0.5);
+    assert!(sent as f64 <= allowed, "{sent} bytes, but {allowed} are allowed");
+    let has_estimate = |link: &LinkReport| link.sync.iter().any(|sync| sync.seconds_left.is_some());
+    east.until_status("t", "the time left is known", has_estimate).await;
+
+    set_rate(1 << 30).await.unwrap();
+    until_equal("t", &[&east, &west]).await;
+    east.stop().await;
+    west.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_row_and_a_value_larger_than_a_chunk_are_copied() {
+    let (wires, east, west) = east_and_west(4).await;
+    east.create_table("t", &["m"], &["m"]).await;
+    write_row(&east, "many cells", 200, 1 << 10).await;
+    write_row(&east, "a large value", 1, 1 << 20).await;
+    east.replicator.enable("t", "west").await.unwrap();
+    until_equal("t", &[&east, &west]).await;
+    assert_eq!(west.digest("t").await.0, 201);
+    let chunks = wires.wire("east", "west").chunks.lock().clone();
+    let large = chunks.iter().filter(|message| message.chunk_bytes > 64 << 10);
+    assert_eq!(large.count(), 1, "only the value exceeds the size of a chunk");
+    let page = west.replicator.salvage("t", Bytes::new()).await.unwrap();
+    let last = west.replicator.salvage("t", page.next.unwrap()).await.unwrap();
+    assert!(page.cells.is_empty() && last.cells.is_empty() && last.next.is_none());
+    east.stop().await;
+    west.stop().await;
+}
+
+/// INV-42, R8.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_chunk_of_another_link_or_round_or_with_bad_contents_is_rejected() {
+    let (wires, east, west) = east_and_west(5).await;
+    load(&east, 10).await;
+    let wire = wires.wire("east", "west");
+    wire.chunks_max.store(1, Ordering::Relaxed);
+    east.replicator.enable("t", "west").await.unwrap();
+    until_held(&wire, &east, &west).await;
+    let good = wire.chunks.lock()[0].clone();
+    let with = |change: &dyn Fn(&mut ShipCopy)| {
+        let mut message = good.clone();
+        change(&mut message);
+        message
+    };
+    let with_bytes = |bytes: Bytes| ShipCopy {
+        codec: ShipCodec::None,
+        chunk_bytes: bytes.len() as u64,
+        chunk: bytes,
+        ..good.clone()
+    };
+    let ahead = Chunk::from_entries(&[RowEntry::Cell {
+        row: "ahead".into(),
+        family: FamilyId::derive("m", 0),
+        qualifier: "q".into(),
+        timestamp: 1,
+        commit_ts: CommitTs {
+            epoch: 0,
+            hlc: (west.clock.now_ms() + 3_600_000) << 16,
+            region: east.id,
+        },
+        value: "v".into(),
+    }]);
+    for (message, reason) in [
+        (
+            with(&|message| message.from.name = "south".into()),
+            Reason::PeerNotFound,
+        ),
+        (with(&|message| message.scope.token += 1), Reason::LinkStale),
+        (with(&|message| message.scope.from_table += 1), Reason::LinkStale),
+        (with(&|message| message.scope.to_table += 1), Reason::LinkStale),
+        (with(&|message| message.scope.round += 1), Reason::SyncPending),
+        (with(&|message| message.scope.round -= 1), Reason::SyncSuperseded),
+        (with_bytes("not a chunk".into()), Reason::ChunkCorrupt),
+        (with_bytes(ahead.bytes().clone()), Reason::PeerClockAhead),
+    ] {
+        assert_eq!(
+            west.replicator.on_ship_copy(message).await.unwrap_err().reason(),
+            reason
+        );
+    }
+
+    wire.chunks_max.store(0, Ordering::Relaxed);
+    until_equal("t", &[&east, &west]).await;
+    let late = west.replicator.on_ship_copy(good).await.unwrap_err();
+    assert_eq!(late.reason(), Reason::SyncSuperseded);
+    east.stop().await;
+    west.stop().await;
+}
