@@ -369,7 +369,7 @@ mod tests {
         golden.extend_from_slice(batch.parts[0].batch.bytes());
         golden.push(1);
         golden.extend_from_slice(&3u64.to_le_bytes());
-        golden.extend_from_slice(b"\x08checksum\x01\x02??\x00");
+        golden.extend_from_slice(b"\x08checksum\x01\x02??\x00\x00");
         assert_eq!(batch.encode(), golden);
         assert_eq!(RemoteBatch::decode(&golden.into()).unwrap(), batch);
         assert_eq!(batch.greatest_hlc(), 0x44);

@@ -95,7 +95,10 @@ impl Judge<'_> {
             .origin
             .common_hlc
             .min(self.sync.peer(self.origin.region).common_hlc);
-        let may_have_had = region == self.schema.region || hlc <= self.sync.peer(region).received_hlc;
+        // The writes of a region that was never a peer can only have come with a copy.
+        let history = self.sync.peers.get(&region).copied();
+        let received_hlc = history.unwrap_or(self.sync.peer(self.origin.region)).received_hlc;
+        let may_have_had = region == self.schema.region || hlc <= received_hlc;
         let is_coordinator = self.schema.sync.is_some_and(|round| round.coordinator);
         let salvage = match cause {
             Kind::Delete | Kind::Limit if hlc <= common_hlc => None,

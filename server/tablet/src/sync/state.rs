@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! 'y'  sync state := 0x01 | sweep id u64, 0 = none | sweep horizon(14) | hold_until_hlc u64 | last_entries_seq u64
-//!                    | relinked u8 | intact u8 | salvage | n varint, n x peer | round u8 (0, 1) | [round]
+//!                    | copied_hlc u64 | relinked u8 | intact u8 | salvage | n varint, n x peer | round u8 (0, 1) | [round]
 //!      salvage    := first u64 | next u64 | cells u64 | n varint, n x hash u64
 //!      peer       := region u16 | common_hlc u64 | received_hlc u64 | feed_start u64
 //!      round      := id u64 | had_rows u8 | n varint, n x (region u16 | progress)
@@ -117,6 +117,8 @@ pub(crate) struct SyncState {
     pub(crate) hold_until_hlc: u64,
     /// The last feed record that carries entries with old commit timestamps.
     pub(crate) last_entries_seq: u64,
+    /// The greatest hlc that a copy has brought in.
+    pub(crate) copied_hlc: u64,
     /// The tablet had a link before the round.
     pub(crate) relinked: bool,
     /// No link was removed during the round, so all members end with the same entries.
@@ -163,7 +165,7 @@ impl SyncState {
         let words = |out: &mut Vec<u8>, words: &[u64]| out.extend(words.iter().flat_map(|word| word.to_le_bytes()));
         words(&mut out, &[self.sweep.map_or(0, |sweep| sweep.id)]);
         put_commit_ts(&mut out, self.sweep.map_or(CommitTs::MIN, |sweep| sweep.horizon));
-        words(&mut out, &[self.hold_until_hlc, self.last_entries_seq]);
+        words(&mut out, &[self.hold_until_hlc, self.last_entries_seq, self.copied_hlc]);
         out.extend([self.relinked, self.intact].map(u8::from));
         words(&mut out, &[self.salvage.first, self.salvage.next, self.salvage.cells]);
         put_varint(&mut out, self.salvage.hashes.len() as u64);
@@ -196,6 +198,7 @@ impl SyncState {
             sweep: (id != 0).then_some(Sweep { id, horizon }),
             hold_until_hlc: r.u64()?,
             last_entries_seq: r.u64()?,
+            copied_hlc: r.u64()?,
             relinked: r.u8()? != 0,
             intact: r.u8()? != 0,
             ..SyncState::default()
@@ -282,9 +285,11 @@ pub(crate) fn change_schema(ctx: &mut ApplyContext<'_>, old: &TableSchema, new: 
 
 fn record_received(sync: &mut SyncState, state: &TabletState, peer: RegionId) {
     let cursors = state.cursors.iter().filter(|(stream, _)| stream.region == peer);
-    let received = cursors.map(|(_, cursor)| cursor.greatest_hlc()).max();
+    let received = cursors
+        .map(|(_, cursor)| cursor.greatest_hlc())
+        .fold(sync.copied_hlc, u64::max);
     let history = sync.peers.entry(peer).or_default();
-    history.received_hlc = history.received_hlc.max(received.unwrap_or(0));
+    history.received_hlc = history.received_hlc.max(received);
 }
 
 /// Prepares the tablet for entries of any age (R18).

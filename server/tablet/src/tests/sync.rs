@@ -345,6 +345,19 @@ fn a_resync_keeps_deletes_merges_new_writes_and_salvages_the_rest() {
     assert_eq!(pair.salvaged(EAST), [].into());
 }
 
+/// INV-51: the cell came with the copy, so no stream cursor shows that west has had it.
+#[test]
+fn a_cell_deleted_during_an_abandoned_round_does_not_return() {
+    let mut pair = Pair::new();
+    pair.put(EAST, "a", 1);
+    let round = pair.freeze(EAST);
+    pair.copy(round, EAST);
+    pair.delete(WEST, "a", 0, 9);
+    pair.alter(WEST, |schema| (schema.peers, schema.sync) = (Vec::new(), None));
+    pair.sync(EAST);
+    pair.assert_visible(&[]);
+}
+
 /// INV-52.
 #[test]
 fn a_repair_needs_a_hold_and_ships_to_the_peer() {
