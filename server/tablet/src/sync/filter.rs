@@ -19,7 +19,7 @@ pub struct CopyOrigin {
     pub region: RegionId,
     /// The sender has had all of the target's entries through this hlc, and has gained no others that old.
     pub common_hlc: u64,
-    /// The sender had a link before this round, so the target may have seen and deleted some of its cells.
+    /// The sender had a link before this round, so the target's deletes may have been meant for its cells.
     pub relinked: bool,
 }
 

@@ -1,10 +1,11 @@
 //! Decides which copied cells must stay deleted although their tombstones have been purged here (INV-51).
 //!
 //! ```text
-//! either side never had a link, or no purged delete may cover the cell    keep
+//! this tablet never had a link, or no purged delete may cover the cell    keep
 //! this tablet stores a cell at its coordinate                             keep: no later delete was purged
 //! this tablet certainly had the cell                                      delete
-//! it may have had the cell, or its region started the round               delete and salvage
+//! it may have had the cell                                                delete and salvage
+//! its region started the round, and the sender had a link before          delete and salvage
 //! otherwise: the delete cannot have been meant for it                     keep
 //! ```
 //! A deleted cell is imported all the same, under a tombstone just above its commit timestamp. All regions then hold
@@ -57,7 +58,7 @@ type Suspects = BTreeMap<(Bytes, FamilyId, Bytes), Vec<Suspect>>;
 impl Judge<'_> {
     /// Returns what to commit before the chunk. The engine must have run its owed sweep. Blocks.
     pub(crate) fn rejections(&self, chunk: &Chunk, engine: &dyn Engine) -> Result<Vec<Rejection>, EngineError> {
-        if !self.sync.relinked || !self.origin.relinked || self.purged.is_empty() {
+        if !self.sync.relinked || self.purged.is_empty() {
             return Ok(Vec::new());
         }
         let (mut suspects, mut count) = (Suspects::new(), 0);
@@ -99,10 +100,10 @@ impl Judge<'_> {
         let history = self.sync.peers.get(&region).copied();
         let received_hlc = history.unwrap_or(self.sync.peer(self.origin.region)).received_hlc;
         let may_have_had = region == self.schema.region || hlc <= received_hlc;
-        let is_coordinator = self.schema.sync.is_some_and(|round| round.coordinator);
+        let is_strict = self.origin.relinked && self.schema.sync.is_some_and(|round| round.coordinator);
         let salvage = match cause {
             Kind::Delete | Kind::Limit if hlc <= common_hlc => None,
-            Kind::Delete if is_coordinator || may_have_had => Some(Bytes::copy_from_slice(cell.value)),
+            Kind::Delete if is_strict || may_have_had => Some(Bytes::copy_from_slice(cell.value)),
             _ => return None,
         };
         Some(Suspect {

@@ -269,7 +269,7 @@ pub(crate) fn change_schema(ctx: &mut ApplyContext<'_>, old: &TableSchema, new: 
     }
     let round = |schema: &TableSchema| schema.sync.map(|round| round.id);
     if new.has_new_link(old) || round(new).is_some() && round(new) != round(old) {
-        freeze(&mut sync, ctx, new);
+        freeze(&mut sync, ctx, old, new);
     } else if new.sync.is_none() && sync.round.take().is_some() && sync.intact {
         for peer in &new.peers {
             sync.peers.entry(*peer).or_default().common_hlc = IN_STEP;
@@ -293,13 +293,13 @@ fn record_received(sync: &mut SyncState, state: &TabletState, peer: RegionId) {
 }
 
 /// Prepares the tablet for entries of any age (R18).
-fn freeze(sync: &mut SyncState, ctx: &mut ApplyContext<'_>, schema: &TableSchema) {
+fn freeze(sync: &mut SyncState, ctx: &mut ApplyContext<'_>, old: &TableSchema, schema: &TableSchema) {
     let horizon = std::mem::replace(&mut ctx.state.apply_state.purge_horizon, CommitTs::MIN);
     // A round that replaces an unfinished one continues from the same history.
     if sync.round.is_none() {
         sync.relinked = !sync.peers.is_empty();
         sync.diverge_above(&schema.peers, horizon.hlc);
-        for peer in &schema.peers {
+        for peer in &old.peers {
             record_received(sync, ctx.state, *peer);
         }
     }

@@ -358,6 +358,22 @@ fn a_cell_deleted_during_an_abandoned_round_does_not_return() {
     pair.assert_visible(&[]);
 }
 
+/// INV-51: west no longer knows that it had a link.
+#[test]
+fn a_region_restored_from_before_its_first_link_revives_nothing() {
+    let mut pair = Pair::new();
+    pair.put(WEST, "a", 1);
+    let backup = pair.sides[WEST].log.clone();
+    pair.sync(EAST);
+    pair.unlink(EAST);
+    pair.sides[WEST] = Replica::new();
+    pair.sides[WEST].try_apply(backup).unwrap();
+    let new = pair.put(WEST, "a", 2);
+    pair.delete(EAST, "a", 0, 9);
+    pair.sync(EAST);
+    pair.assert_visible(&[new]);
+}
+
 /// INV-52.
 #[test]
 fn a_repair_needs_a_hold_and_ships_to_the_peer() {
