@@ -84,6 +84,12 @@ impl Failure {
         self
     }
 
+    /// Marks the command as one to retry later.
+    pub(crate) fn unavailable(mut self) -> Failure {
+        self.code = ExitStatus::Unavailable;
+        self
+    }
+
     /// Prints the error to stderr and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
         if self.quiet {

@@ -15,10 +15,12 @@ mod convert;
 mod quarantine;
 mod salvage;
 mod sync;
+mod verify;
 
 pub use quarantine::{Discarded, Quarantine, QuarantineEntry};
 pub use salvage::{SalvagePage, SalvagedCell};
 pub use sync::{LinkOptions, ResyncPlan, SyncStatus};
+pub use verify::{Difference, Verification, VerifyPage, VerifyTotals};
 
 /// The on-disk compression of a column family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]

@@ -409,7 +409,7 @@ pub enum Reason {
     PeersTooMany,
     /// The region ID belongs to another peer. See `tidemark peer list`.
     RegionInUse,
-    /// A region ID is missing or out of range. Use 1 to 65,535.
+    /// A region ID is missing or out of range. Use 1 to 65,534.
     RegionInvalid,
     /// A peer's address leads to a different region. Correct the addresses with `tidemark peer add`.
     RegionMismatch,
@@ -426,6 +426,9 @@ pub enum Reason {
     ChunkCorrupt,
     /// Garbage collection has passed the point in time that a verification or repair uses. Run the command again.
     HoldExpired,
+    /// Two regions cannot be compared now, for example because their link is paused, lagging or still copying. Follow
+    /// the advice of `tidemark replication status`, and verify again.
+    VerifyBlocked,
 
     // Shipping and quarantine
     /// A peer acknowledged a feed record that the tablet never wrote. Check whether this region lost data or was

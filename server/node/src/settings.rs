@@ -67,7 +67,7 @@ sections! {
     region: RegionSection {
         /// Name of the region, under which peer regions register it.
         name: String = "local".into(),
-        /// ID of the region: 1 to 65535, never reused. It is part of every commit timestamp.
+        /// ID of the region: 1 to 65534, never reused. It is part of every commit timestamp.
         id: u16 = 1,
         /// Name of the cluster; `region.name` if empty. Nodes of another cluster are rejected.
         cluster: String = String::new(),
@@ -284,7 +284,10 @@ fn origins(
 /// Validates the settings. `origins` is only used for display.
 pub fn check(raw: RawSettings, origins: BTreeMap<String, String>) -> Result<Settings> {
     ensure!(raw.node.id >= 1, "node.id must be at least 1");
-    ensure!(raw.region.id >= 1, "region.id must be between 1 and 65535");
+    ensure!(
+        (1..RegionId::REPAIR.0).contains(&raw.region.id),
+        "region.id must be between 1 and 65534"
+    );
     for (what, name) in [("region", &raw.region.name), ("zone", &raw.node.zone)] {
         check_name(what, name).map_err(|e| anyhow!("{e}"))?;
     }

@@ -55,6 +55,8 @@ methods! {
         CopyProgress = 22,
 
         // Verify and repair: 40 to 59.
+        /// Runs a step of a verification.
+        Verify = 40,
 
         // Schema changes: 60 to 79.
 
@@ -80,13 +82,17 @@ methods! {
         ClearSalvage = 24,
 
         // Verify and repair: 40 to 59.
+        /// Runs a step of a verification.
+        Verify = 40,
+        /// Writes the entries of a repair.
+        Repair = 41,
     }
 }
 
 impl TabletMethod {
     /// True if the method stores row entries, so that a leader with a full disk must reject it.
     pub fn stores_entries(self) -> bool {
-        matches!(self, TabletMethod::Import)
+        matches!(self, TabletMethod::Import | TabletMethod::Repair)
     }
 }
 

@@ -24,6 +24,7 @@
 //! | [`receive`] | the receiving side: validation, partitioning by tablet, apply |
 //! | [`copy`] | both sides of copying existing rows in a sync round; the salvage list |
 //! | [`link`] | enabling, disabling, pausing and resuming links; moves, rollbacks and the mesh |
+//! | [`verify`] | comparing a table with a peer, and repairing it |
 //! | [`status`] | lag, RPO, causes and metrics |
 //! | [`memory`] | memory budgets for batches, on both sides |
 //! | [`settings`] | limits and timeouts |
@@ -47,6 +48,7 @@ pub mod settings;
 pub mod ship;
 pub mod status;
 pub mod tablet_call;
+pub mod verify;
 
 pub use call::{PeerMethod, TabletMethod};
 pub use copy::{SalvagedCells, ShipCopy};

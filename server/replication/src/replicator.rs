@@ -21,6 +21,7 @@ use crate::status::metrics::{LinkGauges, ReplicationMetrics};
 use crate::status::report::{IncomingReport, LinkReport, NodeReport};
 use crate::status::sync::SyncInputs;
 use crate::status::{self, LagCache, Now, covers};
+use crate::verify::{Verifier, VerifyPage, VerifyRequest};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,6 +76,7 @@ struct Inner {
     receiver: Receiver,
     admin: LinkAdmin,
     location: Location,
+    verifier: Verifier,
     monitor: Arc<Monitor>,
     lag_cache: Mutex<LagCache>,
     /// Links whose gauges are currently exported.
@@ -85,12 +87,12 @@ struct Inner {
 impl Replicator {
     /// Starts this node's shipper and link monitor. Must be called inside a Tokio runtime.
     pub fn start(options: ReplicatorOptions) -> Replicator {
-        let settings = Arc::new(options.settings.clamped());
+        let settings = Arc::new(options.settings.clone().clamped());
         let metrics = Arc::new(ReplicationMetrics::new(&options.metrics));
         let stop = CancellationToken::new();
         let location = Location {
             node: options.catalog.group().status().node,
-            address: options.address,
+            address: options.address.clone(),
         };
         let monitor = Arc::new(Monitor::new(
             options.catalog.clone(),
@@ -117,6 +119,7 @@ impl Replicator {
         let copier = Arc::new(Copier::new(deps.clone()));
         options.tasks.spawn("copier", copier.clone().run());
         let shipper = Arc::new(Shipper::new(deps));
+        let verifier = Verifier::new(&options, &settings);
         let receiver = Receiver::new(
             options.catalog.clone(),
             options.tablets.clone(),
@@ -144,6 +147,7 @@ impl Replicator {
             receiver,
             admin,
             location,
+            verifier,
             monitor,
             lag_cache: Mutex::default(),
             exported: Mutex::default(),
@@ -274,6 +278,7 @@ impl Replicator {
             PeerMethod::CopyFilter => self.inner.copy_target.on_filter(&from, body).await,
             PeerMethod::FinishCopy => self.inner.copy_target.on_finish(&from, body).await,
             PeerMethod::CopyProgress => self.on_copy_progress(&from, body).await,
+            PeerMethod::Verify => self.inner.verifier.on_call(&from, body).await,
         }
     }
 
@@ -314,6 +319,14 @@ impl Replicator {
             self.check_home()?;
         }
         self.inner.admin.disable(table, peer, local_only).await
+    }
+
+    /// Compares a table with a peer, and repairs it if requested, for a few seconds. Safe to retry.
+    ///
+    /// Errors: FAILED_PRECONDITION (NOT_REPLICATED; VERIFY_BLOCKED if the regions cannot reach a common cut).
+    pub async fn verify(&self, request: &VerifyRequest) -> Result<VerifyPage> {
+        self.check_home()?;
+        self.inner.verifier.verify(request).await
     }
 
     /// Pauses shipping from this region. The feed is still written and retained.

@@ -14,5 +14,7 @@ pub async fn serve(tablet: &Tablet, method: TabletMethod, body: Bytes) -> Result
         TabletMethod::FinishImport => target::serve_finish(tablet, body).await,
         TabletMethod::Salvage => salvage::serve_page(tablet, body).await,
         TabletMethod::ClearSalvage => salvage::serve_clear(tablet).await,
+        TabletMethod::Verify => crate::verify::tablet::serve(tablet, body).await,
+        TabletMethod::Repair => crate::verify::tablet::repair(tablet, body).await,
     }
 }

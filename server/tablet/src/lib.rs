@@ -86,4 +86,5 @@ pub use tablet::{CheckAndMutate, ReadModifyWrite, SalvagePage, Tablet, TabletOpt
 // Lower-layer types that appear in the handle's signatures, for callers that do not depend on those crates.
 pub use tidemark_consensus::{Group, GroupStatus, Host, Role};
 pub use tidemark_engine::chunk::Chunk;
+pub use tidemark_engine::read::digest::cell_hashes;
 pub use tidemark_engine::{CancelCheck, CellCursor, Engine, EngineError, Exported, FeedRecord, RangeDigest};

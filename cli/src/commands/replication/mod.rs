@@ -5,6 +5,7 @@ mod progress;
 mod quarantine;
 mod salvage;
 mod sync;
+mod verify;
 
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
@@ -37,6 +38,7 @@ pub(crate) enum Command {
     Resume(Link),
     Status(Status),
     Wait(Wait),
+    Verify(verify::Verify),
     /// List or discard replicated rows that this region cannot apply
     #[command(
         subcommand,
@@ -103,6 +105,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
         Command::Resume(link) => resume(link, context).await,
         Command::Status(status) => show(status, context).await,
         Command::Wait(wait) => wait_for(wait, context).await,
+        Command::Verify(verify) => verify::run(verify, context).await,
         Command::Quarantine(command) => quarantine::run(command, context).await,
         Command::Salvage(command) => salvage::run(command, context).await,
     }

@@ -796,6 +796,13 @@ impl v1::replication_server::Replication for Node {
     ) -> Result<Response<v1::ResumeReplicationResponse>, Status> {
         Err(Status::unimplemented("not implemented by the fake"))
     }
+    async fn verify_replication(
+        &self,
+        _: Request<v1::VerifyReplicationRequest>,
+    ) -> Result<Response<v1::VerifyReplicationResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+
     async fn list_quarantine(
         &self,
         _: Request<v1::ListQuarantineRequest>,

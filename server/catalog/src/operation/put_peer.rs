@@ -6,7 +6,7 @@ use crate::limits::{CLUSTER_ID_BYTES_MAX, PEER_ADDRESSES_MAX, PEERS_MAX};
 use crate::record::PeerRecord;
 use crate::state::{CatalogState, Outcome};
 use tidemark_base::names::check_name;
-use tidemark_base::{Error, ErrorKind, Reason, Result};
+use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result};
 
 /// Adds or replaces the record. Region IDs are part of commit timestamps, so each belongs to one name and cannot change
 /// while a link uses it.
@@ -70,8 +70,9 @@ fn check(state: &CatalogState, record: &PeerRecord) -> Result<()> {
     check_name("peer", &record.name)?;
     let (name, region_id) = (&record.name, record.region.0);
     let object = format!("peer {name}");
-    if region_id == 0 {
-        return Err(Error::invalid(Reason::RegionInvalid, "region ID 0 is reserved").object(object));
+    if region_id == 0 || record.region == RegionId::REPAIR {
+        let message = format!("region ID {region_id} is reserved");
+        return Err(Error::invalid(Reason::RegionInvalid, message).object(object));
     }
     if *name == state.view.region_name || record.region == state.view.region {
         let (own, own_id) = (&state.view.region_name, state.view.region.0);

@@ -646,6 +646,7 @@ fn peer_names_and_region_ids_are_unique() {
     fixture.rejected(peer("other", 1), Reason::PeerIsSelf);
     fixture.rejected(peer("other", 2), Reason::RegionInUse);
     fixture.rejected(peer("other", 0), Reason::RegionInvalid);
+    fixture.rejected(peer("other", RegionId::REPAIR.0), Reason::RegionInvalid);
     fixture.rejected(peer("no name", 3), Reason::NameInvalid);
     let with = |addresses: Vec<String>| {
         Command::PutPeer(PeerRecord {

@@ -66,7 +66,7 @@ pub struct Options {
     /// Name of the region.
     #[arg(long, global = true, value_name = "NAME")]
     pub region: Option<String>,
-    /// ID of the region, 1 to 65535.
+    /// ID of the region, 1 to 65534.
     #[arg(long, global = true, value_name = "N")]
     pub region_id: Option<u16>,
     /// Address of the gRPC listener.

@@ -10,3 +10,4 @@ mod links;
 mod receiving;
 mod status;
 mod support;
+mod verify;

@@ -5,3 +5,4 @@ mod probe;
 pub mod quarantine;
 pub mod replication;
 pub mod tables;
+mod verify;

@@ -199,6 +199,16 @@ impl Replication for ReplicationService {
         .await
     }
 
+    async fn verify_replication(
+        &self,
+        request: Request<v1::VerifyReplicationRequest>,
+    ) -> RpcResult<v1::VerifyReplicationResponse> {
+        let (metadata, _, message) = request.into_parts();
+        let work = |_| super::verify::verify(&self.context, message);
+        let method = "Replication.VerifyReplication";
+        handle(&self.context, method, &metadata, ADMIN_TIMEOUT, work).await
+    }
+
     async fn list_quarantine(
         &self,
         request: Request<v1::ListQuarantineRequest>,

@@ -191,13 +191,13 @@ pub fn peer_record(peer: Option<&v1::Peer>) -> Result<PeerRecord> {
     })
 }
 
-/// Validates a region ID: 1 to 65,535.
+/// Validates a region ID: 1 to 65,534.
 pub fn region_id(id: u32) -> Result<RegionId> {
     match u16::try_from(id) {
-        Ok(id) if id != 0 => Ok(RegionId(id)),
+        Ok(id) if id != 0 && RegionId(id) != RegionId::REPAIR => Ok(RegionId(id)),
         _ => Err(
             Error::invalid(Reason::RegionInvalid, format!("{id} is not a valid region ID"))
-                .action("use a region ID from 1 to 65535"),
+                .action("use a region ID from 1 to 65534"),
         ),
     }
 }

@@ -123,6 +123,8 @@ pub struct Wire {
     pub chunks: Mutex<Vec<ShipCopy>>,
     /// Delays each chunk by this many milliseconds.
     pub chunk_delay_ms: AtomicU64,
+    /// Calls of verifications so far.
+    pub verify_calls: AtomicU64,
 }
 
 /// All links between all regions of a test.
@@ -207,6 +209,9 @@ impl PeerLink for TestLink {
     }
 
     async fn call(&self, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes> {
+        if method == PeerMethod::Verify {
+            self.wire.verify_calls.fetch_add(1, Ordering::Relaxed);
+        }
         self.reach()?.on_call(from, method, body).await
     }
 

@@ -6,6 +6,7 @@ mod freeze;
 mod identity;
 mod slow_link;
 mod status;
+mod verify;
 
 use anyhow::{Result, ensure};
 use std::time::Duration;

@@ -1,0 +1,374 @@
+//! Coordinates one call of a verification: chooses cuts, has both regions scan, and writes repairs.
+
+use super::compare::{Compared, Side};
+use super::messages::{Cut, Family, Held, RegionRequest, Repair, Rows, Scan, Scanned, Splits, Step, Task, Waiting};
+use super::progress::{Findings, Progress, UNITS_MAX, Unit, add};
+use super::region::{Verifier, blocked, check_link, no_tablet};
+use super::{DIFFERENCES_MAX, VerifyPage, VerifyRequest};
+use crate::call::{PeerMethod, TabletMethod, call_tablet, from_body, to_body};
+use crate::protocol::{PeerLink, RegionIdentity};
+use futures::future::{try_join, try_join_all};
+use futures::{StreamExt, stream};
+use parking_lot::Mutex;
+use prost::Message;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result, RowRange};
+use tidemark_catalog::{CatalogView, TableRecord};
+use tidemark_runtime::{hlc_from_ms, hlc_ms};
+use tidemark_tablet::Chunk;
+
+/// How long tablets hold their purge horizons for a cut. It exceeds a call plus the clock offset between regions.
+const HOLD_MS: u64 = 60_000;
+/// A call chooses no further cut after this long, so that the caller sees progress.
+const CALL_TIME: Duration = Duration::from_secs(2);
+/// No further scan begins after a cut has been used for this long.
+const CUT_TIME: Duration = Duration::from_secs(4);
+/// The longest wait for a cut. It must be reached well before the time at which it evaluates expiry.
+const WAIT_MAX: Duration = Duration::from_secs(15);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Units that are compared at a time. Each occupies a blocking thread in both regions.
+const UNIT_CONCURRENCY: usize = 4;
+
+impl Verifier {
+    /// Continues a run for a few seconds.
+    pub(crate) async fn verify(&self, request: &VerifyRequest) -> Result<VerifyPage> {
+        let mut progress = starting_point(request)?;
+        let findings = Mutex::new(Findings::new(progress.tally, request.limit.min(DIFFERENCES_MAX)));
+        let started = self.clock.monotonic();
+        let deadline = started + self.timeout.min(WAIT_MAX);
+        loop {
+            let view = self.catalog.view();
+            let advanced = match Run::new(self, &view, request, &findings) {
+                Ok(run) => run.advance(&mut progress, deadline).await,
+                Err(error) => Err(error),
+            };
+            match advanced {
+                Ok(()) if !progress.is_done() && self.clock.monotonic() < started + CALL_TIME => {}
+                Ok(()) => break,
+                // What was found or repaired must be reported. If the error persists, the next call returns it.
+                Err(_) if findings.lock().has_advanced => break,
+                Err(error) if is_transient(&error) && self.clock.monotonic() < deadline => {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                Err(error) if is_transient(&error) => {
+                    let why = format!("cannot compare with {}: {}", request.peer, error.message());
+                    return Err(blocked(&request.table, why));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        page(&self.catalog.view(), request, progress, findings.into_inner())
+    }
+
+    /// A cut above `hlc`.
+    ///
+    /// INV-52: its logical part is the source of the repair. Runs on different nodes can therefore share a cut only if
+    /// they write the same region's cells as of that cut, which are the same values.
+    fn choose_cut(&self, hlc: u64, source: Option<RegionId>) -> u64 {
+        let mut last_ms = self.last_cut_ms.lock();
+        // A cut that is far ahead stems from a wrong clock, and must not delay later ones.
+        let recent_ms = Some(*last_ms).filter(|ms| ms.saturating_sub(hlc_ms(hlc)) < 1_000);
+        *last_ms = hlc_ms(hlc).max(recent_ms.unwrap_or(0)) + 1;
+        hlc_from_ms(*last_ms) + u64::from(source.map_or(0, |region| region.0))
+    }
+}
+
+fn starting_point(request: &VerifyRequest) -> Result<Progress> {
+    if request.resume.is_empty() {
+        return Ok(Progress::start(&request.rows));
+    }
+    let is_valid = |progress: &Progress| {
+        let inside = |rows: RowRange| !rows.is_empty() && rows.intersect(&request.rows) == rows;
+        !progress.is_done() && progress.units.len() <= UNITS_MAX && progress.remaining().all(inside)
+    };
+    from_body(request.resume.clone()).ok().filter(is_valid).ok_or_else(|| {
+        Error::invalid(Reason::RequestInvalid, "the resume token is not from this verification")
+            .action("pass the token of the previous response, and change nothing else")
+    })
+}
+
+/// True if a new cut may succeed. Every step is safe to repeat: a repair that has taken effect leaves no difference.
+fn is_transient(error: &Error) -> bool {
+    let is_lost = matches!(error.kind(), ErrorKind::UnknownOutcome | ErrorKind::DeadlineExceeded);
+    error.kind().is_retryable() || is_lost || error.reason() == Reason::HoldExpired
+}
+
+/// A region of the table.
+struct Member {
+    name: String,
+    region: RegionId,
+    /// The connection and the link's token; `None` for the local region.
+    link: Option<(Arc<dyn PeerLink>, u64)>,
+}
+
+/// The index in [`Run::members`].
+const HERE: usize = 0;
+const PEER: usize = 1;
+
+/// A cut that both regions have reached.
+struct Reached {
+    cut: Cut,
+    /// The schema revision of each member.
+    revisions: Vec<u64>,
+}
+
+/// The work under one cut.
+struct Run<'a> {
+    verifier: &'a Verifier,
+    view: &'a CatalogView,
+    table: &'a TableRecord,
+    /// This region, the peer, and the table's other regions. Those receive repairs too, so they must hold as well.
+    members: Vec<Member>,
+    source: Option<Side>,
+    findings: &'a Mutex<Findings>,
+}
+
+impl<'a> Run<'a> {
+    fn new(
+        verifier: &'a Verifier,
+        view: &'a CatalogView,
+        request: &VerifyRequest,
+        findings: &'a Mutex<Findings>,
+    ) -> Result<Run<'a>> {
+        let table = view.table_or_error(&request.table)?;
+        let compared = (&request.peer, check_link(view, table, &request.peer)?);
+        let others = table.live_links().filter(|(name, _)| **name != request.peer);
+        let mut members = vec![Member {
+            name: view.region_name.clone(),
+            region: view.region,
+            link: None,
+        }];
+        for (name, link) in std::iter::once(compared).chain(others) {
+            members.push(Member {
+                name: name.clone(),
+                region: link.peer,
+                link: Some((verifier.peers.link(view.peer_or_error(name)?), link.token)),
+            });
+        }
+        let source = match &request.repair_from {
+            None => None,
+            Some(name) if *name == view.region_name => Some(Side::Here),
+            Some(name) if *name == request.peer => Some(Side::Peer),
+            Some(name) => {
+                let why = format!("region {name} is not one of the two that are compared");
+                let action = format!("repair from {} or from {}", view.region_name, request.peer);
+                return Err(Error::invalid(Reason::RequestInvalid, why).action(action));
+            }
+        };
+        Ok(Run {
+            verifier,
+            view,
+            table,
+            members,
+            source,
+            findings,
+        })
+    }
+
+    fn member(&self, side: Side) -> &Member {
+        &self.members[if side == Side::Here { HERE } else { PEER }]
+    }
+
+    /// Compares the next units under a new cut. `progress` keeps what was done before an error.
+    async fn advance(&self, progress: &mut Progress, deadline: Duration) -> Result<()> {
+        self.add_units(progress).await?;
+        if progress.is_done() {
+            return Ok(());
+        }
+        let rows: Vec<Rows> = progress.units.iter().map(|unit| unit.rows.clone()).collect();
+        let reached = self.hold(&rows).await?;
+        self.await_cut(&rows, &reached, deadline).await?;
+
+        let until = self.verifier.clock.monotonic() + CUT_TIME;
+        let mut units = Vec::new();
+        for unit in &mut progress.units {
+            units.push(self.compare(unit, &reached, until));
+        }
+        let results: Vec<Result<()>> = stream::iter(units).buffer_unordered(UNIT_CONCURRENCY).collect().await;
+        let mut findings = self.findings.lock();
+        progress.tally = findings.tally;
+        progress.retire(self.source.is_some())?;
+        findings.tally = progress.tally;
+        results.into_iter().collect()
+    }
+
+    async fn add_units(&self, progress: &mut Progress) -> Result<()> {
+        while let Some(rows) = progress.queued.first().filter(|_| progress.units.len() < UNITS_MAX) {
+            let task = Task {
+                rows: vec![rows.clone()],
+                step: Some(Step::Splits(UNITS_MAX as u32)),
+                ..Task::default()
+            };
+            let (here, peer): (Splits, Splits) = try_join(self.call(HERE, task.clone()), self.call(PEER, task)).await?;
+            progress.divide([here.rows, peer.rows].concat());
+        }
+        Ok(())
+    }
+
+    /// Holds the purge horizons of all regions, and chooses a cut above them.
+    async fn hold(&self, rows: &[Rows]) -> Result<Reached> {
+        let mut cut = Cut {
+            hlc: 0,
+            held_until_hlc: hlc_from_ms(self.verifier.clock.now_ms() + HOLD_MS),
+        };
+        let task = Task {
+            rows: rows.to_vec(),
+            cut,
+            revision: 0,
+            step: Some(Step::Hold(())),
+        };
+        let calls: Vec<_> = (0..self.members.len()).map(|at| self.call(at, task.clone())).collect();
+        let held: Vec<Held> = try_join_all(calls).await?;
+        if let Some(family) = differing_family(&held[HERE].families, &held[PEER].families) {
+            // Schema changes reach the peer by themselves, so this is retried.
+            let why = format!("the regions differ in family {family} or its TTL");
+            return Err(Error::unavailable(Reason::VerifyBlocked, why, RETRY_DELAY));
+        }
+        let greatest = held.iter().map(|held| held.hlc).max().unwrap_or(0);
+        let source = self.source.map(|side| self.member(side).region);
+        cut.hlc = self.verifier.choose_cut(greatest, source);
+        let revisions = held.iter().map(|held| held.revision).collect();
+        Ok(Reached { cut, revisions })
+    }
+
+    /// Waits until both regions have every write at or below the cut.
+    async fn await_cut(&self, rows: &[Rows], reached: &Reached, deadline: Duration) -> Result<()> {
+        let wait = |at: usize| async move {
+            let step = if at <= PEER { Step::Await(()) } else { Step::Close(()) };
+            let task = reached.task(at, rows, step);
+            loop {
+                // The tablets wait for a while before they respond.
+                let waiting: Waiting = self.call(at, task.clone()).await?;
+                match waiting.region {
+                    None => return Ok(()),
+                    Some(origin) if self.verifier.clock.monotonic() >= deadline => {
+                        return Err(self.not_reached(&self.members[at], origin, waiting.quarantined));
+                    }
+                    Some(_) => {}
+                }
+            }
+        };
+        let waits: Vec<_> = (0..self.members.len()).map(wait).collect();
+        try_join_all(waits).await.map(drop)
+    }
+
+    fn not_reached(&self, member: &Member, origin: u32, quarantined: bool) -> Error {
+        let (table, target) = (&self.table.name, &member.name);
+        let known = self.members.iter().find(|member| u32::from(member.region.0) == origin);
+        let origin = known.map_or_else(|| format!("r{origin}"), |member| member.name.clone());
+        let (why, action) = if quarantined {
+            let why = format!("region {target} has rows from {origin} in quarantine");
+            (
+                why,
+                format!("run in region {target}: tidemark replication quarantine list {table}"),
+            )
+        } else if origin == *target {
+            let why = format!("the clock of region {target} is behind that of another region");
+            (why, format!("run in region {target}: tidemark cluster status"))
+        } else {
+            let why = format!("region {target} has not received the latest writes of {origin}");
+            (
+                why,
+                format!("run in region {origin}: tidemark replication status {table}"),
+            )
+        };
+        blocked(table, why).action(action)
+    }
+
+    /// Compares a unit until it ends or the time is up.
+    async fn compare(&self, unit: &mut Unit, reached: &Reached, until: Duration) -> Result<()> {
+        let source = self.source.filter(|_| !self.findings.lock().tally.rechecking);
+        while !unit.cursor.is_done && self.verifier.clock.monotonic() < until {
+            let task = |at, side| {
+                let scan = Scan {
+                    after: unit.cursor.after.clone(),
+                    bytes: unit.cursor.bytes,
+                    with_values: source == Some(side),
+                };
+                let step = if unit.cursor.lists { Step::List } else { Step::Digest };
+                reached.task(at, std::slice::from_ref(&unit.rows), step(scan))
+            };
+            let (here, peer) = (task(HERE, Side::Here), task(PEER, Side::Peer));
+            let (here, peer): (Scanned, Scanned) = try_join(self.call(HERE, here), self.call(PEER, peer)).await?;
+            let compared = unit.cursor.compare(&here, &peer);
+            if let Some(source) = source.filter(|_| !compared.mismatches.is_empty()) {
+                self.repair(unit, &compared, source, reached.cut).await?;
+            }
+            let mut findings = self.findings.lock();
+            findings.record(unit, &compared, source.is_some());
+            if let Some((side, error)) = compared.unreadable {
+                findings.record_unreadable(unit, &self.member(side).name, error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the repair in this region, whose feed takes it to all others.
+    ///
+    /// A column is repaired from its newest cell down. Under a version limit, an extra cell is therefore deleted no
+    /// later than the cell that it has evicted is restored.
+    async fn repair(&self, unit: &Unit, compared: &Compared<'_>, source: Side, cut: Cut) -> Result<()> {
+        let mut entries = Vec::new();
+        for mismatch in &compared.mismatches {
+            entries.extend(mismatch.repair(source, cut.repair_ts()));
+        }
+        let chunk = Chunk::from_entries(&entries).bytes().clone();
+        let tablet = self.view.route(self.table.id, &unit.rows.start).ok_or_else(no_tablet)?;
+        let (tablets, clock) = (&*self.verifier.tablets, &self.verifier.clock);
+        call_tablet(tablets, clock, tablet.id, TabletMethod::Repair, &Repair { cut, chunk }).await
+    }
+
+    /// Runs a task in the member with index `at`.
+    async fn call<R: Message + Default>(&self, at: usize, task: Task) -> Result<R> {
+        let Some((link, token)) = &self.members[at].link else {
+            return from_body(self.verifier.serve(self.view, self.table, task).await?);
+        };
+        let request = to_body(&RegionRequest {
+            table: self.table.name.clone(),
+            token: *token,
+            compared: at == PEER,
+            task,
+        });
+        let (from, sent) = (RegionIdentity::of(self.view), request.len());
+        let response = link.call(from, PeerMethod::Verify, request).await?;
+        let bytes = (sent + response.len()) as u64;
+        add(&mut self.findings.lock().tally.totals.bytes_exchanged, bytes);
+        from_body(response)
+    }
+}
+
+impl Reached {
+    fn task(&self, at: usize, rows: &[Rows], step: Step) -> Task {
+        Task {
+            rows: rows.to_vec(),
+            cut: self.cut,
+            revision: self.revisions[at],
+            step: Some(step),
+        }
+    }
+}
+
+fn differing_family<'a>(ours: &'a [Family], theirs: &'a [Family]) -> Option<&'a str> {
+    let mut all = ours.iter().chain(theirs);
+    let family = all.find(|family| !ours.contains(family) || !theirs.contains(family))?;
+    Some(&family.name)
+}
+
+fn page(view: &CatalogView, request: &VerifyRequest, mut progress: Progress, findings: Findings) -> Result<VerifyPage> {
+    progress.tally = findings.tally;
+    let mut differences = findings.differences;
+    differences.sort_by(|a, b| (a.after_repair, &a.row).cmp(&(b.after_repair, &b.row)));
+    let tablets = view.overlapping(view.table_or_error(&request.table)?.id, &request.rows);
+    let done = tablets
+        .iter()
+        .filter(|tablet| !progress.remaining().any(|rows| rows.overlaps(&tablet.range)));
+    Ok(VerifyPage {
+        differences,
+        totals: progress.tally.totals,
+        tablets_done: done.count() as u32,
+        tablets: tablets.len() as u32,
+        rechecking: progress.tally.rechecking,
+        next: (!progress.is_done()).then(|| to_body(&progress)),
+    })
+}

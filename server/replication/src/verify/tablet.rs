@@ -1,0 +1,321 @@
+//! A tablet leader's part of a verification: holding the purge horizon, waiting for the cut, reading and repairing.
+
+use super::compare::{LIST_BYTES_MAX, PIECE_BYTES_MAX, PIECES};
+use super::messages::{Cell, Cut, Held, Piece, Position, Repair, Rows, Scan, Scanned, Step, Task, Waiting};
+use crate::call::{TabletMethod, from_body, to_body, unsupported};
+use crate::status::covers;
+use bytes::Bytes;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::resume::CellPosition;
+use tidemark_base::{CellRef, Error, ReadSpec, Reason, RegionId, Result, RowRange, TableSchema};
+use tidemark_runtime::hlc_ms;
+use tidemark_tablet::{
+    CellCursor, Chunk, EngineError, ReplicationState, StreamState, Tablet, cell_hashes, engine_error, spawn_scan,
+};
+
+/// The pauses of one call that waits for the cut. The coordinator calls again.
+const WAIT_PAUSES_MS: [u64; 8] = [2, 5, 10, 20, 50, 100, 200, 400];
+/// A scan begins no further piece after this long.
+const SCAN_MICROS_MAX: u64 = 2_000_000;
+/// What a listed cell takes besides its row, qualifier and value.
+const CELL_OVERHEAD_BYTES: usize = 64;
+
+/// Serves [`TabletMethod::Verify`].
+pub(crate) async fn serve(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
+    let task: Task = from_body(body)?;
+    // Checked before the hold, so that the cut is above the entries that the schema's last change wrote.
+    let schema = schema_at(tablet, task.revision)?;
+    match &task.step {
+        Some(Step::Hold(())) => Ok(to_body(&Held {
+            hlc: tablet.hold_purge_horizon(task.cut.held_until_hlc).await?,
+            ..Held::default()
+        })),
+        Some(Step::Close(())) => Ok(to_body(&wait(tablet, &task, schema.region, &[]).await?)),
+        Some(Step::Await(())) => Ok(to_body(&wait(tablet, &task, schema.region, &schema.peers).await?)),
+        Some(Step::Digest(scan)) => Ok(to_body(
+            &read(tablet, &task, schema, scan, |at, cells| at.digest(cells)).await?,
+        )),
+        Some(Step::List(scan)) => Ok(to_body(
+            &read(tablet, &task, schema, scan, |at, cells| at.list(cells)).await?,
+        )),
+        Some(Step::Splits(_)) | None => Err(unsupported(TabletMethod::Verify.code())),
+    }
+}
+
+/// Serves [`TabletMethod::Repair`].
+pub(crate) async fn repair(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
+    let Repair { cut, chunk } = from_body(body)?;
+    let chunk = Chunk::decode(chunk).and_then(|chunk| chunk.validate().map(|()| chunk));
+    let chunk = chunk.map_err(|error| Error::invalid(Reason::ChunkCorrupt, format!("malformed repair: {error}")))?;
+    tablet.repair(chunk, cut.hlc, cut.held_until_hlc).await?;
+    Ok(Bytes::new())
+}
+
+/// The error after which the coordinator chooses a new cut.
+fn stale_cut(tablet: &Tablet, why: &str) -> Error {
+    Error::unavailable(Reason::HoldExpired, why, Duration::from_millis(100)).object(tablet.descriptor().to_string())
+}
+
+/// The schema, if it has this revision. A sync round copies entries below any cut, so it rules out a comparison.
+fn schema_at(tablet: &Tablet, revision: u64) -> Result<Arc<TableSchema>> {
+    let is_expected = |schema: &Arc<TableSchema>| schema.revision == revision && schema.sync.is_none();
+    let schema = tablet.schema().filter(is_expected);
+    schema.ok_or_else(|| stale_cut(tablet, "the table's schema is changing"))
+}
+
+async fn wait(tablet: &Tablet, task: &Task, here: RegionId, peers: &[RegionId]) -> Result<Waiting> {
+    let mut waiting = Waiting::default();
+    for pause_ms in WAIT_PAUSES_MS {
+        if tablet.replication_state().closed_hlc < task.cut.hlc {
+            // This closes a timestamp now; an idle tablet would take its time.
+            tablet.hold_purge_horizon(task.cut.held_until_hlc).await?;
+        }
+        waiting = waiting_for(&tablet.replication_state(), task, here, peers);
+        if waiting.region.is_none() {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+    }
+    Ok(waiting)
+}
+
+/// The first region, of this one and `peers`, from which a write at or below the cut can still reach the task's rows.
+fn waiting_for(state: &ReplicationState, task: &Task, here: RegionId, peers: &[RegionId]) -> Waiting {
+    let waiting = |region: RegionId, quarantined| Waiting {
+        region: Some(region.0.into()),
+        quarantined,
+    };
+    if state.closed_hlc < task.cut.hlc {
+        return waiting(here, false);
+    }
+    for &peer in peers {
+        for rows in task.rows.iter().map(Rows::range) {
+            let of_peer = state.streams.iter().filter(|(id, _)| id.region == peer);
+            let overlapping = of_peer.map(|(_, s)| s).filter(|stream| stream.range.overlaps(&rows));
+            let streams: Vec<&StreamState> = overlapping.collect();
+            let passed = streams.iter().filter(|stream| stream.complete_hlc >= task.cut.hlc);
+            let mut ranges: Vec<_> = passed.map(|s| (&s.range.start[..], s.range.end.as_deref())).collect();
+            ranges.sort();
+            if ranges.len() < streams.len() || !covers(&ranges, &rows.start, rows.end.as_deref()) {
+                return waiting(peer, streams.iter().any(|stream| stream.quarantined_rows > 0));
+            }
+        }
+    }
+    Waiting::default()
+}
+
+/// True if garbage collection cannot have removed anything that a read at the cut returns. Expiry follows the log's
+/// clock, which is never ahead of the greatest HLC value.
+fn is_intact(state: &ReplicationState, cut: Cut) -> bool {
+    state.purge_horizon.hlc < cut.hlc && hlc_ms(state.hlc_max) < cut.expiry_ms()
+}
+
+type Reduce = fn(&mut Reading<'_>, &mut dyn CellCursor) -> std::result::Result<(), EngineError>;
+
+/// Reads as of the cut. INV-52: the result counts only if the rows were complete before the read and intact after it.
+async fn read(tablet: &Tablet, task: &Task, schema: Arc<TableSchema>, scan: &Scan, reduce: Reduce) -> Result<Scanned> {
+    let spec = read_spec(&tablet.descriptor().range, &task.rows, scan)?;
+    let waiting = waiting_for(&tablet.replication_state(), task, schema.region, &schema.peers);
+    if waiting.region.is_some() {
+        return Err(stale_cut(tablet, "the replica has not reached the cut"));
+    }
+    let (replica, scan, cut) = (tablet.clone(), scan.clone(), task.cut);
+    let scanned = spawn_scan((), move |should_continue| {
+        let engine = replica.engine().map_err(engine_error)?;
+        let started = replica.now_micros();
+        let mut reading = Reading {
+            schema: &schema,
+            scan: &scan,
+            has_time: &|| replica.now_micros().abs_diff(started) < SCAN_MICROS_MAX,
+            buffer: Vec::new(),
+            out: Scanned::default(),
+        };
+        let now_micros = i64::try_from(cut.expiry_ms() * 1_000).unwrap_or(i64::MAX);
+        let cursor = engine.read_as_of(&spec, cut.read_ts(), now_micros, should_continue);
+        match cursor.and_then(|mut cursor| reduce(&mut reading, &mut *cursor)) {
+            Ok(()) => {}
+            Err(EngineError::Corruption(text)) => {
+                reading.out.unreadable = Some(format!("{}: {text}", replica.descriptor()));
+            }
+            Err(error) => return Err(engine_error(error)),
+        }
+        Ok(reading.out)
+    });
+    let scanned = scanned.await?;
+    tablet.read_index().await?;
+    schema_at(tablet, task.revision)?;
+    match is_intact(&tablet.replication_state(), cut) {
+        true => Ok(scanned),
+        false => Err(stale_cut(tablet, "garbage collection may have passed the cut")),
+    }
+}
+
+fn read_spec(tablet: &RowRange, rows: &[Rows], scan: &Scan) -> Result<ReadSpec> {
+    let mut range = match rows {
+        [rows] if rows.range().intersect(tablet) == rows.range() => rows.range(),
+        _ => return Err(Error::invalid(Reason::RequestInvalid, "a scan must lie in one tablet")),
+    };
+    let resume_after = scan.after.clone().map(|after| {
+        range = range.intersect(&RowRange {
+            start: after.row.clone(),
+            end: None,
+        });
+        let cell = CellPosition {
+            family: after.family,
+            qualifier: after.qualifier,
+            timestamp: after.timestamp,
+            ..CellPosition::default()
+        };
+        (after.row, cell)
+    });
+    let mut spec = ReadSpec {
+        ranges: vec![range],
+        resume_after,
+        ..ReadSpec::default()
+    };
+    spec.normalize()?;
+    Ok(spec)
+}
+
+/// A scan in progress. After an error, `out` has what was read before it.
+struct Reading<'a> {
+    schema: &'a TableSchema,
+    scan: &'a Scan,
+    has_time: &'a dyn Fn() -> bool,
+    buffer: Vec<u8>,
+    out: Scanned,
+}
+
+impl Reading<'_> {
+    fn digest(&mut self, cursor: &mut dyn CellCursor) -> std::result::Result<(), EngineError> {
+        let bytes_max = self.scan.bytes.clamp(1, PIECE_BYTES_MAX);
+        // Reused for every cell, because the last cell of the rows is known only after the cursor has left it.
+        let (mut row, mut qualifier) = (Vec::new(), Vec::new());
+        loop {
+            let (mut digest, mut cells, mut bytes, mut last) = (0u128, 0, 0, None);
+            while bytes < bytes_max && cursor.advance()? {
+                let cell = cursor.cell();
+                digest = digest.wrapping_add(cell_hashes(&cell, &mut self.buffer).1);
+                (cells, bytes) = (cells + 1, bytes + size(&cell));
+                cell.row.clone_into(&mut row);
+                cell.qualifier.clone_into(&mut qualifier);
+                last = Some(CellRef {
+                    row: &[],
+                    qualifier: &[],
+                    value: &[],
+                    ..cell
+                });
+            }
+            if let Some(last) = last {
+                let (row, qualifier) = (&row[..], &qualifier[..]);
+                self.out.pieces.push(Piece {
+                    digest: Bytes::copy_from_slice(&digest.to_le_bytes()),
+                    cells,
+                    last: self.position(&CellRef { row, qualifier, ..last }),
+                });
+            }
+            self.out.is_last = bytes < bytes_max;
+            if self.out.is_last || self.out.pieces.len() as u64 == PIECES || !(self.has_time)() {
+                return Ok(());
+            }
+        }
+    }
+
+    fn list(&mut self, cursor: &mut dyn CellCursor) -> std::result::Result<(), EngineError> {
+        let (mut bytes, bytes_max) = (0, self.scan.bytes.clamp(1, LIST_BYTES_MAX));
+        while bytes < bytes_max && cursor.advance()? {
+            let cell = cursor.cell();
+            bytes += size(&cell);
+            let (hash, _) = cell_hashes(&cell, &mut self.buffer);
+            self.out.cells.push(Cell {
+                position: self.position(&cell),
+                family: cell.family.0,
+                hash: Bytes::copy_from_slice(&hash.to_le_bytes()),
+                commit_ts: Bytes::copy_from_slice(&cell.commit_ts.encode()),
+                value: Bytes::copy_from_slice(if self.scan.with_values { cell.value } else { &[] }),
+            });
+        }
+        self.out.is_last = bytes < bytes_max;
+        Ok(())
+    }
+
+    /// A family can be unknown only after a schema change, which invalidates the read.
+    fn position(&self, cell: &CellRef<'_>) -> Position {
+        let family = self.schema.family(cell.family);
+        Position {
+            row: Bytes::copy_from_slice(cell.row),
+            family: family.map(|family| family.name.clone()).unwrap_or_default(),
+            qualifier: Bytes::copy_from_slice(cell.qualifier),
+            timestamp: cell.timestamp,
+        }
+    }
+}
+
+fn size(cell: &CellRef<'_>) -> u64 {
+    (cell.row.len() + cell.qualifier.len() + cell.value.len() + CELL_OVERHEAD_BYTES) as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidemark_runtime::hlc_from_ms;
+    use tidemark_tablet::StreamId;
+
+    const CUT: Cut = Cut {
+        hlc: 100 << 16,
+        held_until_hlc: u64::MAX,
+    };
+
+    fn set_stream(state: &mut ReplicationState, region: u16, range: (&'static str, Option<&'static str>), hlc: u64) {
+        let id = StreamId {
+            region: RegionId(region),
+            tablet: range.0.len() as u64,
+        };
+        let stream = StreamState {
+            range: RowRange {
+                start: range.0.into(),
+                end: range.1.map(Bytes::from),
+            },
+            contiguous_seq: 1,
+            applied_hlc: u64::MAX,
+            complete_hlc: hlc,
+            ahead: Vec::new(),
+            quarantined_rows: 0,
+            rows_applied: 0,
+        };
+        state.streams.insert(id, stream);
+    }
+
+    /// INV-52.
+    #[test]
+    fn rows_are_complete_once_every_stream_of_every_region_has_passed_the_cut() {
+        let task = Task {
+            rows: vec![RowRange::all().into()],
+            cut: CUT,
+            ..Task::default()
+        };
+        let blocker = |state: &ReplicationState| waiting_for(state, &task, RegionId(1), &[2, 3].map(RegionId)).region;
+        let mut state = ReplicationState::default();
+        assert_eq!(blocker(&state), Some(1));
+        state.closed_hlc = CUT.hlc;
+        set_stream(&mut state, 2, ("", Some("m")), CUT.hlc);
+        assert_eq!(blocker(&state), Some(2), "a stream is still unknown");
+        set_stream(&mut state, 2, ("m", None), CUT.hlc - 1);
+        assert_eq!(blocker(&state), Some(2));
+        set_stream(&mut state, 2, ("m", None), CUT.hlc);
+        assert_eq!(blocker(&state), Some(3));
+        set_stream(&mut state, 3, ("", None), CUT.hlc);
+        assert_eq!(blocker(&state), None);
+    }
+
+    #[test]
+    fn a_read_is_void_once_purging_or_expiry_may_have_reached_it() {
+        let mut state = ReplicationState::default();
+        assert!(is_intact(&state, CUT));
+        state.hlc_max = hlc_from_ms(CUT.expiry_ms());
+        assert!(!is_intact(&state, CUT));
+        (state.hlc_max, state.purge_horizon) = (CUT.hlc, CUT.repair_ts());
+        assert!(!is_intact(&state, CUT));
+    }
+}

@@ -1,0 +1,61 @@
+//! `VerifyReplication`: converts one call of a verification for the replicator.
+
+use crate::context::ServiceContext;
+use crate::convert::row_range;
+use crate::rpc::errors::Failure;
+use tidemark_proto::v1;
+use tidemark_replication::verify::{Difference, VerifyRequest};
+
+/// Handles `VerifyReplication`.
+pub(super) async fn verify(
+    context: &ServiceContext,
+    request: v1::VerifyReplicationRequest,
+) -> Result<v1::VerifyReplicationResponse, Failure> {
+    // The local clock decides for how long garbage collection is held back.
+    context.check_clock()?;
+    context.refresh_catalog(0).await?;
+    let request = VerifyRequest {
+        rows: row_range(&request.rows.unwrap_or_default())?.for_read()?,
+        table: request.table,
+        peer: request.peer,
+        repair_from: Some(request.repair_from).filter(|region| !region.is_empty()),
+        limit: request.limit,
+        resume: request.resume_token,
+    };
+    let page = context.replicator.verify(&request).await?;
+    let totals = page.totals;
+    Ok(v1::VerifyReplicationResponse {
+        equal: page.is_equal(),
+        differences: page.differences.into_iter().map(wire_difference).collect(),
+        totals: Some(v1::VerifyTotals {
+            cells: totals.cells,
+            rows_differing: totals.rows_differing,
+            changed: totals.changed,
+            missing: totals.missing,
+            extra: totals.extra,
+            rewritten: totals.rewritten,
+            unreadable: totals.unreadable,
+            repaired: totals.repaired,
+            remaining: totals.remaining,
+            bytes_exchanged: totals.bytes_exchanged,
+        }),
+        tablets_done: page.tablets_done,
+        tablets: page.tablets,
+        rechecking: page.rechecking,
+        resume_token: page.next.unwrap_or_default(),
+    })
+}
+
+fn wire_difference(difference: Difference) -> v1::Difference {
+    v1::Difference {
+        kind: difference.kind.name().to_owned(),
+        row: difference.row,
+        family: difference.family,
+        qualifier: difference.qualifier,
+        oldest_micros: difference.timestamps.from,
+        newest_micros: difference.timestamps.to,
+        cells: difference.cells,
+        after_repair: difference.after_repair,
+        detail: difference.detail,
+    }
+}

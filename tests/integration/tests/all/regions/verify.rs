@@ -1,0 +1,85 @@
+//! `replication verify` finds and repairs what two survivors of a lost region have received differently (INV-52).
+
+use super::{EAST, WEST, expect_rows, put_rows};
+use anyhow::ensure;
+use serde_json::Value;
+use tidemark_harness::ready::wait_for;
+use tidemark_harness::{RegionSpec, WorldOptions};
+use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_concurrently};
+
+const NORTH: usize = 2;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn verify_names_and_repairs_the_rows_that_one_survivor_lacks() {
+    run_concurrently(async {
+        let mut options = WorldOptions::two(1);
+        options.regions.push(RegionSpec {
+            name: "north".into(),
+            id: 3,
+            nodes: 1,
+        });
+        let mut cluster = TestCluster::start(options).await?;
+        cluster.replicate(&["m"]).await?;
+        for (local, remote) in [(WEST, NORTH), (NORTH, WEST), (EAST, NORTH), (NORTH, EAST)] {
+            let addresses = cluster.world.regions[remote].addresses();
+            cluster.add_peer(local, remote, addresses).await?;
+        }
+        let (east, west, north) = (cluster.cli(EAST)?, cluster.cli(WEST)?, cluster.cli(NORTH)?);
+        let replication =
+            |verb, peer, more: &[&'static str]| [&["replication", verb, TABLE, "--peer", peer], more].concat();
+        let verify = |more| replication("verify", "west", more);
+        cluster.wait_caught_up().await?;
+        east.ok(&replication("enable", "north", &[])).await?;
+        put_rows(&cluster.table(EAST), "shared-", 5).await?;
+        wait_for("the regions to be verified", TIMEOUT, || async {
+            east.ok(&verify(&[])).await.map(Some)
+        })
+        .await?;
+
+        north.ok(&replication("pause", "west", &[])).await?;
+        wait_for("the stream to stop", TIMEOUT, || async {
+            let links = cluster.clients[NORTH]
+                .admin()
+                .replication_status(Some(TABLE), true)
+                .await?;
+            let streams = links
+                .iter()
+                .filter(|link| link.peer == "west")
+                .flat_map(|link| &link.streams);
+            Ok((streams.filter(|stream| stream.state == "PAUSED").count() == 2).then_some(()))
+        })
+        .await?;
+        north.rejected(&verify(&[]), 3, &["paused", "resume"]).await?;
+        put_rows(&cluster.table(NORTH), "lost-", 3).await?;
+        wait_for("east to receive the rows", TIMEOUT, || async {
+            expect_rows(&cluster.table(EAST), "lost-", 3).await.map(Some)
+        })
+        .await?;
+        cluster.world.regions[NORTH].kill_all()?;
+        for survivor in [&east, &west] {
+            let disable = replication("disable", "north", &["--local-only", "--yes"]);
+            survivor.ok(&disable).await?;
+        }
+
+        let output = east.run(&verify(&["--limit", "2"])).await?;
+        let records = output.stdout.lines().map(serde_json::from_str);
+        let records: Vec<Value> = records.collect::<Result<_, _>>()?;
+        ensure!(output.code == 1 && records.len() == 2, "{output:?}");
+        let first = &records[0];
+        ensure!(
+            first["row"] == "lost-0000" && first["difference"] == "missing",
+            "{first}"
+        );
+        ensure!(output.stderr.contains("3 cells in 3 rows"), "{output:?}");
+        east.ok(&verify(&["--prefix", "shared-"])).await?;
+
+        east.rejected(&verify(&["--repair", "--from", "east"]), 2, &["--yes"])
+            .await?;
+        let repair = replication("verify", "east", &["--repair", "--from", "east", "--yes"]);
+        west.ok(&repair).await?;
+        expect_rows(&cluster.table(WEST), "lost-", 3).await?;
+        east.ok(&verify(&[])).await?;
+        Ok(())
+    })
+    .await;
+}
