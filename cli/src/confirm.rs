@@ -1,6 +1,7 @@
 //! Asks before a command destroys something.
 
 use crate::failure::{ExitStatus, Failure, Result};
+use std::ffi::OsString;
 use std::io::{IsTerminal, stderr, stdin};
 
 /// Prints the `consequences` of `action`, such as `dropping family m`, and returns if it may proceed: with `--yes`, or
@@ -16,7 +17,9 @@ pub(crate) fn confirm(action: &str, consequences: &[String], yes: bool) -> Resul
         return Ok(());
     }
     if !(stdin().is_terminal() && stderr().is_terminal()) {
-        return Err(Failure::usage(format!("{action} requires confirmation")).hint("run it again with --yes"));
+        return Err(
+            Failure::usage(format!("{action} requires confirmation")).hint(with_yes(std::env::args_os().skip(1)))
+        );
     }
     eprint!("Continue? [y/N] ");
     let mut answer = String::new();
@@ -25,4 +28,14 @@ pub(crate) fn confirm(action: &str, consequences: &[String], yes: bool) -> Resul
         "y" | "yes" => Ok(()),
         _ => Err(Failure::new(ExitStatus::Rejected, "cancelled; nothing was changed")),
     }
+}
+
+/// The command line with these arguments and `--yes`, quoted for a shell. It keeps `--address`, which picks the region.
+fn with_yes(arguments: impl Iterator<Item = OsString>) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:=/".contains(c);
+    let quote = |argument: OsString| match argument.to_string_lossy() {
+        text if !text.is_empty() && text.chars().all(is_plain) => text.into_owned(),
+        text => format!("'{}'", text.replace('\'', "'\\''")),
+    };
+    format!("tidemark {} --yes", arguments.map(quote).collect::<Vec<_>>().join(" "))
 }

@@ -61,9 +61,10 @@ mod table;
 mod writer;
 
 pub use admin::{
-    Admin, ClusterStatus, Compression, Difference, DisableOutcome, Discarded, EnableOutcome, Family, Layout,
-    LinkOptions, LinkStatus, NodeStatus, Peer, Quarantine, QuarantineEntry, ResyncPlan, SalvagePage, SalvagedCell,
-    StreamStatus, SyncStatus, TableChange, TableInfo, TableSpec, TabletStatus, Verification, VerifyPage, VerifyTotals,
+    Admin, ClusterStatus, Compression, Difference, DisableOutcome, Discarded, EnableOutcome, Family, FamilyChange,
+    Layout, LinkOptions, LinkStatus, NodeStatus, Peer, Quarantine, QuarantineEntry, ResyncPlan, SalvagePage,
+    SalvagedCell, StreamStatus, SyncStatus, TableChange, TableInfo, TableSpec, TabletStatus, Verification, VerifyPage,
+    VerifyTotals,
 };
 pub use client::Client;
 pub use error::{ClientError, Result};

@@ -1,12 +1,12 @@
 //! The column family syntax:
 //! `NAME[:type=float64,type.QUALIFIER=string,ttl=30d,max-versions=3,compression=zstd,layout=series,block=1h]`.
 //!
-//! A `,` or `=` in a qualifier is written `\x2c` or `\x3d`.
+//! `ttl=none` and `max-versions=none` mean no limit. A `,` or `=` in a qualifier is written `\x2c` or `\x3d`.
 
-use crate::failure::{Failure, Result};
+use crate::failure::{ExitStatus, Failure, Result};
 use crate::syntax::bytes::{escape, unescape};
 use crate::syntax::time::{duration, format_duration};
-use tidemark_client::{Compression, Family, Layout, ValueType};
+use tidemark_client::{Compression, Family, FamilyChange, Layout, ValueType};
 
 /// Parses a family definition.
 pub(crate) fn parse(text: &str) -> Result<Family> {
@@ -32,10 +32,12 @@ pub(crate) fn parse(text: &str) -> Result<Family> {
         }
         match key {
             "type" => family.types.default = value_type()?,
+            "ttl" if value == "none" => family.ttl = None,
+            "max-versions" if value == "none" => family.max_versions = None,
             "ttl" => family.ttl = Some(duration(value)?),
             "max-versions" => match value.parse() {
                 Ok(versions) if versions > 0 => family.max_versions = Some(versions),
-                _ => return Err(invalid(text, "max-versions must be a positive integer")),
+                _ => return Err(invalid(text, "max-versions must be a positive integer or none")),
             },
             "compression" => {
                 family.compression = match value {
@@ -67,6 +69,45 @@ pub(crate) fn parse(text: &str) -> Result<Family> {
         _ => {}
     }
     Ok(family)
+}
+
+/// Parses a change of `current`, which keeps the settings that `text` omits. It may repeat the types and the layout.
+pub(crate) fn parse_change(text: &str, current: &Family) -> Result<FamilyChange> {
+    let given = parse(text)?;
+    let settings = text.split_once(':').map_or("", |(_, settings)| settings);
+    let names = |key: &str| {
+        settings
+            .split(',')
+            .any(|setting| setting.split('=').next() == Some(key))
+    };
+    let fixed = |what: &str| {
+        let message = format!("{what} of family {} cannot change: {}", current.name, format(current));
+        Failure::new(ExitStatus::Rejected, message).hint("omit that setting, or add another family and write to it")
+    };
+    let mut overrides = given.types.overrides.iter();
+    if (names("type") && given.types.default != current.types.default)
+        || overrides.any(|(qualifier, value_type)| current.types.of(qualifier) != *value_type)
+    {
+        return Err(fixed("the types"));
+    }
+    match (given.layout, current.layout) {
+        (None, _) | (Some(Layout::Series { block: None }), Some(Layout::Series { .. })) => {}
+        (Some(layout), current) if layout == current.unwrap_or(Layout::Cells) => {}
+        _ => return Err(fixed("the layout")),
+    }
+    let change = FamilyChange {
+        ttl: names("ttl").then_some(given.ttl),
+        max_versions: names("max-versions").then_some(given.max_versions),
+        compression: names("compression").then_some(given.compression),
+        name: given.name,
+    };
+    match change == FamilyChange::new(&current.name) {
+        true => Err(
+            Failure::usage(format!("--set-family {text} names no setting that can change"))
+                .hint("give ttl, max-versions or compression; ttl=none and max-versions=none remove a limit"),
+        ),
+        false => Ok(change),
+    }
 }
 
 /// Formats a family in the syntax that [`parse`] parses.
@@ -111,6 +152,25 @@ fn invalid(text: &str, why: &str) -> Failure {
 mod tests {
     use super::*;
     use std::time::Duration;
+
+    #[test]
+    fn a_change_names_only_the_given_settings() {
+        let current = parse("m:type=int64,type.s=string,ttl=1d,layout=series,block=1h").unwrap();
+        let change = parse_change("m:ttl=none,type=int64,type.s=string,layout=series", &current).unwrap();
+        assert_eq!(
+            (change.ttl, change.max_versions, change.compression),
+            (Some(None), None, None)
+        );
+        let change = parse_change("m:max-versions=2,compression=lz4", &current).unwrap();
+        assert_eq!(
+            (change.ttl, change.max_versions, change.compression),
+            (None, Some(Some(2)), Some(Compression::Lz4))
+        );
+        for bad in ["type=bytes", "type.s=int64", "layout=cells", "layout=series,block=2h"] {
+            assert!(parse_change(&format!("m:ttl=2d,{bad}"), &current).is_err(), "{bad}");
+        }
+        assert!(parse_change("m", &current).is_err());
+    }
 
     #[test]
     fn families_are_parsed_and_shown_alike() {

@@ -1,8 +1,8 @@
 //! Conversions between the public administration types and their protobuf messages.
 
 use super::{
-    ClusterStatus, Compression, Family, Layout, LinkStatus, NodeStatus, Peer, StreamStatus, SyncStatus, TableChange,
-    TableInfo, TableSpec, TabletStatus,
+    ClusterStatus, Compression, Family, FamilyChange, Layout, LinkStatus, NodeStatus, Peer, StreamStatus, SyncStatus,
+    TableChange, TableInfo, TableSpec, TabletStatus,
 };
 use crate::model::value::{column_types, wire_types};
 use std::time::Duration;
@@ -13,13 +13,29 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
+fn wire_compression(compression: Compression) -> i32 {
+    match compression {
+        Compression::Lz4 => v1::Compression::Lz4.into(),
+        Compression::None => v1::Compression::None.into(),
+        Compression::Zstd => v1::Compression::Zstd.into(),
+    }
+}
+
+impl From<FamilyChange> for v1::FamilyChange {
+    fn from(change: FamilyChange) -> v1::FamilyChange {
+        v1::FamilyChange {
+            name: change.name,
+            ttl_ms: change.ttl.flatten().map(millis),
+            remove_ttl: change.ttl == Some(None),
+            max_versions: change.max_versions.flatten(),
+            remove_max_versions: change.max_versions == Some(None),
+            compression: change.compression.map(wire_compression),
+        }
+    }
+}
+
 impl From<Family> for v1::Family {
     fn from(family: Family) -> v1::Family {
-        let compression = match family.compression {
-            Compression::Lz4 => v1::Compression::Lz4,
-            Compression::None => v1::Compression::None,
-            Compression::Zstd => v1::Compression::Zstd,
-        };
         let (layout, block) = match family.layout {
             None => (v1::Layout::Unspecified, None),
             Some(Layout::Cells) => (v1::Layout::Cells, None),
@@ -32,7 +48,7 @@ impl From<Family> for v1::Family {
             name: family.name,
             ttl_ms: family.ttl.map(millis),
             max_versions: family.max_versions,
-            compression: compression.into(),
+            compression: wire_compression(family.compression),
             id: 0,
             layout: layout.into(),
             block_ms: block.map(millis),
@@ -83,7 +99,7 @@ pub(super) fn alter(name: &str, change: TableChange) -> v1::AlterTableRequest {
     v1::AlterTableRequest {
         name: name.to_owned(),
         add_families: families(change.add_families),
-        set_families: families(change.set_families),
+        set_families: change.set_families.into_iter().map(Into::into).collect(),
         drop_families: change.drop_families,
         max_future_ms: change.max_future.map(millis),
     }
@@ -134,6 +150,7 @@ impl From<v1::LinkStatus> for LinkStatus {
             cause: link.cause,
             action: link.action,
             warning: link.warning,
+            schema_pending: link.schema_pending,
             clock_offset_ms: link.clock_offset_ms,
             lag_ms: outgoing.lag_ms,
             lag_exact: outgoing.lag_exact,

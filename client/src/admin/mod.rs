@@ -57,11 +57,9 @@ pub struct Family {
     pub max_versions: Option<u32>,
     /// The on-disk compression.
     pub compression: Compression,
-    /// The storage layout, fixed at creation. `None` means [`Layout::Cells`] for a new family, and no change for an
-    /// existing one.
+    /// The storage layout, fixed at creation. `None` means [`Layout::Cells`].
     pub layout: Option<Layout>,
-    /// The types of the columns, fixed at creation. The default means untyped for a new family, and no change for an
-    /// existing one.
+    /// The types of the columns, fixed at creation. The default means untyped.
     pub types: ColumnTypes,
 }
 
@@ -109,13 +107,36 @@ impl TableSpec {
     }
 }
 
-/// A schema change, for [`Admin::alter_table`].
+/// A change of some of a family's settings. `None` keeps a setting. The types and the layout cannot change.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct FamilyChange {
+    /// The family name.
+    pub name: String,
+    /// The new time to live; `Some(None)` removes it. A lower one permanently hides older cells.
+    pub ttl: Option<Option<Duration>>,
+    /// The new version limit; `Some(None)` removes it. A lower one permanently deletes older versions.
+    pub max_versions: Option<Option<u32>>,
+    /// The new on-disk compression.
+    pub compression: Option<Compression>,
+}
+
+impl FamilyChange {
+    /// A change that names no setting yet.
+    pub fn new(name: impl Into<String>) -> FamilyChange {
+        FamilyChange {
+            name: name.into(),
+            ..FamilyChange::default()
+        }
+    }
+}
+
+/// A schema change, for [`Admin::alter_table`]. It also reaches the regions that the table is replicated with.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct TableChange {
     /// Families to add.
     pub add_families: Vec<Family>,
-    /// Families to update. The given settings replace all existing ones, except the layout and the types.
-    pub set_families: Vec<Family>,
+    /// Changes of existing families.
+    pub set_families: Vec<FamilyChange>,
     /// Names of families to drop, with all their cells.
     pub drop_families: Vec<String>,
     /// A new limit on how far a cell's timestamp may be ahead of the server's clock.
@@ -184,6 +205,8 @@ pub struct LinkStatus {
     pub action: String,
     /// A problem that does not stop the link, such as an incomplete mesh, with its remedy. Empty if there is none.
     pub warning: String,
+    /// The schema changes that one side of the link has and the other lacks, such as `add-family events in west`.
+    pub schema_pending: Vec<String>,
     /// How far the peer's clock is ahead of this region's, in milliseconds; `None` while the peer is unreachable.
     pub clock_offset_ms: Option<i64>,
     /// Replication lag: the age in milliseconds of the oldest local write that the peer has not applied (R23).
@@ -230,11 +253,11 @@ impl LinkStatus {
     /// Whether the link is shipping and its lag is at most `lag_max`.
     ///
     /// A link never counts as caught up while it is paused or blocked, before the peer has responded (`CONNECTING`), or
-    /// while rows wait in the peer's quarantine, a sync round is unfinished or this region's copy is incomplete.
-    /// Otherwise an inexact lag is an upper bound, so it is safe to compare.
+    /// while rows wait in the peer's quarantine, a sync round is unfinished, a schema change is pending or this
+    /// region's copy is incomplete. Otherwise an inexact lag is an upper bound, so it is safe to compare.
     pub fn has_caught_up(&self, lag_max: Duration) -> bool {
         let ships = matches!(self.state.as_str(), "STREAMING" | "LAGGING");
-        let is_whole = self.sync.is_none() && !self.incomplete;
+        let is_whole = self.sync.is_none() && !self.incomplete && self.schema_pending.is_empty();
         ships && is_whole && self.peer_rows_quarantined == 0 && u128::from(self.lag_ms) <= lag_max.as_millis()
     }
 }

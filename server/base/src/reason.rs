@@ -117,8 +117,8 @@ pub enum Reason {
     /// A cell is older than its family's TTL, so it could never be read. Check the timestamp's unit, or raise the TTL
     /// with `tidemark table alter`.
     CellExpired,
-    /// A cell is within its family's TTL here, but older than the TTL that a peer last reported. Raise the TTL in that
-    /// region too, then retry.
+    /// A cell is within its family's TTL here, but older than the TTL that a peer last reported. Retry; it ends when
+    /// the higher TTL has reached that region. If it persists, see `tidemark replication status`.
     BackfillPending,
     /// The write carries an older writer epoch than the table. Reserved for single-writer tables; it does not occur
     /// yet.
@@ -233,11 +233,8 @@ pub enum Reason {
     /// The new family's ID, a hash of its name, collides with that of another family. Choose another name.
     FamilyIdInUse,
     /// The table has no such family. Check the name, or add it with `tidemark table alter TABLE --add-family FAMILY`.
+    /// If another region has added it, `tidemark replication status` shows why it has not arrived.
     FamilyNotFound,
-    /// A family's layout and time block cannot be changed. Add another family with the layout that you need.
-    LayoutImmutable,
-    /// A family's value types cannot be changed. Add another family with the types that you need.
-    TypeImmutable,
     /// A family's value types are unknown, name a column twice, or give too many columns their own type. Use the most
     /// common type as the family's type.
     TypesInvalid,
@@ -355,9 +352,6 @@ pub enum Reason {
     // Peers and links
     /// A peer has no address, or too many. Give `HOST:PORT` for a few of its nodes.
     AddressesInvalid,
-    /// The peer's generation of a family was already used and dropped in this region. Drop and recreate the family in
-    /// the other region until the generations agree.
-    FamilyGenerationInUse,
     /// A family has a different ID or generation in the two regions. Follow the error's suggested action to recreate it
     /// on one side.
     FamilyMismatch,

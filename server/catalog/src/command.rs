@@ -97,7 +97,7 @@ impl FamilySpec {
     }
 }
 
-/// A change of some of a family's settings. `None` leaves a setting unchanged.
+/// A change of some of a family's mutable settings. `None` leaves a setting unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FamilyChange {
@@ -112,12 +112,6 @@ pub struct FamilyChange {
     /// The new compression.
     #[serde(skip_serializing_if = "Option::is_none", with = "serde_adapter")]
     pub compression: Option<Compression>,
-    /// Rejected unless the family has these types already.
-    #[serde(skip_serializing_if = "Option::is_none", with = "serde_adapter")]
-    pub types: Option<ColumnTypes>,
-    /// Rejected unless the family has this layout already.
-    #[serde(skip_serializing_if = "Option::is_none", with = "serde_adapter")]
-    pub layout: Option<Layout>,
 }
 
 impl FamilyChange {
@@ -138,8 +132,6 @@ impl From<FamilySpec> for FamilyChange {
             ttl_micros: Some(spec.ttl_micros),
             max_versions: Some(spec.max_versions),
             compression: Some(spec.compression),
-            types: spec.types,
-            layout: spec.layout,
         }
     }
 }

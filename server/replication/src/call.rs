@@ -59,6 +59,8 @@ methods! {
         Verify = 40,
 
         // Schema changes: 60 to 79.
+        /// Makes the peer ask for the caller's families now instead of at its next poll.
+        SchemaChanged = 60,
 
         // Backlog: 80 to 99.
     }

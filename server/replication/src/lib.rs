@@ -55,7 +55,7 @@ pub use copy::{SalvagedCells, ShipCopy};
 pub use link::admin::Enabled;
 pub use protocol::{
     FamilyQuery, LinkNote, PeerConnector, PeerFamily, PeerIdentity, PeerLink, PrepareTable, Prepared, RegionIdentity,
-    ReleaseTable, Ship, ShipCodec, Shipped, TableFamilies, TabletAccess,
+    ReleaseTable, Ship, ShipCodec, Shipped, TabletAccess,
 };
 pub use replicator::{Replicator, ReplicatorOptions};
 pub use settings::ReplicationSettings;

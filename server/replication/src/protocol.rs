@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::schema::{Compression, Layout};
 use tidemark_base::{ColumnTypes, FamilyId, RegionId, Result, RowRange, TableId, TableSchema, TabletId};
-use tidemark_catalog::{CatalogView, PeerRecord, RolledBack};
+use tidemark_catalog::{CatalogView, PeerRecord, RolledBack, TableFamilies};
 use tidemark_tablet::Tablet;
 
 /// A region's name and ID. Both must match the peer's registration, so that two regions that were given the same ID by
@@ -72,15 +72,8 @@ pub struct LinkNote {
     pub other_peers: Vec<String>,
     /// The table's families, unless the caller's fingerprint shows that it has the same.
     pub families: Option<TableFamilies>,
-}
-
-/// The families of a table in one region.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TableFamilies {
-    /// The current families.
-    pub live: Vec<PeerFamily>,
-    /// The lowest unused generation of each name. Lower generations that are not live are dropped.
-    pub next_generations: BTreeMap<String, u32>,
+    /// The caller must not merge `families`, because the link is paused or broken in the responding region.
+    pub schema_held: bool,
 }
 
 /// A family definition that both regions must share. The same name, generation and types give the same ID. The limits

@@ -181,27 +181,23 @@ impl Replicator {
     /// An unreachable node is not an error. After half a second its streams are reported as BLOCKED, with an upper
     /// bound for the lag.
     pub async fn status(&self, table: Option<&str>, with_tablets: bool) -> Result<Vec<LinkReport>> {
-        let (mut links, now_ms) = self.merge_streams(table, with_tablets).await?;
-        links
-            .iter_mut()
-            .for_each(|link| self.inner.monitor.annotate(link, now_ms));
+        let mut links = self.merge_streams(table, with_tablets).await?;
+        links.iter_mut().for_each(|link| self.inner.monitor.annotate(link));
         Ok(links)
     }
 
     /// Like [`Replicator::status`], but asks the peers for their families instead of relying on the last poll. A link
     /// whose peer does not respond is CONNECTING.
     pub async fn confirmed_status(&self, table: Option<&str>, with_tablets: bool) -> Result<Vec<LinkReport>> {
-        // The peers are asked second, so they report every drop that preceded an acknowledgement counted here.
-        let (mut links, now_ms) = self.merge_streams(table, with_tablets).await?;
+        // The peers are asked second, so they report every schema change that preceded an acknowledgement counted here.
+        let mut links = self.merge_streams(table, with_tablets).await?;
         self.inner.monitor.confirm(&mut links).await;
-        links
-            .iter_mut()
-            .for_each(|link| self.inner.monitor.annotate(link, now_ms));
+        links.iter_mut().for_each(|link| self.inner.monitor.annotate(link));
         Ok(links)
     }
 
-    /// The links as their streams report them, and the time of that status in milliseconds.
-    async fn merge_streams(&self, table: Option<&str>, with_tablets: bool) -> Result<(Vec<LinkReport>, u64)> {
+    /// The links as their streams report them.
+    async fn merge_streams(&self, table: Option<&str>, with_tablets: bool) -> Result<Vec<LinkReport>> {
         let inner = &self.inner;
         if let Some(table) = table {
             inner.catalog.view().table_or_error(table)?;
@@ -226,7 +222,7 @@ impl Replicator {
         };
         let mut links = status::merge(&all, table, &reports, &mut inner.lag_cache.lock(), now, with_tablets);
         self.add_rounds(&view, &mut links, &reports, now.ms).await;
-        Ok((links, now.ms))
+        Ok(links)
     }
 
     /// Fails with `MOVE_UNCONFIRMED` if this node may belong to a copy of the cluster. Such a node must neither call
@@ -239,7 +235,7 @@ impl Replicator {
     pub async fn on_identify(&self, caller: RegionIdentity, query: FamilyQuery) -> Result<PeerIdentity> {
         self.check_home()?;
         if query.linearizable {
-            // A stale view could show a family whose cells the tablets already discard.
+            // A stale view could hide a schema change.
             self.inner.catalog.read_barrier().await?;
         }
         let view = self.inner.catalog.view();
@@ -275,6 +271,7 @@ impl Replicator {
     pub async fn on_call(&self, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes> {
         self.check_home()?;
         match method {
+            PeerMethod::SchemaChanged => self.inner.monitor.on_schema_changed(&from).map(|()| Bytes::new()),
             PeerMethod::CopyFilter => self.inner.copy_target.on_filter(&from, body).await,
             PeerMethod::FinishCopy => self.inner.copy_target.on_finish(&from, body).await,
             PeerMethod::CopyProgress => self.on_copy_progress(&from, body).await,
@@ -434,9 +431,7 @@ impl Inner {
             if let Some(age_ms) = inputs.and_then(|inputs| inputs.lag_floor_ms(now_ms)) {
                 link.lag_ms = link.lag_ms.max(age_ms);
             }
-            if let Some(bound_ms) = self.monitor.discard_bound_ms(table, peer, now_ms) {
-                link.lag_ms = link.lag_ms.max(bound_ms);
-            }
+            link.schema_pending = self.monitor.drift(table, peer).len() as u64;
         }
         let mut exported = self.exported.lock();
         for (table, peer) in exported.iter().filter(|link| !links.contains_key(*link)) {

@@ -145,7 +145,7 @@ fn create_table(request: v1::CreateTableRequest) -> Result<()> {
 fn alter_table(request: v1::AlterTableRequest) -> Result<()> {
     request.max_future_ms.map(convert::max_future_micros).transpose()?;
     convert::family_specs(&request.add_families)?;
-    convert::family_specs(&request.set_families).map(drop)
+    convert::family_changes(&request.set_families).map(drop)
 }
 
 fn add_peer(request: v1::AddPeerRequest) -> Result<()> {

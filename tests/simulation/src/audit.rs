@@ -148,8 +148,8 @@ where
     }
 }
 
-/// Adds a family to the shared table in one region during the faults and writes to it there. Adds the family to the
-/// other regions after the faults have healed.
+/// Adds a family to the shared table in one region during the faults and writes to it there. The first rows usually
+/// overtake the schema change, and wait in quarantine.
 pub async fn change_schema(seed: u64, regions: usize, control: Control) -> turmoil::Result {
     control.reached(Stage::Begin).await;
     control.join();
@@ -178,10 +178,6 @@ pub async fn change_schema(seed: u64, regions: usize, control: Control) -> turmo
         let error = response.err().map(|error| error.to_string());
         control.recorder.end(id + n, time::nanos(), outcome, None, error);
         tokio::time::sleep(Duration::from_millis(rng.random_range(10..200))).await;
-    }
-    control.reached(Stage::Healed).await;
-    for (_, client) in clients.iter().enumerate().filter(|(region, _)| *region != first) {
-        add_family(client).await?;
     }
     control.leave();
     Ok(())

@@ -1,5 +1,6 @@
-//! An operator who changes the TTLs and version limits of the shared table, one region at a time and whatever the
-//! faults (R10, R11). The regions get the same settings only after the heal.
+//! An operator who changes the TTLs and version limits of the shared table, in any region and whatever the faults
+//! (R10, R11). The changes race with each other on their way to the peers. The last ones are made in one region only,
+//! so the others must follow (INV-53).
 //!
 //! ```text
 //! versions    the limit is lowered, raised and removed
@@ -22,7 +23,7 @@ use tidemark_checkers::History;
 use tidemark_checkers::history::{
     Action, Family as FamilyRecord, Mutation, Operation, Outcome, Retention, RetentionChange,
 };
-use tidemark_client::{Client, Family, Reason, TableChange};
+use tidemark_client::{Client, Family, FamilyChange, Reason, TableChange};
 
 /// The family whose limit changes. The regional tables have it too, with the constant limit [`FIRST_LIMIT`].
 pub const VERSIONS: &str = "versions";
@@ -125,8 +126,8 @@ impl Schedule {
                 } else {
                     rng.random_range(100..3_000)
                 };
-                // Some changes never reach a region, so that it skips a setting.
-                if region == first || rng.random_ratio(3, 4) {
+                // Repeating a change elsewhere makes concurrent changes likely.
+                if region == first || rng.random_ratio(1, 2) {
                     changes.push((Duration::from_millis(at_ms + delay_ms), family.clone()));
                 }
             }
@@ -159,6 +160,19 @@ impl Schedule {
         self.last.iter().map(record).collect()
     }
 
+    /// Whether every region's catalog has the final settings. A merge only picks among values that some region has, so
+    /// they then stay.
+    async fn is_everywhere(&self, clients: &[Client]) -> bool {
+        for client in clients {
+            for family in &self.last {
+                if !has(client, family).await {
+                    return false;
+                }
+            }
+        }
+        true
+    }
+
     /// Whether every running replica of the shared table has applied the final settings.
     pub fn is_applied(&self, sites: &[Arc<Site>]) -> bool {
         let tablets = sites.iter().flat_map(|site| site.tablets());
@@ -184,40 +198,51 @@ pub async fn run(seed: u64, regions: usize, control: Control) -> turmoil::Result
             tokio::time::sleep((began + *at).saturating_sub(time::elapsed())).await;
             set(client, family).await;
         }
-        // The second pass undoes a change whose abandoned request arrived only after the heal.
-        for stage in [Stage::Healed, Stage::Quiet] {
-            control.reached(stage).await;
-            for family in &schedule.last {
-                set(client, family).await;
-            }
+    };
+    futures::future::join_all(clients.iter().enumerate().map(operate)).await;
+    control.reached(Stage::Healed).await;
+    let last = &clients[seed as usize % regions];
+    for family in &schedule.last {
+        set(last, family).await;
+    }
+    control.reached(Stage::Quiet).await;
+    // A change that was still under way, or whose abandoned request arrived late, may have a greater stamp.
+    while !schedule.is_everywhere(&clients).await {
+        for family in &schedule.last {
+            set(last, family).await;
         }
+        tokio::time::sleep(PAUSE).await;
+    }
+    let backfill = async |region: usize| {
         // O14: backfill must open once every region has raised the TTL. The audit waits for this.
         let mut worker = Worker::new(seed, region, CLIENT + region as u64, control.clone());
         while !(worker.is_connected().await && worker.backfill(BACKFILL_DAYS).await) {
             tokio::time::sleep(PAUSE).await;
         }
     };
-    futures::future::join_all(clients.iter().enumerate().map(operate)).await;
+    futures::future::join_all((0..regions).map(backfill)).await;
     control.leave();
     Ok(())
+}
+
+async fn has(client: &Client, wanted: &Family) -> bool {
+    let is_set = |family: &Family| {
+        (&family.name, family.ttl, family.max_versions) == (&wanted.name, wanted.ttl, wanted.max_versions)
+    };
+    let table = client.admin().get_table(SHARED).await;
+    table.is_ok_and(|table| table.families.iter().any(is_set))
 }
 
 /// Gives a family these settings. A response can be lost, so a failure is followed by reading the schema.
 async fn set(client: &Client, wanted: &Family) {
     let admin = client.admin();
-    let is_set = |family: &Family| {
-        (&family.name, family.ttl, family.max_versions) == (&wanted.name, wanted.ttl, wanted.max_versions)
-    };
-    loop {
-        if admin
-            .get_table(SHARED)
-            .await
-            .is_ok_and(|table| table.families.iter().any(is_set))
-        {
-            return;
-        }
+    while !has(client, wanted).await {
         let change = TableChange {
-            set_families: vec![wanted.clone()],
+            set_families: vec![FamilyChange {
+                ttl: Some(wanted.ttl),
+                max_versions: Some(wanted.max_versions),
+                ..FamilyChange::new(&wanted.name)
+            }],
             ..TableChange::default()
         };
         match admin.alter_table(SHARED, change).await {

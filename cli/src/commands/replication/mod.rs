@@ -203,6 +203,7 @@ fn fields(format: OutputFormat, link: &LinkStatus) -> Vec<(&'static str, Value)>
         ("clock_offset_ms", link.clock_offset_ms.into()),
         ("cause", link.cause.as_str().into()),
         ("action", link.action.as_str().into()),
+        ("schema_pending", link.schema_pending.clone().into()),
         ("warning", link.warning.as_str().into()),
     ];
     if format == OutputFormat::Table {

@@ -82,22 +82,6 @@ impl FamilySettings {
         }
     }
 
-    /// The argument of `tidemark table alter --set-family` that gives a family these settings, for error messages. It
-    /// names all that can change, because the option resets those that it omits.
-    pub fn argument(&self) -> String {
-        let compression = (self.compression != Compression::default()).then_some(self.compression);
-        let settings = [
-            self.ttl_micros.map(|ttl| format!("ttl={}", format_duration(ttl))),
-            self.max_versions.map(|max| format!("max-versions={max}")),
-            compression.map(|compression| format!("compression={compression:?}").to_lowercase()),
-        ];
-        let given: Vec<String> = settings.into_iter().flatten().collect();
-        match given.is_empty() {
-            true => self.name.clone(),
-            false => format!("{}:{}", self.name, given.join(",")),
-        }
-    }
-
     /// True if a cell with this timestamp is expired at `now_micros` (R10).
     pub fn expired(&self, timestamp: i64, now_micros: i64) -> bool {
         self.ttl_micros

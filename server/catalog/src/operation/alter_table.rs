@@ -6,7 +6,7 @@ use crate::families::{Stamp, TableFamilies};
 use crate::record::FamilyRecord;
 use crate::state::{CatalogState, Outcome, table_mut};
 use crate::view::truncate_name;
-use tidemark_base::{ColumnTypes, Error, ErrorKind, FamilySettings, Reason, Result};
+use tidemark_base::{Error, ErrorKind, Reason, Result};
 
 /// The fields of `Command::AlterTable`.
 pub(crate) struct Request<'a> {
@@ -35,7 +35,6 @@ pub(crate) fn altered(mut families: TableFamilies, request: &Request<'_>) -> Res
     for change in request.set {
         let at = position(&families, request.name, &change.name)?;
         let FamilyRecord { settings, stamps, .. } = &mut families.live[at];
-        check_immutable(settings, change)?;
         request.assign(change.ttl_micros, &mut settings.ttl_micros, &mut stamps.ttl);
         request.assign(
             change.max_versions,
@@ -62,7 +61,12 @@ impl Request<'_> {
 }
 
 fn check(request: &Request<'_>) -> Result<()> {
-    if request.add.len() + request.set.len() + request.drop.len() == 0 && request.max_future_micros.is_none() {
+    let is_empty = |change: &FamilyChange| *change == FamilyChange::new(&change.name);
+    if request.add.is_empty()
+        && request.drop.is_empty()
+        && request.set.iter().all(is_empty)
+        && request.max_future_micros.is_none()
+    {
         return Err(Error::invalid(Reason::NothingToChange, "the request changes nothing")
             .object(format!("table {}", request.name))
             .action("specify a change: tidemark table alter --help"));
@@ -70,40 +74,12 @@ fn check(request: &Request<'_>) -> Result<()> {
     let values = |change: &FamilyChange| FamilySpec {
         ttl_micros: change.ttl_micros.flatten(),
         max_versions: change.max_versions.flatten(),
-        layout: change.layout,
         ..FamilySpec::new(&change.name)
     };
     family::check_specs(request.add)?;
     family::check_specs(&request.set.iter().map(values).collect::<Vec<_>>())?;
     family::check_distinct(request.drop.iter().map(String::as_str))?;
     request.max_future_micros.map_or(Ok(()), family::check_max_future)
-}
-
-fn check_immutable(settings: &FamilySettings, change: &FamilyChange) -> Result<()> {
-    let is_unchanged = |given: &ColumnTypes| {
-        let mut overrides = given.overrides.iter();
-        given.default == settings.types.default && overrides.all(|(name, of)| settings.types.of(name) == *of)
-    };
-    if !change.types.as_ref().is_none_or(is_unchanged) {
-        let message = format!(
-            "the types of family {} are fixed at creation: {}",
-            change.name, settings.types
-        );
-        return Err(
-            Error::new(ErrorKind::FailedPrecondition, Reason::TypeImmutable, message)
-                .object(format!("family {}", change.name))
-                .action("omit the types, or add another family and write to it"),
-        );
-    }
-    if change.layout.is_some_and(|layout| layout != settings.layout) {
-        let message = format!("the layout of family {} is fixed at creation", change.name);
-        return Err(
-            Error::new(ErrorKind::FailedPrecondition, Reason::LayoutImmutable, message)
-                .object(format!("family {}", change.name))
-                .action("omit layout and block, or add another family and write to it"),
-        );
-    }
-    Ok(())
 }
 
 fn position(families: &TableFamilies, table: &str, name: &str) -> Result<usize> {

@@ -523,20 +523,11 @@ fn a_layout_is_immutable() {
         fixture.run(create(name, series(good))).unwrap();
     }
     fixture.run(create("cells", None)).unwrap();
-    let set = |layout| Alter {
-        set: vec![family(layout)],
+    let set = Alter {
+        set: vec![family(None)],
         ..Alter::default()
     };
-    for (table, other) in [
-        ("t0", series(most)),
-        ("t0", Some(Layout::Cells)),
-        ("cells", series(least)),
-    ] {
-        fixture.rejected(set(other).command(table), Reason::LayoutImmutable);
-    }
-    for same in [None, series(least)] {
-        fixture.run(set(same).command("t0")).unwrap();
-    }
+    fixture.run(set.command("t0")).unwrap();
     assert_eq!(
         Some(fixture.table("t0").family("m").unwrap().settings.layout),
         series(least)

@@ -1,12 +1,13 @@
-//! Asks each linked peer about its side of the links: copies its rollback marks, and learns its families and its part
-//! of the mesh.
+//! Asks each linked peer about its side of the links: copies its rollback marks, merges its families, and learns its
+//! part of the mesh.
 //!
 //! Only responses count, never requests, so a copy of the peer at other addresses has no influence.
 
-use crate::link::drift::{Difference, Side};
+use crate::link::drift::{Drift, PeerFamilies};
+use crate::link::follow::{self, Nudges};
 use crate::link::home::Location;
 use crate::link::{drift, mesh, rollback};
-use crate::protocol::{FamilyQuery, LinkNote, PeerConnector, RegionIdentity, TableFamilies};
+use crate::protocol::{FamilyQuery, LinkNote, PeerConnector, RegionIdentity};
 use crate::receive::receiver::check_peer;
 use crate::status::cause::Cause;
 use crate::status::report::{LinkReport, StreamState};
@@ -17,12 +18,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tidemark_base::TableId;
-use tidemark_catalog::{Catalog, CatalogView, LinkRecord, PeerRecord, TableRecord};
+use tidemark_catalog::{Catalog, CatalogView, LinkRecord, PeerRecord, TableFamilies, TableRecord};
 
 /// Delay between two rounds of requests.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout of a periodic request, which may queue behind batches on a slow link.
-const POLL_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a request that an operator waits for.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -32,14 +33,15 @@ struct Response {
     request: u64,
     notes: Vec<LinkNote>,
     /// The peer's families, by local table and link ID.
-    families: BTreeMap<(TableId, u64), TableFamilies>,
+    families: BTreeMap<(TableId, u64), PeerFamilies>,
 }
 
 /// What this node knows about its peers' links.
 pub(crate) struct Monitor {
-    catalog: Catalog,
-    peers: Arc<dyn PeerConnector>,
-    location: Location,
+    pub(super) catalog: Catalog,
+    pub(super) peers: Arc<dyn PeerConnector>,
+    pub(super) location: Location,
+    pub(super) nudges: Nudges,
     /// The number of requests so far.
     requests: AtomicU64,
     /// Each linked peer's response to the latest request that it has answered.
@@ -52,6 +54,7 @@ impl Monitor {
             catalog,
             peers,
             location,
+            nudges: Nudges::default(),
             requests: AtomicU64::new(0),
             responses: Mutex::default(),
         }
@@ -68,6 +71,7 @@ impl Monitor {
         tokio::select! {
             biased;
             () = self.location.confirm_moves(&self.catalog) => {}
+            () = self.follow_changes() => {}
             () = polling => {}
         }
     }
@@ -104,7 +108,7 @@ impl Monitor {
 
     /// Adds what the streams do not report: mesh warnings, families that differ, and a rollback, which outranks every
     /// other state.
-    pub(crate) fn annotate(&self, report: &mut LinkReport, now_ms: u64) {
+    pub(crate) fn annotate(&self, report: &mut LinkReport) {
         let view = self.catalog.view();
         let Some(table) = view.table(&report.table) else { return };
         for warning in self.mesh_warnings(&view, table, &report.peer) {
@@ -113,14 +117,8 @@ impl Monitor {
         let Some(link) = table.links.get(&report.peer) else {
             return;
         };
-        let age_ms = now_ms.saturating_sub(link.linked_at_ms).max(1);
-        if let Some(response) = self.responses.lock().get(&report.peer)
-            && let Some(theirs) = response.families.get(&(table.id, link.link))
-        {
-            for difference in drift::compare(&drift::families_of(table), theirs) {
-                difference.annotate(report, &view.region_name, age_ms);
-            }
-        }
+        self.drift(&table.name, &report.peer)
+            .annotate(report, &view.region_name);
         if let Some(side) = link.rolled_back {
             let cause = Cause::rolled_back(side, &view.region_name, &report.peer);
             report.state = StreamState::Blocked;
@@ -129,16 +127,16 @@ impl Monitor {
         }
     }
 
-    /// The upper bound of the lag if the peer discards a family of the table: the age of the link.
-    pub(crate) fn discard_bound_ms(&self, table: &str, peer: &str, now_ms: u64) -> Option<u64> {
+    /// How the table's families differ from those that the peer last reported.
+    pub(crate) fn drift(&self, table: &str, peer: &str) -> Drift {
         let (view, responses) = (self.catalog.view(), self.responses.lock());
-        let table = view.table(table)?;
-        let link = table.links.get(peer)?;
-        let theirs = responses.get(peer)?.families.get(&(table.id, link.link))?;
-        let discards = drift::compare(&drift::families_of(table), theirs)
-            .iter()
-            .any(|difference| matches!(difference, Difference::Dropped { at: Side::Peer, .. }));
-        discards.then(|| now_ms.saturating_sub(link.linked_at_ms).max(1))
+        let compare = || {
+            let table = view.table(table)?;
+            let link = table.links.get(peer).filter(|link| link.carries_schema())?;
+            let theirs = responses.get(peer)?.families.get(&(table.id, link.link))?;
+            Some(Drift::of(&TableFamilies::of(table), link.paused, theirs))
+        };
+        compare().unwrap_or_default()
     }
 
     fn mesh_warnings(&self, view: &CatalogView, table: &TableRecord, peer: &str) -> Vec<String> {
@@ -164,7 +162,7 @@ impl Monitor {
     }
 
     /// Returns the peers that responded in time.
-    async fn ask_all(
+    pub(super) async fn ask_all(
         &self,
         view: &CatalogView,
         peers: BTreeSet<&String>,
@@ -189,7 +187,7 @@ impl Monitor {
         let linked: Vec<_> = view
             .tables
             .values()
-            .filter_map(|table| Some((table, table.links.get(&peer.name)?, drift::families_of(table))))
+            .filter_map(|table| Some((table, table.links.get(&peer.name)?, TableFamilies::of(table))))
             .collect();
         let fingerprints = linked
             .iter()
@@ -207,8 +205,12 @@ impl Monitor {
             return false;
         }
         let families = linked.into_iter().map(|(table, link, ours)| {
-            let theirs = note_of(link, &response.links).and_then(|note| note.families.clone());
-            ((table.id, link.link), theirs.unwrap_or(ours))
+            let note = note_of(link, &response.links);
+            let theirs = PeerFamilies {
+                families: note.and_then(|note| note.families.clone()).unwrap_or(ours),
+                held: note.is_some_and(|note| note.schema_held),
+            };
+            ((table.id, link.link), theirs)
         });
         let latest = Response {
             request,
@@ -229,6 +231,17 @@ impl Monitor {
                 rollback::mark(&self.catalog, &table.name, &peer.name, link.link, side.opposite()).await;
             }
         }
+        for (table, link) in view
+            .tables
+            .values()
+            .filter_map(|table| Some((table, table.links.get(&peer.name)?)))
+        {
+            if let Some(note) = note_of(link, &response.links).filter(|note| !note.schema_held)
+                && let Some(theirs) = &note.families
+            {
+                follow::merge(&self.catalog, table.id, &peer.name, link, theirs).await;
+            }
+        }
         response.knows_caller
     }
 }
@@ -241,15 +254,17 @@ fn note_of<'a>(link: &LinkRecord, notes: &'a [LinkNote]) -> Option<&'a LinkNote>
 pub(crate) fn notes_for(view: &CatalogView, peer: &str, fingerprints: &[u64]) -> Vec<LinkNote> {
     let theirs: BTreeSet<u64> = fingerprints.iter().copied().collect();
     let note = |table: &TableRecord| {
-        let rolled_back = table.links.get(peer)?.rolled_back;
+        let link = table.links.get(peer)?;
+        let (rolled_back, schema_held) = (link.rolled_back, !drift::sends_schema(link));
         let differs =
             |ours: &TableFamilies| !theirs.is_empty() && !theirs.contains(&drift::fingerprint(&table.name, ours));
-        let families = Some(drift::families_of(table)).filter(differs);
-        (rolled_back.is_some() || families.is_some() || table.links.len() > 1).then(|| LinkNote {
+        let families = Some(TableFamilies::of(table)).filter(differs);
+        (schema_held || families.is_some() || table.links.len() > 1).then(|| LinkNote {
             table_id: table.id,
             rolled_back,
             other_peers: table.links.keys().filter(|name| *name != peer).cloned().collect(),
             families,
+            schema_held,
         })
     };
     view.tables.values().filter_map(note).collect()

@@ -5,7 +5,6 @@
 //! has.
 
 use crate::link::admin::{LinkAdmin, peer_family, stale};
-use crate::link::drift::type_conflict;
 use crate::protocol::{PeerFamily, PrepareTable, Prepared, RegionIdentity, ReleaseTable};
 use crate::receive::receiver::check_peer;
 use std::collections::BTreeMap;
@@ -213,7 +212,12 @@ fn plan_for(table: Option<&TableRecord>, region: &str, request: &PrepareTable) -
     for family in &request.families {
         match table.family(&family.name) {
             Some(local) if local.generation == family.generation && local.settings.types != family.types => {
-                let (why, action) = type_conflict(&request.table, (region, &peer_family(local)), (from, family));
+                let conflict = tidemark_catalog::SchemaConflict::Types {
+                    family: family.name.clone(),
+                    ours: local.settings.types.clone(),
+                    theirs: family.types.clone(),
+                };
+                let (why, action) = conflict.describe(&request.table, region, from);
                 return Err(mismatch(family, why, action));
             }
             Some(local) if local.settings.id == family.id => {

@@ -209,11 +209,9 @@ impl Cause {
             Cause::ClockQuarantine(_) => {
                 format!("synchronize the clocks of both regions (NTP); shipping to {peer} resumes automatically")
             }
-            // Do not advise `table alter --add-family` at the peer: the limits could differ, and the regions would
-            // diverge.
             Cause::QuarantineFull(_) | Cause::Quarantined(_) => format!(
-                "copy the missing families to {peer}: tidemark replication enable {table} --peer {peer}; the \
-                 quarantined rows are then applied automatically"
+                "the rows are applied automatically when their family reaches {peer}; if this persists, resolve the \
+                 warning of this link, or run in region {peer}: tidemark replication quarantine list {table}"
             ),
             Cause::Rejected(_) => format!("check {peer}'s node logs, and that both regions run compatible releases"),
             Cause::RolledBack { region, intact } => format!(

@@ -21,6 +21,8 @@ pub struct LinkGauges {
     pub backlog_records: u64,
     /// Row mutations from the peer in quarantine here.
     pub rows_quarantined: u64,
+    /// Schema changes that one side of the link lacks.
+    pub schema_pending: u64,
 }
 
 /// The metric families, and the counters by table and peer that status reports use.
@@ -31,6 +33,7 @@ pub struct ReplicationMetrics {
     inflight_bytes: GaugeFamily,
     backlog_records: GaugeFamily,
     quarantined_rows: GaugeFamily,
+    schema_pending: GaugeFamily,
     rows_shipped: CounterFamily,
     bytes_shipped: CounterFamily,
     messages_resent: CounterFamily,
@@ -102,6 +105,11 @@ impl ReplicationMetrics {
             quarantined_rows: metrics.gauge(
                 "tidemark_replication_quarantined_rows",
                 "Row mutations from the peer that are quarantined here, over the tablets led by this node.",
+                LINK,
+            ),
+            schema_pending: metrics.gauge(
+                "tidemark_replication_pending_schema_changes",
+                "Schema changes that this region or the peer has and the other lacks.",
                 LINK,
             ),
             rows_shipped: metrics.counter(
@@ -194,6 +202,7 @@ impl ReplicationMetrics {
         self.lag_unknown.with(&link).set(gauges.lag_unknown_tablets as f64);
         self.backlog_records.with(&link).set(gauges.backlog_records as f64);
         self.quarantined_rows.with(&link).set(gauges.rows_quarantined as f64);
+        self.schema_pending.with(&link).set(gauges.schema_pending as f64);
     }
 
     /// Sets the in-flight bytes for a peer.
@@ -207,6 +216,7 @@ impl ReplicationMetrics {
         self.lag_unknown.remove(&[table, peer]);
         self.backlog_records.remove(&[table, peer]);
         self.quarantined_rows.remove(&[table, peer]);
+        self.schema_pending.remove(&[table, peer]);
     }
 
     /// All links' counters.

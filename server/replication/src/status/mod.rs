@@ -187,6 +187,7 @@ fn merge_link(
         sync: None,
         salvaged_cells: 0,
         incomplete: false,
+        schema_pending: Vec::new(),
         outgoing,
         incoming: merge_incoming(link, reports, duplicates, now),
         streams: if with_tablets { streams } else { Vec::new() },

@@ -310,6 +310,8 @@ pub struct LinkReport {
     pub salvaged_cells: u64,
     /// This region lacks data of the peer that the feed will not bring.
     pub incomplete: bool,
+    /// The schema changes that one side has and the other lacks, each with the region that lacks it (INV-53).
+    pub schema_pending: Vec<String>,
     /// To the peer.
     pub outgoing: OutgoingReport,
     /// From the peer.

@@ -119,32 +119,6 @@ async fn rejections_name_the_next_command_and_change_nothing() {
     west.stop().await;
 }
 
-/// Following the error's next step repairs a linked table that has rows.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn enabling_again_copies_a_recreated_family() {
-    let (_wires, east, west) = east_and_west(13).await;
-    east.create_table("t", &["m", "n"], &[]).await;
-    east.replicator.enable("t", "west").await.unwrap();
-    west.table_ready("t").await;
-    east.put("t", "a", "m", "1").await;
-    east.drop_family("t", "n").await;
-    east.add_family("t", "n").await;
-    for (region, peer) in [(&east, "west"), (&west, "east")] {
-        let error = region.replicator.enable("t", peer).await.unwrap_err();
-        assert_eq!(error.reason(), Reason::FamilyMismatch, "{error}");
-        assert!(error.next_action().starts_with("in region west:"), "{error}");
-    }
-    west.drop_family("t", "n").await;
-    let enabled = east.replicator.enable("t", "west").await.unwrap();
-    assert_eq!(enabled.families_added, ["n"]);
-    let id = |region: &Region| region.view().table("t").unwrap().family("n").unwrap().settings.id;
-    assert_eq!(id(&east), id(&west));
-    until_equal("t", &[&east, &west]).await;
-    assert_eq!(west.cells("t").len(), 1);
-    east.stop().await;
-    west.stop().await;
-}
-
 /// The response to step 3 is lost, so only the peer is enabled. Writes continue, and the command is retried.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn enabling_again_after_a_lost_response_loses_nothing() {
@@ -418,7 +392,8 @@ async fn a_paused_link_keeps_its_feed_and_its_lag() {
 /// INV-40: `complete` stays below the quarantined row while `applied` advances.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unknown_family_waits_in_quarantine_and_drains_by_itself() {
-    let (_wires, east, west) = east_and_west(6).await;
+    let (wires, east, west) = east_and_west(6).await;
+    wires.hide_families_from("west", true);
     east.create_table("t", &["m"], &["h"]).await;
     east.replicator.enable("t", "west").await.unwrap();
     west.table_ready("t").await;
@@ -437,7 +412,7 @@ async fn an_unknown_family_waits_in_quarantine_and_drains_by_itself() {
         .until_status("t", "the origin reports the lag", |link| link.outgoing.lag_ms > 500)
         .await;
     assert!(origin.cause.contains("quarantine"), "{origin:#?}");
-    west.add_family("t", "late").await;
+    wires.hide_families_from("west", false);
     until_equal("t", &[&east, &west]).await;
     assert_eq!(west.cells("t").len(), 2);
     west.until_status("t", "complete follows", |link| {
@@ -507,7 +482,8 @@ async fn a_leaderless_tablet_is_reported_as_blocked() {
 /// The row has a family that was added and dropped at the origin, so the peer will never have it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_row_does_not_wait_for_a_family_that_was_dropped_elsewhere() {
-    let (_wires, east, west) = east_and_west(31).await;
+    let (wires, east, west) = east_and_west(31).await;
+    wires.hide_families_from("west", true);
     east.create_table("t", &["m"], &[]).await;
     east.replicator.enable("t", "west").await.unwrap();
     east.add_family("t", "trial").await;
@@ -521,7 +497,7 @@ async fn a_row_does_not_wait_for_a_family_that_was_dropped_elsewhere() {
     west.until_status("t", "the row waits", |link| link.incoming.rows_quarantined == 1)
         .await;
     east.drop_family("t", "trial").await;
-    east.replicator.enable("t", "west").await.unwrap();
+    wires.hide_families_from("west", false);
     until("the remaining family is applied", || west.cells("t").len() == 1).await;
     until_equal("t", &[&east, &west]).await;
     east.stop().await;
@@ -531,7 +507,8 @@ async fn a_row_does_not_wait_for_a_family_that_was_dropped_elsewhere() {
 /// Versions evicted by an earlier limit stay evicted in a region that gets the family later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn limit_entries_reach_a_region_that_gets_the_family_later() {
-    let (_wires, east, west) = east_and_west(32).await;
+    let (wires, east, west) = east_and_west(32).await;
+    wires.hide_families_from("west", true);
     east.create_table("t", &["m"], &[]).await;
     east.replicator.enable("t", "west").await.unwrap();
     east.add_family("t", "late").await;
@@ -548,7 +525,7 @@ async fn limit_entries_reach_a_region_that_gets_the_family_later() {
     };
     east.set_family("t", one).await;
     east.set_family("t", FamilySpec::new("late")).await;
-    east.replicator.enable("t", "west").await.unwrap();
+    wires.hide_families_from("west", false);
     until_equal("t", &[&east, &west]).await;
     east.stop().await;
     west.stop().await;

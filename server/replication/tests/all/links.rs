@@ -108,10 +108,6 @@ async fn families_that_only_the_peer_has_are_created_here() {
     east.put("t", "z", "east", "2").await;
     until_equal("t", &[&east, &west]).await;
     assert_eq!(east.cells("t").len(), 2);
-    // Enabling again copies families that were added later.
-    west.add_family("t", "late").await;
-    let again = east.replicator.enable("t", "west").await.unwrap();
-    assert_eq!(again.families_added_here, ["late"]);
     east.stop().await;
     west.stop().await;
 }
@@ -138,10 +134,6 @@ async fn families_with_other_limits_are_rejected_and_nothing_changes() {
     }
     west.set_family("t", month).await;
     east.replicator.enable("t", "west").await.unwrap();
-    // Enabling again reports the mismatch and leaves the link intact.
-    west.set_family("t", FamilySpec::new("m")).await;
-    let differ = east.replicator.enable("t", "west").await.unwrap_err();
-    assert_eq!(differ.reason(), Reason::FamilySettingsMismatch);
     let mut row = BatchBuilder::new();
     row.begin_row(b"a").unwrap();
     let (family, now) = (FamilyId::derive("m", 0), east.clock.now_micros());

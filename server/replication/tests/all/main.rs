@@ -8,6 +8,7 @@ mod copy;
 mod identity;
 mod links;
 mod receiving;
+mod schema;
 mod status;
 mod support;
 mod verify;

@@ -265,8 +265,8 @@ fn wire_entry(
              {discard_command}"
         ),
         false => format!(
-            "create the family here: tidemark replication enable {table} --peer {peer}; the rows are then applied \
-             automatically. To discard them: {discard_command}"
+            "the rows are applied automatically when their family arrives from {peer}; if that takes long, see \
+             tidemark replication status {table}. To discard them: {discard_command}"
         ),
     };
     v1::QuarantineEntry {

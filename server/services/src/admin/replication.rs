@@ -300,6 +300,7 @@ fn wire_link(context: &ServiceContext, link: LinkReport) -> v1::LinkStatus {
         cause: link.cause,
         action: link.action,
         warning: warnings.join("; "),
+        schema_pending: link.schema_pending,
         clock_offset_ms,
         sync: link.sync.map(|sync| v1::SyncStatus {
             phase: sync.phase,

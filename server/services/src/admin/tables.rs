@@ -67,10 +67,7 @@ impl TablesService {
             request_id: RequestId::random(&self.context.rng_source),
             name: request.name.clone(),
             add: convert::family_specs(&request.add_families)?,
-            set: convert::family_specs(&request.set_families)?
-                .into_iter()
-                .map(Into::into)
-                .collect(),
+            set: convert::family_changes(&request.set_families)?,
             drop: request.drop_families,
             max_future_micros: request.max_future_ms.map(convert::max_future_micros).transpose()?,
         };

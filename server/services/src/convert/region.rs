@@ -6,13 +6,12 @@ use super::{at_most, row_range};
 use std::collections::{BTreeMap, HashMap};
 use tidemark_base::schema::Layout;
 use tidemark_base::{Error, FamilyId, Reason, Result, TableId, TabletId, limits};
-use tidemark_catalog::RolledBack;
+use tidemark_catalog::{RolledBack, TableFamilies};
 use tidemark_proto::{region as wire, v1};
 use tidemark_replication::ShipCopy;
 use tidemark_replication::call::{from_body, to_body};
 use tidemark_replication::{
     LinkNote, PeerFamily, PeerIdentity, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship, ShipCodec, Shipped,
-    TableFamilies,
 };
 
 /// Encodes a region's identity.
@@ -41,10 +40,8 @@ pub fn wire_identity(identity: PeerIdentity) -> wire::IdentifyResponse {
         table_id: note.table_id.0,
         responder_rolled_back: note.rolled_back.map(|side| side == RolledBack::Here),
         other_peers: note.other_peers,
-        families: note.families.map(|all| wire::TableFamilies {
-            live: all.live.iter().map(wire_family).collect(),
-            next_generations: all.next_generations.into_iter().collect(),
-        }),
+        families: note.families.as_ref().map(TableFamilies::encode),
+        schema_held: note.schema_held,
     };
     wire::IdentifyResponse {
         region: Some(wire_region(&identity.region)),
@@ -62,7 +59,8 @@ pub fn identity(response: wire::IdentifyResponse) -> Result<PeerIdentity> {
             table_id: TableId(note.table_id),
             rolled_back: note.responder_rolled_back.map(side),
             other_peers: note.other_peers,
-            families: note.families.map(table_families).transpose()?,
+            families: note.families.as_deref().map(TableFamilies::decode).transpose()?,
+            schema_held: note.schema_held,
         })
     };
     Ok(PeerIdentity {
@@ -70,13 +68,6 @@ pub fn identity(response: wire::IdentifyResponse) -> Result<PeerIdentity> {
         version: response.version,
         knows_caller: response.caller_registered,
         links: response.links.into_iter().map(note).collect::<Result<_>>()?,
-    })
-}
-
-fn table_families(all: wire::TableFamilies) -> Result<TableFamilies> {
-    Ok(TableFamilies {
-        live: families(all.live)?,
-        next_generations: generations(all.next_generations)?,
     })
 }
 
@@ -412,10 +403,8 @@ mod tests {
                 table_id: TableId(3),
                 rolled_back: Some(RolledBack::Peer),
                 other_peers: vec!["north".into()],
-                families: Some(TableFamilies {
-                    live: vec![family()],
-                    next_generations: [("m".to_owned(), 2)].into(),
-                }),
+                families: Some(TableFamilies::default()),
+                schema_held: true,
             }],
         };
         assert_eq!(identity(wire_identity(peer.clone())).unwrap(), peer);

@@ -6,7 +6,7 @@ use tidemark_base::limits::SERIES_BLOCK_MICROS_DEFAULT;
 use tidemark_base::names::check_name;
 use tidemark_base::schema::{Compression, Layout};
 use tidemark_base::{Error, FamilySettings, Reason, RegionId, Result, limits};
-use tidemark_catalog::{CatalogView, FamilySpec, NodeRecord, PeerRecord, TableRecord};
+use tidemark_catalog::{CatalogView, FamilyChange, FamilySpec, NodeRecord, PeerRecord, TableRecord};
 use tidemark_proto::v1;
 
 /// Maximum number of addresses of a peer region. A region has few nodes, and a subset of them is enough.
@@ -57,35 +57,69 @@ pub fn wire_family(family: &FamilySettings) -> v1::Family {
 /// Converts a requested family. The catalog validates the ranges of its settings.
 pub fn family_spec(family: &v1::Family) -> Result<FamilySpec> {
     check_name("family", &family.name)?;
-    let ttl_micros = match family.ttl_ms {
-        None => None,
-        Some(ms) => {
-            let micros = ms.checked_mul(1_000).and_then(|micros| i64::try_from(micros).ok());
-            Some(micros.ok_or_else(|| Error::invalid(Reason::TtlInvalid, format!("a ttl of {ms} ms is too long")))?)
-        }
-    };
-    let compression = v1::Compression::try_from(family.compression).map_err(|_| {
-        Error::invalid(
-            Reason::CompressionUnsupported,
-            format!("unknown compression {}", family.compression),
-        )
-        .action("use none, lz4 or zstd")
-    })?;
     Ok(FamilySpec {
         name: family.name.clone(),
         types: requested_types(family)?,
-        ttl_micros,
+        ttl_micros: family.ttl_ms.map(ttl_micros).transpose()?,
         max_versions: family.max_versions,
-        compression: match compression {
-            v1::Compression::None => Compression::None,
-            v1::Compression::Lz4 => Compression::Lz4,
-            v1::Compression::Zstd => Compression::Zstd,
-        },
+        compression: compression(family.compression)?,
         layout: layout(family)?,
     })
 }
 
-/// The requested layout. `None` keeps an existing family's layout and gives a new family the cells layout.
+/// Converts changes of families, limited to the maximum per table.
+pub fn family_changes(changes: &[v1::FamilyChange]) -> Result<Vec<FamilyChange>> {
+    at_most(
+        Reason::FamiliesTooMany,
+        "list of families",
+        changes.len(),
+        limits::FAMILIES_MAX,
+    )?;
+    let convert = |change: &v1::FamilyChange| {
+        check_name("family", &change.name)?;
+        let ttl = change.ttl_ms.map(ttl_micros).transpose()?;
+        Ok(FamilyChange {
+            name: change.name.clone(),
+            ttl_micros: set_or_remove(ttl, change.remove_ttl, Reason::TtlInvalid)?,
+            max_versions: set_or_remove(
+                change.max_versions,
+                change.remove_max_versions,
+                Reason::MaxVersionsInvalid,
+            )?,
+            compression: change.compression.map(compression).transpose()?,
+        })
+    };
+    changes.iter().map(convert).collect()
+}
+
+fn set_or_remove<T>(value: Option<T>, remove: bool, reason: Reason) -> Result<Option<Option<T>>> {
+    match (value, remove) {
+        (Some(_), true) => {
+            Err(Error::invalid(reason, "a setting is both given and removed").action("omit one of them"))
+        }
+        (None, false) => Ok(None),
+        (value, _) => Ok(Some(value)),
+    }
+}
+
+fn ttl_micros(ms: u64) -> Result<i64> {
+    let micros = ms.checked_mul(1_000).and_then(|micros| i64::try_from(micros).ok());
+    micros.ok_or_else(|| Error::invalid(Reason::TtlInvalid, format!("a ttl of {ms} ms is too long")))
+}
+
+fn compression(code: i32) -> Result<Compression> {
+    match v1::Compression::try_from(code) {
+        Ok(v1::Compression::None) => Ok(Compression::None),
+        Ok(v1::Compression::Lz4) => Ok(Compression::Lz4),
+        Ok(v1::Compression::Zstd) => Ok(Compression::Zstd),
+        Err(_) => Err(
+            Error::invalid(Reason::CompressionUnsupported, format!("unknown compression {code}"))
+                .action("use none, lz4 or zstd"),
+        ),
+    }
+}
+
+/// The requested layout. `None` selects the cells layout.
 fn layout(family: &v1::Family) -> Result<Option<Layout>> {
     let unknown = || {
         Error::invalid(

@@ -447,9 +447,10 @@ async fn a_node_with_a_wrong_clock_changes_no_table() {
     node.tables().create_table(create("t", &[])).await.unwrap();
     let alter = || v1::AlterTableRequest {
         name: "t".into(),
-        set_families: vec![v1::Family {
+        set_families: vec![v1::FamilyChange {
+            name: "m".into(),
             max_versions: Some(1),
-            ..family("m")
+            ..v1::FamilyChange::default()
         }],
         ..v1::AlterTableRequest::default()
     };

@@ -246,12 +246,24 @@ async fn quarantined_rows_are_listed_and_discarded_through_any_node() {
         options: None,
     };
     east.replication().enable_replication(link("t")).await.unwrap();
-    let add = v1::AlterTableRequest {
+    // Each region adds the family with other types, before it hears of the other's.
+    let set_link = async |node: &Node, peer: &str, change| {
+        let (table, peer) = ("t".into(), peer.into());
+        let command = tidemark_catalog::Command::SetLink { table, peer, change };
+        node.context.catalog.execute(command).await.unwrap();
+    };
+    let add = |value_type: v1::ValueType| v1::AlterTableRequest {
         name: "t".into(),
-        add_families: vec![family("late")],
+        add_families: vec![v1::Family {
+            value_type: value_type.into(),
+            ..family("late")
+        }],
         ..v1::AlterTableRequest::default()
     };
-    east.tables().alter_table(add).await.unwrap();
+    set_link(east, "west", tidemark_catalog::LinkChange::Pause).await;
+    east.tables().alter_table(add(v1::ValueType::Bytes)).await.unwrap();
+    west.tables().alter_table(add(v1::ValueType::Int64)).await.unwrap();
+    set_link(east, "west", tidemark_catalog::LinkChange::Resume).await;
     let rows = vec![put("a", "late", "q", 1, "x"), put("z", "late", "q", 1, "y")];
     east.data().write(write("t", rows)).await.unwrap();
 
@@ -280,7 +292,7 @@ async fn quarantined_rows_are_listed_and_discarded_through_any_node() {
     samples.sort();
     assert_eq!(samples, ["a", "z"]);
     for entry in &entries {
-        assert!(entry.cause.contains("FAMILY_NOT_FOUND") && entry.action.contains("tidemark replication enable t"));
+        assert!(entry.cause.contains("FAMILY_NOT_FOUND") && entry.action.contains("tidemark replication status t"));
         assert_eq!((entry.peer.as_str(), entry.id.split(':').count()), ("east", 4));
         // The internode RPC that a node without a replica would use.
         let tablet = TabletId(entry.tablet);

@@ -18,7 +18,7 @@ use tidemark_base::{
 };
 use tidemark_runtime::{Holdback, mutant};
 
-/// A peer's report takes a round trip after an operator has raised the TTL there.
+/// A peer's report takes a few round trips after an operator has raised the TTL.
 const BACKFILL_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Checks the timestamps of puts against the TTLs of this region and its peers.
@@ -140,8 +140,8 @@ fn cell_expired(text: &str, table: &str, family: &FamilySettings) -> Error {
     Error::invalid(Reason::CellExpired, text)
         .object(format!("table {table} family {}", family.name))
         .action(format!(
-            "check the unit of the timestamps, or raise the TTL in: tidemark table alter {table} --set-family {}",
-            family.argument()
+            "check the unit of the timestamps, or raise the TTL: tidemark table alter {table} --set-family {}:ttl=…",
+            family.name
         ))
 }
 
@@ -150,8 +150,7 @@ fn backfill_pending(text: &str, table: &str, family: &FamilySettings, peer: Regi
     Error::new(ErrorKind::Busy, Reason::BackfillPending, text)
         .object(format!("table {table} family {}", family.name))
         .action(format!(
-            "run in {peer}: tidemark table alter {table} --set-family {}; then retry once replication has caught up",
-            family.argument()
+            "retry when the TTL has arrived in {peer}: tidemark replication status {table} shows what delays it"
         ))
         .retry_after(BACKFILL_RETRY_DELAY)
 }

@@ -229,8 +229,13 @@ fn administration() {
     };
     let alter = v1::AlterTableRequest {
         name: "telemetry".into(),
-        add_families: vec![family.clone()],
-        set_families: vec![family],
+        add_families: vec![family],
+        set_families: vec![v1::FamilyChange {
+            name: "m".into(),
+            ttl_ms: Some(1_000),
+            remove_max_versions: true,
+            ..Default::default()
+        }],
         drop_families: vec!["s".into()],
         max_future_ms: Some(60_000),
     };
@@ -274,10 +279,8 @@ fn between_regions() {
             table_id: 4,
             responder_rolled_back: Some(true),
             other_peers: vec!["north".into()],
-            families: Some(region::TableFamilies {
-                live: vec![family.clone()],
-                next_generations: [("m".to_owned(), 1)].into(),
-            }),
+            families: Some(r#"{"v":1,"families":{"live":[],"next_generations":{"m":1},"max_future_micros":9}}"#.into()),
+            schema_held: true,
         }],
     };
     let prepare = region::PrepareTableRequest {
@@ -353,6 +356,7 @@ fn a_ship_request() {
         // Zero is not encoded, so the stored example stays valid.
         lag_at_ms: 0,
         unacked_lag_ms: 0,
+        copy_scope: Default::default(),
     };
     corpus::holds(&[example("region-message", "ship", &ship)]);
 }

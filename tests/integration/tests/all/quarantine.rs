@@ -1,13 +1,32 @@
 //! Rows of a family that the peer lacks are quarantined while other rows replicate, and are applied once the family
-//! exists (R17). Rows that can never be applied do not block the link: those of a dropped family, and those that an
-//! operator discards.
+//! exists (R17). An operator can discard them instead.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use tidemark_client::{RowMutation, ScanRequest, now_micros};
+use tidemark_base::limits::FAMILIES_MAX;
+use tidemark_client::{ScanRequest, now_micros};
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
 use tidemark_integration::command::Tidemark;
+
+/// Adds family `extra` in east, and fills west's table with so many families that it cannot follow.
+async fn add_extra_in_east_only(east: &Tidemark, west: &Tidemark) -> Result<()> {
+    let spares = (1..FAMILIES_MAX).map(|n| format!("--add-family=spare{n}"));
+    let fill: Vec<String> = ["table", "alter", TABLE]
+        .map(String::from)
+        .into_iter()
+        .chain(spares)
+        .collect();
+    west.ok(&["replication", "pause", TABLE]).await?;
+    west.ok(&fill).await?;
+    east.ok(&["table", "alter", TABLE, "--add-family", "extra"]).await?;
+    west.ok(&["replication", "resume", TABLE]).await.map(drop)
+}
+
+async fn make_room_in_west(west: &Tidemark) -> Result<()> {
+    let drop_spare = ["table", "alter", TABLE, "--drop-family", "spare1", "--yes"];
+    west.ok(&drop_spare).await.map(drop)
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unknown_family_is_quarantined_while_other_rows_replicate() {
@@ -16,7 +35,7 @@ async fn an_unknown_family_is_quarantined_while_other_rows_replicate() {
         cluster.replicate(&[]).await?;
         let east = Tidemark::new(&cluster.world.regions[0].addresses())?;
         let west = Tidemark::new(&cluster.world.regions[1].addresses())?;
-        east.ok(&["table", "alter", TABLE, "--add-family", "extra"]).await?;
+        add_extra_in_east_only(&east, &west).await?;
         cluster.table(0).put("a", FAMILY, "q", now_micros(), "known").await?;
         cluster
             .table(0)
@@ -40,7 +59,7 @@ async fn an_unknown_family_is_quarantined_while_other_rows_replicate() {
         .await?;
         let out = cluster.link(0).await?;
         ensure!(out.lag_ms > 0, "quarantined rows must count as lag (R17, R23): {out:?}");
-        west.ok(&["table", "alter", TABLE, "--add-family", "extra"]).await?;
+        make_room_in_west(&west).await?;
         wait_for("the quarantine to drain", TIMEOUT, || async {
             Ok((cluster.link(1).await?.rows_quarantined == 0).then_some(()))
         })
@@ -68,43 +87,6 @@ async fn wait_complete(cluster: &TestCluster) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_family_dropped_at_the_peer_does_not_stop_other_families() {
-    run_serially(async {
-        let cluster = TestCluster::two(1).await?;
-        cluster.replicate(&[]).await?;
-        let east = Tidemark::new(&cluster.world.regions[0].addresses())?;
-        let west = Tidemark::new(&cluster.world.regions[1].addresses())?;
-        for region in [&east, &west] {
-            region.ok(&["table", "alter", TABLE, "--add-family", "extra"]).await?;
-        }
-        west.ok(&["table", "alter", TABLE, "--drop-family", "extra"]).await?;
-        let now = now_micros();
-        // Three rows: with both families, with only the dropped one, and with only the live one.
-        let mixed = RowMutation::new("a")
-            .put(FAMILY, "q", now, "lives")
-            .put("extra", "q", now, "dead at the peer");
-        cluster.table(0).mutate_row(mixed).await?;
-        cluster.table(0).put("b", "extra", "q", now, "dead at the peer").await?;
-        cluster.table(0).put("c", FAMILY, "q", now, "lives").await?;
-        wait_for("the live family's cells", TIMEOUT, || async {
-            Ok((cluster.table(1).count(ScanRequest::all()).await?.rows == 2).then_some(()))
-        })
-        .await?;
-        let quarantined = cluster.link(1).await?.rows_quarantined;
-        ensure!(quarantined == 0, "{quarantined} rows in quarantine");
-        // Re-adding the name creates a new family: rows of the old one stay dropped, and rows of the new one replicate.
-        west.ok(&["table", "alter", TABLE, "--add-family", "extra"]).await?;
-        east.ok(&["table", "alter", TABLE, "--drop-family", "extra"]).await?;
-        east.ok(&["table", "alter", TABLE, "--add-family", "extra"]).await?;
-        cluster.table(0).put("d", "extra", "q", now_micros(), "new").await?;
-        let digest = cluster.wait_equal().await?;
-        ensure!(digest.cells == 3, "{digest:?}");
-        Ok(())
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_operator_lists_and_discards_quarantined_rows() {
     run_serially(async {
         let cluster = TestCluster::two(1).await?;
@@ -117,7 +99,7 @@ async fn an_operator_lists_and_discards_quarantined_rows() {
             entries(&west.ok(&list).await?)?.is_empty(),
             "the quarantine must start empty"
         );
-        east.ok(&["table", "alter", TABLE, "--add-family", "extra"]).await?;
+        add_extra_in_east_only(&east, &west).await?;
         for row in ["one", "two"] {
             cluster.table(0).put(row, "extra", "q", now_micros(), "waits").await?;
         }
@@ -130,7 +112,7 @@ async fn an_operator_lists_and_discards_quarantined_rows() {
         let first = &waiting[0];
         let text = |key: &str| first[key].as_str().unwrap_or_default().to_owned();
         ensure!(text("cause").contains("FAMILY_NOT_FOUND"), "{first}");
-        ensure!(text("action").contains("replication enable"), "{first}");
+        ensure!(text("action").contains("replication status"), "{first}");
         ensure!(first["sample_rows"][0] == "one" && text("peer") == peer, "{first}");
         ensure!(first["age_ms"].as_u64().is_some_and(|age| age < 3_600_000), "{first}");
 
@@ -159,7 +141,8 @@ async fn an_operator_lists_and_discards_quarantined_rows() {
         );
         wait_complete(&cluster).await?;
         // Discarded rows never arrive, but later rows do.
-        west.ok(&["table", "alter", TABLE, "--add-family", "extra"]).await?;
+        make_room_in_west(&west).await?;
+        east.ok(&["replication", "wait", TABLE]).await?;
         cluster
             .table(0)
             .put("three", "extra", "q", now_micros(), "comes")

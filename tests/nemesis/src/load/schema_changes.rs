@@ -1,5 +1,6 @@
 //! Schema change workload: one region adds a family and writes to it, so the other quarantines those rows until it has
-//! the family too (R17).
+//! the family too (R17). The family would arrive within milliseconds, so the other region first fills its table with
+//! spare families. It follows once it has dropped them (INV-53).
 //!
 //! The rows are read from the second region meanwhile. The O7 check fails if the reported lag ignores them.
 
@@ -19,11 +20,15 @@ const INTERVAL_GROWTH: u32 = 3;
 const ROWS: u64 = 6;
 /// Timeout for the rows to reach quarantine. A long link or region outage may exceed it.
 const QUARANTINE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The most families that a table can have.
+const FAMILIES_MAX: usize = 64;
+/// The prefix of the families that only take up room.
+const SPARE: &str = "spare-";
 /// Retry interval.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Adds one family after another until the load stops. A started change is always completed, because regions with
-/// different families never converge.
+/// Adds one family after another until the load stops. A started change is always completed, because the regions cannot
+/// converge while one is full.
 pub(super) async fn change(shared: Arc<Shared>, clients: [Client; 2], mut pacer: Pacer) {
     for (round, family) in (0u32..).zip(ADDED_FAMILIES) {
         for _ in 0..INTERVAL_GROWTH.pow(round) {
@@ -37,7 +42,15 @@ pub(super) async fn change(shared: Arc<Shared>, clients: [Client; 2], mut pacer:
             region,
             table: TELEMETRY,
         });
-        add(&clients[writer.region], family).await;
+        let holding = &clients[holder.region];
+        set_paused(holding, true).await;
+        alter_until(holding, add_spares).await;
+        let add = |names: &[String]| TableChange {
+            add_families: Vec::from_iter((!names.iter().any(|name| name == family)).then(|| Family::new(family))),
+            ..drop_spares(names)
+        };
+        alter_until(&clients[writer.region], add).await;
+        set_paused(holding, false).await;
         for n in 0..ROWS {
             write(&shared, &writer, &clients[writer.region], family, n).await;
         }
@@ -46,7 +59,7 @@ pub(super) async fn change(shared: Arc<Shared>, clients: [Client; 2], mut pacer:
             read(&shared, &holder, &clients[holder.region], family, n).await;
             tokio::time::sleep(PAUSE).await;
         }
-        add(&clients[holder.region], family).await;
+        alter_until(holding, drop_spares).await;
     }
 }
 
@@ -91,21 +104,56 @@ async fn wait_for_quarantine(client: &Client) {
     }
 }
 
-/// Adds the family if it is missing. A response may be lost, so success is confirmed by reading the schema.
-async fn add(client: &Client, family: &str) {
+/// A paused link holds back the region's schema changes.
+async fn set_paused(client: &Client, paused: bool) {
     let admin = client.admin();
     loop {
         if let Ok(table) = admin.get_table(TELEMETRY).await
-            && table.families.iter().any(|known| known.name == family)
+            && let Some(peer) = table.peers.first()
         {
-            return;
+            let result = match paused {
+                true => admin.pause_replication(TELEMETRY, peer).await,
+                false => admin.resume_replication(TELEMETRY, peer).await,
+            };
+            if result.is_ok() {
+                return;
+            }
         }
-        let change = TableChange {
-            add_families: vec![Family::new(family)],
-            ..TableChange::default()
-        };
-        // The next iteration checks the result.
-        let _ = admin.alter_table(TELEMETRY, change).await;
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+fn add_spares(names: &[String]) -> TableChange {
+    let unused = (0..FAMILIES_MAX)
+        .map(|n| format!("{SPARE}{n}"))
+        .filter(|name| !names.contains(name));
+    TableChange {
+        add_families: unused.take(FAMILIES_MAX - names.len()).map(Family::new).collect(),
+        ..TableChange::default()
+    }
+}
+
+fn drop_spares(names: &[String]) -> TableChange {
+    TableChange {
+        drop_families: names.iter().filter(|name| name.starts_with(SPARE)).cloned().collect(),
+        ..TableChange::default()
+    }
+}
+
+/// Alters the table until `plan`, given the names of its families, has nothing left to change. A response may be lost,
+/// so success is confirmed by reading the schema.
+async fn alter_until(client: &Client, plan: impl Fn(&[String]) -> TableChange) {
+    let admin = client.admin();
+    loop {
+        if let Ok(table) = admin.get_table(TELEMETRY).await {
+            let names: Vec<String> = table.families.into_iter().map(|family| family.name).collect();
+            let change = plan(&names);
+            if change == TableChange::default() {
+                return;
+            }
+            // The next iteration checks the result.
+            let _ = admin.alter_table(TELEMETRY, change).await;
+        }
         tokio::time::sleep(PAUSE).await;
     }
 }

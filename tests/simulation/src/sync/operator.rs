@@ -6,7 +6,7 @@ use crate::control::{Control, Stage};
 use crate::site::REGIONS;
 use crate::workload::ADMIN_HOST;
 use std::time::Duration;
-use tidemark_client::{Admin, Client, ClientError, LinkOptions, LinkStatus, TableChange};
+use tidemark_client::{Admin, Client, ClientError, FamilyChange, LinkOptions, LinkStatus, TableChange};
 
 /// A backlog budget that a few writes exceed.
 const TINY_BUDGET: u64 = 256;
@@ -68,7 +68,10 @@ impl Operator {
             Step::RaiseTtl => {
                 for client in &self.clients {
                     let change = TableChange {
-                        set_families: vec![expiring(4)],
+                        set_families: vec![FamilyChange {
+                            ttl: Some(expiring(4).ttl),
+                            ..FamilyChange::new(crate::retention::EXPIRING)
+                        }],
                         ..TableChange::default()
                     };
                     client.admin().alter_table(table, change).await?;

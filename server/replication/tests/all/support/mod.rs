@@ -15,7 +15,7 @@ use tidemark_base::{
     TabletId,
 };
 use tidemark_catalog::{
-    Catalog, CatalogForward, CatalogOptions, CatalogView, Command, FamilySpec, PeerRecord, RequestId,
+    Catalog, CatalogForward, CatalogOptions, CatalogView, Command, FamilyChange, FamilySpec, PeerRecord, RequestId,
 };
 use tidemark_consensus::testing::MemoryNetwork;
 use tidemark_consensus::{ConsensusSettings, Host, HostOptions, MemoryLog};
@@ -115,6 +115,8 @@ pub struct Wire {
     pub hold: AtomicBool,
     /// Drops this many responses to `prepare_table`.
     pub drop_prepare_responses: AtomicU64,
+    /// Removes the families from responses to `identify`, so that rows overtake their schema change.
+    pub hide_families: AtomicBool,
     /// Messages delivered so far.
     pub ships: AtomicU64,
     /// Holds the chunks of copies in flight once this many have been delivered; 0 = no limit.
@@ -146,6 +148,13 @@ impl Wires {
     pub fn wire(&self, from: &str, to: &str) -> Arc<Wire> {
         let mut wires = self.wires.lock();
         wires.entry((from.to_owned(), to.to_owned())).or_default().clone()
+    }
+
+    /// Keeps the schema changes of the other regions from `region`, or lets them pass.
+    pub fn hide_families_from(&self, region: &str, hide: bool) {
+        for other in self.regions.read().keys() {
+            self.wire(region, other).hide_families.store(hide, Ordering::Relaxed);
+        }
     }
 }
 
@@ -190,7 +199,11 @@ impl TestLink {
 #[async_trait]
 impl PeerLink for TestLink {
     async fn identify(&self, caller: RegionIdentity, query: FamilyQuery) -> Result<PeerIdentity> {
-        self.reach()?.on_identify(caller, query).await
+        let mut identity = self.reach()?.on_identify(caller, query).await?;
+        if self.wire.hide_families.load(Ordering::Relaxed) {
+            identity.links.iter_mut().for_each(|note| note.families = None);
+        }
+        Ok(identity)
     }
 
     async fn prepare_table(&self, request: PrepareTable) -> Result<Prepared> {
@@ -461,15 +474,19 @@ impl Region {
 
     /// Replaces a family's settings.
     pub async fn set_family(&self, table: &str, family: FamilySpec) {
-        self.alter(table, Vec::new(), vec![family], &[]).await;
+        self.alter(table, Vec::new(), vec![family.into()], &[]).await;
     }
 
-    async fn alter(&self, table: &str, add: Vec<FamilySpec>, set: Vec<FamilySpec>, drop: &[&str]) {
+    pub async fn change_family(&self, table: &str, change: FamilyChange) {
+        self.alter(table, Vec::new(), vec![change], &[]).await;
+    }
+
+    pub async fn alter(&self, table: &str, add: Vec<FamilySpec>, set: Vec<FamilyChange>, drop: &[&str]) {
         let alter = Command::AlterTable {
             request_id: RequestId::random(&self.rng_source),
             name: table.to_owned(),
             add,
-            set: set.into_iter().map(Into::into).collect(),
+            set,
             drop: drop.iter().map(|family| (*family).to_owned()).collect(),
             max_future_micros: None,
         };

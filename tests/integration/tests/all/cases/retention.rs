@@ -32,7 +32,12 @@ async fn run(cluster: &TestCluster, region: usize, line: &str) -> Result<()> {
 }
 
 async fn set_family(cluster: &TestCluster, region: usize, family: &str) -> Result<()> {
-    run(cluster, region, &format!("table alter {TABLE} --set-family {family}")).await
+    run(
+        cluster,
+        region,
+        &format!("table alter {TABLE} --set-family {family} --yes"),
+    )
+    .await
 }
 
 /// Two regions with a replicated table, which collect garbage often.
@@ -71,7 +76,7 @@ async fn readings_older_than_the_ttl_are_reported_and_can_be_imported_once_it_is
 
         // With a row in the tablet, removing the TTL writes a tombstone for all that has expired.
         table.put("valve", "m", "temp", now_micros(), "1").await?;
-        fixture.ok("table alter old --set-family m").await?;
+        fixture.ok("table alter old --set-family m:ttl=none").await?;
         let file = fixture.file("backfill.csv", OLD_READINGS)?;
         fixture
             .cli
@@ -174,6 +179,10 @@ async fn regions_converge_when_a_ttl_changes_during_a_partition() {
 async fn backfill_is_retryable_until_the_peer_has_raised_its_ttl() {
     run_concurrently(async {
         let cluster = replicated("m:ttl=1d").await?;
+        // East must have received west's report of its TTL.
+        cluster.table(WEST).put("valve", FAMILY, "q", now_micros(), "v").await?;
+        cluster.wait_equal().await?;
+        link(&cluster, "pause").await?;
         set_family(&cluster, EAST, "m:ttl=30d").await?;
         let (east, old) = (cluster.table(EAST), now_micros() - 10 * DAY);
         let retry = RetryPolicy {
@@ -187,15 +196,15 @@ async fn backfill_is_retryable_until_the_peer_has_raised_its_ttl() {
             Ok(error.filter(|error| error.reason() == Reason::BackfillPending))
         })
         .await?;
-        let command = format!("run in region west: tidemark table alter {TABLE} --set-family m:ttl=30d");
+        let command = format!("in region west: tidemark replication status {TABLE}");
         ensure!(
             pending.kind().is_retryable() && pending.action().contains(&command),
             "{pending:?}"
         );
         ensure!(cells(&east, "pump").await? == 0);
 
-        set_family(&cluster, WEST, "m:ttl=30d").await?;
-        run(&cluster, WEST, &format!("replication wait {TABLE}")).await?;
+        link(&cluster, "resume").await?;
+        run(&cluster, EAST, &format!("replication wait {TABLE}")).await?;
         east.put("pump", FAMILY, "q", old, "v").await?;
         cluster.wait_equal().await?;
         ensure!(cells(&cluster.table(WEST), "pump").await? == 1);

@@ -91,19 +91,17 @@ async fn the_command_line_takes_and_shows_typed_values() {
             ("put t r m:n=1.5", "TYPE_MISMATCH"),
             ("put t r m:state=\\xff", "TYPE_MISMATCH"),
             ("get t r --column m:state --value >1", "TYPE_MISMATCH"),
-            ("table alter t --set-family m:type=int64", "TYPE_IMMUTABLE"),
+            ("table alter t --set-family m:type=int64", "cannot change"),
+            ("table alter t --set-family m:type=bytes", "cannot change"),
         ] {
             fixture.cli.rejected(&words(line), 1, &[fragment]).await?;
         }
-        fixture
-            .cli
-            .rejected(
-                &words("table alter t --set-family m:type=bytes"),
-                2,
-                &["fixed at creation"],
-            )
-            .await?;
-        ensure!(fixture.ok("table alter t --set-family m:ttl=9d").await?.contains(MIXED));
+        ensure!(
+            fixture
+                .ok("table alter t --set-family m:ttl=9d --yes")
+                .await?
+                .contains(MIXED)
+        );
         Ok(())
     })
     .await;
@@ -148,10 +146,12 @@ async fn regions_share_types_and_never_misread_each_other() {
         east.ok(&enable).await?;
         ensure!(west.ok(&["table", "describe", TABLE]).await?.contains(MIXED));
 
+        east.ok(&["replication", "pause", TABLE]).await?;
         east.ok(&["table", "alter", TABLE, "--add-family", "x:type=int64"])
             .await?;
         west.ok(&["table", "alter", TABLE, "--add-family", "x:type=float64"])
             .await?;
+        east.ok(&["replication", "resume", TABLE]).await?;
         cluster.table(0).put("conflict", "x", "q", 1, 5).await?;
         cluster.table(0).put("shared", "m", "t", 1, 21.5).await?;
         wait_for("the conflict to be reported", TIMEOUT, || async {
@@ -166,15 +166,13 @@ async fn regions_share_types_and_never_misread_each_other() {
         })
         .await?;
         ensure!(cluster.table(1).count(ScanRequest::all()).await?.rows == 1);
-        east.rejected(&enable, 1, &["FAMILY_MISMATCH", "type=int64"]).await?;
 
         // The reported next step resolves the conflict and empties the quarantine.
-        for region in [&east, &west] {
-            region.ok(&["table", "alter", TABLE, "--drop-family", "x"]).await?;
-        }
+        east.ok(&["table", "alter", TABLE, "--drop-family", "x", "--yes"])
+            .await?;
         east.ok(&["table", "alter", TABLE, "--add-family", "x:type=int64"])
             .await?;
-        east.ok(&enable).await?;
+        east.ok(&["replication", "wait", TABLE]).await?;
         wait_for("the quarantine to drain", TIMEOUT, || async {
             Ok((cluster.link(1).await?.rows_quarantined == 0).then_some(()))
         })

@@ -4,6 +4,7 @@ mod clocks;
 mod failover;
 mod freeze;
 mod identity;
+mod schema;
 mod slow_link;
 mod status;
 mod verify;

@@ -1,4 +1,4 @@
-//! Status and errors name what is wrong: a missing link of a mesh, families that differ, or a peer that is down.
+//! Status and errors name what is wrong: a missing link of a mesh, or a peer that is down.
 
 use super::{EAST, WEST, expect_wait_fails, put_rows};
 use anyhow::{Context, ensure};
@@ -52,42 +52,6 @@ async fn a_chain_of_three_regions_is_reported_until_the_mesh_is_complete() {
             })
             .await?;
         }
-        Ok(())
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn families_that_differ_are_reported_until_they_match() {
-    run_concurrently(async {
-        let cluster = TestCluster::two(1).await?;
-        cluster.replicate(&[]).await?;
-        let (east, west) = (cluster.cli(EAST)?, cluster.cli(WEST)?);
-        let alter = |option, family| ["table", "alter", TABLE, option, family];
-        let enable = ["replication", "enable", TABLE, "--peer", "west"];
-        east.ok(&alter("--add-family", "n")).await?;
-        east.ok(&enable).await?;
-        west.ok(&alter("--drop-family", "n")).await?;
-        west.ok(&alter("--add-family", "n")).await?;
-        cluster.table(EAST).put("discarded", "n", "q", 1, "v").await?;
-        expect_wait_fails(&cluster, EAST).await?;
-        super::wait_blocked(&cluster, EAST, "west has dropped family n").await?;
-        let link = cluster.link(EAST).await?;
-        ensure!(link.lag_ms > 0 && !link.lag_exact, "{link:?}");
-
-        east.ok(&alter("--drop-family", "n")).await?;
-        east.ok(&enable).await?;
-        west.ok(&alter("--set-family", "n:max-versions=2")).await?;
-        wait_for("a warning about the limit", TIMEOUT, || async {
-            let link = cluster.link(EAST).await?;
-            ensure!(link.warning.contains("unset in east and 2 in west"), "{link:?}");
-            Ok(Some(()))
-        })
-        .await?;
-        east.ok(&alter("--set-family", "n:max-versions=2")).await?;
-        east.ok(&["replication", "wait", TABLE]).await?;
-        let link = cluster.link(EAST).await?;
-        ensure!(!link.warning.contains("family"), "{link:?}");
         Ok(())
     })
     .await;

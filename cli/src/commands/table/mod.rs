@@ -1,5 +1,7 @@
 //! `tidemark table`: creates, lists, describes, alters and drops tables.
 
+mod alter;
+
 use crate::context::Context;
 use crate::failure::{Failure, Result};
 use crate::output::{Printer, print_record};
@@ -10,7 +12,7 @@ use crate::syntax::time::{duration_arg, format_duration};
 use clap::{Args, Subcommand};
 use serde_json::Value;
 use std::time::Duration;
-use tidemark_client::{Admin, Family, TableChange, TableInfo, TableSpec, ValueType};
+use tidemark_client::{Family, TableInfo, TableSpec};
 
 const FAMILY: &str = "NAME[:SETTINGS]";
 
@@ -27,7 +29,7 @@ pub(crate) enum Command {
         /// Table name
         table: String,
     },
-    Alter(Alter),
+    Alter(alter::Alter),
     Drop(Drop),
 }
 
@@ -72,30 +74,6 @@ pub(crate) struct Create {
     if_not_exists: bool,
 }
 
-/// Add, change or drop column families
-#[derive(Debug, Args)]
-#[command(before_help = "\
-Examples:
-  tidemark table alter telemetry --add-family events:ttl=7d
-  tidemark table alter telemetry --set-family m:ttl=365d
-  tidemark table alter telemetry --drop-family events")]
-pub(crate) struct Alter {
-    /// Table name
-    table: String,
-    /// Add a family, with settings as in `table create`; repeatable
-    #[arg(long, value_name = FAMILY)]
-    add_family: Vec<String>,
-    /// Replace all settings of a family, except its types and layout, which cannot change; repeatable
-    #[arg(long, value_name = FAMILY)]
-    set_family: Vec<String>,
-    /// Drop a family and all its cells; repeatable
-    #[arg(long, value_name = "NAME")]
-    drop_family: Vec<String>,
-    /// How far a cell's timestamp may be ahead of the server's clock
-    #[arg(long, value_name = "DURATION", value_parser = duration_arg)]
-    max_future: Option<Duration>,
-}
-
 /// Drop a table and all its cells
 #[derive(Debug, Args)]
 #[command(before_help = "Examples:\n  tidemark table drop telemetry --yes")]
@@ -127,21 +105,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
             let info = context.client().await?.admin().get_table(&table).await?;
             describe(context, &info)
         }
-        Command::Alter(alter) => {
-            let change = TableChange {
-                add_families: families(&alter.add_family)?,
-                set_families: families(&alter.set_family)?,
-                drop_families: alter.drop_family,
-                max_future: alter.max_future,
-            };
-            if change == TableChange::default() {
-                return Err(Failure::usage("nothing to change").hint("tidemark table alter --help"));
-            }
-            let admin = context.admin().await?;
-            check_untyped(&admin, &alter.table, &alter.set_family).await?;
-            let info = admin.alter_table(&alter.table, change).await?;
-            describe(context, &info)
-        }
+        Command::Alter(alter) => describe(context, &alter::run(alter, context).await?),
         Command::Drop(Drop { table, yes }) => {
             if !yes {
                 return Err(Failure::usage(format!("dropping {table} deletes all its cells"))
@@ -152,25 +116,6 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
             Ok(())
         }
     }
-}
-
-/// Rejects `--set-family NAME:type=bytes` for a typed family. The client would send it as "keep the types".
-async fn check_untyped(admin: &Admin, table: &str, set_families: &[String]) -> Result<()> {
-    for text in set_families {
-        if !text.split([':', ',']).any(|setting| setting == "type=bytes") {
-            continue;
-        }
-        let name = family::parse(text)?.name;
-        let families = admin.get_table(table).await?.families;
-        if families
-            .iter()
-            .any(|f| f.name == name && f.types.default != ValueType::Bytes)
-        {
-            let message = format!("the types of family {name} are fixed at creation");
-            return Err(Failure::usage(message).hint("omit the types, or add another family and write to it"));
-        }
-    }
-    Ok(())
 }
 
 fn spec(create: Create) -> Result<TableSpec> {

@@ -1,0 +1,161 @@
+//! `tidemark table alter`: changes a table's families, after confirming a change that deletes cells.
+
+use super::{FAMILY, families};
+use crate::confirm::confirm;
+use crate::context::Context;
+use crate::failure::{ExitStatus, Failure, Result};
+use crate::syntax::family;
+use crate::syntax::time::{duration_arg, format_duration};
+use clap::Args;
+use std::time::Duration;
+use tidemark_client::{Family, TableChange, TableInfo};
+
+/// Add, change or drop column families
+#[derive(Debug, Args)]
+#[command(
+    before_help = "\
+Examples:
+  tidemark table alter telemetry --add-family events:ttl=7d
+  tidemark table alter telemetry --set-family m:ttl=365d,max-versions=none
+  tidemark table alter telemetry --drop-family events --yes",
+    after_help = "\
+Run it in one region: the change also reaches the regions that the table is replicated with. Dropping a family, and \
+setting or lowering ttl or max-versions, deletes cells permanently and needs confirmation."
+)]
+pub(crate) struct Alter {
+    /// Table name
+    table: String,
+    /// Add a family, with settings as in `table create`; repeatable
+    #[arg(long, value_name = FAMILY)]
+    add_family: Vec<String>,
+    /// Change ttl, max-versions or compression, and keep the settings that are omitted; ttl=none and max-versions=none
+    /// remove a limit; repeatable
+    #[arg(long, value_name = "NAME:SETTINGS")]
+    set_family: Vec<String>,
+    /// Drop a family and all its cells; repeatable
+    #[arg(long, value_name = "NAME")]
+    drop_family: Vec<String>,
+    /// How far a cell's timestamp may be ahead of the server's clock
+    #[arg(long, value_name = "DURATION", value_parser = duration_arg)]
+    max_future: Option<Duration>,
+    /// Confirm a change that deletes cells
+    #[arg(long)]
+    yes: bool,
+}
+
+/// Returns the changed table.
+pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
+    let mut change = TableChange {
+        add_families: families(&alter.add_family)?,
+        set_families: Vec::new(),
+        drop_families: alter.drop_family,
+        max_future: alter.max_future,
+    };
+    let named = families(&alter.set_family)?;
+    if named.is_empty() && change == TableChange::default() {
+        return Err(Failure::usage("nothing to change").hint("tidemark table alter --help"));
+    }
+    let admin = context.admin().await?;
+    let before = admin.get_table(&alter.table).await?;
+    for (text, Family { name, .. }) in alter.set_family.iter().zip(&named) {
+        let current = find(&before, name)?;
+        change.set_families.push(family::parse_change(text, current)?);
+    }
+    let losses = losses(&before, &change)?;
+    if !losses.is_empty() {
+        confirm(&format!("altering {}", alter.table), &losses, alter.yes)?;
+    }
+    let after = admin.alter_table(&alter.table, change).await?;
+    if !after.peers.is_empty() {
+        let (peers, table) = (after.peers.join(", "), &after.name);
+        eprintln!("the change also goes to {peers}; to wait until it has arrived: tidemark replication wait {table}");
+    }
+    Ok(after)
+}
+
+fn find<'a>(table: &'a TableInfo, name: &str) -> Result<&'a Family> {
+    let found = table.families.iter().find(|family| family.name == name);
+    found.ok_or_else(|| {
+        Failure::new(
+            ExitStatus::Rejected,
+            format!("table {} has no family {name}", table.name),
+        )
+        .hint(format!("list its families: tidemark table describe {}", table.name))
+    })
+}
+
+/// Says which cells the change deletes, and where.
+fn losses(table: &TableInfo, change: &TableChange) -> Result<Vec<String>> {
+    let mut losses = Vec::new();
+    for name in &change.drop_families {
+        losses.push(format!("all cells of family {}", find(table, name)?.name));
+    }
+    for set in &change.set_families {
+        let (name, current) = (&set.name, find(table, &set.name)?);
+        if let Some(ttl) = lowered(current.ttl, set.ttl) {
+            let ttl = format_duration(ttl);
+            losses.push(format!("the cells of family {name} that are older than {ttl}"));
+        }
+        if let Some(max) = lowered(current.max_versions, set.max_versions) {
+            losses.push(format!(
+                "each column's versions beyond the newest {max} in family {name}"
+            ));
+        }
+    }
+    let regions = match table.peers.is_empty() {
+        true => String::new(),
+        false => format!(", in this region and in {}", table.peers.join(", ")),
+    };
+    Ok(losses
+        .iter()
+        .map(|loss| format!("permanently deletes {loss}{regions}"))
+        .collect())
+}
+
+/// The new limit, if it is stricter than the current one.
+fn lowered<T: Copy + Ord>(current: Option<T>, change: Option<Option<T>>) -> Option<T> {
+    change
+        .flatten()
+        .filter(|new| current.is_none_or(|current| *new < current))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_drops_and_stricter_limits_are_losses() {
+        let table = TableInfo {
+            name: "t".into(),
+            id: 1,
+            families: families(&["m:ttl=30d".into(), "v:max-versions=3".into()]).unwrap(),
+            max_future: Duration::ZERO,
+            tablets: 1,
+            revision: 1,
+            peers: vec!["west".into(), "north".into()],
+        };
+        let loss = |text: &str| {
+            let change = TableChange {
+                set_families: vec![family::parse_change(text, find(&table, &text[..1]).unwrap()).unwrap()],
+                ..TableChange::default()
+            };
+            losses(&table, &change).unwrap().pop()
+        };
+        for safe in [
+            "m:ttl=30d",
+            "m:ttl=31d",
+            "m:ttl=none",
+            "m:compression=zstd",
+            "v:max-versions=4",
+        ] {
+            assert_eq!(loss(safe), None, "{safe}");
+        }
+        for lossy in ["v:ttl=999d", "m:max-versions=9", "v:max-versions=2"] {
+            assert!(loss(lossy).is_some(), "{lossy}");
+        }
+        assert_eq!(
+            loss("m:ttl=7d").unwrap(),
+            "permanently deletes the cells of family m that are older than 7d, in this region and in west, north"
+        );
+    }
+}
