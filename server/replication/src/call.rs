@@ -98,7 +98,7 @@ impl TabletMethod {
     }
 }
 
-fn unsupported(code: u32) -> Error {
+pub(crate) fn unsupported(code: u32) -> Error {
     let message = format!("this release does not implement replication method {code}");
     Error::new(ErrorKind::Unsupported, Reason::MessageUnsupported, message).action("upgrade the node")
 }
