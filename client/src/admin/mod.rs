@@ -217,6 +217,12 @@ pub struct LinkStatus {
     pub backlog_records: u64,
     /// The size of those records.
     pub backlog_bytes: u64,
+    /// Bytes of backlog on the node that is closest to its budget.
+    pub backlog_node_bytes: u64,
+    /// That node's budget. Past it, the link expires.
+    pub backlog_budget_bytes: Option<u64>,
+    /// Seconds until the link expires at the current growth; `None` if the backlog is not growing.
+    pub backlog_seconds_left: Option<u64>,
     /// Row mutations shipped since the node started.
     pub rows_shipped: u64,
     /// Bytes shipped since the node started.

@@ -435,9 +435,6 @@ pub enum Reason {
     /// A quarantine entry ID is malformed, or belongs to another table or peer. Use the IDs from `tidemark replication
     /// quarantine list`.
     EntryInvalid,
-    /// The tablet's unacknowledged feed exceeds its configured limit, so writes are rejected. Restore the peer, or run
-    /// `tidemark replication disable`.
-    FeedFull,
     /// A quarantine listing requests too many entries. Lower the limit.
     LimitTooLarge,
     /// Discarding quarantined rows loses them permanently in this region. Review them, then pass `--accept-loss`.

@@ -239,8 +239,26 @@ pub trait Engine: Send + Sync {
     fn feed(&self, from_seq: u64, bytes_max: usize) -> Result<Vec<FeedRecord>, EngineError>;
     /// The first and last sequence number in the feed; `None` if it is empty.
     fn feed_bounds(&self) -> Result<Option<(u64, u64)>, EngineError>;
-    /// The approximate size of the feed in bytes.
+    /// The size of the feed before compression: its records, and 8 bytes for each.
     fn feed_bytes(&self) -> u64;
+
+    /// Like [`Engine::feed_bytes`], for the records from `seq` on. May read from disk.
+    fn feed_bytes_from(&self, seq: u64) -> u64;
+
+    /// The disk space of the feed's files. Does not block.
+    fn feed_disk_bytes(&self) -> u64 {
+        0
+    }
+
+    /// The approximate part of it that trimmed records still take. May read from disk.
+    fn trimmed_feed_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Flushes, and releases that space. Blocks the caller; reads and writes continue.
+    fn compact_feed(&self) -> Result<(), EngineError> {
+        Ok(())
+    }
 
     /// Opens a cursor over a consistent snapshot. `spec` must be normalised. TTLs are evaluated at `now_micros`.
     fn read(&self, spec: &ReadSpec, now_micros: i64) -> Result<Box<dyn CellCursor + '_>, EngineError>;

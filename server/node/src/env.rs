@@ -75,10 +75,14 @@ impl LayerSettings {
             },
             tablet: TabletSettings {
                 closed_timestamp_interval_ms: ms(raw.replication.closed_timestamp_interval),
+                idle_closed_timestamp_interval_ms: ms(raw.replication.idle_closed_timestamp_interval),
                 gc_interval_ms: ms(raw.storage.gc_interval),
                 ..TabletSettings::default()
             },
-            replication: ReplicationSettings::default(),
+            replication: ReplicationSettings {
+                backlog_budget_percent: raw.replication.backlog_budget_percent,
+                ..ReplicationSettings::default()
+            },
         }
     }
 }

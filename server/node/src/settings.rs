@@ -120,9 +120,15 @@ sections! {
         quiesce_after: Duration = Duration::from_secs(3),
     }
     replication: ReplicationSection {
-        /// Interval at which an idle replicated tablet advances its closed timestamp; 20ms to 60s.
+        /// Interval at which a replicated tablet advances its closed timestamp just after a write; 20ms to 60s.
         #[serde(with = "duration")]
         closed_timestamp_interval: Duration = Duration::from_millis(200),
+        /// The same for an idle tablet; at most 1h. Lag and RPO do not depend on it, but garbage collection does.
+        #[serde(with = "duration")]
+        idle_closed_timestamp_interval: Duration = Duration::from_secs(300),
+        /// Share of the disk, less `storage.disk_reserve`, that one link's backlog may take on this node before the
+        /// link expires, unless the link has its own budget; 1 to 100.
+        backlog_budget_percent: u64 = 25,
     }
     log: LogSection {
         /// A log level, or a filter such as `info,tidemark_replication=debug`.
@@ -340,6 +346,10 @@ pub fn check(raw: RawSettings, origins: BTreeMap<String, String>) -> Result<Sett
         "node.data_dir must not be empty"
     );
     crate::logging::filter(&raw.log.level)?;
+    ensure!(
+        (1..=100).contains(&raw.replication.backlog_budget_percent),
+        "replication.backlog_budget_percent must be between 1 and 100"
+    );
     ensure!(raw.limits.scans >= 1, "limits.scans must be at least 1");
     let region = RegionId(raw.region.id);
     Ok(Settings {
@@ -375,6 +385,11 @@ fn check_durations(raw: &RawSettings) -> Result<()> {
     ensure!(
         (20..=60_000).contains(&interval.as_millis()),
         "replication.closed_timestamp_interval is {interval:?}; it must be between 20ms and 60s"
+    );
+    let idle = raw.replication.idle_closed_timestamp_interval;
+    ensure!(
+        (interval..=Duration::from_secs(3_600)).contains(&idle),
+        "replication.idle_closed_timestamp_interval is {idle:?}; it must be between {interval:?} and 1h"
     );
     ensure!(
         raw.storage.gc_interval.as_millis() > 0,

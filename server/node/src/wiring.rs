@@ -190,12 +190,13 @@ pub(crate) fn spawn_tasks(
     let registry = &layers.registry;
     tasks.spawn(
         "disk",
-        maintenance::monitor_disk(status.clone(), registry.clone(), stop()),
+        maintenance::monitor_disk(status.clone(), registry.clone(), layers.replicator.clone(), stop()),
     );
     tasks.spawn(
         "maintenance",
         maintenance::maintain_tablets(status.clone(), registry.clone(), stop()),
     );
+    tasks.spawn("feeds", maintenance::compact_feeds(registry.clone(), stop()));
     tasks.spawn("gc", maintenance::collect_garbage(registry.clone(), stop()));
     let registering = registration::register(
         status.clone(),

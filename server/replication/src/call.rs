@@ -62,7 +62,9 @@ methods! {
         /// Makes the peer ask for the caller's families now instead of at its next poll.
         SchemaChanged = 60,
 
-        // Backlog: 80 to 99.
+        // Idle links: 80 to 99.
+        /// Reports the streams that have nothing to ship.
+        Heartbeat = 80,
     }
 }
 

@@ -25,6 +25,7 @@
 //! | [`copy`] | both sides of copying existing rows in a sync round; the salvage list |
 //! | [`link`] | enabling, disabling, pausing and resuming links; moves, rollbacks and the mesh |
 //! | [`verify`] | comparing a table with a peer, and repairing it |
+//! | `backlog` | the disk budget of each link |
 //! | [`status`] | lag, RPO, causes and metrics |
 //! | [`memory`] | memory budgets for batches, on both sides |
 //! | [`settings`] | limits and timeouts |
@@ -35,6 +36,7 @@
 //! When you change the batch format, update docs/internals/formats/ship.md and its golden test. When you add a field to
 //! [`Ship`] or [`Shipped`], update region.proto and the conversion in `tidemark-services`.
 
+mod backlog;
 pub mod batch;
 pub mod call;
 pub mod copy;
@@ -50,6 +52,7 @@ pub mod status;
 pub mod tablet_call;
 pub mod verify;
 
+pub use backlog::DiskSpace;
 pub use call::{PeerMethod, TabletMethod};
 pub use copy::{SalvagedCells, ShipCopy};
 pub use link::admin::Enabled;
@@ -61,7 +64,7 @@ pub use replicator::{Replicator, ReplicatorOptions};
 pub use settings::ReplicationSettings;
 pub use status::lag::Lag;
 pub use status::report::{
-    IncomingReport, IncomingTotals, LinkCounters, LinkReport, NodeReport, OutgoingReport, RpoReport, StreamReport,
-    StreamState, SyncReport,
+    BacklogReport, IncomingReport, IncomingTotals, LinkCounters, LinkReport, NodeReport, OutgoingReport, RpoReport,
+    StreamReport, StreamState, SyncReport,
 };
 pub use status::watermark::Watermark;

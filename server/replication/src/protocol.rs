@@ -251,6 +251,16 @@ pub trait PeerLink: Send + Sync {
     async fn release_table(&self, request: ReleaseTable) -> Result<()>;
     /// Calls a method at any node of the peer. [`crate::call::call_peer`] encodes and decodes the bodies.
     async fn call(&self, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes>;
+
+    /// The lane on which a tablet's batches travel. The requests of one lane go to one node while that node responds.
+    fn lane(&self, _tablet: TabletId) -> usize {
+        0
+    }
+
+    /// Like [`PeerLink::call`], at the node that serves `lane`.
+    async fn call_on_lane(&self, _lane: usize, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes> {
+        self.call(from, method, body).await
+    }
     /// Delivers a batch and returns once the peer has committed all of it. Batches may arrive in any order.
     ///
     /// Fails with `SHIP_TIMEOUT` if the peer makes no progress for `timeout`. A slow transfer does not time out.

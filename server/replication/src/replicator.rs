@@ -3,7 +3,8 @@
 
 mod copies;
 
-use crate::call::PeerMethod;
+use crate::backlog::{BacklogGuard, DiskSpace};
+use crate::call::{PeerMethod, from_body, to_body};
 use crate::copy::copier::Copier;
 use crate::copy::salvage;
 use crate::copy::target::CopyTarget;
@@ -16,7 +17,10 @@ use crate::protocol::{
 };
 use crate::receive::receiver::{Receiver, check_peer};
 use crate::settings::ReplicationSettings;
+use crate::ship::heartbeat::Heartbeats;
 use crate::ship::shipper::{Shipper, ShipperDeps};
+use crate::ship::stream_view::StreamView;
+use crate::status::leaders::{LeaderSample, Leaders};
 use crate::status::metrics::{LinkGauges, ReplicationMetrics};
 use crate::status::report::{IncomingReport, LinkReport, NodeReport};
 use crate::status::sync::SyncInputs;
@@ -78,6 +82,8 @@ struct Inner {
     location: Location,
     verifier: Verifier,
     monitor: Arc<Monitor>,
+    leaders: Arc<Leaders>,
+    backlogs: Arc<BacklogGuard>,
     lag_cache: Mutex<LagCache>,
     /// Links whose gauges are currently exported.
     exported: Mutex<BTreeSet<(String, String)>>,
@@ -127,6 +133,14 @@ impl Replicator {
             metrics.clone(),
             &settings,
         );
+        let (catalog, tablets, clock) = (
+            || options.catalog.clone(),
+            || options.tablets.clone(),
+            || options.clock.clone(),
+        );
+        let leaders = Arc::new(Leaders::new(catalog(), tablets(), clock()));
+        let backlogs = BacklogGuard::new(catalog(), tablets(), clock(), settings.clone(), &options.metrics);
+        let heartbeats = Heartbeats::new(options.peers.clone(), clock());
         let admin = LinkAdmin {
             catalog: options.catalog.clone(),
             tablets: options.tablets.clone(),
@@ -149,20 +163,14 @@ impl Replicator {
             location,
             verifier,
             monitor,
+            leaders,
+            backlogs: Arc::new(backlogs),
             lag_cache: Mutex::default(),
             exported: Mutex::default(),
             stop,
         });
-        let weak = Arc::downgrade(&inner);
-        options.tasks.spawn("shipper", async move {
-            shipper
-                .run(|| {
-                    if let Some(inner) = weak.upgrade() {
-                        inner.update_gauges();
-                    }
-                })
-                .await;
-        });
+        options.tasks.spawn("shipper", shipper.run());
+        spawn_monitors(&inner, &options.tasks, heartbeats);
         Replicator { inner }
     }
 
@@ -171,9 +179,19 @@ impl Replicator {
         self.inner.stop.cancel();
     }
 
-    /// This node's current replication state.
+    /// This node's current replication state. The lag of a quiescent tablet is only an upper bound.
     pub fn node_report(&self) -> NodeReport {
-        self.inner.node_report()
+        self.inner.node_report(&self.inner.leaders.sample())
+    }
+
+    /// Like [`Replicator::node_report`], after the leaders of quiescent tablets have asked their quorums.
+    pub async fn confirmed_node_report(&self) -> NodeReport {
+        self.inner.node_report(&self.inner.leaders.confirm().await)
+    }
+
+    /// Tells the backlog budgets about this node's disk. Until the first call, only a link's own budget applies.
+    pub fn set_disk_space(&self, disk: DiskSpace) {
+        self.inner.backlogs.set_disk_space(disk);
     }
 
     /// Returns the status of every link of `table` (or of all tables), merged from all nodes of the region.
@@ -276,6 +294,7 @@ impl Replicator {
             PeerMethod::FinishCopy => self.inner.copy_target.on_finish(&from, body).await,
             PeerMethod::CopyProgress => self.on_copy_progress(&from, body).await,
             PeerMethod::Verify => self.inner.verifier.on_call(&from, body).await,
+            PeerMethod::Heartbeat => Ok(to_body(&self.inner.receiver.on_heartbeat(&from, &from_body(body)?)?)),
         }
     }
 
@@ -340,7 +359,7 @@ impl Replicator {
 impl Inner {
     /// Collects the reports of all reachable nodes.
     async fn reports(&self) -> Vec<NodeReport> {
-        let mut reports = vec![self.node_report()];
+        let mut reports = vec![self.node_report(&self.leaders.confirm().await)];
         for report in self.tablets.remote_reports().await {
             match report {
                 Ok(report) => reports.push(report),
@@ -350,16 +369,15 @@ impl Inner {
         reports
     }
 
-    fn node_report(&self) -> NodeReport {
-        let unconfirmed = self.unconfirmed();
+    fn node_report(&self, leaders: &LeaderSample) -> NodeReport {
         let (now_ms, now) = (self.clock.now_ms(), self.clock.monotonic());
         let views = self.shipper.views();
         NodeReport {
             node: self.catalog.group().status().node.0,
             streams: views
-                .iter()
+                .into_iter()
                 .map(|view| {
-                    let unconfirmed = unconfirmed.get(&view.tablet).copied().unwrap_or(Duration::MAX);
+                    let (unconfirmed, view) = (leaders.unconfirmed(view.tablet), view.with_quiet_time(leaders));
                     view.report(now_ms, now, unconfirmed, self.settings.lag_warn_ms)
                 })
                 .collect(),
@@ -368,18 +386,8 @@ impl Inner {
             rpo: self.receiver.rpo_reports(),
             copies: self.copier.reports(),
             salvage: salvage::reports(&*self.tablets),
+            backlogs: self.backlogs.reports(),
         }
-    }
-
-    /// For each tablet led here, the time for which a quorum has not confirmed the leader; zero if it is confirmed.
-    fn unconfirmed(&self) -> BTreeMap<u64, Duration> {
-        let of = |tablet: Tablet| {
-            let leadership = tablet.group().leadership();
-            leadership
-                .is_leader()
-                .then_some((tablet.descriptor().tablet.0, leadership.unconfirmed))
-        };
-        self.tablets.local().into_iter().filter_map(of).collect()
     }
 
     /// Watermarks of the tablets led here, per link.
@@ -402,14 +410,13 @@ impl Inner {
     }
 
     /// Updates the gauges of this node's links.
-    fn update_gauges(&self) {
-        let unconfirmed = self.unconfirmed();
+    fn update_gauges(&self, leaders: &LeaderSample, views: Vec<StreamView>) {
         let (now_ms, now) = (self.clock.now_ms(), self.clock.monotonic());
         let mut links: BTreeMap<(String, String), LinkGauges> = BTreeMap::new();
-        let running = self.shipper.views().into_iter().map(|view| (view, true));
+        let running = views.into_iter().map(|view| (view, true));
         let idle = self.shipper.idle_views().into_iter().map(|view| (view, false));
         for (view, has_stream) in running.chain(idle) {
-            let unconfirmed_for = unconfirmed.get(&view.tablet).copied().unwrap_or(Duration::MAX);
+            let unconfirmed_for = leaders.unconfirmed(view.tablet);
             let report = view.report(now_ms, now, unconfirmed_for, self.settings.lag_warn_ms);
             let link = links.entry((report.table, report.peer)).or_default();
             link.lag_ms = link.lag_ms.max(report.lag_ms);
@@ -445,6 +452,30 @@ impl Inner {
         }
         *exported = links.into_keys().collect();
     }
+}
+
+/// Starts the backlog guard, and the task that sends heartbeats and updates the gauges. Neither keeps `inner` alive.
+fn spawn_monitors(inner: &Arc<Inner>, tasks: &Tasks, mut heartbeats: Heartbeats) {
+    let (backlogs, stop) = (inner.backlogs.clone(), inner.stop.clone());
+    tasks.spawn("backlog-guard", async move {
+        stop.run_until_cancelled(backlogs.run()).await;
+    });
+    let (weak, leaders, stop) = (Arc::downgrade(inner), inner.leaders.clone(), inner.stop.clone());
+    let interval = inner.settings.heartbeat_interval();
+    let rounds = async move {
+        loop {
+            let sample = leaders.confirm().await;
+            let Some(inner) = weak.upgrade() else { return };
+            let views = inner.shipper.views();
+            heartbeats.start(&inner.catalog.view(), &sample, &views);
+            inner.update_gauges(&sample, views);
+            drop((inner, sample));
+            heartbeats.run_for(interval).await;
+        }
+    };
+    tasks.spawn("heartbeats", async move {
+        stop.run_until_cancelled(rounds).await;
+    });
 }
 
 impl Drop for Inner {

@@ -59,9 +59,14 @@ pub struct ReplicationSettings {
     pub ack_records: u64,
     /// Above this lag a stream is reported as LAGGING; at least 1 ms.
     pub lag_warn_ms: u64,
-    /// How often the running streams are reconciled with leaders, links and schemas, and how often an idle stream
+    /// How often the running streams are reconciled with leaders, links and schemas, and how often a busy stream
     /// refreshes its status; 10 to 5,000 ms.
     pub reconcile_interval_ms: u64,
+    /// How often a node reports its idle streams to the peers, updates its gauges and checks its backlogs, and how
+    /// often an idle stream refreshes its status; 10 to 2,000 ms.
+    pub heartbeat_interval_ms: u64,
+    /// The backlog budget of a link without its own, as a share of the node's disk; 1 to 100.
+    pub backlog_budget_percent: u64,
     /// How long enabling or disabling waits for the tablets before it fails; 1,000 to 120,000 ms.
     pub admin_timeout_ms: u64,
 }
@@ -83,6 +88,8 @@ impl Default for ReplicationSettings {
             ack_records: 10_000,
             lag_warn_ms: 10_000,
             reconcile_interval_ms: 200,
+            heartbeat_interval_ms: 1_000,
+            backlog_budget_percent: 25,
             admin_timeout_ms: 15_000,
         }
     }
@@ -105,6 +112,8 @@ impl ReplicationSettings {
         self.ack_records = self.ack_records.max(1);
         self.lag_warn_ms = self.lag_warn_ms.max(1);
         self.reconcile_interval_ms = self.reconcile_interval_ms.clamp(10, 5_000);
+        self.heartbeat_interval_ms = self.heartbeat_interval_ms.clamp(10, 2_000);
+        self.backlog_budget_percent = self.backlog_budget_percent.clamp(1, 100);
         self.admin_timeout_ms = self.admin_timeout_ms.clamp(1_000, 120_000);
         self
     }
@@ -112,6 +121,11 @@ impl ReplicationSettings {
     /// [`ReplicationSettings::ship_linger_ms`] as a duration.
     pub(crate) fn ship_linger(&self) -> Duration {
         Duration::from_millis(self.ship_linger_ms)
+    }
+
+    /// [`ReplicationSettings::heartbeat_interval_ms`] as a duration.
+    pub(crate) fn heartbeat_interval(&self) -> Duration {
+        Duration::from_millis(self.heartbeat_interval_ms)
     }
 
     /// [`ReplicationSettings::ack_interval_ms`] as a duration.

@@ -1,5 +1,5 @@
-//! Periodic tablet maintenance: flushing, row cache eviction, quarantine draining, token expiry and garbage collection.
-//! The node runs it about once a second. Only garbage collection may take longer than that.
+//! Periodic tablet maintenance: flushing, row cache eviction, quarantine draining, token expiry, feed compaction and
+//! garbage collection. The node runs it about once a second. Only the last two may take longer than that.
 
 use crate::apply::log_clock::log_micros;
 use crate::command::operation::drain;
@@ -15,16 +15,23 @@ use tidemark_runtime::TimeKind;
 const SMALL_COMMAND_BYTES: usize = 64;
 /// Garbage collection runs this many times as often while the tablet is near its row-range tombstone limit.
 const GC_SPEEDUP: i64 = 60;
+/// Trimmed feed records that take less disk space than this are left to background compaction.
+const TRIMMED_FEED_BYTES_MIN: u64 = 512 << 10;
+/// The least time between two compactions of a tablet's feed. Each costs a flush.
+const FEED_COMPACTION_GAP_MICROS: i64 = 30_000_000;
+/// The purge horizon follows a trim of the feed within this time.
+const HORIZON_DELAY_MICROS: i64 = 5_000_000;
 
 impl Tablet {
-    /// Runs [`Tablet::maintenance_tick`] and then garbage collection if it is due. A node with many tablets schedules
-    /// the two separately.
+    /// Runs [`Tablet::maintenance_tick`] and then the long tasks that are due. A node with many tablets schedules
+    /// them separately.
     pub async fn maintain(&self) {
         self.maintenance_tick().await;
+        self.compact_feed_if_due().await;
         self.collect_garbage_if_due().await;
     }
 
-    /// Runs one round of everything except garbage collection. Calls must not overlap. It waits for at most one
+    /// Runs one round of everything except the long tasks. Calls must not overlap. It waits for at most one
     /// proposal. Errors are logged here, and the next round retries.
     pub async fn maintenance_tick(&self) {
         self.flush_if_due();
@@ -74,12 +81,51 @@ impl Tablet {
         }
     }
 
+    /// Returns the disk space of trimmed feed records, if there are many (INV-54). Nothing else would: an idle tablet
+    /// neither flushes nor compacts.
+    pub async fn compact_feed_if_due(&self) {
+        let shared = self.shared().clone();
+        let (now, Ok(engine)) = (self.monotonic_micros(), shared.engine()) else {
+            return;
+        };
+        let since = now.saturating_sub(shared.feed_compacted_at_micros.load(Ordering::Relaxed));
+        if since < FEED_COMPACTION_GAP_MICROS || engine.feed_disk_bytes() < TRIMMED_FEED_BYTES_MIN {
+            return;
+        }
+        let group = self.group().clone();
+        let compact = move || -> Result<_, EngineError> {
+            let trimmed = engine.trimmed_feed_bytes();
+            if trimmed < TRIMMED_FEED_BYTES_MIN {
+                return Ok(None);
+            }
+            shared.feed_compacted_at_micros.store(now, Ordering::Relaxed);
+            group.release_checkpoint();
+            engine.compact_feed()?;
+            shared.advance_log_clock(&*engine);
+            Ok(Some((trimmed, engine.disk_bytes())))
+        };
+        let descriptor = &self.shared().descriptor;
+        match tidemark_runtime::spawn_blocking(compact).await {
+            // The absent peer also held the purge horizon, so overwritten cells have piled up. Rewriting the tablet now
+            // costs little compared with the backlog, and needs about the space that has just returned.
+            Ok(Ok(Some((trimmed, left)))) if trimmed >= left / 2 => {
+                let due = now.saturating_add(HORIZON_DELAY_MICROS) - self.gc_interval_micros();
+                self.shared().gc_at_micros.fetch_min(due, Ordering::Relaxed);
+            }
+            Ok(Ok(_) | Err(EngineError::Cancelled)) => {}
+            Ok(Err(error)) => tracing::warn!(tablet = %descriptor, %error, "cannot compact the feed; will retry"),
+            Err(error) => tracing::error!(tablet = %descriptor, %error, "compacting the feed panicked"),
+        }
+    }
+
     /// Collects garbage if the GC interval has elapsed. That may rewrite the whole tablet and take minutes to hours, so
     /// nothing urgent may wait for it.
     pub async fn collect_garbage_if_due(&self) {
         let shared = self.shared();
-        let Some(schema) = shared.schema() else { return };
-        let interval = i64::try_from(shared.settings.gc_interval_ms).unwrap_or(i64::MAX / 1_000) * 1_000;
+        if shared.schema().is_none() {
+            return;
+        }
+        let interval = self.gc_interval_micros();
         let since = self.since_gc_micros(interval);
         let urgent = shared.range_tombstones() > limits::RANGE_TOMBSTONES_GC_THRESHOLD;
         if since < if urgent { interval / GC_SPEEDUP } else { interval } {
@@ -87,7 +133,7 @@ impl Tablet {
         }
         shared.gc_at_micros.store(self.monotonic_micros(), Ordering::Relaxed);
         // Expiry follows the log clock, so an idle tablet needs a closed timestamp to advance it.
-        if self.is_leader() && schema.peers.is_empty() {
+        if self.is_leader() {
             let closed = self
                 .propose_and_wait(SMALL_COMMAND_BYTES, Proposal::ClosedTimestamp)
                 .await;
@@ -154,6 +200,11 @@ impl Tablet {
             return 0;
         }
         now.saturating_sub(last)
+    }
+
+    fn gc_interval_micros(&self) -> i64 {
+        let interval_ms = i64::try_from(self.shared().settings.gc_interval_ms).unwrap_or(i64::MAX);
+        interval_ms.saturating_mul(1_000)
     }
 
     fn monotonic_micros(&self) -> i64 {

@@ -29,13 +29,13 @@ pub struct TabletSettings {
     pub write_timeout_ms: u64,
     /// Milliseconds without a local write after which the leader of a replicated tablet proposes a closed timestamp.
     pub closed_timestamp_interval_ms: u64,
+    /// The same once the tablet has had no local or remote rows for a few seconds. It bounds how far the log clock and
+    /// the GC safe point of an idle tablet lag.
+    pub idle_closed_timestamp_interval_ms: u64,
     /// Maximum bytes of quarantined remote rows; beyond it their stream is paused. The largest peer message (20 MiB)
     /// must fit. Each entry is charged at least 1 KiB and uses about 100 bytes of memory per replica, so the default
     /// costs up to 3 MiB per tablet. That matters because a missing family can affect hundreds of tablets.
     pub quarantine_bytes_max: u64,
-    /// Feed size in bytes beyond which writes are rejected, so that an unreachable peer cannot fill the disk. The
-    /// default, 0, means no limit: losing a region must not stop the surviving one.
-    pub feed_bytes_max: u64,
     /// Milliseconds between two full garbage collections of a tablet.
     pub gc_interval_ms: u64,
 }
@@ -52,8 +52,8 @@ impl Default for TabletSettings {
             token_ttl_ms: 600_000,
             write_timeout_ms: 10_000,
             closed_timestamp_interval_ms: 200,
+            idle_closed_timestamp_interval_ms: 5 * 60 * 1_000,
             quarantine_bytes_max: 32 << 20,
-            feed_bytes_max: 0,
             gc_interval_ms: 3_600_000,
         }
     }

@@ -48,6 +48,10 @@ pub(crate) struct Shared {
     pub(crate) unflushed_at_micros: AtomicI64,
     /// Unflushed bytes in the previous maintenance round.
     pub(crate) unflushed_seen_bytes: AtomicU64,
+    /// Monotonic time at which the feed was last compacted, in microseconds; `i64::MIN` = never.
+    pub(crate) feed_compacted_at_micros: AtomicI64,
+    /// The last commit timestamp that this replica assigned in its current leadership; 0 if none.
+    pub(crate) assigned_hlc: AtomicU64,
     /// Counts maintenance rounds, to pace token expiry.
     pub(crate) rounds: AtomicU64,
     pub(crate) counters: Counters,
@@ -124,6 +128,8 @@ impl Shared {
             gc_at_micros: AtomicI64::new(i64::MIN),
             unflushed_at_micros: AtomicI64::new(i64::MIN),
             unflushed_seen_bytes: AtomicU64::new(0),
+            feed_compacted_at_micros: AtomicI64::new(i64::MIN),
+            assigned_hlc: AtomicU64::new(0),
             rounds: AtomicU64::new(0),
         }
     }

@@ -325,6 +325,7 @@ impl Site {
         if self.shape.quiesces_quickly {
             bounds.consensus.housekeeping_ms = 40;
             bounds.consensus.quiesce_after_ms = 40;
+            bounds.tablet.idle_closed_timestamp_interval_ms = 5_000;
         }
         if self.shape.small_batches {
             bounds.replication.ship_bytes_max = SMALL_BATCH_BYTES;

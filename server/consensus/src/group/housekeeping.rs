@@ -32,6 +32,11 @@ impl Group {
         })
     }
 
+    /// Drops the cached checkpoint unless a follower is using it. Its hard links keep deleted files on the disk.
+    pub fn release_checkpoint(&self) {
+        self.inner.machine.expire_checkpoint(0);
+    }
+
     /// Runs one housekeeping round.
     pub(crate) async fn housekeep(&self) {
         let inner = &self.inner;

@@ -45,6 +45,16 @@ impl Group {
         })
     }
 
+    /// True if a quorum confirms, after the call began, that this replica leads in `term`, and it has applied the
+    /// entries of earlier terms. False proves nothing. A quiescent group stays quiescent.
+    pub async fn confirm_without_waking(&self, term: u64) -> bool {
+        let claim = self.inner.leader_claim().filter(|(claim, _)| claim.term == term);
+        match claim.filter(|_| self.stop_reason().is_none()) {
+            Some((claim, voters)) => self.inner.vote_checker.check(claim, &voters).await,
+            None => false,
+        }
+    }
+
     async fn confirm_leadership(&self) -> Result<(), ReadError> {
         self.reject_if_following()?;
         self.inner.touch();

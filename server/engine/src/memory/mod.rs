@@ -309,13 +309,12 @@ impl Engine for MemoryEngine {
     }
 
     fn feed_bytes(&self) -> u64 {
-        self.inner
-            .lock()
-            .now
-            .feed
-            .values()
-            .map(|record| 8 + record.len() as u64)
-            .sum()
+        self.feed_bytes_from(0)
+    }
+
+    fn feed_bytes_from(&self, seq: u64) -> u64 {
+        let feed = &self.inner.lock().now.feed;
+        feed.range(seq..).map(|(_, record)| 8 + record.len() as u64).sum()
     }
 
     fn read(&self, spec: &ReadSpec, now_micros: i64) -> Result<Box<dyn CellCursor + '_>, EngineError> {

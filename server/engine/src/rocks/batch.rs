@@ -269,12 +269,18 @@ impl WriteBatch for RocksBatch<'_> {
     }
 
     fn put_feed(&mut self, seq: u64, bytes: &[u8]) {
-        self.batch.put_cf(self.engine.feed_cf(), seq.to_be_bytes(), bytes);
-        self.count(0, 8 + bytes.len());
-        self.feed.push(FeedChange::Put {
-            seq,
-            bytes: 8 + bytes.len() as u64,
+        let previous = self.feed.iter().rev().find_map(|change| match change {
+            FeedChange::Put { end, .. } => Some(*end),
+            FeedChange::Trim { .. } => None,
         });
+        let offset = previous.unwrap_or_else(|| self.engine.writer.lock().feed.end);
+        self.value.clear();
+        self.value.extend_from_slice(&offset.to_le_bytes());
+        self.value.extend_from_slice(bytes);
+        self.batch.put_cf(self.engine.feed_cf(), seq.to_be_bytes(), &self.value);
+        self.count(0, self.value.len());
+        let end = offset + self.value.len() as u64;
+        self.feed.push(FeedChange::Put { seq, offset, end });
     }
 
     fn trim_feed(&mut self, below_seq: u64) {
@@ -344,6 +350,7 @@ impl RocksEngine {
                 .batch
                 .put_cf(self.state_cf(), NEWEST_TOMBSTONE_KEY, newest_tombstone.encode());
         }
+        let feed = self.feed_after(writer.feed, &batch.feed, &mut batch.batch);
         if batch.ranges.is_empty() && self.is_single_cf(batch.cf_mask) {
             self.write_raw(batch.batch)?;
         } else {
@@ -356,10 +363,7 @@ impl RocksEngine {
             }
         }
         writer.newest_tombstone = newest_tombstone;
-        batch
-            .feed
-            .iter()
-            .for_each(|change: &FeedChange| writer.feed.apply(change));
+        writer.feed = feed;
         self.unflushed_bytes
             .fetch_add(batch.size.bytes as u64, Ordering::Relaxed);
         let written = trigger::weight(batch.size.entries, batch.tombstones);

@@ -2,14 +2,15 @@
 //!
 //! ```text
 //! state keyspace (column family `default`)
-//!   0x00 | "format"            -> u32 little endian, 2
+//!   0x00 | "format"            -> u32 little endian, 3
 //!   0x00 | "collected"         -> the last GC; see `trigger::PersistedGc`
 //!   0x00 | "deleted"           -> the greatest commit timestamp of any tombstone ever written
 //!   0x00 | "settled"           -> empty; present from a settle until the next full compaction
+//!   0x00 | "trimmed"           -> u64 big endian: the feed records below it have been trimmed
 //!   0x01 | key                 -> a state record
 //!   0x02 | range tombstone     -> empty; `range_entry` describes the encoding
 //!   0x03 | limit entry         -> empty; the same
-//! feed:  sequence number u64 big endian -> the record
+//! feed:  sequence number u64 big endian -> offset | the record; see `feed`
 //! ```
 
 use super::error;
@@ -39,6 +40,7 @@ pub(super) const RANGE_PREFIX: u8 = 2;
 pub(super) const LIMIT_PREFIX: u8 = 3;
 pub(super) const NEWEST_TOMBSTONE_KEY: &[u8] = b"\0deleted";
 pub(super) const SETTLED_KEY: &[u8] = b"\0settled";
+pub(super) const FEED_FLOOR_KEY: &[u8] = b"\0trimmed";
 pub(super) const FORMAT_KEY: &[u8] = b"\0format";
 pub(super) const LAST_GC_KEY: &[u8] = b"\0collected";
 

@@ -14,7 +14,6 @@
 use super::batch::{RocksBatch, state_key};
 use super::db::RocksEngine;
 use super::error::io;
-use super::feed::sequence;
 use super::filter::Flushed;
 use super::read::{MIDDLE_BY_FILES_BYTES, ReadMode};
 use crate::api::{
@@ -98,20 +97,22 @@ impl Engine for RocksEngine {
 
     fn feed(&self, from_seq: u64, bytes_max: usize) -> Result<Vec<FeedRecord>, EngineError> {
         // Seek no lower than the first record, to avoid stepping over the deletions left by trims.
-        let first = self.feed_bounds()?.map_or(from_seq, |(first, _)| first.max(from_seq));
+        let Some((first, _)) = self.feed_bounds()? else {
+            return Ok(Vec::new());
+        };
         let mut iterator = self.db.raw_iterator_cf(self.feed_cf());
-        iterator.seek(first.to_be_bytes());
+        iterator.seek(first.max(from_seq).to_be_bytes());
         let mut records = Vec::new();
         let mut bytes = 0;
         while let Some((key, value)) = iterator.item() {
-            bytes += value.len();
+            let (seq, _, record) = self.parse_feed_item(key, value)?;
+            bytes += record.len();
             if !records.is_empty() && bytes > bytes_max {
                 break;
             }
-            let seq = sequence(key).ok_or_else(|| self.corruption(format!("invalid feed key {key:02x?}")))?;
             records.push(FeedRecord {
                 seq,
-                bytes: Bytes::copy_from_slice(value),
+                bytes: Bytes::copy_from_slice(record),
             });
             iterator.next();
         }
@@ -120,11 +121,27 @@ impl Engine for RocksEngine {
     }
 
     fn feed_bounds(&self) -> Result<Option<(u64, u64)>, EngineError> {
-        Ok(self.writer.lock().feed.bounds())
+        Ok(self.writer.lock().feed.bounds)
     }
 
     fn feed_bytes(&self) -> u64 {
         self.writer.lock().feed.bytes()
+    }
+
+    fn feed_bytes_from(&self, seq: u64) -> u64 {
+        self.measure_feed_from(seq)
+    }
+
+    fn feed_disk_bytes(&self) -> u64 {
+        self.property(self.feed_cf(), rocksdb::properties::TOTAL_SST_FILES_SIZE.as_c_str())
+    }
+
+    fn trimmed_feed_bytes(&self) -> u64 {
+        self.measure_trimmed_feed()
+    }
+
+    fn compact_feed(&self) -> Result<(), EngineError> {
+        self.drop_trimmed_feed()
     }
 
     fn read(&self, spec: &ReadSpec, now_micros: i64) -> Result<Box<dyn CellCursor + '_>, EngineError> {

@@ -1,81 +1,54 @@
-//! Tracks the feed's bounds and size in memory. They are queried often, and a RocksDB seek would have to step over the
-//! deletions left by trims.
+//! The feed in RocksDB: its size, and the release of its disk space after a trim.
+//!
+//! ```text
+//! value := offset u64 little endian | the record
+//! ```
+//! The offset is the total size of the records before this one. The size of any suffix of the feed therefore takes one
+//! lookup, also after a restart. The bounds are kept in memory: they are queried often, and a RocksDB seek would have
+//! to step over the deletions left by trims.
 
-use std::collections::VecDeque;
+use super::db::{FEED_FLOOR_KEY, RocksEngine};
+use crate::api::{Engine, EngineError};
+use rocksdb::{BottommostLevelCompaction, CompactOptions};
 
 /// A change to the feed.
 pub(super) enum FeedChange {
-    Put { seq: u64, bytes: u64 },
+    Put { seq: u64, offset: u64, end: u64 },
     Trim { below: u64 },
 }
 
 /// Bounds and size of the feed.
-#[derive(Debug, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct FeedMeter {
-    bounds: Option<(u64, u64)>,
-    /// (last sequence number, bytes) of consecutive chunks of the feed, oldest first.
-    chunks: VecDeque<(u64, u64)>,
+    /// The first and last sequence number.
+    pub(super) bounds: Option<(u64, u64)>,
+    /// The records below this one have been trimmed. It is stored at [`FEED_FLOOR_KEY`].
+    floor: u64,
+    /// The offset of the first record.
+    start: u64,
+    /// The offset of the next record.
+    pub(super) end: u64,
 }
 
-/// A chunk is closed at this size, which is the granularity of accounting for trims.
-const CHUNK_BYTES: u64 = 1 << 20;
-/// Above this count, chunks are merged in pairs.
-const CHUNKS_MAX: usize = 4_096;
-
 impl FeedMeter {
-    /// Starts from the feed found on disk at opening.
-    pub(super) fn from_disk(bounds: Option<(u64, u64)>, bytes: u64) -> FeedMeter {
-        FeedMeter {
-            bounds,
-            chunks: bounds.map(|(_, last)| (last, bytes)).into_iter().collect(),
-        }
-    }
-
-    /// The first and last sequence number.
-    pub(super) fn bounds(&self) -> Option<(u64, u64)> {
-        self.bounds
-    }
-
-    /// The approximate size in bytes.
+    /// The size in bytes, before compression.
     pub(super) fn bytes(&self) -> u64 {
-        self.chunks.iter().map(|(_, bytes)| bytes).sum()
+        self.bounds.map_or(0, |_| self.end.saturating_sub(self.start))
     }
 
-    /// Applies a committed change.
-    pub(super) fn apply(&mut self, change: &FeedChange) {
-        match *change {
-            FeedChange::Put { seq, bytes } => self.put(seq, bytes),
-            FeedChange::Trim { below } => self.trim(below),
+    fn put(&mut self, seq: u64, offset: u64, end: u64) {
+        if self.bounds.is_none() {
+            self.start = offset;
         }
-    }
-
-    fn put(&mut self, seq: u64, bytes: u64) {
-        self.bounds = Some(match self.bounds {
-            Some((first, last)) => (first.min(seq), last.max(seq)),
-            None => (seq, seq),
-        });
-        match self.chunks.back_mut() {
-            Some((last, size)) if *size < CHUNK_BYTES => {
-                *last = seq.max(*last);
-                *size += bytes;
-            }
-            _ => self.chunks.push_back((seq, bytes)),
-        }
-        if self.chunks.len() > CHUNKS_MAX {
-            let old: Vec<(u64, u64)> = self.chunks.drain(..).collect();
-            self.chunks = old
-                .chunks(2)
-                .map(|pair| (pair[pair.len() - 1].0, pair.iter().map(|(_, bytes)| bytes).sum()))
-                .collect();
-        }
+        let (first, last) = self.bounds.unwrap_or((seq, seq));
+        self.bounds = Some((first.min(seq), last.max(seq)));
+        (self.floor, self.end) = (self.floor.min(seq), end);
     }
 
     fn trim(&mut self, below: u64) {
-        self.bounds = self
-            .bounds
-            .and_then(|(first, last)| (below <= last).then_some((first.max(below), last)));
-        while self.chunks.front().is_some_and(|(last, _)| *last < below) {
-            self.chunks.pop_front();
+        if let Some((first, last)) = self.bounds {
+            self.floor = below.clamp(first, last.saturating_add(1));
+            self.bounds = (below <= last).then_some((self.floor, last));
         }
     }
 }
@@ -85,33 +58,190 @@ pub(super) fn sequence(key: &[u8]) -> Option<u64> {
     key.try_into().ok().map(u64::from_be_bytes)
 }
 
+/// Splits a feed value into its offset and its record.
+pub(super) fn split_value(value: &[u8]) -> Option<(u64, &[u8])> {
+    let (offset, record) = value.split_first_chunk()?;
+    Some((u64::from_le_bytes(*offset), record))
+}
+
+impl RocksEngine {
+    /// Finds the feed on disk, when the engine opens.
+    pub(super) fn load_feed(&self) -> Result<FeedMeter, EngineError> {
+        let floor = self.db.get_cf(self.state_cf(), FEED_FLOOR_KEY);
+        let floor = floor.map_err(|e| self.error(&e))?.and_then(|bytes| sequence(&bytes));
+        let mut meter = FeedMeter {
+            floor: floor.unwrap_or(0),
+            ..FeedMeter::default()
+        };
+        let mut options = rocksdb::ReadOptions::default();
+        options.set_iterate_lower_bound(meter.floor.to_be_bytes());
+        let mut feed = self.db.raw_iterator_cf_opt(self.feed_cf(), options);
+        for is_first in [true, false] {
+            match is_first {
+                true => feed.seek_to_first(),
+                false => feed.seek_to_last(),
+            }
+            feed.status().map_err(|e| self.error(&e))?;
+            if let Some((key, value)) = feed.item() {
+                let (seq, offset, _) = self.parse_feed_item(key, value)?;
+                meter.put(seq, offset, offset.saturating_add(value.len() as u64));
+            }
+        }
+        Ok(meter)
+    }
+
+    /// The sequence number, offset and record of a stored item.
+    pub(super) fn parse_feed_item<'a>(&self, key: &[u8], value: &'a [u8]) -> Result<(u64, u64, &'a [u8]), EngineError> {
+        let parsed = sequence(key).zip(split_value(value));
+        let (seq, (offset, record)) = parsed.ok_or_else(|| self.corruption(format!("invalid feed item {key:02x?}")))?;
+        Ok((seq, offset, record))
+    }
+
+    /// The meter after `changes`, which `batch` is about to make. Adds the new floor to the batch.
+    pub(super) fn feed_after(
+        &self,
+        before: FeedMeter,
+        changes: &[FeedChange],
+        batch: &mut rocksdb::WriteBatch,
+    ) -> FeedMeter {
+        let mut meter = before;
+        for change in changes {
+            match *change {
+                FeedChange::Put { seq, offset, end } => meter.put(seq, offset, end),
+                FeedChange::Trim { below } => meter.trim(below),
+            }
+        }
+        if meter.floor == before.floor {
+            return meter;
+        }
+        batch.put_cf(self.state_cf(), FEED_FLOOR_KEY, meter.floor.to_be_bytes());
+        if let Some((first, _)) = meter.bounds {
+            let in_batch = changes.iter().find_map(|change| match *change {
+                FeedChange::Put { seq, offset, .. } if seq == first => Some(offset),
+                _ => None,
+            });
+            meter.start = in_batch.or_else(|| self.feed_offset(first)).unwrap_or(meter.start);
+        }
+        meter
+    }
+
+    /// `None` if the record cannot be read. Sizes are then too large, and the stream that needs it reports the error.
+    fn feed_offset(&self, seq: u64) -> Option<u64> {
+        let value = self.db.get_pinned_cf(self.feed_cf(), seq.to_be_bytes()).ok()??;
+        split_value(&value).map(|(offset, _)| offset)
+    }
+
+    /// Implements [`Engine::feed_bytes_from`].
+    pub(super) fn measure_feed_from(&self, seq: u64) -> u64 {
+        let offset = self.feed_offset(seq);
+        // Read second, so that a record that a concurrent trim has removed counts as below the first.
+        let meter = self.writer.lock().feed;
+        match (meter.bounds, offset) {
+            (Some((first, last)), Some(offset)) if (first..=last).contains(&seq) => meter.end.saturating_sub(offset),
+            (Some((first, _)), _) if seq <= first => meter.bytes(),
+            // The record may have been appended between the two reads.
+            (Some((_, last)), None) if seq <= last => {
+                let offset = self.feed_offset(seq).unwrap_or(meter.start);
+                meter.end.saturating_sub(offset)
+            }
+            _ => 0,
+        }
+    }
+
+    /// Implements [`Engine::trimmed_feed_bytes`].
+    pub(super) fn measure_trimmed_feed(&self) -> u64 {
+        let floor = self.writer.lock().feed.floor.to_be_bytes();
+        let trimmed = rocksdb::Range::new(&[0; 8], &floor);
+        self.db
+            .get_approximate_sizes_cf(self.feed_cf(), &[trimmed])
+            .iter()
+            .sum()
+    }
+
+    /// Implements [`Engine::compact_feed`].
+    pub(super) fn drop_trimmed_feed(&self) -> Result<(), EngineError> {
+        let floor = self.writer.lock().feed.floor;
+        let Some(last) = floor.checked_sub(1) else {
+            return Ok(());
+        };
+        // INV-11: the trim must be durable first, because log replay reads the records that it acknowledges.
+        self.flush()?;
+        let (feed, from, to) = (self.feed_cf(), [0; 8], last.to_be_bytes());
+        // Whole files go without being read, and without needing space.
+        self.db
+            .delete_file_in_range_cf(feed, from, to)
+            .map_err(|e| self.error(&e))?;
+        // They may have held the deletions of records in other files. Nothing reads below the floor, even after a crash.
+        self.write(|batch| batch.delete_range_cf(feed, from, floor.to_be_bytes()))?;
+        let mut options = CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        self.db.compact_range_cf_opt(feed, Some(from), Some(to), &options);
+        Ok(())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rocks::{RocksSettings, RocksShared};
+    use std::path::Path;
+    use tidemark_runtime::ManualClock;
+    use xxhash_rust::xxh3::xxh3_64;
 
+    const RECORD: u64 = 8 + 4_096;
+
+    fn open(dir: &Path) -> RocksEngine {
+        let shared = RocksShared::new(RocksSettings::default()).unwrap();
+        RocksEngine::open(dir, &shared, ManualClock::new(1_000).shared()).unwrap()
+    }
+
+    /// Appends incompressible records, and flushes.
+    fn append(engine: &RocksEngine, sequences: std::ops::Range<u64>) {
+        let mut batch = engine.write_batch();
+        for seq in sequences {
+            let words = (0..512).flat_map(|n: u64| xxh3_64(&(seq * 512 + n).to_le_bytes()).to_le_bytes());
+            batch.put_feed(seq, &words.collect::<Vec<u8>>());
+        }
+        batch.commit().unwrap();
+        engine.flush().unwrap();
+    }
+
+    fn trim(engine: &RocksEngine, below: u64) {
+        let mut batch = engine.write_batch();
+        batch.trim_feed(below);
+        batch.commit().unwrap();
+    }
+
+    /// INV-54.
     #[test]
-    fn bounds_and_bytes_follow_the_changes() {
-        let mut meter = FeedMeter::default();
-        for seq in 1..=10 {
-            meter.apply(&FeedChange::Put {
-                seq,
-                bytes: CHUNK_BYTES,
-            });
-        }
-        assert_eq!((meter.bounds(), meter.bytes()), (Some((1, 10)), 10 * CHUNK_BYTES));
-        meter.apply(&FeedChange::Trim { below: 4 });
-        assert_eq!((meter.bounds(), meter.bytes()), (Some((4, 10)), 7 * CHUNK_BYTES));
-        meter.apply(&FeedChange::Trim { below: 2 });
-        assert_eq!(meter.bounds(), Some((4, 10)));
-        meter.apply(&FeedChange::Trim { below: 11 });
-        assert_eq!((meter.bounds(), meter.bytes()), (None, 0));
-        for seq in 11..10_000 {
-            meter.apply(&FeedChange::Put {
-                seq,
-                bytes: CHUNK_BYTES,
-            });
-        }
-        assert!(meter.chunks.len() <= CHUNKS_MAX);
-        assert_eq!(meter.bytes(), 9_989 * CHUNK_BYTES);
+    fn trimmed_records_leave_the_disk_and_sizes_survive_a_restart() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("t");
+        let engine = open(&dir);
+        (0..6).for_each(|file| append(&engine, 1 + file * 200..201 + file * 200));
+        assert_eq!(engine.trimmed_feed_bytes(), 0);
+        trim(&engine, 901);
+        assert!(engine.trimmed_feed_bytes() > 800 * RECORD);
+        engine.compact_feed().unwrap();
+        assert!(engine.trimmed_feed_bytes() < 20 * RECORD && engine.disk_bytes() < 350 * RECORD);
+        drop(engine);
+
+        let engine = open(&dir);
+        assert_eq!(engine.feed_bounds().unwrap(), Some((901, 1_200)));
+        assert_eq!(engine.feed(0, usize::MAX).unwrap().len(), 300);
+        assert_eq!(engine.feed_bytes(), 300 * RECORD);
+        let sizes = [0, 901, 1_101, 1_201].map(|seq| engine.feed_bytes_from(seq) / RECORD);
+        assert_eq!(sizes, [300, 300, 100, 0]);
+        trim(&engine, 1_201);
+        engine.flush().unwrap();
+        drop(engine);
+
+        let engine = open(&dir);
+        assert_eq!((engine.feed_bounds().unwrap(), engine.feed_bytes()), (None, 0));
+        engine.compact_feed().unwrap();
+        assert!(engine.disk_bytes() < 10 * RECORD);
+        append(&engine, 1_201..1_203);
+        assert_eq!(engine.feed_bytes(), 2 * RECORD);
     }
 }

@@ -2,7 +2,6 @@
 
 use super::db::{FORMAT_KEY, LIMIT_PREFIX, NEWEST_TOMBSTONE_KEY, RANGE_PREFIX, RocksEngine, SETTLED_KEY};
 use super::error::{self, io};
-use super::feed::{FeedMeter, sequence};
 use super::filter::{FilterState, Flushed};
 use super::shared::{RocksShared, SERIES_CF_INDEX};
 use crate::api::EngineError;
@@ -19,7 +18,7 @@ use tidemark_base::CommitTs;
 use tidemark_runtime::SharedClock;
 
 /// The version of the on-disk format.
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 3;
 
 impl RocksEngine {
     /// Opens the tablet in `dir`, creating the directory (mode 0700) if needed. Its parent must exist.
@@ -126,17 +125,7 @@ impl RocksEngine {
                 self.cf_mask.fetch_or(1 << cf_index, Ordering::Release);
             }
         }
-        let mut feed = self.db.raw_iterator_cf(self.feed_cf());
-        feed.seek_to_first();
-        let first = feed.key().and_then(sequence);
-        // Check now, because the next seek would clear the error.
-        feed.status().map_err(|e| self.error(&e))?;
-        feed.seek_to_last();
-        let last = feed.key().and_then(sequence);
-        feed.status().map_err(|e| self.error(&e))?;
-        let whole = rocksdb::Range::new(&[], &[0xff; 9]);
-        let bytes = self.db.get_approximate_sizes_cf(self.feed_cf(), &[whole]);
-        self.writer.lock().feed = FeedMeter::from_disk(first.zip(last), bytes.iter().sum());
+        self.writer.lock().feed = self.load_feed()?;
         Ok(())
     }
 }

@@ -186,7 +186,7 @@ fn the_feed_is_appended_and_trimmed() {
         assert_eq!(sequences(engine, 4, 0), [4], "at least one");
         assert_eq!(sequences(engine, 9, usize::MAX), [9, 10]);
         assert_eq!(sequences(engine, 11, usize::MAX), [0u64; 0]);
-        assert!(engine.feed_bytes() >= 1_000);
+        assert_eq!((engine.feed_bytes(), engine.feed_bytes_from(9)), (1_080, 216));
         let mut batch = engine.write_batch();
         batch.trim_feed(4);
         batch.put_feed(11, b"x");
@@ -197,6 +197,7 @@ fn the_feed_is_appended_and_trimmed() {
         world.crash();
         assert_eq!(world.engine().feed_bounds().unwrap(), Some((4, 11)));
         assert_eq!(sequences(world.engine(), 1, 150), [4]);
+        assert_eq!(world.engine().feed_bytes(), 7 * 108 + 9);
         let mut batch = world.engine().write_batch();
         batch.trim_feed(12);
         batch.commit().unwrap();

@@ -45,7 +45,7 @@ impl DiskGauge {
         self.used_bytes.store(used_bytes, Ordering::Relaxed);
         let was = self.low.load(Ordering::Relaxed);
         let is = if was {
-            free < self.reserve_bytes + self.reserve_bytes / 8
+            free < self.resume_bytes()
         } else {
             free < self.reserve_bytes
         };
@@ -66,6 +66,11 @@ impl DiskGauge {
     /// Bytes used on the file system.
     pub fn used_bytes(&self) -> u64 {
         self.used_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The free bytes at which a low disk accepts writes again.
+    pub fn resume_bytes(&self) -> u64 {
+        self.reserve_bytes.saturating_add(self.reserve_bytes / 8)
     }
 
     /// The configured reserve, in bytes.

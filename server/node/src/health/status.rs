@@ -341,11 +341,12 @@ impl DiskGuard for NodeStatus {
     fn explain(&self) -> String {
         // Name the node, because the message may be read in another region.
         format!(
-            "{} bytes are free on {}, and the reserve is {} ({}){}",
+            "{} bytes are free on {}, and the reserve is {} ({}); writes resume at {}{}",
             self.disk.free_bytes(),
             self.settings.node,
             self.disk.reserve_bytes(),
             self.settings.raw.node.data_dir.display(),
+            self.disk.resume_bytes(),
             self.backlog.lock()
         )
     }

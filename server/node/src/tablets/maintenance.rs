@@ -3,6 +3,7 @@
 //! ```text
 //! disk, memtables   every 200 ms   never blocks: write admission depends on its latest measurement
 //! tablets           every second   waits for proposals: due flushes, quarantine, idempotency tokens
+//! feeds             every second   compacts one trimmed feed at a time
 //! GC                when due       rewrites one tablet at a time, which may take hours
 //! ```
 
@@ -12,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::TabletId;
 use tidemark_control::TabletRegistry;
+use tidemark_replication::{DiskSpace, Replicator};
 use tidemark_runtime::CancellationToken;
 use tracing::{info, warn};
 
@@ -21,7 +23,12 @@ const DISK_INTERVAL: Duration = Duration::from_millis(200);
 const TABLET_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Monitors free disk space and the shared memtable budget until shutdown.
-pub(crate) async fn monitor_disk(status: Arc<NodeStatus>, registry: Arc<TabletRegistry>, shutdown: CancellationToken) {
+pub(crate) async fn monitor_disk(
+    status: Arc<NodeStatus>,
+    registry: Arc<TabletRegistry>,
+    replicator: Replicator,
+    shutdown: CancellationToken,
+) {
     loop {
         if status.measure_disk() {
             let (free, reserve) = (status.disk().free_bytes(), status.disk().reserve_bytes());
@@ -34,6 +41,12 @@ pub(crate) async fn monitor_disk(status: Arc<NodeStatus>, registry: Arc<TabletRe
                 info!(free, reserve, "disk space recovered: accepting writes again");
             }
         }
+        let disk = status.disk();
+        replicator.set_disk_space(DiskSpace {
+            free_bytes: disk.free_bytes(),
+            used_bytes: disk.used_bytes(),
+            reserve_bytes: disk.reserve_bytes(),
+        });
         registry.relieve_memory();
         tokio::select! {
             () = shutdown.cancelled() => return,
@@ -53,6 +66,19 @@ pub(crate) async fn maintain_tablets(
         let tablets = registry.all();
         // Concurrently, because a tablet without a quorum blocks on its proposal for seconds.
         join_all(tablets.iter().map(|tablet| tablet.maintenance_tick())).await;
+        tokio::select! {
+            () = shutdown.cancelled() => return,
+            () = tokio::time::sleep(TABLET_INTERVAL) => {}
+        }
+    }
+}
+
+/// Returns the disk space of trimmed feeds until shutdown.
+pub(crate) async fn compact_feeds(registry: Arc<TabletRegistry>, shutdown: CancellationToken) {
+    loop {
+        for tablet in registry.all() {
+            tablet.compact_feed_if_due().await;
+        }
         tokio::select! {
             () = shutdown.cancelled() => return,
             () = tokio::time::sleep(TABLET_INTERVAL) => {}

@@ -119,9 +119,19 @@ impl Monitor {
         };
         self.drift(&table.name, &report.peer)
             .annotate(report, &view.region_name);
-        if let Some(side) = link.rolled_back {
-            let cause = Cause::rolled_back(side, &view.region_name, &report.peer);
-            report.state = StreamState::Blocked;
+        let (here, peer) = (&view.region_name, &report.peer);
+        let broken = match (link.expired, link.rolled_back) {
+            // The intact region must run the resync, also if the link has expired since.
+            (true, Some(side)) => Some((StreamState::Expired, Cause::rolled_back(side, here, peer))),
+            (false, Some(side)) => Some((StreamState::Blocked, Cause::rolled_back(side, here, peer))),
+            (true, None) => Some((StreamState::Expired, Cause::expired(link.expired_by_peer, here, peer))),
+            (false, None) => None,
+        };
+        if let Some((state, cause)) = broken {
+            for stream in report.streams.iter_mut().filter(|_| link.expired) {
+                (stream.state, stream.cause) = (state, cause.message(&report.peer));
+            }
+            report.state = state;
             report.cause = cause.message(&report.peer);
             report.action = cause.action(&report.table, &report.peer);
         }

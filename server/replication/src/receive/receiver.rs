@@ -19,6 +19,7 @@ use crate::memory::BatchMemory;
 use crate::protocol::{RegionIdentity, Ship, Shipped, TabletAccess};
 use crate::receive::partition::{ShipBatch, decode_records, partition_batch};
 use crate::settings::ReplicationSettings;
+use crate::ship::heartbeat::{Heartbeat, HeartbeatResponse, IdleStream};
 use crate::status::lag::millis_up;
 use crate::status::metrics::ReplicationMetrics;
 use crate::status::report::RpoReport;
@@ -205,6 +206,37 @@ impl Receiver {
                 stream.complete = stream.complete.merge(with_lag(ship.lag_ms));
             }
         }
+    }
+
+    /// Advances the RPO and the watermarks of the peer's idle streams.
+    pub(crate) fn on_heartbeat(&self, from: &RegionIdentity, heartbeat: &Heartbeat) -> Result<HeartbeatResponse> {
+        let view = self.catalog.view();
+        check_peer(&view, from)?;
+        let (now_ms, now) = (self.clock.now_ms(), self.clock.monotonic());
+        let transit_ms = now_ms.saturating_sub(heartbeat.at_ms);
+        let mut all = self.reported.lock();
+        let mut extend = |idle: &IdleStream| {
+            let table = view.table_by_id(TableId(idle.table))?;
+            let link = table.links.get(&from.name)?;
+            let is_open = link.state == LinkState::Enabled && link.rolled_back.is_none() && !link.expired;
+            let streams = all.get_mut(&(table.id, from.name.clone(), link.link))?;
+            let stream = streams.get_mut(&idle.tablet)?;
+            // INV-43: the sender's word that this region has the records does not count. It may have lost them.
+            if !is_open || link.token != idle.token || stream.complete.seq < idle.last_seq {
+                return None;
+            }
+            if heartbeat.at_ms > 0 && stream.complete.seq == idle.last_seq {
+                stream.lag_ms = transit_ms;
+                (stream.lag_exact, stream.at) = (transit_ms <= EXACT_LAG_TRANSIT_MS_MAX, now);
+                let quiet = Watermark::of_message(idle.last_seq, idle.through_ms, 0, heartbeat.at_ms, now_ms);
+                (stream.applied, stream.complete) = (stream.applied.merge(quiet), stream.complete.merge(quiet));
+            }
+            Some(idle.tablet)
+        };
+        Ok(HeartbeatResponse {
+            responded_at_ms: now_ms,
+            known: heartbeat.streams.iter().filter_map(&mut extend).collect(),
+        })
     }
 
     /// Returns the current RPO of every stream, and drops the entries of links that no longer exist.

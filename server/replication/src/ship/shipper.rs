@@ -92,12 +92,11 @@ impl Shipper {
     }
 
     /// Reconciles the streams periodically and on every catalog change, until cancelled.
-    pub(crate) async fn run(self: Arc<Self>, after_round: impl Fn() + Send) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut changes = self.deps.catalog.watch();
         let interval = Duration::from_millis(self.deps.settings.reconcile_interval_ms);
         loop {
             self.reconcile();
-            after_round();
             tokio::select! {
                 _ = self.deps.stop.cancelled() => break,
                 changed = changes.changed() => if changed.is_err() { break },

@@ -13,6 +13,7 @@ use crate::ship::stream_core::{FeedEnd, Step, StreamCore, StreamStart};
 use crate::ship::stream_view::StreamView;
 use crate::ship::window::Message;
 use crate::status::cause::Cause;
+use crate::status::lag::millis;
 use crate::status::metrics::ReplicationMetrics;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -83,7 +84,6 @@ struct Running {
 pub async fn run(deps: StreamDeps) {
     let mut feed = deps.tablet.watch_replication();
     let mut paused = deps.paused.clone();
-    let tick = Duration::from_millis(deps.settings.reconcile_interval_ms);
     let link = LinkStart {
         peer: deps.peer_region,
         number: deps.link_number,
@@ -110,6 +110,7 @@ pub async fn run(deps: StreamDeps) {
         }
         let wait = start_steps(&deps, &mut core, &mut running);
         publish_view(&deps, &core, &feed);
+        let tick = until_refresh(&deps, &core);
         let sleep = wait.map_or(tick, |wait| wait.clamp(Duration::from_millis(1), tick));
         tokio::select! {
             _ = deps.stop.cancelled() => return,
@@ -132,6 +133,15 @@ pub async fn run(deps: StreamDeps) {
             _ = tokio::time::sleep(sleep) => {}
         }
     }
+}
+
+/// Time until the stream refreshes its status. The idle streams of a node do so together, and less often.
+fn until_refresh(deps: &StreamDeps, core: &StreamCore) -> Duration {
+    if !core.is_idle() {
+        return Duration::from_millis(deps.settings.reconcile_interval_ms);
+    }
+    let interval_ms = deps.settings.heartbeat_interval_ms;
+    Duration::from_millis(interval_ms - millis(deps.clock.monotonic()) % interval_ms)
 }
 
 /// Marks the link, retrying until the stream is stopped. The shipper then replaces the stream with a halted one.
@@ -407,6 +417,7 @@ fn publish_view(deps: &StreamDeps, core: &StreamCore, feed: &watch::Receiver<Arc
 
     let mut view = deps.view.lock();
     view.paused = core.paused();
+    view.idle = core.is_idle();
     view.cause = core.cause();
     view.lag_state = core.lag_state();
     view.acked_seq = acked_seq;

@@ -3,9 +3,10 @@
 use crate::ship::stream_core::StreamCore;
 use crate::status::cause::Cause;
 use crate::status::lag::{Lag, LagState, millis};
+use crate::status::leaders::LeaderSample;
 use crate::status::report::{StreamReport, StreamState};
 use std::time::Duration;
-use tidemark_tablet::ReplicationState;
+use tidemark_tablet::{ReplicationState, Tablet};
 
 /// A stream whose status is older than this is reported as stalled.
 const STALLED_MS: u64 = 5_000;
@@ -23,6 +24,8 @@ pub struct StreamView {
     pub term: u64,
     /// Paused by an operator.
     pub paused: bool,
+    /// See [`StreamCore::is_idle`].
+    pub idle: bool,
     /// Why the stream is blocked or degraded.
     pub cause: Option<Cause>,
     /// The inputs of the lag calculation.
@@ -56,6 +59,7 @@ impl StreamView {
             tablet,
             term,
             paused: false,
+            idle: false,
             cause: first.cause(),
             lag_state: first.lag_state(),
             acked_seq: first.window().acked_seq(),
@@ -76,6 +80,25 @@ impl StreamView {
             feed_bytes: feed.feed_bytes,
             ..self
         }
+    }
+
+    /// The stream's tablet, if the peer has acknowledged every write that it began before `leaders` was sampled.
+    pub(crate) fn idle_tablet<'a>(&self, leaders: &'a LeaderSample) -> Option<&'a Tablet> {
+        let tablet = leaders.confirmed(self.tablet, self.term).filter(|_| self.idle)?;
+        (tablet.quiet_feed_end()? <= self.acked_seq).then_some(tablet)
+    }
+
+    /// True if the peer has told this stream that it has applied what it acknowledged.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.has_response && self.cause.is_none() && !self.lag_state.unknown
+    }
+
+    /// Advances the acknowledged time of an idle stream, which has no recent record to date it by.
+    pub(crate) fn with_quiet_time(mut self, leaders: &LeaderSample) -> StreamView {
+        if self.is_confirmed() && self.idle_tablet(leaders).is_some() {
+            self.acknowledged_ms = self.acknowledged_ms.max(leaders.quiet_through_ms());
+        }
+        self
     }
 
     /// The current lag. A stalled stream may have missed writes, so the time since its last update is a bound.

@@ -49,6 +49,13 @@ pub enum Cause {
         /// The other region of the link.
         intact: String,
     },
+    /// The link has given up its backlog (INV-54).
+    Expired {
+        /// The region whose backlog was too large.
+        region: String,
+        /// The region that the backlog was for.
+        behind: String,
+    },
     /// The node that leads the tablet may belong to a copy of the cluster (INV-45).
     Moved(String),
     /// No node reports that it leads the tablet.
@@ -80,6 +87,15 @@ impl Cause {
             RolledBack::Peer => (peer.to_owned(), here.to_owned()),
         };
         Cause::RolledBack { region, intact }
+    }
+
+    /// The cause of an expired link between the regions `here` and `peer`.
+    pub fn expired(by_peer: bool, here: &str, peer: &str) -> Cause {
+        let (region, behind) = if by_peer { (peer, here) } else { (here, peer) };
+        Cause::Expired {
+            region: region.to_owned(),
+            behind: behind.to_owned(),
+        }
     }
 
     /// Classifies the error of a failed message.
@@ -177,6 +193,10 @@ impl Cause {
             Cause::RolledBack { region, intact } => {
                 format!("{region} was rolled back: it has lost data that it had exchanged with {intact}")
             }
+            Cause::Expired { region, behind } => format!(
+                "{region} dropped its backlog for {behind}, which exceeded its budget or nearly filled a disk; neither \
+                 region ships to the other"
+            ),
             Cause::Moved(why) => format!("the link is held: {why}"),
             Cause::NoLeader => "no reachable node leads the tablet".to_owned(),
             Cause::EnableUnfinished => "enabling replication was started but has not finished".to_owned(),
@@ -218,6 +238,11 @@ impl Cause {
                 "move the clients of {table} to {intact}, save the rows written in {region} since the rollback, and \
                  rebuild the table from {intact}: see docs/operations/rebuild-a-table.md"
             ),
+            Cause::Expired { region, behind } => {
+                format!(
+                    "when both regions are up, run in {region}: tidemark replication resync {table} --peer {behind}"
+                )
+            }
             Cause::Moved(_) => MOVE_ACTION.to_owned(),
             Cause::FeedTrimmed { .. } => format!(
                 "do not rely on {peer}'s copy of this table until it is rebuilt: disable replication, and see \

@@ -7,8 +7,10 @@
 //! [`report`] defines the reports, [`lag`] computes a stream's lag, [`watermark`] dates the watermarks, [`cause`]
 //! explains a blocked stream, `sync` adds the sync round, and [`metrics`] exports the gauges and counters.
 
+mod backlog;
 pub mod cause;
 pub mod lag;
+pub(crate) mod leaders;
 pub mod metrics;
 pub mod report;
 pub(crate) mod sync;
@@ -36,7 +38,7 @@ pub struct LinkInputs {
     pub state: LinkState,
     /// Paused by an operator.
     pub paused: bool,
-    /// One side has lost data (INV-46).
+    /// One side has lost data (INV-46), or the link has expired. It ships nothing, and any write may be missing.
     pub rolled_back: bool,
     /// When the link was created. No unshipped write is older.
     pub linked_at_ms: u64,
@@ -62,7 +64,7 @@ pub fn links(view: &CatalogView) -> Vec<LinkInputs> {
                 peer: peer.clone(),
                 state: link.state,
                 paused: link.paused,
-                rolled_back: link.rolled_back.is_some(),
+                rolled_back: link.rolled_back.is_some() || link.expired,
                 linked_at_ms: link.linked_at_ms,
                 tablets: tablets.clone(),
             })
@@ -130,7 +132,11 @@ pub fn merge(
     known.retain(all);
     let selected = all.iter().filter(|link| table.is_none_or(|table| link.table == table));
     selected
-        .map(|link| merge_link(link, reports, known, now, with_tablets))
+        .map(|link| {
+            let mut report = merge_link(link, reports, known, now, with_tablets);
+            backlog::annotate(&mut report, reports);
+            report
+        })
         .collect()
 }
 
@@ -168,6 +174,7 @@ fn merge_link(
         bytes_shipped: counters().map(|counters| counters.bytes_shipped).sum(),
         acknowledged_micros: streams.iter().map(|s| s.acknowledged_micros).min().unwrap_or(0),
         rows_quarantined: streams.iter().map(|stream| stream.rows_quarantined).sum(),
+        ..OutgoingReport::default()
     };
     let describe = |cause: Cause| (cause.message(&link.peer), cause.action(&link.table, &link.peer));
     let (state, (cause, action)) = match (link.state, link.paused, worst) {
@@ -219,7 +226,10 @@ fn merge_stream(
 /// True if an active link has a tablet for which no node reports a stream.
 pub(crate) fn any_stream_missing(links: &[LinkInputs], table: Option<&str>, reports: &[NodeReport]) -> bool {
     let selected = |link: &&LinkInputs| {
-        link.state == LinkState::Enabled && !link.paused && table.is_none_or(|table| table == link.table)
+        link.state == LinkState::Enabled
+            && !link.paused
+            && !link.rolled_back
+            && table.is_none_or(|table| table == link.table)
     };
     let has_missing_stream = |link: &LinkInputs| {
         let reported: BTreeSet<u64> = reports

@@ -196,6 +196,21 @@ pub struct SalvageReport {
     pub cells: u64,
 }
 
+/// The feed that one node's replicas, leaders and followers, keep for a link.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BacklogReport {
+    /// Table name.
+    pub table: String,
+    /// Peer name.
+    pub peer: String,
+    /// Its size before compression.
+    pub bytes: u64,
+    /// The size beyond which the node expires the link; `None` until the node has measured its disk.
+    pub budget_bytes: Option<u64>,
+    /// Seconds until it does, at the current growth; `None` if the backlog is not growing.
+    pub seconds_left: Option<u64>,
+}
+
 /// A snapshot of one node's replication state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
@@ -213,6 +228,8 @@ pub struct NodeReport {
     pub copies: Vec<CopyReport>,
     /// Their salvage lists, unless they are empty.
     pub salvage: Vec<SalvageReport>,
+    /// Backlogs of the links that have not expired.
+    pub backlogs: Vec<BacklogReport>,
 }
 
 impl NodeReport {
@@ -243,6 +260,12 @@ pub struct OutgoingReport {
     pub backlog_records: u64,
     /// Bytes of feed retained: an upper bound of the peer's backlog.
     pub backlog_bytes: u64,
+    /// Bytes of backlog on the node that is closest to its budget.
+    pub backlog_node_bytes: u64,
+    /// That node's budget; `None` if it is unknown, or the link has expired.
+    pub backlog_budget_bytes: Option<u64>,
+    /// Seconds until the link expires at the current growth; `None` if the backlog is not growing.
+    pub backlog_seconds_left: Option<u64>,
     /// Row mutations shipped since the nodes started.
     pub rows_shipped: u64,
     /// Compressed bytes sent since the nodes started.

@@ -259,17 +259,12 @@ fn watermarks_are_the_least_over_all_tablets_and_unknown_without_one() {
     let with = |incoming: Vec<IncomingReport>| {
         let report = NodeReport {
             incoming,
-            rpo: vec![RpoReport {
-                applied: watermark(99),
-                complete: watermark(99),
-                ..rpo_report(7, "", None, 0)
-            }],
             ..NodeReport::default()
         };
         merged(&[link()], &[report], &mut LagCache::default(), NOW).incoming
     };
     let both = with(vec![incoming(2, true, 70), incoming(3, true, 60)]);
-    assert_eq!((both.applied_micros, both.complete_micros), (65_000, 60_000));
+    assert_eq!((both.applied_micros, both.complete_micros), (54_750, 49_750));
     assert_eq!((both.rows_quarantined, both.rows_applied), (2, 20));
     assert_eq!(with(vec![incoming(2, true, 70)]).complete_micros, 0);
     assert_eq!(

@@ -2,7 +2,7 @@
 //!
 //! The origin dates its records, but its clock may be ahead and be corrected later. The receiver therefore also derives
 //! a time on its own clock from each message: when the lag was measured, minus the lag. The earlier of the two counts.
-//! Both are fixed when a message is applied, so a watermark does not move while the link is down.
+//! Both are fixed when a message or heartbeat arrives, so a watermark does not move while the link is down.
 
 use crate::status::lag::earliest_ms;
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub struct Watermark {
     /// The last record that it covers.
     pub seq: u64,
-    /// When that record was written, on the origin's clock.
+    /// When that record was written, or a later time at which it was still the last; on the origin's clock.
     pub origin_ms: u64,
     /// No missing write is older than this, on the receiver's clock.
     pub receiver_ms: u64,
@@ -31,7 +31,7 @@ impl Watermark {
     /// Combines two watermarks of one stream. The later record wins even if its time is earlier, because the origin's
     /// clock may have been set back.
     pub(crate) fn merge(self, other: Watermark) -> Watermark {
-        let is_later = other.seq > self.seq && other.origin_ms > 0;
+        let is_later = (other.seq, other.receiver_ms) > (self.seq, self.receiver_ms) && other.origin_ms > 0;
         Watermark {
             receiver_ms: self.receiver_ms.max(other.receiver_ms),
             ..if is_later { other } else { self }
@@ -45,7 +45,7 @@ impl Watermark {
     pub(crate) fn time_ms(self, hlc: u64) -> u64 {
         match self.origin_ms < earliest_ms(hlc) {
             true => earliest_ms(hlc),
-            false => self.origin_ms.min(self.receiver_ms).min(hlc >> 16),
+            false => self.origin_ms.min(self.receiver_ms),
         }
     }
 }
@@ -74,6 +74,13 @@ mod tests {
         let (before, after) = (idle(1, 100_000, 0), idle(2, 101_000, -8_000));
         assert_eq!(before.merge(after).time_ms(100_000 << 16), 93_000);
         assert_eq!(after.merge(before), before.merge(after), "reordered");
+    }
+
+    #[test]
+    fn a_heartbeat_advances_a_watermark_without_a_record() {
+        let (closed, quiet) = (idle(1, 100_000, 0), idle(1, 160_000, -250));
+        assert_eq!(closed.merge(quiet).time_ms(100_000 << 16), 159_750);
+        assert_eq!(quiet.merge(closed), closed.merge(quiet), "reordered");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)] // Test code, including its support functions.
 
 mod admin;
+mod backlog;
 mod convergence;
 mod copy;
 mod identity;

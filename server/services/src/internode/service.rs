@@ -183,7 +183,7 @@ impl Internode for InternodeService {
             ADMIN_TIMEOUT,
             |_| async move {
                 self.check_header(message.header)?;
-                let report = self.context.replicator.node_report().encode().into();
+                let report = self.context.replicator.confirmed_node_report().await.encode().into();
                 Ok(wire::ReplicationReportResponse { report })
             },
         )

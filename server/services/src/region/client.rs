@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result};
+use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result, TabletId};
 use tidemark_catalog::PeerRecord;
 use tidemark_proto::Dialer;
 use tidemark_proto::region::region_client::RegionClient;
@@ -220,6 +220,19 @@ impl RegionLink {
     where
         F: Future<Output = std::result::Result<Response<T>, Status>>,
     {
+        self.unary_on(0, limit, exchange, node_specific).await
+    }
+
+    async fn unary_on<T, F>(
+        &self,
+        lane: usize,
+        limit: Duration,
+        exchange: impl Fn(RegionClient<Channel>) -> F,
+        node_specific: fn(&T) -> bool,
+    ) -> Result<T>
+    where
+        F: Future<Output = std::result::Result<Response<T>, Status>>,
+    {
         let attempt = |connection: Arc<Connection>| {
             let response = tokio::time::timeout(limit, exchange(connection.client.clone()));
             async move {
@@ -229,7 +242,7 @@ impl RegionLink {
                     .map_err(|status| from_status(&status).error)
             }
         };
-        self.try_addresses(0, attempt, node_specific).await
+        self.try_addresses(lane, attempt, node_specific).await
     }
 
     /// Tries the peer's addresses in turn, starting at the lane's current one, until a node responds. `node_specific`
@@ -292,7 +305,7 @@ impl RegionLink {
         };
         // R8: the receiving node compares against its own clock, which may be the incorrect one.
         let node_specific = |response: &ShipResponse| response.clock_ahead;
-        self.try_addresses(request.tablet as usize, attempt, node_specific)
+        self.try_addresses(self.lane(TabletId(request.tablet)), attempt, node_specific)
             .await
     }
 
@@ -370,6 +383,14 @@ impl PeerLink for RegionLink {
     }
 
     async fn call(&self, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes> {
+        self.call_on_lane(0, from, method, body).await
+    }
+
+    fn lane(&self, tablet: TabletId) -> usize {
+        tablet.0 as usize % LANES
+    }
+
+    async fn call_on_lane(&self, lane: usize, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes> {
         let request = tidemark_proto::region::CallRequest {
             from: Some(convert::wire_region(&from)),
             method: method.code(),
@@ -379,7 +400,7 @@ impl PeerLink for RegionLink {
             let request = self.addressed(request_with_timeout(request.clone(), CALL_TIMEOUT));
             async move { client.call(request).await }
         };
-        Ok(self.unary(CALL_TIMEOUT, exchange, |_| false).await?.body)
+        Ok(self.unary_on(lane, CALL_TIMEOUT, exchange, |_| false).await?.body)
     }
 
     async fn ship(&self, ship: Ship, timeout: Duration) -> Result<Shipped> {

@@ -9,18 +9,13 @@ pub(crate) fn name_peers(context: &ServiceContext, tablet: &Tablet, error: Error
     if error.reason() == Reason::BackfillPending {
         return name_regions(context, tablet, &error);
     }
-    let relevant = matches!(error.reason(), Reason::RangeTombstonesFull | Reason::FeedFull);
+    let relevant = error.reason() == Reason::RangeTombstonesFull;
     let Some(schema) = tablet.schema().filter(|_| relevant) else {
         return error;
     };
     let (state, descriptor) = (tablet.replication_state(), tablet.descriptor());
-    let (peers, effect) = match error.reason() {
-        Reason::RangeTombstonesFull => (
-            state.peers_holding_gc(&schema, &descriptor.range),
-            "garbage collection keeps them until replication catches up with",
-        ),
-        _ => (Vec::from_iter(state.slowest_peer(&schema)), "the feed is kept for"),
-    };
+    let peers = state.peers_holding_gc(&schema, &descriptor.range);
+    let effect = "garbage collection keeps them until replication catches up with";
     let view = context.catalog.view();
     let names: Vec<String> = peers.iter().map(|peer| view.peer_name(*peer)).collect();
     let Some(first) = names.first() else { return error };

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use tidemark_base::{CommitTs, RegionId, RowRange, TableSchema};
 use tidemark_runtime::mutant;
 
-/// A healthy link keeps the GC safe point closer than this to the tablet's latest commit timestamp.
-const GC_HELD_MS: u64 = 5_000;
+/// A healthy link keeps the GC safe point closer than this to the tablet's latest commit timestamp. It is less
+/// than the time for which a tablet keeps closing timestamps after its last write.
+const GC_HELD_MS: u64 = 1_500;
 
 /// How much of the acknowledged feed is in a peer's quarantine, as the peer last reported. It may have drained since,
 /// but cannot have grown, because rows enter quarantine only on arrival.
@@ -29,7 +30,7 @@ pub struct ReplicationState {
     pub feed_first_seq: u64,
     /// Last record ever written to the feed; below `feed_first_seq` while the feed is empty.
     pub feed_last_seq: u64,
-    /// Bytes that the feed holds, approximately.
+    /// Bytes that the feed holds, before compression.
     pub feed_bytes: u64,
     /// The last feed record with rows or a retention change, or 0. A peer that has acknowledged it has every write.
     pub last_rows_seq: u64,

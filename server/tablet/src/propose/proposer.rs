@@ -15,6 +15,7 @@
 //! A closed timestamp is due when no commit timestamp has been assigned for an interval, whatever else is proposed. A
 //! tablet that only receives must still report to its peers that it wrote nothing, or their watermarks would stall
 //! (O14). Closed timestamps therefore bypass the queue, and only local commit timestamps postpone them.
+//! `close_schedule` chooses the interval.
 
 use crate::command::operation::check_and_mutate::CheckAndMutateCommand;
 use crate::command::operation::read_modify_write::ReadModifyWriteCommand;
@@ -22,6 +23,7 @@ use crate::command::operation::set_schema::ChangeTime;
 use crate::command::operation::write::ClientBatch;
 use crate::command::operation::{check_and_mutate, closed_timestamp, read_modify_write, remote, set_schema, write};
 use crate::command::response::{self, Failures};
+use crate::propose::close_schedule::{CloseInputs, CloseSchedule};
 use crate::propose::deadline::commit_ts_by;
 use crate::propose::proposal::{Proposal, QueuedWrite, Request, Responder, reject, reply};
 use crate::propose::timestamps::TimestampAllocator;
@@ -31,6 +33,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::{CommitTs, Error, Reason, Result, TableSchema};
 use tidemark_consensus::{Group, GroupStatus, LogStore, Pending, ProposeError, Role};
@@ -39,8 +42,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 /// Maximum number of queued requests. Their total size is limited separately.
 pub(crate) const QUEUE_LEN: usize = 8_192;
-/// Beyond this many unacknowledged closed timestamps, they are proposed ten times less often.
-const UNACKED_CLOSED_TIMESTAMPS_MAX: u64 = 100;
 /// Maximum size of a conditional write in the log. The entry can be larger than its request, and Raft messages have the
 /// same limit as requests (24 MiB). A larger entry could never be replicated, and would block every later write to the
 /// tablet. Other commands are bounded by their batches.
@@ -61,6 +62,7 @@ pub(crate) struct Proposer {
     /// How many of them carry one. Each of those advances the closed timestamp when it commits.
     local_in_flight: usize,
     timestamps: TimestampAllocator,
+    closes: CloseSchedule,
     initial_schema: Option<Arc<TableSchema>>,
 }
 
@@ -76,6 +78,7 @@ impl Proposer {
         Proposer {
             status: group.watch(),
             timestamps: TimestampAllocator::new(shared.clone()),
+            closes: CloseSchedule::new(&shared.settings, &shared.descriptor),
             in_flight: FuturesUnordered::new(),
             local_in_flight: 0,
             deferred: None,
@@ -122,6 +125,7 @@ impl Proposer {
     /// Proposes requests for as long as this node is leader in `term`.
     async fn lead(&mut self, term: u64) {
         self.timestamps.begin_term();
+        self.closes.on_activity(self.shared.clock.monotonic());
         if self.shared.schema().is_none()
             && let Some(schema) = self.initial_schema.clone()
         {
@@ -166,7 +170,7 @@ impl Proposer {
 
     /// Time until the next closed timestamp is due. `None` if the table has no peers, the clock is untrusted, or a
     /// proposal with a local commit timestamp is in flight.
-    fn closed_timestamp_due_in(&self) -> Option<Duration> {
+    fn closed_timestamp_due_in(&mut self) -> Option<Duration> {
         let schema = self.shared.schema()?;
         if schema.peers.is_empty() || self.local_in_flight > 0 || self.shared.clock_distrust().is_some() {
             return None;
@@ -178,13 +182,22 @@ impl Proposer {
             .map(|p| state.acked.get(p).copied().unwrap_or(0))
             .min();
         let unacked = state.feed_last_seq - acked.unwrap_or(0).max(state.last_rows_seq).min(state.feed_last_seq);
-        let backoff = if unacked > UNACKED_CLOSED_TIMESTAMPS_MAX { 10 } else { 1 };
-        let interval = Duration::from_millis(self.shared.settings.closed_timestamp_interval_ms * backoff);
-        Some(interval.saturating_sub(self.timestamps.idle_time()))
+        Some(self.closes.due_in(CloseInputs {
+            now: self.shared.clock.monotonic(),
+            now_ms: self.shared.clock.now_ms(),
+            since_assigned: self.timestamps.idle_time(),
+            is_unapplied: self.shared.assigned_hlc.load(Ordering::SeqCst) > state.closed_hlc,
+            rows_applied: state.rows_applied,
+            unacked,
+        }))
     }
 
     async fn propose(&mut self, term: u64, request: Request) {
         let Request { proposal, permit } = request;
+        // These count as activity only if they apply rows.
+        if !matches!(proposal, Proposal::Remote(..) | Proposal::Encoded(..)) {
+            self.closes.on_activity(self.shared.clock.monotonic());
+        }
         match proposal {
             Proposal::Write(write, responder) => self.propose_writes(term, write, responder, permit).await,
             // The caller has given up, so committing the write could only surprise it.

@@ -9,6 +9,7 @@ use crate::apply::log_clock::log_micros;
 use crate::error;
 use crate::shared::Shared;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::normalize::normalize;
 use tidemark_base::{CommitTs, Error, PackedBatch, Reason, Result, TableSchema, limits};
@@ -37,6 +38,7 @@ impl TimestampAllocator {
     /// Advances past everything that earlier leaders assigned. All their entries must have been applied.
     pub(crate) fn begin_term(&mut self) {
         self.observe(self.shared.replication().hlc_max);
+        self.shared.assigned_hlc.store(0, Ordering::SeqCst);
         self.assigned_at = self.shared.clock.monotonic();
     }
 
@@ -117,9 +119,11 @@ impl TimestampAllocator {
         self.shared.check_clock()?;
         self.assigned_at = self.shared.clock.monotonic();
         let count = u32::try_from(count).map_err(|_| Error::internal("the batch's row count is out of range"))?;
+        let hlc = self.hlc.reserve(count);
+        self.shared.assigned_hlc.store(hlc, Ordering::SeqCst);
         Ok(CommitTs {
             epoch: schema.epoch,
-            hlc: self.hlc.reserve(count),
+            hlc,
             region: schema.region,
         })
     }

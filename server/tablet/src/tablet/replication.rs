@@ -13,8 +13,9 @@ use crate::peer::status::{PeerQuarantine, ReplicationState};
 use crate::propose::proposal::Proposal;
 use bytes::Bytes;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tidemark_base::{Error, Reason, RegionId, Result};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 impl Tablet {
     /// Applies an encoded [`RemoteBatch`] from a peer and returns an encoded [`RemoteOutcome`]. Leader only. Calls may
@@ -75,6 +76,40 @@ impl Tablet {
         self.propose_and_wait(command.len(), |responder| Proposal::Encoded(command, responder))
             .await
             .map(drop)
+    }
+
+    /// Bytes of feed that this replica keeps for `peer` over `link`; 0 if it has not applied that link.
+    pub async fn backlog_bytes(&self, peer: RegionId, link: u64) -> u64 {
+        let state = self.replication_state();
+        if self.schema().is_none_or(|schema| schema.link(peer) != Some(link)) {
+            return 0;
+        }
+        let from_seq = state.acked.get(&peer).map_or(0, |acked| acked + 1);
+        let from_seq = from_seq.max(state.feed_start.get(&peer).copied().unwrap_or(0));
+        if from_seq > state.feed_last_seq {
+            return 0;
+        }
+        if from_seq <= state.feed_first_seq {
+            return state.feed_bytes;
+        }
+        let Ok(engine) = self.engine() else { return 0 };
+        let measuring = tidemark_runtime::spawn_blocking(move || engine.feed_bytes_from(from_seq));
+        measuring.await.unwrap_or(0)
+    }
+
+    /// On the leader: the last record of the feed, if it has every write that was begun before this call. `None` while
+    /// a write is in flight or the clock is not trusted.
+    pub fn quiet_feed_end(&self) -> Option<u64> {
+        let shared = &self.inner.shared;
+        let assigned = shared.assigned_hlc.load(Ordering::SeqCst);
+        let state = shared.replication();
+        (state.closed_hlc >= assigned && shared.clock_distrust().is_none()).then_some(state.feed_last_seq)
+    }
+
+    /// Has the leader close a timestamp now, and keep doing so for a while as after a write. Best effort.
+    pub fn request_closed_timestamp(&self) {
+        let (responder, _) = oneshot::channel();
+        let _ = self.enqueue(0, Proposal::ClosedTimestamp(responder));
     }
 
     /// The replication state as of the last apply.

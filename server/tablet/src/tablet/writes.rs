@@ -11,8 +11,7 @@ use crate::propose::expiry::ExpiryCheck;
 use crate::propose::proposal::{Proposal, QueuedWrite};
 use crate::propose::validate::{Validated, Validator};
 use bytes::Bytes;
-use std::time::Duration;
-use tidemark_base::{CommitTs, Error, PackedBatch, ReadFilter, Reason, Result};
+use tidemark_base::{CommitTs, Error, PackedBatch, ReadFilter, Result};
 use tidemark_consensus::Role;
 use tidemark_runtime::TimeKind;
 use tokio::sync::oneshot;
@@ -94,7 +93,6 @@ impl Tablet {
         let shared = &self.inner.shared;
         let validator = self.validator()?;
         validator.check_epoch(options.epoch)?;
-        self.check_feed_limit()?;
         let rows = batch.rows_len();
         let Validated {
             batch,
@@ -136,7 +134,6 @@ impl Tablet {
         let validator = self.validator()?;
         validator.check_epoch(op.epoch)?;
         validator.check_key(&op.row)?;
-        self.check_feed_limit()?;
         let validate = |batch: Option<PackedBatch>| batch.map(|b| validator.validate_row(&op.row, &b)).transpose();
         let command = CheckAndMutateCommand {
             commit_ts: CommitTs::MIN,
@@ -165,7 +162,6 @@ impl Tablet {
         validator.check_epoch(op.epoch)?;
         validator.check_key(&op.row)?;
         validator.validate_rules(&op.rules)?;
-        self.check_feed_limit()?;
         let size = |rule: &RmwRule| match &rule.change {
             RmwChange::Append(value) => rule.qualifier.len() + value.len() + 32,
             RmwChange::Increment(_) => rule.qualifier.len() + 32,
@@ -204,21 +200,6 @@ impl Tablet {
                 peers: shared.reports(),
             },
         })
-    }
-
-    fn check_feed_limit(&self) -> Result<()> {
-        let max = self.inner.shared.settings.feed_bytes_max;
-        let feed_bytes = if max == 0 {
-            0
-        } else {
-            self.replication_state().feed_bytes
-        };
-        if feed_bytes <= max {
-            return Ok(());
-        }
-        let text = format!("the feed holds {feed_bytes} bytes that a peer has not acknowledged; the limit is {max}");
-        Err(Error::unavailable(Reason::FeedFull, text, Duration::from_secs(5))
-            .action("restore the peer, or remove the link: tidemark replication disable"))
     }
 
     fn token_params(&self, token: Token) -> TokenParams {

@@ -494,6 +494,11 @@ impl StreamCore {
         self.schema_known = exact;
     }
 
+    /// True if the stream may ship, but the peer has acknowledged the whole feed.
+    pub fn is_idle(&self) -> bool {
+        self.may_ship() && self.window.acked_seq() >= self.last_seq
+    }
+
     /// True while the stream is paused.
     pub fn paused(&self) -> bool {
         self.paused

@@ -316,6 +316,7 @@ pub fn replication() -> ReplicationSettings {
         retry_delay_max_ms: 200,
         ack_interval_ms: 50,
         reconcile_interval_ms: 20,
+        heartbeat_interval_ms: 50,
         lag_warn_ms: 1_000,
         admin_timeout_ms: 20_000,
         ..ReplicationSettings::default()

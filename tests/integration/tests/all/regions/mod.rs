@@ -1,5 +1,6 @@
 //! Partial failures of a region: clients leave it, and it does not damage its peer. This module has the shared helpers.
 
+mod backlog;
 mod clocks;
 mod failover;
 mod freeze;

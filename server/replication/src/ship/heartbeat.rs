@@ -1,0 +1,187 @@
+//! Heartbeats: tell a peer which streams have nothing to ship, without a log entry in either region (ADR 31).
+//!
+//! ```text
+//! a quorum confirms the leaders ─> "as of T, you have all of these streams" ─> the peer's RPO and watermarks advance
+//!                                  no response, or "I do not know that one"  ─> the tablet closes a timestamp
+//! ```
+//! A heartbeat only extends what the receiving node has itself applied since it started. In every other case the closed
+//! timestamp goes the way of any record, and finds a peer that is down, has lost the link or was rolled back (INV-46).
+//! Garbage collection never relies on a heartbeat: it is a report, not a promise that later leaders keep.
+
+use crate::call::{PeerMethod, from_body, to_body};
+use crate::protocol::{PeerConnector, PeerLink, RegionIdentity};
+use crate::ship::stream_view::StreamView;
+use crate::status::lag::millis;
+use crate::status::leaders::LeaderSample;
+use futures::future::BoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::TabletId;
+use tidemark_catalog::CatalogView;
+use tidemark_runtime::SharedClock;
+use tidemark_tablet::Tablet;
+
+/// How long a heartbeat waits for its response.
+const TIMEOUT: Duration = Duration::from_secs(4);
+/// An older reading of the peer's clock dates no heartbeat.
+const PEER_CLOCK_AGE_MAX: Duration = Duration::from_secs(10);
+
+/// The request of [`PeerMethod::Heartbeat`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Heartbeat {
+    /// When the streams had nothing to ship, on the receiver's clock like [`crate::Ship::lag_at_ms`]; 0 if unknown.
+    #[prost(uint64, tag = "1")]
+    pub(crate) at_ms: u64,
+    #[prost(message, repeated, tag = "2")]
+    pub(crate) streams: Vec<IdleStream>,
+}
+
+/// A stream whose whole feed the receiver has acknowledged.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct IdleStream {
+    /// The table's ID at the receiver.
+    #[prost(uint64, tag = "1")]
+    pub(crate) table: u64,
+    /// See [`tidemark_catalog::LinkRecord::token`].
+    #[prost(uint64, tag = "2")]
+    pub(crate) token: u64,
+    /// The sender's tablet.
+    #[prost(uint64, tag = "3")]
+    pub(crate) tablet: u64,
+    /// The last record of its feed.
+    #[prost(uint64, tag = "4")]
+    pub(crate) last_seq: u64,
+    /// The feed has every write before this time, on the sender's clock.
+    #[prost(uint64, tag = "5")]
+    pub(crate) through_ms: u64,
+}
+
+/// The response of [`PeerMethod::Heartbeat`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct HeartbeatResponse {
+    /// The receiver's clock.
+    #[prost(uint64, tag = "1")]
+    pub(crate) responded_at_ms: u64,
+    /// The sender's tablets for which the receiving node can vouch.
+    #[prost(uint64, repeated, tag = "2")]
+    pub(crate) known: Vec<u64>,
+}
+
+/// A peer's name, and a [lane](PeerLink::lane) to it.
+type Route = (String, usize);
+
+struct Batch {
+    link: Arc<dyn PeerLink>,
+    streams: Vec<IdleStream>,
+    tablets: Vec<Tablet>,
+}
+
+/// Sends this node's heartbeats. Owned by one task.
+pub(crate) struct Heartbeats {
+    peers: Arc<dyn PeerConnector>,
+    clock: SharedClock,
+    /// The peer's clock in its last response, and when that response arrived.
+    peer_clocks: BTreeMap<Route, (u64, Duration)>,
+    /// The routes in `sending`; each has at most one heartbeat in flight.
+    busy: BTreeSet<Route>,
+    sending: FuturesUnordered<BoxFuture<'static, (Route, Option<u64>)>>,
+}
+
+impl Heartbeats {
+    pub(crate) fn new(peers: Arc<dyn PeerConnector>, clock: SharedClock) -> Heartbeats {
+        Heartbeats {
+            peers,
+            clock,
+            peer_clocks: BTreeMap::new(),
+            busy: BTreeSet::new(),
+            sending: FuturesUnordered::new(),
+        }
+    }
+
+    /// Starts the heartbeats of the idle streams among `streams`, which must be more recent than `leaders`.
+    pub(crate) fn start(&mut self, view: &CatalogView, leaders: &LeaderSample, streams: &[StreamView]) {
+        self.peer_clocks
+            .retain(|_, (_, at)| leaders.at.saturating_sub(*at) <= PEER_CLOCK_AGE_MAX);
+        for (route, batch) in self.batches(view, leaders, streams) {
+            if !self.busy.insert(route.clone()) {
+                continue;
+            }
+            // A reading from after the sample would date it too late.
+            let peer_clock = self.peer_clocks.get(&route).filter(|(_, at)| *at <= leaders.at);
+            let at_ms = peer_clock.map_or(0, |(peer_ms, at)| peer_ms.saturating_add(millis(leaders.at - *at)));
+            let sending = send(batch, route.1, RegionIdentity::of(view), at_ms);
+            self.sending.push(Box::pin(async move { (route, sending.await) }));
+        }
+    }
+
+    /// Drives the heartbeats in flight for `time`.
+    pub(crate) async fn run_for(&mut self, time: Duration) {
+        let mut end = std::pin::pin!(tokio::time::sleep(time));
+        loop {
+            tokio::select! {
+                biased;
+                Some((route, peer_ms)) = self.sending.next() => {
+                    self.busy.remove(&route);
+                    match peer_ms {
+                        Some(peer_ms) => self.peer_clocks.insert(route, (peer_ms, self.clock.monotonic())),
+                        None => self.peer_clocks.remove(&route),
+                    };
+                }
+                () = &mut end => return,
+            }
+        }
+    }
+
+    fn batches(&self, view: &CatalogView, leaders: &LeaderSample, streams: &[StreamView]) -> BTreeMap<Route, Batch> {
+        let mut batches = BTreeMap::new();
+        for stream in streams {
+            let Some(tablet) = stream.idle_tablet(leaders) else {
+                continue;
+            };
+            // Only a response tells a stream that the peer has its records, or that the quarantine has drained.
+            if !stream.is_confirmed() {
+                tablet.request_closed_timestamp();
+                continue;
+            }
+            let link = view
+                .table(&stream.table)
+                .and_then(|table| table.links.get(&stream.peer));
+            let (Some(link), Some(peer)) = (link, view.peers.get(&stream.peer)) else {
+                continue;
+            };
+            let connection = self.peers.link(peer);
+            let route = (stream.peer.clone(), connection.lane(TabletId(stream.tablet)));
+            let batch = batches.entry(route).or_insert_with(|| Batch {
+                link: connection,
+                streams: Vec::new(),
+                tablets: Vec::new(),
+            });
+            batch.tablets.push(tablet.clone());
+            batch.streams.push(IdleStream {
+                table: link.peer_table.map_or(0, |table| table.0),
+                token: link.token,
+                tablet: stream.tablet,
+                last_seq: stream.acked_seq,
+                through_ms: stream.acknowledged_ms.max(leaders.quiet_through_ms()),
+            });
+        }
+        batches
+    }
+}
+
+/// Sends one heartbeat, and has the tablets that the peer does not vouch for close a timestamp. Returns the peer's
+/// clock.
+async fn send(batch: Batch, lane: usize, from: RegionIdentity, at_ms: u64) -> Option<u64> {
+    let Batch { link, streams, tablets } = batch;
+    let body = to_body(&Heartbeat { at_ms, streams });
+    let response = tokio::time::timeout(TIMEOUT, link.call_on_lane(lane, from, PeerMethod::Heartbeat, body)).await;
+    let response: Option<HeartbeatResponse> = response.ok().and_then(|body| body.and_then(from_body).ok());
+    let known: BTreeSet<u64> = response.iter().flat_map(|response| &response.known).copied().collect();
+    tablets
+        .iter()
+        .filter(|tablet| !known.contains(&tablet.descriptor().tablet.0))
+        .for_each(Tablet::request_closed_timestamp);
+    response.map(|response| response.responded_at_ms)
+}
