@@ -280,6 +280,18 @@ fn has_arrived(link: &LinkStatus, max_lag: Duration, waited: Duration) -> bool {
     link.has_caught_up(max_lag.min(waited))
 }
 
+/// An expired link never catches up by itself.
+fn fail_if_expired(links: &[LinkStatus]) -> Result<()> {
+    let Some(link) = links.iter().find(|link| link.state == "EXPIRED") else {
+        return Ok(());
+    };
+    let message = format!(
+        "the link of {} with {} has expired: {}",
+        link.table, link.peer, link.cause
+    );
+    Err(Failure::new(ExitStatus::Rejected, message).hint(link.action.as_str()))
+}
+
 async fn wait_for(wait: Wait, context: &Context) -> Result<()> {
     let timeout = context.timeout_or(WAIT);
     let started = Instant::now();
@@ -318,6 +330,7 @@ async fn wait_for(wait: Wait, context: &Context) -> Result<()> {
                     .hint(format!("tidemark replication enable {} --peer NAME", wait.table)),
             );
         }
+        fail_if_expired(&links)?;
         let behind = links.iter().find(|link| !has_arrived(link, wait.max_lag, waited));
         if behind.is_none() && !confirm {
             confirm = true;
