@@ -171,7 +171,7 @@ impl RocksEngine {
         self.db
             .delete_file_in_range_cf(feed, from, to)
             .map_err(|e| self.error(&e))?;
-        // They may have held the deletions of records in other files. Nothing reads below the floor, even after a crash.
+        // They may have held the deletions of records in other files. Meanwhile nothing reads below the floor.
         self.write(|batch| batch.delete_range_cf(feed, from, floor.to_be_bytes()))?;
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
