@@ -21,7 +21,7 @@ pub const TABLE_RESERVE_BYTES: usize = SHIP_BATCH_MEMORY_BYTES_MAX + (4 << 20);
 /// Batches never shrink below this size.
 pub(crate) const SHIP_BYTES_MIN: usize = 4 << 10;
 
-/// The chunks of a copy never shrink below this size.
+/// The chunks of a copy never shrink below this size, unless their maximum is lower.
 pub(crate) const COPY_CHUNK_BYTES_MIN: usize = 16 << 10;
 
 /// Replication settings. The defaults suit a WAN latency of tens of milliseconds.
@@ -44,7 +44,7 @@ pub struct ReplicationSettings {
     /// Memory budget for the batches that this node is receiving and applying; at least 32 MiB. Beyond it and the
     /// table's [`TABLE_RESERVE_BYTES`], the origin gets BUSY.
     pub receive_memory_bytes_max: usize,
-    /// Uncompressed bytes per chunk of a copy; 16 KiB to 2 MiB. Chunks are smaller on a slow or throttled link.
+    /// Uncompressed bytes per chunk of a copy; 1 KiB to 2 MiB. Chunks are smaller on a slow or throttled link.
     pub copy_chunk_bytes_max: usize,
     /// How often a copy persists its cursor in the tablet's log; up to 60,000 ms. A new leader resumes there.
     pub copy_record_interval_ms: u64,
@@ -104,7 +104,7 @@ impl ReplicationSettings {
         self.ship_timeout_ms = self.ship_timeout_ms.clamp(1_000, 120_000);
         self.inflight_bytes_max = self.inflight_bytes_max.max(32 << 20);
         self.receive_memory_bytes_max = self.receive_memory_bytes_max.max(32 << 20);
-        self.copy_chunk_bytes_max = self.copy_chunk_bytes_max.clamp(COPY_CHUNK_BYTES_MIN, 2 << 20);
+        self.copy_chunk_bytes_max = self.copy_chunk_bytes_max.clamp(1 << 10, 2 << 20);
         self.copy_record_interval_ms = self.copy_record_interval_ms.min(60_000);
         self.retry_delay_ms = self.retry_delay_ms.clamp(1, 10_000);
         self.retry_delay_max_ms = self.retry_delay_max_ms.clamp(self.retry_delay_ms, 60_000);

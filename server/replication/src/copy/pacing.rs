@@ -73,7 +73,7 @@ impl ChunkSize {
     /// Under a rate limit, a chunk is at most half a second's worth.
     pub(super) fn next(&self, rate: Option<u64>) -> usize {
         let allowed = rate.map_or(usize::MAX, |rate| usize::try_from(rate / 2).unwrap_or(usize::MAX));
-        self.bytes.min(allowed).max(COPY_CHUNK_BYTES_MIN)
+        self.bytes.min(allowed).max(COPY_CHUNK_BYTES_MIN).min(self.max)
     }
 
     /// A chunk was acknowledged, or failed, after `took`.
