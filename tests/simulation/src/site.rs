@@ -327,6 +327,9 @@ impl Site {
             bounds.consensus.quiesce_after_ms = 40;
             bounds.tablet.idle_closed_timestamp_interval_ms = 5_000;
         }
+        // A copy takes several chunks, and resumes between them.
+        bounds.replication.copy_chunk_bytes_max = 1 << 10;
+        bounds.replication.copy_record_interval_ms = 100;
         if self.shape.small_batches {
             bounds.replication.ship_bytes_max = SMALL_BATCH_BYTES;
         }

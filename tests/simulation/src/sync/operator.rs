@@ -6,7 +6,7 @@ use crate::control::{Control, Stage};
 use crate::site::REGIONS;
 use crate::workload::ADMIN_HOST;
 use std::time::Duration;
-use tidemark_client::{Admin, Client, ClientError, FamilyChange, LinkOptions, LinkStatus, TableChange};
+use tidemark_client::{Admin, Client, ClientError, FamilyChange, LinkOptions, LinkStatus, TableChange, Verification};
 
 /// A backlog budget that a few writes exceed.
 const TINY_BUDGET: u64 = 256;
@@ -141,8 +141,23 @@ impl Operator {
 
     /// Compares a region with the next one. Returns whether the comparison completed.
     async fn try_verify(&self, table: &str, region: usize) -> turmoil::Result<bool> {
-        let _ = (table, region); // VERIFY
-        Ok(true)
+        let peer = REGIONS[(region + 1) % self.clients.len()];
+        let (admin, verification, mut token) = (self.admin(region), Verification::new(table, peer), Vec::new());
+        loop {
+            let page = match admin.verify_replication(&verification, &token).await {
+                Ok(page) => page,
+                Err(error) => {
+                    self.control.awaits(format!("{table} cannot be verified: {error}"));
+                    return Ok(false);
+                }
+            };
+            if !page.differences.is_empty() || (page.next.is_none() && !page.equal) {
+                let here = REGIONS[region];
+                return Err(format!("INV-52: verify of {table} in {here} with {peer} reports {page:?}").into());
+            }
+            let Some(next) = page.next else { return Ok(true) };
+            token = next;
+        }
     }
 
     /// Waits before another attempt, and leaves the reason for a timeout message.
