@@ -77,7 +77,7 @@ pub enum Mutant {
     CutAsksOnePeer,
     /// Deletes received from a peer are written to the feed again, although its puts are not (R14).
     DeleteShippedBack,
-    /// The empty-table check for a new link ignores rows received from another peer, so they are never shipped (R18).
+    /// A copy reports its end at once, so the rows that a table had before its link are never shipped (R18).
     BootstrapSkipped,
     /// A write of an older epoch is applied (R20).
     FencedWriterAccepted,
@@ -91,6 +91,10 @@ pub enum Mutant {
     BackfillNotGated,
     /// A compaction drops cells above the purge horizon, which a peer's late entry can make visible (INV-14).
     HorizonIgnored,
+    /// Copied cells are not judged against the purged deletes, so deleted data returns in a resync (INV-51).
+    PurgedDeleteForgotten,
+    /// A replica applies copied entries before its owed sweep, so its own tombstones decide what is visible (INV-48).
+    OwedSweepSkipped,
 }
 
 impl Mutant {

@@ -190,10 +190,10 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         | Mutant::LaterDeleteForgotten
         | Mutant::CutAsksOnePeer
         | Mutant::DeleteShippedBack
-        | Mutant::BootstrapSkipped
         | Mutant::FencedWriterAccepted
         | Mutant::RetriedBatchRewritten => multi_region_tests(mutant),
         Mutant::LimitNotShipped | Mutant::BackfillNotGated | Mutant::HorizonIgnored => retention_tests(mutant),
+        Mutant::BootstrapSkipped | Mutant::PurgedDeleteForgotten | Mutant::OwedSweepSkipped => sync_tests(mutant),
         Mutant::ExpiredWriteCommitted => vec![file(
             Layer::Groups,
             TABLET,
@@ -362,6 +362,37 @@ fn retention_tests(mutant: Mutant) -> Vec<Evidence> {
     }
 }
 
+/// Mutants in sync rounds.
+fn sync_tests(mutant: Mutant) -> Vec<Evidence> {
+    const RESYNC: &str = "INV-51 resync";
+    match mutant {
+        Mutant::BootstrapSkipped => vec![
+            file(
+                Layer::Groups,
+                REPLICATION,
+                "all",
+                "copy::a_row_and_a_value_larger_than_a_chunk_are_copied",
+                &["left == right"],
+            ),
+            seeds(1, &[RESYNC, "O5"]),
+        ],
+        Mutant::PurgedDeleteForgotten => vec![
+            rules(
+                TABLET,
+                "tests::sync::a_resync_keeps_deletes_merges_new_writes_and_salvages_the_rest",
+                &["the visible cells of east and west"],
+            ),
+            seeds(1, &[RESYNC]),
+        ],
+        Mutant::OwedSweepSkipped => vec![rules(
+            TABLET,
+            "tests::sync::a_first_link_merges_everything_whatever_was_purged",
+            &["the visible cells of east and west"],
+        )],
+        _ => Vec::new(),
+    }
+}
+
 /// Mutants in replication streams and watermarks.
 fn stream_tests(mutant: Mutant) -> Vec<Evidence> {
     const KEPT: &str = "tests::remote::row_entries_keep_their_commit_timestamps_and_stay_out_of_the_feed";
@@ -465,10 +496,6 @@ fn multi_region_tests(mutant: Mutant) -> Vec<Evidence> {
         Mutant::DeleteShippedBack => (
             "tests::remote::a_peers_delete_stays_out_of_the_feed",
             &["a peer's delete would go back to it (R14)"],
-        ),
-        Mutant::BootstrapSkipped => (
-            "tests::links::rows_from_an_earlier_peer_make_a_table_non_empty",
-            &["a link was added over rows that are not in the feed"],
         ),
         Mutant::FencedWriterAccepted => (
             "tests::operations::a_write_of_another_epoch_is_fenced",

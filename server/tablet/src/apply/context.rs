@@ -169,6 +169,7 @@ impl<'a> ApplyContext<'a> {
     /// INV-48: runs the owed sweep if an entry with this hlc could meet what it removes. Otherwise a tombstone that
     /// only some replicas have purged would hide the entry on the others. Like `commit`, call it before any change.
     pub(crate) fn settle_before(&mut self, hlc: u64) -> Result<(), StateMachineFault> {
+        mutant!(OwedSweepSkipped => return Ok(()));
         let owed = self.state.sync.owed_sweep(self.state.apply_state.purge_horizon);
         let Some(sweep) = owed.filter(|sweep| hlc <= sweep.horizon.hlc) else {
             return Ok(());

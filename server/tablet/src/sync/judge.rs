@@ -20,6 +20,7 @@ use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::{CellRef, CommitTs, FamilyId, RegionId, TableSchema, TimestampRange};
 use tidemark_engine::chunk::Chunk;
 use tidemark_engine::{Engine, EngineError};
+use tidemark_runtime::mutant;
 
 /// The approximate size at which a [`Rejection`] is closed, so that it fits into a log entry.
 const REJECTION_BYTES_MAX: usize = 1 << 20;
@@ -58,6 +59,7 @@ type Suspects = BTreeMap<(Bytes, FamilyId, Bytes), Vec<Suspect>>;
 impl Judge<'_> {
     /// Returns what to commit before the chunk. The engine must have run its owed sweep. Blocks.
     pub(crate) fn rejections(&self, chunk: &Chunk, engine: &dyn Engine) -> Result<Vec<Rejection>, EngineError> {
+        mutant!(PurgedDeleteForgotten => return Ok(Vec::new()));
         if !self.sync.relinked || self.purged.is_empty() {
             return Ok(Vec::new());
         }

@@ -20,6 +20,7 @@ use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{RegionId, Result, TimestampRange};
 use tidemark_engine::chunk::Chunk;
 use tidemark_engine::{CancelCheck, Engine, EngineError, ExportSpec, Exported};
+use tidemark_runtime::mutant;
 
 /// A page of the salvage list ends once it has this size.
 const SALVAGE_PAGE_BYTES: usize = 1 << 20;
@@ -71,7 +72,7 @@ impl Tablet {
         let rows = self.descriptor().range.clone();
         let export = move |engine: &dyn Engine, should_continue: CancelCheck<'_>| {
             // A scan would only return what the peer has copied here meanwhile.
-            if !had_rows {
+            if !had_rows || mutant!(BootstrapSkipped) {
                 let limits: Vec<RowEntry> = engine.limits().into_iter().map(RowEntry::Limit).collect();
                 return Ok(Exported {
                     chunk: Chunk::from_entries(&limits),

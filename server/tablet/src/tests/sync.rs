@@ -257,7 +257,11 @@ impl Pair {
 
     fn assert_visible(&self, steps: &[u64]) {
         let steps: BTreeSet<u64> = steps.iter().copied().collect();
-        assert_eq!([self.visible(EAST), self.visible(WEST)], [steps.clone(), steps]);
+        assert_eq!(
+            [self.visible(EAST), self.visible(WEST)],
+            [steps.clone(), steps],
+            "the visible cells of east and west"
+        );
     }
 }
 
