@@ -358,36 +358,34 @@ pub enum Reason {
     /// A family has different settings in the two regions. Align them with `tidemark table alter TABLE --set-family`.
     FamilySettingsMismatch,
     /// The receiving region does not replicate this table with the sender. If it persists, run `tidemark replication
-    /// disable TABLE --peer PEER --local-only` at the sender. Replication can then be enabled again on empty tables.
+    /// resync TABLE --peer PEER --yes` in the good region, or `disable TABLE --peer PEER --local-only` at the sender.
     LinkMissing,
     /// The table is not replicated with this peer. Run `tidemark replication enable TABLE --peer PEER`.
     LinkNotFound,
     /// A copy cannot finish, because a link of the table needs repair. `tidemark replication status` gives the step.
     LinkBroken,
-    /// A link cannot be activated because it was not prepared. Run `tidemark replication enable` again.
-    LinkNotPrepared,
-    /// The receiving region has not finished enabling replication. The shipper retries. If it persists, run `tidemark
-    /// replication enable` again.
+    /// The receiving region is still waiting for the members of a sync round. The shipper retries. If it persists, see
+    /// `tidemark replication status` there.
     LinkPreparing,
-    /// The link refers to a table or link that no longer exists in the other region. Remove it with `tidemark
-    /// replication disable TABLE --peer PEER --local-only`.
+    /// The link has expired, or refers to a table or link that no longer exists in the other region. Run `tidemark
+    /// replication resync TABLE --peer PEER --yes` in the good region.
     LinkStale,
     /// The node has changed address, and no node that kept its address has confirmed it, so it may belong to a copy of
     /// the cluster. Run `tidemark cluster confirm-move` if the cluster has moved, or `tidemark cluster detach` in a
     /// copy.
     MoveUnconfirmed,
     /// The sending region has lost writes that it had shipped, usually because an old copy of its disks was restored.
-    /// The link stays blocked; rebuild the table from the other region.
+    /// The link stays blocked until `tidemark replication resync` is run in the other region.
     OriginRolledBack,
     /// The receiving region has lost writes that it had acknowledged, usually because an old copy of its disks was
-    /// restored. The link stays blocked; rebuild the table from the other region.
+    /// restored. The link stays blocked until `tidemark replication resync` is run in the other region.
     TargetRolledBack,
     /// The other region has not registered this one as a peer. Run `tidemark peer add` there.
     NotRegisteredAtPeer,
     /// The table is not replicated, or not with this peer. See `tidemark replication status`.
     NotReplicated,
     /// A peer cannot be removed, or replaced by another region or cluster, while a table is replicated with it. Run
-    /// `tidemark replication disable` first.
+    /// `tidemark replication disable` first, or `tidemark replication resync` if the peer was rebuilt.
     PeerInUse,
     /// The request has no peer, or an invalid address list. Give a name, a region ID and at least one address.
     PeerInvalid,
@@ -407,15 +405,16 @@ pub enum Reason {
     RegionInvalid,
     /// A peer's address leads to a different region. Correct the addresses with `tidemark peer add`.
     RegionMismatch,
-    /// Replication can be enabled only on a table that has never been written to. Export the table, recreate it, enable
-    /// replication, then import.
-    TableNotEmpty,
+    /// This region is known to lack data that the peer has. Run `tidemark replication resync` in the other region.
+    ResyncWrongRegion,
 
     // Copying and repair
     /// A tablet is not ready for this step of a copy between regions. The copy retries.
     SyncPending,
     /// The copy belongs to a sync round that has ended or was replaced by a later one.
     SyncSuperseded,
+    /// The table's links changed while a sync round was being planned. Run the command again.
+    SyncOutdated,
     /// A copied chunk is corrupt. The copy resends it. If it persists, check the network and both releases.
     ChunkCorrupt,
     /// Garbage collection has passed the point in time that a verification or repair uses. Run the command again.

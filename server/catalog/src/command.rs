@@ -7,6 +7,7 @@
 
 use crate::families::TableFamilies;
 use crate::record::{Identity, PeerRecord, RolledBack};
+use crate::round::{FrozenTable, RoundPlan};
 use crate::serde_adapter;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -153,24 +154,37 @@ pub enum MergeMode {
     },
 }
 
-/// A state transition of a link.
+/// The table that [`Command::JoinRound`] creates if it is missing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewTable {
+    /// The families of the coordinator's table.
+    pub families: TableFamilies,
+    /// As in [`Command::CreateTable`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty", with = "serde_adapter")]
+    pub split_at: Vec<Bytes>,
+}
+
+/// The end of a phase of a sync round.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RoundStep {
+    /// These members, by region name, have frozen. Enables the new links.
+    Copy(BTreeMap<String, FrozenTable>),
+    /// Every tablet has copied its entries to every member.
+    Copied,
+    /// Every member has copied its entries (INV-49).
+    Done,
+}
+
+/// A change of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LinkChange {
-    /// Creates the link; tablets start writing the feed. No effect if the link exists.
-    Prepare,
-    /// Records that the peer is ready. Rejected if the link is not prepared or is enabled with another table; no effect
-    /// if already enabled.
-    Enable {
-        /// The table's id in the peer region.
-        #[serde(with = "serde_adapter")]
-        peer_table: TableId,
-    },
     /// Stops shipping from this region.
     Pause,
     /// Resumes shipping.
     Resume,
-    /// Records a rollback for good. No effect if one is recorded already, or if the link has been replaced.
+    /// Records a rollback. No effect if one is recorded already, or if the link has been replaced.
     MarkRolledBack {
         /// The link on which it was detected; see [`crate::LinkRecord::link`].
         link: u64,
@@ -290,13 +304,6 @@ pub enum Command {
     },
     /// Registers a peer or changes its addresses.
     PutPeer(PeerRecord),
-    /// Binds a registered peer to a cluster. Rejected if it is bound to another one.
-    BindPeer {
-        /// The peer.
-        name: String,
-        /// Its cluster's id.
-        cluster_id: String,
-    },
     /// Confirms the registered address of every node; see [`crate::NodeRecord::home`].
     ConfirmMove,
     /// Makes a copy of a cluster independent: removes all links and peers, and confirms the nodes' addresses.
@@ -317,6 +324,30 @@ pub enum Command {
         peer: String,
         /// The transition.
         change: LinkChange,
+    },
+    /// Joins a sync round: binds the members to their clusters, creates the table if necessary, and adds or replaces
+    /// links. Returns [`CommandOutput::Table`]. No effect if the table has joined this round already. Rejected if it
+    /// has joined a later one (`SYNC_SUPERSEDED`), or if its links no longer fit the plan (`SYNC_OUTDATED`).
+    JoinRound {
+        /// The table.
+        table: String,
+        /// See [`crate::SyncRecord::next_id`].
+        round: u64,
+        /// The members and their links.
+        plan: RoundPlan,
+        /// `None` requires that the table exists.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        create: Option<NewTable>,
+    },
+    /// Moves a table's sync round to its next phase. No effect on another round, or in another phase.
+    AdvanceRound {
+        /// The table.
+        #[serde(with = "serde_adapter")]
+        table: TableId,
+        /// The round.
+        round: u64,
+        /// What has been reached.
+        step: RoundStep,
     },
     /// A no-op whose log position serves as a read barrier for a follower.
     Barrier,
@@ -341,11 +372,12 @@ impl Command {
             Command::MergeFamilies { .. } => "merge_families",
             Command::DropTable { .. } => "drop_table",
             Command::PutPeer(_) => "put_peer",
-            Command::BindPeer { .. } => "bind_peer",
             Command::ConfirmMove => "confirm_move",
             Command::Detach { .. } => "detach",
             Command::RemovePeer { .. } => "remove_peer",
             Command::SetLink { .. } => "set_link",
+            Command::JoinRound { .. } => "join_round",
+            Command::AdvanceRound { .. } => "advance_round",
             Command::Barrier => "barrier",
         }
     }

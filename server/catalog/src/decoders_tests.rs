@@ -56,11 +56,11 @@ fn commands() {
             },
         ),
         proposed(
-            "enable-link",
+            "expire-link",
             Command::SetLink {
                 table: "telemetry".into(),
                 peer: "west".into(),
-                change: LinkChange::Enable { peer_table: TableId(5) },
+                change: LinkChange::Expire { link: 5 },
             },
         ),
     ]);

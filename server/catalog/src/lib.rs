@@ -47,7 +47,9 @@ mod store;
 mod view;
 
 pub use catalog::{Catalog, CatalogOptions};
-pub use command::{Command, CommandOutput, FamilyChange, FamilySpec, LinkChange, MergeMode, RequestId};
+pub use command::{
+    Command, CommandOutput, FamilyChange, FamilySpec, LinkChange, MergeMode, NewTable, RequestId, RoundStep,
+};
 pub use families::{Merged, SchemaChange, SchemaConflict, Stamp, Stamps, TableFamilies};
 pub use forward::CatalogForward;
 pub use leader_cache::LeaderCache;

@@ -1,8 +1,8 @@
 //! The catalog's Raft state machine: applies commands, publishes views, flushes, and creates and installs snapshots.
 //!
 //! The state file is rewritten after every [`FLUSH_COMMANDS`] changes, when consensus requests it, and when a new
-//! incarnation registers or a link is marked as rolled back, because both must be known before the log is replayed.
-//! Between flushes the Raft log provides durability: a restart loads the file and replays the rest of the log.
+//! incarnation registers or a link stops being usable or complete, because that must be known before the log is
+//! replayed. Between flushes the Raft log provides durability: a restart loads the file and replays the rest.
 
 use crate::codec;
 use crate::command::Response;
@@ -145,12 +145,16 @@ impl Machine {
     }
 }
 
-/// Counts the facts that must hold from the first instant after a restart: incarnations and rollback marks.
-fn urgent_facts(view: &CatalogView) -> (usize, usize) {
+/// Counts the facts that must hold from the first instant after a restart: incarnations and the marks on links.
+fn urgent_facts(view: &CatalogView) -> (usize, [usize; 3]) {
     let links = view.tables.values().flat_map(|table| table.links.values());
     (
         view.nodes.values().filter(|node| !node.incarnation.is_empty()).count(),
-        links.filter(|link| link.rolled_back.is_some()).count(),
+        [
+            links.clone().filter(|link| link.rolled_back.is_some()).count(),
+            links.clone().filter(|link| link.expired).count(),
+            links.filter(|link| link.incomplete).count(),
+        ],
     )
 }
 

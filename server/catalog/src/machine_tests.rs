@@ -4,6 +4,7 @@
 use super::*;
 use crate::command::{BootstrapConfig, Command, Envelope, FamilySpec, LinkChange, RequestId};
 use crate::record::PeerRecord;
+use crate::{MemberRole, NewTable, RoundMember, RoundPlan, RoundStep};
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 use tidemark_base::{NodeId, Reason, RegionId, TableId, TabletId};
@@ -130,13 +131,16 @@ fn command() -> impl Strategy<Value = Command> {
         }
     });
     let change = prop_oneof![
-        Just(LinkChange::Prepare),
-        (1u64..3).prop_map(|id| LinkChange::Enable {
-            peer_table: TableId(id)
-        }),
+        (1u64..5).prop_map(|link| LinkChange::Expire { link }),
+        (1u64..5).prop_map(|link| LinkChange::MarkIncomplete { link }),
         Just(LinkChange::Pause),
         Just(LinkChange::Resume),
         Just(LinkChange::Remove),
+    ];
+    let step = prop_oneof![
+        Just(RoundStep::Copy(Default::default())),
+        Just(RoundStep::Copied),
+        Just(RoundStep::Done)
     ];
     prop_oneof![
         3 => create,
@@ -152,13 +156,44 @@ fn command() -> impl Strategy<Value = Command> {
         })),
         1 => peer().prop_map(|name| Command::RemovePeer { name }),
         4 => (table(), peer(), change).prop_map(|(table, peer, change)| Command::SetLink { table, peer, change }),
-        1 => (peer(), "[xy]").prop_map(|(name, cluster_id)| Command::BindPeer { name, cluster_id }),
+        4 => (table(), peer(), 1u16..4, "[xy]", 1u64..5).prop_map(join),
+        3 => (1u64..3, 1u64..5, step).prop_map(|(table, round, step)| Command::AdvanceRound {
+            table: TableId(table),
+            round,
+            step,
+        }),
         1 => prop_oneof![
             Just(Command::Barrier),
             Just(Command::ConfirmMove),
             "[xy]".prop_map(|cluster_id| Command::Detach { cluster_id }),
         ],
     ]
+}
+
+fn join((table, peer, region, cluster_id, round): (String, String, u16, String, u64)) -> Command {
+    let member = |name, region, cluster_id| RoundMember {
+        name,
+        region: RegionId(region),
+        cluster_id,
+        role: MemberRole::Joining,
+        raises_ttl: false,
+        kept: Default::default(),
+    };
+    let here = member(identity().region_name, 1, "id".into());
+    let plan = RoundPlan {
+        resync: round % 2 == 0,
+        members: vec![here, member(peer, region, cluster_id)],
+    };
+    let create = Some(NewTable {
+        families: Default::default(),
+        split_at: Vec::new(),
+    });
+    Command::JoinRound {
+        table,
+        round,
+        plan,
+        create,
+    }
 }
 
 /// Checks the invariants of a state.

@@ -107,7 +107,7 @@ impl FamilyRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LinkState {
-    /// Tablets write the feed, so no write is missed, but the peer is not ready yet.
+    /// Tablets write the feed, so no write is missed, but not all members of the link's round have frozen.
     Preparing,
     /// Both regions are ready: the feed is shipped and the peer's batches are accepted.
     Enabled,
@@ -169,9 +169,18 @@ pub struct LinkRecord {
 }
 
 impl LinkRecord {
-    /// True until the round that created the link has ended. `table` is the link's table.
+    /// True until the round that created the link, or a later one, has ended. `table` is the link's table.
     pub fn is_bootstrapping(&self, table: &TableRecord) -> bool {
-        !self.expired && table.unfinished_round().is_some_and(|round| round.id == self.token)
+        !self.expired
+            && table
+                .unfinished_round()
+                .is_some_and(|round| round.completed < self.token)
+    }
+
+    /// True if the peer is incomplete because this region has expired the link. A rolled-back region does not count: it
+    /// is the one that needs the resync.
+    pub fn has_given_up(&self) -> bool {
+        self.expired && !self.expired_by_peer && self.rolled_back != Some(RolledBack::Here)
     }
 
     /// True if schema changes may cross the link: it is established, and both sides continue one history.
@@ -246,6 +255,20 @@ impl TableRecord {
     /// The sync round in progress.
     pub fn unfinished_round(&self) -> Option<&SyncRecord> {
         self.sync.as_ref().filter(|round| round.phase != SyncPhase::Done)
+    }
+
+    /// Whether the table has joined the round `id`. Fails with `SYNC_SUPERSEDED` if it has joined a later one.
+    pub fn has_joined(&self, id: u64) -> Result<bool> {
+        let latest = self.sync.as_ref().map_or(0, |round| round.id);
+        if latest <= id {
+            return Ok(latest == id);
+        }
+        let message = "a later sync round of the table has started";
+        Err(
+            Error::new(ErrorKind::FailedPrecondition, Reason::SyncSuperseded, message)
+                .object(format!("table {}", self.name))
+                .action(format!("follow it: tidemark replication status {}", self.name)),
+        )
     }
 
     /// True if this region lacks data of a peer that the feed will not bring. Clients do not fail over to such a copy.
@@ -332,8 +355,8 @@ impl PeerRecord {
         Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeerMismatch, message)
             .object(format!("peer {name}"))
             .action(format!(
-                "check the peer addresses in both regions; if {name} was rebuilt, disable its links with \
-                 --local-only and register it again: tidemark peer add {name} --addresses HOST:PORT"
+                "check the peer addresses in both regions; if {name} was rebuilt, run for each of its tables: \
+                 tidemark replication resync TABLE --peer {name} --yes"
             )))
     }
 }

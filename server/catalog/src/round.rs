@@ -45,6 +45,9 @@ pub struct SyncRecord {
     pub phase: SyncPhase,
     /// When this region joined, in milliseconds since the Unix epoch.
     pub started_ms: u64,
+    /// The ID of the latest round that has ended here; 0 if none has.
+    #[serde(default)]
+    pub completed: u64,
     /// What the coordinator decided. It lets a round resume after a crash.
     pub plan: RoundPlan,
     /// The members' tables by region name; empty while freezing.
@@ -66,8 +69,12 @@ impl SyncRecord {
         ((latest >> 16) + 1) << 16 | u64::from(coordinator.0)
     }
 
+    pub(crate) fn finish(&mut self) {
+        (self.phase, self.completed) = (SyncPhase::Done, self.id);
+    }
+
     /// The region that started the round with this ID.
-    pub fn coordinator_of(id: u64) -> RegionId {
+    pub(crate) fn coordinator_of(id: u64) -> RegionId {
         RegionId(id as u16)
     }
 }
@@ -101,6 +108,9 @@ pub struct RoundMember {
     pub cluster_id: String,
     /// When its new links count as incomplete.
     pub role: MemberRole,
+    /// It must raise a TTL to the coordinator's before it joins, and gives up its links for that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub raises_ttl: bool,
     /// The tokens of the links that it keeps, by peer. Its links with all other members are new.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub kept: BTreeMap<String, u64>,

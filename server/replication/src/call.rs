@@ -45,6 +45,10 @@ methods! {
     /// A method of [`PeerLink::call`], served by [`crate::Replicator::on_call`]. Codes never change meaning.
     PeerMethod {
         // Sync rounds: 1 to 19.
+        /// Asks for the peer's record of a table and its part in the table's round.
+        RoundStatus = 1,
+        /// Asks the peer to join a round.
+        JoinRound = 2,
 
         // Copies: 20 to 39.
         /// Asks what a copy into a row range must contain.
@@ -72,6 +76,8 @@ methods! {
     /// A method of [`TabletAccess::call`], served by [`crate::tablet_call::serve`]. Codes never change meaning.
     TabletMethod {
         // Sync rounds: 1 to 19.
+        /// Asks for which round the tablet has frozen, and which of its copies are done.
+        SyncStatus = 1,
 
         // Copies: 20 to 39.
         /// Asks what a copy into the tablet must contain.

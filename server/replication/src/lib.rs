@@ -23,7 +23,7 @@
 //! | [`ship`] | the sending side: one stream task per tablet and peer |
 //! | [`receive`] | the receiving side: validation, partitioning by tablet, apply |
 //! | [`copy`] | both sides of copying existing rows in a sync round; the salvage list |
-//! | [`link`] | enabling, disabling, pausing and resuming links; moves, rollbacks and the mesh |
+//! | [`link`] | enabling, resyncing, disabling and pausing links; sync rounds, moves, rollbacks and the mesh |
 //! | [`verify`] | comparing a table with a peer, and repairing it |
 //! | `backlog` | the disk budget of each link |
 //! | [`status`] | lag, RPO, causes and metrics |
@@ -55,10 +55,10 @@ pub mod verify;
 pub use backlog::DiskSpace;
 pub use call::{PeerMethod, TabletMethod};
 pub use copy::{SalvagedCells, ShipCopy};
-pub use link::admin::Enabled;
+pub use link::admin::{Enabled, ResyncPlan};
 pub use protocol::{
-    FamilyQuery, LinkNote, PeerConnector, PeerFamily, PeerIdentity, PeerLink, PrepareTable, Prepared, RegionIdentity,
-    ReleaseTable, Ship, ShipCodec, Shipped, TabletAccess,
+    FamilyQuery, LinkNote, PeerConnector, PeerIdentity, PeerLink, RegionIdentity, ReleaseTable, Ship, ShipCodec,
+    Shipped, TabletAccess,
 };
 pub use replicator::{Replicator, ReplicatorOptions};
 pub use settings::ReplicationSettings;

@@ -8,11 +8,9 @@ use crate::copy::ShipCopy;
 use crate::status::report::NodeReport;
 use async_trait::async_trait;
 use bytes::Bytes;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::schema::{Compression, Layout};
-use tidemark_base::{ColumnTypes, FamilyId, RegionId, Result, RowRange, TableId, TableSchema, TabletId};
+use tidemark_base::{RegionId, Result, RowRange, TableId, TableSchema, TabletId};
 use tidemark_catalog::{CatalogView, PeerRecord, RolledBack, TableFamilies};
 use tidemark_tablet::Tablet;
 
@@ -57,7 +55,7 @@ pub struct PeerIdentity {
     pub version: String,
     /// True if the caller is registered there as a peer with exactly this identity.
     pub knows_caller: bool,
-    /// Its links with the caller that are rolled back, or whose table has further peers or other families.
+    /// Its links with the caller that are broken, or whose table has further peers or other families.
     pub links: Vec<LinkNote>,
 }
 
@@ -66,6 +64,10 @@ pub struct PeerIdentity {
 pub struct LinkNote {
     /// The table's ID in the responding region.
     pub table_id: TableId,
+    /// The link's token.
+    pub token: u64,
+    /// The responding region has expired the link on its own, so the caller lacks some of its writes.
+    pub expired: bool,
     /// The side that was rolled back, as the responding region sees it.
     pub rolled_back: Option<RolledBack>,
     /// The other regions that it replicates the table with.
@@ -74,68 +76,6 @@ pub struct LinkNote {
     pub families: Option<TableFamilies>,
     /// The caller must not merge `families`, because the link is paused or broken in the responding region.
     pub schema_held: bool,
-}
-
-/// A family definition that both regions must share. The same name, generation and types give the same ID. The limits
-/// must match, or one region would hide cells that the other shows (R10, R11).
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerFamily {
-    /// Name.
-    pub name: String,
-    /// Family ID in the sending region; equals [`FamilyId::derive_typed`] of name, generation and types.
-    pub id: FamilyId,
-    /// Value types.
-    pub types: ColumnTypes,
-    /// How many times a family of this name was dropped before.
-    pub generation: u32,
-    /// Time to live in microseconds.
-    pub ttl_micros: Option<i64>,
-    /// Versions kept.
-    pub max_versions: Option<u32>,
-    /// Storage compression.
-    pub compression: Compression,
-    /// Physical layout. It may differ between regions; a family created for a link copies the peer's.
-    pub layout: Layout,
-}
-
-/// Requests that the peer has the table, empty and with these families, and links it to the calling region.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PrepareTable {
-    /// The calling region.
-    pub from: RegionIdentity,
-    /// Table name.
-    pub table: String,
-    /// The caller's table ID. The link accepts batches from this table only.
-    pub table_id: TableId,
-    /// The table's current families.
-    pub families: Vec<PeerFamily>,
-    /// Split keys in ascending order; used only if the table is created.
-    pub split_at: Vec<Bytes>,
-    /// How far ahead of the clock a cell's timestamp may be, in microseconds; used only if the table is created.
-    pub max_future_micros: i64,
-    /// Validate and report the changes without making them.
-    pub dry_run: bool,
-    /// The number of generations that the caller has used for each family name, current families included.
-    pub next_generations: BTreeMap<String, u32>,
-    /// The IDs of dropped families that had types, which cannot be derived from `next_generations`.
-    pub dropped_typed: Vec<FamilyId>,
-}
-
-/// The response to [`PrepareTable`]: the changes that were made, or would be in a dry run.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Prepared {
-    /// The table was created.
-    pub created: bool,
-    /// Families that were added to an existing table.
-    pub families_added: Vec<String>,
-    /// Families that only the responding region has. The caller adds them.
-    pub families_missing: Vec<PeerFamily>,
-    /// The table ID in the responding region; `None` until the table exists there.
-    pub table_id: Option<TableId>,
-    /// Like [`PrepareTable::next_generations`], for the responding region.
-    pub next_generations: BTreeMap<String, u32>,
-    /// The IDs of dropped families that had types, which cannot be derived from `next_generations`.
-    pub dropped_typed: Vec<FamilyId>,
 }
 
 /// Requests that the peer disables replication of a table with the calling region. Idempotent.
@@ -190,6 +130,8 @@ pub struct Ship {
     pub from_table: TableId,
     /// Table ID at the target.
     pub to_table: TableId,
+    /// The link's token, which tells it from earlier links between the same tables (INV-42).
+    pub token: u64,
     /// The stream: one tablet of the origin.
     pub tablet: TabletId,
     /// The row range of that tablet.
@@ -245,8 +187,6 @@ pub struct Shipped {
 pub trait PeerLink: Send + Sync {
     /// Returns the peer's identity and whether it has registered the caller.
     async fn identify(&self, caller: RegionIdentity, query: FamilyQuery) -> Result<PeerIdentity>;
-    /// Enables replication of a table on the peer's side.
-    async fn prepare_table(&self, request: PrepareTable) -> Result<Prepared>;
     /// Disables replication of a table on the peer's side.
     async fn release_table(&self, request: ReleaseTable) -> Result<()>;
     /// Calls a method at any node of the peer. [`crate::call::call_peer`] encodes and decodes the bodies.

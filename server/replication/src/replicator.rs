@@ -2,19 +2,19 @@
 //! reports status.
 
 mod copies;
+mod links;
 
 use crate::backlog::{BacklogGuard, DiskSpace};
 use crate::call::{PeerMethod, from_body, to_body};
 use crate::copy::copier::Copier;
 use crate::copy::salvage;
 use crate::copy::target::CopyTarget;
-use crate::link::admin::{Enabled, LinkAdmin};
+use crate::link::admin::LinkAdmin;
 use crate::link::home::Location;
 use crate::link::monitor::{Monitor, notes_for};
+use crate::link::round::driver::Driver;
 use crate::protocol::TabletAccess;
-use crate::protocol::{
-    FamilyQuery, PeerConnector, PeerIdentity, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship, Shipped,
-};
+use crate::protocol::{FamilyQuery, PeerConnector, PeerIdentity, RegionIdentity, ReleaseTable, Ship, Shipped};
 use crate::receive::receiver::{Receiver, check_peer};
 use crate::settings::ReplicationSettings;
 use crate::ship::heartbeat::Heartbeats;
@@ -32,7 +32,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Result, RowRange};
-use tidemark_catalog::{Catalog, LinkChange};
+use tidemark_catalog::Catalog;
 use tidemark_runtime::{CancellationToken, Metrics, Permit, RngSource, SharedClock, Tasks};
 use tidemark_tablet::{StreamId, StreamState, Tablet};
 
@@ -78,7 +78,8 @@ struct Inner {
     copier: Arc<Copier>,
     copy_target: CopyTarget,
     receiver: Receiver,
-    admin: LinkAdmin,
+    admin: Arc<LinkAdmin>,
+    rounds: Arc<Driver>,
     location: Location,
     verifier: Verifier,
     monitor: Arc<Monitor>,
@@ -141,14 +142,15 @@ impl Replicator {
         let leaders = Arc::new(Leaders::new(catalog(), tablets(), clock()));
         let backlogs = BacklogGuard::new(catalog(), tablets(), clock(), settings.clone(), &options.metrics);
         let heartbeats = Heartbeats::new(options.peers.clone(), clock());
-        let admin = LinkAdmin {
+        let admin = Arc::new(LinkAdmin {
             catalog: options.catalog.clone(),
             tablets: options.tablets.clone(),
             peers: options.peers,
             clock: options.clock.clone(),
             rng_source: options.rng_source.fork(),
             timeout: Duration::from_millis(settings.admin_timeout_ms),
-        };
+        });
+        let rounds = Driver::spawn(admin.clone(), location.clone(), &options.tasks, stop.clone());
         let inner = Arc::new(Inner {
             catalog: options.catalog.clone(),
             tablets: options.tablets.clone(),
@@ -160,6 +162,7 @@ impl Replicator {
             copy_target,
             receiver,
             admin,
+            rounds,
             location,
             verifier,
             monitor,
@@ -240,6 +243,7 @@ impl Replicator {
         };
         let mut links = status::merge(&all, table, &reports, &mut inner.lag_cache.lock(), now, with_tablets);
         self.add_rounds(&view, &mut links, &reports, now.ms).await;
+        links.iter_mut().for_each(|link| inner.rounds.annotate(&view, link));
         Ok(links)
     }
 
@@ -270,15 +274,6 @@ impl Replicator {
         })
     }
 
-    /// Handles [`crate::PeerLink::prepare_table`]: ensures that the table exists, is empty, has the caller's families
-    /// and is linked to the caller.
-    ///
-    /// Errors: FAILED_PRECONDITION (PEER_NOT_FOUND, PEER_MISMATCH, TABLE_NOT_EMPTY, FAMILY_MISMATCH, LINK_STALE).
-    pub async fn on_prepare_table(&self, request: PrepareTable) -> Result<Prepared> {
-        self.check_home()?;
-        self.inner.admin.on_prepare_table(request).await
-    }
-
     /// Handles [`crate::PeerLink::release_table`].
     pub async fn on_release_table(&self, request: ReleaseTable) -> Result<()> {
         self.check_home()?;
@@ -289,6 +284,8 @@ impl Replicator {
     pub async fn on_call(&self, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes> {
         self.check_home()?;
         match method {
+            PeerMethod::RoundStatus => self.inner.admin.on_round_status(&from, body).await,
+            PeerMethod::JoinRound => self.inner.admin.on_join_round(&from, body).await,
             PeerMethod::SchemaChanged => self.inner.monitor.on_schema_changed(&from).map(|()| Bytes::new()),
             PeerMethod::CopyFilter => self.inner.copy_target.on_filter(&from, body).await,
             PeerMethod::FinishCopy => self.inner.copy_target.on_finish(&from, body).await,
@@ -321,38 +318,12 @@ impl Replicator {
         self.inner.receiver.on_ship(ship, memory).await
     }
 
-    /// Enables replication of a table with a peer, in both regions. Idempotent.
-    pub async fn enable(&self, table: &str, peer: &str) -> Result<Enabled> {
-        self.check_home()?;
-        let enabled = self.inner.admin.enable(table, peer).await?;
-        let warnings = self.inner.monitor.check_mesh(table).await;
-        Ok(Enabled { warnings, ..enabled })
-    }
-
-    /// Disables replication in both regions, or only here if `local_only`. Unshipped writes are never shipped.
-    pub async fn disable(&self, table: &str, peer: &str, local_only: bool) -> Result<()> {
-        if !local_only {
-            self.check_home()?;
-        }
-        self.inner.admin.disable(table, peer, local_only).await
-    }
-
     /// Compares a table with a peer, and repairs it if requested, for a few seconds. Safe to retry.
     ///
     /// Errors: FAILED_PRECONDITION (NOT_REPLICATED; VERIFY_BLOCKED if the regions cannot reach a common cut).
     pub async fn verify(&self, request: &VerifyRequest) -> Result<VerifyPage> {
         self.check_home()?;
         self.inner.verifier.verify(request).await
-    }
-
-    /// Pauses shipping from this region. The feed is still written and retained.
-    pub async fn pause(&self, table: &str, peer: &str) -> Result<()> {
-        self.inner.admin.set_link(table, peer, LinkChange::Pause).await
-    }
-
-    /// Resumes shipping where it was paused.
-    pub async fn resume(&self, table: &str, peer: &str) -> Result<()> {
-        self.inner.admin.set_link(table, peer, LinkChange::Resume).await
     }
 }
 

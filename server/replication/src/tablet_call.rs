@@ -1,7 +1,8 @@
 //! Serves [`crate::TabletAccess::call`] at the tablet's leader.
 
-use crate::call::TabletMethod;
+use crate::call::{TabletMethod, to_body};
 use crate::copy::{salvage, target};
+use crate::link::round::member::TabletSync;
 use bytes::Bytes;
 use tidemark_base::Result;
 use tidemark_tablet::Tablet;
@@ -9,6 +10,7 @@ use tidemark_tablet::Tablet;
 /// Runs `method` on the local replica. Fails with `NOT_LEADER` unless it leads.
 pub async fn serve(tablet: &Tablet, method: TabletMethod, body: Bytes) -> Result<Bytes> {
     match method {
+        TabletMethod::SyncStatus => Ok(to_body(&TabletSync::of(tablet))),
         TabletMethod::CopyFilter => target::serve_filter(tablet, body).await,
         TabletMethod::Import => target::serve_import(tablet, body).await,
         TabletMethod::FinishImport => target::serve_finish(tablet, body).await,

@@ -27,8 +27,6 @@ pub(crate) const DECODERS: &[Decoder] = &[
     ("admin-request", "add peer", |b| message(b, add_peer)),
     ("region-message", "identify", |b| message(b, identify)),
     ("region-message", "identity", |b| message(b, identity)),
-    ("region-message", "prepare", |b| message(b, prepare)),
-    ("region-message", "prepared", |b| message(b, prepared)),
     ("region-message", "release", |b| message(b, release)),
     ("region-message", "ship", |b| message(b, ship)),
     ("region-message", "error", |b| message(b, error)),
@@ -159,18 +157,6 @@ fn identify(request: region::IdentifyRequest) -> Result<()> {
 fn identity(response: region::IdentifyResponse) -> Result<()> {
     let read = regions::identity(response)?;
     assert_eq!(regions::identity(regions::wire_identity(read.clone())), Ok(read));
-    Ok(())
-}
-
-fn prepare(request: region::PrepareTableRequest) -> Result<()> {
-    let read = regions::prepare(request)?;
-    assert_eq!(regions::prepare(regions::wire_prepare(&read)), Ok(read));
-    Ok(())
-}
-
-fn prepared(response: region::PrepareTableResponse) -> Result<()> {
-    let read = regions::prepared(response)?;
-    assert_eq!(regions::prepared(regions::wire_prepared(read.clone())), Ok(read));
     Ok(())
 }
 

@@ -4,6 +4,7 @@ use super::*;
 use crate::command::{Command, FamilyChange, FamilySpec, LinkChange, MergeMode};
 use crate::record::PeerRecord;
 use crate::state::CatalogState;
+use crate::{FrozenTable, MemberRole, RoundMember, RoundPlan, RoundStep};
 use proptest::prelude::*;
 use tidemark_base::TableId;
 use tidemark_base::schema::{Compression, Layout};
@@ -130,9 +131,9 @@ fn golden() -> Vec<(Command, &'static str)> {
             Command::SetLink {
                 table: "t".into(),
                 peer: "west".into(),
-                change: LinkChange::Prepare,
+                change: LinkChange::Pause,
             },
-            r#"{"set_link":{"table":"t","peer":"west","change":"prepare"}}"#,
+            r#"{"set_link":{"table":"t","peer":"west","change":"pause"}}"#,
         ),
         (
             Command::SetLink {
@@ -146,11 +147,29 @@ fn golden() -> Vec<(Command, &'static str)> {
             r#"{"set_link":{"table":"t","peer":"west","change":{"mark_rolled_back":{"link":3,"side":"here"}}}}"#,
         ),
         (
-            Command::BindPeer {
-                name: "west".into(),
-                cluster_id: "c2".into(),
+            join(),
+            concat!(
+                r#"{"join_round":{"table":"telemetry","round":65537,"plan":{"resync":false,"members":["#,
+                r#"{"name":"east","region":1,"cluster_id":"c1","role":"merging"},"#,
+                r#"{"name":"west","region":2,"cluster_id":"c2","role":"joining"}]}}}"#
+            ),
+        ),
+        (
+            Command::AdvanceRound {
+                table: TableId(1),
+                round: 9,
+                step: RoundStep::Copy(
+                    [(
+                        "west".into(),
+                        FrozenTable {
+                            table: TableId(5),
+                            had_rows: true,
+                        },
+                    )]
+                    .into(),
+                ),
             },
-            r#"{"bind_peer":{"name":"west","cluster_id":"c2"}}"#,
+            r#"{"advance_round":{"table":1,"round":9,"step":{"copy":{"west":{"table":5,"had_rows":true}}}}}"#,
         ),
         (Command::ConfirmMove, r#""confirm_move""#),
         (
@@ -161,6 +180,27 @@ fn golden() -> Vec<(Command, &'static str)> {
         ),
         (Command::Barrier, r#""barrier""#),
     ]
+}
+
+fn join() -> Command {
+    let member = |name: &str, region, role| RoundMember {
+        name: name.into(),
+        region: RegionId(region),
+        cluster_id: format!("c{region}"),
+        role,
+        raises_ttl: false,
+        kept: Default::default(),
+    };
+    let members = vec![
+        member("east", 1, MemberRole::Merging),
+        member("west", 2, MemberRole::Joining),
+    ];
+    Command::JoinRound {
+        table: "telemetry".into(),
+        round: 65_537,
+        plan: RoundPlan { resync: false, members },
+        create: None,
+    }
 }
 
 fn envelope(command: Command) -> Envelope {
@@ -195,11 +235,13 @@ fn commands_have_the_documented_text() {
 #[test]
 fn link_changes_have_their_names() {
     let names = [
-        (LinkChange::Prepare, r#""prepare""#),
+        (LinkChange::Expire { link: 3 }, r#"{"expire":{"link":3}}"#),
         (
-            LinkChange::Enable { peer_table: TableId(5) },
-            r#"{"enable":{"peer_table":5}}"#,
+            LinkChange::MarkIncomplete { link: 3 },
+            r#"{"mark_incomplete":{"link":3}}"#,
         ),
+        (LinkChange::SetBacklogBudget(Some(9)), r#"{"set_backlog_budget":9}"#),
+        (LinkChange::SetCopyRate(None), r#"{"set_copy_rate":null}"#),
         (LinkChange::Pause, r#""pause""#),
         (LinkChange::Resume, r#""resume""#),
         (LinkChange::Remove, r#""remove""#),
@@ -271,11 +313,7 @@ pub(crate) fn rich_state() -> CatalogState {
     }));
     run(create());
     run(alter());
-    run(Command::SetLink {
-        table: "telemetry".into(),
-        peer: "west".into(),
-        change: LinkChange::Prepare,
-    });
+    run(join());
     state.requests.drain(..5);
     state
 }

@@ -12,7 +12,7 @@
 
 use super::{
     alter_table, bootstrap, create_table, drop_table, merge_families, put_peer, register_node, relocate, remove_peer,
-    set_link,
+    set_link, sync_round,
 };
 use crate::command::{Command, CommandOutput, Envelope, Response};
 use crate::families::Stamp;
@@ -125,11 +125,26 @@ impl CatalogState {
             }
             Command::DropTable { name } => drop_table::apply(self, name),
             Command::PutPeer(record) => put_peer::apply(self, record),
-            Command::BindPeer { name, cluster_id } => put_peer::bind(self, name, cluster_id),
             Command::ConfirmMove => Ok(relocate::confirm(self)),
             Command::Detach { cluster_id } => Ok(relocate::detach(self, cluster_id)),
             Command::RemovePeer { name } => remove_peer::apply(self, name),
             Command::SetLink { table, peer, change } => set_link::apply(self, table, peer, *change, envelope.now_ms),
+            Command::JoinRound {
+                table,
+                round,
+                plan,
+                create,
+            } => sync_round::join(
+                self,
+                &sync_round::Join {
+                    table,
+                    round: *round,
+                    plan,
+                    now_ms: now.ms,
+                },
+                create.as_ref(),
+            ),
+            Command::AdvanceRound { table, round, step } => Ok(sync_round::advance(self, *table, *round, step, now.ms)),
             Command::Barrier => Ok(Outcome::unchanged(CommandOutput::Done)),
         }
     }

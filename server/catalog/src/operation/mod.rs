@@ -12,6 +12,7 @@ pub(crate) mod register_node;
 pub(crate) mod relocate;
 pub(crate) mod remove_peer;
 pub(crate) mod set_link;
+pub(crate) mod sync_round;
 
 #[cfg(test)]
 mod tests;

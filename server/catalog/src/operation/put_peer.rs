@@ -1,9 +1,11 @@
-//! The `PutPeer` and `BindPeer` commands: register another region, change its addresses, or bind it to a cluster.
+//! The `PutPeer` command, which registers another region or changes its addresses, and the binding to a cluster.
 
 use super::register_node::check_address;
+use super::set_link;
 use crate::command::CommandOutput;
 use crate::limits::{CLUSTER_ID_BYTES_MAX, PEER_ADDRESSES_MAX, PEERS_MAX};
 use crate::record::PeerRecord;
+use crate::round::RoundMember;
 use crate::state::{CatalogState, Outcome};
 use tidemark_base::names::check_name;
 use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result};
@@ -29,40 +31,51 @@ pub(crate) fn apply(state: &mut CatalogState, record: &PeerRecord) -> Result<Out
     Ok(Outcome::changed(CommandOutput::Done))
 }
 
-/// Binds a peer that has no binding yet. Only an operator's `PutPeer` replaces one.
-pub(crate) fn bind(state: &mut CatalogState, name: &str, cluster_id: &str) -> Result<Outcome> {
+/// Binds a member of a sync round to its cluster. With `may_rebind` it may have been rebuilt; the links of all tables
+/// with the old cluster then expire (INV-45).
+pub(super) fn bind(state: &mut CatalogState, member: &RoundMember, may_rebind: bool) -> Result<()> {
+    let name = &member.name;
     let mut record = state.view.peer_or_error(name)?.clone();
-    record.check_cluster(cluster_id)?;
-    record.cluster_id = Some(cluster_id.to_owned());
-    apply(state, &record)
+    if let Err(other_cluster) = record.check_cluster(&member.cluster_id) {
+        if !may_rebind {
+            return Err(other_cluster);
+        }
+        for table in state.view.tables.values_mut() {
+            if let Some(link) = table.links.get(name).map(|link| link.link) {
+                set_link::expire(table, name, link, false);
+            }
+        }
+    } else if record.region != member.region {
+        let (known, given) = (record.region.0, member.region.0);
+        let message = format!("peer {name} is registered with region ID {known}, not {given}");
+        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeerMismatch, message)
+            .object(format!("peer {name}"))
+            .action("correct the registration: tidemark peer add"));
+    }
+    (record.region, record.cluster_id) = (member.region, Some(member.cluster_id.clone()));
+    check(state, &record)?;
+    state.view.peers.insert(name.clone(), record);
+    Ok(())
 }
 
-/// The cluster that the peer is bound to after the command. INV-45: it does not change while a link exists.
+/// The cluster that the peer is bound to after the command. INV-45: while a link exists, only a resync changes the
+/// cluster or the region ID.
 fn binding(state: &CatalogState, record: &PeerRecord) -> Result<Option<String>> {
     let name = &record.name;
-    if record
-        .cluster_id
-        .as_ref()
-        .is_some_and(|id| id.len() > CLUSTER_ID_BYTES_MAX)
-    {
-        let message = format!("a cluster ID has at most {CLUSTER_ID_BYTES_MAX} bytes");
-        return Err(Error::invalid(Reason::PeerInvalid, message));
-    }
-    let bound = state.view.peers.get(name).and_then(|old| old.cluster_id.as_ref());
     let linked = state.view.tables.values().find(|table| table.links.contains_key(name));
-    let (Some(bound), Some(table)) = (bound, linked) else {
+    let (Some(old), Some(table)) = (state.view.peers.get(name), linked) else {
         return Ok(record.cluster_id.clone());
     };
-    if record.cluster_id.as_ref().is_none_or(|id| id == bound) {
-        return Ok(Some(bound.clone()));
+    if old.region == record.region && (record.cluster_id.is_none() || record.cluster_id == old.cluster_id) {
+        return Ok(old.cluster_id.clone());
     }
     let table = &table.name;
-    let message = format!("these addresses belong to another cluster than the {name} that replicates table {table}");
+    let message = format!("this is another cluster or region ID than that of the {name} that replicates table {table}");
     Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeerInUse, message)
         .object(format!("peer {name}"))
         .action(format!(
-            "correct the addresses; if {name} was rebuilt, first run: tidemark replication disable {table} --peer \
-             {name} --local-only"
+            "correct the addresses; if {name} was rebuilt, stop its old nodes, repeat this command, and run: tidemark \
+             replication resync {table} --peer {name} --yes"
         )))
 }
 
@@ -92,22 +105,13 @@ fn check(state: &CatalogState, record: &PeerRecord) -> Result<()> {
             .object(object)
             .action("list the peers: tidemark peer list"));
     }
-    let id_changed = state
-        .view
-        .peers
-        .get(name)
-        .is_some_and(|old| old.region != record.region);
-    if id_changed && let Some(table) = state.view.tables.values().find(|table| table.links.contains_key(name)) {
-        let message = format!(
-            "table {} is replicated with peer {name} under its current region ID",
-            table.name
-        );
-        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeerInUse, message)
-            .object(object)
-            .action(format!(
-                "disable replication first: tidemark replication disable {} --peer {name}",
-                table.name
-            )));
+    if record
+        .cluster_id
+        .as_ref()
+        .is_some_and(|id| id.len() > CLUSTER_ID_BYTES_MAX)
+    {
+        let message = format!("a cluster ID has at most {CLUSTER_ID_BYTES_MAX} bytes");
+        return Err(Error::invalid(Reason::PeerInvalid, message));
     }
     if record.addresses.is_empty() || record.addresses.len() > PEER_ADDRESSES_MAX {
         return Err(Error::invalid(

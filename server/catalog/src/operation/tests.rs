@@ -2,12 +2,13 @@
 
 mod families;
 mod identity;
+mod rounds;
 mod types;
 
 use crate::command::{BootstrapConfig, Command, CommandOutput, Envelope, FamilySpec, LinkChange, RequestId};
 use crate::limits;
 use crate::record::Identity;
-use crate::record::{LinkState, PeerRecord};
+use crate::record::PeerRecord;
 use crate::state::CatalogState;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -189,8 +190,6 @@ fn add_family(name: &str) -> Alter {
         ..Alter::default()
     }
 }
-
-const ENABLE: LinkChange = LinkChange::Enable { peer_table: TableId(5) };
 
 fn link(change: LinkChange) -> Command {
     Command::SetLink {
@@ -661,63 +660,10 @@ fn peer_names_and_region_ids_are_unique() {
 }
 
 #[test]
-fn link_lifecycle() {
-    let mut fixture = Fixture::ready();
-    fixture.run(Create::new("t", &["m"]).command()).unwrap();
-    fixture.rejected(link(ENABLE), Reason::LinkNotPrepared);
-    fixture.rejected(link(LinkChange::Pause), Reason::LinkNotFound);
-    assert_eq!(fixture.run(link(LinkChange::Remove)), Ok(CommandOutput::Done));
-    fixture.run(link(LinkChange::Prepare)).unwrap();
-    assert_eq!(fixture.table("t").revision, 2);
-    let made_ms = fixture.table("t").links["west"].linked_at_ms;
-    assert_eq!(fixture.state.view.schema(TableId(1)).unwrap().peers, [RegionId(2)]);
-    fixture.run(link(ENABLE)).unwrap();
-    fixture.run(link(ENABLE)).unwrap();
-    fixture.run(link(LinkChange::Prepare)).unwrap();
-    let record = &fixture.table("t").links["west"];
-    assert_eq!(
-        (record.state, record.paused, record.peer),
-        (LinkState::Enabled, false, RegionId(2))
-    );
-    assert_eq!(fixture.table("t").revision, 2, "tablets have nothing new to learn");
-    fixture.run(link(LinkChange::Pause)).unwrap();
-    assert!(fixture.table("t").links["west"].paused);
-    fixture.run(link(LinkChange::Resume)).unwrap();
-    let record = &fixture.table("t").links["west"];
-    assert!(!record.paused);
-    assert_eq!(record.linked_at_ms, made_ms, "a pause does not make the link younger");
-    assert!(record.since_ms > made_ms);
-    let other = LinkChange::Enable { peer_table: TableId(6) };
-    assert_eq!(fixture.table("t").links["west"].peer_table, Some(TableId(5)));
-    fixture.rejected(link(other), Reason::LinkStale);
-    assert_eq!(
-        fixture.state.view.schema(TableId(1)).unwrap().link(RegionId(2)),
-        Some(2)
-    );
-    fixture.run(link(LinkChange::Remove)).unwrap();
-    assert_eq!(fixture.table("t").revision, 3);
-    assert!(fixture.state.view.schema(TableId(1)).unwrap().peers.is_empty());
-    // A later link with the same peer has a new id, regardless of the clock.
-    fixture.run(link(LinkChange::Prepare)).unwrap();
-    assert_eq!(
-        fixture.state.view.schema(TableId(1)).unwrap().link(RegionId(2)),
-        Some(4)
-    );
-    assert_eq!(fixture.table("t").links["west"].peer_table, None);
-}
-
-#[test]
 fn a_linked_table_or_peer_cannot_be_removed() {
     let mut fixture = Fixture::ready();
     fixture.run(Create::new("t", &["m"]).command()).unwrap();
-    let elsewhere = |peer: &str, table: &str| Command::SetLink {
-        table: table.into(),
-        peer: peer.into(),
-        change: LinkChange::Prepare,
-    };
-    fixture.rejected(elsewhere("south", "t"), Reason::PeerNotFound);
-    fixture.rejected(elsewhere("west", "u"), Reason::TableNotFound);
-    fixture.run(link(LinkChange::Prepare)).unwrap();
+    fixture.link_west();
     fixture.rejected(Command::DropTable { name: "t".into() }, Reason::TableReplicated);
     fixture.rejected(Command::RemovePeer { name: "west".into() }, Reason::PeerInUse);
     fixture.rejected(peer("west", 7), Reason::PeerInUse);

@@ -12,7 +12,7 @@ pub(crate) fn warnings(table: &str, here: &str, ours: &[&str], peer: &str, their
         let (one, other) = (one.min(other), one.max(other));
         format!(
             "incomplete mesh: {one} and {other} are not linked, so neither receives the other's writes to {table} \
-             (while the table is empty, run in region {one}: tidemark replication enable {table} --peer {other})"
+             (run in region {one}: tidemark replication enable {table} --peer {other})"
         )
     };
     let missing_here = theirs.difference(&ours).map(|third| describe(here, third));

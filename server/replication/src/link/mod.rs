@@ -1,6 +1,6 @@
-//! Link administration: enabling, disabling, pausing and resuming replication of a table.
+//! Link administration: enabling, resyncing, disabling, pausing and resuming replication of a table.
 //!
-//! `admin` runs in the region that received the operator's command, and `prepare` handles its requests in the peer.
+//! `admin` serves the operator's commands. `round` creates and replaces links, and `monitor` watches them.
 
 pub(crate) mod admin;
 pub(crate) mod drift;
@@ -8,6 +8,6 @@ pub(crate) mod follow;
 pub(crate) mod home;
 pub(crate) mod mesh;
 pub(crate) mod monitor;
-pub(crate) mod prepare;
 pub(crate) mod rollback;
-pub mod schema_sync;
+pub(crate) mod round;
+mod schema_sync;

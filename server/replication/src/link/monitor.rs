@@ -1,5 +1,5 @@
-//! Asks each linked peer about its side of the links: copies its rollback marks, merges its families, and learns its
-//! part of the mesh.
+//! Asks each linked peer about its side of the links: copies its rollback and expiry marks, merges its families, and
+//! learns its part of the mesh.
 //!
 //! Only responses count, never requests, so a copy of the peer at other addresses has no influence.
 
@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tidemark_base::TableId;
-use tidemark_catalog::{Catalog, CatalogView, LinkRecord, PeerRecord, TableFamilies, TableRecord};
+use tidemark_catalog::{Catalog, CatalogView, Command, LinkChange, LinkRecord, PeerRecord, TableFamilies, TableRecord};
 
 /// Delay between two rounds of requests.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -76,18 +76,9 @@ impl Monitor {
         }
     }
 
-    /// Asks the table's peers now, and returns the warnings about its mesh.
-    pub(crate) async fn check_mesh(&self, table: &str) -> Vec<String> {
+    /// Asks the table's peers now, so that status does not rely on what they said before a command.
+    pub(crate) async fn refresh(&self, table: &str) {
         self.poll(Some(table), REFRESH_TIMEOUT).await;
-        let view = self.catalog.view();
-        let Some(table) = view.table(table) else {
-            return Vec::new();
-        };
-        let of_links = table
-            .links
-            .keys()
-            .flat_map(|peer| self.mesh_warnings(&view, table, peer));
-        of_links.collect::<BTreeSet<String>>().into_iter().collect()
     }
 
     /// Asks the peers of the links that look healthy now, and marks the links of those that do not respond.
@@ -151,10 +142,15 @@ impl Monitor {
 
     fn mesh_warnings(&self, view: &CatalogView, table: &TableRecord, peer: &str) -> Vec<String> {
         let all = self.responses.lock();
-        let (Some(link), Some(response)) = (table.links.get(peer), all.get(peer)) else {
+        // A round completes the mesh.
+        let link = table
+            .links
+            .get(peer)
+            .filter(|link| !link.expired && table.unfinished_round().is_none());
+        let (Some(link), Some(response)) = (link, all.get(peer)) else {
             return Vec::new();
         };
-        let ours: Vec<&str> = table.links.keys().map(String::as_str).collect();
+        let ours: Vec<&str> = table.live_links().map(|(name, _)| &name[..]).collect();
         let theirs = note_of(link, &response.notes).map_or(&[][..], |note| &note.other_peers);
         mesh::warnings(&table.name, &view.region_name, &ours, peer, theirs)
     }
@@ -235,10 +231,10 @@ impl Monitor {
             }
         }
         for table in view.tables.values() {
-            if let Some(link) = table.links.get(&peer.name).filter(|link| link.rolled_back.is_none())
-                && let Some(side) = note_of(link, &response.links).and_then(|note| note.rolled_back)
+            if let Some(link) = table.links.get(&peer.name)
+                && let Some(note) = note_of(link, &response.links)
             {
-                rollback::mark(&self.catalog, &table.name, &peer.name, link.link, side.opposite()).await;
+                self.copy_marks(&table.name, &peer.name, link, note).await;
             }
         }
         for (table, link) in view
@@ -254,10 +250,30 @@ impl Monitor {
         }
         response.knows_caller
     }
+
+    /// Copies the marks that the peer has on its side of a link.
+    async fn copy_marks(&self, table: &str, peer: &str, link: &LinkRecord, note: &LinkNote) {
+        if let (None, Some(side)) = (link.rolled_back, note.rolled_back) {
+            rollback::mark(&self.catalog, table, peer, link.link, side.opposite()).await;
+        }
+        if note.expired && !(link.expired && link.incomplete) {
+            let command = Command::SetLink {
+                table: table.to_owned(),
+                peer: peer.to_owned(),
+                change: LinkChange::MarkIncomplete { link: link.link },
+            };
+            match self.catalog.execute(command).await {
+                Ok(_) => tracing::error!(table, peer, "the peer has expired the link; this region needs a resync"),
+                Err(error) => tracing::warn!(table, peer, %error, "cannot record the expiry of a link yet"),
+            }
+        }
+    }
 }
 
 fn note_of<'a>(link: &LinkRecord, notes: &'a [LinkNote]) -> Option<&'a LinkNote> {
-    notes.iter().find(|note| Some(note.table_id) == link.peer_table)
+    notes
+        .iter()
+        .find(|note| Some(note.table_id) == link.peer_table && note.token == link.token)
 }
 
 /// This region's notes for `peer`. Ordinary links are omitted, so the response is usually empty.
@@ -271,8 +287,14 @@ pub(crate) fn notes_for(view: &CatalogView, peer: &str, fingerprints: &[u64]) ->
         let families = Some(TableFamilies::of(table)).filter(differs);
         (schema_held || families.is_some() || table.links.len() > 1).then(|| LinkNote {
             table_id: table.id,
+            token: link.token,
+            expired: link.has_given_up(),
             rolled_back,
-            other_peers: table.links.keys().filter(|name| *name != peer).cloned().collect(),
+            other_peers: table
+                .live_links()
+                .map(|(name, _)| name.clone())
+                .filter(|name| name != peer)
+                .collect(),
             families,
             schema_held,
         })

@@ -1,4 +1,4 @@
-//! Turns the evidence of a rollback into a permanent mark on the link (INV-46).
+//! Turns the evidence of a rollback into a mark on the link, which only a resync replaces (INV-46).
 //!
 //! The target's tablets find the evidence (`tidemark_tablet::StreamHistory`), but only the sender of the message marks
 //! its link. The target does not, because the message may come from a copy of the origin or from an earlier link, and

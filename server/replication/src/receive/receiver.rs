@@ -1,7 +1,7 @@
 //! Handles a peer's [`Ship`] message: validates it, partitions it by local tablet, and applies each part.
 //!
 //! ```text
-//! Ship -> registered peer, enabled link, same table IDs?    else FAILED_PRECONDITION (INV-42)
+//! Ship -> registered peer, enabled link, same token?        else FAILED_PRECONDITION (INV-42)
 //!      -> memory budget available?                          else BUSY with a retry delay
 //!      -> the records arrive; the checks above need only the header, so a rejection wastes no bandwidth
 //!      -> decompress (bounded), decode, verify checksums
@@ -299,6 +299,7 @@ fn validate(view: &CatalogView, ship: &Ship) -> Result<(LinkKey, Vec<(TabletId, 
             view.region_name, link.peer
         )));
     }
+    check_current(view, link, ship)?;
     if link.state != LinkState::Enabled {
         let why = format!("region {} has not finished enabling replication", view.region_name);
         return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkPreparing, why)
@@ -318,6 +319,17 @@ fn validate(view: &CatalogView, ship: &Ship) -> Result<(LinkKey, Vec<(TabletId, 
         true => Err(Error::internal("a table's tablets do not cover every row")),
         false => Ok(((table.id, ship.from.name.clone(), link.link), tablets)),
     }
+}
+
+/// INV-42: rejects a message of an earlier link, and any message once the link has expired.
+fn check_current(view: &CatalogView, link: &LinkRecord, ship: &Ship) -> Result<()> {
+    let why = match (link.token == ship.token, link.expired) {
+        (true, false) => return Ok(()),
+        (true, true) => "the link has expired",
+        (false, _) => "the message belongs to another link than the one",
+    };
+    let message = format!("{why} in region {}", view.region_name);
+    Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, message).object(format!("table {}", ship.table)))
 }
 
 /// INV-42: table names are matched only when the link is created. Rejects a message from or for an earlier table of the

@@ -2,7 +2,7 @@
 //! schemas, links and peers change.
 //!
 //! ```text
-//! desired = tablets led here x enabled links of their tables        (catalog view, group status)
+//! desired = tablets led here x enabled, unexpired links of their tables    (catalog view, group status)
 //! running = current tasks; a stream is restarted if its term, tablet handle, peer or table name changed
 //! ```
 //! A paused, held or rolled-back link keeps its streams. They ship nothing but still measure lag.
@@ -51,6 +51,7 @@ struct Identity {
     peer: PeerRecord,
     /// Link ID. A link that is disabled and enabled again gets a new one.
     link: u64,
+    token: u64,
     peer_table: TableId,
     linked_at_ms: u64,
     /// Why the stream must not ship.
@@ -187,7 +188,7 @@ impl Shipper {
         let moved = self.deps.location.check(view).err();
         let moved = moved.map(|error| Cause::Moved(error.message().to_owned()));
         for (tablet, table, term) in self.led(view) {
-            for (name, link) in &table.links {
+            for (name, link) in table.live_links() {
                 let Some(peer) = view.peers.get(name) else { continue };
                 let (LinkState::Enabled, Some(peer_table)) = (link.state, link.peer_table) else {
                     continue;
@@ -200,6 +201,7 @@ impl Shipper {
                     table: table.name.clone(),
                     peer: peer.clone(),
                     link: link.link,
+                    token: link.token,
                     peer_table,
                     linked_at_ms: link.linked_at_ms,
                     halted: rolled_back.or_else(|| moved.clone()),
@@ -269,6 +271,7 @@ impl Shipper {
             table: identity.table.clone(),
             peer: identity.peer.name.clone(),
             peer_region: identity.peer.region,
+            token: identity.token,
             peer_table: identity.peer_table,
             link_number: identity.link,
             linked_at_ms: identity.linked_at_ms,

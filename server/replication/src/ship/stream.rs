@@ -46,6 +46,8 @@ pub struct StreamDeps {
     pub peer_region: RegionId,
     /// The table's ID at the peer.
     pub peer_table: TableId,
+    /// The link's token.
+    pub token: u64,
     /// The link's ID in the schema.
     pub link_number: u64,
     /// When the link was created.
@@ -296,6 +298,7 @@ fn on_read_finished(deps: &StreamDeps, core: &mut StreamCore, running: &mut Runn
                 table: deps.table.clone(),
                 from_table: deps.tablet.descriptor().table,
                 to_table: deps.peer_table,
+                token: deps.token,
                 tablet: deps.tablet.descriptor().tablet,
                 range: deps.tablet.descriptor().range.clone(),
                 first_seq,

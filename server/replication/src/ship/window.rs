@@ -282,6 +282,7 @@ mod tests {
                 table: "t".into(),
                 from_table: TableId(1),
                 to_table: TableId(2),
+                token: 1,
                 tablet: TabletId(2),
                 range: RowRange::all(),
                 first_seq,

@@ -17,7 +17,7 @@ pub enum Cause {
     LinkMissing(String),
     /// The peer has not finished enabling its side of the link.
     LinkPreparing(String),
-    /// The link refers to an earlier table of the same name: one side was recreated.
+    /// The peer has another link or another table of the same name, or has expired the link.
     TableMismatch(String),
     /// Local commit timestamps are too far ahead of the peer's clock (R8).
     ClockQuarantine(String),
@@ -175,7 +175,7 @@ impl Cause {
             Cause::LinkMissing(why) => format!("{peer} has no link with this region for the table: {why}"),
             Cause::LinkPreparing(why) => format!("{peer} is still enabling replication: {why}"),
             Cause::TableMismatch(why) => {
-                format!("the link with {peer} refers to a different table of this name: {why}")
+                format!("the link with {peer} is no longer the one that {peer} has: {why}")
             }
             Cause::ClockQuarantine(why) => format!(
                 "clock quarantine: {peer} rejected a batch whose timestamps exceed the maximum clock offset: {why}"
@@ -199,7 +199,7 @@ impl Cause {
             ),
             Cause::Moved(why) => format!("the link is held: {why}"),
             Cause::NoLeader => "no reachable node leads the tablet".to_owned(),
-            Cause::EnableUnfinished => "enabling replication was started but has not finished".to_owned(),
+            Cause::EnableUnfinished => "not all regions of the table have joined its sync round yet".to_owned(),
             Cause::Paused => format!("an operator paused shipping to {peer}; writes are retained in the feed"),
             Cause::Stalled(ms) => format!("the stream is stalled: no status update for {ms} ms"),
         }
@@ -216,15 +216,15 @@ impl Cause {
                 format!("if this persists, check the network, {peer}'s nodes and this region: tidemark cluster status")
             }
             Cause::TableMismatch(_) => format!(
-                "the table was recreated in one region; run in both regions: tidemark replication disable {table} \
-                 --peer NAME --local-only; then enable replication again with both tables empty"
+                "if this persists, run in the region that has all the data: tidemark replication resync {table} --peer \
+                 NAME --yes"
             ),
             Cause::LinkPreparing(_) => {
-                format!("if this persists, run in region {peer}: tidemark replication enable {table} --peer NAME")
+                format!("if this persists, run in region {peer}: tidemark replication status {table}")
             }
             Cause::LinkMissing(_) => format!(
-                "if this persists, remove the link: tidemark replication disable {table} --peer {peer} --local-only; \
-                 then, with both tables empty: tidemark replication enable {table} --peer {peer}"
+                "if this persists, restore the link: tidemark replication resync {table} --peer {peer} --yes; or \
+                 remove it: tidemark replication disable {table} --peer {peer} --local-only"
             ),
             Cause::ClockQuarantine(_) => {
                 format!("synchronize the clocks of both regions (NTP); shipping to {peer} resumes automatically")
@@ -235,8 +235,8 @@ impl Cause {
             ),
             Cause::Rejected(_) => format!("check {peer}'s node logs, and that both regions run compatible releases"),
             Cause::RolledBack { region, intact } => format!(
-                "move the clients of {table} to {intact}, save the rows written in {region} since the rollback, and \
-                 rebuild the table from {intact}: see docs/operations/rebuild-a-table.md"
+                "move the clients of {table} to {intact}, and run in region {intact}: tidemark replication resync \
+                 {table} --peer {region} --yes"
             ),
             Cause::Expired { region, behind } => {
                 format!(
@@ -245,15 +245,15 @@ impl Cause {
             }
             Cause::Moved(_) => MOVE_ACTION.to_owned(),
             Cause::FeedTrimmed { .. } => format!(
-                "do not rely on {peer}'s copy of this table until it is rebuilt: disable replication, and see \
-                 docs/operations/rebuild-a-table.md"
+                "do not rely on {peer}'s copy of this table; replace the link: tidemark replication disable {table} \
+                 --peer {peer}, then tidemark replication resync {table} --peer {peer} --yes"
             ),
             Cause::FeedUnreadable(_) => {
                 "check the leader node's disk and log; restart that node to transfer leadership".to_owned()
             }
             Cause::NoLeader => "check that a majority of the tablet's nodes is up: tidemark cluster status".to_owned(),
             Cause::EnableUnfinished => format!(
-                "retry: tidemark replication enable {table} --peer {peer}, or cancel: tidemark replication disable \
+                "if this persists, check that all regions of the table are up; to cancel: tidemark replication disable \
                  {table} --peer {peer}"
             ),
             Cause::Paused => format!("tidemark replication resume {table} --peer {peer}"),

@@ -1,11 +1,12 @@
 //! Enabling, disabling and pausing replication, and the states that an operator sees: rejections with their next step,
 //! retries after a failure, quarantine and clock skew.
 
-use crate::support::{Region, Wires, east_and_west, tablet_settings, until, until_equal};
+use crate::support::{Region, Wire, Wires, east_and_west, tablet_settings, until, until_equal};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::{BatchBuilder, ErrorKind, FamilyId, Reason};
-use tidemark_catalog::{Command, FamilySpec, LinkChange, LinkState, PeerRecord};
+use tidemark_catalog::{Command, FamilySpec, LinkState, PeerRecord, SyncPhase};
 use tidemark_replication::StreamState;
 
 fn link_state(region: &Region, table: &str, peer: &str) -> Option<LinkState> {
@@ -13,16 +14,15 @@ fn link_state(region: &Region, table: &str, peer: &str) -> Option<LinkState> {
     view.table(table)?.links.get(peer).map(|link| link.state)
 }
 
-/// Leaves east's link PREPARING by dropping the response to step 3.
-async fn with_an_unfinished_link(seed: u64) -> (Region, Region, tidemark_base::Error) {
+/// Leaves east's link PREPARING: west joins the round, but east does not learn of it until the wire is mended.
+async fn with_an_unfinished_link(seed: u64) -> (Region, Region, Arc<Wire>) {
     let (wires, east, west) = east_and_west(seed).await;
     east.create_table("t", &["m"], &["h"]).await;
-    wires
-        .wire("east", "west")
-        .drop_prepare_responses
-        .store(1, Ordering::Relaxed);
-    let error = east.replicator.enable("t", "west").await.unwrap_err();
-    (east, west, error)
+    let wire = wires.wire("east", "west");
+    wire.cut_after_join.store(true, Ordering::Relaxed);
+    east.enable_until("t", "west", || west.phase("t") >= Some(SyncPhase::Copying))
+        .await;
+    (east, west, wire)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -80,17 +80,7 @@ async fn rejections_name_the_next_command_and_change_nothing() {
     let action = "run in region west: tidemark peer add east --region-id 1 --addresses east.example:7311";
     rejected(enable().await.unwrap_err(), Reason::NotRegisteredAtPeer, action);
     west.add_peer(&east).await;
-    // Rows at the peer.
-    west.create_table("t", &["m"], &[]).await;
-    west.put("t", "a", "m", "1").await;
-    rejected(enable().await.unwrap_err(), Reason::TableNotEmpty, "tidemark export t");
-    west.catalog
-        .execute(Command::DropTable { name: "t".into() })
-        .await
-        .unwrap();
-    // Rows here.
-    east.put("t", "x", "m", "1").await;
-    rejected(enable().await.unwrap_err(), Reason::TableNotEmpty, "tidemark export t");
+    assert!(east.replicator.resync("t", "west", true).await.unwrap().creates_table);
     assert_eq!(link_state(&east, "t", "west"), None);
     assert!(west.view().table("t").is_none(), "a dry run creates nothing");
     assert!(
@@ -119,17 +109,10 @@ async fn rejections_name_the_next_command_and_change_nothing() {
     west.stop().await;
 }
 
-/// The response to step 3 is lost, so only the peer is enabled. Writes continue, and the command is retried.
+/// The response to the join is lost, so only the peer is enabled. Writes continue, and the command is repeated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn enabling_again_after_a_lost_response_loses_nothing() {
-    let (east, west, error) = with_an_unfinished_link(3).await;
-    assert_eq!(error.kind(), ErrorKind::Unavailable);
-    assert!(
-        error
-            .next_action()
-            .contains("tidemark replication enable t --peer west"),
-        "{error}"
-    );
+    let (east, west, wire) = with_an_unfinished_link(3).await;
     assert_eq!(link_state(&east, "t", "west"), Some(LinkState::Preparing));
     let status = east.status("t").await;
     assert_eq!(status.state, StreamState::Blocked);
@@ -142,14 +125,7 @@ async fn enabling_again_after_a_lost_response_loses_nothing() {
         })
         .await;
     assert!(waiting.cause.contains("has not finished"), "{}", waiting.cause);
-    // Retrying in the wrong region must not advise disabling there, which would discard its feed.
-    let stale = west.replicator.enable("t", "east").await.unwrap_err();
-    assert!(
-        stale
-            .next_action()
-            .contains("in region east: tidemark replication enable t --peer west"),
-        "{stale}"
-    );
+    wire.refuse(None);
     east.replicator.enable("t", "west").await.unwrap();
     until_equal("t", &[&east, &west]).await;
     assert_eq!(west.cells("t").len(), 2);
@@ -160,7 +136,7 @@ async fn enabling_again_after_a_lost_response_loses_nothing() {
 /// INV-43: an unfinished link writes its feed but ships nothing. The lag metric must show that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_metrics_of_an_unfinished_link_show_its_lag() {
-    let (east, west, _) = with_an_unfinished_link(11).await;
+    let (east, west, wire) = with_an_unfinished_link(11).await;
     east.put("t", "a", "m", "1").await;
     let gauge = |name: &str| -> Option<f64> {
         let text = east.metrics.encode();
@@ -176,7 +152,7 @@ async fn the_metrics_of_an_unfinished_link_show_its_lag() {
     let lag_ms = east.status("t").await.outgoing.lag_ms;
     assert!(lag_seconds < lag_ms as f64 / 100.0, "{lag_seconds} s, {lag_ms} ms");
     assert!(gauge("backlog_records") >= Some(1.0));
-    east.replicator.enable("t", "west").await.unwrap();
+    wire.refuse(None);
     until("nothing is missing, and that is known", || {
         gauge("lag_seconds") == Some(0.0) && gauge("lag_unknown_tablets") == Some(0.0)
     })
@@ -186,73 +162,8 @@ async fn the_metrics_of_an_unfinished_link_show_its_lag() {
     west.stop().await;
 }
 
-/// Any schema push that carries a new link must require empty tablets, because earlier rows are in no feed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn disabling_one_link_does_not_enable_another_on_a_table_with_rows() {
-    let (wires, east, west) = east_and_west(12).await;
-    let north = Region::start("north", 3, &wires, tablet_settings()).await;
-    east.add_peer(&north).await;
-    north.add_peer(&east).await;
-    east.create_table("t", &["m"], &[]).await;
-    east.replicator.enable("t", "west").await.unwrap();
-    east.put("t", "a", "m", "1").await;
-    // A concurrent call has created its link but has not pushed the schema yet.
-    let begin = Command::SetLink {
-        table: "t".into(),
-        peer: "north".into(),
-        change: LinkChange::Prepare,
-    };
-    east.catalog.execute(begin).await.unwrap();
-    east.replicator.disable("t", "west", false).await.unwrap();
-    // That call continues.
-    let rejected = east.replicator.enable("t", "north").await.unwrap_err();
-    assert_eq!(rejected.reason(), Reason::TableNotEmpty, "{rejected}");
-    assert!(north.view().table("t").is_none());
-    // Once that link is removed, the tablets can apply the removal of the first.
-    east.replicator.disable("t", "north", true).await.unwrap();
-    until("no peer is left", || {
-        east.tablets("t")[0].schema().unwrap().peers.is_empty()
-    })
-    .await;
-    for region in [east, west, north] {
-        region.stop().await;
-    }
-}
-
-/// A rejected retry keeps the link and the feed that the first call started.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rejected_retry_keeps_the_feed() {
-    let (east, west, _) = with_an_unfinished_link(9).await;
-    east.put("t", "a", "m", "written meanwhile").await;
-    let drop_at_peer = async || {
-        west.replicator.disable("t", "east", true).await.unwrap();
-        let drop = Command::DropTable { name: "t".into() };
-        west.catalog.execute(drop).await.unwrap();
-    };
-    drop_at_peer().await;
-    west.create_table("t", &["m"], &[]).await;
-    west.put("t", "b", "m", "in the way").await;
-    let rejected = east.replicator.enable("t", "west").await.unwrap_err();
-    assert_eq!(rejected.reason(), Reason::TableNotEmpty);
-    assert!(
-        rejected.next_action().contains("retry (no writes are lost"),
-        "{rejected}"
-    );
-    assert_eq!(link_state(&east, "t", "west"), Some(LinkState::Preparing));
-    drop_at_peer().await;
-    east.replicator.enable("t", "west").await.unwrap();
-    until_equal("t", &[&east, &west]).await;
-    assert_eq!(
-        west.cells("t").len(),
-        1,
-        "what was written before the rejection has come"
-    );
-    east.stop().await;
-    west.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn disabling_ends_both_sides_and_an_empty_table_can_be_enabled_again() {
+async fn disabling_ends_both_sides_and_the_table_can_be_enabled_again() {
     let (wires, east, west) = east_and_west(4).await;
     east.create_table("t", &["m"], &[]).await;
     east.replicator.enable("t", "west").await.unwrap();
@@ -295,27 +206,10 @@ async fn disabling_ends_both_sides_and_an_empty_table_can_be_enabled_again() {
         .await;
     assert!(missing.cause.contains("no link"), "{}", missing.cause);
     wires.wire("east", "west").partitioned.store(false, Ordering::Relaxed);
-    let rows = east.replicator.enable("t", "west").await.unwrap_err();
-    assert_eq!(rows.reason(), Reason::TableNotEmpty);
-    // Only the peer still has a link, so enabling must fail in both regions.
-    let stale = west.replicator.enable("t", "east").await.unwrap_err();
-    assert_eq!(stale.reason(), Reason::LinkStale);
-    assert!(
-        stale
-            .next_action()
-            .contains("in region west: tidemark replication disable t --peer east --local-only")
-    );
-    east.catalog
-        .execute(Command::DropTable { name: "t".into() })
-        .await
-        .unwrap();
-    east.create_table("t", &["m"], &[]).await;
-    let stale = east.replicator.enable("t", "west").await.unwrap_err();
-    assert_eq!(stale.reason(), Reason::LinkStale, "{stale}");
-    west.replicator.disable("t", "east", true).await.unwrap();
-    let rows = east.replicator.enable("t", "west").await.unwrap_err();
-    assert_eq!(rows.reason(), Reason::TableNotEmpty, "the peer's rows");
-    assert_eq!(link_state(&east, "t", "west"), None);
+    // Only the peer still has a link. Enabling replaces it, and copies what it could not ship.
+    west.replicator.enable("t", "east").await.unwrap();
+    until_equal("t", &[&east, &west]).await;
+    assert_eq!(east.cells("t").len(), 3);
     east.stop().await;
     west.stop().await;
 }

@@ -54,6 +54,7 @@ fn from_another_history(east: &Region, west: &Region, seq: u64) -> Ship {
         table: "t".into(),
         from_table: tablet.table,
         to_table: west.view().table("t").unwrap().id,
+        token: west.view().table("t").unwrap().links["east"].token,
         tablet: tablet.tablet,
         range: RowRange::all(),
         first_seq: 1,
@@ -191,15 +192,19 @@ async fn a_chain_is_reported_until_the_mesh_is_complete() {
         other.add_peer(&north).await;
     }
     east.create_table("t", &["m"], &[]).await;
-    assert!(east.replicator.enable("t", "west").await.unwrap().warnings.is_empty());
+    east.replicator.enable("t", "west").await.unwrap();
+    west.replicator.enable("t", "north").await.unwrap();
+    until_equal("t", &[&east, &west, &north]).await;
+    east.replicator.disable("t", "north", false).await.unwrap();
     let missing = "east and north are not linked";
-    let warnings = west.replicator.enable("t", "north").await.unwrap().warnings;
-    assert!(warnings.len() == 1 && warnings[0].contains(missing), "{warnings:?}");
     for end in [&east, &north] {
         end.until_status("t", "warned", |link| link.warning.contains(missing))
             .await;
     }
-    assert!(east.replicator.enable("t", "north").await.unwrap().warnings.is_empty());
+    // Any pair of the table's regions completes it.
+    east.replicator.enable("t", "west").await.unwrap();
+    assert!(!east.status_with("t", "west").await.warning.contains(missing));
+    assert!(north.view().table("t").unwrap().links.contains_key("east"));
     for region in [east, west, north] {
         region.stop().await;
     }

@@ -5,7 +5,7 @@ use crate::support::{Region, Wires, cell, east_and_west, replication, tablet_set
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::{BatchBuilder, CommitTs, FamilyId, Reason, RegionId, RowRange, TableId, TabletId};
-use tidemark_catalog::{Command, FamilySpec, PeerRecord};
+use tidemark_catalog::{Command, FamilySpec, PeerRecord, SyncPhase};
 use tidemark_replication::batch::{BatchRecord, encode_batch};
 use tidemark_replication::{RegionIdentity, ReplicationSettings, Ship, ShipCodec, StreamState};
 use tidemark_runtime::Clock;
@@ -34,6 +34,7 @@ fn delayed_message(east: &Region, from_table: TableId, to_table: TableId) -> Shi
         table: "t".into(),
         from_table,
         to_table,
+        token: east.view().table("t").unwrap().links["west"].token,
         tablet: TabletId(77),
         range: RowRange::all(),
         first_seq: 1,
@@ -59,14 +60,14 @@ async fn drop_table(region: &Region) {
     region.catalog.execute(drop).await.unwrap();
 }
 
-/// INV-42: a delayed message is rejected after the table is recreated in both regions, the target or the origin.
+/// INV-42: a delayed message is rejected by a later link, also if the table is recreated in either region or both.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_for_an_earlier_table_is_rejected() {
     let (_wires, east, west) = east_and_west(21).await;
     east.create_table("t", &["m"], &[]).await;
     east.replicator.enable("t", "west").await.unwrap();
     west.table_ready("t").await;
-    for (drop_east, drop_west) in [(true, true), (false, true), (true, false)] {
+    for (drop_east, drop_west) in [(true, true), (false, true), (true, false), (false, false)] {
         let late = delayed_message(&east, table_id(&east), table_id(&west));
         east.replicator.disable("t", "west", false).await.unwrap();
         if drop_east {
@@ -127,7 +128,7 @@ async fn families_with_other_limits_are_rejected_and_nothing_changes() {
     assert_eq!(rejected.reason(), Reason::FamilySettingsMismatch);
     assert_eq!(
         rejected.message(),
-        "family m: ttl is none in region west and 2592000000 ms in region east"
+        "family m: ttl is none in region west and 30d in region east"
     );
     for region in [&east, &west] {
         assert!(region.view().table("t").unwrap().links.is_empty());
@@ -160,8 +161,9 @@ async fn streams_flow_soon_after_an_unfinished_enable_is_finished() {
     west.add_peer(&east).await;
     east.create_table("t", &["m"], &[]).await;
     let wire = wires.wire("east", "west");
-    wire.drop_prepare_responses.store(1, Ordering::Relaxed);
-    east.replicator.enable("t", "west").await.unwrap_err();
+    wire.cut_after_join.store(true, Ordering::Relaxed);
+    east.enable_until("t", "west", || west.phase("t") >= Some(SyncPhase::Copying))
+        .await;
     west.put("t", "a", "m", "1").await;
     // Exponential backoff from 2 s would allow six retries, plus one window, before the wait times out.
     let attempts = &wires.wire("west", "east").ships;
@@ -174,7 +176,7 @@ async fn streams_flow_soon_after_an_unfinished_enable_is_finished() {
         "{}",
         waiting.cause
     );
-    east.replicator.enable("t", "west").await.unwrap();
+    wire.refuse(None);
     until("the peer's row comes", || east.cells("t").len() == 1).await;
     west.until_status("t", "streaming", |link| link.state == StreamState::Streaming)
         .await;

@@ -9,6 +9,7 @@ mod copy;
 mod identity;
 mod links;
 mod receiving;
+mod rounds;
 mod schema;
 mod status;
 mod support;

@@ -47,6 +47,7 @@ fn ship(west: &Region, records: &[BatchRecord]) -> Ship {
         table: "t".into(),
         from_table: table.links["east"].peer_table.unwrap(),
         to_table: table.id,
+        token: table.links["east"].token,
         tablet: TabletId(77),
         range: RowRange::all(),
         first_seq: 1,

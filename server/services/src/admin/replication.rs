@@ -31,10 +31,7 @@ impl Replication for ReplicationService {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move {
             let mut record = convert::peer_record(message.peer.as_ref())?;
-            if record.region == REGION_ID_UNSET {
-                let identity = fetch_identity(&self.context, &record).await?;
-                (record.region, record.cluster_id) = (identity.region, Some(identity.cluster_id));
-            }
+            complete_peer(&self.context, &mut record).await?;
             let peer = convert::peer(&record);
             self.context.catalog.execute(Command::PutPeer(record)).await?;
             Ok(peer)
@@ -244,6 +241,30 @@ impl Replication for ReplicationService {
 
 /// The region ID in an `AddPeer` request that leaves it to the server to fetch the ID from the peer.
 const REGION_ID_UNSET: RegionId = RegionId(0);
+
+/// Fills in the identity of a peer that is being registered, if the request leaves it open or contradicts a link.
+async fn complete_peer(context: &ServiceContext, record: &mut PeerRecord) -> tidemark_base::Result<()> {
+    let view = context.catalog.view();
+    let is_linked = view.tables.values().any(|table| table.links.contains_key(&record.name));
+    let old = view.peers.get(&record.name).filter(|_| is_linked);
+    if record.region != REGION_ID_UNSET && old.is_none_or(|old| old.region == record.region) {
+        return Ok(());
+    }
+    let found = fetch_identity(context, record).await?;
+    if ![REGION_ID_UNSET, found.region].contains(&record.region) {
+        return Ok(());
+    }
+    if let Some(old) = old.filter(|old| old.check_cluster(&found.cluster_id).is_err()) {
+        let at_old_addresses = fetch_identity(context, old).await;
+        if !at_old_addresses.is_ok_and(|identity| old.check_cluster(&identity.cluster_id).is_ok()) {
+            // The peer may have been rebuilt. Only its addresses change; a resync binds it to the new cluster (INV-45).
+            record.region = old.region;
+            return Ok(());
+        }
+    }
+    (record.region, record.cluster_id) = (found.region, Some(found.cluster_id));
+    Ok(())
+}
 
 /// Fetches a peer's identity. Uses temporary connections, because the peer is not registered yet and may never be.
 async fn fetch_identity(context: &ServiceContext, record: &PeerRecord) -> tidemark_base::Result<RegionIdentity> {

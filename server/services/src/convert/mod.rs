@@ -15,8 +15,8 @@ mod value;
 pub use filter::filter;
 pub use mutation::{RowShape, check_range_deletes, encode_row, mutations, rmw_rule};
 pub use table::{
-    compression_code, compression_from_code, family_changes, family_spec, family_specs, max_future_micros, node, peer,
-    peer_record, region_id, table, wire_family,
+    family_changes, family_spec, family_specs, max_future_micros, node, peer, peer_record, region_id, table,
+    wire_family,
 };
 pub use value::wire_cell;
 

@@ -1,18 +1,13 @@
 //! Converts the messages of the cross-region `Region` service to and from the replication crate's types.
 
-use super::table::{compression_code, compression_from_code, region_id};
-use super::value::{peer_types, wire_peer_overrides};
-use super::{at_most, row_range};
-use std::collections::{BTreeMap, HashMap};
-use tidemark_base::schema::Layout;
-use tidemark_base::{Error, FamilyId, Reason, Result, TableId, TabletId, limits};
+use super::row_range;
+use super::table::region_id;
+use tidemark_base::{Error, Reason, Result, TableId, TabletId};
 use tidemark_catalog::{RolledBack, TableFamilies};
 use tidemark_proto::{region as wire, v1};
 use tidemark_replication::ShipCopy;
 use tidemark_replication::call::{from_body, to_body};
-use tidemark_replication::{
-    LinkNote, PeerFamily, PeerIdentity, PrepareTable, Prepared, RegionIdentity, ReleaseTable, Ship, ShipCodec, Shipped,
-};
+use tidemark_replication::{LinkNote, PeerIdentity, RegionIdentity, ReleaseTable, Ship, ShipCodec, Shipped};
 
 /// Encodes a region's identity.
 pub fn wire_region(region: &RegionIdentity) -> wire::RegionId {
@@ -38,6 +33,8 @@ pub fn region(region: Option<wire::RegionId>) -> Result<RegionIdentity> {
 pub fn wire_identity(identity: PeerIdentity) -> wire::IdentifyResponse {
     let note = |note: LinkNote| wire::LinkNote {
         table_id: note.table_id.0,
+        token: note.token,
+        expired: note.expired,
         responder_rolled_back: note.rolled_back.map(|side| side == RolledBack::Here),
         other_peers: note.other_peers,
         families: note.families.as_ref().map(TableFamilies::encode),
@@ -57,6 +54,8 @@ pub fn identity(response: wire::IdentifyResponse) -> Result<PeerIdentity> {
     let note = |note: wire::LinkNote| {
         Ok(LinkNote {
             table_id: TableId(note.table_id),
+            token: note.token,
+            expired: note.expired,
             rolled_back: note.responder_rolled_back.map(side),
             other_peers: note.other_peers,
             families: note.families.as_deref().map(TableFamilies::decode).transpose()?,
@@ -68,127 +67,6 @@ pub fn identity(response: wire::IdentifyResponse) -> Result<PeerIdentity> {
         version: response.version,
         knows_caller: response.caller_registered,
         links: response.links.into_iter().map(note).collect::<Result<_>>()?,
-    })
-}
-
-fn wire_family(family: &PeerFamily) -> wire::FamilySpec {
-    wire::FamilySpec {
-        value_type: family.types.default as u32,
-        column_types: wire_peer_overrides(&family.types),
-        name: family.name.clone(),
-        id: family.id.0,
-        generation: family.generation,
-        ttl_micros: family.ttl_micros,
-        max_versions: family.max_versions,
-        compression: compression_code(family.compression),
-        block_micros: family.layout.block_micros(),
-    }
-}
-
-/// Converts the generation counters by family name, limited to the number of families that a table may ever have.
-fn generations(all: HashMap<String, u32>) -> Result<BTreeMap<String, u32>> {
-    at_most(
-        Reason::FamiliesTooMany,
-        "list of family names",
-        all.len(),
-        limits::FAMILIES_EVER_MAX,
-    )?;
-    Ok(all.into_iter().collect())
-}
-
-fn dropped_ids(ids: &[u32]) -> Result<Vec<FamilyId>> {
-    at_most(
-        Reason::FamiliesTooMany,
-        "list of dropped families",
-        ids.len(),
-        limits::DROPPED_FAMILIES_MAX,
-    )?;
-    Ok(ids.iter().copied().map(FamilyId).collect())
-}
-
-fn families(families: Vec<wire::FamilySpec>) -> Result<Vec<PeerFamily>> {
-    at_most(
-        Reason::FamiliesTooMany,
-        "list of families",
-        families.len(),
-        limits::FAMILIES_MAX,
-    )?;
-    let family = |family: wire::FamilySpec| {
-        Ok(PeerFamily {
-            types: peer_types(&family)?,
-            id: FamilyId(family.id),
-            generation: family.generation,
-            ttl_micros: family.ttl_micros,
-            max_versions: family.max_versions,
-            compression: compression_from_code(family.compression)?,
-            layout: match family.block_micros {
-                // The catalog validates the block length.
-                Some(block_micros) => Layout::Series { block_micros },
-                None => Layout::Cells,
-            },
-            name: family.name,
-        })
-    };
-    families.into_iter().map(family).collect()
-}
-
-/// Encodes a `PrepareTable` request.
-pub fn wire_prepare(request: &PrepareTable) -> wire::PrepareTableRequest {
-    wire::PrepareTableRequest {
-        from: Some(wire_region(&request.from)),
-        table: request.table.clone(),
-        table_id: request.table_id.0,
-        families: request.families.iter().map(wire_family).collect(),
-        split_at: request.split_at.clone(),
-        max_future_micros: request.max_future_micros,
-        dry_run: request.dry_run,
-        next_generations: request.next_generations.clone().into_iter().collect(),
-        dropped_typed: request.dropped_typed.iter().map(|id| id.0).collect(),
-    }
-}
-
-/// The inverse of [`wire_prepare`].
-pub fn prepare(request: wire::PrepareTableRequest) -> Result<PrepareTable> {
-    at_most(
-        Reason::TabletsTooMany,
-        "list of split keys",
-        request.split_at.len(),
-        limits::TABLETS_AT_CREATE_MAX,
-    )?;
-    Ok(PrepareTable {
-        from: region(request.from)?,
-        table: request.table,
-        table_id: TableId(request.table_id),
-        families: families(request.families)?,
-        split_at: request.split_at,
-        max_future_micros: request.max_future_micros,
-        dry_run: request.dry_run,
-        next_generations: generations(request.next_generations)?,
-        dropped_typed: dropped_ids(&request.dropped_typed)?,
-    })
-}
-
-/// Encodes the response to `PrepareTable`.
-pub fn wire_prepared(prepared: Prepared) -> wire::PrepareTableResponse {
-    wire::PrepareTableResponse {
-        created: prepared.created,
-        families_added: prepared.families_added,
-        families_missing: prepared.families_missing.iter().map(wire_family).collect(),
-        table_id: prepared.table_id.map(|table| table.0),
-        next_generations: prepared.next_generations.into_iter().collect(),
-        dropped_typed: prepared.dropped_typed.iter().map(|id| id.0).collect(),
-    }
-}
-
-/// The inverse of [`wire_prepared`].
-pub fn prepared(response: wire::PrepareTableResponse) -> Result<Prepared> {
-    Ok(Prepared {
-        created: response.created,
-        families_added: response.families_added,
-        families_missing: families(response.families_missing)?,
-        table_id: response.table_id.map(TableId),
-        next_generations: generations(response.next_generations)?,
-        dropped_typed: dropped_ids(&response.dropped_typed)?,
     })
 }
 
@@ -229,6 +107,7 @@ pub fn wire_ship(ship: Ship) -> wire::ShipRequest {
         unacked_lag_ms: ship.unacked_lag_ms,
         from_table: ship.from_table.0,
         to_table: ship.to_table.0,
+        token: ship.token,
         copy_scope: None,
     }
 }
@@ -258,6 +137,7 @@ pub fn ship(request: wire::ShipRequest) -> Result<Ship> {
         unacked_lag_ms: request.unacked_lag_ms,
         from_table: TableId(request.from_table),
         to_table: TableId(request.to_table),
+        token: request.token,
     })
 }
 
@@ -324,8 +204,7 @@ pub fn shipped(response: wire::ShipResponse) -> Shipped {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidemark_base::schema::Compression;
-    use tidemark_base::{ColumnTypes, ValueType};
+    use tidemark_base::ValueType;
     use tidemark_base::{RegionId, RowRange};
 
     fn east() -> RegionIdentity {
@@ -336,33 +215,8 @@ mod tests {
         }
     }
 
-    fn family() -> PeerFamily {
-        PeerFamily {
-            types: ColumnTypes::all(ValueType::Int64).with("state", ValueType::Bool),
-            name: "m".into(),
-            id: FamilyId::derive("m", 2),
-            generation: 2,
-            ttl_micros: Some(5),
-            max_versions: None,
-            compression: Compression::Zstd,
-            layout: Layout::Series { block_micros: 9 },
-        }
-    }
-
     #[test]
     fn requests_round_trip() {
-        let request = PrepareTable {
-            from: east(),
-            table: "telemetry".into(),
-            table_id: TableId(6),
-            families: vec![family()],
-            split_at: vec!["k".into()],
-            max_future_micros: 9,
-            dry_run: true,
-            next_generations: [("gone".to_owned(), 2)].into(),
-            dropped_typed: vec![FamilyId(7)],
-        };
-        assert_eq!(prepare(wire_prepare(&request)).unwrap(), request);
         let released = ReleaseTable {
             from: east(),
             table: "t".into(),
@@ -373,6 +227,7 @@ mod tests {
             table: "t".into(),
             from_table: TableId(4),
             to_table: TableId(5),
+            token: 6,
             tablet: TabletId(7),
             range: RowRange {
                 start: "a".into(),
@@ -401,6 +256,8 @@ mod tests {
             knows_caller: true,
             links: vec![LinkNote {
                 table_id: TableId(3),
+                token: 6,
+                expired: true,
                 rolled_back: Some(RolledBack::Peer),
                 other_peers: vec!["north".into()],
                 families: Some(TableFamilies::default()),
@@ -408,15 +265,6 @@ mod tests {
             }],
         };
         assert_eq!(identity(wire_identity(peer.clone())).unwrap(), peer);
-        let done = Prepared {
-            created: true,
-            families_added: vec!["m".into()],
-            families_missing: vec![family()],
-            table_id: Some(TableId(8)),
-            next_generations: [("gone".to_owned(), 1)].into(),
-            dropped_typed: vec![FamilyId(7)],
-        };
-        assert_eq!(prepared(wire_prepared(done.clone())).unwrap(), done);
         let response = Shipped {
             applied_seq: 1,
             rows_quarantined: 2,

@@ -159,28 +159,6 @@ pub fn max_future_micros(ms: u64) -> Result<i64> {
     micros.ok_or_else(|| Error::invalid(Reason::MaxFutureInvalid, format!("max_future of {ms} ms is too long")))
 }
 
-/// The stable code of a compression algorithm in the cross-region protocol.
-pub fn compression_code(compression: Compression) -> u32 {
-    match compression {
-        Compression::None => 0,
-        Compression::Lz4 => 1,
-        Compression::Zstd => 2,
-    }
-}
-
-/// The inverse of [`compression_code`].
-pub fn compression_from_code(code: u32) -> Result<Compression> {
-    match code {
-        0 => Ok(Compression::None),
-        1 => Ok(Compression::Lz4),
-        2 => Ok(Compression::Zstd),
-        _ => Err(Error::invalid(
-            Reason::CompressionUnsupported,
-            format!("unknown compression {code}: upgrade this region first"),
-        )),
-    }
-}
-
 /// Encodes a node.
 pub fn node(record: &NodeRecord) -> v1::Node {
     v1::Node {
@@ -312,16 +290,5 @@ mod tests {
         assert_eq!(peer_record(Some(&peer(0, "h:1"))).unwrap().region, RegionId(0));
         assert!(peer_record(Some(&peer(65_536, "h:1"))).is_err());
         assert!(peer_record(None).is_err());
-    }
-
-    #[test]
-    fn compression_codes_round_trip() {
-        for compression in [Compression::None, Compression::Lz4, Compression::Zstd] {
-            assert_eq!(
-                compression_from_code(compression_code(compression)).unwrap(),
-                compression
-            );
-        }
-        assert!(compression_from_code(3).is_err());
     }
 }

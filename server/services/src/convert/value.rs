@@ -4,7 +4,7 @@ use bytes::Bytes;
 use tidemark_base::read::{QualifierFilter, ValueFilter};
 use tidemark_base::value::excerpt;
 use tidemark_base::{ColumnTypes, Error, FamilySettings, ReadFilter, Reason, Result, TableSchema, ValueType};
-use tidemark_proto::{region, v1};
+use tidemark_proto::v1;
 
 /// Calls `use_value` with the type and the stored form of a put's value.
 pub(super) fn with_put_value<T>(put: &v1::Put, use_value: impl FnOnce(ValueType, &[u8]) -> T) -> T {
@@ -104,33 +104,6 @@ pub(super) fn requested_types(family: &v1::Family) -> Result<Option<ColumnTypes>
         add_override(&mut types, &column.qualifier, value_type(column.value_type)?)?;
     }
     Ok(Some(types))
-}
-
-/// Encodes the columns that have their own type, for a peer region.
-pub(super) fn wire_peer_overrides(types: &ColumnTypes) -> Vec<region::ColumnType> {
-    let columns = types
-        .overrides
-        .iter()
-        .map(|(qualifier, value_type)| region::ColumnType {
-            qualifier: qualifier.clone(),
-            value_type: *value_type as u32,
-        });
-    columns.collect()
-}
-
-/// The types of a peer region's family.
-pub(super) fn peer_types(family: &region::FamilySpec) -> Result<ColumnTypes> {
-    let value_type = |code: u32| {
-        u8::try_from(code).ok().and_then(ValueType::from_repr).ok_or_else(|| {
-            Error::invalid(Reason::TypesInvalid, format!("unknown value type {code}"))
-                .action("upgrade this region first")
-        })
-    };
-    let mut types = ColumnTypes::all(value_type(family.value_type)?);
-    for column in &family.column_types {
-        add_override(&mut types, &column.qualifier, value_type(column.value_type)?)?;
-    }
-    Ok(types)
 }
 
 fn add_override(types: &mut ColumnTypes, qualifier: &Bytes, value_type: ValueType) -> Result<()> {

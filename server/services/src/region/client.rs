@@ -32,8 +32,8 @@ use tidemark_proto::Dialer;
 use tidemark_proto::region::region_client::RegionClient;
 use tidemark_proto::region::{ShipRequest, ShipResponse};
 use tidemark_replication::{
-    FamilyQuery, PeerConnector, PeerIdentity, PeerLink, PeerMethod, PrepareTable, Prepared, RegionIdentity,
-    ReleaseTable, Ship, ShipCopy, Shipped,
+    FamilyQuery, PeerConnector, PeerIdentity, PeerLink, PeerMethod, RegionIdentity, ReleaseTable, Ship, ShipCopy,
+    Shipped,
 };
 use tidemark_runtime::{ClockAnchor, PeerClock, SharedClock};
 use tonic::transport::Channel;
@@ -45,8 +45,8 @@ const LANES: usize = 2;
 const FAILURES_SHOWN: usize = 3;
 /// Timeout of `Identify`, allowing for a slow WAN.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout of `PrepareTable`, which creates the table and waits for its tablets, and of `ReleaseTable`.
-const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout of `ReleaseTable`, which waits for the table's tablets.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of `Call`, whose method may wait for tablet leaders.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -364,22 +364,13 @@ impl PeerLink for RegionLink {
         convert::identity(self.unary(IDENTIFY_TIMEOUT, exchange, |_| false).await?)
     }
 
-    async fn prepare_table(&self, request: PrepareTable) -> Result<Prepared> {
-        let request = convert::wire_prepare(&request);
-        let exchange = |mut client: RegionClient<Channel>| {
-            let request = self.addressed(request_with_timeout(request.clone(), PREPARE_TIMEOUT));
-            async move { client.prepare_table(request).await }
-        };
-        convert::prepared(self.unary(PREPARE_TIMEOUT, exchange, |_| false).await?)
-    }
-
     async fn release_table(&self, request: ReleaseTable) -> Result<()> {
         let request = convert::wire_release(&request);
         let exchange = |mut client: RegionClient<Channel>| {
-            let request = self.addressed(request_with_timeout(request.clone(), PREPARE_TIMEOUT));
+            let request = self.addressed(request_with_timeout(request.clone(), RELEASE_TIMEOUT));
             async move { client.release_table(request).await }
         };
-        self.unary(PREPARE_TIMEOUT, exchange, |_| false).await.map(|_| ())
+        self.unary(RELEASE_TIMEOUT, exchange, |_| false).await.map(|_| ())
     }
 
     async fn call(&self, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes> {

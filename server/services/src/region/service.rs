@@ -170,31 +170,6 @@ impl Region for RegionService {
         .await
     }
 
-    async fn prepare_table(
-        &self,
-        request: Request<wire::PrepareTableRequest>,
-    ) -> RpcResult<wire::PrepareTableResponse> {
-        let (metadata, _, message) = request.into_parts();
-        let target = self.check_target(&metadata);
-        handle(
-            &self.context,
-            "Region.PrepareTable",
-            &metadata,
-            ADMIN_TIMEOUT,
-            |_| async move {
-                target?;
-                let request = convert::prepare(message)?;
-                // The requesting region makes the same check in `enable_replication`.
-                self.context.check_clock()?;
-                // Only an up-to-date view proves that a table or link does not exist.
-                self.context.refresh_catalog(0).await?;
-                let prepared = self.context.replicator.on_prepare_table(request).await?;
-                Ok(convert::wire_prepared(prepared))
-            },
-        )
-        .await
-    }
-
     async fn release_table(
         &self,
         request: Request<wire::ReleaseTableRequest>,
@@ -223,6 +198,10 @@ impl Region for RegionService {
         handle(&self.context, "Region.Call", &metadata, ADMIN_TIMEOUT, |_| async move {
             target?;
             let (from, method) = (convert::region(message.from)?, PeerMethod::from_code(message.method)?);
+            if method == PeerMethod::JoinRound {
+                // The coordinator's region makes the same check in `enable_replication`.
+                self.context.check_clock()?;
+            }
             let revision = self.context.catalog.view().revision;
             let attempt = || {
                 self.context

@@ -261,55 +261,19 @@ fn east() -> Option<region::RegionId> {
 
 #[test]
 fn between_regions() {
-    let family = region::FamilySpec {
-        name: "m".into(),
-        id: 0x8000_0001,
-        generation: 2,
-        ttl_micros: Some(5),
-        max_versions: Some(3),
-        compression: 2,
-        block_micros: Some(60_000_000),
-        ..region::FamilySpec::default()
-    };
     let identity = region::IdentifyResponse {
         region: east(),
         version: "0.1".into(),
         caller_registered: true,
         links: vec![region::LinkNote {
             table_id: 4,
+            token: 6,
+            expired: true,
             responder_rolled_back: Some(true),
             other_peers: vec!["north".into()],
             families: Some(r#"{"v":1,"families":{"live":[],"next_generations":{"m":1},"max_future_micros":9}}"#.into()),
             schema_held: true,
         }],
-    };
-    let prepare = region::PrepareTableRequest {
-        from: east(),
-        table: "telemetry".into(),
-        families: vec![family.clone()],
-        split_at: vec!["k".into()],
-        max_future_micros: 9,
-        dry_run: true,
-        table_id: 6,
-        ..region::PrepareTableRequest::default()
-    };
-    let prepared = region::PrepareTableResponse {
-        created: true,
-        families_added: vec!["m".into()],
-        families_missing: vec![family.clone()],
-        table_id: Some(8),
-        ..region::PrepareTableResponse::default()
-    };
-    let used = || [("gone".to_owned(), 2)].into();
-    let prepare_later = region::PrepareTableRequest {
-        next_generations: used(),
-        dropped_typed: vec![7],
-        ..prepare.clone()
-    };
-    let prepared_later = region::PrepareTableResponse {
-        next_generations: used(),
-        dropped_typed: vec![7],
-        ..prepared.clone()
     };
     let release = region::ReleaseTableRequest {
         from: east(),
@@ -326,10 +290,6 @@ fn between_regions() {
             },
         ),
         example("region-message", "identity", &identity),
-        example("region-message", "prepare", &prepare),
-        example("region-message", "prepared", &prepared),
-        example("region-message", "prepare-with-generations", &prepare_later),
-        example("region-message", "prepared-with-generations", &prepared_later),
         example("region-message", "release", &release),
     ]);
 }

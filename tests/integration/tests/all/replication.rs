@@ -174,23 +174,15 @@ async fn a_paused_link_keeps_everything_and_resumes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replication_cannot_be_enabled_on_a_non_empty_table() {
+async fn replication_can_be_enabled_on_a_table_with_rows() {
     run_serially(async {
         let cluster = TestCluster::two(1).await?;
         cluster.add_peers().await?;
         cluster.create(&[]).await?;
         cluster.table(0).put("row", FAMILY, "q", now_micros(), "v").await?;
-        let error = cluster.clients[0].admin().enable_replication(TABLE, "west").await;
-        let error = error.err().context("a table with a row was enabled")?;
-        ensure!(error.kind() == ErrorKind::FailedPrecondition, "{error:?}");
-        ensure!(
-            error.reason() == Reason::TableNotEmpty && error.to_string().contains(TABLE),
-            "{error:?}"
-        );
-        let status = cluster.clients[0].admin().replication_status(None, false).await?;
-        ensure!(status.is_empty(), "a rejected link is listed: {status:?}");
-        // The table still accepts writes.
-        cluster.table(0).put("row", FAMILY, "q", now_micros(), "w").await?;
+        cluster.clients[0].admin().enable_replication(TABLE, "west").await?;
+        let digest = cluster.wait_equal().await?;
+        ensure!(digest.rows == 1, "{digest:?}");
         let unknown = cluster.clients[0].admin().enable_replication(TABLE, "south").await;
         let unknown = unknown.err().context("an unknown peer was accepted")?;
         ensure!(unknown.to_string().contains("south"), "{unknown:?}");

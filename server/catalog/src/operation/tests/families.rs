@@ -71,8 +71,7 @@ fn older_settings_win_only_by_override() {
 #[test]
 fn a_merge_over_a_link_needs_that_link_intact() {
     let (mut here, mut there) = (with_table(), with_table());
-    here.run(link(LinkChange::Prepare)).unwrap();
-    here.run(link(ENABLE)).unwrap();
+    here.link_west();
     let id = here.table("t").links["west"].link;
     let over = |link| MergeMode::OverLink {
         peer: "west".into(),

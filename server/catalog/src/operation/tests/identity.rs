@@ -20,7 +20,7 @@ fn linked() -> Fixture {
         generations: None,
     };
     fixture.run(create).unwrap();
-    fixture.run(set_link(LinkChange::Prepare)).unwrap();
+    fixture.link_west();
     fixture
 }
 
@@ -41,22 +41,13 @@ fn moved(fixture: &Fixture) -> Vec<u64> {
 #[test]
 fn a_linked_peer_keeps_its_cluster() {
     let mut fixture = linked();
-    let bind = |cluster_id: &str| Command::BindPeer {
-        name: "west".into(),
-        cluster_id: cluster_id.into(),
-    };
-    fixture.run(bind("production")).unwrap();
-    fixture.rejected(bind("staging"), Reason::PeerMismatch);
     let staging = Command::PutPeer(PeerRecord {
         cluster_id: Some("staging".into()),
         ..fixture.state.view.peers["west"].clone()
     });
     fixture.rejected(staging.clone(), Reason::PeerInUse);
     fixture.run(peer("west", 2)).unwrap();
-    assert_eq!(
-        fixture.state.view.peers["west"].cluster_id.as_deref(),
-        Some("production")
-    );
+    assert_eq!(fixture.state.view.peers["west"].cluster_id.as_deref(), Some("west"));
     fixture.run(set_link(LinkChange::Remove)).unwrap();
     fixture.run(staging).unwrap();
     assert_eq!(fixture.state.view.peers["west"].cluster_id.as_deref(), Some("staging"));
@@ -104,7 +95,6 @@ fn the_first_rollback_mark_of_the_current_link_stays() {
         mark(link - 1, RolledBack::Peer),
         mark(link, RolledBack::Here),
         mark(link, RolledBack::Peer),
-        set_link(LinkChange::Prepare),
         set_link(LinkChange::Resume),
     ] {
         fixture.run(command).unwrap();

@@ -78,6 +78,7 @@ fn message(first_seq: u64, last_seq: u64, rows: u64, now: Duration) -> Message {
             table: "t".into(),
             from_table: TableId(1),
             to_table: TableId(2),
+            token: 1,
             tablet: TabletId(2),
             range: RowRange::all(),
             first_seq,

@@ -16,12 +16,13 @@ use tidemark_base::{
 };
 use tidemark_catalog::{
     Catalog, CatalogForward, CatalogOptions, CatalogView, Command, FamilyChange, FamilySpec, PeerRecord, RequestId,
+    SyncPhase,
 };
 use tidemark_consensus::testing::MemoryNetwork;
 use tidemark_consensus::{ConsensusSettings, Host, HostOptions, MemoryLog};
 use tidemark_replication::{
-    FamilyQuery, LinkReport, NodeReport, PeerConnector, PeerIdentity, PeerLink, PrepareTable, Prepared, RegionIdentity,
-    ReleaseTable, ReplicationSettings, Replicator, ReplicatorOptions, Ship, Shipped, TabletAccess,
+    FamilyQuery, LinkReport, NodeReport, PeerConnector, PeerIdentity, PeerLink, RegionIdentity, ReleaseTable,
+    ReplicationSettings, Replicator, ReplicatorOptions, Ship, Shipped, TabletAccess,
 };
 use tidemark_replication::{PeerMethod, ShipCopy, TabletMethod, tablet_call};
 use tidemark_runtime::{Clock, ClockVerdict, Metrics, RngSource, SharedClock, SystemClock, Tasks};
@@ -113,8 +114,10 @@ pub struct Wire {
     pub delay_ms_max: AtomicU64,
     /// Holds messages in flight while set.
     pub hold: AtomicBool,
-    /// Drops this many responses to `prepare_table`.
-    pub drop_prepare_responses: AtomicU64,
+    /// Calls of this method fail. `RoundStatus` includes `JoinRound`, which has the same response.
+    refused: Mutex<Option<PeerMethod>>,
+    /// Drops the response to the next `JoinRound`, and refuses `RoundStatus` from then on.
+    pub cut_after_join: AtomicBool,
     /// Removes the families from responses to `identify`, so that rows overtake their schema change.
     pub hide_families: AtomicBool,
     /// Messages delivered so far.
@@ -127,6 +130,12 @@ pub struct Wire {
     pub chunk_delay_ms: AtomicU64,
     /// Calls of verifications so far.
     pub verify_calls: AtomicU64,
+}
+
+impl Wire {
+    pub fn refuse(&self, method: Option<PeerMethod>) {
+        *self.refused.lock() = method;
+    }
 }
 
 /// All links between all regions of a test.
@@ -206,17 +215,6 @@ impl PeerLink for TestLink {
         Ok(identity)
     }
 
-    async fn prepare_table(&self, request: PrepareTable) -> Result<Prepared> {
-        let dry_run = request.dry_run;
-        let response = self.reach()?.on_prepare_table(request).await;
-        let left = self.wire.drop_prepare_responses.load(Ordering::Relaxed);
-        if !dry_run && left > 0 {
-            self.wire.drop_prepare_responses.store(left - 1, Ordering::Relaxed);
-            return Err(unreachable());
-        }
-        response
-    }
-
     async fn release_table(&self, request: ReleaseTable) -> Result<()> {
         self.reach()?.on_release_table(request).await
     }
@@ -225,7 +223,17 @@ impl PeerLink for TestLink {
         if method == PeerMethod::Verify {
             self.wire.verify_calls.fetch_add(1, Ordering::Relaxed);
         }
-        self.reach()?.on_call(from, method, body).await
+        let refused = *self.wire.refused.lock();
+        if refused == Some(method) || (refused, method) == (Some(PeerMethod::RoundStatus), PeerMethod::JoinRound) {
+            return Err(unreachable());
+        }
+        // The cut precedes the join, so that no concurrent poll can see its effect.
+        let is_cut = method == PeerMethod::JoinRound && self.wire.cut_after_join.swap(false, Ordering::Relaxed);
+        if is_cut {
+            self.wire.refuse(Some(PeerMethod::RoundStatus));
+        }
+        let response = self.reach()?.on_call(from, method, body).await;
+        if is_cut { Err(unreachable()) } else { response }
     }
 
     async fn ship_copy(&self, chunk: ShipCopy, _: Duration) -> Result<()> {
@@ -338,7 +346,7 @@ impl Region {
         settings: ReplicationSettings,
     ) -> Region {
         let dir = tempfile::tempdir().unwrap();
-        let rng_source = RngSource::from_seed(u64::from(region_id));
+        let rng_source = wires.rng_source.fork();
         let clock = Arc::new(SkewedClock {
             system: SystemClock::new(),
             skew_micros: AtomicI64::new(0),
@@ -493,6 +501,23 @@ impl Region {
         };
         self.catalog.execute(alter).await.unwrap();
         self.table_ready(table).await;
+    }
+
+    /// The phase of the table's latest sync round.
+    pub fn phase(&self, table: &str) -> Option<SyncPhase> {
+        Some(self.view().table(table)?.sync.as_ref()?.phase)
+    }
+
+    /// Runs `enable`, and abandons the call once `condition` holds.
+    pub async fn enable_until(&self, table: &str, peer: &str, condition: impl Fn() -> bool) {
+        let enabling = async {
+            let _ = self.replicator.enable(table, peer).await;
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            () = enabling => {}
+            () = until("the round reaches the fault", condition) => {}
+        }
     }
 
     /// Waits until every tablet of the table has a leader and the current schema.

@@ -85,10 +85,6 @@ impl Region for Node {
         Err(Status::unimplemented(""))
     }
 
-    async fn prepare_table(&self, _: Request<wire::PrepareTableRequest>) -> RpcResult<wire::PrepareTableResponse> {
-        Err(Status::unimplemented(""))
-    }
-
     async fn release_table(&self, _: Request<wire::ReleaseTableRequest>) -> RpcResult<wire::ReleaseTableResponse> {
         Err(Status::unimplemented(""))
     }

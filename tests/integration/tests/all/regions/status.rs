@@ -29,8 +29,9 @@ async fn a_chain_of_three_regions_is_reported_until_the_mesh_is_complete() {
         }
         let enable = ["replication", "enable", TABLE, "--peer", "north"];
         let names_the_link = |text: &str| text.contains("east") && text.contains("north");
-        let output = cluster.cli(WEST)?.run(&enable).await?;
-        ensure!(output.code == 0 && names_the_link(&output.stderr), "{output:?}");
+        cluster.cli(WEST)?.ok(&enable).await?;
+        let disable = ["replication", "disable", TABLE, "--peer", "north", "--yes"];
+        cluster.cli(EAST)?.ok(&disable).await?;
         for region in [EAST, NORTH] {
             wait_for("a warning about the missing link", TIMEOUT, || async {
                 let link = cluster.link(region).await?;

@@ -1,0 +1,195 @@
+//! Tests of the commands of sync rounds, and of the links that they create.
+
+use super::*;
+use crate::MemberRole::{Joining, Merging, Source};
+use crate::{FrozenTable, LinkState, MemberRole, NewTable, RolledBack, RoundMember, RoundPlan, RoundStep, SyncPhase};
+
+/// A plan in which this region has `role`. Peers are given by name and region ID; the name is also the cluster ID.
+fn plan(role: MemberRole, peers: &[(&str, u16)]) -> RoundPlan {
+    let member = |name: &str, region, cluster_id: &str| RoundMember {
+        name: name.into(),
+        region: RegionId(region),
+        cluster_id: cluster_id.into(),
+        role,
+        raises_ttl: false,
+        kept: BTreeMap::new(),
+    };
+    let peers = peers.iter().map(|(name, region)| member(name, *region, name));
+    RoundPlan {
+        resync: false,
+        members: [member("east", 1, "id")].into_iter().chain(peers).collect(),
+    }
+}
+
+fn with_west(role: MemberRole) -> RoundPlan {
+    plan(role, &[("west", 2)])
+}
+
+fn join(table: &str, round: u64, plan: RoundPlan) -> Command {
+    let create = Some(NewTable {
+        families: Default::default(),
+        split_at: vec!["k".into()],
+    });
+    let table = table.into();
+    Command::JoinRound {
+        table,
+        round,
+        plan,
+        create,
+    }
+}
+
+fn copy(had_rows: bool) -> RoundStep {
+    let table = TableId(5);
+    RoundStep::Copy([("west".to_owned(), FrozenTable { table, had_rows })].into())
+}
+
+impl Fixture {
+    /// Links table `t` with west, in a round that has ended.
+    pub(super) fn link_west(&mut self) {
+        self.run(join("t", 1, with_west(Merging))).unwrap();
+        self.advance(1, [copy(false), RoundStep::Copied, RoundStep::Done]);
+    }
+
+    fn advance<const N: usize>(&mut self, round: u64, steps: [RoundStep; N]) {
+        for step in steps {
+            let table = self.table("t").id;
+            self.run(Command::AdvanceRound { table, round, step }).unwrap();
+        }
+    }
+
+    fn phase(&self) -> SyncPhase {
+        self.table("t").sync.as_ref().unwrap().phase
+    }
+
+    fn west(&self) -> &crate::LinkRecord {
+        &self.table("t").links["west"]
+    }
+}
+
+/// INV-49.
+#[test]
+fn a_round_passes_through_its_phases_in_order() {
+    let mut fixture = Fixture::ready();
+    fixture.run(join("t", 7, with_west(Joining))).unwrap();
+    let schema = |fixture: &Fixture| fixture.state.view.schema(TableId(1)).unwrap();
+    let frozen = schema(&fixture);
+    assert_eq!((frozen.sync.unwrap().id, &frozen.peers[..]), (7, &[RegionId(2)][..]));
+    assert!(fixture.table("t").is_incomplete(), "from its first instant");
+    assert_eq!(fixture.state.view.tablets_of(TableId(1)).count(), 2);
+    fixture.advance(7, [RoundStep::Done, RoundStep::Copied]);
+    fixture.advance(6, [copy(true)]);
+    assert_eq!(fixture.phase(), SyncPhase::Freezing);
+    fixture.advance(7, [copy(true), RoundStep::Done, copy(false), RoundStep::Copied]);
+    let west = fixture.west();
+    assert_eq!((west.state, west.peer_table), (LinkState::Enabled, Some(TableId(5))));
+    assert!(west.incomplete && west.is_bootstrapping(fixture.table("t")) && schema(&fixture) == frozen);
+    fixture.advance(7, [RoundStep::Done]);
+    assert!(schema(&fixture).sync.is_none() && schema(&fixture).revision > frozen.revision);
+    assert!(!fixture.table("t").is_incomplete() && !fixture.west().is_bootstrapping(fixture.table("t")));
+    // A delayed request changes nothing, even after the link is gone.
+    fixture.run(link(LinkChange::Remove)).unwrap();
+    fixture.run(join("t", 7, with_west(Joining))).unwrap();
+    fixture.rejected(join("t", 6, with_west(Joining)), Reason::SyncSuperseded);
+    fixture.rejected(link(LinkChange::Pause), Reason::LinkNotFound);
+}
+
+#[test]
+fn a_region_is_incomplete_if_the_peer_had_rows_unless_it_is_the_source() {
+    for (role, had_rows, expected) in [
+        (Joining, true, [true, true]),
+        (Joining, false, [true, false]),
+        (Merging, true, [false, true]),
+        (Merging, false, [false, false]),
+        (Source, true, [false, false]),
+    ] {
+        let mut fixture = Fixture::ready();
+        fixture.run(join("t", 1, with_west(role))).unwrap();
+        let freezing = fixture.west().incomplete;
+        fixture.advance(1, [copy(had_rows)]);
+        assert_eq!([freezing, fixture.west().incomplete], expected, "{role:?} {had_rows}");
+    }
+}
+
+#[test]
+fn a_replaced_link_keeps_its_options_and_what_it_lacks() {
+    let rolled_back = |link| LinkChange::MarkRolledBack {
+        link,
+        side: RolledBack::Here,
+    };
+    let damages: [fn(u64) -> LinkChange; 2] = [|link| LinkChange::MarkIncomplete { link }, rolled_back];
+    for damage in damages {
+        let mut fixture = Fixture::ready();
+        fixture.link_west();
+        let old = fixture.west().link;
+        for change in [LinkChange::SetCopyRate(Some(9)), LinkChange::Pause, damage(old)] {
+            fixture.run(link(change)).unwrap();
+        }
+        for round in [2, 3] {
+            fixture.run(join("t", round, with_west(Source))).unwrap();
+            fixture.advance(round, [copy(false)]);
+        }
+        fixture.run(link(damage(old))).unwrap();
+        let new = fixture.west();
+        assert!(new.incomplete && !new.paused && !new.expired && new.rolled_back.is_none());
+        assert_eq!((new.token, new.copy_rate), (3, Some(9)));
+    }
+}
+
+#[test]
+fn a_kept_link_bootstraps_until_some_round_has_ended() {
+    let mut fixture = Fixture::ready();
+    fixture.run(join("t", 1, with_west(Merging))).unwrap();
+    let (number, mut keeping) = (fixture.west().link, with_west(Merging));
+    keeping.members[0].kept.insert("west".into(), 1);
+    fixture.run(join("t", 2, keeping.clone())).unwrap();
+    assert!(fixture.west().is_bootstrapping(fixture.table("t")));
+    fixture.advance(2, [copy(true), RoundStep::Copied, RoundStep::Done]);
+    fixture.run(join("t", 3, keeping)).unwrap();
+    assert!(fixture.west().link == number && !fixture.west().is_bootstrapping(fixture.table("t")));
+}
+
+#[test]
+fn a_plan_must_fit_the_links_and_the_peers() {
+    let mut fixture = Fixture::ready();
+    fixture.rejected(join("t", 1, plan(Merging, &[("north", 3)])), Reason::PeerNotFound);
+    fixture.rejected(join("t", 1, plan(Merging, &[("west", 3)])), Reason::PeerMismatch);
+    fixture.link_west();
+    fixture.run(peer("north", 3)).unwrap();
+    fixture.rejected(join("t", 2, plan(Merging, &[("north", 3)])), Reason::SyncOutdated);
+    let mut keeping = with_west(Merging);
+    keeping.members[0].kept.insert("west".into(), 9);
+    fixture.rejected(join("t", 2, keeping), Reason::SyncOutdated);
+}
+
+/// INV-45.
+#[test]
+fn only_a_resync_binds_a_rebuilt_peer_and_its_other_links_expire() {
+    let mut fixture = Fixture::ready();
+    fixture.link_west();
+    fixture.run(join("other", 1, with_west(Merging))).unwrap();
+    let mut rebuilt = plan(Source, &[("west", 8)]);
+    rebuilt.members[1].cluster_id = "rebuilt".into();
+    fixture.rejected(join("t", 2, rebuilt.clone()), Reason::PeerMismatch);
+    rebuilt.resync = true;
+    fixture.run(join("t", 2, rebuilt)).unwrap();
+    assert_eq!(fixture.state.view.peers["west"].region, RegionId(8));
+    assert!(fixture.west().peer == RegionId(8) && !fixture.west().expired);
+    let other = fixture.table("other").schema(RegionId(1));
+    assert!(other.peers.is_empty() && other.sync.is_none());
+}
+
+#[test]
+fn a_round_ends_with_its_last_link() {
+    let mut fixture = Fixture::ready();
+    fixture.run(peer("north", 3)).unwrap();
+    let three = plan(Joining, &[("west", 2), ("north", 3)]);
+    fixture.run(join("t", 1, three)).unwrap();
+    let (table, peer, change) = ("t".into(), "north".into(), LinkChange::Remove);
+    fixture.run(Command::SetLink { table, peer, change }).unwrap();
+    assert_eq!(fixture.table("t").unfinished_round().unwrap().departed, ["north"]);
+    let number = fixture.west().link;
+    fixture.run(link(LinkChange::Expire { link: number })).unwrap();
+    assert_eq!(fixture.phase(), SyncPhase::Done);
+    assert!(fixture.table("t").is_incomplete(), "the copy never came");
+}

@@ -1,0 +1,50 @@
+//! Member states for the tests of a round's decisions.
+
+use super::MemberState;
+use serde_json::{from_value, json};
+use tidemark_catalog::LinkRecord;
+
+/// The regions r0, r1, … with IDs from 1. Each has table `t` and has registered the others.
+pub(super) fn unlinked(count: usize) -> Vec<MemberState> {
+    let peer = |at: usize| {
+        let record = json!({"name": format!("r{at}"), "region": at + 1, "addresses": [], "cluster_id": at.to_string()});
+        from_value(record).unwrap()
+    };
+    let table = json!({
+        "id": 1, "name": "t", "revision": 1, "families": [], "next_generations": {}, "max_future_micros": 1
+    });
+    let member = |at: usize| MemberState {
+        name: format!("r{at}"),
+        region: at as u16 + 1,
+        cluster_id: at.to_string(),
+        addresses: vec![format!("r{at}:1")],
+        peers: (0..count).filter(|other| *other != at).map(peer).collect(),
+        table: Some(from_value(table.clone()).unwrap()),
+        had_rows: None,
+    };
+    (0..count).map(member).collect()
+}
+
+/// Like [`unlinked`], with a healthy link between every pair.
+pub(super) fn mesh(count: usize) -> Vec<MemberState> {
+    let mut members = unlinked(count);
+    for one in 0..count {
+        (0..one).for_each(|other| link(&mut members, one, other, 7));
+    }
+    members
+}
+
+pub(super) fn link(members: &mut [MemberState], one: usize, other: usize, token: u64) {
+    for (at, peer) in [(one, other), (other, one)] {
+        let record = json!({
+            "region": peer + 1, "state": "enabled", "since_ms": 1, "linked_at_ms": 1, "link": 1, "token": token
+        });
+        let links = &mut members[at].table.as_mut().unwrap().links;
+        links.insert(format!("r{peer}"), from_value(record).unwrap());
+    }
+}
+
+pub(super) fn link_mut(members: &mut [MemberState], at: usize, peer: usize) -> &mut LinkRecord {
+    let links = &mut members[at].table.as_mut().unwrap().links;
+    links.get_mut(&format!("r{peer}")).unwrap()
+}

@@ -1,0 +1,172 @@
+//! Serves the calls of a sync round: another member's, and those to a tablet.
+
+use super::families::reconcile;
+use super::{JoinRequest, MemberState, StatusRequest, from_json, to_json};
+use crate::call::{TabletMethod, call_tablet, from_body, to_body};
+use crate::link::admin::LinkAdmin;
+use crate::protocol::RegionIdentity;
+use crate::receive::receiver::check_peer;
+use bytes::Bytes;
+use futures::{Stream, StreamExt, TryStreamExt, stream};
+use std::time::Duration;
+use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
+use tidemark_catalog::{
+    CatalogView, Command, LinkChange, MergeMode, NewTable, RoundPlan, Stamp, SyncPhase, TableFamilies, TableRecord,
+};
+use tidemark_tablet::Tablet;
+
+/// How many tablets are asked for their status at a time.
+const TABLET_CALLS_MAX: usize = 16;
+
+/// The response of [`TabletMethod::SyncStatus`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct TabletSync {
+    /// The round for which the tablet is frozen; 0 if there is none.
+    #[prost(uint64, tag = "1")]
+    pub(crate) round: u64,
+    #[prost(bool, tag = "2")]
+    pub(crate) had_rows: bool,
+    /// The regions to which it has copied all its entries.
+    #[prost(uint32, repeated, tag = "3")]
+    pub(crate) copied: Vec<u32>,
+    /// The schema revision, if a freeze would purge every tombstone written so far; otherwise 0.
+    #[prost(uint64, tag = "4")]
+    pub(crate) purgeable_revision: u64,
+}
+
+impl TabletSync {
+    /// Needs no read barrier: within a round these facts stay true, so a stale response only delays it.
+    pub(crate) fn of(tablet: &Tablet) -> TabletSync {
+        let (schema, state) = (tablet.schema(), tablet.replication_state());
+        let schema = schema.filter(|_| state.purge_horizon.hlc >= state.hlc_max);
+        let copies = state.sync.iter().flat_map(|sync| &sync.copies);
+        let done = copies.filter(|(_, progress)| progress.done);
+        TabletSync {
+            round: state.sync.as_ref().map_or(0, |sync| sync.round),
+            had_rows: state.sync.as_ref().is_some_and(|sync| sync.had_rows),
+            copied: done.map(|(region, _)| u32::from(region.0)).collect(),
+            purgeable_revision: schema.map_or(0, |schema| schema.revision),
+        }
+    }
+}
+
+impl LinkAdmin {
+    /// Handles [`crate::PeerMethod::RoundStatus`].
+    pub(crate) async fn on_round_status(&self, from: &RegionIdentity, body: Bytes) -> Result<Bytes> {
+        let request: StatusRequest = from_body(body)?;
+        if request.linearizable {
+            self.catalog.read_barrier().await?;
+        }
+        let view = self.catalog.view();
+        check_peer(&view, from)?;
+        if request.advance
+            && let Some(table) = view.table(&request.table)
+            && let Err(error) = self.advance(table.id).await
+        {
+            tracing::debug!(table = table.name, %error, "the sync round cannot advance yet");
+        }
+        self.respond(&request.table).await
+    }
+
+    /// Handles [`crate::PeerMethod::JoinRound`]. Returns once the tablets have frozen.
+    pub(crate) async fn on_join_round(&self, from: &RegionIdentity, body: Bytes) -> Result<Bytes> {
+        let request: JoinRequest = from_body(body)?;
+        self.catalog.read_barrier().await?;
+        let view = self.catalog.view();
+        check_peer(&view, from)?;
+        let plan: RoundPlan = from_json(&request.plan)?;
+        let families = TableFamilies::decode(&request.families)?;
+        if let Some(table) = view.table(&request.table)
+            && !table.has_joined(request.round)?
+        {
+            self.adopt_families(&view, table, &from.name, &families, &plan).await?;
+        }
+        let split_at = request.split_at;
+        let join = Command::JoinRound {
+            table: request.table.clone(),
+            round: request.round,
+            plan,
+            create: Some(NewTable { families, split_at }),
+        };
+        self.catalog.execute(join).await?;
+        let table = self.catalog.view().table_or_error(&request.table)?.id;
+        self.push_schema(table, self.timeout).await?;
+        self.respond(&request.table).await
+    }
+
+    /// Merges the families of the calling region, if the round gives this one a new link with it.
+    async fn adopt_families(
+        &self,
+        view: &CatalogView,
+        table: &TableRecord,
+        caller: &str,
+        families: &TableFamilies,
+        plan: &RoundPlan,
+    ) -> Result<()> {
+        let here = plan.member(&view.region_name);
+        let Some(here) = here.filter(|here| !here.kept.contains_key(caller)) else {
+            return Ok(());
+        };
+        let (ours, now) = (TableFamilies::of(table), Stamp::new(self.clock.now_ms(), view.region));
+        let resync = plan.resync.then_some(now);
+        let both = reconcile(&table.name, (caller, families), (&here.name, &ours), resync)?;
+        if both.raises_ttl() && !here.raises_ttl {
+            let message = format!("a TTL has changed since the round was planned with {}", here.name);
+            return Err(Error::new(ErrorKind::FailedPrecondition, Reason::SyncOutdated, message));
+        }
+        // The tombstone of a raise must not leave this region. Without peers it enters no feed, and the freeze purges it.
+        for (peer, link) in table.live_links().filter(|_| here.raises_ttl) {
+            let change = LinkChange::MarkIncomplete { link: link.link };
+            self.set_link(&table.name, peer, change).await?;
+        }
+        let merge = Command::MergeFamilies {
+            table: table.id,
+            families: both.member.families,
+            mode: MergeMode::Newest,
+        };
+        self.catalog.execute(merge).await?;
+        if !here.raises_ttl {
+            return Ok(());
+        }
+        let revision = self.catalog.view().table_or_error(&table.name)?.revision;
+        self.push_schema(table.id, self.timeout).await?;
+        let tablets: Vec<TabletSync> = self.tablet_syncs(view, table.id).try_collect().await?;
+        if tablets.iter().all(|tablet| tablet.purgeable_revision >= revision) {
+            return Ok(());
+        }
+        let message = format!(
+            "a recent verification still holds back garbage collection in {}",
+            here.name
+        );
+        Err(Error::unavailable(Reason::SyncPending, message, Duration::from_secs(1)))
+    }
+
+    /// The encoded [`MemberState`] of this region.
+    async fn respond(&self, table: &str) -> Result<Bytes> {
+        let view = self.catalog.view();
+        let mut state = MemberState::of(&view, table);
+        if let Some(table) = view.table(table)
+            && let Some(round) = table.sync.as_ref().filter(|round| round.phase == SyncPhase::Freezing)
+        {
+            state.had_rows = self.had_rows(&view, table.id, round.id).await.ok().flatten();
+        }
+        Ok(to_body(&to_json(&state)?))
+    }
+
+    /// Whether any tablet had rows when it froze for `round`; `None` until all have frozen.
+    pub(crate) async fn had_rows(&self, view: &CatalogView, table: TableId, round: u64) -> Result<Option<bool>> {
+        let all: Vec<TabletSync> = self.tablet_syncs(view, table).try_collect().await?;
+        let frozen = all.iter().all(|tablet| tablet.round == round);
+        Ok(frozen.then(|| all.iter().any(|tablet| tablet.had_rows)))
+    }
+
+    pub(crate) fn tablet_syncs(
+        &self,
+        view: &CatalogView,
+        table: TableId,
+    ) -> impl Stream<Item = Result<TabletSync>> + Send + use<'_> {
+        let tablets: Vec<_> = view.tablets_of(table).map(|tablet| tablet.id).collect();
+        let call = |tablet| call_tablet(&*self.tablets, &self.clock, tablet, TabletMethod::SyncStatus, &());
+        stream::iter(tablets).map(call).buffered(TABLET_CALLS_MAX)
+    }
+}

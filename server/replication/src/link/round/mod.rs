@@ -1,0 +1,141 @@
+//! Sync rounds: how the regions of a table agree to create links and to copy their entries to each other (ADR 28).
+//!
+//! ```text
+//! coordinator                                        every other member
+//! survey, plan ────────── RoundStatus ─────────────> changes nothing
+//! join: FREEZING ──────── JoinRound ───────────────> join: FREEZING
+//!                                                    (each member from here on, by polling the others)
+//! all members have frozen                            COPYING: new links ship, and the tablets copy
+//! all tablets here have copied to all members        COPIED
+//! all members have copied                            DONE: tablets purge again, and the table is complete (INV-49)
+//! ```
+//!
+//! The plan is in the catalog and every step is idempotent, so a round needs no operator once the coordinator has
+//! joined it. [`plan`], [`families`] and [`progress`] decide; [`start`], [`member`] and [`driver`] do the I/O.
+
+pub(crate) mod driver;
+pub(crate) mod families;
+#[cfg(test)]
+mod fixture;
+pub(crate) mod member;
+pub(crate) mod plan;
+pub(crate) mod progress;
+pub(crate) mod start;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tidemark_base::{Error, Reason, Result};
+use tidemark_catalog::{CatalogView, LinkRecord, PeerRecord, TableRecord};
+
+/// What a region says about itself and one of its tables. It travels as JSON, in the catalog's format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MemberState {
+    pub(crate) name: String,
+    pub(crate) region: u16,
+    pub(crate) cluster_id: String,
+    /// The addresses of some of its nodes, for advice.
+    pub(crate) addresses: Vec<String>,
+    pub(crate) peers: Vec<PeerRecord>,
+    pub(crate) table: Option<TableRecord>,
+    /// Whether the table had rows when it froze for its latest round; `None` until all its tablets have.
+    pub(crate) had_rows: Option<bool>,
+}
+
+impl MemberState {
+    /// The state of this region, as far as the catalog has it.
+    pub(crate) fn of(view: &CatalogView, table: &str) -> MemberState {
+        let table = view.table(table);
+        let round = table.and_then(|table| table.sync.as_ref());
+        let frozen = round.and_then(|round| round.frozen.get(&view.region_name));
+        MemberState {
+            name: view.region_name.clone(),
+            region: view.region.0,
+            cluster_id: view.cluster_id.clone().unwrap_or_default(),
+            addresses: view.nodes.values().take(5).map(|node| node.address.clone()).collect(),
+            peers: view.peers.values().cloned().collect(),
+            table: table.cloned(),
+            had_rows: frozen.map(|frozen| frozen.had_rows),
+        }
+    }
+
+    pub(crate) fn peer(&self, name: &str) -> Option<&PeerRecord> {
+        self.peers.iter().find(|peer| peer.name == name)
+    }
+
+    pub(crate) fn link(&self, peer: &str) -> Option<&LinkRecord> {
+        self.table.as_ref()?.links.get(peer)
+    }
+
+    /// The regions with which it has a link that has not expired.
+    pub(crate) fn live_peers(&self) -> impl Iterator<Item = &String> {
+        self.table
+            .iter()
+            .flat_map(TableRecord::live_links)
+            .map(|(peer, _)| peer)
+    }
+
+    /// The ID of its latest round; 0 if there was none.
+    pub(crate) fn round_id(&self) -> u64 {
+        let round = self.table.as_ref().and_then(|table| table.sync.as_ref());
+        round.map_or(0, |round| round.id)
+    }
+
+    /// The command that registers this region in another.
+    pub(crate) fn peer_add_command(&self) -> String {
+        let addresses = match self.addresses.is_empty() {
+            true => "HOST:PORT".to_owned(),
+            false => self.addresses.join(","),
+        };
+        let (name, id) = (&self.name, self.region);
+        format!("tidemark peer add {name} --region-id {id} --addresses {addresses}")
+    }
+}
+
+/// The request of [`crate::PeerMethod::RoundStatus`]. The response is a [`MemberState`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct StatusRequest {
+    #[prost(string, tag = "1")]
+    pub(crate) table: String,
+    /// The response must reflect every completed catalog command.
+    #[prost(bool, tag = "2")]
+    pub(crate) linearizable: bool,
+    /// Advance the round first, instead of waiting for the next poll.
+    #[prost(bool, tag = "3")]
+    pub(crate) advance: bool,
+}
+
+/// The request of [`crate::PeerMethod::JoinRound`]. The response is a [`MemberState`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct JoinRequest {
+    #[prost(string, tag = "1")]
+    pub(crate) table: String,
+    #[prost(uint64, tag = "2")]
+    pub(crate) round: u64,
+    /// The `RoundPlan`, as JSON.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub(crate) plan: Bytes,
+    /// The caller's encoded `TableFamilies`.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub(crate) families: Bytes,
+    /// The caller's split keys; used only if the table is created.
+    #[prost(bytes = "bytes", repeated, tag = "5")]
+    pub(crate) split_at: Vec<Bytes>,
+}
+
+pub(crate) fn to_json(value: &impl Serialize) -> Result<Bytes> {
+    let json = serde_json::to_vec(value).map_err(|error| Error::internal(format!("cannot encode a round: {error}")));
+    json.map(Bytes::from)
+}
+
+pub(crate) fn from_json<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
+    serde_json::from_slice(json).map_err(|error| {
+        Error::invalid(Reason::MessageUnsupported, format!("malformed sync round: {error}"))
+            .action("check that the regions run compatible releases")
+    })
+}
+
+/// The advice for a link that only a resync restores. `good` is the region that has all the data.
+pub(crate) fn resync_action(table: &str, good: &str, other: &str) -> String {
+    format!("run in region {good}: tidemark replication resync {table} --peer {other} --yes")
+}

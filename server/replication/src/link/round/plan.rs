@@ -1,0 +1,289 @@
+//! Plans a sync round from what its members say about themselves: which links stay, and who counts as incomplete.
+
+use super::{MemberState, resync_action};
+use std::collections::BTreeSet;
+use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result};
+use tidemark_catalog::{LinkRecord, MemberRole, RolledBack, RoundMember, RoundPlan, SyncRecord};
+
+/// The states of all regions of a table.
+pub(crate) struct Survey {
+    pub(crate) table: String,
+    /// The coordinator first.
+    pub(crate) members: Vec<MemberState>,
+    /// True for `resync`, false for `enable`.
+    pub(crate) resync: bool,
+}
+
+impl Survey {
+    pub(crate) fn coordinator(&self) -> &MemberState {
+        &self.members[0]
+    }
+
+    pub(crate) fn others(&self) -> &[MemberState] {
+        &self.members[1..]
+    }
+
+    /// Every ordered pair of members.
+    fn pairs(&self) -> impl Iterator<Item = (&MemberState, &MemberState)> {
+        let all = self.members.iter();
+        let pairs = all.flat_map(|one| self.members.iter().map(move |other| (one, other)));
+        pairs.filter(|(one, other)| one.name != other.name)
+    }
+
+    /// Rejects a round that cannot work, or that was requested with the wrong command or in the wrong region.
+    pub(crate) fn check(&self) -> Result<()> {
+        self.pairs()
+            .try_for_each(|(at, other)| self.check_registered(at, other))?;
+        if !self.resync {
+            return self.pairs().try_for_each(|(one, other)| self.check_intact(one, other));
+        }
+        let here = self.coordinator();
+        let is_ahead = |other: &&MemberState| self.lacks_data(here, other) && !self.lacks_data(other, here);
+        let Some(good) = self.others().iter().find(is_ahead) else {
+            return Ok(());
+        };
+        let message = format!(
+            "region {} lacks data that {} has; a resync must run in the region whose data is complete",
+            here.name, good.name
+        );
+        let action = resync_action(&self.table, &good.name, &here.name);
+        Err(self.rejection(Reason::ResyncWrongRegion, message).action(action))
+    }
+
+    fn check_registered(&self, at: &MemberState, other: &MemberState) -> Result<()> {
+        let (table, name) = (&self.table, &other.name);
+        let (reason, why) = match at.peer(name) {
+            None => (Reason::NotRegisteredAtPeer, "has not registered"),
+            Some(_) if knows_as_another_cluster(at, other) && self.resync => return Ok(()),
+            Some(_) if knows_as_another_cluster(at, other) && at.link(name).is_some() => {
+                let message = format!(
+                    "region {} replicates {table} with an earlier cluster of {name}",
+                    at.name
+                );
+                let action = resync_action(table, &at.name, name);
+                return Err(self.rejection(Reason::PeerMismatch, message).action(action));
+            }
+            Some(peer) if knows_as_another_cluster(at, other) || peer.region.0 != other.region => (
+                Reason::PeerMismatch,
+                "knows another cluster or region ID under the name",
+            ),
+            Some(_) => return Ok(()),
+        };
+        let message = format!("all regions of a table must be linked, but {} {why} {name}", at.name);
+        let action = format!("run in region {}: {}", at.name, other.peer_add_command());
+        Err(self.rejection(reason, message).action(action))
+    }
+
+    /// `enable` treats all members alike, so it must not merge a region that is known to be behind.
+    fn check_intact(&self, one: &MemberState, other: &MemberState) -> Result<()> {
+        let Some(link) = one.link(&other.name).filter(|link| !is_intact(link)) else {
+            return Ok(());
+        };
+        let what = if link.expired { "has expired" } else { "was rolled back" };
+        let message = format!("the link between {} and {} {what}", one.name, other.name);
+        let (good, behind) = match self.lacks_data(one, other) {
+            true => (other, one),
+            false => (one, other),
+        };
+        let action = resync_action(&self.table, &good.name, &behind.name);
+        Err(self.rejection(Reason::LinkStale, message).action(action))
+    }
+
+    fn rejection(&self, reason: Reason, message: String) -> Error {
+        Error::new(ErrorKind::FailedPrecondition, reason, message).object(format!("table {}", self.table))
+    }
+
+    /// True if some member knows `member` as another cluster.
+    pub(crate) fn is_rebuilt(&self, member: &MemberState) -> bool {
+        self.members.iter().any(|at| knows_as_another_cluster(at, member))
+    }
+
+    /// True if `member` is known to lack data that `other` has had.
+    fn lacks_data(&self, member: &MemberState, other: &MemberState) -> bool {
+        if member.table.is_none() || self.is_rebuilt(member) {
+            return true;
+        }
+        match (member.link(&other.name), other.link(&member.name)) {
+            // The marks of the earlier link are obsolete.
+            (Some(ours), Some(theirs)) if ours.token != theirs.token => ours.token < theirs.token,
+            (ours, theirs) => {
+                ours.is_some_and(|link| link.incomplete || link.rolled_back == Some(RolledBack::Here))
+                    || theirs.is_some_and(|link| link.has_given_up() || link.rolled_back == Some(RolledBack::Peer))
+            }
+        }
+    }
+
+    /// A rollback affects all links of a region, although one of them may not have noticed yet.
+    fn is_rolled_back(&self, member: &MemberState) -> bool {
+        let is_marked = |link: Option<&LinkRecord>, side| link.is_some_and(|link| link.rolled_back == Some(side));
+        self.members.iter().any(|other| {
+            is_marked(member.link(&other.name), RolledBack::Here)
+                || is_marked(other.link(&member.name), RolledBack::Peer)
+        })
+    }
+
+    /// The token of the link between two members, if it is healthy on both sides.
+    pub(crate) fn healthy_token(&self, one: &MemberState, other: &MemberState) -> Option<u64> {
+        let (ours, theirs) = (one.link(&other.name)?, other.link(&one.name)?);
+        let is_damaged = |member| self.is_rebuilt(member) || self.is_rolled_back(member);
+        let is_healthy = ours.token == theirs.token && is_intact(ours) && is_intact(theirs);
+        (is_healthy && !is_damaged(one) && !is_damaged(other)).then_some(ours.token)
+    }
+
+    /// True if every pair of members has a healthy link.
+    pub(crate) fn is_full_mesh(&self) -> bool {
+        self.pairs()
+            .all(|(one, other)| self.healthy_token(one, other).is_some())
+    }
+
+    /// The ID of a round that supersedes those of all members.
+    pub(crate) fn round_id(&self) -> u64 {
+        let latest = self.members.iter().map(MemberState::round_id).max().unwrap_or(0);
+        SyncRecord::next_id(latest, RegionId(self.coordinator().region))
+    }
+
+    /// The plan. The members in `raising` must raise a TTL, and give up all their links for that.
+    pub(crate) fn plan(&self, raising: &BTreeSet<String>) -> RoundPlan {
+        let member = |member: &MemberState| {
+            let kept = |other: &MemberState| {
+                let is_unlinked = raising.contains(&member.name) || raising.contains(&other.name);
+                let token = self.healthy_token(member, other).filter(|_| !is_unlinked)?;
+                Some((other.name.clone(), token))
+            };
+            RoundMember {
+                name: member.name.clone(),
+                region: RegionId(member.region),
+                cluster_id: member.cluster_id.clone(),
+                role: self.role(member),
+                raises_ttl: raising.contains(&member.name),
+                kept: self.members.iter().filter_map(kept).collect(),
+            }
+        };
+        RoundPlan {
+            resync: self.resync,
+            members: self.members.iter().map(member).collect(),
+        }
+    }
+
+    fn role(&self, member: &MemberState) -> MemberRole {
+        let here = self.coordinator();
+        let is_coordinator = member.name == here.name;
+        let is_good = || {
+            let mut others = self.members.iter().filter(|other| other.name != member.name);
+            self.healthy_token(here, member).is_some() && !others.any(|other| self.lacks_data(member, other))
+        };
+        match self.resync {
+            true if is_coordinator || is_good() => MemberRole::Source,
+            false if is_coordinator || member.live_peers().next().is_some() => MemberRole::Merging,
+            _ => MemberRole::Joining,
+        }
+    }
+}
+
+fn is_intact(link: &LinkRecord) -> bool {
+    !link.expired && link.rolled_back.is_none()
+}
+
+fn knows_as_another_cluster(at: &MemberState, other: &MemberState) -> bool {
+    let bound = at.peer(&other.name).and_then(|peer| peer.cluster_id.as_ref());
+    bound.is_some_and(|bound| *bound != other.cluster_id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::link::round::fixture::{link, link_mut, mesh, unlinked};
+    use MemberRole::{Joining, Merging, Source};
+
+    fn survey(members: &[MemberState], resync: bool) -> Survey {
+        let (table, members) = ("t".to_owned(), members.to_vec());
+        Survey { table, members, resync }
+    }
+
+    /// Each member's role and the number of links that it keeps.
+    fn planned(members: &[MemberState], resync: bool) -> Vec<(MemberRole, usize)> {
+        let survey = survey(members, resync);
+        survey.check().unwrap();
+        let members = survey.plan(&BTreeSet::new()).members;
+        members.iter().map(|member| (member.role, member.kept.len())).collect()
+    }
+
+    fn rejected(members: &[MemberState], resync: bool) -> (Reason, String) {
+        let error = survey(members, resync).check().unwrap_err();
+        (error.reason(), error.next_action().to_owned())
+    }
+
+    fn reversed(members: &[MemberState]) -> Vec<MemberState> {
+        members.iter().rev().cloned().collect()
+    }
+
+    #[test]
+    fn a_third_region_joins_and_the_first_link_stays() {
+        let mut members = unlinked(3);
+        link(&mut members, 0, 1, 7);
+        assert!(!survey(&members, false).is_full_mesh() && survey(&mesh(3), false).is_full_mesh());
+        assert_eq!(planned(&members, false), [(Merging, 1), (Merging, 1), (Joining, 0)]);
+        // Run in the new region, the command must not make the old ones look incomplete.
+        let expected = [(Merging, 0), (Merging, 1), (Merging, 1)];
+        assert_eq!(planned(&reversed(&members), false), expected);
+        members[1].peers.retain(|peer| peer.name != "r2");
+        let action = "run in region r1: tidemark peer add r2 --region-id 3 --addresses r2:1";
+        assert_eq!(rejected(&members, false), (Reason::NotRegisteredAtPeer, action.into()));
+    }
+
+    #[test]
+    fn an_expired_link_needs_a_resync_in_the_region_that_expired_it() {
+        let mut members = mesh(2);
+        link_mut(&mut members, 0, 1).expired = true;
+        let action = resync_action("t", "r0", "r1");
+        for _ in ["before the peer knows", "afterwards"] {
+            assert_eq!(rejected(&members, false), (Reason::LinkStale, action.clone()));
+            assert_eq!(rejected(&reversed(&members), false).1, action);
+            let wrong = (Reason::ResyncWrongRegion, action.clone());
+            assert_eq!(rejected(&reversed(&members), true), wrong);
+            assert_eq!(planned(&members, true), [(Source, 0), (Joining, 0)]);
+            let theirs = link_mut(&mut members, 1, 0);
+            (theirs.expired, theirs.expired_by_peer, theirs.incomplete) = (true, true, true);
+        }
+        // Both gave up on their own.
+        link_mut(&mut members, 1, 0).expired_by_peer = false;
+        assert_eq!(planned(&reversed(&members), true), [(Source, 0), (Joining, 0)]);
+    }
+
+    #[test]
+    fn a_rolled_back_region_loses_all_its_links() {
+        let mut members = mesh(3);
+        link_mut(&mut members, 1, 2).rolled_back = Some(RolledBack::Peer);
+        assert_eq!(planned(&members, true), [(Source, 1), (Source, 1), (Joining, 0)]);
+        assert_eq!(rejected(&reversed(&members), true).0, Reason::ResyncWrongRegion);
+    }
+
+    #[test]
+    fn the_marks_of_a_restored_earlier_link_do_not_count() {
+        let mut members = mesh(2);
+        let restored = link_mut(&mut members, 1, 0);
+        (restored.token, restored.expired) = (restored.token - 1, true);
+        assert_eq!(planned(&members, true), [(Source, 0), (Joining, 0)]);
+        assert_eq!(rejected(&reversed(&members), true).0, Reason::ResyncWrongRegion);
+    }
+
+    #[test]
+    fn only_a_resync_accepts_a_rebuilt_region() {
+        let mut members = mesh(3);
+        (members[2].cluster_id, members[2].region, members[2].table) = ("new".into(), 9, None);
+        // It was still copying from the lost cluster.
+        link_mut(&mut members, 0, 2).incomplete = true;
+        assert_eq!(planned(&members, true), [(Source, 1), (Source, 1), (Joining, 0)]);
+        let expected = (Reason::PeerMismatch, resync_action("t", "r0", "r2"));
+        assert_eq!(rejected(&members, false), expected);
+    }
+
+    #[test]
+    fn a_resync_keeps_healthy_links_unless_a_member_must_unlink() {
+        let survey = survey(&mesh(3), true);
+        assert_eq!(planned(&survey.members, true), [(Source, 2); 3]);
+        let plan = survey.plan(&["r2".to_owned()].into());
+        let kept: Vec<usize> = plan.members.iter().map(|member| member.kept.len()).collect();
+        assert_eq!(kept, [1, 1, 0]);
+    }
+}

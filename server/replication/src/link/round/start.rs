@@ -1,0 +1,208 @@
+//! Starts a sync round in the coordinator's region: surveys the members, plans the round and joins it.
+
+use super::families::{added, reconcile};
+use super::plan::Survey;
+use super::{MemberState, StatusRequest};
+use crate::link::admin::{Enabled, LinkAdmin, ResyncPlan, known_peer};
+use crate::protocol::{FamilyQuery, RegionIdentity};
+use std::collections::{BTreeSet, VecDeque};
+use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
+use tidemark_catalog::{CatalogView, Command, MergeMode, PeerRecord, RoundPlan, Stamp, TableFamilies};
+
+/// A round that has been planned. Nothing has changed yet.
+pub(crate) struct Proposal {
+    pub(crate) survey: Survey,
+    table: TableId,
+    plan: RoundPlan,
+    /// The coordinator's families, with those that only other members have.
+    families: TableFamilies,
+    /// The effects on the peer that the operator named, as `enable` and `resync` report them.
+    pub(crate) enabled: Enabled,
+    pub(crate) resync: ResyncPlan,
+}
+
+impl Proposal {
+    fn of(survey: Survey, peer: &str, now: Stamp) -> Result<Proposal> {
+        survey.check()?;
+        let here = survey.coordinator();
+        let table = here.table.as_ref();
+        let table = table.ok_or_else(|| Error::internal("the coordinator has no such table"))?;
+        let (mut families, mut raising) = (TableFamilies::of(table), BTreeSet::new());
+        let (mut enabled, mut resync) = (Enabled::default(), ResyncPlan::default());
+        resync.members = survey.members.iter().map(|member| member.name.clone()).collect();
+        // A healthy link carries schema changes by itself.
+        let is_new = |member: &&MemberState| survey.healthy_token(here, member).is_none();
+        for member in survey.others().iter().filter(is_new) {
+            if member.name == peer {
+                (enabled.created_at_peer, resync.creates_table) = (member.table.is_none(), member.table.is_none());
+                resync.new_cluster = survey.is_rebuilt(member);
+                resync.replaces_link = here.link(peer).is_some() || member.link(&here.name).is_some();
+            }
+            let Some(theirs) = &member.table else { continue };
+            // The record came from another region, and decoding validates it.
+            let theirs = TableFamilies::decode(&TableFamilies::of(theirs).encode())?;
+            let now = survey.resync.then_some(now);
+            let both = reconcile(&survey.table, (&here.name, &families), (&member.name, &theirs), now)?;
+            if both.raises_ttl() {
+                raising.insert(member.name.clone());
+            }
+            for (merged, name) in [(&both.coordinator, &here.name), (&both.member, &member.name)] {
+                let changes = merged.changes.iter();
+                let notes = changes.map(|change| format!("the table is altered in {name}: {change}"));
+                resync.notes.extend(notes);
+            }
+            enabled.families_added_here.extend(added(&both.coordinator));
+            if member.name == peer {
+                enabled.families_added.extend(added(&both.member));
+            }
+            families = both.coordinator.families;
+        }
+        Ok(Proposal {
+            table: table.id,
+            plan: survey.plan(&raising),
+            survey,
+            families,
+            enabled,
+            resync,
+        })
+    }
+}
+
+impl LinkAdmin {
+    /// Plans a round with `peer` and all regions that are linked with a member. All of them must respond.
+    pub(crate) async fn propose(&self, table: &str, peer: &str, resync: bool) -> Result<Proposal> {
+        self.catalog.read_barrier().await?;
+        let view = self.catalog.view();
+        view.table_or_error(table)?;
+        let mut members = vec![MemberState::of(&view, table)];
+        members.push(self.inspect(&view, table, known_peer(&view, peer)?, resync).await?);
+        let links_of = |member: &MemberState| -> Vec<(String, String)> {
+            let peers = member.live_peers();
+            peers.map(|peer| (member.name.clone(), peer.clone())).collect()
+        };
+        // This ends, because each member must be a registered peer.
+        let mut links: VecDeque<_> = members.iter().flat_map(links_of).collect();
+        while let Some((linked, name)) = links.pop_front() {
+            if members.iter().any(|member| member.name == name) {
+                continue;
+            }
+            let state = async { self.inspect(&view, table, known_peer(&view, &name)?, false).await };
+            let state = state
+                .await
+                .map_err(|error| of_third_region(error, table, &linked, &name))?;
+            links.extend(links_of(&state));
+            members.push(state);
+        }
+        let table = table.to_owned();
+        let now = Stamp::new(self.clock.now_ms(), view.region);
+        Proposal::of(Survey { table, members, resync }, peer, now)
+    }
+
+    /// Joins the planned round. From then on it continues in the background, also after a crash.
+    pub(crate) async fn begin(&self, proposal: &Proposal) -> Result<()> {
+        let (table, round) = (&proposal.survey.table, proposal.survey.round_id());
+        let merge = Command::MergeFamilies {
+            table: proposal.table,
+            families: proposal.families.clone(),
+            mode: MergeMode::Newest,
+        };
+        self.catalog.execute(merge).await?;
+        let join = Command::JoinRound {
+            table: table.clone(),
+            round,
+            plan: proposal.plan.clone(),
+            create: None,
+        };
+        self.catalog.execute(join).await?;
+        let view = self.catalog.view();
+        // Concurrent commands in one region choose the same ID, and only the first has an effect.
+        let joined = view.table_or_error(table)?.sync.as_ref();
+        if joined.is_some_and(|joined| joined.id == round && joined.plan != proposal.plan) {
+            let message = "another command has started a sync round of the table at the same time";
+            let error = Error::new(ErrorKind::FailedPrecondition, Reason::SyncOutdated, message);
+            return Err(error.action("run the command again"));
+        }
+        tracing::info!(table, round, members = ?proposal.resync.members, "sync round started");
+        Ok(())
+    }
+
+    /// Fetches a peer's state after checking its identity. Only with `may_be_rebuilt` may it be another cluster.
+    async fn inspect(
+        &self,
+        view: &CatalogView,
+        table: &str,
+        peer: &PeerRecord,
+        may_be_rebuilt: bool,
+    ) -> Result<MemberState> {
+        let (link, here) = (self.peers.link(peer), RegionIdentity::of(view));
+        let response = link.identify(here, FamilyQuery::default()).await?;
+        let found = &response.region;
+        let same_cluster = peer.check_cluster(&found.cluster_id);
+        if found.name != peer.name || (found.region != peer.region && same_cluster.is_ok()) {
+            return Err(misregistered(peer, found));
+        }
+        if !may_be_rebuilt {
+            same_cluster?;
+        }
+        if !response.knows_caller {
+            return Err(unknown_at_peer(&MemberState::of(view, table), table, &peer.name));
+        }
+        let found = PeerRecord {
+            region: found.region,
+            cluster_id: Some(found.cluster_id.clone()),
+            ..peer.clone()
+        };
+        let request = StatusRequest {
+            table: table.to_owned(),
+            linearizable: true,
+            advance: false,
+        };
+        self.ask(view, &found, crate::PeerMethod::RoundStatus, &request).await
+    }
+}
+
+/// Explains the failure at a region that the operator did not name.
+fn of_third_region(error: Error, table: &str, linked: &str, third: &str) -> Error {
+    let message = format!(
+        "{linked} replicates table {table} with {third}, which must take part: {}",
+        error.message()
+    );
+    let disable = format!(
+        "if {third} is lost, first run in region {linked}: tidemark replication disable {table} --peer {third} \
+         --local-only"
+    );
+    let action = match error.next_action() {
+        "" => disable,
+        action => format!("{action}; {disable}"),
+    };
+    Error::new(error.kind(), error.reason(), message)
+        .object(format!("peer {third}"))
+        .action(action)
+}
+
+fn misregistered(peer: &PeerRecord, found: &RegionIdentity) -> Error {
+    let (name, addresses) = (&peer.name, peer.addresses.join(","));
+    let message = format!(
+        "{addresses} belongs to region {} (ID {}), but is registered here as {name} (ID {})",
+        found.name, found.region.0, peer.region.0
+    );
+    Error::new(ErrorKind::FailedPrecondition, Reason::PeerMismatch, message)
+        .object(format!("peer {name}"))
+        .action(format!(
+            "correct the peer: tidemark peer remove {name}, then tidemark peer add {} --region-id {} --addresses \
+             {addresses}",
+            found.name, found.region.0
+        ))
+}
+
+fn unknown_at_peer(here: &MemberState, table: &str, peer: &str) -> Error {
+    let (name, id) = (&here.name, here.region);
+    let message = format!("{peer} has not registered region {name} (ID {id}), or knows another cluster by that name");
+    Error::new(ErrorKind::FailedPrecondition, Reason::NotRegisteredAtPeer, message)
+        .object(format!("peer {peer}"))
+        .action(format!(
+            "run in region {peer}: {}; or, if {name} was rebuilt, run there: tidemark replication resync {table} \
+             --peer {name} --yes",
+            here.peer_add_command()
+        ))
+}

@@ -1,0 +1,64 @@
+//! The operator's commands on links.
+
+use super::Replicator;
+use crate::link::admin::{Enabled, ResyncPlan};
+use tidemark_base::Result;
+use tidemark_catalog::LinkChange;
+
+impl Replicator {
+    /// Replicates a table with a peer, and with every region that either replicates it with. Existing rows are merged.
+    /// Returns once the copies run; those of a small table have ended by then. No effect if the links exist.
+    pub async fn enable(&self, table: &str, peer: &str) -> Result<Enabled> {
+        self.check_home()?;
+        let enabled = self.inner.admin.enable(table, peer).await?;
+        self.inner.monitor.refresh(table).await;
+        Ok(enabled)
+    }
+
+    /// Brings a rebuilt, rolled-back or expired peer back, or makes two diverged regions equal. Must run in a region
+    /// whose data is complete. Returns like [`Replicator::enable`]; with `dry_run` it changes nothing.
+    pub async fn resync(&self, table: &str, peer: &str, dry_run: bool) -> Result<ResyncPlan> {
+        self.check_home()?;
+        let plan = self.inner.admin.resync(table, peer, dry_run).await?;
+        self.inner.monitor.refresh(table).await;
+        Ok(plan)
+    }
+
+    /// Disables replication in both regions, or only here if `local_only`. Unshipped writes stay in their region.
+    pub async fn disable(&self, table: &str, peer: &str, local_only: bool) -> Result<()> {
+        if !local_only {
+            self.check_home()?;
+        }
+        self.inner.admin.disable(table, peer, local_only).await
+    }
+
+    /// Pauses shipping from this region. The feed is still written and retained.
+    pub async fn pause(&self, table: &str, peer: &str) -> Result<()> {
+        self.inner.admin.set_link(table, peer, LinkChange::Pause).await
+    }
+
+    /// Resumes shipping where it was paused.
+    pub async fn resume(&self, table: &str, peer: &str) -> Result<()> {
+        self.inner.admin.set_link(table, peer, LinkChange::Resume).await
+    }
+
+    /// Sets a link's backlog budget in bytes and its copy rate in bytes per second, in this region. `None` leaves a
+    /// value unchanged, and 0 selects its default.
+    pub async fn set_link_options(
+        &self,
+        table: &str,
+        peer: &str,
+        backlog_budget: Option<u64>,
+        copy_rate: Option<u64>,
+    ) -> Result<()> {
+        let stored = |value: u64| (value > 0).then_some(value);
+        let budget = backlog_budget.map(stored).map(LinkChange::SetBacklogBudget);
+        for change in budget
+            .into_iter()
+            .chain(copy_rate.map(stored).map(LinkChange::SetCopyRate))
+        {
+            self.inner.admin.set_link(table, peer, change).await?;
+        }
+        Ok(())
+    }
+}
