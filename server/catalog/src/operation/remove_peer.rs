@@ -12,8 +12,8 @@ pub(crate) fn apply(state: &mut CatalogState, name: &str) -> Result<Outcome> {
         return Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeerInUse, message)
             .object(format!("peer {name}"))
             .action(format!(
-                "disable replication first: tidemark replication disable {0} --peer {name}; if {name} was rebuilt, keep \
-                 it and run: tidemark replication resync {0} --peer {name} --yes",
+                "disable replication first: tidemark replication disable {0} --peer {name}; if {name} was rebuilt, \
+                 keep it and run: tidemark replication resync {0} --peer {name} --yes",
                 table.name
             )));
     }

@@ -204,7 +204,6 @@ pub fn shipped(response: wire::ShipResponse) -> Shipped {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidemark_base::ValueType;
     use tidemark_base::{RegionId, RowRange};
 
     fn east() -> RegionIdentity {

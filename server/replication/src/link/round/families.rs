@@ -64,7 +64,7 @@ fn check_harmless(table: &str, merged: &Merged, at: &str, other: &str) -> Result
         let [ours, theirs] = values.map(|value| value.unwrap_or_else(|| "none".to_owned()));
         let why = format!("family {family}: {what} is {ours} in region {at} and {theirs} in region {other}");
         let action =
-            format!("use the same value in both regions: tidemark table alter {table} --set-family {family}:{what}=…");
+            format!("use one value in both regions: tidemark table alter {table} --set-family {family}:{what}=…");
         Err(rejection(Reason::FamilySettingsMismatch, table, why, action))
     };
     merged.changes.iter().try_for_each(|change| match change {

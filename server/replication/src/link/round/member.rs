@@ -114,7 +114,7 @@ impl LinkAdmin {
             let message = format!("a TTL has changed since the round was planned with {}", here.name);
             return Err(Error::new(ErrorKind::FailedPrecondition, Reason::SyncOutdated, message));
         }
-        // The tombstone of a raise must not leave this region. Without peers it enters no feed, and the freeze purges it.
+        // The tombstone of a raise must stay here. Without peers it enters no feed, and the freeze purges it.
         for (peer, link) in table.live_links().filter(|_| here.raises_ttl) {
             let change = LinkChange::MarkIncomplete { link: link.link };
             self.set_link(&table.name, peer, change).await?;
