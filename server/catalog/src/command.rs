@@ -257,10 +257,6 @@ pub enum Command {
         /// Succeed if a table with this name, these families and this `max_future` already exists.
         #[serde(default)]
         if_not_exists: bool,
-        /// For a copy of a peer's table: the peer's generation of each family, so that family ids match. Unlisted
-        /// families get 0.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        generations: Option<BTreeMap<String, u32>>,
     },
     /// Atomically changes a table's families: drops, then sets, then adds. Returns [`CommandOutput::Table`].
     AlterTable {

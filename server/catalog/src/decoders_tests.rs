@@ -52,7 +52,6 @@ fn commands() {
                 split_at: vec![Bytes::from_static(b"\xff\x00")],
                 max_future_micros: Some(1_000_000),
                 if_not_exists: true,
-                generations: Some([("m".to_owned(), 2)].into()),
             },
         ),
         proposed(

@@ -105,7 +105,6 @@ fn command() -> impl Strategy<Value = Command> {
         split_at: splits.into_iter().map(Bytes::from).collect(),
         max_future_micros: None,
         if_not_exists,
-        generations: None,
     });
     let alter = (
         table(),
@@ -123,7 +122,8 @@ fn command() -> impl Strategy<Value = Command> {
     });
     let merge = (1u64..3, spec(), 0u32..3).prop_map(|(table, spec, generation)| {
         let mut families = crate::TableFamilies::default();
-        crate::operation::family::add(&mut families, "t", &spec, Some(generation)).unwrap();
+        families.next_generations.insert(spec.name.clone(), generation);
+        crate::operation::family::add(&mut families, "t", &spec).unwrap();
         Command::MergeFamilies {
             table: TableId(table),
             families,

@@ -233,7 +233,6 @@ fn create(name: &str, request: u8) -> Command {
         split_at: vec![Bytes::from_static(b"m")],
         max_future_micros: None,
         if_not_exists: false,
-        generations: None,
     }
 }
 

@@ -38,7 +38,6 @@ fn create() -> Command {
         split_at: vec![Bytes::from_static(b"\xff\x00"), Bytes::from_static(b"\xff\xff")],
         max_future_micros: Some(1_000_000),
         if_not_exists: true,
-        generations: Some([("m".to_owned(), 2)].into()),
     }
 }
 
@@ -88,7 +87,7 @@ fn golden() -> Vec<(Command, &'static str)> {
                 r#"{"create_table":{"request":"abababababababababababababababab","name":"telemetry","families":["#,
                 r#"{"name":"m","ttl_micros":5000,"max_versions":3,"compression":"zstd"},"#,
                 r#"{"name":"s","compression":"lz4"}],"split_at":["/wA=","//8="],"max_future_micros":1000000,"#,
-                r#""if_not_exists":true,"generations":{"m":2}}}"#
+                r#""if_not_exists":true}}"#
             ),
         ),
         (

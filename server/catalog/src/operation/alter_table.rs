@@ -44,7 +44,7 @@ pub(crate) fn altered(mut families: TableFamilies, request: &Request<'_>) -> Res
         request.assign(change.compression, &mut settings.compression, &mut stamps.compression);
     }
     for spec in request.add {
-        family::add(&mut families, request.name, spec, None)?;
+        family::add(&mut families, request.name, spec)?;
     }
     let (micros, stamp) = (&mut families.max_future_micros, &mut families.max_future_stamp);
     request.assign(request.max_future_micros, micros, stamp);

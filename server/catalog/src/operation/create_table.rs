@@ -1,6 +1,6 @@
 //! The `CreateTable` command: validates the request, allocates ids and places the tablets.
 
-use super::family::{self, Generations};
+use super::family;
 use crate::command::{CommandOutput, FamilySpec};
 use crate::families::{Stamp, TableFamilies};
 use crate::limits::{TABLES_MAX, TABLETS_MAX};
@@ -21,7 +21,6 @@ pub(crate) struct Request<'a> {
     pub(crate) split_at: &'a [Bytes],
     pub(crate) max_future_micros: Option<i64>,
     pub(crate) if_not_exists: bool,
-    pub(crate) generations: Option<&'a Generations>,
 }
 
 /// Creates the table and its tablets.
@@ -33,8 +32,7 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
     check_capacity(state, request)?;
     let mut families = TableFamilies::default();
     for spec in request.families {
-        let given = request.generations.map(|all| all.get(&spec.name).copied().unwrap_or(0));
-        family::add(&mut families, request.name, spec, given)?;
+        family::add(&mut families, request.name, spec)?;
     }
     let table = TableRecord {
         id: TableId(state.next_table),
@@ -119,7 +117,7 @@ fn existing(table: &TableRecord, request: &Request<'_>) -> Result<Outcome> {
     let same_future = request
         .max_future_micros
         .is_none_or(|micros| micros == table.max_future_micros);
-    if !same_future || !family::matches_specs(table, request.families, request.generations) {
+    if !same_future || !family::matches_specs(table, request.families) {
         return reject(
             Reason::TableMismatch,
             format!("table {} exists with other families or settings", table.name),

@@ -89,7 +89,6 @@ impl CatalogState {
                 split_at,
                 max_future_micros,
                 if_not_exists,
-                generations,
                 ..
             } => {
                 let request = create_table::Request {
@@ -98,7 +97,6 @@ impl CatalogState {
                     split_at,
                     max_future_micros: *max_future_micros,
                     if_not_exists: *if_not_exists,
-                    generations: generations.as_ref(),
                 };
                 create_table::apply(self, &request)
             }

@@ -4,7 +4,7 @@ use crate::command::FamilySpec;
 use crate::families::{Stamps, TableFamilies};
 use crate::limits::{MAX_FUTURE_MICROS_MAX, SERIES_BLOCK_MICROS_MAX, SERIES_BLOCK_MICROS_MIN, TTL_MICROS_MIN};
 use crate::record::{FamilyRecord, TableRecord};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use tidemark_base::limits::{
     FAMILIES_EVER_MAX, FAMILIES_MAX, QUALIFIER_BYTES_MAX, TYPE_OVERRIDES_BYTES_MAX, TYPE_OVERRIDES_MAX,
 };
@@ -12,9 +12,6 @@ use tidemark_base::names::check_name;
 use tidemark_base::schema::{FamilySettings, Layout};
 use tidemark_base::{ColumnTypes, Error, ErrorKind, FamilyId, Reason, Result};
 use tidemark_runtime::mutant;
-
-/// Generations by family name, as a peer region has them.
-pub(crate) type Generations = BTreeMap<String, u32>;
 
 /// Checks name, ttl and max_versions of one family.
 pub(crate) fn check_spec(spec: &FamilySpec) -> Result<()> {
@@ -79,9 +76,8 @@ pub(crate) fn check_max_future(max_future_micros: i64) -> Result<()> {
     .action("use a value such as 1d"))
 }
 
-/// Adds a new family with the given generation, or else the lowest unused one. Rejected if the table has a live family
-/// of that name.
-pub(crate) fn add(families: &mut TableFamilies, table: &str, spec: &FamilySpec, generation: Option<u32>) -> Result<()> {
+/// Adds a new family with the lowest unused generation. Rejected if the table has a live family of that name.
+pub(crate) fn add(families: &mut TableFamilies, table: &str, spec: &FamilySpec) -> Result<()> {
     if families.family(&spec.name).is_some() {
         let message = format!("table {table} already has a family {}", spec.name);
         return Err(Error::new(ErrorKind::AlreadyExists, Reason::FamilyExists, message)
@@ -89,7 +85,7 @@ pub(crate) fn add(families: &mut TableFamilies, table: &str, spec: &FamilySpec, 
             .action("change it instead: tidemark table alter"));
     }
     let unused = families.next_generation(&spec.name);
-    let generation = generation.unwrap_or(mutant!(DroppedFamilyReturns => unused.saturating_sub(1), else unused));
+    let generation = mutant!(DroppedFamilyReturns => unused.saturating_sub(1), else unused);
     let settings = FamilySettings {
         ttl_micros: spec.ttl_micros,
         max_versions: spec.max_versions,
@@ -135,18 +131,16 @@ pub(crate) fn mark_used(table: &mut TableFamilies, name: &str, next: u32) -> Res
     Ok(())
 }
 
-/// True if the table's families match `specs` in names, settings and, where given, generations.
-pub(crate) fn matches_specs(table: &TableRecord, specs: &[FamilySpec], generations: Option<&Generations>) -> bool {
+/// True if the table's families match `specs` in names and settings.
+pub(crate) fn matches_specs(table: &TableRecord, specs: &[FamilySpec]) -> bool {
     table.families.len() == specs.len()
         && specs.iter().all(|spec| {
             table.family(&spec.name).is_some_and(|family| {
-                let given = generations.map(|all| all.get(&spec.name).copied().unwrap_or(0));
                 family.settings.ttl_micros == spec.ttl_micros
                     && family.settings.max_versions == spec.max_versions
                     && family.settings.compression == spec.compression
                     && family.settings.types == spec.types.clone().unwrap_or_default().normalized()
                     && family.settings.layout == spec.layout.unwrap_or_default()
-                    && given.is_none_or(|generation| generation == family.generation)
             })
         })
 }

@@ -60,7 +60,6 @@ fn create(state: &mut CatalogState, name: &str, new: &NewTable) -> Result<()> {
         split_at: &new.split_at,
         max_future_micros: None,
         if_not_exists: false,
-        generations: None,
     };
     create_table::apply(state, &request)?;
     state.view.index();

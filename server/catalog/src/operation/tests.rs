@@ -11,7 +11,6 @@ use crate::record::Identity;
 use crate::record::PeerRecord;
 use crate::state::CatalogState;
 use bytes::Bytes;
-use std::collections::BTreeMap;
 use tidemark_base::limits::{FAMILIES_MAX, ROW_BYTES_MAX, TABLETS_AT_CREATE_MAX};
 use tidemark_base::schema::Layout;
 use tidemark_base::{ErrorKind, FamilyId, NodeId, Reason, RegionId, Result, RowRange, TableId, TabletId};
@@ -123,7 +122,6 @@ struct Create {
     split_at: Vec<Bytes>,
     max_future_micros: Option<i64>,
     if_not_exists: bool,
-    generations: Option<BTreeMap<String, u32>>,
 }
 
 impl Create {
@@ -134,7 +132,6 @@ impl Create {
             split_at: Vec::new(),
             max_future_micros: None,
             if_not_exists: false,
-            generations: None,
         }
     }
 
@@ -151,7 +148,6 @@ impl Create {
             split_at: self.split_at,
             max_future_micros: self.max_future_micros,
             if_not_exists: self.if_not_exists,
-            generations: self.generations,
         }
     }
 }
@@ -425,19 +421,9 @@ fn if_not_exists_requires_an_identical_table() {
         if_not_exists: true,
         ..create
     };
-    assert_eq!(
-        fixture.run(again(Create::new("t", &["m"])).command()),
-        Ok(first.clone())
-    );
+    assert_eq!(fixture.run(again(Create::new("t", &["m"])).command()), Ok(first));
     fixture.rejected(again(Create::new("t", &["m", "s"])).command(), Reason::TableMismatch);
     fixture.rejected(again(Create::new("t", &["s"])).command(), Reason::TableMismatch);
-    let generations = |generation| Some(BTreeMap::from([("m".to_owned(), generation)]));
-    let with = |generation| Create {
-        generations: generations(generation),
-        ..again(Create::new("t", &["m"]))
-    };
-    assert_eq!(fixture.run(with(0).command()), Ok(first));
-    fixture.rejected(with(1).command(), Reason::TableMismatch);
 }
 
 #[test]
@@ -471,31 +457,6 @@ fn a_dropped_family_comes_back_as_another_one() {
     let mut dropped = [0, 1].map(|generation| FamilyId::derive("m", generation));
     dropped.sort();
     assert_eq!(fixture.table("t").schema(RegionId(1)).dropped, dropped);
-}
-
-#[test]
-fn a_peers_generations_are_adopted() {
-    let mut fixture = Fixture::ready();
-    let generations = |generation| Some(BTreeMap::from([("m".to_owned(), generation)]));
-    fixture
-        .run(
-            Create {
-                generations: generations(3),
-                ..Create::new("t", &["m", "s"])
-            }
-            .command(),
-        )
-        .unwrap();
-    assert_eq!(fixture.table("t").family("m").unwrap().generation, 3);
-    assert_eq!(fixture.table("t").family("s").unwrap().generation, 0);
-    let dropped_count = |fixture: &Fixture| fixture.table("t").schema(RegionId(1)).dropped.len();
-    assert_eq!(
-        dropped_count(&fixture),
-        3,
-        "generations that the peer has used count as dropped here"
-    );
-    fixture.run(drop_family("m").command("t")).unwrap();
-    assert_eq!(dropped_count(&fixture), 4);
 }
 
 /// A series family's storage keys depend on its time block, so the block is bounded and immutable.

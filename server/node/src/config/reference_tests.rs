@@ -116,7 +116,6 @@ async fn metrics_reference_page_is_current() {
         split_at: Vec::new(),
         max_future_micros: None,
         if_not_exists: false,
-        generations: None,
     };
     node.catalog().execute(create).await.unwrap();
     let started = async {

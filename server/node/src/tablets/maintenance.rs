@@ -205,7 +205,6 @@ mod tests {
             split_at: Vec::new(),
             max_future_micros: None,
             if_not_exists: false,
-            generations: None,
         };
         node.catalog().execute(create).await.unwrap();
         let tablet = || node.tablets().all().pop();

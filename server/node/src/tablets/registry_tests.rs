@@ -98,7 +98,6 @@ async fn node_with_two(dir: &Path) -> (Node, PairedStorage) {
         split_at: vec![Bytes::from_static(b"m")],
         max_future_micros: None,
         if_not_exists: false,
-        generations: None,
     };
     node.catalog().execute(create).await.unwrap();
     (node, storage)

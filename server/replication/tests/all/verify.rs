@@ -40,7 +40,6 @@ async fn create(region: &Region, layout: Layout, splits: &[&str]) {
             .collect(),
         max_future_micros: None,
         if_not_exists: false,
-        generations: None,
     };
     region.catalog.execute(create).await.unwrap();
     region.table_ready(TABLE).await;

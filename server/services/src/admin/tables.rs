@@ -55,7 +55,6 @@ impl TablesService {
             split_at: request.split_at,
             max_future_micros: max_future,
             if_not_exists: request.if_not_exists,
-            generations: None,
         };
         let table = self.execute(command).await?;
         self.push_schema(call, table).await;

@@ -89,3 +89,15 @@ fn a_merge_over_a_link_needs_that_link_intact() {
     here.run(merge(&there, over(id))).unwrap();
     assert_eq!(limit(&here), Some(2));
 }
+
+#[test]
+fn generations_that_a_peer_has_used_count_as_dropped() {
+    let (mut here, mut there) = (with_table(), with_table());
+    for _ in 0..3 {
+        there.run(drop_family("m").command("t")).unwrap();
+        there.run(add_family("m").command("t")).unwrap();
+    }
+    here.run(merge(&there, MergeMode::Newest)).unwrap();
+    assert_eq!(here.table("t").family("m").unwrap().generation, 3);
+    assert_eq!(here.table("t").schema(RegionId(1)).dropped.len(), 3);
+}

@@ -17,7 +17,6 @@ fn linked() -> Fixture {
         split_at: Vec::new(),
         max_future_micros: None,
         if_not_exists: false,
-        generations: None,
     };
     fixture.run(create).unwrap();
     fixture.link_west();

@@ -3,6 +3,7 @@
 use super::*;
 use crate::MemberRole::{Joining, Merging, Source};
 use crate::{FrozenTable, LinkState, MemberRole, NewTable, RolledBack, RoundMember, RoundPlan, RoundStep, SyncPhase};
+use std::collections::BTreeMap;
 
 /// A plan in which this region has `role`. Peers are given by name and region ID; the name is also the cluster ID.
 fn plan(role: MemberRole, peers: &[(&str, u16)]) -> RoundPlan {

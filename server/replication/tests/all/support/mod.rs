@@ -467,7 +467,6 @@ impl Region {
                 .collect(),
             max_future_micros: None,
             if_not_exists: false,
-            generations: None,
         };
         self.catalog.execute(create).await.unwrap();
         self.table_ready(table).await;
