@@ -29,7 +29,7 @@ die() { printf 'x: %s\n' "$*" >&2; exit 1; }
 help() {
     cat <<'TEXT'
 Examples:
-  ./x demo                     see two regions survive the loss of a leader, two zones and a region
+  ./x demo                     see two regions survive the loss of a leader, two zones, a region and its disks
   ./x check engine             format, lint and test one crate
   ./x test                     run the gate that CI runs
   ./x install --prefix ~/opt   install tidemarkd and tidemark

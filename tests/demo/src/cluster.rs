@@ -5,8 +5,11 @@ use crate::load::{FAMILY, PROBE_QUALIFIER};
 use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tidemark_client::{Client, ClientOptions, ColumnTypes, Family, LinkStatus, Peer, Table, TableSpec, ValueType};
-use tidemark_harness::{World, WorldOptions};
+use tidemark_client::{
+    Client, ClientOptions, ColumnTypes, Family, LinkOptions, LinkStatus, Peer, Table, TableSpec, ValueType,
+    Verification, VerifyPage,
+};
+use tidemark_harness::{NodeProcess, World, WorldOptions};
 
 /// The table of the demo.
 pub const TABLE: &str = "telemetry";
@@ -14,6 +17,13 @@ pub const TABLE: &str = "telemetry";
 pub const TABLETS: u32 = 4;
 /// The regions, the preferred one first.
 pub const REGIONS: [&str; 2] = ["east", "west"];
+/// The index of east in [`REGIONS`].
+pub const EAST: usize = 0;
+/// The index of west in [`REGIONS`].
+pub const WEST: usize = 1;
+
+/// Deadline for copying the table to a region.
+const COPY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Nodes per region, each in its own zone.
 pub const NODES: u64 = 3;
@@ -59,21 +69,10 @@ impl DemoCluster {
         })
     }
 
-    /// Registers the regions as peers, creates the table and enables replication.
+    /// Registers the regions as peers, and creates the table in east.
     pub async fn set_up(&mut self) -> Result<()> {
-        for (local, remote) in [(0, 1), (1, 0)] {
-            let region = self.world.region(REGIONS[remote])?;
-            let peer = Peer {
-                name: region.name.clone(),
-                region_id: region.id.into(),
-                addresses: region.addresses(),
-            };
-            self.region_clients[local]
-                .admin()
-                .add_peer(peer)
-                .await
-                .with_context(|| format!("peer add in {}", REGIONS[local]))?;
-        }
+        self.add_peer(EAST, WEST).await?;
+        self.add_peer(WEST, EAST).await?;
         let types = ColumnTypes::all(ValueType::Float64).with(PROBE_QUALIFIER, ValueType::Int64);
         let spec = TableSpec {
             split_at: self.splits.iter().map(|s| s.clone().into_bytes()).collect(),
@@ -92,12 +91,73 @@ impl DemoCluster {
             .create_table(spec)
             .await
             .context("table create")?;
-        self.region_clients[0]
-            .admin()
-            .enable_replication(TABLE, REGIONS[1])
-            .await
-            .context("replication enable")?;
         Ok(())
+    }
+
+    async fn add_peer(&self, local: usize, remote: usize) -> Result<()> {
+        let region = &self.world.regions[remote];
+        let peer = Peer {
+            name: region.name.clone(),
+            region_id: region.id.into(),
+            addresses: region.addresses(),
+        };
+        let added = self.region_clients[local].admin().add_peer(peer).await;
+        added
+            .map(drop)
+            .with_context(|| format!("peer add in {}", REGIONS[local]))
+    }
+
+    /// Enables replication, and waits until west has the table's existing data.
+    pub async fn replicate(&self) -> Result<()> {
+        let east = self.region_clients[EAST].admin();
+        let enabled = east.enable_replication(TABLE, REGIONS[WEST]).await;
+        enabled.context("replication enable")?;
+        self.wait_for_copy().await
+    }
+
+    /// Kills east and deletes its disks, then starts it as a new cluster that knows only its peer.
+    pub async fn replace_east(&mut self) -> Result<()> {
+        let east = &mut self.world.regions[EAST];
+        east.kill_all()?;
+        east.nodes.iter().try_for_each(NodeProcess::wipe)?;
+        self.world.start_all().await?;
+        let tables = self.region_clients[EAST].admin().list_tables().await?;
+        ensure!(tables.is_empty(), "east still has a table");
+        self.add_peer(EAST, WEST).await
+    }
+
+    /// Refills east from west.
+    pub async fn resync_east(&self) -> Result<()> {
+        let west = self.region_clients[WEST].admin();
+        let started = west
+            .resync_replication(TABLE, REGIONS[EAST], LinkOptions::default())
+            .await;
+        started.context("replication resync")?;
+        self.wait_for_copy().await
+    }
+
+    async fn wait_for_copy(&self) -> Result<()> {
+        for (local, remote) in [(EAST, WEST), (WEST, EAST)] {
+            let admin = self.region_clients[local].admin();
+            let copied = admin.wait_for_sync(TABLE, REGIONS[remote], COPY_TIMEOUT, |_| {}).await;
+            copied.with_context(|| format!("the copy in {}", REGIONS[local]))?;
+        }
+        Ok(())
+    }
+
+    /// Compares east with west, as `replication verify` does. Returns the last page, which has the totals.
+    pub async fn verify(&self) -> Result<VerifyPage> {
+        let west = self.region_clients[WEST].admin();
+        let verification = Verification::new(TABLE, REGIONS[EAST]);
+        let mut token = Vec::new();
+        loop {
+            let page = west.verify_replication(&verification, &token).await;
+            let mut page = page.context("replication verify")?;
+            match page.next.take() {
+                Some(next) => token = next,
+                None => return Ok(page),
+            }
+        }
     }
 
     /// The table, accessed through the application's client.

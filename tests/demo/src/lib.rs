@@ -1,8 +1,9 @@
 //! The failover demo behind `./x demo`.
 //!
-//! Starts two regions of three servers each and writes a simulated fleet's readings through the Rust client. Kills a
-//! tablet leader, then two zones of a region, then the whole region, and restarts them each time. Finally compares both
-//! regions with each other and with every acknowledged write.
+//! Starts two regions of three servers each and writes a simulated fleet's readings through the Rust client.
+//! Enables replication of the loaded table. Kills a tablet leader, then two zones of a region, then the whole region,
+//! and restarts them each time. Compares both regions with each other and with every acknowledged write. Finally
+//! destroys that region's disks, rebuilds it from the other, and compares again.
 //!
 //! ```text
 //! options ─> run ─┬─ cluster  processes, clients, table setup

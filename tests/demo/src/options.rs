@@ -6,17 +6,17 @@ use std::time::Duration;
 
 const EXAMPLES: &str = "\
 Examples:
-  ./x demo                                  30 seconds of load, three failures and a report
+  ./x demo                                  30 seconds of load, four failures and a report
   ./x demo --seconds 120 --rate 2000        a longer run with more load
   ./x demo --csv sensors --json report.json also load sensor files; write the report as JSON
   ./x demo --seed 7 --keep                  different readings; keep the logs and data
 
 The last line of the report is:
-  demo: ok lost=0 equal=true leader_gap_ms=... quorum_rto_ms=... rto_ms=... rpo_ms=... converge_ms=...
+  demo: ok lost=0 equal=true leader_gap_ms=... quorum_rto_ms=... rto_ms=... rpo_ms=... converge_ms=... rebuild_ms=...
 
 The exit code is 0 only if no acknowledged write is lost and both regions are equal.";
 
-/// Run two regions of three servers under load, kill a leader, two zones and a region, and audit the result.
+/// Run two regions of three servers under load, kill a leader, two zones and a region, rebuild it, and audit.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "tidemark-demo", version, after_help = EXAMPLES)]
 pub struct Options {
@@ -54,7 +54,7 @@ pub struct Options {
 /// How long each phase lasts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// Before any fault.
+    /// Before any fault. Replication is enabled halfway through.
     pub steady: Duration,
     /// After the leader is killed. Its node restarts during this phase.
     pub leader_lost: Duration,
@@ -83,9 +83,9 @@ impl Options {
         }
     }
 
-    /// Deadline for the whole run, including startup, catch-up and the audit.
+    /// Deadline for the whole run, including startup, catch-up, the audits and the rebuild.
     pub fn deadline(&self) -> Duration {
-        Duration::from_secs(self.seconds * 2 + 300)
+        Duration::from_secs(self.seconds * 3 + 400)
     }
 }
 

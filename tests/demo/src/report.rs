@@ -8,10 +8,14 @@ use std::fmt::Write;
 pub struct Report {
     /// Whether no acknowledged write was lost, both regions are equal, and no error occurred.
     pub ok: bool,
-    /// Acknowledged cells that are missing or wrong at the end, summed over both regions.
+    /// Acknowledged cells that are missing or wrong at the end, summed over [`Report::regions`].
     pub lost: u64,
-    /// Whether both regions have the same content hash and commit timestamp hash.
+    /// Whether east, west and the rebuilt east have the same content hash and commit timestamp hash.
     pub equal: bool,
+    /// Cells that had been acknowledged when replication was enabled, without probes.
+    pub bootstrap_cells: u64,
+    /// Time from enabling replication, under load, until west had those cells.
+    pub bootstrap_ms: u64,
     /// Longest gap between acknowledgements on any tablet before the first fault.
     pub steady_gap_ms: u64,
     /// Maximum replication lag before east lost its quorum, sampled twice per second.
@@ -34,11 +38,17 @@ pub struct Report {
     pub region_ready_ms: u64,
     /// Time from the end of the load until both regions are equal and have no lag.
     pub settle_ms: u64,
+    /// Time from the start of the resync until the empty east had west's data.
+    pub rebuild_ms: u64,
+    /// Whether `replication verify` found the rebuilt east equal to west.
+    pub verified: bool,
+    /// The cells that it compared.
+    pub verified_cells: u64,
     /// The options of the run.
     pub settings: SettingsReport,
     /// Write counts.
     pub writes: WritesReport,
-    /// The audit result of each region.
+    /// The audit results of east, of west, and of east after its rebuild.
     pub regions: Vec<RegionReport>,
     /// Failures found during the run.
     pub errors: Vec<String>,
@@ -109,7 +119,8 @@ impl Report {
     /// The one-line summary, printed last.
     pub fn last_line(&self) -> String {
         format!(
-            "demo: {} lost={} equal={} leader_gap_ms={} quorum_rto_ms={} rto_ms={} rpo_ms={} converge_ms={}",
+            "demo: {} lost={} equal={} leader_gap_ms={} quorum_rto_ms={} rto_ms={} rpo_ms={} converge_ms={} \
+             rebuild_ms={}",
             if self.ok { "ok" } else { "FAILED" },
             self.lost,
             self.equal,
@@ -117,7 +128,8 @@ impl Report {
             self.quorum_rto_ms,
             self.rto_ms,
             self.rpo_ms,
-            self.converge_ms
+            self.converge_ms,
+            self.rebuild_ms
         )
     }
 
@@ -125,13 +137,19 @@ impl Report {
     pub fn evaluate(&mut self) {
         self.lost = self.regions.iter().map(|r| r.cells_missing + r.cells_different).sum();
         let hashes = |r: &RegionReport| (r.rows, r.cells, r.content_hash.clone(), r.commit_ts_hash.clone());
-        self.equal = self.regions.len() == 2
+        self.equal = self.regions.len() == 3
             && !self.regions[0].content_hash.is_empty()
-            && hashes(&self.regions[0]) == hashes(&self.regions[1]);
+            && self
+                .regions
+                .iter()
+                .all(|region| hashes(region) == hashes(&self.regions[0]));
         let unexpected_cells: u64 = self.regions.iter().map(|r| r.unexpected_cells).sum();
         if unexpected_cells > 0 {
             self.errors
                 .push(format!("found {unexpected_cells} cells that were never written"));
+        }
+        if !self.verified {
+            self.errors.push("replication verify found a difference".to_owned());
         }
         self.ok = self.lost == 0 && self.equal && self.errors.is_empty();
     }
@@ -141,7 +159,7 @@ impl Report {
         let mut out = String::new();
         let mut line = |name: &str, value: String| {
             // Writing into a String cannot fail.
-            let _ = writeln!(out, "  {name:<34} {value}");
+            let _ = writeln!(out, "  {name:<36} {value}");
         };
         let w = &self.writes;
         let s = &self.settings;
@@ -165,6 +183,10 @@ impl Report {
         );
         line("acknowledged cells lost", self.lost.to_string());
         line(
+            "replication enabled: copied in",
+            format!("{} ms, {} cells", self.bootstrap_ms, self.bootstrap_cells),
+        );
+        line(
             "steady state: max gap, max lag",
             format!("{} ms, {} ms", self.steady_gap_ms, self.lag_max_ms),
         );
@@ -182,6 +204,12 @@ impl Report {
                 "{} ms under load; equal {} ms after the load ended",
                 self.converge_ms, self.settle_ms
             ),
+        );
+        line("disks destroyed: rebuilt in", format!("{} ms", self.rebuild_ms));
+        let verdict = if self.verified { "equal" } else { "different" };
+        line(
+            "rebuilt region: verify",
+            format!("{verdict}, {} cells", self.verified_cells),
         );
         for r in &self.regions {
             line(
@@ -227,14 +255,19 @@ mod tests {
             rto_ms: 2,
             rpo_ms: 3,
             converge_ms: 4,
+            rebuild_ms: 6,
+            verified: true,
             ..Report::default()
         };
-        report.regions = vec![region("aa", 0), region("aa", 0)];
+        report.regions = vec![region("aa", 0); 3];
         report.evaluate();
         assert_eq!(
             report.last_line(),
-            "demo: ok lost=0 equal=true leader_gap_ms=1 quorum_rto_ms=5 rto_ms=2 rpo_ms=3 converge_ms=4"
+            "demo: ok lost=0 equal=true leader_gap_ms=1 quorum_rto_ms=5 rto_ms=2 rpo_ms=3 converge_ms=4 rebuild_ms=6"
         );
+        report.verified = false;
+        report.evaluate();
+        assert!(!report.ok);
     }
 
     #[test]
@@ -242,15 +275,17 @@ mod tests {
         let mut unexpected = region("aa", 0);
         unexpected.unexpected_cells = 1;
         let cases = [
-            vec![region("aa", 1), region("aa", 0)],
-            vec![region("aa", 0), region("ab", 0)],
-            vec![region("aa", 0)],
-            vec![region("", 0), region("", 0)],
-            vec![region("aa", 0), unexpected],
+            vec![region("aa", 1), region("aa", 0), region("aa", 0)],
+            vec![region("aa", 0), region("ab", 0), region("aa", 0)],
+            vec![region("aa", 0), region("aa", 0), region("ab", 0)],
+            vec![region("aa", 0); 2],
+            vec![region("", 0); 3],
+            vec![region("aa", 0), region("aa", 0), unexpected],
         ];
         for regions in cases {
             let mut report = Report {
                 regions,
+                verified: true,
                 ..Report::default()
             };
             report.evaluate();

@@ -1,22 +1,23 @@
 //! Runs the demo's phases in order and takes their measurements.
 //!
 //! ```text
-//! steady   load, probers, sensor files
+//! steady   load, probers, sensor files ─ bootstrap_ms: replication is enabled on the loaded table, and west filled
 //! leader   kill -9 of a tablet leader ── leader_gap_ms: longest probe gap on its tablets
 //! quorum   kill -9 of two zones ──────── quorum_rto_ms: first probe acknowledged by west; restart and failback
 //! region   kill -9 of all of east ────── rpo_ms: immediate scan of west; rto_ms: first probe acknowledged by west
 //! restart  east restarts ─────────────── converge_ms: until both regions have all writes from before the restart
 //! audit    scan both regions and compare them with every acknowledged cell
+//! rebuild  east loses its disks ──────── rebuild_ms: resync from west; verify, and audit east again
 //! ```
 
 use crate::audit;
-use crate::cluster::{DemoCluster, REGIONS, TABLE, TABLETS};
+use crate::cluster::{DemoCluster, EAST, REGIONS, TABLE, TABLETS, WEST};
 use crate::fleet::{Fleet, METRICS};
 use crate::load::{LoadState, drive, load_series, probe, probe_row};
 use crate::options::{Options, Plan};
 use crate::probes::ProbeLog;
 use crate::progress::{Progress, Status};
-use crate::report::{Report, SettingsReport};
+use crate::report::{RegionReport, Report, SettingsReport};
 use crate::sensors::read_directory;
 use anyhow::{Context, Result, ensure};
 use std::path::Path;
@@ -28,10 +29,6 @@ use tidemark_harness::oracle::Acknowledged;
 use tidemark_harness::ready::wait_for;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-
-/// Indexes into [`REGIONS`].
-const EAST: usize = 0;
-const WEST: usize = 1;
 
 /// Deadline for a region to restart.
 const READY_TIMEOUT: Duration = Duration::from_secs(90);
@@ -63,7 +60,10 @@ pub async fn run(options: &Options, dir: &Path, progress: Arc<Progress>) -> Resu
         run.kill_zones().await?;
         run.kill_region().await?;
         run.restart_region().await?;
+        // The audit comes first, because a rebuild would hide a write that east had lost.
         run.audit().await?;
+        run.rebuild().await?;
+        run.report.evaluate();
         anyhow::Ok(run.report)
     };
     let limit = options.deadline();
@@ -76,7 +76,7 @@ impl Run {
     async fn start(options: &Options, dir: &Path, progress: Arc<Progress>) -> Result<Run> {
         progress.phase("starting two regions of three servers");
         let mut cluster = DemoCluster::start(dir, options.devices).await?;
-        progress.phase("creating the table and enabling replication");
+        progress.phase("creating the table in east");
         cluster.set_up().await?;
         let mut probe_rows = vec![probe_row(None)];
         probe_rows.extend(cluster.splits.iter().map(|split| probe_row(Some(split))));
@@ -107,9 +107,9 @@ impl Run {
         })
     }
 
-    /// Starts the workload, loads the sensor files and measures the baseline.
+    /// Starts the workload, loads the sensor files, enables replication and measures the baseline.
     async fn steady(&mut self, options: &Options) -> Result<()> {
-        self.progress.phase("writing to east, replicating to west");
+        self.progress.phase("writing to east");
         let end = Instant::now() + self.plan.steady;
         let table = self.cluster.table();
         let fleet = Fleet::new(options.seed, options.devices);
@@ -161,6 +161,8 @@ impl Run {
             );
             self.sensors = sensors;
         }
+        tokio::time::sleep_until((end - self.plan.steady / 2).into()).await;
+        self.bootstrap().await?;
         tokio::time::sleep_until(end.into()).await;
         // Exclude the first second, in which connections and caches warm up.
         let now = self.shared.at_micros();
@@ -170,6 +172,20 @@ impl Run {
             .iter()
             .map(|probes| probes.lock().gap_micros(1_000_000, now));
         self.report.steady_gap_ms = gaps.max().unwrap_or(0).div_ceil(1_000);
+        Ok(())
+    }
+
+    /// Enables replication under load, and waits until west has the earlier writes.
+    async fn bootstrap(&mut self) -> Result<()> {
+        let points = self.shared.acknowledged.load(Ordering::Relaxed);
+        self.report.bootstrap_cells = points * METRICS as u64 + self.sensors.len() as u64;
+        let cells = self.report.bootstrap_cells;
+        self.progress
+            .phase(&format!("enabling replication of the table, which has {cells} cells"));
+        let began = Instant::now();
+        self.cluster.replicate().await?;
+        self.report.bootstrap_ms = millis(began.elapsed());
+        self.progress.phase("writing to east, replicating to west");
         Ok(())
     }
 
@@ -367,25 +383,49 @@ impl Run {
     /// Compares both regions with the acknowledged cells and with each other.
     async fn audit(&mut self) -> Result<()> {
         self.progress.phase("auditing both regions cell by cell");
-        let digests = self.digests().await?;
-        for (index, digest) in digests.iter().enumerate() {
-            let scanned = audit::scan(&self.cluster.region_clients[index], &self.shared).await?;
-            let (mut region, examples) = audit::compare(&self.shared, &self.probe_rows, &self.sensors, scanned);
-            region.name = REGIONS[index].to_owned();
-            region.rows = digest.rows;
-            region.cells = digest.cells;
-            region.content_hash = hex(&digest.content_hash);
-            region.commit_ts_hash = hex(&digest.commit_ts_hash);
-            for example in examples.iter().take(6) {
-                self.report
-                    .errors
-                    .push(format!("missing or wrong in {}: {example}", region.name));
-            }
+        for (index, digest) in self.digests().await?.iter().enumerate() {
+            let region = self.audit_region(index, REGIONS[index], digest).await?;
             self.report.regions.push(region);
         }
         self.count_writes();
-        self.report.evaluate();
         Ok(())
+    }
+
+    /// Replaces east with an empty cluster, refills it from west, and checks the result.
+    async fn rebuild(&mut self) -> Result<()> {
+        self.progress.phase("destroying east's disks");
+        self.cluster.replace_east().await?;
+        self.progress.phase("rebuilding east from west");
+        let began = Instant::now();
+        self.cluster.resync_east().await?;
+        self.report.rebuild_ms = millis(began.elapsed());
+        self.wait_caught_up(now_micros()).await?;
+        self.progress.phase("verifying, and auditing the new east cell by cell");
+        let verified = self.cluster.verify().await?;
+        (self.report.verified, self.report.verified_cells) = (verified.equal, verified.totals.cells);
+        let table = self.cluster.region_clients[EAST].table(TABLE);
+        let digest = table.digest(Vec::new(), Some(now_micros())).await?;
+        let region = self.audit_region(EAST, "rebuilt east", &digest).await?;
+        self.report.regions.push(region);
+        Ok(())
+    }
+
+    async fn audit_region(&mut self, index: usize, name: &str, digest: &Digest) -> Result<RegionReport> {
+        let scanned = audit::scan(&self.cluster.region_clients[index], &self.shared).await?;
+        let (counts, examples) = audit::compare(&self.shared, &self.probe_rows, &self.sensors, scanned);
+        let errors = examples
+            .iter()
+            .take(6)
+            .map(|example| format!("missing or wrong in {name}: {example}"));
+        self.report.errors.extend(errors);
+        Ok(RegionReport {
+            name: name.to_owned(),
+            rows: digest.rows,
+            cells: digest.cells,
+            content_hash: hex(&digest.content_hash),
+            commit_ts_hash: hex(&digest.commit_ts_hash),
+            ..counts
+        })
     }
 
     fn count_writes(&mut self) {
@@ -423,7 +463,8 @@ async fn watch_progress(
         // Without a timeout, a region that was just killed would freeze the display.
         let status = tokio::time::timeout(EVERY, admin.replication_status(Some(TABLE), false)).await;
         let links = status.ok().and_then(Result::ok).unwrap_or_default();
-        let lag_ms = links.first().map(|l| l.lag_ms);
+        // During the copy, the lag measures the copy.
+        let lag_ms = links.first().filter(|l| l.sync.is_none()).map(|l| l.lag_ms);
         shared.lag_max_ms.fetch_max(lag_ms.unwrap_or(0), Ordering::Relaxed);
         let rate = (acknowledged - before) * 1_000 / u64::try_from(EVERY.as_millis()).unwrap_or(1);
         progress.show(&Status {

@@ -183,12 +183,18 @@ impl NodeProcess {
         self.signal(Signal::CONT)
     }
 
-    /// Replaces the data directory with a copy of `source`. No process may be changing either.
-    pub fn restore_from(&self, source: &Path) -> Result<()> {
+    /// Deletes the data directory, as if the node had a new disk.
+    pub fn wipe(&self) -> Result<()> {
         ensure!(self.child.is_none(), "node {} is running", self.spec.id);
         if self.data_dir().exists() {
             fs::remove_dir_all(self.data_dir())?;
         }
+        Ok(())
+    }
+
+    /// Replaces the data directory with a copy of `source`. No process may be changing either.
+    pub fn restore_from(&self, source: &Path) -> Result<()> {
+        self.wipe()?;
         copy_directory(source, &self.data_dir())
     }
 

@@ -34,7 +34,14 @@ async fn the_demo_loses_a_leader_a_quorum_and_a_region_and_no_write() {
         ensure!(run.status.success(), "{}:\n{}", run.status, output());
         let last = text.lines().last().context("the demo printed nothing")?;
         ensure!(last.starts_with("demo: ok lost=0 equal=true leader_gap_ms="), "{last}");
-        for figure in ["leader_gap_ms", "quorum_rto_ms", "rto_ms", "rpo_ms", "converge_ms"] {
+        for figure in [
+            "leader_gap_ms",
+            "quorum_rto_ms",
+            "rto_ms",
+            "rpo_ms",
+            "converge_ms",
+            "rebuild_ms",
+        ] {
             let value = last
                 .split(&format!(" {figure}="))
                 .nth(1)
@@ -52,6 +59,9 @@ async fn the_demo_loses_a_leader_a_quorum_and_a_region_and_no_write() {
             "vacuous test: no point was acknowledged:\n{}",
             output()
         );
+        for cells in ["bootstrap_cells", "verified_cells"] {
+            ensure!(report[cells].as_u64() > Some(0), "vacuous test: {cells} is 0: {report}");
+        }
         ensure!(report["ok"] == true && report["lost"] == 0, "{report}");
         Ok(())
     })
