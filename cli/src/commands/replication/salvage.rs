@@ -28,7 +28,7 @@ Examples:
   tidemark replication salvage export telemetry --to salvage.csv",
     after_help = "\
 Each record is one cell, with the region that accepted the write and its commit time. To restore cells, remove the \
-records that should stay deleted and run: tidemark import TABLE FILE"
+records that should stay deleted and run: tidemark import FILE --table TABLE"
 )]
 pub(crate) struct Export {
     /// Table name

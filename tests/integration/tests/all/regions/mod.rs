@@ -6,6 +6,7 @@ mod failover;
 mod freeze;
 mod identity;
 mod schema;
+mod lifecycle;
 mod slow_link;
 mod status;
 mod verify;
