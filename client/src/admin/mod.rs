@@ -251,7 +251,7 @@ pub struct LinkStatus {
     pub salvaged_cells: u64,
     /// Whether this region lacks data of the peer: its copy is still arriving, or the peer has let the link expire.
     pub incomplete: bool,
-    /// Whether the link cannot recover without the step in `action`.
+    /// Whether the link needs a resync if its `cause` persists.
     pub broken: bool,
 }
 
@@ -497,7 +497,12 @@ impl Admin {
             table: table.unwrap_or_default().to_owned(),
             tablets,
             confirm,
+            latest_catalog: false,
         };
+        self.request_links(request).await
+    }
+
+    async fn request_links(&self, request: v1::ReplicationStatusRequest) -> Result<Vec<LinkStatus>> {
         let status =
             |t: Target, r| async move { Ok(t.replication().replication_status(t.request(r)).await?.into_inner()) };
         let response = self.execute(Idempotency::ReadOnly, request, status).await?;

@@ -12,8 +12,10 @@ use tokio::time::Instant;
 const POLL: Duration = Duration::from_millis(250);
 /// How long a wait tolerates a region that reports no status. Long enough for its nodes to restart.
 const SILENCE_MAX: Duration = Duration::from_secs(5 * 60);
+/// How long a wait tolerates a broken link. A new link looks broken until a retry finds that the peer has it too.
+const BROKEN_MAX: Duration = Duration::from_secs(20);
 
-/// The settings of a replication link. `None` keeps the current value, or the default for a new link.
+/// One region's settings of a replication link. `None` keeps the current value, and 0 selects the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkOptions {
     /// The limit on the rate at which a sync round copies existing data, in bytes per second.
@@ -129,8 +131,9 @@ impl Admin {
     /// Waits until the table's sync round has ended, so that this region and `peer` have each other's existing data.
     /// Returns the status of their link. `on_progress` gets the status of all the table's links after every poll.
     ///
-    /// The wait outlasts restarts of either region. It fails if the link is removed or [broken](LinkStatus::broken),
-    /// or after `timeout`; the round continues regardless. An unpinned handle uses the first region.
+    /// The wait outlasts restarts of either region. It fails if the link is removed, if it stays
+    /// [broken](LinkStatus::broken), or after `timeout`; the round continues regardless. An unpinned handle uses the
+    /// first region.
     pub async fn wait_for_sync(
         &self,
         table: &str,
@@ -140,15 +143,26 @@ impl Admin {
     ) -> Result<LinkStatus> {
         let admin = self.pinned();
         let started = Instant::now();
-        let mut heard = started;
+        let (mut heard, mut sound) = (started, started);
+        // A node's own view of the catalog may still show the previous round, which has ended.
+        let request = v1::ReplicationStatusRequest {
+            table: table.to_owned(),
+            latest_catalog: true,
+            ..v1::ReplicationStatusRequest::default()
+        };
         loop {
-            let pending = match admin.replication_status(Some(table), false).await {
+            let pending = match admin.request_links(request.clone()).await {
                 Ok(links) => {
                     heard = Instant::now();
                     on_progress(&links);
-                    match synced_link(table, peer, &links)? {
-                        Some(link) => return Ok(link.clone()),
-                        None => unfinished(table, &links),
+                    match synced_link(table, peer, &links) {
+                        Ok(Some(link)) => return Ok(link.clone()),
+                        Ok(None) => {
+                            sound = heard;
+                            unfinished(table, &links)
+                        }
+                        Err(error) if error.reason() == Reason::LinkBroken && sound.elapsed() < BROKEN_MAX => error,
+                        Err(error) => return Err(error),
                     }
                 }
                 Err(error) if is_transient(&error) && heard.elapsed() < SILENCE_MAX => error,

@@ -55,7 +55,7 @@ pub mod verify;
 pub use backlog::DiskSpace;
 pub use call::{PeerMethod, TabletMethod};
 pub use copy::{SalvagedCells, ShipCopy};
-pub use link::admin::{Enabled, ResyncPlan};
+pub use link::admin::{Enabled, LinkOptions, ResyncPlan};
 pub use protocol::{
     FamilyQuery, LinkNote, PeerConnector, PeerIdentity, PeerLink, RegionIdentity, ReleaseTable, Ship, ShipCodec,
     Shipped, TabletAccess,

@@ -184,6 +184,7 @@ async fn show(status: Status, context: &Context) -> Result<()> {
 /// The output fields of a link. To save width, the table format shows only one of the three watermarks:
 /// `complete_through`, which operators compare with the time of an outage.
 fn fields(format: OutputFormat, link: &LinkStatus) -> Vec<(&'static str, Value)> {
+    let sync = link.sync.as_ref();
     let mut fields = vec![
         ("table", link.table.as_str().into()),
         ("peer", link.peer.as_str().into()),
@@ -204,13 +205,23 @@ fn fields(format: OutputFormat, link: &LinkStatus) -> Vec<(&'static str, Value)>
         ("rows_applied", link.rows_applied.into()),
         ("rows_quarantined", link.rows_quarantined.into()),
         ("clock_offset_ms", link.clock_offset_ms.into()),
+        ("incomplete", link.incomplete.into()),
+        ("copy_percent", sync.map(|sync| sync.fraction_ppm / 10_000).into()),
+        ("copy_bytes_sent", sync.map(|sync| sync.bytes_sent).into()),
+        ("copy_seconds_left", sync.and_then(|sync| sync.seconds_left).into()),
+        ("copy_waiting_for", sync.map(|sync| sync.waiting_for.join(", ")).into()),
+        ("salvaged_cells", link.salvaged_cells.into()),
         ("cause", link.cause.as_str().into()),
         ("action", link.action.as_str().into()),
         ("schema_pending", link.schema_pending.clone().into()),
         ("warning", link.warning.as_str().into()),
     ];
     if format == OutputFormat::Table {
-        fields.retain(|(name, _)| !["acknowledged_through", "applied_through"].contains(name));
+        // `copy_waiting_for` and `warning` give these figures in words.
+        let repeated = ["copy_percent", "copy_bytes_sent", "copy_seconds_left", "salvaged_cells"];
+        fields.retain(|(name, _)| {
+            !["acknowledged_through", "applied_through"].contains(name) && !repeated.contains(name)
+        });
     }
     fields
 }

@@ -163,7 +163,9 @@ fn describe(plan: &ResyncPlan, table: &str, peer: &str) -> Vec<String> {
         lines.push("a cell that a purged delete may have covered leaves the table for a salvage list".to_owned());
     }
     if plan.replaces_link {
-        lines.push("the old link and its backlog are discarded; the copy carries those writes instead".to_owned());
+        lines.push(
+            "the old link is discarded; the copy carries the writes of its backlog and its quarantine".to_owned(),
+        );
     }
     lines.push(format!(
         "until the copy ends, deleted data is not purged in {}",

@@ -44,6 +44,15 @@ pub struct ResyncPlan {
     pub notes: Vec<String>,
 }
 
+/// Changes of a link's settings in this region. `None` leaves a value unchanged, and 0 selects its default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LinkOptions {
+    /// The backlog budget in bytes.
+    pub backlog_budget: Option<u64>,
+    /// The copy rate in bytes per second.
+    pub copy_rate: Option<u64>,
+}
+
 /// Dependencies of the link operations, on both the calling and the called side.
 pub(crate) struct LinkAdmin {
     pub(crate) catalog: Catalog,
@@ -56,8 +65,9 @@ pub(crate) struct LinkAdmin {
 
 impl LinkAdmin {
     /// Links the table with `peer` and with all regions that either is linked with, unless those links exist.
-    pub(crate) async fn enable(&self, table: &str, peer: &str) -> Result<Enabled> {
+    pub(crate) async fn enable(&self, table: &str, peer: &str, options: LinkOptions) -> Result<Enabled> {
         let proposal = self.start(table, peer, false).await?;
+        self.set_options(table, peer, options).await?;
         let is_done = self.await_round(table, peer).await?;
         let mut enabled = proposal.enabled;
         if proposal.survey.is_full_mesh() && !is_done {
@@ -68,7 +78,13 @@ impl LinkAdmin {
     }
 
     /// Copies the entries of all regions of the table to each other, and replaces the links that are not healthy.
-    pub(crate) async fn resync(&self, table: &str, peer: &str, dry_run: bool) -> Result<ResyncPlan> {
+    pub(crate) async fn resync(
+        &self,
+        table: &str,
+        peer: &str,
+        dry_run: bool,
+        options: LinkOptions,
+    ) -> Result<ResyncPlan> {
         let view = self.catalog.view();
         let mut plan = match dry_run {
             true => self.propose(table, peer, true).await?.resync,
@@ -83,6 +99,7 @@ impl LinkAdmin {
             plan.notes.push(note);
         }
         if !dry_run {
+            self.set_options(table, peer, options).await?;
             self.await_round(table, peer).await?;
         }
         Ok(plan)
@@ -151,6 +168,16 @@ impl LinkAdmin {
         let table = view.table_by_id(table)?;
         table.links.get(peer).filter(|link| !link.expired)?;
         Some(table.sync.as_ref()?.phase)
+    }
+
+    pub(crate) async fn set_options(&self, table: &str, peer: &str, options: LinkOptions) -> Result<()> {
+        let stored = |value: u64| (value > 0).then_some(value);
+        let budget = options.backlog_budget.map(stored).map(LinkChange::SetBacklogBudget);
+        let rate = options.copy_rate.map(stored).map(LinkChange::SetCopyRate);
+        for change in budget.into_iter().chain(rate) {
+            self.set_link(table, peer, change).await?;
+        }
+        Ok(())
     }
 
     pub(crate) async fn set_link(&self, table: &str, peer: &str, change: LinkChange) -> Result<()> {

@@ -1,7 +1,7 @@
 //! The operator's commands on links.
 
 use super::Replicator;
-use crate::link::admin::{Enabled, ResyncPlan};
+use crate::link::admin::{Enabled, LinkOptions, ResyncPlan};
 use tidemark_base::Result;
 use tidemark_catalog::LinkChange;
 
@@ -9,8 +9,13 @@ impl Replicator {
     /// Replicates a table with a peer, and with every region that either replicates it with. Existing rows are merged.
     /// Returns once the copies run; those of a small table have ended by then. No effect if the links exist.
     pub async fn enable(&self, table: &str, peer: &str) -> Result<Enabled> {
+        self.enable_with(table, peer, LinkOptions::default()).await
+    }
+
+    /// Like [`Replicator::enable`]. The options are set before the copies start.
+    pub async fn enable_with(&self, table: &str, peer: &str, options: LinkOptions) -> Result<Enabled> {
         self.check_home()?;
-        let enabled = self.inner.admin.enable(table, peer).await?;
+        let enabled = self.inner.admin.enable(table, peer, options).await?;
         self.inner.monitor.refresh(table).await;
         Ok(enabled)
     }
@@ -18,8 +23,19 @@ impl Replicator {
     /// Brings a rebuilt, rolled-back or expired peer back, or makes two diverged regions equal. Must run in a region
     /// whose data is complete. Returns like [`Replicator::enable`]; with `dry_run` it changes nothing.
     pub async fn resync(&self, table: &str, peer: &str, dry_run: bool) -> Result<ResyncPlan> {
+        self.resync_with(table, peer, dry_run, LinkOptions::default()).await
+    }
+
+    /// Like [`Replicator::resync`]. The options are set before the copies start.
+    pub async fn resync_with(
+        &self,
+        table: &str,
+        peer: &str,
+        dry_run: bool,
+        options: LinkOptions,
+    ) -> Result<ResyncPlan> {
         self.check_home()?;
-        let plan = self.inner.admin.resync(table, peer, dry_run).await?;
+        let plan = self.inner.admin.resync(table, peer, dry_run, options).await?;
         self.inner.monitor.refresh(table).await;
         Ok(plan)
     }
@@ -51,14 +67,10 @@ impl Replicator {
         backlog_budget: Option<u64>,
         copy_rate: Option<u64>,
     ) -> Result<()> {
-        let stored = |value: u64| (value > 0).then_some(value);
-        let budget = backlog_budget.map(stored).map(LinkChange::SetBacklogBudget);
-        for change in budget
-            .into_iter()
-            .chain(copy_rate.map(stored).map(LinkChange::SetCopyRate))
-        {
-            self.inner.admin.set_link(table, peer, change).await?;
-        }
-        Ok(())
+        let options = LinkOptions {
+            backlog_budget,
+            copy_rate,
+        };
+        self.inner.admin.set_options(table, peer, options).await
     }
 }

@@ -147,6 +147,7 @@ impl StreamView {
             lag_ms: lag.ms,
             lag_exact: lag.exact && state != StreamState::Connecting,
             acked_in_doubt: self.lag_state.acked_in_doubt,
+            broken: cause.as_ref().is_some_and(Cause::breaks_link),
             backlog_records: self.last_seq.saturating_sub(self.acked_seq),
             backlog_bytes: if self.last_seq > self.acked_seq {
                 self.feed_bytes

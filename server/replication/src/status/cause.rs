@@ -167,6 +167,18 @@ impl Cause {
         )
     }
 
+    /// True if only a resync helps, unless the cause is a passing effect of a change of the link.
+    pub fn breaks_link(&self) -> bool {
+        matches!(
+            self,
+            Cause::LinkMissing(_)
+                | Cause::TableMismatch(_)
+                | Cause::FeedTrimmed { .. }
+                | Cause::RolledBack { .. }
+                | Cause::Expired { .. }
+        )
+    }
+
     /// Describes the cause for an operator.
     pub fn message(&self, peer: &str) -> String {
         match self {

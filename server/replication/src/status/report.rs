@@ -77,6 +77,9 @@ pub struct StreamReport {
     pub lag_exact: bool,
     /// The peer may have lost writes that it acknowledged, so no earlier lag is a bound.
     pub acked_in_doubt: bool,
+    /// The cause [breaks the link](crate::status::cause::Cause::breaks_link).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub broken: bool,
     /// Feed records that the peer has not acknowledged.
     pub backlog_records: u64,
     /// Bytes of feed retained for the slowest peer: an upper bound of this peer's backlog.
@@ -333,6 +336,8 @@ pub struct LinkReport {
     pub salvaged_cells: u64,
     /// This region lacks data of the peer that the feed will not bring.
     pub incomplete: bool,
+    /// The link needs a resync if its cause persists.
+    pub broken: bool,
     /// The schema changes that one side has and the other lacks, each with the region that lacks it (INV-53).
     pub schema_pending: Vec<String>,
     /// To the peer.
@@ -372,6 +377,7 @@ mod tests {
                 lag_ms: u64::MAX,
                 lag_exact: true,
                 acked_in_doubt: false,
+                broken: false,
                 backlog_records: 1,
                 backlog_bytes: 2,
                 acked_seq: 3,

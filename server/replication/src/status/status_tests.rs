@@ -33,6 +33,7 @@ fn stream(tablet: u64, term: u64, state: StreamState, lag_ms: u64) -> StreamRepo
         lag_ms,
         lag_exact: true,
         acked_in_doubt: false,
+        broken: false,
         backlog_records: 1,
         backlog_bytes: 10,
         acked_seq: 0,

@@ -1,8 +1,9 @@
-//! The administrative gRPC services: tables, cluster status, replication and quarantine.
+//! The administrative gRPC services: tables, cluster status, replication, quarantine and salvage.
 
 pub mod cluster;
 mod probe;
 pub mod quarantine;
 pub mod replication;
+mod salvage;
 pub mod tables;
 mod verify;

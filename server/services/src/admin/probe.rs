@@ -50,6 +50,6 @@ fn table_probe(view: &CatalogView, table: &TableRecord, is_writable: impl Fn(Tab
         rolled_back: links.any(|link| link.rolled_back == Some(RolledBack::Here)),
         replica_sets: replica_sets.collect(),
         writable,
-        incomplete: false,
+        incomplete: table.is_incomplete(),
     }
 }

@@ -1,6 +1,7 @@
 //! The `Replication` service: manages peer regions through the catalog and table links through the replicator.
 
 use crate::admin::quarantine;
+use crate::admin::salvage;
 use crate::context::ServiceContext;
 use crate::convert;
 use crate::region::client::RegionClients;
@@ -9,7 +10,9 @@ use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, handle};
 use tidemark_base::{Error, ErrorKind, Reason, RegionId};
 use tidemark_catalog::{Command, PeerRecord};
 use tidemark_proto::v1::{self, replication_server::Replication};
-use tidemark_replication::{FamilyQuery, LinkReport, PeerConnector, RegionIdentity, StreamReport};
+use tidemark_replication::{
+    FamilyQuery, LinkOptions, LinkReport, PeerConnector, RegionIdentity, StreamReport, StreamState,
+};
 use tonic::Request;
 
 /// Implements the `Replication` gRPC service.
@@ -71,7 +74,8 @@ impl Replication for ReplicationService {
             // creation time of added families.
             self.context.check_clock()?;
             self.context.refresh_catalog(0).await?;
-            let enabled = self.context.replicator.enable(&message.table, &message.peer).await?;
+            let (replicator, options) = (&self.context.replicator, link_options(message.options));
+            let enabled = replicator.enable_with(&message.table, &message.peer, options).await?;
             Ok(v1::EnableReplicationResponse {
                 created_at_peer: enabled.created_at_peer,
                 families_added: enabled.families_added,
@@ -91,21 +95,81 @@ impl Replication for ReplicationService {
 
     async fn resync_replication(
         &self,
-        _: Request<v1::ResyncReplicationRequest>,
+        request: Request<v1::ResyncReplicationRequest>,
     ) -> RpcResult<v1::ResyncReplicationResponse> {
-        Err(tonic::Status::unimplemented("ResyncReplication"))
+        let (metadata, _, message) = request.into_parts();
+        let work = |_| async move {
+            self.context.check_clock()?;
+            self.context.refresh_catalog(0).await?;
+            let (replicator, options) = (&self.context.replicator, link_options(message.options));
+            let plan = replicator
+                .resync_with(&message.table, &message.peer, message.dry_run, options)
+                .await?;
+            Ok(v1::ResyncReplicationResponse {
+                new_cluster: plan.new_cluster,
+                creates_table: plan.creates_table,
+                replaces_link: plan.replaces_link,
+                members: plan.members,
+                notes: plan.notes,
+            })
+        };
+        handle(
+            &self.context,
+            "Replication.ResyncReplication",
+            &metadata,
+            ADMIN_TIMEOUT,
+            work,
+        )
+        .await
     }
 
-    async fn set_link_options(&self, _: Request<v1::SetLinkOptionsRequest>) -> RpcResult<v1::SetLinkOptionsResponse> {
-        Err(tonic::Status::unimplemented("SetLinkOptions"))
+    async fn set_link_options(
+        &self,
+        request: Request<v1::SetLinkOptionsRequest>,
+    ) -> RpcResult<v1::SetLinkOptionsResponse> {
+        let (metadata, _, message) = request.into_parts();
+        let work = |_| async move {
+            let LinkOptions {
+                backlog_budget,
+                copy_rate,
+            } = link_options(message.options);
+            let replicator = &self.context.replicator;
+            replicator
+                .set_link_options(&message.table, &message.peer, backlog_budget, copy_rate)
+                .await?;
+            Ok(v1::SetLinkOptionsResponse {})
+        };
+        handle(
+            &self.context,
+            "Replication.SetLinkOptions",
+            &metadata,
+            ADMIN_TIMEOUT,
+            work,
+        )
+        .await
     }
 
-    async fn read_salvage(&self, _: Request<v1::ReadSalvageRequest>) -> RpcResult<v1::ReadSalvageResponse> {
-        Err(tonic::Status::unimplemented("ReadSalvage"))
+    async fn read_salvage(&self, request: Request<v1::ReadSalvageRequest>) -> RpcResult<v1::ReadSalvageResponse> {
+        let (metadata, _, message) = request.into_parts();
+        let work = |_| async move { Ok(salvage::read(&self.context, message).await?) };
+        handle(&self.context, "Replication.ReadSalvage", &metadata, ADMIN_TIMEOUT, work).await
     }
 
-    async fn clear_salvage(&self, _: Request<v1::ClearSalvageRequest>) -> RpcResult<v1::ClearSalvageResponse> {
-        Err(tonic::Status::unimplemented("ClearSalvage"))
+    async fn clear_salvage(&self, request: Request<v1::ClearSalvageRequest>) -> RpcResult<v1::ClearSalvageResponse> {
+        let (metadata, _, message) = request.into_parts();
+        let work = |_| async move {
+            self.context.refresh_catalog(0).await?;
+            let cells = self.context.replicator.clear_salvage(&message.table).await?;
+            Ok(v1::ClearSalvageResponse { cells })
+        };
+        handle(
+            &self.context,
+            "Replication.ClearSalvage",
+            &metadata,
+            ADMIN_TIMEOUT,
+            work,
+        )
+        .await
     }
 
     async fn disable_replication(
@@ -174,6 +238,9 @@ impl Replication for ReplicationService {
     ) -> RpcResult<v1::ReplicationStatusResponse> {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move {
+            if message.latest_catalog {
+                self.context.refresh_catalog(0).await?;
+            }
             let table = (!message.table.is_empty()).then_some(message.table.as_str());
             let replicator = &self.context.replicator;
             let links = match message.confirm {
@@ -303,6 +370,14 @@ async fn fetch_identity(context: &ServiceContext, record: &PeerRecord) -> tidema
     Ok(identity.region)
 }
 
+fn link_options(options: Option<v1::LinkOptions>) -> LinkOptions {
+    let options = options.unwrap_or_default();
+    LinkOptions {
+        backlog_budget: options.backlog_budget,
+        copy_rate: options.copy_rate,
+    }
+}
+
 fn not_replicated(table: &str) -> Error {
     let message = format!("table {table} is not replicated");
     Error::new(ErrorKind::FailedPrecondition, Reason::NotReplicated, message)
@@ -332,7 +407,7 @@ fn wire_link(context: &ServiceContext, link: LinkReport) -> v1::LinkStatus {
         }),
         salvaged_cells: link.salvaged_cells,
         incomplete: link.incomplete,
-        broken: false,
+        broken: link.broken || link.state == StreamState::Expired,
         outgoing: Some(v1::Outgoing {
             lag_ms,
             backlog_records: link.outgoing.backlog_records,

@@ -624,6 +624,7 @@ async fn peers_are_registered_and_cluster_status_is_reported() {
         table: "t".into(),
         tablets: true,
         confirm: false,
+        latest_catalog: false,
     };
     let unreplicated = node.replication().replication_status(status).await.unwrap_err();
     assert_eq!(unreplicated.code(), Code::FailedPrecondition, "{unreplicated}");

@@ -93,6 +93,7 @@ async fn a_table_is_replicated_both_ways() {
         table: "t".into(),
         tablets: true,
         confirm: false,
+        latest_catalog: false,
     };
     let links = east
         .replication()
@@ -217,6 +218,7 @@ async fn a_node_with_a_full_disk_still_forwards_shipped_batches() {
                 table: "t".into(),
                 tablets: false,
                 confirm: false,
+                latest_catalog: false,
             };
             let status = east.replication().replication_status(request).await.unwrap();
             if status.get_ref().links[0].cause.contains("the disk is full") {
@@ -364,6 +366,7 @@ async fn a_batch_sent_to_the_wrong_region_is_not_counted_as_delivered() {
                 table: "t".into(),
                 tablets: false,
                 confirm: false,
+                latest_catalog: false,
             };
             let status = east.replication().replication_status(request).await.unwrap();
             if status

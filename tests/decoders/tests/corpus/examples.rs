@@ -284,6 +284,7 @@ fn node_report() -> Vec<u8> {
         lag_ms: u64::MAX,
         lag_exact: true,
         acked_in_doubt: false,
+        broken: false,
         backlog_records: 1,
         backlog_bytes: 2,
         acked_seq: 3,

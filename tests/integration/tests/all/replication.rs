@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tidemark_client::{ErrorKind, LinkStatus, Reason, RowMutation, ScanRequest, Table, WriterOptions, now_micros};
+use tidemark_client::{LinkStatus, RowMutation, ScanRequest, Table, WriterOptions, now_micros};
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
 use tidemark_integration::command::Tidemark;
