@@ -313,6 +313,7 @@ fn a_ship_request() {
         lag_exact: true,
         from_table: 4,
         to_table: 5,
+        token: 6,
         // Zero is not encoded, so the stored example stays valid.
         lag_at_ms: 0,
         unacked_lag_ms: 0,
