@@ -113,6 +113,11 @@ fn golden() -> Vec<(Command, &'static str)> {
             Command::DropTable { name: "t".into() },
             r#"{"drop_table":{"name":"t"}}"#,
         ),
+    ]
+}
+
+fn golden_of_links() -> Vec<(Command, &'static str)> {
+    vec![
         (
             Command::PutPeer(PeerRecord {
                 name: "west".into(),
@@ -218,7 +223,7 @@ fn envelope(command: Command) -> Envelope {
 #[test]
 fn commands_have_the_documented_text() {
     let bootstrap = r#""bootstrap":{"cluster":"tides","region":{"name":"east","number":1},"seeds":[1,2]},"#;
-    for (command, text) in golden() {
+    for (command, text) in golden().into_iter().chain(golden_of_links()) {
         let bootstrap = if matches!(command, Command::Bootstrap { .. }) {
             bootstrap
         } else {

@@ -293,7 +293,7 @@ mod tests {
         let down = Cause::from_error(&unavailable(Reason::PeerUnreachable));
         assert!(matches!(down, Cause::PeerUnreachable(_)) && down.blocks());
         let missing = Cause::from_error(&Error::new(ErrorKind::FailedPrecondition, Reason::LinkMissing, "m"));
-        assert!(missing.action("t", "west").contains("replication enable t --peer west"));
+        assert!(missing.action("t", "west").contains("replication resync t --peer west"));
         assert!(matches!(
             Cause::from_error(&Error::invalid(Reason::ShipBatchCorrupt, "m")),
             Cause::Rejected(_)

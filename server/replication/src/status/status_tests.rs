@@ -192,7 +192,7 @@ fn preparing_and_paused_links_are_reported() {
     preparing.state = LinkState::Preparing;
     let merged_link = merged(&[preparing], &reports, &mut LagCache::default(), NOW);
     assert_eq!(merged_link.state, StreamState::Blocked);
-    assert!(merged_link.action.contains("replication quarantine list t"));
+    assert!(merged_link.action.contains("replication disable t --peer west"));
     let mut paused = link();
     paused.paused = true;
     let merged_link = merged(&[paused], &reports, &mut LagCache::default(), NOW);

@@ -198,8 +198,8 @@ impl Region for RegionService {
         handle(&self.context, "Region.Call", &metadata, ADMIN_TIMEOUT, |_| async move {
             target?;
             let (from, method) = (convert::region(message.from)?, PeerMethod::from_code(message.method)?);
-            if method == PeerMethod::JoinRound {
-                // The coordinator's region makes the same check in `enable_replication`.
+            if matches!(method, PeerMethod::RoundStatus | PeerMethod::JoinRound) {
+                // A freeze needs the time. The status is the first call, so a round that would stall never starts.
                 self.context.check_clock()?;
             }
             let revision = self.context.catalog.view().revision;

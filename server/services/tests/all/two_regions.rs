@@ -349,6 +349,8 @@ async fn a_batch_sent_to_the_wrong_region_is_not_counted_as_delivered() {
     let north = World::start_region("north", RegionId(3), 1).await;
     let (east, west, north) = (&east.nodes[0], &west.nodes[0], &north.nodes[0]);
     east.tables().create_table(create("t", &[])).await.unwrap();
+    add_peer(west, "north", 3, north).await;
+    add_peer(north, "west", 2, west).await;
     for (name, id, peer) in [("west", 2, west), ("north", 3, north)] {
         add_peer(east, name, id, peer).await;
         add_peer(peer, "east", 1, east).await;
