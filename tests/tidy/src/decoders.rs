@@ -30,8 +30,8 @@ pub const UNLISTED: &[(&str, &str)] = &[
     ("CommitTs::decode", "any 14 bytes are valid"),
     ("range::checked_end", "compares two keys and decodes nothing"),
     (
-        "Cursor::decode",
-        "decodes the tablet's own export cursor; the chunk tests feed it damaged input",
+        "RocksEngine::parse_feed_item",
+        "splits off two fixed-size numbers with checked lengths; the record is a `FeedEntry`",
     ),
     ("PersistedGc::decode", "any 16 bytes are valid"),
     (

@@ -63,6 +63,10 @@ fn alter() -> Command {
 
 /// Every command with its JSON.
 fn golden() -> Vec<(Command, &'static str)> {
+    [golden_of_tables(), golden_of_peers()].concat()
+}
+
+fn golden_of_tables() -> Vec<(Command, &'static str)> {
     vec![
         (
             Command::Bootstrap {
@@ -117,6 +121,10 @@ fn golden() -> Vec<(Command, &'static str)> {
 }
 
 fn golden_of_links() -> Vec<(Command, &'static str)> {
+    vec![]
+}
+
+fn golden_of_peers() -> Vec<(Command, &'static str)> {
     vec![
         (
             Command::PutPeer(PeerRecord {

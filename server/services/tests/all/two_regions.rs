@@ -248,24 +248,7 @@ async fn quarantined_rows_are_listed_and_discarded_through_any_node() {
         options: None,
     };
     east.replication().enable_replication(link("t")).await.unwrap();
-    // Each region adds the family with other types, before it hears of the other's.
-    let set_link = async |node: &Node, peer: &str, change| {
-        let (table, peer) = ("t".into(), peer.into());
-        let command = tidemark_catalog::Command::SetLink { table, peer, change };
-        node.context.catalog.execute(command).await.unwrap();
-    };
-    let add = |value_type: v1::ValueType| v1::AlterTableRequest {
-        name: "t".into(),
-        add_families: vec![v1::Family {
-            value_type: value_type.into(),
-            ..family("late")
-        }],
-        ..v1::AlterTableRequest::default()
-    };
-    set_link(east, "west", tidemark_catalog::LinkChange::Pause).await;
-    east.tables().alter_table(add(v1::ValueType::Bytes)).await.unwrap();
-    west.tables().alter_table(add(v1::ValueType::Int64)).await.unwrap();
-    set_link(east, "west", tidemark_catalog::LinkChange::Resume).await;
+    add_conflicting_families(east, west).await;
     let rows = vec![put("a", "late", "q", 1, "x"), put("z", "late", "q", 1, "y")];
     east.data().write(write("t", rows)).await.unwrap();
 
@@ -388,4 +371,25 @@ async fn a_batch_sent_to_the_wrong_region_is_not_counted_as_delivered() {
     east.data().write(write_one).await.unwrap();
     add_peer(east, "west", 2, west).await;
     arrives(west, "west gets the row").await;
+}
+
+/// Each region adds the family `late` with other types, before it hears of the other's.
+async fn add_conflicting_families(east: &Node, west: &Node) {
+    let set_link = async |node: &Node, peer: &str, change| {
+        let (table, peer) = ("t".into(), peer.into());
+        let command = tidemark_catalog::Command::SetLink { table, peer, change };
+        node.context.catalog.execute(command).await.unwrap();
+    };
+    let add = |value_type: v1::ValueType| v1::AlterTableRequest {
+        name: "t".into(),
+        add_families: vec![v1::Family {
+            value_type: value_type.into(),
+            ..family("late")
+        }],
+        ..v1::AlterTableRequest::default()
+    };
+    set_link(east, "west", tidemark_catalog::LinkChange::Pause).await;
+    east.tables().alter_table(add(v1::ValueType::Bytes)).await.unwrap();
+    west.tables().alter_table(add(v1::ValueType::Int64)).await.unwrap();
+    set_link(east, "west", tidemark_catalog::LinkChange::Resume).await;
 }

@@ -376,7 +376,7 @@ mod tests {
         let mut elsewhere = batch;
         elsewhere.unreadable[0].bytes = None;
         let encoded = elsewhere.encode();
-        assert!(encoded.ends_with(b"\x08checksum\x00\x00"));
+        assert!(encoded.ends_with(b"\x08checksum\x00\x00\x00"));
         assert_eq!(RemoteBatch::decode(&encoded).unwrap(), elsewhere);
     }
 

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! 'y'  sync state := 0x01 | sweep id u64, 0 = none | sweep horizon(14) | hold_until_hlc u64 | last_entries_seq u64
-//!                    | copied_hlc u64 | relinked u8 | intact u8 | salvage | n varint, n x peer | round u8 (0, 1) | [round]
+//!                    | copied_hlc u64 | relinked u8 | intact u8 | salvage | n varint, n x peer
+//!                    | round u8 (0, 1) | [round]
 //!      salvage    := first u64 | next u64 | cells u64 | n varint, n x hash u64
 //!      peer       := region u16 | common_hlc u64 | received_hlc u64 | feed_start u64
 //!      round      := id u64 | had_rows u8 | n varint, n x (region u16 | progress)
