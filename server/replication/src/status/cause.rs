@@ -160,6 +160,7 @@ impl Cause {
         !matches!(
             self,
             Cause::PeerBusy(_)
+                | Cause::LinkPreparing(_)
                 | Cause::Quarantined(_)
                 | Cause::AwaitingResponse
                 | Cause::FamiliesUnconfirmed

@@ -120,11 +120,9 @@ async fn enabling_again_after_a_lost_response_loses_nothing() {
     east.put("t", "a", "m", "east").await;
     west.put("t", "z", "m", "west").await;
     let waiting = west
-        .until_status("t", "rejected", |link| {
-            link.state == StreamState::Blocked && !link.cause.is_empty()
-        })
+        .until_status("t", "rejected", |link| link.cause.contains("has not finished"))
         .await;
-    assert!(waiting.cause.contains("has not finished"), "{}", waiting.cause);
+    assert_eq!(waiting.state, StreamState::Connecting);
     wire.refuse(None);
     east.replicator.enable("t", "west").await.unwrap();
     until_equal("t", &[&east, &west]).await;

@@ -169,13 +169,11 @@ async fn streams_flow_soon_after_an_unfinished_enable_is_finished() {
     let attempts = &wires.wire("west", "east").ships;
     until("the peer keeps retrying", || attempts.load(Ordering::Relaxed) > 16).await;
     let waiting = west
-        .until_status("t", "blocked", |link| link.state == StreamState::Blocked)
+        .until_status("t", "rejected", |link| {
+            link.cause.contains("is still enabling replication")
+        })
         .await;
-    assert!(
-        waiting.cause.contains("is still enabling replication"),
-        "{}",
-        waiting.cause
-    );
+    assert_eq!(waiting.state, StreamState::Connecting);
     wire.refuse(None);
     until("the peer's row comes", || east.cells("t").len() == 1).await;
     west.until_status("t", "streaming", |link| link.state == StreamState::Streaming)
