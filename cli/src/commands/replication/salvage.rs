@@ -88,7 +88,7 @@ async fn export_list(export: Export, admin: &Admin, context: &Context) -> Result
 
 async fn clear_list(Clear { table, yes }: Clear, admin: &Admin, context: &Context) -> Result<()> {
     if !yes {
-        let cells = for_each_cell(admin, &table, |_| Ok(())).await?;
+        let cells = count(admin, &table).await?;
         let loss = format!("{cells} cells are lost; to keep them: tidemark replication salvage export {table}");
         confirm(&format!("clearing the salvage list of {table}"), &[loss], false)?;
     }
@@ -97,6 +97,11 @@ async fn clear_list(Clear { table, yes }: Clear, admin: &Admin, context: &Contex
         context.format,
         &[("table", table.into()), ("cells_cleared", cells.into())],
     )
+}
+
+/// Counts the cells by reading the list.
+pub(super) async fn count(admin: &Admin, table: &str) -> Result<u64> {
+    for_each_cell(admin, table, |_| Ok(())).await
 }
 
 /// Reads the list page by page. Returns the number of cells.

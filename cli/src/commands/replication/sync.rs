@@ -1,7 +1,7 @@
 //! `tidemark replication enable`, `resync` and `set`: start a sync round, follow its copy and report the salvage.
 
 use super::progress::CopyDisplay;
-use super::{Link, print_warnings, resolve_peer};
+use super::{Link, print_warnings, resolve_peer, salvage};
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{Failure, Result};
@@ -202,7 +202,7 @@ async fn report_salvage(admin: &Admin, link: &LinkStatus) -> Option<u64> {
         }
         cells
     };
-    let mut cells = vec![report("this region", "", salvaged_cells(link))];
+    let mut cells = vec![report("this region", "", salvaged_cells(admin, link).await)];
     let (Ok(info), Ok(peers)) = (admin.get_table(table).await, admin.list_peers().await) else {
         return report("each peer", " --address HOST:PORT", None);
     };
@@ -214,9 +214,12 @@ async fn report_salvage(admin: &Admin, link: &LinkStatus) -> Option<u64> {
     cells.into_iter().sum()
 }
 
-/// The size of the region's salvage list, unless a blocked link may lack the count of some tablet.
-fn salvaged_cells(link: &LinkStatus) -> Option<u64> {
-    (link.state != "BLOCKED" || link.salvaged_cells > 0).then_some(link.salvaged_cells)
+/// The size of the region's salvage list. The status of a link that is not shipping may lack some tablet's count.
+async fn salvaged_cells(admin: &Admin, link: &LinkStatus) -> Option<u64> {
+    match link.state.as_str() {
+        "STREAMING" | "LAGGING" => Some(link.salvaged_cells),
+        _ => salvage::count(admin, &link.table).await.ok(),
+    }
 }
 
 async fn salvaged_at(peer: &Peer, table: &str) -> Option<u64> {
@@ -224,5 +227,5 @@ async fn salvaged_at(peer: &Peer, table: &str) -> Option<u64> {
     let options = options.startup_timeout(PEER_TIMEOUT / 4).build().ok()?;
     let admin = Client::connect(options).await.ok()?.admin();
     let links = admin.replication_status(Some(table), false).await.ok()?;
-    links.iter().find_map(salvaged_cells)
+    salvaged_cells(&admin, links.first()?).await
 }
