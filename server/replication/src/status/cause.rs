@@ -221,9 +221,10 @@ impl Cause {
     /// The operator's next step; empty if the cause clears by itself.
     pub fn action(&self, table: &str, peer: &str) -> String {
         match self {
-            Cause::PeerUnreachable(_) => {
-                format!("check the network and {peer}'s nodes; writes are retained and shipping resumes automatically")
-            }
+            Cause::PeerUnreachable(_) => format!(
+                "check the network and {peer}'s nodes; writes are retained and shipping resumes automatically; if \
+                 {peer} was rebuilt with empty disks: tidemark replication resync {table} --peer {peer}"
+            ),
             Cause::PeerBusy(_) | Cause::SchemaPending => String::new(),
             Cause::AwaitingResponse | Cause::FamiliesUnconfirmed => {
                 format!("if this persists, check the network, {peer}'s nodes and this region: tidemark cluster status")
