@@ -46,9 +46,9 @@ pub struct SyncStatus {
     pub phase: String,
     /// What this region has sent to the peer in this round.
     pub bytes_sent: u64,
-    /// The estimated share of this region's data that it has sent or skipped, in parts per million.
+    /// The estimated share of the data that is copied in the direction that is further behind, in parts per million.
     pub fraction_ppm: u32,
-    /// The estimated time until this region has sent everything, if known.
+    /// The estimated time until both directions are done, if known.
     pub seconds_left: Option<u64>,
     /// What the round is waiting for.
     pub waiting_for: Vec<String>,

@@ -28,6 +28,8 @@ const TABLETS_PER_LINK: usize = 3;
 const EMPTY_TABLETS_PER_LINK: usize = 32;
 /// A chunk may exceed its size by one value of 8 MiB and its key.
 const CHUNK_EXCESS_BYTES: usize = 9 << 20;
+/// Less is copied too quickly for its progress to matter.
+const FLUSH_BYTES_MIN: u64 = 1 << 20;
 /// How often a chunk is resent to a busy peer before its memory is released.
 const BUSY_RESENDS_MAX: u32 = 5;
 /// How often a throttled copy checks whether the rate has changed.
@@ -164,6 +166,10 @@ impl CopyTask {
             }
         };
         let filter = Arc::new(self.fetch_filter(scope).await.map_err(Setback::Peer)?);
+        // The engine estimates progress from its files, so the estimate is poor while much is in the memtable.
+        if self.had_rows && self.tablet.unflushed_bytes() > (self.tablet.disk_bytes() / 4).max(FLUSH_BYTES_MIN) {
+            self.tablet.flush().await.map_err(Setback::Here)?;
+        }
         let cursor = self.state.lock().progress.cursor.clone();
         let mut ready = self.export(scope, &filter, Some(cursor)).await?;
         while let Some(piece) = ready {

@@ -307,9 +307,9 @@ pub struct SyncReport {
     pub phase: String,
     /// Compressed bytes of this region's copy that the peer has acknowledged.
     pub bytes_sent: u64,
-    /// The part of this region's data that was sent or skipped, weighted by tablet size.
+    /// The part of the data that was sent or skipped, weighted by tablet size, in the direction that is further behind.
     pub fraction_ppm: u32,
-    /// The estimated time until this region has sent everything; `None` if unknown.
+    /// The estimated time until both directions are done; `None` if unknown.
     pub seconds_left: Option<u64>,
     /// What the round is waiting for, with the progress of the peer's copy. Never empty.
     pub waiting_for: Vec<String>,

@@ -169,11 +169,20 @@ pub(crate) fn annotate(
         _ => {}
     }
     let incoming = incoming.filter(|summary| summary.round == round);
+    // The slower direction decides, or a region that only receives would show 100% from the start.
+    let (fraction_ppm, seconds_left) = match incoming {
+        Some(copy) => (
+            outgoing.fraction_ppm.min(copy.fraction_ppm),
+            outgoing.seconds_left.zip(copy.seconds_left).map(|(a, b)| a.max(b)),
+        ),
+        None if inputs.incomplete => (0, None),
+        None => (outgoing.fraction_ppm, outgoing.seconds_left),
+    };
     link.sync = Some(SyncReport {
         phase: phase.name().to_owned(),
         bytes_sent: outgoing.bytes_sent,
-        fraction_ppm: outgoing.fraction_ppm,
-        seconds_left: outgoing.seconds_left,
+        fraction_ppm,
+        seconds_left,
         waiting_for: waiting_for(link, phase, &outgoing, incoming),
     });
 }
@@ -280,6 +289,28 @@ mod tests {
         let one = sync(vec![copy(2, 100, WHOLE_PPM), earlier_round]);
         assert_eq!((one.fraction_ppm, one.seconds_left), (500_000, None));
         assert_eq!(sync(Vec::new()).fraction_ppm, 0);
+    }
+
+    #[test]
+    fn a_region_that_only_receives_shows_the_progress_of_its_peer() {
+        let inputs = SyncInputs {
+            round: Some((9, SyncPhase::Copied)),
+            incomplete: true,
+            ..inputs(true)
+        };
+        let progress = |incoming| {
+            let mut link = healthy_link();
+            annotate(&mut link, &inputs, &[], incoming, 0);
+            link.sync.map(|sync| (sync.fraction_ppm, sync.seconds_left))
+        };
+        let incoming = CopySummary {
+            round: 9,
+            fraction_ppm: 370_000,
+            seconds_left: Some(60),
+            ..CopySummary::default()
+        };
+        assert_eq!(progress(Some(&incoming)), Some((370_000, Some(60))));
+        assert_eq!(progress(None), Some((0, None)));
     }
 
     /// INV-43.
