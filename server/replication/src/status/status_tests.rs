@@ -264,12 +264,12 @@ fn watermarks_are_the_least_over_all_tablets_and_unknown_without_one() {
         };
         merged(&[link()], &[report], &mut LagCache::default(), NOW).incoming
     };
-    let both = with(vec![incoming(2, true, 70), incoming(3, true, 60)]);
-    assert_eq!((both.applied_micros, both.complete_micros), (54_750, 49_750));
+    let both = with(vec![incoming(2, true, 70_000), incoming(3, true, 60_000)]);
+    assert_eq!((both.applied_micros, both.complete_micros), (49_755_000, 49_750_000));
     assert_eq!((both.rows_quarantined, both.rows_applied), (2, 20));
-    assert_eq!(with(vec![incoming(2, true, 70)]).complete_micros, 0);
+    assert_eq!(with(vec![incoming(2, true, 70_000)]).complete_micros, 0);
     assert_eq!(
-        with(vec![incoming(2, true, 70), incoming(3, false, 0)]).complete_micros,
+        with(vec![incoming(2, true, 70_000), incoming(3, false, 0)]).complete_micros,
         0
     );
 }
