@@ -194,8 +194,12 @@ impl Proposer {
 
     async fn propose(&mut self, term: u64, request: Request) {
         let Request { proposal, permit } = request;
-        // These count as activity only if they apply rows.
-        if !matches!(proposal, Proposal::Remote(..) | Proposal::Encoded(..)) {
+        // These count as activity only if they apply rows. A failed heartbeat requests a closed timestamp, and must
+        // add little load: overload may be why it failed.
+        if !matches!(
+            proposal,
+            Proposal::Remote(..) | Proposal::Encoded(..) | Proposal::ClosedTimestamp(_)
+        ) {
             self.closes.on_activity(self.shared.clock.monotonic());
         }
         match proposal {

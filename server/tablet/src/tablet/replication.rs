@@ -106,7 +106,7 @@ impl Tablet {
         (state.closed_hlc >= assigned && shared.clock_distrust().is_none()).then_some(state.feed_last_seq)
     }
 
-    /// Has the leader close a timestamp now, and keep doing so for a while as after a write. Best effort.
+    /// Has the leader close a timestamp now. Best effort.
     pub fn request_closed_timestamp(&self) {
         let (responder, _) = oneshot::channel();
         let _ = self.enqueue(0, Proposal::ClosedTimestamp(responder));
