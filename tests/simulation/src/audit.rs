@@ -246,7 +246,7 @@ pub async fn audit(seed: u64, regions: usize, control: Control, sites: Vec<Arc<S
             links: Vec::new(),
         });
     }
-    count_links(&mut finals, &sites).await;
+    count_links(&mut finals, &sites, &control).await;
     control.trace.event("audit", format!("{finals:?}").as_bytes());
     control.finish(finals, rows);
     control.enter(Stage::End);
@@ -280,7 +280,7 @@ async fn settle(clients: &[Client], control: &Control, sites: &[Arc<Site>]) -> V
             if (equal && streams_are_idle(clients, control).await) || applied >= COUNT_TRIES {
                 return digests;
             }
-            let counted = (0..clients.len()).flat_map(|region| links(region, sites));
+            let counted = (0..clients.len()).flat_map(|region| links(region, sites, control));
             let waiting = counted.filter(|link| link.applied != link.originated).count();
             if !equal {
                 control.awaits(format!("digests differ, and {waiting} links have unapplied writes"));
@@ -341,10 +341,10 @@ async fn scan_all(client: &Client, table: &str) -> Vec<SeenRow> {
 
 /// Records the rows that crossed each link (O13). Polls for a while, because equal digests do not prove that every node
 /// has applied the last writes, and an abandoned request can still commit.
-async fn count_links(finals: &mut [FinalState], sites: &[Arc<Site>]) {
+async fn count_links(finals: &mut [FinalState], sites: &[Arc<Site>], control: &Control) {
     for _ in 0..COUNT_TRIES {
         for (region, state) in finals.iter_mut().enumerate() {
-            state.links = links(region, sites);
+            state.links = links(region, sites, control);
         }
         let mut all = finals.iter().flat_map(|state| &state.links);
         if all.all(|link| link.applied == link.originated) {
@@ -355,7 +355,7 @@ async fn count_links(finals: &mut [FinalState], sites: &[Arc<Site>]) {
 }
 
 /// The incoming links of a region.
-fn links(region: usize, sites: &[Arc<Site>]) -> Vec<LinkCount> {
+fn links(region: usize, sites: &[Arc<Site>], control: &Control) -> Vec<LinkCount> {
     let regions = sites.iter().map(|site| site.region + 1).max().unwrap_or(0);
     let here = states(region, sites);
     let origins = (0..regions).filter(|origin| *origin != region);
@@ -363,20 +363,17 @@ fn links(region: usize, sites: &[Arc<Site>]) -> Vec<LinkCount> {
         table: SHARED.to_owned(),
         origin: REGIONS[origin].to_owned(),
         peer: REGIONS[region].to_owned(),
-        originated: states(origin, sites)
-            .iter()
-            .map(|state| state.rows_applied.saturating_sub(remote(state, None)))
-            .sum(),
-        applied: here.iter().map(|state| remote(state, Some(origin))).sum(),
+        originated: control.originated(origin),
+        applied: here.iter().map(|state| remote(state, origin)).sum(),
         foreign: 0,
     };
     origins.map(count).collect()
 }
 
-/// Rows that a tablet has applied from that region, or from all of its peers.
-fn remote(state: &ReplicationState, origin: Option<usize>) -> u64 {
+/// Rows that a tablet has applied from that region.
+fn remote(state: &ReplicationState, origin: usize) -> u64 {
     let streams = state.streams.iter();
-    let of_origin = streams.filter(|(stream, _)| origin.is_none_or(|origin| stream.region.0 == origin as u16 + 1));
+    let of_origin = streams.filter(|(stream, _)| stream.region.0 == origin as u16 + 1);
     of_origin.map(|(_, at)| at.rows_applied).sum()
 }
 

@@ -52,6 +52,8 @@ struct Counts {
     promised_at: Option<Duration>,
     /// Each region's successful operations since its last failure or the last change of stage.
     streaks: BTreeMap<usize, Streak>,
+    /// The row mutations of the shared table that each region has written to its feeds.
+    originated: BTreeMap<usize, u64>,
 }
 
 /// Consecutive successes, about a second's worth, after which a region counts as recovered. One success of each kind is
@@ -180,6 +182,16 @@ impl Control {
     /// When that first happened, measured from the start of the run.
     pub fn promised_at(&self) -> Option<Duration> {
         self.counts.lock().promised_at
+    }
+
+    /// Counts row mutations in a region's feeds of the shared table.
+    pub fn note_originated(&self, region: usize, rows: u64) {
+        *self.counts.lock().originated.entry(region).or_default() += rows;
+    }
+
+    /// How many there have been.
+    pub fn originated(&self, region: usize) -> u64 {
+        self.counts.lock().originated.get(&region).copied().unwrap_or(0)
     }
 
     /// The number of attempted and of successful operations.

@@ -306,7 +306,7 @@ fn drive(
         sim,
         control,
         faults: Faults::new(sites.clone(), shape, plan.to_vec(), control.trace.clone()),
-        invariants: Invariants::new(sites.clone(), control.recorder.clone()),
+        invariants: Invariants::new(sites.clone(), control.clone()),
         sites,
         regions,
         steps: 0,

@@ -40,6 +40,8 @@ const LARGE_EVERY: u32 = 3;
 const LARGE_BYTES: usize = 900;
 /// Shortest pause between two operations of a client.
 const PAUSE_MS_MIN: u64 = 5;
+/// The timeout of a client's request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Clients of each region.
 pub const CLIENTS: u64 = 3;
 
@@ -62,7 +64,16 @@ pub async fn connect(who: &str, region: usize, connect_timeout: Duration) -> Res
         deadline: Duration::from_secs(5),
         ..RetryPolicy::default()
     };
-    connect_with(who, region, connect_timeout, retry).await
+    connect_with(who, region, connect_timeout, REQUEST_TIMEOUT, retry).await
+}
+
+/// Connects a client that waits long enough for a resync. A retry would start the copy again.
+pub(crate) async fn connect_patient(region: usize) -> Result<Client, ClientError> {
+    let retry = RetryPolicy {
+        deadline: 5 * REQUEST_TIMEOUT,
+        ..RetryPolicy::default()
+    };
+    connect_with(ADMIN_HOST, region, REQUEST_TIMEOUT, 2 * REQUEST_TIMEOUT, retry).await
 }
 
 /// Connects a client that never retries. A retried put is a second write with a greater commit timestamp. It can
@@ -76,18 +87,19 @@ async fn connect_once(who: &str, region: usize, connect_timeout: Duration) -> Re
         multiplier: 1.0,
         deadline: Duration::from_secs(2),
     };
-    connect_with(who, region, connect_timeout, retry).await
+    connect_with(who, region, connect_timeout, REQUEST_TIMEOUT, retry).await
 }
 
 async fn connect_with(
     who: &str,
     region: usize,
     connect_timeout: Duration,
+    request_timeout: Duration,
     retry: RetryPolicy,
 ) -> Result<Client, ClientError> {
     let options = ClientOptions::builder()
         .region(REGIONS[region], (1..=NODES).map(|node| address(region, node)))
-        .request_timeout(Duration::from_secs(2))
+        .request_timeout(request_timeout)
         .startup_timeout(connect_timeout)
         .retry(retry)
         .dialer(network::dialer(who))

@@ -5,19 +5,19 @@
 //! know every committed row entry.
 
 use super::{GroupKey, Invariant, Replica};
+use crate::control::Control;
 use crate::failover;
 use crate::retention::{BACKFILL, EXPIRING, VERSIONS};
 use crate::site::REGIONS;
-use crate::workload::{FAMILY, LATER_FAMILY};
+use crate::workload::{FAMILY, LATER_FAMILY, SHARED};
 use anyhow::{Context, Result, anyhow, ensure};
 use std::collections::BTreeMap;
 use tidemark_base::{CommitTs, FamilyId, MutationRef, RowRange, RowRef, Scope, TimestampRange};
-use tidemark_checkers::Recorder;
 use tidemark_checkers::history::{Decided, Mutation, Octets, Record, Retention, RetentionChange, Timestamps};
 use tidemark_tablet::FeedEntry;
 
 pub(super) struct CommitTsMonotonic {
-    recorder: Recorder,
+    control: Control,
     /// The last commit timestamp of each record seen.
     seen: BTreeMap<GroupKey, BTreeMap<u64, CommitTs>>,
     /// The next sequence number to read from each replica.
@@ -28,9 +28,9 @@ pub(super) struct CommitTsMonotonic {
 const CHECK_BYTES: usize = 256 << 10;
 
 impl CommitTsMonotonic {
-    pub(super) fn new(recorder: Recorder) -> CommitTsMonotonic {
+    pub(super) fn new(control: Control) -> CommitTsMonotonic {
         CommitTsMonotonic {
-            recorder,
+            control,
             seen: BTreeMap::new(),
             next: BTreeMap::new(),
         }
@@ -91,10 +91,11 @@ impl Invariant for CommitTsMonotonic {
                         let table = &tablet.descriptor().table_name;
                         if table != failover::TABLE {
                             for decided in decided(REGIONS[group_key.0], table, &entry)? {
-                                self.recorder.write(&Record::Decided(decided));
+                                self.control.note_originated(group_key.0, u64::from(table == SHARED));
+                                self.control.recorder.write(&Record::Decided(decided));
                             }
                             for retention in retention(table, &entry)? {
-                                self.recorder.write(&Record::Retention(retention));
+                                self.control.recorder.write(&Record::Retention(retention));
                             }
                         }
                     }

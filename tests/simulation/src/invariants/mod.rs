@@ -12,13 +12,13 @@ mod fake;
 mod state_hash;
 mod watermark_truth;
 
+use crate::control::Control;
 use crate::site::Site;
 use anyhow::{Context, Result, anyhow, ensure};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidemark_base::{GroupId, NodeId};
 use tidemark_catalog::CatalogView;
-use tidemark_checkers::Recorder;
 use tidemark_consensus::{AppliedState, LogPosition, LogStore};
 use tidemark_tablet::{GroupStatus, Tablet};
 
@@ -101,11 +101,11 @@ pub struct Invariants {
 
 impl Invariants {
     /// Creates the invariants. Committed writes are recorded in the history.
-    pub fn new(sites: Vec<Arc<Site>>, recorder: Recorder) -> Invariants {
+    pub fn new(sites: Vec<Arc<Site>>, control: Control) -> Invariants {
         let mut invariants = Invariants::within_regions(sites);
         invariants
             .all
-            .push(Box::new(commit_ts_monotonic::CommitTsMonotonic::new(recorder)));
+            .push(Box::new(commit_ts_monotonic::CommitTsMonotonic::new(control)));
         invariants
             .all
             .push(Box::new(watermark_truth::WatermarkTruth::default()));
@@ -245,7 +245,8 @@ mod tests {
 
     #[test]
     fn a_run_without_replicas_proves_none_of_them() {
-        let mut invariants = Invariants::new(Vec::new(), Recorder::new(std::io::sink()));
+        let recorder = tidemark_checkers::Recorder::new(std::io::sink());
+        let mut invariants = Invariants::new(Vec::new(), Control::new(recorder, crate::trace::Trace::new()));
         invariants.check(50).unwrap();
         let error = invariants.final_check().unwrap_err().to_string();
         for invariant in &invariants.all {

@@ -4,9 +4,11 @@ use super::{Ledger, Step, expiring};
 use crate::audit::{PAUSE, connect_all};
 use crate::control::{Control, Stage};
 use crate::site::REGIONS;
-use crate::workload::ADMIN_HOST;
+use crate::workload::{ADMIN_HOST, connect_patient};
 use std::time::Duration;
-use tidemark_client::{Admin, Client, ClientError, FamilyChange, LinkOptions, LinkStatus, TableChange, Verification};
+use tidemark_client::{
+    Admin, Client, ClientError, FamilyChange, LinkOptions, LinkStatus, Reason, TableChange, Verification,
+};
 
 /// A backlog budget that a few writes exceed.
 const TINY_BUDGET: u64 = 256;
@@ -62,9 +64,15 @@ impl Operator {
             }
             Step::Expire(here, peer) => self.expire(table, &self.admin(here), REGIONS[peer]).await?,
             Step::Resync(here, peer) => {
-                let admin = self.admin(here);
+                let admin = connect_patient(here).await?.admin();
                 admin.resync_replication(table, REGIONS[peer], options).await?;
             }
+            Step::ResyncEither(one, other) => match Box::pin(self.execute(table, Step::Resync(one, other))).await {
+                Err(error) if error.reason() == Reason::ResyncWrongRegion => {
+                    Box::pin(self.execute(table, Step::Resync(other, one))).await?;
+                }
+                result => result?,
+            },
             Step::RaiseTtl => {
                 for client in &self.clients {
                     let change = TableChange {

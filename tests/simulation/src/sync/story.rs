@@ -1,5 +1,6 @@
 //! Derives from the seed how the operator links, unlinks and resyncs the table [`super::TABLE`].
 
+use crate::site::Shape;
 use crate::{epilogue, rng, site};
 use rand::Rng;
 use rand::seq::SliceRandom;
@@ -21,6 +22,8 @@ pub(crate) enum Step {
     /// Lets the backlog outgrow a tiny budget.
     Expire(usize, usize),
     Resync(usize, usize),
+    /// Resyncs from the second region if an interrupted round has left the first one incomplete.
+    ResyncEither(usize, usize),
     /// Raises a TTL in every region. The tombstones that this writes cover no cell.
     RaiseTtl,
 }
@@ -72,7 +75,9 @@ impl Story {
                 .copied()
                 .filter(|_| !starts_linked && rng.random_ratio(1, 3)),
             steps,
-            copy_rate: rng.random_bool(0.5).then(|| rng.random_range(2..8) << 10),
+            copy_rate: rng
+                .random_bool(0.5)
+                .then(|| rng.random_range(6..16) * Shape::of(seed).chunk_bytes() as u64),
             shared_steps: if rng.random_ratio(1, 3) {
                 shared_steps
             } else {
@@ -109,7 +114,7 @@ fn relink(rng: &mut ChaCha8Rng, regions: &[usize]) -> Vec<Step> {
     for _ in 0..1 + u32::from(rng.random_ratio(1, 3)) {
         if rng.random_ratio(1, 4) {
             steps.extend([Step::DisableHere(a, b), wait(rng, 1_500..3_000)]);
-            steps.push(either_way(rng, Step::Resync, a, b));
+            steps.push(either_way(rng, Step::ResyncEither, a, b));
         } else {
             steps.push(either_way(rng, Step::Disable, a, b));
             // With `a` apart from both others, it joins them again. Otherwise the third region hears from both.

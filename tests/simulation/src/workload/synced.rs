@@ -29,7 +29,7 @@ impl Worker {
                 self.synced = client.ok().map(|client| client.table(sync::TABLE));
             }
         }
-        tokio::time::sleep(Duration::from_millis(self.rng.random_range(5..50))).await;
+        tokio::time::sleep(Duration::from_millis(self.rng.random_range(10..70))).await;
     }
 
     async fn use_synced(&mut self, table: &Table) {
