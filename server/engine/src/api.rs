@@ -350,6 +350,13 @@ pub trait Engine: Send + Sync {
         qualifier: &[u8],
         times: TimestampRange,
     ) -> Result<Vec<i64>, EngineError>;
+    /// The timestamps and commit timestamp of every stored tombstone that applies to a column.
+    fn column_tombstones(
+        &self,
+        row: &[u8],
+        family: FamilyId,
+        qualifier: &[u8],
+    ) -> Result<Vec<(TimestampRange, CommitTs)>, EngineError>;
     /// True if the tablet holds neither cells nor tombstones. Limit entries do not count.
     fn is_empty(&self) -> Result<bool, EngineError>;
     /// Number of row-range tombstones held.

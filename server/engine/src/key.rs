@@ -115,6 +115,17 @@ pub fn family_start(out: &mut Vec<u8>, row_prefix: &[u8], family: FamilyId) {
     out.extend_from_slice(&family.0.to_be_bytes());
 }
 
+/// The key prefixes of the row, family and column tombstones that apply to a column, in key order.
+pub(crate) fn tombstone_prefixes(row_prefix: &[u8], family: FamilyId, qualifier: &[u8]) -> [Vec<u8>; 3] {
+    let [mut of_row, mut of_family, mut of_column]: [Vec<u8>; 3] = Default::default();
+    family_start(&mut of_row, row_prefix, FamilyId(0));
+    family_start(&mut of_family, row_prefix, family);
+    of_family.push(KIND_TOMBSTONE);
+    column_start(&mut of_column, row_prefix, family, qualifier);
+    of_column.push(KIND_TOMBSTONE);
+    [of_row, of_family, of_column]
+}
+
 /// Extends a column prefix to the seek key for the first cell at or below `timestamp`.
 pub fn push_timestamp(column_prefix: &mut Vec<u8>, timestamp: i64) {
     column_prefix.push(KIND_NESTED);

@@ -395,6 +395,22 @@ impl Engine for MemoryEngine {
         inspect::timestamps(self.entry_iterator(), row, family, qualifier, times)
     }
 
+    fn column_tombstones(
+        &self,
+        row: &[u8],
+        family: FamilyId,
+        qualifier: &[u8],
+    ) -> Result<Vec<(TimestampRange, CommitTs)>, EngineError> {
+        let content = self.inner.lock().now.clone();
+        inspect::tombstones(
+            MapIterator::new(&content.entries),
+            &content.ranges,
+            row,
+            family,
+            qualifier,
+        )
+    }
+
     fn settle(&self, id: u64, horizon: CommitTs) -> Result<(), EngineError> {
         self.run_settle(id, horizon)
     }

@@ -1,4 +1,4 @@
-//! Scans of the stored entries that ignore visibility: a dump, a column's timestamps, family presence, the median row.
+//! Scans of the stored entries that ignore visibility: a dump, one column, family presence, the median row.
 
 use crate::api::EngineError;
 use crate::key::{self, EntryKind, Level, QUALIFIER_AT, unescaped};
@@ -6,7 +6,7 @@ use crate::range_entry::RangeEntries;
 use crate::read::iterator::{EntryIterator, SeekHeuristic, skip_to};
 use bytes::Bytes;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
-use tidemark_base::{FamilyId, TimestampRange};
+use tidemark_base::{CommitTs, FamilyId, TimestampRange};
 
 /// Decodes every stored entry.
 pub(crate) fn all_entries<S: EntryIterator>(mut iter: S, ranges: &RangeEntries) -> Result<Vec<RowEntry>, EngineError> {
@@ -77,6 +77,28 @@ pub(crate) fn timestamps<S: EntryIterator>(
     iter.status()?;
     found.dedup();
     found.reverse();
+    Ok(found)
+}
+
+/// The tombstones that apply to a column.
+pub(crate) fn tombstones<S: EntryIterator>(
+    mut iter: S,
+    ranges: &RangeEntries,
+    row: &[u8],
+    family: FamilyId,
+    qualifier: &[u8],
+) -> Result<Vec<(TimestampRange, CommitTs)>, EngineError> {
+    let of_ranges = ranges.tombstones_of(row, family);
+    let mut found: Vec<_> = of_ranges.map(|range| (range.timestamps, range.commit_ts)).collect();
+    for prefix in key::tombstone_prefixes(&key::row_prefix(row), family, qualifier) {
+        iter.seek(&prefix);
+        while let Some(rest) = iter.entry().and_then(|(key, _)| key.strip_prefix(&prefix[..])) {
+            let (commit_ts, timestamps) = key::read_tombstone(rest).map_err(|e| iter.corruption(e.to_string()))?;
+            found.push((timestamps, commit_ts));
+            iter.next();
+        }
+        iter.status()?;
+    }
     Ok(found)
 }
 

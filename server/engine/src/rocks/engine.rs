@@ -227,6 +227,16 @@ impl Engine for RocksEngine {
         inspect::timestamps(self.family_iterator(row, family, times), row, family, qualifier, times)
     }
 
+    fn column_tombstones(
+        &self,
+        row: &[u8],
+        family: FamilyId,
+        qualifier: &[u8],
+    ) -> Result<Vec<(TimestampRange, CommitTs)>, EngineError> {
+        let (iter, ranges) = self.tombstone_iterator();
+        inspect::tombstones(iter, &ranges, row, family, qualifier)
+    }
+
     fn settle(&self, id: u64, horizon: CommitTs) -> Result<(), EngineError> {
         self.run_settle(id, horizon)
     }

@@ -116,6 +116,12 @@ impl RocksEngine {
         )
     }
 
+    /// Returns an iterator that covers all tombstones and decodes no series record, plus the range entries.
+    pub(super) fn tombstone_iterator(&self) -> (CellIterator<'_>, Arc<RangeEntries>) {
+        let ranges = self.ranges.read();
+        (self.cell_iterator(&ReadOptions::default), ranges.clone())
+    }
+
     /// Returns an iterator that covers at least the cells of one row and family within `timestamps`.
     pub(super) fn family_iterator(
         &self,

@@ -22,10 +22,10 @@ const RANGES_PER_KIND_MAX: usize = 32;
 /// Why cells may be missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
-    /// A TTL was raised. The cells had expired here, which is no reason to remove them elsewhere.
-    Expiry = 0,
     /// A version limit changed, so the old one no longer hides the cells that it evicted.
-    Limit = 1,
+    Limit = 0,
+    /// A TTL was raised, so the old one no longer hides the cells that had expired.
+    Expiry = 1,
     /// A client deleted them.
     Delete = 2,
 }
@@ -58,9 +58,11 @@ impl Extent {
         self.columns |= other.columns;
     }
 
-    fn may_cover(&self, cell: &CellRef<'_>) -> bool {
+    fn may_cover(&self, cell: &CellRef<'_>, is_limited: bool) -> bool {
+        // Under a version limit, the deleted cell may have evicted an older one.
+        let from = if is_limited { i64::MIN } else { self.timestamps.from };
         cell.commit_ts.hlc <= self.last_hlc
-            && self.timestamps.contains(cell.timestamp)
+            && (from..=self.timestamps.to).contains(&cell.timestamp)
             && self.columns & column_bit(cell.family, cell.qualifier) != 0
     }
 
@@ -227,13 +229,15 @@ impl Deletes {
     }
 
     /// The strongest kind of entry that may have been committed after the cell and removed it.
-    pub(crate) fn cause(&self, cell: &CellRef<'_>) -> Option<Kind> {
+    pub(crate) fn cause(&self, cell: &CellRef<'_>, is_limited: bool) -> Option<Kind> {
         let bucket = self.buckets.get(&bucket_of(cell.row));
-        if bucket.is_some_and(|extent| extent.may_cover(cell)) {
+        if bucket.is_some_and(|extent| extent.may_cover(cell, is_limited)) {
             return Some(Kind::Delete);
         }
         let covers = |item: &&RangeItem| {
-            item.extent.may_cover(cell) && item.rows.contains(cell.row) && item.family.is_none_or(|f| f == cell.family)
+            item.extent.may_cover(cell, is_limited)
+                && item.rows.contains(cell.row)
+                && item.family.is_none_or(|f| f == cell.family)
         };
         self.ranges.iter().filter(covers).map(|item| item.kind).max()
     }
@@ -268,7 +272,7 @@ impl Deletes {
 
     pub(crate) fn read_ranges(&mut self, r: &mut Reader<'_>) -> Result<(), Malformed> {
         for _ in 0..r.length(3 * RANGES_PER_KIND_MAX, "too many ranges of deletes")? {
-            let kind = [Kind::Expiry, Kind::Limit, Kind::Delete].get(usize::from(r.u8()?));
+            let kind = [Kind::Limit, Kind::Expiry, Kind::Delete].get(usize::from(r.u8()?));
             self.ranges.push(RangeItem {
                 kind: *kind.ok_or(Malformed("unknown kind of delete"))?,
                 family: Some(FamilyId(r.u32()?)).filter(|family| family.0 != 0),

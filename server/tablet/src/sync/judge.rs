@@ -8,6 +8,9 @@
 //! its region started the round, and the sender had a link before          delete and salvage
 //! otherwise: the delete cannot have been meant for it                     keep
 //! ```
+//! An earlier TTL or version limit counts as a delete only in the region that started the round, whose settings win.
+//! A cell that a stored tombstone hides is not salvaged.
+//!
 //! A deleted cell is imported all the same, under a tombstone just above its commit timestamp. All regions then hold
 //! the same entries, and no other write to the coordinate is hidden that the cell would not have overwritten.
 
@@ -15,9 +18,9 @@ use crate::sync::deletes::{Deletes, Kind};
 use crate::sync::filter::CopyOrigin;
 use crate::sync::state::SyncState;
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
-use tidemark_base::{CellRef, CommitTs, FamilyId, RegionId, TableSchema, TimestampRange};
+use tidemark_base::{CellRef, CommitTs, FamilyId, RegionId, Scope, TableSchema, TimestampRange, TombstoneRef};
 use tidemark_engine::chunk::Chunk;
 use tidemark_engine::{Engine, EngineError};
 use tidemark_runtime::mutant;
@@ -65,6 +68,7 @@ impl Judge<'_> {
         }
         let (mut suspects, mut count) = (Suspects::new(), 0);
         let (mut out, mut looked_up) = (Rejections::default(), Ok(()));
+        chunk.visit_tombstones(|tombstone| out.add_incoming(tombstone));
         let visit = |cell: CellRef<'_>| {
             let Some(suspect) = self.suspect(&cell).filter(|_| looked_up.is_ok()) else {
                 return;
@@ -85,12 +89,10 @@ impl Judge<'_> {
     }
 
     fn suspect(&self, cell: &CellRef<'_>) -> Option<Suspect> {
-        let cause = self.purged.cause(cell)?;
-        if self
-            .schema
-            .family(cell.family)?
-            .expired(cell.timestamp, self.now_micros)
-        {
+        let family = self.schema.family(cell.family)?;
+        let cause = self.purged.cause(cell, family.max_versions.is_some())?;
+        let is_coordinator = self.schema.sync.is_some_and(|round| round.coordinator);
+        if family.expired(cell.timestamp, self.now_micros) || cause != Kind::Delete && !is_coordinator {
             return None;
         }
         let CommitTs { hlc, region, .. } = cell.commit_ts;
@@ -102,10 +104,10 @@ impl Judge<'_> {
         let history = self.sync.peers.get(&region).copied();
         let received_hlc = history.unwrap_or(self.sync.peer(self.origin.region)).received_hlc;
         let may_have_had = region == self.schema.region || hlc <= received_hlc;
-        let is_strict = self.origin.relinked && self.schema.sync.is_some_and(|round| round.coordinator);
+        let is_strict = self.origin.relinked && is_coordinator;
         let salvage = match cause {
-            Kind::Delete | Kind::Limit if hlc <= common_hlc => None,
-            Kind::Delete if is_strict || may_have_had => Some(Bytes::copy_from_slice(cell.value)),
+            _ if hlc <= common_hlc => None,
+            Kind::Delete | Kind::Expiry if is_strict || may_have_had => Some(Bytes::copy_from_slice(cell.value)),
             _ => return None,
         };
         Some(Suspect {
@@ -116,8 +118,26 @@ impl Judge<'_> {
     }
 }
 
+/// Tombstones of single versions are kept apart, because earlier rejections may have left very many.
+struct ColumnTombstones {
+    points: BTreeSet<(i64, CommitTs)>,
+    ranges: Vec<(TimestampRange, CommitTs)>,
+}
+
+impl ColumnTombstones {
+    fn hide(&self, cell: &Suspect) -> bool {
+        let later = (cell.timestamp, successor(cell.commit_ts))..=(cell.timestamp, CommitTs::MAX);
+        let covers = |(times, commit_ts): &(TimestampRange, CommitTs)| {
+            times.contains(cell.timestamp) && *commit_ts > cell.commit_ts
+        };
+        self.points.range(later).next().is_some() || self.ranges.iter().any(covers)
+    }
+}
+
 #[derive(Default)]
 struct Rejections {
+    /// The chunk's own tombstones, which the engine does not have yet. Those over row ranges are under the empty key.
+    incoming: BTreeMap<Bytes, Vec<(Bytes, OwnedScope, TimestampRange, CommitTs)>>,
     closed: Vec<Rejection>,
     tombstones: Vec<RowEntry>,
     salvage: Vec<RowEntry>,
@@ -125,19 +145,69 @@ struct Rejections {
 }
 
 impl Rejections {
+    fn add_incoming(&mut self, tombstone: TombstoneRef<'_>) {
+        let row = Bytes::copy_from_slice(tombstone.row);
+        let key = match tombstone.scope {
+            Scope::RowRange { .. } => Bytes::new(),
+            _ => row.clone(),
+        };
+        let owned = (
+            row,
+            tombstone.scope.to_owned(),
+            tombstone.timestamps,
+            tombstone.commit_ts,
+        );
+        self.incoming.entry(key).or_default().push(owned);
+    }
+
+    /// The stored and incoming tombstones of a column.
+    fn tombstones_of(
+        &self,
+        row: &[u8],
+        family: FamilyId,
+        qualifier: &[u8],
+        engine: &dyn Engine,
+    ) -> Result<ColumnTombstones, EngineError> {
+        let mut all = engine.column_tombstones(row, family, qualifier)?;
+        let incoming = [row, &[]].into_iter().filter_map(|key| self.incoming.get(key));
+        for &(ref start, ref scope, timestamps, commit_ts) in incoming.flatten() {
+            let tombstone = TombstoneRef {
+                row: start,
+                scope: scope.borrow(),
+                timestamps,
+                commit_ts,
+            };
+            if tombstone.covers(row, family, qualifier, timestamps.from) {
+                all.push((timestamps, commit_ts));
+            }
+        }
+        let (points, ranges): (Vec<_>, Vec<_>) = all.into_iter().partition(|(times, _)| times.from == times.to);
+        let points = points
+            .into_iter()
+            .map(|(times, commit_ts)| (times.to, commit_ts))
+            .collect();
+        Ok(ColumnTombstones { points, ranges })
+    }
+
     fn add_missing(&mut self, suspects: Suspects, engine: &dyn Engine) -> Result<(), EngineError> {
-        for ((row, family, qualifier), cells) in suspects {
+        for ((row, family, qualifier), mut cells) in suspects {
             let timestamps = || cells.iter().map(|cell| cell.timestamp);
             let times = TimestampRange {
                 from: timestamps().min().unwrap_or(0),
                 to: timestamps().max().unwrap_or(0),
             };
             let stored = engine.stored_timestamps(&row, family, &qualifier, times)?;
-            for cell in cells {
-                if stored.binary_search(&cell.timestamp).is_err() {
-                    self.add(&row, family, &qualifier, cell);
-                }
+            cells.retain(|cell| stored.binary_search(&cell.timestamp).is_err());
+            if cells.iter().any(|cell| cell.salvage.is_some()) {
+                let tombstones = self.tombstones_of(&row, family, &qualifier, engine)?;
+                cells
+                    .iter_mut()
+                    .filter(|cell| tombstones.hide(cell))
+                    .for_each(|cell| cell.salvage = None);
             }
+            cells
+                .into_iter()
+                .for_each(|cell| self.add(&row, family, &qualifier, cell));
         }
         Ok(())
     }

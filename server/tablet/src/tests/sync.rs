@@ -378,6 +378,56 @@ fn a_region_restored_from_before_its_first_link_revives_nothing() {
     pair.assert_visible(&[new]);
 }
 
+/// INV-51: the coordinator's earlier settings count as deletes, and the peer's do not.
+#[test]
+fn a_resync_restores_evicted_and_expired_cells_only_in_the_peer() {
+    for (changed, survives) in [(EAST, false), (WEST, true)] {
+        for (ttl_micros, max_versions) in [(Some(1_000), None), (None, Some(1))] {
+            let mut pair = Pair::new();
+            let (old, new) = (pair.put(EAST, "a", 1), pair.put(EAST, "a", NOW));
+            pair.sync(EAST);
+            (0..4).for_each(|at| pair.ship(at % 2));
+            [EAST, WEST].into_iter().for_each(|side| pair.unlink(side));
+            for settings in [(ttl_micros, max_versions), (None, None)] {
+                pair.alter(changed, |schema| {
+                    (schema.families[0].ttl_micros, schema.families[0].max_versions) = settings;
+                });
+            }
+            pair.sync(EAST);
+            pair.assert_visible(&[old, new][usize::from(!survives)..]);
+        }
+    }
+}
+
+/// INV-51.
+#[test]
+fn a_cell_does_not_return_when_the_version_that_evicted_it_was_deleted() {
+    let mut pair = Pair::new();
+    for side in [EAST, WEST] {
+        pair.alter(side, |schema| schema.families[0].max_versions = Some(1));
+    }
+    pair.put(EAST, "a", 1);
+    pair.sync(EAST);
+    [EAST, WEST].into_iter().for_each(|side| pair.unlink(side));
+    pair.put(EAST, "a", 2);
+    pair.delete(EAST, "a", 2, 2);
+    pair.sync(WEST);
+    pair.assert_visible(&[]);
+}
+
+#[test]
+fn a_cell_that_the_sender_has_deleted_is_not_salvaged() {
+    let mut pair = Pair::new();
+    pair.sync(EAST);
+    pair.put(WEST, "a", 1);
+    pair.delete(WEST, "a", 0, 9);
+    pair.ship(WEST);
+    pair.unlink(EAST);
+    pair.sync(EAST);
+    pair.assert_visible(&[]);
+    assert_eq!(pair.salvaged(EAST), [].into());
+}
+
 /// INV-52.
 #[test]
 fn a_repair_needs_a_hold_and_ships_to_the_peer() {
