@@ -263,8 +263,8 @@ pub(crate) fn change_schema(ctx: &mut ApplyContext<'_>, old: &TableSchema, new: 
     let horizon = ctx.state.apply_state.purge_horizon;
     let is_replaced = |peer: &&RegionId| new.link(**peer) != old.link(**peer);
     for peer in old.peers.iter().filter(is_replaced) {
-        // The other peers may have received more of the removed one's writes.
-        sync.diverge_above(&old.peers, horizon.hlc);
+        // A third region may hold writes that the removed peer lost in a rollback, at any time below our watermark.
+        sync.diverge_above(&old.peers, if old.peers.len() > 1 { 0 } else { horizon.hlc });
         record_received(&mut sync, ctx.state, *peer);
         sync.relinked = true;
     }

@@ -15,6 +15,8 @@ use crate::sync::judge::Judge;
 use crate::sync::state::PREFIX_SALVAGE;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{
     BatchBuilder, CommitTs, Reason, RegionId, RowRange, Scope, SyncRound, TableSchema, TimestampRange,
 };
@@ -426,6 +428,30 @@ fn a_cell_that_the_sender_has_deleted_is_not_salvaged() {
     pair.sync(EAST);
     pair.assert_visible(&[]);
     assert_eq!(pair.salvaged(EAST), [].into());
+}
+
+/// INV-49: the third region was rolled back after a write that reached only west. East's watermarks have passed it.
+#[test]
+fn the_survivors_of_a_third_region_copy_everything() {
+    let mut pair = Pair::new();
+    pair.sync(EAST);
+    let lost = RowEntry::Cell {
+        row: "a".into(),
+        family: family("f"),
+        qualifier: "q".into(),
+        timestamp: 1,
+        commit_ts: commit_ts(1),
+        value: 1u64.to_be_bytes().to_vec().into(),
+    };
+    let mut batch = pair.sides[WEST].engine.write_batch();
+    batch.import(&Chunk::from_entries(&[lost]));
+    batch.commit().unwrap();
+    (0..4).for_each(|at| pair.ship(at % 2));
+    for Replica { state, .. } in &mut pair.sides {
+        Arc::make_mut(state.schema.as_mut().unwrap()).peers.push(RegionId(3));
+    }
+    pair.sync(EAST);
+    pair.assert_visible(&[1]);
 }
 
 /// INV-52.
