@@ -4,6 +4,7 @@ use crate::control::Control;
 use crate::plan::{self, Kind, Planned};
 use crate::run::{AUDIT_LIMIT, Outcome, SERVE_LIMIT};
 use crate::site::Shape;
+use crate::sync::Story;
 use crate::{failover, retention, workload};
 use anyhow::{Result, anyhow, ensure};
 use std::collections::BTreeMap;
@@ -28,6 +29,12 @@ const NEEDED: [(&str, u64); 8] = [
 /// the node that it then asks is lagging.
 const UNKNOWN_FAMILY_READS_MAX: u64 = 6;
 
+/// What the two sides log when a link of the synced table expires.
+const EXPIRY_ERRORS: [&str; 2] = [
+    "exceeds the budget; when the peer is back: tidemark replication resync synced",
+    "this region needs a resync table=\"synced\"",
+];
+
 /// Checks the history and the regions' final states.
 pub(crate) fn verify(
     shape: &Shape,
@@ -51,7 +58,7 @@ pub(crate) fn verify(
         links_counted: true,
         serve_within: SERVE_LIMIT.as_nanos() as u64,
         converge_within: AUDIT_LIMIT.as_nanos() as u64,
-        errors_allowed: errors_allowed(faults),
+        errors_allowed: errors_allowed(shape.seed, faults),
         // User data must never appear in a log.
         secrets: vec![workload::PRIVATE.to_owned()],
         logs_needed: true,
@@ -95,9 +102,12 @@ fn clients_learn(history: &History) -> Result<()> {
 }
 
 /// The ERROR lines that the planned faults explain. Only the affected node may log them.
-fn errors_allowed(faults: &[Planned]) -> Vec<AllowedError> {
+fn errors_allowed(seed: u64, faults: &[Planned]) -> Vec<AllowedError> {
     // openraft logs this when the caller has stopped waiting, for example after a heartbeat timeout.
     let mut allowed = vec![AllowedError::anywhere("to-Raft tx send error")];
+    if Story::of(seed).is_some_and(|story| story.expires_a_link()) {
+        allowed.extend(EXPIRY_ERRORS.map(AllowedError::anywhere));
+    }
     for planned in faults {
         let (node, lines) = match &planned.kind {
             Kind::FailedSync(node) => (

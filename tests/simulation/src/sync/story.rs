@@ -85,6 +85,10 @@ impl Story {
             },
         })
     }
+
+    pub(crate) fn expires_a_link(&self) -> bool {
+        self.steps.iter().any(|step| matches!(step, Step::Expire(..)))
+    }
 }
 
 fn wait(rng: &mut ChaCha8Rng, ms: Range<u64>) -> Step {
