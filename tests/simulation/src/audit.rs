@@ -2,9 +2,11 @@
 
 use crate::control::{Control, Stage};
 use crate::retention::{self, FIRST_LIMIT, Schedule, VERSIONS};
-use crate::site::{NODES, REGIONS, Site, address, pairs};
+use crate::site::{NODES, REGIONS, Site, address};
+use crate::sync::{self, Story};
 use crate::workload::{COUNTER, FAMILY, LATER_FAMILY, SHARED, connect, own_table, rows};
 use crate::{failover, rng, time};
+use futures::future::try_join_all;
 use rand::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -71,25 +73,36 @@ fn table_specs(region: usize) -> [TableSpec; 2] {
 }
 
 /// Creates the tables and links, and waits until their sync rounds have ended.
-pub async fn setup(regions: usize) -> turmoil::Result {
+pub(crate) async fn setup(seed: u64, regions: usize, story: Option<&Story>) -> turmoil::Result {
     let clients = connect_all("setup", regions).await;
-    for (region, client) in clients.iter().enumerate() {
+    let create = async |(region, client): (usize, &Client)| {
         let admin = client.admin();
         register_peers(client, region, regions).await?;
-        for spec in table_specs(region).into_iter().chain([failover::table_spec()]) {
+        let synced = story.and_then(|story| sync::table_spec(seed, story, region));
+        for spec in table_specs(region)
+            .into_iter()
+            .chain([failover::table_spec()])
+            .chain(synced)
+        {
             let spec = TableSpec {
                 if_not_exists: true,
                 ..spec
             };
             until_done("table create", || admin.create_table(spec.clone())).await?;
         }
-    }
-    for (here, there) in pairs(regions) {
-        let admin = clients[here].admin();
-        for table in [SHARED, failover::TABLE] {
-            until_done("replication enable", || admin.enable_replication(table, REGIONS[there])).await?;
+        turmoil::Result::Ok(())
+    };
+    try_join_all(clients.iter().enumerate().map(create)).await?;
+    let admin = clients[0].admin();
+    // The round in which the third region joins also links it with the second.
+    let link = async |table: &str| {
+        for peer in &REGIONS[1..regions] {
+            until_done("replication enable", || admin.enable_replication(table, peer)).await?;
         }
-    }
+        turmoil::Result::Ok(())
+    };
+    let synced = story.filter(|story| story.starts_linked).map(|_| sync::TABLE);
+    try_join_all([SHARED, failover::TABLE].into_iter().chain(synced).map(link)).await?;
     for client in &clients {
         let is_linked = |links: Vec<LinkStatus>| links.iter().all(|link| link.sync.is_none() && !link.incomplete);
         while !client

@@ -247,10 +247,7 @@ async fn admin_tasks(
     sites: Vec<Arc<Site>>,
     ledger: Option<Ledger>,
 ) -> turmoil::Result {
-    audit::setup(regions).await?;
-    if let Some(ledger) = &ledger {
-        sync::setup(ledger).await?;
-    }
+    audit::setup(seed, regions, ledger.as_ref().map(|ledger| &*ledger.story)).await?;
     control.enter(Stage::Begin);
     let end = control.clone();
     let audit = async move {

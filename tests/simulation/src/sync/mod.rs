@@ -19,12 +19,10 @@ pub(crate) use operator::Operator;
 pub use story::NAMES;
 pub(crate) use story::{Step, Story};
 
-use crate::audit::{connect_all, until_done};
 use crate::control::{Control, Stage};
 use crate::retention::{EXPIRING, FIRST_LIMIT, VERSIONS};
 use crate::rng;
-use crate::site::REGIONS;
-use crate::workload::{ADMIN_HOST, FAMILY, SHARED};
+use crate::workload::{FAMILY, SHARED};
 use futures::future::try_join;
 use rand::Rng;
 use std::time::Duration;
@@ -44,8 +42,8 @@ fn expiring(ttl_days: u32) -> Family {
     }
 }
 
-/// A region's table, with its own splits and layout.
-fn table_spec(seed: u64, region: usize) -> TableSpec {
+/// A region's table, with its own splits and layout; `None` if its first link is to create it.
+pub(crate) fn table_spec(seed: u64, story: &Story, region: usize) -> Option<TableSpec> {
     let mut rng = rng::stream(seed, &format!("synced table {region}"));
     let blocks = [None, Some(Duration::from_secs(1))];
     let layout = blocks
@@ -60,27 +58,10 @@ fn table_spec(seed: u64, region: usize) -> TableSpec {
         ..Family::new(VERSIONS)
     };
     let splits = SPLITS.iter().filter(|_| rng.random_ratio(1, 4));
-    TableSpec {
+    (story.absent != Some(region)).then(|| TableSpec {
         split_at: splits.map(|row| row.as_bytes().to_vec()).collect(),
-        if_not_exists: true,
         ..TableSpec::new(TABLE, [plain, versions, expiring(2)])
-    }
-}
-
-/// Creates the table, and links it if the story starts that way.
-pub(crate) async fn setup(ledger: &Ledger) -> turmoil::Result {
-    let (story, clients) = (&ledger.story, connect_all(ADMIN_HOST, ledger.regions).await);
-    for (region, client) in clients.iter().enumerate().filter(|(n, _)| story.absent != Some(*n)) {
-        let (admin, spec) = (client.admin(), table_spec(ledger.seed, region));
-        until_done("table create", || admin.create_table(spec.clone())).await?;
-    }
-    if story.starts_linked {
-        let admin = clients[0].admin();
-        for peer in &REGIONS[1..ledger.regions] {
-            until_done("replication enable", || admin.enable_replication(TABLE, peer)).await?;
-        }
-    }
-    Ok(())
+    })
 }
 
 /// Plays the story, and checks the table once its links are healthy.
