@@ -5,7 +5,7 @@ use crate::settings::{COPY_CHUNK_BYTES_MIN, ReplicationSettings};
 use crate::status::cause::{Backoff, Cause};
 use std::collections::VecDeque;
 use std::time::Duration;
-use tidemark_base::{Error, Reason};
+use tidemark_base::{Error, ErrorKind, Reason};
 
 /// An idle copy saves up at most this much of its rate.
 const BURST: Duration = Duration::from_millis(250);
@@ -163,6 +163,10 @@ impl Setback {
                 format!("the tablet cannot be copied to {peer}: {error}"),
                 "check the disk and log of the tablet's leader; restart that node to transfer leadership".to_owned(),
             ),
+            Setback::Peer(error) if error.kind() == ErrorKind::StorageFull => (
+                format!("the copy is failing: a disk in {peer} is full: {}", error.message()),
+                format!("free up or add disk space in {peer}; the copy resumes automatically"),
+            ),
             Setback::Peer(error) => {
                 let cause = Cause::from_error(error);
                 let message = format!("the copy is failing: {}", cause.message(peer));
@@ -175,7 +179,6 @@ impl Setback {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidemark_base::ErrorKind;
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -249,7 +252,7 @@ mod tests {
             assert_eq!(wait.explain("t", "west"), ("west: m".to_owned(), String::new()));
         }
         let full = of_peer(ErrorKind::StorageFull, Reason::DiskFull);
-        assert!(!full.is_wait() && !full.explain("t", "west").1.is_empty());
+        assert!(!full.is_wait() && full.explain("t", "west").1.contains("disk space in west"));
         assert_eq!(full.retry_delay(9, Duration::ZERO, &settings), 3 * SECOND);
     }
 }

@@ -29,7 +29,7 @@ const EMPTY_TABLETS_PER_LINK: usize = 32;
 /// A chunk may exceed its size by one value of 8 MiB and its key.
 const CHUNK_EXCESS_BYTES: usize = 9 << 20;
 /// Less is copied too quickly for its progress to matter.
-const FLUSH_BYTES_MIN: u64 = 1 << 20;
+const FLUSH_BYTES_MIN: u64 = 64 << 10;
 /// How often a chunk is resent to a busy peer before its memory is released.
 const BUSY_RESENDS_MAX: u32 = 5;
 /// How often a throttled copy checks whether the rate has changed.
