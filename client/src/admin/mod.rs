@@ -249,7 +249,7 @@ pub struct LinkStatus {
     pub sync: Option<SyncStatus>,
     /// The number of cells in this region's salvage list of the table; see [`Admin::read_salvage`].
     pub salvaged_cells: u64,
-    /// Whether this region lacks data of the peer: its copy is still arriving, or the peer has let the link expire.
+    /// Whether this region lacks data of the peer: during a copy, or after an expiry or a rollback.
     pub incomplete: bool,
     /// Whether the link needs a resync if its `cause` persists.
     pub broken: bool,

@@ -26,7 +26,7 @@ pub(crate) enum Health {
 pub(crate) enum Presence {
     /// The table does not exist there.
     Missing,
-    /// The table lacks data that another region has.
+    /// The table lacks data that another region has, also after a rollback.
     Incomplete,
     Complete,
 }
@@ -71,7 +71,7 @@ pub(crate) fn classify(tables: &[String], responses: &BTreeMap<u64, v1::ProbeRes
         }
     }
     for table in &newest.tables {
-        let presence = match table.incomplete {
+        let presence = match table.incomplete || table.rolled_back {
             true => Presence::Incomplete,
             false => Presence::Complete,
         };
@@ -178,6 +178,14 @@ mod tests {
         };
         assert_eq!(presence(&[1, 2]), (Some(Presence::Incomplete), None));
         assert_eq!(presence(&[1, 2, 3]).1, Some(Presence::Missing));
+    }
+
+    #[test]
+    fn a_rolled_back_table_is_incomplete() {
+        let mut restored = node(1, &[]);
+        restored.tables[0].rolled_back = true;
+        let report = classify(&["t".into()], &BTreeMap::from([(1, restored)]));
+        assert_eq!(report.tables["t"], Some(Presence::Incomplete));
     }
 
     #[test]

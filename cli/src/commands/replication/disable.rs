@@ -76,6 +76,12 @@ fn losses(links: &[LinkStatus], peer: &str) -> Vec<String> {
     } else if link.incomplete {
         lines.push(format!("this region's copy stays incomplete: it lacks data of {peer}"));
     }
+    if link.sync.is_some() || link.incomplete || link.broken {
+        lines.push(format!(
+            "clients will take a partial table for complete; in the region that lacks data, export the writes that \
+             only it has, and run: tidemark table drop {table}"
+        ));
+    }
     for other in links.iter().map(|link| &link.peer).filter(|other| *other != peer) {
         lines.push(format!(
             "{other} may have received other writes of {peer} than this region; if {peer} is gone for good, disable \
@@ -109,7 +115,14 @@ mod tests {
             ..link("west")
         };
         let text = losses(&[link("north"), behind], "west").join("\n");
-        for part in ["7 ms", "9 ms", "3 quarantined", "unfinished", "resync t --peer north"] {
+        for part in [
+            "7 ms",
+            "9 ms",
+            "3 quarantined",
+            "unfinished",
+            "table drop t",
+            "resync t --peer north",
+        ] {
             assert!(text.contains(part), "{part}: {text}");
         }
     }

@@ -259,6 +259,10 @@ async fn a_rolled_back_region_is_resynced_without_reviving_deleted_rows() {
         put_rows(&cluster.table(WEST), "only-west-", 5).await?;
         wait_blocked(&cluster, EAST, "west was rolled back").await?;
         expect_rows(&cluster.table(WEST), "deleted-", 13).await?;
+        wait_for("west to report that it is incomplete", TIMEOUT, || async {
+            Ok(cluster.link(WEST).await?.incomplete.then_some(()))
+        })
+        .await?;
 
         let salvaged = sync(&cluster, EAST, "replication resync T --peer west --yes").await?;
         expect_verified(&cluster).await?;
