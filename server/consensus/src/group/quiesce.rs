@@ -328,6 +328,16 @@ impl Group {
         self.inner.quiescence.is_quiescent()
     }
 
+    /// True if this replica is quiescent, and has not woken within the last `time`.
+    pub fn is_dormant(&self, time: Duration) -> bool {
+        let inner = &self.inner;
+        let since = inner
+            .liveness
+            .now()
+            .saturating_sub(inner.quiescence.woke_at.load(Ordering::SeqCst));
+        self.is_quiescent() && since >= to_ticks(time, &inner.settings)
+    }
+
     /// Quiesces the group if it has been idle for long enough. Called in each housekeeping round.
     pub(crate) async fn maybe_quiesce(&self) {
         let inner = &self.inner;
@@ -527,7 +537,7 @@ impl Group {
     }
 
     /// Runs one tick of a quiescent replica, and adds the nodes that need a coalesced heartbeat to `targets`.
-    fn tick_quiescent(&self, jitter: f64, targets: &mut BTreeSet<NodeId>) {
+    fn tick_quiescent(&self, jitter: impl FnOnce() -> f64, targets: &mut BTreeSet<NodeId>) {
         let settings = &self.inner.settings;
         let (shortest, longest) = settings.election_timeout_range();
         match self.inner.tick_outcome(to_ticks(shortest, settings)) {
@@ -540,7 +550,7 @@ impl Group {
                     tokio::spawn(async move { group.renew_lease_and_wake(following).await });
                 }
             }
-            TickOutcome::LeaderTimedOut => self.wake_and_campaign((longest - shortest).mul_f64(jitter)),
+            TickOutcome::LeaderTimedOut => self.wake_and_campaign((longest - shortest).mul_f64(jitter())),
         }
     }
 
@@ -572,13 +582,18 @@ impl NodeLiveness {
     pub(crate) fn tick(&self, groups: &[Group], mut jitter: impl FnMut() -> f64) -> (Vec<NodeId>, Bytes) {
         let tick = self.advance();
         let mut targets = BTreeSet::new();
+        let is_heartbeat = tick.is_multiple_of(TICKS_PER_HEARTBEAT);
         for group in groups {
+            // Followers learn what a leader's tick finds only from the next heartbeat.
+            if !is_heartbeat && group.inner.quiescence.has_quiescent_followers.load(Ordering::SeqCst) {
+                continue;
+            }
             group.check_leadership();
             if group.is_quiescent() {
-                group.tick_quiescent(jitter(), &mut targets);
+                group.tick_quiescent(&mut jitter, &mut targets);
             }
         }
-        if !tick.is_multiple_of(TICKS_PER_HEARTBEAT) {
+        if !is_heartbeat {
             targets.clear();
         }
         let mut body = Vec::new();

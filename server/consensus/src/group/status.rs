@@ -52,6 +52,12 @@ impl Group {
         build_status(&self.inner.status_source(), &metrics)
     }
 
+    /// [`GroupStatus::fault`], without building the rest of the status.
+    pub fn fault(&self) -> Option<String> {
+        let running = || running_fault(&self.inner.raft.metrics().borrow_watched());
+        self.inner.machine.fault().or_else(running)
+    }
+
     /// The leader as known to this replica; see [`Leadership::leader`].
     pub fn leader(&self) -> Option<NodeId> {
         self.leadership().leader

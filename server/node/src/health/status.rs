@@ -15,7 +15,10 @@ use tidemark_ops::Readiness;
 use tidemark_runtime::coverage::CoverageMark;
 use tidemark_runtime::{ClockVerdict, GaugeFamily, Metrics, SharedClock};
 use tidemark_services::{DiskGuard, LeadingGroup, NodeInfo, Pong};
-use tidemark_tablet::ReplicationState;
+use tidemark_tablet::{ReplicationState, Tablet};
+
+/// A quiescent tablet's size changes only with flushes and compactions, and is measured about this often.
+const QUIESCENT_MEASURE_SECS: u64 = 10;
 
 /// The source of this node's health and status reports.
 pub struct NodeStatus {
@@ -112,7 +115,15 @@ impl NodeStatus {
         let quiescent = all.iter().filter(|t| t.group().is_quiescent()).count();
         self.quiescent.unlabelled().set(quiescent as f64);
         self.tablets.with(&["follower"]).set((all.len() - leaders) as f64);
-        let bytes: BTreeMap<TabletId, u64> = all.iter().map(|t| (t.descriptor().tablet, t.disk_bytes())).collect();
+        let (before, second) = (self.tablet_bytes.lock().clone(), self.clock.monotonic().as_secs());
+        let measure = |tablet: &Tablet| {
+            let id = tablet.descriptor().tablet;
+            let is_due =
+                !tablet.group().is_quiescent() || second.wrapping_add(id.0).is_multiple_of(QUIESCENT_MEASURE_SECS);
+            let cached = before.get(&id).copied().filter(|_| !is_due);
+            (id, cached.unwrap_or_else(|| tablet.disk_bytes()))
+        };
+        let bytes: BTreeMap<TabletId, u64> = all.iter().map(measure).collect();
         let (view, mut backlog) = (self.catalog.view(), BTreeMap::new());
         for tablet in &all {
             let state = tablet.replication_state();
@@ -310,7 +321,10 @@ impl NodeInfo for NodeStatus {
                 disk_bytes: bytes.get(&tablet.descriptor().tablet).copied().unwrap_or(0),
                 error: tablet
                     .error()
-                    .or_else(|| lagging_followers(&tablet.group().status()))
+                    // A group quiesces only when all followers have caught up.
+                    .or_else(|| {
+                        (!tablet.group().is_quiescent()).then(|| lagging_followers(&tablet.group().status()))?
+                    })
                     .unwrap_or_default(),
             })
             .collect();

@@ -3,7 +3,7 @@
 //! ```text
 //! disk, memtables   every 200 ms   never blocks: write admission depends on its latest measurement
 //! tablets           every second   waits for proposals: due flushes, quarantine, idempotency tokens
-//! feeds             every second   compacts one trimmed feed at a time
+//! feeds             every 3 s      compacts one trimmed feed at a time
 //! GC                when due       rewrites one tablet at a time, which may take hours
 //! ```
 
@@ -21,6 +21,8 @@ use tracing::{info, warn};
 const DISK_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between rounds of tablet maintenance.
 const TABLET_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between looks for trimmed feeds.
+const FEED_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Monitors free disk space and the shared memtable budget until shutdown.
 pub(crate) async fn monitor_disk(
@@ -81,7 +83,7 @@ pub(crate) async fn compact_feeds(registry: Arc<TabletRegistry>, shutdown: Cance
         }
         tokio::select! {
             () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(TABLET_INTERVAL) => {}
+            () = tokio::time::sleep(FEED_INTERVAL) => {}
         }
     }
 }

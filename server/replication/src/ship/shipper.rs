@@ -41,6 +41,9 @@ pub(crate) struct ShipperDeps {
     pub(crate) stop: CancellationToken,
 }
 
+/// Without a known change, the streams are reconciled once in this many heartbeat intervals.
+const FULL_PASS_HEARTBEATS: u32 = 2;
+
 type StreamKey = (TabletId, String);
 
 /// A stream is restarted when any of these values changes.
@@ -96,11 +99,22 @@ impl Shipper {
     pub(crate) async fn run(self: Arc<Self>) {
         let mut changes = self.deps.catalog.watch();
         let interval = Duration::from_millis(self.deps.settings.reconcile_interval_ms);
+        // The leaders' terms at the last pass, and when the next is due whatever they are.
+        let (mut terms, mut due) = (BTreeMap::new(), Duration::ZERO);
         loop {
-            self.reconcile();
+            let now = self.deps.clock.monotonic();
+            if now >= due || self.is_outdated(&terms) {
+                let term = |tablet: &Tablet| Some((tablet.descriptor().tablet, self.linked_term(tablet)?));
+                terms = self.deps.tablets.local().iter().filter_map(term).collect();
+                due = now + FULL_PASS_HEARTBEATS * self.deps.settings.heartbeat_interval();
+                self.reconcile();
+            }
             tokio::select! {
                 _ = self.deps.stop.cancelled() => break,
-                changed = changes.changed() => if changed.is_err() { break },
+                changed = changes.changed() => match changed {
+                    Ok(()) => due = Duration::ZERO,
+                    Err(_) => break,
+                },
                 _ = tokio::time::sleep(interval) => {}
             }
         }
@@ -149,6 +163,25 @@ impl Shipper {
             .iter()
             .map(|(peer, budget)| (peer.clone(), budget.used()))
             .collect()
+    }
+
+    /// True if a stream has ended, or a leadership differs from `terms`. A quiescent replica wakes
+    /// before its leadership changes, so an idle node finds that out cheaply.
+    fn is_outdated(&self, terms: &BTreeMap<TabletId, u64>) -> bool {
+        let differs = |tablet: &Tablet| self.linked_term(tablet) != terms.get(&tablet.descriptor().tablet).copied();
+        let has_ended = |stream: &RunningStream| stream.ended.load(Ordering::Relaxed);
+        let tablets = self.deps.tablets.local();
+        let mut awake = tablets
+            .iter()
+            .filter(|tablet| !tablet.group().is_dormant(Duration::from_secs(1)));
+        awake.any(differs) || self.running.lock().values().any(has_ended)
+    }
+
+    /// The term in which this node leads a tablet that has peers.
+    fn linked_term(&self, tablet: &Tablet) -> Option<u64> {
+        tablet.schema().filter(|schema| !schema.peers.is_empty())?;
+        let leadership = tablet.group().leadership();
+        leadership.ready.then_some(leadership.term)
     }
 
     fn reconcile(&self) {

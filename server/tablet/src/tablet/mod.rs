@@ -223,7 +223,7 @@ impl Tablet {
     pub fn error(&self) -> Option<String> {
         let shared = &self.inner.shared;
         let fault = shared.fault.lock().clone();
-        let fault = fault.or_else(|| self.inner.group.status().fault);
+        let fault = fault.or_else(|| self.inner.group.fault());
         fault.or_else(|| shared.engine().ok()?.poisoned())
     }
 
