@@ -34,7 +34,9 @@ pub use tidemark_base::batch::SERVER_TIMESTAMP;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowMutation {
     row: Bytes,
-    families: Vec<Box<str>>,
+    /// The distinct family names. Most rows have one, which then takes a single allocation.
+    first_family: Option<Box<str>>,
+    other_families: Vec<Box<str>>,
     ops: Vec<Op>,
     /// The qualifiers and values, concatenated in the order of `ops`.
     data: Vec<u8>,
@@ -93,7 +95,8 @@ impl RowMutation {
     pub fn with_capacity(row: impl AsRef<[u8]>, mutations: usize, bytes: usize) -> RowMutation {
         RowMutation {
             row: Bytes::copy_from_slice(row.as_ref()),
-            families: Vec::new(),
+            first_family: None,
+            other_families: Vec::new(),
             ops: Vec::with_capacity(mutations),
             data: Vec::with_capacity(bytes),
             is_idempotent: true,
@@ -105,11 +108,17 @@ impl RowMutation {
     /// The value must fit the column's type, or the mutation fails with `TYPE_MISMATCH`: an `f64`, or an integer that
     /// it holds exactly, for `float64`; an integer for `int64`; a `bool` for `bool`; text or bytes for `string` (UTF-8
     /// only) and for untyped columns.
+    #[inline(always)]
     pub fn put(mut self, family: &str, qualifier: impl AsRef<[u8]>, timestamp: i64, value: impl Into<Value>) -> Self {
-        let value = value.into();
+        // Inlining only this wrapper avoids moving the whole mutation for each cell.
+        self.push_put(family, qualifier.as_ref(), timestamp, &value.into());
+        self
+    }
+
+    fn push_put(&mut self, family: &str, qualifier: &[u8], timestamp: i64, value: &Value) {
         let op = Op::Put {
             family: self.family(family),
-            qualifier_bytes: self.append(qualifier.as_ref()),
+            qualifier_bytes: self.append(qualifier),
             value_bytes: value.with_stored(|stored| self.append(stored)),
             value_type: match value.value_type() {
                 ValueType::String => ValueType::Bytes,
@@ -119,7 +128,6 @@ impl RowMutation {
         };
         self.is_idempotent &= timestamp != SERVER_TIMESTAMP;
         self.ops.push(op);
-        self
     }
 
     /// Deletes the cell of a column that has this timestamp.
@@ -193,16 +201,25 @@ impl RowMutation {
         self
     }
 
+    /// The index of a family, which is added if it is new.
     fn family(&mut self, name: &str) -> u32 {
-        let at = self
-            .families
-            .iter()
-            .position(|f| same_name(f.as_bytes(), name.as_bytes()))
-            .unwrap_or_else(|| {
-                self.families.push(name.into());
-                self.families.len() - 1
-            });
-        at as u32
+        let first = self.first_family.get_or_insert_with(|| name.into());
+        if same_name(first.as_bytes(), name.as_bytes()) {
+            return 0;
+        }
+        let at = self.other_families.iter().position(|other| **other == *name);
+        let at = at.unwrap_or_else(|| {
+            self.other_families.push(name.into());
+            self.other_families.len() - 1
+        });
+        at as u32 + 1
+    }
+
+    fn family_name(&self, index: u32) -> &str {
+        match index.checked_sub(1) {
+            None => self.first_family.as_deref().unwrap_or_default(),
+            Some(at) => &self.other_families[at as usize],
+        }
     }
 
     /// Saturates lengths that exceed 32 bits; the batch builder rejects far smaller ones.
@@ -217,11 +234,19 @@ impl RowMutation {
         known: &[FamilyView],
         batch: &mut BatchBuilder,
     ) -> std::result::Result<(), EncodeError> {
-        let mut families = Vec::with_capacity(self.families.len());
-        for name in &self.families {
-            let family = known.iter().find(|family| *family.name == **name);
-            families.push(family.ok_or_else(|| EncodeError::FamilyNotFound(name.to_string()))?);
+        let resolve = |name: &str| {
+            let family = known.iter().find(|family| *family.name == *name);
+            family.ok_or_else(|| EncodeError::FamilyNotFound(name.to_owned()))
+        };
+        let first = self.first_family.as_deref().map(resolve).transpose()?;
+        let mut others = Vec::new();
+        for name in &self.other_families {
+            others.push(resolve(name)?);
         }
+        let view = |index: u32| match (first, index) {
+            (Some(first), 0) => first,
+            _ => others[index as usize - 1],
+        };
         let reject = EncodeError::Invalid;
         batch.begin_row(&self.row).map_err(reject)?;
         let mut rest = &self.data[..];
@@ -240,14 +265,16 @@ impl RowMutation {
                     value_type,
                     timestamp,
                 } => {
-                    let (family, qualifier) = (families[family as usize], take(qualifier_bytes));
+                    let (family, qualifier) = (view(family), take(qualifier_bytes));
                     let column = family.types.of(qualifier);
-                    let value = column.convert(value_type, take(value_bytes), &mut buffer);
+                    let Some(value) = column.convert(value_type, take(value_bytes), &mut buffer) else {
+                        return Err(reject(column.mismatch(value_type, &family.name, qualifier)));
+                    };
                     MutationRef::Put {
                         family: family.id,
                         qualifier,
                         timestamp,
-                        value: value.ok_or_else(|| reject(column.mismatch(value_type, &family.name, qualifier)))?,
+                        value,
                     }
                 }
                 Op::DeleteColumn {
@@ -256,14 +283,14 @@ impl RowMutation {
                     timestamps,
                 } => MutationRef::Delete {
                     scope: Scope::Column {
-                        family: families[family as usize].id,
+                        family: view(family).id,
                         qualifier: take(qualifier_bytes),
                     },
                     timestamps: timestamps.for_delete().map_err(reject)?,
                 },
                 Op::DeleteFamily { family, timestamps } => MutationRef::Delete {
                     scope: Scope::Family {
-                        family: families[family as usize].id,
+                        family: view(family).id,
                     },
                     timestamps: timestamps.for_delete().map_err(reject)?,
                 },
@@ -272,7 +299,9 @@ impl RowMutation {
                     timestamps: timestamps.for_delete().map_err(reject)?,
                 },
             };
-            batch.push(mutation).map_err(reject)?;
+            if let Err(error) = batch.push(mutation) {
+                return Err(reject(error));
+            }
         }
         batch.end_row().map_err(reject)
     }
@@ -286,7 +315,7 @@ impl RowMutation {
             rest = tail;
             Bytes::copy_from_slice(head)
         };
-        let name = |family: u32| self.families[family as usize].to_string();
+        let name = |family: u32| self.family_name(family).to_owned();
         let wire = |op: &Op| match *op {
             Op::Put {
                 family,

@@ -138,6 +138,10 @@ impl Clone for FlushCursor {
 
 /// A message to the writer's task.
 #[derive(Debug)]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "nearly every message is a write, and boxing it would allocate"
+)]
 pub(crate) enum Message {
     Write(PendingWrite),
     Flush(Flush),
