@@ -176,7 +176,7 @@ fn join((table, peer, region, cluster_id, round): (String, String, u16, String, 
         region: RegionId(region),
         cluster_id,
         role: MemberRole::Joining,
-        raises_ttl: false,
+        unlinks_first: false,
         kept: Default::default(),
     };
     let here = member(identity().region_name, 1, "id".into());

@@ -108,9 +108,9 @@ pub struct RoundMember {
     pub cluster_id: String,
     /// When its new links count as incomplete.
     pub role: MemberRole,
-    /// It must raise a TTL to the coordinator's before it joins, and gives up its links for that.
+    /// It gives up its links before it joins, so that its own changes of retention are purged instead of copied.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub raises_ttl: bool,
+    pub unlinks_first: bool,
     /// The tokens of the links that it keeps, by peer. Its links with all other members are new.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub kept: BTreeMap<String, u64>,

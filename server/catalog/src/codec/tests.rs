@@ -200,7 +200,7 @@ fn join() -> Command {
         region: RegionId(region),
         cluster_id: format!("c{region}"),
         role,
-        raises_ttl: false,
+        unlinks_first: false,
         kept: Default::default(),
     };
     let members = vec![

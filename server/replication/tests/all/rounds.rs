@@ -368,5 +368,14 @@ async fn a_ttl_that_the_peer_raises_late_deletes_nothing() {
     assert_eq!(plan.notes, ["the table is altered in west: set-family m:ttl=1d"]);
     until_done(&[&east, &west]).await;
     assert_eq!([rows(&east), rows(&west)], [["new", "old"]; 2]);
+
+    // West has already raised the TTL, late, and its link still holds back the purge of that tombstone.
+    east.replicator.disable("t", "west", true).await.unwrap();
+    east.set_family("t", ttl(100)).await;
+    put("older", 50).await;
+    west.set_family("t", ttl(100)).await;
+    east.replicator.resync("t", "west", false).await.unwrap();
+    until_done(&[&east, &west]).await;
+    assert_eq!([rows(&east), rows(&west)], [["new", "old", "older"]; 2]);
     stop([east, west]).await;
 }

@@ -279,6 +279,10 @@ pub(crate) fn change_schema(ctx: &mut ApplyContext<'_>, old: &TableSchema, new: 
     for peer in new.peers.iter().filter(is_replaced) {
         sync.peers.entry(*peer).or_default().feed_start = ctx.state.apply_state.feed_next;
     }
+    // No repair can arrive any more, and an idle tablet would never pass the end of the hold.
+    if new.peers.is_empty() {
+        sync.hold_until_hlc = 0;
+    }
     if sync != *ctx.state.sync {
         ctx.update_sync(|state| *state = sync);
     }

@@ -12,7 +12,7 @@ fn plan(role: MemberRole, peers: &[(&str, u16)]) -> RoundPlan {
         region: RegionId(region),
         cluster_id: cluster_id.into(),
         role,
-        raises_ttl: false,
+        unlinks_first: false,
         kept: BTreeMap::new(),
     };
     let peers = peers.iter().map(|(name, region)| member(name, *region, name));

@@ -110,12 +110,12 @@ impl LinkAdmin {
         let (ours, now) = (TableFamilies::of(table), Stamp::new(self.clock.now_ms(), view.region));
         let resync = plan.resync.then_some(now);
         let both = reconcile(&table.name, (caller, families), (&here.name, &ours), resync)?;
-        if both.raises_ttl() && !here.raises_ttl {
+        if both.raises_ttl() && !here.unlinks_first {
             let message = format!("a TTL has changed since the round was planned with {}", here.name);
             return Err(Error::new(ErrorKind::FailedPrecondition, Reason::SyncOutdated, message));
         }
         // The tombstone of a raise must stay here. Without peers it enters no feed, and the freeze purges it.
-        for (peer, link) in table.live_links().filter(|_| here.raises_ttl) {
+        for (peer, link) in table.live_links().filter(|_| here.unlinks_first) {
             let change = LinkChange::MarkIncomplete { link: link.link };
             self.set_link(&table.name, peer, change).await?;
         }
@@ -125,7 +125,7 @@ impl LinkAdmin {
             mode: MergeMode::Newest,
         };
         self.catalog.execute(merge).await?;
-        if !here.raises_ttl {
+        if !here.unlinks_first {
             return Ok(());
         }
         let revision = self.catalog.view().table_or_error(&table.name)?.revision;

@@ -142,11 +142,11 @@ impl Survey {
         SyncRecord::next_id(latest, RegionId(self.coordinator().region))
     }
 
-    /// The plan. The members in `raising` must raise a TTL, and give up all their links for that.
-    pub(crate) fn plan(&self, raising: &BTreeSet<String>) -> RoundPlan {
+    /// The plan. The members in `unlinking` give up all their links first.
+    pub(crate) fn plan(&self, unlinking: &BTreeSet<String>) -> RoundPlan {
         let member = |member: &MemberState| {
             let kept = |other: &MemberState| {
-                let is_unlinked = raising.contains(&member.name) || raising.contains(&other.name);
+                let is_unlinked = unlinking.contains(&member.name) || unlinking.contains(&other.name);
                 let token = self.healthy_token(member, other).filter(|_| !is_unlinked)?;
                 Some((other.name.clone(), token))
             };
@@ -155,7 +155,7 @@ impl Survey {
                 region: RegionId(member.region),
                 cluster_id: member.cluster_id.clone(),
                 role: self.role(member),
-                raises_ttl: raising.contains(&member.name),
+                unlinks_first: unlinking.contains(&member.name),
                 kept: self.members.iter().filter_map(kept).collect(),
             }
         };

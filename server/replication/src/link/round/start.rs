@@ -27,7 +27,7 @@ impl Proposal {
         let here = survey.coordinator();
         let table = here.table.as_ref();
         let table = table.ok_or_else(|| Error::internal("the coordinator has no such table"))?;
-        let (mut families, mut raising) = (TableFamilies::of(table), BTreeSet::new());
+        let (mut families, mut unlinking) = (TableFamilies::of(table), BTreeSet::new());
         let (mut enabled, mut resync) = (Enabled::default(), ResyncPlan::default());
         resync.members = survey.members.iter().map(|member| member.name.clone()).collect();
         // A healthy link carries schema changes by itself.
@@ -43,8 +43,9 @@ impl Proposal {
             let theirs = TableFamilies::decode(&TableFamilies::of(theirs).encode())?;
             let now = survey.resync.then_some(now);
             let both = reconcile(&survey.table, (&here.name, &families), (&member.name, &theirs), now)?;
-            if both.raises_ttl() {
-                raising.insert(member.name.clone());
+            // INV-51: even with equal TTLs. It may have merged a raise late, before its rollback was noticed.
+            if survey.resync {
+                unlinking.insert(member.name.clone());
             }
             for (merged, name) in [(&both.coordinator, &here.name), (&both.member, &member.name)] {
                 let changes = merged.changes.iter();
@@ -59,7 +60,7 @@ impl Proposal {
         }
         Ok(Proposal {
             table: table.id,
-            plan: survey.plan(&raising),
+            plan: survey.plan(&unlinking),
             survey,
             families,
             enabled,
