@@ -2,7 +2,8 @@
 
 use super::Replicator;
 use crate::link::admin::{Enabled, LinkOptions, ResyncPlan};
-use tidemark_base::Result;
+use crate::status::cause::Cause;
+use tidemark_base::{Error, ErrorKind, Reason, Result};
 use tidemark_catalog::LinkChange;
 
 impl Replicator {
@@ -53,8 +54,14 @@ impl Replicator {
         self.inner.admin.set_link(table, peer, LinkChange::Pause).await
     }
 
-    /// Resumes shipping where it was paused.
+    /// Resumes shipping where it was paused. Fails with `LINK_STALE` if the link has expired.
     pub async fn resume(&self, table: &str, peer: &str) -> Result<()> {
+        let view = self.inner.catalog.view();
+        if let Some(link) = view.table_or_error(table)?.links.get(peer).filter(|link| link.expired) {
+            let cause = Cause::expired(link.expired_by_peer, &view.region_name, peer);
+            let error = Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, cause.message(peer));
+            return Err(error.action(cause.action(table, peer)));
+        }
         self.inner.admin.set_link(table, peer, LinkChange::Resume).await
     }
 

@@ -207,8 +207,8 @@ impl Cause {
                 format!("{region} was rolled back: it has lost data that it had exchanged with {intact}")
             }
             Cause::Expired { region, behind } => format!(
-                "{region} dropped its backlog for {behind}, which exceeded its budget or nearly filled a disk; neither \
-                 region ships to the other"
+                "{region} dropped its backlog for {behind}, which exceeded its budget or nearly filled a disk, or \
+                 {behind} was rebuilt; neither region ships to the other"
             ),
             Cause::Moved(why) => format!("the link is held: {why}"),
             Cause::NoLeader => "no reachable node leads the tablet".to_owned(),

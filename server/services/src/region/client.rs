@@ -17,6 +17,7 @@ use crate::node_info::NodeIdentity;
 use crate::region::service::TARGET_REGION;
 use crate::region::transport::Sender;
 use crate::rpc::call::CLUSTER_ID;
+use crate::rpc::call::OTHER_CLUSTER;
 use crate::rpc::channel::{MESSAGE_BYTES_MAX, channel, request_with_timeout};
 use crate::rpc::errors::{deadline_exceeded, from_status};
 use async_trait::async_trait;
@@ -258,7 +259,7 @@ impl RegionLink {
     {
         let lane = &self.lanes[lane % LANES];
         let first = lane.current.load(Ordering::Relaxed);
-        let mut failures = Vec::new();
+        let (mut failures, mut is_replaced) = (Vec::new(), !self.addresses.is_empty());
         for step in 0..self.addresses.len() {
             let index = (first + step) % self.addresses.len();
             let connection = self.connection(lane, index)?;
@@ -287,7 +288,14 @@ impl RegionLink {
                 }
                 return Err(error);
             }
+            is_replaced &= error.object_name() == OTHER_CLUSTER;
             failures.push(format!("{}: {}", self.addresses[index], error.message()));
+        }
+        // Waiting does not help if the peer was rebuilt.
+        if is_replaced {
+            let message = format!("another cluster runs at every address of region {}", self.peer);
+            let error = Error::new(ErrorKind::FailedPrecondition, Reason::PeerMismatch, message);
+            return Err(error.object(format!("peer {}", self.peer)));
         }
         Err(self.unreachable(failures))
     }

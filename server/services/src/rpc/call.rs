@@ -89,6 +89,9 @@ impl Call {
     }
 }
 
+/// The object of the error of [`check_cluster`].
+pub(crate) const OTHER_CLUSTER: &str = "another cluster";
+
 /// Rejects a request from another cluster, one of whose nodes used to have this address. Otherwise that cluster would
 /// acknowledge a write that is stored here. The sender treats the node as unreachable and tries the next one.
 pub(crate) fn check_cluster(context: &ServiceContext, metadata: &MetadataMap) -> Result<(), Error> {
@@ -110,6 +113,7 @@ pub(crate) fn check_cluster(context: &ServiceContext, metadata: &MetadataMap) ->
         identity.node, identity.cluster, identity.region_name
     );
     Err(Error::new(ErrorKind::Unavailable, Reason::PeerUnreachable, message)
+        .object(OTHER_CLUSTER)
         .action("check the addresses: tidemark cluster status, tidemark peer list"))
 }
 
