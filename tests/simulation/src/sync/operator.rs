@@ -104,8 +104,7 @@ impl Operator {
             self.pause(format!("the link of {table} does not expire: {links:?}"))
                 .await;
         }
-        admin.set_link_options(table, peer, budget(AMPLE_BUDGET)).await?;
-        admin.resume_replication(table, peer).await
+        admin.set_link_options(table, peer, budget(AMPLE_BUDGET)).await
     }
 
     /// Waits until the table's mesh is complete, its round has ended and every link has caught up.
