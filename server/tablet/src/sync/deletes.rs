@@ -229,15 +229,18 @@ impl Deletes {
     }
 
     /// The strongest kind of entry that may have been committed after the cell and removed it.
-    pub(crate) fn cause(&self, cell: &CellRef<'_>, is_limited: bool) -> Option<Kind> {
+    pub(crate) fn cause(&self, cell: &CellRef<'_>) -> Option<Kind> {
+        let of_family = |item: &RangeItem| item.family.is_none_or(|family| family == cell.family);
+        let is_limited = self
+            .ranges
+            .iter()
+            .any(|item| item.kind == Kind::Limit && of_family(item));
         let bucket = self.buckets.get(&bucket_of(cell.row));
         if bucket.is_some_and(|extent| extent.may_cover(cell, is_limited)) {
             return Some(Kind::Delete);
         }
         let covers = |item: &&RangeItem| {
-            item.extent.may_cover(cell, is_limited)
-                && item.rows.contains(cell.row)
-                && item.family.is_none_or(|f| f == cell.family)
+            item.extent.may_cover(cell, is_limited) && item.rows.contains(cell.row) && of_family(item)
         };
         self.ranges.iter().filter(covers).map(|item| item.kind).max()
     }

@@ -90,7 +90,7 @@ impl Judge<'_> {
 
     fn suspect(&self, cell: &CellRef<'_>) -> Option<Suspect> {
         let family = self.schema.family(cell.family)?;
-        let cause = self.purged.cause(cell, family.max_versions.is_some())?;
+        let cause = self.purged.cause(cell)?;
         let is_coordinator = self.schema.sync.is_some_and(|round| round.coordinator);
         if family.expired(cell.timestamp, self.now_micros) || cause != Kind::Delete && !is_coordinator {
             return None;
@@ -107,7 +107,9 @@ impl Judge<'_> {
         let is_strict = self.origin.relinked && is_coordinator;
         let salvage = match cause {
             _ if hlc <= common_hlc => None,
-            Kind::Delete | Kind::Expiry if is_strict || may_have_had => Some(Bytes::copy_from_slice(cell.value)),
+            // An unseen cell is merely evicted again, or fits under the new limit.
+            Kind::Limit if !may_have_had => return None,
+            _ if is_strict || may_have_had => Some(Bytes::copy_from_slice(cell.value)),
             _ => return None,
         };
         Some(Suspect {
