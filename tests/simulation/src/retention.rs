@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_checkers::History;
 use tidemark_checkers::history::{
-    Action, Family as FamilyRecord, Mutation, Operation, Outcome, Retention, RetentionChange,
+    Action, CommitTs, Family as FamilyRecord, Mutation, Operation, Outcome, Retention, RetentionChange,
 };
 use tidemark_client::{Client, Family, FamilyChange, Reason, TableChange};
 
@@ -89,6 +89,19 @@ pub fn first_families() -> [Family; 3] {
         family(EXPIRING, Some(4), None),
         family(BACKFILL, Some(2), None),
     ]
+}
+
+/// The limit entry of a new shared table. It precedes the links, so a copy carries it and no feed shows it.
+pub fn first_limit() -> Retention {
+    let (epoch, hlc, region) = (0, 1, 1);
+    Retention {
+        table: SHARED.to_owned(),
+        family: VERSIONS.to_owned(),
+        start: "".into(),
+        end: None,
+        commit_ts: CommitTs { epoch, hlc, region },
+        change: RetentionChange::MaxVersions(Some(FIRST_LIMIT)),
+    }
 }
 
 /// What the operator does, derived from the seed.

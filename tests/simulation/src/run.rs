@@ -290,6 +290,7 @@ fn drive(
         tables: audit::tables(seed, regions),
         command: format!("./x simulate --seed {seed}"),
     }));
+    control.recorder.write(&Record::Retention(retention::first_limit()));
     let mut sim = build_simulation(shape, &sites);
     sim.client(
         workload::ADMIN_HOST,

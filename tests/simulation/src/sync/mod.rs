@@ -21,8 +21,8 @@ pub(crate) use story::{Step, Story};
 
 use crate::control::{Control, Stage};
 use crate::retention::{EXPIRING, FIRST_LIMIT, VERSIONS};
-use crate::rng;
 use crate::workload::{FAMILY, SHARED};
+use crate::{rng, time};
 use futures::future::try_join;
 use rand::Rng;
 use std::time::Duration;
@@ -69,12 +69,18 @@ pub(crate) async fn run(ledger: Ledger, control: Control) -> turmoil::Result {
     control.join();
     let operator = Operator::connect(&ledger, control.clone()).await;
     let story = &ledger.story;
+    let resync_shared = async {
+        if let Some((delay, step)) = story.shared_resync {
+            tokio::time::sleep(delay).await;
+            let began = time::nanos();
+            operator.play(SHARED, &[step]).await?;
+            operator.await_healthy(SHARED).await;
+            control.note_round(began..time::nanos());
+        }
+        turmoil::Result::Ok(())
+    };
     let play = async {
-        try_join(
-            operator.play(TABLE, &story.steps),
-            operator.play(SHARED, &story.shared_steps),
-        )
-        .await?;
+        try_join(operator.play(TABLE, &story.steps), resync_shared).await?;
         ledger.await_linked(&operator).await;
         Ok(())
     };

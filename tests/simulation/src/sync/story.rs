@@ -39,8 +39,8 @@ pub(crate) struct Story {
     pub(crate) steps: Vec<Step>,
     /// Bytes per second. A slow copy lasts long enough for faults to interrupt it.
     pub(crate) copy_rate: Option<u64>,
-    /// The steps on the shared table: a resync of healthy regions, which must change nothing.
-    pub(crate) shared_steps: Vec<Step>,
+    /// A resync of the healthy shared table after a delay. It must change nothing.
+    pub(crate) shared_resync: Option<(Duration, Step)>,
 }
 
 impl Story {
@@ -66,7 +66,7 @@ impl Story {
             _ => return None,
         };
         let starts_linked = name != NAMES[0];
-        let shared_steps = vec![wait(rng, 2_000..7_000), Step::Resync(regions[1], regions[0])];
+        let delay = Duration::from_millis(rng.random_range(2_000..7_000));
         Some(Story {
             name,
             starts_linked,
@@ -78,11 +78,9 @@ impl Story {
             copy_rate: rng
                 .random_bool(0.5)
                 .then(|| rng.random_range(6..16) * Shape::of(seed).chunk_bytes() as u64),
-            shared_steps: if rng.random_ratio(1, 3) {
-                shared_steps
-            } else {
-                Vec::new()
-            },
+            shared_resync: rng
+                .random_ratio(1, 3)
+                .then_some((delay, Step::Resync(regions[1], regions[0]))),
         })
     }
 
