@@ -372,7 +372,7 @@ fn sync_tests(mutant: Mutant) -> Vec<Evidence> {
                 REPLICATION,
                 "all",
                 "copy::a_row_and_a_value_larger_than_a_chunk_are_copied",
-                &["left == right"],
+                &["a complete region lacks cells"],
             ),
             seeds(1, &[RESYNC, "O5"]),
         ],

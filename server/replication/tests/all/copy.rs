@@ -171,8 +171,10 @@ async fn a_row_and_a_value_larger_than_a_chunk_are_copied() {
     write_row(&east, "many cells", 200, 1 << 10).await;
     write_row(&east, "a large value", 1, 1 << 20).await;
     east.replicator.enable("t", "west").await.unwrap();
+    let is_complete = |link: &LinkReport| link.sync.is_none() && !link.incomplete;
+    west.until_status("t", "complete", is_complete).await;
+    assert_eq!(west.digest("t").await.0, 201, "a complete region lacks cells");
     until_equal("t", &[&east, &west]).await;
-    assert_eq!(west.digest("t").await.0, 201);
     let chunks = wires.wire("east", "west").chunks.lock().clone();
     let large = chunks.iter().filter(|message| message.chunk_bytes > 64 << 10);
     assert_eq!(large.count(), 1, "only the value exceeds the size of a chunk");
