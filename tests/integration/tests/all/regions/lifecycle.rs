@@ -306,8 +306,8 @@ async fn a_disabled_link_is_enabled_again_and_its_salvage_can_be_imported() {
         cluster.table(WEST).mutate_row(unseen).await?;
         put_rows(&cluster.table(WEST), "only-west-", 5).await?;
         delete_and_purge(&cluster, "deleted-").await?;
-        // The command runs in west, and must report east's list.
-        let salvaged = sync(&cluster, WEST, "replication enable T").await?;
+        // Only the region that starts the round applies its purged deletes to writes that it never saw.
+        let salvaged = sync(&cluster, EAST, "replication enable T").await?;
         expect_verified(&cluster).await?;
         for (prefix, rows) in [("unshipped-", 4), ("only-west-", 5), ("deleted-", 0)] {
             expect_rows(&cluster.table(WEST), prefix, rows).await?;
