@@ -19,8 +19,14 @@ const GC_SPEEDUP: i64 = 60;
 const TRIMMED_FEED_BYTES_MIN: u64 = 512 << 10;
 /// The least time between two compactions of a tablet's feed. Each costs a flush.
 const FEED_COMPACTION_GAP_MICROS: i64 = 30_000_000;
-/// The purge horizon follows a trim of the feed within this time.
-const HORIZON_DELAY_MICROS: i64 = 5_000_000;
+
+/// What compacting the feed has freed, towards an early garbage collection.
+#[derive(Debug, Default)]
+pub(crate) struct ReleasedFeed {
+    bytes: u64,
+    /// Set once the bytes reach half of the tablet's size: the last local write at that time.
+    collect_after: Option<CommitTs>,
+}
 
 impl Tablet {
     /// Runs [`Tablet::maintenance_tick`] and then the long tasks that are due. A node with many tablets schedules
@@ -106,11 +112,13 @@ impl Tablet {
         };
         let descriptor = &self.shared().descriptor;
         match tidemark_runtime::spawn_blocking(compact).await {
-            // The absent peer also held the purge horizon, so overwritten cells have piled up. Rewriting the tablet now
-            // costs little compared with the backlog, and needs about the space that has just returned.
-            Ok(Ok(Some((trimmed, left)))) if trimmed >= left / 2 => {
-                let due = now.saturating_add(HORIZON_DELAY_MICROS) - self.gc_interval_micros();
-                self.shared().gc_at_micros.fetch_min(due, Ordering::Relaxed);
+            Ok(Ok(Some((trimmed, left)))) => {
+                let mut released = self.shared().released_feed.lock();
+                released.bytes += trimmed;
+                if released.bytes >= left / 2 {
+                    released.bytes = 0;
+                    released.collect_after = Some(self.replication_state().last_commit_ts);
+                }
             }
             Ok(Ok(_) | Err(EngineError::Cancelled)) => {}
             Ok(Err(error)) => tracing::warn!(tablet = %descriptor, %error, "cannot compact the feed; will retry"),
@@ -128,7 +136,7 @@ impl Tablet {
         let interval = self.gc_interval_micros();
         let since = self.since_gc_micros(interval);
         let urgent = shared.range_tombstones() > limits::RANGE_TOMBSTONES_GC_THRESHOLD;
-        if since < if urgent { interval / GC_SPEEDUP } else { interval } {
+        if !self.take_released_backlog() && since < if urgent { interval / GC_SPEEDUP } else { interval } {
             return;
         }
         shared.gc_at_micros.store(self.monotonic_micros(), Ordering::Relaxed);
@@ -200,6 +208,14 @@ impl Tablet {
             return 0;
         }
         now.saturating_sub(last)
+    }
+
+    /// True once after the purge horizon has passed a large backlog. The absent peer held the horizon, so overwritten
+    /// cells have piled up. Rewriting the tablet costs little compared with that backlog, and needs about its space.
+    fn take_released_backlog(&self) -> bool {
+        let mut released = self.shared().released_feed.lock();
+        let is_passed = |write: &mut CommitTs| *write <= self.replication_state().purge_horizon;
+        released.collect_after.take_if(is_passed).is_some()
     }
 
     fn gc_interval_micros(&self) -> i64 {

@@ -4,6 +4,7 @@
 use crate::apply::log_clock::log_micros;
 use crate::apply::state::{ApplyState, KEY_APPLY_STATE, TabletState};
 use crate::descriptor::TabletDescriptor;
+use crate::maintenance::ReleasedFeed;
 use crate::peer::reports::PeerReports;
 use crate::peer::status::ReplicationState;
 use crate::settings::TabletSettings;
@@ -50,6 +51,7 @@ pub(crate) struct Shared {
     pub(crate) unflushed_seen_bytes: AtomicU64,
     /// Monotonic time at which the feed was last compacted, in microseconds; `i64::MIN` = never.
     pub(crate) feed_compacted_at_micros: AtomicI64,
+    pub(crate) released_feed: Mutex<ReleasedFeed>,
     /// The last commit timestamp that this replica assigned in its current leadership; 0 if none.
     pub(crate) assigned_hlc: AtomicU64,
     /// Counts maintenance rounds, to pace token expiry.
@@ -129,6 +131,7 @@ impl Shared {
             unflushed_at_micros: AtomicI64::new(i64::MIN),
             unflushed_seen_bytes: AtomicU64::new(0),
             feed_compacted_at_micros: AtomicI64::new(i64::MIN),
+            released_feed: Mutex::default(),
             assigned_hlc: AtomicU64::new(0),
             rounds: AtomicU64::new(0),
         }
