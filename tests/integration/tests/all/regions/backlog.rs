@@ -59,9 +59,8 @@ async fn disk_space_returns_after_catching_up_and_after_expiry() {
             nodes: 1,
             ..options.regions[WEST].clone()
         };
-        // Small memtables, so that the backlog reaches the disk. The early collection of the overwritten cells can
-        // miss a replica, so the periodic one runs often.
-        options.extra_config = "[storage]\nmemtables = \"4 MiB\"\ngc_interval = \"15s\"\n".to_owned();
+        // Small memtables, so that the backlog reaches the disk.
+        options.extra_config = "[storage]\nmemtables = \"4 MiB\"\n".to_owned();
         let mut cluster = TestCluster::start(options).await?;
         cluster.replicate(&[]).await?;
         let east = cluster.cli(EAST)?;
