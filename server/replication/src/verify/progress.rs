@@ -9,7 +9,7 @@ use tidemark_base::{ReadSpec, Result, RowRange, TimestampRange};
 
 /// The units that share a cut.
 pub(super) const UNITS_MAX: usize = 16;
-/// Beyond this many repaired ranges, neighbours are joined.
+/// Beyond this many repaired ranges, adjacent ones are merged.
 const REPAIRED_RANGES_MAX: usize = 64;
 /// The differences of one page, in bytes. With the token, a page stays below gRPC's default message limit.
 const PAGE_BYTES_MAX: usize = 2 << 20;
@@ -108,12 +108,12 @@ impl Progress {
             ..ReadSpec::default()
         };
         merged.normalize()?;
-        let neighbours = merged.ranges.len().div_ceil(REPAIRED_RANGES_MAX).max(1);
+        let group_len = merged.ranges.len().div_ceil(REPAIRED_RANGES_MAX).max(1);
         let join = |ranges: &[RowRange]| Rows {
             start: ranges[0].start.clone(),
             end: ranges[ranges.len() - 1].end.clone(),
         };
-        self.repaired = merged.ranges.chunks(neighbours).map(join).collect();
+        self.repaired = merged.ranges.chunks(group_len).map(join).collect();
         if self.is_done() && !self.repaired.is_empty() {
             self.queued = std::mem::take(&mut self.repaired);
             (self.tally.rechecking, self.tally.listed) = (true, 0);

@@ -14,7 +14,7 @@ fn link_state(region: &Region, table: &str, peer: &str) -> Option<LinkState> {
     view.table(table)?.links.get(peer).map(|link| link.state)
 }
 
-/// Leaves east's link PREPARING: west joins the round, but east does not learn of it until the wire is mended.
+/// Leaves east's link PREPARING: west joins the round, but east does not learn of it until the partition ends.
 async fn with_an_unfinished_link(seed: u64) -> (Region, Region, Arc<Wire>) {
     let (wires, east, west) = east_and_west(seed).await;
     east.create_table("t", &["m"], &["h"]).await;
