@@ -102,11 +102,11 @@ impl Admin {
             table: table.to_owned(),
             peer: peer.to_owned(),
             dry_run,
+            request_id: Some(rand::random()),
             options: Some(options.into()),
         };
         let resync =
             |t: Target, r| async move { Ok(t.replication().resync_replication(t.request(r)).await?.into_inner()) };
-        // A second round supersedes the first, so a retry is safe.
         let response = self.pinned().execute(Idempotency::Idempotent, request, resync).await?;
         Ok(ResyncPlan {
             new_cluster: response.new_cluster,

@@ -182,6 +182,7 @@ fn join((table, peer, region, cluster_id, round): (String, String, u16, String, 
     let here = member(identity().region_name, 1, "id".into());
     let plan = RoundPlan {
         resync: round % 2 == 0,
+        request: None,
         members: vec![here, member(peer, region, cluster_id)],
     };
     let create = Some(NewTable {

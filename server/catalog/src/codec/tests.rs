@@ -210,7 +210,11 @@ fn join() -> Command {
     Command::JoinRound {
         table: "telemetry".into(),
         round: 65_537,
-        plan: RoundPlan { resync: false, members },
+        plan: RoundPlan {
+            resync: false,
+            request: None,
+            members,
+        },
         create: None,
     }
 }

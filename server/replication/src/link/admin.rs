@@ -66,7 +66,7 @@ pub(crate) struct LinkAdmin {
 impl LinkAdmin {
     /// Links the table with `peer` and with all regions that either is linked with, unless those links exist.
     pub(crate) async fn enable(&self, table: &str, peer: &str, options: LinkOptions) -> Result<Enabled> {
-        let proposal = self.start(table, peer, false).await?;
+        let proposal = self.start(table, peer, false, None).await?;
         self.set_options(table, peer, options).await?;
         let is_done = self.await_round(table, peer).await?;
         let mut enabled = proposal.enabled;
@@ -83,12 +83,13 @@ impl LinkAdmin {
         table: &str,
         peer: &str,
         dry_run: bool,
+        request: Option<u64>,
         options: LinkOptions,
     ) -> Result<ResyncPlan> {
         let view = self.catalog.view();
         let mut plan = match dry_run {
             true => self.propose(table, peer, true).await?.resync,
-            false => self.start(table, peer, true).await?.resync,
+            false => self.start(table, peer, true, request).await?.resync,
         };
         let is_linked = |other: &&TableRecord| other.name != table && other.links.contains_key(peer);
         let others = view.tables.values().filter(is_linked).map(|other| &other.name[..]);
@@ -105,14 +106,22 @@ impl LinkAdmin {
         Ok(plan)
     }
 
-    /// Plans a round and joins it, unless `enable` has nothing to do.
-    async fn start(&self, table: &str, peer: &str, resync: bool) -> Result<Proposal> {
+    /// Plans a round and joins it, unless `enable` has nothing to do or `request` has already started one.
+    async fn start(&self, table: &str, peer: &str, resync: bool, request: Option<u64>) -> Result<Proposal> {
         let mut attempts = 0;
         loop {
-            let proposal = self.propose(table, peer, resync).await?;
-            if !resync && proposal.survey.is_full_mesh() {
+            let mut proposal = self.propose(table, peer, resync).await?;
+            let latest = proposal
+                .survey
+                .coordinator()
+                .table
+                .as_ref()
+                .and_then(|table| table.sync.as_ref());
+            let is_retry = request.is_some() && latest.is_some_and(|round| round.plan.request == request);
+            if is_retry || !resync && proposal.survey.is_full_mesh() {
                 return Ok(proposal);
             }
+            proposal.plan.request = request;
             attempts += 1;
             let lost_race = |error: &Error| matches!(error.reason(), Reason::SyncOutdated | Reason::SyncSuperseded);
             match self.begin(&proposal).await {

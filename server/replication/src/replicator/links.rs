@@ -24,19 +24,22 @@ impl Replicator {
     /// Brings a rebuilt, rolled-back or expired peer back, or makes two diverged regions equal. Must run in a region
     /// whose data is complete. Returns like [`Replicator::enable`]; with `dry_run` it changes nothing.
     pub async fn resync(&self, table: &str, peer: &str, dry_run: bool) -> Result<ResyncPlan> {
-        self.resync_with(table, peer, dry_run, LinkOptions::default()).await
+        self.resync_with(table, peer, dry_run, None, LinkOptions::default())
+            .await
     }
 
-    /// Like [`Replicator::resync`]. The options are set before the copies start.
+    /// Like [`Replicator::resync`]. The options are set before the copies start. A retry with the same `request`
+    /// waits for the round that the first attempt started.
     pub async fn resync_with(
         &self,
         table: &str,
         peer: &str,
         dry_run: bool,
+        request: Option<u64>,
         options: LinkOptions,
     ) -> Result<ResyncPlan> {
         self.check_home()?;
-        let plan = self.inner.admin.resync(table, peer, dry_run, options).await?;
+        let plan = self.inner.admin.resync(table, peer, dry_run, request, options).await?;
         self.inner.monitor.refresh(table).await;
         Ok(plan)
     }

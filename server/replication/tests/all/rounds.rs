@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use tidemark_base::schema::Layout;
 use tidemark_base::{BatchBuilder, FamilyId, Reason, Scope, TimestampRange};
 use tidemark_catalog::{Command, FamilySpec, LinkChange, LinkRecord, RolledBack, SyncPhase};
-use tidemark_replication::{PeerMethod, StreamState};
+use tidemark_replication::{LinkOptions, PeerMethod, StreamState};
 use tidemark_runtime::Clock;
 use tidemark_tablet::PeerQuarantine;
 
@@ -235,6 +235,29 @@ async fn a_rolled_back_peer_gets_what_it_lost_and_keeps_what_it_wrote() {
     assert!(east.replicator.resync("t", "west", false).await.unwrap().replaces_link);
     until_done(&[&east, &west]).await;
     assert_eq!(rows(&west), ["a", "b", "c", "w"]);
+    stop([east, west]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retried_resync_starts_no_further_round() {
+    let (_wires, east, west) = linked(117).await;
+    let mut rounds = Vec::new();
+    for request in [7, 7, 8] {
+        let options = LinkOptions::default();
+        let resync = east.replicator.resync_with("t", "west", false, Some(request), options);
+        resync.await.unwrap();
+        rounds.push(
+            east.catalog
+                .view()
+                .table_or_error("t")
+                .unwrap()
+                .sync
+                .clone()
+                .unwrap()
+                .id,
+        );
+    }
+    assert!(rounds[0] == rounds[1] && rounds[1] < rounds[2], "{rounds:?}");
     stop([east, west]).await;
 }
 

@@ -103,7 +103,13 @@ impl Replication for ReplicationService {
             self.context.refresh_catalog(0).await?;
             let (replicator, options) = (&self.context.replicator, link_options(message.options));
             let plan = replicator
-                .resync_with(&message.table, &message.peer, message.dry_run, options)
+                .resync_with(
+                    &message.table,
+                    &message.peer,
+                    message.dry_run,
+                    message.request_id,
+                    options,
+                )
                 .await?;
             Ok(v1::ResyncReplicationResponse {
                 new_cluster: plan.new_cluster,

@@ -18,6 +18,7 @@ fn plan(role: MemberRole, peers: &[(&str, u16)]) -> RoundPlan {
     let peers = peers.iter().map(|(name, region)| member(name, *region, name));
     RoundPlan {
         resync: false,
+        request: None,
         members: [member("east", 1, "id")].into_iter().chain(peers).collect(),
     }
 }

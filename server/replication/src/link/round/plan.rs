@@ -161,6 +161,7 @@ impl Survey {
         };
         RoundPlan {
             resync: self.resync,
+            request: None,
             members: self.members.iter().map(member).collect(),
         }
     }

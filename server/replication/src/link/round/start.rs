@@ -13,7 +13,7 @@ use tidemark_catalog::{CatalogView, Command, MergeMode, PeerRecord, RoundPlan, S
 pub(crate) struct Proposal {
     pub(crate) survey: Survey,
     table: TableId,
-    plan: RoundPlan,
+    pub(crate) plan: RoundPlan,
     /// The coordinator's families, with those that only other members have.
     families: TableFamilies,
     /// The effects on the peer that the operator named, as `enable` and `resync` report them.
