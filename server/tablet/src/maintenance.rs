@@ -6,9 +6,10 @@ use crate::command::operation::drain;
 use crate::propose::proposal::Proposal;
 use crate::shared::durable_apply_state;
 use crate::tablet::Tablet;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tidemark_base::{CommitTs, TabletId, limits};
-use tidemark_engine::{EngineError, GcSafePoint};
+use tidemark_engine::{Engine, EngineError, GcSafePoint};
 use tidemark_runtime::TimeKind;
 
 /// The size charged to the queue budget for a command without a payload.
@@ -19,14 +20,6 @@ const GC_SPEEDUP: i64 = 60;
 const TRIMMED_FEED_BYTES_MIN: u64 = 512 << 10;
 /// The least time between two compactions of a tablet's feed. Each costs a flush.
 const FEED_COMPACTION_GAP_MICROS: i64 = 30_000_000;
-
-/// What compacting the feed has freed, towards an early garbage collection.
-#[derive(Debug, Default)]
-pub(crate) struct ReleasedFeed {
-    bytes: u64,
-    /// Set once the bytes reach half of the tablet's size: the last local write at that time.
-    collect_after: Option<CommitTs>,
-}
 
 impl Tablet {
     /// Runs [`Tablet::maintenance_tick`] and then the long tasks that are due. A node with many tablets schedules
@@ -41,6 +34,9 @@ impl Tablet {
     /// proposal. Errors are logged here, and the next round retries.
     pub async fn maintenance_tick(&self) {
         self.flush_if_due();
+        if self.has_large_backlog() {
+            *self.shared().backlog_end.lock() = Some(self.replication_state().last_commit_ts);
+        }
         if let Ok(engine) = self.engine() {
             engine.evict_row_cache();
         }
@@ -102,25 +98,17 @@ impl Tablet {
         let compact = move || -> Result<_, EngineError> {
             let trimmed = engine.trimmed_feed_bytes();
             if trimmed < TRIMMED_FEED_BYTES_MIN {
-                return Ok(None);
+                return Ok(());
             }
             shared.feed_compacted_at_micros.store(now, Ordering::Relaxed);
             group.release_checkpoint();
             engine.compact_feed()?;
             shared.advance_log_clock(&*engine);
-            Ok(Some((trimmed, engine.disk_bytes())))
+            Ok(())
         };
         let descriptor = &self.shared().descriptor;
         match tidemark_runtime::spawn_blocking(compact).await {
-            Ok(Ok(Some((trimmed, left)))) => {
-                let mut released = self.shared().released_feed.lock();
-                released.bytes += trimmed;
-                if released.bytes >= left / 2 {
-                    released.bytes = 0;
-                    released.collect_after = Some(self.replication_state().last_commit_ts);
-                }
-            }
-            Ok(Ok(_) | Err(EngineError::Cancelled)) => {}
+            Ok(Ok(()) | Err(EngineError::Cancelled)) => {}
             Ok(Err(error)) => tracing::warn!(tablet = %descriptor, %error, "cannot compact the feed; will retry"),
             Err(error) => tracing::error!(tablet = %descriptor, %error, "compacting the feed panicked"),
         }
@@ -213,9 +201,17 @@ impl Tablet {
     /// True once after the purge horizon has passed a large backlog. The absent peer held the horizon, so overwritten
     /// cells have piled up. Rewriting the tablet costs little compared with that backlog, and needs about its space.
     fn take_released_backlog(&self) -> bool {
-        let mut released = self.shared().released_feed.lock();
-        let is_passed = |write: &mut CommitTs| *write <= self.replication_state().purge_horizon;
-        released.collect_after.take_if(is_passed).is_some()
+        let is_released =
+            |end: &mut CommitTs| *end <= self.replication_state().purge_horizon && !self.has_large_backlog();
+        self.shared().backlog_end.lock().take_if(is_released).is_some()
+    }
+
+    /// True if unacknowledged feed records take a quarter of the tablet's disk space. This is observed while they
+    /// exist, because a background compaction may remove them as soon as they are trimmed.
+    fn has_large_backlog(&self) -> bool {
+        let backlog = self.replication_state().feed_bytes;
+        let is_large = |engine: Arc<dyn Engine>| backlog.min(engine.feed_disk_bytes()) > engine.disk_bytes() / 4;
+        backlog >= TRIMMED_FEED_BYTES_MIN && self.engine().is_ok_and(is_large)
     }
 
     fn gc_interval_micros(&self) -> i64 {

@@ -4,7 +4,6 @@
 use crate::apply::log_clock::log_micros;
 use crate::apply::state::{ApplyState, KEY_APPLY_STATE, TabletState};
 use crate::descriptor::TabletDescriptor;
-use crate::maintenance::ReleasedFeed;
 use crate::peer::reports::PeerReports;
 use crate::peer::status::ReplicationState;
 use crate::settings::TabletSettings;
@@ -14,8 +13,8 @@ use crate::sync::state::SyncState;
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
-use tidemark_base::TableSchema;
 use tidemark_base::limits::MAX_SKEW_MS;
+use tidemark_base::{CommitTs, TableSchema};
 use tidemark_engine::{Engine, EngineError};
 use tidemark_runtime::{ClockVerdict, Counter, Metrics, SharedClock};
 use tokio::sync::{Notify, watch};
@@ -51,7 +50,8 @@ pub(crate) struct Shared {
     pub(crate) unflushed_seen_bytes: AtomicU64,
     /// Monotonic time at which the feed was last compacted, in microseconds; `i64::MIN` = never.
     pub(crate) feed_compacted_at_micros: AtomicI64,
-    pub(crate) released_feed: Mutex<ReleasedFeed>,
+    /// The last local write of a large backlog, until garbage collection has followed it.
+    pub(crate) backlog_end: Mutex<Option<CommitTs>>,
     /// The last commit timestamp that this replica assigned in its current leadership; 0 if none.
     pub(crate) assigned_hlc: AtomicU64,
     /// Counts maintenance rounds, to pace token expiry.
@@ -131,7 +131,7 @@ impl Shared {
             unflushed_at_micros: AtomicI64::new(i64::MIN),
             unflushed_seen_bytes: AtomicU64::new(0),
             feed_compacted_at_micros: AtomicI64::new(i64::MIN),
-            released_feed: Mutex::default(),
+            backlog_end: Mutex::default(),
             assigned_hlc: AtomicU64::new(0),
             rounds: AtomicU64::new(0),
         }
