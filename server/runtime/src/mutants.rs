@@ -95,6 +95,8 @@ pub enum Mutant {
     PurgedDeleteForgotten,
     /// A replica applies copied entries before its owed sweep, so its own tombstones decide what is visible (INV-48).
     OwedSweepSkipped,
+    /// A third region's cell is judged as the sender's own, so a write that never arrived counts as deleted (INV-51).
+    RelayedCellTrusted,
 }
 
 impl Mutant {

@@ -3,7 +3,6 @@
 use crate::history::Nanos;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::ops::Range;
 
 /// A second, in the run's clock.
 pub const SECOND: Nanos = 1_000_000_000;
@@ -47,8 +46,6 @@ pub struct Plan {
     pub finals: usize,
     /// Whether every directed link must have a count.
     pub links_counted: bool,
-    /// For each table, when sync rounds ran. A chunk of a copy may carry part of a row mutation ahead of the feed.
-    pub sync_rounds: BTreeMap<String, Vec<Range<Nanos>>>,
     /// Each region must serve a read and a write of each table within this time after the heal.
     pub serve_within: Nanos,
     /// The regions must converge within this time after the heal or the end of the load, whichever is later.
@@ -114,7 +111,6 @@ impl Default for Plan {
             marks: Vec::new(),
             finals: 0,
             links_counted: false,
-            sync_rounds: BTreeMap::new(),
             serve_within: 30 * SECOND,
             converge_within: 60 * SECOND,
             lag_max_ms: 30_000,

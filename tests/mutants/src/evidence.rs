@@ -193,7 +193,10 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         | Mutant::FencedWriterAccepted
         | Mutant::RetriedBatchRewritten => multi_region_tests(mutant),
         Mutant::LimitNotShipped | Mutant::BackfillNotGated | Mutant::HorizonIgnored => retention_tests(mutant),
-        Mutant::BootstrapSkipped | Mutant::PurgedDeleteForgotten | Mutant::OwedSweepSkipped => sync_tests(mutant),
+        Mutant::BootstrapSkipped
+        | Mutant::PurgedDeleteForgotten
+        | Mutant::OwedSweepSkipped
+        | Mutant::RelayedCellTrusted => sync_tests(mutant),
         Mutant::ExpiredWriteCommitted => vec![file(
             Layer::Groups,
             TABLET,
@@ -384,6 +387,11 @@ fn sync_tests(mutant: Mutant) -> Vec<Evidence> {
             ),
             seeds(1, &[RESYNC]),
         ],
+        Mutant::RelayedCellTrusted => vec![rules(
+            TABLET,
+            "tests::sync::a_relayed_cell_is_judged_by_the_history_with_its_writer",
+            &["rejected and salvaged"],
+        )],
         Mutant::OwedSweepSkipped => vec![rules(
             TABLET,
             "tests::sync::a_first_link_merges_everything_whatever_was_purged",

@@ -4,10 +4,9 @@ use crate::failover::check::Put;
 use crate::trace::Trace;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_checkers::history::{Nanos, Phase, PhaseName, Record};
+use tidemark_checkers::history::{Phase, PhaseName, Record};
 use tidemark_checkers::{FinalState, Recorder};
 use tokio::sync::watch;
 
@@ -55,8 +54,6 @@ struct Counts {
     streaks: BTreeMap<usize, Streak>,
     /// The row mutations of the shared table that each region has written to its feeds.
     originated: BTreeMap<usize, u64>,
-    /// When a sync round of the shared table may have run.
-    rounds: Vec<Range<Nanos>>,
 }
 
 /// Consecutive successes, about a second's worth, after which a region counts as recovered. One success of each kind is
@@ -195,16 +192,6 @@ impl Control {
     /// How many there have been.
     pub fn originated(&self, region: usize) -> u64 {
         self.counts.lock().originated.get(&region).copied().unwrap_or(0)
-    }
-
-    /// Records the period of a sync round of the shared table.
-    pub fn note_round(&self, period: Range<Nanos>) {
-        self.counts.lock().rounds.push(period);
-    }
-
-    /// Those periods.
-    pub fn rounds(&self) -> Vec<Range<Nanos>> {
-        self.counts.lock().rounds.clone()
     }
 
     /// The number of attempted and of successful operations.

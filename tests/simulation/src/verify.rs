@@ -56,7 +56,6 @@ pub(crate) fn verify(
         faults: faults.iter().map(|planned| planned.id.clone()).collect(),
         finals: shape.regions,
         links_counted: true,
-        sync_rounds: [(workload::SHARED.to_owned(), control.rounds())].into(),
         serve_within: SERVE_LIMIT.as_nanos() as u64,
         converge_within: AUDIT_LIMIT.as_nanos() as u64,
         errors_allowed: errors_allowed(shape.seed, faults),

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use tidemark_base::codec::Malformed;
 use tidemark_base::{CellRef, FamilyId, RowRange, Scope, TableSchema, TimestampRange, TombstoneRef};
 
-/// What to export. Tombstones and limit entries are selected by `rows` alone.
+/// What to export. Tombstones are selected by `rows` and `through_hlc`, and limit entries by `rows` alone.
 #[derive(Clone)]
 pub struct ExportSpec<'a> {
     /// The rows. Range tombstones and limit entries are intersected with them.
@@ -32,7 +32,11 @@ pub struct ExportSpec<'a> {
     pub after_hlc: u64,
     /// Selects the rows that `after_hlc` does not apply to.
     pub whole_row: &'a (dyn Fn(&[u8]) -> bool + Sync),
-    /// The approximate size limit of a chunk. A single larger entry is sent alone.
+    /// Cells and tombstones whose commit timestamp has a greater HLC are omitted.
+    pub through_hlc: u64,
+    /// A chunk of this size ends before the next row, so that it holds whole row mutations.
+    pub bytes_target: usize,
+    /// The approximate size at which a chunk ends inside a row. A single larger entry is sent alone.
     pub bytes_max: usize,
 }
 
@@ -47,7 +51,7 @@ pub struct Exported {
     pub fraction: f32,
 }
 
-/// One step reads at most this many times `bytes_max`, even if it selects nothing.
+/// One step reads at most this many times its size limit, even if it selects nothing.
 const VISITED_FACTOR: usize = 32;
 
 /// The cost of importing a cell, in the unit of `bytes_max`. Encoded cells can be arbitrarily small, but a receiver
@@ -136,6 +140,7 @@ impl<'a> Step<'a> {
             selection: Selection {
                 times: spec.times,
                 least_hlc: 0,
+                greatest_hlc: spec.through_hlc,
             },
             qualifier: Vec::new(),
             cutter: BlockCutter::default(),
@@ -144,6 +149,14 @@ impl<'a> Step<'a> {
 
     fn has_room(&self, bytes: usize, load: usize) -> bool {
         (self.builder.len() + bytes).max(self.load + load) <= self.spec.bytes_max
+    }
+
+    /// True if the step must end before `key`, whatever its entry holds.
+    fn ends_before(&self, key: &[u8]) -> bool {
+        let is_new_row = !self.row_prefix.is_empty() && !key.starts_with(&self.row_prefix);
+        let has_read = |bytes: usize| self.visited > bytes.saturating_mul(VISITED_FACTOR);
+        let target = self.spec.bytes_target;
+        has_read(self.spec.bytes_max) || is_new_row && (has_read(target) || self.builder.len().max(self.load) > target)
     }
 
     fn is_dropped(&self, family: FamilyId) -> bool {
@@ -164,6 +177,7 @@ impl<'a> Step<'a> {
             if !self.builder.is_empty() && !self.has_room(key.len(), 0) {
                 return Some(Cursor::Ranges(key));
             }
+            let tombstone = tombstone.filter(|t| t.commit_ts.hlc <= self.spec.through_hlc);
             if let Some(tombstone) = tombstone.filter(|t| !t.family.is_some_and(|family| self.is_dropped(family))) {
                 self.builder.push_range_within(tombstone, &self.spec.rows);
             }
@@ -186,7 +200,6 @@ impl<'a> Step<'a> {
         records.seek(from.max(&self.start));
         check(cells)?;
         check(records)?;
-        let visited_max = self.spec.bytes_max.saturating_mul(VISITED_FACTOR);
         loop {
             if !(self.should_continue)() {
                 return Err(EngineError::Cancelled);
@@ -195,7 +208,7 @@ impl<'a> Step<'a> {
             let record = records.entry().map(|(key, _)| key).filter(|key| **key < self.end[..]);
             if let Some((key, value)) = cell.filter(|(key, _)| record.is_none_or(|record| *key < record)) {
                 let corrupt = |e| cells.corruption(format!("{e}: {key:02x?}"));
-                if self.visited > visited_max || !self.entry(key, value).map_err(corrupt)? {
+                if self.ends_before(key) || !self.entry(key, value).map_err(corrupt)? {
                     return Ok(Some(Cursor::Rows(key.to_vec(), None)));
                 }
                 cells.next();
@@ -205,7 +218,7 @@ impl<'a> Step<'a> {
             let Some(record) = record else { return Ok(None) };
             let corrupt = |e| records.corruption(format!("{e}: series record {record:02x?}"));
             let key = time_block_key(record).map_err(corrupt)?.to_vec();
-            if self.visited > visited_max {
+            if self.ends_before(&key) {
                 return Ok(Some(Cursor::Rows(key, None)));
             }
             let inside = inside.take().filter(|_| key == from);
@@ -239,8 +252,10 @@ impl<'a> Step<'a> {
         let rest = &key[self.row_prefix.len()..];
         let tail = key::parse_tail(rest)?;
         let family = tail.family;
-        let is_omitted = matches!(tail.kind, EntryKind::Cell { timestamp, commit_ts }
-            if !self.selection.contains(timestamp, commit_ts));
+        let is_omitted = match tail.kind {
+            EntryKind::Cell { timestamp, commit_ts } => !self.selection.contains(timestamp, commit_ts),
+            EntryKind::Tombstone { commit_ts, .. } => commit_ts.hlc > self.spec.through_hlc,
+        };
         if is_omitted || self.is_dropped(family) {
             return Ok(true);
         }

@@ -27,10 +27,10 @@ use crate::series::transfer::BlockReader;
 use builder::ChunkBuilder;
 use bytes::Bytes;
 use record::{CHECKSUM_BYTES, FORMAT, HEADER_BYTES, Kind};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::row_entry::RowEntry;
-use tidemark_base::{CellRef, CommitTs, FamilyId, RowRange, TableSchema, TombstoneRef, VersionLimit, limits};
+use tidemark_base::{CellRef, CommitTs, FamilyId, RegionId, RowRange, TableSchema, TombstoneRef, VersionLimit, limits};
 
 /// An encoded set of row entries. Everything but the contents of its series blocks is known to be well formed.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -183,6 +183,21 @@ impl Chunk {
     /// The greatest HLC of any commit timestamp; 0 if the chunk is empty. An upper bound after [`Chunk::clip`].
     pub fn greatest_hlc(&self) -> u64 {
         Reader::new(self.bytes.get(1..).unwrap_or_default()).u64().unwrap_or(0)
+    }
+
+    /// The greatest HLC among the cells that each region wrote. Decodes no value of a block.
+    pub fn greatest_hlc_by_region(&self) -> Result<BTreeMap<RegionId, u64>, Malformed> {
+        let (mut reader, mut regions) = (BlockReader::default(), BTreeMap::new());
+        let mut note = |commit_ts: CommitTs| {
+            let greatest = regions.entry(commit_ts.region).or_insert(0);
+            *greatest = commit_ts.hlc.max(*greatest);
+        };
+        self.try_records(|record| match record.kind {
+            Kind::Cells => record.plain_cells(|cell| note(cell.commit_ts)),
+            Kind::Block => reader.for_each_point(record.body, |point| note(point.commit_ts)),
+            _ => Ok(()),
+        })?;
+        Ok(regions)
     }
 
     /// Visits the tombstones, including range tombstones. Decodes no block.

@@ -18,11 +18,12 @@ pub(crate) type Position = (Point, Vec<u8>);
 pub(crate) struct Selection {
     pub(crate) times: TimestampRange,
     pub(crate) least_hlc: u64,
+    pub(crate) greatest_hlc: u64,
 }
 
 impl Selection {
     pub(crate) fn contains(self, timestamp: i64, commit_ts: CommitTs) -> bool {
-        self.times.contains(timestamp) && commit_ts.hlc >= self.least_hlc
+        self.times.contains(timestamp) && (self.least_hlc..=self.greatest_hlc).contains(&commit_ts.hlc)
     }
 
     fn excludes(self, block: Summary) -> bool {
@@ -71,6 +72,16 @@ impl BlockReader {
             Ok(())
         })?;
         Ok(summary)
+    }
+
+    /// Calls `each` with every point, without decoding a value.
+    pub(crate) fn for_each_point(&mut self, block: &[u8], mut each: impl FnMut(Point)) -> Result<(), Malformed> {
+        for_each_segment(block, |segment| {
+            self.points.clear();
+            segment.points(&mut self.points, &mut self.scratch)?;
+            self.points.iter().copied().for_each(&mut each);
+            Ok(())
+        })
     }
 
     /// Calls `each` with the qualifier, point and value of every cell. Fails unless the block is normalised, which
@@ -200,14 +211,15 @@ impl BlockCutter {
     }
 
     /// A block with the selected cells of a record, if there are any. It may include cells below the least HLC: a
-    /// stored block is decoded only if the time range cuts it.
+    /// stored block is decoded only if the time range or the greatest HLC cuts it.
     pub(crate) fn select(&mut self, value: &[u8], wanted: Selection) -> Result<Option<(Vec<u8>, Summary)>, Malformed> {
         let block = self.pack(value)?;
         let summary = self.summarize(&block)?;
         if summary.cells == 0 || wanted.excludes(summary) {
             return Ok(None);
         }
-        if wanted.times.contains(summary.first) && wanted.times.contains(summary.last) {
+        let is_in_range = wanted.times.contains(summary.first) && wanted.times.contains(summary.last);
+        if is_in_range && summary.greatest_hlc <= wanted.greatest_hlc {
             return Ok(Some((block.into_owned(), summary)));
         }
         let mut cells = self.merger.union([&block[..]])?;

@@ -40,6 +40,8 @@ pub fn everything(bytes_max: usize) -> ExportSpec<'static> {
         times: TimestampRange::ALL,
         after_hlc: 0,
         whole_row: &|_| false,
+        through_hlc: u64::MAX,
+        bytes_target: bytes_max,
         bytes_max,
     }
 }
@@ -163,7 +165,7 @@ proptest! {
     fn an_export_sends_what_its_spec_selects(
         entries in any_entries(),
         kind in 0usize..5,
-        (from, span, after) in (NOW - 6..NOW, 0i64..8, 0u64..40),
+        (from, span, after, through) in (NOW - 6..NOW, 0i64..8, 0u64..40, 10u64..60),
         bytes_max in prop_oneof![0usize..400, Just(1 << 20)],
     ) {
         let (one, other) = (layout(kind), layout(kind));
@@ -174,6 +176,8 @@ proptest! {
             times: TimestampRange { from, to: from + span },
             after_hlc: commit_ts(after).hlc,
             whole_row: &|row| row == b"a",
+            through_hlc: commit_ts(through).hlc,
+            bytes_target: bytes_max / 2,
             bytes_max,
         };
         let sent: BTreeSet<RowEntry> = sent(&export(&[&one, &other], &spec)).into_iter().collect();
@@ -182,8 +186,10 @@ proptest! {
         for entry in clipped {
             let (is_allowed, is_required) = match &entry {
                 RowEntry::Cell { row, timestamp, commit_ts, .. } => {
-                    (spec.times.contains(*timestamp), commit_ts.hlc > spec.after_hlc || row == "a")
+                    let is_allowed = spec.times.contains(*timestamp) && commit_ts.hlc <= spec.through_hlc;
+                    (is_allowed, commit_ts.hlc > spec.after_hlc || row == "a")
                 }
+                RowEntry::Tombstone { commit_ts, .. } => (commit_ts.hlc <= spec.through_hlc, true),
                 _ => (true, true),
             };
             // Only a block may carry cells that are not required.
@@ -248,6 +254,21 @@ fn a_row_or_a_point_larger_than_a_chunk_is_divided() {
         }
         import(to.engine(), &chunks);
         assert!(stored(&to) == entries.iter().cloned().collect());
+    }
+}
+
+#[test]
+fn a_chunk_ends_between_rows_if_it_can() {
+    let row = |n: u64| (0..20).map(move |t| reading(&format!("r{n}"), n % 3, t * HOUR, 1, 4));
+    let entries: Vec<RowEntry> = (0..30).flat_map(row).collect();
+    for world in World::all() {
+        write_engine(world.engine(), &entries).unwrap();
+        let spec = ExportSpec {
+            bytes_target: 100,
+            ..everything(1 << 20)
+        };
+        let sizes = |chunk: &Chunk| chunk.entries().unwrap().len();
+        assert_eq!(export(&[&world], &spec).iter().map(sizes).collect::<Vec<_>>(), [20; 30]);
     }
 }
 

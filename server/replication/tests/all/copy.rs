@@ -168,15 +168,15 @@ async fn a_copy_keeps_to_its_rate_and_stops_while_paused() {
 async fn a_row_and_a_value_larger_than_a_chunk_are_copied() {
     let (wires, east, west) = east_and_west(4).await;
     east.create_table("t", &["m"], &["m"]).await;
-    write_row(&east, "many cells", 200, 1 << 10).await;
+    write_row(&east, "many cells", 1_000, 1 << 10).await;
     write_row(&east, "a large value", 1, 1 << 20).await;
     east.replicator.enable("t", "west").await.unwrap();
     let is_complete = |link: &LinkReport| link.sync.is_none() && !link.incomplete;
     west.until_status("t", "complete", is_complete).await;
-    assert_eq!(west.digest("t").await.0, 201, "a complete region lacks cells");
+    assert_eq!(west.digest("t").await.0, 1_001, "a complete region lacks cells");
     until_equal("t", &[&east, &west]).await;
     let chunks = wires.wire("east", "west").chunks.lock().clone();
-    let large = chunks.iter().filter(|message| message.chunk_bytes > 64 << 10);
+    let large = chunks.iter().filter(|message| message.chunk_bytes > 320 << 10);
     assert_eq!(large.count(), 1, "only the value exceeds the size of a chunk");
     let page = west.replicator.salvage("t", Bytes::new()).await.unwrap();
     let last = west.replicator.salvage("t", page.next.unwrap()).await.unwrap();

@@ -5,11 +5,12 @@
 //! this tablet stores a cell at its coordinate                             keep: no later delete was purged
 //! this tablet certainly had the cell                                      delete
 //! it may have had the cell                                                delete and salvage
-//! its region started the round, and the sender had a link before          delete and salvage
+//! its region started the round, and neither sender nor writer is new     delete and salvage
 //! otherwise: the delete cannot have been meant for it                     keep
 //! ```
 //! An earlier TTL or version limit counts as a delete only in the region that started the round, whose settings win.
-//! A cell that a stored tombstone hides is not salvaged.
+//! A cell that a stored tombstone hides is not salvaged. The sender may have received a third region's cell during this
+//! round, so such a cell is judged by this tablet's history with its writer too.
 //!
 //! A deleted cell is imported all the same, under a tombstone just above its commit timestamp. All regions then hold
 //! the same entries, and no other write to the coordinate is hidden that the cell would not have overwritten.
@@ -96,17 +97,17 @@ impl Judge<'_> {
             return None;
         }
         let CommitTs { hlc, region, .. } = cell.commit_ts;
-        let common_hlc = self
-            .origin
-            .common_hlc
-            .min(self.sync.peer(self.origin.region).common_hlc);
-        // The writes of a region that was never a peer can only have come with a copy.
-        let history = self.sync.peers.get(&region).copied();
-        let received_hlc = history.unwrap_or(self.sync.peer(self.origin.region)).received_hlc;
+        let writer = if mutant!(RelayedCellTrusted) {
+            self.origin.region
+        } else {
+            region
+        };
+        let received_hlc = self.sync.peer(writer).received_hlc;
         let may_have_had = region == self.schema.region || hlc <= received_hlc;
-        let is_strict = self.origin.relinked && is_coordinator;
+        let is_first_link = received_hlc == 0 && self.schema.peers.contains(&writer);
+        let is_strict = self.origin.relinked && is_coordinator && !is_first_link;
         let salvage = match cause {
-            _ if hlc <= common_hlc => None,
+            _ if may_have_had && hlc <= self.shared_through_hlc(writer) => None,
             // An unseen cell is merely evicted again, or fits under the new limit.
             Kind::Limit if !may_have_had => return None,
             _ if is_strict || may_have_had => Some(Bytes::copy_from_slice(cell.value)),
@@ -117,6 +118,17 @@ impl Judge<'_> {
             commit_ts: cell.commit_ts,
             salvage,
         })
+    }
+
+    /// This tablet has had every cell of `writer` through this hlc that the sender can hold.
+    fn shared_through_hlc(&self, writer: RegionId) -> u64 {
+        let is_relayed = writer != self.origin.region && writer != self.schema.region;
+        let sources = match is_relayed {
+            true => &self.schema.peers[..],
+            false => &[self.origin.region],
+        };
+        let common = sources.iter().map(|peer| self.sync.peer(*peer).common_hlc);
+        common.fold(self.origin.common_hlc, u64::min)
     }
 }
 

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //! 'y'  sync state := 0x01 | sweep id u64, 0 = none | sweep horizon(14) | hold_until_hlc u64 | last_entries_seq u64
-//!                    | copied_hlc u64 | relinked u8 | intact u8 | salvage | n varint, n x peer
+//!                    | relinked u8 | intact u8 | salvage | n varint, n x peer
 //!                    | round u8 (0, 1) | [round]
 //!      salvage    := first u64 | next u64 | cells u64 | n varint, n x hash u64
-//!      peer       := region u16 | common_hlc u64 | received_hlc u64 | feed_start u64
-//!      round      := id u64 | had_rows u8 | n varint, n x (region u16 | progress)
+//!      peer       := region u16 | common_hlc u64 | received_hlc u64 | copied_hlc u64 | feed_start u64
+//!      round      := id u64 | frozen_hlc u64 | had_rows u8 | n varint, n x (region u16 | progress)
 //!      progress   := cursor slice | bytes u64 | fraction_ppm u32 | done u8
 //! 'p'  the deletes that were at or below the purge horizon at a freeze (sync/deletes.rs)
 //! 'x'  the ranges of the other deletes;  'x' | bucket u16 be: the extent of one of their buckets
@@ -71,7 +71,9 @@ impl CopyProgress {
 pub struct SyncStatus {
     /// The round's ID.
     pub round: u64,
-    /// The tablet had held a row when it froze. Later rows reach the peers through the feed.
+    /// The greatest hlc in the tablet when it froze. Later writes reach the peers through the feeds.
+    pub frozen_hlc: u64,
+    /// The tablet had held a row by then.
     pub had_rows: bool,
     /// The copy to each peer; absent until it has recorded progress.
     pub copies: BTreeMap<RegionId, CopyProgress>,
@@ -85,13 +87,15 @@ pub(crate) struct Sweep {
     pub(crate) horizon: CommitTs,
 }
 
-/// What a tablet remembers of a present or former peer.
+/// What a tablet remembers of a present or former peer, or of a region whose cells a peer has copied here.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PeerHistory {
     /// This tablet has had all of the peer's entries through this hlc, and has gained no others that old.
     pub(crate) common_hlc: u64,
     /// No write of the peer above this hlc had arrived before the round.
     pub(crate) received_hlc: u64,
+    /// The greatest hlc of its cells in the copies so far.
+    pub(crate) copied_hlc: u64,
     /// The first feed record that is meant for the peer. The copy covers earlier ones.
     pub(crate) feed_start: u64,
 }
@@ -118,8 +122,6 @@ pub(crate) struct SyncState {
     pub(crate) hold_until_hlc: u64,
     /// The last feed record that carries entries with old commit timestamps.
     pub(crate) last_entries_seq: u64,
-    /// The greatest hlc that a copy has brought in.
-    pub(crate) copied_hlc: u64,
     /// The tablet had a link before the round.
     pub(crate) relinked: bool,
     /// No link was removed during the round, so all members end with the same entries.
@@ -161,12 +163,20 @@ impl SyncState {
         self.intact = false;
     }
 
+    /// Records the newest cell of each region in a copied chunk.
+    pub(crate) fn record_copied(&mut self, regions: impl Iterator<Item = (RegionId, u64)>) {
+        for (region, hlc) in regions {
+            let history = self.peers.entry(region).or_default();
+            history.copied_hlc = history.copied_hlc.max(hlc);
+        }
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = vec![1];
         let words = |out: &mut Vec<u8>, words: &[u64]| out.extend(words.iter().flat_map(|word| word.to_le_bytes()));
         words(&mut out, &[self.sweep.map_or(0, |sweep| sweep.id)]);
         put_commit_ts(&mut out, self.sweep.map_or(CommitTs::MIN, |sweep| sweep.horizon));
-        words(&mut out, &[self.hold_until_hlc, self.last_entries_seq, self.copied_hlc]);
+        words(&mut out, &[self.hold_until_hlc, self.last_entries_seq]);
         out.extend([self.relinked, self.intact].map(u8::from));
         words(&mut out, &[self.salvage.first, self.salvage.next, self.salvage.cells]);
         put_varint(&mut out, self.salvage.hashes.len() as u64);
@@ -174,11 +184,14 @@ impl SyncState {
         put_varint(&mut out, self.peers.len() as u64);
         for (region, peer) in &self.peers {
             out.extend_from_slice(&region.0.to_le_bytes());
-            words(&mut out, &[peer.common_hlc, peer.received_hlc, peer.feed_start]);
+            words(
+                &mut out,
+                &[peer.common_hlc, peer.received_hlc, peer.copied_hlc, peer.feed_start],
+            );
         }
         out.push(u8::from(self.round.is_some()));
         if let Some(status) = &self.round {
-            words(&mut out, &[status.round]);
+            words(&mut out, &[status.round, status.frozen_hlc]);
             out.push(u8::from(status.had_rows));
             put_varint(&mut out, status.copies.len() as u64);
             for (region, progress) in &status.copies {
@@ -199,7 +212,6 @@ impl SyncState {
             sweep: (id != 0).then_some(Sweep { id, horizon }),
             hold_until_hlc: r.u64()?,
             last_entries_seq: r.u64()?,
-            copied_hlc: r.u64()?,
             relinked: r.u8()? != 0,
             intact: r.u8()? != 0,
             ..SyncState::default()
@@ -210,15 +222,18 @@ impl SyncState {
         }
         for _ in 0..r.length(usize::from(u16::MAX), "too many peers")? {
             let history = state.peers.entry(RegionId(r.u16()?)).or_default();
-            (history.common_hlc, history.received_hlc, history.feed_start) = (r.u64()?, r.u64()?, r.u64()?);
+            (history.common_hlc, history.received_hlc) = (r.u64()?, r.u64()?);
+            (history.copied_hlc, history.feed_start) = (r.u64()?, r.u64()?);
         }
         if r.u8()? != 0 {
-            let (round, had_rows, mut copies) = (r.u64()?, r.u8()? != 0, BTreeMap::new());
+            let (round, frozen_hlc) = (r.u64()?, r.u64()?);
+            let (had_rows, mut copies) = (r.u8()? != 0, BTreeMap::new());
             for _ in 0..r.length(usize::from(u16::MAX), "too many copies")? {
                 copies.insert(RegionId(r.u16()?), CopyProgress::read(r)?);
             }
             state.round = Some(Arc::new(SyncStatus {
                 round,
+                frozen_hlc,
                 had_rows,
                 copies,
             }));
@@ -290,9 +305,7 @@ pub(crate) fn change_schema(ctx: &mut ApplyContext<'_>, old: &TableSchema, new: 
 
 fn record_received(sync: &mut SyncState, state: &TabletState, peer: RegionId) {
     let cursors = state.cursors.iter().filter(|(stream, _)| stream.region == peer);
-    let received = cursors
-        .map(|(_, cursor)| cursor.greatest_hlc())
-        .fold(sync.copied_hlc, u64::max);
+    let received = cursors.map(|(_, cursor)| cursor.greatest_hlc()).fold(0, u64::max);
     let history = sync.peers.entry(peer).or_default();
     history.received_hlc = history.received_hlc.max(received);
 }
@@ -307,6 +320,9 @@ fn freeze(sync: &mut SyncState, ctx: &mut ApplyContext<'_>, old: &TableSchema, s
         for peer in &old.peers {
             record_received(sync, ctx.state, *peer);
         }
+        for history in sync.peers.values_mut() {
+            history.received_hlc = history.received_hlc.max(history.copied_hlc);
+        }
     }
     // The round may bring in old entries that absent regions lack.
     let absent = sync.peers.keys().filter(|peer| !schema.peers.contains(peer));
@@ -315,6 +331,7 @@ fn freeze(sync: &mut SyncState, ctx: &mut ApplyContext<'_>, old: &TableSchema, s
     sync.round = schema.sync.map(|round| {
         Arc::new(SyncStatus {
             round: round.id,
+            frozen_hlc: ctx.state.apply_state.hlc_max,
             had_rows: ctx.state.apply_state.rows_applied > 0,
             copies: BTreeMap::new(),
         })

@@ -22,6 +22,8 @@ use tidemark_engine::chunk::Chunk;
 use tidemark_engine::{CancelCheck, Engine, EngineError, ExportSpec, Exported};
 use tidemark_runtime::mutant;
 
+/// How far a chunk may exceed its size to complete a row. Rows that fit are copied atomically (O12).
+const WHOLE_ROW_BYTES: usize = 256 << 10;
 /// A page of the salvage list ends once it has this size.
 const SALVAGE_PAGE_BYTES: usize = 1 << 20;
 
@@ -59,20 +61,21 @@ impl Tablet {
         Ok(CopyFilter::new(common_hlc, &purged))
     }
 
-    /// Exports about `bytes_max` of the entries that pass `filter`, from `cursor` on (empty at the start).
+    /// Exports about `bytes_target` of the entries from before the freeze that pass `filter`, from `cursor` on (empty
+    /// at the start).
     pub async fn export(
         &self,
         round: u64,
         filter: Arc<CopyFilter>,
         cursor: Bytes,
-        bytes_max: usize,
+        bytes_target: usize,
     ) -> Result<Exported> {
-        let had_rows = self.shared().sync().0.in_round(round)?.had_rows;
+        let status = self.shared().sync().0.in_round(round)?.clone();
         self.shared().check_settled(0)?;
         let rows = self.descriptor().range.clone();
         let export = move |engine: &dyn Engine, should_continue: CancelCheck<'_>| {
             // A scan would only return what the peer has copied here meanwhile.
-            if !had_rows || mutant!(BootstrapSkipped) {
+            if !status.had_rows || mutant!(BootstrapSkipped) {
                 let limits: Vec<RowEntry> = engine.limits().into_iter().map(RowEntry::Limit).collect();
                 return Ok(Exported {
                     chunk: Chunk::from_entries(&limits),
@@ -85,7 +88,9 @@ impl Tablet {
                 times: TimestampRange::ALL,
                 after_hlc: filter.after_hlc,
                 whole_row: &|row| filter.deletes.may_touch(row),
-                bytes_max,
+                through_hlc: status.frozen_hlc,
+                bytes_target,
+                bytes_max: bytes_target + WHOLE_ROW_BYTES,
             };
             engine.export(&spec, &cursor, should_continue)
         };

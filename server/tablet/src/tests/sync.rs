@@ -197,6 +197,8 @@ impl Pair {
             times: TimestampRange::ALL,
             after_hlc: filter.after_hlc,
             whole_row: &|row| filter.deletes.may_touch(row),
+            through_hlc: sender.sync.in_round(round).unwrap().frozen_hlc,
+            bytes_target: 100,
             bytes_max: 100,
         };
         let judge = Judge {
@@ -313,6 +315,74 @@ fn a_delete_that_overtakes_its_copied_cell_is_not_purged() {
     pair.finish(round, EAST);
     let late = pair.import(WEST, Source::Copy { round }, chunk, Chunk::default());
     assert_eq!(late, Some(Reason::SyncPending));
+}
+
+/// INV-51: west imports north's cell during the round and copies it on, below the time that east and west share.
+#[test]
+fn a_relayed_cell_is_judged_by_the_history_with_its_writer() {
+    const NORTH: RegionId = RegionId(77);
+    for had_it in [false, true] {
+        let mut pair = Pair::new();
+        let cell = Chunk::from_entries(&[RowEntry::Cell {
+            row: "a".into(),
+            family: family("f"),
+            qualifier: "q".into(),
+            timestamp: 1,
+            commit_ts: CommitTs {
+                region: NORTH,
+                ..pair.next(WEST)
+            },
+            value: "north".into(),
+        }]);
+        let round = pair.freeze(EAST);
+        if had_it {
+            pair.import(EAST, Source::Copy { round }, cell.clone(), Chunk::default());
+        }
+        pair.finish(round, EAST);
+        pair.delete(EAST, "a", 0, 9);
+        for side in [EAST, WEST, EAST, WEST] {
+            pair.ship(side);
+        }
+        pair.collect_garbage(EAST);
+        let (id, coordinator) = (pair.step + 1, true);
+        pair.alter(EAST, |schema| {
+            schema.peers.push(NORTH);
+            schema.links.insert(NORTH, schema.revision);
+            schema.sync = Some(SyncRound { id, coordinator });
+        });
+        let Replica { engine, state, .. } = &pair.sides[EAST];
+        let judge = Judge {
+            schema: state.schema.as_ref().unwrap(),
+            sync: &state.sync,
+            purged: &state.purged_deletes,
+            origin: CopyOrigin {
+                round: id,
+                region: REMOTE,
+                common_hlc: u64::MAX,
+                relinked: true,
+            },
+            now_micros: 0,
+        };
+        let rejections = judge.rejections(&cell, engine).unwrap();
+        let salvaged = rejections.iter().any(|rejection| !rejection.salvage.is_empty());
+        assert_eq!(
+            (!rejections.is_empty(), salvaged),
+            (had_it, had_it),
+            "rejected and salvaged"
+        );
+    }
+}
+
+#[test]
+fn a_copy_leaves_writes_after_the_freeze_to_the_feed() {
+    let mut pair = Pair::new();
+    let before = pair.put(EAST, "a", 1);
+    let round = pair.freeze(EAST);
+    let after = pair.put(EAST, "a", 2);
+    pair.copy(round, EAST);
+    assert_eq!(pair.visible(WEST), [before].into());
+    pair.finish(round, EAST);
+    pair.assert_visible(&[before, after]);
 }
 
 /// INV-51.

@@ -14,7 +14,7 @@ use std::collections::{BTreeSet, HashMap};
 
 const PROPERTY: &str = "O12 atomicity";
 
-/// Checks every read, and every row of every scan, unless it overlaps a sync round of its table.
+/// Checks every read, and every row of every scan.
 pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
     let mut authors: HashMap<(&str, &Octets), HashMap<_, _>> = HashMap::new();
     for (table, name, row) in evidence.writes.rows() {
@@ -27,10 +27,7 @@ pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
         let (Some(row), Some(authors)) = (evidence.writes.row(key.0, key.1), authors.get(&key)) else {
             continue;
         };
-        let mut rounds = evidence.plan.sync_rounds.get(key.0).into_iter().flatten();
-        if !rounds.any(|round| round.start <= read.operation.end() && read.operation.call < round.end) {
-            check_read(evidence, row, authors, &read, report);
-        }
+        check_read(evidence, row, authors, &read, report);
     }
 }
 

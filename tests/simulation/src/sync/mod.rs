@@ -21,8 +21,8 @@ pub(crate) use story::{Step, Story};
 
 use crate::control::{Control, Stage};
 use crate::retention::{EXPIRING, FIRST_LIMIT, VERSIONS};
+use crate::rng;
 use crate::workload::{FAMILY, SHARED};
-use crate::{rng, time};
 use futures::future::try_join;
 use rand::Rng;
 use std::time::Duration;
@@ -72,10 +72,8 @@ pub(crate) async fn run(ledger: Ledger, control: Control) -> turmoil::Result {
     let resync_shared = async {
         if let Some((delay, step)) = story.shared_resync {
             tokio::time::sleep(delay).await;
-            let began = time::nanos();
             operator.play(SHARED, &[step]).await?;
             operator.await_healthy(SHARED).await;
-            control.note_round(began..time::nanos());
         }
         turmoil::Result::Ok(())
     };

@@ -89,7 +89,9 @@ pub(crate) fn apply(command: Import, ctx: &mut ApplyContext<'_>) -> Result<Bytes
     }
     ctx.import(&command.entries);
     if matches!(command.source, Source::Copy { .. }) || !ctx.state.has_peers() {
-        ctx.update_sync(|sync| sync.copied_hlc = sync.copied_hlc.max(command.entries.greatest_hlc()));
+        let mut regions = command.entries.greatest_hlc_by_region().map_err(fault)?;
+        regions.remove(&command.commit_ts.region);
+        ctx.update_sync(|sync| sync.record_copied(regions.into_iter()));
         ctx.feed_closed_timestamp(command.commit_ts);
     } else {
         let seq = ctx.append_feed(&encode_entries(command.commit_ts, &command.entries));
