@@ -218,6 +218,13 @@ pub enum Reason {
     TabletPoisoned,
     /// The replica is stopping or has stopped on this node. Retry.
     TabletStopped,
+    /// The tablet has split, and the request had no effect. It is retried on the new tablets.
+    TabletSplit,
+    /// This replica is damaged and is being replaced. The request is retried on another replica.
+    ReplicaDamaged,
+    /// A majority of a tablet's replicas is down. Start the missing nodes; if they are lost for good, see
+    /// `tidemark cluster recover`.
+    QuorumLost,
 
     // Tables and families
     /// The compression is unknown. Use `none`, `lz4` or `zstd`. If a peer region sent it, upgrade this region.
@@ -309,6 +316,8 @@ pub enum Reason {
     CatalogUnavailable,
     /// A catalog command exceeds the size limit. Give fewer or shorter split keys.
     CommandTooLarge,
+    /// The tablet or node has changed meanwhile, or is busy with a move or split. Retry.
+    OperationOutdated,
 
     // Nodes and internode RPC
     /// The Raft group addressed by a message has failed on the receiving node. Check that node's log.
@@ -329,6 +338,10 @@ pub enum Reason {
     NodeIdInvalid,
     /// The address of another node is not known here yet. Retry, and check `tidemark cluster status`.
     NodeNotFound,
+    /// The node was removed from its region permanently. Empty its data directory and let it join as a new node.
+    NodeRemoved,
+    /// No other node can take the replicas of this one. Add a node in the same zone first.
+    NoPlace,
     /// A table cannot be created until every seed node has registered. Start each of them once, then retry.
     NodesMissing,
     /// The region has reached its maximum number of nodes. No more can join.

@@ -9,10 +9,12 @@ use crate::families::TableFamilies;
 use crate::record::{Identity, PeerRecord, RolledBack};
 use crate::round::{FrozenTable, RoundPlan};
 use crate::serde_adapter;
+use crate::topology::{NodeChange, TabletChange};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
+use tidemark_base::TabletId;
 use tidemark_base::schema::{Compression, Layout};
 use tidemark_base::{ColumnTypes, NodeId, TableId};
 use tidemark_runtime::RngSource;
@@ -345,6 +347,25 @@ pub enum Command {
         /// What has been reached.
         step: RoundStep,
     },
+    /// Changes a node's record.
+    ChangeNode {
+        /// The node.
+        #[serde(with = "serde_adapter")]
+        node: NodeId,
+        /// The transition.
+        change: NodeChange,
+    },
+    /// Changes a tablet's record. Rejected (`OPERATION_OUTDATED`) if it has another generation or a conflicting
+    /// operation.
+    ChangeTablet {
+        /// The tablet.
+        #[serde(with = "serde_adapter")]
+        tablet: TabletId,
+        /// The [`crate::TabletRecord::generation`] that the change was planned for.
+        generation: u64,
+        /// The transition.
+        change: TabletChange,
+    },
     /// A no-op whose log position serves as a read barrier for a follower.
     Barrier,
 }
@@ -374,6 +395,8 @@ impl Command {
             Command::SetLink { .. } => "set_link",
             Command::JoinRound { .. } => "join_round",
             Command::AdvanceRound { .. } => "advance_round",
+            Command::ChangeNode { .. } => "change_node",
+            Command::ChangeTablet { .. } => "change_tablet",
             Command::Barrier => "barrier",
         }
     }

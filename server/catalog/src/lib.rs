@@ -12,7 +12,7 @@
 //! | `catalog` | the public handle and the leader's duties |
 //! | `executor`, `forward` | sending a command to the leader, with retries |
 //! | `bootstrap` | the initial voters; one catalog per region |
-//! | `record`, `round`, `view` | the records, and the immutable snapshot that readers use |
+//! | `record`, `round`, `topology`, `view` | the records, and the immutable snapshot that readers use |
 //! | `command` | commands and their results |
 //! | `families` | the merge of two regions' families |
 //! | `state`, `operation/*` | the replicated state, and one file per command |
@@ -44,6 +44,7 @@ mod round;
 mod serde_adapter;
 mod state;
 mod store;
+mod topology;
 mod view;
 
 pub use catalog::{Catalog, CatalogOptions};
@@ -53,7 +54,9 @@ pub use command::{
 pub use families::{Merged, SchemaChange, SchemaConflict, Stamp, Stamps, TableFamilies};
 pub use forward::CatalogForward;
 pub use leader_cache::LeaderCache;
+pub use operation::change_node::check_may_leave;
 pub use placement::{Candidate, place, replica_count};
-pub use record::{FamilyRecord, LinkRecord, LinkState, NodeRecord, PeerRecord, RolledBack, TableRecord, TabletRecord};
+pub use record::{FamilyRecord, LinkRecord, LinkState, NodeRecord, PeerRecord, RolledBack, TableRecord};
 pub use round::{FrozenTable, MemberRole, RoundMember, RoundPlan, SyncPhase, SyncRecord};
+pub use topology::{NodeChange, NodeLiveness, NodeState, Operation, Origin, TabletChange, TabletRecord};
 pub use view::CatalogView;

@@ -1,4 +1,4 @@
-//! The catalog's records: nodes, tables, families, links, tablets and peers.
+//! The catalog's records: nodes, tables, families, links and peers.
 //!
 //! The serde attributes define the stored format; see the `codec` module before changing a name.
 
@@ -6,6 +6,7 @@ use crate::command::FamilySpec;
 use crate::families::{Stamp, Stamps, is_default};
 use crate::round::{SyncPhase, SyncRecord};
 use crate::serde_adapter;
+use crate::topology::{NodeLiveness, NodeState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tidemark_base::schema::FamilySettings;
@@ -43,9 +44,25 @@ pub struct NodeRecord {
     /// incarnation has lost its votes and acknowledged writes, and is rejected.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub incarnation: String,
+    /// What the operator wants of it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub state: NodeState,
+    /// Whether it responds.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub liveness: NodeLiveness,
 }
 
 impl NodeRecord {
+    /// True unless it is draining or being decommissioned.
+    pub fn is_active(&self) -> bool {
+        self.state == NodeState::Active
+    }
+
+    /// True if it may receive new replicas and leaderships.
+    pub fn is_available(&self) -> bool {
+        self.is_active() && self.liveness == NodeLiveness::Live
+    }
+
     /// True if `address` is the node's confirmed address.
     pub fn is_home(&self, address: &str) -> bool {
         self.home.as_deref() == Some(address)
@@ -314,19 +331,6 @@ impl TableRecord {
         ids.dedup();
         ids
     }
-}
-
-/// One tablet: a key range of a table and where its replicas are.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TabletRecord {
-    /// The tablet's id, which is also its Raft group id. Starts at 2; never reused.
-    pub id: TabletId,
-    /// The table.
-    pub table: TableId,
-    /// Its rows. The tablets of a table cover every row exactly once.
-    pub range: RowRange,
-    /// Its replicas; the first is the preferred leader.
-    pub replicas: Vec<NodeId>,
 }
 
 /// Another region that tables may be replicated with.

@@ -1,7 +1,8 @@
 //! [`CatalogView`], the immutable snapshot published after each change, with indexes for routing.
 
-use crate::record::{NodeRecord, PeerRecord, TableRecord, TabletRecord};
-use std::collections::BTreeMap;
+use crate::record::{NodeRecord, PeerRecord, TableRecord};
+use crate::topology::TabletRecord;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, RegionId, Result, RowRange, TableId, TableSchema, TabletId};
 
@@ -18,10 +19,14 @@ pub struct CatalogView {
     pub region: RegionId,
     /// Nodes that have registered.
     pub nodes: BTreeMap<NodeId, NodeRecord>,
+    /// Nodes that were removed permanently.
+    pub removed: BTreeSet<NodeId>,
     /// Tables.
     pub tables: BTreeMap<TableId, TableRecord>,
     /// Tablets of all tables.
     pub tablets: BTreeMap<TabletId, TabletRecord>,
+    /// Tablets that have split. They serve nothing, and run until their replicas have cloned the children.
+    pub retired: BTreeMap<TabletId, TabletRecord>,
     /// Peers, by name.
     pub peers: BTreeMap<String, PeerRecord>,
     /// The next tablet id; see [`CatalogView::is_dropped`].
@@ -117,17 +122,50 @@ impl CatalogView {
         self.schemas.get(&table).cloned()
     }
 
-    /// True if the tablet once existed and its table was dropped. Safe on a stale view, because ids increase and are
+    /// True if the tablet is gone for good: dropped, or split and forgotten. Safe on a stale view: ids increase and are
     /// never reused: a tablet newer than this view is not reported as dropped, so its files are kept.
     pub fn is_dropped(&self, tablet: TabletId) -> bool {
-        tablet.0 < self.next_tablet && tablet.0 >= crate::state::TABLET_FIRST && !self.tablets.contains_key(&tablet)
+        let is_reserved = |parent: &TabletRecord| parent.children().iter().flatten().any(|child| child.id == tablet);
+        (crate::state::TABLET_FIRST..self.next_tablet).contains(&tablet.0)
+            && !self.tablets.contains_key(&tablet)
+            && !self.retired.contains_key(&tablet)
+            && !self.tablets.values().any(is_reserved)
     }
 
-    /// The tablets with a replica on that node.
+    /// The node with that ID; otherwise `NODE_REMOVED` or `NODE_NOT_FOUND`.
+    pub fn node_or_error(&self, node: NodeId) -> Result<&NodeRecord> {
+        self.check_not_removed(node)?;
+        self.nodes.get(&node).ok_or_else(|| {
+            Error::new(
+                ErrorKind::NotFound,
+                Reason::NodeNotFound,
+                format!("there is no node {node}"),
+            )
+            .object(node.to_string())
+            .action("list the nodes: tidemark node list")
+        })
+    }
+
+    /// Fails with `NODE_REMOVED` if the node was removed permanently.
+    pub fn check_not_removed(&self, node: NodeId) -> Result<()> {
+        if !self.removed.contains(&node) {
+            return Ok(());
+        }
+        let message = format!("{node} was removed from region {}", self.region_name);
+        Err(Error::new(ErrorKind::FailedPrecondition, Reason::NodeRemoved, message)
+            .object(node.to_string())
+            .action("to use the machine again, empty its data directory and start it with --join and no node ID"))
+    }
+
+    /// The number of distinct zones of these nodes.
+    pub fn zones(&self, nodes: &[NodeId]) -> usize {
+        let zones = nodes.iter().filter_map(|node| Some(&self.nodes.get(node)?.zone));
+        zones.collect::<BTreeSet<_>>().len()
+    }
+
+    /// The tablets with a replica on that node, retired ones excepted.
     pub fn tablets_on(&self, node: NodeId) -> impl Iterator<Item = &TabletRecord> {
-        self.tablets
-            .values()
-            .filter(move |tablet| tablet.replicas.contains(&node))
+        self.tablets.values().filter(move |tablet| tablet.is_on(node))
     }
 
     /// Rebuilds the indexes after the records changed.

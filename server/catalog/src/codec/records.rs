@@ -1,8 +1,9 @@
 //! Serde implementations for the two records whose JSON is flatter than their Rust type: families and tablets.
 
 use crate::families::{Stamps, is_default};
-use crate::record::{FamilyRecord, TabletRecord};
+use crate::record::FamilyRecord;
 use crate::serde_adapter;
+use crate::topology::{Operation, Origin, TabletRecord};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tidemark_base::schema::{Compression, FamilySettings, Layout};
@@ -82,6 +83,12 @@ struct TabletJson {
     end: Option<Bytes>,
     #[serde(with = "serde_adapter")]
     replicas: Vec<NodeId>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    generation: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    origin: Origin,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    operation: Option<Operation>,
 }
 
 impl Serialize for TabletRecord {
@@ -92,6 +99,9 @@ impl Serialize for TabletRecord {
             start: self.range.start.clone(),
             end: self.range.end.clone(),
             replicas: self.replicas.clone(),
+            generation: self.generation,
+            origin: self.origin,
+            operation: self.operation.clone(),
         };
         json.serialize(serializer)
     }
@@ -106,6 +116,9 @@ impl<'de> Deserialize<'de> for TabletRecord {
             table: json.table,
             range: RowRange { start, end },
             replicas: json.replicas,
+            generation: json.generation,
+            origin: json.origin,
+            operation: json.operation,
         })
     }
 }

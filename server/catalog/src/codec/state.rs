@@ -3,15 +3,17 @@
 //! ```text
 //! state := {"v":1, "applied":"<base64: what consensus stores verbatim>", "cluster":"…", "cluster_id":"…"?,
 //!           "region":{"name":"…", "number":N}, "seeds":[N…], "revision":N, "next_table":N, "next_tablet":N,
-//!           "nodes":[…], "tables":[…], "tablets":[…], "peers":[…], "requests":[{"id":"<hex>", "response":{…}}…]}
+//!           "nodes":[…], "tables":[…], "tablets":[…], "peers":[…], "removed":[N…]?, "retired":[…]?,
+//!           "requests":[{"id":"<hex>", "response":{…}}…]}
 //! ```
 
 use super::{Malformed, RegionJson, ResponseJson, VERSION, from_versioned};
 use crate::command::{RequestId, Response};
 use crate::limits::REQUESTS_MAX;
-use crate::record::{NodeRecord, PeerRecord, TableRecord, TabletRecord};
+use crate::record::{NodeRecord, PeerRecord, TableRecord};
 use crate::serde_adapter;
 use crate::state::{CatalogState, TABLET_FIRST};
+use crate::topology::TabletRecord;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidemark_base::NodeId;
@@ -50,6 +52,10 @@ struct StateJson {
     tables: Vec<TableRecord>,
     #[serde(default)]
     tablets: Vec<TabletRecord>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    retired: Vec<TabletRecord>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty", with = "serde_adapter")]
+    removed: Vec<NodeId>,
     #[serde(default)]
     peers: Vec<PeerRecord>,
     #[serde(default)]
@@ -77,6 +83,8 @@ impl Stored {
             nodes: view.nodes.values().cloned().collect(),
             tables: view.tables.values().cloned().collect(),
             tablets: view.tablets.values().cloned().collect(),
+            retired: view.retired.values().cloned().collect(),
+            removed: view.removed.iter().copied().collect(),
             peers: view.peers.values().cloned().collect(),
             requests: state.requests.iter().map(request).collect(),
         };
@@ -98,6 +106,8 @@ impl Stored {
         view.peers = json.peers.into_iter().map(|peer| (peer.name.clone(), peer)).collect();
         view.tables = json.tables.into_iter().map(|table| (table.id, table)).collect();
         view.tablets = json.tablets.into_iter().map(|tablet| (tablet.id, tablet)).collect();
+        view.retired = json.retired.into_iter().map(|tablet| (tablet.id, tablet)).collect();
+        view.removed = json.removed.into_iter().collect();
         if json.requests.len() > REQUESTS_MAX {
             return Err(Malformed::new("too many cached responses"));
         }

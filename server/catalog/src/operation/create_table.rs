@@ -3,10 +3,12 @@
 use super::family;
 use crate::command::{CommandOutput, FamilySpec};
 use crate::families::{Stamp, TableFamilies};
+use crate::limits::REPLICAS;
 use crate::limits::{TABLES_MAX, TABLETS_MAX};
 use crate::placement::{Candidate, place};
-use crate::record::{TableRecord, TabletRecord};
+use crate::record::{NodeRecord, TableRecord};
 use crate::state::{CatalogState, Outcome};
+use crate::topology::TabletRecord;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -49,18 +51,14 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
     // INV-30: ids only increase. INV-32: `ranges` partitions all rows at the split keys, which were checked to ascend.
     let plan = place(&candidates(state), request.split_at.len() + 1);
     let id = table.id;
-    for (range, replicas) in ranges(request.split_at).zip(plan) {
+    for (range, mut replicas) in ranges(request.split_at).zip(plan) {
         let tablet = TabletId(state.view.next_tablet);
         state.view.next_tablet += 1;
-        state.view.tablets.insert(
-            tablet,
-            TabletRecord {
-                id: tablet,
-                table: id,
-                range,
-                replicas,
-            },
-        );
+        replicas.sort_by_key(|node| !state.view.nodes.get(node).is_some_and(NodeRecord::is_available));
+        state
+            .view
+            .tablets
+            .insert(tablet, TabletRecord::new(tablet, id, range, replicas));
     }
     state.next_table += 1;
     state.view.tables.insert(id, table);
@@ -141,11 +139,11 @@ fn check_capacity(state: &CatalogState, request: &Request<'_>) -> Result<()> {
     if state.view.tablets.len() + request.split_at.len() + 1 > TABLETS_MAX {
         return full("tablets", TABLETS_MAX);
     }
-    // Otherwise a table created while the servers are starting would keep a single replica permanently.
+    // Otherwise a table created while the servers are starting would begin with a single replica.
     let missing: Vec<String> = state
         .seeds
         .iter()
-        .filter(|node| !state.view.nodes.contains_key(node))
+        .filter(|node| !state.view.nodes.contains_key(node) && !state.view.removed.contains(node))
         .map(|node| node.to_string())
         .collect();
     if missing.is_empty() && !state.view.nodes.is_empty() {
@@ -170,8 +168,8 @@ fn candidates(state: &CatalogState) -> Vec<Candidate> {
             load.1 += usize::from(at == 0);
         }
     }
-    let nodes = state.view.nodes.values();
-    let candidate = |node: &crate::record::NodeRecord| {
+    let nodes = eligible_nodes(state).into_iter();
+    let candidate = |node: &NodeRecord| {
         let (replicas, leaders) = loads.get(&node.id).copied().unwrap_or_default();
         Candidate {
             node: node.id,
@@ -181,6 +179,28 @@ fn candidates(state: &CatalogState) -> Vec<Candidate> {
         }
     };
     nodes.map(candidate).collect()
+}
+
+/// The active nodes that respond. A silent one is included only if a tablet would otherwise lack a replica or a zone.
+fn eligible_nodes(state: &CatalogState) -> Vec<&NodeRecord> {
+    let active = state.view.nodes.values().filter(|node| node.is_active());
+    let (mut chosen, mut silent): (Vec<_>, Vec<_>) = active.partition(|node| node.is_available());
+    silent.sort_by_key(|node| node.liveness);
+    for needs_zone in [true, false] {
+        for node in &silent {
+            let ids: Vec<_> = chosen.iter().map(|other| other.id).collect();
+            let is_needed = match needs_zone {
+                true => state.view.zones(&ids) < REPLICAS && chosen.iter().all(|other| other.zone != node.zone),
+                false => ids.len() < REPLICAS && !ids.contains(&node.id),
+            };
+            chosen.extend(is_needed.then_some(*node));
+        }
+    }
+    // A single replica must not be on a silent node.
+    if chosen.len() < REPLICAS && chosen.iter().any(|node| node.is_available()) {
+        chosen.retain(|node| node.is_available());
+    }
+    chosen
 }
 
 /// The ranges between the split keys, in order; together every row.

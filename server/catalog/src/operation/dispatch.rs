@@ -80,6 +80,8 @@ impl CatalogState {
                     version: version.clone(),
                     registered_ms: *now_ms,
                     incarnation: incarnation.clone(),
+                    state: Default::default(),
+                    liveness: Default::default(),
                 };
                 register_node::apply(self, record)
             }
@@ -143,6 +145,12 @@ impl CatalogState {
                 create.as_ref(),
             ),
             Command::AdvanceRound { table, round, step } => Ok(sync_round::advance(self, *table, *round, step, now.ms)),
+            Command::ChangeNode { node, change } => super::change_node::apply(self, *node, *change),
+            Command::ChangeTablet {
+                tablet,
+                generation,
+                change,
+            } => super::change_tablet::apply(self, *tablet, *generation, change),
             Command::Barrier => Ok(Outcome::unchanged(CommandOutput::Done)),
         }
     }

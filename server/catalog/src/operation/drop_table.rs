@@ -22,5 +22,6 @@ pub(crate) fn apply(state: &mut CatalogState, name: &str) -> Result<Outcome> {
     let id = table.id;
     state.view.tables.remove(&id);
     state.view.tablets.retain(|_, tablet| tablet.table != id);
+    state.view.retired.retain(|_, tablet| tablet.table != id);
     Ok(Outcome::changed(CommandOutput::Done))
 }

@@ -26,10 +26,12 @@ pub(crate) fn apply(state: &mut CatalogState, mut record: NodeRecord) -> Result<
         let message = format!("an incarnation has at most {INCARNATION_BYTES_MAX} bytes");
         return Err(Error::invalid(Reason::IncarnationTooLong, message));
     }
+    state.view.check_not_removed(record.id)?;
     record.home = home(&state.view, &record);
     let nodes = &mut state.view.nodes;
     if let Some(old) = nodes.get(&record.id) {
         old.check_incarnation(&record.incarnation)?;
+        record.state = old.state;
         let unchanged = NodeRecord {
             registered_ms: old.registered_ms,
             ..record.clone()
