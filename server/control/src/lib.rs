@@ -10,16 +10,24 @@
 //! | `clock_trust` | which nodes' clocks may assign commit timestamps (R8) |
 //! | `clock_step` | whether a large step of this node's clock is accepted |
 //! | `leader_balance` | when to transfer a tablet's leadership, and to which node |
+//! | `region` | each node's latest response to a ping |
+//! | [`planner`], `controller` | where replicas and leaders go; the loop on the catalog's leader that records it |
 //! | `registry` | starts, reopens and destroys this node's replicas to match the catalog |
 //! | [`schema_delivery`] | proposes the catalog's schemas to the tablets that this node leads |
 
 mod clock_step;
 mod clock_trust;
+mod controller;
 mod leader_balance;
 mod liveness;
+pub mod planner;
+mod region;
 mod registry;
 pub mod schema_delivery;
 
 pub use clock_step::SavedTime;
-pub use liveness::{Liveness, PingReport};
+pub use controller::Controller;
+pub use liveness::Liveness;
+pub use planner::PlannerSettings;
+pub use region::{LeadingGroup, NodeObservation, Observations, Pong, RegionState};
 pub use registry::{TabletDeps, TabletRegistry};

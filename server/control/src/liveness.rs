@@ -11,32 +11,23 @@
 
 use crate::clock_trust::{ClockMonitor, NodeClock, Region};
 use crate::leader_balance::{LeaderBalancer, evacuation_target, is_caught_up};
+use crate::region::{Pong, RegionState};
 use crate::registry::TabletRegistry;
 use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{GroupId, NodeId};
+use tidemark_base::NodeId;
 use tidemark_catalog::{Catalog, LeaderCache};
 use tidemark_consensus::Group;
-use tidemark_runtime::{CancellationToken, ClockAnchor, ClockState, ClockVerdict, SharedClock};
+use tidemark_runtime::{CancellationToken, ClockAnchor, ClockVerdict, SharedClock};
 use tracing::{info, warn};
 
 /// Delay between two rounds of pings.
 const PING_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The parts of a node's ping response that the controllers use.
-#[derive(Clone, Debug, Default)]
-pub struct PingReport {
-    /// The node's wall clock, in milliseconds since the Unix epoch.
-    pub now_ms: u64,
-    /// How that clock relates to its own past.
-    pub clock_state: ClockState,
-    /// The node reports no error.
-    pub healthy: bool,
-    /// The groups that it leads, each with its term.
-    pub leading: Vec<(GroupId, u64)>,
-}
+/// The most that one round adds to a node's silence, so that a pause of this process declares no other node dead.
+const ROUND_MAX: Duration = Duration::from_secs(2);
 
 /// The liveness loop and its dependencies.
 pub struct Liveness {
@@ -48,6 +39,10 @@ pub struct Liveness {
     pub tablets: Arc<TabletRegistry>,
     /// The leader cache to update.
     pub leaders: LeaderCache,
+    /// The observations to update.
+    pub region: RegionState,
+    /// This node's own response to a ping.
+    pub local: Box<dyn Fn() -> Pong + Send + Sync>,
     /// This node's clock.
     pub clock: SharedClock,
     /// The verdict on that clock to update.
@@ -60,20 +55,26 @@ impl Liveness {
     /// Runs until `shutdown`. `ping` must time out on its own, and returns `None` for an unreachable node.
     pub async fn run<F>(self, ping: impl Fn(NodeId) -> F, shutdown: CancellationToken)
     where
-        F: Future<Output = Option<PingReport>>,
+        F: Future<Output = Option<Pong>>,
     {
         let mut monitor = ClockMonitor::new(self.node, self.clock_verdict.clone());
         let mut balancer = LeaderBalancer::default();
+        let mut observed_at = self.clock.monotonic();
         loop {
             self.cache_local_leaders();
             let mut others: Vec<NodeId> = self.catalog.view().nodes.keys().copied().collect();
             others.retain(|node| *node != self.node);
             let probes = join_all(others.iter().map(|node| probe(&self.clock, *node, ping(*node)))).await;
             let mut clocks = Vec::new();
-            for probe in probes {
-                self.record(&probe, &mut balancer);
+            for probe in &probes {
+                self.record(probe, &mut balancer);
                 clocks.extend(probe.clock);
             }
+            let round = probes.into_iter().map(|probe| (probe.node, probe.report));
+            let before = std::mem::replace(&mut observed_at, self.clock.monotonic());
+            let elapsed = observed_at.saturating_sub(before).min(ROUND_MAX);
+            let round = round.chain([(self.node, Some((self.local)()))]);
+            self.region.set(self.region.get().next(round, elapsed));
             let trusted = self.check_clock(&mut monitor, &others, &clocks);
             if !trusted.contains(&self.node) {
                 self.evacuate_leaderships(&trusted).await;
@@ -118,7 +119,7 @@ impl Liveness {
     /// Updates a node's health and its entries in the leader cache.
     fn record(&self, probe: &Probe, balancer: &mut LeaderBalancer) {
         let node = probe.node;
-        let healthy = probe.report.as_ref().is_some_and(|report| report.healthy);
+        let healthy = probe.report.as_ref().is_some_and(|report| report.error.is_empty());
         let was_healthy = balancer.observe(node, healthy, self.monotonic_ms());
         let Some(report) = &probe.report else {
             if was_healthy {
@@ -126,8 +127,8 @@ impl Liveness {
             }
             return self.leaders.invalidate(node);
         };
-        for (group, term) in &report.leading {
-            self.leaders.report(*group, *term, node);
+        for led in &report.leading {
+            self.leaders.report(led.group, led.term, node);
         }
     }
 
@@ -194,13 +195,13 @@ impl Liveness {
 struct Probe {
     node: NodeId,
     /// `None` if the node did not respond in time.
-    report: Option<PingReport>,
+    report: Option<Pong>,
     clock: Option<NodeClock>,
 }
 
 /// Awaits one ping and dates its response immediately. Another ping of the round may take a second to time out, and
 /// dating it after that would make every node seem a second behind.
-async fn probe(clock: &SharedClock, node: NodeId, ping: impl Future<Output = Option<PingReport>>) -> Probe {
+async fn probe(clock: &SharedClock, node: NodeId, ping: impl Future<Output = Option<Pong>>) -> Probe {
     let sent = clock.monotonic();
     let report = ping.await;
     let received = clock.monotonic();
@@ -226,9 +227,9 @@ mod tests {
         let probes = (2..=4).map(|id| {
             let (clock, manual) = (&clock, &manual);
             probe(clock, NodeId(id), async move {
-                let report = PingReport {
+                let report = Pong {
                     now_ms: clock.now_ms() + 10,
-                    ..PingReport::default()
+                    ..Pong::default()
                 };
                 manual.advance(Duration::from_millis(20));
                 if id < 4 {

@@ -14,6 +14,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use tidemark_consensus::{ConsensusSettings, FileLogOptions, LogDisk, SystemDisk};
+use tidemark_control::PlannerSettings;
 use tidemark_engine::{RocksSettings, RocksShared};
 use tidemark_proto::{Accepted, Dialer};
 use tidemark_replication::ReplicationSettings;
@@ -58,6 +59,8 @@ pub struct LayerSettings {
     pub tablet: TabletSettings,
     /// Settings of cross-region replication.
     pub replication: ReplicationSettings,
+    /// Settings of the placement controller.
+    pub planner: PlannerSettings,
 }
 
 impl LayerSettings {
@@ -78,6 +81,12 @@ impl LayerSettings {
                 idle_closed_timestamp_interval_ms: ms(raw.replication.idle_closed_timestamp_interval),
                 gc_interval_ms: ms(raw.storage.gc_interval),
                 ..TabletSettings::default()
+            },
+            planner: PlannerSettings {
+                dead_node_timeout: raw.cluster.dead_node_timeout,
+                moves_per_node: raw.cluster.moves_per_node,
+                rebalance: raw.cluster.rebalance,
+                ..PlannerSettings::default()
             },
             replication: ReplicationSettings {
                 backlog_budget_percent: raw.replication.backlog_budget_percent,

@@ -99,6 +99,15 @@ sections! {
         #[serde(with = "duration")]
         gc_interval: Duration = Duration::from_secs(3_600),
     }
+    cluster: ClusterSection {
+        /// How long a node may be silent before its replicas are replaced; at least 1s.
+        #[serde(with = "duration")]
+        dead_node_timeout: Duration = Duration::from_secs(300),
+        /// Replicas that one node receives at a time; at least 1.
+        moves_per_node: usize = 4,
+        /// Whether replicas and leaders move to even out the nodes. Repairs and drains do not depend on it.
+        rebalance: bool = true,
+    }
     limits: LimitsSection {
         /// Total size of admitted writes that have not completed. Further writes fail with `WRITES_BUSY`.
         write_bytes_in_flight: ByteSize = ByteSize::mib(256),

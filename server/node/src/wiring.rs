@@ -16,7 +16,7 @@ use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
 use tidemark_catalog::{Catalog, CatalogOptions, LeaderCache};
 use tidemark_consensus::{FileLog, Host, HostOptions, LogStore};
-use tidemark_control::{Liveness, PingReport, TabletDeps, TabletRegistry, schema_delivery};
+use tidemark_control::{Controller, Liveness, Pong, RegionState, TabletDeps, TabletRegistry, schema_delivery};
 use tidemark_ops::Ops;
 use tidemark_proto::Dialer;
 use tidemark_replication::{Replicator, ReplicatorOptions};
@@ -144,6 +144,7 @@ pub(crate) fn spawn_tasks(
         tablets: layers.router.clone(),
         replicator: layers.replicator.clone(),
         leaders: layers.leaders.clone(),
+        region: RegionState::default(),
         nodes: layers.peers.clone(),
         clock: shared.clock.clone(),
         clock_verdict: shared.clock_verdict.clone(),
@@ -159,20 +160,11 @@ pub(crate) fn spawn_tasks(
         host: layers.host.clone(),
         node_info: status.clone(),
     };
-    let admission = context.admission.clone();
-    let liveness = Liveness {
-        is_disk_low: Box::new(move || admission.check_disk().is_err()),
-        node: settings.node,
-        catalog: layers.catalog.clone(),
-        tablets: layers.registry.clone(),
-        leaders: layers.leaders.clone(),
-        clock: shared.clock.clone(),
-        clock_verdict: shared.clock_verdict.clone(),
-    };
     let pages = status.clone();
     let ops = Ops::new(shared.metrics.clone(), status.clone(), move || pages.status());
     let (tasks, stop) = (&shared.tasks, || shared.shutdown.child_token());
     spawn_clock_tasks(settings, shared, &context);
+    spawn_controllers(shared, layers, &context);
     match grpc {
         Listener::Socket(socket) => tasks.spawn("grpc", tidemark_services::serve(socket, context, stop())),
         Listener::Connections(accepted) => {
@@ -182,11 +174,6 @@ pub(crate) fn spawn_tasks(
     if let Some(admin) = admin {
         tasks.spawn("admin-http", tidemark_ops::serve(admin, ops, stop()));
     }
-    tasks.spawn("tablets", layers.registry.clone().run(stop()));
-    tasks.spawn("liveness", liveness.run(pinger(layers.peers.clone()), stop()));
-    let local = layers.registry.clone();
-    let delivery = schema_delivery::run(layers.catalog.clone(), move || local.all(), stop());
-    tasks.spawn("schema-delivery", delivery);
     let registry = &layers.registry;
     tasks.spawn(
         "disk",
@@ -209,6 +196,34 @@ pub(crate) fn spawn_tasks(
     tasks.spawn("registration", registering);
 }
 
+/// Spawns the loops of `tidemark-control`.
+fn spawn_controllers(shared: &SharedDeps, layers: &Layers, context: &ServiceContext) {
+    let (tasks, stop) = (&shared.tasks, || shared.shutdown.child_token());
+    let (admission, node_info) = (context.admission.clone(), context.node_info.clone());
+    let liveness = Liveness {
+        is_disk_low: Box::new(move || admission.check_disk().is_err()),
+        node: layers.identity.node,
+        catalog: layers.catalog.clone(),
+        tablets: layers.registry.clone(),
+        leaders: layers.leaders.clone(),
+        region: context.region.clone(),
+        local: Box::new(move || node_info.pong()),
+        clock: shared.clock.clone(),
+        clock_verdict: shared.clock_verdict.clone(),
+    };
+    tasks.spawn("tablets", layers.registry.clone().run(stop()));
+    tasks.spawn("liveness", liveness.run(pinger(layers.peers.clone()), stop()));
+    let local = layers.registry.clone();
+    let delivery = schema_delivery::run(layers.catalog.clone(), move || local.all(), stop());
+    tasks.spawn("schema-delivery", delivery);
+    let controller = Controller {
+        catalog: layers.catalog.clone(),
+        region: context.region.clone(),
+        settings: shared.layer_settings.planner.clone(),
+    };
+    tasks.spawn("controller", controller.run(stop()));
+}
+
 /// Spawns the tasks that supply the clock monitor's evidence: the peers' clocks and the saved time.
 fn spawn_clock_tasks(settings: &Settings, shared: &SharedDeps, context: &ServiceContext) {
     let (metrics, stop) = (|| shared.metrics.clone(), || shared.shutdown.child_token());
@@ -220,18 +235,10 @@ fn spawn_clock_tasks(settings: &Settings, shared: &SharedDeps, context: &Service
 }
 
 /// Adapts the ping RPC to the liveness loop.
-fn pinger(clients: Arc<NodeClients>) -> impl Fn(NodeId) -> BoxFuture<'static, Option<PingReport>> {
+fn pinger(clients: Arc<NodeClients>) -> impl Fn(NodeId) -> BoxFuture<'static, Option<Pong>> {
     move |node| {
         let clients = clients.clone();
-        Box::pin(async move {
-            let pong = clients.ping(node).await.ok()?;
-            Some(PingReport {
-                now_ms: pong.now_ms,
-                clock_state: pong.clock_state,
-                healthy: pong.error.is_empty(),
-                leading: pong.leading.iter().map(|led| (led.group, led.term)).collect(),
-            })
-        })
+        Box::pin(async move { clients.ping(node).await.ok() })
     }
 }
 

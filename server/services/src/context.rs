@@ -41,6 +41,8 @@ pub struct ServiceContext {
     pub replicator: Replicator,
     /// The cached leader of each group.
     pub leaders: LeaderCache,
+    /// The latest ping responses of all nodes.
+    pub region: tidemark_control::RegionState,
     /// Clients for the other nodes of this region.
     pub nodes: Arc<NodeClients>,
     /// The current time, which ignores unaccepted jumps of the wall clock, and the monotonic clock.

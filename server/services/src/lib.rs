@@ -38,10 +38,11 @@ pub mod server;
 
 pub use context::{ServiceContext, TabletDirectory};
 pub use internode::client::NodeClients;
-pub use node_info::{LeadingGroup, NodeIdentity, NodeInfo, Pong};
+pub use node_info::{NodeIdentity, NodeInfo};
 pub use region::client::RegionClients;
 pub use region::clock::monitor_peer_clocks;
 pub use rpc::admission::{Admission, DiskGuard, ReadIndexWaiters};
 pub use rpc::errors::{Failure, LeaderHint};
 pub use rpc::metrics::CallMetrics;
 pub use server::{serve, serve_connections};
+pub use tidemark_control::{LeadingGroup, Pong};

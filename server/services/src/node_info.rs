@@ -1,7 +1,7 @@
-//! This node's identity, and the status that nodes report to each other in ping responses.
+//! This node's identity, and the source of its ping responses.
 
-use tidemark_base::{GroupId, NodeId, RegionId};
-use tidemark_runtime::ClockState;
+use tidemark_base::{NodeId, RegionId};
+use tidemark_control::Pong;
 
 /// Identifies this node, its cluster and its region.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,40 +20,6 @@ pub struct NodeIdentity {
     pub version: String,
     /// Distinguishes data directories that have used the same node ID; see `NodeRecord::incarnation`.
     pub incarnation: String,
-}
-
-/// A tablet's Raft group that a node reports itself as leading.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LeadingGroup {
-    /// The tablet's Raft group.
-    pub group: GroupId,
-    /// The leader's term.
-    pub term: u64,
-    /// Size of the replica on disk.
-    pub disk_bytes: u64,
-    /// A description of the replica's problem; empty if it is healthy.
-    pub error: String,
-}
-
-/// A node's response to a ping.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Pong {
-    /// The node's software version.
-    pub version: String,
-    /// The node's wall clock, in milliseconds since the Unix epoch.
-    pub now_ms: u64,
-    /// How that clock relates to its own past.
-    pub clock_state: ClockState,
-    /// Number of replicas on the node.
-    pub tablets: u32,
-    /// Used space on the file system of the data directory.
-    pub disk_used_bytes: u64,
-    /// Free space on that file system.
-    pub disk_free_bytes: u64,
-    /// A description of the node's problem; empty if it is healthy.
-    pub error: String,
-    /// The groups that the node leads.
-    pub leading: Vec<LeadingGroup>,
 }
 
 /// Supplies this node's status. Implemented by the node crate.

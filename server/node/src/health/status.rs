@@ -241,6 +241,17 @@ fn describe_backlog(bytes_by_peer: &BTreeMap<String, u64>, tablet_bytes: u64) ->
 /// Log entries by which a follower may lag and still count as caught up; it replicates that many in about a second.
 const LAG_ENTRIES_MAX: u64 = 8_192;
 
+/// See [`LeadingGroup::caught_up`].
+fn caught_up(status: &GroupStatus) -> Vec<NodeId> {
+    let last = status.last_index.unwrap_or(0);
+    let least = last
+        .saturating_sub(LAG_ENTRIES_MAX)
+        .max(status.purged_index.unwrap_or(0));
+    let followers = status.matched.iter().filter(|(_, matched)| **matched >= least);
+    let members = followers.map(|(node, _)| *node).chain([status.node]);
+    members.filter(|_| status.leader_ready).collect()
+}
+
 /// Names the followers that the leader could not rely on if it lost another one now. A rolling restart waits for them.
 fn lagging_followers(status: &GroupStatus) -> Option<String> {
     let last = status.last_index?;
@@ -315,17 +326,19 @@ impl NodeInfo for NodeStatus {
             .iter()
             .map(|tablet| (tablet.group().leadership(), tablet))
             .filter(|(leadership, _)| leadership.is_leader())
-            .map(|(leadership, tablet)| LeadingGroup {
-                group: tablet.group().id(),
-                term: leadership.term,
-                disk_bytes: bytes.get(&tablet.descriptor().tablet).copied().unwrap_or(0),
-                error: tablet
-                    .error()
-                    // A group quiesces only when all followers have caught up.
-                    .or_else(|| {
-                        (!tablet.group().is_quiescent()).then(|| lagging_followers(&tablet.group().status()))?
-                    })
-                    .unwrap_or_default(),
+            .map(|(_, tablet)| {
+                let status = tablet.group().status();
+                LeadingGroup {
+                    group: status.group,
+                    term: status.term,
+                    disk_bytes: bytes.get(&tablet.descriptor().tablet).copied().unwrap_or(0),
+                    error: tablet
+                        .error()
+                        .or_else(|| lagging_followers(&status))
+                        .unwrap_or_default(),
+                    caught_up: caught_up(&status),
+                    voters: status.voters,
+                }
             })
             .collect();
         drop(bytes);
@@ -339,6 +352,9 @@ impl NodeInfo for NodeStatus {
             disk_free_bytes: self.disk.free_bytes(),
             error: self.error(),
             leading,
+            disk_low: self.is_low(),
+            damaged: Vec::new(),
+            catching_up: Vec::new(),
         }
     }
 }

@@ -6,13 +6,13 @@
 use crate::admin::probe;
 use crate::context::ServiceContext;
 use crate::convert;
-use crate::node_info::{LeadingGroup, Pong};
 use crate::rpc::call::{ADMIN_TIMEOUT, Call, RpcResult, handle};
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::{Error, GroupId, NodeId, Reason};
 use tidemark_catalog::{CatalogView, Command, RequestId};
+use tidemark_control::{LeadingGroup, Pong};
 use tidemark_proto::v1::{self, cluster_server::Cluster};
 use tonic::{Request, Response, Status};
 
@@ -250,6 +250,8 @@ mod tests {
                 version: "1".into(),
                 registered_ms: 0,
                 incarnation: String::new(),
+                state: Default::default(),
+                liveness: Default::default(),
             };
             view.nodes.insert(NodeId(id), record);
         }

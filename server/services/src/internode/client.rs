@@ -7,7 +7,7 @@
 
 use crate::convert::{clock, quarantine};
 use crate::internode::raft_stream::{RaftStream, SendError, is_snapshot};
-use crate::node_info::{LeadingGroup, NodeIdentity, Pong};
+use crate::node_info::NodeIdentity;
 use crate::rpc::channel::{CONNECT_TIMEOUT, MESSAGE_BYTES_MAX, channel};
 use crate::rpc::errors::{deadline_exceeded, from_status, from_wire, is_ours, name_node, never_sent};
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, GroupId, NodeId, Reason, RegionId, Result, TableSchema, TabletId};
 use tidemark_catalog::{Catalog, CatalogForward, NodeRecord};
 use tidemark_consensus::{MessageKind, RaftMessage, Transport, TransportError};
+use tidemark_control::{LeadingGroup, Pong};
 use tidemark_proto::Dialer;
 use tidemark_proto::internal::{self as wire, internode_client::InternodeClient};
 use tidemark_proto::v1::data_client::DataClient;
@@ -181,6 +182,8 @@ impl NodeClients {
             term: leading.term,
             disk_bytes: leading.disk_bytes,
             error: leading.error,
+            voters: leading.voters.into_iter().map(NodeId).collect(),
+            caught_up: leading.caught_up.into_iter().map(NodeId).collect(),
         });
         Ok(Pong {
             version: pong.version,
@@ -191,6 +194,9 @@ impl NodeClients {
             disk_free_bytes: pong.disk_free_bytes,
             error: pong.error,
             leading: leading.collect(),
+            disk_low: pong.disk_low,
+            damaged: pong.damaged.into_iter().map(TabletId).collect(),
+            catching_up: pong.catching_up.into_iter().map(TabletId).collect(),
         })
     }
 

@@ -155,6 +155,8 @@ impl Internode for InternodeService {
             term: leading.term,
             disk_bytes: leading.disk_bytes,
             error: leading.error,
+            voters: leading.voters.iter().map(|node| node.0).collect(),
+            caught_up: leading.caught_up.iter().map(|node| node.0).collect(),
         });
         Ok(Response::new(wire::PingResponse {
             version: pong.version,
@@ -165,6 +167,9 @@ impl Internode for InternodeService {
             disk_free_bytes: pong.disk_free_bytes,
             error: pong.error,
             leading: leading.collect(),
+            disk_low: pong.disk_low,
+            damaged: pong.damaged.iter().map(|tablet| tablet.0).collect(),
+            catching_up: pong.catching_up.iter().map(|tablet| tablet.0).collect(),
             address: self.context.identity.address.clone(),
             catalog_loading: voters.is_empty() && self.context.catalog.view().cluster_id.is_some(),
             catalog_voters: voters.into_iter().map(|node| node.0).collect(),

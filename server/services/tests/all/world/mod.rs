@@ -185,6 +185,7 @@ impl Node {
             catalog: catalog.clone(),
             tablets: tablets.clone(),
             replicator,
+            region: Default::default(),
             leaders: tablets.leaders.clone(),
             nodes,
             clock_verdict: ClockVerdict::new(clock.clone()),

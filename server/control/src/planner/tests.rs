@@ -1,0 +1,1 @@
+//! Runs the planner against a model of a region in which every operation finishes at once.

@@ -1,0 +1,129 @@
+//! What this node knows of the running region: each node's latest response to a ping.
+
+use parking_lot::RwLock;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::{GroupId, NodeId, TabletId};
+use tidemark_runtime::ClockState;
+
+/// A tablet's Raft group that a node reports itself as leading.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LeadingGroup {
+    /// The tablet's Raft group.
+    pub group: GroupId,
+    /// The leader's term.
+    pub term: u64,
+    /// Size of the replica on disk.
+    pub disk_bytes: u64,
+    /// A description of the replica's problem; empty if it is healthy.
+    pub error: String,
+    /// The voters, ascending; during a membership change, the old and the new ones.
+    pub voters: Vec<NodeId>,
+    /// The members that have caught up with the log, the leader included. Empty until the leader has committed an entry
+    /// of its term. An idle group does not notice that a member has stopped.
+    pub caught_up: Vec<NodeId>,
+}
+
+/// A node's response to a ping.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Pong {
+    /// The node's software version.
+    pub version: String,
+    /// The node's wall clock, in milliseconds since the Unix epoch.
+    pub now_ms: u64,
+    /// How that clock relates to its own past.
+    pub clock_state: ClockState,
+    /// Number of replicas on the node.
+    pub tablets: u32,
+    /// Used space on the file system of the data directory.
+    pub disk_used_bytes: u64,
+    /// Free space on that file system.
+    pub disk_free_bytes: u64,
+    /// A description of the node's problem; empty if it is healthy.
+    pub error: String,
+    /// The groups that the node leads.
+    pub leading: Vec<LeadingGroup>,
+    /// It rejects writes for lack of disk space.
+    pub disk_low: bool,
+    /// Its replicas with damaged files.
+    pub damaged: Vec<TabletId>,
+    /// Its replicas that were reset and do not vote yet.
+    pub catching_up: Vec<TabletId>,
+}
+
+/// One node as this node sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeObservation {
+    /// Its response in the latest round; `None` if there was none.
+    pub pong: Option<Arc<Pong>>,
+    /// How long it has responded in every round, or in none. At most the time since this node began to ping it.
+    pub unchanged_for: Duration,
+}
+
+/// The result of the latest round of pings, this node included.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Observations {
+    /// The nodes of the catalog at that time.
+    pub nodes: BTreeMap<NodeId, NodeObservation>,
+}
+
+impl Observations {
+    /// The node's latest response, unless it is silent.
+    pub fn pong(&self, node: NodeId) -> Option<&Pong> {
+        self.nodes.get(&node)?.pong.as_deref()
+    }
+
+    /// The node and report of each tablet's latest leader.
+    pub fn leaders(&self) -> BTreeMap<TabletId, (NodeId, &LeadingGroup)> {
+        let mut leaders: BTreeMap<TabletId, (NodeId, &LeadingGroup)> = BTreeMap::new();
+        for (node, observation) in &self.nodes {
+            for led in observation.pong.iter().flat_map(|pong| &pong.leading) {
+                let latest = leaders.entry(TabletId(led.group.0)).or_insert((*node, led));
+                if latest.1.term <= led.term {
+                    *latest = (*node, led);
+                }
+            }
+        }
+        leaders
+    }
+
+    /// True if the node responds and reports its replica neither as damaged nor as catching up after a reset.
+    pub fn is_intact(&self, node: NodeId, tablet: TabletId) -> bool {
+        let is_intact = |pong: &Pong| !pong.damaged.contains(&tablet) && !pong.catching_up.contains(&tablet);
+        self.pong(node).is_some_and(is_intact)
+    }
+
+    /// The observations after a round that ended `elapsed` after the previous one.
+    pub(crate) fn next(&self, round: impl Iterator<Item = (NodeId, Option<Pong>)>, elapsed: Duration) -> Observations {
+        let observe = |(node, pong): (NodeId, Option<Pong>)| {
+            let before = self
+                .nodes
+                .get(&node)
+                .filter(|before| before.pong.is_some() == pong.is_some());
+            let observation = NodeObservation {
+                pong: pong.map(Arc::new),
+                unchanged_for: before.map_or(Duration::ZERO, |before| before.unchanged_for + elapsed),
+            };
+            (node, observation)
+        };
+        Observations {
+            nodes: round.map(observe).collect(),
+        }
+    }
+}
+
+/// The latest [`Observations`]. The liveness loop writes them; clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct RegionState(Arc<RwLock<Arc<Observations>>>);
+
+impl RegionState {
+    /// The latest observations; empty before the first round.
+    pub fn get(&self) -> Arc<Observations> {
+        self.0.read().clone()
+    }
+
+    pub(crate) fn set(&self, observations: Observations) {
+        *self.0.write() = Arc::new(observations);
+    }
+}
