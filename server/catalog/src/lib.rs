@@ -44,6 +44,8 @@ mod round;
 mod serde_adapter;
 mod state;
 mod store;
+#[cfg(feature = "testing")]
+pub mod testing;
 mod topology;
 mod view;
 

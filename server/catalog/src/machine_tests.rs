@@ -144,6 +144,7 @@ fn command() -> impl Strategy<Value = Command> {
     ];
     prop_oneof![
         3 => create,
+        12 => topology_command(),
         3 => alter,
         1 => merge,
         1 => table().prop_map(|name| Command::DropTable { name }),
@@ -167,6 +168,32 @@ fn command() -> impl Strategy<Value = Command> {
             Just(Command::ConfirmMove),
             "[xy]".prop_map(|cluster_id| Command::Detach { cluster_id }),
         ],
+    ]
+}
+
+fn topology_command() -> impl Strategy<Value = Command> {
+    use crate::{NodeChange, NodeLiveness, NodeState, TabletChange};
+    let node = || (1u64..6).prop_map(tidemark_base::NodeId);
+    let of_node = prop_oneof![
+        Just(NodeChange::SetState(NodeState::Decommissioning)),
+        Just(NodeChange::SetLiveness(NodeLiveness::Down)),
+        Just(NodeChange::Remove),
+    ];
+    let of_tablet = prop_oneof![
+        2 => proptest::collection::vec(node(), 0..4).prop_map(TabletChange::Move),
+        1 => node().prop_map(TabletChange::Reseed),
+        3 => "[a-z]".prop_map(|at| TabletChange::Split { at: at.into(), tablets_max: None }),
+        4 => Just(TabletChange::Finish),
+        1 => Just(TabletChange::Forget),
+    ];
+    let change_tablet = |(tablet, generation, change)| Command::ChangeTablet {
+        tablet: TabletId(tablet),
+        generation,
+        change,
+    };
+    prop_oneof![
+        1 => (node(), of_node).prop_map(|(node, change)| Command::ChangeNode { node, change }),
+        5 => (2u64..5, 0u64..2, of_tablet).prop_map(change_tablet),
     ]
 }
 
@@ -231,7 +258,7 @@ fn check(state: &CatalogState, seen: &mut BTreeSet<TabletId>) {
     seen.extend(view.tablets.keys());
     assert!(
         seen.iter()
-            .all(|id| view.tablets.contains_key(id) != view.is_dropped(*id))
+            .all(|id| (view.tablets.contains_key(id) || view.retired.contains_key(id)) != view.is_dropped(*id))
     );
 }
 

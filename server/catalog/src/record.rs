@@ -11,8 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tidemark_base::schema::FamilySettings;
 use tidemark_base::{
-    ColumnTypes, Error, ErrorKind, FamilyId, NodeId, Reason, RegionId, Result, RowRange, SyncRound, TableId,
-    TableSchema, TabletId,
+    ColumnTypes, Error, ErrorKind, FamilyId, NodeId, Reason, RegionId, Result, SyncRound, TableId, TableSchema,
 };
 
 /// The cluster and region that a catalog belongs to.

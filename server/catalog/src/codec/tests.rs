@@ -190,6 +190,21 @@ fn golden_of_peers() -> Vec<(Command, &'static str)> {
             },
             r#"{"detach":{"cluster_id":"c3"}}"#,
         ),
+        (
+            Command::ChangeNode {
+                node: NodeId(3),
+                change: crate::NodeChange::SetState(crate::NodeState::Draining),
+            },
+            r#"{"change_node":{"node":3,"change":{"set_state":"draining"}}}"#,
+        ),
+        (
+            Command::ChangeTablet {
+                tablet: tidemark_base::TabletId(7),
+                generation: 2,
+                change: crate::TabletChange::Move(vec![NodeId(4)]),
+            },
+            r#"{"change_tablet":{"tablet":7,"generation":2,"change":{"move":[4]}}}"#,
+        ),
         (Command::Barrier, r#""barrier""#),
     ]
 }
