@@ -205,6 +205,18 @@ pub type CellVisitor<'a> = &'a mut dyn FnMut(&CellRef<'_>, u64) -> bool;
 /// [`EngineError::Cancelled`]. It should cost about a hundredth of a step.
 pub type CancelCheck<'a> = &'a (dyn Fn() -> bool + Sync);
 
+/// The progress of [`Engine::verify_files`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Verified {
+    /// The number of the file being read. All files with lower numbers are intact.
+    pub file: u64,
+    /// Bytes read since the previous call, at most 1 MiB.
+    pub bytes: u64,
+}
+
+/// Called after each read of a verification. It may sleep to throttle it, and returns false to cancel it.
+pub type OnVerified<'a> = &'a mut dyn FnMut(Verified) -> bool;
+
 /// One tablet's storage. Calls are synchronous. Reads may run concurrently with a single writer.
 pub trait Engine: Send + Sync {
     /// Starts an atomic write.
@@ -214,6 +226,11 @@ pub trait Engine: Send + Sync {
     /// another write comes first. The in-memory engine never stalls.
     fn is_write_stalled(&self) -> bool {
         false
+    }
+
+    /// True if a commit may block now: on a write stall, or behind background work that reads from disk.
+    fn commit_may_wait(&self) -> bool {
+        self.is_write_stalled()
     }
 
     /// Sets the schema that reads and garbage collection use. The caller persists it as a state record and sets it
@@ -374,7 +391,14 @@ pub trait Engine: Send + Sync {
     /// Bytes committed but not yet flushed.
     fn unflushed_bytes(&self) -> u64;
 
-    /// Writes a self-contained, fsynced copy into `dir`, which must not exist; hard links where possible.
+    /// Reads the files numbered `from` or higher from the disk, in ascending order, and compares each with its
+    /// checksum. Fails with [`EngineError::Corruption`] at the first damaged file. Files that are written after the
+    /// call began are left out. The in-memory engine has no files.
+    fn verify_files(&self, _from: u64, _on_verified: OnVerified<'_>) -> Result<(), EngineError> {
+        Ok(())
+    }
+    /// Writes a self-contained, fsynced copy into `dir`, which must not exist; hard links where possible. Writes may
+    /// continue meanwhile: the copy ends at a batch boundary, at or after the last commit before the call.
     fn checkpoint(&self, dir: &Path) -> Result<(), EngineError>;
     /// Flushes, compacts the whole tablet and drops data that is invisible and that no later write can make visible.
     /// Blocks the caller; reads and writes continue. Does not change the result of any read or later merge (R6).

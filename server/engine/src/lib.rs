@@ -42,8 +42,8 @@ pub mod row_cache;
 pub mod series;
 
 pub use api::{
-    CancelCheck, CellCursor, CellVisitor, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, RangeDigest,
-    RowRequest, WriteBatch, WriteSize,
+    CancelCheck, CellCursor, CellVisitor, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, OnVerified,
+    RangeDigest, RowRequest, Verified, WriteBatch, WriteSize,
 };
 pub use chunk::{Chunk, ExportSpec, Exported};
 pub use memory::MemoryEngine;

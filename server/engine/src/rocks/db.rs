@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! state keyspace (column family `default`)
-//!   0x00 | "format"            -> u32 little endian, 3
+//!   0x00 | "format"            -> u32 little endian, 4
 //!   0x00 | "collected"         -> the last GC; see `trigger::PersistedGc`
 //!   0x00 | "deleted"           -> the greatest commit timestamp of any tombstone ever written
 //!   0x00 | "settled"           -> empty; present from a settle until the next full compaction

@@ -17,8 +17,8 @@ use super::error::io;
 use super::filter::Flushed;
 use super::read::{MIDDLE_BY_FILES_BYTES, ReadMode};
 use crate::api::{
-    CancelCheck, CellCursor, CellVisitor, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, RowRequest,
-    WriteBatch, is_durable_key,
+    CancelCheck, CellCursor, CellVisitor, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, OnVerified,
+    RowRequest, WriteBatch, is_durable_key,
 };
 use crate::chunk::{ExportSpec, Exported};
 use crate::read::inspect;
@@ -54,6 +54,10 @@ impl Engine for RocksEngine {
         let probe = self.db.write_opt(rocksdb::WriteBatch::default(), &options);
         // Other errors do not block. The next commit will get and report them.
         probe.is_err_and(|error| error.kind() == ErrorKind::Incomplete)
+    }
+
+    fn commit_may_wait(&self) -> bool {
+        self.writer.is_locked() || self.is_write_stalled()
     }
 
     fn set_schema(&self, schema: Arc<TableSchema>) {
@@ -324,6 +328,10 @@ impl Engine for RocksEngine {
 
     fn unflushed_bytes(&self) -> u64 {
         self.unflushed_bytes.load(Ordering::Relaxed)
+    }
+
+    fn verify_files(&self, from: u64, on_verified: OnVerified<'_>) -> Result<(), EngineError> {
+        self.verify_live_files(from, on_verified)
     }
 
     fn checkpoint(&self, dir: &Path) -> Result<(), EngineError> {

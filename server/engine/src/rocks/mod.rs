@@ -15,6 +15,8 @@
 //! filter     the compaction filter
 //! series     the series column family: merge operator, compaction filter, iterator, rewrites
 //! feed       in-memory feed bounds and size
+//! verify     checks files against their checksums
+//! manifest   reads those checksums from RocksDB's MANIFEST
 //! error      maps RocksDB errors to EngineError
 //! ```
 
@@ -27,10 +29,12 @@ mod feed;
 mod filter;
 mod gc;
 mod iterator;
+mod manifest;
 mod open;
 mod read;
 mod series;
 mod shared;
+mod verify;
 
 pub use db::RocksEngine;
 pub use shared::{RocksSettings, RocksShared};

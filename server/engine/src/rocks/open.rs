@@ -18,7 +18,7 @@ use tidemark_base::CommitTs;
 use tidemark_runtime::SharedClock;
 
 /// The version of the on-disk format.
-const FORMAT: u32 = 3;
+const FORMAT: u32 = 4;
 
 impl RocksEngine {
     /// Opens the tablet in `dir`, creating the directory (mode 0700) if needed. Its parent must exist.

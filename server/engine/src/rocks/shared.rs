@@ -104,14 +104,16 @@ impl RocksShared {
         env.set_high_priority_background_threads((settings.background_threads / 2).max(1));
         let cache = Cache::new_lru_cache(settings.block_cache_bytes);
         let write_buffers = WriteBufferManager::new_write_buffer_manager(settings.memtables_bytes, false);
-        // The C API has no setters for these two options.
+        // The C API has no setters for these options.
         // - Closing must not flush: unflushed data is in the Raft log, and a poisoned engine must not persist a write
         //   whose outcome is unknown.
         // - The insert hint starts each memtable search at the previous insert position, with one hint per first key
         //   byte. A command's keys are nearly sorted, and this search was the largest part of apply.
+        // - The manifest records a checksum of each whole file; see `verify`.
         let mut options = Options::default()
             .get_options_from_string(
-                "avoid_flush_during_shutdown=true;memtable_insert_with_hint_prefix_extractor=capped:1",
+                "avoid_flush_during_shutdown=true;memtable_insert_with_hint_prefix_extractor=capped:1;\
+                 file_checksum_gen_factory=FileChecksumGenCrc32cFactory",
             )
             .map_err(rejected)?;
         options.create_if_missing(true);

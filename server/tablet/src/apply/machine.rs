@@ -152,7 +152,7 @@ impl StateMachine for TabletStateMachine {
 
     fn may_wait(&self, entries: &[Entry]) -> bool {
         let reads = |entry: &Entry| matches!(&entry.payload, Payload::Command(bytes) if command::reads(bytes));
-        entries.iter().any(reads) || self.state.owes_sweep(&*self.engine) || self.engine.is_write_stalled()
+        entries.iter().any(reads) || self.state.owes_sweep(&*self.engine) || self.engine.commit_may_wait()
     }
 
     fn durable_index(&self) -> u64 {
