@@ -408,6 +408,24 @@ impl Admin {
             .map(TableInfo::from)
     }
 
+    /// Splits tablets so that each key starts one, and returns when the new tablets serve. Keys that already start a
+    /// tablet are skipped, so the call can be repeated. A split cannot be undone, and affects only this region.
+    pub async fn split_table<K: AsRef<[u8]>>(
+        &self,
+        name: &str,
+        keys: impl IntoIterator<Item = K>,
+    ) -> Result<TableInfo> {
+        let request = v1::SplitTableRequest {
+            name: name.to_owned(),
+            split_at: keys.into_iter().map(|key| key.as_ref().to_vec().into()).collect(),
+        };
+        let split = |t: Target, r| async move { Ok(t.tables().split_table(t.request(r)).await?.into_inner()) };
+        self.pinned()
+            .execute(Idempotency::Idempotent, request, split)
+            .await
+            .map(TableInfo::from)
+    }
+
     /// Drops a table and all its cells.
     pub async fn drop_table(&self, name: &str) -> Result<()> {
         let request = v1::DropTableRequest { name: name.to_owned() };

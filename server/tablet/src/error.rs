@@ -91,6 +91,11 @@ pub(crate) fn stopped(text: impl Into<String>) -> Error {
     Error::unavailable(Reason::TabletStopped, text, Duration::from_millis(200))
 }
 
+/// The tablet is sealed. The request had no effect, and belongs to the children.
+pub(crate) fn sealed() -> Error {
+    Error::unavailable(Reason::TabletSplit, "the tablet has split", Duration::from_millis(10))
+}
+
 /// The write may or may not take effect.
 pub(crate) fn unknown_outcome(text: impl Into<String>) -> Error {
     Error::new(ErrorKind::UnknownOutcome, Reason::UnknownOutcome, text)

@@ -12,7 +12,7 @@ use crate::sync::deletes::Deletes;
 use crate::sync::state::SyncState;
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_base::{CommitTs, TableSchema};
 use tidemark_engine::{Engine, EngineError};
@@ -32,6 +32,7 @@ pub(crate) struct Shared {
     /// The sync state and the purged deletes.
     sync: RwLock<(Arc<SyncState>, Arc<Deletes>)>,
     replication: watch::Sender<Arc<ReplicationState>>,
+    sealed: AtomicBool,
     /// Wakes the flusher task.
     pub(crate) flush_requested: Notify,
     /// Wakes the sweeper task.
@@ -121,6 +122,7 @@ impl Shared {
             schema: RwLock::new(None),
             reports: RwLock::default(),
             replication: watch::Sender::new(Arc::default()),
+            sealed: AtomicBool::new(false),
             flush_requested: Notify::new(),
             sweep_requested: Notify::new(),
             sync: RwLock::default(),
@@ -181,6 +183,18 @@ impl Shared {
         }
     }
 
+    pub(crate) fn is_sealed(&self) -> bool {
+        self.sealed.load(Ordering::SeqCst)
+    }
+
+    /// Fails with `TABLET_SPLIT` once this replica has applied the seal.
+    pub(crate) fn check_not_sealed(&self) -> tidemark_base::Result<()> {
+        match self.is_sealed() {
+            true => Err(crate::error::sealed().object(self.descriptor.to_string())),
+            false => Ok(()),
+        }
+    }
+
     pub(crate) fn replication(&self) -> Arc<ReplicationState> {
         self.replication.borrow().clone()
     }
@@ -191,6 +205,7 @@ impl Shared {
 
     /// Publishes the schema and replication state. The state machine calls it after each apply.
     pub(crate) fn publish(&self, state: &TabletState, engine: &dyn Engine) {
+        self.sealed.store(state.seal.is_some(), Ordering::SeqCst);
         self.reports.write().clone_from(&state.reports);
         self.schema.write().clone_from(&state.schema);
         *self.sync.write() = (state.sync.clone(), state.purged_deletes.clone());

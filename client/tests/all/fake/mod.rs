@@ -684,6 +684,9 @@ impl v1::tables_server::Tables for Node {
     async fn alter_table(&self, _: Request<v1::AlterTableRequest>) -> Result<Response<v1::Table>, Status> {
         Err(Status::unimplemented("not implemented by the fake"))
     }
+    async fn split_table(&self, _: Request<v1::SplitTableRequest>) -> Result<Response<v1::Table>, Status> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
     async fn drop_table(&self, _: Request<v1::DropTableRequest>) -> Result<Response<v1::DropTableResponse>, Status> {
         Err(Status::unimplemented("not implemented by the fake"))
     }

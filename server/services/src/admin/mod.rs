@@ -5,5 +5,6 @@ mod probe;
 pub mod quarantine;
 pub mod replication;
 mod salvage;
+mod split;
 pub mod tables;
 mod verify;

@@ -1,4 +1,4 @@
-//! The `Tables` service: creates, alters and drops tables through the catalog, and serves routing tables to clients.
+//! The `Tables` service: creates, alters, splits and drops tables through the catalog, and serves routing tables.
 //!
 //! Create and alter push the new schema to every tablet's leader before they return, so that the table is usable
 //! immediately. That wait has a timeout. A tablet without a leader does not fail the request: the catalog change is
@@ -206,6 +206,15 @@ impl Tables for TablesService {
         let (metadata, _, message) = request.into_parts();
         let work = |call| async move { self.alter(&call, message).await };
         handle(&self.context, "Tables.AlterTable", &metadata, ADMIN_TIMEOUT, work).await
+    }
+
+    async fn split_table(&self, request: Request<v1::SplitTableRequest>) -> RpcResult<v1::Table> {
+        let (metadata, _, message) = request.into_parts();
+        let work = |call| async move {
+            let table = super::split::split_table(&self.context, &call, &message.name, &message.split_at).await?;
+            Ok(self.describe(table)?)
+        };
+        handle(&self.context, "Tables.SplitTable", &metadata, ADMIN_TIMEOUT, work).await
     }
 
     async fn drop_table(&self, request: Request<v1::DropTableRequest>) -> RpcResult<v1::DropTableResponse> {

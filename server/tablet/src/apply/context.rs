@@ -26,7 +26,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tidemark_base::{CellRef, TombstoneRef, VersionLimit};
 use tidemark_base::{CommitTs, Error, FamilyId, MutationRef, PackedBatch, RowRange, RowRef, Scope, TableSchema};
-use tidemark_consensus::StateMachineFault;
+use tidemark_consensus::{LogPosition, StateMachineFault};
 use tidemark_engine::chunk::Chunk;
 use tidemark_engine::{Engine, EngineError, WriteBatch};
 use tidemark_runtime::{hlc_ms, mutant};
@@ -40,6 +40,8 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) engine: &'a dyn Engine,
     /// The clock lead of the command being applied.
     pub(crate) lead_ms: u64,
+    /// The position of the entry being applied.
+    pub(crate) position: Option<LogPosition>,
     batch: Box<dyn WriteBatch + 'a>,
     /// True if the state in memory is ahead of what was committed.
     dirty: bool,
@@ -54,6 +56,7 @@ impl<'a> ApplyContext<'a> {
             state,
             engine,
             lead_ms: 0,
+            position: None,
             batch,
             dirty: false,
             no_space: false,

@@ -104,6 +104,7 @@ fn run_entries(
     responses: &mut Vec<Bytes>,
 ) -> Result<(), StateMachineFault> {
     for entry in entries {
+        ctx.position = Some(entry.position);
         let response = match &entry.payload {
             Payload::Blank => Bytes::new(),
             Payload::Membership(bytes) => {

@@ -16,11 +16,13 @@
 //! 's'                  schema (tidemark_base::schema)
 //! 'p', 'v' …, 'x' …, 'y'   sync rounds (sync/state.rs)
 //! 't' …                idempotency tokens (idempotency.rs)
+//! 'z'                  the seal of a tablet that has split (command/operation/seal.rs)
 //! ```
 
 use crate::apply::batch_tokens::{self, BatchTokens, WrittenInterval};
 use crate::apply::idempotency::{self, StoredResponse, TokenIndex};
 use crate::command::codec::{expect_end, get_commit_ts, put_commit_ts};
+use crate::command::operation::seal::{KEY_SEAL, Seal};
 use crate::peer::cursor::{Cursor, StreamId, StreamState};
 use crate::peer::quarantine::{self, Pins};
 use crate::peer::reports::{self, PeerReports};
@@ -190,6 +192,7 @@ pub(crate) struct TabletState {
     pub(crate) purged_deletes: Arc<Deletes>,
     /// All other deletes.
     pub(crate) recent_deletes: Deletes,
+    pub(crate) seal: Option<Seal>,
 }
 
 impl TabletState {
@@ -210,6 +213,7 @@ impl TabletState {
             sync: Arc::default(),
             purged_deletes: Arc::default(),
             recent_deletes: Deletes::default(),
+            seal: None,
         };
         if let Some(bytes) = engine.state(KEY_APPLIED).map_err(fault)? {
             state.applied = AppliedState::decode(&bytes).map_err(|e| fault(format!("applied position: {e}")))?;
@@ -221,6 +225,9 @@ impl TabletState {
             let schema = Arc::new(TableSchema::decode(&bytes).map_err(corrupt)?);
             engine.set_schema(schema.clone());
             state.schema = Some(schema);
+        }
+        if let Some(bytes) = engine.state(KEY_SEAL).map_err(fault)? {
+            state.seal = Some(Seal::decode(&bytes).map_err(corrupt)?);
         }
         engine.set_purge_horizon(state.apply_state.purge_horizon);
         state.load_lists(engine)?;

@@ -5,6 +5,7 @@
 //! command := kind u8 | body
 //!            1 write · 2 check and mutate · 3 read-modify-write · 4 remote · 5 set schema · 6 closed timestamp
 //!            7 acknowledge feed · 8 drain · 9 discard · 11 import · 12 record copy · 13 hold · 14 clear salvage
+//!            15 seal
 //! ```
 //! Kind 10 is a prefix, described in [`crate::clock_lead`].
 //!
@@ -20,7 +21,7 @@ use crate::apply::state::fault;
 use crate::clock_lead;
 use crate::command::operation::{
     acknowledge_feed, check_and_mutate, clear_salvage, closed_timestamp, discard, drain, hold, import,
-    read_modify_write, record_copy, remote, set_schema, write,
+    read_modify_write, record_copy, remote, seal, set_schema, write,
 };
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader};
@@ -42,6 +43,7 @@ pub(crate) enum Command {
     RecordCopy(record_copy::RecordCopy),
     Hold(hold::Hold),
     ClearSalvage,
+    Seal(seal::Split),
 }
 
 impl Command {
@@ -63,6 +65,7 @@ impl Command {
             record_copy::KIND => Command::RecordCopy(record_copy::decode(&mut r)?),
             hold::KIND => Command::Hold(hold::decode(&mut r)?),
             clear_salvage::KIND => Command::ClearSalvage,
+            seal::KIND => Command::Seal(seal::decode(&mut r)?),
             _ => return Err(Malformed("unknown kind of command")),
         };
         crate::command::codec::expect_end(&r)?;
@@ -77,6 +80,10 @@ impl Command {
                 e.0
             ))
         })?;
+        // INV-58: before the tokens too, because only the children know whether a retry has been applied.
+        if ctx.state.seal.is_some() {
+            return Ok(response::failed(&crate::error::sealed()));
+        }
         ctx.lead_ms = clock_lead::split(bytes).map_or(0, |(lead_ms, _)| lead_ms);
         // With peers, the safe point waits for them, so a write cannot move it.
         let keeps_safe_point = matches!(command, Command::Write(_)) && ctx.state.has_peers();
@@ -94,6 +101,7 @@ impl Command {
             Command::RecordCopy(command) => Ok(record_copy::apply(command, ctx)),
             Command::Hold(command) => hold::apply(command, ctx),
             Command::ClearSalvage => Ok(clear_salvage::apply(ctx)),
+            Command::Seal(split) => Ok(seal::apply(split, ctx)),
         }?;
         // INV-21: after an entry, never after an engine batch, because replicas form different batches.
         if !keeps_safe_point {

@@ -168,10 +168,10 @@ impl Proposer {
         self.local_in_flight -= usize::from(has_commit_ts);
     }
 
-    /// Time until the next closed timestamp is due. `None` if the table has no peers, the clock is untrusted, or a
-    /// proposal with a local commit timestamp is in flight.
+    /// Time until the next closed timestamp is due. `None` if the table has no peers, the tablet is sealed, the clock
+    /// is untrusted, or a proposal with a local commit timestamp is in flight.
     fn closed_timestamp_due_in(&mut self) -> Option<Duration> {
-        let schema = self.shared.schema()?;
+        let schema = self.shared.schema().filter(|_| !self.shared.is_sealed())?;
         if schema.peers.is_empty() || self.local_in_flight > 0 || self.shared.clock_distrust().is_some() {
             return None;
         }
@@ -193,6 +193,9 @@ impl Proposer {
     }
 
     async fn propose(&mut self, term: u64, request: Request) {
+        if let Err(error) = self.shared.check_not_sealed() {
+            return reject(request, error);
+        }
         let Request { proposal, permit } = request;
         // These count as activity only if they apply rows. A failed heartbeat requests a closed timestamp, and must
         // add little load: overload may be why it failed.

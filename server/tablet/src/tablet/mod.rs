@@ -1,10 +1,11 @@
 //! The [`Tablet`] handle: the API of one tablet replica.
 //!
 //! This file starts and stops a replica and enqueues proposals. The operations are in `writes.rs`, `reads.rs`,
-//! `replication.rs` and `sync.rs`.
+//! `replication.rs`, `split.rs` and `sync.rs`.
 
 mod reads;
 mod replication;
+mod split;
 mod sync;
 mod writes;
 
@@ -180,13 +181,14 @@ impl Tablet {
         self.inner.group.leadership().is_leader()
     }
 
-    /// True if this replica leads, has applied the entries of earlier terms, and is neither blocked nor faulty.
+    /// True if this replica leads, has applied the entries of earlier terms, and is not blocked, faulty or sealed.
     pub fn accepts_writes(&self) -> bool {
         let leadership = self.inner.group.leadership();
         leadership.is_leader()
             && leadership.leader.is_some()
             && leadership.ready
             && !self.inner.shared.no_space.load(Ordering::Relaxed)
+            && !self.is_sealed()
             && self.error().is_none()
     }
 
@@ -244,6 +246,7 @@ impl Tablet {
 
     /// Adds a proposal to the queue without waiting. Fails if the queue or the disk is full.
     fn enqueue(&self, bytes: usize, proposal: Proposal) -> Result<()> {
+        self.inner.shared.check_not_sealed()?;
         let descriptor = &self.inner.shared.descriptor;
         if self.inner.shared.no_space.load(Ordering::Relaxed) {
             return Err(error::apply_blocked(descriptor));

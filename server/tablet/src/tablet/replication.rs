@@ -35,6 +35,7 @@ impl Tablet {
                 format!("the remote batch is malformed: {}", e.0),
             )
         })?;
+        shared.check_not_sealed()?;
         shared.check_settled(batch.least_hlc())?;
         let greatest = batch.greatest_hlc();
         let body = self
@@ -103,7 +104,9 @@ impl Tablet {
         let shared = &self.inner.shared;
         let assigned = shared.assigned_hlc.load(Ordering::SeqCst);
         let state = shared.replication();
-        (state.closed_hlc >= assigned && shared.clock_distrust().is_none()).then_some(state.feed_last_seq)
+        // The children of a sealed tablet take writes that this feed never shows.
+        let is_quiet = state.closed_hlc >= assigned && !shared.is_sealed();
+        (is_quiet && shared.clock_distrust().is_none()).then_some(state.feed_last_seq)
     }
 
     /// Has the leader close a timestamp now. Best effort.

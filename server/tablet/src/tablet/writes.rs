@@ -181,6 +181,7 @@ impl Tablet {
 
     fn validator(&self) -> Result<Validator<'_>> {
         let shared = &self.inner.shared;
+        shared.check_not_sealed()?;
         let status = self.inner.group.status();
         if status.role != Role::Leader {
             return Err(error::not_leader(&shared.descriptor, status.leader));

@@ -16,5 +16,6 @@ pub(crate) mod import;
 pub(crate) mod read_modify_write;
 pub(crate) mod record_copy;
 pub(crate) mod remote;
+pub(crate) mod seal;
 pub(crate) mod set_schema;
 pub(crate) mod write;
