@@ -216,6 +216,7 @@ fn log_records() {
         vote: Some(VOTE),
         purged: Some(AT),
         committed: Some(AT),
+        floor: None,
     };
     record::put_state(&mut all, group, &state);
     record::put_entry(&mut all, group, &AT, 1, b"command", false);
@@ -230,7 +231,12 @@ fn log_records() {
     let start = record::begin_frame(&mut frame);
     frame.extend_from_slice(&blank);
     record::finish_frame(&mut frame, start, 9);
+    let mut reset = Vec::new();
+    record::put_reset(&mut reset, group, Some(&AT));
+    let floor = Some(AT);
+    record::put_state(&mut reset, group, &record::StateRecord { floor, ..state });
     corpus::holds(&[
+        example("raft-log", "records-of-a-reset", &reset),
         example("raft-log", "segment-head", record::encode_segment_header(0x0102)),
         example("raft-log", "frame", frame),
         example("raft-log", "record", &blank),

@@ -10,7 +10,7 @@ use crate::group::liveness::{self, NodeLiveness};
 use crate::group::quiesce::Quiescence;
 use crate::group::status::{StatusSource, build_status, publish_metrics};
 use crate::group::{Group, GroupInner};
-use crate::log::{LogError, LogStore};
+use crate::log::{Completion, LogError, LogState, LogStore};
 use crate::read::read_index::ReadIndexQueue;
 use crate::read::vote_check::{self, VoteChecker};
 use crate::settings::ConsensusSettings;
@@ -79,7 +79,7 @@ struct HostInner {
 #[derive(Default)]
 struct Groups {
     running: BTreeMap<GroupId, Group>,
-    /// Groups with a `start_group` call in progress, so that two calls cannot open the same state machine.
+    /// Groups that are being started or reset, so that two calls cannot use the same state machine or log.
     starting: BTreeSet<GroupId>,
     closed: bool,
 }
@@ -155,7 +155,10 @@ impl Host {
         if let Some(reason) = inner.log.poisoned() {
             return Err(LogError::Poisoned(reason).into());
         }
-        self.wait_durable(id).await?;
+        // INV-01: entries appended by a previous incarnation of the replica are visible before they are durable.
+        // openraft treats everything it finds at start as durable, and would acknowledge the leader's retry without
+        // writing anything.
+        durably(|done| inner.log.wait_durable(id, done)).await?;
         let snapshot_root = inner.snapshot_dir.clone();
         let opening = tidemark_runtime::spawn_blocking(move || MachineShared::open(id, machine, snapshot_root));
         let shared = opening
@@ -220,26 +223,12 @@ impl Host {
             stopped,
             transport: inner.transport.clone(),
             quiescence: Quiescence::new(),
+            candidacy: Mutex::default(),
             liveness: inner.liveness.clone(),
             vote_checker: inner.vote_checker.clone(),
             members_changed,
             last_transfer: Mutex::default(),
         }))
-    }
-
-    /// INV-01: entries appended by a previous incarnation of the replica are visible before they are durable. openraft
-    /// treats everything it finds at start as durable, and would acknowledge the leader's retry without writing
-    /// anything.
-    async fn wait_durable(&self, id: GroupId) -> Result<(), ConsensusError> {
-        let (sender, receiver) = oneshot::channel();
-        let done = Box::new(move |result| {
-            let _ = sender.send(result);
-        });
-        self.inner.log.wait_durable(id, done)?;
-        receiver
-            .await
-            .unwrap_or(Err(LogError::Closed))
-            .map_err(ConsensusError::from)
     }
 
     /// This node's ID.
@@ -283,18 +272,44 @@ impl Host {
     pub fn destroy_group(&self, id: GroupId) -> BoxFuture<'_, Result<(), ConsensusError>> {
         Box::pin(async move {
             self.stop_group(id).await;
-            let (sender, receiver) = oneshot::channel();
-            self.inner.log.destroy(
-                id,
-                Box::new(move |result| {
-                    let _ = sender.send(result);
-                }),
-            )?;
-            receiver
-                .await
-                .unwrap_or(Err(LogError::Closed))
-                .map_err(ConsensusError::from)
+            durably(|done| self.inner.log.destroy(id, done)).await
         })
+    }
+
+    /// Stops a group and durably replaces its log by a tombstone: its vote and the position of its last entry. The
+    /// caller then deletes the state machine. If the replica is started again, it abstains until it has caught up
+    /// (INV-55), so this is safe for Raft at any time. The entries are lost if no other replica has them.
+    ///
+    /// The reset continues if the caller stops waiting, and the group cannot be started until it has ended.
+    pub fn reset_group(&self, id: GroupId) -> BoxFuture<'_, Result<(), ConsensusError>> {
+        self.while_stopped(id, move |log| Box::pin(durably(move |done| log.reset(id, done))))
+    }
+
+    /// Stops a group and runs `change` on the log, in a task of its own.
+    fn while_stopped(
+        &self,
+        id: GroupId,
+        change: impl FnOnce(Arc<dyn LogStore>) -> BoxFuture<'static, Result<(), ConsensusError>> + Send + 'static,
+    ) -> BoxFuture<'_, Result<(), ConsensusError>> {
+        Box::pin(async move {
+            if !self.inner.groups.lock().starting.insert(id) {
+                return Err(ConsensusError::AlreadyRunning(id));
+            }
+            let host = self.clone();
+            let changing = tokio::spawn(async move {
+                host.stop_group(id).await;
+                let changed = change(host.inner.log.clone()).await;
+                host.inner.groups.lock().starting.remove(&id);
+                changed
+            });
+            let ended = changing.await;
+            ended.map_err(|error| ConsensusError::Stopped(error.to_string()))?
+        })
+    }
+
+    /// True if the group has a log, a vote or a tombstone on this node.
+    pub fn has_state(&self, id: GroupId) -> bool {
+        self.inner.log.state(id) != LogState::default()
     }
 
     /// Handles a message from another node and returns the response body.
@@ -340,6 +355,13 @@ impl Host {
             self.inner.groups.lock().running.clear();
         })
     }
+}
+
+/// Submits an operation to the log and waits for its completion.
+pub(crate) async fn durably(submit: impl FnOnce(Completion) -> Result<(), LogError>) -> Result<(), ConsensusError> {
+    let (sender, receiver) = oneshot::channel();
+    submit(Box::new(move |result| drop(sender.send(result))))?;
+    Ok(receiver.await.unwrap_or(Err(LogError::Closed))?)
 }
 
 /// Runs housekeeping rounds over all groups until the host is shut down or dropped.

@@ -25,6 +25,8 @@ pub enum Mutant {
     ReadNotConfirmed,
     /// A voter that has voted for a newer leader still confirms the old one.
     OldLeaderConfirmed,
+    /// A replica whose log was reset votes and campaigns as if it had never acknowledged anything (INV-55).
+    FloorIgnored,
     /// Of two commit timestamps that differ only in their region, the last to arrive wins.
     TieByArrival,
     /// A tombstone is purged before the GC safe point has passed it (R12).

@@ -166,6 +166,7 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         | Mutant::TornTailTrusted
         | Mutant::ReadNotConfirmed
         | Mutant::OldLeaderConfirmed
+        | Mutant::FloorIgnored
         | Mutant::AckBeforeQuorum
         | Mutant::SnapshotWithoutMembership => consensus_tests(mutant),
         Mutant::TieByArrival
@@ -261,6 +262,13 @@ fn consensus_tests(mutant: Mutant) -> Vec<Evidence> {
             CONSENSUS,
             "read::vote_check::tests::a_voter_with_a_newer_vote_rejects_the_claim",
             &["an old leadership was confirmed"],
+        )],
+        Mutant::FloorIgnored => vec![file(
+            Layer::Groups,
+            CONSENSUS,
+            "all",
+            "moves::a_replica_that_moved_away_and_back_elects_no_stale_voter",
+            &["a stale voter was elected"],
         )],
         Mutant::AckBeforeQuorum => vec![
             file(

@@ -237,6 +237,8 @@ pub(crate) fn config(settings: &crate::ConsensusSettings) -> Result<openraft::Co
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
+        // Each replica turns its elections on once it knows that it may campaign; see `group::candidacy`.
+        enable_elect: false,
         // After a restart the state machine is behind the log, so a former leader must win a new election.
         enable_leader_restore: Some(false),
         // See `group::log_reversion`. Without this, a follower's faulty disk panics the leader's task in builds with

@@ -47,17 +47,26 @@ impl Group {
             }
             MessageKind::Vote => {
                 let request = wire::decode_vote_request(message.body).map_err(malformed)?;
-                let response = raft.vote(request).await.map_err(failed)?;
+                let response = match self.refusal(&request) {
+                    Some(refusal) => refusal,
+                    None => raft.vote(request).await.map_err(failed)?,
+                };
                 Ok(wire::encode_vote_response(&response))
             }
             MessageKind::PreVote => {
                 let request = wire::decode_vote_request(message.body).map_err(malformed)?;
-                let response = raft.pre_vote(request).await.map_err(failed)?;
+                let response = match self.refusal(&request) {
+                    Some(refusal) => refusal,
+                    None => raft.pre_vote(request).await.map_err(failed)?,
+                };
                 Ok(wire::encode_vote_response(&response))
             }
             MessageKind::TransferLeader => {
                 let request = wire::decode_transfer(message.body).map_err(malformed)?;
                 let is_target = *request.to_node_id() == self.inner.node.0;
+                if is_target && self.is_abstaining() {
+                    return Err(HandleError::Failed("the replica is catching up".to_owned()));
+                }
                 let from_term = request.from_leader().leader_id.term;
                 let response = raft.handle_transfer_leader(request).await;
                 let response = response.map_err(|fatal| HandleError::Failed(fatal.to_string()))?;

@@ -4,6 +4,7 @@
 //! callers; `messages`, `housekeeping` and `quiesce` are driven by the host.
 
 pub(crate) mod admission;
+pub(crate) mod candidacy;
 mod housekeeping;
 pub(crate) mod liveness;
 pub(crate) mod log_reversion;
@@ -22,6 +23,7 @@ use crate::adapter::state_machine::{Machine, MachineShared};
 use crate::adapter::types::Types;
 use crate::error::{ConsensusError, ReadError};
 use crate::group::admission::Admission;
+use crate::group::candidacy::Candidacy;
 use crate::group::liveness::NodeLiveness;
 use crate::group::quiesce::Quiescence;
 use crate::log::LogStore;
@@ -63,6 +65,7 @@ pub(crate) struct GroupInner {
     pub(crate) stopped: Arc<AtomicBool>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) quiescence: Quiescence,
+    pub(crate) candidacy: Mutex<Candidacy>,
     pub(crate) liveness: Arc<NodeLiveness>,
     pub(crate) vote_checker: Arc<VoteChecker>,
     pub(crate) members_changed: MembersChanged,
@@ -72,7 +75,9 @@ pub(crate) struct GroupInner {
 
 impl Group {
     pub(crate) fn new(inner: GroupInner) -> Group {
-        Group { inner: Arc::new(inner) }
+        let group = Group { inner: Arc::new(inner) };
+        group.start_elections();
+        group
     }
 
     /// The group's ID.

@@ -309,7 +309,7 @@ impl GroupInner {
         }
     }
 
-    fn send_detached(&self, to: NodeId, kind: MessageKind, body: Bytes) {
+    pub(super) fn send_detached(&self, to: NodeId, kind: MessageKind, body: Bytes) {
         let timeout = Duration::from_millis(2 * self.settings.heartbeat_ms);
         let message = RaftMessage {
             group: self.id,

@@ -96,6 +96,10 @@ pub(crate) enum Operation {
         upto: LogPosition,
         released: Released,
     },
+    /// It changes the index only once it is durable, because a new segment's state records must not anticipate it.
+    Reset {
+        floor: Option<LogPosition>,
+    },
     Destroy {
         released: Released,
     },
@@ -426,6 +430,15 @@ impl LogStore for FileLog {
                 upto,
                 released: index.purge(upto),
             })
+        })
+    }
+
+    fn reset(&self, group: GroupId, done: Completion) -> Result<(), LogError> {
+        self.submit(group, Some(done), |index| {
+            // Otherwise the hint would be written after the reset.
+            index.committed_dirty = false;
+            let floor = index.next_floor();
+            Ok(Operation::Reset { floor })
         })
     }
 

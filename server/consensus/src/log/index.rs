@@ -51,6 +51,7 @@ pub(crate) struct GroupIndex {
     pub(crate) vote: Option<Vote>,
     pub(crate) purged: Option<LogPosition>,
     pub(crate) committed: Option<LogPosition>,
+    pub(crate) floor: Option<LogPosition>,
     /// The committed position has changed since it was last written.
     pub(crate) committed_dirty: bool,
     /// Index of the first slot.
@@ -67,6 +68,7 @@ impl GroupIndex {
             last: self.last(),
             committed: self.committed,
             bytes: self.bytes,
+            floor: self.floor,
         }
     }
 
@@ -194,6 +196,19 @@ impl GroupIndex {
     fn release(&mut self, removed: Vec<Slot>) -> Released {
         self.bytes -= removed.iter().map(|slot| u64::from(slot.payload_len)).sum::<u64>();
         removed.into_iter().filter_map(|slot| slot.location).collect()
+    }
+
+    /// The floor that a reset would leave.
+    pub(crate) fn next_floor(&self) -> Option<LogPosition> {
+        self.floor.max(self.last())
+    }
+
+    /// Leaves only the vote and `floor`.
+    pub(crate) fn reset(&mut self, floor: Option<LogPosition>) -> Released {
+        let vote = self.vote.map(Vote::uncommitted);
+        let released = self.clear();
+        (self.vote, self.floor) = (vote, floor);
+        released
     }
 
     /// Removes everything, when the group is destroyed.

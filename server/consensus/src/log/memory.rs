@@ -20,6 +20,7 @@ enum Operation {
     Committed(GroupId, LogPosition),
     Truncate(GroupId, u64),
     Purge(GroupId, LogPosition),
+    Reset(GroupId, Option<LogPosition>),
     Destroy(GroupId),
 }
 
@@ -64,9 +65,7 @@ impl MemoryLog {
             let waiting = std::mem::take(&mut inner.unsynced);
             let mut completions = Vec::new();
             for (operation, done) in waiting {
-                if let Operation::Vote(group, vote) = &operation {
-                    inner.visible.entry(*group).or_default().vote = Some(*vote);
-                }
+                apply_durable(&mut inner.visible, &operation);
                 inner.durable.push(operation);
                 completions.extend(done);
             }
@@ -90,9 +89,7 @@ impl MemoryLog {
             inner.visible = BTreeMap::new();
             for operation in inner.durable.clone() {
                 apply(&mut inner.visible, &operation);
-                if let Operation::Vote(group, vote) = operation {
-                    inner.visible.entry(group).or_default().vote = Some(vote);
-                }
+                apply_durable(&mut inner.visible, &operation);
             }
             lost
         };
@@ -138,12 +135,20 @@ fn apply(groups: &mut BTreeMap<GroupId, GroupIndex>, operation: &Operation) {
                 index.push(entry, 0);
             }
         }
-        // A vote becomes visible when it is durable.
-        Operation::Vote(..) => {}
+        Operation::Vote(..) | Operation::Reset(..) => {}
         Operation::Committed(group, position) => groups.entry(*group).or_default().committed = Some(*position),
         Operation::Truncate(group, from) => drop(groups.entry(*group).or_default().truncate_from(*from)),
         Operation::Purge(group, upto) => drop(groups.entry(*group).or_default().purge(*upto)),
         Operation::Destroy(group) => drop(groups.remove(group)),
+    }
+}
+
+/// Applies the operations that become visible only when they are durable.
+fn apply_durable(groups: &mut BTreeMap<GroupId, GroupIndex>, operation: &Operation) {
+    match operation {
+        Operation::Vote(group, vote) => groups.entry(*group).or_default().vote = Some(*vote),
+        Operation::Reset(group, floor) => drop(groups.get_mut(group).map(|index| index.reset(*floor))),
+        _ => {}
     }
 }
 
@@ -178,6 +183,11 @@ impl LogStore for MemoryLog {
 
     fn purge(&self, group: GroupId, upto: LogPosition) -> Result<(), LogError> {
         self.submit(Operation::Purge(group, upto), None)
+    }
+
+    fn reset(&self, group: GroupId, done: Completion) -> Result<(), LogError> {
+        let floor = self.with(group, GroupIndex::next_floor).flatten();
+        self.submit(Operation::Reset(group, floor), Some(done))
     }
 
     fn destroy(&self, group: GroupId, done: Completion) -> Result<(), LogError> {

@@ -51,6 +51,16 @@ pub struct Vote {
     pub committed: bool,
 }
 
+impl Vote {
+    /// The same promise, without the claim that `node` leads.
+    pub(crate) fn uncommitted(self) -> Vote {
+        Vote {
+            committed: false,
+            ..self
+        }
+    }
+}
+
 /// An error of the log store.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
@@ -102,6 +112,15 @@ pub struct LogState {
     pub committed: Option<LogPosition>,
     /// Total payload bytes of the entries present.
     pub bytes: u64,
+    /// The greatest last entry that [`LogStore::reset`] has discarded. The replica may have acknowledged it.
+    pub floor: Option<LogPosition>,
+}
+
+impl LogState {
+    /// True if the log was reset and has not regained its floor (INV-55).
+    pub fn is_below_floor(&self) -> bool {
+        self.last < self.floor
+    }
 }
 
 /// The logs of all groups of a node. Calls for one group are not concurrent, and groups are independent.
@@ -129,6 +148,10 @@ pub trait LogStore: Send + Sync + 'static {
 
     /// Removes the entries up to `upto`, which may be beyond the last entry (after a snapshot).
     fn purge(&self, group: GroupId, upto: LogPosition) -> Result<(), LogError>;
+
+    /// Removes all entries and positions, raises [`LogState::floor`] to the last entry, and keeps the vote as
+    /// uncommitted. At completion that is durable, and only then visible. The group must not be written until then.
+    fn reset(&self, group: GroupId, done: Completion) -> Result<(), LogError>;
 
     /// Deletes the group, including its vote. The group's ID is never reused.
     fn destroy(&self, group: GroupId, done: Completion) -> Result<(), LogError>;

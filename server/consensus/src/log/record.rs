@@ -13,7 +13,8 @@
 //!   5 purge     position                                        removes the entries up to this one
 //!   6 destroyed                                                 removes the group
 //!   7 committed position                                        a hint
-//!   8 state     flags u8 | [vote] | [purged position] | [committed position]      flags: 1, 2, 4
+//!   8 state     flags u8 | [vote] | [purged position] | [committed position] | [floor]      flags: 1, 2, 4, 8
+//!   9 reset     present u8 | [floor position]                   leaves only the vote, uncommitted, and this floor
 //! ```
 //!
 //! A frame is one group commit: one write and one sync. The next frame is written only after that sync, and `sequence`
@@ -55,6 +56,7 @@ const PURGE: u8 = 5;
 const DESTROYED: u8 = 6;
 const COMMITTED: u8 = 7;
 const STATE: u8 = 8;
+const RESET: u8 = 9;
 
 /// The content of a group's state record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,6 +64,7 @@ pub(crate) struct StateRecord {
     pub(crate) vote: Option<Vote>,
     pub(crate) purged: Option<LogPosition>,
     pub(crate) committed: Option<LogPosition>,
+    pub(crate) floor: Option<LogPosition>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,6 +73,7 @@ pub(crate) enum Record {
     Vote { group: GroupId, vote: Vote },
     Truncate { group: GroupId, from: u64 },
     Purge { group: GroupId, upto: LogPosition },
+    Reset { group: GroupId, floor: Option<LogPosition> },
     Destroyed { group: GroupId },
     Committed { group: GroupId, position: LogPosition },
     State { group: GroupId, state: StateRecord },
@@ -190,6 +194,15 @@ pub(crate) fn put_purge(out: &mut Vec<u8>, group: GroupId, upto: &LogPosition) {
     record(out, PURGE, group, |out| codec::put_position(out, upto));
 }
 
+pub(crate) fn put_reset(out: &mut Vec<u8>, group: GroupId, floor: Option<&LogPosition>) {
+    record(out, RESET, group, |out| {
+        out.push(u8::from(floor.is_some()));
+        if let Some(floor) = floor {
+            codec::put_position(out, floor);
+        }
+    });
+}
+
 pub(crate) fn put_destroyed(out: &mut Vec<u8>, group: GroupId) {
     record(out, DESTROYED, group, |_| {});
 }
@@ -202,11 +215,11 @@ pub(crate) fn put_state(out: &mut Vec<u8>, group: GroupId, state: &StateRecord) 
     record(out, STATE, group, |out| {
         let flag = |present: bool, bit: u8| if present { bit } else { 0 };
         let flags = flag(state.vote.is_some(), 1) | flag(state.purged.is_some(), 2);
-        out.push(flags | flag(state.committed.is_some(), 4));
+        out.push(flags | flag(state.committed.is_some(), 4) | flag(state.floor.is_some(), 8));
         if let Some(vote) = &state.vote {
             codec::put_vote(out, vote);
         }
-        for position in [&state.purged, &state.committed].into_iter().flatten() {
+        for position in [&state.purged, &state.committed, &state.floor].into_iter().flatten() {
             codec::put_position(out, position);
         }
     });
@@ -265,6 +278,14 @@ pub(crate) fn decode_body(body: Bytes) -> Result<Record, Malformed> {
             group,
             upto: codec::read_position(&mut reader)?,
         },
+        RESET => {
+            let floor = match reader.u8()? {
+                0 => None,
+                1 => Some(codec::read_position(&mut reader)?),
+                _ => return Err(Malformed("reset flag")),
+            };
+            Record::Reset { group, floor }
+        }
         DESTROYED => Record::Destroyed { group },
         COMMITTED => Record::Committed {
             group,
@@ -282,16 +303,18 @@ pub(crate) fn decode_body(body: Bytes) -> Result<Record, Malformed> {
 
 fn decode_state(reader: &mut Reader) -> Result<StateRecord, Malformed> {
     let flags = reader.u8()?;
-    if flags > 7 {
+    if flags > 15 {
         return Err(Malformed("state flags"));
     }
     let vote = (flags & 1 != 0).then(|| codec::read_vote(reader)).transpose()?;
     let purged = codec::read_position_if(reader, flags & 2 != 0)?;
     let committed = codec::read_position_if(reader, flags & 4 != 0)?;
+    let floor = codec::read_position_if(reader, flags & 8 != 0)?;
     Ok(StateRecord {
         vote,
         purged,
         committed,
+        floor,
     })
 }
 
@@ -354,8 +377,11 @@ mod tests {
             vote: Some(vote),
             purged: None,
             committed: Some(AT),
+            floor: Some(LogPosition { index: 9, ..AT }),
         };
         put_state(&mut out, group, &state);
+        put_reset(&mut out, group, Some(&AT));
+        put_reset(&mut out, group, None);
         let mut rest = Bytes::from(out);
         let mut records = Vec::new();
         while !rest.is_empty() {
@@ -377,6 +403,8 @@ mod tests {
             Record::Destroyed { group },
             Record::Committed { group, position: AT },
             Record::State { group, state },
+            Record::Reset { group, floor: Some(AT) },
+            Record::Reset { group, floor: None },
         ];
         assert_eq!(records, expected);
     }

@@ -43,6 +43,7 @@ struct Replay {
     vote: Option<Vote>,
     purged: Option<LogPosition>,
     committed: Option<LogPosition>,
+    floor: Option<LogPosition>,
     entries: BTreeMap<u64, Slot>,
 }
 
@@ -372,12 +373,21 @@ fn replay(segment: &Arc<Segment>, offset: u64, len: u32, record: Record, groups:
         Record::Vote { group, vote } => groups.entry(group).or_default().vote = Some(vote),
         Record::Truncate { group, from } => drop(groups.entry(group).or_default().entries.split_off(&from)),
         Record::Purge { group, upto } => groups.entry(group).or_default().purge(upto),
+        Record::Reset { group, floor } => {
+            let replay = groups.entry(group).or_default();
+            *replay = Replay {
+                vote: replay.vote.map(Vote::uncommitted),
+                floor,
+                ..Replay::default()
+            };
+        }
         Record::Destroyed { group } => drop(groups.remove(&group)),
         Record::Committed { group, position } => groups.entry(group).or_default().committed = Some(position),
         Record::State { group, state } => {
             let replay = groups.entry(group).or_default();
             replay.vote = state.vote.or(replay.vote);
             replay.committed = state.committed.or(replay.committed);
+            replay.floor = state.floor.max(replay.floor);
             if let Some(upto) = state.purged {
                 replay.purge(upto);
             }
@@ -430,7 +440,7 @@ fn replay_entry(replay: &mut Replay, entry: &Entry, moved: bool, location: Entry
 /// Checks that the replayed entries have no gaps and builds the index.
 fn finish(id: GroupId, replay: Replay, dir: &Path) -> Result<GroupIndex, LogError> {
     let mut index = GroupIndex::default();
-    index.vote = replay.vote;
+    (index.vote, index.floor) = (replay.vote, replay.floor);
     let mut expected = replay.purged.map(|purged| purged.index + 1);
     if let Some(purged) = replay.purged {
         index.purge(purged);

@@ -236,11 +236,12 @@ impl Writer {
         if roll {
             self.put_states();
         }
+        // Before the operations: replay would restore an entry that follows its group's reset.
+        self.put_moved();
         for queued in batch {
             self.put_operation(queued);
         }
         self.put_committed(batch);
-        self.put_moved();
         record::finish_frame(&mut self.buffer, start, self.next_frame);
         let current = self.segments.back().cloned();
         Frame {
@@ -279,6 +280,7 @@ impl Writer {
                 vote: index.vote,
                 purged: index.purged,
                 committed,
+                floor: index.floor,
             };
             record::put_state(&mut self.buffer, group.id, &state);
         }
@@ -306,6 +308,7 @@ impl Writer {
             Operation::Vote(vote) => record::put_vote(out, group, vote),
             Operation::Truncate { from, .. } => record::put_truncate(out, group, *from),
             Operation::Purge { upto, .. } => record::put_purge(out, group, upto),
+            Operation::Reset { floor } => record::put_reset(out, group, floor.as_ref()),
             Operation::Destroy { .. } => record::put_destroyed(out, group),
         }
     }
@@ -473,6 +476,7 @@ impl Writer {
                 Operation::Append { .. } => {}
                 Operation::Vote(vote) => queued.group.index.lock().vote = Some(vote),
                 Operation::Truncate { released, .. } | Operation::Purge { released, .. } => release(released),
+                Operation::Reset { floor } => release(queued.group.index.lock().reset(floor)),
                 Operation::Destroy { released } => {
                     release(released);
                     self.remove_group(&queued.group);
