@@ -354,7 +354,7 @@ impl NodeInfo for NodeStatus {
             leading,
             disk_low: self.is_low(),
             damaged: Vec::new(),
-            catching_up: Vec::new(),
+            catching_up: self.registry.catching_up(),
         }
     }
 }

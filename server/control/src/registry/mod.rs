@@ -1,35 +1,36 @@
 //! Replica reconciliation: [`TabletRegistry`] keeps the tablets running on this node in line with the catalog.
 //!
-//! It starts the replicas that the catalog places here, destroys those of dropped tables and reopens those that have
-//! failed. The loop is level-triggered: each round compares the whole state, so a missed change is picked up by the
-//! next round. The registry also chooses which tablet flushes when the shared memtable budget runs low.
+//! The loop is level-triggered: each round compares the whole state, so a missed change is picked up by the next round.
+//! `decide` chooses each tablet's action, this file starts and reopens replicas, `remove` deletes them, and `flush`
+//! chooses which tablet flushes when the shared memtable budget runs low.
 
+mod decide;
+mod flush;
+mod remove;
+
+use decide::{Action, Local, decide, is_founder, record};
 use futures::StreamExt;
 use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tidemark_base::{ErrorKind, GroupId, NodeId, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, TabletRecord};
-use tidemark_consensus::Host;
+use tidemark_consensus::{ConsensusError, Host};
 use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, SharedClock, Tasks};
 use tidemark_tablet::{EngineFactory, Tablet, TabletDescriptor, TabletOptions, TabletSettings};
 use tracing::{error, info, warn};
 
 /// Minimum time between two attempts to start or reopen a failed tablet.
 const REOPEN_BACKOFF_MS: u64 = 5_000;
-/// The fraction of the shared memtable budget above which the largest memtable is flushed. The engine's own flushes
-/// start at seven eighths.
-const FLUSH_THRESHOLD: (u64, u64) = (5, 8);
-/// Calls of [`TabletRegistry::relieve_memory`], 200 ms apart, for which a requested flush is awaited.
-const FLUSH_ROUNDS_MAX: u32 = 10;
 /// Tablets started concurrently. Each start waits for the disk repeatedly and replays its log on one thread, so
 /// starting a few hundred sequentially takes minutes after a crash.
 const START_CONCURRENCY: usize = 4;
-/// Tablets flushed concurrently at shutdown.
-const FLUSH_CONCURRENCY: usize = 4;
 /// Time to wait for one tablet to initialize, stop or be destroyed before moving on to the others.
 const TABLET_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time to wait for the catalog's leader before moving on to the next round.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The dependencies of every tablet on this node.
 pub struct TabletDeps {
@@ -60,6 +61,10 @@ pub struct TabletRegistry {
     failures: RwLock<BTreeMap<TabletId, (String, u64)>>,
     /// The flush being awaited: the tablet, its unflushed bytes at the request, and the remaining rounds.
     pending_flush: Mutex<Option<(TabletId, u64, u32)>>,
+    /// The tablets of which this process has left only a tombstone.
+    vacated: Mutex<BTreeSet<TabletId>>,
+    /// This process has completed a catalog barrier, so its view is not older than any that an earlier process had.
+    has_current_view: AtomicBool,
 }
 
 impl TabletRegistry {
@@ -74,6 +79,8 @@ impl TabletRegistry {
             running: RwLock::default(),
             failures: RwLock::default(),
             pending_flush: Mutex::default(),
+            vacated: Mutex::default(),
+            has_current_view: AtomicBool::new(false),
         })
     }
 
@@ -85,6 +92,17 @@ impl TabletRegistry {
     /// All running replicas.
     pub fn all(&self) -> Vec<Tablet> {
         self.running.read().values().cloned().collect()
+    }
+
+    /// The replicas that were reset and have not regained their log (INV-55).
+    pub fn catching_up(&self) -> Vec<TabletId> {
+        let view = self.catalog.view();
+        // The log also knows this of a replica that is not running at the moment.
+        let is_behind = |id: &TabletId| self.deps.host.log().state(id.group()).is_below_floor();
+        view.tablets_on(self.deps.node)
+            .map(|t| t.id)
+            .filter(is_behind)
+            .collect()
     }
 
     /// Reconciles this node's replicas with the catalog until shutdown.
@@ -101,47 +119,67 @@ impl TabletRegistry {
     }
 
     async fn reconcile(&self) {
+        let is_current = self.has_current_view.load(Ordering::Relaxed);
         let view = self.catalog.view();
         if view.cluster_id.is_none() {
             return;
         }
-        let placed: BTreeSet<TabletId> = view.tablets_on(self.deps.node).map(|t| t.id).collect();
-        // Remove only tablets known to be dropped: one that is merely absent from a stale view may be newer than the
-        // view. Include groups that have a log but do not run, because their table may have been dropped while this
-        // node was down.
-        let mut known: BTreeSet<TabletId> = self.running.read().keys().copied().collect();
-        known.extend(
-            self.deps
-                .host
-                .log()
-                .groups()
-                .into_iter()
-                .filter(|g| *g != GroupId::CATALOG)
-                .map(|g| TabletId(g.0)),
-        );
-        for id in known.into_iter().filter(|id| view.is_dropped(*id)) {
-            self.remove(id).await;
+        // Groups that have a log but do not run may have been dropped or moved while this node was down.
+        let groups = self.deps.host.log().groups().into_iter();
+        let mut known: BTreeSet<TabletId> = groups
+            .filter(|g| *g != GroupId::CATALOG)
+            .map(|g| TabletId(g.0))
+            .collect();
+        known.extend(self.running.read().keys());
+        let records = view.tablets.values().chain(view.retired.values());
+        let placed: BTreeSet<TabletId> = records.filter(|t| t.is_on(self.deps.node)).map(|t| t.id).collect();
+        let action = |id: &TabletId| Some((*id, decide(&view, is_current, *id, &self.local(*id))?));
+        let actions: Vec<(TabletId, Action)> = known.union(&placed).filter_map(action).collect();
+        // Removals go first, because on a full disk a start needs the space that they free.
+        for (id, action) in actions.iter().filter(|(_, action)| action.frees_space()) {
+            self.perform(&view, *id, *action).await;
         }
-        // Start tablets after the removals, because on a full disk a start needs the space that they free.
-        futures::stream::iter(placed.iter().copied())
-            .for_each_concurrent(START_CONCURRENCY, |id| self.reconcile_tablet(&view, id))
+        futures::stream::iter(actions.clone())
+            .for_each_concurrent(START_CONCURRENCY, |(id, action)| {
+                let view = &view;
+                async move {
+                    if !action.frees_space() {
+                        self.perform(view, id, action).await;
+                    }
+                }
+            })
             .await;
         self.failures.write().retain(|id, _| placed.contains(id));
+        self.vacated
+            .lock()
+            .retain(|id| known.contains(id) && !placed.contains(id));
+        if actions.iter().any(|(_, action)| *action == Action::ConfirmView) {
+            let barrier = tokio::time::timeout(BARRIER_TIMEOUT, self.catalog.read_barrier()).await;
+            self.has_current_view
+                .store(matches!(barrier, Ok(Ok(()))), Ordering::Relaxed);
+        }
     }
 
-    /// Starts the tablet if it is not running, or reopens it if it has failed.
-    async fn reconcile_tablet(&self, view: &CatalogView, id: TabletId) {
-        // INV-04: a poisoned log recovers only with a process restart, so reopening engines would be pointless.
-        if self.deps.host.log().poisoned().is_some() {
-            return;
+    /// What this node has of a tablet.
+    fn local(&self, id: TabletId) -> Local {
+        let running = self.get(id);
+        Local {
+            node: self.deps.node,
+            is_running: running.is_some(),
+            has_failed: running.is_some_and(|tablet| tablet.error().is_some()),
+            is_vacated: self.vacated.lock().contains(&id),
         }
-        let Some(record) = view.tablets.get(&id) else {
-            return;
-        };
-        let known = self.running.read().get(&id).cloned();
-        match known {
-            None => self.start(view, record).await,
-            Some(tablet) => self.reopen_if_failed(view, record, tablet).await,
+    }
+
+    async fn perform(&self, view: &CatalogView, id: TabletId, action: Action) {
+        match (action, record(view, id)) {
+            (Action::Destroy, _) => self.destroy(id).await,
+            // INV-04: a poisoned log recovers only with a process restart, so reopening engines would be pointless.
+            _ if self.deps.host.log().poisoned().is_some() => {}
+            (Action::Vacate, _) => self.vacate(id).await,
+            (Action::Start, Some(record)) => self.start(view, record).await,
+            (Action::Reopen, Some(record)) => self.reopen(view, record).await,
+            (Action::ConfirmView, _) | (_, None) => {}
         }
     }
 
@@ -171,12 +209,7 @@ impl TabletRegistry {
         };
         match Tablet::start(options).await {
             Ok(tablet) => {
-                // Every replica initializes the group with the same voters, so their order does not matter to openraft.
-                let voters: BTreeSet<NodeId> = record.replicas.iter().copied().collect();
-                let initialized = tokio::time::timeout(TABLET_TIMEOUT, tablet.group().initialize(voters)).await;
-                // A timeout means that the log is waiting for disk space. The initialization completes once space is
-                // freed, for example by dropping a table.
-                if let Ok(Err(e)) = initialized {
+                if let Err(e) = self.found(record, &tablet).await {
                     warn!(tablet = %record.id, error = %e, "cannot initialize the Raft group; will retry");
                     tablet.stop().await;
                     self.record_failure(record.id, e.to_string());
@@ -197,10 +230,24 @@ impl TabletRegistry {
         }
     }
 
+    /// Initializes the Raft group if this replica is one of its founders.
+    async fn found(&self, record: &TabletRecord, tablet: &Tablet) -> Result<(), ConsensusError> {
+        if !is_founder(record, self.deps.node, self.deps.host.has_state(record.id.group())) {
+            return Ok(());
+        }
+        // Every founder initializes the group with the same voters, so their order does not matter to openraft.
+        let initializing = tablet.group().initialize(record.replicas.iter().copied().collect());
+        // A timeout means that the log is waiting for disk space. The initialization completes once space is freed, for
+        // example by dropping a table.
+        tokio::time::timeout(TABLET_TIMEOUT, initializing)
+            .await
+            .unwrap_or(Ok(()))
+    }
+
     /// Reopens a replica that stopped with a poisoned engine or a Raft fault; it replays the log from its last flush.
     /// If the cause persists, such as a corrupt file, reopening fails and is retried every few seconds.
-    async fn reopen_if_failed(&self, view: &CatalogView, record: &TabletRecord, tablet: Tablet) {
-        let Some(error) = tablet.error() else {
+    async fn reopen(&self, view: &CatalogView, record: &TabletRecord) {
+        let Some((error, tablet)) = self.get(record.id).and_then(|tablet| Some((tablet.error()?, tablet))) else {
             return;
         };
         if !self.may_retry(record.id) {
@@ -221,26 +268,6 @@ impl TabletRegistry {
             *since = self.monotonic_ms();
         } else {
             self.record_reopen(record.id);
-        }
-    }
-
-    async fn remove(&self, id: TabletId) {
-        let running = self.running.write().remove(&id);
-        if let Some(tablet) = running
-            && tokio::time::timeout(TABLET_TIMEOUT, tablet.stop()).await.is_err()
-        {
-            info!(tablet = %id, "timed out stopping a dropped tablet; removing its files anyway");
-        }
-        // Remove the files first: as long as the group's log exists, a later round retries.
-        if let Err(e) = self.deps.factory.destroy(id) {
-            warn!(tablet = %id, error = %e, "cannot remove the files of a dropped tablet; will retry");
-            return;
-        }
-        // On a full disk the log records this later, possibly after the next tablet's files have been removed.
-        match tokio::time::timeout(TABLET_TIMEOUT, self.deps.host.destroy_group(id.group())).await {
-            Ok(Ok(())) => info!(tablet = %id, "tablet removed"),
-            Ok(Err(e)) => warn!(tablet = %id, error = %e, "cannot remove the Raft log of a dropped tablet"),
-            Err(_) => info!(tablet = %id, "tablet removed; Raft log cleanup deferred until disk space is available"),
         }
     }
 
@@ -289,55 +316,5 @@ impl TabletRegistry {
         let failures = self.failures.read();
         view.tablets_on(self.deps.node)
             .all(|t| running.contains_key(&t.id) || failures.contains_key(&t.id))
-    }
-
-    /// Flushes the largest memtable before the shared memtable budget is exhausted.
-    ///
-    /// At the limit, the engine flushes the tablet that is writing, however little it holds, while idle tablets keep
-    /// their old writes in memory. A busy tablet then writes a file every few hundred kilobytes, and compacting those
-    /// costs more than the rest of the write path.
-    pub fn relieve_memory(&self) {
-        let (used, budget) = self.deps.factory.write_memory();
-        let mut pending = self.pending_flush.lock();
-        let running = self.running.read();
-        // One flush at a time. The tablet's unflushed bytes drop when it completes, unless new writes outpace it, so
-        // the wait is bounded.
-        if let Some((id, before, rounds_left)) = &mut *pending
-            && *rounds_left > 0
-            && running
-                .get(id)
-                .is_some_and(|tablet| tablet.unflushed_bytes() >= *before)
-        {
-            *rounds_left -= 1;
-            return;
-        }
-        *pending = None;
-        if used <= budget / FLUSH_THRESHOLD.1 * FLUSH_THRESHOLD.0 {
-            return;
-        }
-        let held = running
-            .iter()
-            .map(|(id, tablet)| (tablet.unflushed_bytes(), id, tablet));
-        if let Some((bytes, id, tablet)) = held.max_by_key(|(bytes, ..)| *bytes) {
-            *pending = Some((*id, bytes, FLUSH_ROUNDS_MAX));
-            tablet.request_flush();
-        }
-    }
-
-    /// Flushes the tablets for up to `flush_timeout`, then stops them. Flushing shortens log replay at the next start,
-    /// which dominates the duration of a rolling upgrade.
-    pub async fn stop_all(&self, flush_timeout: Duration) {
-        let tablets: Vec<Tablet> = std::mem::take(&mut *self.running.write()).into_values().collect();
-        let flushing = futures::stream::iter(&tablets).for_each_concurrent(FLUSH_CONCURRENCY, |tablet| async {
-            if let Err(error) = tablet.flush().await {
-                info!(tablet = %tablet.descriptor().tablet, %error, "tablet not flushed before shutdown");
-            }
-        });
-        if tokio::time::timeout(flush_timeout, flushing).await.is_err() {
-            info!("not all tablets were flushed in time; the next start replays the rest from the Raft log");
-        }
-        for tablet in tablets {
-            tablet.stop().await;
-        }
     }
 }
