@@ -285,14 +285,14 @@ pub enum Reason {
     CatalogBusy,
     /// The catalog leader cannot decode a forwarded command. Run the same release on all nodes of the region.
     CatalogCommand,
-    /// The node's catalog file is corrupt. Keep it for inspection, and rebuild the node under a new `node.id`.
+    /// The node's catalog file is corrupt. Move its data directory away, and start it with `--join` and no `node.id`.
     CatalogCorrupt,
     /// The region has reached its maximum number of tables or tablets. Drop tables that you no longer need.
     CatalogFull,
     /// The node cannot read or write its catalog file. Check the disk and the data directory's permissions.
     CatalogIo,
-    /// The node bootstrapped a second catalog in a region that already has one. Restart it with an empty data directory
-    /// while the other nodes are up, under a new `node.id` if its own is rejected.
+    /// The node bootstrapped a second catalog in a region that already has one. Restart it with an empty data directory,
+    /// `--join` and no `node.id`.
     CatalogMismatch,
     /// The catalog has no leader because a majority of its voters is unreachable. Start the missing nodes (`tidemark
     /// cluster status`).
@@ -332,9 +332,9 @@ pub enum Reason {
     /// The kind of a Raft message is unknown to this release. Upgrade the receiving node.
     MessageUnsupported,
     /// The node ID is registered to another data directory: the original was lost or replaced. Restore it, or start
-    /// with an empty directory under a new `node.id`.
+    /// with an empty directory, `--join` and no `node.id`.
     NodeIdInUse,
-    /// The node ID is 0. Set `node.id` to 1 or more.
+    /// A node tried to register with ID 0. Check that its identity file has not been edited.
     NodeIdInvalid,
     /// The address of another node is not known here yet. Retry, and check `tidemark cluster status`.
     NodeNotFound,
@@ -359,7 +359,7 @@ pub enum Reason {
     /// use an empty data directory.
     WrongCluster,
     /// An internode message reached a different node, cluster or data directory than its sender expected. Check the
-    /// seed addresses and `region.id`. A node that lost its data directory needs a new `node.id`.
+    /// seed addresses and `region.id`. A node that lost its data directory must join as a new node.
     WrongNode,
 
     // Peers and links

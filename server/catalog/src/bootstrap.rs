@@ -9,8 +9,11 @@
 //! ```
 //! Without this check, adding entries to `seeds` could create a second catalog: bootstrapping needs a majority of the
 //! seeds, and that majority may be new. An unreachable seed may be the one that has the catalog. A new region must be
-//! able to start without it, so bootstrap does not wait for it. Instead, every node that knows the catalog rejects Raft
-//! messages from another catalog's voters, and the rejected node exits.
+//! able to start without it, so bootstrap does not wait for it. Instead, every request names the sender's catalog, nodes
+//! reject those of another catalog, and the rejected node exits.
+//!
+//! A seed that lost its disk may know no other node. It therefore waits a moment before it bootstraps: the nodes of its
+//! region still ping it, which reveals that its ID is in use.
 //!
 //! A minority could not elect a leader anyway, but it must not initialize the group either. A new node that was briefly
 //! partitioned would record itself as a voter in its log, and the region it should join would reject it permanently.
@@ -28,25 +31,27 @@ use tidemark_consensus::{Group, MessageKind};
 /// delay a new region.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// This node's knowledge of the catalog's voters.
+/// This node's knowledge of the catalog's identity and voters.
 pub(crate) struct Voters {
     group: Group,
     published: Arc<Published>,
     /// The voters reported by another node; used until this node follows the catalog itself.
     reported: OnceLock<BTreeSet<NodeId>>,
+    /// The ID of the catalog that this node has joined, which it may not have received yet.
+    joined: Option<String>,
 }
 
 impl Voters {
-    pub(crate) fn new(group: Group, published: Arc<Published>) -> Voters {
+    pub(crate) fn new(group: Group, published: Arc<Published>, joined: Option<String>) -> Voters {
         Voters {
             group,
             published,
             reported: OnceLock::new(),
+            joined,
         }
     }
 
-    /// The voters; empty until this node learns of a bootstrapped catalog. The set never changes, so it cannot be
-    /// stale.
+    /// The voters; empty until this node learns of a bootstrapped catalog. They may be out of date.
     pub(crate) fn current(&self) -> BTreeSet<NodeId> {
         if self.published.view().cluster_id.is_some() {
             return self.group.status().voters.into_iter().collect();
@@ -54,27 +59,35 @@ impl Voters {
         self.reported.get().cloned().unwrap_or_default()
     }
 
-    /// Rejects (`CATALOG_MISMATCH`) a voter-only message from a node that is not a voter.
-    pub(crate) fn check_sender(&self, from: NodeId, kind: MessageKind) -> Result<()> {
-        // Learners send this message too.
-        if kind == MessageKind::Wake {
+    /// The ID of this node's catalog, if it knows one.
+    pub(crate) fn catalog_id(&self) -> Option<String> {
+        let view = self.published.view();
+        self.joined.as_deref().or(view.catalog_id()).map(str::to_owned)
+    }
+
+    /// Rejects (`CATALOG_MISMATCH`) a sender that belongs to another catalog. The local voters prove nothing about a
+    /// sender that names its catalog, because this node may have missed their replacement. One that does not is still
+    /// bootstrapping, so it may send a voter's messages only if it is known here.
+    pub(crate) fn check_sender(&self, from: NodeId, catalog_id: &str, kind: Option<MessageKind>) -> Result<()> {
+        let view = self.published.view();
+        let Some(own) = self.joined.as_deref().or(view.catalog_id()) else {
+            return Ok(());
+        };
+        // Learners send `Wake` too.
+        let is_harmless = kind.is_none_or(|kind| kind == MessageKind::Wake);
+        let is_known = || {
+            let voters = self.current();
+            view.nodes.contains_key(&from) || voters.is_empty() || voters.contains(&from)
+        };
+        if catalog_id == own || (catalog_id.is_empty() && (is_harmless || is_known())) {
             return Ok(());
         }
-        let voters = self.current();
-        if voters.is_empty() || voters.contains(&from) {
-            return Ok(());
-        }
-        let names: Vec<String> = voters.iter().map(NodeId::to_string).collect();
-        let message = format!(
-            "{from} has bootstrapped a second catalog; this region already has one, on {}",
-            names.join(", ")
-        );
-        Err(Error::new(ErrorKind::FailedPrecondition, Reason::CatalogMismatch, message)
-            .object(from.to_string())
-            .action(
-                "start it with an empty data directory while those nodes are up, and use a new node.id if its own is \
-                 then rejected",
-            ))
+        let message = format!("{from} has bootstrapped a second catalog; this region already has one");
+        Err(
+            Error::new(ErrorKind::FailedPrecondition, Reason::CatalogMismatch, message)
+                .object(from.to_string())
+                .action(crate::REJOIN_ACTION),
+        )
     }
 
     /// Polls the other seeds once. Returns true if there is a catalog to join or this node has initialized the group.
@@ -97,7 +110,7 @@ impl Voters {
                 Err(error) => tracing::debug!(%error, "cannot fetch the catalog's voters from a seed"),
             }
         }
-        if loading || without_catalog <= seeds.len() / 2 {
+        if loading || forward.is_rejected() || without_catalog <= seeds.len() / 2 {
             return false;
         }
         if let Err(error) = self.group.initialize(seeds.clone()).await {
@@ -113,7 +126,9 @@ pub(crate) async fn bootstrap_or_join(
     node: NodeId,
     seeds: BTreeSet<NodeId>,
     forward: Arc<dyn CatalogForward>,
+    delay: Duration,
 ) {
+    tokio::time::sleep(delay).await;
     while let Some(voters) = voters.upgrade() {
         // This node may have registered in the meantime and already follow the catalog.
         if !voters.current().is_empty() || voters.poll_seeds(node, &seeds, &*forward).await {

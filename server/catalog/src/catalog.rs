@@ -43,6 +43,10 @@ pub struct CatalogOptions {
     pub forward: Arc<dyn CatalogForward>,
     /// The seeds, which become the voters if the region has no catalog yet. Must be the same on every node.
     pub initial_voters: BTreeSet<NodeId>,
+    /// How long a seed with an empty log waits before it may bootstrap.
+    pub bootstrap_delay: Duration,
+    /// The [`CatalogView::catalog_id`] that this node was given when it joined.
+    pub joined: Option<String>,
 }
 
 /// This node's replica of the catalog. Clones share it.
@@ -70,11 +74,11 @@ impl Catalog {
         let is_new = options.host.log().state(GroupId::CATALOG).last.is_none();
         let started = options.host.start_group(GroupId::CATALOG, Box::new(machine)).await;
         let group = started.map_err(|error| not_started(&error))?;
-        let voters = Arc::new(Voters::new(group.clone(), published.clone()));
+        let voters = Arc::new(Voters::new(group.clone(), published.clone(), options.joined));
         if is_new && options.initial_voters.contains(&options.node) {
             let (seeds, forward) = (options.initial_voters.clone(), options.forward.clone());
-            let bootstrapping = bootstrap_or_join(Arc::downgrade(&voters), options.node, seeds, forward);
-            tokio::spawn(bootstrapping);
+            let (voters, delay) = (Arc::downgrade(&voters), options.bootstrap_delay);
+            tokio::spawn(bootstrap_or_join(voters, options.node, seeds, forward, delay));
         }
         let executor = Arc::new(Executor {
             group,
@@ -146,10 +150,15 @@ impl Catalog {
         self.executor.voters.current()
     }
 
-    /// Must be called before handling a Raft message of the catalog's group. Rejects (`CATALOG_MISMATCH`) messages from
-    /// the leaders and candidates of another catalog.
-    pub fn check_sender(&self, from: NodeId, kind: MessageKind) -> Result<()> {
-        self.executor.voters.check_sender(from, kind)
+    /// The [`CatalogView::catalog_id`]. A node that has joined knows it before it has received the catalog.
+    pub fn id(&self) -> Option<String> {
+        self.executor.voters.catalog_id()
+    }
+
+    /// Rejects (`CATALOG_MISMATCH`) a node of another catalog. `catalog_id` is the sender's, or empty if it has none
+    /// yet. Must be called with the `kind` before handling a Raft message of the catalog's group.
+    pub fn check_sender(&self, from: NodeId, catalog_id: &str, kind: Option<MessageKind>) -> Result<()> {
+        self.executor.voters.check_sender(from, catalog_id, kind)
     }
 }
 

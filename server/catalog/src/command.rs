@@ -241,6 +241,21 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "String::is_empty")]
         incarnation: String,
     },
+    /// Registers a node for the first time, and returns its ID as [`CommandOutput::Node`]. Repeating it for the same
+    /// incarnation returns the same ID.
+    JoinNode {
+        /// The ID that the node asks for; 0 assigns one that was never used.
+        #[serde(with = "serde_adapter")]
+        id: NodeId,
+        /// `host:port` of its gRPC listener.
+        address: String,
+        /// Its availability zone.
+        zone: String,
+        /// The release that it runs.
+        version: String,
+        /// See [`crate::NodeRecord::incarnation`].
+        incarnation: String,
+    },
     /// Creates a table and places its tablets. Returns [`CommandOutput::Table`].
     CreateTable {
         /// The same in every retry.
@@ -302,6 +317,13 @@ pub enum Command {
     },
     /// Registers a peer or changes its addresses.
     PutPeer(PeerRecord),
+    /// Follows a change of a peer's nodes. No effect if the peer's record is no longer `old`.
+    UpdatePeerAddresses {
+        /// The record that the change was derived from.
+        old: PeerRecord,
+        /// The new addresses.
+        addresses: Vec<String>,
+    },
     /// Confirms the registered address of every node; see [`crate::NodeRecord::home`].
     ConfirmMove,
     /// Makes a copy of a cluster independent: removes all links and peers, and confirms the nodes' addresses.
@@ -384,11 +406,13 @@ impl Command {
         match self {
             Command::Bootstrap { .. } => "bootstrap",
             Command::RegisterNode { .. } => "register_node",
+            Command::JoinNode { .. } => "join_node",
             Command::CreateTable { .. } => "create_table",
             Command::AlterTable { .. } => "alter_table",
             Command::MergeFamilies { .. } => "merge_families",
             Command::DropTable { .. } => "drop_table",
             Command::PutPeer(_) => "put_peer",
+            Command::UpdatePeerAddresses { .. } => "update_peer_addresses",
             Command::ConfirmMove => "confirm_move",
             Command::Detach { .. } => "detach",
             Command::RemovePeer { .. } => "remove_peer",
@@ -412,6 +436,8 @@ pub enum CommandOutput {
     Table(#[serde(with = "serde_adapter")] TableId),
     /// The cluster's id.
     Cluster(String),
+    /// The ID of the node that joined.
+    Node(#[serde(with = "serde_adapter")] NodeId),
 }
 
 /// A command as it is proposed.

@@ -16,4 +16,9 @@ pub trait CatalogForward: Send + Sync {
     fn voters_at(&self, _node: NodeId) -> BoxFuture<'static, Result<BTreeSet<NodeId>>> {
         Box::pin(std::future::ready(Ok(BTreeSet::new())))
     }
+
+    /// True once another node has shown that this one's ID belongs to an existing region, but not to this process.
+    fn is_rejected(&self) -> bool {
+        false
+    }
 }

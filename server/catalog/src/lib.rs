@@ -57,8 +57,9 @@ pub use families::{Merged, SchemaChange, SchemaConflict, Stamp, Stamps, TableFam
 pub use forward::CatalogForward;
 pub use leader_cache::LeaderCache;
 pub use operation::change_node::check_may_leave;
+pub use operation::register_node::check_address;
 pub use placement::{Candidate, place, replica_count};
-pub use record::{FamilyRecord, LinkRecord, LinkState, NodeRecord, PeerRecord, RolledBack, TableRecord};
+pub use record::{FamilyRecord, LinkRecord, LinkState, NodeRecord, PeerRecord, REJOIN_ACTION, RolledBack, TableRecord};
 pub use round::{FrozenTable, MemberRole, RoundMember, RoundPlan, SyncPhase, SyncRecord};
 pub use topology::{NodeChange, NodeLiveness, NodeState, Operation, Origin, TabletChange, TabletRecord};
 pub use view::CatalogView;

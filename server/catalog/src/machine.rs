@@ -145,11 +145,12 @@ impl Machine {
     }
 }
 
-/// Counts the facts that must hold from the first instant after a restart: incarnations and the marks on links.
-fn urgent_facts(view: &CatalogView) -> (usize, [usize; 3]) {
+/// Counts the facts that must hold from the first instant after a restart: incarnations, removals and marks on links.
+fn urgent_facts(view: &CatalogView) -> (usize, usize, [usize; 3]) {
     let links = view.tables.values().flat_map(|table| table.links.values());
     (
         view.nodes.values().filter(|node| !node.incarnation.is_empty()).count(),
+        view.removed.len(),
         [
             links.clone().filter(|link| link.rolled_back.is_some()).count(),
             links.clone().filter(|link| link.expired).count(),

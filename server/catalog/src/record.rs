@@ -14,6 +14,10 @@ use tidemark_base::{
     ColumnTypes, Error, ErrorKind, FamilyId, NodeId, Reason, RegionId, Result, SyncRound, TableId, TableSchema,
 };
 
+/// The next step for a node whose identity or data is unusable.
+pub const REJOIN_ACTION: &str = "to rejoin as a new node, move the data directory away, remove node.id from the \
+    settings, and start with --join and the address of a running node";
+
 /// The cluster and region that a catalog belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Identity {
@@ -84,7 +88,9 @@ impl NodeRecord {
         );
         Err(Error::new(ErrorKind::FailedPrecondition, Reason::NodeIdInUse, message)
             .object(self.id.to_string())
-            .action("start it with an empty directory under a new node.id, or restore its old directory"))
+            .action(format!(
+                "mount the original directory if it is intact; otherwise, {REJOIN_ACTION}"
+            )))
     }
 }
 

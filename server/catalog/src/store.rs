@@ -107,7 +107,7 @@ fn corrupt(path: &Path, message: String) -> Error {
         format!("{} is corrupt: {message}", path.display()),
     )
     .object(path.display().to_string())
-    .action("do not edit it; keep it for inspection and rebuild this node from the others under a new node.id")
+    .action(crate::REJOIN_ACTION)
 }
 
 fn io_error(path: &Path, what: &str, error: &io::Error) -> Error {

@@ -13,6 +13,8 @@ pub struct CatalogView {
     pub revision: u64,
     /// A random id chosen at bootstrap; `None` before that.
     pub cluster_id: Option<String>,
+    /// The first `cluster_id`, if a `Detach` has replaced it; see [`CatalogView::catalog_id`].
+    pub(crate) founding_id: Option<String>,
     /// This region's name.
     pub region_name: String,
     /// This region's ID.
@@ -46,6 +48,11 @@ impl CatalogView {
             next_tablet: crate::state::TABLET_FIRST,
             ..CatalogView::default()
         }
+    }
+
+    /// Identifies the catalog's Raft group. Unlike the cluster ID, it never changes.
+    pub fn catalog_id(&self) -> Option<&str> {
+        self.founding_id.as_deref().or(self.cluster_id.as_deref())
     }
 
     /// The table of that name.
@@ -154,7 +161,7 @@ impl CatalogView {
         let message = format!("{node} was removed from region {}", self.region_name);
         Err(Error::new(ErrorKind::FailedPrecondition, Reason::NodeRemoved, message)
             .object(node.to_string())
-            .action("to use the machine again, empty its data directory and start it with --join and no node ID"))
+            .action(crate::REJOIN_ACTION))
     }
 
     /// The number of distinct zones of these nodes.

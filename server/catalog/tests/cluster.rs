@@ -151,6 +151,8 @@ impl Cluster {
             rng_source: RngSource::from_seed(node.0),
             forward: Arc::new(Wire(self.wires.clone())),
             initial_voters: self.seeds.clone(),
+            bootstrap_delay: std::time::Duration::ZERO,
+            joined: None,
         });
         let catalog = catalog.await.unwrap();
         self.wires.catalogs.lock().insert(node, catalog);

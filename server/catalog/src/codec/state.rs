@@ -40,6 +40,8 @@ struct StateJson {
     cluster: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cluster_id: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    founding_id: Option<String>,
     region: RegionJson,
     #[serde(default, with = "serde_adapter")]
     seeds: Vec<NodeId>,
@@ -75,6 +77,7 @@ impl Stored {
             applied: Bytes::copy_from_slice(&applied.encode()),
             cluster: state.cluster.clone(),
             cluster_id: view.cluster_id.clone(),
+            founding_id: view.founding_id.clone(),
             region: RegionJson::of(&state.identity()),
             seeds: state.seeds.clone(),
             revision: view.revision,
@@ -100,6 +103,7 @@ impl Stored {
         state.next_table = json.next_table;
         let view = &mut state.view;
         view.cluster_id = json.cluster_id;
+        view.founding_id = json.founding_id;
         view.revision = json.revision;
         view.next_tablet = json.next_tablet;
         view.nodes = json.nodes.into_iter().map(|node| (node.id, node)).collect();

@@ -18,6 +18,11 @@ pub(crate) fn apply(state: &mut CatalogState, id: NodeId, change: NodeChange) ->
     if is_leaving && view.removed.contains(&id) {
         return Ok(Outcome::unchanged(CommandOutput::Done));
     }
+    // A seed that never started has no record, but tables cannot be created without it.
+    if is_leaving && state.seeds.contains(&id) && !view.nodes.contains_key(&id) {
+        view.removed.insert(id);
+        return Ok(Outcome::changed(CommandOutput::Done));
+    }
     let old = view.node_or_error(id)?;
     let mut record = old.clone();
     match change {

@@ -17,7 +17,6 @@ use super::{
 use crate::command::{Command, CommandOutput, Envelope, Response};
 use crate::families::Stamp;
 use crate::limits::REQUESTS_MAX;
-use crate::record::NodeRecord;
 use crate::state::{CatalogState, Outcome};
 use std::time::Duration;
 use tidemark_base::{Error, Reason, Result};
@@ -71,20 +70,20 @@ impl CatalogState {
                 version,
                 now_ms,
                 incarnation,
-            } => {
-                let record = NodeRecord {
-                    id: *id,
-                    address: address.clone(),
-                    home: None,
-                    zone: zone.clone(),
-                    version: version.clone(),
-                    registered_ms: *now_ms,
-                    incarnation: incarnation.clone(),
-                    state: Default::default(),
-                    liveness: Default::default(),
-                };
-                register_node::apply(self, record)
-            }
+            } => register_node::apply(
+                self,
+                register_node::record(*id, address, zone, version, incarnation, *now_ms),
+            ),
+            Command::JoinNode {
+                id,
+                address,
+                zone,
+                version,
+                incarnation,
+            } => register_node::join(
+                self,
+                register_node::record(*id, address, zone, version, incarnation, now.ms),
+            ),
             Command::CreateTable {
                 name,
                 families,
@@ -125,6 +124,7 @@ impl CatalogState {
             }
             Command::DropTable { name } => drop_table::apply(self, name),
             Command::PutPeer(record) => put_peer::apply(self, record),
+            Command::UpdatePeerAddresses { old, addresses } => put_peer::update_addresses(self, old, addresses),
             Command::ConfirmMove => Ok(relocate::confirm(self)),
             Command::Detach { cluster_id } => Ok(relocate::detach(self, cluster_id)),
             Command::RemovePeer { name } => remove_peer::apply(self, name),

@@ -31,6 +31,21 @@ pub(crate) fn apply(state: &mut CatalogState, record: &PeerRecord) -> Result<Out
     Ok(Outcome::changed(CommandOutput::Done))
 }
 
+/// Replaces the addresses, unless an operator or a resync has changed the record since they were learned.
+pub(crate) fn update_addresses(state: &mut CatalogState, old: &PeerRecord, addresses: &[String]) -> Result<Outcome> {
+    if state.view.peers.get(&old.name) != Some(old) {
+        return Ok(Outcome::unchanged(CommandOutput::Done));
+    }
+    let addresses = addresses.to_vec();
+    apply(
+        state,
+        &PeerRecord {
+            addresses,
+            ..old.clone()
+        },
+    )
+}
+
 /// Binds a member of a sync round to its cluster. With `may_rebind` it may have been rebuilt; the links of all tables
 /// with the old cluster then expire (INV-45).
 pub(super) fn bind(state: &mut CatalogState, member: &RoundMember, may_rebind: bool) -> Result<()> {

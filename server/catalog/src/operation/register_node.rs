@@ -1,5 +1,5 @@
-//! The `RegisterNode` command: records a node's address, zone and incarnation. Idempotent; a node issues it at every
-//! start.
+//! The `RegisterNode` command, which records a node's address, zone and incarnation at every start, and `JoinNode`,
+//! which first chooses its ID. Both are idempotent.
 
 use crate::command::CommandOutput;
 use crate::limits::{ADDRESS_BYTES_MAX, INCARNATION_BYTES_MAX, NODES_MAX, VERSION_BYTES_MAX};
@@ -7,7 +7,50 @@ use crate::record::NodeRecord;
 use crate::state::{CatalogState, Outcome};
 use crate::view::CatalogView;
 use tidemark_base::names::check_name;
-use tidemark_base::{Error, ErrorKind, Reason, Result};
+use tidemark_base::{Error, ErrorKind, NodeId, Reason, Result};
+
+/// The record of a node as it describes itself.
+pub(crate) fn record(id: NodeId, address: &str, zone: &str, version: &str, incarnation: &str, ms: u64) -> NodeRecord {
+    NodeRecord {
+        id,
+        address: address.to_owned(),
+        home: None,
+        zone: zone.to_owned(),
+        version: version.to_owned(),
+        registered_ms: ms,
+        incarnation: incarnation.to_owned(),
+        state: Default::default(),
+        liveness: Default::default(),
+    }
+}
+
+/// Registers a new node. INV-57: it never gets the ID of another node, not even of a seed that has only voted so far.
+pub(crate) fn join(state: &mut CatalogState, mut record: NodeRecord) -> Result<Outcome> {
+    let view = &state.view;
+    let is_same = |old: &&NodeRecord| old.incarnation == record.incarnation && !old.incarnation.is_empty();
+    if let Some(old) = view.nodes.values().find(is_same) {
+        record.id = old.id;
+    } else {
+        let used = || view.nodes.keys().chain(&view.removed).chain(&state.seeds);
+        if record.id.0 == 0 {
+            record.id = NodeId(used().max().map_or(0, |last| last.0).saturating_add(1));
+        }
+        let id = record.id;
+        if used().any(|used| *used == id) {
+            let reason = match view.removed.contains(&id) {
+                true => Reason::NodeRemoved,
+                false => Reason::NodeIdInUse,
+            };
+            let message = format!("the ID of {id} has been used in this region, and IDs are never reused");
+            return Err(Error::new(ErrorKind::FailedPrecondition, reason, message)
+                .object(id.to_string())
+                .action("remove node.id from the settings, so that an ID is assigned"));
+        }
+    }
+    let output = CommandOutput::Node(record.id);
+    let changed = apply(state, record)?.changed;
+    Ok(Outcome { changed, output })
+}
 
 /// Adds or replaces the record. An unchanged registration keeps its original time.
 pub(crate) fn apply(state: &mut CatalogState, mut record: NodeRecord) -> Result<Outcome> {
@@ -59,7 +102,7 @@ fn home(view: &CatalogView, record: &NodeRecord) -> Option<String> {
 }
 
 /// Checks the form `host:port`; `[::1]:7400` for IPv6.
-pub(crate) fn check_address(address: &str) -> Result<()> {
+pub fn check_address(address: &str) -> Result<()> {
     let good = address.len() <= ADDRESS_BYTES_MAX
         && address.rsplit_once(':').is_some_and(|(host, port)| {
             let bracketed = host.starts_with('[') && host.ends_with(']') && host.len() > 2;

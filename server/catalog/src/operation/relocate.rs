@@ -30,6 +30,7 @@ pub(crate) fn detach(state: &mut CatalogState, cluster_id: &str) -> Outcome {
         table.revision += 1;
     }
     view.peers.clear();
+    view.founding_id = view.catalog_id().map(str::to_owned);
     view.cluster_id = Some(cluster_id.to_owned());
     confirm(state);
     Outcome::changed(CommandOutput::Done)

@@ -375,6 +375,8 @@ impl Region {
             rng_source: rng_source.fork(),
             forward: Arc::new(NoForwarding),
             initial_voters: BTreeSet::from([NODE]),
+            bootstrap_delay: std::time::Duration::ZERO,
+            joined: None,
         })
         .await
         .unwrap();
