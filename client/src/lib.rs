@@ -62,9 +62,9 @@ mod writer;
 
 pub use admin::{
     Admin, ClusterStatus, Compression, Difference, DisableOutcome, Discarded, EnableOutcome, Family, FamilyChange,
-    Layout, LinkOptions, LinkStatus, NodeStatus, Peer, Quarantine, QuarantineEntry, ResyncPlan, SalvagePage,
-    SalvagedCell, StreamStatus, SyncStatus, TableChange, TableInfo, TableSpec, TabletStatus, Verification, VerifyPage,
-    VerifyTotals,
+    Layout, LinkOptions, LinkStatus, NodeList, NodeLiveness, NodePlacement, NodeState, NodeStatus, Peer, Quarantine,
+    QuarantineEntry, ResyncPlan, SalvagePage, SalvagedCell, StreamStatus, SyncStatus, TableChange, TableInfo,
+    TableSpec, TabletStatus, Verification, VerifyPage, VerifyTotals,
 };
 pub use client::Client;
 pub use error::{ClientError, Result};

@@ -12,11 +12,13 @@ use tidemark_base::{ColumnTypes, Reason, RowRange, ValueType};
 use tidemark_proto::v1;
 
 mod convert;
+mod nodes;
 mod quarantine;
 mod salvage;
 mod sync;
 mod verify;
 
+pub use nodes::{NodeList, NodeLiveness, NodePlacement, NodeState};
 pub use quarantine::{Discarded, Quarantine, QuarantineEntry};
 pub use salvage::{SalvagePage, SalvagedCell};
 pub use sync::{LinkOptions, ResyncPlan, SyncStatus};

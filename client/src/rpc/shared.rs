@@ -34,7 +34,7 @@ pub(crate) struct RegionState {
     pub(crate) seeds: Vec<Arc<str>>,
     /// The name that the region reports for itself, once a probe has succeeded. Replication links use this name.
     pub(crate) reported_name: Mutex<String>,
-    /// The addresses of all nodes, according to the latest probe.
+    /// The addresses of all nodes, according to the latest probe, routing or node list.
     pub(crate) nodes: Mutex<Vec<Arc<str>>>,
     /// Requests a probe ahead of schedule, after a failed or slow request.
     pub(crate) probe_trigger: Notify,
@@ -43,6 +43,16 @@ pub(crate) struct RegionState {
     tables: Mutex<HashMap<String, Arc<TableSlot>>>,
     next_node: AtomicUsize,
     time: Arc<ServerTime>,
+}
+
+impl RegionState {
+    /// Remembers the region's nodes, so that the client outlives those that it was configured with.
+    pub(crate) fn learn_nodes<'a>(&self, addresses: impl Iterator<Item = &'a str>) {
+        let addresses: Vec<Arc<str>> = addresses.filter(|a| !a.is_empty()).map(Arc::from).collect();
+        if !addresses.is_empty() {
+            *self.nodes.lock() = addresses;
+        }
+    }
 }
 
 /// The cached routing of one table in one region.
@@ -338,6 +348,7 @@ impl Shared {
         }
         match self.fetch_routing(region, table).await {
             Ok(wire) => {
+                self.regions[region].learn_nodes(wire.nodes.iter().map(|node| node.address.as_str()));
                 let generation = slot.generations.fetch_add(1, Ordering::Relaxed) + 1;
                 let view = Arc::new(RoutingView::new(region, generation, wire));
                 slot.view.store(Some(view.clone()));
@@ -439,7 +450,8 @@ impl Shared {
             .zip(tablet)
             .map_or(&[][..], |(view, at)| &view.tablets[at].replicas);
         let nodes = view.map_or(&[][..], |view| &view.nodes);
-        for group in [replicas, nodes, &state.seeds] {
+        let learned = state.nodes.lock().clone();
+        for group in [replicas, nodes, &state.seeds, &learned] {
             let reachable: Vec<&Arc<str>> = group
                 .iter()
                 .filter(|a| !self.connections.recently_unreachable(a))
@@ -448,6 +460,11 @@ impl Shared {
                 return reachable[turn % reachable.len()].clone();
             }
         }
-        state.seeds[turn % state.seeds.len()].clone()
+        let at = turn % (state.seeds.len() + learned.len());
+        state
+            .seeds
+            .get(at)
+            .unwrap_or_else(|| &learned[at - state.seeds.len()])
+            .clone()
     }
 }

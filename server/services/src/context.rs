@@ -119,6 +119,20 @@ impl ServiceContext {
         }
     }
 
+    /// Fails with `CATALOG_NOT_READY` until the catalog has this node's current address.
+    pub fn check_registered(&self) -> Result<()> {
+        let (view, node) = (self.catalog.view(), self.identity.node);
+        if view
+            .nodes
+            .get(&node)
+            .is_some_and(|own| own.address == self.identity.address)
+        {
+            return Ok(());
+        }
+        let message = format!("{node} has not registered its address yet");
+        Err(Error::unavailable(Reason::CatalogNotReady, message, CATALOG_RETRY))
+    }
+
     /// Fails with `CLOCK_SKEW`, like a write, while the local clock is untrusted (R8).
     ///
     /// Required for operations that store the current time in the catalog or make a permanent decision from it. Call it

@@ -6,6 +6,17 @@ use tonic::{Request, Response, Status};
 
 #[tonic::async_trait]
 impl v1::cluster_server::Cluster for Node {
+    async fn list_nodes(&self, _: Request<v1::ListNodesRequest>) -> Result<Response<v1::ListNodesResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+
+    async fn set_node_state(
+        &self,
+        _: Request<v1::SetNodeStateRequest>,
+    ) -> Result<Response<v1::SetNodeStateResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+
     async fn confirm_move(
         &self,
         _: Request<v1::ConfirmMoveRequest>,

@@ -10,7 +10,7 @@ use crate::rpc::call::{ADMIN_TIMEOUT, Call, RpcResult, handle};
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidemark_base::{Error, GroupId, NodeId, Reason};
+use tidemark_base::{GroupId, NodeId};
 use tidemark_catalog::{CatalogView, Command, RequestId};
 use tidemark_control::{LeadingGroup, Pong};
 use tidemark_proto::v1::{self, cluster_server::Cluster};
@@ -29,24 +29,6 @@ impl ClusterService {
     /// Creates the service.
     pub fn new(context: ServiceContext) -> ClusterService {
         ClusterService { context }
-    }
-
-    /// The catalog confirms the addresses that it has, so this node's must be among them.
-    fn check_registered(&self) -> tidemark_base::Result<()> {
-        let (view, identity) = (self.context.catalog.view(), &self.context.identity);
-        if view
-            .nodes
-            .get(&identity.node)
-            .is_some_and(|node| node.address == identity.address)
-        {
-            return Ok(());
-        }
-        let message = format!("{} has not registered its address yet", identity.node);
-        Err(Error::unavailable(
-            Reason::CatalogNotReady,
-            message,
-            Duration::from_millis(300),
-        ))
     }
 
     async fn status(&self, tablets: bool, timeout: Duration) -> v1::ClusterStatusResponse {
@@ -112,6 +94,18 @@ impl ClusterService {
 
 #[tonic::async_trait]
 impl Cluster for ClusterService {
+    async fn list_nodes(&self, request: Request<v1::ListNodesRequest>) -> RpcResult<v1::ListNodesResponse> {
+        let (metadata, _, _) = request.into_parts();
+        let work = |_| async move { Ok(super::nodes::list(&self.context).await) };
+        handle(&self.context, "Cluster.ListNodes", &metadata, ADMIN_TIMEOUT, work).await
+    }
+
+    async fn set_node_state(&self, request: Request<v1::SetNodeStateRequest>) -> RpcResult<v1::SetNodeStateResponse> {
+        let (metadata, _, message) = request.into_parts();
+        let work = |_| async move { Ok(super::nodes::set_state(&self.context, message).await?) };
+        handle(&self.context, "Cluster.SetNodeState", &metadata, ADMIN_TIMEOUT, work).await
+    }
+
     async fn cluster_status(
         &self,
         request: Request<v1::ClusterStatusRequest>,
@@ -129,7 +123,7 @@ impl Cluster for ClusterService {
     async fn confirm_move(&self, request: Request<v1::ConfirmMoveRequest>) -> RpcResult<v1::ConfirmMoveResponse> {
         let (metadata, _, _) = request.into_parts();
         let work = |_| async move {
-            self.check_registered()?;
+            self.context.check_registered()?;
             self.context.catalog.execute(Command::ConfirmMove).await?;
             tracing::info!("an operator confirmed the cluster's addresses");
             Ok(v1::ConfirmMoveResponse {})
@@ -140,7 +134,7 @@ impl Cluster for ClusterService {
     async fn detach(&self, request: Request<v1::DetachRequest>) -> RpcResult<v1::DetachResponse> {
         let (metadata, _, _) = request.into_parts();
         let work = |_| async move {
-            self.check_registered()?;
+            self.context.check_registered()?;
             let cluster_id = RequestId::random(&self.context.rng_source).to_string();
             self.context.catalog.execute(Command::Detach { cluster_id }).await?;
             tracing::warn!("an operator detached the cluster from all its peers");

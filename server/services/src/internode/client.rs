@@ -127,7 +127,8 @@ impl NodeClients {
     }
 
     /// Records an error that permanently excludes this node from the region: its ID belongs to another incarnation
-    /// (`NODE_ID_IN_USE`), or it bootstrapped a second catalog (`CATALOG_MISMATCH`). Other errors are ignored.
+    /// (`NODE_ID_IN_USE`), it was removed (`NODE_REMOVED`), or it bootstrapped a second catalog (`CATALOG_MISMATCH`).
+    /// Other errors are ignored.
     pub fn note_rejection(&self, error: &Error) {
         note_rejection(&self.fatal_rejection, error);
     }
@@ -149,6 +150,12 @@ impl NodeClients {
     /// Makes the catalog the primary source of node addresses, ahead of the seeds. Only the first call has an effect.
     pub fn follow(&self, catalog: Catalog) {
         let _ = self.catalog.set(catalog);
+    }
+
+    /// Closes the connections to removed nodes, and drops what is known of their addresses.
+    pub fn forget(&self, removed: &BTreeSet<NodeId>) {
+        self.nodes.lock().retain(|node, _| !removed.contains(node));
+        self.address_states.lock().retain(|node, _| !removed.contains(node));
     }
 
     /// A client for a node's public `Data` service, used to forward requests.
@@ -176,7 +183,7 @@ impl NodeClients {
         let mut client = with_size_limits(InternodeClient::new(channel));
         let response = call_with_timeout(node, PING_TIMEOUT, client.ping(request)).await;
         self.record_ping(node, alternative, response.as_ref().map(|pong| &pong.address[..]));
-        let pong = response?;
+        let pong = response.inspect_err(|error| self.note_rejection(error))?;
         let leading = pong.leading.into_iter().map(|leading| LeadingGroup {
             group: GroupId(leading.group),
             term: leading.term,
@@ -309,6 +316,7 @@ impl NodeClients {
             to_incarnation: self.record(to, |record| record.incarnation.clone()).unwrap_or_default(),
             region: self.identity.region.0.into(),
             from_address: self.identity.address.clone(),
+            catalog_id: self.catalog.get().and_then(Catalog::id).unwrap_or_default(),
         })
     }
 
@@ -336,8 +344,15 @@ impl NodeClients {
     fn address(&self, node: NodeId) -> Option<String> {
         match self.registered(node) {
             Some(address) if !self.is_stale(node, &address) => Some(address),
-            _ => self.seeds.get(&node).cloned(),
+            _ => self.seed(node),
         }
+    }
+
+    /// A node's address in the settings. That of a removed node may belong to anyone by now.
+    fn seed(&self, node: NodeId) -> Option<String> {
+        let is_removed = |catalog: &Catalog| catalog.view().removed.contains(&node);
+        let address = self.seeds.get(&node)?;
+        (!self.catalog.get().is_some_and(is_removed)).then(|| address.clone())
     }
 
     /// A node's address in the catalog, if it may be used. INV-45: a node that has moved may belong to a copy of the
@@ -359,7 +374,7 @@ impl NodeClients {
         };
         let message = format!("{node} is running at {live_at}, so the sender at {address} is a copy of it");
         Err(Error::new(ErrorKind::FailedPrecondition, Reason::WrongNode, message)
-            .action("give a copy of the cluster seeds that name only its own nodes"))
+            .action("give a copy of the cluster seeds and node.join that name only its own nodes"))
     }
 
     fn is_stale(&self, node: NodeId, address: &str) -> bool {
@@ -376,7 +391,7 @@ impl NodeClients {
             return None;
         }
         let current = self.address(node);
-        let known = [self.registered(node), self.seeds.get(&node).cloned()];
+        let known = [self.registered(node), self.seed(node)];
         known
             .into_iter()
             .flatten()
@@ -494,8 +509,8 @@ impl CatalogForward for NodeClients {
                         format!("the request to {leader} timed out"),
                     ),
                     // Another node now has the leader's address. A retry may succeed once the catalog or a ping
-                    // corrects it.
-                    _ if error.reason() == Reason::WrongNode => {
+                    // corrects it. If this node was removed, its client must retry at another one.
+                    _ if [Reason::WrongNode, Reason::NodeRemoved].contains(&error.reason()) => {
                         Error::unavailable(Reason::WrongNode, error.message(), Duration::from_millis(500))
                     }
                     _ => error,
@@ -522,6 +537,10 @@ impl CatalogForward for NodeClients {
             Ok(pong.catalog_voters.into_iter().map(NodeId).collect())
         })
     }
+
+    fn is_rejected(&self) -> bool {
+        self.fatal_rejection.borrow().is_some()
+    }
 }
 
 /// Awaits an RPC with a timeout and converts its error.
@@ -539,7 +558,7 @@ async fn call_with_timeout<T>(
 }
 
 fn note_rejection(fatal_rejection: &watch::Sender<Option<Error>>, error: &Error) {
-    if [Reason::NodeIdInUse, Reason::CatalogMismatch].contains(&error.reason()) {
+    if [Reason::NodeIdInUse, Reason::NodeRemoved, Reason::CatalogMismatch].contains(&error.reason()) {
         fatal_rejection.send_replace(Some(error.clone()));
     }
 }

@@ -5,6 +5,7 @@
 use crate::context::ServiceContext;
 use crate::convert::{quarantine, region_id};
 use crate::internode::raft_stream::is_snapshot;
+use crate::internode::{fencing, join};
 use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, handle};
 use crate::rpc::errors::{Failure, deadline_exceeded, to_wire};
 use crate::rpc::forward::{hint, not_leader};
@@ -14,7 +15,7 @@ use futures::stream::{BoxStream, StreamExt};
 use prost::Message;
 use std::future::ready;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, GroupId, NodeId, Reason, TableSchema, TabletId};
+use tidemark_base::{Error, ErrorKind, GroupId, Reason, TableSchema, TabletId};
 use tidemark_consensus::{HandleError, MessageKind, RaftMessage};
 use tidemark_proto::internal::{self as wire, internode_server::Internode};
 use tidemark_replication::{TabletMethod, tablet_call};
@@ -44,9 +45,9 @@ impl InternodeService {
     async fn raft_message(&self, request: wire::RaftRequest) -> Result<Bytes, Failure> {
         // This is the hottest internode path, so it has no span and no histogram. Consensus has its own timeouts and
         // metrics.
-        let from = NodeId(request.header.as_ref().map_or(0, |header| header.from));
         let kind = message_kind(&request);
-        self.check_header(request.header)?;
+        let catalog_message = kind.filter(|_| request.group == GroupId::CATALOG.0);
+        fencing::check(&self.context, &request.header.unwrap_or_default(), catalog_message)?;
         let kind = kind.ok_or_else(|| {
             let message = format!("unsupported Raft message kind {}", request.kind);
             Failure::from(Error::new(ErrorKind::Unsupported, Reason::MessageUnsupported, message))
@@ -56,9 +57,6 @@ impl InternodeService {
             kind,
             body: request.body,
         };
-        if message.group == GroupId::CATALOG {
-            self.context.catalog.check_sender(from, kind)?;
-        }
         let handled = self.context.host.handle(message).await;
         handled.map_err(|error| handle_error(error).into())
     }
@@ -86,36 +84,8 @@ impl InternodeService {
         }
     }
 
-    /// Verifies that the sender and this node are the nodes that the other side expects.
-    ///
-    /// A node of another cluster that took over an address must not vote. Neither must a node that lost its data
-    /// directory, because it no longer knows the votes and acknowledgements it gave under its ID.
     fn check_header(&self, header: Option<wire::RequestHeader>) -> Result<(), Failure> {
-        let header = header.unwrap_or_default();
-        let identity = &self.context.identity;
-        let from = NodeId(header.from);
-        let region = u32::from(identity.region.0);
-        if header.region == region && header.cluster == identity.cluster && header.to == identity.node.0 {
-            if !header.to_incarnation.is_empty() && header.to_incarnation != identity.incarnation {
-                let message = format!("this {} is not the incarnation that {from} expects", identity.node);
-                return Err(Error::new(ErrorKind::FailedPrecondition, Reason::WrongNode, message)
-                    .action("restart a node that lost its data directory with a new node.id")
-                    .into());
-            }
-            let view = self.context.catalog.view();
-            let known = view.nodes.get(&from);
-            known.map_or(Ok(()), |record| record.check_incarnation(&header.from_incarnation))?;
-            return Ok(self.context.nodes.check_sender(from, &header.from_address)?);
-        }
-        let message = format!(
-            "this is n{} of cluster {:?}, region {region}; the message is from n{} to n{} of cluster {:?}, region {}",
-            identity.node.0, identity.cluster, header.from, header.to, header.cluster, header.region
-        );
-        Err(Error::new(ErrorKind::FailedPrecondition, Reason::WrongNode, message)
-            .action(
-                "check region.id and the seed addresses: two nodes share an address, or the settings mix two clusters",
-            )
-            .into())
+        Ok(fencing::check(&self.context, &header.unwrap_or_default(), None)?)
     }
 
     /// The local replica of a tablet, or `NOT_LEADER` unless it is the leader.
@@ -146,6 +116,12 @@ impl Internode for InternodeService {
         Ok(Response::new(responses.buffer_unordered(RAFT_CONCURRENCY).boxed()))
     }
 
+    async fn join(&self, request: Request<wire::JoinRequest>) -> RpcResult<wire::JoinResponse> {
+        let (metadata, _, message) = request.into_parts();
+        let work = |_| async move { Ok(join::serve(&self.context, message).await?) };
+        handle(&self.context, "Internode.Join", &metadata, ADMIN_TIMEOUT, work).await
+    }
+
     async fn ping(&self, request: Request<wire::PingRequest>) -> RpcResult<wire::PingResponse> {
         self.check_header(request.into_inner().header)?;
         let pong = self.context.node_info.pong();
@@ -171,7 +147,7 @@ impl Internode for InternodeService {
             damaged: pong.damaged.iter().map(|tablet| tablet.0).collect(),
             catching_up: pong.catching_up.iter().map(|tablet| tablet.0).collect(),
             address: self.context.identity.address.clone(),
-            catalog_loading: voters.is_empty() && self.context.catalog.view().cluster_id.is_some(),
+            catalog_loading: voters.is_empty() && self.context.catalog.id().is_some(),
             catalog_voters: voters.into_iter().map(|node| node.0).collect(),
         }))
     }

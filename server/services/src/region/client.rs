@@ -14,6 +14,7 @@
 
 use crate::convert::region as convert;
 use crate::node_info::NodeIdentity;
+use crate::region::addresses::Advertised;
 use crate::region::service::TARGET_REGION;
 use crate::region::transport::Sender;
 use crate::rpc::call::CLUSTER_ID;
@@ -78,27 +79,36 @@ impl PeerConnector for RegionClients {
 }
 
 impl RegionClients {
-    /// Reads the wall clock of one of the peer's nodes. `timeout` applies to each address.
+    /// Reads the wall clock of one of the peer's nodes, and the addresses that it reports. `timeout` applies to each
+    /// address.
     pub(crate) async fn read_clock(
         &self,
         peer: &PeerRecord,
         clock: &SharedClock,
         timeout: Duration,
-    ) -> Result<PeerClock> {
+    ) -> Result<(PeerClock, Advertised)> {
         let link = self.region_link(peer);
         let exchange = |mut client: RegionClient<Channel>| {
             let request = link.addressed(request_with_timeout(tidemark_proto::region::ClockRequest {}, timeout));
             async move {
                 let sent = clock.monotonic();
                 let (response, received) = (client.clock(request).await?, clock.monotonic());
-                Ok(response.map(|response| PeerClock {
-                    time: ClockAnchor::remote(response.now_ms, sent, received),
-                    error_ms: (received.saturating_sub(sent) / 2).as_millis() as u64,
-                    confirmed: response.confirmed,
+                Ok(response.map(|response| {
+                    (
+                        PeerClock {
+                            time: ClockAnchor::remote(response.now_ms, sent, received),
+                            error_ms: (received.saturating_sub(sent) / 2).as_millis() as u64,
+                            confirmed: response.confirmed,
+                        },
+                        Advertised {
+                            responder: response.address,
+                            nodes: response.nodes,
+                        },
+                    )
                 }))
             }
         };
-        link.unary(timeout, exchange, |reading| !reading.confirmed).await
+        link.unary(timeout, exchange, |(reading, _)| !reading.confirmed).await
     }
 
     fn region_link(&self, peer: &PeerRecord) -> Arc<RegionLink> {

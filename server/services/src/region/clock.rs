@@ -1,7 +1,8 @@
 //! Measures the clocks of peer regions (R8). The readings confirm or contradict a step of the local clock, and give the
-//! offset that status, logs and metrics show.
+//! offset that status, logs and metrics show. The responses also keep the peers' addresses current.
 
 use crate::context::ServiceContext;
+use crate::region::addresses::{AddressTracker, Advertised};
 use crate::region::client::RegionClients;
 use futures::future::join_all;
 use std::collections::BTreeMap;
@@ -31,10 +32,14 @@ pub async fn monitor_peer_clocks(context: ServiceContext, metrics: Metrics, shut
     let verdict = &context.clock_verdict;
     let mut warned_at: BTreeMap<String, Duration> = BTreeMap::new();
     let mut exported: BTreeMap<String, PeerClock> = BTreeMap::new();
+    let mut addresses = AddressTracker::default();
     let polling = async {
         loop {
             let view = context.catalog.view();
-            join_all(view.peers.values().map(|peer| poll(&clients, peer, verdict))).await;
+            let reports = join_all(view.peers.values().map(|peer| poll(&clients, peer, verdict))).await;
+            addresses
+                .follow(&context.catalog, view.peers.values().zip(reports))
+                .await;
             let (readings, now) = (verdict.peers(), context.clock.monotonic());
             for peer in exported.keys().filter(|peer| !readings.contains_key(*peer)) {
                 gauge.remove(&[peer]);
@@ -60,11 +65,11 @@ pub async fn monitor_peer_clocks(context: ServiceContext, metrics: Metrics, shut
     }
 }
 
-async fn poll(clients: &RegionClients, peer: &PeerRecord, verdict: &ClockVerdict) {
+async fn poll(clients: &RegionClients, peer: &PeerRecord, verdict: &ClockVerdict) -> Option<Advertised> {
     let reading = clients.read_clock(peer, verdict.wall(), POLL_TIMEOUT);
-    if let Ok(Ok(reading)) = tokio::time::timeout(POLL_TIMEOUT, reading).await {
-        verdict.record_peer(&peer.name, reading);
-    }
+    let (reading, advertised) = tokio::time::timeout(POLL_TIMEOUT, reading).await.ok()?.ok()?;
+    verdict.record_peer(&peer.name, reading);
+    Some(advertised)
 }
 
 fn offset_ms(verdict: &ClockVerdict, reading: &PeerClock) -> i64 {

@@ -1,5 +1,6 @@
 //! The cross-region `Region` service: the server and the clients for peer regions.
 
+mod addresses;
 pub mod client;
 pub mod clock;
 pub mod service;

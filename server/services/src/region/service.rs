@@ -165,7 +165,12 @@ impl Region for RegionService {
             self.context.replicator.check_home()?;
             let (now_ms, state) = verdict.report();
             let confirmed = state == ClockState::CONFIRMED && self.context.check_clock().is_ok();
-            Ok(wire::ClockResponse { now_ms, confirmed })
+            Ok(wire::ClockResponse {
+                now_ms,
+                confirmed,
+                address: self.context.identity.address.clone(),
+                nodes: super::addresses::of_region(&self.context.catalog.view()),
+            })
         })
         .await
     }

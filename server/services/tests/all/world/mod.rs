@@ -155,6 +155,8 @@ impl Node {
             rng_source: rng_source.fork(),
             forward: nodes.clone(),
             initial_voters: seeds.keys().copied().collect(),
+            bootstrap_delay: std::time::Duration::ZERO,
+            joined: None,
         })
         .await
         .unwrap();
